@@ -9,6 +9,8 @@ use anyhow::{Context, Result, bail};
 use einmal::Incomplete;
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 
+use crate::whole::Whole;
+
 const STREAM: &str = "-";
 
 pub(crate) fn verify<E: Engine>(directory: &Path) -> Result<ExitCode> {
@@ -39,12 +41,15 @@ pub(crate) fn export<E: Engine>(directory: &Path, to: &Path) -> Result<ExitCode>
         }
         EmbeddedStore::export(&config, BufWriter::new(io::stdout().lock()))?
     } else {
-        let file = File::create_new(to).with_context(|| format!("{} can't be made", to.display()))?;
-        let exported = EmbeddedStore::export(&config, BufWriter::new(&file))?;
-        file.sync_all().with_context(|| format!("{} can't be synced", to.display()))?;
+        let file = Whole::begin(to)?;
+        let exported = EmbeddedStore::export(&config, BufWriter::new(&file.file))?;
+        file.end()?;
         exported
     };
     eprintln!("exported {} records and {} entries of the user's", exported.records, exported.user_entries);
+    if exported.mended > 0 {
+        eprintln!("damaged bytes that were mended in the store: {}; have its disk checked", exported.mended);
+    }
     Ok(missing(&exported.missing))
 }
 

@@ -3,10 +3,14 @@
 mod args;
 mod care;
 mod keys;
+mod whole;
 
+use std::ffi::OsStr;
+use std::fs;
+use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use clap::Parser;
 use einmal::store::embedded::Engine;
 use einmal::store::sled::Sled;
@@ -28,6 +32,9 @@ fn main() -> ExitCode {
 
 fn run<E: Engine>(args: &Args) -> Result<ExitCode> {
     let directory = args.command.directory();
+    if !matches!(args.command, Command::Import { .. }) && !has_store(directory) {
+        bail!("there is no store in {}", directory.display());
+    }
     match &args.command {
         Command::Verify { .. } => care::verify::<E>(directory),
         Command::Export { to, .. } => care::export::<E>(directory, to),
@@ -40,4 +47,10 @@ fn run<E: Engine>(args: &Args) -> Result<ExitCode> {
         Command::Forget { key, .. } => keys::forget::<E>(directory, key),
         Command::Force { key, retention, .. } => keys::force::<E>(directory, key, *retention),
     }
+}
+
+/// Whether anything of a store is there, damaged or not: a mistyped path is no damage, and nothing is made there.
+fn has_store(directory: &Path) -> bool {
+    let is_ours = |name: &OsStr| name == "db" || name.to_string_lossy().starts_with("einmal.");
+    fs::read_dir(directory).is_ok_and(|entries| entries.flatten().any(|entry| is_ours(&entry.file_name())))
 }

@@ -67,7 +67,9 @@ async fn a_store_is_looked_into_moved_and_begun_anew() {
     let place = tempfile::tempdir().unwrap();
     let path = |name: &str| place.path().join(name).to_str().unwrap().to_owned();
     let (store, file, other, back) = (path("store"), path("file"), path("other"), path("back"));
-    assert!(ends(2, &["stats", &store]).contains("there is no store"));
+    for command in ["stats", "verify", "export"] {
+        assert!(ends(2, &[command, &store]).contains("there is no store"));
+    }
     assert!(!Path::new(&store).exists(), "asking makes none");
     fill(Path::new(&store)).await;
 
@@ -110,6 +112,8 @@ async fn what_is_damaged_or_in_use_is_said_and_left_alone() {
     for command in ["verify", "stats", "export"] {
         assert!(ends(2, &[command, store]).contains("is open elsewhere"));
     }
+    ends(2, &["export", store, "--to", file.to_str().unwrap()]);
+    assert_eq!(std::fs::read_dir(place.path()).unwrap().count(), 1, "what fails leaves no file");
     held.close().await.unwrap();
 
     ends(0, &["export", store, "--to", file.to_str().unwrap()]);

@@ -3,22 +3,46 @@
 //! This is rare, and its futures are large. They are in boxes, or the future of every message would have room
 //! for one, and be moved about with it.
 
+use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tracing::Instrument;
 
-use crate::claim::Verb;
+use crate::claim::{Claim, Fence, Verb};
 use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason};
 use crate::delivery::Delivery;
 use crate::engine::Engine;
 use crate::id::DedupKey;
 use crate::lease::Lease;
 use crate::names;
-use crate::outcome::FailReason;
+use crate::outcome::{FailReason, cut};
 use crate::quiet::{Quiet, drop_quietly};
 use crate::settle::{Disposition, Settled, Unsettled};
+
+/// What the handlers failed of whose letters are not confirmed yet. No record has a place for it.
+#[derive(Debug, Default)]
+pub(crate) struct LastErrors(Mutex<HashMap<(DedupKey, Fence), String>>);
+
+impl LastErrors {
+    /// So many are kept. Then all are forgotten: most are of letters that other processes have published.
+    const MOST: usize = 4096;
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<(DedupKey, Fence), String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn note(&self, claim: &Claim, error: Option<String>) {
+        let mut errors = self.lock();
+        if errors.len() >= Self::MOST {
+            errors.clear();
+        }
+        // A copy, which takes no more room than is left of it.
+        errors.extend(error.map(|error| ((claim.key.clone(), claim.generation), cut(error).as_str().into())));
+    }
+}
 
 impl Engine {
     /// Publishes the dead letter that the store says is owed, and records it. Whatever goes wrong, it stays
@@ -42,13 +66,15 @@ impl Engine {
     ) -> Disposition {
         let claim = &lease.claim;
         let now = self.clock.wall();
-        let letter = DeadLetter::of_operation(
+        let mut letter = DeadLetter::of_operation(
             delivery.clone(),
             claim.key.clone(),
             claim.generation,
             reason.clone(),
             now,
         );
+        let operation = (claim.key.clone(), claim.generation);
+        letter.last_error = self.last_errors.lock().get(&operation).cloned();
         // An attempt that ended in these words is in no counter: it was not charged.
         let uncounted = ran || matches!(reason, FailReason::Rejected(_) | FailReason::Parked(_));
         let attempts = claim.counters.attempts().saturating_add(u32::from(uncounted));
@@ -62,6 +88,7 @@ impl Engine {
         }
         match self.settle(&lease, Verb::DeadLettered).await {
             Ok(_) => {
+                self.last_errors.lock().remove(&operation);
                 let reason = DeadLetterReason::Failed(reason);
                 Disposition::Settle(Settled::DeadLettered { reason, ran })
             }

@@ -114,8 +114,8 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
 pub(crate) enum Ended {
     /// The handler says that it is done.
     Done(Effect, Context),
-    /// It is not; `asked` is the wait that the handler asked for itself.
-    Failed { failing: Failing, asked: Option<Duration> },
+    /// It is not; `asked` is the wait that the handler asked for itself, `error` what it failed of.
+    Failed { failing: Failing, asked: Option<Duration>, error: Option<String> },
     /// It does not want the message.
     Ignored,
     /// It was stopped from outside, or could not be started. Charged to nobody.
@@ -261,12 +261,14 @@ impl Engine {
             Some(Ok(Err(failure))) => self.failed(claim, failure),
             Some(Err(panic)) => {
                 tracing::error!(panic = panic_text(&*panic), "the handler panicked");
+                let error = format!("the handler panicked: {}", panic_text(&*panic));
                 drop_quietly(panic);
-                self.retry(claim, None)
+                self.retry(claim, None, Some(error))
             }
             None => {
                 tracing::error!(max_run = ?self.policy.max_run(), "the handler ran too long and was cancelled");
-                self.retry(claim, None)
+                let error = format!("the handler ran for longer than max_run, {:?}", self.policy.max_run());
+                self.retry(claim, None, Some(error))
             }
         };
         // A handler that fails because it was told to stop is not to blame.
@@ -287,7 +289,7 @@ impl Engine {
     }
 
     async fn start(&self, lease: &Lease) -> Result<(), Unsettled> {
-        match self.call(self.store().started(&lease.claim)).await {
+        match self.call(self.store.started(&lease.claim)).await {
             Ok(SettleAnswer::Applied(_)) => Ok(()),
             Ok(SettleAnswer::Refused(refusal)) => Err(self.refused(refusal)),
             Err(error) => Err(self.store_failed(error)),
@@ -299,37 +301,37 @@ impl Engine {
         if let Some(error) = store_trouble(&failure) {
             return Ended::Stopped(self.store_failed(error));
         }
-        let cause = failure.source.as_ref().and_then(|source| caught(|| source.to_string()));
-        let cause = cause.as_deref().unwrap_or("not given");
+        let error = failure.source.as_ref().and_then(|source| caught(|| source.to_string()));
+        let cause = error.as_deref().unwrap_or("not given");
         drop_quietly(failure.source);
         match failure.kind {
             FailureKind::Retry(delay) => {
                 tracing::warn!(cause, "the handler failed");
-                self.retry(claim, delay)
+                self.retry(claim, delay, error)
             }
             FailureKind::Reject(words) => {
                 tracing::warn!(cause, reason = %words.escape_debug(), "the handler rejected the message");
-                self.for_good(claim, FailReason::Rejected(words))
+                self.for_good(claim, FailReason::Rejected(words), error)
             }
             FailureKind::Park(words) => {
                 tracing::warn!(cause, reason = %words.escape_debug(), "the handler parked the message");
-                self.for_good(claim, FailReason::Parked(words))
+                self.for_good(claim, FailReason::Parked(words), error)
             }
             FailureKind::Ignore => Ended::Ignored,
         }
     }
 
-    fn for_good(&self, claim: &Claim, reason: FailReason) -> Ended {
+    fn for_good(&self, claim: &Claim, reason: FailReason, error: Option<String>) -> Ended {
         match self.retry_rejected {
-            true => self.retry(claim, None),
-            false => Ended::Failed { failing: Failing::ForGood(reason), asked: None },
+            true => self.retry(claim, None, Some(reason.to_string())),
+            false => Ended::Failed { failing: Failing::ForGood(reason), asked: None, error },
         }
     }
 
-    pub(crate) fn retry(&self, claim: &Claim, asked: Option<Duration>) -> Ended {
+    pub(crate) fn retry(&self, claim: &Claim, asked: Option<Duration>, error: Option<String>) -> Ended {
         let failures = claim.counters.failures.saturating_add(1);
         let delay = asked.unwrap_or_else(|| self.policy.backoff().delay(failures));
-        Ended::Failed { failing: Failing::Retry { delay }, asked }
+        Ended::Failed { failing: Failing::Retry { delay }, asked, error }
     }
 }
 

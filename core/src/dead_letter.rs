@@ -70,6 +70,9 @@ pub struct DeadLetter {
     pub key: Option<DedupKey>,
     /// Why.
     pub reason: DeadLetterReason,
+    /// The error of its handler's last attempt, cut to [`MAX_REASON_LEN`](crate::MAX_REASON_LEN) bytes. Only the process
+    /// that ran that attempt knows it.
+    pub last_error: Option<String>,
     /// The attempts that the operation was given.
     pub attempts: u32,
     /// When the operation was first claimed, in the store's time.
@@ -91,7 +94,16 @@ impl DeadLetter {
         let hash = Sha256::new().chain_update(b"operation\0").chain_update(key.encode());
         let id = hex(&hash.chain_update(generation.get().to_be_bytes()).finalize());
         let reason = DeadLetterReason::Failed(reason);
-        Self { id, delivery, key: Some(key), reason, attempts: 0, first_at: None, last_at: at }
+        Self {
+            id,
+            delivery,
+            key: Some(key),
+            reason,
+            last_error: None,
+            attempts: 0,
+            first_at: None,
+            last_at: at,
+        }
     }
 
     /// The letter of a message that has no operation of its own: its id is made of its position, and of its
@@ -107,7 +119,7 @@ impl DeadLetter {
             (Some(_), _) => hash,
         };
         let id = hex(&hash.finalize());
-        Self { id, delivery, key: None, reason, attempts: 0, first_at: None, last_at: at }
+        Self { id, delivery, key: None, reason, last_error: None, attempts: 0, first_at: None, last_at: at }
     }
 
     /// All headers of Einmal's own begin so. Those that an earlier letter left in a message that was sent again are
@@ -115,8 +127,8 @@ impl DeadLetter {
     pub const HEADER_PREFIX: &'static str = "einmal-";
 
     /// What is known of the letter, for a broker's headers beside those of the message: `einmal-letter-id` (equal
-    /// when a letter is published twice), `einmal-reason`, `einmal-detail`, `einmal-scope`, `einmal-id`,
-    /// `einmal-topic` with `einmal-partition` and `einmal-offset`, or `einmal-queue`, `einmal-attempts`,
+    /// when a letter is published twice), `einmal-reason`, `einmal-detail`, `einmal-last-error`, `einmal-scope`,
+    /// `einmal-id`, `einmal-topic` with `einmal-partition` and `einmal-offset`, or `einmal-queue`, `einmal-attempts`,
     /// `einmal-sent-at`, `einmal-first-at` and `einmal-last-at` (microseconds since 1970).
     #[must_use]
     pub fn headers(&self) -> Vec<(&'static str, String)> {
@@ -127,6 +139,7 @@ impl DeadLetter {
             ("einmal-letter-id", Some(self.id.clone())),
             ("einmal-reason", Some(self.reason.code().to_owned())),
             ("einmal-detail", self.reason.detail().map(str::to_owned)),
+            ("einmal-last-error", self.last_error.clone()),
             ("einmal-scope", self.key.as_ref().map(|key| key.scope().as_str().to_owned())),
             ("einmal-id", self.key.as_ref().map(|key| key.id().as_str().to_owned())),
             (source, Some(position.source().as_ref().to_owned())),

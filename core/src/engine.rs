@@ -7,36 +7,36 @@ use std::time::Duration;
 
 use tokio::sync::Semaphore;
 
+use crate::aside::LastErrors;
 use crate::attempt::{Company, Start};
 use crate::claim::{Claim, ClaimAnswer, ClaimRequest, Refusal, Stage, Token};
 use crate::clock::{Clock, timeout};
 use crate::dead_letter::{DeadLetterReason, DeadLetters};
 use crate::delivery::Delivery;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::fingerprint::FingerprintPolicy;
 use crate::id::{DedupKey, Scope};
-use crate::identify::{Identify, MissingIdPolicy, NoId};
+use crate::identify::{Identified, Identifier, Identity, MissingIdPolicy, NoId, NotNow};
 use crate::lease::{Lease, Leases};
-use crate::mode::ModeSwitch;
+use crate::mode::{Mode, ModeSwitch};
 use crate::names;
-use crate::observe::Observer;
+use crate::observe::{ASK_MOST, Observer};
 use crate::policy::Policy;
 use crate::settle::{Disposition, Later, Settled, Unsettled};
 use crate::span::Spans;
 use crate::stop::Stop;
-use crate::store::{DedupStore, DedupStoreExt};
+use crate::store::local::User;
 
 #[derive(Debug)]
 pub(crate) struct Engine {
-    pub(crate) store: Arc<dyn DedupStore>,
+    pub(crate) store: Arc<User>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) policy: Policy,
     pub(crate) leases: Leases,
     pub(crate) scope: Scope,
     pub(crate) scope_label: Arc<str>,
-    pub(crate) identify: Identify,
-    pub(crate) fingerprint: FingerprintPolicy,
+    pub(crate) identifier: Identifier,
     pub(crate) dead_letters: Option<Arc<dyn DeadLetters>>,
+    pub(crate) last_errors: LastErrors,
     pub(crate) retry_rejected: bool,
     pub(crate) spans: Spans,
     pub(crate) mode: ModeSwitch,
@@ -63,20 +63,30 @@ pub(crate) enum Stored {
 }
 
 impl Engine {
-    /// The store itself. The handle of it is a store too, and a call to that costs one allocation more.
-    pub(crate) fn store(&self) -> &dyn DedupStore {
-        &*self.store
-    }
-
-    /// The key of `delivery`.
-    pub(crate) fn identify(&self, delivery: &Delivery) -> Result<DedupKey, NoId> {
-        self.identify.identify(delivery).map(|id| DedupKey::new(self.scope.clone(), id))
+    /// Finds out what `delivery` is. Asked until it has answered, and then never again: the answer goes with its
+    /// delivery to all that comes after.
+    pub(crate) async fn identify(
+        &self,
+        delivery: &Delivery,
+        stop: Stop<'_>,
+    ) -> Result<Identified, Unsettled> {
+        let limit = match self.mode.get() {
+            Mode::Enforce => self.longest_call(),
+            Mode::Observe | Mode::Off => self.longest_call().min(ASK_MOST),
+        };
+        let found = tokio::select! {
+            biased;
+            found = timeout(&*self.clock, limit, self.identifier.ask(delivery)) => found,
+            () = stop.asked() => return Err(Unsettled::Cancelled),
+        };
+        let found = found.unwrap_or_else(|| Err(NotNow::new(format!("no answer within {limit:?}"))));
+        found.map_err(Unsettled::NoIdNow)
     }
 
     /// A message that has no key writes nothing to the store: its dead letter is named by its position.
     pub(crate) async fn without_id(&self, delivery: &Delivery, no_id: NoId) -> Disposition {
         tracing::warn!(position = %delivery.position(), problem = %no_id, "the message has no usable id");
-        if self.identify.missing() == MissingIdPolicy::Fail {
+        if self.identifier.identify.missing() == MissingIdPolicy::Fail {
             return Disposition::Unsettled(Unsettled::NoId(no_id));
         }
         self.put_aside(delivery, DeadLetterReason::BadId(no_id.to_string()), None).await
@@ -84,21 +94,20 @@ impl Engine {
 
     pub(crate) fn request(
         &self,
-        key: &DedupKey,
-        delivery: &Delivery,
+        identity: &Identity,
         token: Token,
         started: bool,
         group: Option<u32>,
     ) -> ClaimRequest {
-        let fingerprint = self.fingerprint.of(delivery);
-        ClaimRequest { key: key.clone(), token, fingerprint, rules: self.policy.rules(), started, group }
+        let Identity { key, fingerprint, .. } = identity.clone();
+        ClaimRequest { key, token, fingerprint, rules: self.policy.rules(), started, group }
     }
 
-    /// Claims `key`. A call whose answer was lost is sent again under the same token, so that it finds its
+    /// Claims what `identity` names. A call whose answer was lost is sent again under the same token, so that it finds its
     /// own claim.
     pub(crate) async fn claim(
         &self,
-        key: &DedupKey,
+        identity: &Identity,
         delivery: &Delivery,
         token: Token,
         stop: Stop<'_>,
@@ -112,15 +121,15 @@ impl Engine {
             company = Company::new(false) => company,
             () = stop.asked() => return cancelled(),
         };
-        let request = self.request(key, delivery, token, true, None);
+        let request = self.request(identity, token, true, None);
         let sent_at = self.clock.monotonic();
-        match self.call(self.store().claim(request)).await {
+        match self.call(self.store.claim(request)).await {
             Ok(ClaimAnswer::Acquired(claim)) if claim.stage == Stage::Run => {
                 Claimed::Run(self.hold(claim, sent_at, delivery), Start::WithClaim(company))
             }
             answer => {
                 drop(company);
-                Claimed::Decided(Box::pin(self.decided(answer, sent_at, key, delivery)).await)
+                Claimed::Decided(Box::pin(self.decided(answer, sent_at, identity, delivery)).await)
             }
         }
     }
@@ -130,9 +139,21 @@ impl Engine {
         &self,
         answer: Result<ClaimAnswer, StoreError>,
         sent_at: Duration,
-        key: &DedupKey,
+        identity: &Identity,
         delivery: &Delivery,
     ) -> Disposition {
+        let key = &identity.key;
+        let answer = match (answer, identity.content) {
+            // The store compares no two versions of fingerprints: an older record would answer for any content.
+            (Ok(done @ (ClaimAnswer::Completed(_) | ClaimAnswer::Failed(_))), Some(content)) => self
+                .call(self.store.get(key))
+                .await
+                .map(|record| match record.and_then(|old| old.fingerprint) {
+                    Some(kept) if kept.conflicts_with(&content) => ClaimAnswer::Conflict,
+                    _ => done,
+                }),
+            (answer, _) => answer,
+        };
         match answer {
             Ok(ClaimAnswer::Acquired(claim)) => {
                 let lease = self.hold(claim, sent_at, delivery);

@@ -30,6 +30,8 @@ impl Fingerprint {
     const JSON: u8 = 2;
     /// Version of [`FingerprintPolicy::CloudEvent`].
     const CLOUD_EVENT: u8 = 3;
+    /// Added to the version of its content in [`Fingerprint::of_record`].
+    const RECORD: u8 = 64;
     /// Versions from here on are the user's: see [`Fingerprint::custom`].
     pub const FIRST_CUSTOM_VERSION: u8 = 128;
 
@@ -65,6 +67,16 @@ impl Fingerprint {
     #[must_use]
     pub fn custom(version: u8, bytes: &[u8]) -> Self {
         Self { version: version.max(Self::FIRST_CUSTOM_VERSION), digest: Sha256::digest(bytes).into() }
+    }
+
+    /// Of a record that is named by its position: a topic that is made anew has others there, with equal `content`
+    /// perhaps, but of another time. `None` where it has no time.
+    pub(crate) fn of_record(content: Option<Self>, record: &Delivery) -> Option<Self> {
+        let Self { version, digest } = content.unwrap_or(Self { version: 0, digest: [0; 32] });
+        let hash =
+            Sha256::new().chain_update(digest).chain_update(record.sent_at()?.as_micros().to_be_bytes());
+        let hash = hash.chain_update(record.key().map(AsRef::as_ref).unwrap_or_default());
+        Some(Self { version: Self::RECORD | version, digest: hash.finalize().into() })
     }
 
     /// The version of the rule.

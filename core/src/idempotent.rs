@@ -10,6 +10,7 @@ use crate::delivery::Delivery;
 use crate::engine::{Claimed, Engine, Stored};
 use crate::error::{InvalidSetting, StoreError};
 use crate::handler::{Handler, TxHandler};
+use crate::identify::Identified;
 use crate::lease::Lease;
 use crate::mode::Mode;
 use crate::observe::{Look, Observed};
@@ -102,11 +103,15 @@ impl<S: DedupStore, H: Run> Idempotent<S, H> {
     /// the next attempt is told that one was interrupted. Cancelling `cancel` is the better way.
     pub async fn process(&self, delivery: &Delivery, cancel: &CancellationToken) -> Disposition {
         let (engine, handler, stop) = (&self.engine, &*self.handler, Stop::from(cancel));
-        match engine.mode.get() {
-            Mode::Enforce => engine.process(handler, delivery, Token::random(), stop, |_| ()).await,
-            mode => {
+        let identified = engine.identify(delivery, stop).await;
+        match (engine.mode.get(), identified) {
+            (Mode::Enforce, Ok(identified)) => {
+                engine.process(handler, delivery, &identified, Token::random(), stop, |_| ()).await
+            }
+            (Mode::Enforce, Err(unsettled)) => Disposition::Unsettled(unsettled),
+            (mode, identified) => {
                 let look = Look { mode, token: Token::random(), counted: &mut false, later: None };
-                engine.observe(handler, delivery, look, stop, |_| ()).await
+                engine.observe(handler, delivery, identified.ok().as_ref(), look, stop, |_| ()).await
             }
         }
     }
@@ -137,11 +142,12 @@ impl Engine {
         &self,
         handler: &dyn Run,
         delivery: &Delivery,
+        identified: &Identified,
         token: Token,
         stop: Stop<'_>,
         mut reached: impl FnMut(Reached) + Send,
     ) -> Disposition {
-        match self.handle(handler, delivery, token, stop, &mut reached).await {
+        match self.handle(handler, delivery, identified, token, stop, &mut reached).await {
             Ran::Ended(lease, ended) => {
                 self.finish(handler, lease, ended, delivery, stop, &mut reached).await
             }
@@ -153,17 +159,18 @@ impl Engine {
         &self,
         handler: &dyn Run,
         delivery: &Delivery,
+        identified: &Identified,
         token: Token,
         stop: Stop<'_>,
         reached: &mut (impl FnMut(Reached) + Send),
     ) -> Ran {
-        // 1. Which operation is it?
-        let key = match self.identify(delivery) {
-            Ok(key) => key,
-            Err(no_id) => return Ran::Decided(self.without_id(delivery, no_id).await),
+        // 1. Which operation is it? That was found before, once.
+        let identity = match identified {
+            Ok(identity) => identity,
+            Err(no_id) => return Ran::Decided(self.without_id(delivery, no_id.clone()).await),
         };
         // 2. Claim it, or learn what became of it.
-        let (lease, start) = match self.claim(&key, delivery, token, stop).await {
+        let (lease, start) = match self.claim(identity, delivery, token, stop).await {
             Claimed::Run(lease, start) => (lease, start),
             Claimed::Decided(disposition) => return Ran::Decided(disposition),
         };

@@ -1,14 +1,20 @@
 //! Where a message's id is found.
 
 mod event_id;
+mod identity;
+mod lookup;
 mod no_id;
+mod qualify;
 mod text;
 
 use std::fmt;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use serde_json::Value;
 
+pub(crate) use self::identity::{Identified, Identifier, Identity};
+pub use self::lookup::{LookupId, NotNow};
 pub(crate) use self::no_id::Flaw;
 pub use self::no_id::NoId;
 use crate::cloud_event;
@@ -36,11 +42,13 @@ pub enum IdSource {
     /// The record's key. Only where every message has a key of its own.
     RecordKey,
     /// Topic, partition and offset. It answers redeliveries only: a producer that sends the same operation
-    /// twice gives it two places, and a topic that is deleted and made again, or mirrored, gives old places
-    /// to new messages, which would then be taken for repeats.
+    /// twice gives it two places. A topic that is deleted and made again, or mirrored, gives old places to new
+    /// messages: their timestamps and keys tell, and they are conflicts.
     Position,
-    /// A function of the delivery; `None` when it finds none.
+    /// A function of the delivery; `None` when it finds none. It is asked once: its first answer stays.
     Custom(CustomId),
+    /// A look-up elsewhere: see [`IdSource::lookup`].
+    Lookup(LookupId),
 }
 
 /// See [`IdSource::Custom`].
@@ -57,6 +65,7 @@ impl fmt::Debug for IdSource {
             Self::RecordKey => f.write_str("RecordKey"),
             Self::Position => f.write_str("Position"),
             Self::Custom(_) => f.write_str("Custom"),
+            Self::Lookup(_) => f.write_str("Lookup"),
         }
     }
 }
@@ -100,7 +109,8 @@ impl IdSource {
     }
 
     /// MassTransit's header `MessageId`, or else `messageId` in an envelope, which is known by the content type
-    /// `application/vnd.masstransit+json`. The same for each redelivery of a message, and new for each publish.
+    /// `application/vnd.masstransit+json`. New for each publish. What MassTransit itself sends again
+    /// (`MT-Redelivery-Count`) is another operation: `<id>#retry-1`.
     #[must_use]
     pub const fn mass_transit() -> Self {
         Self::MassTransit
@@ -122,6 +132,31 @@ impl IdSource {
     #[must_use]
     pub fn custom(function: impl Fn(&Delivery) -> Option<String> + Send + Sync + 'static) -> Self {
         Self::Custom(Arc::new(function))
+    }
+
+    /// What an async `function` finds elsewhere, as in a database.
+    ///
+    /// `Ok` is its answer for good, also `Ok(None)`: there is none. With an error, or after a third of the lease, it
+    /// has not answered: the message is neither claimed nor charged nor a dead letter, but waits and is asked again,
+    /// longer each time (up to 10 s). An ordered lane waits with it; the other lanes go on, and the worker's health
+    /// says why.
+    ///
+    /// ```
+    /// # async fn find(_: &[u8]) -> std::io::Result<Option<String>> { Ok(None) }
+    /// use einmal::{Delivery, IdSource};
+    ///
+    /// let source = IdSource::lookup(|delivery: Delivery| async move {
+    ///     let Some(key) = delivery.key() else { return Ok(None) };
+    ///     Ok(find(key).await?)
+    /// });
+    /// ```
+    #[must_use]
+    pub fn lookup<F, Fut>(function: F) -> Self
+    where
+        F: Fn(Delivery) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<Option<String>, NotNow>> + Send + 'static,
+    {
+        Self::Lookup(Arc::new(move |delivery| function(delivery).boxed()))
     }
 }
 
@@ -147,6 +182,7 @@ pub enum MissingIdPolicy {
 pub struct Identify {
     sources: Vec<IdSource>,
     missing: MissingIdPolicy,
+    per_topic: bool,
 }
 
 /// The places where producers put an id without being asked to, and nothing else:
@@ -156,6 +192,7 @@ pub struct Identify {
 /// 3. [MassTransit](IdSource::mass_transit), which means the same by its own name.
 /// 4. [Debezium's outbox](IdSource::debezium_outbox): last, for a header called `id` can be anything. Should it
 ///    name a customer rather than a message, the second message of that customer is a conflict, which is loud.
+///    Celery has its task's id there. A task that it tries again is another operation: `<id>#retry-1`.
 ///
 /// A record's key and position are never taken: the one orders messages, and the other is new when a producer
 /// sends again. Nor is `idempotency-key`: services pass a request's key on to every message that it causes.
@@ -175,7 +212,7 @@ impl Identify {
     /// Looks in `sources`, in their order.
     #[must_use]
     pub fn new(sources: impl IntoIterator<Item = IdSource>) -> Self {
-        Self { sources: sources.into_iter().collect(), missing: MissingIdPolicy::default() }
+        Self { sources: sources.into_iter().collect(), missing: MissingIdPolicy::default(), per_topic: false }
     }
 
     /// With a policy for messages that have none.
@@ -183,6 +220,28 @@ impl Identify {
     pub const fn or(mut self, missing: MissingIdPolicy) -> Self {
         self.missing = missing;
         self
+    }
+
+    /// Makes the topic, or the queue, a part of each id: for ids that are counted in each, as order 1 and customer 1.
+    ///
+    /// The id is then `topic:6:orders:1` or `queue:6:orders:1`, with the length of the name; `sha256:` and the hash of
+    /// that where it is too long. These are new ids: what was done before this was set runs again if it is delivered
+    /// again.
+    #[must_use]
+    pub const fn per_topic(mut self) -> Self {
+        self.per_topic = true;
+        self
+    }
+
+    /// Whether its ids can be of the kind that is counted in each topic, and are not kept apart.
+    pub(crate) fn mixes_topics(&self) -> bool {
+        use IdSource::{Custom, JsonPointer, Lookup, RecordKey};
+        let is_counted = |source: &_| matches!(source, JsonPointer(_) | RecordKey | Custom(_) | Lookup(_));
+        !self.per_topic && self.sources.iter().any(is_counted)
+    }
+
+    pub(crate) const fn is_per_topic(&self) -> bool {
+        self.per_topic
     }
 
     /// What to do with a message that has none.
@@ -215,28 +274,53 @@ impl Identify {
     ///
     /// # Errors
     /// When no place holds one and the policy is not the position, or when a place holds one that can't be
-    /// used.
+    /// used; also when a [look-up](IdSource::lookup) does not answer at once.
     pub fn identify(&self, delivery: &Delivery) -> Result<MessageId, NoId> {
+        match self.find(delivery).now_or_never() {
+            Some(Ok(found)) => found.map(|found| found.id),
+            Some(Err(not_now)) => Err(NoId::NotNow(not_now)),
+            None => Err(NoId::NotNow(NotNow::new("it takes its time"))),
+        }
+    }
+
+    /// The same, and look-ups are waited for.
+    async fn find(&self, delivery: &Delivery) -> Result<Result<Found, NoId>, NotNow> {
         let mut empty = None;
         for source in &self.sources {
-            let flaw = match look(source, delivery) {
-                Ok(Some(id)) => return Ok(id),
+            let looked = match source {
+                IdSource::Lookup(function) => lookup::look_up(function, delivery).await?,
+                source => look(source, delivery),
+            };
+            let flaw = match looked.and_then(|id| id.map(|id| self.found(id, source, delivery)).transpose()) {
+                Ok(Some(found)) => return Ok(Ok(found)),
                 Ok(None) => continue,
                 Err(flaw) => flaw,
             };
             let is_empty = flaw == Flaw::EMPTY;
             let no_id = flaw.at(format!("{source:?}"));
             if !is_empty {
-                return Err(no_id);
+                return Ok(Err(no_id));
             }
             empty = Some(no_id);
             break;
         }
-        match (self.missing, at_position(delivery)) {
-            (MissingIdPolicy::Position, Some(Ok(id))) => Ok(id),
+        Ok(match (self.missing, at_position(delivery)) {
+            (MissingIdPolicy::Position, Some(Ok(id))) => Ok(Found { id, is_position: true }),
             _ => Err(empty.unwrap_or_else(|| NoId::Missing { looked_in: format!("{:?}", self.sources) })),
-        }
+        })
     }
+
+    fn found(&self, id: MessageId, source: &IdSource, delivery: &Delivery) -> Result<Found, Flaw> {
+        let is_position = matches!(source, IdSource::Position);
+        let id = qualify::by_retry(id, source, delivery)?;
+        let id = if self.per_topic && !is_position { qualify::by_topic(&id, delivery)? } else { id };
+        Ok(Found { id, is_position })
+    }
+}
+
+struct Found {
+    id: MessageId,
+    is_position: bool,
 }
 
 fn look(source: &IdSource, delivery: &Delivery) -> Result<Option<MessageId>, Flaw> {
@@ -263,6 +347,8 @@ fn look(source: &IdSource, delivery: &Delivery) -> Result<Option<MessageId>, Fla
             let found = caught_at(delivery.position(), || function(delivery)).ok_or(Flaw::Panicked)?;
             Ok(found.map(MessageId::new).transpose()?)
         }
+        // Waited for, where that can be done.
+        IdSource::Lookup(_) => Ok(None),
     }
 }
 

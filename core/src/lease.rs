@@ -13,10 +13,9 @@ use crate::attempt::Company;
 use crate::claim::{Claim, Refusal, SettleAnswer, SettleRequest, Token, Verb};
 use crate::clock::Clock;
 use crate::delivery::Position;
-use crate::id::{DedupKey, KeyMap};
 use crate::names;
 use crate::stop::Stop;
-use crate::store::DedupStore;
+use crate::store::local::User;
 
 /// The claims that this process holds. Cloning gives another handle of the same.
 #[derive(Clone, Debug)]
@@ -24,7 +23,7 @@ pub(crate) struct Leases(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    store: Arc<dyn DedupStore>,
+    store: Arc<User>,
     clock: Arc<dyn Clock>,
     lease: Duration,
     /// Of the metrics. Not the claims' own scopes: there can be one for each caller.
@@ -35,24 +34,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Table {
     by_token: HashMap<Token, Held>,
-    by_key: KeyMap<Holder>,
     keeper_runs: bool,
-}
-
-/// Who holds a key in this process.
-#[derive(Debug)]
-struct Holder {
-    token: Token,
-    /// Cancelled when the holder lets go of it: what the key's copies wait for. There is none as a rule.
-    released: Option<CancellationToken>,
-}
-
-impl Holder {
-    fn release(self) {
-        if let Some(released) = self.released {
-            released.cancel();
-        }
-    }
 }
 
 #[derive(Debug)]
@@ -91,10 +73,32 @@ impl Lease {
         *self.alone.lock().unwrap_or_else(PoisonError::into_inner) = Some(alone);
     }
 
-    /// Ends when the lease is lost and `stop` is asked for: nothing is left to wait for then.
+    /// Ends when a caller has waited long enough for the store.
+    pub(crate) async fn waited_for(&self) {
+        let Shared { store, clock, lease, .. } = &*self.leases.0;
+        tokio::select! {
+            () = self.lost.cancelled() => {}
+            // Such a lease does not end by itself: as long as one from now.
+            () = async { clock.sleep(*lease).await }, if store.is_alone() => {}
+        }
+    }
+
+    /// Ends when `stop` is asked for and the lease was not renewed in time: nothing is left to wait for then.
     pub(crate) async fn over(&self, stop: Stop<'_>) {
-        self.lost.cancelled().await;
         stop.asked().await;
+        while !self.lost.is_cancelled()
+            && let Some(left) = self.leases.left(self.claim.token)
+        {
+            tokio::select! {
+                () = self.lost.cancelled() => {}
+                () = self.leases.0.clock.sleep(left) => {}
+            }
+        }
+    }
+
+    /// Whether it was lost, or not renewed in time.
+    pub(crate) fn has_lapsed(&self) -> bool {
+        self.lost.is_cancelled() || self.leases.left(self.claim.token).is_none()
     }
 
     pub(crate) fn is_alone(&self) -> bool {
@@ -104,22 +108,14 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let mut table = self.leases.lock();
-        table.by_token.remove(&self.claim.token);
-        match table.by_key.remove(&self.claim.key) {
-            Some(holder) if holder.token == self.claim.token => holder.release(),
-            // A later holder in this process: it keeps its place.
-            Some(other) => {
-                table.by_key.insert(self.claim.key.clone(), other);
-            }
-            None => {}
-        }
+        self.leases.lock().by_token.remove(&self.claim.token);
+        self.leases.0.store.let_go(&self.claim.key);
     }
 }
 
 impl Leases {
     pub(crate) fn new(
-        store: Arc<dyn DedupStore>,
+        store: Arc<User>,
         clock: Arc<dyn Clock>,
         lease: Duration,
         scope_label: Arc<str>,
@@ -139,22 +135,12 @@ impl Leases {
         let start_keeper = {
             let mut table = self.lock();
             table.by_token.insert(claim.token, held);
-            let holder = Holder { token: claim.token, released: None };
-            if let Some(earlier) = table.by_key.insert(claim.key.clone(), holder) {
-                // Who waited for an earlier holder in this process asks again, and then waits for this one.
-                earlier.release();
-            }
             !std::mem::replace(&mut table.keeper_runs, true)
         };
         if start_keeper {
             tokio::spawn(keep_all(Keeper { leases: self.clone(), retired: false }));
         }
         Lease { leases: self.clone(), claim, position, lost, alone: Mutex::default() }
-    }
-
-    /// Ends when this process lets go of `key`; `None` when it does not hold it.
-    pub(crate) fn let_go(&self, key: &DedupKey) -> Option<CancellationToken> {
-        self.lock().by_key.get_mut(key).map(|holder| holder.released.get_or_insert_default().clone())
     }
 
     /// Renewals are due after a third of the lease; this often is looked whether one is.
@@ -165,6 +151,13 @@ impl Leases {
     /// What is left of the lease when a holder must stop relying on it.
     fn margin(&self) -> Duration {
         self.0.lease / 10
+    }
+
+    /// How long a claim can still be relied on; `None` when it can't.
+    fn left(&self, token: Token) -> Option<Duration> {
+        let renewed_at = self.lock().by_token.get(&token)?.counted_from;
+        let since = self.0.clock.monotonic().saturating_sub(renewed_at);
+        (self.0.lease - self.margin()).checked_sub(since).filter(|left| !left.is_zero())
     }
 }
 
@@ -245,8 +238,12 @@ async fn renew(leases: &Leases, due: Vec<Claim>) {
     lose_what_is_over(leases);
 }
 
-/// Cancels the holders of leases that were not renewed in time.
+/// Cancels the holders of leases that were not renewed in time. Where nobody else can claim their keys, they go on, and
+/// are renewed when the store is back.
 fn lose_what_is_over(leases: &Leases) {
+    if leases.0.store.is_alone() {
+        return;
+    }
     let now = leases.0.clock.monotonic();
     for held in leases.lock().by_token.values() {
         let left = leases.0.lease.saturating_sub(now.saturating_sub(held.counted_from));

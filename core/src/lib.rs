@@ -112,7 +112,7 @@ pub use fingerprint::{Fingerprint, FingerprintPolicy};
 pub use handler::{Context, Failure, Handler, Reply, TxHandler};
 pub use id::{DedupKey, InvalidId, MAX_LEN, MAX_PREFIX_LEN, MessageId, Scope};
 pub use idempotent::Idempotent;
-pub use identify::{CustomId, IdSource, Identify, MissingIdPolicy, NoId};
+pub use identify::{CustomId, IdSource, Identify, LookupId, MissingIdPolicy, NoId, NotNow};
 pub use mode::{Mode, ModeSwitch};
 pub use observe::Observed;
 pub use outcome::{FailReason, Failed, MAX_REASON_LEN, Outcome, StoredResult};

@@ -21,17 +21,17 @@ use crate::engine::{Engine, no_answer};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::id::{DedupKey, MessageId};
 use crate::idempotent::Reached;
+use crate::identify::Identified;
 use crate::lease::Lease;
 use crate::mode::Mode;
 use crate::settle::{Disposition, Later, Settled, Unsettled};
 use crate::stop::Stop;
-use crate::store::DedupStoreExt;
 
 pub use counts::Observed;
 pub(crate) use counts::{Observer, Seen};
 
-/// The longest that a handler is held up by asking the store.
-const ASK_MOST: Duration = Duration::from_secs(1);
+/// The longest that a handler is held up by asking the store, or for its message's id.
+pub(crate) const ASK_MOST: Duration = Duration::from_secs(1);
 /// For so long a store that failed is not asked again.
 const LEFT_ALONE: Duration = Duration::from_secs(5);
 
@@ -53,11 +53,13 @@ pub(crate) struct Kept {
 }
 
 impl Engine {
-    /// Runs the handler, whatever the store says, and settles by what it returns.
+    /// Runs the handler, whatever the store says, and settles by what it returns. `identified` is `None` where the
+    /// look-up of the message's id has no answer now: no message waits for it here.
     pub(crate) async fn observe(
         &self,
         handler: &dyn Run,
         delivery: &Delivery,
+        identified: Option<&Identified>,
         mut look: Look<'_>,
         stop: Stop<'_>,
         mut reached: impl FnMut(Reached),
@@ -69,24 +71,28 @@ impl Engine {
             company = Company::new(false) => company,
         };
         // 1. Which operation is it?
-        let key = self.identify(delivery);
-        let known = look.mode == Mode::Observe && key.is_ok();
+        let identity = identified.and_then(|identified| identified.as_ref().ok());
+        let known = look.mode == Mode::Observe && identity.is_some();
         // 2. Claim it, or learn that it is unclaimed.
-        let mut lease = match (look.mode, &key) {
-            (Mode::Observe, Ok(key)) => {
-                let request = self.request(key, delivery, look.token, false, None);
+        let mut lease = match (look.mode, identified) {
+            (Mode::Observe, Some(Ok(identity))) => {
+                let request = self.request(identity, look.token, false, None);
                 self.ask(request, Some(delivery.position()), look.counted).await
             }
-            (Mode::Observe, Err(no_id)) => {
+            (Mode::Observe, Some(Err(no_id))) => {
                 tracing::debug!(position = %delivery.position(), problem = %no_id, "no usable id; it runs");
                 self.saw(Seen::Rejected, look.counted);
+                None
+            }
+            (Mode::Observe, None) => {
+                self.saw(Seen::Unknown, look.counted);
                 None
             }
             _ => None,
         };
         reached(Reached::Claimed);
         let stand_in = || DedupKey::new(self.scope.clone(), stand_in(delivery.position()));
-        let unclaimed = self.unclaimed(key.unwrap_or_else(|_| stand_in()));
+        let unclaimed = self.unclaimed(identity.map_or_else(stand_in, |identity| identity.key.clone()));
         let mut conflicts = 0;
         loop {
             // 3. Run the handler. A lost lease cancels nothing.
@@ -141,7 +147,7 @@ impl Engine {
             Ended::Ignored => {
                 Disposition::Settle(if known { Settled::Ignored } else { Settled::Passed { result: None } })
             }
-            Ended::Failed { failing, asked } => {
+            Ended::Failed { failing, asked, .. } => {
                 if lease.is_some() {
                     self.count(match failing {
                         Failing::Retry { .. } => Seen::Failed,
@@ -198,7 +204,7 @@ impl Engine {
             return None;
         }
         let limit = ASK_MOST.min(self.longest_call());
-        let answer = timeout(&*self.clock, limit, self.store().claim(request)).await;
+        let answer = timeout(&*self.clock, limit, self.store.claim(request)).await;
         let (seen, lease) = match answer.unwrap_or_else(|| Err(no_answer(limit))) {
             Ok(ClaimAnswer::Acquired(claim)) => {
                 let stage = claim.stage.clone();
@@ -242,7 +248,7 @@ impl Engine {
             SettleRequest { claim: lease.claim.clone(), verb: Verb::Complete { result }, group: None }
         };
         let requests: Vec<_> = done.iter().map(complete).collect();
-        let answers = self.call_many(requests.len(), self.store().settle_many(requests)).await;
+        let answers = self.call_many(requests.len(), self.store.settle_many(requests)).await;
         for answer in answers {
             match answer {
                 Ok(SettleAnswer::Applied(_)) => continue,

@@ -132,7 +132,7 @@ impl fmt::Display for FailReason {
     }
 }
 
-fn cut(mut words: String) -> String {
+pub(crate) fn cut(mut words: String) -> String {
     if words.len() > MAX_REASON_LEN {
         let boundary = (0..=MAX_REASON_LEN).rev().find(|at| words.is_char_boundary(*at));
         words.truncate(boundary.unwrap_or_default());

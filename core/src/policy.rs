@@ -54,6 +54,8 @@ pub struct Policy {
     backoff: Backoff,
     max_wait: Duration,
     pipeline: usize,
+    only_process: bool,
+    fail_fast: Option<(u32, Duration)>,
 }
 
 impl Default for Policy {
@@ -72,6 +74,8 @@ impl Default for Policy {
             backoff,
             max_wait: Duration::from_secs(5),
             pipeline: 64,
+            only_process: false,
+            fail_fast: None,
         }
     }
 }
@@ -111,6 +115,18 @@ impl Policy {
     #[must_use]
     pub const fn pipeline(&self) -> usize {
         self.pipeline
+    }
+
+    /// After how many messages that are given up in a row an ordered lane waits how long at the most.
+    #[must_use]
+    pub const fn fail_fast(&self) -> Option<(u32, Duration)> {
+        self.fail_fast
+    }
+
+    /// Whether no other process uses the store.
+    #[must_use]
+    pub const fn only_process(&self) -> bool {
+        self.only_process
     }
 
     /// The longest result that is kept, in bytes.
@@ -180,6 +196,24 @@ impl PolicyBuilder {
         self
     }
 
+    /// Once `after` messages in a row (from 1) have used up their attempts in an ordered lane, its back-offs last at most
+    /// `wait`, until a handler is done again. A wait that a handler asks for stays.
+    ///
+    /// Off by default. It gets a bad batch out of the way; but an outage behind the handlers that outlasts `after`
+    /// messages then sends the backlog to the dead letters.
+    pub const fn fail_fast(mut self, after: u32, wait: Duration) -> Self {
+        self.0.fail_fast = Some((after, wait));
+        self
+    }
+
+    /// Says that no other process uses the store, though many could. A handler whose lease ends while the store is away
+    /// is then not cancelled: nobody else can run its message. Default `false`. With a store that only one process can
+    /// open it is always so.
+    pub const fn only_process(mut self, only_process: bool) -> Self {
+        self.0.only_process = only_process;
+        self
+    }
+
     /// The longest result that is kept for repeats, in bytes; a longer one is stored as "done, result not
     /// kept". Default 8 KiB; must not be above what the store takes.
     pub const fn max_result(mut self, bytes: usize) -> Self {
@@ -203,6 +237,9 @@ impl PolicyBuilder {
         within("backoff.max", &backoff.max, backoff.initial..=24 * HOUR)?;
         within("max_wait", max_wait, Duration::ZERO..=Duration::from_secs(300))?;
         within("pipeline", pipeline, 1..=4096)?;
+        if let Some((after, _)) = &self.0.fail_fast {
+            within("fail_fast", after, 1..=u32::MAX)?;
+        }
         let mut policy = self.0;
         policy.rules.max_delay = backoff.max.max(max_delay_of_handlers());
         Ok(policy)
@@ -236,6 +273,7 @@ mod tests {
         assert_eq!(field(Policy::builder().max_crashes(0)), "max_crashes");
         assert_eq!(field(Policy::builder().max_run(Duration::ZERO)), "max_run");
         assert_eq!(field(Policy::builder().pipeline(0)), "pipeline");
+        assert_eq!(field(Policy::builder().fail_fast(0, SECOND)), "fail_fast");
         let backoff = |factor| Backoff { factor, ..Backoff::default() };
         assert_eq!(field(Policy::builder().backoff(backoff(f64::NAN))), "backoff.factor");
         assert_eq!(field(Policy::builder().backoff(backoff(0.5))), "backoff.factor");

@@ -25,7 +25,7 @@ use crate::mode::Mode;
 use crate::observe::Seen;
 use crate::outcome::{FailReason, StoredResult};
 use crate::settle::Unsettled;
-use crate::store::{DedupStore, DedupStoreExt};
+use crate::store::DedupStore;
 
 /// What came of a [`run`](Idempotent::run).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -149,7 +149,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     /// # Errors
     /// When the store failed.
     pub async fn has_answer(&self, key: &DedupKey) -> Result<bool, StoreError> {
-        let record = self.engine.call(self.engine.store().get(key)).await;
+        let record = self.engine.call(self.engine.store.get(key)).await;
         let record = record.map_err(|error| self.engine.note_store_error(error))?;
         Ok(record.is_some_and(|record| !matches!(record.phase, Phase::Released { .. })))
     }
@@ -189,7 +189,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         let clock = &self.engine.clock;
         // With jitter: who waits together must not come back together.
         let soon = ASK_AGAIN.mul_f64(rand::rng().random_range(0.5..1.0));
-        match self.engine.leases.let_go(key) {
+        match self.engine.store.released(key) {
             Some(let_go) => tokio::select! {
                 () = let_go.cancelled() => {}
                 () = clock.sleep(most) => {}
@@ -299,8 +299,7 @@ impl Engine {
             Box::pin(self.give_back(vec![&lease])).await;
             return Err(why_not);
         }
-        let lost = lease.lost.clone();
-        match self.complete(&lease, result.clone(), lost.cancelled(), &mut |_| ()).await {
+        match self.complete(&lease, result.clone(), lease.waited_for(), &mut |_| ()).await {
             Ok(()) => Ok(Answer::Ran(value)),
             Err(Unsettled::OutcomeUnknown(None)) => {
                 self.store_late(lease, result);
@@ -336,13 +335,13 @@ impl Engine {
         });
     }
 
-    /// A claim whose answer was lost is asked for once more, under its token: who calls again has another token,
-    /// and would wait for this claim's lease to end.
+    /// A claim whose answer was lost is asked for once more: the caller's next try may reach another process, and
+    /// would wait there for this claim's lease to end.
     async fn claim_to_run(&self, request: ClaimRequest) -> Result<ClaimAnswer, StoreError> {
-        match self.call(self.store().claim(request.clone())).await {
+        match self.call(self.store.claim(request.clone())).await {
             Err(error) if error.kind() == StoreErrorKind::Unavailable => {
                 self.note_store_error(error);
-                self.call(self.store().claim(request)).await
+                self.call(self.store.claim(request)).await
             }
             answer => answer,
         }

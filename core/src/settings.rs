@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
+use crate::aside::LastErrors;
 use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
 use crate::delivery::Delivery;
@@ -11,7 +12,7 @@ use crate::engine::Engine;
 use crate::error::InvalidSetting;
 use crate::fingerprint::FingerprintPolicy;
 use crate::id::Scope;
-use crate::identify::Identify;
+use crate::identify::{Identifier, Identify};
 use crate::lease::Leases;
 use crate::mode::{Mode, ModeSwitch};
 use crate::observe::Observer;
@@ -19,6 +20,7 @@ use crate::policy::Policy;
 use crate::run::LATE_MOST;
 use crate::span::Spans;
 use crate::store::DedupStore;
+use crate::store::local::User;
 
 /// What an idempotent handler is told besides its store and its work.
 #[derive(Clone, Debug)]
@@ -147,6 +149,7 @@ impl Settings {
         }
         let scope_label: Arc<str> = scope.to_string().into();
         let (clock, lease) = (Arc::clone(&self.clock), self.policy.rules().lease);
+        let store = User::new(store, self.policy.only_process(), Arc::clone(&clock), self.mode.clone());
         let leases = Leases::new(Arc::clone(&store), clock, lease, Arc::clone(&scope_label));
         Ok(Engine {
             store,
@@ -154,10 +157,10 @@ impl Settings {
             policy: self.policy,
             leases,
             scope_label,
+            identifier: Identifier::new(scope.clone(), self.identify, self.fingerprint),
             scope,
-            identify: self.identify,
-            fingerprint: self.fingerprint,
             dead_letters: self.dead_letters,
+            last_errors: LastErrors::default(),
             retry_rejected: self.retry_rejected,
             spans: self.spans,
             observer: Observer::default(),

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::claim::Refusal;
 use crate::dead_letter::{DeadLetterError, DeadLetterReason};
 use crate::error::StoreError;
-use crate::identify::NoId;
+use crate::identify::{NoId, NotNow};
 use crate::outcome::{Failed, Outcome};
 
 /// What became of one delivery.
@@ -115,6 +115,9 @@ pub enum Unsettled {
     /// It has no message id, and the policy is to stop.
     #[error("{0}")]
     NoId(#[source] NoId),
+    /// Its message id is [looked up](crate::IdSource::lookup), and there is no answer now. Nothing was claimed.
+    #[error("the look-up of the message id has no answer now: {0}")]
+    NoIdNow(NotNow),
 }
 
 impl Unsettled {

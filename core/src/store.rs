@@ -10,6 +10,7 @@ mod counts;
 pub mod embedded;
 #[cfg(feature = "fjall")]
 pub mod fjall;
+pub(crate) mod local;
 pub mod memory;
 #[cfg(feature = "sled")]
 pub mod sled;
@@ -32,6 +33,7 @@ use crate::error::StoreError;
 use crate::id::DedupKey;
 
 pub use batch::Groups;
+pub use local::LocalState;
 pub use time::{StoreTime, TimeMark};
 
 /// What a store is and can hold. Layers check their own bounds against it when they are built.
@@ -129,7 +131,8 @@ pub struct Purged {
 /// - At a bound the store MUST refuse new keys with [`Full`](crate::StoreErrorKind::Full), naming the bound,
 ///   MUST go on serving the keys that it has, and MUST NOT evict a record that has not expired
 ///   \[`full_refuses_only_new_keys`\]; a full scope MUST refuse only its own new keys
-///   \[`full_scope_refuses_only_its_own`\].
+///   \[`full_scope_refuses_only_its_own`\], and none while records of its own have expired
+///   \[`full_scope_purges_its_own_expired`\].
 /// - No scope MUST ever see a record of another \[`scopes_are_apart`\].
 ///
 /// # Cancel safety
@@ -144,6 +147,15 @@ pub struct Purged {
 pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
     /// What this store is and can hold.
     fn capabilities(&self) -> Capabilities;
+
+    /// What all users of this store in this process have in common. A store keeps one for all clones of its handle; a
+    /// wrapper gives out that of the store below it.
+    ///
+    /// Without one, each handler, worker and layer is on its own: after an outage that was longer than the lease, one can
+    /// run what another has done and not stored yet.
+    fn local_state(&self) -> Option<&LocalState> {
+        None
+    }
 
     /// Claims keys: the atomic right to run their handlers.
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>>;
@@ -277,6 +289,10 @@ type Answers<'a, T> = Pin<Box<dyn Future<Output = Vec<Result<T, StoreError>>> + 
 impl<S: DedupStore + ?Sized> DedupStore for Arc<S> {
     fn capabilities(&self) -> Capabilities {
         (**self).capabilities()
+    }
+
+    fn local_state(&self) -> Option<&LocalState> {
+        (**self).local_state()
     }
 
     // These two as the macro would write them, but for its second box around the store's own future.

@@ -55,20 +55,28 @@ impl Engine {
                     Err(Unsettled::OutcomeUnknown(Some(error)))
                         if in_tx && error.kind() == StoreErrorKind::Misuse =>
                     {
-                        let failed = self.retry(&lease.claim, None);
+                        let (key, attempt, position) =
+                            (&lease.claim.key, lease.claim.attempt(), delivery.position());
+                        tracing::warn!(%key, %position, attempt, %error, "the handler's transaction was refused");
+                        let failed = self.retry(&lease.claim, None, Some(error.to_string()));
                         return Box::pin(self.store_outcome(lease, failed, delivery, stop, held_up)).await;
                     }
                     Err(unsettled) => self.leave(&lease, unsettled).await,
                 }
             }
-            Ended::Failed { failing, .. } => match Box::pin(self.settle(&lease, Verb::Fail(failing))).await {
-                Ok(Standing::Owed(reason)) => self.publish(lease, delivery, reason, true).await,
-                Ok(Standing::Released { retry_after, .. }) => {
-                    Disposition::Later { why: Later::Failed, retry_after }
+            Ended::Failed { failing, error, .. } => {
+                match Box::pin(self.settle(&lease, Verb::Fail(failing))).await {
+                    Ok(Standing::Owed(reason)) => {
+                        self.last_errors.note(&lease.claim, error);
+                        self.publish(lease, delivery, reason, true).await
+                    }
+                    Ok(Standing::Released { retry_after, .. }) => {
+                        Disposition::Later { why: Later::Failed, retry_after }
+                    }
+                    Ok(_) => Disposition::Later { why: Later::Failed, retry_after: Duration::ZERO },
+                    Err(unsettled) => self.leave(&lease, unsettled).await,
                 }
-                Ok(_) => Disposition::Later { why: Later::Failed, retry_after: Duration::ZERO },
-                Err(unsettled) => self.leave(&lease, unsettled).await,
-            },
+            }
             Ended::Ignored => {
                 match Box::pin(self.settle(&lease, Verb::Release { delay: Duration::ZERO })).await {
                     Ok(_) => Disposition::Settle(Settled::Ignored),
@@ -131,7 +139,7 @@ impl Engine {
                 Ok(false)
             }
             // Committed or not? The record says: a re-read that shows this very outcome settles.
-            Err(error) => match self.call(self.store().get(&lease.claim.key)).await {
+            Err(error) => match self.call(self.store.get(&lease.claim.key)).await {
                 Ok(Some(record))
                     if record.ended.is_some_and(|ended| {
                         ended.token == lease.claim.token && ended.by == EndedBy::Complete
@@ -155,9 +163,9 @@ impl Engine {
         result
     }
 
-    /// Sends a settle until it is answered or the lease is lost.
+    /// Sends a settle until it is answered, or the caller has waited long enough.
     pub(crate) async fn settle(&self, lease: &Lease, verb: Verb) -> Result<Standing, Unsettled> {
-        self.settle_until(lease, verb, lease.lost.cancelled(), &mut |_| ()).await
+        self.settle_until(lease, verb, lease.waited_for(), &mut |_| ()).await
     }
 
     async fn settle_until(
@@ -172,7 +180,7 @@ impl Engine {
         loop {
             let answer = tokio::select! {
                 biased;
-                answer = self.call(self.store().settle(&lease.claim, verb.clone())) => answer,
+                answer = self.call(self.store.settle(&lease.claim, verb.clone())) => answer,
                 () = &mut give_up => return Err(Unsettled::LeaseLost),
             };
             match answer {
@@ -199,7 +207,7 @@ impl Engine {
 
     /// Whether an outcome waits no longer for its store: nobody asks for it outside of [`Mode::Enforce`].
     pub(crate) fn lets_go(&self, lease: &Lease) -> bool {
-        lease.lost.is_cancelled() && self.mode.get() != Mode::Enforce
+        lease.has_lapsed() && self.mode.get() != Mode::Enforce
     }
 
     /// Gives claims back that were stopped through no fault of their messages: uncharged, and once. Should
@@ -211,7 +219,7 @@ impl Engine {
         let verb = Verb::Release { delay: Duration::ZERO };
         let release =
             |lease: &&Lease| SettleRequest { claim: lease.claim.clone(), verb: verb.clone(), group: None };
-        let release = self.store().settle_many(leases.iter().map(release).collect());
+        let release = self.store.settle_many(leases.iter().map(release).collect());
         let answers = timeout(&*self.clock, GIVE_BACK_MOST, release).await;
         let mut answers = answers.into_iter().flatten();
         for lease in leases {

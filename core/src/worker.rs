@@ -141,14 +141,9 @@ impl Shared {
         if !self.troubled.load(Ordering::Relaxed) {
             return;
         }
-        let (by_store, by_dead_letters) = self.budget.held_up();
-        if !by_store {
-            self.health.clear(wait::STORE);
-        }
-        if !by_dead_letters {
-            self.health.clear(wait::DEAD_LETTERS);
-        }
-        if !by_store && !by_dead_letters {
+        let troubles = self.budget.held_up();
+        troubles.iter().filter(|(_, holds)| !holds).for_each(|(name, _)| self.health.clear(name));
+        if troubles.iter().all(|(_, holds)| !holds) {
             self.troubled.store(false, Ordering::Relaxed);
         }
     }
@@ -264,9 +259,11 @@ impl Worker {
                     match next(shared, &mut source).now_or_never() {
                         Some(Some(incoming)) => self.dispatch(incoming, &queues, &together, &mut tasks),
                         Some(None) => break 'intake None,
-                        None => break,
+                        None => continue 'intake,
                     }
                 }
+                // A source that is always ready must leave its thread to the store's upkeep too.
+                tokio::task::yield_now().await;
             }
         };
         let panicked = match panicked {

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use einmal::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Verb,
 };
+use einmal::store::LocalState;
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind};
 
 pub use plan::{Fault, Faults, Method};
@@ -122,6 +123,10 @@ fn injected(method: Method, fault: Fault) -> StoreError {
 impl<S: DedupStore> DedupStore for FaultyStore<S> {
     fn capabilities(&self) -> Capabilities {
         self.inner.capabilities()
+    }
+
+    fn local_state(&self) -> Option<&LocalState> {
+        self.inner.local_state()
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {

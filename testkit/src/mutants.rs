@@ -5,6 +5,7 @@ mod breach;
 mod disk;
 mod gate;
 mod harness;
+mod platter;
 
 pub use breach::Breach;
 pub use disk::Disk;

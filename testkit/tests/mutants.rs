@@ -67,7 +67,7 @@ mutants! {
         group_is_durable_as_a_prefix,
     ];
     never_expires: NeverExpires fails exactly [
-        scenario_29_every_record_ends, expired_history_is_forgotten, expired_is_absent_at_once, fence_grows_after_expiry,
+        full_scope_purges_its_own_expired, scenario_29_every_record_ends, expired_history_is_forgotten, expired_is_absent_at_once, fence_grows_after_expiry,
         purge_is_bounded, restart_keeps_outcomes_until_they_end, retention_counts_from_the_settle,
         room_comes_back, unfinished_records_end_after_their_last_touch,
     ];
@@ -172,7 +172,7 @@ mutants! {
     ];
     lets_a_scope_shut_out_all: LetsAScopeShutOutAll fails exactly [full_scope_refuses_only_its_own];
     mixes_scopes: MixesScopes fails exactly [
-        full_scope_refuses_only_its_own, no_two_keys_are_one, scopes_are_apart,
+        full_scope_purges_its_own_expired, full_scope_refuses_only_its_own, no_two_keys_are_one, scopes_are_apart,
     ];
     cuts_long_ids: CutsLongIds fails exactly [full_lengths_are_accepted_together];
     renews_nothing: RenewsNothing fails exactly [

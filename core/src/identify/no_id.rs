@@ -1,5 +1,6 @@
 //! Why a message has no usable id.
 
+use super::NotNow;
 use crate::id::{InvalidId, MAX_LEN};
 
 /// Why a message has no usable id. It never repeats the id.
@@ -38,6 +39,9 @@ pub enum NoId {
         /// The place.
         place: String,
     },
+    /// A look-up has not answered, and was not waited for. A worker waits: there this is no reason.
+    #[error("the look-up of the message id has no answer now: {0}")]
+    NotNow(NotNow),
 }
 
 /// What is wrong with the id in a place.

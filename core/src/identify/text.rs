@@ -30,8 +30,7 @@ pub(super) fn mass_transit(delivery: &Delivery) -> Result<Option<MessageId>, Fla
     if let Some(id) = one(delivery, "MessageId", unquoted)? {
         return Ok(Some(id));
     }
-    let mut types = delivery.header("content-type").flatten();
-    if !types.any(|value| media_type(value).eq_ignore_ascii_case(ENVELOPE)) {
+    if !is_envelope(delivery) {
         return Ok(None);
     }
     let payload = delivery.payload().ok_or(Flaw::Malformed("the envelope is missing"))?;
@@ -41,7 +40,11 @@ pub(super) fn mass_transit(delivery: &Delivery) -> Result<Option<MessageId>, Fla
     Ok(Some(MessageId::new(id)?))
 }
 
-const ENVELOPE: &[u8] = b"application/vnd.masstransit+json";
+/// Whether the payload is an envelope of MassTransit.
+pub(super) fn is_envelope(delivery: &Delivery) -> bool {
+    let mut types = delivery.header("content-type").flatten();
+    types.any(|value| media_type(value).eq_ignore_ascii_case(b"application/vnd.masstransit+json"))
+}
 
 /// The one id in the headers of this name. A header without a value is none.
 fn one<'a>(

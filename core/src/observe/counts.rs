@@ -27,7 +27,8 @@ pub struct Observed {
     pub would_dead_letter: u64,
     /// Would have been rejected: no usable id.
     pub would_reject: u64,
-    /// Not known: the store failed, or was left alone for a while because it had failed.
+    /// Not known: the store failed, or was left alone for a while because it had failed; or the look-up of the message's
+    /// id had no answer.
     pub unknown: u64,
     /// A claimed run that failed, which would have been charged and delayed.
     pub would_fail: u64,

@@ -6,6 +6,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::id::Scope;
 
+/// How many expired records a claim that meets a bound takes away before it is refused, step by step until there is room
+/// or nothing more has expired: a few make room in a full store, and those of a full scope can stand behind all others.
+pub(crate) fn make_room() -> impl Iterator<Item = usize> + Send {
+    std::iter::successors(Some(64), |step| Some((step * 8).min(4096))).take(256)
+}
+
 /// How many keys a store has, against its bounds.
 #[derive(Debug)]
 pub(crate) struct Counts {

@@ -42,7 +42,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 
 use self::handle::Handle;
 use self::writer::{Job, QUEUE, Writer};
-use super::{Capabilities, DedupStore, Groups, Purged, Stats};
+use super::{Capabilities, DedupStore, Groups, LocalState, Purged, Stats};
 use crate::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
@@ -125,7 +125,7 @@ impl<E: Engine> EmbeddedStore<E> {
         let (jobs, queue) = mpsc::channel(QUEUE);
         let thread = thread("einmal-writer", move || writer.run(queue))?;
         let thread = Mutex::new(Some(thread));
-        let handle = Handle { shared, jobs, thread, purging: Mutex::default() };
+        let handle = Handle { shared, jobs, thread, purging: Mutex::default(), local: LocalState::default() };
         Ok(Self { handle: Arc::new(handle), engine: PhantomData })
     }
 
@@ -180,6 +180,10 @@ fn panicked<E: Engine>(path: &std::path::Path) -> StoreError {
 impl<E: Engine> DedupStore for EmbeddedStore<E> {
     fn capabilities(&self) -> Capabilities {
         Capabilities::new(E::NAME, self.handle.shared.base.max_value).durable(true).transactional(true)
+    }
+
+    fn local_state(&self) -> Option<&LocalState> {
+        Some(&self.handle.local)
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {

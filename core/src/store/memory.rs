@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::counts::Counts;
+use super::counts::{Counts, make_room};
 use super::time::StoreTime;
-use super::{Capabilities, DedupStore, Groups, Purged, Stats};
+use super::{Capabilities, DedupStore, Groups, LocalState, Purged, Stats};
 use crate::claim::{
     ClaimAnswer, ClaimRequest, Fence, ForceAnswer, ForgetAnswer, Phase, Record, Refusal, SettleAnswer,
     SettleRequest, state,
@@ -45,6 +45,7 @@ pub struct MemoryStore {
     keys: Arc<Keys>,
     time: StoreTime,
     config: MemoryConfig,
+    local: LocalState,
 }
 
 /// In parts, so that calls at once are seldom in each other's way.
@@ -113,17 +114,22 @@ impl MemoryStore {
     pub fn new(config: MemoryConfig, clock: Arc<dyn Clock>) -> Self {
         let counts = Counts::new(config.max_keys, config.max_keys_per_scope, HashMap::new());
         let keys = Keys { parts: Default::default(), counts, last_fence: AtomicU64::new(0) };
-        Self { keys: Arc::new(keys), time: StoreTime::begin(clock), config }
+        Self { keys: Arc::new(keys), time: StoreTime::begin(clock), config, local: LocalState::default() }
     }
 
     fn claim_one(&self, request: &ClaimRequest, now: Timestamp) -> Result<ClaimAnswer, StoreError> {
-        match self.keys.claim(request, now) {
-            Err(error) if error.kind() == StoreErrorKind::Full => {
-                self.keys.purge(now, MAKE_ROOM);
-                self.keys.claim(request, now)
+        let mut answer = self.keys.claim(request, now);
+        for step in make_room() {
+            if !answer.as_ref().is_err_and(|error| error.kind() == StoreErrorKind::Full) {
+                break;
             }
-            answer => answer,
+            let more = self.keys.purge(now, step).more;
+            answer = self.keys.claim(request, now);
+            if !more {
+                break;
+            }
         }
+        answer
     }
 }
 
@@ -246,8 +252,6 @@ const fn is_claimed(record: &Record) -> bool {
     matches!(record.phase, Phase::InProgress { .. })
 }
 
-/// How many expired records a claim that meets a full store takes away before it is refused.
-const MAKE_ROOM: usize = 64;
 /// How many keys a purge of a part looks at in vain, at least.
 const PASSED: usize = 16;
 
@@ -255,6 +259,10 @@ const PASSED: usize = 16;
 impl DedupStore for MemoryStore {
     fn capabilities(&self) -> Capabilities {
         Capabilities::new("memory", self.config.max_value)
+    }
+
+    fn local_state(&self) -> Option<&LocalState> {
+        Some(&self.local)
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {

@@ -3,6 +3,7 @@
 //! The rule that shapes it: sled's `insert` is not durable, and its `flush` is not a sync.
 
 mod disk;
+mod flipped;
 mod open;
 #[cfg(test)]
 mod tests;
@@ -22,7 +23,8 @@ pub use super::embedded::{Durability, WritePoint};
 ///
 /// Two things that [opening](EmbeddedStore::open) can do to the files are sled's: when it can't read its log
 /// to the end it cuts off what comes after, so copy the directory before you try to save it; and a snapshot
-/// that it has not finished is renamed to `einmal.aside.*`.
+/// that it has not finished is renamed to `einmal.aside.*`. A log in which single bytes are damaged is left as it is, and
+/// [`export`](EmbeddedStore::export) mends it.
 pub type SledStore = EmbeddedStore<Sled>;
 
 /// The settings of a [`SledStore`].
@@ -49,6 +51,10 @@ impl Sealed for Sled {
 
     fn is_there(path: &Path) -> bool {
         path.join("db").is_file() && path.join("conf").is_file()
+    }
+
+    fn mend(path: &Path) -> std::io::Result<u64> {
+        open::mend(path)
     }
 
     fn open(base: &Base) -> Result<Arc<dyn Database>, StoreError> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::Limits;
+use super::health::{DEAD_LETTERS, FAILURES, LOOK_UPS, STORE};
 use crate::delivery::Position;
 
 /// What is in flight. Intake asks for room before it takes the next delivery.
@@ -26,6 +27,8 @@ struct Used {
     waiting: usize,
     held_up_by_store: usize,
     held_up_by_dead_letters: usize,
+    held_up_by_look_ups: usize,
+    held_up_by_failures: usize,
 }
 
 /// A delivery's place. Dropped, it is free.
@@ -122,10 +125,25 @@ impl Budget {
         self.hold(|used| &mut used.held_up_by_dead_letters)
     }
 
-    /// Whether a delivery is held up by the store, and whether one is by the dead letters.
-    pub(crate) fn held_up(&self) -> (bool, bool) {
+    /// A delivery waits for the look-up of its id.
+    pub(crate) fn held_up_by_look_ups(self: &Arc<Self>) -> Hold {
+        self.hold(|used| &mut used.held_up_by_look_ups)
+    }
+
+    /// A lane waits for one failing message after the other.
+    pub(crate) fn held_up_by_failures(self: &Arc<Self>) -> Hold {
+        self.hold(|used| &mut used.held_up_by_failures)
+    }
+
+    /// Each trouble by its name in the health, and whether it holds up a delivery.
+    pub(crate) fn held_up(&self) -> [(&'static str, bool); 4] {
         let used = self.lock();
-        (used.held_up_by_store > 0, used.held_up_by_dead_letters > 0)
+        [
+            (STORE, used.held_up_by_store > 0),
+            (DEAD_LETTERS, used.held_up_by_dead_letters > 0),
+            (LOOK_UPS, used.held_up_by_look_ups > 0),
+            (FAILURES, used.held_up_by_failures > 0),
+        ]
     }
 
     /// The delivery that has been in flight for longest, and since when.

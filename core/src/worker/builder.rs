@@ -1,5 +1,7 @@
 //! What every adapter's worker is built of: an adapter adds its broker.
 
+use std::any::type_name;
+
 use crate::attempt::Run;
 use crate::delivery::Delivery;
 use crate::error::InvalidSetting;
@@ -27,6 +29,11 @@ pub trait Adapter: Sized {
 
     /// Who must not repeat the work unless another scope is set: the consumer group, or the queue.
     fn scope(&self) -> &str;
+
+    /// Whether its messages can come from more than one topic or queue.
+    fn reads_several(&self) -> bool {
+        false
+    }
 
     /// Checks what was chosen against its own settings, adds where dead letters go, and joins the consumer to the
     /// worker that `worker` makes of these settings.
@@ -151,6 +158,7 @@ impl<A: Adapter> WorkerBuilder<A> {
         idempotent: impl FnOnce(Settings) -> Result<Idempotent<S, H>, InvalidSetting>,
     ) -> Result<A::Worker, A::Error> {
         let Self { adapter, scope, mut chosen } = self;
+        let (is_named, reads_several) = (scope.is_none(), adapter.reads_several());
         let scope = match scope {
             Some(scope) => scope,
             None => Scope::new(adapter.scope()).map_err(|error| {
@@ -168,6 +176,22 @@ impl<A: Adapter> WorkerBuilder<A> {
                 tracing::warn!(
                     "the store is this process's alone, and does not follow a message that is delivered to another \
                      one: there it can run once more. Run one worker process, or take a shared store"
+                );
+            }
+            let engine = &idempotent.engine;
+            let (scope, identify) = (&engine.scope, &engine.identifier.identify);
+            if reads_several && identify.mixes_topics() {
+                tracing::warn!(
+                    %scope,
+                    "several topics are read, and ids are taken from payloads or record keys: where each topic counts \
+                     its own, order 1 is taken for a repeat of customer 1. `Identify::per_topic` keeps them apart"
+                );
+            }
+            if is_named && !identify.is_per_topic() && engine.store.shares_name(scope, type_name::<A>()) {
+                tracing::warn!(
+                    %scope,
+                    "a queue and a group of this name use one store: a message of the one is taken for a repeat of the \
+                     other's with the same id. Set a `scope`, or `Identify::per_topic`"
                 );
             }
             Worker::new(&idempotent, config)

@@ -9,15 +9,19 @@ use super::source::{Ack, Assignment, Incoming};
 use super::tally::Final;
 use crate::claim::Token;
 use crate::delivery::Delivery;
+use crate::id::DedupKey;
+use crate::identify::{Identified, Identity};
 use crate::names;
 use crate::quiet::caught_at;
-use crate::settle::Settled;
+use crate::settle::{Later, Settled, Unsettled};
 use crate::stop::Stop;
 
 /// A delivery, the right to settle it, and its place in the budget. Dropped without an answer it counts as
 /// unsettled.
 pub(crate) struct Item<A: Ack> {
     pub(crate) delivery: Delivery,
+    /// What it is, once that [is found](Item::identify).
+    pub(crate) identified: Option<Identified>,
     /// Names its next claim. Kept as long as the store answers claims with errors, so that a claim whose
     /// answer was lost is found again; a new one as soon as there was an answer.
     pub(crate) token: Token,
@@ -39,6 +43,7 @@ impl<A: Ack> Item<A> {
         let (token, shared) = (Token::random(), Arc::clone(shared));
         Self {
             delivery,
+            identified: None,
             token,
             counted: false,
             assignment,
@@ -49,9 +54,21 @@ impl<A: Ack> Item<A> {
         }
     }
 
-    /// Its key as logs show it; `None` when it has none.
-    pub(crate) fn key(&self) -> Option<String> {
-        self.shared.engine.identify(&self.delivery).ok().map(|key| key.to_string())
+    /// Finds out what it is, unless that is known.
+    pub(crate) async fn identify(&mut self) -> Result<(), Unsettled> {
+        if self.identified.is_none() {
+            self.identified = Some(self.shared.engine.identify(&self.delivery, self.no_start()).await?);
+        }
+        Ok(())
+    }
+
+    /// `None` when it has none, or none is known yet.
+    pub(crate) fn identity(&self) -> Option<&Identity> {
+        self.identified.as_ref()?.as_ref().ok()
+    }
+
+    pub(crate) fn key(&self) -> Option<&DedupKey> {
+        self.identity().map(|identity| &identity.key)
     }
 
     /// Asked for when nothing more should be started for this delivery.
@@ -85,14 +102,21 @@ impl<A: Ack> Item<A> {
     }
 
     /// Gives it back to its broker, if that takes it, to come again after about `delay`. Whether it is gone.
-    pub(crate) async fn return_later(&mut self, why: Final, delay: Duration) -> bool {
+    pub(crate) async fn return_later(&mut self, why: Later, delay: Duration) -> bool {
         let Some(ack) = self.ack.as_mut().filter(|_| !self.assignment.closing.is_cancelled()) else {
             return false;
         };
-        let returned = ack.return_later(delay).await;
+        let returned = match why {
+            Later::Failed => ack.return_failed(delay).await,
+            _ => ack.return_later(delay).await,
+        };
         if returned {
             self.ack = None;
-            self.shared.tally.answered(why);
+            self.shared.tally.answered(if why == Later::InProgress {
+                Final::InProgress
+            } else {
+                Final::NotYet
+            });
         }
         returned
     }

@@ -5,11 +5,16 @@
 //! few behind slow ones. It runs one handler after the other; an outcome may be on its way to the disk while
 //! the next handler runs.
 
+mod claims;
+mod streak;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use tokio::sync::OwnedSemaphorePermit;
 
+use self::claims::Next;
+use self::streak::Streak;
 use super::Shared;
 use super::item::Item;
 use super::pace::Pace;
@@ -18,10 +23,9 @@ use super::recorder::Recorder;
 use super::source::Ack;
 use super::wait::{Again, Patience};
 use crate::attempt::{Company, Effect, Ended, Start};
-use crate::claim::{ClaimAnswer, Stage, Token};
+use crate::claim::{Failing, Stage, Token};
 use crate::delivery::Delivery;
 use crate::engine::Stored;
-use crate::error::StoreError;
 use crate::lease::Lease;
 use crate::mode::Mode;
 use crate::observe::Look;
@@ -36,6 +40,7 @@ pub(crate) struct Lane<A: Ack> {
     pipeline: Pipeline<A>,
     recorder: Recorder,
     patience: Patience,
+    streak: Streak,
 }
 
 /// Why a run of messages ended before its last.
@@ -52,18 +57,20 @@ impl From<Broken> for Stopped {
     }
 }
 
-/// What the claim of an item came to.
-enum Next {
-    Held { lease: Lease, start: Start },
-    Answer(Result<ClaimAnswer, StoreError>),
-}
-
 impl<A: Ack> Lane<A> {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
         let pipeline = Pipeline::new(Arc::clone(&shared));
         let recorder = Recorder::new(Arc::clone(&shared.engine));
         let (window, pace) = (VecDeque::new(), Pace::new(shared.engine.policy.pipeline()));
-        Self { shared, window, pace, pipeline, recorder, patience: Patience::default() }
+        Self {
+            shared,
+            window,
+            pace,
+            pipeline,
+            recorder,
+            patience: Patience::default(),
+            streak: Streak::default(),
+        }
     }
 
     /// How many more items the lane can look at.
@@ -96,13 +103,7 @@ impl<A: Ack> Lane<A> {
     pub(crate) async fn advance(&mut self) {
         // A span that is closing starts nothing more; the broker delivers these to whoever has it next.
         self.window.retain(|item| !item.is_closing());
-        let slot = match self.slot().await {
-            Ok(Some(slot)) => slot,
-            Ok(None) => return,
-            Err(broken) => return self.restart(broken).await,
-        };
-        let (_slot, company) = slot;
-        match self.run(company).await {
+        match self.run().await {
             Ok(()) => {}
             Err(Stopped::Broken(broken)) => self.restart(broken).await,
             Err(Stopped::Wait(disposition)) => self.wait(disposition).await,
@@ -111,7 +112,7 @@ impl<A: Ack> Lane<A> {
 
     /// A slot to run in; claims nothing before it has one, and stores meanwhile what is done. `None` when it
     /// is not wanted any more.
-    async fn slot(&mut self) -> Result<Option<(OwnedSemaphorePermit, Company)>, Broken> {
+    async fn slot(&mut self) -> Result<Option<(OwnedSemaphorePermit, Company)>, Stopped> {
         let Some(head) = self.window.front() else { return Ok(None) };
         if head.is_closing() {
             return Ok(None);
@@ -126,12 +127,14 @@ impl<A: Ack> Lane<A> {
             biased;
             slot = slot => Ok(slot),
             () = no_start.asked() => Ok(None),
-            broken = self.pipeline.broken() => Err(broken),
+            broken = self.pipeline.broken() => Err(broken.into()),
             never = self.recorder.go_on() => never,
         }
     }
 
-    async fn run(&mut self, company: Company) -> Result<(), Stopped> {
+    async fn run(&mut self) -> Result<(), Stopped> {
+        self.identify().await?;
+        let Some((_slot, company)) = self.slot().await? else { return Ok(()) };
         match self.shared.engine.mode.get() {
             Mode::Enforce => self.recorder.drain().await,
             mode => {
@@ -174,51 +177,14 @@ impl<A: Ack> Lane<A> {
         Ok(())
     }
 
-    /// Claims from the window's head up to the first message without an id.
-    async fn claim_run(&mut self, company: Company) -> VecDeque<Next> {
-        let engine = Arc::clone(&self.shared.engine);
-        let mut requests = Vec::new();
-        for item in self.window.iter().take(self.pace.now()) {
-            let Ok(key) = engine.identify(&item.delivery) else { break };
-            // Only the first is sure to start at once.
-            let started = requests.is_empty() && !self.pipeline.is_full();
-            requests.push(engine.request(&key, &item.delivery, item.token, started, Some(0)));
-        }
-        if requests.is_empty() {
-            return VecDeque::new();
-        }
-        let sent_at = engine.clock.monotonic();
-        let answers = engine.call_many(requests.len(), engine.store().claim_many(requests)).await;
-        let behind = |answer: &Result<_, _>| matches!(answer, Ok(ClaimAnswer::Behind));
-        let mut first = Some(company).filter(|_| !self.pipeline.is_full());
-        let mut nexts = VecDeque::new();
-        for (item, answer) in self.window.iter_mut().zip(answers.into_iter().take_while(|a| !behind(a))) {
-            if answer.is_ok() {
-                // A late call of this claim must not meet the next one under its token.
-                item.token = Token::random();
-            }
-            if matches!(answer, Ok(ClaimAnswer::Acquired(_))) {
-                self.patience.answered(&self.shared);
-            }
-            let start = first.take().map_or(Start::NotYet, Start::WithClaim);
-            nexts.push_back(match answer {
-                Ok(ClaimAnswer::Acquired(claim)) => {
-                    Next::Held { lease: engine.hold(claim, sent_at, &item.delivery), start }
-                }
-                other => Next::Answer(other),
-            });
-        }
-        nexts
-    }
-
     fn head(&self) -> Option<Delivery> {
         self.window.front().map(|item| item.delivery.clone())
     }
 
     async fn without_id(&mut self) -> Result<(), Stopped> {
-        let Some(delivery) = self.head() else { return Ok(()) };
-        let Err(no_id) = self.shared.engine.identify(&delivery) else { return Ok(()) };
-        let disposition = self.shared.engine.without_id(&delivery, no_id).await;
+        let Some(head) = self.window.front() else { return Ok(()) };
+        let Some(Err(no_id)) = &head.identified else { return Ok(()) };
+        let disposition = self.shared.engine.without_id(&head.delivery, no_id.clone()).await;
         self.answer_head(disposition)
     }
 
@@ -237,9 +203,9 @@ impl<A: Ack> Lane<A> {
                 }
             },
             Next::Answer(answer) => {
-                let Ok(key) = engine.identify(&delivery) else { return Ok(()) };
+                let Some(identity) = self.window.front().and_then(Item::identity) else { return Ok(()) };
                 // What was acquired is held, and no such answer.
-                let disposition = engine.decided(answer, engine.clock.monotonic(), &key, &delivery).await;
+                let disposition = engine.decided(answer, engine.clock.monotonic(), identity, &delivery).await;
                 self.answer_head(disposition)
             }
         }
@@ -262,10 +228,11 @@ impl<A: Ack> Lane<A> {
         }
         let mut conflicts = 0;
         loop {
-            let ended = match self.attempt_head(&lease, start).await? {
+            let mut ended = match self.attempt_head(&lease, start).await? {
                 Ended::Done(Effect { reply, commit: None }, context) => {
                     if let Some(item) = self.window.pop_front() {
                         self.patience = Patience::default();
+                        self.streak = Streak::default();
                         self.pipeline.push(Done { item, lease, context, reply });
                     }
                     return Ok(());
@@ -282,6 +249,10 @@ impl<A: Ack> Lane<A> {
             let Some(item) = self.window.front() else { return Ok(()) };
             let (delivery, no_more) = (item.delivery.clone(), item.no_more());
             let engine = &self.shared.engine;
+            if let Ended::Failed { failing: Failing::Retry { delay }, asked, .. } = &mut ended {
+                self.streak.failed(&self.shared, delivery.position());
+                *delay = asked.unwrap_or_else(|| self.streak.shorten(*delay, &engine.policy));
+            }
             match engine.store_outcome(lease, ended, &delivery, no_more, &mut |_| ()).await {
                 Stored::As(disposition) => return self.answer_head(disposition),
                 Stored::RunAgain(same) => (lease, start) = (same, Start::Before),
@@ -319,9 +290,7 @@ impl<A: Ack> Lane<A> {
         let engine = &shared.engine;
         self.recorder.make_room(engine.policy.pipeline()).await;
         let Some(item) = self.window.front_mut() else { return Ok(()) };
-        if let Ok(key) = engine.identify(&item.delivery)
-            && self.recorder.holds(&key)
-        {
+        if item.key().is_some_and(|key| self.recorder.holds(key)) {
             self.recorder.drain().await;
         }
         if item.is_closing() {
@@ -331,9 +300,10 @@ impl<A: Ack> Lane<A> {
         let no_more = Stop::either(&shared.cancelled, &item.assignment.lost);
         let token = std::mem::replace(&mut item.token, Token::random());
         let look = Look { mode, token, counted: &mut item.counted, later: Some(&mut done) };
+        let identified = item.identified.as_ref();
         let disposition = tokio::select! {
             biased;
-            disposition = engine.observe(&*shared.handler, &item.delivery, look, no_more, |_| ()) => disposition,
+            disposition = engine.observe(&*shared.handler, &item.delivery, identified, look, no_more, |_| ()) => disposition,
             never = self.recorder.go_on() => never,
         };
         self.recorder.extend(done);
@@ -344,6 +314,7 @@ impl<A: Ack> Lane<A> {
         match disposition {
             Disposition::Settle(settled) => {
                 self.patience = Patience::default();
+                self.streak.settled(&settled);
                 self.shared.look_for_recovery();
                 if let Some(item) = self.window.pop_front() {
                     item.settle(&settled);

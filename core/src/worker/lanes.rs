@@ -99,7 +99,7 @@ impl<A: Ack> Queues<A> {
 
 /// Processes a lane until nothing waits for it.
 pub(crate) async fn process<A: Ack>(shared: Arc<Shared>, queues: Arc<Queues<A>>, id: LaneId) {
-    let mut lane = Lane::new(shared);
+    let mut lane = Lane::new(Arc::clone(&shared));
     let arrived = queues.arrived(&id);
     loop {
         lane.push(queues.take(&id, lane.room()));
@@ -116,7 +116,8 @@ pub(crate) async fn process<A: Ack>(shared: Arc<Shared>, queues: Arc<Queues<A>>,
                 lane.restart(broken).await;
             }
         } else if queues.end(&id) {
-            return;
+            drop(lane);
+            return shared.look_for_recovery();
         }
     }
 }

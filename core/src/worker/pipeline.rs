@@ -10,9 +10,9 @@ use futures_util::future::BoxFuture;
 
 use super::Shared;
 use super::budget::Hold;
+use super::health::STORE;
 use super::item::Item;
 use super::source::Ack;
-use super::wait::STORE;
 use crate::claim::{Refusal, SettleAnswer, SettleRequest, Verb};
 use crate::engine::Engine;
 use crate::error::StoreError;
@@ -123,7 +123,7 @@ impl<A: Ack> Pipeline<A> {
                 shared.engine.clock.sleep(wait).await;
             }
             let engine = &shared.engine;
-            engine.call_many(requests.len(), engine.store().settle_many(requests)).await
+            engine.call_many(requests.len(), engine.store.settle_many(requests)).await
         })
     }
 

@@ -52,6 +52,17 @@ async fn one<A: Ack>(
     loop {
         let mut slot = None;
         if ended.is_none() {
+            // Before there is a slot, for a look-up may take its time.
+            match item.identify().await {
+                Ok(()) => patience.identified(shared),
+                Err(unsettled) if shared.engine.mode.get() == Mode::Enforce => {
+                    match patience.unsettled(shared, &mut item, unsettled).await {
+                        Again::Yes => continue,
+                        Again::No => return None,
+                    }
+                }
+                Err(_) => {}
+            }
             // To look is cheap, and to wait for it is not: as a rule there is a slot at once.
             slot = tokio::select! {
                 biased;
@@ -77,14 +88,23 @@ async fn one<A: Ack>(
         let ran = match (ended.take(), engine.mode.get()) {
             (Some((lease, ended)), _) => Ran::Ended(lease, ended),
             (None, Mode::Enforce) => {
-                engine.handle(handler, &item.delivery, item.token, no_more, &mut reached).await
+                // Not known in another mode, which was switched since.
+                let Some(identified) = &item.identified else { continue };
+                engine.handle(handler, &item.delivery, identified, item.token, no_more, &mut reached).await
             }
             (None, mode) => {
                 let look = Look { mode, token: item.token, counted: &mut item.counted, later: None };
+                let identified = item.identified.as_ref();
                 // In a box, here and in what seldom happens: every delivery has room for the largest of its futures.
-                Ran::Decided(
-                    Box::pin(engine.observe(handler, &item.delivery, look, no_more, &mut reached)).await,
-                )
+                let observed = Box::pin(engine.observe(
+                    handler,
+                    &item.delivery,
+                    identified,
+                    look,
+                    no_more,
+                    &mut reached,
+                ));
+                Ran::Decided(observed.await)
             }
         };
         let disposition = match ran {

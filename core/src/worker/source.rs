@@ -35,6 +35,12 @@ pub trait Ack: Send + 'static {
         let _ = delay;
         false
     }
+
+    /// The same after an attempt that has just failed, for a broker that counts failures. Copies, and deliveries that
+    /// came too early, are not given back by this.
+    async fn return_failed(&mut self, delay: Duration) -> bool {
+        self.return_later(delay).await
+    }
 }
 
 /// The span for which an adapter may deliver from a partition or queue, and settle what it delivered.

@@ -54,7 +54,7 @@ impl<A: Ack> Together<A> {
             };
             let requests: Vec<_> = batch.iter().map(|done| done.request(&shared.engine, None)).collect();
             let answers =
-                shared.engine.call_many(requests.len(), shared.engine.store().settle_many(requests)).await;
+                shared.engine.call_many(requests.len(), shared.engine.store.settle_many(requests)).await;
             let mut left = Vec::new();
             let mut answers = answers.into_iter();
             for done in batch {

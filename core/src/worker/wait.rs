@@ -6,11 +6,10 @@ use rand::RngExt;
 
 use super::Shared;
 use super::budget::Hold;
+use super::health::{DEAD_LETTERS, LOOK_UPS, STORE};
 use super::item::Item;
 use super::source::Ack;
-use super::tally::Final;
 use crate::claim::Token;
-use crate::delivery::Delivery;
 use crate::error::StoreError;
 use crate::names;
 use crate::settle::{Later, Unsettled};
@@ -28,6 +27,8 @@ pub(crate) struct Patience {
     timed_out: bool,
     /// What holds it up, also while it is tried again: until that has worked, nothing more is taken in.
     held_up: Option<Hold>,
+    /// The look-up of its id had no answer.
+    no_id_now: Option<Hold>,
     /// It waits, also while it asks whether it still must.
     waiting: Option<Hold>,
 }
@@ -45,6 +46,14 @@ impl Patience {
         let ceiling = FIRST.saturating_mul(1 << self.rounds.min(10)).min(most);
         self.rounds = self.rounds.saturating_add(1);
         ceiling.mul_f64(rand::rng().random_range(0.5..1.0))
+    }
+
+    /// It is known what it is.
+    pub(crate) fn identified(&mut self, shared: &Shared) {
+        if self.no_id_now.take().is_some() {
+            self.rounds = 0;
+            shared.look_for_recovery();
+        }
     }
 
     /// It is claimed: nothing holds it up any more, however long its handler takes.
@@ -71,15 +80,16 @@ impl Patience {
         retry_after: Duration,
     ) -> bool {
         let most = shared.engine.policy.max_wait();
-        let answer = match why {
-            Later::InProgress if self.waited_for_copy >= most && !runs_here(shared, item) => {
-                Final::InProgress
-            }
-            Later::NotYet | Later::Failed if retry_after > most => Final::NotYet,
-            _ => return false,
+        let is_long = match why {
+            Later::InProgress => self.waited_for_copy >= most && !runs_here(shared, item),
+            Later::NotYet | Later::Failed => retry_after > most,
+            Later::FailedUncharged => false,
         };
+        if !is_long {
+            return false;
+        }
         self.waiting.get_or_insert_with(|| shared.budget.waiting());
-        item.return_later(answer, retry_after).await
+        item.return_later(why, retry_after).await
     }
 
     /// Waits until asking again makes sense.
@@ -104,8 +114,7 @@ impl Patience {
             return sleep(shared, retry_after, item.no_start()).await;
         }
         let (began, stop) = (shared.engine.clock.monotonic(), item.no_start());
-        let here = shared.engine.identify(&item.delivery).ok();
-        let here = here.and_then(|key| shared.engine.leases.let_go(&key));
+        let here = item.key().and_then(|key| shared.engine.store.released(key));
         let again = match here {
             // A copy in this process: it says when it is done.
             Some(let_go) => tokio::select! {
@@ -120,7 +129,7 @@ impl Patience {
         self.waited_for_copy += shared.engine.clock.monotonic().saturating_sub(began);
         if self.waited_for_copy >= shared.engine.policy.max_wait() && !self.timed_out {
             self.timed_out = true;
-            let (key, position) = (item.key(), item.delivery.position());
+            let (key, position) = (item.key().map(tracing::field::display), item.delivery.position());
             tracing::warn!(key, %position, "a copy still runs after the longest wait");
             let scope = shared.engine.scope_label.clone();
             metrics::counter!(names::WAIT_TIMED_OUT, "scope" => scope).increment(1);
@@ -135,7 +144,7 @@ impl Patience {
         item: &mut Item<A>,
         unsettled: Unsettled,
     ) -> Again {
-        let (key, position) = (item.key(), item.delivery.position());
+        let (key, position) = (item.key().map(tracing::field::display), item.delivery.position());
         if unsettled.is_fatal() {
             tracing::error!(key, %position, "the message stays unsettled");
             shared.fail(unsettled);
@@ -146,11 +155,7 @@ impl Patience {
             Unsettled::Store(error) => {
                 tracing::warn!(key, %position, %error, "the store failed; the message waits for it");
                 self.held_up_by_store(shared, &error);
-                let no_start = item.no_start();
-                return match sleep(shared, self.pause(STORE_MOST), no_start).await {
-                    Again::Yes => self.until_let_go(shared, &item.delivery, no_start).await,
-                    Again::No => Again::No,
-                };
+                return sleep(shared, self.pause(STORE_MOST), item.no_start()).await;
             }
             Unsettled::DeadLetter(error) => {
                 self.held_up = Some(shared.budget.held_up_by_dead_letters());
@@ -159,6 +164,13 @@ impl Patience {
                 let pause = self.pause(STORE_MOST);
                 item.token = Token::random();
                 return sleep(shared, pause, item.no_start()).await;
+            }
+            Unsettled::NoIdNow(not_now) => {
+                tracing::warn!(%position, %not_now, "the look-up of the message's id has no answer; the message waits");
+                self.no_id_now = Some(shared.budget.held_up_by_look_ups());
+                shared.trouble(LOOK_UPS, format!("the look-up of a message id has no answer: {not_now}"));
+                self.waiting.get_or_insert_with(|| shared.budget.waiting());
+                return sleep(shared, self.pause(STORE_MOST), item.no_start()).await;
             }
             other => {
                 tracing::warn!(key, %position, problem = %other, "not settled; it is processed again");
@@ -172,30 +184,11 @@ impl Patience {
         self.waiting.get_or_insert_with(|| shared.budget.waiting());
         sleep(shared, self.pause(MOST), item.no_start()).await
     }
-
-    /// Waits for a copy in this process, whose outcome may wait for the store too: first to ask, this would run what is
-    /// done.
-    async fn until_let_go(&mut self, shared: &Shared, delivery: &Delivery, no_start: Stop<'_>) -> Again {
-        let key = shared.engine.identify(delivery).ok();
-        let Some(let_go) = key.and_then(|key| shared.engine.leases.let_go(&key)) else { return Again::Yes };
-        // From here on it is the copy that this waits for, and no more the store.
-        self.waiting.get_or_insert_with(|| shared.budget.waiting());
-        self.held_up = None;
-        shared.look_for_recovery();
-        tokio::select! {
-            () = let_go.cancelled() => Again::Yes,
-            () = no_start.asked() => Again::No,
-        }
-    }
 }
 
 fn runs_here<A: Ack>(shared: &Shared, item: &Item<A>) -> bool {
-    shared.engine.identify(&item.delivery).is_ok_and(|key| shared.engine.leases.let_go(&key).is_some())
+    item.key().is_some_and(|key| shared.engine.store.released(key).is_some())
 }
-
-/// Names of troubles in the worker's health.
-pub(crate) const STORE: &str = "store";
-pub(crate) const DEAD_LETTERS: &str = "dead letters";
 
 async fn sleep(shared: &Shared, duration: Duration, stop: Stop<'_>) -> Again {
     tokio::select! {

@@ -71,6 +71,30 @@ pub async fn full_scope_refuses_only_its_own<H: Harness>(harness: &H) {
     acquired(desk.send(desk.request_in("full", "3")).await);
 }
 
+/// A full scope gets room from its own records that have expired, though no purge has met them and other scopes have
+/// many that expired before.
+pub async fn full_scope_purges_its_own_expired<H: Harness>(harness: &H) {
+    let bounds = Bounds { max_keys_per_scope: 2, ..Bounds::default() };
+    let desk = Desk::open_bounded(harness, bounds).await;
+    let older: Vec<String> = (0..200).map(|n| format!("older {n}")).collect();
+    let older = older.iter().map(|scope| desk.request_in(scope, "1")).collect();
+    let claims = desk.store.claim_many(older).await.into_iter().map(|answer| acquired(answer.unwrap()));
+    let done = claims.map(|claim| settle_request(&claim, complete("r"), None)).collect();
+    for answer in desk.store.settle_many(done).await {
+        applied(answer.unwrap());
+    }
+    for id in ["1", "2"] {
+        let claim = acquired(desk.send(desk.request_in("full", id)).await);
+        desk.apply(&claim, complete("r")).await;
+    }
+    is_full(&desk, "full", "3", 2).await;
+    desk.outlive().await;
+    for id in ["3", "4"] {
+        acquired(desk.send(desk.request_in("full", id)).await);
+    }
+    is_full(&desk, "full", "5", 2).await;
+}
+
 /// Room comes back when records are forgotten or have expired, and a refused call leaves nothing behind that
 /// would take room.
 pub async fn room_comes_back<H: Harness>(harness: &H) {

@@ -118,6 +118,7 @@ macro_rules! __conformance_cases {
             bounds::full_refuses_only_new_keys,
             bounds::full_batch_serves_what_it_has,
             bounds::full_scope_refuses_only_its_own,
+            bounds::full_scope_purges_its_own_expired,
             bounds::room_comes_back,
             bounds::bounds_hold_after_a_restart,
             isolation::scopes_are_apart,

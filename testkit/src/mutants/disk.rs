@@ -1,6 +1,6 @@
 //! A small store on a pretended disk.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use tokio::task::yield_now;
 
 use super::Breach;
 use super::gate::Gate;
+use super::platter::{Platter, Write};
 use crate::conformance::Bounds;
 
 const MAX_VALUE: usize = 1024;
@@ -35,21 +36,6 @@ pub struct Disk {
     settling: Arc<tokio::sync::Mutex<()>>,
     gate: Gate,
 }
-
-#[derive(Debug, Default)]
-struct Platter {
-    table: BTreeMap<DedupKey, Record>,
-    /// What a crash goes back to.
-    synced: BTreeMap<DedupKey, Record>,
-    /// Keys whose new records wait for their sync.
-    pending: BTreeSet<DedupKey>,
-    damaged: BTreeSet<DedupKey>,
-    /// Survives everything, as an epoch that is synced at open would see to.
-    last_fence: u64,
-}
-
-/// A decided settle on its way to the disk.
-type Write = (DedupKey, Record);
 
 impl Disk {
     /// An empty store that breaks this rule.
@@ -153,13 +139,18 @@ impl Disk {
         Fence::new(platter.last_fence)
     }
 
-    fn make_room(&self, platter: &mut Platter, slot: &DedupKey) -> Result<(), StoreError> {
+    fn make_room(&self, platter: &mut Platter, slot: &DedupKey, now: Timestamp) -> Result<(), StoreError> {
         if platter.table.contains_key(slot) {
             return Ok(());
         }
         let full = |bound: &str, max: usize| {
             Err(StoreError::new(StoreErrorKind::Full, format!("{bound} is reached: {max} keys")))
         };
+        let of_scope = platter.table.keys().filter(|key| key.scope() == slot.scope());
+        if of_scope.count() >= self.bounds.max_keys_per_scope {
+            let expired = platter.expired(now).into_iter().filter(|key| key.scope() == slot.scope());
+            expired.for_each(|key| self.change(platter, &key, state::Change::Remove));
+        }
         let mut per_scope = BTreeMap::<_, usize>::new();
         for key in platter.table.keys() {
             *per_scope.entry(key.scope()).or_default() += 1;
@@ -208,7 +199,7 @@ impl Disk {
         if platter.pending.contains(&slot) || forgotten {
             return Ok(ClaimAnswer::InProgress { retry_after: request.rules.lease });
         }
-        self.make_room(platter, &slot)?;
+        self.make_room(platter, &slot, now)?;
         let fence = self.next_fence(platter, seen.as_ref());
         match state::claim(seen.as_ref(), &request, now, fence) {
             (state::Change::Put(record), ClaimAnswer::Acquired(mut claim)) => {
@@ -374,9 +365,7 @@ impl DedupStore for Disk {
     async fn purge_expired(&self, limit: usize) -> Result<Purged, StoreError> {
         let now = self.now();
         let mut platter = self.lock();
-        let due =
-            |(key, record): &(&DedupKey, &Record)| record.is_expired(now) && !platter.pending.contains(*key);
-        let mut keys: Vec<DedupKey> = platter.table.iter().filter(due).map(|(key, _)| key.clone()).collect();
+        let mut keys = platter.expired(now);
         let limit = if self.breach == Breach::PurgesWithoutLimit { usize::MAX } else { limit };
         let more = keys.len() > limit;
         keys.truncate(limit);

@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use einmal::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, Refusal, SettleAnswer, SettleRequest, Verb,
 };
+use einmal::store::LocalState;
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind};
 use tokio::sync::watch;
 
@@ -29,6 +30,8 @@ pub struct Watching<S> {
     unreadable: Arc<Mutex<Option<String>>>,
     /// Completions wait while this holds.
     stalled: watch::Sender<bool>,
+    /// Without one, each of its users is like a process of its own.
+    local: Option<LocalState>,
 }
 
 impl<S: DedupStore> Watching<S> {
@@ -39,7 +42,13 @@ impl<S: DedupStore> Watching<S> {
             spoilt: Arc::default(),
             unreadable: Arc::default(),
             stalled: watch::Sender::new(false),
+            local: None,
         }
+    }
+
+    /// As one process has a store that many share.
+    pub fn shared(inner: S) -> Self {
+        Self { local: Some(LocalState::default()), ..Self::new(inner) }
     }
 
     /// While stalled, completions are on their way and do not arrive.
@@ -82,7 +91,11 @@ impl<S: DedupStore> Watching<S> {
 #[async_trait]
 impl<S: DedupStore> DedupStore for Watching<S> {
     fn capabilities(&self) -> Capabilities {
-        self.inner.capabilities()
+        self.inner.capabilities().shared(self.local.is_some())
+    }
+
+    fn local_state(&self) -> Option<&LocalState> {
+        self.local.as_ref()
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {

@@ -351,3 +351,21 @@ async fn scenario_20_time_in_a_local_buffer_uses_up_no_lease() {
         assert_eq!(bench.journal.lines(), ["run a", "end a", "run b", "end b"]);
     }
 }
+
+/// Its slot is for running: with every lane at its back-off, the others still run.
+#[tokio::test]
+async fn a_lane_that_waits_holds_no_slot() {
+    let bench = Bench::new();
+    let limits = Limits { handlers: 1, ..Limits::default() };
+    let failing = |context: Context| async move {
+        if context.payload() == b"waits" { Err(Failure::retry_after(60 * SECOND)) } else { Ok(()) }
+    };
+    let store = Arc::new(store(&bench.clock));
+    let mut running = start(store, failing, bench.settings(), with_limits(Lanes::Partition, limits));
+    running.hand.push(delivery_from(0, 0, "waits"));
+    within(running.hand.wait_idle()).await;
+    settle_down().await;
+    let other = running.hand.push(delivery_from(1, 0, "other"));
+    // No time passes.
+    assert_eq!(within(other.wait()).await, Fate::Settled);
+}

@@ -24,6 +24,11 @@ pub trait Sealed: Clone + Copy + fmt::Debug + Send + Sync + 'static {
     /// Whether the directory has the files without which there is no database of this kind.
     fn is_there(path: &Path) -> bool;
 
+    /// Sets right the damaged bytes of which a checksum tells what they were; how many.
+    fn mend(_: &Path) -> std::io::Result<u64> {
+        Ok(0)
+    }
+
     /// Opens the database, or makes it. One try: [`Locked`](crate::StoreErrorKind::Locked) when somebody else
     /// has it open.
     fn open(base: &Base) -> Result<Arc<dyn Database>, StoreError>;

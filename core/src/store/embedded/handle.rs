@@ -11,13 +11,11 @@ use super::shared::{Shared, Step, Write, closed};
 use super::writer::{Job, MAX_WRITES, Verdict};
 use crate::claim::{ClaimAnswer, ClaimRequest, Refusal, SettleAnswer, SettleRequest, Verb};
 use crate::error::{StoreError, StoreErrorKind};
-use crate::store::{Groups, Purged};
+use crate::store::counts::make_room;
+use crate::store::{Groups, LocalState, Purged};
 
 /// The most records that one purge takes away, whatever it was asked: they are one batch.
 const MAX_PURGE: usize = 4096;
-
-/// How many expired records a claim that meets a full store takes away before it is refused.
-const MAKE_ROOM: usize = 64;
 
 pub(super) struct Handle {
     // Dropped in this order: the writer's share is then the last, and the database is closed on its thread.
@@ -26,6 +24,7 @@ pub(super) struct Handle {
     pub(super) thread: Mutex<Option<JoinHandle<()>>>,
     /// Held by the one purge that runs.
     pub(super) purging: Mutex<()>,
+    pub(super) local: LocalState,
 }
 
 /// Writes that were decided together and wait together.
@@ -91,17 +90,18 @@ impl Handle {
     }
 
     pub(super) async fn claim(&self, request: &ClaimRequest) -> Result<ClaimAnswer, StoreError> {
-        let mut made_room = false;
+        let (mut steps, mut more) = (None, true);
         loop {
             match self.shared.claim(request, self.shared.time.now()) {
                 Ok(Step::Done(answer) | Step::Write(answer, _)) => return Ok(answer),
                 Ok(Step::Wait(ended)) => {
                     let _ = ended.await;
                 }
-                Err(error) if error.kind() == StoreErrorKind::Full && !made_room => {
-                    made_room = true;
+                Err(error) if error.kind() == StoreErrorKind::Full => {
+                    let step = steps.get_or_insert_with(make_room).next().filter(|_| more);
+                    let Some(step) = step else { return Err(error) };
                     // Apart, for it is rare, and would make each claim twice as large.
-                    Box::pin(self.purge(MAKE_ROOM)).await?;
+                    more = Box::pin(self.purge(step)).await?.more;
                     self.shared.space.look(&*self.shared.disk()?, self.shared.counts.keys());
                 }
                 Err(error) => return Err(error),

@@ -11,6 +11,7 @@ mod stream;
 mod verify;
 mod walk;
 
+use std::fs;
 use std::sync::Arc;
 
 use super::config::EmbeddedConfig;
@@ -32,6 +33,9 @@ fn open<E: Engine>(
     config: &EmbeddedConfig<E>,
 ) -> Result<(Arc<dyn Database>, Option<StoreError>), StoreError> {
     let base = &config.base;
+    if !fs::read_dir(&base.path).is_ok_and(|mut entries| entries.next().is_some()) {
+        return Err(base.error(StoreErrorKind::Misuse, "there is none, or its directory can't be read"));
+    }
     let marked = [BEING_MADE, UNFINISHED].iter().any(|mark| base.path.join(mark).exists());
     if marked || !E::is_there(&base.path) {
         let what = format!("there is no whole {} database", E::NAME);

@@ -11,6 +11,7 @@
 mod file;
 mod layers;
 mod recover;
+mod salvage;
 #[cfg(test)]
 mod tests;
 
@@ -30,6 +31,7 @@ use super::record::{self, State};
 use crate::error::{StoreError, StoreErrorKind};
 
 pub(super) use self::recover::recover;
+pub(super) use self::salvage::Salvaged;
 
 /// How many times [`log_bytes`](super::EmbeddedConfigBuilder::log_bytes) a file may hold before the writer waits for
 /// the database.

@@ -6,19 +6,27 @@ use std::io;
 use std::path::Path;
 
 use super::disk::{SledDisk, guarded};
+use super::flipped;
 use super::watch::Watch;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::Base;
 use crate::store::embedded::disk::io_cause;
+use crate::store::embedded::journal::write_at;
 
 /// What the names of files begin with that are set aside: sled looks at none of them.
 const ASIDE: &str = "einmal.aside.";
 
 /// sled keeps a page of more than a quarter of a segment in a file of its own, which it never syncs. A page
 /// has at most 17 entries; with ours, of at most 9 KiB, this keeps every page in the one file that we sync.
-const SEGMENT: usize = 1 << 20;
+pub(super) const SEGMENT: usize = 1 << 20;
 
 pub(super) fn open(base: &Base) -> Result<SledDisk, StoreError> {
+    // What is not there, or can't be read, is sled's to make or to complain of.
+    let look = || flipped::find(&File::open(base.path.join("db"))?, flipped::read_from(&base.path)?);
+    if let Some((at, _)) = look().unwrap_or_default().first() {
+        let what = format!("byte {at} of its file `db` is damaged, and an export can mend it");
+        return Err(base.error(StoreErrorKind::Corrupt, &what));
+    }
     let db = match open_sled(base) {
         Err(error) if error.kind() == StoreErrorKind::Corrupt => match set_aside(&base.path) {
             Ok(true) => open_sled(base)?,
@@ -42,6 +50,20 @@ pub(super) fn open(base: &Base) -> Result<SledDisk, StoreError> {
         base.error(StoreErrorKind::Unavailable, &what).with_source(error)
     })?;
     Ok(SledDisk { db, file, watch })
+}
+
+/// Sets right the single bytes that are damaged; how many.
+pub(super) fn mend(directory: &Path) -> io::Result<u64> {
+    let file = File::options().read(true).write(true).open(directory.join("db"))?;
+    if flipped::find(&file, 0)?.is_empty() {
+        return Ok(0);
+    }
+    // Again under sled's lock: who has it writes there.
+    file.try_lock()?;
+    let found = flipped::find(&file, 0)?;
+    found.iter().try_for_each(|(at, byte)| write_at(&file, &[*byte], *at))?;
+    file.sync_data()?;
+    Ok(found.len() as u64)
 }
 
 fn open_sled(base: &Base) -> Result<sled::Db, StoreError> {

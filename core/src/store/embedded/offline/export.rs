@@ -1,15 +1,18 @@
 //! All that a store holds, as a stream that any engine's store can be made of.
 
 use std::io::Write;
+use std::sync::Arc;
 
 use super::stream::{self, Counted, Head, Sink};
 use super::walk::Walk;
 use crate::error::StoreError;
 use crate::id::DedupKey;
 use crate::store::embedded::config::EmbeddedConfig;
+use crate::store::embedded::disk::Disk;
 use crate::store::embedded::engine::Engine;
 use crate::store::embedded::open::{Found, read_state};
 use crate::store::embedded::record::{self, Kind};
+use crate::store::embedded::wal::Salvaged;
 use crate::store::embedded::{EmbeddedStore, journal};
 
 /// What an export holds.
@@ -23,6 +26,8 @@ pub struct Exported {
     /// What of the store is not in it, since it could not be read; a sentence each. Empty when the export is
     /// whole.
     pub missing: Vec<String>,
+    /// Damaged bytes that were set right in the store's own files, by their checksums.
+    pub mended: u64,
 }
 
 impl<E: Engine> EmbeddedStore<E> {
@@ -36,9 +41,21 @@ impl<E: Engine> EmbeddedStore<E> {
     /// When there is no store of this engine, it is open elsewhere or can't be opened at all, or when `to`
     /// fails.
     pub fn export(config: &EmbeddedConfig<E>, to: impl Write) -> Result<Exported, StoreError> {
+        // What keeps it from that keeps the store from being opened too, which says why.
+        let mended = E::mend(&config.base.path).unwrap_or(0);
         let (disk, damage) = super::open(config)?;
         let mut counted = Counted::default();
-        damage.iter().for_each(|damage| counted.miss(damage.message().to_owned()));
+        let disk: Arc<dyn Disk> = match damage.map(|_| Salvaged::read(&config.base.path, Arc::clone(&disk))) {
+            None => disk,
+            Some(Ok((salvaged, missing))) => {
+                missing.into_iter().for_each(|batches| counted.miss(batches));
+                Arc::new(salvaged)
+            }
+            Some(Err(error)) => {
+                counted.miss(error.message().to_owned());
+                disk
+            }
+        };
         let state = match read_state(&*disk) {
             Ok(Found::Ours(state)) => Some(state),
             Ok(Found::Nothing | Found::Other) | Err(_) => {
@@ -88,6 +105,6 @@ impl<E: Engine> EmbeddedStore<E> {
         }
         sink.end(&counted)?;
         let Counted { records, user_entries, missing, .. } = counted;
-        Ok(Exported { records, user_entries, missing })
+        Ok(Exported { records, user_entries, missing, mended })
     }
 }

@@ -127,8 +127,8 @@ async fn a_store_that_is_there_is_never_imported_into_and_an_absent_one_is_not_m
     assert_eq!(files(dir.path()), before);
 
     let absent = dir.path().join("absent");
-    assert_eq!(Store::export(&config(&absent), Vec::new()).unwrap_err().kind(), StoreErrorKind::Corrupt);
-    assert_eq!(Store::verify(&config(&absent)).unwrap_err().kind(), StoreErrorKind::Corrupt);
+    assert_eq!(Store::export(&config(&absent), Vec::new()).unwrap_err().kind(), StoreErrorKind::Misuse);
+    assert_eq!(Store::verify(&config(&absent)).unwrap_err().kind(), StoreErrorKind::Misuse);
     assert!(!absent.exists());
 
     let held = open(dir.path()).await;
@@ -241,4 +241,46 @@ async fn a_store_is_made_compact_by_taking_it_out_and_in() {
         assert!(is_completed(&store, &key(id)).await);
     }
     store.close().await.unwrap();
+}
+
+fn copy(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let target = to.join(entry.file_name());
+        if entry.path().is_dir() {
+            copy(&entry.path(), &target);
+        } else {
+            std::fs::copy(entry.path(), target).unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn what_is_behind_a_flipped_byte_is_exported() {
+    let dir = tempfile::tempdir().unwrap();
+    let [closed, killed] = ["closed", "killed"].map(|name| dir.path().join(name));
+    let store = open(&closed).await;
+    for id in 0..63 {
+        complete(&store, id).await;
+    }
+    copy(&closed, &killed);
+    store.close().await.unwrap();
+    // The log loses the batch, and sled nothing. In fjall's tables it is the walk that gets past the damage.
+    for (path, file, lost) in [(killed, "einmal.log.0", 1), (closed, "db", 0)] {
+        let Ok(mut bytes) = std::fs::read(path.join(file)) else { continue };
+        let third = bytes.iter().rposition(|byte| *byte != 0).unwrap() / 3;
+        bytes[third] ^= 0xff;
+        std::fs::write(path.join(file), bytes).unwrap();
+        // As it goes: the worker does not start, and then somebody looks.
+        assert_eq!(Store::open(config(&path)).await.unwrap_err().kind(), StoreErrorKind::Corrupt);
+        let mut export = Vec::new();
+        let exported = Store::export(&config(&path), &mut export).unwrap();
+        assert_eq!((exported.records, exported.missing.len() as u64), (63 - lost, lost), "{file}");
+        assert_eq!(Store::open(config(&path)).await.is_ok(), lost == 0, "what has a gap never looks whole");
+
+        let new = tempfile::tempdir().unwrap();
+        Store::import(&config(new.path()), &export[..], Incomplete::Accept).unwrap();
+        assert_eq!(Store::verify(&config(new.path())).unwrap().found, 0);
+        assert!(is_completed(&open(new.path()).await, &key(62)).await);
+    }
 }

@@ -169,6 +169,12 @@ impl<'a> Frame<'a> {
         (frames, bytes)
     }
 
+    /// All that are whole anywhere in `bytes`, under either mark.
+    pub(super) fn anywhere(bytes: &'a [u8], marks: [Option<Mark>; 2]) -> impl Iterator<Item = Self> {
+        let at = move |at: usize| marks.iter().flatten().find_map(|mark| Self::at(bytes.get(at..)?, *mark));
+        (0..bytes.len()).filter_map(at)
+    }
+
     /// Adds its entries to `batch`; `None` when they are no entries.
     pub(super) fn read_into(&self, batch: &mut Batch) -> Option<()> {
         let mut rest = self.entries;

@@ -20,9 +20,7 @@ pub(in super::super) fn recover(directory: &Path, disk: &dyn Database) -> Result
     // One can be damaged itself.
     let marks = files.map(|bytes| bytes.first_chunk().copied());
     let files = files.map(|bytes| Frame::all(bytes));
-    let state = disk.get(record::STATE_KEY)?;
-    // A store that is being made has none yet, and begins with 1.
-    let has = state.as_deref().and_then(record::decode::<State>).map_or(0, |state| state.batch);
+    let has = last_batch(disk)?;
 
     let mut next = has + 1;
     let (mut entries, mut missing) = (Batch::new(), false);
@@ -48,14 +46,16 @@ pub(in super::super) fn recover(directory: &Path, disk: &dyn Database) -> Result
 /// Whether a batch of a number above `next` is in what comes behind the last one that could be read: then that is
 /// damage. A power loss takes the last batch only, which nobody had an answer for.
 fn has_more(rest: &[u8], marks: [Option<Mark>; 2], next: u64) -> bool {
-    let begins = |at: &usize| {
-        rest.get(*at..).is_some_and(|bytes| marks.iter().flatten().any(|mark| bytes.starts_with(mark)))
-    };
-    let batch = |at: usize| marks.iter().flatten().find_map(|mark| Frame::at(rest.get(at..)?, *mark));
-    (0..rest.len()).filter(begins).filter_map(batch).any(|frame| frame.number > next)
+    Frame::anywhere(rest, marks).any(|frame| frame.number > next)
 }
 
-fn read(directory: &Path) -> io::Result<[Vec<u8>; 2]> {
+/// The last one that the database has whole. A store that is being made has none yet, and begins with 1.
+pub(super) fn last_batch(disk: &dyn Database) -> Result<u64, StoreError> {
+    let state = disk.get(record::STATE_KEY)?;
+    Ok(state.as_deref().and_then(record::decode::<State>).map_or(0, |state| state.batch))
+}
+
+pub(super) fn read(directory: &Path) -> io::Result<[Vec<u8>; 2]> {
     let [first, second] = paths(directory).map(|path| match fs::read(path) {
         // A store that never had one, or is being made.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),

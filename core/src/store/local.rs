@@ -1,0 +1,40 @@
+//! What the users of a store in one process have in common, through however many of its handles.
+//!
+//! `held` knows who holds which key here, `upkeep` takes away what has expired, and a `user` is the store as one
+//! handler, worker or layer calls it.
+
+mod held;
+mod upkeep;
+mod user;
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::{Arc, Mutex};
+
+use crate::id::Scope;
+use held::Keys;
+use upkeep::Upkeep;
+pub(crate) use user::User;
+
+/// What this process knows of a store, whichever handle of it is used: who holds which key here, and who keeps the
+/// store tidy.
+///
+/// A store makes one when it is opened, shares it among its clones, and gives it out by
+/// [`DedupStore::local_state`](super::DedupStore::local_state).
+#[derive(Clone, Default)]
+pub struct LocalState(Arc<State>);
+
+#[derive(Default)]
+struct State {
+    keys: Keys,
+    upkeep: Upkeep,
+    /// Scopes that are the names of consumers, and which kind of consumer had each first.
+    named: Mutex<HashMap<Scope, &'static str>>,
+}
+
+/// Shows nobody's keys.
+impl fmt::Debug for LocalState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LocalState").finish_non_exhaustive()
+    }
+}

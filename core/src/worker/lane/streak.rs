@@ -1,0 +1,56 @@
+//! Messages of one lane that fail one after the other. Each holds the lane for all of its back-offs: a thousand of them
+//! for hours, while no single one is in flight for long.
+
+use std::time::Duration;
+
+use crate::dead_letter::DeadLetterReason;
+use crate::delivery::Position;
+use crate::outcome::FailReason;
+use crate::policy::Policy;
+use crate::settle::Settled;
+use crate::worker::Shared;
+use crate::worker::budget::Hold;
+use crate::worker::health::FAILURES;
+
+#[derive(Default)]
+pub(super) struct Streak {
+    /// Messages that have used up their attempts since a handler was last done.
+    given_up: u32,
+    /// While the health says so.
+    said: Option<Hold>,
+}
+
+impl Streak {
+    /// The message at `position` has failed. One alone is no trouble of the worker's.
+    pub(super) fn failed(&mut self, shared: &Shared, position: &Position) {
+        if self.given_up == 0 {
+            return;
+        }
+        self.said = Some(shared.budget.held_up_by_failures());
+        let reason = format!(
+            "{} in a row failed, up to {position}, and each holds back the messages behind it until it is given up: \
+             `Lanes::Key` lets other keys pass, and the policy's `fail_fast` shortens the waits",
+            self.given_up.saturating_add(1)
+        );
+        shared.trouble(FAILURES, reason);
+    }
+
+    /// What is left of a `backoff` by now.
+    pub(super) fn shorten(&self, backoff: Duration, policy: &Policy) -> Duration {
+        match policy.fail_fast() {
+            Some((after, most)) if self.given_up >= after => backoff.min(most),
+            _ => backoff,
+        }
+    }
+
+    pub(super) fn settled(&mut self, settled: &Settled) {
+        match settled {
+            Settled::DeadLettered { reason: DeadLetterReason::Failed(FailReason::Attempts), .. } => {
+                self.given_up = self.given_up.saturating_add(1);
+            }
+            Settled::Ran { .. } | Settled::Passed { .. } => *self = Self::default(),
+            // The lane moves, but nothing says that its handler works again.
+            _ => self.said = None,
+        }
+    }
+}

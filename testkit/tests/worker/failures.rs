@@ -1,0 +1,92 @@
+//! What is told of handlers that fail, and how long a lane waits for them.
+
+use std::time::Duration;
+
+use crate::common::*;
+use einmal::worker::Lanes;
+use einmal::{Backoff, Clock, Context, Failure, MAX_REASON_LEN, Policy};
+use einmal_testkit::{Fate, ManualClock};
+
+async fn as_told(context: Context) -> Result<(), Failure> {
+    match context.payload() {
+        b"panics" => panic!("no such account"),
+        b"hangs" => std::future::pending().await,
+        b"talks" => Err(Failure::retry("ä".repeat(MAX_REASON_LEN))),
+        bad if bad.starts_with(b"bad") => {
+            Err(Failure::retry(format!("503 at attempt {}", context.attempt())))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[tokio::test]
+async fn a_dead_letter_has_its_handlers_last_error() {
+    let cut = "ä".repeat(MAX_REASON_LEN / 2);
+    for lanes in [Lanes::Partition, Lanes::None] {
+        let (clock, letters) = (ManualClock::new(), Letters::default());
+        let settings = settings(&clock, &letters).policy(policy().max_run(SECOND).build().unwrap());
+        let mut running = start(store(&clock), as_told, settings, config(lanes));
+        for (id, not_confirmed, wanted) in [
+            ("bad", 0, "503 at attempt 5"),
+            ("bad, and its letter is late", 2, "503 at attempt 5"),
+            ("panics", 0, "the handler panicked: no such account"),
+            ("hangs", 0, "the handler ran for longer than max_run, 1s"),
+            ("talks", 0, &cut),
+        ] {
+            letters.fail(not_confirmed);
+            assert_eq!(drive(&clock, running.hand.push(delivery(0, id)).wait()).await, Fate::Settled);
+            let headers = letters.arrived().pop().unwrap().headers();
+            assert!(headers.contains(&("einmal-last-error", wanted.to_owned())), "{id}: {headers:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn messages_that_fail_in_a_row_are_in_the_health_while_they_hold_their_lane() {
+    let (clock, letters) = (ManualClock::new(), Letters::default());
+    let settings = settings(&clock, &letters).policy(Policy::default());
+    let mut running = start(store(&clock), as_told, settings, config(Lanes::Partition));
+    let health = running.worker.health().clone();
+    let [first, second, _, good, _] =
+        ["bad 1", "bad 2", "bad 3", "good", "bad 4"].map(|id| running.hand.push(delivery(7, id)));
+    settle_down().await;
+    assert!(health.read().ready, "one alone");
+    for (before, said) in [(first, "2 in a row failed"), (second, "3 in a row failed")] {
+        drive(&clock, before.wait()).await;
+        // What works in another partition says nothing of this one.
+        within(running.hand.push(delivery_from(1, 0, said)).wait()).await;
+        settle_down().await;
+        let reasons = health.read().reasons.concat();
+        assert!([said, "topic[0]@7", "Lanes::Key"].iter().all(|part| reasons.contains(part)), "{reasons}");
+    }
+    drive(&clock, good.wait()).await;
+    settle_down().await;
+    assert!(health.read().ready, "it counts anew");
+    drive(&clock, running.hand.push(delivery(8, "bad 5")).wait()).await;
+    settle_down().await;
+    assert!(health.read().ready, "nothing is held back");
+}
+
+#[tokio::test]
+async fn waits_are_shorter_after_many_failures_only_on_request() {
+    let usual = policy().backoff(Backoff::default());
+    for (policy, wanted) in [
+        (usual, [true, true, true, true, false, true]),
+        (usual.fail_fast(2, Duration::ZERO), [true, true, false, false, false, true]),
+    ] {
+        let (clock, letters) = (ManualClock::new(), Letters::default());
+        let settings = settings(&clock, &letters).policy(policy.build().unwrap());
+        let mut running = start(store(&clock), as_told, settings, config(Lanes::Partition));
+        let mut waited = Vec::new();
+        for message in
+            ["bad 1", "bad 2", "bad 3", "bad 4", "good", "bad 5"].map(|id| running.hand.push(delivery(0, id)))
+        {
+            let before = clock.monotonic();
+            settle_down().await;
+            drive(&clock, message.wait()).await;
+            waited.push(clock.monotonic() > before);
+        }
+        assert_eq!(waited, wanted);
+        assert!(letters.arrived().iter().all(|letter| letter.attempts == 5));
+    }
+}

@@ -1,0 +1,144 @@
+//! What a process knows of its own claims while their store is away, and for longer than their leases.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use crate::common::watching::Watching;
+use crate::common::*;
+use einmal::worker::Lanes;
+use einmal::{
+    Answer, Context, DedupStore, Disposition, Idempotent, Later, MemoryConfig, MemoryStore, RunError,
+    Settled, Unsettled,
+};
+use einmal_testkit::{Fate, Fault, FaultyStore, ManualClock, Method};
+use futures_util::FutureExt;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+fn memory(clock: &ManualClock) -> MemoryStore {
+    MemoryStore::new(MemoryConfig::default(), clock.shared())
+}
+
+fn store_of(clock: &ManualClock) -> TestStore {
+    FaultyStore::new(Watching::shared(memory(clock)))
+}
+
+/// Notes each run, and whether it was told of an interruption.
+fn noting(journal: &Journal) -> impl einmal::Handler + use<> {
+    let journal = journal.clone();
+    move |context: Context| {
+        journal.note(if context.interrupted() { "run, interrupted" } else { "run" });
+        futures_util::future::ready(Ok::<(), einmal::Failure>(()))
+    }
+}
+
+/// Whoever asks in this process is told that it is in progress: another handle, a consumer loop, workers with and without
+/// order. None of them runs it, though its lease is over and the store would let them.
+#[tokio::test]
+async fn what_is_done_and_not_stored_is_in_progress_for_all_in_its_process() {
+    let (clock, journal) = (ManualClock::new(), Journal::default());
+    let store = store_of(&clock);
+    let user = || settings(&clock, &Letters::default());
+    let first = Idempotent::without_handler(store.clone(), user()).unwrap();
+    let work = || {
+        store.faults().down(true);
+        async { Ok::<_, ()>(7) }
+    };
+    let answer = drive(&clock, first.run(&key("a"), None, work)).await;
+    assert!(matches!(answer, Err(RunError::Unsettled(Unsettled::OutcomeUnknown(None)))), "{answer:?}");
+    pass(&clock, 2 * LEASE).await;
+
+    store.faults().down(false);
+    // From here on no time passes: the outcome is not sent again yet.
+    assert_eq!(store.expired_claims(10).await.unwrap().len(), 1, "anybody could claim it");
+    let other = Idempotent::without_handler(store.clone(), user()).unwrap();
+    let again = other.run(&key("a"), None, || async { Ok::<i32, ()>(8) }).await;
+    assert!(matches!(again, Ok(Answer::InProgress { .. })), "{again:?}");
+    let consumer = Idempotent::new(store.clone(), noting(&journal), user()).unwrap();
+    let told = consumer.process(&delivery(0, "a"), &CancellationToken::new()).await;
+    assert!(matches!(told, Disposition::Later { why: Later::InProgress, .. }), "{told:?}");
+    let mut workers = [Lanes::None, Lanes::Partition]
+        .map(|lanes| start(store.clone(), noting(&journal), user(), config(lanes)));
+    let copies = workers.each_mut().map(|worker| worker.hand.push(delivery(0, "a")));
+    settle_down().await;
+    assert!(copies.iter().all(|copy| copy.wait().now_or_never().is_none()), "they wait");
+
+    for copy in copies {
+        assert_eq!(drive(&clock, copy.wait()).await, Fate::Settled);
+    }
+    assert_eq!(other.run(&key("a"), None, || async { Ok::<i32, ()>(8) }).await.unwrap(), Answer::Replayed(7));
+    assert!(journal.lines().is_empty(), "{:?}", journal.lines());
+}
+
+/// Two claims of a key are not under way at once: the later one could reach the store when the first one's lease is over.
+#[tokio::test]
+async fn a_claim_that_the_network_holds_up_takes_no_key_from_its_holder() {
+    let (clock, journal) = (ManualClock::new(), Journal::default());
+    let store = store_of(&clock);
+    let idempotent =
+        Idempotent::new(store.clone(), noting(&journal), settings(&clock, &Letters::default())).unwrap();
+    store.faults().at(Method::ClaimMany, 1, Fault::HangBefore);
+    let (delivery, cancel) = (delivery(0, "a"), CancellationToken::new());
+    let mut first = Box::pin(idempotent.process(&delivery, &cancel));
+    assert!(first.as_mut().now_or_never().is_none());
+    let mut second = Box::pin(idempotent.process(&delivery, &cancel));
+    assert!(second.as_mut().now_or_never().is_none());
+    assert_eq!(store.faults().calls(Method::ClaimMany), 1, "the second waits for the first one's answer");
+    drop(first);
+    assert!(matches!(second.await, Disposition::Settle(Settled::Ran { .. })));
+    assert_eq!(journal.lines(), ["run"]);
+}
+
+#[tokio::test]
+async fn process_finds_the_claim_again_whose_answer_was_lost() {
+    for fault in [Fault::ErrorAfter, Fault::ReplyLost] {
+        let (clock, journal) = (ManualClock::new(), Journal::default());
+        let store = store_of(&clock);
+        let idempotent =
+            Idempotent::new(store.clone(), noting(&journal), settings(&clock, &Letters::default())).unwrap();
+        store.faults().at(Method::ClaimMany, 1, fault);
+        let (delivery, cancel) = (delivery(0, "a"), CancellationToken::new());
+        let lost = drive(&clock, idempotent.process(&delivery, &cancel)).await;
+        assert!(matches!(lost, Disposition::Unsettled(Unsettled::Store(_))), "{lost:?}");
+        // No time passes: the lease is not waited for.
+        let again = idempotent.process(&delivery, &cancel).await;
+        assert!(matches!(again, Disposition::Settle(Settled::Ran { .. })), "{again:?}");
+        assert_eq!(journal.lines(), ["run"], "nothing was interrupted");
+    }
+}
+
+/// A handler that is cancelled when its lease ends has had half of its effect. Where nobody else can claim its key there is
+/// no need for it.
+#[tokio::test]
+async fn a_handler_outlives_its_lease_where_no_other_process_can_take_over() {
+    for (shared, only_process, goes_on) in [(false, false, true), (true, true, true), (true, false, false)] {
+        let clock = ManualClock::new();
+        let below: Arc<dyn DedupStore> =
+            if shared { Arc::new(Watching::shared(memory(&clock))) } else { Arc::new(memory(&clock)) };
+        let store = FaultyStore::new(below);
+        let (runs, go_on) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
+        let policy = policy().only_process(only_process).build().unwrap();
+        let settings = settings(&clock, &Letters::default()).policy(policy);
+        let handler = {
+            let (runs, go_on) = (Arc::clone(&runs), Arc::clone(&go_on));
+            move |_: Context| {
+                let go_on = Arc::clone(&go_on);
+                runs.fetch_add(1, Ordering::SeqCst);
+                async move {
+                    go_on.notified().await;
+                    Ok::<(), einmal::Failure>(())
+                }
+            }
+        };
+        let mut running = start(store.clone(), handler, settings, config(Lanes::None));
+        let message = running.hand.push(delivery(0, "a"));
+        until(|| runs.load(Ordering::SeqCst) == 1).await;
+        store.faults().down(true);
+        pass(&clock, 3 * LEASE).await;
+        store.faults().down(false);
+        pass(&clock, LEASE).await;
+        go_on.notify_waiters();
+        assert_eq!(drive(&clock, message.wait()).await, Fate::Settled);
+        assert_eq!(runs.load(Ordering::SeqCst), if goes_on { 1 } else { 2 });
+    }
+}

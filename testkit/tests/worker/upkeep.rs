@@ -1,0 +1,33 @@
+//! Whoever uses a store gets its upkeep, with a worker or without.
+
+use crate::common::*;
+use einmal::{Answer, DedupStore, Idempotent, MemoryConfig, MemoryStore};
+use einmal_testkit::{FaultyStore, ManualClock, Method};
+
+#[tokio::test]
+async fn a_store_is_purged_once_from_its_first_call_until_its_last_user_ends() {
+    let clock = ManualClock::new();
+    let store = FaultyStore::new(MemoryStore::new(MemoryConfig::default(), clock.shared()));
+    let purges_in = async |seconds: u32| {
+        let before = store.faults().calls(Method::PurgeExpired);
+        pass(&clock, seconds * SECOND).await;
+        store.faults().calls(Method::PurgeExpired) - before
+    };
+    let user = async |id| {
+        let settings =
+            settings(&clock, &Letters::default()).policy(policy().retention(LEASE).build().unwrap());
+        let user = Idempotent::without_handler(store.clone(), settings).unwrap();
+        assert_eq!(user.run(&key(id), None, async || Ok::<_, ()>(7)).await.unwrap(), Answer::Ran(7));
+        user
+    };
+    let (first, second) = (user("a").await, user("b").await);
+    assert_eq!(purges_in(10).await, 10, "one a second, for both");
+    assert_eq!(store.stats().await.unwrap().keys, 2);
+    drop(first);
+    assert_eq!(purges_in(30).await, 30);
+    assert_eq!(store.stats().await.unwrap().keys, 0);
+    drop(second);
+    assert_eq!(purges_in(10).await, 0);
+    let _later = user("c").await;
+    assert_eq!(purges_in(10).await, 10);
+}
