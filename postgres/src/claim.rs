@@ -10,6 +10,7 @@ use tokio_postgres::types::Type;
 
 use crate::batch::Item;
 use crate::error::Trouble;
+use crate::pool::Param;
 use crate::record::{Columns, limit, micros, print_bytes, time};
 use crate::store::{Inner, undecodable};
 
@@ -67,28 +68,27 @@ impl Item for ClaimRequest {
         let delays: Vec<i64> = items.iter().map(|item| micros(item.rules.max_delay)).collect();
         let most = |keys: u64| i64::try_from(keys).unwrap_or(i64::MAX);
         let (most_keys, most_in_scope) = (most(store.bounds.keys), most(store.bounds.keys_per_scope));
-        let rows = store
-            .connections
-            .query(
-                &store.sql.claim,
-                &[
-                    (&keys, Type::BYTEA_ARRAY),
-                    (&tokens, Type::BYTEA_ARRAY),
-                    (&prints, Type::BYTEA_ARRAY),
-                    (&starting, Type::BOOL_ARRAY),
-                    (&lanes, Type::INT8_ARRAY),
-                    (&leases, Type::INT8_ARRAY),
-                    (&retentions, Type::INT8_ARRAY),
-                    (&failures, Type::INT4_ARRAY),
-                    (&crashes, Type::INT4_ARRAY),
-                    (&delays, Type::INT8_ARRAY),
-                    (&scopes, Type::BYTEA_ARRAY),
-                    (&scope_of, Type::INT4_ARRAY),
-                    (&most_keys, Type::INT8),
-                    (&most_in_scope, Type::INT8),
-                ],
-            )
-            .await?;
+        let params: [Param<'_>; 14] = [
+            (&keys, Type::BYTEA_ARRAY),
+            (&tokens, Type::BYTEA_ARRAY),
+            (&prints, Type::BYTEA_ARRAY),
+            (&starting, Type::BOOL_ARRAY),
+            (&lanes, Type::INT8_ARRAY),
+            (&leases, Type::INT8_ARRAY),
+            (&retentions, Type::INT8_ARRAY),
+            (&failures, Type::INT4_ARRAY),
+            (&crashes, Type::INT4_ARRAY),
+            (&delays, Type::INT8_ARRAY),
+            (&scopes, Type::BYTEA_ARRAY),
+            (&scope_of, Type::INT4_ARRAY),
+            (&most_keys, Type::INT8),
+            (&most_in_scope, Type::INT8),
+        ];
+        let mut rows = store.connections.query(&store.sql.claim, &params).await?;
+        if store.room.make(store, items, &rows).await? {
+            // By the same tokens: who has a claim already keeps it.
+            rows = store.connections.query(&store.sql.claim, &params).await?;
+        }
         let answers: Vec<_> = items.iter().zip(&rows).map(|(item, row)| answer(store, item, row)).collect();
         if let (Some(alone), [Ok(answer)]) = (alone, answers.as_slice()) {
             alone.saw(answer);

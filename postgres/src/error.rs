@@ -1,13 +1,16 @@
-//! What an error of the server means for a store.
+//! What an error of the server means: to the store, and to a handler's transaction.
+
+use std::io;
 
 use einmal::{StoreError, StoreErrorKind};
-use tokio_postgres::error::SqlState;
 
 /// A call that failed.
 #[derive(Debug)]
 pub(crate) struct Trouble {
     pub(crate) error: StoreError,
     pub(crate) cause: Cause,
+    /// What the client said, if it was asked.
+    pub(crate) said: Option<tokio_postgres::Error>,
 }
 
 /// As much as matters of what went wrong.
@@ -22,58 +25,138 @@ pub(crate) enum Cause {
 }
 
 impl Trouble {
-    pub(crate) fn unavailable(message: impl Into<String>) -> Self {
-        Self { error: StoreError::new(StoreErrorKind::Unavailable, message), cause: Cause::Connection }
+    pub(crate) fn new(kind: StoreErrorKind, cause: Cause, message: impl Into<String>) -> Self {
+        Self { error: StoreError::new(kind, message), cause, said: None }
     }
+
+    pub(crate) fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(StoreErrorKind::Unavailable, Cause::Connection, message)
+    }
+}
+
+/// What an SQLSTATE says of the statement that got it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Meaning {
+    /// Another transaction was in the way.
+    Contended,
+    /// It took, or stood idle for, longer than it may.
+    TooLong,
+    /// It, or its values, or what it found are wrong: the same again ends the same. So does what the user's own functions
+    /// and triggers raise.
+    Wrong,
+    /// The server or the session is in trouble as a rule. But a statement can bring this upon itself, each time.
+    Unclear,
+    /// What is stored is damaged.
+    Damaged,
+    /// The server is in trouble, or goes away.
+    Server,
 }
 
 /// Judged by the SQLSTATE, as the words depend on the server's language.
-///
-/// They are shown only where they name the server's things. Anywhere else they can repeat a value.
-pub(crate) fn trouble(error: &tokio_postgres::Error) -> Trouble {
-    let Some(db) = error.as_db_error() else {
-        // The client's own words: of the network, of TLS.
-        return Trouble::unavailable(format!("PostgreSQL can't be reached: {}", chain(error)));
-    };
-    let code = db.code();
-    let (kind, cause) = match *code {
-        SqlState::T_R_SERIALIZATION_FAILURE
-        | SqlState::T_R_DEADLOCK_DETECTED
-        | SqlState::LOCK_NOT_AVAILABLE => (StoreErrorKind::Unavailable, Cause::Contended),
-        SqlState::QUERY_CANCELED => (StoreErrorKind::Unavailable, Cause::Refused),
-        // A pooler gave this session the statements of another.
-        SqlState::DUPLICATE_PSTATEMENT | SqlState::READ_ONLY_SQL_TRANSACTION => {
-            (StoreErrorKind::Unavailable, Cause::Connection)
-        }
-        SqlState::DATA_CORRUPTED | SqlState::INDEX_CORRUPTED => (StoreErrorKind::Corrupt, Cause::Connection),
-        _ => match code.code().get(..2) {
-            // The connection, what a standby can't do, a statement that the session does not know, out of something,
-            // shutting down, the server's own trouble.
-            Some("08" | "0A" | "26" | "40" | "53" | "55" | "57" | "58" | "XX") => {
-                (StoreErrorKind::Unavailable, Cause::Connection)
-            }
-            // Values that don't fit, what is not there or not allowed, and whatever the user's own functions and
-            // triggers raise: the same again ends the same.
-            _ => (StoreErrorKind::Misuse, Cause::Refused),
+fn meaning(state: &str) -> Meaning {
+    match state {
+        // Serialization, a deadlock, a lock that is not free.
+        "40001" | "40P01" | "55P03" => Meaning::Contended,
+        // The time-outs of a statement, of an idle transaction, and of any transaction.
+        "57014" | "25P03" | "25P04" => Meaning::TooLong,
+        "XX001" | "XX002" => Meaning::Damaged,
+        // A full disk, no connection left.
+        "53100" | "53300" => Meaning::Server,
+        // A transaction that takes no writes; a statement that a pooler has prepared for another; a function whose plan is
+        // older than a table.
+        "25006" | "42P05" | "42804" => Meaning::Unclear,
+        _ => match state.get(..2) {
+            // Shutting down.
+            Some("57") => Meaning::Server,
+            // A connection, also one of the server's to another; not supported, or a plan that is older than a table; a
+            // statement that the session does not know; out of something; not in this state; files; the server's own faults.
+            Some("08" | "0A" | "26" | "40" | "53" | "55" | "58" | "XX") => Meaning::Unclear,
+            _ => Meaning::Wrong,
         },
-    };
-    let words = match code.code().get(..2) {
-        Some("42" | "3F" | "3D" | "28" | "53" | "57" | "08") => format!(": {}", db.message()),
-        _ => db.constraint().map(|name| format!(", for the constraint {name:?}")).unwrap_or_default(),
-    };
-    Trouble { error: StoreError::new(kind, format!("PostgreSQL says {}{words}", code.code())), cause }
+    }
 }
 
-/// What an error in a handler's transaction means, for handlers that use the [client](crate::PostgresTx::client)
-/// itself: passed on, it charges the message only where the message is to blame.
+/// What an error of the store's own calls means.
+pub(crate) fn trouble(error: tokio_postgres::Error) -> Trouble {
+    let (kind, cause) = match error.as_db_error().map(|db| meaning(db.code().code())) {
+        Some(Meaning::Contended) => (StoreErrorKind::Unavailable, Cause::Contended),
+        Some(Meaning::TooLong) => (StoreErrorKind::Unavailable, Cause::Refused),
+        Some(Meaning::Wrong) => (StoreErrorKind::Misuse, Cause::Refused),
+        Some(Meaning::Damaged) => (StoreErrorKind::Corrupt, Cause::Connection),
+        Some(Meaning::Unclear | Meaning::Server) | None => (StoreErrorKind::Unavailable, Cause::Connection),
+    };
+    Trouble { error: StoreError::new(kind, words(&error)), cause, said: Some(error) }
+}
+
+/// Whose fault it is when a handler's statement fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Blame {
+    /// The message's: it would be so at each attempt.
+    Message,
+    /// That of the server, or of another transaction.
+    Server,
+    /// The message's if it comes again on a new connection.
+    Unclear,
+}
+
+pub(crate) fn blame(error: &tokio_postgres::Error) -> Blame {
+    match error.as_db_error().map(|db| meaning(db.code().code())) {
+        Some(Meaning::TooLong | Meaning::Wrong) => Blame::Message,
+        Some(Meaning::Unclear | Meaning::Damaged) => Blame::Unclear,
+        Some(Meaning::Contended | Meaning::Server) => Blame::Server,
+        None if is_unreachable(error) => Blame::Server,
+        // The client refuses it: values of other types, or more of them than the statement has.
+        None => Blame::Message,
+    }
+}
+
+/// A handler's error, charged to its message or not.
+pub(crate) fn of_handler(error: &tokio_postgres::Error, charged: bool) -> StoreError {
+    let kind = if charged { StoreErrorKind::Misuse } else { StoreErrorKind::Unavailable };
+    StoreError::new(kind, words(error))
+}
+
+/// What an error in a handler's transaction means, where [`PostgresTx::store_error`](crate::PostgresTx::store_error) can't
+/// be asked: passed on, it charges the message unless the server is clearly to blame, or another transaction.
 #[must_use]
 pub fn store_error(error: &tokio_postgres::Error) -> StoreError {
-    let error_of_store = trouble(error).error;
-    // A statement that takes longer than it may does so each time.
-    if error.code() == Some(&SqlState::QUERY_CANCELED) {
-        return StoreError::new(StoreErrorKind::Misuse, error_of_store.to_string());
+    of_handler(error, blame(error) != Blame::Server)
+}
+
+fn is_unreachable(error: &tokio_postgres::Error) -> bool {
+    let io = std::error::Error::source(error).and_then(|source| source.downcast_ref::<io::Error>());
+    // That kind is a value that can't be sent, as a text with a zero in it.
+    error.is_closed() || io.is_some_and(|io| io.kind() != io::ErrorKind::InvalidInput)
+}
+
+/// The server's own, without its details: those repeat values.
+fn words(error: &tokio_postgres::Error) -> String {
+    let Some(db) = error.as_db_error() else {
+        let who =
+            if is_unreachable(error) { "PostgreSQL can't be reached" } else { "PostgreSQL's client says" };
+        return format!("{who}: {}", chain(error));
+    };
+    let (state, message) = (db.code().code(), db.message());
+    let remedy = match state {
+        "25P03" => "; call others before the first statement, or have a longer lease",
+        "25P04" => "; call others before the first statement, or raise the server's transaction_timeout",
+        _ => "",
+    };
+    // Only of values that don't fit does the message itself repeat them.
+    let message = if state.starts_with("22") { &without_quotes(message) } else { message };
+    format!("PostgreSQL says {state}: {message}{remedy}")
+}
+
+/// Each language has its own quotation marks.
+fn without_quotes(message: &str) -> String {
+    const MARKS: [char; 12] = ['"', '\'', '«', '»', '‹', '›', '„', '“', '”', '‘', '’', '「'];
+    match message.split_once(MARKS) {
+        Some((before, quoted)) => {
+            let after = quoted.rsplit_once(MARKS).map_or("", |(_, after)| after);
+            format!("{before}\"…\"{after}")
+        }
+        None => message.to_owned(),
     }
-    error_of_store
 }
 
 fn chain(error: &dyn std::error::Error) -> String {
@@ -84,4 +167,55 @@ fn chain(error: &dyn std::error::Error) -> String {
         next = cause.source();
     }
     words
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Meaning::{Contended, Damaged, Server, TooLong, Unclear, Wrong};
+    use super::*;
+
+    #[test]
+    fn every_class_of_errors_has_its_meaning() {
+        let table = [
+            (Contended, "40001 40P01 55P03"),
+            (TooLong, "57014 25P03 25P04"),
+            // Of values, constraints, transactions, rights, syntax and limits; and what functions raise.
+            (
+                Wrong,
+                "21000 22012 22P02 23505 23514 25001 25P02 2D000 38000 42501 42601 42P01 54001 HV000 P0001 P0002",
+            ),
+            (
+                Unclear,
+                "08001 08P01 0A000 25006 26000 40002 42804 42P05 53000 53200 53400 55000 55006 58030 58P01 XX000",
+            ),
+            (Damaged, "XX001 XX002"),
+            (Server, "53100 53300 57000 57P01 57P02 57P03 57P04 57P05"),
+        ];
+        for (expected, states) in table {
+            for state in states.split(' ') {
+                assert_eq!(meaning(state), expected, "{state}");
+            }
+        }
+    }
+
+    #[test]
+    fn values_are_not_repeated_in_any_language() {
+        for (said, shown) in [
+            (
+                "invalid input syntax for type integer: \"4\"2\"",
+                "invalid input syntax for type integer: \"…\"",
+            ),
+            (
+                "ungültige Eingabesyntax für Typ integer: »42«",
+                "ungültige Eingabesyntax für Typ integer: \"…\"",
+            ),
+            (
+                "value \"99\" is out of range for type smallint",
+                "value \"…\" is out of range for type smallint",
+            ),
+            ("division by zero", "division by zero"),
+        ] {
+            assert_eq!(without_quotes(said), shown);
+        }
+    }
 }

@@ -3,13 +3,16 @@
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
-use deadpool_postgres::{Object, Pool, PoolError, QueueMode, Runtime, TimeoutType};
-use einmal::StoreError;
+use deadpool::Runtime;
+use deadpool::managed::{self, PoolError, QueueMode, TimeoutType};
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Row, Statement};
 
 use crate::config::PostgresConfig;
-use crate::error::{Cause, Trouble, store_error, trouble};
+use crate::error::{Cause, Trouble, trouble};
+use crate::session::{Manager, Object};
+
+type Pool = managed::Pool<Manager>;
 
 /// A value with its type, so that no call has to ask the server for it.
 pub(crate) type Param<'a> = (&'a (dyn ToSql + Sync), Type);
@@ -79,13 +82,19 @@ impl Connections {
         self.handlers.get().await.map_err(|error| lacking(error, "tx_connections"))
     }
 
-    /// What an error of a handler's statement means. After a change of a table the server refuses those that were
-    /// prepared before, for as long as they are kept.
-    pub(crate) fn failed(&self, error: &tokio_postgres::Error) -> StoreError {
+    /// One that nobody has used, in the place of one of the pool.
+    pub(crate) async fn new_for_handler(&self) -> Result<Object, Trouble> {
+        let mut client = self.for_handler().await?;
+        *client = self.within(pin!(managed::Manager::create(self.handlers.manager()))).await?;
+        Ok(client)
+    }
+
+    /// Notes an error of a handler's statement. After a change of a table the server refuses those that were prepared
+    /// before, for as long as they are kept.
+    pub(crate) fn saw(&self, error: &tokio_postgres::Error) {
         if error.as_db_error().and_then(|db| db.routine()) == Some("RevalidateCachedQuery") {
-            self.handlers.manager().statement_caches.clear();
+            self.handlers.manager().outdate();
         }
-        store_error(error)
     }
 
     /// Whether the store's connections have the settings of [`OF_STORE`]: a pooler may have been told to pass over them.
@@ -143,7 +152,7 @@ impl Connections {
         call: Pin<&mut impl Future<Output = Result<T, tokio_postgres::Error>>>,
     ) -> Result<T, Trouble> {
         match tokio::time::timeout(self.timeout + GRACE, call).await {
-            Ok(answer) => answer.map_err(|error| trouble(&error)),
+            Ok(answer) => answer.map_err(trouble),
             Err(_) => {
                 Err(Trouble::unavailable(format!("PostgreSQL did not answer within {:?}", self.timeout)))
             }
@@ -169,9 +178,9 @@ fn give_back<T>(client: Object, answer: &Result<T, Trouble>) {
     }
 }
 
-fn lacking(error: PoolError, setting: &str) -> Trouble {
+fn lacking(error: PoolError<tokio_postgres::Error>, setting: &str) -> Trouble {
     match error {
-        PoolError::Backend(error) => trouble(&error),
+        PoolError::Backend(error) => trouble(error),
         PoolError::Timeout(TimeoutType::Wait) => {
             Trouble::unavailable(format!("none of the connections became free in time: see {setting}"))
         }

@@ -5,7 +5,7 @@ use tokio_postgres::IsolationLevel;
 use tokio_postgres::types::Type;
 
 use crate::config::PostgresConfig;
-use crate::error::{Trouble, trouble};
+use crate::error::{Cause, Trouble, trouble};
 use crate::pool::Connections;
 
 /// The oldest server whose words are all understood, as in `server_version_num`.
@@ -57,8 +57,8 @@ async fn steps(config: &PostgresConfig) -> Result<(), Trouble> {
     let mut client = connections.for_handler().await?;
     // Each statement must see what others committed before it.
     let transaction = client.build_transaction().isolation_level(IsolationLevel::ReadCommitted);
-    let transaction = transaction.start().await.map_err(|error| trouble(&error))?;
-    let run = async |sql: &str| transaction.batch_execute(sql).await.map_err(|error| trouble(&error));
+    let transaction = transaction.start().await.map_err(trouble)?;
+    let run = async |sql: &str| transaction.batch_execute(sql).await.map_err(trouble);
     // A step may have a large table to go through, and each waits for who is at it already.
     run("SET LOCAL statement_timeout = 0; SELECT pg_advisory_xact_lock(hashtext('einmal migrations'))")
         .await?;
@@ -67,18 +67,18 @@ async fn steps(config: &PostgresConfig) -> Result<(), Trouble> {
     let there = transaction
         .query_typed("SELECT FROM pg_namespace WHERE nspname = $1", &[(schema, Type::TEXT)])
         .await
-        .map_err(|error| trouble(&error))?;
+        .map_err(trouble)?;
     if there.is_empty() {
         run(&format!("CREATE SCHEMA \"{schema}\"")).await?;
     }
     let meta = config.names.write_into("@@meta");
     let meta =
         transaction.query_typed("SELECT WHERE to_regclass($1) IS NOT NULL", &[(&meta, Type::TEXT)]).await;
-    let done = if meta.map_err(|error| trouble(&error))?.is_empty() {
+    let done = if meta.map_err(trouble)?.is_empty() {
         0
     } else {
         let version = config.names.write_into("SELECT version FROM @@meta");
-        let row = transaction.query_typed(&version, &[]).await.map_err(|error| trouble(&error))?;
+        let row = transaction.query_typed(&version, &[]).await.map_err(trouble)?;
         row.first().and_then(|row| row.try_get(0).ok()).unwrap_or(0)
     };
     for step in migrations(config).iter().filter(|step| step.version > done) {
@@ -88,15 +88,12 @@ async fn steps(config: &PostgresConfig) -> Result<(), Trouble> {
     if config.bounds.of_scopes() {
         run(&config.names.write_into("SELECT @@recount(true) FROM @@meta m WHERE NOT m.by_scope")).await?;
     }
-    transaction.commit().await.map_err(|error| trouble(&error))
+    transaction.commit().await.map_err(trouble)
 }
 
 /// Says in one sentence what is missing.
 pub(crate) async fn probe(connections: &Connections, config: &PostgresConfig) -> Result<(), Trouble> {
-    let wrong = |problem: String| {
-        let error = StoreError::new(StoreErrorKind::Misuse, problem);
-        Err(Trouble { error, cause: crate::error::Cause::Refused })
-    };
+    let wrong = |problem: String| Err(Trouble::new(StoreErrorKind::Misuse, Cause::Refused, problem));
     let names = &config.names;
     let place = format!("the schema {:?}", names.schema);
     let remedy = "call `einmal_postgres::migrate`, or have the SQL of `migrations` run";

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use deadpool_postgres::Object;
 use einmal::claim::{Failing, Refusal, SettleAnswer, SettleRequest, Standing, Verb};
 use einmal::store::Groups;
 use einmal::{DedupKey, FailReason, MAX_REASON_LEN, StoreError, StoredResult};
@@ -11,8 +10,9 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::batch::Item;
-use crate::error::Trouble;
+use crate::error::{Cause, Trouble};
 use crate::record::{limit, micros, reason, reason_bytes, time};
+use crate::session::Object;
 use crate::store::{Inner, undecodable};
 
 impl Item for SettleRequest {
@@ -63,7 +63,7 @@ pub(crate) async fn settle_in(
 ) -> Result<(SettleAnswer, bool), Trouble> {
     let rows = call(store, Some(client), &[request]).await?;
     let row = rows.first().ok_or_else(|| Trouble::unavailable("PostgreSQL gave no answer"))?;
-    answer(request, row).map_err(|error| Trouble { error, cause: crate::error::Cause::Refused })
+    answer(request, row).map_err(|error| Trouble { error, cause: Cause::Refused, said: None })
 }
 
 /// What a verb is in the table, with its delay, its bytes, and whether they are only a length.

@@ -7,15 +7,18 @@ use async_trait::async_trait;
 use einmal::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
+use einmal::store::LocalState;
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::alone::Alone;
 use crate::config::{Bounds, Names, PostgresConfig};
+use crate::doubt::Doubts;
 use crate::gather::Gather;
 use crate::pool::{Connections, Param};
 use crate::record::{COLUMNS, RECORD, fence, micros, record, time};
+use crate::room::Room;
 use crate::schema;
 
 /// A store on PostgreSQL, which any number of processes share.
@@ -35,6 +38,9 @@ pub(crate) struct Inner {
     pub(crate) alone: Option<Alone>,
     claims: Gather<ClaimRequest>,
     settles: Gather<SettleRequest>,
+    pub(crate) room: Room,
+    pub(crate) doubts: Doubts,
+    local: LocalState,
 }
 
 /// One more column of a claim: its commit is answered before it is on the disk.
@@ -49,7 +55,7 @@ pub(crate) struct Statements {
     forget: String,
     force: String,
     lapsed: String,
-    purge: String,
+    pub(crate) purge: String,
     stats: String,
 }
 
@@ -111,6 +117,9 @@ impl PostgresStore {
             alone: alone.then(|| Alone::new(&config.names, &config.bounds, config.durable_claims)),
             claims: Gather::new(calls),
             settles: Gather::new(calls),
+            room: Room::new(&config.names),
+            doubts: Doubts::default(),
+            local: LocalState::default(),
         };
         Ok(Self { inner: Arc::new(inner) })
     }
@@ -137,6 +146,10 @@ impl DedupStore for PostgresStore {
     fn capabilities(&self) -> Capabilities {
         let capabilities = Capabilities::new("postgres", self.inner.bounds.value);
         capabilities.durable(true).shared(true).transactional(true)
+    }
+
+    fn local_state(&self) -> Option<&LocalState> {
+        Some(&self.inner.local)
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {

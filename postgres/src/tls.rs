@@ -2,8 +2,9 @@
 
 use std::fmt;
 
-use deadpool_postgres::{Manager, ManagerConfig, RecyclingMethod};
 use einmal::InvalidSetting;
+
+use crate::session::Manager;
 
 /// For addresses with `sslmode=require`; needs the feature `tls`. By default the system's certificates are trusted, and
 /// the client shows none. The server's name is always checked too.
@@ -45,8 +46,6 @@ impl fmt::Debug for Tls {
     }
 }
 
-const RECYCLING: ManagerConfig = ManagerConfig { recycling_method: RecyclingMethod::Fast };
-
 #[cfg(not(feature = "tls"))]
 impl Tls {
     fn usable(&self) -> Result<(), InvalidSetting> {
@@ -55,7 +54,7 @@ impl Tls {
     }
 
     pub(crate) fn manager(&self, server: tokio_postgres::Config) -> Result<Manager, InvalidSetting> {
-        Ok(Manager::from_config(server, tokio_postgres::NoTls, RECYCLING))
+        Ok(Manager::new(server, tokio_postgres::NoTls))
     }
 }
 
@@ -89,9 +88,9 @@ mod encrypted {
 
         pub(crate) fn manager(&self, server: tokio_postgres::Config) -> Result<Manager, InvalidSetting> {
             if server.get_ssl_mode() != SslMode::Require {
-                return Ok(Manager::from_config(server, tokio_postgres::NoTls, RECYCLING));
+                return Ok(Manager::new(server, tokio_postgres::NoTls));
             }
-            Ok(Manager::from_config(server, MakeRustlsConnect::new(self.client()?), RECYCLING))
+            Ok(Manager::new(server, MakeRustlsConnect::new(self.client()?)))
         }
 
         fn client(&self) -> Result<ClientConfig, InvalidSetting> {

@@ -2,20 +2,19 @@
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use deadpool_postgres::Object;
 use einmal::claim::{Claim, SettleAnswer, SettleRequest, Token, Verb};
-use einmal::{StoreError, StoreErrorKind, TransactionalStore, TxAnswer};
+use einmal::{DedupKey, StoreError, StoreErrorKind, TransactionalStore, TxAnswer};
 use futures_util::FutureExt;
 use scopeguard::ScopeGuard;
-use tokio::time::Instant;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Row};
 
-use crate::error::{Cause, Trouble};
+use crate::error::{Blame, Cause, Trouble, blame, of_handler};
+use crate::session::Object;
 use crate::settle::settle_in;
 use crate::store::{Inner, PostgresStore};
 
@@ -34,15 +33,18 @@ const MOST_MILLIS: u128 = i32::MAX as u128;
 ///
 /// # Errors
 /// What these methods return can be passed on with `?`. Where other transactions or the server are to blame (a deadlock,
-/// a lost connection) the handler runs again uncharged; anything else is a failure of the message. An error leaves the
-/// transaction of no use, unless it is rolled back to a savepoint.
+/// a lost connection) the handler runs again uncharged; anything else is a failure of the message. Where either can be,
+/// as after an internal error of the server, the handler runs once more on a new connection, and is charged from then on.
+/// An error leaves the transaction of no use, unless it is rolled back to a savepoint.
 pub struct PostgresTx {
     client: Object,
     store: Arc<Inner>,
+    key: DedupKey,
     token: Token,
-    lease: Duration,
-    /// When the handler last had something of it.
-    used: Mutex<Instant>,
+    /// An error that can be either's was met before, and this is a new connection: it is the message's.
+    again: bool,
+    /// What went wrong first. The server says of all that follows only that something did.
+    failed: Mutex<Option<StoreError>>,
     ended: bool,
 }
 
@@ -67,7 +69,7 @@ impl PostgresTx {
     /// # Errors
     /// See [`PostgresTx`], here and below.
     pub async fn query(&self, sql: &str, params: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>, StoreError> {
-        self.blamed(async {
+        self.told(async {
             // A statement that stays prepared belongs to one session, which a pooler does not keep.
             if self.store.connections.pooler {
                 return self.client.query(sql, params).await;
@@ -82,7 +84,7 @@ impl PostgresTx {
     /// # Errors
     /// See [`PostgresTx`].
     pub async fn execute(&self, sql: &str, params: &[&(dyn ToSql + Sync)]) -> Result<u64, StoreError> {
-        self.blamed(async {
+        self.told(async {
             if self.store.connections.pooler {
                 return self.client.execute(sql, params).await;
             }
@@ -92,40 +94,43 @@ impl PostgresTx {
     }
 
     /// The client of `tokio-postgres`, for all else that it can: copies, streams, typed queries. Pass its errors through
-    /// [`store_error`](crate::store_error), or a deadlock is a failure of the message.
+    /// [`store_error`](PostgresTx::store_error), or a deadlock is a failure of the message.
     #[must_use]
     pub fn client(&self) -> &Client {
-        self.stood_for();
         &self.client
     }
 
-    /// For how long the handler had nothing of it. From now on it counts anew.
-    fn stood_for(&self) -> Duration {
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
-        std::mem::replace(&mut *used, Instant::now()).elapsed()
+    /// What an error of the [client](PostgresTx::client) means. Passed on, it charges the message only where the message
+    /// is to blame.
+    #[must_use]
+    pub fn store_error(&self, error: &tokio_postgres::Error) -> StoreError {
+        // That the connection is closed says less than why.
+        let error = if error.is_closed() { self.client.ended().unwrap_or(error) } else { error };
+        let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(first) =
+            failed.as_ref().filter(|_| error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION))
+        {
+            return first.clone();
+        }
+        self.store.connections.saw(error);
+        let blame = blame(error);
+        if blame == Blame::Unclear && !self.again {
+            self.store.doubts.add(&self.key);
+        }
+        let charged = blame == Blame::Message || blame == Blame::Unclear && self.again;
+        failed.insert(of_handler(error, charged)).clone()
     }
 
-    /// The words with which the server ends an idle transaction come when nobody asks. So it is told by the time.
-    fn idle(&self, stood_for: Duration) -> Option<StoreError> {
-        let message = || {
-            let lease = self.lease;
-            format!(
-                "the transaction stood idle for longer than the lease of {lease:?}, and the server has ended it"
-            )
-        };
-        (stood_for >= self.lease && self.client.is_closed())
-            .then(|| StoreError::new(StoreErrorKind::Misuse, message()))
+    /// The same for a call of this crate's own.
+    fn error(&self, trouble: Trouble) -> StoreError {
+        trouble.said.map_or(trouble.error, |said| self.store_error(&said))
     }
 
-    /// A handler's call, and whose fault it is when it fails.
-    async fn blamed<T>(
+    async fn told<T>(
         &self,
         call: impl Future<Output = Result<T, tokio_postgres::Error>>,
     ) -> Result<T, StoreError> {
-        let stood_for = self.stood_for();
-        let answer = call.await;
-        self.stood_for();
-        answer.map_err(|error| self.idle(stood_for).unwrap_or_else(|| self.store.connections.failed(&error)))
+        call.await.map_err(|error| self.store_error(&error))
     }
 
     async fn run(&self, sql: &str) -> Result<(), Trouble> {
@@ -136,19 +141,24 @@ impl PostgresTx {
     async fn commit(mut self) -> Result<bool, StoreError> {
         let committed = self.run("COMMIT").await;
         self.ended = committed.is_ok();
-        unless_contended(committed.map(|()| true), false)
+        if self.ended && self.again {
+            self.store.doubts.remove(&self.key);
+        }
+        Ok(self.unless_contended(committed)?.is_some())
+    }
+
+    /// `None` when another transaction was in the way and this one is rolled back.
+    fn unless_contended<T>(&self, answer: Result<T, Trouble>) -> Result<Option<T>, StoreError> {
+        match answer {
+            Ok(answer) => Ok(Some(answer)),
+            Err(trouble) if trouble.cause == Cause::Contended => Ok(None),
+            Err(trouble) => Err(self.error(trouble)),
+        }
     }
 
     /// Whether or not there is an answer, nothing of it stays.
     async fn roll_back(mut self) {
         self.ended = self.run("ROLLBACK").await.is_ok();
-    }
-}
-
-fn unless_contended<T>(answer: Result<T, Trouble>, contended: T) -> Result<T, StoreError> {
-    match answer {
-        Err(trouble) if trouble.cause == Cause::Contended => Ok(contended),
-        answer => answer.map_err(|trouble| trouble.error),
     }
 }
 
@@ -158,7 +168,13 @@ impl TransactionalStore for PostgresStore {
 
     async fn begin(&self, claim: &Claim) -> Result<PostgresTx, StoreError> {
         let store = Arc::clone(&self.inner);
-        let client = store.connections.for_handler().await.map_err(|trouble| trouble.error)?;
+        let again = store.doubts.has(&claim.key);
+        let client = if again {
+            store.connections.new_for_handler().await
+        } else {
+            store.connections.for_handler().await
+        };
+        let client = client.map_err(|trouble| trouble.error)?;
         // What stands still for longer than its lease may have lost its claim, and must not lock others out.
         let lease = claim.rules.lease.as_millis().clamp(1, MOST_MILLIS);
         let begin = format!(
@@ -170,8 +186,8 @@ impl TransactionalStore for PostgresStore {
         let client = scopeguard::guard(client, |client| drop(Object::take(client)));
         store.connections.execute_on(&client, &begin).await.map_err(|trouble| trouble.error)?;
         let client = ScopeGuard::into_inner(client);
-        let used = Mutex::new(Instant::now());
-        Ok(PostgresTx { client, store, token: claim.token, lease: claim.rules.lease, used, ended: false })
+        let (key, token, failed) = (claim.key.clone(), claim.token, Mutex::default());
+        Ok(PostgresTx { client, store, key, token, again, failed, ended: false })
     }
 
     async fn commit(
@@ -187,10 +203,7 @@ impl TransactionalStore for PostgresStore {
             ));
         }
         let request = SettleRequest { claim: claim.clone(), verb: Verb::Complete { result }, group: None };
-        let stood_for = tx.stood_for();
-        let settled = settle_in(&self.inner, &tx.client, &request).await;
-        let settled = unless_contended(settled.map(Some), None);
-        match settled.map_err(|error| tx.idle(stood_for).unwrap_or(error))? {
+        match tx.unless_contended(settle_in(&self.inner, &tx.client, &request).await)? {
             None => Ok(TxAnswer::Conflict),
             Some((answer @ SettleAnswer::Applied(_), true)) => {
                 Ok(if tx.commit().await? { TxAnswer::Settled(answer) } else { TxAnswer::Conflict })
@@ -205,7 +218,7 @@ impl TransactionalStore for PostgresStore {
 
     async fn commit_alone(&self, tx: PostgresTx) -> Result<bool, StoreError> {
         // The server takes a COMMIT after a statement that failed, and rolls back: this asks for an error.
-        tx.run("SELECT").await.map_err(|trouble| trouble.error)?;
+        tx.run("SELECT").await.map_err(|trouble| tx.error(trouble))?;
         tx.commit().await
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use einmal::claim::ClaimAnswer;
 use einmal::{DedupStore, DedupStoreExt, StoreErrorKind};
@@ -182,4 +183,49 @@ async fn a_count_gives_up_behind_a_vacuum() {
     assert!(matches!(store.claim(request("m")).await.unwrap(), ClaimAnswer::Acquired(_)));
     vacuum.batch_execute("COMMIT").await.unwrap();
     migrate(&of_scope).await.unwrap();
+}
+
+/// What has expired makes way though no purge has come, wherever it is; and nothing that lives does.
+#[tokio::test]
+async fn who_is_refused_for_want_of_room_looks_for_what_has_expired() {
+    const LIVE: u64 = 2500;
+    for in_scope in [true, false] {
+        let Some(schema) = Schema::make().await else { return };
+        let config = if in_scope {
+            schema.config().max_keys_per_scope(LIVE + 2)
+        } else {
+            schema.config().max_keys(LIVE + 2)
+        };
+        let config = config.build().unwrap();
+        migrate(&config).await.unwrap();
+        let store = PostgresStore::connect(config).await.unwrap();
+        let mut requests: Vec<_> = (0..LIVE).map(|n| request(&format!("live {n:04}"))).collect();
+        for id in ["over 0001", "over 0002"] {
+            let mut short = request(id);
+            (short.rules.lease, short.rules.retention) = (Duration::from_secs(1), Duration::from_secs(1));
+            requests.push(short);
+        }
+        for answer in store.claim_many(requests).await {
+            assert!(matches!(answer.unwrap(), ClaimAnswer::Acquired(_)));
+        }
+        let is_full = async |id: &str| {
+            assert_eq!(store.claim(request(id)).await.unwrap_err().kind(), StoreErrorKind::Full, "{id}");
+        };
+        is_full("too early").await;
+        schema.advance(Duration::from_secs(2)).await;
+        // One alone, and one with others: who comes behind it in its group, and who was there.
+        assert!(matches!(store.claim(request("first")).await.unwrap(), ClaimAnswer::Acquired(_)));
+        let mut both = vec![request("second"), request("first")];
+        both.iter_mut().for_each(|request| request.group = Some(1));
+        let answers: Vec<_> = store.claim_many(both).await.into_iter().map(Result::unwrap).collect();
+        assert!(
+            matches!(answers[..], [ClaimAnswer::Acquired(_), ClaimAnswer::InProgress { .. }]),
+            "{answers:?}"
+        );
+        is_full("too many").await;
+        assert_eq!(store.stats().await.unwrap().keys, LIVE + 2);
+        let there = schema.sql("SELECT count(*) FROM @.records");
+        let there: i64 = schema.client().await.query_one(&there, &[]).await.unwrap().get(0);
+        assert_eq!(there, i64::try_from(LIVE + 2).unwrap());
+    }
 }

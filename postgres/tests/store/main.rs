@@ -11,6 +11,7 @@
 #[allow(dead_code, reason = "other tests use the rest")]
 mod common;
 
+mod blame;
 mod bounds;
 mod conformance;
 mod connections;

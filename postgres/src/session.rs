@@ -1,0 +1,100 @@
+//! One connection, which keeps the words with which the server has ended it.
+//!
+//! They come when nobody asks, as when a transaction stood idle for too long. Whoever asks next only finds it closed.
+
+use std::ops::{Deref, DerefMut};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Instant;
+
+use deadpool::managed::{self, Metrics, RecycleError, RecycleResult};
+use deadpool_postgres::ClientWrapper;
+use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
+use tokio_postgres::{Config, Error, Socket};
+
+/// A connection of a pool.
+pub(crate) type Object = managed::Object<Manager>;
+
+type Connecting = Pin<Box<dyn Future<Output = Result<Session, Error>> + Send>>;
+
+/// Makes connections, and says which are used again.
+pub(crate) struct Manager {
+    connect: Box<dyn Fn() -> Connecting + Send + Sync>,
+    /// What was made before is not used again.
+    outdated: Mutex<Option<Instant>>,
+}
+
+pub(crate) struct Session {
+    client: ClientWrapper,
+    ended: Arc<OnceLock<Error>>,
+}
+
+impl Manager {
+    pub(crate) fn new<T>(server: Config, tls: T) -> Self
+    where
+        T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
+        T::Stream: Send,
+        T::TlsConnect: Send,
+        <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
+    {
+        let connect = move || -> Connecting {
+            let (server, tls) = (server.clone(), tls.clone());
+            Box::pin(async move {
+                let (client, mut connection) = server.connect(tls).await?;
+                let ended = Arc::new(OnceLock::new());
+                let noted = Arc::clone(&ended);
+                let task = tokio::spawn(async move {
+                    // By reference: its client must not find it closed before this is noted.
+                    if let Err(error) = (&mut connection).await {
+                        let _ = noted.set(error);
+                    }
+                });
+                Ok(Session { client: ClientWrapper::new(client, task), ended })
+            })
+        };
+        Self { connect: Box::new(connect), outdated: Mutex::new(None) }
+    }
+
+    /// From now on only connections are given out that are yet to be made: the others know tables as they were.
+    pub(crate) fn outdate(&self) {
+        *self.outdated.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+}
+
+impl managed::Manager for Manager {
+    type Type = Session;
+    type Error = Error;
+
+    async fn create(&self) -> Result<Session, Error> {
+        (self.connect)().await
+    }
+
+    async fn recycle(&self, session: &mut Session, metrics: &Metrics) -> RecycleResult<Error> {
+        let outdated = *self.outdated.lock().unwrap_or_else(PoisonError::into_inner);
+        if session.is_closed() || outdated.is_some_and(|outdated| metrics.created <= outdated) {
+            return Err(RecycleError::message("it is closed or outdated"));
+        }
+        Ok(())
+    }
+}
+
+impl Session {
+    /// What the server said when it ended this, if it did.
+    pub(crate) fn ended(&self) -> Option<&Error> {
+        self.ended.get().filter(|error| error.as_db_error().is_some())
+    }
+}
+
+impl Deref for Session {
+    type Target = ClientWrapper;
+
+    fn deref(&self) -> &ClientWrapper {
+        &self.client
+    }
+}
+
+impl DerefMut for Session {
+    fn deref_mut(&mut self) -> &mut ClientWrapper {
+        &mut self.client
+    }
+}

@@ -1,0 +1,153 @@
+//! Whose fault it is when a handler's statement fails: the message's, which is charged, or the server's.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use einmal::worker::{Lanes, Worker, WorkerConfig};
+use einmal::{
+    Backoff, Context, DeadLetter, DeadLetterError, DeadLetters, DedupStore, Delivery, Failure, Idempotent,
+    Policy, Position, Reply, Scope, Settings, TxHandler,
+};
+use einmal_postgres::{PostgresStore, PostgresTx};
+use einmal_testkit::{Fate, Handle, hand_source};
+use tokio_util::sync::CancellationToken;
+
+use crate::common::{Schema, request};
+
+/// Runs the statement that is its message's payload.
+struct Run {
+    schema: Schema,
+    errors: Errors,
+}
+
+/// The last error of each message.
+type Errors = Arc<Mutex<BTreeMap<String, String>>>;
+
+#[async_trait]
+impl TxHandler<PostgresStore> for Run {
+    async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
+        let id = context.key().id().as_str();
+        let sql = self.schema.sql(std::str::from_utf8(context.payload()).unwrap());
+        let ran = match id {
+            "a value of another type" => tx.query(&sql, &[&"text"]).await,
+            "through the client" => {
+                tx.client().query(&sql, &[]).await.map_err(|error| einmal_postgres::store_error(&error))
+            }
+            "passed over" => {
+                let _ = tx.query(&sql, &[]).await;
+                Ok(Vec::new())
+            }
+            "idle" | "too long" => {
+                tx.execute(&sql, &[]).await?;
+                while !tx.client().is_closed() {
+                    tokio::time::sleep(Duration::from_millis(5)).await;
+                }
+                tx.query("SELECT", &[]).await
+            }
+            _ => tx.query(&sql, &[]).await,
+        };
+        if let Err(error) = ran {
+            self.errors.lock().unwrap().insert(id.to_owned(), error.to_string());
+            return Err(error.into());
+        }
+        Ok(Reply::none())
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+struct Letters(Arc<Mutex<Vec<String>>>);
+
+#[async_trait]
+impl DeadLetters for Letters {
+    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
+        self.0.lock().unwrap().push(letter.id);
+        Ok(())
+    }
+}
+
+fn delivery(partition: i32, id: &str, sql: &str) -> Delivery {
+    let headers = vec![("message-id".into(), Some(Bytes::from(id.to_owned())))];
+    Delivery::new(Position::in_log("t", partition, 7), Some(Bytes::from(sql.to_owned())))
+        .with_headers(headers)
+}
+
+async fn settled(handle: Handle, what: &str) {
+    let settled = tokio::time::timeout(Duration::from_secs(60), handle.wait()).await;
+    assert_eq!(settled.unwrap_or_else(|_| panic!("it runs for ever: {what}")), Fate::Settled, "{what}");
+}
+
+/// Rule 6: what a statement does wrong it does at each attempt, whatever class of errors the server has it in. So it
+/// ends with the dead letters, and holds nobody else up.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_handlers_own_wrong_statement_is_charged_to_its_message() {
+    let Some(schema) = Schema::make().await else { return };
+    schema
+        .run(
+            "CREATE TABLE @.t (x integer);
+             CREATE TABLE @.late (x integer);
+             CREATE SEQUENCE @.unasked;
+             CREATE FUNCTION @.fail(code text) RETURNS void LANGUAGE plpgsql AS
+                 $$ BEGIN RAISE EXCEPTION 'it can''t be done' USING ERRCODE = code; END $$;
+             CREATE FUNCTION @.refuse() RETURNS trigger LANGUAGE plpgsql AS
+                 $$ BEGIN PERFORM @.fail('XX000'); RETURN new; END $$;
+             CREATE CONSTRAINT TRIGGER refuse AFTER INSERT ON @.late DEFERRABLE INITIALLY DEFERRED
+                 FOR EACH ROW EXECUTE FUNCTION @.refuse()",
+        )
+        .await;
+    let (errors, letters) = (Errors::default(), Letters::default());
+    let handler = Run { schema: schema.clone(), errors: Arc::clone(&errors) };
+    let backoff =
+        Backoff { initial: Duration::from_millis(1), max: Duration::from_millis(5), ..Backoff::default() };
+    let settings = Settings::new(Scope::new("scope").unwrap())
+        .policy(Policy::builder().backoff(backoff).build().unwrap())
+        .dead_letters(letters.clone());
+    let store = schema.store().await;
+    let once = Idempotent::in_tx(store.clone(), handler, settings).unwrap();
+    let worker = Worker::new(&once, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() }).unwrap();
+    let (mut hand, source) = hand_source();
+    let shutdown = CancellationToken::new();
+    let running = tokio::spawn({
+        let shutdown = shutdown.clone();
+        async move { worker.run(source, shutdown).await }
+    });
+
+    // What comes, and a part of what is said of it.
+    let mut wrong = vec![
+        ("not supported", "SELECT sum(x) FROM @.t FOR UPDATE", "FOR UPDATE"),
+        ("raised as too long", "SELECT @.fail('25P04')", "transaction_timeout"),
+        ("internal", "SELECT @.fail('XX000')", "it can't be done"),
+        ("a damaged page", "SELECT @.fail('XX001')", "it can't be done"),
+        ("no file", "SELECT @.fail('58P01')", "it can't be done"),
+        ("no memory", "SELECT @.fail('53200')", "it can't be done"),
+        ("another server", "SELECT @.fail('08001')", "it can't be done"),
+        ("not in this state", "SELECT currval('@.unasked')", "unasked"),
+        ("no such plan", "EXECUTE nothing", "nothing"),
+        ("a value of another type", "SELECT $1::integer", "parameter 0"),
+        ("through the client", "SELECT sum(x) FROM @.t FOR UPDATE", "FOR UPDATE"),
+        ("idle", "SET LOCAL idle_in_transaction_session_timeout = 10", "25P03"),
+        ("passed over", "SELECT sum(x) FROM @.t FOR UPDATE", ""),
+        ("at the commit", "INSERT INTO @.late VALUES (1)", ""),
+    ];
+    // From PostgreSQL 17 on.
+    let known = "SELECT FROM pg_settings WHERE name = 'transaction_timeout'";
+    if schema.client().await.query_opt(known, &[]).await.unwrap().is_some() {
+        wrong.push(("too long", "SET LOCAL transaction_timeout = 500", "25P04"));
+    }
+    for (number, (id, sql, said)) in wrong.iter().copied().enumerate() {
+        let number = i32::try_from(number).unwrap();
+        let (bad, good) = (hand.push(delivery(number, id, sql)), format!("beside {id}"));
+        let good = hand.push(delivery(number, &good, "SELECT"));
+        settled(good, "beside a wrong one").await;
+        settled(bad, id).await;
+        let record = store.get(&request(id).key).await.unwrap().unwrap();
+        assert_eq!((record.phase_name(), record.counters.failures), ("failed", 5), "{id}");
+        let error = errors.lock().unwrap().get(id).cloned().unwrap_or_default();
+        assert!(error.contains(said), "{id}: {error}");
+    }
+    assert_eq!(letters.0.lock().unwrap().len(), wrong.len());
+    shutdown.cancel();
+    running.await.unwrap().unwrap();
+}
