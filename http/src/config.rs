@@ -37,6 +37,7 @@ pub(crate) struct Config {
     pub(crate) tasks: Tasks,
     retention: Duration,
     lease: Duration,
+    only_process: bool,
     pub(crate) header: HeaderName,
     pub(crate) strict: bool,
     pub(crate) prefix: String,
@@ -87,6 +88,7 @@ impl IdempotencyLayerBuilder {
             tasks: Tasks::default(),
             retention: Duration::from_secs(24 * 3600),
             lease: Duration::from_secs(30),
+            only_process: false,
             header: HeaderName::from_static("idempotency-key"),
             strict: false,
             prefix: "http:".to_owned(),
@@ -142,6 +144,13 @@ impl IdempotencyLayerBuilder {
     /// How long a key stays claimed when its process dies; renewed while the handler runs. 1 s to 12 h, default 30 s.
     pub const fn lease(mut self, lease: Duration) -> Self {
         self.0.lease = lease;
+        self
+    }
+
+    /// Says that no other process uses the store, though many could: a handler whose lease ends while the store is away is
+    /// then not cancelled. Default `false`. With a store that only one process can open it is always so.
+    pub const fn only_process(mut self, only_process: bool) -> Self {
+        self.0.only_process = only_process;
         self
     }
 
@@ -336,8 +345,8 @@ impl IdempotencyLayerBuilder {
             let problem = format!("is {max_response} bytes, but the store keeps at most {store_max}");
             return Err(InvalidSetting::new("max_response_body", problem));
         }
-        let policy =
-            Policy::builder().lease(config.lease).retention(config.retention).max_result(max_response);
+        let policy = Policy::builder().lease(config.lease).retention(config.retention);
+        let policy = policy.max_result(max_response).only_process(config.only_process);
         let settings = Settings::new(prefix.clone())
             .policy(policy.build()?)
             .clock(Arc::clone(&config.clock))

@@ -1,13 +1,11 @@
 //! CloudEvents over HTTP: who may send them, the handshake before it, and batches.
 
 use bytes::Bytes;
-use einmal::{Delivery, Header};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
-use serde_json::value::RawValue;
 use subtle::ConstantTimeEq;
 
 use super::providers::Provider;
-use super::verify::{Refused, Verified};
+use super::verify::{Refused, Verified, Webhook};
 use crate::body::Body;
 
 impl Provider {
@@ -27,7 +25,7 @@ impl Provider {
             let (scheme, token) = shown.split_once(' ').ok_or(Refused::Header("authorization"))?;
             let is_it = |secret: &Vec<u8>| bool::from(secret.ct_eq(token.trim().as_bytes()));
             match scheme.eq_ignore_ascii_case("bearer") && provider.keys.secrets.iter().any(is_it) {
-                true => Ok(Verified::Event(None)),
+                true => verified(webhook),
                 false => Err(Refused::Signature),
             }
         })?;
@@ -38,7 +36,7 @@ impl Provider {
     /// The same from anybody who reaches the endpoint: for a network that lets nobody else in.
     #[must_use]
     pub fn cloud_events_from_anyone() -> Self {
-        let mut provider = Self::custom("cloudevents", |_| Ok(Verified::Event(None)));
+        let mut provider = Self::custom("cloudevents", verified);
         provider.cloud_events = true;
         provider
     }
@@ -46,33 +44,18 @@ impl Provider {
 
 const BATCH: &[u8] = b"application/cloudevents-batch";
 
-/// The event itself, or each of a batch as if it had come alone; `None` when it is a batch that can't be read.
-pub(super) fn each(delivery: Delivery) -> Option<Vec<Delivery>> {
-    let begins =
-        |value: &&Bytes| value.get(..BATCH.len()).is_some_and(|head| head.eq_ignore_ascii_case(BATCH));
-    if delivery.header(CONTENT_TYPE).flatten().find(begins).is_none() {
-        return Some(vec![delivery]);
-    }
-    let others = delivery.headers().iter().filter(|(name, _)| **name != *CONTENT_TYPE).cloned();
-    let alone = (CONTENT_TYPE.into(), Some(Bytes::from_static(b"application/cloudevents+json")));
-    let headers: Vec<Header> = others.chain([alone]).collect();
-    let batch = delivery.payload()?;
-    // As they are written: numbers keep their digits.
-    let events: Vec<&RawValue> = serde_json::from_slice(batch).ok()?;
-    if events.len() > MOST_EVENTS {
-        return None;
-    }
-    let event = |event: &&RawValue| {
-        let payload = batch.slice_ref(event.get().as_bytes());
-        Delivery::new(delivery.position().clone(), Some(payload)).with_headers(headers.clone())
+/// The event itself, or each of a batch as if it had come alone. Their ids are found where those of any CloudEvent are.
+fn verified(webhook: &Webhook<'_>) -> Result<Verified, Refused> {
+    let begins = |value: &HeaderValue| {
+        value.as_bytes().get(..BATCH.len()).is_some_and(|head| head.eq_ignore_ascii_case(BATCH))
     };
-    Some(events.iter().map(event).collect())
+    if !webhook.headers.get_all(header::CONTENT_TYPE).iter().any(begins) {
+        return Ok(Verified::Event(None));
+    }
+    let mut events = webhook.each("")?;
+    events.iter_mut().for_each(|event| event.content_type = Some("application/cloudevents+json"));
+    Ok(Verified::Events(events))
 }
-
-/// Of one batch: each has a copy of its headers.
-const MOST_EVENTS: usize = 1_000;
-
-const CONTENT_TYPE: &str = "content-type";
 
 const ORIGIN: HeaderName = HeaderName::from_static("webhook-request-origin");
 

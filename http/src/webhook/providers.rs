@@ -7,6 +7,7 @@ use std::time::Duration;
 use einmal::InvalidSetting;
 use sha2::{Digest, Sha256};
 
+use super::events::warn_of_one_id;
 use super::verify::{Keys, Refused, Verified, Webhook, base64, hex};
 
 type Check = dyn Fn(&Provider, &Webhook<'_>) -> Result<Verified, Refused> + Send + Sync;
@@ -209,7 +210,11 @@ impl Provider {
             let of_message =
                 || Some(format!("{}/{}", find(&form, "MessageSid")?, find(&form, "MessageStatus")?));
             let token = webhook.header("i-twilio-idempotency-token").ok().map(str::to_owned);
-            Ok(Verified::Event(token.or_else(of_message)))
+            match token.or_else(of_message) {
+                // Event Streams can send several at once.
+                None if webhook.body.starts_with(b"[") => webhook.events("", |event| event.member("id")),
+                id => Ok(Verified::Event(id)),
+            }
         })?;
         twilio.url = Some(url.into());
         Ok(twilio.reading("text/xml"))
@@ -253,11 +258,15 @@ impl Provider {
     /// Any other sender. `check` says what a webhook is, or why it is refused; nothing is claimed before.
     /// [`Webhook::is_signed`] compares signatures as it must be done. `name`, 1 to 23 bytes without `/`, is a part of
     /// every key.
+    ///
+    /// Where one webhook can hold several events, `check` must say so: see [`Webhook::events`].
     pub fn custom(
         name: impl Into<Arc<str>>,
         check: impl Fn(&Webhook<'_>) -> Result<Verified, Refused> + Send + Sync + 'static,
     ) -> Self {
-        Self::checked_by(name, move |_, webhook| check(webhook))
+        Self::checked_by(name, move |own, webhook| {
+            check(webhook).inspect(|verified| warn_of_one_id(&own.name, verified, webhook.body))
+        })
     }
 
     fn checked_by(
@@ -304,8 +313,8 @@ impl Provider {
         self
     }
 
-    /// The SHA-256 of the body is the id of what has none. Two events with equal bytes are then one, and **the second is
-    /// lost**: only for senders whose every body is another.
+    /// The SHA-256 of the body, or of each event where it has [several](Webhook::events), is the id of what has none. Two
+    /// events with equal bytes are then one, and **the second is lost**: only for senders whose every body is another.
     #[must_use]
     pub const fn or_body_as_id(mut self) -> Self {
         self.body_as_id = true;
@@ -327,14 +336,23 @@ impl Provider {
     }
 
     pub(super) fn verify(&self, webhook: &Webhook<'_>) -> Result<Verified, Refused> {
-        match (self.check)(self, webhook)? {
-            Verified::Event(None) if self.body_as_id => {
-                let hash = Sha256::digest(webhook.body);
-                event(&hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+        let mut verified = (self.check)(self, webhook)?;
+        if self.body_as_id {
+            match &mut verified {
+                Verified::Event(id @ None) => *id = Some(hash(webhook.body)),
+                Verified::Events(events) => {
+                    let without = events.iter_mut().filter(|event| event.id.is_none());
+                    without.for_each(|event| event.id = Some(hash(&event.payload)));
+                }
+                _ => {}
             }
-            verified => Ok(verified),
         }
+        Ok(verified)
     }
+}
+
+fn hash(body: &[u8]) -> String {
+    Sha256::digest(body).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// So many signatures of one webhook are looked at: each costs a hash of the whole body, and anybody can send them. A

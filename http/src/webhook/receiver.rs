@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use einmal::{
-    Backoff, Clock, DeadLetters, Delivery, Disposition, FingerprintPolicy, Handler, IdSource, Idempotent,
-    Identify, InvalidSetting, Later, ModeSwitch, Policy, Position, Scope, Settings, Settled, SystemClock,
-    TransactionalStore, TxHandler, Unsettled,
+    Backoff, Clock, DeadLetters, Delivery, Disposition, FingerprintPolicy, Handler, Header, IdSource,
+    Idempotent, Identify, InvalidSetting, Later, ModeSwitch, Policy, Position, Scope, Settings, Settled,
+    SystemClock, TransactionalStore, TxHandler, Unsettled,
 };
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
@@ -21,6 +21,7 @@ use tower_service::Service;
 use tracing::Instrument;
 
 use super::cloud_events;
+use super::events::Event;
 use super::providers::Provider;
 use super::verify::{Refused, Verified, Webhook};
 use crate::body::{self, Body, Read};
@@ -270,26 +271,18 @@ where
     // 2. Does it come from who it says?
     let webhook =
         Webhook { uri: &parts.uri, headers: &parts.headers, body: &body, at: endpoint.clock.wall() };
-    let id = match provider.verify(&webhook) {
-        Ok(Verified::Event(id)) => id,
+    let events = match provider.verify(&webhook) {
+        Ok(Verified::Event(id)) => vec![Event::new(id, body)],
+        Ok(Verified::Events(events)) => events,
         Ok(Verified::Challenge(text)) => return Ok(done(Some(Bytes::from(text)), Some("text/plain"))),
         Err(refused) => return Err(refuse(&endpoint, refused)),
     };
-    // 3. Claim its event, run the handler and store the outcome.
+    // 3. Claim each event, run the handler and store the outcome.
     let headers = parts.headers.iter().filter(|(name, _)| !SECRET.contains(name));
-    let headers =
-        headers.map(|(name, value)| (name.as_str().into(), Some(Bytes::copy_from_slice(value.as_bytes()))));
-    let event = Delivery::new(endpoint.position.clone(), Some(body)).with_headers(headers.collect());
-    let events = if provider.cloud_events { cloud_events::each(event) } else { Some(vec![event]) };
-    let Some(events) = events else {
-        let detail = "the batch of events is no JSON array, or has more than 1,000";
-        return Err(Problem::new(
-            StatusCode::BAD_REQUEST,
-            "batch-invalid",
-            "The events can't be read",
-            detail,
-        ));
-    };
+    let headers: Vec<Header> = headers
+        .map(|(name, value)| (name.as_str().into(), Some(Bytes::copy_from_slice(value.as_bytes()))))
+        .collect();
+    let position = endpoint.position.clone();
     let Some(entered) = endpoint.tasks.enter() else {
         return Err(problem::unavailable("draining", "this server is being stopped"));
     };
@@ -300,11 +293,7 @@ where
     let work = async move {
         let (mut result, mut not_done) = (None, None);
         for event in events {
-            let event = match &id {
-                Some(id) => event.with_original(EventId(id.clone())),
-                None => event,
-            };
-            match told(once(event).await) {
+            match told(once(delivery(event, &position, &headers)).await) {
                 Ok(bytes) => result = bytes,
                 Err(problem) => not_done = not_done.or(Some(problem)),
             }
@@ -319,11 +308,28 @@ where
     }
 }
 
+fn delivery(event: Event, position: &Position, headers: &[Header]) -> Delivery {
+    let mut headers = headers.to_vec();
+    if let Some(own) = event.content_type {
+        headers.retain(|(name, _)| **name != *header::CONTENT_TYPE.as_str());
+        headers.push((header::CONTENT_TYPE.as_str().into(), Some(Bytes::from_static(own.as_bytes()))));
+    }
+    let delivery = Delivery::new(position.clone(), Some(event.payload)).with_headers(headers);
+    match event.id {
+        Some(id) => delivery.with_original(EventId(id)),
+        None => delivery,
+    }
+}
+
 /// Who is let in by these must not go on into dead letters.
 const SECRET: [header::HeaderName; 3] = [header::AUTHORIZATION, header::COOKIE, header::PROXY_AUTHORIZATION];
 
 fn refuse(endpoint: &Endpoint, refused: Refused) -> Problem {
     tracing::warn!(endpoint = %endpoint.position, problem = %refused, "a webhook is refused");
+    if refused == Refused::Events {
+        let title = "The events can't be read";
+        return Problem::new(StatusCode::BAD_REQUEST, "batch-invalid", title, refused.to_string());
+    }
     let title = "The webhook is not accepted";
     Problem::new(StatusCode::UNAUTHORIZED, "signature-invalid", title, refused.to_string())
 }

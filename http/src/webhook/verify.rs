@@ -13,6 +13,8 @@ use http::{HeaderMap, Uri};
 use sha1::Sha1;
 use sha2::Sha256;
 
+use super::events::Event;
+
 /// A webhook as it came: what a [`Provider`](crate::webhook::Provider) looks at.
 pub struct Webhook<'a> {
     /// Path and query as this server got them. A proxy may have changed them.
@@ -39,6 +41,10 @@ impl fmt::Debug for Webhook<'_> {
 pub enum Verified {
     /// An event with this id, the same on each delivery. Without one it becomes a dead letter.
     Event(Option<String>),
+    /// Several events, in their order. Each is claimed and handled by itself, and its handler gets its own payload. The
+    /// sender is told that they are done when all of them are; sent again, those that were done before are not run again.
+    /// See [`Webhook::events`].
+    Events(Vec<Event>),
     /// No event: it asks for this text, and no handler hears of it.
     Challenge(String),
 }
@@ -58,6 +64,9 @@ pub enum Refused {
         /// What is allowed.
         tolerance: Duration,
     },
+    /// It holds no list of events where it should have one, or more than 10,000 of them.
+    #[error("its events can't be read: they must be a JSON array of at most 10,000")]
+    Events,
     /// No secret fits its signature.
     #[error("its signature does not fit")]
     Signature,
