@@ -64,8 +64,10 @@ impl KafkaConfig {
     /// `check.crcs` is true, `max.poll.interval.ms` is 600000, `queued.max.messages.kbytes` is 16384,
     /// `queued.min.messages` is 1000, `fetch.queue.backoff.ms` is 10, `allow.auto.create.topics` is false.
     ///
-    /// `group.instance.id` is allowed. A second member under the same one fences the first, which then ends
-    /// with a fatal error: give one to each replica, never one to all.
+    /// `group.instance.id` makes a static member: one that stops in order commits and stays in its group, so that
+    /// nobody else's partitions move when it is back within `session.timeout.ms`. Until then nobody reads its own. A
+    /// second member under the same one fences the first, which then ends with a fatal error: give one to each
+    /// replica, never one to all.
     pub fn builder(client: ClientConfig) -> KafkaConfigBuilder {
         KafkaConfigBuilder { client, topics: Vec::new(), limits: Limits::default() }
     }
@@ -85,6 +87,11 @@ impl KafkaConfig {
     /// Whether the client goes on at the end of a log that does not have the group's offset.
     pub(crate) fn resets_to_end(&self) -> bool {
         check::resets_to_end(&self.client)
+    }
+
+    /// Whether the group knows this member by a name of its own, and expects it back.
+    pub(crate) fn is_static(&self) -> bool {
+        self.client.get("group.instance.id").is_some_and(|name| !name.is_empty())
     }
 
     /// Keeps topics that this pattern finds from being seen by the consumer.
@@ -179,9 +186,9 @@ impl KafkaConfigBuilder {
         self
     }
 
-    /// How long a partition may have all the room that there is for it until its fetching is paused: 500 ms by
-    /// default, 0 to 10 s. A pause throws away what the client has fetched ahead; until then that waits in the
-    /// client, and so does what lies behind it of other partitions, and a rebalance.
+    /// When a partition has all the room that there is for it, its fetching is paused if its next message has waited
+    /// for so long: 500 ms by default, 0 to 10 s. A pause throws away what the client has fetched ahead; until then
+    /// that waits in the client, and so does what lies behind it of other partitions, and a rebalance.
     pub const fn pause_after(mut self, after: Duration) -> Self {
         self.limits.pause_after = after;
         self

@@ -102,8 +102,9 @@ impl KafkaConsumer {
         let asker = spawn("einmal-kafka-ask", move || ask::run(&asking, &questions, patience, &answers));
         // Else the threads there are would wait for ever.
         let asker = asker.inspect_err(|_| context.engine().dismiss())?;
+        let is_static = config.is_static();
         let polling = spawn("einmal-kafka", move || {
-            let _ = ended_tx.send(run(&consumer, &health));
+            let _ = ended_tx.send(run(&consumer, is_static, &health));
             // A broker that doesn't answer can hold this up. Nothing waits for it without a bound.
             let _ = (committer.join(), asker.join());
             // The client leaves the group when it is dropped, and calls back meanwhile. Offsets are stored
@@ -168,8 +169,8 @@ impl Drop for KafkaConsumer {
     }
 }
 
-fn run(consumer: &BaseConsumer<Context>, health: &HealthCell) -> Result<(), KafkaError> {
-    let loop_of = AssertUnwindSafe(|| Poller::new(consumer).run());
+fn run(consumer: &BaseConsumer<Context>, is_static: bool, health: &HealthCell) -> Result<(), KafkaError> {
+    let loop_of = AssertUnwindSafe(|| Poller::new(consumer, is_static).run());
     let result = catch_unwind(loop_of).unwrap_or_else(|panic| {
         let text = panic_text(&*panic);
         Err(KafkaError::new(KafkaErrorKind::Panicked, format!("the Kafka thread panicked: {text}")))

@@ -42,14 +42,7 @@ impl Context {
         let these = names(list);
         let lost = consumer.assignment_lost();
         tracing::info!(partitions = ?these, lost, "partitions are taken away");
-        let mut engine = self.engine();
-        // What runs may end, also when its partition is somebody else's already: its claim is its own, and cut off it
-        // would run again. Of such a partition nothing is committed.
-        engine.drain(&these);
-        if !lost {
-            engine.last_commit(&these);
-        }
-        engine.end(&these);
+        self.engine().give_up(&these, lost);
         metrics::counter!(names::REBALANCES, "kind" => if lost { "lost" } else { "revoked" }).increment(1);
     }
 }
@@ -71,7 +64,13 @@ impl ClientContext for Context {
         }
     }
 
-    fn stats_raw(&self, _: &[u8]) {}
+    fn stats_raw(&self, json: &[u8]) {
+        self.served.fetch_add(1, Ordering::Relaxed);
+        match serde_json::from_slice(json) {
+            Ok(statistics) => self.engine().look(&statistics),
+            Err(error) => tracing::warn!(%error, "the Kafka client's statistics can't be read"),
+        }
+    }
 
     fn error(&self, error: ClientError, reason: &str) {
         self.served.fetch_add(1, Ordering::Relaxed);

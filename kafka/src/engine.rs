@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use einmal::worker::HealthCell;
 use einmal::{Clock, Delivery, SystemClock};
+use rdkafka::Statistics;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
 use crate::ask::Question;
@@ -16,10 +17,12 @@ use crate::config::Limits;
 use crate::ledger::{Ledger, These};
 use crate::names;
 use crate::offsets::NextOffset;
+use crate::partition::Partition;
 use crate::resets::Reset;
 use crate::source::{Command, Epoch, Queue, TopicPartition};
 use crate::topics::Told;
 use crate::trouble::Troubles;
+use crate::trouble::reading::{is_member, is_read, some_of};
 
 /// After a failed commit the next one waits so long.
 const COMMIT_AGAIN_AFTER: Duration = Duration::from_millis(500);
@@ -56,7 +59,6 @@ pub(crate) struct Engine {
     pub(crate) stopping: bool,
     /// When closing must have ended, once it has been asked for.
     pub(crate) close_by: Option<Duration>,
-    failing_since: Option<Duration>,
     /// What the client says is wrong.
     pub(crate) client: Troubles,
     /// To the thread that asks about topics, which ends when this is taken.
@@ -88,7 +90,6 @@ impl Engine {
             health,
             stopping: false,
             close_by: None,
-            failing_since: None,
             client,
             topics: None,
             asker: None,
@@ -128,7 +129,7 @@ impl Engine {
     /// Takes a message in, and hands out what it can of its partition.
     pub(crate) fn receive(&mut self, delivery: Delivery) {
         let (topic, number) = (delivery.position().source().clone(), delivery.position().partition());
-        self.ledger.receive(delivery);
+        self.ledger.receive(delivery, now());
         if let Some(number) = number
             && self.queue.has_room()
         {
@@ -143,8 +144,18 @@ impl Engine {
         }
     }
 
+    /// Gives `these` up, which another member may have already, if they are `lost`.
+    pub(crate) fn give_up(&mut self, these: &These, lost: bool) {
+        // What runs may end in any case: its claim is its own, and cut off it would run again.
+        self.drain(these);
+        if !lost {
+            self.last_commit(these);
+        }
+        self.end(these);
+    }
+
     /// Stops starting what belongs to `these`, and waits, within the budget, until what runs has ended.
-    pub(crate) fn drain(&mut self, these: &These) {
+    fn drain(&mut self, these: &These) {
         let budget = now().saturating_add(self.limits.drain);
         let until = self.close_by.map_or(budget, |close_by| close_by.min(budget));
         self.call_in(these);
@@ -169,7 +180,7 @@ impl Engine {
         });
     }
 
-    pub(crate) fn end(&mut self, these: &These) {
+    fn end(&mut self, these: &These) {
         for (topic, number) in these {
             self.ledger.end(topic, *number);
         }
@@ -215,7 +226,7 @@ impl Engine {
     }
 
     /// Has committed what is settled of `these`, and waits for the answer within a bound.
-    pub(crate) fn last_commit(&mut self, these: &These) {
+    fn last_commit(&mut self, these: &These) {
         let until = now().saturating_add(LAST_COMMIT_WITHIN);
         let until = self.close_by.map_or(until, |close_by| close_by.min(until));
         for pause in LAST_COMMIT_AGAIN {
@@ -255,7 +266,7 @@ impl Engine {
         let lost = error.is_some_and(is_ownership_lost);
         let retry_at = now() + if lost { COMMIT_AGAIN_IF_LOST } else { COMMIT_AGAIN_AFTER };
         self.refused_meanwhile |= error == Some(Code::RebalanceInProgress);
-        let live = self.ledger.committed(at, epoch, next, error.is_none(), retry_at);
+        self.ledger.committed(at, epoch, next, error.is_none(), retry_at);
         let result = if error.is_none() {
             "ok"
         } else if lost {
@@ -265,12 +276,8 @@ impl Engine {
         };
         metrics::counter!(names::COMMITS, "result" => result).increment(1);
         let Some(code) = error else {
-            self.failing_since = None;
             return self.client.works();
         };
-        if live {
-            self.failing_since.get_or_insert(now());
-        }
         let (topic, partition, next) = (&*at.topic, at.partition, next.get());
         if lost {
             tracing::debug!(topic, partition, next, %code, "a commit came when the group had moved on");
@@ -283,20 +290,28 @@ impl Engine {
     pub(crate) fn check_health(&mut self) {
         let now = now();
         self.client.expire(now);
-        let mut owing = self.ledger.iter().filter(|partition| partition.owes_commit()).peekable();
-        if owing.peek().is_none() {
-            self.failing_since = None;
-        }
-        let unanswered = owing.filter_map(|partition| partition.commit_sent()).min();
-        let since = [self.failing_since, unanswered].into_iter().flatten().min();
-        let failing_for = since.map(|since| now.saturating_sub(since));
-        if failing_for.is_some_and(|failing| failing >= self.limits.commit_trouble_after) {
-            let after = self.limits.commit_trouble_after;
-            self.health.trouble(COMMITS, format!("no offset could be committed for {after:?}"));
-        } else {
+        let after = self.limits.commit_trouble_after;
+        // Of each on its own: the others' commits say nothing of one whose topic may not be written for.
+        let fails = |partition: &&Partition| {
+            partition.no_commit_since().is_some_and(|since| now.saturating_sub(since) >= after)
+        };
+        let mut failing: Vec<_> = self.ledger.iter().filter(fails).map(|partition| &*partition.at).collect();
+        failing.sort_unstable();
+        if failing.is_empty() {
             self.health.clear(COMMITS);
+        } else {
+            let sentence = format!("no offset could be committed for {after:?} of {}", some_of(&failing));
+            self.health.trouble(COMMITS, sentence);
         }
         self.ask(now);
+    }
+
+    /// Looks at what the client's statistics show. A partition that is paused has been read, and is not now.
+    pub(crate) fn look(&mut self, statistics: &Statistics) {
+        let unread = |partition: &&Partition| !partition.is_paused() && !is_read(statistics, &partition.at);
+        let unread = self.ledger.iter().filter(unread).map(|partition| partition.at.clone()).collect();
+        let all = !self.ledger.iter().any(Partition::is_paused);
+        self.client.looked(is_member(statistics), unread, all, now());
     }
 
     /// The client says when the last broker is gone, and never that one is back: where no message comes, the health

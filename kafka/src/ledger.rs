@@ -71,6 +71,11 @@ impl Ledger {
         self.waiting.changed(self.waiting.used(), Amount::default());
     }
 
+    /// All that are assigned.
+    pub(crate) fn all(&self) -> Vec<(String, i32)> {
+        self.iter().map(|partition| (partition.at.topic.to_string(), partition.at.partition)).collect()
+    }
+
     /// The topic's name as it is kept here, if the partition has a live epoch.
     pub(crate) fn topic(&self, topic: &str, partition: i32) -> Option<Arc<str>> {
         let (name, partitions) = self.partitions.get_key_value(topic)?;
@@ -78,16 +83,16 @@ impl Ledger {
     }
 
     /// Takes a message in, if its partition has a live epoch.
-    pub(crate) fn receive(&mut self, delivery: Delivery) {
+    pub(crate) fn receive(&mut self, delivery: Delivery, now: Duration) {
         let topic = delivery.position().source().clone();
         let Some(number) = delivery.position().partition() else { return };
-        let received = self.change(&topic, number, |partition, _| partition.receive(delivery));
+        let received = self.change(&topic, number, |partition, _| partition.receive(delivery, now));
         if let Some(Err(delivery)) = received {
             // The log was cut, made anew or rewound. Old offsets mean other messages now: what is out of
             // the old pass can't be settled, and the new one is counted from its own beginning.
             tracing::warn!(position = %delivery.position(), "offsets went backwards: a new pass begins");
             self.assign(&topic, number);
-            self.change(&topic, number, |partition, _| partition.receive(delivery));
+            self.change(&topic, number, |partition, _| partition.receive(delivery, now));
         }
     }
 
@@ -253,7 +258,7 @@ impl Ledger {
         due
     }
 
-    /// Notes how the commit of `next` ended. False when its epoch has.
+    /// Notes how the commit of `next` ended, unless its epoch has.
     pub(crate) fn committed(
         &mut self,
         at: &TopicPartition,
@@ -261,9 +266,10 @@ impl Ledger {
         next: NextOffset,
         ok: bool,
         retry_at: Duration,
-    ) -> bool {
-        let found = self.live(at, epoch);
-        found.map(|partition| partition.committed(next, ok, retry_at)).is_some()
+    ) {
+        if let Some(partition) = self.live(at, epoch) {
+            partition.committed(next, ok, retry_at);
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {

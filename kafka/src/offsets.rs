@@ -58,6 +58,11 @@ impl Tracker {
         Received::New
     }
 
+    /// Whether nothing was received yet.
+    pub(crate) const fn is_new(&self) -> bool {
+        self.last.is_none()
+    }
+
     /// Notes that `offset` is settled. False when it was so already, or never received.
     pub(crate) fn done(&mut self, offset: i64) -> bool {
         let Ok(at) = self.window.binary_search_by_key(&offset, |(offset, _)| *offset) else { return false };

@@ -32,13 +32,16 @@ pub(crate) struct Partition {
     held: BTreeMap<i64, Delivery>,
     /// Of these, what somebody still holds the right to settle.
     out: Amount,
-    /// Of these, what has yet to be handed out, in its order.
-    waiting: VecDeque<i64>,
+    /// Of these, what has yet to be handed out, in its order, each with when it came.
+    waiting: VecDeque<(i64, Duration)>,
     waiting_bytes: usize,
     /// What the client was told last.
-    pub(crate) paused: bool,
+    paused: bool,
+    was_paused: bool,
     commit_from: Duration,
     commit_sent: Option<Duration>,
+    /// When the first commit was sent of those that have failed in a row.
+    failing_since: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,8 +71,10 @@ impl Partition {
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             paused: false,
+            was_paused: false,
             commit_from: Duration::ZERO,
             commit_sent: None,
+            failing_since: None,
         }
     }
 
@@ -77,12 +82,12 @@ impl Partition {
     ///
     /// # Errors
     /// Gives the message back when it does not follow those before.
-    pub(crate) fn receive(&mut self, delivery: Delivery) -> Result<(), Delivery> {
+    pub(crate) fn receive(&mut self, delivery: Delivery, now: Duration) -> Result<(), Delivery> {
         let Some(offset) = delivery.position().offset() else { return Err(delivery) };
         if self.tracker.received(offset) == Received::Backwards {
             return Err(delivery);
         }
-        self.waiting.push_back(offset);
+        self.waiting.push_back((offset, now));
         self.waiting_bytes += delivery.size();
         self.held.insert(offset, delivery);
         Ok(())
@@ -93,7 +98,7 @@ impl Partition {
         if self.stage != Stage::Open {
             return None;
         }
-        let offset = self.waiting.pop_front()?;
+        let (offset, _) = self.waiting.pop_front()?;
         let delivery = self.held.get(&offset)?.clone();
         let size = delivery.size();
         self.waiting_bytes = self.waiting_bytes.saturating_sub(size);
@@ -135,7 +140,7 @@ impl Partition {
         self.span.lost.cancel();
         self.span = Assignment::default();
         self.stage = Stage::Open;
-        self.waiting = self.held.keys().copied().collect();
+        self.waiting = self.held.keys().map(|offset| (*offset, now)).collect();
         self.waiting_bytes = self.held.values().map(Delivery::size).sum();
     }
 
@@ -158,6 +163,28 @@ impl Partition {
 
     pub(crate) fn waiting(&self) -> Amount {
         Amount { messages: self.waiting.len(), bytes: self.waiting_bytes }
+    }
+
+    /// Whether no message of it has come yet.
+    pub(crate) const fn is_new(&self) -> bool {
+        self.tracker.is_new()
+    }
+
+    pub(crate) const fn is_paused(&self) -> bool {
+        self.paused
+    }
+
+    /// Notes what the client was told.
+    pub(crate) const fn paused(&mut self, paused: bool) {
+        self.paused = paused;
+        self.was_paused |= paused;
+    }
+
+    /// Whether the client may go on behind it when there is no room for it: it has never been passed over while
+    /// others wait for their first message, or what waits of it lasts for so long, as its next message has.
+    pub(crate) fn can_wait(&self, others_are_new: bool, lasting: Duration, now: Duration) -> bool {
+        let lasts = |(_, came): &(i64, Duration)| now.saturating_sub(*came) >= lasting;
+        (others_are_new && !self.was_paused) || self.waiting.front().is_some_and(lasts)
     }
 
     /// Whether nothing more should be fetched of it, whatever the others do.
@@ -194,10 +221,14 @@ impl Partition {
 
     /// Notes how the commit of `next` ended; after a failure the next one not before `retry_at`.
     pub(crate) fn committed(&mut self, next: NextOffset, ok: bool, retry_at: Duration) {
+        if ok {
+            self.failing_since = None;
+        }
         if self.tracker.committed(next, ok) {
-            self.commit_sent = None;
+            let sent = self.commit_sent.take();
             if !ok {
                 self.commit_from = retry_at;
+                self.failing_since = self.failing_since.or(sent);
             }
         }
     }
@@ -212,8 +243,8 @@ impl Partition {
         self.tracker.in_flight().is_some() || self.tracker.due_at_last().is_some()
     }
 
-    /// Since when a commit waits for its answer.
-    pub(crate) const fn commit_sent(&self) -> Option<Duration> {
-        self.commit_sent
+    /// Since when something waits to be committed, and commits fail or are not answered.
+    pub(crate) fn no_commit_since(&self) -> Option<Duration> {
+        self.failing_since.or(self.commit_sent).filter(|_| self.owes_commit())
     }
 }

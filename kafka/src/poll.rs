@@ -14,7 +14,7 @@ use rdkafka::{Offset, TopicPartitionList};
 
 use crate::context::{Context, code};
 use crate::damage::{Place, whose};
-use crate::engine::{Engine, LOOK_EVERY, now};
+use crate::engine::{LOOK_EVERY, now};
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::message::detach;
 use crate::names;
@@ -29,8 +29,8 @@ const BATCH: usize = 256;
 
 pub(crate) struct Poller<'a> {
     consumer: &'a BaseConsumer<Context>,
-    /// Since then a message could come that has no place here.
-    no_room_since: Option<Duration>,
+    /// A static member, which the group expects back.
+    is_static: bool,
     chores_at: Duration,
     checks_at: Duration,
 }
@@ -38,17 +38,15 @@ pub(crate) struct Poller<'a> {
 /// What one poll gave.
 enum Polled {
     Something,
-    /// A message, after which nothing more should be fetched of its partition.
-    Full,
     /// A message, after which there is no room for another of its partition.
-    NoRoom,
+    Full,
     Nothing,
 }
 
 impl<'a> Poller<'a> {
-    pub(crate) fn new(consumer: &'a BaseConsumer<Context>) -> Self {
+    pub(crate) fn new(consumer: &'a BaseConsumer<Context>, is_static: bool) -> Self {
         let at = Duration::ZERO;
-        Self { consumer, no_room_since: None, chores_at: at, checks_at: at }
+        Self { consumer, is_static, chores_at: at, checks_at: at }
     }
 
     /// Runs until it is told to close, or until the client fails for good.
@@ -71,7 +69,7 @@ impl<'a> Poller<'a> {
             if chores {
                 self.chores_at = now + CHORES_EVERY;
                 self.offer_again();
-                self.pause_and_resume(false);
+                self.pause_and_resume();
                 self.commit();
                 self.check(now)?;
             }
@@ -89,34 +87,20 @@ impl<'a> Poller<'a> {
     }
 
     /// Takes messages from the client while there is room for them. True when there may be more.
-    fn intake(&mut self) -> Result<bool, KafkaError> {
-        let (stopping, room, pause_after) = {
-            let engine = self.consumer.context().engine();
-            (engine.stopping, Self::has_room(&engine), engine.limits.pause_after)
-        };
+    fn intake(&self) -> Result<bool, KafkaError> {
+        let stopping = self.consumer.context().engine().stopping;
         if stopping {
-            self.pause_and_resume(false);
+            self.pause_and_resume();
             self.poll_all()?;
             return Ok(false);
         }
-        if room {
-            self.no_room_since = None;
-            return self.poll_all();
-        }
-        // A worker that is only briefly behind is waited for: what the client has fetched ahead stays where it
-        // is. A pause throws that away.
-        let now = now();
-        let since = *self.no_room_since.get_or_insert(now);
-        if now.saturating_sub(since) >= pause_after {
-            self.no_room_since = None;
-            self.pause_and_resume(true);
-        }
-        Ok(false)
+        if self.has_room() { self.poll_all() } else { Ok(false) }
     }
 
     /// Whether there is room for the next message, whosever it is.
-    fn has_room(engine: &Engine) -> bool {
-        engine.ledger.iter().all(|partition| partition.paused || engine.ledger.has_room_for(partition))
+    fn has_room(&self) -> bool {
+        let engine = self.consumer.context().engine();
+        engine.ledger.iter().all(|partition| partition.is_paused() || engine.ledger.has_room_for(partition))
     }
 
     /// Polls until there is nothing, or no room for more. True when there may be more.
@@ -130,8 +114,12 @@ impl<'a> Poller<'a> {
                     continue;
                 }
                 Polled::Nothing => return Ok(false),
-                Polled::NoRoom => return Ok(false),
-                Polled::Full => self.pause_and_resume(false),
+                Polled::Full => {
+                    self.pause_and_resume();
+                    if !self.has_room() {
+                        return Ok(false);
+                    }
+                }
                 Polled::Something => {}
             }
             nothing = 0;
@@ -196,8 +184,10 @@ impl<'a> Poller<'a> {
         engine.client.works();
         engine.receive(detach(topic, message));
         match engine.ledger.get(message.topic(), message.partition()) {
-            Some(one) if !one.paused && one.is_full(engine.limits.max_span) => Polled::Full,
-            Some(one) if !one.paused && !engine.ledger.has_room_for(one) => Polled::NoRoom,
+            Some(one) if one.is_paused() => Polled::Something,
+            Some(one) if one.is_full(engine.limits.max_span) || !engine.ledger.has_room_for(one) => {
+                Polled::Full
+            }
             _ => Polled::Something,
         }
     }
@@ -211,22 +201,30 @@ impl<'a> Poller<'a> {
         engine.ledger.offer_again(now());
     }
 
-    /// Tells the client which partitions to fetch from, where that differs from what it was told last. Not of
-    /// those that are full; `and_ahead`, of those neither that have taken what room there was for them. Of one that
-    /// is paused, only when there is much room.
-    fn pause_and_resume(&self, and_ahead: bool) {
+    /// Tells the client which partitions to fetch from, where that differs from what it was told last.
+    ///
+    /// Its messages come in the order in which it fetched them, thousands of one partition in a row: one that has
+    /// taken its room holds up all that is behind it, be it another partition or a rebalance. To pause it throws away
+    /// what was fetched of it ahead, and takes a moment to undo. So one that is soon through is waited for, and one
+    /// that has enough to do meanwhile is paused until there is much room for it.
+    fn pause_and_resume(&self) {
         let mut engine = self.consumer.context().engine();
+        let (now, limits) = (now(), engine.limits);
+        let any_new = engine.ledger.iter().any(Partition::is_new);
         let hold = |partition: &Partition| {
-            let room = match partition.paused {
-                true => engine.ledger.has_much_room_for(partition),
-                false => !and_ahead || engine.ledger.has_room_for(partition),
+            let no_room = match partition.is_paused() {
+                true => !engine.ledger.has_much_room_for(partition),
+                false => {
+                    !engine.ledger.has_room_for(partition)
+                        && partition.can_wait(any_new, limits.pause_after, now)
+                }
             };
-            engine.stopping || !room || partition.is_full(engine.limits.max_span)
+            engine.stopping || no_room || partition.is_full(limits.max_span)
         };
         let all: Vec<bool> = engine.ledger.iter().map(hold).collect();
         let (mut pause, mut resume) = (TopicPartitionList::new(), TopicPartitionList::new());
         for (partition, hold) in engine.ledger.iter().zip(&all) {
-            if *hold != partition.paused {
+            if *hold != partition.is_paused() {
                 let list = if *hold { &mut pause } else { &mut resume };
                 list.add_partition(&partition.at.topic, partition.at.partition);
             }
@@ -234,8 +232,8 @@ impl<'a> Poller<'a> {
         let paused = pause.count() == 0 || told("pause", self.consumer.pause(&pause));
         let resumed = resume.count() == 0 || told("resume", self.consumer.resume(&resume));
         for (partition, hold) in engine.ledger.iter_mut().zip(all) {
-            if hold != partition.paused && if hold { paused } else { resumed } {
-                partition.paused = hold;
+            if hold != partition.is_paused() && if hold { paused } else { resumed } {
+                partition.paused(hold);
             }
         }
     }
@@ -259,10 +257,10 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Commits what is settled, then leaves the group: the client is polled until it has served the
+    /// Commits what is settled, then leaves the group unless it is a static member: the client is polled until it has served the
     /// revocation, whose callback waits for nothing that the worker has given back by now.
     fn close(&self, close_by: Duration) {
-        self.pause_and_resume(false);
+        self.pause_and_resume();
         self.consumer.context().engine().ledger.iter_mut().for_each(Partition::hurry);
         // The group is told of the leaving even when nothing can be committed.
         let commit_by = now() + close_by.saturating_sub(now()).mul_f64(0.6);
@@ -283,6 +281,13 @@ impl<'a> Poller<'a> {
             }
             // An error ends nothing here: what can still be done is done.
             let _ = self.poll(CHORES_EVERY);
+        }
+        if self.is_static {
+            // To unsubscribe would be to leave. Dropped without that, the client keeps its place for whoever comes under
+            // its name.
+            let mut engine = self.consumer.context().engine();
+            let all = engine.ledger.all();
+            return engine.give_up(&all, false);
         }
         self.consumer.unsubscribe();
         while !self.consumer.context().engine().ledger.is_empty() && now() < close_by {

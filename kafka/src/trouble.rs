@@ -1,27 +1,26 @@
-//! What the client says is wrong, and for how long the health says so.
+//! What the client says is wrong, and for how long the health says so: until there is a sign that it is over.
 
-use std::collections::{BTreeMap, BTreeSet};
+pub(crate) mod reading;
+mod topics;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::worker::HealthCell;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
+use self::reading::Reading;
+use self::topics::Topics;
 use crate::names;
+use crate::source::TopicPartition;
 
-/// A trouble of the client that is not heard of again for so long is taken for over.
+/// What the client would say again and again is over when it has not been heard of for so long.
 const TROUBLE_FOR: Duration = Duration::from_secs(60);
 
 const CLIENT: &str = "kafka client";
 const SECURITY: &str = "kafka security";
 const UNREADABLE: &str = "kafka unreadable messages";
-const TOPICS: &str = "kafka topics";
-
-/// How the client begins what it says of a topic that is not there, or that it may not read. It says it once.
-const NOT_AVAILABLE: &str = "Subscribed topic not available: ";
-/// So often it is asked whether such a topic is there now.
-const ASK_EVERY: Duration = Duration::from_secs(5);
-/// Of so many topics: closing waits for what is asked.
-const ASK_AT_ONCE: usize = 3;
 
 /// The errors of the client that are not fatal: it goes on trying by itself.
 #[derive(Debug)]
@@ -29,44 +28,28 @@ pub(crate) struct Troubles {
     health: HealthCell,
     /// Anything is noted that a sign of work takes back.
     noted: bool,
-    /// When the note of a passing error is over by itself.
-    over_at: Option<Duration>,
     /// What the last connection that failed failed of.
     connection: Option<String>,
     /// What the client says of batches that it can't read, and when it said so last. It tries each again every
     /// half second, and names no partition.
     unreadable: BTreeMap<String, Duration>,
-    /// Topics that can't be read. They stay until they can.
-    topics: BTreeMap<String, Missing>,
-    ask_at: Duration,
-    /// The last one that was asked for: the next time it goes on behind it.
-    asked: String,
+    topics: Topics,
+    reading: Reading,
     /// The error that the client's callback has just reported, in its words: polling returns it once more.
     said: Option<(Code, String)>,
     /// What was logged, and when: with no broker there the client reports it many times a second.
     logged: Vec<(Code, Duration)>,
 }
 
-/// A topic that nobody reads.
-#[derive(Debug)]
-struct Missing {
-    /// What the client says of it.
-    why: String,
-    /// It is there since then, and the group does not know yet.
-    found_at: Option<Duration>,
-}
-
 impl Troubles {
-    pub(crate) const fn new(health: HealthCell) -> Self {
+    pub(crate) fn new(health: HealthCell) -> Self {
         Self {
+            topics: Topics::new(health.clone()),
+            reading: Reading::new(health.clone()),
             health,
             noted: false,
-            over_at: None,
             connection: None,
             unreadable: BTreeMap::new(),
-            topics: BTreeMap::new(),
-            ask_at: Duration::ZERO,
-            asked: String::new(),
             said: None,
             logged: Vec::new(),
         }
@@ -89,11 +72,8 @@ impl Troubles {
         if let Some(why) = why_unreadable(code, reason) {
             return self.unreadable(why, reason, now);
         }
-        if let Some((topic, _)) = reason.strip_prefix(NOT_AVAILABLE).and_then(|rest| rest.split_once(':')) {
-            tracing::error!(%code, topic, "a topic can't be read");
-            self.topics.insert(topic.to_owned(), Missing { why: code.to_string(), found_at: None });
-            self.ask_at = now + ASK_EVERY;
-            return self.tell_topics();
+        if self.topics.reported(code, reason, now) {
+            return;
         }
         let refused = matches!(code, Code::Authentication | Code::SSL | Code::SaslAuthenticationFailed);
         // With TLS 1.3 a broker refuses the client's certificate after the handshake: then it is the transport.
@@ -113,15 +93,16 @@ impl Troubles {
             self.connection = Some(reason.to_owned());
             return;
         }
-        // It is said once when all are down, and holds until something works again.
-        let down = code == Code::AllBrokersDown;
-        self.over_at = (!down).then(|| now + TROUBLE_FOR);
+        if code != Code::AllBrokersDown {
+            let advice = advice(code);
+            return self.reading.reported(format!("the Kafka client reports {code}: {reason}{advice}"), now);
+        }
+        // It is said once, and holds until something works again.
         self.noted = true;
         let cause = match &self.connection {
-            Some(cause) if down => format!(" (the last: {cause})"),
+            Some(cause) => format!(" (the last: {cause})"),
             // A broker that expects TLS just hangs up on who speaks without it.
-            None if down => " (a wrong security.protocol looks like this, too)".to_owned(),
-            _ => String::new(),
+            None => " (a wrong security.protocol looks like this, too)".to_owned(),
         };
         self.health.trouble(CLIENT, format!("the Kafka client reports {code}: {reason}{cause}"));
     }
@@ -139,60 +120,35 @@ impl Troubles {
         self.said.take().filter(|(said, _)| *said == code).map(|(_, words)| words)
     }
 
-    fn tell_topics(&self) {
-        if self.topics.is_empty() {
-            return self.health.clear(TOPICS);
-        }
-        let said = |(topic, missing): (&String, &Missing)| match missing.found_at {
-            None => format!("{topic} ({})", missing.why),
-            Some(_) => format!("{topic} (it is there now, and the group has not given it to a member yet)"),
-        };
-        let all: Vec<_> = self.topics.iter().map(said).collect();
-        self.health.trouble(TOPICS, format!("nothing can be read of {}", all.join(", ")));
-    }
-
-    /// Those that may be there by now, when it is time to ask.
+    /// Missing topics that may be there by now, when it is time to ask.
     pub(crate) fn topics_to_ask_for(&mut self, now: Duration) -> Vec<String> {
-        if self.topics.is_empty() || now < self.ask_at {
-            return Vec::new();
-        }
-        self.ask_at = now + ASK_EVERY;
-        let behind = self.topics.keys().filter(|topic| **topic > self.asked);
-        let before = self.topics.keys().filter(|topic| **topic <= self.asked);
-        let ask: Vec<String> = behind.chain(before).take(ASK_AT_ONCE).cloned().collect();
-        ask.last().into_iter().for_each(|last| self.asked.clone_from(last));
-        ask
+        self.topics.to_ask_for(now)
     }
 
     /// Notes that a topic is there.
     pub(crate) fn topic_is_there(&mut self, topic: &str, now: Duration) {
-        let Some(missing) = self.topics.get_mut(topic) else { return };
-        if missing.found_at.is_none() {
-            missing.found_at = Some(now);
-            tracing::info!(topic, "the topic is there now");
-            self.tell_topics();
-        }
+        self.topics.is_there(topic, now);
     }
 
-    /// Notes that the group has given out its partitions, and these `topics` to this member. Who leads the group
-    /// looks for all topics before that: one that was there then is another member's.
+    /// Notes that the group has given out its partitions, and these `topics` to this member.
     pub(crate) fn assigned<'a>(&mut self, topics: impl Iterator<Item = &'a String>) {
-        let ours: BTreeSet<&String> = topics.collect();
-        self.read_now(|topic, missing| ours.contains(topic) || missing.found_at.is_some());
+        self.topics.assigned(topics);
     }
 
-    fn read_now(&mut self, is: impl Fn(&String, &Missing) -> bool) {
-        let before = self.topics.len();
-        self.topics.retain(|topic, missing| {
-            let read = is(topic, missing);
-            if read {
-                tracing::info!(topic, "the topic can be read now");
-            }
-            !read
-        });
-        if self.topics.len() < before {
-            self.tell_topics();
+    /// Notes what the client's statistics show: whether it `is_member` of its group, and what it does not read. `all` is
+    /// false when it is kept from reading anything.
+    pub(crate) fn looked(
+        &mut self,
+        is_member: bool,
+        unread: Vec<Arc<TopicPartition>>,
+        all: bool,
+        now: Duration,
+    ) {
+        if !all || !unread.is_empty() {
+            // What is not tried is not complained of.
+            self.unreadable.values_mut().for_each(|said_at| *said_at = now);
         }
+        self.reading.looked(is_member, unread, now);
     }
 
     fn unreadable(&mut self, why: String, reason: &str, now: Duration) {
@@ -204,11 +160,10 @@ impl Troubles {
         self.health.trouble(UNREADABLE, sentence);
     }
 
-    /// Notes a sign that the client works. It says nothing of a partition with messages that can't be read.
+    /// Notes a sign that the client works. It says nothing of a partition that can't be read.
     pub(crate) fn works(&mut self) {
         self.connection = None;
         if std::mem::take(&mut self.noted) {
-            self.over_at = None;
             self.health.clear(CLIENT);
             self.health.clear(SECURITY);
         }
@@ -216,17 +171,12 @@ impl Troubles {
 
     /// Whether something stays noted until a sign of work. Without messages none comes by itself.
     pub(crate) const fn waits_for_a_sign(&self) -> bool {
-        self.noted && self.over_at.is_none()
+        self.noted
     }
 
     /// Takes back what has not been heard of for long.
     pub(crate) fn expire(&mut self, now: Duration) {
-        if self.over_at.is_some_and(|over| now >= over) {
-            self.over_at = None;
-            self.health.clear(CLIENT);
-        }
-        // The client was made to look and saw nothing new: it has known the topic, and another member has it.
-        self.read_now(|_, missing| missing.found_at.is_some_and(|at| now.saturating_sub(at) >= TROUBLE_FOR));
+        self.topics.expire(now);
         let before = self.unreadable.len();
         self.unreadable.retain(|_, said_at| now.saturating_sub(*said_at) < TROUBLE_FOR);
         if self.unreadable.is_empty() && before > 0 {
@@ -253,11 +203,24 @@ fn why_unreadable(code: Code, reason: &str) -> Option<String> {
     }
 }
 
+/// What whoever reads of it can do.
+const fn advice(code: Code) -> &'static str {
+    match code {
+        Code::AutoOffsetReset => {
+            ". The group has no valid offset there, and auto.offset.reset is error: stop its members, set an offset, and \
+             start them again"
+        }
+        Code::GroupAuthorizationFailed => ". The user of this client needs the right to read the group",
+        Code::TopicAuthorizationFailed => ". The user of this client needs the right to read the topic",
+        _ => "",
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const SECOND: Duration = Duration::from_secs(1);
+    pub(super) const SECOND: Duration = Duration::from_secs(1);
     const ZSTD: &str = "Decompression (codec 0x4) of message at 7 of 81 bytes failed: Local: Not implemented";
 
     fn new() -> (HealthCell, Troubles) {
@@ -265,7 +228,7 @@ mod tests {
         (health.clone(), Troubles::new(health))
     }
 
-    fn only_reason(health: &HealthCell) -> String {
+    pub(super) fn only_reason(health: &HealthCell) -> String {
         let health = health.read();
         assert!(!health.ready && health.live && health.reasons.len() == 1, "{health:?}");
         health.reasons[0].clone()
@@ -283,64 +246,17 @@ mod tests {
         troubles.reported(Code::NotImplemented, ZSTD, 50 * SECOND);
         troubles.expire(109 * SECOND);
         assert!(only_reason(&health).contains("at 7"));
-        troubles.expire(110 * SECOND);
+        // Nobody has tried to read it.
+        troubles.looked(true, Vec::new(), false, 109 * SECOND);
+        troubles.expire(168 * SECOND);
+        assert!(only_reason(&health).contains("at 7"));
+        troubles.looked(true, Vec::new(), true, 168 * SECOND);
+        troubles.expire(169 * SECOND);
         assert!(health.read().ready);
         let damaged =
             "Decompression (codec 0x1) of message at 9 of 80 bytes failed: Local: Invalid compressed data";
         troubles.reported(Code::BadCompression, damaged, SECOND);
         assert!(only_reason(&health).contains("damaged"));
-    }
-
-    #[test]
-    fn a_topic_that_is_not_there_is_said_until_it_is() {
-        let (health, mut troubles) = new();
-        let said = "Subscribed topic not available: typo: Broker: Unknown topic or partition";
-        troubles.reported(Code::UnknownTopicOrPartition, said, SECOND);
-        troubles.polled(Code::UnknownTopicOrPartition, SECOND);
-        // The client says it once, and other topics go on.
-        troubles.works();
-        troubles.expire(1_000 * SECOND);
-        troubles.topic_is_there("orders", SECOND);
-        troubles.assigned(["orders".to_owned()].iter());
-        assert!(only_reason(&health).contains("nothing can be read of typo"));
-        assert_eq!(troubles.topics_to_ask_for(2 * SECOND), Vec::<String>::new());
-        assert_eq!(troubles.topics_to_ask_for(6 * SECOND), ["typo"]);
-        troubles.assigned(["typo".to_owned()].iter());
-        assert!(health.read().ready);
-    }
-
-    #[test]
-    fn a_topic_that_is_there_is_said_until_the_group_has_given_it_out() {
-        let (health, mut troubles) = new();
-        let late = |troubles: &mut Troubles| {
-            let said = "Subscribed topic not available: late: Broker: Unknown topic or partition";
-            troubles.reported(Code::UnknownTopicOrPartition, said, SECOND);
-            troubles.topic_is_there("late", 10 * SECOND);
-            troubles.topic_is_there("late", 15 * SECOND);
-        };
-        late(&mut troubles);
-        assert!(only_reason(&health).contains("has not given it to a member yet"));
-        assert_eq!(troubles.topics_to_ask_for(20 * SECOND), ["late"]);
-        // To this member nothing, so that it is another's.
-        troubles.assigned([].iter());
-        assert!(health.read().ready);
-        // Or the group knew before: then it gives out nothing anew.
-        late(&mut troubles);
-        troubles.expire(69 * SECOND);
-        assert!(!health.read().ready);
-        troubles.expire(70 * SECOND);
-        assert!(health.read().ready);
-    }
-
-    #[test]
-    fn each_of_many_topics_is_asked_for_in_its_turn() {
-        let (_, mut troubles) = new();
-        for topic in ["a", "b", "c", "d"] {
-            let said = format!("{NOT_AVAILABLE}{topic}: Broker: Unknown topic or partition");
-            troubles.reported(Code::UnknownTopicOrPartition, &said, Duration::ZERO);
-        }
-        assert_eq!(troubles.topics_to_ask_for(10 * SECOND), ["a", "b", "c"]);
-        assert_eq!(troubles.topics_to_ask_for(20 * SECOND), ["d", "a", "b"]);
     }
 
     #[test]
@@ -382,9 +298,19 @@ mod tests {
         troubles.reported(Code::AllBrokersDown, "1/1 brokers are down", SECOND);
         assert!(only_reason(&health).contains("security.protocol"));
         troubles.works();
-        troubles.reported(Code::UnknownTopicOrPartition, "gone", SECOND);
-        assert!(only_reason(&health).contains("gone"));
-        troubles.expire(61 * SECOND);
+        assert!(health.read().ready);
+    }
+
+    /// It is said once, of one partition among others that go on.
+    #[test]
+    fn an_error_of_the_client_is_over_when_everything_is_read_and_not_before() {
+        let (health, mut troubles) = new();
+        troubles.reported(Code::AutoOffsetReset, "no previously committed offset", SECOND);
+        troubles.works();
+        troubles.expire(1_000 * SECOND);
+        assert!(only_reason(&health).contains("set an offset"));
+        troubles.looked(true, Vec::new(), true, 1_001 * SECOND);
+        troubles.looked(true, Vec::new(), true, 1_002 * SECOND);
         assert!(health.read().ready);
     }
 }

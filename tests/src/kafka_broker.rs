@@ -50,6 +50,20 @@ impl OwnBroker {
     /// # Errors
     /// When it does not start.
     pub async fn start_with(secure: Option<&Secure>) -> Result<Option<Self>> {
+        Self::start_as(secure, &[]).await
+    }
+
+    /// The same with rights: all may do everything with a topic or group of which no
+    /// [right](crate::kafka_rights::Resource) is set.
+    ///
+    /// # Errors
+    /// When it does not start.
+    pub async fn start_with_rights() -> Result<Option<Self>> {
+        let class = "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer";
+        Self::start_as(None, &[class, "allow.everyone.if.no.acl.found=true"]).await
+    }
+
+    async fn start_as(secure: Option<&Secure>, more_lines: &[&str]) -> Result<Option<Self>> {
         let Some(classpath) = classpath() else { return Ok(None) };
         let directory = tempfile::tempdir()?;
         let (port, controller) = (free_port()?, free_port()?);
@@ -68,6 +82,7 @@ impl OwnBroker {
         ];
         lines.extend(KAFKA_SETTINGS.iter().map(|(name, value)| format!("{name}={value}")));
         lines.extend(secure.map(Secure::lines).into_iter().flatten());
+        lines.extend(more_lines.iter().map(|line| (*line).to_owned()));
         let mut broker = Self { proxy, classpath, directory, process: None };
         fs::write(broker.settings(), lines.join("\n"))?;
         let formatted = broker

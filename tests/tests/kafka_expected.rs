@@ -5,11 +5,13 @@
 
 use std::time::Duration;
 
-use einmal::{Context, Failure, MemoryStore, Policy};
+use einmal::{Context, Failure, IdSource, Identify, MemoryStore, Policy};
+use einmal_amqp::{AmqpConfig, AmqpWorker};
 use einmal_kafka::{KafkaConfig, KafkaWorker};
 use einmal_tests::kafka::{Topic, options, until};
 use einmal_tests::kafka_worker::Running;
 use einmal_tests::logs::Logs;
+use einmal_tests::running::Runs;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::mocking::MockCluster;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
@@ -186,4 +188,34 @@ async fn messages_that_are_passed_over_or_read_again_are_warned_of() {
     run("LATEST", "up to 10 more, from offset 20 on, are passed over", 0).await;
     let all = warned("");
     assert_eq!(all.len(), 3, "{all:?}");
+}
+
+#[tokio::test]
+async fn ids_that_two_topics_or_a_queue_and_a_group_can_share_are_warned_of() {
+    let (logs, store, cluster) = (Logs::keep(), MemoryStore::default(), MockCluster::new(1).unwrap());
+    let warnings = |name: &str| logs.lines(&["WARN", "Identify::per_topic", name]).len();
+    let in_payload = || Identify::new([IdSource::json_pointer("/id")]);
+    for (group, topics, identify, wanted) in [
+        ("group-of-two", &["orders", "customers"][..], in_payload(), 1),
+        ("group-of-a-pattern", &["^shop"], Identify::new([IdSource::RecordKey]), 1),
+        ("group-of-one", &["orders"], in_payload(), 0),
+        ("group-of-one", &["orders"], in_payload(), 0),
+        ("group-apart", &["orders", "customers"], in_payload().per_topic(), 0),
+        ("group-by-headers", &["orders", "customers"], Identify::default(), 0),
+    ] {
+        let mut client = ClientConfig::new();
+        client.set("bootstrap.servers", cluster.bootstrap_servers()).set("group.id", group);
+        let config = KafkaConfig::builder(client).topics(topics.iter().copied()).build().unwrap();
+        KafkaWorker::builder(config)
+            .identify(identify)
+            .build(store.clone(), Runs::default().counter())
+            .unwrap();
+        assert_eq!(warnings(group), wanted, "{group}");
+    }
+    for (queue, wanted) in [("queue-of-its-own", 0), ("group-of-one", 1)] {
+        // It is not run, and so connects to nothing.
+        let config = AmqpConfig::builder("amqp://broker.invalid", queue).build().unwrap();
+        AmqpWorker::builder(config).build(store.clone(), Runs::default().counter()).unwrap();
+        assert_eq!(warnings(queue), wanted, "{queue}");
+    }
 }

@@ -135,6 +135,10 @@ pub(super) fn defaults(client: &mut ClientConfig) {
             client.set(field, value);
         }
     }
+    // Nothing else shows whether a partition is read. At 0, the client's own default, there are none.
+    if client.get("statistics.interval.ms").is_none_or(|value| value.trim() == "0") {
+        client.set("statistics.interval.ms", "5000");
+    }
     // Else it is as loud as the crate `log` is at this moment, of which a program of `tracing` knows nothing.
     if (client.log_level as u8) < RDKafkaLogLevel::Warning as u8 {
         client.set_log_level(RDKafkaLogLevel::Warning);

@@ -14,6 +14,7 @@
 mod content;
 mod failing;
 mod pressure;
+mod reading;
 mod rebalance;
 mod settling;
 mod support;

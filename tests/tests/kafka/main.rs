@@ -7,12 +7,16 @@
     reason = "a test says what is wrong by failing"
 )]
 
+mod apart;
 mod claims;
 mod crash_loop;
+mod fair;
 mod faults;
 mod kill;
 mod lanes;
 mod letters;
+mod membership;
 mod order;
 mod pressure;
+mod rights;
 mod topics;

@@ -1,0 +1,55 @@
+//! What the client can't read, and says once.
+
+use std::time::Duration;
+
+use einmal::worker::{Ack, HealthCell};
+use einmal_kafka::{KafkaConfig, KafkaConsumer};
+use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
+use rdkafka::{Offset, TopicPartitionList};
+
+use crate::support::{Cluster, Member, TOPIC, place, until};
+
+#[tokio::test]
+async fn a_partition_without_an_offset_is_said_until_it_is_read_whatever_else_is() {
+    let cluster = Cluster::new(2);
+    (0..2).for_each(|partition| cluster.produce(partition, 0..10));
+    let mut client = cluster.client();
+    client.set("group.id", "strict").set("session.timeout.ms", "4000").set("heartbeat.interval.ms", "500");
+    let begin = |consumer: &BaseConsumer, partition| {
+        let mut list = TopicPartitionList::new();
+        list.add_partition_offset(TOPIC, partition, Offset::Offset(0)).unwrap();
+        consumer.commit(&list, CommitMode::Sync)
+    };
+    begin(&client.create().unwrap(), 0).unwrap();
+    let mut strict = client.clone();
+    strict.set("auto.offset.reset", "error").set("statistics.interval.ms", "300");
+    let config = KafkaConfig::builder(strict).topics([TOPIC]).drain(Duration::from_secs(3)).build().unwrap();
+    let health = HealthCell::default();
+    let (source, consumer) = KafkaConsumer::start(&config, health.clone()).unwrap();
+    let mut first = Member { source, consumer, health };
+    until("the health to say so", || !first.health.read().ready).await;
+    for more in [10..20, 20..30] {
+        first.take(10).await.into_iter().for_each(|incoming| incoming.ack.settle());
+        cluster.until_committed("strict", more.start).await;
+        cluster.produce(0, more);
+    }
+    assert!(!first.health.read().ready, "forgotten");
+    until("the name of the partition", || {
+        let reasons = first.health.read().reasons;
+        reasons.iter().any(|reason| reason.contains("orders [1]") && reason.contains("set an offset"))
+    })
+    .await;
+
+    // Only a member can set one while there are any. It leaves again, and the group gives out its partitions anew.
+    let other: BaseConsumer = client.create().unwrap();
+    other.subscribe(&[TOPIC]).unwrap();
+    until("the missing offset", || {
+        let _ = other.poll(Duration::from_millis(10));
+        begin(&other, 1).is_ok()
+    })
+    .await;
+    drop(other);
+    while place(&first.next().await).0 != 1 {}
+    until("good health", || first.health.read().ready).await;
+    first.close().await;
+}

@@ -1,0 +1,45 @@
+//! Messages that look alike and are not: those of two topics, and those of a topic that was made anew.
+
+use einmal::{IdSource, Identify, MemoryStore};
+use einmal_kafka::KafkaWorker;
+use einmal_tests::kafka::{Topic, options};
+use einmal_tests::kafka_worker::Running;
+use einmal_tests::running::Runs;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn equal_records_in_a_topic_that_was_made_anew_are_no_duplicates() {
+    let test = "equal_records_in_a_topic_that_was_made_anew_are_no_duplicates";
+    let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    let (store, letters) = (MemoryStore::default(), topic.dead_letters().await.unwrap());
+    let ten = async || {
+        topic.produce(0..10).unwrap();
+        let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap())
+            .identify(Identify::new([IdSource::Position]));
+        let running = Running::start(worker.build(store.clone(), Runs::default().counter()).unwrap());
+        running.until("ten", || Ok(running.worker().summary().received == 10)).await.unwrap();
+        running.until_committed(&topic, &[10]).await.unwrap();
+        let summary = running.stop().await.unwrap();
+        (summary.ran_ok, summary.duplicate, summary.conflict)
+    };
+    assert_eq!(ten().await, (10, 0, 0));
+    topic.admin().unwrap().delete_topics(&[&topic.name], &options()).await.unwrap();
+    topic.make(&[]).await.unwrap();
+    assert_eq!(ten().await, (0, 0, 10));
+    assert_eq!(topic.read(&letters).unwrap().len(), 10);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn equal_ids_of_two_topics_run_each_where_the_topic_is_a_part_of_them() {
+    let test = "equal_ids_of_two_topics_run_each_where_the_topic_is_a_part_of_them";
+    let Some(orders) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    let Some(customers) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    for topic in [&orders, &customers, &orders] {
+        topic.produce(0..10).unwrap();
+    }
+    let config = orders.config(orders.member()).topics([&orders.name, &customers.name]).build().unwrap();
+    let worker = KafkaWorker::builder(config).identify(Identify::default().per_topic());
+    let running = Running::start(worker.build(MemoryStore::default(), Runs::default().counter()).unwrap());
+    let summary = || running.worker().summary();
+    running.until("all", || Ok(summary().ran_ok + summary().duplicate == 30)).await.unwrap();
+    assert_eq!(running.stop().await.unwrap().ran_ok, 20);
+}

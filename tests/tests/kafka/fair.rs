@@ -1,0 +1,45 @@
+//! How partitions share a worker.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use einmal::worker::{Lanes, WorkerConfig};
+use einmal::{Context, Failure, IdSource, Identify, MemoryStore};
+use einmal_kafka::KafkaWorker;
+use einmal_tests::kafka::Topic;
+use einmal_tests::kafka_worker::Running;
+
+/// The client gives out what it has fetched in the order in which it came: thousands of one partition in a row.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backlog_is_worked_off_in_all_partitions_at_the_same_pace() {
+    const PARTITIONS: usize = 6;
+    const EACH: usize = 10_000;
+    let test = "a_backlog_is_worked_off_in_all_partitions_at_the_same_pace";
+    let Some(topic) = Topic::for_test(test, PARTITIONS, &[]).await.unwrap() else { return };
+    topic.produce(0..PARTITIONS * EACH).unwrap();
+    let ran = Arc::new(Mutex::new([0_usize; PARTITIONS]));
+    let handler = {
+        let ran = Arc::clone(&ran);
+        move |context: Context| {
+            let partition = context.delivery().position().partition().unwrap();
+            ran.lock().unwrap()[usize::try_from(partition).unwrap()] += 1;
+            async {
+                // So slow that what is fetched ahead lasts for long.
+                tokio::time::sleep(Duration::from_millis(10)).await;
+                Ok::<(), Failure>(())
+            }
+        }
+    };
+    let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap())
+        .identify(Identify::new([IdSource::Position]))
+        .worker(WorkerConfig { lanes: Lanes::Partition, ..WorkerConfig::default() })
+        .dead_letters(None)
+        .build(MemoryStore::default(), handler);
+    let running = Running::start(worker.unwrap());
+    let all = || *ran.lock().unwrap();
+    running.until("two thousand runs", || Ok(all().iter().sum::<usize>() >= 2_000)).await.unwrap();
+    let ran = all();
+    running.stop().await.unwrap();
+    let (least, most) = (ran.iter().min().unwrap(), ran.iter().max().unwrap());
+    assert!(least * 2 > *most, "{ran:?}");
+}

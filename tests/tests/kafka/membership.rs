@@ -1,0 +1,55 @@
+//! Who leaves the group at an orderly stop, and who comes back to what it had.
+
+use einmal::worker::{HealthCell, Source};
+use einmal_kafka::{KafkaConsumer, KafkaWorker};
+use einmal_tests::kafka::{PATIENCE, Topic};
+use einmal_tests::kafka_worker::Running;
+
+/// The session is longer than any wait of a test: whoever gets partitions before its end gets them because another has
+/// left.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_static_member_comes_back_without_a_rebalance_and_a_dynamic_one_leaves_at_once() {
+    let test = "a_static_member_comes_back_without_a_rebalance_and_a_dynamic_one_leaves_at_once";
+    let Some(topic) = Topic::for_test(test, 2, &[]).await.unwrap() else { return };
+    let mut client = topic.member();
+    client.set("session.timeout.ms", "300000");
+    let dynamic = topic.config(client.clone()).build().unwrap();
+    client.set("group.instance.id", "first");
+    let join = || Running::counting(KafkaWorker::builder(topic.config(client.clone()).build().unwrap()));
+
+    let (first, runs) = join().unwrap();
+    topic.produce(0..4).unwrap();
+    first.until_committed(&topic, &[2, 2]).await.unwrap();
+    let (mut source, second) = KafkaConsumer::start(&dynamic, HealthCell::default()).unwrap();
+    // Of the partition that the first one has given up.
+    let mut produced = 4;
+    let held = loop {
+        topic.produce(produced..produced + 2).unwrap();
+        produced += 2;
+        let next = tokio::time::timeout(std::time::Duration::from_secs(1), source.next());
+        if let Ok(next) = next.await {
+            break next.unwrap();
+        }
+    };
+    let theirs = usize::try_from(held.delivery.position().partition().unwrap()).unwrap();
+    let done = |count: usize| {
+        let committed = topic.committed().unwrap();
+        committed[1 - theirs] == count / 2
+    };
+    first.until("the commit of its own", || Ok(done(produced))).await.unwrap();
+    first.stop().await.unwrap();
+    let before = runs.ids();
+    assert!(before > 0);
+
+    let (again, runs) = join().unwrap();
+    topic.produce(produced..produced + 20).unwrap();
+    again.until("its partition again", || Ok(done(produced + 20))).await.unwrap();
+    assert_eq!(runs.again(), 0);
+    assert!(!held.assignment.closing.is_cancelled(), "the other has seen a rebalance");
+
+    // The dynamic one leaves, and the other has all.
+    drop((held, source));
+    tokio::time::timeout(PATIENCE, second.close()).await.unwrap().unwrap();
+    again.until_committed(&topic, &[(produced + 20) / 2; 2]).await.unwrap();
+    again.stop().await.unwrap();
+}

@@ -1,0 +1,49 @@
+//! What a user may not read, said until it may.
+
+use einmal_kafka::{KafkaConfig, KafkaWorker};
+use einmal_services::{Service, address_or_skip, skip};
+use einmal_tests::kafka::Topic;
+use einmal_tests::kafka_broker::{NONE_OF_ITS_OWN, OwnBroker};
+use einmal_tests::kafka_rights::Resource;
+use einmal_tests::kafka_worker::{Running, ids_of};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_may_not_be_read_is_said_until_it_may_whatever_else_is_read() {
+    let test = "what_may_not_be_read_is_said_until_it_may_whatever_else_is_read";
+    if address_or_skip(Service::Kafka, test).is_none() {
+        return;
+    }
+    let Some(broker) = OwnBroker::start_with_rights().await.unwrap() else {
+        return skip(test, Service::Kafka, NONE_OF_ITS_OWN);
+    };
+    let create = async |name| Topic::create(broker.proxy.address().to_string(), name, 1, &[]).await.unwrap();
+    let (open, shut) = (create("open").await, create("shut").await);
+    open.produce(0..10).unwrap();
+    shut.produce(10..20).unwrap();
+    let (address, group, topic) =
+        (broker.proxy.address(), Resource::Group(&open.name), Resource::Topic(&shut.name));
+    group.show_only(address).unwrap();
+    topic.show_only(address).unwrap();
+
+    let mut client = open.member();
+    client.set("statistics.interval.ms", "500");
+    let topics = [&open.name, &shut.name];
+    let config = KafkaConfig::builder(client).topics(topics).build().unwrap();
+    let (worker, runs) = Running::counting(KafkaWorker::builder(config)).unwrap();
+    println!("{}", worker.until_trouble("right to read the group").await.unwrap());
+    assert_eq!(runs.ids(), 0);
+    group.open(address).unwrap();
+
+    println!("{}", worker.until_trouble("right to read the topic").await.unwrap());
+    worker.until_committed(&open, &[10]).await.unwrap();
+    open.produce(20..30).unwrap();
+    worker.until_committed(&open, &[20]).await.unwrap();
+    // By now its partition is known, too.
+    let said = worker.until_trouble(&format!("nothing is read of {} [0]", shut.name)).await.unwrap();
+    assert!(said.contains("right to read the topic"), "{said}");
+    topic.open(address).unwrap();
+    let health = worker.worker().health();
+    worker.until("good health", || Ok(health.read().ready)).await.unwrap();
+    worker.until("the rest", || Ok(runs.once()? == ids_of(0..30))).await.unwrap();
+    worker.stop().await.unwrap();
+}
