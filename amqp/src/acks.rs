@@ -14,7 +14,7 @@ pub(crate) struct Acks<A> {
     /// The tag of the first entry.
     first: u64,
     entries: VecDeque<Entry<A>>,
-    returned: Vec<A>,
+    returned: Vec<Ready<A>>,
     settled: usize,
 }
 
@@ -45,6 +45,8 @@ pub(crate) enum How {
     WithAllBefore,
     /// It is wanted again.
     Returned,
+    /// It is wanted again, after an attempt that failed.
+    Failed,
 }
 
 impl<A> Default for Acks<A> {
@@ -75,11 +77,11 @@ impl<A> Acks<A> {
     }
 
     /// The delivery goes back to the broker.
-    pub(crate) fn give_back(&mut self, tag: u64) {
+    pub(crate) fn give_back(&mut self, tag: u64, failed: bool) {
         let at = tag.checked_sub(self.first).and_then(|at| usize::try_from(at).ok());
         let Some(entry @ Entry::Out(_)) = at.and_then(|at| self.entries.get_mut(at)) else { return };
         if let Entry::Out(ack) = mem::replace(entry, Entry::Acknowledged) {
-            self.returned.push(ack);
+            self.returned.push(Ready { ack, how: if failed { How::Failed } else { How::Returned } });
         }
     }
 
@@ -94,7 +96,7 @@ impl<A> Acks<A> {
         if self.returned.is_empty() {
             return self.take_prefix().into_iter().collect();
         }
-        mem::take(&mut self.returned).into_iter().map(|ack| Ready { ack, how: How::Returned }).collect()
+        mem::take(&mut self.returned)
     }
 
     /// All that is settled before the first unsettled one, in one acknowledgement.
@@ -194,7 +196,7 @@ mod tests {
             let mut acknowledged = BTreeSet::new();
             let mut check = |broker: &mut Broker, settled: &BTreeSet<u64>, ready: Vec<Ready<u64>>| {
                 for ready in ready {
-                    let back = ready.how == How::Returned;
+                    let back = matches!(ready.how, How::Returned | How::Failed);
                     for tag in broker.acknowledge(&ready) {
                         prop_assert!(back || settled.contains(&tag), "{} is not settled", tag);
                         prop_assert!(!back || !settled.contains(&tag), "{} is settled and goes back", tag);
@@ -221,7 +223,7 @@ mod tests {
                     Step::GiveBack(which) if !open.is_empty() => {
                         let tag = open.swap_remove(which.index(open.len()));
                         returned.insert(tag);
-                        acks.give_back(tag);
+                        acks.give_back(tag, tag % 2 == 0);
                         // Too late.
                         acks.settle(tag);
                     }

@@ -1,34 +1,36 @@
 //! One channel of the consumer, from its connection to its end: the one place where deliveries are received and
 //! acknowledged.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use einmal::Delivery;
-use einmal::worker::{Assignment, HealthCell, Incoming};
+use einmal::worker::{Ack, Assignment, HealthCell, Incoming};
 use futures_util::future::{BoxFuture, OptionFuture, try_join_all};
 use futures_util::{FutureExt, StreamExt};
 use lapin::message::Delivery as Native;
 use lapin::options::{
-    BasicAckOptions, BasicConsumeOptions, BasicNackOptions, BasicQosOptions, QueueDeclareOptions,
+    BasicAckOptions, BasicConsumeOptions, BasicNackOptions, BasicQosOptions, BasicRejectOptions,
 };
-use lapin::types::FieldTable;
-use lapin::{Acker, Channel, Connection, Consumer};
+use lapin::types::{AMQPValue, FieldTable};
+use lapin::{Acker, Connection, Consumer};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_util::task::TaskTracker;
 
 use crate::acks::{Acks, How, Ready};
+use crate::allowance::{Allowance, Left};
 use crate::config::{AmqpConfig, short};
 use crate::connection::{Broker, Trouble};
 use crate::consumer::Stopping;
 use crate::dead_letter::DeadLetterQueue;
 use crate::error::{AmqpError, AmqpErrorKind};
 use crate::expected::Expected;
+use crate::lost::{Lost, PRIORITY};
 use crate::message;
 use crate::names;
 use crate::queues::{Delays, Undeclared, delays_by_itself};
 use crate::source::{AmqpAck, Generation, Intake, Means};
-use crate::unreadable;
+use crate::watch::{SPENT, spent};
 use crate::wire::Wire;
 
 /// The name of the consumer's trouble in the health.
@@ -38,8 +40,6 @@ pub(crate) const UNREADABLE: &str = "unreadable";
 /// How long a settled message behind an unsettled one waits for that, so that both go in one acknowledgement. It waits
 /// for one to two of these.
 const STRAGGLER: Duration = Duration::from_millis(4);
-/// How often the broker is asked whether the queue, and a consumer of it, are still there.
-const LOOK: Duration = Duration::from_secs(5);
 /// How long the broker gets for the last acknowledgements before the channel is closed. For quorum queues it keeps those
 /// that come fast in the channel's process for some milliseconds, and forgets them when the channel is closed meanwhile.
 pub(crate) const LAST_ACKS: Duration = Duration::from_millis(200);
@@ -51,8 +51,11 @@ pub(crate) struct Serving {
     pub(crate) broker: Broker,
     pub(crate) config: AmqpConfig,
     pub(crate) letters: Option<DeadLetterQueue>,
-    /// Taken once it has been looked at.
-    pub(crate) expected: Mutex<Option<Expected>>,
+    pub(crate) expected: Option<Expected>,
+    /// Whether messages are processed in the order of the queue, or of keys.
+    pub(crate) in_order: bool,
+    /// How often the queue delivers a message; `None` until it has been looked at.
+    pub(crate) allowance: Mutex<Option<Allowance>>,
     pub(crate) intake: Arc<Intake>,
     pub(crate) means: Means,
     pub(crate) errands: TaskTracker,
@@ -70,32 +73,6 @@ pub(crate) enum Ended {
     ForGood(AmqpError),
 }
 
-/// Why a channel ended that nobody wanted to end.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Lost {
-    #[error(transparent)]
-    Trouble(#[from] Trouble),
-    #[error("the broker ended the consumer; the queue may be deleted, or its node down")]
-    Cancelled,
-    #[error("the broker has the queue and no consumer of it")]
-    Forgotten,
-    #[error("the broker numbers its deliveries in a way that is not understood")]
-    Misnumbered,
-}
-
-impl Lost {
-    /// Whether the client met something that it can't read.
-    pub(crate) fn is_unreadable(&self) -> bool {
-        matches!(self, Self::Trouble(Trouble::Client(error)) if unreadable::is_cause_of(error))
-    }
-}
-
-impl From<lapin::Error> for Lost {
-    fn from(error: lapin::Error) -> Self {
-        Self::Trouble(error.into())
-    }
-}
-
 type Sending = BoxFuture<'static, Result<(), Trouble>>;
 
 /// What one channel has delivered.
@@ -103,6 +80,7 @@ struct Out {
     generation: Arc<Generation>,
     assignment: Assignment,
     acks: Acks<Acker>,
+    allowance: Allowance,
     /// Given back unsettled, to be offered again then.
     dropped: Vec<(u64, Delivery)>,
     offer_at: Instant,
@@ -130,6 +108,10 @@ impl Serving {
                 self.broker.close(connection).await;
                 Ended::AsAsked
             }
+            Err(lost) if lost.is_stream() => {
+                let problem = format!("the queue {:?} is a stream", self.config.queue());
+                Ended::ForGood(AmqpError::new(AmqpErrorKind::Stream, problem))
+            }
             Err(lost) => Ended::Lost(lost),
         }
     }
@@ -152,13 +134,17 @@ impl Serving {
     }
 
     async fn consume(&self, connection: &Connection) -> Result<(), Lost> {
-        let AmqpConfig { queue, limits, .. } = &self.config;
+        let queue = &self.config.queue;
         let channel = self.broker.answer(connection.create_channel()).await?;
         let looks = self.broker.answer(connection.create_channel()).await?;
+        let allowance = self.look_once(&looks).await?;
         // Before it consumes: else the broker hands out all that it has.
-        self.broker.answer(channel.basic_qos(limits.prefetch, BasicQosOptions::default())).await?;
-        let options = BasicConsumeOptions::default();
-        let consumer = channel.basic_consume(short(queue), "".into(), options, FieldTable::default());
+        let prefetch = self.means.window.open();
+        self.broker.answer(channel.basic_qos(prefetch, BasicQosOptions::default())).await?;
+        let (options, mut arguments) = (BasicConsumeOptions::default(), FieldTable::default());
+        // What every consumer has. Only a stream refuses it.
+        arguments.insert(PRIORITY.into(), AMQPValue::LongInt(0));
+        let consumer = channel.basic_consume(short(queue), "".into(), options, arguments);
         let mut consumer = self.broker.answer(consumer).await?;
         self.health.clear(CONSUMER);
         metrics::gauge!(names::CONSUMING, "queue" => Arc::clone(queue)).set(1);
@@ -169,6 +155,7 @@ impl Serving {
             // the copy that the broker delivers.
             assignment: Assignment::default(),
             acks: Acks::default(),
+            allowance,
             dropped: Vec::new(),
             offer_at: Instant::now(),
         };
@@ -186,9 +173,7 @@ impl Serving {
                 // Asked something, its process is as slow with the answer as it is with the rest.
                 for _ in 0..10 {
                     sleep(LAST_ACKS / 10).await;
-                    self.broker
-                        .answer(channel.basic_qos(limits.prefetch, BasicQosOptions::default()))
-                        .await?;
+                    self.broker.answer(channel.basic_qos(prefetch, BasicQosOptions::default())).await?;
                 }
                 // Dropped instead, they would be closing while the connection does, which the client calls an error.
                 self.broker.answer(looks.close(200, "done".into())).await?;
@@ -210,7 +195,7 @@ impl Serving {
                 sending = (!next.is_empty()).then(|| self.tell(next));
             }
             let quiet = sending.is_none() && !out.acks.has_news() && self.errands.is_empty();
-            if closing && !consuming && quiet && out.hear() == 0 {
+            if closing && !consuming && quiet && self.hear(out) == 0 {
                 return Ok(());
             }
             tokio::select! {
@@ -219,7 +204,7 @@ impl Serving {
                     sending = None;
                     sent.transpose()?;
                 }
-                () = out.generation.changed.notified() => drop(out.hear()),
+                () = out.generation.changed.notified() => drop(self.hear(out)),
                 _ = stragglers.tick(), if sending.is_none() && out.acks.has_news() => {
                     let late = out.acks.take_stragglers();
                     sending = (!late.is_empty()).then(|| self.tell(late));
@@ -255,13 +240,74 @@ impl Serving {
         }
         let delivery = message::take(Arc::clone(&self.config.queue), &self.config.order_key, &mut native);
         out.acks.delivered(native.acker);
-        self.offer(tag, delivery, out);
+        match out.allowance.left(&delivery) {
+            Left::None => self.renew(tag, delivery, out),
+            Left::Few => {
+                self.means.window.spent(tag);
+                self.say_spent(&delivery);
+                self.offer(tag, delivery, out);
+            }
+            Left::Many => self.offer(tag, delivery, out),
+        }
         Ok(())
     }
 
-    fn offer(&self, tag: u64, delivery: Delivery, out: &Out) {
+    fn incoming(&self, tag: u64, delivery: Delivery, out: &Out) -> Incoming<AmqpAck> {
         let ack = AmqpAck::new(tag, delivery.clone(), Arc::clone(&out.generation), self.means.clone());
-        self.intake.push(Incoming { delivery, assignment: out.assignment.clone(), ack });
+        Incoming { delivery, assignment: out.assignment.clone(), ack }
+    }
+
+    fn offer(&self, tag: u64, delivery: Delivery, out: &Out) {
+        self.intake.push(self.incoming(tag, delivery, out));
+    }
+
+    /// The broker is about to delete it, though it may never have run: it is published anew, and this one acknowledged.
+    /// If that can't be, it is processed as long as it is there.
+    fn renew(&self, tag: u64, delivery: Delivery, out: &Out) {
+        let (incoming, intake) = (self.incoming(tag, delivery, out), Arc::clone(&self.intake));
+        let returns = self.means.returns.clone();
+        self.means.window.spent(tag);
+        let (queue, health) = (Arc::clone(&self.config.queue), self.health.clone());
+        self.errands.spawn(async move {
+            let returned = incoming.delivery.attempt_hint().unwrap_or_default().saturating_sub(1);
+            match returns.behind(&incoming.delivery).await {
+                Ok(()) => {
+                    tracing::warn!(
+                        %queue, returned,
+                        "the broker would soon have deleted a message that came back so often: it is published anew, to \
+                         the end of the queue. Raise the queue's delivery limit"
+                    );
+                    incoming.ack.settle();
+                }
+                Err(error) => {
+                    tracing::warn!(%queue, returned, %error, "a message that came back so often can't be published anew");
+                    health.trouble(SPENT, spent(&queue));
+                    intake.push(incoming);
+                }
+            }
+        });
+    }
+
+    fn say_spent(&self, delivery: &Delivery) {
+        let problem = spent(&self.config.queue);
+        tracing::warn!(deliveries = delivery.attempt_hint(), "{problem}");
+        self.health.trouble(SPENT, problem);
+    }
+
+    /// Takes in what became of deliveries; how many.
+    fn hear(&self, out: &mut Out) -> usize {
+        let told = out.generation.take();
+        self.means
+            .window
+            .settled(told.settled.iter().chain(told.returned.iter().map(|(tag, _)| tag)).copied());
+        let count = told.settled.len() + told.returned.len() + told.dropped.len();
+        told.settled.into_iter().for_each(|tag| out.acks.settle(tag));
+        told.returned.into_iter().for_each(|(tag, failed)| out.acks.give_back(tag, failed));
+        if !told.dropped.is_empty() {
+            out.dropped.extend(told.dropped);
+            out.offer_at = Instant::now() + OFFER_AGAIN;
+        }
+        count
     }
 
     /// Writes what became of these deliveries. It is not known whether it arrives.
@@ -272,6 +318,8 @@ impl Serving {
                 match how {
                     How::Alone => ack.ack(BasicAckOptions { multiple: false }).await,
                     How::WithAllBefore => ack.ack(BasicAckOptions { multiple: true }).await,
+                    // From RabbitMQ 4.3 on only a reject counts: towards a longer delay, and towards the queue's limit.
+                    How::Failed => ack.reject(BasicRejectOptions { requeue: true }).await,
                     How::Returned => ack.nack(BasicNackOptions { multiple: false, requeue: true }).await,
                 }
             });
@@ -286,57 +334,6 @@ impl Serving {
             Ok(())
         }
         .boxed()
-    }
-
-    /// Looks at the queues, once: over a connection of its own, for what it asks for is refused many times.
-    async fn look_once(&self) {
-        let expected = *self.expected.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(expected) = expected
-            && let Ok(connection) = self.broker.connect("looking at queues").await
-        {
-            expected.check(&self.broker, &connection, &self.config, self.letters.as_ref()).await;
-            self.broker.close(connection).await;
-            *self.expected.lock().unwrap_or_else(PoisonError::into_inner) = None;
-        }
-    }
-
-    /// Ends when the broker does not answer, or has no consumer for the queue: a consumer can be lost in silence.
-    async fn watch(&self, channel: &Channel) -> Lost {
-        let look = async {
-            self.look_once().await;
-            let queue = &self.config.queue;
-            loop {
-                sleep(LOOK).await;
-                let options = QueueDeclareOptions::default().passive();
-                let found = channel.queue_declare(short(queue), options, FieldTable::default());
-                let found = self.broker.answer(found).await?;
-                // Had there been another such message, the channel would not have lasted.
-                self.health.clear(UNREADABLE);
-                metrics::gauge!(names::READY, "queue" => Arc::clone(queue)).set(found.message_count());
-                if found.consumer_count() == 0 && !self.stopping.intake.is_cancelled() {
-                    return Err(Lost::Forgotten);
-                }
-            }
-        };
-        let ended: Result<std::convert::Infallible, Lost> = look.await;
-        match ended {
-            Err(lost) => lost,
-        }
-    }
-}
-
-impl Out {
-    /// Takes in what became of deliveries; how many.
-    fn hear(&mut self) -> usize {
-        let told = self.generation.take();
-        let count = told.settled.len() + told.returned.len() + told.dropped.len();
-        told.settled.into_iter().for_each(|tag| self.acks.settle(tag));
-        told.returned.into_iter().for_each(|tag| self.acks.give_back(tag));
-        if !told.dropped.is_empty() {
-            self.dropped.extend(told.dropped);
-            self.offer_at = Instant::now() + OFFER_AGAIN;
-        }
-        count
     }
 }
 

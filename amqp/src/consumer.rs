@@ -20,11 +20,14 @@ use crate::dead_letter::DeadLetterQueue;
 use crate::errands::Errands;
 use crate::error::{AmqpError, AmqpErrorKind};
 use crate::expected::Expected;
+use crate::lost::Lost;
 use crate::names;
 use crate::publisher::{NotPublished, Publisher};
 use crate::returns::Returns;
 use crate::source::{AmqpSource, Intake, Means};
 use crate::unreadable;
+use crate::watch::TIMED_OUT;
+use crate::window::Window;
 
 /// Between two tries where a message can't be read, and has no place to go to: each uses up a delivery of all that came
 /// with it.
@@ -34,7 +37,7 @@ const GOOD: Duration = Duration::from_secs(30);
 /// The waits between attempts to connect. They never end, and each is a random part of its ceiling, so that all the
 /// consumers of a broker that comes back don't come at once.
 pub(crate) const BACKOFF: Backoff =
-    Backoff { initial: Duration::from_millis(200), factor: 2.0, max: Duration::from_secs(30) };
+    Backoff { initial: Duration::from_millis(200), factor: 2.0, max: Duration::from_secs(5) };
 
 /// A running consumer of a queue: the handle by which it is stopped. Dropped, its connection is dropped too, and what
 /// was not acknowledged is delivered again.
@@ -67,7 +70,8 @@ impl AmqpConsumer {
     #[must_use]
     pub fn start(config: &AmqpConfig, health: HealthCell) -> (AmqpSource, Self) {
         let publisher = Arc::new(Publisher::new(Broker::new(config)));
-        Self::start_with(config, health, publisher, None, None)
+        // The loop behind the source may count on the queue's order.
+        Self::start_with(config, health, publisher, None, None, true)
     }
 
     /// Delivers nothing more. What is out can still be settled.
@@ -103,6 +107,7 @@ impl AmqpConsumer {
         publisher: Arc<Publisher>,
         letters: Option<DeadLetterQueue>,
         expected: Option<Expected>,
+        in_order: bool,
     ) -> (AmqpSource, Self) {
         publisher.report_to(health.clone());
         let (intake, stopping) = (Arc::new(Intake::default()), Stopping::default());
@@ -116,16 +121,17 @@ impl AmqpConsumer {
                 letters: letters.clone(),
                 under_way: errands.clone(),
             },
-            returns: config
-                .delays
-                .clone()
-                .map(|delays| Returns::new(Arc::clone(&publisher), Arc::clone(&config.queue), delays)),
+            returns: Returns::new(Arc::clone(&publisher), Arc::clone(&config.queue), config.delays.clone()),
+            window: Arc::new(Window::new(config.limits.prefetch, config.limits.consumer_timeout)),
+            closing: stopping.intake.clone(),
         };
         let serving = Serving {
             broker: Broker::new(config),
             config: config.clone(),
             letters,
-            expected: Mutex::new(expected),
+            expected,
+            in_order,
+            allowance: Mutex::new(None),
             intake: Arc::clone(&intake),
             means,
             errands,
@@ -176,11 +182,22 @@ async fn keep(serving: &Serving) -> Result<(), AmqpError> {
         let trouble = match served {
             Ended::AsAsked => return Ok(()),
             Ended::ForGood(error) => return Err(error),
+            Ended::Lost(Lost::Narrow) => continue,
             Ended::Lost(trouble) => trouble,
         };
         if serving.stopping.intake.is_cancelled() {
             // What it had not acknowledged comes again, to whoever has the queue next.
             return Ok(());
+        }
+        if let Some(timeout) = trouble.timeout() {
+            let prefetch = serving.means.window.timed_out(timeout);
+            let problem = format!(
+                "the broker took back messages that were not acknowledged within {timeout:?}: they wait too long for \
+                 their turn, or a handler runs for too long. {prefetch} are taken at once now. Raise the broker's \
+                 consumer_timeout, or set a smaller prefetch"
+            );
+            tracing::warn!(queue = serving.config.queue(), "{problem}");
+            serving.health.trouble(TIMED_OUT, problem);
         }
         let is_unreadable = trouble.is_unreadable();
         failures = if began.elapsed() > GOOD { 1 } else { failures + 1 };
@@ -223,4 +240,14 @@ async fn keep(serving: &Serving) -> Result<(), AmqpError> {
 fn panic_text(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("(no text)")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_broker_that_is_back_is_tried_within_five_seconds() {
+        assert!(BACKOFF.ceiling(u32::MAX) <= Duration::from_secs(5));
+    }
 }

@@ -10,6 +10,9 @@ pub enum AmqpErrorKind {
     /// A queue is there with other arguments than those that it was to be made with. Change the settings, or delete
     /// the queue.
     Queues,
+    /// The queue is a stream, which keeps its messages and has no place for a consumer that comes back: read as a
+    /// queue, it has gaps. Consume a quorum or a classic queue.
+    Stream,
     /// The broker could not be reached, or did not do what it was asked. Only for what is asked for once: a consumer
     /// goes on trying.
     Broker,
@@ -57,6 +60,7 @@ impl fmt::Display for AmqpError {
         f.write_str(&self.message)?;
         f.write_str(match self.kind {
             AmqpErrorKind::Queues => "; change the settings, or delete the queue",
+            AmqpErrorKind::Stream => "; bind a quorum queue to the same exchange, and consume that",
             AmqpErrorKind::Broker => "; try again",
             AmqpErrorKind::Panicked => "; restart the process and report this",
             AmqpErrorKind::NotClosed => "; what it had settled is delivered again",

@@ -17,9 +17,12 @@ use lapin::protocol::{AMQPErrorKind, AMQPSoftError};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Connection, ErrorKind};
 
+use crate::allowance;
 use crate::config::{AmqpConfig, short};
 use crate::connection::{Broker, Trouble};
 use crate::dead_letter::DeadLetterQueue;
+use crate::queues::is_from;
+use crate::wire::Wire;
 
 /// What keeps a declaration from making a queue: also one for which it is meant, for this is no time.
 const GUARD: (&str, &str) = ("x-max-age", "1einmal");
@@ -31,44 +34,31 @@ const TRIES: usize = 30;
 pub(crate) struct Expected {
     attempts: u32,
     max_run: Duration,
+    /// All back-offs of one message, at their longest.
+    waits: Duration,
 }
 
 impl Expected {
     pub(crate) fn of(policy: &Policy) -> Self {
         let rules = policy.rules();
-        Self { attempts: rules.max_failures.max(rules.max_crashes), max_run: policy.max_run() }
+        let waits = (1..rules.max_failures).map(|failures| policy.backoff().ceiling(failures)).sum();
+        Self { attempts: rules.max_failures.max(rules.max_crashes), max_run: policy.max_run(), waits }
     }
 
-    /// Looks, and warns.
-    pub(crate) async fn check(
-        self,
-        broker: &Broker,
-        connection: &Connection,
-        config: &AmqpConfig,
-        letters: Option<&DeadLetterQueue>,
-    ) {
-        let queue = &*config.queue;
-        if let Some(letters) = letters.map(|letters| letters.of(queue))
-            && is_missing(broker, connection, &letters).await
-        {
-            tracing::warn!(
-                queue,
-                "the queue {letters} for dead letters is not there: a message that is given up stays unsettled. Make \
-                 the queue"
-            );
-        }
-        match ask(broker, connection, config).await {
-            Some(arguments) => {
-                self.judge(&arguments).iter().for_each(|fault| tracing::warn!(queue, "{fault}"));
-                tracing::debug!(queue, ?arguments, "looked at the queue");
-            }
-            None => tracing::debug!(queue, "the broker does not tell the arguments of the queue"),
-        }
+    /// What is wrong where order is kept, and the broker takes messages back after `timeout`.
+    pub(crate) fn judge_order(self, timeout: Duration) -> Option<String> {
+        (self.waits >= timeout).then(|| {
+            format!(
+                "a message that fails keeps its place in the order for up to {:?}, and the broker takes all messages \
+                 back after {timeout:?}: raise its consumer_timeout, or shorten the back-off",
+                self.waits
+            )
+        })
     }
 
     /// What is wrong with a queue of these arguments.
     fn judge(self, arguments: &Arguments) -> Vec<String> {
-        let number = |name: &str| arguments.get(name).and_then(|value| value.parse::<u64>().ok());
+        let number = |name| number(arguments, name);
         let mut faults = Vec::new();
         let limit = number("x-delivery-limit");
         if let Some(limit) = limit.filter(|limit| *limit < self.attempts.into()) {
@@ -104,8 +94,60 @@ impl Expected {
     }
 }
 
+/// What a queue says that the consumer goes by.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Known {
+    /// How often it delivers a message once more.
+    pub(crate) deliveries: Option<u64>,
+    /// After which it takes back what is not acknowledged.
+    pub(crate) timeout: Option<Duration>,
+}
+
+/// Looks at the queue, and warns of what is not as it is `expected`.
+pub(crate) async fn look(
+    broker: &Broker,
+    connection: &Connection,
+    config: &AmqpConfig,
+    letters: Option<&DeadLetterQueue>,
+    expected: Option<Expected>,
+) -> Known {
+    let queue = &*config.queue;
+    if let Some(letters) = letters.map(|letters| letters.of(queue))
+        && is_missing(broker, connection, &letters).await
+    {
+        tracing::warn!(
+            queue,
+            "the queue {letters} for dead letters is not there: a message that is given up stays unsettled. Make the \
+             queue"
+        );
+    }
+    let Some(arguments) = ask(broker, connection, config).await else {
+        tracing::debug!(queue, "the broker does not tell the arguments of the queue");
+        return Known { deliveries: default_deliveries(broker).await, timeout: None };
+    };
+    let faults = expected.map(|expected| expected.judge(&arguments)).unwrap_or_default();
+    faults.iter().for_each(|fault| tracing::warn!(queue, "{fault}"));
+    tracing::debug!(queue, ?arguments, "looked at the queue");
+    let deliveries = match arguments.get("x-delivery-limit") {
+        // A negative one is none.
+        Some(limit) => Some(limit.parse().unwrap_or(u64::MAX)),
+        None => default_deliveries(broker).await,
+    };
+    Known { deliveries, timeout: number(&arguments, "x-consumer-timeout").map(Duration::from_millis) }
+}
+
+/// What quorum queues have that say nothing else.
+async fn default_deliveries(broker: &Broker) -> Option<u64> {
+    let version = Wire::version(broker).await.ok()?;
+    is_from(&version, (4, 0)).then_some(allowance::DEFAULT)
+}
+
 /// The arguments of a queue, as text.
 type Arguments = BTreeMap<String, String>;
+
+fn number(arguments: &Arguments, name: &str) -> Option<u64> {
+    arguments.get(name).and_then(|value| value.parse().ok())
+}
 
 async fn is_missing(broker: &Broker, connection: &Connection, queue: &str) -> bool {
     let options = QueueDeclareOptions::default().passive();
@@ -207,6 +249,13 @@ mod tests {
     fn read(rest: &str) -> Option<(String, Option<AMQPValue>)> {
         let words = format!("PRECONDITION_FAILED - inequivalent arg {rest}");
         difference(&words, "it's", "/").map(|(name, value)| (name.to_owned(), value))
+    }
+
+    #[test]
+    fn back_offs_in_order_are_compared_with_the_brokers_time() {
+        let judged = |seconds| Expected::of(&Policy::default()).judge_order(Duration::from_secs(seconds));
+        assert!(judged(10).unwrap().contains("for up to 15s"));
+        assert_eq!(judged(16), None);
     }
 
     #[test]

@@ -55,6 +55,7 @@
 //! process's alone does not follow a message to another consumer: there the message runs once more.
 
 mod acks;
+mod allowance;
 mod channel;
 mod config;
 mod connection;
@@ -63,6 +64,7 @@ mod dead_letter;
 mod errands;
 mod error;
 mod expected;
+mod lost;
 mod message;
 pub mod names;
 mod properties;
@@ -72,6 +74,8 @@ mod returns;
 mod source;
 mod tls;
 mod unreadable;
+mod watch;
+mod window;
 mod wire;
 mod worker;
 

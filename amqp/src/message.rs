@@ -151,11 +151,11 @@ fn writable(text: &ShortString) -> ShortString {
 
 type Set = fn(BasicProperties, ShortString) -> BasicProperties;
 
-/// Headers that tell the broker what to do, and are not for a copy: by the first two it would send more copies
-/// elsewhere, and by the others it would take one that comes back from its delay for a message that goes in circles,
-/// and lose it.
+/// Headers that tell the broker what to do, or are its own counts, and are not for a copy: by the first two it would
+/// send more copies elsewhere, and by the last ones it would take one that comes back from its delay for a message that
+/// goes in circles, and lose it.
 fn is_the_brokers(name: &str) -> bool {
-    ["CC", "BCC"].contains(&name)
+    ["CC", "BCC", "x-delivery-count", "x-acquired-count"].contains(&name)
         || name.starts_with("x-death")
         || name.starts_with("x-first-death-")
         || name.starts_with("x-last-death-")
@@ -233,7 +233,16 @@ mod tests {
     fn a_copy_has_nothing_that_the_broker_acts_on_or_the_client_does_not_write() {
         let mut native = Native::mock(7, "".into(), "orders".into(), false, Vec::new());
         let mut headers = FieldTable::default();
-        for name in ["CC", "BCC", "x-death", "x-first-death-queue", "x-last-death-reason", "x-mine", "a\0b"] {
+        for name in [
+            "CC",
+            "BCC",
+            "x-delivery-count",
+            "x-death",
+            "x-first-death-queue",
+            "x-last-death-reason",
+            "x-mine",
+            "a\0b",
+        ] {
             headers.insert(name.into(), AMQPValue::Boolean(true));
         }
         native.properties = BasicProperties::default().with_message_id("m\0".into()).with_headers(headers);

@@ -25,17 +25,18 @@ const DELIVERIES: i64 = 1_000_000;
 pub struct Queues {
     quorum: bool,
     single_active_consumer: bool,
+    only_beside: bool,
 }
 
 impl Queues {
     /// Replicated queues, for messages that must not be lost.
     pub const fn quorum() -> Self {
-        Self { quorum: true, single_active_consumer: false }
+        Self { quorum: true, single_active_consumer: false, only_beside: false }
     }
 
     /// Queues on one node.
     pub const fn classic() -> Self {
-        Self { quorum: false, single_active_consumer: false }
+        Self { quorum: false, single_active_consumer: false, only_beside: false }
     }
 
     /// Gives the messages to one consumer at a time, and to another when that one is gone: so that the queue's order
@@ -43,6 +44,18 @@ impl Queues {
     pub const fn single_active_consumer(mut self) -> Self {
         self.single_active_consumer = true;
         self
+    }
+
+    /// Leaves the queue itself to you, with whatever arguments it has, and makes only those beside it where they are
+    /// missing: for its dead letters, and for [delays](crate::AmqpConfigBuilder::delays).
+    pub const fn only_beside(mut self) -> Self {
+        self.only_beside = true;
+        self
+    }
+
+    /// Whether the queue itself is made.
+    pub(crate) const fn has_main(&self) -> bool {
+        !self.only_beside
     }
 
     fn arguments(&self, dead_letters: Option<&str>, ttl: Option<Duration>) -> FieldTable {
@@ -93,7 +106,9 @@ impl Queues {
         for (name, value) in config.delays.iter().flat_map(Delays::arguments) {
             arguments.insert(name.into(), value);
         }
-        wanted.push((queue.to_owned(), arguments));
+        if self.has_main() {
+            wanted.push((queue.to_owned(), arguments));
+        }
         for delay in config.delays.iter().flat_map(|delays| &delays.times) {
             wanted.push((Delays::queue(queue, *delay), self.arguments(Some(queue), Some(*delay))));
         }
@@ -102,9 +117,12 @@ impl Queues {
             let declared = channel.queue_declare(short(&name), QueueDeclareOptions::durable(), arguments);
             match broker.answer(declared).await {
                 Ok(_) => broker.answer(channel.close(200, "done".into())).await?,
+                // There it is.
+                Err(Trouble::Client(error)) if is_mismatch(&error) && self.only_beside => {}
                 Err(Trouble::Client(error)) if is_mismatch(&error) => {
-                    let problem =
-                        format!("the queue {name:?} is there, and not as it was to be made: {error}");
+                    let problem = format!(
+                        "the queue {name:?} is there, and not as it was to be made (`Queues::only_beside` takes it as it is): {error}"
+                    );
                     return Err(Undeclared::Mismatch(
                         AmqpError::new(AmqpErrorKind::Queues, problem).with_source(error),
                     ));
@@ -246,10 +264,15 @@ fn millis(time: Duration) -> AMQPValue {
     AMQPValue::LongLongInt(i64::try_from(time.as_millis()).unwrap_or(i64::MAX))
 }
 
-/// Whether this version of RabbitMQ has delays of its own. One that says something else has none.
-pub(crate) fn delays_by_itself(version: &str) -> bool {
+/// Whether this is a version of RabbitMQ from `(major, minor)` on. One that says something else is not.
+pub(crate) fn is_from(version: &str, (major, minor): (u32, u32)) -> bool {
     let mut numbers = version.split('.').map(|part| part.parse::<u32>().ok());
-    (numbers.next().flatten(), numbers.next().flatten()) >= (Some(4), Some(3))
+    (numbers.next().flatten(), numbers.next().flatten()) >= (Some(major), Some(minor))
+}
+
+/// Whether this version of RabbitMQ has delays of its own.
+pub(crate) fn delays_by_itself(version: &str) -> bool {
+    is_from(version, (4, 3))
 }
 
 #[cfg(test)]

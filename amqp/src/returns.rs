@@ -1,54 +1,76 @@
-//! Gives messages back to the broker, to come again later.
+//! Gives messages back to the broker, to come again later, or as new ones.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use einmal::Delivery;
+use lapin::BasicProperties;
 use tokio::time::Instant;
 
-use crate::message::again;
+use crate::message::{AmqpMessage, again};
 use crate::names;
-use crate::publisher::Publisher;
+use crate::publisher::{NotPublished, Publisher};
 use crate::queues::Delays;
 
 /// After a failure, how long no other message tries.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// Publishes copies into the queues of [`Delays`].
+/// Publishes copies into the queues of [`Delays`], and to the end of the queue that they came from.
 #[derive(Clone, Debug)]
 pub(crate) struct Returns {
     publisher: Arc<Publisher>,
     queue: Arc<str>,
-    delays: Delays,
+    delays: Option<Delays>,
     not_before: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Returns {
-    pub(crate) fn new(publisher: Arc<Publisher>, queue: Arc<str>, delays: Delays) -> Self {
+    pub(crate) fn new(publisher: Arc<Publisher>, queue: Arc<str>, delays: Option<Delays>) -> Self {
         Self { publisher, queue, delays, not_before: Arc::default() }
     }
 
     /// Whether the broker delays what it is given back, and no copy is needed.
-    pub(crate) const fn are_the_brokers(&self) -> bool {
-        self.delays.are_the_brokers()
+    pub(crate) fn are_the_brokers(&self) -> bool {
+        self.delays.as_ref().is_some_and(Delays::are_the_brokers)
     }
 
     /// Whether the broker has confirmed that it keeps the message, and will deliver it after about `delay`.
-    pub(crate) async fn put(&self, delivery: &Delivery, delay: Duration) -> bool {
+    pub(crate) async fn later(&self, delivery: &Delivery, delay: Duration) -> bool {
+        let Some(delays) = &self.delays else { return false };
         let not_before = || self.not_before.lock().unwrap_or_else(PoisonError::into_inner);
         if not_before().is_some_and(|until| Instant::now() < until) {
             return false;
         }
-        let to = Delays::queue(&self.queue, self.delays.choose(delay));
-        let payload = delivery.payload().map(AsRef::as_ref).unwrap_or_default();
-        let put = self.publisher.publish(&to, again(delivery, Vec::new()), payload).await;
-        let result = if put.is_ok() { "ok" } else { "error" };
-        metrics::counter!(names::RETURNS, "queue" => Arc::clone(&self.queue), "result" => result)
-            .increment(1);
+        let to = Delays::queue(&self.queue, delays.choose(delay));
+        let put = self.put(&to, delivery, again(delivery, Vec::new())).await;
         if let Err(error) = &put {
             tracing::warn!(queue = %self.queue, %error, "a message could not be given back for later, and waits here");
             *not_before() = Some(Instant::now() + PAUSE);
         }
         put.is_ok()
+    }
+
+    /// Puts it behind the others of its queue, as a new one: with no delivery spent.
+    pub(crate) async fn behind(&self, delivery: &Delivery) -> Result<(), NotPublished> {
+        let mut properties = again(delivery, Vec::new());
+        let message = delivery.original::<AmqpMessage>();
+        if let Some(expiration) = message.and_then(|message| message.properties.expiration().clone()) {
+            properties = properties.with_expiration(expiration);
+        }
+        self.put(&self.queue, delivery, properties).await
+    }
+
+    async fn put(
+        &self,
+        to: &str,
+        delivery: &Delivery,
+        properties: BasicProperties,
+    ) -> Result<(), NotPublished> {
+        let payload = delivery.payload().map(AsRef::as_ref).unwrap_or_default();
+        let put = self.publisher.publish(to, properties, payload).await;
+        let result = if put.is_ok() { "ok" } else { "error" };
+        metrics::counter!(names::RETURNS, "queue" => Arc::clone(&self.queue), "result" => result)
+            .increment(1);
+        put
     }
 }

@@ -1,7 +1,6 @@
 //! Both ends of what lies between the worker and the task that talks to the broker.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -9,10 +8,13 @@ use async_trait::async_trait;
 use einmal::worker::{Ack, Incoming, Source};
 use einmal::{Delivery, Settled};
 use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use crate::errands::Errands;
 use crate::names;
 use crate::returns::Returns;
+use crate::window::{Wait, Window};
 
 /// One channel of the consumer. Its deliveries can be acknowledged on it and nowhere else, so that all that is to be
 /// said of them is said to it; when it has ended nobody listens.
@@ -21,22 +23,22 @@ pub(crate) struct Generation {
     queue: Arc<str>,
     told: Mutex<Told>,
     pub(crate) changed: Notify,
-    over: AtomicBool,
+    over: CancellationToken,
 }
 
 /// What the task that talks to the broker is told of its deliveries.
 #[derive(Debug, Default)]
 pub(crate) struct Told {
     pub(crate) settled: Vec<u64>,
-    /// Wanted again later, by the broker's own delay.
-    pub(crate) returned: Vec<u64>,
+    /// Wanted again later, by the broker's own delay; and whether an attempt has just failed.
+    pub(crate) returned: Vec<(u64, bool)>,
     /// Given back unsettled, with their tags.
     pub(crate) dropped: Vec<(u64, Delivery)>,
 }
 
 impl Generation {
     pub(crate) fn new(queue: Arc<str>) -> Self {
-        let (told, changed, over) = (Mutex::default(), Notify::new(), AtomicBool::new(false));
+        let (told, changed, over) = (Mutex::default(), Notify::new(), CancellationToken::new());
         Self { queue, told, changed, over }
     }
 
@@ -50,15 +52,15 @@ impl Generation {
     }
 
     pub(crate) fn end(&self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.over.cancel();
     }
 
     pub(crate) fn is_over(&self) -> bool {
-        self.over.load(Ordering::Relaxed)
+        self.over.is_cancelled()
     }
 
-    fn give_back(&self, tag: u64) {
-        self.told().returned.push(tag);
+    fn give_back(&self, tag: u64, failed: bool) {
+        self.told().returned.push((tag, failed));
         self.changed.notify_one();
     }
 
@@ -76,7 +78,10 @@ impl Generation {
 #[derive(Clone, Debug)]
 pub(crate) struct Means {
     pub(crate) errands: Errands,
-    pub(crate) returns: Option<Returns>,
+    pub(crate) returns: Returns,
+    pub(crate) window: Arc<Window>,
+    /// Nothing more is wanted.
+    pub(crate) closing: CancellationToken,
 }
 
 /// The right to settle one message, on the channel that delivered it.
@@ -87,11 +92,54 @@ pub struct AmqpAck {
     delivery: Delivery,
     generation: Arc<Generation>,
     means: Means,
+    delivered: Instant,
+    /// Its place among those that wait for their retry here.
+    waiting: Option<Wait>,
 }
 
 impl AmqpAck {
-    pub(crate) const fn new(tag: u64, delivery: Delivery, generation: Arc<Generation>, means: Means) -> Self {
-        Self { tag: Some(tag), delivery, generation, means }
+    pub(crate) fn new(tag: u64, delivery: Delivery, generation: Arc<Generation>, means: Means) -> Self {
+        let (tag, delivered, waiting) = (Some(tag), Instant::now(), None);
+        Self { tag, delivery, generation, means, delivered, waiting }
+    }
+
+    async fn give_back(&mut self, delay: Duration, failed: bool) -> bool {
+        let returns = &self.means.returns;
+        if returns.are_the_brokers() {
+            // Lost with its channel, it means another delivery all the same.
+            if let Some(tag) = self.tag.take() {
+                self.generation.give_back(tag, failed);
+            }
+            return true;
+        }
+        let returned = returns.later(&self.delivery, delay).await || self.wait_behind(delay).await;
+        if returned && let Some(tag) = self.tag.take() {
+            self.generation.settle(tag);
+        }
+        returned
+    }
+
+    /// Where it has no queue to wait in: whether it went behind the others of its own, after it waited here for as long
+    /// as it may.
+    async fn wait_behind(&mut self, delay: Duration) -> bool {
+        let window = Arc::clone(&self.means.window);
+        self.waiting = None;
+        if let Some(hold) = window.hold(self.delivered.elapsed(), delay) {
+            tokio::select! {
+                () = sleep(hold) => {}
+                () = self.generation.over.cancelled() => return false,
+                () = self.means.closing.cancelled() => return false,
+            }
+            match self.means.returns.behind(&self.delivery).await {
+                Ok(()) => return true,
+                Err(error) => tracing::warn!(
+                    queue = %self.generation.queue, %error,
+                    "a message that waits for its retry could not go behind the others, and keeps its place"
+                ),
+            }
+        }
+        self.waiting = Some(window.wait());
+        false
     }
 }
 
@@ -113,19 +161,11 @@ impl Ack for AmqpAck {
     }
 
     async fn return_later(&mut self, delay: Duration) -> bool {
-        let Some(returns) = &self.means.returns else { return false };
-        if returns.are_the_brokers() {
-            // Lost with its channel, it means another delivery all the same.
-            if let Some(tag) = self.tag.take() {
-                self.generation.give_back(tag);
-            }
-            return true;
-        }
-        let returned = returns.put(&self.delivery, delay).await;
-        if returned && let Some(tag) = self.tag.take() {
-            self.generation.settle(tag);
-        }
-        returned
+        self.give_back(delay, false).await
+    }
+
+    async fn return_failed(&mut self, delay: Duration) -> bool {
+        self.give_back(delay, true).await
     }
 }
 

@@ -36,6 +36,7 @@ pub struct AmqpWorker {
     publisher: Arc<Publisher>,
     letters: Option<DeadLetterQueue>,
     expected: Option<Expected>,
+    in_order: bool,
 }
 
 impl AmqpWorker {
@@ -58,8 +59,9 @@ impl AmqpWorker {
     /// instead.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, AmqpWorkerError> {
         let (health, publisher) = (self.worker.health().clone(), Arc::clone(&self.publisher));
+        let (letters, expected) = (self.letters.clone(), self.expected);
         let (source, consumer) =
-            AmqpConsumer::start_with(&self.config, health, publisher, self.letters.clone(), self.expected);
+            AmqpConsumer::start_with(&self.config, health, publisher, letters, expected, self.in_order);
         self.worker.run_member(source, consumer, shutdown).await
     }
 
@@ -97,16 +99,15 @@ impl Adapter for AmqpConfig {
         chosen: Chosen<DeadLetterQueue>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<AmqpWorker, InvalidSetting> {
-        let Chosen { mut settings, policy, letters, .. } = chosen;
+        let Chosen { mut settings, policy, letters, worker: how, .. } = chosen;
         self.check_max_run(policy.max_run())?;
         let publisher = Arc::new(Publisher::new(Broker::new(&self)));
-        // Queues that are declared are as they were asked to be, or the consumer ends.
-        let expected = self.queues.is_none().then(|| Expected::of(&policy));
+        let (expected, in_order) = (Some(Expected::of(&policy)), how.lanes != Lanes::None);
         if let Some(queue) = &letters {
             queue.check(self.queue())?;
             settings = settings.dead_letters(AmqpDeadLetters::over(Arc::clone(&publisher), queue.clone()));
         }
         let worker = Arc::new(worker(settings)?);
-        Ok(AmqpWorker { config: self, worker, publisher, letters, expected })
+        Ok(AmqpWorker { config: self, worker, publisher, letters, expected, in_order })
     }
 }

@@ -36,7 +36,7 @@ type Ran = (String, Option<String>);
 const JSON: &str = "application/json";
 
 /// Each is another operation, but for repeats, which say so by the id of the first.
-const MESSAGES: [Sent; 9] = [
+const MESSAGES: [Sent; 10] = [
     (Some("native"), JSON, &[], "{}", Some("native")),
     // RabbitMQ has no binding of its own for CloudEvents: these are the names of AMQP 1.0, old and new.
     (
@@ -74,6 +74,14 @@ const MESSAGES: [Sent; 9] = [
     // Half an event, for which no other place is looked at, and nothing at all.
     (Some("1234"), JSON, &[("cloudEvents:id", "1234")], BINARY, None),
     (None, JSON, &[], "{}", None),
+    // Celery wants another run.
+    (
+        None,
+        JSON,
+        &[("task", "shop.charge"), ("id", "7b5d54ef"), ("retries", "1")],
+        "[]",
+        Some("7b5d54ef#retry-1"),
+    ),
 ];
 
 /// The producer's span of each message.
@@ -125,7 +133,7 @@ async fn scenario_43_ids_are_found_where_producers_write_them_and_their_traces_g
     let expected: Vec<_> =
         ran.map(|(number, id)| (id.to_owned(), Some(traceparent(TRACE, &parent(number))))).collect();
     assert_eq!(*runs.lock().unwrap(), expected);
-    assert_eq!((summary.ran_ok, summary.duplicate, summary.conflict), (5, 2, 0), "{summary:?}");
+    assert_eq!((summary.ran_ok, summary.duplicate, summary.conflict), (6, 2, 0), "{summary:?}");
     assert_eq!(summary.rejected_before_claim, 2, "{summary:?}");
 
     // Each span is a child of the one that its own message was sent in.
@@ -133,7 +141,7 @@ async fn scenario_43_ids_are_found_where_producers_write_them_and_their_traces_g
     let sent_in = |numbers: &[usize]| {
         numbers.iter().map(|number| (TRACE.to_owned(), parent(*number))).collect::<Vec<_>>()
     };
-    assert_eq!(of("einmal.attempt"), sent_in(&[0, 1, 2, 4, 5]));
+    assert_eq!(of("einmal.attempt"), sent_in(&[0, 1, 2, 4, 5, 9]));
     assert_eq!(of("einmal.duplicate"), sent_in(&[3, 6]));
     assert_eq!(of("einmal.dead_letter"), sent_in(&[7, 8]));
 }

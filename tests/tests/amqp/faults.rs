@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use einmal::{Context, Failure, MemoryStore, Policy};
 use einmal_amqp::Queues;
-use einmal_services::{Service, address_or_skip, skip};
+use einmal_services::rabbitmq::Release;
 use einmal_tests::amqp::{KINDS, Queue, properties};
-use einmal_tests::amqp_broker::{NONE_OF_ITS_OWN, OwnBroker};
+use einmal_tests::amqp_broker::OwnBroker;
 use einmal_tests::kafka_worker::ids_of;
 use einmal_tests::log_broker::id_of;
 use einmal_tests::proxy::{Direction, Flow};
@@ -20,13 +20,8 @@ use tokio::sync::watch;
 use crate::letters::header;
 
 /// A broker of the test's own, with these settings; `None` when the test is skipped.
-async fn broker(test: &str, settings: &str) -> Option<OwnBroker> {
-    address_or_skip(Service::RabbitMq, test)?;
-    let broker = OwnBroker::start_with(settings).await.unwrap();
-    if broker.is_none() {
-        skip(test, Service::RabbitMq, NONE_OF_ITS_OWN);
-    }
-    broker
+async fn broker(test: &str, release: Release, settings: &str) -> Option<OwnBroker> {
+    OwnBroker::for_test(test, release, settings).await.unwrap()
 }
 
 /// A queue on it, whose worker comes through the proxy, with heartbeats of one second.
@@ -37,9 +32,9 @@ async fn queue_on(broker: &OwnBroker, test: &str, kind: Queues) -> Queue {
 }
 
 /// One broker, one fault after the other, and one worker through all of them.
-async fn fails_under_load(test: &str, kind: Queues) {
+async fn fails_under_load(test: &str, release: Release, kind: Queues) {
     const MESSAGES: usize = 10_000;
-    let Some(mut broker) = broker(test, "").await else { return };
+    let Some(mut broker) = broker(test, release, "").await else { return };
     let mut queue = queue_on(&broker, test, kind).await;
     queue.publish(0..MESSAGES).await.unwrap();
     let (runs, calm) = (Runs::default(), Arc::new(AtomicBool::new(false)));
@@ -116,13 +111,13 @@ async fn fails_under_load(test: &str, kind: Queues) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_that_fails_under_load_loses_and_doubles_nothing_of_a_quorum_queue() {
     let test = "a_broker_that_fails_under_load_loses_and_doubles_nothing_of_a_quorum_queue";
-    fails_under_load(test, Queues::quorum()).await;
+    fails_under_load(test, Release::Four, Queues::quorum()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_that_fails_under_load_loses_and_doubles_nothing_of_a_classic_queue() {
     let test = "a_broker_that_fails_under_load_loses_and_doubles_nothing_of_a_classic_queue";
-    fails_under_load(test, Queues::classic()).await;
+    fails_under_load(test, Release::System, Queues::classic()).await;
 }
 
 /// A handler that runs until it is let go, and says when it has begun.
@@ -144,7 +139,7 @@ fn held(runs: &Runs) -> (impl einmal::Handler + use<>, watch::Sender<bool>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scenario_18_a_cut_in_the_middle_of_a_handler_means_one_run() {
     let test = "scenario_18_a_cut_in_the_middle_of_a_handler_means_one_run";
-    let Some(broker) = broker(test, "").await else { return };
+    let Some(broker) = broker(test, Release::System, "").await else { return };
     for kind in KINDS {
         let queue = queue_on(&broker, test, kind()).await;
         for id in ["a", "b", "c"] {
@@ -171,7 +166,7 @@ async fn scenario_18_a_cut_in_the_middle_of_a_handler_means_one_run() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handler_longer_than_the_consumer_timeout_runs_once() {
     let test = "a_handler_longer_than_the_consumer_timeout_runs_once";
-    let Some(broker) = broker(test, "consumer_timeout = 2000").await else { return };
+    let Some(broker) = broker(test, Release::System, "consumer_timeout = 2000").await else { return };
     // It looks once a minute otherwise, and there is no setting.
     let often = "application:set_env(rabbit, channel_tick_interval, 500).";
     broker.control(&["eval", often]).await.unwrap();
@@ -200,7 +195,7 @@ async fn a_handler_longer_than_the_consumer_timeout_runs_once() {
 async fn a_broker_that_is_short_of_memory_stops_letters_and_no_acknowledgement() {
     const MESSAGES: usize = 500;
     let test = "a_broker_that_is_short_of_memory_stops_letters_and_no_acknowledgement";
-    let Some(broker) = broker(test, "").await else { return };
+    let Some(broker) = broker(test, Release::System, "").await else { return };
     for kind in KINDS {
         let queue = queue_on(&broker, test, kind()).await;
         queue.publish(0..MESSAGES).await.unwrap();

@@ -7,6 +7,7 @@
     reason = "a test says what is wrong by failing"
 )]
 
+mod broker_delays;
 mod claims;
 mod faults;
 mod kill;
@@ -15,6 +16,8 @@ mod own_broker;
 mod processes;
 mod requests;
 mod returns;
+mod slow;
 mod store;
+mod undeclared;
 mod unreadable;
 mod whole_way;

@@ -136,7 +136,7 @@ async fn an_old_broker_is_not_trusted_with_delays_of_its_own() {
         AmqpConfig::builder(&queue.address, &queue.name).delays(Delays::by_the_broker(SECOND, SECOND * 60));
     let worker = queue.worker(config).unwrap().build(MemoryStore::default(), Runs::default().counter());
     let running = Running::start(worker.unwrap());
-    // What is tested on is 3.10. A newer one has them, and then the worker goes on.
+    // From 4.3 on it has them, and then the worker goes on.
     let version = queue.version().await.unwrap();
     let numbers: Vec<u32> = version.split('.').filter_map(|number| number.parse().ok()).collect();
     if numbers >= vec![4, 3] {

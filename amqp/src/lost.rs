@@ -1,0 +1,57 @@
+//! Why a channel ended that nobody wanted to end.
+
+use std::time::Duration;
+
+use lapin::ErrorKind;
+
+use crate::connection::Trouble;
+use crate::unreadable;
+
+/// An argument of consumers, which a stream does not know.
+pub(crate) const PRIORITY: &str = "x-priority";
+
+/// Why a channel ended that nobody wanted to end.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Lost {
+    #[error(transparent)]
+    Trouble(#[from] Trouble),
+    #[error("the broker ended the consumer; the queue may be deleted, or its node down")]
+    Cancelled,
+    #[error("the broker has the queue and no consumer of it")]
+    Forgotten,
+    #[error("the broker numbers its deliveries in a way that is not understood")]
+    Misnumbered,
+    #[error("more messages can be out at once again")]
+    Narrow,
+}
+
+impl Lost {
+    /// Whether the client met something that it can't read.
+    pub(crate) fn is_unreadable(&self) -> bool {
+        matches!(self, Self::Trouble(Trouble::Client(error)) if unreadable::is_cause_of(error))
+    }
+
+    /// Whether the queue did not take a consumer as all queues do, but for streams.
+    pub(crate) fn is_stream(&self) -> bool {
+        // What follows can be cut off.
+        self.words().is_some_and(|words| words.contains(&format!("invalid arg '{PRIORITY}'")))
+    }
+
+    /// After what time the broker took back what was not acknowledged, if that was it.
+    pub(crate) fn timeout(&self) -> Option<Duration> {
+        let (_, rest) = self.words()?.split_once(" timed out. Timeout value used: ")?;
+        rest.split(' ').next()?.parse().ok().map(Duration::from_millis)
+    }
+
+    fn words(&self) -> Option<&str> {
+        let Self::Trouble(Trouble::Client(error)) = self else { return None };
+        let ErrorKind::ProtocolError(error) = error.kind() else { return None };
+        Some(error.get_message().as_str())
+    }
+}
+
+impl From<lapin::Error> for Lost {
+    fn from(error: lapin::Error) -> Self {
+        Self::Trouble(error.into())
+    }
+}

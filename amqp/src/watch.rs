@@ -1,0 +1,114 @@
+//! What is looked at beside the deliveries: the queue before it is consumed, and then every few seconds.
+
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use lapin::options::QueueDeclareOptions;
+use lapin::types::FieldTable;
+use lapin::{Channel, Queue};
+use tokio::time::{Instant, sleep};
+
+use crate::allowance::Allowance;
+use crate::channel::{Serving, UNREADABLE};
+use crate::config::short;
+use crate::expected;
+use crate::lost::Lost;
+use crate::names;
+
+/// How often the broker is asked whether the queue, and a consumer of it, are still there.
+const LOOK: Duration = Duration::from_secs(5);
+/// For so long the health names a time-out at the most: the next consumer takes fewer messages, and works.
+const TIMED_OUT_FOR: Duration = Duration::from_secs(60);
+/// Names of troubles in the health: the broker takes messages back, since they are out for too long;
+pub(crate) const TIMED_OUT: &str = "consumer timeout";
+/// it is about to delete one, since it came back too often;
+pub(crate) const SPENT: &str = "deliveries";
+/// all that it hands out waits for its retry.
+const WAITING: &str = "waiting";
+
+impl Serving {
+    /// Looks at the queue, before it is consumed for the first time.
+    pub(crate) async fn look_once(&self, channel: &Channel) -> Result<Allowance, Lost> {
+        let known = *self.allowance.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(allowance) = known {
+            return Ok(allowance);
+        }
+        let is_declared = self.config.queues.as_ref().is_some_and(|queues| queues.has_main());
+        let allowance = if is_declared { Allowance::NONE } else { self.look(channel).await? };
+        if let Some(expected) = self.expected.filter(|_| self.in_order)
+            && let Some(fault) = expected.judge_order(self.means.window.timeout())
+        {
+            tracing::warn!(queue = self.config.queue(), "{fault}");
+        }
+        *self.allowance.lock().unwrap_or_else(PoisonError::into_inner) = Some(allowance);
+        Ok(allowance)
+    }
+
+    /// Looks at a queue that others made.
+    async fn look(&self, channel: &Channel) -> Result<Allowance, Lost> {
+        // One that is not there says nothing.
+        self.ask(channel).await?;
+        // Over a connection of its own, for what it asks for is refused many times.
+        let connection = self.broker.connect("looking at queues").await?;
+        let (letters, expected) = (self.letters.as_ref(), self.expected);
+        let known = expected::look(&self.broker, &connection, &self.config, letters, expected).await;
+        self.broker.close(connection).await;
+        if let Some(timeout) = known.timeout {
+            self.means.window.learn(timeout);
+        }
+        Ok(Allowance::new(known.deliveries, self.in_order))
+    }
+
+    async fn ask(&self, channel: &Channel) -> Result<Queue, Lost> {
+        let options = QueueDeclareOptions::default().passive();
+        let found = channel.queue_declare(short(&self.config.queue), options, FieldTable::default());
+        Ok(self.broker.answer(found).await?)
+    }
+
+    /// Ends when the broker does not answer, or has no consumer for the queue: a consumer can be lost in silence. Or
+    /// when a new one would do better.
+    pub(crate) async fn watch(&self, channel: &Channel) -> Lost {
+        let (queue, window, began) = (&self.config.queue, &self.means.window, Instant::now());
+        loop {
+            sleep(LOOK).await;
+            let found = match self.ask(channel).await {
+                Ok(found) => found,
+                Err(lost) => return lost,
+            };
+            // Had there been another such message, the channel would not have lasted.
+            self.health.clear(UNREADABLE);
+            if began.elapsed() > window.timeout().min(TIMED_OUT_FOR) {
+                self.health.clear(TIMED_OUT);
+            }
+            if !window.is_spent() {
+                self.health.clear(SPENT);
+            }
+            match window.stopped_by() {
+                Some(count) => self.health.trouble(WAITING, format!(
+                    "{count} messages of {queue:?} wait for their retry, and the broker hands out no others: give them \
+                     queues to wait in (`delays`), or a larger prefetch"
+                )),
+                None => self.health.clear(WAITING),
+            }
+            metrics::gauge!(names::READY, "queue" => Arc::clone(queue)).set(found.message_count());
+            if self.stopping.intake.is_cancelled() {
+                continue;
+            }
+            // A quorum queue whose leader is slow to answer is said to have neither messages nor consumers.
+            if found.consumer_count() == 0 && found.message_count() > 0 {
+                return Lost::Forgotten;
+            }
+            if window.widen() {
+                return Lost::Narrow;
+            }
+        }
+    }
+}
+
+/// What the health says of a queue that is about to delete a message.
+pub(crate) fn spent(queue: &str) -> String {
+    format!(
+        "{queue:?} is about to delete a message that came back too often, as by lost connections: raise its delivery \
+         limit (x-delivery-limit, or a policy)"
+    )
+}

@@ -1,0 +1,88 @@
+//! Delays of the broker's own, which RabbitMQ has from 4.3 on.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use einmal::{Context, Failure, MemoryStore};
+use einmal_amqp::{AmqpConfig, Delays, Queues};
+use einmal_services::Service;
+use einmal_tests::amqp::{Queue, properties};
+use einmal_tests::running::Running;
+use lapin::uri::AMQPUri;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
+use tokio::net::tcp::OwnedReadHalf;
+use tokio::net::{TcpListener, TcpStream};
+
+type Heard = Arc<Mutex<Vec<&'static str>>>;
+
+async fn frame(from: &mut OwnedReadHalf) -> std::io::Result<Vec<u8>> {
+    let mut frame = vec![0; 7];
+    from.read_exact(&mut frame).await?;
+    frame.resize(8 + u32::from_be_bytes(frame[3..].try_into().unwrap()) as usize, 0);
+    from.read_exact(&mut frame[7..]).await?;
+    Ok(frame)
+}
+
+/// Passes the broker off as a later release, and notes how messages are given back to it.
+async fn listen_in(
+    client: TcpStream,
+    broker: (String, u16),
+    version: String,
+    heard: Heard,
+) -> std::io::Result<()> {
+    let (mut from_client, mut to_client) = client.into_split();
+    let (mut from_broker, mut to_broker) = TcpStream::connect(broker).await?.into_split();
+    to_broker.write_u64(from_client.read_u64().await?).await?;
+    let mut start = frame(&mut from_broker).await?;
+    let at = start.windows(version.len()).rposition(|bytes| bytes == version.as_bytes()).unwrap();
+    start[at] = b'9';
+    to_client.write_all(&start).await?;
+    tokio::spawn(async move { copy(&mut from_broker, &mut to_client).await });
+    loop {
+        let frame = frame(&mut from_client).await?;
+        match (frame[0], &frame[7..]) {
+            (1, [0, 60, 0, 90, ..]) => heard.lock().unwrap().push("reject"),
+            (1, [0, 60, 0, 120, ..]) => heard.lock().unwrap().push("nack"),
+            _ => {}
+        }
+        to_broker.write_all(&frame).await?;
+    }
+}
+
+/// The queue has no delays: the message comes again at once, and too early.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_failed_attempt_goes_back_by_reject() {
+    let test = "only_a_failed_attempt_goes_back_by_reject";
+    let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
+    let (version, heard) = (queue.version().await.unwrap(), Heard::default());
+    let release: Vec<u32> = version.split('.').filter_map(|number| number.parse().ok()).collect();
+    let broker = queue.address.parse::<AMQPUri>().unwrap().authority;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = Service::RabbitMq.address_at("127.0.0.1", listener.local_addr().unwrap().port());
+    let noted = Arc::clone(&heard);
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(listen_in(
+                client,
+                (broker.host.clone(), broker.port),
+                version.clone(),
+                noted.clone(),
+            ));
+        }
+    });
+    queue.send(b"x".to_vec(), properties("a")).await.unwrap();
+    let wait = Duration::from_secs(300);
+    let config = AmqpConfig::builder(address, &queue.name).delays(Delays::by_the_broker(wait, wait));
+    let fails = move |_: Context| async move { Err::<(), _>(Failure::retry_after(wait)) };
+    let running = Running::start(queue.worker(config).unwrap().build(MemoryStore::default(), fails).unwrap());
+    running.until("three returns", || Ok(heard.lock().unwrap().len() >= 3)).await.unwrap();
+    running.stop().await.unwrap();
+    assert_eq!(heard.lock().unwrap()[..3], ["reject", "nack", "nack"]);
+    queue.until_count(&queue.name, 1).await.unwrap();
+    if release >= vec![4, 3] {
+        // What its delays grow with: the failure, and the end of the channel if the message was out then.
+        let mut message = queue.take(&queue.name).await.unwrap().remove(0);
+        let attempt = einmal_amqp::delivery_of("q", &mut message).attempt_hint();
+        assert!(matches!(attempt, Some(2 | 3)), "{attempt:?}");
+    }
+}

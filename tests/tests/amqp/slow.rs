@@ -1,0 +1,88 @@
+//! A broker that is slow to answer, and handlers that are too slow for their broker.
+
+use std::time::Duration;
+
+use einmal::worker::{Lanes, WorkerConfig};
+use einmal::{Context, Failure, MemoryStore};
+use einmal_amqp::{AmqpConfig, AmqpWorker, Queues};
+use einmal_services::rabbitmq::Release;
+use einmal_tests::amqp::{Queue, declare, properties};
+use einmal_tests::amqp_broker::OwnBroker;
+use einmal_tests::proxy::Direction;
+use einmal_tests::running::{Running, Runs};
+use lapin::types::{AMQPValue, FieldTable};
+
+/// Then the broker says of the queue that it has no consumers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_consumer_outlives_a_leader_that_is_slow_to_answer() {
+    let test = "a_consumer_outlives_a_leader_that_is_slow_to_answer";
+    let Some(broker) = OwnBroker::for_test(test, Release::Four, "heartbeat = 0").await.unwrap() else {
+        return;
+    };
+    let mut queue = Queue::on(broker.direct(), test, Queues::quorum()).await.unwrap();
+    queue.address = broker.address();
+    let runs = Runs::default();
+    let worker = queue.worker(queue.config()).unwrap().build(MemoryStore::default(), runs.counter());
+    let running = Running::start(worker.unwrap());
+    queue.until_consumed().await.unwrap();
+    let connections = broker.proxy.accepted();
+    let leader =
+        async |what: &str| broker.control(&["eval", &format!("sys:{what}('%2F_{}').", queue.name)]).await;
+    leader("suspend").await.unwrap();
+    for _ in 0..2 {
+        let before = broker.proxy.forwarded(Direction::ToClient);
+        running
+            .until("an answer", || Ok(broker.proxy.forwarded(Direction::ToClient) > before))
+            .await
+            .unwrap();
+    }
+    leader("resume").await.unwrap();
+    queue.publish(0..1).await.unwrap();
+    running.until("its run", || Ok(runs.ids() == 1)).await.unwrap();
+    assert_eq!(broker.proxy.accepted(), connections);
+    running.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_consumer_timeout_is_not_met_again_and_again() {
+    let test = "the_consumer_timeout_is_not_met_again_and_again";
+    let broker = OwnBroker::for_test(test, Release::Four, "consumer_timeout = 3000").await.unwrap();
+    let Some(broker) = broker else { return };
+    // It looks once a minute otherwise, and there is no setting.
+    broker.control(&["eval", "application:set_env(rabbit, channel_tick_interval, 200)."]).await.unwrap();
+    tokio::join!(fewer_are_taken_at_once(&broker), a_long_back_off_is_waited_in_parts(&broker));
+}
+
+/// The time runs for all that are handed out, while one runs.
+async fn fewer_are_taken_at_once(broker: &OwnBroker) {
+    const MESSAGES: usize = 100;
+    let queue = Queue::on(broker.direct(), "in-order", Queues::quorum()).await.unwrap();
+    queue.publish(0..MESSAGES).await.unwrap();
+    let slow = |_: Context| async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        Ok::<(), Failure>(())
+    };
+    let in_order = WorkerConfig { lanes: Lanes::Partition, ..WorkerConfig::default() };
+    let worker = queue.worker(queue.config().prefetch(100)).unwrap().worker(in_order);
+    let running = Running::start(worker.build(MemoryStore::default(), slow).unwrap());
+    running.until_trouble("consumer_timeout").await.unwrap();
+    running.until("all", || Ok(running.worker().summary().ran_ok == MESSAGES as u64)).await.unwrap();
+    running.until("good health", || Ok(running.worker().health().read().ready)).await.unwrap();
+    let summary = running.stop().await.unwrap();
+    // Each came twice at the first time-out. With the same prefetch it goes on so, to about 500.
+    assert!(summary.received < 3 * MESSAGES as u64, "{summary:?}");
+}
+
+async fn a_long_back_off_is_waited_in_parts(broker: &OwnBroker) {
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+    declare(&broker.direct(), "waits", arguments).await.unwrap();
+    let queue = Queue::watch(broker.direct(), "waits".to_owned(), Queues::quorum()).await.unwrap();
+    queue.send(b"x".to_vec(), properties("a")).await.unwrap();
+    let fails = |_: Context| async { Err::<(), _>(Failure::retry_after(Duration::from_secs(300))) };
+    let config = AmqpConfig::builder(broker.direct(), "waits").build().unwrap();
+    let running = Running::start(AmqpWorker::builder(config).build(MemoryStore::default(), fails).unwrap());
+    running.until("ten deliveries", || Ok(running.worker().summary().received > 10)).await.unwrap();
+    let summary = running.stop().await.unwrap();
+    assert!(summary.not_yet > summary.unsettled, "given back, and not taken back: {summary:?}");
+}

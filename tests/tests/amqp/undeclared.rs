@@ -1,0 +1,225 @@
+//! Queues that others made: with a limit of deliveries, without queues to wait in, and those that are none.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use einmal::worker::{Lanes, Limits, WorkerConfig};
+use einmal::{Context, Failure, MemoryStore};
+use einmal_amqp::{AmqpConfig, AmqpWorker, Queues};
+use einmal_services::{Service, address_or_skip};
+use einmal_tests::amqp::{Queue, declare, properties};
+use einmal_tests::proxy::Proxy;
+use einmal_tests::running::{LOOK, PATIENCE, Running, Runs};
+use lapin::types::{AMQPValue, FieldTable};
+use lapin::uri::AMQPUri;
+use tokio::sync::watch;
+
+type Arguments<'a> = &'a [(&'a str, AMQPValue)];
+
+fn text(text: &str) -> AMQPValue {
+    AMQPValue::LongString(text.into())
+}
+
+/// A queue with these arguments, which no worker has made.
+async fn made(test: &str, arguments: Arguments<'_>) -> Option<Queue> {
+    let address = address_or_skip(Service::RabbitMq, test)?;
+    let name = format!("{}-{:08x}", test.get(..40).unwrap_or(test), rand::random::<u32>());
+    let mut table = FieldTable::default();
+    for (name, value) in arguments {
+        table.insert((*name).into(), value.clone());
+    }
+    declare(&address, &name, table).await.unwrap();
+    Some(Queue::watch(address, name, Queues::quorum()).await.unwrap())
+}
+
+/// A way to its broker that can be cut, and the address of that.
+async fn proxy_to(queue: &Queue) -> (Proxy, String) {
+    let uri: AMQPUri = queue.address.parse().unwrap();
+    let proxy = Proxy::start(format!("{}:{}", uri.authority.host, uri.authority.port)).await.unwrap();
+    let address = Service::RabbitMq.address_at("127.0.0.1", proxy.address().port());
+    (proxy, address)
+}
+
+/// Cuts the connection again and again, each time that something is out; and the broker has all of it back.
+async fn cut(queue: &Queue, proxy: &Proxy, messages: usize, times: Range<i64>) {
+    for time in times {
+        let (mut all, mut left) = (0, 0);
+        proxy.down();
+        until_count(queue, |count| count >= messages, &mut all).await;
+        proxy.resume();
+        until_count(queue, |count| count < all, &mut left).await;
+        println!("cut {time}: {all}, of which {left} wait");
+    }
+}
+
+async fn until_count(queue: &Queue, wanted: impl Fn(usize) -> bool, count: &mut usize) {
+    let reached = async {
+        loop {
+            *count = queue.count(&queue.name).await.unwrap() as usize;
+            if wanted(*count) {
+                return;
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, reached).await.expect("messages are missing");
+}
+
+/// The broker counts each lost connection against all that was handed out, and deletes what was lost too often.
+async fn outlives_lost_connections(test: &str, limit: i64, lanes: Lanes) {
+    const MESSAGES: usize = 60;
+    let arguments = [("x-queue-type", text("quorum")), ("x-delivery-limit", AMQPValue::LongLongInt(limit))];
+    let Some(queue) = made(test, &arguments).await else { return };
+    let (proxy, address) = proxy_to(&queue).await;
+    for number in 0..MESSAGES {
+        queue.send(b"x".to_vec(), properties(&format!("{number:02}"))).await.unwrap();
+    }
+    let ((open, opened), runs) = (watch::channel(false), Runs::default());
+    let order = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
+    let handler = {
+        let (runs, order) = (runs.clone(), order.clone());
+        move |context: Context| {
+            let (runs, order, mut opened) = (runs.clone(), order.clone(), opened.clone());
+            async move {
+                runs.note(context.key().id().as_str());
+                order.lock().unwrap().push(context.key().id().as_str().to_owned());
+                opened.wait_for(|open| *open).await.unwrap();
+                Ok::<(), Failure>(())
+            }
+        }
+    };
+    // One runs, and all the others have not begun.
+    let limits = Limits { handlers: 1, ..Limits::default() };
+    let config = AmqpConfig::builder(&address, &queue.name).build().unwrap();
+    let worker =
+        AmqpWorker::builder(config).worker(WorkerConfig { lanes, limits, ..WorkerConfig::default() });
+    let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
+    running.until("the first", || Ok(running.worker().summary().received > 0)).await.unwrap();
+    cut(&queue, &proxy, MESSAGES, 0..limit + 3).await;
+    open.send_replace(true);
+    running.until("all to run", || Ok(runs.ids() == MESSAGES)).await.unwrap();
+    running.until("all answers", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
+    running.until("good health", || Ok(running.worker().health().read().ready)).await.unwrap();
+    running.stop().await.unwrap();
+    let once = runs.once().unwrap();
+    if lanes != Lanes::None {
+        assert_eq!(*order.lock().unwrap(), once);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_connections_do_not_use_up_the_deliveries_of_a_quorum_queue() {
+    let test = "lost_connections_do_not_use_up_the_deliveries_of_a_quorum_queue";
+    outlives_lost_connections(test, 4, Lanes::None).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_connections_use_up_the_deliveries_of_no_queue_in_order() {
+    let test = "lost_connections_use_up_the_deliveries_of_no_queue_in_order";
+    outlives_lost_connections(test, 10, Lanes::Partition).await;
+}
+
+/// They wait for a queue that nobody has made, and their deliveries are used up meanwhile.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rejected_messages_outlive_their_limit_until_there_is_a_queue_for_dead_letters() {
+    const MESSAGES: usize = 10;
+    let test = "rejected_messages_outlive_their_limit_until_there_is_a_queue_for_dead_letters";
+    let arguments = [("x-queue-type", text("quorum")), ("x-delivery-limit", AMQPValue::LongLongInt(4))];
+    let Some(queue) = made(test, &arguments).await else { return };
+    let (proxy, address) = proxy_to(&queue).await;
+    for number in 0..MESSAGES {
+        queue.send(b"x".to_vec(), properties(&number.to_string())).await.unwrap();
+    }
+    let runs = Runs::default();
+    let handler = {
+        let runs = runs.clone();
+        move |context: Context| {
+            runs.note(context.key().id().as_str());
+            std::future::ready(Err::<(), _>(Failure::reject("bad")))
+        }
+    };
+    let config = AmqpConfig::builder(&address, &queue.name).build().unwrap();
+    let worker = AmqpWorker::builder(config).build(MemoryStore::default(), handler).unwrap();
+    let running = Running::start(worker);
+    running.until("all to run", || Ok(runs.ids() == MESSAGES)).await.unwrap();
+    cut(&queue, &proxy, MESSAGES, 0..7).await;
+    declare(&queue.address, &queue.dead_letters(), FieldTable::default()).await.unwrap();
+    queue.until_count(&queue.dead_letters(), MESSAGES).await.unwrap();
+    running.until("all answers", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
+    running.stop().await.unwrap();
+    assert_eq!(runs.once().unwrap().len(), MESSAGES);
+    queue.until_empty().await.unwrap();
+}
+
+/// A stream gives nothing back, and each consumer begins where it ends.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_is_refused_by_name() {
+    let test = "a_stream_is_refused_by_name";
+    let Some(queue) = made(test, &[("x-queue-type", text("stream"))]).await else { return };
+    let config = AmqpConfig::builder(&queue.address, &queue.name).build().unwrap();
+    let runs = Runs::default();
+    let worker = AmqpWorker::builder(config).build(MemoryStore::default(), runs.counter()).unwrap();
+    let error = Running::start(worker).end().await.unwrap_err().to_string();
+    assert!(error.contains("stream") && error.contains(&queue.name), "{error}");
+    queue.delete().await.unwrap();
+}
+
+/// More than the broker hands out at once, each waiting for longer than this test is patient.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_that_wait_for_their_retry_stop_no_other() {
+    const BAD: usize = 300;
+    const GOOD: usize = 100;
+    let test = "messages_that_wait_for_their_retry_stop_no_other";
+    for kind in ["quorum", "classic"] {
+        let Some(queue) = made(test, &[("x-queue-type", text(kind))]).await else { return };
+        for number in 0..BAD {
+            queue.send(b"x".to_vec(), properties(&format!("bad-{number}"))).await.unwrap();
+        }
+        for number in 0..GOOD {
+            queue.send(b"x".to_vec(), properties(&format!("good-{number}"))).await.unwrap();
+        }
+        let (runs, good) = (Runs::default(), Runs::default());
+        let handler = {
+            let (runs, good) = (runs.clone(), good.clone());
+            move |context: Context| {
+                let id = context.key().id().as_str();
+                let is_good = id.starts_with("good");
+                if is_good { &good } else { &runs }.note(id);
+                std::future::ready(match is_good {
+                    true => Ok(()),
+                    false => Err(Failure::retry_after(Duration::from_secs(300))),
+                })
+            }
+        };
+        let config = AmqpConfig::builder(&queue.address, &queue.name).build().unwrap();
+        let worker = AmqpWorker::builder(config).build(MemoryStore::default(), handler).unwrap();
+        let running = Running::start(worker);
+        running.until("the good ones", || Ok(good.ids() == GOOD)).await.unwrap();
+        running.until("the others", || Ok(runs.ids() == BAD)).await.unwrap();
+        running.stop().await.unwrap();
+        assert_eq!((good.once().unwrap().len(), runs.once().unwrap().len()), (GOOD, BAD));
+        // None of them is lost. One whose answer was on its way is there twice.
+        queue.until_count(&queue.name, BAD).await.unwrap();
+        queue.delete().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_queues_beside_one_of_somebody_else_are_made() {
+    let test = "the_queues_beside_one_of_somebody_else_are_made";
+    let Some(queue) = made(test, &[("x-max-length", AMQPValue::LongLongInt(9))]).await else { return };
+    queue.send(b"x".to_vec(), properties("a")).await.unwrap();
+    let start = |queues| {
+        let config = AmqpConfig::builder(&queue.address, &queue.name).declare(queues).build().unwrap();
+        let fails = |_: Context| async { Err::<(), _>(Failure::retry_after(Duration::from_secs(300))) };
+        Running::start(AmqpWorker::builder(config).build(MemoryStore::default(), fails).unwrap())
+    };
+    let refused = start(Queues::quorum()).end().await.unwrap_err().to_string();
+    assert!(refused.contains("only_beside"), "{refused}");
+    let running = start(Queues::quorum().only_beside());
+    running.until("its return", || Ok(running.worker().summary().not_yet > 0)).await.unwrap();
+    queue.until_count(&format!("{}.delay-60000", queue.name), 1).await.unwrap();
+    assert_eq!(queue.count(&queue.dead_letters()).await.unwrap(), 0);
+    running.stop().await.unwrap();
+    queue.delete().await.unwrap();
+}
