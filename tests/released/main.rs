@@ -13,6 +13,8 @@
 )]
 
 mod kept;
+mod own;
+mod surface;
 
 // What made the data finds the same today.
 #[path = "make/src/ids.rs"]

@@ -8,6 +8,7 @@ mod length;
 mod rust_version;
 
 use std::path::Path;
+use std::time::Instant;
 
 use anyhow::{Result, bail};
 
@@ -35,14 +36,17 @@ const STEPS: &[Step] = &[
     ("docs", docs),
 ];
 
+#[expect(clippy::disallowed_methods, reason = "it is people who want to know how long it took")]
 pub(crate) fn run(root: &Path) -> Result<()> {
     let mut failed = Vec::new();
     for (name, step) in STEPS {
         eprintln!("==> {name}");
+        let began = Instant::now();
         if let Err(error) = step(root) {
             eprintln!("error: {name}: {error:#}");
             failed.push(*name);
         }
+        eprintln!("    {name}: {} s", began.elapsed().as_secs());
     }
     if !failed.is_empty() {
         bail!("check failed: {}", failed.join("; "));

@@ -1,7 +1,8 @@
 //! Every question that a store can be asked, put to one that a release has filled.
 
 use einmal::claim::{
-    Claim, ClaimAnswer, ClaimRequest, Ended, EndedBy, Fence, Phase, Record, SettleAnswer, Stage, Standing, Token,
+    Claim, ClaimAnswer, ClaimRequest, Ended, EndedBy, Fence, Phase, Record, SettleAnswer, Stage, Standing,
+    Token,
 };
 use einmal::{DedupKey, DedupStore, DedupStoreExt, Fingerprint, Policy, StoredResult};
 
@@ -17,7 +18,11 @@ pub enum Holders {
     AreElsewhere,
 }
 
-pub async fn ask_all<S: DedupStore + Clone>(store: &S, made: &[(DedupKey, Option<Record>)], holders: Holders) {
+pub async fn ask_all<S: DedupStore + Clone>(
+    store: &S,
+    made: &[(DedupKey, Option<Record>)],
+    holders: Holders,
+) {
     let expected: Vec<_> = made.iter().map(|(key, record)| (key, after(record.clone(), holders))).collect();
     let there = expected.iter().filter(|(_, record)| record.is_some()).count();
     assert_eq!(store.stats().await.unwrap().keys, there as u64);
@@ -91,7 +96,9 @@ async fn ask<S: DedupStore>(store: &S, key: &DedupKey, record: &Record, highest:
             let ClaimAnswer::NotYet { until, retry_after } = answer else { panic!("{key}: {answer:?}") };
             assert!(until == *not_before && retry_after > CENTURY / 2, "{key}: {until:?}");
         }
-        Phase::InProgress { token, .. } if holders == Holders::AreElsewhere && key.id().as_str().ends_with("century") => {
+        Phase::InProgress { token, .. }
+            if holders == Holders::AreElsewhere && key.id().as_str().ends_with("century") =>
+        {
             assert!(matches!(answer, ClaimAnswer::InProgress { .. }), "{key}: {answer:?}");
             let held = held(key, record, *token, record.fence, Policy::default().rules());
             let answer = store.complete(&held, None).await.unwrap();
@@ -193,4 +200,3 @@ fn another(print: Fingerprint) -> Option<Fingerprint> {
     };
     Some(other)
 }
-

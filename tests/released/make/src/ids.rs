@@ -36,8 +36,10 @@ pub async fn found() -> Result<String> {
         let store = Noting::new(MemoryStore::default());
         let builder = WebhookReceiver::builder(provider, "orders").clock(Arc::new(At(at)));
         let receiver = builder.fingerprint(FingerprintPolicy::RawPayload).build(store.clone(), nothing)?;
-        let request = headers.iter().fold(Request::post(uri), |request, (name, value)| request.header(*name, *value));
-        let response = receiver.oneshot(request.body(Full::new(Bytes::from_static(body.as_bytes())))?).await?;
+        let request =
+            headers.iter().fold(Request::post(uri), |request, (name, value)| request.header(*name, *value));
+        let response =
+            receiver.oneshot(request.body(Full::new(Bytes::from_static(body.as_bytes())))?).await?;
         anyhow::ensure!(response.status().is_success(), "{name}: {}", response.status());
         note(&mut lines, name, &store)?;
     }
@@ -84,7 +86,8 @@ fn note(lines: &mut String, name: &str, store: &Noting<MemoryStore>) -> Result<(
 fn shown(print: Fingerprint) -> Result<String> {
     let print = serde_json::to_value(print)?;
     let digest = print["digest"].as_array().context("a fingerprint has a digest")?;
-    let digest: String = digest.iter().map(|byte| format!("{:02x}", byte.as_u64().unwrap_or_default())).collect();
+    let digest: String =
+        digest.iter().map(|byte| format!("{:02x}", byte.as_u64().unwrap_or_default())).collect();
     Ok(format!("v{} {digest}", print["version"]))
 }
 
@@ -96,7 +99,10 @@ fn made_of_them(lines: &mut String) -> Result<()> {
     let (at, log) = (Timestamp::from_micros(1), delivery("x", &[]));
     let queue = Delivery::new(Position::in_queue("q"), Some(Bytes::from_static(b"x")));
     let letters = [
-        ("letter of an operation", DeadLetter::of_operation(log.clone(), key, Fence::new(7), FailReason::Attempts, at)),
+        (
+            "letter of an operation",
+            DeadLetter::of_operation(log.clone(), key, Fence::new(7), FailReason::Attempts, at),
+        ),
         ("letter of a record", DeadLetter::of_message(log, DeadLetterReason::Conflict, at)),
         ("letter of a queue's message", DeadLetter::of_message(queue, DeadLetterReason::Conflict, at)),
     ];
@@ -107,13 +113,15 @@ fn made_of_them(lines: &mut String) -> Result<()> {
 }
 
 fn delivery(payload: &'static str, headers: &[(&str, &'static str)]) -> Delivery {
-    let headers = headers.iter().map(|(name, value)| ((*name).into(), Some(Bytes::from_static(value.as_bytes()))));
+    let headers =
+        headers.iter().map(|(name, value)| ((*name).into(), Some(Bytes::from_static(value.as_bytes()))));
     Delivery::new(Position::in_log("t\u{e4}glich", 2, 9), Some(Bytes::from_static(payload.as_bytes())))
         .with_headers(headers.collect())
 }
 
 fn deliveries() -> Vec<(&'static str, Identify, FingerprintPolicy, Delivery)> {
-    let event = r#"{"specversion":"1.0","type":"paid","id":"42","source":"/orders","data":{"b":1.0,"a":"x"}}"#;
+    let event =
+        r#"{"specversion":"1.0","type":"paid","id":"42","source":"/orders","data":{"b":1.0,"a":"x"}}"#;
     let envelope = r#"{"messageId":"5d0c0000-7b44","messageType":["urn:message:Paid"],"message":{}}"#;
     let connect = r#"{"schema":{"type":"string","optional":false},"payload":"7e1b"}"#;
     let long: &'static str = "/eine/sehr/lange/quelle/für/ereignisse/von/bestellungen/in/allen/läden/dieser/kette/\
@@ -125,10 +133,20 @@ fn deliveries() -> Vec<(&'static str, Identify, FingerprintPolicy, Delivery)> {
     let only = |source| Identify::new([source]);
     let leave_out = || FingerprintPolicy::CanonicalJson { leave_out: vec!["/sent".into()] };
     let raw = || FingerprintPolicy::RawPayload;
-    let binary = [("ce_id", "42"), ("ce_source", "/orders"), ("ce_type", "paid"), ("content-type", "application/json")];
+    let binary = [
+        ("ce_id", "42"),
+        ("ce_source", "/orders"),
+        ("ce_type", "paid"),
+        ("content-type", "application/json"),
+    ];
     vec![
         ("CloudEvent of Kafka", default(), raw(), delivery("{}", &binary)),
-        ("CloudEvent of HTTP", default(), raw(), delivery("{}", &[("ce-id", "%E2%82%AC"), ("ce-source", "/a")])),
+        (
+            "CloudEvent of HTTP",
+            default(),
+            raw(),
+            delivery("{}", &[("ce-id", "%E2%82%AC"), ("ce-source", "/a")]),
+        ),
         (
             "CloudEvent of AMQP",
             default(),
@@ -150,7 +168,12 @@ fn deliveries() -> Vec<(&'static str, Identify, FingerprintPolicy, Delivery)> {
             delivery(r#"{"a":"x","b":1}"#, &binary),
         ),
         ("header message-id", default(), raw(), delivery("x", &[("Message-Id", "№ 1: ß")])),
-        ("header of another name", only(IdSource::header("event-id")), raw(), delivery("", &[("event-id", "a b")])),
+        (
+            "header of another name",
+            only(IdSource::header("event-id")),
+            raw(),
+            delivery("", &[("event-id", "a b")]),
+        ),
         ("MassTransit, header", default(), raw(), delivery("{}", &[("MessageId", "5d0c0000-7b44")])),
         (
             "MassTransit, envelope",
@@ -161,12 +184,20 @@ fn deliveries() -> Vec<(&'static str, Identify, FingerprintPolicy, Delivery)> {
         ("Debezium", default(), raw(), delivery("{}", &[("id", "7e1b")])),
         ("Debezium, JSON", default(), raw(), delivery("{}", &[("id", "\"7e1b\"")])),
         ("Debezium, with schema", default(), raw(), delivery("{}", &[("id", connect)])),
-        ("Debezium, another header", only(IdSource::DebeziumOutbox("key".into())), raw(), delivery("", &[("key", "1")])),
+        (
+            "Debezium, another header",
+            only(IdSource::DebeziumOutbox("key".into())),
+            raw(),
+            delivery("", &[("key", "1")]),
+        ),
         (
             "Celery, first try",
             default(),
             raw(),
-            delivery("[[],{},{}]", &[("lang", "py"), ("task", "shop.pay"), ("id", "9a5c-77"), ("retries", "0")]),
+            delivery(
+                "[[],{},{}]",
+                &[("lang", "py"), ("task", "shop.pay"), ("id", "9a5c-77"), ("retries", "0")],
+            ),
         ),
         ("JSON, text", only(IdSource::json_pointer("/id")), leave_out(), delivery(json, &[])),
         ("JSON, number", only(IdSource::json_pointer("/n/id")), leave_out(), delivery(json, &[])),
@@ -204,7 +235,8 @@ type Sent = (&'static str, Provider, u64, &'static str, Vec<(&'static str, &'sta
 fn webhooks() -> Result<Vec<Sent>> {
     let secret = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD";
     let user = r#"{"email":"test@example.com","username":"test_user"}"#;
-    let form = "To=%2B18005551212&CallSid=CA1234567890ABCDE&Caller=%2B14158675309&Digits=1234&From=%2B14158675309";
+    let form =
+        "To=%2B18005551212&CallSid=CA1234567890ABCDE&Caller=%2B14158675309&Digits=1234&From=%2B14158675309";
     let command = "token=xyzz0WbapA4vBCDEFasx0q6G&team_id=T1DC2JH3J&team_domain=testteamnow&channel_id=G8PSS9T3V&\
         channel_name=foobar&user_id=U2CERLKJA&user_name=roadrunner&command=%2Fwebhook-collect&text=&response_url=https%3A\
         %2F%2Fhooks.slack.com%2Fcommands%2FT1DC2JH3J%2F397700885554%2F96rGlfmibIGlgcZRskXaIFfN&trigger_id=398738663015\
@@ -288,7 +320,10 @@ fn webhooks() -> Result<Vec<Sent>> {
             Provider::twilio(["12345"], "https://mycompany.com/myapp.php")?,
             0,
             "/behind/a/proxy?foo=1&bar=2",
-            vec![("x-twilio-signature", "RSOYDt4T1cUTdK1PDd93/VVr8B8="), ("i-twilio-idempotency-token", "token-1")],
+            vec![
+                ("x-twilio-signature", "RSOYDt4T1cUTdK1PDd93/VVr8B8="),
+                ("i-twilio-idempotency-token", "token-1"),
+            ],
             form,
         ),
         (
@@ -315,10 +350,7 @@ fn webhooks() -> Result<Vec<Sent>> {
             Provider::cloud_events(["hush"])?,
             0,
             "/hook",
-            vec![
-                ("authorization", "Bearer hush"),
-                ("content-type", "application/cloudevents-batch+json"),
-            ],
+            vec![("authorization", "Bearer hush"), ("content-type", "application/cloudevents-batch+json")],
             batch,
         ),
         (
