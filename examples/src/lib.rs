@@ -1,4 +1,4 @@
-//! What the example workers share, whatever their broker. The programs are in `src/bin`.
+//! What the example workers share, whatever their broker. The programs are in `src/bin`, `amqp_worker` and `orders`.
 //!
 //! In reading order: `handler` (the effect), `settings` and `session` (the worker's surroundings), `ledger` (a file that
 //! is durable before a handler returns), `metrics`, `signals`, `live` and `report` (what people see), `produce` and
@@ -15,6 +15,7 @@
 
 pub mod accounts;
 pub mod handler;
+pub mod launch;
 pub mod ledger;
 pub mod live;
 pub mod metrics;
@@ -41,18 +42,21 @@ macro_rules! pages {
 pages! {
     readme: "../../README.md",
     choosing_a_store: "../../docs/choosing-a-store.md",
+    deploying: "../../docs/deploying.md",
     edge: "../../docs/edge.md",
-    from_your_lapin_loop: "../../docs/from-your-lapin-loop.md",
-    from_your_rdkafka_loop: "../../docs/from-your-rdkafka-loop.md",
+    glossary: "../../docs/glossary.md",
     guarantees: "../../docs/guarantees.md",
     handlers: "../../docs/handlers.md",
     http: "../../docs/http.md",
     kafka: "../../docs/kafka.md",
     message_ids: "../../docs/message-ids.md",
+    migrating: "../../docs/migrating.md",
     performance: "../../docs/performance.md",
     postgresql: "../../docs/postgresql.md",
     rabbitmq: "../../docs/rabbitmq.md",
     rolling_out: "../../docs/rolling-out.md",
     running: "../../docs/running.md",
+    testing: "../../docs/testing.md",
+    upgrading: "../../docs/upgrading.md",
     webhooks: "../../docs/webhooks.md",
 }

@@ -4,7 +4,7 @@
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
@@ -50,20 +50,50 @@ fn ctrl_c_leaves_nothing_behind() {
     interrupted(place.path(), &["--store", place.path().to_str().unwrap()]);
 }
 
-/// Ends a run whose store is in `place`, or in a directory that it made there. `place` must be left, and empty.
-fn interrupted(place: &Path, args: &[&str]) {
+/// A run whose store is in `place`, or in a directory that it made there.
+fn started(place: &Path, args: &[&str]) -> Child {
     let here = || std::fs::read_dir(place).unwrap().map(|entry| entry.unwrap().path());
     let mut command = Command::new(env!("CARGO_BIN_EXE_quickstart"));
     command.args(args).env("TMPDIR", place).stdout(Stdio::null()).stderr(Stdio::null());
     // A group of its own, since a terminal tells all of the group.
     let mut child = command.process_group(0).spawn().unwrap();
-    let group = Pid::from_child(&child);
     while !place.join("store").exists() && !here().any(|made| made.join("store").exists()) {
         assert!(child.try_wait().unwrap().is_none(), "it ended by itself");
         std::thread::sleep(Duration::from_millis(5));
     }
+    child
+}
+
+/// Ends such a run. `place` must be left, and empty.
+fn interrupted(place: &Path, args: &[&str]) {
+    let mut child = started(place, args);
+    let group = Pid::from_child(&child);
     kill_process_group(group, Signal::INT).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(130));
-    assert_eq!(here().next(), None, "{args:?}");
+    assert_eq!(std::fs::read_dir(place).unwrap().count(), 0, "{args:?}");
     assert!(test_kill_process_group(group).is_err(), "a worker is left");
+}
+
+#[test]
+fn a_run_that_was_killed_does_not_stop_the_next() {
+    let place = tempfile::tempdir().unwrap();
+    let store = ["--store", place.path().to_str().unwrap()];
+    let short = |more: &[&str]| quickstart(&[&store, more, &["--messages", "100", "--kills", "0"]].concat());
+    let mut child = started(place.path(), &store);
+    assert!(String::from_utf8_lossy(&short(&[]).stderr).contains("another run"));
+    kill_process_group(Pid::from_child(&child), Signal::KILL).unwrap();
+    child.wait().unwrap();
+    std::fs::write(place.path().join("mine"), "").unwrap();
+    assert!(!short(&[]).status.success(), "what others have put there is not removed");
+    std::fs::remove_file(place.path().join("mine")).unwrap();
+    assert!(short(&["--keep"]).status.success());
+    assert!(!short(&[]).status.success(), "nor what was kept");
+}
+
+#[test]
+fn an_example_in_a_package_of_its_own_is_started_by_its_old_name() {
+    let mut old = Command::new(env!("CARGO_BIN_EXE_amqp_worker"));
+    let said = old.env("CARGO", "echo").args(["consume", "--help"]).output().unwrap().stdout;
+    let said = String::from_utf8(said).unwrap();
+    assert!(said.contains("-p einmal-amqp-worker") && said.ends_with("-- consume --help\n"), "{said}");
 }

@@ -40,8 +40,8 @@ impl Journal {
     }
 }
 
-const STARTS: &str = "starts.log";
-const DELIVERIES: &str = "deliveries.log";
+pub(crate) const STARTS: &str = "starts.log";
+pub(crate) const DELIVERIES: &str = "deliveries.log";
 
 /// What the two files say.
 #[derive(Debug, Default)]

@@ -9,6 +9,7 @@ mod interrupt;
 mod journal;
 mod ledger;
 mod parent;
+mod place;
 mod plan;
 mod report;
 mod status;

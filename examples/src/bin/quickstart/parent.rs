@@ -1,10 +1,9 @@
 //! The one who produces, kills and counts.
 
 use std::collections::HashSet;
-use std::fs;
-use std::io::{self, IsTerminal};
+use std::io::IsTerminal;
 use std::os::unix::process::ExitStatusExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::Duration;
 
@@ -21,6 +20,7 @@ use crate::Args;
 use crate::interrupt::Interrupt;
 use crate::journal::Seen;
 use crate::ledger::Ledger;
+use crate::place::Place;
 use crate::plan::{PARTITIONS, Plan};
 use crate::report::Report;
 use crate::status::{Latest, Status};
@@ -81,56 +81,6 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         println!("{}", serde_json::to_string(&report)?);
     }
     Ok(if broken.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
-}
-
-/// Where the worker's files lie. They go with it, however the run ends.
-struct Place {
-    path: PathBuf,
-    /// Made for this run, and removed with its files. A directory that was named is emptied only.
-    temporary: bool,
-    keep: bool,
-}
-
-impl Place {
-    fn new(args: &Args) -> Result<Self> {
-        let keep = args.keep;
-        let Some(path) = args.store.clone() else {
-            let path = tempfile::tempdir().context("could not make a temporary directory")?.keep();
-            return Ok(Self { path, temporary: true, keep });
-        };
-        fs::create_dir_all(&path).with_context(|| format!("could not make {}", path.display()))?;
-        let used = fs::read_dir(&path)?.next().is_some();
-        ensure!(
-            !used,
-            "--store {} is not empty: its outcomes would answer this run's events",
-            path.display()
-        );
-        Ok(Self { path, temporary: false, keep })
-    }
-}
-
-impl Drop for Place {
-    fn drop(&mut self) {
-        if self.keep {
-            return;
-        }
-        let removed = if self.temporary { fs::remove_dir_all(&self.path) } else { empty(&self.path) };
-        if let Err(error) = removed {
-            eprintln!("could not remove what is in {}: {error}", self.path.display());
-        }
-    }
-}
-
-fn empty(directory: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            fs::remove_dir_all(entry.path())?;
-        } else {
-            fs::remove_file(entry.path())?;
-        }
-    }
-    Ok(())
 }
 
 fn produce(brokers: &str, plan: &Plan) -> Result<()> {

@@ -10,5 +10,5 @@
 mod alone;
 mod real;
 mod support;
-#[path = "../common/worker.rs"]
+#[path = "../../../tests/common/worker.rs"]
 mod worker;

@@ -4,9 +4,9 @@
 //! ```text
 //! export EINMAL_POSTGRES_URL=postgres://postgres:postgres@127.0.0.1/postgres
 //! cargo run -p einmal-examples --bin kafka_worker -- produce --create --count 10000 --repeats 30
-//! cargo run -p einmal-examples --bin orders -- book
-//! cargo run -p einmal-examples --bin orders -- ship
-//! cargo run -p einmal-examples --bin orders -- verify
+//! cargo run -p einmal-orders -- book
+//! cargo run -p einmal-orders -- ship
+//! cargo run -p einmal-orders -- verify
 //! ```
 //!
 //! In reading order: `book` (from Kafka into a table), `ship` (from that table on), `verify` (an audit).

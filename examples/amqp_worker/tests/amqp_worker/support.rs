@@ -16,7 +16,7 @@ use crate::worker::{Worker, produced, until};
 pub(crate) const TYPES: [&str; 2] = ["quorum", "classic"];
 
 pub(crate) fn program() -> Command {
-    crate::worker::program(env!("CARGO_BIN_EXE_amqp_worker"))
+    crate::worker::program(env!("CARGO_BIN_EXE_einmal-amqp-worker"))
 }
 
 /// A queue, and a folder for its worker's store.

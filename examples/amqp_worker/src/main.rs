@@ -2,8 +2,8 @@
 //! from.
 //!
 //! ```text
-//! cargo run -p einmal-examples --bin amqp_worker -- produce --declare quorum --count 10000 --repeats 30
-//! cargo run -p einmal-examples --bin amqp_worker -- consume --declare quorum --ledger bookings.jsonl
+//! cargo run -p einmal-amqp-worker -- produce --declare quorum --count 10000 --repeats 30
+//! cargo run -p einmal-amqp-worker -- consume --declare quorum --ledger bookings.jsonl
 //! ```
 //!
 //! In reading order: `consume` and `settings` (the worker), `broker` (the address, and its secrets; the queues),

@@ -8,7 +8,7 @@
     reason = "a test says what is wrong by failing"
 )]
 
-#[path = "common/worker.rs"]
+#[path = "../../tests/common/worker.rs"]
 mod worker;
 
 use std::process::{Child, Command, Stdio};
@@ -20,6 +20,15 @@ use worker::{produced, program, until};
 
 const TEST: &str = "workers_that_are_killed_book_and_ship_each_order_once";
 
+/// A program of `einmal-examples`. Its `orders` starts this package's, and so both are tested.
+fn example(name: &str) -> Command {
+    let path = std::path::Path::new(env!("CARGO_BIN_EXE_einmal-orders")).with_file_name(name);
+    assert!(path.is_file(), "{name} is not built: test with --workspace");
+    let mut command = program(path.to_str().unwrap());
+    command.env_remove("CARGO");
+    command
+}
+
 struct Shop {
     brokers: String,
     database: String,
@@ -28,7 +37,7 @@ struct Shop {
 
 impl Shop {
     fn orders(&self, command: &str) -> Command {
-        let mut orders = program(env!("CARGO_BIN_EXE_orders"));
+        let mut orders = example("orders");
         orders.args(["--database", &self.database, "--lease", "2s", command]);
         if command == "book" {
             orders.args(["--brokers", &self.brokers, "--topic", &self.topic]);
@@ -61,7 +70,7 @@ async fn workers_that_are_killed_book_and_ship_each_order_once() {
     let (place, _) = server.rsplit_once('/').unwrap();
     let shop = Shop { brokers, database: format!("{place}/{name}"), topic: name.clone() };
 
-    let mut produce = program(env!("CARGO_BIN_EXE_kafka_worker"));
+    let mut produce = example("kafka_worker");
     produce.args(["produce", "--create", "--brokers", &shop.brokers, "--topic", &shop.topic, "--json"]);
     let bookings =
         produced(produce.args(["--count", "10000", "--repeats", "30"]))["bookings"].as_u64().unwrap();

@@ -1,0 +1,25 @@
+//! Starts an example that has a package of its own, so that the quickstart does not wait for its build.
+
+use std::env;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode};
+
+/// Becomes the program of `package`, with the same arguments, profile and `feature`. Returns only if that fails.
+pub fn launch(package: &str, feature: Option<&str>) -> ExitCode {
+    let beside = env::current_exe().ok().map(|own| own.with_file_name(package)).filter(|path| path.is_file());
+    // Under `cargo run` the one beside this may be older than its sources.
+    let mut command = match (env::var_os("CARGO"), beside) {
+        (None, Some(built)) => Command::new(built),
+        (cargo, _) => {
+            let mut cargo = Command::new(cargo.unwrap_or_else(|| "cargo".into()));
+            let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
+            cargo.args(["run", "--manifest-path", manifest, "-p", package]);
+            cargo.args((!cfg!(debug_assertions)).then_some("--release"));
+            cargo.args(feature.map(|feature| format!("--features={feature}"))).arg("--");
+            cargo
+        }
+    };
+    let error = command.args(env::args_os().skip(1)).exec();
+    eprintln!("{package} can't be started ({error}): build it with `cargo build -p {package}`, and run that");
+    ExitCode::FAILURE
+}
