@@ -68,8 +68,8 @@ struct Args {
     /// Where the stores lie. It must be on a disk: on a RAM disk a sync means nothing.
     #[arg(long, default_value_os_t = einmal_bench::scratch())]
     dir: PathBuf,
-    /// Where RESULTS.md and the folder `results` are.
-    #[arg(long, default_value_os_t = einmal_bench::home())]
+    /// Where RESULTS.md and the folder `results` are written.
+    #[arg(long, default_value_os_t = einmal_bench::home().join("../target/bench-results"))]
     out: PathBuf,
     /// One cell: what this program starts itself with.
     #[arg(long, hide = true)]
