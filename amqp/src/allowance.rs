@@ -7,14 +7,24 @@ use einmal::Delivery;
 
 /// What a queue has that nobody has given a limit, from RabbitMQ 4.0 on.
 pub(crate) const DEFAULT: u64 = 20;
-/// Taken for the limit where it is not known and caution costs nothing: a policy can have set one.
-const CAUTIOUS: u64 = 10;
+/// After so many returns a message is published anew where no limit is known, and that costs neither order nor a delay:
+/// a policy can have set one, and no client is told.
+const CAUTIOUS: u64 = 3;
 
-/// The limit of a queue.
+/// What is known of a queue's limit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Limit {
+    /// Its own argument.
+    Told(u64),
+    /// Its broker's default, if that has one.
+    Assumed(Option<u64>),
+}
+
+/// After how many returns a message has few deliveries left, and none.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Allowance {
-    limit: Option<u64>,
-    in_order: bool,
+    few: u64,
+    none: u64,
 }
 
 /// What to do with a message.
@@ -22,7 +32,7 @@ pub(crate) struct Allowance {
 pub(crate) enum Left {
     /// Deliver it like all others.
     Many,
-    /// Deliver it, and let no other connection be lost over it in vain.
+    /// Deliver it, and warn.
     Few,
     /// Publish it anew, and acknowledge this one when that is confirmed.
     None,
@@ -30,22 +40,27 @@ pub(crate) enum Left {
 
 impl Allowance {
     /// For a queue without a limit, as those that Einmal makes.
-    pub(crate) const NONE: Self = Self { limit: None, in_order: false };
+    pub(crate) const NONE: Self = Self { few: u64::MAX, none: u64::MAX };
 
-    /// `limit` is what the queue says, or its broker's default. Published anew, a message goes to the end of its queue:
-    /// where order is kept, only as a last resort.
-    pub(crate) fn new(limit: Option<u64>, in_order: bool) -> Self {
-        let limit = limit.or_else(|| (!in_order).then_some(CAUTIOUS));
-        Self { limit, in_order }
+    /// Published anew, a message goes to the end of its queue, and the broker's own delays for it begin anew: where
+    /// that `costs` something, only as a last resort.
+    pub(crate) const fn new(limit: Limit, costs: bool) -> Self {
+        match (limit, costs) {
+            (Limit::Assumed(_), false) => Self { few: CAUTIOUS, none: CAUTIOUS },
+            (Limit::Assumed(None), true) => Self::NONE,
+            (Limit::Told(limit), false) => Self { few: limit / 2, none: limit / 2 },
+            (Limit::Told(limit) | Limit::Assumed(Some(limit)), true) => {
+                Self { few: limit / 2, none: limit - limit.div_ceil(4) }
+            }
+        }
     }
 
     pub(crate) fn left(self, delivery: &Delivery) -> Left {
-        let returned = delivery.attempt_hint().map_or(0, |attempt| u64::from(attempt.saturating_sub(1)));
-        let Some(limit) = self.limit.filter(|_| returned > 0) else { return Left::Many };
-        match returned {
-            _ if returned < limit.div_ceil(2) => Left::Many,
-            _ if self.in_order && returned < limit => Left::Few,
-            _ => Left::None,
+        match delivery.attempt_hint().map_or(0, |attempt| u64::from(attempt.saturating_sub(1))) {
+            0 => Left::Many,
+            returned if returned >= self.none => Left::None,
+            returned if returned >= self.few => Left::Few,
+            _ => Left::Many,
         }
     }
 }
@@ -57,25 +72,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_published_anew_well_before_its_limit_and_where_order_is_kept_at_it() {
+    fn a_message_is_published_anew_well_before_its_limit_and_where_order_is_kept_later() {
         let left = |allowance: Allowance, returned: u32| {
             let delivery = Delivery::new(Position::in_queue("q"), None);
             allowance.left(&delivery.with_attempt_hint(Some(returned + 1)))
         };
-        let any = Allowance::new(Some(20), false);
+        let any = Allowance::new(Limit::Told(20), false);
         assert_eq!(
             [0, 9, 10, 20].map(|count| left(any, count)),
             [Left::Many, Left::Many, Left::None, Left::None]
         );
-        let ordered = Allowance::new(Some(20), true);
+        let ordered = Allowance::new(Limit::Told(20), true);
         assert_eq!(
-            [9, 10, 19, 20].map(|count| left(ordered, count)),
+            [9, 10, 14, 15].map(|count| left(ordered, count)),
             [Left::Many, Left::Few, Left::Few, Left::None]
         );
         // The smallest limits too are no reason to publish what was never returned.
-        assert_eq!([0, 1].map(|count| left(Allowance::new(Some(0), false), count)), [Left::Many, Left::None]);
-        assert_eq!(left(Allowance::new(None, false), 5), Left::None);
-        assert_eq!(left(Allowance::new(None, true), 1_000), Left::Many);
+        assert_eq!(
+            [0, 1].map(|count| left(Allowance::new(Limit::Told(0), false), count)),
+            [Left::Many, Left::None]
+        );
+        assert_eq!(left(Allowance::new(Limit::Assumed(Some(20)), false), 3), Left::None);
+        assert_eq!(left(Allowance::new(Limit::Assumed(None), true), 1_000), Left::Many);
         assert_eq!(left(Allowance::NONE, 1_000), Left::Many);
     }
 }

@@ -14,6 +14,7 @@ use lapin::options::{
 };
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Acker, Connection, Consumer};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_util::task::TaskTracker;
 
@@ -81,6 +82,8 @@ struct Out {
     assignment: Assignment,
     acks: Acks<Acker>,
     allowance: Allowance,
+    /// What was published anew last, where order is kept: the next one waits for it.
+    renewing: Option<JoinHandle<()>>,
     /// Given back unsettled, to be offered again then.
     dropped: Vec<(u64, Delivery)>,
     offer_at: Instant,
@@ -156,6 +159,7 @@ impl Serving {
             assignment: Assignment::default(),
             acks: Acks::default(),
             allowance,
+            renewing: None,
             dropped: Vec::new(),
             offer_at: Instant::now(),
         };
@@ -263,12 +267,17 @@ impl Serving {
 
     /// The broker is about to delete it, though it may never have run: it is published anew, and this one acknowledged.
     /// If that can't be, it is processed as long as it is there.
-    fn renew(&self, tag: u64, delivery: Delivery, out: &Out) {
+    fn renew(&self, tag: u64, delivery: Delivery, out: &mut Out) {
         let (incoming, intake) = (self.incoming(tag, delivery, out), Arc::clone(&self.intake));
         let returns = self.means.returns.clone();
         self.means.window.spent(tag);
         let (queue, health) = (Arc::clone(&self.config.queue), self.health.clone());
-        self.errands.spawn(async move {
+        let before = out.renewing.take();
+        let renewing = self.errands.spawn(async move {
+            OptionFuture::from(before).await;
+            if incoming.assignment.closing.is_cancelled() {
+                return;
+            }
             let returned = incoming.delivery.attempt_hint().unwrap_or_default().saturating_sub(1);
             match returns.behind(&incoming.delivery).await {
                 Ok(()) => {
@@ -286,6 +295,7 @@ impl Serving {
                 }
             }
         });
+        out.renewing = self.in_order.then_some(renewing);
     }
 
     fn say_spent(&self, delivery: &Delivery) {

@@ -167,7 +167,7 @@ impl AmqpConfigBuilder {
 
     /// Where messages wait that are to come again later, as those that are handled in another process: see
     /// [`Delays`]. By default there are none unless queues are [declared](Self::declare), and such messages wait in
-    /// the worker.
+    /// the worker, or at the end of their queue when others need their place.
     pub fn delays(mut self, delays: Delays) -> Self {
         self.delays = Some(delays);
         self

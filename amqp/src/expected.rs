@@ -17,7 +17,7 @@ use lapin::protocol::{AMQPErrorKind, AMQPSoftError};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Connection, ErrorKind};
 
-use crate::allowance;
+use crate::allowance::{self, Limit};
 use crate::config::{AmqpConfig, short};
 use crate::connection::{Broker, Trouble};
 use crate::dead_letter::DeadLetterQueue;
@@ -95,10 +95,10 @@ impl Expected {
 }
 
 /// What a queue says that the consumer goes by.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Known {
     /// How often it delivers a message once more.
-    pub(crate) deliveries: Option<u64>,
+    pub(crate) deliveries: Limit,
     /// After which it takes back what is not acknowledged.
     pub(crate) timeout: Option<Duration>,
 }
@@ -130,16 +130,16 @@ pub(crate) async fn look(
     tracing::debug!(queue, ?arguments, "looked at the queue");
     let deliveries = match arguments.get("x-delivery-limit") {
         // A negative one is none.
-        Some(limit) => Some(limit.parse().unwrap_or(u64::MAX)),
+        Some(limit) => Limit::Told(limit.parse().unwrap_or(u64::MAX)),
         None => default_deliveries(broker).await,
     };
     Known { deliveries, timeout: number(&arguments, "x-consumer-timeout").map(Duration::from_millis) }
 }
 
 /// What quorum queues have that say nothing else.
-async fn default_deliveries(broker: &Broker) -> Option<u64> {
-    let version = Wire::version(broker).await.ok()?;
-    is_from(&version, (4, 0)).then_some(allowance::DEFAULT)
+async fn default_deliveries(broker: &Broker) -> Limit {
+    let is_old = Wire::version(broker).await.is_ok_and(|version| !is_from(&version, (4, 0)));
+    Limit::Assumed((!is_old).then_some(allowance::DEFAULT))
 }
 
 /// The arguments of a queue, as text.

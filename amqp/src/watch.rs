@@ -56,7 +56,7 @@ impl Serving {
         if let Some(timeout) = known.timeout {
             self.means.window.learn(timeout);
         }
-        Ok(Allowance::new(known.deliveries, self.in_order))
+        Ok(Allowance::new(known.deliveries, self.in_order || self.means.returns.are_the_brokers()))
     }
 
     async fn ask(&self, channel: &Channel) -> Result<Queue, Lost> {

@@ -1,7 +1,7 @@
 //! How many messages the broker may hand out at once: as many as the settings say, and fewer after trouble.
 //!
 //! What is handed out and waits for its turn costs something: the broker takes it back when it was not acknowledged in
-//! time, and a queue that counts deliveries charges each lost connection to it.
+//! time.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,6 +25,9 @@ struct Size {
     /// How many were settled since then.
     settled: u64,
     since: Instant,
+    /// How many are left of those that the broker took back. A quorum queue puts what comes back behind them: a new
+    /// consumer would break the order.
+    taken_back: u16,
     /// How many wait for their retry here.
     waiting: usize,
     /// The tags of what is out and has few deliveries left.
@@ -47,20 +50,26 @@ impl Size {
 impl Window {
     pub(crate) fn new(most: u16, timeout: Duration) -> Self {
         let (now, settled, since) = (most, 0, Instant::now());
-        Self(Mutex::new(Size { most, now, timeout, settled, since, waiting: 0, spent: BTreeSet::new() }))
+        Self(Mutex::new(Size {
+            most,
+            now,
+            timeout,
+            settled,
+            since,
+            taken_back: 0,
+            waiting: 0,
+            spent: BTreeSet::new(),
+        }))
     }
 
     fn lock(&self) -> MutexGuard<'_, Size> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// For a new consumer. Messages that have few deliveries left are taken care of first, and alone: another lost
-    /// connection is charged to one.
+    /// For a new consumer.
     pub(crate) fn open(&self) -> u16 {
         let mut size = self.lock();
-        if !std::mem::take(&mut size.spent).is_empty() {
-            size.now = 1;
-        }
+        size.spent.clear();
         size.measure_anew();
         size.now
     }
@@ -69,6 +78,7 @@ impl Window {
         let mut size = self.lock();
         for tag in tags {
             size.settled += 1;
+            size.taken_back = size.taken_back.saturating_sub(1);
             size.spent.remove(&tag);
         }
     }
@@ -96,6 +106,7 @@ impl Window {
     pub(crate) fn timed_out(&self, timeout: Duration) -> u16 {
         let mut size = self.lock();
         size.timeout = timeout;
+        size.taken_back = size.taken_back.max(size.now);
         size.now = match size.settled {
             // Nothing says which number fits.
             0 => size.now.div_ceil(2),
@@ -108,7 +119,7 @@ impl Window {
     pub(crate) fn widen(&self) -> bool {
         let mut size = self.lock();
         let fitting = size.fitting();
-        let more = size.spent.is_empty() && fitting / 2 >= size.now;
+        let more = size.taken_back == 0 && size.spent.is_empty() && fitting / 2 >= size.now;
         if more {
             size.now = fitting;
         }
@@ -170,6 +181,9 @@ mod tests {
         assert!(!window.widen());
         tokio::time::advance(SECOND * 5).await;
         window.settled(0..30);
+        assert!(!window.widen(), "not before all are through that were taken back");
+        tokio::time::advance(SECOND * 10).await;
+        window.settled(0..60);
         assert!(window.widen());
         assert_eq!(window.open(), 30);
         // Nothing to measure by.
@@ -178,22 +192,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_message_with_few_deliveries_left_is_taken_alone() {
+    async fn a_message_with_few_deliveries_left_is_a_trouble_until_it_is_settled() {
         let window = Window::new(100, SECOND * 1800);
-        window.spent(1);
-        window.settled(1..2);
+        window.spent(7);
+        window.settled(1..7);
+        assert!(window.is_spent());
+        window.settled(7..8);
         assert!(!window.is_spent());
-        window.spent(2);
-        assert_eq!(window.open(), 1);
-        window.spent(100);
-        tokio::time::advance(SECOND).await;
-        window.settled(0..100);
-        assert!(!window.widen());
-        window.settled(100..101);
-        tokio::time::advance(SECOND).await;
-        window.settled(0..100);
-        assert!(window.widen());
-        assert_eq!(window.open(), 100);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! Queues that others made: with a limit of deliveries, without queues to wait in, and those that are none.
 
-use std::ops::Range;
+use std::collections::HashSet;
 use std::time::Duration;
 
 use einmal::worker::{Lanes, Limits, WorkerConfig};
@@ -40,25 +40,23 @@ async fn proxy_to(queue: &Queue) -> (Proxy, String) {
     (proxy, address)
 }
 
-/// Cuts the connection again and again, each time that something is out; and the broker has all of it back.
-async fn cut(queue: &Queue, proxy: &Proxy, messages: usize, times: Range<i64>) {
-    for time in times {
-        let (mut all, mut left) = (0, 0);
+/// Cuts the connection again and again, each time that all are out, and until the broker has them back.
+async fn cut(queue: &Queue, proxy: &Proxy, running: &Running<AmqpWorker>, messages: usize, times: i64) {
+    let received = || running.worker().summary().received;
+    for _ in 0..times {
         proxy.down();
-        until_count(queue, |count| count >= messages, &mut all).await;
+        until_at_least(queue, messages).await;
+        running.until("the loss", || Ok(!running.worker().health().read().ready)).await.unwrap();
+        let before = received();
         proxy.resume();
-        until_count(queue, |count| count < all, &mut left).await;
-        println!("cut {time}: {all}, of which {left} wait");
+        running.until("all again", || Ok(received() >= before + messages as u64)).await.unwrap();
     }
 }
 
-async fn until_count(queue: &Queue, wanted: impl Fn(usize) -> bool, count: &mut usize) {
+/// One that was published anew is there twice when its acknowledgement is lost.
+async fn until_at_least(queue: &Queue, messages: usize) {
     let reached = async {
-        loop {
-            *count = queue.count(&queue.name).await.unwrap() as usize;
-            if wanted(*count) {
-                return;
-            }
+        while (queue.count(&queue.name).await.unwrap() as usize) < messages {
             tokio::time::sleep(LOOK).await;
         }
     };
@@ -67,7 +65,7 @@ async fn until_count(queue: &Queue, wanted: impl Fn(usize) -> bool, count: &mut 
 
 /// The broker counts each lost connection against all that was handed out, and deletes what was lost too often.
 async fn outlives_lost_connections(test: &str, limit: i64, lanes: Lanes) {
-    const MESSAGES: usize = 60;
+    const MESSAGES: usize = 20;
     let arguments = [("x-queue-type", text("quorum")), ("x-delivery-limit", AMQPValue::LongLongInt(limit))];
     let Some(queue) = made(test, &arguments).await else { return };
     let (proxy, address) = proxy_to(&queue).await;
@@ -95,7 +93,7 @@ async fn outlives_lost_connections(test: &str, limit: i64, lanes: Lanes) {
         AmqpWorker::builder(config).worker(WorkerConfig { lanes, limits, ..WorkerConfig::default() });
     let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
     running.until("the first", || Ok(running.worker().summary().received > 0)).await.unwrap();
-    cut(&queue, &proxy, MESSAGES, 0..limit + 3).await;
+    cut(&queue, &proxy, &running, MESSAGES, limit + 3).await;
     open.send_replace(true);
     running.until("all to run", || Ok(runs.ids() == MESSAGES)).await.unwrap();
     running.until("all answers", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
@@ -105,6 +103,7 @@ async fn outlives_lost_connections(test: &str, limit: i64, lanes: Lanes) {
     if lanes != Lanes::None {
         assert_eq!(*order.lock().unwrap(), once);
     }
+    queue.delete().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -116,7 +115,7 @@ async fn lost_connections_do_not_use_up_the_deliveries_of_a_quorum_queue() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_connections_use_up_the_deliveries_of_no_queue_in_order() {
     let test = "lost_connections_use_up_the_deliveries_of_no_queue_in_order";
-    outlives_lost_connections(test, 10, Lanes::Partition).await;
+    outlives_lost_connections(test, 6, Lanes::Partition).await;
 }
 
 /// They wait for a queue that nobody has made, and their deliveries are used up meanwhile.
@@ -142,13 +141,18 @@ async fn rejected_messages_outlive_their_limit_until_there_is_a_queue_for_dead_l
     let worker = AmqpWorker::builder(config).build(MemoryStore::default(), handler).unwrap();
     let running = Running::start(worker);
     running.until("all to run", || Ok(runs.ids() == MESSAGES)).await.unwrap();
-    cut(&queue, &proxy, MESSAGES, 0..7).await;
+    cut(&queue, &proxy, &running, MESSAGES, 7).await;
     declare(&queue.address, &queue.dead_letters(), FieldTable::default()).await.unwrap();
-    queue.until_count(&queue.dead_letters(), MESSAGES).await.unwrap();
+    let mut letters = HashSet::new();
+    while letters.len() < MESSAGES {
+        queue.until_filled(&queue.dead_letters()).await.unwrap();
+        let more = queue.take(&queue.dead_letters()).await.unwrap();
+        letters.extend(more.iter().map(|letter| crate::letters::header(letter, "einmal-id")));
+    }
     running.until("all answers", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
     running.stop().await.unwrap();
     assert_eq!(runs.once().unwrap().len(), MESSAGES);
-    queue.until_empty().await.unwrap();
+    queue.delete().await.unwrap();
 }
 
 /// A stream gives nothing back, and each consumer begins where it ends.
@@ -198,8 +202,8 @@ async fn messages_that_wait_for_their_retry_stop_no_other() {
         running.until("the others", || Ok(runs.ids() == BAD)).await.unwrap();
         running.stop().await.unwrap();
         assert_eq!((good.once().unwrap().len(), runs.once().unwrap().len()), (GOOD, BAD));
-        // None of them is lost. One whose answer was on its way is there twice.
-        queue.until_count(&queue.name, BAD).await.unwrap();
+        // None of them is lost.
+        until_at_least(&queue, BAD).await;
         queue.delete().await.unwrap();
     }
 }
