@@ -145,7 +145,12 @@ pub struct KafkaConfigBuilder {
 impl KafkaConfigBuilder {
     /// Consumes `topics`. One that begins with `^` is a pattern.
     pub fn topics<T: Into<String>>(mut self, topics: impl IntoIterator<Item = T>) -> Self {
-        self.topics.extend(topics.into_iter().map(Into::into));
+        for topic in topics.into_iter().map(Into::into) {
+            // The client refuses a list that names one twice, and does not say why.
+            if !self.topics.contains(&topic) {
+                self.topics.push(topic);
+            }
+        }
         self
     }
 
