@@ -125,6 +125,8 @@ impl Node<'_> {
     #[must_use]
     pub fn command(&self, name: &str) -> Command {
         let dir = self.dir;
+        // Schedulers that wait, not spin: the tests need the cores.
+        let erlang = format!("{LOOPBACK} +sbwt none +sbwtdcpu none +sbwtdio none");
         let mut command = Command::new(self.release.program(name).unwrap_or_else(|| name.into()));
         command
             // For the cookie.
@@ -140,12 +142,8 @@ impl Node<'_> {
             .env("RABBITMQ_NODE_IP_ADDRESS", "127.0.0.1")
             .env("RABBITMQ_NODE_PORT", self.port.to_string())
             .env("RABBITMQ_DIST_PORT", self.distribution.to_string())
-            // Schedulers that wait, not spin: the tests need the cores.
-            .env(
-                "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
-                format!("{LOOPBACK} +sbwt none +sbwtdcpu none +sbwtdio none"),
-            )
-            .env("RABBITMQ_CTL_ERL_ARGS", LOOPBACK)
+            .env("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", &erlang)
+            .env("RABBITMQ_CTL_ERL_ARGS", &erlang)
             .env("RABBITMQ_MNESIA_BASE", dir.join("mnesia"))
             .env("RABBITMQ_LOG_BASE", dir.join("log"))
             .env("RABBITMQ_LOGS", "-")

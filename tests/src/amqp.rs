@@ -280,3 +280,10 @@ pub async fn declare(address: &str, name: &str, arguments: FieldTable) -> Result
     channel.queue_declare(name.into(), QueueDeclareOptions::durable(), arguments).await?;
     Ok(connection.close(200, "done".into()).await?)
 }
+
+/// The text of a header; `None` when it is not there, or no text.
+#[must_use]
+pub fn header(message: &lapin::message::Delivery, name: &str) -> Option<String> {
+    let text = message.properties.headers().as_ref()?.inner().get(name)?.as_long_string()?;
+    String::from_utf8(text.as_bytes().to_vec()).ok()
+}

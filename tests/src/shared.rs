@@ -76,7 +76,7 @@ impl Shared {
     /// # Errors
     /// When the server does not answer.
     pub async fn done(&self) -> Result<usize> {
-        Ok(self.count("SELECT count(DISTINCT id) FROM @.ledger").await?.try_into()?)
+        Ok(self.count("SELECT count(*) FROM (SELECT DISTINCT id FROM @.ledger) ids").await?.try_into()?)
     }
 
     /// How many ids were started by this worker and have their effect by another.
@@ -110,7 +110,8 @@ impl Shared {
     pub async fn until_done(&self, ids: usize) -> Result<()> {
         let mut progress = Progress::new("ids that are done", ids);
         while !progress.is_all(self.done().await?)? {
-            tokio::time::sleep(LOOK).await;
+            // Each count reads the whole ledger, on the cores that the workers need.
+            tokio::time::sleep(10 * LOOK).await;
         }
         Ok(())
     }

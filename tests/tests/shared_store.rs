@@ -13,7 +13,7 @@ use einmal_services::skip;
 use einmal_tests::amqp::Queue;
 use einmal_tests::kafka::Topic;
 use einmal_tests::log_broker::id_of;
-use einmal_tests::running::until;
+use einmal_tests::running::{LOOK, until};
 use einmal_tests::shared::{FAKETIME, Shared};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -50,6 +50,8 @@ async fn killed(mut shared: Shared, feed: impl AsyncFn(std::ops::Range<usize>)) 
             if shared.done().await.unwrap() + BACKLOG >= ids(sent).len() {
                 feed(sent..sent + BACKLOG).await;
                 sent += BACKLOG;
+            } else {
+                tokio::time::sleep(LOOK).await;
             }
         }
         tokio::time::sleep(Duration::from_millis(random.random_range(0..60))).await;

@@ -42,7 +42,7 @@ const NEEDED: &[Service] = &[Service::Kafka, Service::RabbitMq, Service::Postgre
 /// What `cargo test` is told.
 type Tests = &'static [&'static str];
 
-const ALL: Tests = &["--workspace", "--all-targets"];
+const ALL: Tests = &["--workspace", "--tests", "--examples"];
 const DOC: Tests = &["--workspace", "--doc"];
 /// What the clients can be given beyond the default, of which some is built in C.
 pub(crate) const SECURE: &str = "einmal-tests/secure,einmal-postgres/tls";

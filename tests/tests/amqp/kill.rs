@@ -5,15 +5,13 @@
 use std::collections::HashMap;
 
 use einmal_amqp::Queues;
-use einmal_tests::amqp::{KINDS, Queue};
+use einmal_tests::amqp::{KINDS, Queue, header};
 use einmal_tests::crash_loop::{CrashLoop, POISON};
 use einmal_tests::log_broker::id_of;
 use einmal_tests::poison::Death;
 use einmal_tests::trial::Trial;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-
-use crate::letters::header;
 
 async fn start(test: &str, kind: Queues, messages: usize, lanes: &'static str) -> Option<(Queue, Trial)> {
     let queue = Queue::for_test(test, kind).await.unwrap()?;

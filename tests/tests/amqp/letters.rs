@@ -10,7 +10,7 @@ use einmal::{
     MessageId, Position, Scope, Timestamp,
 };
 use einmal_amqp::{AmqpConfig, AmqpDeadLetters, DeadLetterQueue};
-use einmal_tests::amqp::{KINDS, Queue, properties};
+use einmal_tests::amqp::{KINDS, Queue, header, properties};
 use einmal_tests::amqp_raw::{Raw, header as header_of, long, properties as raw_properties, short};
 use einmal_tests::log_broker::{id_of, is_rejected};
 use einmal_tests::points::Point;
@@ -19,14 +19,6 @@ use einmal_tests::trial::Trial;
 use futures_util::future::join_all;
 use lapin::message::Delivery as Message;
 use lapin::types::{AMQPValue, FieldTable};
-
-/// The text of a header; `None` when it is not there.
-pub(crate) fn header(message: &Message, name: &str) -> Option<String> {
-    match message.properties.headers().as_ref()?.inner().get(name)? {
-        AMQPValue::LongString(text) => Some(String::from_utf8(text.as_bytes().to_vec()).unwrap()),
-        other => panic!("{name}: {other:?}"),
-    }
-}
 
 /// By itself the client mixes up which of many messages under way was returned: some of those that nobody kept look
 /// kept.

@@ -1,4 +1,4 @@
-//! RabbitMQ, the real one: the scenarios of a broker's users, by name, and what a broker and a network can do.
+//! RabbitMQ, the real one: the scenarios of a broker's users, by name.
 
 #![allow(
     clippy::unwrap_used,
@@ -9,14 +9,11 @@
 
 mod broker_delays;
 mod claims;
-mod faults;
 mod kill;
 mod letters;
-mod own_broker;
 mod processes;
 mod requests;
 mod returns;
-mod slow;
 mod store;
 mod undeclared;
 mod unreadable;

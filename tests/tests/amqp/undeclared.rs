@@ -7,7 +7,7 @@ use einmal::worker::{Lanes, Limits, WorkerConfig};
 use einmal::{Context, Failure, MemoryStore};
 use einmal_amqp::{AmqpConfig, AmqpWorker, Queues};
 use einmal_services::{Service, address_or_skip};
-use einmal_tests::amqp::{Queue, declare, properties};
+use einmal_tests::amqp::{Queue, declare, header, properties};
 use einmal_tests::proxy::Proxy;
 use einmal_tests::running::{LOOK, PATIENCE, Running, Runs};
 use lapin::types::{AMQPValue, FieldTable};
@@ -147,7 +147,7 @@ async fn rejected_messages_outlive_their_limit_until_there_is_a_queue_for_dead_l
     while letters.len() < MESSAGES {
         queue.until_filled(&queue.dead_letters()).await.unwrap();
         let more = queue.take(&queue.dead_letters()).await.unwrap();
-        letters.extend(more.iter().map(|letter| crate::letters::header(letter, "einmal-id")));
+        letters.extend(more.iter().map(|letter| header(letter, "einmal-id")));
     }
     running.until("all answers", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
     running.stop().await.unwrap();

@@ -61,7 +61,9 @@ async fn messages_of_a_mebibyte_come_through_whole() {
 /// Two workers, of which the queue has one at a time: the other one goes on where it stops.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_one_consumer_at_a_time_the_queues_order_is_kept_across_workers() {
-    const MESSAGES: usize = 2_000;
+    // The last one is no repeat: when it has run, none is left.
+    const MESSAGES: usize = 2_001;
+    assert_eq!(ids_of(0..MESSAGES).len(), ids_of(0..MESSAGES - 1).len() + 1);
     let test = "with_one_consumer_at_a_time_the_queues_order_is_kept_across_workers";
     for kind in KINDS {
         let kind = kind().single_active_consumer();

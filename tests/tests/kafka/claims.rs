@@ -140,6 +140,8 @@ async fn scenario_41_the_counters_add_up() {
         messages.extend(conflicts.map(|id| Special { payload: Some(b"second"), ..one(id) }));
         messages.extend((0..EACH).map(|_| Special::default()));
         let count = messages.len();
+        // Without order the other content could come first, and both copies would be conflicts.
+        let later = messages.split_off(2 * ids.len());
         topic.send(&messages).unwrap();
 
         let (runs, ran) = (Runs::default(), Arc::new(AtomicUsize::new(0)));
@@ -164,6 +166,8 @@ async fn scenario_41_the_counters_add_up() {
         let policy = Policy::builder().max_failures(3).backoff(backoff).build().unwrap();
         let builder = builder(&topic, lanes).policy(policy).dead_letters(Some(DeadLetterTopic::default()));
         let running = Running::start(builder.build(MemoryStore::default(), handler).unwrap());
+        running.until_committed(&topic, &[messages.len()]).await.unwrap();
+        topic.send(&later).unwrap();
         running.until_committed(&topic, &[count]).await.unwrap();
         let summary = running.stop().await.unwrap();
         let n = EACH as u64;

@@ -37,7 +37,8 @@ async fn a_backlog_is_worked_off_in_all_partitions_at_the_same_pace() {
         .build(MemoryStore::default(), handler);
     let running = Running::start(worker.unwrap());
     let all = || *ran.lock().unwrap();
-    running.until("two thousand runs", || Ok(all().iter().sum::<usize>() >= 2_000)).await.unwrap();
+    // Fewer than one partition has, and so many that it does not matter which was fetched first.
+    running.until("9,000 runs", || Ok(all().iter().sum::<usize>() >= 9_000)).await.unwrap();
     let ran = all();
     running.stop().await.unwrap();
     let (least, most) = (ran.iter().min().unwrap(), ran.iter().max().unwrap());

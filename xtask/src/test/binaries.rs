@@ -22,7 +22,8 @@ use crate::services::interrupt;
 const AT_ONCE: usize = 3;
 const THREADS: &str = "4";
 /// These take longest, and begin first.
-const LONG: &[&str] = &["kafka", "kafka_members", "amqp", "chaos", "kill", "power_loss", "shared_store"];
+const LONG: &[&str] =
+    &["amqp_faults", "amqp", "kafka", "power_loss", "chaos", "shared_store", "kill", "kafka_members"];
 /// A binary that takes longer hangs: it is ended, and what it wrote is shown.
 const MOST: Duration = Duration::from_secs(20 * 60);
 const LOOK: Duration = Duration::from_millis(50);

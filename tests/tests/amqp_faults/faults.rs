@@ -8,7 +8,7 @@ use std::time::Duration;
 use einmal::{Context, Failure, MemoryStore, Policy};
 use einmal_amqp::Queues;
 use einmal_services::rabbitmq::Release;
-use einmal_tests::amqp::{KINDS, Queue, properties};
+use einmal_tests::amqp::{KINDS, Queue, header, properties};
 use einmal_tests::amqp_broker::OwnBroker;
 use einmal_tests::kafka_worker::ids_of;
 use einmal_tests::log_broker::id_of;
@@ -16,8 +16,6 @@ use einmal_tests::proxy::{Direction, Flow};
 use einmal_tests::running::{Running, Runs, until};
 use rustix::process::Signal;
 use tokio::sync::watch;
-
-use crate::letters::header;
 
 /// A broker of the test's own, with these settings; `None` when the test is skipped.
 async fn broker(test: &str, release: Release, settings: &str) -> Option<OwnBroker> {

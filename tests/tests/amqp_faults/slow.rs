@@ -13,13 +13,8 @@ use einmal_tests::running::{Running, Runs};
 use lapin::types::{AMQPValue, FieldTable};
 
 /// Then the broker says of the queue that it has no consumers.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_consumer_outlives_a_leader_that_is_slow_to_answer() {
-    let test = "a_consumer_outlives_a_leader_that_is_slow_to_answer";
-    let Some(broker) = OwnBroker::for_test(test, Release::Four, "heartbeat = 0").await.unwrap() else {
-        return;
-    };
-    let mut queue = Queue::on(broker.direct(), test, Queues::quorum()).await.unwrap();
+async fn a_slow_leader_is_waited_for(broker: &OwnBroker) {
+    let mut queue = Queue::on(broker.direct(), "slow-leader", Queues::quorum()).await.unwrap();
     queue.address = broker.address();
     let runs = Runs::default();
     let worker = queue.worker(queue.config()).unwrap().build(MemoryStore::default(), runs.counter());
@@ -44,12 +39,14 @@ async fn a_consumer_outlives_a_leader_that_is_slow_to_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_consumer_timeout_is_not_met_again_and_again() {
-    let test = "the_consumer_timeout_is_not_met_again_and_again";
-    let broker = OwnBroker::for_test(test, Release::Four, "consumer_timeout = 3000").await.unwrap();
+async fn neither_a_slow_leader_nor_the_consumer_timeout_breaks_the_channel_again_and_again() {
+    let test = "neither_a_slow_leader_nor_the_consumer_timeout_breaks_the_channel_again_and_again";
+    let broker =
+        OwnBroker::for_test(test, Release::Four, "consumer_timeout = 3000\nheartbeat = 0").await.unwrap();
     let Some(broker) = broker else { return };
     // It looks once a minute otherwise, and there is no setting.
     broker.control(&["eval", "application:set_env(rabbit, channel_tick_interval, 200)."]).await.unwrap();
+    a_slow_leader_is_waited_for(&broker).await;
     tokio::join!(fewer_are_taken_at_once(&broker), a_long_back_off_is_waited_in_parts(&broker));
 }
 
@@ -57,7 +54,9 @@ async fn the_consumer_timeout_is_not_met_again_and_again() {
 async fn fewer_are_taken_at_once(broker: &OwnBroker) {
     const MESSAGES: usize = 100;
     let queue = Queue::on(broker.direct(), "in-order", Queues::quorum()).await.unwrap();
-    queue.publish(0..MESSAGES).await.unwrap();
+    for number in 0..MESSAGES {
+        queue.send(b"x".to_vec(), properties(&number.to_string())).await.unwrap();
+    }
     let slow = |_: Context| async {
         tokio::time::sleep(Duration::from_millis(300)).await;
         Ok::<(), Failure>(())
