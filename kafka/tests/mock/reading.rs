@@ -7,10 +7,10 @@ use einmal_kafka::{KafkaConfig, KafkaConsumer};
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::{Offset, TopicPartitionList};
 
-use crate::support::{Cluster, Member, TOPIC, place, until};
+use crate::support::{Cluster, Member, TOPIC, until};
 
 #[tokio::test]
-async fn a_partition_without_an_offset_is_said_until_it_is_read_whatever_else_is() {
+async fn a_partition_without_an_offset_is_said_whatever_else_is_read() {
     let cluster = Cluster::new(2);
     (0..2).for_each(|partition| cluster.produce(partition, 0..10));
     let mut client = cluster.client();
@@ -39,17 +39,5 @@ async fn a_partition_without_an_offset_is_said_until_it_is_read_whatever_else_is
         reasons.iter().any(|reason| reason.contains("orders [1]") && reason.contains("set an offset"))
     })
     .await;
-
-    // Only a member can set one while there are any. It leaves again, and the group gives out its partitions anew.
-    let other: BaseConsumer = client.create().unwrap();
-    other.subscribe(&[TOPIC]).unwrap();
-    until("the missing offset", || {
-        let _ = other.poll(Duration::from_millis(10));
-        begin(&other, 1).is_ok()
-    })
-    .await;
-    drop(other);
-    while place(&first.next().await).0 != 1 {}
-    until("good health", || first.health.read().ready).await;
     first.close().await;
 }

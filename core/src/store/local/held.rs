@@ -62,7 +62,7 @@ struct Unanswered {
 /// Why the store is not asked for a key.
 pub(super) enum Taken {
     /// It is held here.
-    Held(ClaimAnswer),
+    Held(Box<ClaimAnswer>),
     /// Another has asked for it. Look again when this ends.
     Asked(CancellationToken),
 }
@@ -86,7 +86,7 @@ impl Keys {
     ) -> Result<(), Taken> {
         let mut table = self.lock();
         if let Some(holder) = table.taken.get_mut(&request.key) {
-            let held = holder.holds.then(|| Taken::Held(holder.answer(request)));
+            let held = holder.holds.then(|| Taken::Held(Box::new(holder.answer(request))));
             return Err(held.unwrap_or_else(|| Taken::Asked(holder.changed())));
         }
         if !table.unanswered.is_empty()

@@ -124,7 +124,7 @@ impl User {
         loop {
             match self.ask_now(request) {
                 Ok(asked) => return Ok(asked),
-                Err(Taken::Held(answer)) => return Err(answer),
+                Err(Taken::Held(answer)) => return Err(*answer),
                 Err(Taken::Asked(changed)) => changed.cancelled().await,
             }
         }
