@@ -122,7 +122,7 @@ impl Troubles {
 
     /// Missing topics that may be there by now, when it is time to ask.
     pub(crate) fn topics_to_ask_for(&mut self, now: Duration) -> Vec<String> {
-        self.topics.to_ask_for(now)
+        self.topics.due(now)
     }
 
     /// Notes that a topic is there.

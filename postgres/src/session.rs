@@ -56,6 +56,7 @@ impl Manager {
     }
 
     /// From now on only connections are given out that are yet to be made: the others know tables as they were.
+    #[expect(clippy::disallowed_methods, reason = "it is compared with the pool's own times")]
     pub(crate) fn outdate(&self) {
         *self.outdated.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }

@@ -9,6 +9,9 @@
     clippy::panic,
     clippy::indexing_slicing,
     clippy::missing_errors_doc,
+    clippy::type_complexity,
+    clippy::needless_question_mark,
+    clippy::unused_unit,
     reason = "written as a user would, and tests say what is wrong by failing"
 )]
 

@@ -65,7 +65,7 @@ impl Topics {
     }
 
     /// Those that may be there by now, when it is time to ask.
-    pub(super) fn to_ask_for(&mut self, now: Duration) -> Vec<String> {
+    pub(super) fn due(&mut self, now: Duration) -> Vec<String> {
         if self.missing.is_empty() || now < self.ask_at {
             return Vec::new();
         }
@@ -138,8 +138,8 @@ mod tests {
         topics.is_there("orders", SECOND);
         topics.assigned(["orders".to_owned()].iter());
         assert!(only_reason(&health).contains("nothing can be read of typo"));
-        assert_eq!(topics.to_ask_for(2 * SECOND), Vec::<String>::new());
-        assert_eq!(topics.to_ask_for(6 * SECOND), ["typo"]);
+        assert_eq!(topics.due(2 * SECOND), Vec::<String>::new());
+        assert_eq!(topics.due(6 * SECOND), ["typo"]);
         topics.assigned(["typo".to_owned()].iter());
         assert!(health.read().ready);
     }
@@ -154,7 +154,7 @@ mod tests {
         };
         late(&mut topics);
         assert!(only_reason(&health).contains("has not given it to a member yet"));
-        assert_eq!(topics.to_ask_for(20 * SECOND), ["late"]);
+        assert_eq!(topics.due(20 * SECOND), ["late"]);
         // To this member nothing, so that it is another's.
         topics.assigned([].iter());
         assert!(health.read().ready);
@@ -172,7 +172,7 @@ mod tests {
         for topic in ["a", "b", "c", "d"] {
             miss(&mut topics, topic, Duration::ZERO);
         }
-        assert_eq!(topics.to_ask_for(10 * SECOND), ["a", "b", "c"]);
-        assert_eq!(topics.to_ask_for(20 * SECOND), ["d", "a", "b"]);
+        assert_eq!(topics.due(10 * SECOND), ["a", "b", "c"]);
+        assert_eq!(topics.due(20 * SECOND), ["d", "a", "b"]);
     }
 }

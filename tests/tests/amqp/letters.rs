@@ -17,7 +17,6 @@ use einmal_tests::points::Point;
 use einmal_tests::running::{Running, Runs};
 use einmal_tests::trial::Trial;
 use futures_util::future::join_all;
-use lapin::message::Delivery as Message;
 use lapin::types::{AMQPValue, FieldTable};
 
 /// By itself the client mixes up which of many messages under way was returned: some of those that nobody kept look

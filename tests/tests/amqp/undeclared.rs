@@ -60,7 +60,7 @@ async fn until_at_least(queue: &Queue, messages: usize) {
             tokio::time::sleep(LOOK).await;
         }
     };
-    tokio::time::timeout(PATIENCE, reached).await.expect("messages are missing");
+    assert!(tokio::time::timeout(PATIENCE, reached).await.is_ok(), "messages are missing");
 }
 
 /// The broker counts each lost connection against all that was handed out, and deletes what was lost too often.
