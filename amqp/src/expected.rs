@@ -68,13 +68,8 @@ impl Expected {
                 self.attempts
             ));
         }
-        let bounds = ["x-max-length", "x-max-length-bytes"];
-        let drops = arguments.get("x-overflow").is_none_or(|overflow| overflow == "drop-head");
-        let deletes: Vec<_> = ["x-delivery-limit", "x-message-ttl"]
-            .into_iter()
-            .chain(bounds.into_iter().filter(|_| drops))
-            .filter(|name| number(name).is_some())
-            .collect();
+        let deletes = ["x-delivery-limit", "x-message-ttl"].into_iter().filter(|name| number(name).is_some());
+        let deletes: Vec<_> = deletes.chain(drops_by(arguments)).collect();
         if !deletes.is_empty() && !arguments.contains_key("x-dead-letter-exchange") {
             faults.push(format!(
                 "the queue has no dead-letter exchange, so that the broker deletes what it gives up by {}. Give the \
@@ -101,6 +96,8 @@ pub(crate) struct Known {
     pub(crate) deliveries: Limit,
     /// After which it takes back what is not acknowledged.
     pub(crate) timeout: Option<Duration>,
+    /// It drops messages when it is full.
+    pub(crate) drops: bool,
 }
 
 /// Looks at the queue, and warns of what is not as it is `expected`.
@@ -123,7 +120,7 @@ pub(crate) async fn look(
     }
     let Some(arguments) = ask(broker, connection, config).await else {
         tracing::debug!(queue, "the broker does not tell the arguments of the queue");
-        return Known { deliveries: default_deliveries(broker).await, timeout: None };
+        return Known { deliveries: default_deliveries(broker).await, timeout: None, drops: false };
     };
     let faults = expected.map(|expected| expected.judge(&arguments)).unwrap_or_default();
     faults.iter().for_each(|fault| tracing::warn!(queue, "{fault}"));
@@ -133,7 +130,8 @@ pub(crate) async fn look(
         Some(limit) => Limit::Told(limit.parse().unwrap_or(u64::MAX)),
         None => default_deliveries(broker).await,
     };
-    Known { deliveries, timeout: number(&arguments, "x-consumer-timeout").map(Duration::from_millis) }
+    let drops = drops_by(&arguments).next().is_some();
+    Known { deliveries, drops, timeout: number(&arguments, "x-consumer-timeout").map(Duration::from_millis) }
 }
 
 /// What quorum queues have that say nothing else.
@@ -144,6 +142,14 @@ async fn default_deliveries(broker: &Broker) -> Limit {
 
 /// The arguments of a queue, as text.
 type Arguments = BTreeMap<String, String>;
+
+/// The bounds at which the queue drops its oldest message for each new one.
+fn drops_by(arguments: &Arguments) -> impl Iterator<Item = &'static str> {
+    let drops = arguments.get("x-overflow").is_none_or(|overflow| overflow == "drop-head");
+    ["x-max-length", "x-max-length-bytes"]
+        .into_iter()
+        .filter(move |name| drops && arguments.contains_key(*name))
+}
 
 fn number(arguments: &Arguments, name: &str) -> Option<u64> {
     arguments.get(name).and_then(|value| value.parse().ok())

@@ -47,7 +47,8 @@ impl Queues {
     }
 
     /// Leaves the queue itself to you, with whatever arguments it has, and makes only those beside it where they are
-    /// missing: for its dead letters, and for [delays](crate::AmqpConfigBuilder::delays).
+    /// missing: for its dead letters, and for [delays](crate::AmqpConfigBuilder::delays). Those for delays are
+    /// quorum queues in any case.
     pub const fn only_beside(mut self) -> Self {
         self.only_beside = true;
         self
@@ -109,8 +110,10 @@ impl Queues {
         if self.has_main() {
             wanted.push((queue.to_owned(), arguments));
         }
+        // Somebody else's queue may refuse a message when it is full: only a quorum queue keeps it then.
+        let of_delays = Self { quorum: self.quorum || self.only_beside, ..*self };
         for delay in config.delays.iter().flat_map(|delays| &delays.times) {
-            wanted.push((Delays::queue(queue, *delay), self.arguments(Some(queue), Some(*delay))));
+            wanted.push((Delays::queue(queue, *delay), of_delays.arguments(Some(queue), Some(*delay))));
         }
         for (name, arguments) in wanted {
             let channel = broker.answer(connection.create_channel()).await?;

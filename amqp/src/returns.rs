@@ -1,11 +1,12 @@
 //! Gives messages back to the broker, to come again later, or as new ones.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use einmal::Delivery;
 use lapin::BasicProperties;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::message::{AmqpMessage, again};
 use crate::names;
@@ -14,6 +15,8 @@ use crate::queues::Delays;
 
 /// After a failure, how long no other message tries.
 const PAUSE: Duration = Duration::from_secs(10);
+/// Between two that go to the end of their queue to wait: time for the first one's acknowledgement.
+const APART: Duration = Duration::from_millis(8);
 
 /// Publishes copies into the queues of [`Delays`], and to the end of the queue that they came from.
 #[derive(Clone, Debug)]
@@ -22,11 +25,38 @@ pub(crate) struct Returns {
     queue: Arc<str>,
     delays: Option<Delays>,
     not_before: Arc<Mutex<Option<Instant>>>,
+    no_copies: Arc<AtomicBool>,
+    turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Returns {
     pub(crate) fn new(publisher: Arc<Publisher>, queue: Arc<str>, delays: Option<Delays>) -> Self {
-        Self { publisher, queue, delays, not_before: Arc::default() }
+        Self {
+            publisher,
+            queue,
+            delays,
+            not_before: Arc::default(),
+            no_copies: Arc::default(),
+            turn: Arc::default(),
+        }
+    }
+
+    /// The queue drops messages when it is full: a copy that comes back to it could push another out.
+    pub(crate) fn make_no_copies(&self) {
+        self.no_copies.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether a message may wait as a copy of itself.
+    pub(crate) fn makes_copies(&self) -> bool {
+        !self.no_copies.load(Ordering::Relaxed)
+    }
+
+    /// The right to put one message [behind](Self::behind) to wait. Many at once could overfill a queue that a policy
+    /// bounds, which no client is told.
+    pub(crate) async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        let turn = self.turn.lock().await;
+        sleep(APART).await;
+        turn
     }
 
     /// Whether the broker delays what it is given back, and no copy is needed.
@@ -36,7 +66,7 @@ impl Returns {
 
     /// Whether the broker has confirmed that it keeps the message, and will deliver it after about `delay`.
     pub(crate) async fn later(&self, delivery: &Delivery, delay: Duration) -> bool {
-        let Some(delays) = &self.delays else { return false };
+        let Some(delays) = self.delays.as_ref().filter(|_| self.makes_copies()) else { return false };
         let not_before = || self.not_before.lock().unwrap_or_else(PoisonError::into_inner);
         if not_before().is_some_and(|until| Instant::now() < until) {
             return false;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use einmal::worker::{Ack, Incoming, Source};
 use einmal::{Delivery, Settled};
+use futures_util::FutureExt;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -124,12 +125,14 @@ impl AmqpAck {
     async fn wait_behind(&mut self, delay: Duration) -> bool {
         let window = Arc::clone(&self.means.window);
         self.waiting = None;
-        if let Some(hold) = window.hold(self.delivered.elapsed(), delay) {
-            tokio::select! {
-                () = sleep(hold) => {}
+        if self.means.returns.makes_copies()
+            && let Some(hold) = window.hold(self.delivered.elapsed(), delay)
+        {
+            let _turn = tokio::select! {
+                turn = sleep(hold).then(|()| self.means.returns.turn()) => turn,
                 () = self.generation.over.cancelled() => return false,
                 () = self.means.closing.cancelled() => return false,
-            }
+            };
             match self.means.returns.behind(&self.delivery).await {
                 Ok(()) => return true,
                 Err(error) => tracing::warn!(

@@ -56,7 +56,11 @@ impl Serving {
         if let Some(timeout) = known.timeout {
             self.means.window.learn(timeout);
         }
-        Ok(Allowance::new(known.deliveries, self.in_order || self.means.returns.are_the_brokers()))
+        if known.drops {
+            self.means.returns.make_no_copies();
+        }
+        let costs = self.in_order || known.drops || self.means.returns.are_the_brokers();
+        Ok(Allowance::new(known.deliveries, costs))
     }
 
     async fn ask(&self, channel: &Channel) -> Result<Queue, Lost> {
@@ -83,12 +87,18 @@ impl Serving {
             if !window.is_spent() {
                 self.health.clear(SPENT);
             }
-            match window.stopped_by() {
-                Some(count) => self.health.trouble(WAITING, format!(
-                    "{count} messages of {queue:?} wait for their retry, and the broker hands out no others: give them \
-                     queues to wait in (`delays`), or a larger prefetch"
-                )),
-                None => self.health.clear(WAITING),
+            if window.was_crowded() && found.message_count() > 0 {
+                let cure = match self.means.returns.makes_copies() {
+                    true => "give them queues to wait in (`delays`)",
+                    false => "give the queue x-overflow reject-publish, so that they can go back to it",
+                };
+                let problem = format!(
+                    "so many messages of {queue:?} wait for their retry that they hold up the others: {cure}, or set a \
+                     larger prefetch"
+                );
+                self.health.trouble(WAITING, problem);
+            } else {
+                self.health.clear(WAITING);
             }
             metrics::gauge!(names::READY, "queue" => Arc::clone(queue)).set(found.message_count());
             if self.stopping.intake.is_cancelled() {

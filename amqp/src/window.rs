@@ -30,6 +30,8 @@ struct Size {
     taken_back: u16,
     /// How many wait for their retry here.
     waiting: usize,
+    /// How many had to leave their place to others since the last look.
+    crowded_out: usize,
     /// The tags of what is out and has few deliveries left.
     spent: BTreeSet<u64>,
 }
@@ -58,6 +60,7 @@ impl Window {
             since,
             taken_back: 0,
             waiting: 0,
+            crowded_out: 0,
             spent: BTreeSet::new(),
         }))
     }
@@ -130,8 +133,9 @@ impl Window {
     /// A message that is out for `age` is to come again after `delay`. `None`: it can wait here. Else how long it may,
     /// before it must go to the end of its queue: others want its place, or the broker would take it back.
     pub(crate) fn hold(&self, age: Duration, delay: Duration) -> Option<Duration> {
-        let size = self.lock();
+        let mut size = self.lock();
         if (size.waiting + 1) * 2 > size.now.into() {
+            size.crowded_out += 1;
             return Some(BRIEF.min(delay));
         }
         let left = (size.timeout / 2).saturating_sub(age);
@@ -144,10 +148,10 @@ impl Window {
         Wait(Arc::clone(self))
     }
 
-    /// How many wait here, if the broker hands out no others for them.
-    pub(crate) fn stopped_by(&self) -> Option<usize> {
-        let size = self.lock();
-        (size.waiting >= size.now.into()).then_some(size.waiting)
+    /// Whether those that wait have taken all places since this was last asked, at once or in turn.
+    pub(crate) fn was_crowded(&self) -> bool {
+        let mut size = self.lock();
+        size.waiting + std::mem::take(&mut size.crowded_out) >= size.now.into()
     }
 }
 
@@ -209,9 +213,9 @@ mod tests {
         assert_eq!(window.hold(SECOND * 100, SECOND * 10), Some(Duration::ZERO));
         let waiting = [window.wait(), window.wait()];
         assert_eq!(window.hold(SECOND, SECOND * 20), Some(BRIEF));
-        assert_eq!(window.stopped_by(), None);
+        assert!(!window.was_crowded());
         let more = [window.wait(), window.wait()];
-        assert_eq!(window.stopped_by(), Some(4));
+        assert!(window.was_crowded());
         drop((waiting, more));
         assert_eq!(window.hold(SECOND, SECOND * 20), None);
     }

@@ -122,6 +122,7 @@ async fn what_is_damaged_or_in_use_is_said_and_left_alone() {
     let half = place.path().join("half");
     let arguments = ["import", half.to_str().unwrap(), "--from", file.to_str().unwrap()];
     assert!(ends(2, &arguments).contains("the export ends too early"));
+    assert!(ends(2, &arguments).contains("was not finished there"));
     assert!(ends(2, &["stats", half.to_str().unwrap()]).contains("there is no store"));
 
     std::fs::write(directory.join("einmal.started"), "not ours").unwrap();

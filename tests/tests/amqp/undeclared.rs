@@ -211,7 +211,8 @@ async fn messages_that_wait_for_their_retry_stop_no_other() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_queues_beside_one_of_somebody_else_are_made() {
     let test = "the_queues_beside_one_of_somebody_else_are_made";
-    let Some(queue) = made(test, &[("x-max-length", AMQPValue::LongLongInt(9))]).await else { return };
+    let bounded = [("x-max-length", AMQPValue::LongLongInt(9)), ("x-overflow", text("reject-publish"))];
+    let Some(queue) = made(test, &bounded).await else { return };
     queue.send(b"x".to_vec(), properties("a")).await.unwrap();
     let start = |queues| {
         let config = AmqpConfig::builder(&queue.address, &queue.name).declare(queues).build().unwrap();
@@ -220,10 +221,38 @@ async fn the_queues_beside_one_of_somebody_else_are_made() {
     };
     let refused = start(Queues::quorum()).end().await.unwrap_err().to_string();
     assert!(refused.contains("only_beside"), "{refused}");
-    let running = start(Queues::quorum().only_beside());
+    let running = start(Queues::classic().only_beside());
     running.until("its return", || Ok(running.worker().summary().not_yet > 0)).await.unwrap();
-    queue.until_count(&format!("{}.delay-60000", queue.name), 1).await.unwrap();
+    let delay = format!("{}.delay-60000", queue.name);
+    queue.until_count(&delay, 1).await.unwrap();
+    // A classic one would lose its messages while the queue is full.
+    let mut as_classic = FieldTable::default();
+    as_classic.insert("x-message-ttl".into(), AMQPValue::LongLongInt(60_000));
+    as_classic.insert("x-dead-letter-exchange".into(), text(""));
+    as_classic.insert("x-dead-letter-routing-key".into(), text(&queue.name));
+    let refused = declare(&queue.address, &delay, as_classic).await.unwrap_err().to_string();
+    assert!(refused.contains("at-least-once") || refused.contains("quorum"), "{refused}");
     assert_eq!(queue.count(&queue.dead_letters()).await.unwrap(), 0);
     running.stop().await.unwrap();
     queue.delete().await.unwrap();
+}
+
+/// Copies would push others out of the one queue, and come first again in the other.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_that_wait_and_can_not_make_way_are_in_the_health_and_push_none_out() {
+    let test = "messages_that_wait_and_can_not_make_way_are_in_the_health_and_push_none_out";
+    for (argument, copies) in [("x-max-length", false), ("x-max-priority", true)] {
+        let Some(queue) = made(test, &[(argument, AMQPValue::LongInt(5))]).await else { return };
+        let config = AmqpConfig::builder(&queue.address, &queue.name).prefetch(4).build().unwrap();
+        let fails = |_: Context| async { Err::<(), _>(Failure::retry_after(Duration::from_secs(300))) };
+        let running =
+            Running::start(AmqpWorker::builder(config).build(MemoryStore::default(), fails).unwrap());
+        for number in 0..5 {
+            queue.send(b"x".to_vec(), properties(&number.to_string()).with_priority(5)).await.unwrap();
+        }
+        running.until_trouble("wait for their retry").await.unwrap();
+        assert_eq!(running.stop().await.unwrap().not_yet > 0, copies);
+        until_at_least(&queue, 5).await;
+        queue.delete().await.unwrap();
+    }
 }

@@ -3,7 +3,7 @@
 use einmal::{IdSource, Identify, MemoryStore};
 use einmal_kafka::KafkaWorker;
 use einmal_tests::kafka::{Topic, options};
-use einmal_tests::kafka_worker::Running;
+use einmal_tests::kafka_worker::{Running, ids_of};
 use einmal_tests::running::Runs;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -36,10 +36,11 @@ async fn equal_ids_of_two_topics_run_each_where_the_topic_is_a_part_of_them() {
     for topic in [&orders, &customers, &orders] {
         topic.produce(0..10).unwrap();
     }
+    // The first is named twice, which does no harm.
     let config = orders.config(orders.member()).topics([&orders.name, &customers.name]).build().unwrap();
     let worker = KafkaWorker::builder(config).identify(Identify::default().per_topic());
     let running = Running::start(worker.build(MemoryStore::default(), Runs::default().counter()).unwrap());
     let summary = || running.worker().summary();
     running.until("all", || Ok(summary().ran_ok + summary().duplicate == 30)).await.unwrap();
-    assert_eq!(running.stop().await.unwrap().ran_ok, 20);
+    assert_eq!(running.stop().await.unwrap().ran_ok, 2 * ids_of(0..10).len() as u64);
 }

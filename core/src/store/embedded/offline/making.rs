@@ -44,7 +44,13 @@ impl<'a, E: Engine> Making<'a, E> {
         match prepared() {
             Ok(true) => {}
             Ok(false) => {
-                return Err(config.base.error(StoreErrorKind::Misuse, "its directory is not empty"));
+                let what = match path.join(UNFINISHED).exists() {
+                    true => {
+                        "its directory is not empty: an import or a reset was not finished there. Move it away first"
+                    }
+                    false => "its directory is not empty",
+                };
+                return Err(config.base.error(StoreErrorKind::Misuse, what));
             }
             Err(error) => return Err(unmade(config, error)),
         }
