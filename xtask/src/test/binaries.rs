@@ -1,4 +1,4 @@
-//! Test binaries: which there are, and running them beside each other. Most of their time they wait, for a broker, a
+//! Test binaries: which there are, and running them beside each other. Many of them wait, for a broker, a
 //! death or the end of a lease, while `cargo test` runs one after the other.
 
 use std::fs::File;
