@@ -25,7 +25,6 @@ pub mod session;
 pub mod settings;
 pub mod signals;
 pub mod stream;
-pub mod units;
 
 /// Compiles the code of pages.
 #[cfg(doctest)]

@@ -10,7 +10,6 @@ use einmal::{Backoff, Durability, InvalidSetting, Policy, SledConfig, SledStore}
 
 use crate::handler::{Book, BookInTx, Trouble};
 use crate::ledger::Ledger;
-use crate::units;
 
 #[derive(Debug, clap::Args)]
 pub struct WorkerArgs {
@@ -25,19 +24,19 @@ pub struct WorkerArgs {
     max_keys: usize,
     /// How long an outcome answers repeats. Longer than the broker may deliver a message again: a topic of Kafka keeps
     /// its messages for 7 days by default.
-    #[arg(long, env = "EINMAL_RETENTION", value_name = "TIME", default_value = "8d", value_parser = units::duration)]
+    #[arg(long, env = "EINMAL_RETENTION", value_name = "TIME", default_value = "8d", value_parser = humantime::parse_duration)]
     retention: Duration,
     /// How long a claim lives without renewal; it is renewed every third of it.
-    #[arg(long, env = "EINMAL_LEASE", value_name = "TIME", default_value = "30s", value_parser = units::duration)]
+    #[arg(long, env = "EINMAL_LEASE", value_name = "TIME", default_value = "30s", value_parser = humantime::parse_duration)]
     lease: Duration,
     /// Attempts at which a payment is given up, and becomes a dead letter.
     #[arg(long, env = "EINMAL_ATTEMPTS", value_name = "N", default_value_t = 5)]
     attempts: u32,
     /// The longest wait after a first failure; doubled after each, up to 5m.
-    #[arg(long, env = "EINMAL_BACKOFF", value_name = "TIME", default_value = "1s", value_parser = units::duration)]
+    #[arg(long, env = "EINMAL_BACKOFF", value_name = "TIME", default_value = "1s", value_parser = humantime::parse_duration)]
     backoff: Duration,
     /// How long what runs may go on after a signal.
-    #[arg(long, env = "EINMAL_DRAIN", value_name = "TIME", default_value = "20s", value_parser = units::duration)]
+    #[arg(long, env = "EINMAL_DRAIN", value_name = "TIME", default_value = "20s", value_parser = humantime::parse_duration)]
     pub drain: Duration,
 
     /// Book each payment as a JSON line of this file.
@@ -50,14 +49,14 @@ pub struct WorkerArgs {
     #[arg(long, value_name = "PCT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=100))]
     fail_rate: u8,
     /// How long each attempt takes at least.
-    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = units::duration)]
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
     slow: Duration,
 
     /// Answer /metrics (Prometheus), /health (200 or 503) and /live (503: restart it) at this address.
     #[arg(long, env = "EINMAL_METRICS", value_name = "ADDRESS:PORT")]
     pub(crate) metrics: Option<SocketAddr>,
     /// Where there is no terminal, print the counters this often; 0s for never.
-    #[arg(long, env = "EINMAL_REPORT_EVERY", value_name = "TIME", default_value = "10s", value_parser = units::duration)]
+    #[arg(long, env = "EINMAL_REPORT_EVERY", value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
     pub(crate) report_every: Duration,
     /// Print the counts at the end as one JSON object instead of a table.
     #[arg(long)]

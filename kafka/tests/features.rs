@@ -29,3 +29,7 @@ fn what_needs_a_feature_is_taken_with_it_and_refused_without() {
         assert_eq!(built.is_ok(), taken, "{settings:?}: {built:?}");
     }
 }
+
+#[cfg(not(feature = "zstd"))]
+#[path = "features/without_zstd.rs"]
+mod without_zstd;

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::Result;
 use clap::Subcommand;
 
-use crate::command::{cargo, run as run_command};
+use crate::command::{capture, cargo, run as run_command};
 
 #[derive(Subcommand)]
 pub(crate) enum Task {
@@ -49,6 +49,11 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
 pub(crate) fn lints(root: &Path) -> Result<()> {
     let mut command = cargo_bench(root, "clippy");
     command.args(["--locked", "--all-targets"]).args(SUBJECTS);
+    // Lints link nothing, so these libraries' C need not be built.
+    let host = capture(Command::new("rustc").args(["--print", "host-tuple"]))?;
+    for library in ["rdkafka", "mimalloc"] {
+        command.args(["--config", &format!("target.{}.{library}.rustc-link-lib=[]", host.trim())]);
+    }
     run_command(command.args(["--", "-D", "warnings"]))
 }
 

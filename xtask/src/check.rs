@@ -8,12 +8,11 @@ mod length;
 mod rust_version;
 
 use std::path::Path;
-use std::time::Instant;
 
 use anyhow::{Result, bail};
 
 use crate::bench;
-use crate::command::{cargo, run as run_command};
+use crate::command::{cargo, run as run_command, timed};
 use crate::test::SECURE;
 
 type Step = (&'static str, fn(&Path) -> Result<()>);
@@ -27,7 +26,7 @@ const STEPS: &[Step] = &[
     ("the adapters' features", features::run),
     ("rust-version", rust_version::run),
     ("licences, sources, advisories", deny::run),
-    ("core without features", core_alone),
+    ("core and PostgreSQL without features", core_alone),
     ("core with fjall alone", fjall_alone),
     ("lints", lints),
     ("lints of the benchmarks", bench::lints),
@@ -36,17 +35,13 @@ const STEPS: &[Step] = &[
     ("docs", docs),
 ];
 
-#[expect(clippy::disallowed_methods, reason = "it is people who want to know how long it took")]
 pub(crate) fn run(root: &Path) -> Result<()> {
     let mut failed = Vec::new();
     for (name, step) in STEPS {
-        eprintln!("==> {name}");
-        let began = Instant::now();
-        if let Err(error) = step(root) {
+        if let Err(error) = timed(name, || step(root)) {
             eprintln!("error: {name}: {error:#}");
             failed.push(*name);
         }
-        eprintln!("    {name}: {} s", began.elapsed().as_secs());
     }
     if !failed.is_empty() {
         bail!("check failed: {}", failed.join("; "));
@@ -59,9 +54,10 @@ fn format(root: &Path) -> Result<()> {
     run_command(cargo(root).args(["fmt", "--all", "--check"]))
 }
 
-/// Without a database nothing in core may be left unused, so lints and not the build alone.
+/// Without a database or TLS nothing may be left unused, so lints and not the build alone.
 fn core_alone(root: &Path) -> Result<()> {
-    run_command(cargo(root).args(["clippy", "-p", "einmal", "--no-default-features", "--", "-D", "warnings"]))
+    let thin = ["clippy", "-p", "einmal", "-p", "einmal-postgres", "--no-default-features"];
+    run_command(cargo(root).args(thin).args(["--", "-D", "warnings"]))
 }
 
 /// The same with one database and not the other, its tests included. The workspace's lints have both.
@@ -70,8 +66,7 @@ fn fjall_alone(root: &Path) -> Result<()> {
     run_command(cargo(root).args(fjall).args(["--", "-D", "warnings"]))
 }
 
-/// With all that the clients can be given, and what only then is tested. The tests are built without, and in CI a warning
-/// is an error there too.
+/// With all that the clients can be given. So are the docs and the tests in CI: they share one build of librdkafka.
 fn lints(root: &Path) -> Result<()> {
     let all = ["clippy", "--workspace", "--all-targets", "--features", SECURE];
     run_command(cargo(root).args(all).args(["--", "-D", "warnings"]))
@@ -83,6 +78,8 @@ fn docker(root: &Path) -> Result<()> {
     run_command(cargo(root).args(docker).args(["--", "-D", "warnings"]))
 }
 
+/// With the examples the dependencies have the features that they had in the lints, and are not checked again.
 fn docs(root: &Path) -> Result<()> {
-    run_command(cargo(root).env("RUSTDOCFLAGS", "-D warnings").args(["doc", "--no-deps", "--workspace"]))
+    let all = ["doc", "--no-deps", "--workspace", "--lib", "--bins", "--examples", "--features", SECURE];
+    run_command(cargo(root).env("RUSTDOCFLAGS", "-D warnings").args(all))
 }

@@ -4,13 +4,27 @@ use std::env;
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::services::interrupt;
 
 /// The cargo that runs this task, so that a `+toolchain` holds for what it starts.
 pub(crate) fn cargo(root: &Path) -> Command {
     let program = env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
+    outside_xtask(Path::new(&program), root)
+}
+
+/// Without what cargo told xtask of its own package. Build scripts watch those variables, and would run again each
+/// time that one changes between `cargo` and `cargo xtask`.
+pub(crate) fn outside_xtask(program: &Path, root: &Path) -> Command {
     let mut command = Command::new(program);
+    let is_ours = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    for (name, _) in env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_ours)) {
+        command.env_remove(name);
+    }
     command.current_dir(root);
     command
 }
@@ -19,7 +33,18 @@ pub(crate) fn cargo(root: &Path) -> Command {
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     let line = show(command);
     eprintln!("    {line}");
-    let status = command.status().with_context(|| format!("could not start `{line}`"))?;
+    let mut child = command.spawn().with_context(|| format!("could not start `{line}`"))?;
+    let status = loop {
+        if let Some(status) = child.try_wait()? {
+            break status;
+        }
+        // A `kill` of this task has not reached the child.
+        if interrupt::raised() {
+            kill_process(Pid::from_child(&child), Signal::TERM)?;
+            break child.wait()?;
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    };
     if !status.success() {
         bail!("`{line}` failed: {status}");
     }
@@ -35,6 +60,16 @@ pub(crate) fn capture(command: &mut Command) -> Result<String> {
         bail!("`{line}` failed: {}", output.status);
     }
     String::from_utf8(output.stdout).with_context(|| format!("`{line}` did not write UTF-8"))
+}
+
+/// Says that a step begins, and how long it took.
+#[expect(clippy::disallowed_methods, reason = "it is people who want to know how long it took")]
+pub(crate) fn timed<T>(name: &str, step: impl FnOnce() -> T) -> T {
+    eprintln!("==> {name}");
+    let began = Instant::now();
+    let done = step();
+    eprintln!("    {name}: {} s", began.elapsed().as_secs());
+    done
 }
 
 fn show(command: &Command) -> String {

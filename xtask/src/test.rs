@@ -3,21 +3,20 @@
 //! A test that lacks what it needs (a broker, a database) returns early and appends one line,
 //! `name: reason`, to the file that `EINMAL_SKIPPED_TESTS` names.
 
-mod binaries;
+mod runner;
 
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::mpsc::Sender;
 
 use anyhow::{Context, Result, bail};
 use einmal_services::{Exempt, Service};
 
 use crate::bench;
-use crate::command::{cargo, run as run_command};
+use crate::command::{cargo, run as run_command, timed};
 use crate::services::{From, Session, interrupt, required};
-use binaries::{Binary, Pool};
+use runner::Runner;
 
 #[derive(clap::Args, Default)]
 pub(crate) struct Args {
@@ -39,29 +38,8 @@ pub(crate) struct Args {
 /// tests run. A service belongs here once a test asks for it.
 const NEEDED: &[Service] = &[Service::Kafka, Service::RabbitMq, Service::Postgres];
 
-/// What `cargo test` is told.
-type Tests = &'static [&'static str];
-
-const ALL: Tests = &["--workspace", "--tests", "--examples"];
-const DOC: Tests = &["--workspace", "--doc"];
 /// What the clients can be given beyond the default, of which some is built in C.
 pub(crate) const SECURE: &str = "einmal-tests/secure,einmal-postgres/tls";
-/// What differs with it. Of the whole workspace, as in the lints, or librdkafka would be built once more.
-const DIFFERS: Tests = &[
-    "--workspace",
-    "--features",
-    SECURE,
-    "--test",
-    "amqp_secure",
-    "--test",
-    "features",
-    "--test",
-    "kafka_codecs",
-    "--test",
-    "kafka_secure",
-    "--test",
-    "tls",
-];
 
 pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let skips = skip_file(root);
@@ -72,10 +50,12 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     session.report().print();
 
     let addresses = session.report().addresses();
-    let with = |test: &mut Command| {
-        test.env("EINMAL_SKIPPED_TESTS", &skips).envs(addresses.iter().copied()).args(&args.filter);
-    };
-    let tests = Pool::run(|run| build(root, args, run), with);
+    let mut tests = Ok(());
+    for (name, mut part) in parts(root, args) {
+        interrupt::check()?;
+        part.env("EINMAL_SKIPPED_TESTS", &skips).envs(addresses.iter().copied());
+        tests = tests.and(timed(name, || run_command(&mut part)));
+    }
     // Before the doc tests: the last lines of a good run are cargo's own summary.
     let reported = read_skips(&skips)?;
     session.report().print();
@@ -97,54 +77,48 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Builds one part after the other, while those before it run.
-fn build(root: &Path, args: &Args, run: &Sender<Binary>) -> Result<()> {
-    let mut parts = vec![cargo_test(root, args, ALL)];
-    if args.services || required() {
-        // Programs that tests start are in the target folder. Those of the part that runs meanwhile must stay there: this
-        // one has a folder of its own for them, and all that is built on the way in common.
-        let mut secure = cargo_test(root, args, DIFFERS);
-        let target = root.join("target");
-        secure.env("CARGO_BUILD_BUILD_DIR", &target).env("CARGO_TARGET_DIR", target.join("secure"));
-        parts.push(secure);
+impl Args {
+    fn is_secure(&self) -> bool {
+        self.services || required()
     }
+
+    fn features(&self) -> &'static [&'static str] {
+        if self.is_secure() { &["--features", SECURE] } else { &[] }
+    }
+
+    fn add_to(&self, mut command: Command) -> Command {
+        command.args(self.release.then_some("--release")).arg("--").args(&self.filter);
+        command
+    }
+}
+
+/// Each is a build of its own.
+fn parts(root: &Path, args: &Args) -> Vec<(&'static str, Command)> {
+    let runner = Runner::find(root);
+    let of_workspace = |words: &[&str]| {
+        let mut command = runner.command(root);
+        command.arg("--workspace").args(words);
+        args.add_to(command)
+    };
+    let mut parts = Vec::new();
     if args.benches {
-        parts.push(release(args, bench::tests(root)));
+        parts.push(("tests of the benchmarks", args.add_to(bench::tests(root))));
     }
-    for mut part in parts {
-        interrupt::check()?;
-        for binary in binaries::build(&mut part)? {
-            run.send(binary)?;
-        }
+    if args.is_secure() {
+        parts.push(("tests of librdkafka without TLS, SASL and zstd", of_workspace(&["--test", "features"])));
     }
-    Ok(())
+    parts.push(("tests", of_workspace(args.features())));
+    parts
 }
 
 fn not_exempt(skipped: &[String], exempt: &Exempt) -> usize {
     skipped.iter().filter(|line| !exempt.line(line)).count()
 }
 
-fn cargo_test(root: &Path, args: &Args, tests: Tests) -> Command {
-    let mut command = cargo(root);
-    command.arg("test").args(tests);
-    release(args, command)
-}
-
 fn doc_tests(root: &Path, args: &Args) -> Command {
-    let mut command = cargo_test(root, args, DOC);
-    // One failure must not hide the next.
-    command.arg("--no-fail-fast");
-    if !args.filter.is_empty() {
-        command.arg("--").args(&args.filter);
-    }
-    command
-}
-
-fn release(args: &Args, mut command: Command) -> Command {
-    if args.release {
-        command.arg("--release");
-    }
-    command
+    let mut command = cargo(root);
+    command.args(["test", "--workspace", "--doc", "--no-fail-fast", "--quiet"]).args(args.features());
+    args.add_to(command)
 }
 
 /// Always under the root, so that a test finds it even when cargo builds elsewhere.
@@ -231,12 +205,24 @@ mod tests {
     #[test]
     fn filters_go_to_the_test_binaries() {
         let filter = vec!["one".to_owned(), "--nocapture".to_owned()];
-        let args = Args { release: true, services: false, benches: false, filter };
+        let args = Args { release: true, services: true, benches: false, filter };
         let command = doc_tests(Path::new("/"), &args);
         let words: Vec<_> = command.get_args().collect();
         assert_eq!(
             words,
-            ["test", "--workspace", "--doc", "--release", "--no-fail-fast", "--", "one", "--nocapture"]
+            [
+                "test",
+                "--workspace",
+                "--doc",
+                "--no-fail-fast",
+                "--quiet",
+                "--features",
+                SECURE,
+                "--release",
+                "--",
+                "one",
+                "--nocapture"
+            ]
         );
     }
 }

@@ -22,7 +22,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 use einmal::Policy;
-use einmal_examples::{report, signals, units};
+use einmal_examples::{report, signals};
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
 use tokio_postgres::{Client, NoTls};
 use tokio_util::sync::CancellationToken;
@@ -35,7 +35,7 @@ struct Cli {
     #[arg(long, env = "EINMAL_POSTGRES_URL", value_name = "URL", hide_env_values = true)]
     database: String,
     /// How long the work of a worker that was killed waits for another.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = units::duration)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = humantime::parse_duration)]
     lease: Duration,
     #[command(subcommand)]
     command: Command,

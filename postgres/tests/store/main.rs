@@ -7,7 +7,6 @@
     reason = "a test says what is wrong by failing"
 )]
 
-#[path = "../common/mod.rs"]
 #[allow(dead_code, reason = "other tests use the rest")]
 mod common;
 
@@ -19,7 +18,12 @@ mod failover;
 mod fences;
 mod http;
 mod inbox;
+mod kill;
 mod language;
 mod pooler;
 mod purge;
+mod scenarios;
 mod server;
+mod state;
+#[cfg(feature = "tls")]
+mod tls;

@@ -9,11 +9,14 @@
 
 mod broker_delays;
 mod claims;
+mod faults;
 mod kill;
 mod letters;
+mod own_broker;
 mod processes;
 mod requests;
 mod returns;
+mod slow;
 mod store;
 mod undeclared;
 mod unreadable;

@@ -9,13 +9,17 @@
 
 mod apart;
 mod claims;
+#[cfg(feature = "secure")]
+mod codecs;
 mod crash_loop;
 mod fair;
 mod faults;
 mod kill;
+mod kill_on_mock;
 mod lanes;
 mod letters;
 mod membership;
+mod observe;
 mod order;
 mod pressure;
 mod rights;

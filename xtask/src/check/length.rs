@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use walkdir::{DirEntry, WalkDir};
 
 const WARN_ABOVE: usize = 400;
 const FAIL_ABOVE: usize = 600;
@@ -16,9 +17,7 @@ enum Length {
 }
 
 pub(super) fn run(root: &Path) -> Result<()> {
-    let mut files = Vec::new();
-    rust_files(root, &mut files)?;
-    files.sort();
+    let files = rust_files(root)?;
 
     let mut too_long = 0_usize;
     for file in &files {
@@ -51,24 +50,15 @@ fn judge(lines: usize) -> Length {
 }
 
 /// Walks the folders, and does not ask git: an exported tree is checked as well.
-fn rust_files(folder: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
-    let entries = fs::read_dir(folder).with_context(|| folder.display().to_string())?;
-    for entry in entries {
-        let path = entry?.path();
-        let hidden = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'));
-        if path.is_symlink() || hidden {
-            continue;
-        }
-        if path.is_dir() {
-            // Cargo marks its target folder so, whatever its name.
-            if !path.join("CACHEDIR.TAG").exists() {
-                rust_files(&path, found)?;
-            }
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
-            found.push(path);
-        }
-    }
-    Ok(())
+fn rust_files(root: &Path) -> Result<Vec<PathBuf>> {
+    // Cargo marks its target folder, whatever its name.
+    let is_ours = |entry: &DirEntry| {
+        !entry.file_name().to_string_lossy().starts_with('.') && !entry.path().join("CACHEDIR.TAG").exists()
+    };
+    let entries = WalkDir::new(root).min_depth(1).sort_by_file_name().into_iter().filter_entry(is_ours);
+    let mut files = entries.map(|entry| Ok(entry?.into_path())).collect::<Result<Vec<_>>>()?;
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "rs"));
+    Ok(files)
 }
 
 #[cfg(test)]
@@ -94,8 +84,7 @@ mod tests {
         }
         fs::write(root.path().join("out/CACHEDIR.TAG"), "").unwrap();
 
-        let mut found = Vec::new();
-        rust_files(root.path(), &mut found).unwrap();
+        let found = rust_files(root.path()).unwrap();
         assert_eq!(found, [root.path().join("core/src/lib.rs")]);
     }
 

@@ -8,7 +8,6 @@ use clap::builder::NonEmptyStringValueParser;
 use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{IdSource, Identify};
 use einmal_examples::settings::{Books, WorkerArgs};
-use einmal_examples::units;
 use einmal_kafka::{DeadLetterTopic, KafkaConfig, KafkaWorker};
 
 use crate::client::ClientArgs;
@@ -33,7 +32,7 @@ pub(crate) struct Args {
     #[arg(long, env = "EINMAL_LANES", value_enum, default_value_t = LanesArg::Key)]
     lanes: LanesArg,
     /// How long what runs may go on where its partition is taken away. Below session.timeout.ms (by default 45s).
-    #[arg(long, env = "EINMAL_REVOKE_DRAIN", value_name = "TIME", default_value = "10s", value_parser = units::duration)]
+    #[arg(long, env = "EINMAL_REVOKE_DRAIN", value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
     revoke_drain: Duration,
     #[command(flatten)]
     pub(crate) common: WorkerArgs,

@@ -1,0 +1,220 @@
+//! The client's side: one operation, one key, as many attempts as it takes.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::common::*;
+use axum::Router;
+use axum::extract::State;
+use axum::response::IntoResponse;
+use axum::routing::{any, post as on_post};
+use einmal::{MemoryStore, MessageId, Scope, Settings, SledConfig, SledStore};
+use einmal_http::client::{KeptKeys, OperationKey, SameKey};
+use einmal_testkit::ManualClock;
+use http::{HeaderMap, Method, StatusCode};
+use reqwest_middleware::{ClientBuilder, ClientWithMiddleware};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn client(clock: &ManualClock, same_key: SameKey) -> ClientWithMiddleware {
+    // Whatever this machine has set for others.
+    let plain = reqwest::Client::builder().no_proxy().build().unwrap();
+    ClientBuilder::new(plain).with(same_key.clock(clock.shared())).build()
+}
+
+/// Lets time pass whenever the client waits, and says how long it waited each time.
+fn waits(clock: &ManualClock) -> Arc<Mutex<Vec<Duration>>> {
+    let (clock, waits) = (clock.clone(), Arc::new(Mutex::new(Vec::new())));
+    let told = Arc::clone(&waits);
+    tokio::spawn(async move {
+        loop {
+            clock.wait_for_sleepers(1).await;
+            told.lock().unwrap().extend(clock.advance_to_next());
+        }
+    });
+    waits
+}
+
+/// A status, and a `retry-after`.
+type Answer = (u16, Option<&'static str>);
+
+/// What a server answers, one after the other, and the last one for ever; and the keys that it was sent.
+#[derive(Clone)]
+struct Script {
+    answers: Arc<Mutex<Vec<Answer>>>,
+    keys: Arc<Mutex<Vec<Option<String>>>>,
+}
+
+impl Script {
+    async fn serve(answers: &[Answer]) -> (SocketAddr, Self) {
+        let mut answers = answers.to_vec();
+        answers.reverse();
+        let this = Self { answers: Arc::new(Mutex::new(answers)), keys: Arc::default() };
+        let answer = |State(this): State<Self>, headers: HeaderMap| async move {
+            let key = headers.get("idempotency-key").map(|key| key.to_str().unwrap().to_owned());
+            this.keys.lock().unwrap().push(key);
+            let mut answers = this.answers.lock().unwrap();
+            let (status, retry_after) = if answers.len() > 1 { answers.pop().unwrap() } else { answers[0] };
+            let mut response = StatusCode::from_u16(status).unwrap().into_response();
+            if let Some(after) = retry_after {
+                response.headers_mut().insert("retry-after", after.parse().unwrap());
+            }
+            response
+        };
+        (serve(Router::new().route("/", any(answer)).with_state(this.clone())).await, this)
+    }
+
+    fn keys(&self) -> Vec<Option<String>> {
+        self.keys.lock().unwrap().clone()
+    }
+}
+
+/// Hands on to `server`, and lets the first `lost` answers vanish with their connection.
+async fn losing(server: SocketAddr, lost: usize) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        for nth in 0.. {
+            let (mut client, _) = listener.accept().await.unwrap();
+            let mut server = TcpStream::connect(server).await.unwrap();
+            if nth < lost {
+                let (mut from_client, _) = client.split();
+                let (mut from_server, mut to_server) = server.split();
+                let mut answer = [0; 1];
+                tokio::select! {
+                    _ = tokio::io::copy(&mut from_client, &mut to_server) => {}
+                    // It has an answer, so that the effect is there.
+                    _ = from_server.read(&mut answer) => {}
+                }
+                client.shutdown().await.unwrap();
+            } else {
+                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+            }
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn an_answer_that_is_lost_is_asked_for_again_and_the_effect_happens_once() {
+    // The server has a clock of its own: leases wait on it.
+    let (clock, of_server, work) = (ManualClock::new(), ManualClock::new(), Work::default());
+    work.let_go(10);
+    let counted = work.clone();
+    let pay = on_post(move || {
+        let work = counted.clone();
+        async move { format!("effect {}", work.run().await) }
+    });
+    let server =
+        serve(Router::new().route("/", pay).layer(layer(&of_server, &store(&of_server)).build().unwrap()))
+            .await;
+    let address = losing(server, 2).await;
+    let waits = waits(&clock);
+    let response =
+        client(&clock, SameKey::default()).post(format!("http://{address}/")).body("100").send().await;
+    let response = response.unwrap();
+    assert_eq!(response.headers()["idempotent-replayed"], "true");
+    assert_eq!(response.text().await.unwrap(), "effect 1");
+    assert_eq!((work.effects(), waits.lock().unwrap().len()), (1, 2));
+}
+
+#[tokio::test]
+async fn what_passes_is_waited_for_as_long_as_the_server_asks() {
+    let clock = ManualClock::new();
+    let waits = waits(&clock);
+    let answers =
+        [(409, Some("3")), (429, Some("20")), (502, None), (503, Some("7")), (504, None), (201, None)];
+    let (server, script) = Script::serve(&answers).await;
+    let client = client(&clock, SameKey::default().attempts(6).unwrap());
+    let key = OperationKey::new("order-1041-invoice").unwrap();
+    let response =
+        client.post(format!("http://{server}/")).with_extension(key).body("x").send().await.unwrap();
+    assert_eq!(response.status(), 201);
+    assert_eq!(script.keys(), vec![Some("order-1041-invoice".to_owned()); 6]);
+    let waits = waits.lock().unwrap().clone();
+    assert!(waits.len() == 5 && waits[0] >= 3 * SECOND && waits[1] >= 20 * SECOND && waits[3] >= 7 * SECOND);
+}
+
+/// Nobody lets time pass here: who waits would wait for ever.
+#[tokio::test]
+async fn what_does_not_pass_is_an_answer() {
+    let clock = ManualClock::new();
+    for status in [200, 400, 401, 404, 410, 422, 500, 501] {
+        let (server, script) = Script::serve(&[(status, Some("1"))]).await;
+        let response =
+            client(&clock, SameKey::default()).post(format!("http://{server}/")).send().await.unwrap();
+        assert_eq!((response.status().as_u16(), script.keys().len()), (status, 1));
+    }
+    // Longer than it may wait, in seconds and as a date.
+    for after in ["31", "Fri, 31 Dec 9999 23:59:59 GMT"] {
+        let (server, script) = Script::serve(&[(503, Some(after))]).await;
+        let response =
+            client(&clock, SameKey::default()).post(format!("http://{server}/")).send().await.unwrap();
+        assert_eq!((response.status().as_u16(), script.keys().len()), (503, 1), "{after}");
+    }
+}
+
+#[tokio::test]
+async fn the_last_answer_is_returned_when_no_attempt_is_left() {
+    let clock = ManualClock::new();
+    let waits = waits(&clock);
+    // A date that has passed, and what is none.
+    let (server, script) =
+        Script::serve(&[(503, Some("Thu, 01 Jan 1970 00:00:00 GMT")), (429, Some("soon"))]).await;
+    let client = client(&clock, SameKey::default().attempts(3).unwrap());
+    let response = client.post(format!("http://{server}/")).send().await.unwrap();
+    assert_eq!((response.status().as_u16(), script.keys().len()), (429, 3));
+
+    let nobody = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let before = waits.lock().unwrap().len();
+    let error = client.post(format!("http://{nobody}/")).send().await.unwrap_err();
+    assert!(error.is_connect(), "{error:?}");
+    assert_eq!(waits.lock().unwrap().len() - before, 2);
+    assert!(SameKey::default().attempts(0).is_err());
+}
+
+#[tokio::test]
+async fn who_gets_a_key_and_which() {
+    let clock = ManualClock::new();
+    let (server, script) = Script::serve(&[(200, None)]).await;
+    let (client, url) = (client(&clock, SameKey::default()), format!("http://{server}/"));
+    let chosen = || OperationKey::new("chosen").unwrap();
+    for method in [Method::GET, Method::PUT, Method::DELETE] {
+        client.request(method, &url).send().await.unwrap();
+    }
+    assert_eq!(script.keys(), [None, None, None]);
+    client.put(&url).with_extension(chosen()).send().await.unwrap();
+    client.post(&url).header("idempotency-key", "by-hand").with_extension(chosen()).send().await.unwrap();
+    client.post(&url).send().await.unwrap();
+    client.patch(&url).send().await.unwrap();
+    let keys: Vec<_> = script.keys().into_iter().skip(3).map(Option::unwrap).collect();
+    assert_eq!(&keys[..2], ["chosen", "by-hand"]);
+    assert!(keys[2].len() == 36 && keys[3].len() == 36 && keys[2] != keys[3], "{keys:?}");
+}
+
+#[tokio::test]
+async fn a_kept_key_survives_a_restart_and_is_gone_once_it_is_confirmed() {
+    let directory = tempfile::tempdir().unwrap();
+    let invoice = || MessageId::new("invoice 1041").unwrap();
+    let scope = Scope::new("bank").unwrap();
+    let mut seen = Vec::new();
+    for _ in 0..2 {
+        let store = SledStore::open(SledConfig::new(directory.path().join("keys")).unwrap()).await.unwrap();
+        let keys = KeptKeys::new(store.clone(), scope.clone(), Settings::new(scope.clone())).unwrap();
+        let (one, other) = tokio::join!(keys.key_of(invoice()), keys.key_of(invoice()));
+        seen.extend([one.unwrap(), other.unwrap()]);
+        assert_ne!(keys.key_of(MessageId::new("another").unwrap()).await.unwrap(), seen[0]);
+        drop(keys);
+        store.close().await.unwrap();
+    }
+    assert!(seen.iter().all(|key| *key == seen[0]), "not one key");
+
+    let keys = KeptKeys::new(MemoryStore::default(), scope.clone(), Settings::new(scope)).unwrap();
+    let first = keys.key_of(invoice()).await.unwrap();
+    keys.confirmed(invoice()).await.unwrap();
+    keys.confirmed(invoice()).await.unwrap();
+    assert_ne!(keys.key_of(invoice()).await.unwrap(), first);
+}

@@ -1,0 +1,120 @@
+//! Kills the server again and again: what a client was told is done is not done again.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use crate::common::process;
+use axum::routing::post as on_post;
+use axum::{Extension, Router};
+use einmal::{SledConfig, SledStore};
+use einmal_http::{IdempotencyLayer, Operation};
+use http::StatusCode;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+/// Whoever pays under this key takes the server down, once.
+const DIES: &str = "dies";
+
+/// The server, in a process of its own: this test again, told where its files are. Each effect is a line of a file.
+#[tokio::test]
+async fn server() {
+    let Some(directory) = &process::directory() else { return };
+    let store = SledStore::open(SledConfig::new(directory.join("store")).unwrap()).await.unwrap();
+    let layer = IdempotencyLayer::builder(store).unscoped().build().unwrap();
+    let effects =
+        std::fs::OpenOptions::new().create(true).append(true).open(directory.join("effects")).unwrap();
+    let effects = std::sync::Arc::new(effects);
+    let bank = directory.join("bank");
+    let pay = on_post(move |Extension(operation): Extension<Operation>| async move {
+        let id = operation.key().id().as_str().to_owned();
+        (&*effects).write_all(format!("{id}\n").as_bytes()).unwrap();
+        if id == DIES {
+            let told = std::fs::read_to_string(&bank).unwrap_or_default();
+            let key = operation.downstream_key("bank", 64).unwrap();
+            std::fs::write(&bank, format!("{told}{key}\n")).unwrap();
+            if told.is_empty() {
+                std::process::abort();
+            }
+        }
+        (StatusCode::CREATED, id)
+    });
+    process::serve(Router::new().route("/pay", pay).layer(layer)).await;
+}
+
+/// The body of the answer, if there is one before the server dies.
+async fn pay(server: SocketAddr, key: &str) -> Option<String> {
+    let mut stream = TcpStream::connect(server).await.ok()?;
+    let head = format!("POST /pay HTTP/1.1\r\nhost: test\r\nconnection: close\r\nidempotency-key: {key}\r\n");
+    stream.write_all(format!("{head}content-length: 3\r\n\r\n100").as_bytes()).await.ok()?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.ok()?;
+    let (head, body) = answer.split_once("\r\n\r\n")?;
+    (head.starts_with("HTTP/1.1 201") && body == key).then(|| body.to_owned())
+}
+
+fn effects(directory: &Path) -> BTreeMap<String, usize> {
+    let text = std::fs::read_to_string(directory.join("effects")).unwrap_or_default();
+    text.lines().fold(BTreeMap::new(), |mut effects, key| {
+        *effects.entry(key.to_owned()).or_default() += 1;
+        effects
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_client_was_told_is_not_done_again_after_a_kill() {
+    let directory = tempfile::tempdir().unwrap();
+    let directory = directory.path();
+    let (mut told, mut next) = (BTreeMap::<String, usize>::new(), 0);
+    for round in 1..=5 {
+        let (mut child, server) = process::start("kill::server", directory);
+        // What was told before the kill is still answered, and nothing of it runs.
+        for (key, runs) in &told {
+            assert_eq!(pay(server, key).await.as_ref(), Some(key));
+            assert_eq!(effects(directory).get(key), Some(runs), "{key} in round {round}");
+        }
+        // Eight clients at once, and a kill in the middle of their requests.
+        let clients = (0..8).map(|client| {
+            tokio::spawn(async move {
+                let mut told = Vec::new();
+                while let Some(key) = pay(server, &format!("{round}-{client}-{}", told.len())).await {
+                    told.push(key);
+                }
+                told
+            })
+        });
+        let clients: Vec<_> = clients.collect();
+        while effects(directory).len() < next + 100 {
+            tokio::task::yield_now().await;
+        }
+        child.kill().unwrap();
+        child.wait().unwrap();
+        for client in clients {
+            told.extend(client.await.unwrap().into_iter().map(|key| (key, 1)));
+        }
+        let now = effects(directory);
+        next = now.len();
+        assert!(told.iter().all(|(key, runs)| now.get(key) == Some(runs)), "something ran twice");
+    }
+    assert!(told.len() >= 100, "{}", told.len());
+}
+
+/// The effect is there, and its outcome is not: it is done again, and a bank that is given the same key notices.
+#[tokio::test]
+async fn killed_between_effect_and_outcome_a_request_runs_again_under_the_same_downstream_key() {
+    let directory = tempfile::tempdir().unwrap();
+    let directory = directory.path();
+    let (mut child, server) = process::start("kill::server", directory);
+    assert_eq!(pay(server, DIES).await, None);
+    child.wait().unwrap();
+    let (mut child, server) = process::start("kill::server", directory);
+    for _ in 0..2 {
+        assert_eq!(pay(server, DIES).await.as_deref(), Some(DIES));
+    }
+    child.kill().unwrap();
+    child.wait().unwrap();
+    let told_the_bank = std::fs::read_to_string(directory.join("bank")).unwrap();
+    let [first, second] = told_the_bank.lines().collect::<Vec<_>>()[..] else { panic!("{told_the_bank}") };
+    assert_eq!((first, effects(directory)[DIES]), (second, 2));
+}

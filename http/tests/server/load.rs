@@ -1,0 +1,124 @@
+//! Many clients that do not give up, and a server that is killed again and again: each effect happens exactly once.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use crate::common::process;
+use axum::routing::post as on_post;
+use axum::{Extension, Router};
+use einmal::{SledConfig, SledStore};
+use einmal_http::{IdempotencyLayer, InFlight, Inbox, Operation};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+
+const REQUESTS: usize = 10_000;
+const CLIENTS: usize = 32;
+const KILLS: usize = 8;
+
+async fn open(directory: &Path) -> SledStore {
+    SledStore::open(SledConfig::new(directory.join("store")).unwrap()).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server() {
+    let Some(directory) = &process::directory() else { return };
+    let layer = IdempotencyLayer::builder_in_tx(open(directory).await).unscoped();
+    let layer = layer.in_flight(InFlight::Wait(Duration::from_secs(60))).build().unwrap();
+    process::serve(Router::new().route("/pay", on_post(pay)).layer(layer)).await;
+}
+
+/// Says which run it was: another one would have another fence.
+async fn pay(inbox: Extension<Inbox<SledStore>>, operation: Extension<Operation>) -> String {
+    let run = format!("{} {}", operation.key().id(), operation.fence().get());
+    inbox.tx().await.unwrap().append("ledger", run.as_bytes()).unwrap();
+    run
+}
+
+/// Of ten requests seven are new. One comes at the same time as its first copy, and two come later.
+fn key(request: usize) -> usize {
+    match request % 10 {
+        7 => request - 1,
+        8 | 9 => request / 20 * 10,
+        _ => request,
+    }
+}
+
+/// The body of the answer; `None` when the server died.
+async fn ask(server: SocketAddr, key: usize) -> Option<String> {
+    let mut stream = TcpStream::connect(server).await.ok()?;
+    let request =
+        format!("POST /pay HTTP/1.1\r\nhost: test\r\nconnection: close\r\nidempotency-key: {key}\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.ok()?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.ok()?;
+    let (head, body) = answer.split_once("\r\n\r\n")?;
+    assert!(head.starts_with("HTTP/1.1 200"), "{answer}");
+    Some(body.to_owned())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ten_thousand_requests_and_a_kill_now_and_then_have_each_effect_exactly_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut child, address) = process::start("load::server", directory.path());
+    let (server, next, cut_off) =
+        (watch::Sender::new(address), Arc::<AtomicUsize>::default(), watch::Sender::new(0));
+    let clients = (0..CLIENTS).map(|_| {
+        let (mut server, next, cut_off) = (server.subscribe(), Arc::clone(&next), cut_off.clone());
+        tokio::spawn(async move {
+            let mut told = Vec::new();
+            loop {
+                let request = next.fetch_add(1, Ordering::Relaxed);
+                if request >= REQUESTS {
+                    return told;
+                }
+                let key = key(request);
+                told.push((
+                    key,
+                    loop {
+                        let address = *server.borrow_and_update();
+                        if let Some(run) = ask(address, key).await {
+                            break run;
+                        }
+                        cut_off.send_modify(|requests| *requests += 1);
+                        server.wait_for(|now| *now != address).await.unwrap();
+                    },
+                ));
+            }
+        })
+    });
+    let clients: Vec<_> = clients.collect();
+    for kill in 1..=KILLS {
+        while next.load(Ordering::Relaxed) < kill * REQUESTS / (KILLS + 1) {
+            tokio::task::yield_now().await;
+        }
+        let before = *cut_off.borrow();
+        child.kill().unwrap();
+        child.wait().unwrap();
+        cut_off.subscribe().wait_for(|requests| *requests > before).await.unwrap();
+        let address;
+        (child, address) = process::start("load::server", directory.path());
+        server.send_replace(address);
+    }
+    let (mut runs, mut answers) = (BTreeMap::new(), 0);
+    for client in clients {
+        for (key, run) in client.await.unwrap() {
+            assert_eq!(runs.entry(key).or_insert_with(|| run.clone()), &run, "two answers for one key");
+            answers += 1;
+        }
+    }
+    child.kill().unwrap();
+    child.wait().unwrap();
+    assert_eq!((answers, runs.len()), (REQUESTS, REQUESTS / 10 * 7));
+    let rows = open(directory.path()).await.view("ledger").unwrap().scan(None, REQUESTS).unwrap();
+    let mut rows: Vec<_> =
+        rows.into_iter().map(|(_, row)| String::from_utf8(row.to_vec()).unwrap()).collect();
+    let mut runs: Vec<_> = runs.into_values().collect();
+    rows.sort();
+    runs.sort();
+    assert!(rows == runs, "{} effects of {} requests", rows.len(), runs.len());
+}

@@ -1,0 +1,24 @@
+//! The layer, the receiver of webhooks and the client, on real sockets.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "a test says what is wrong by failing"
+)]
+
+mod common;
+
+mod around;
+mod client;
+mod inbox;
+mod kill;
+mod layer;
+mod leaving;
+mod load;
+mod modes;
+mod options;
+mod plain;
+mod responses;
+#[cfg(feature = "webhook")]
+mod webhooks;

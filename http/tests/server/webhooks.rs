@@ -1,0 +1,397 @@
+//! Webhooks under a real server: each event is handled once, and its sender is told the truth.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::common::*;
+use async_trait::async_trait;
+use axum::Router;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use einmal::{
+    Context, DeadLetter, DeadLetterError, DeadLetters, Failure, FingerprintPolicy, Reply as Answer,
+    SledConfig, SledStore, SledTx, TxHandler,
+};
+use einmal_http::webhook::{Provider, Verified, WebhookReceiver, WebhookReceiverBuilder};
+use einmal_testkit::{ManualClock, Method};
+use hmac::{Hmac, KeyInit, Mac};
+use http::{Request, StatusCode};
+use http_body_util::Full;
+
+const SECRET: &str = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD";
+
+#[derive(Clone, Debug, Default)]
+struct Letters(Arc<Mutex<Vec<DeadLetter>>>);
+
+#[async_trait]
+impl DeadLetters for Letters {
+    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
+        self.0.lock().unwrap().push(letter);
+        Ok(())
+    }
+}
+
+struct Bench {
+    clock: ManualClock,
+    store: TestStore,
+    letters: Letters,
+    work: Work,
+    server: SocketAddr,
+    receiver: WebhookReceiver,
+}
+
+impl Bench {
+    async fn new(provider: Provider) -> Self {
+        Self::with(provider, |builder| builder).await
+    }
+
+    async fn with(
+        provider: Provider,
+        change: impl FnOnce(WebhookReceiverBuilder) -> WebhookReceiverBuilder,
+    ) -> Self {
+        let (clock, letters, work) = (ManualClock::new(), Letters::default(), Work::default());
+        let store = store(&clock);
+        let handled = work.clone();
+        let handler = move |context: Context| {
+            let work = handled.clone();
+            async move {
+                let effect = work.run().await;
+                match context.payload() {
+                    b"fails" if effect == 1 => Err(Failure::retry_after(Duration::ZERO)),
+                    b"rejected" => Err(Failure::reject("not for us")),
+                    _ => Ok(Answer::bytes(format!("effect {effect}"))),
+                }
+            }
+        };
+        let builder = WebhookReceiver::builder(provider, "payments")
+            .clock(clock.shared())
+            .dead_letters(letters.clone());
+        let receiver = change(builder).build(store.clone(), handler).unwrap();
+        let server = serve(Router::new().route_service("/hook", receiver.clone())).await;
+        Self { clock, store, letters, work, server, receiver }
+    }
+
+    /// An attempt at an event, signed now.
+    fn signed(&self, id: &str, body: &'static str) -> Request<Full<Bytes>> {
+        let time = (einmal::Clock::wall(&self.clock).as_micros() / 1_000_000).to_string();
+        let secret = STANDARD.decode(SECRET.trim_start_matches("whsec_")).unwrap();
+        let mut mac = Hmac::<sha2::Sha256>::new_from_slice(&secret).unwrap();
+        mac.update(format!("{id}.{time}.{body}").as_bytes());
+        let signature = format!("v1,{}", STANDARD.encode(mac.finalize().into_bytes()));
+        let request = Request::post("/hook").header("host", "test").header("webhook-id", id);
+        let request = request.header("webhook-timestamp", time).header("webhook-signature", signature);
+        request.header("cookie", "secret").body(Full::new(Bytes::from_static(body.as_bytes()))).unwrap()
+    }
+}
+
+fn standard() -> Provider {
+    Provider::standard_webhooks([SECRET]).unwrap()
+}
+
+#[tokio::test]
+async fn a_redelivered_event_is_handled_once() {
+    let bench = Bench::new(standard()).await;
+    bench.work.let_go(10);
+    for _ in 0..3 {
+        let reply = ask(bench.server, bench.signed("msg_1", "paid")).await;
+        assert_eq!(
+            (reply.status, &reply.body[..]),
+            (StatusCode::OK, &b""[..]),
+            "this sender reads the status only"
+        );
+        // The next attempt is signed anew, days later.
+        bench.clock.advance(Duration::from_secs(2 * 24 * 3600));
+    }
+    assert_eq!(bench.work.effects(), 1);
+    assert_eq!(ask(bench.server, bench.signed("msg_2", "paid")).await.status, StatusCode::OK);
+    assert_eq!(bench.work.effects(), 2);
+}
+
+/// Writes its event into a table of the store that remembers it.
+struct Books;
+
+#[async_trait]
+impl TxHandler<SledStore> for Books {
+    async fn handle(&self, context: Context, tx: &mut SledTx) -> Result<Answer, Failure> {
+        tx.append("ledger", context.payload())?;
+        match context.attempt() {
+            1 => Err(Failure::retry_after(Duration::ZERO)),
+            _ => Ok(Answer::none()),
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_event_and_what_its_handler_writes_are_one_transaction() {
+    let (bench, directory) = (Bench::new(standard()).await, tempfile::tempdir().unwrap());
+    let store = SledStore::open(SledConfig::new(directory.path().join("store")).unwrap()).await.unwrap();
+    let receiver = WebhookReceiver::builder(standard(), "payments").clock(bench.clock.shared());
+    let receiver = receiver.build_in_tx(store.clone(), Books).unwrap();
+    let server = serve(Router::new().route_service("/hook", receiver)).await;
+    for (status, rows) in [(500, 0), (200, 1), (200, 1)] {
+        assert_eq!(ask(server, bench.signed("msg_1", "paid")).await.status, status);
+        assert_eq!(store.view("ledger").unwrap().len().unwrap(), rows);
+    }
+}
+
+#[tokio::test]
+async fn a_forged_webhook_claims_nothing_and_the_real_one_is_handled() {
+    let bench = Bench::new(standard()).await;
+    bench.work.let_go(1);
+    let mut forged = bench.signed("msg_1", "paid");
+    *forged.body_mut() = Full::new(Bytes::from_static(b"paid to me"));
+    let refused = ask(bench.server, forged).await;
+    assert_eq!((refused.status, refused.code().as_str()), (StatusCode::UNAUTHORIZED, "signature-invalid"));
+    let recorded = bench.signed("msg_1", "paid");
+    bench.clock.advance(Duration::from_secs(301));
+    assert_eq!(ask(bench.server, recorded).await.code(), "signature-invalid");
+    assert_eq!((bench.store.faults().calls(Method::ClaimMany), *bench.work.began.borrow()), (0, 0));
+    assert_eq!(ask(bench.server, bench.signed("msg_1", "paid")).await.status, StatusCode::OK);
+    assert_eq!(bench.work.effects(), 1);
+}
+
+#[tokio::test]
+async fn an_event_that_is_worked_on_is_not_said_to_be_done() {
+    let bench = Bench::new(standard()).await;
+    let first = send(bench.server, bench.signed("msg_1", "paid"));
+    bench.work.wait_began(1).await;
+    // Slack, for one, sends again while the first attempt still runs. And this sender has gone away.
+    first.abort();
+    let second = ask(bench.server, bench.signed("msg_1", "paid")).await;
+    assert_eq!((second.status, second.code().as_str()), (StatusCode::SERVICE_UNAVAILABLE, "in-progress"));
+    assert_eq!(second.header("retry-after"), Some("30"));
+    bench.work.let_go(1);
+    assert_eq!(bench.receiver.drain(Duration::from_secs(1)).await, 0);
+    assert_eq!(bench.work.effects(), 1);
+}
+
+#[tokio::test]
+async fn an_event_whose_handler_failed_is_handled_when_it_comes_again() {
+    let bench = Bench::new(standard()).await;
+    bench.work.let_go(10);
+    let first = ask(bench.server, bench.signed("msg_1", "fails")).await;
+    assert_eq!((first.status, first.code().as_str()), (StatusCode::INTERNAL_SERVER_ERROR, "handler-failed"));
+    for _ in 0..2 {
+        assert_eq!(ask(bench.server, bench.signed("msg_1", "fails")).await.status, StatusCode::OK);
+    }
+    assert_eq!(bench.work.effects(), 2);
+}
+
+/// There is nowhere to put it, and its sender goes on for days.
+#[tokio::test]
+async fn without_a_place_for_letters_an_event_reaches_its_handler_as_often_as_it_comes() {
+    let bench = Bench::new(standard()).await;
+    let runs = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&runs);
+    let handler = move |_: Context| {
+        let nth = counted.fetch_add(1, Ordering::SeqCst);
+        std::future::ready(match nth {
+            // As before its code was mended.
+            0..5 => Err(Failure::reject("it can't be read")),
+            5..10 => Err(Failure::park("somebody has to look at it")),
+            10..20 => Err(Failure::retry_after(Duration::ZERO)),
+            _ => Ok(()),
+        })
+    };
+    let receiver = WebhookReceiver::builder(standard(), "payments").clock(bench.clock.shared());
+    let receiver = receiver.build(bench.store.clone(), handler).unwrap();
+    let server = serve(Router::new().route_service("/hook", receiver)).await;
+    for _ in 0..20 {
+        assert_eq!(ask(server, bench.signed("msg_1", "paid")).await.code(), "handler-failed");
+    }
+    assert_eq!(ask(server, bench.signed("msg_1", "paid")).await.status, StatusCode::OK);
+    assert_eq!(runs.load(Ordering::SeqCst), 21);
+}
+
+/// Each is a hash of the whole body, and anybody can send them.
+#[tokio::test]
+async fn only_the_first_signatures_are_looked_at() {
+    let bench = Bench::new(standard()).await;
+    bench.work.let_go(1);
+    for (others, status) in [(8, StatusCode::UNAUTHORIZED), (7, StatusCode::OK)] {
+        let mut request = bench.signed("msg_1", "paid");
+        let good = request.headers()["webhook-signature"].to_str().unwrap().to_owned();
+        let all = format!("{}{good}", "v2,b3RoZXI= v1,b3RoZXI= ".repeat(others));
+        request.headers_mut().insert("webhook-signature", all.parse().unwrap());
+        assert_eq!(ask(bench.server, request).await.status, status, "behind {others}");
+    }
+}
+
+#[tokio::test]
+async fn what_is_given_up_is_kept_as_a_dead_letter_and_its_sender_let_off() {
+    let bench = Bench::new(standard()).await;
+    bench.work.let_go(10);
+    for _ in 0..2 {
+        assert_eq!(ask(bench.server, bench.signed("msg_1", "rejected")).await.status, StatusCode::OK);
+    }
+    assert_eq!(bench.work.effects(), 1);
+    let letters = bench.letters.0.lock().unwrap();
+    let [letter] = &letters[..] else { panic!("{letters:?}") };
+    assert_eq!(
+        (letter.delivery.payload().unwrap(), letter.reason.code()),
+        (&Bytes::from_static(b"rejected"), "rejected")
+    );
+    assert_eq!(letter.delivery.header("webhook-id").count(), 1);
+    assert_eq!(letter.delivery.header("cookie").count(), 0, "what lets somebody in stays here");
+}
+
+#[tokio::test]
+async fn while_the_store_is_down_an_event_stays_with_its_sender() {
+    let bench = Bench::new(standard()).await;
+    bench.work.let_go(1);
+    bench.store.faults().down(true);
+    let reply = ask(bench.server, bench.signed("msg_1", "paid")).await;
+    assert_eq!((reply.status, reply.code().as_str()), (StatusCode::SERVICE_UNAVAILABLE, "unsettled"));
+    bench.store.faults().down(false);
+    assert_eq!(ask(bench.server, bench.signed("msg_1", "paid")).await.status, StatusCode::OK);
+    assert_eq!(bench.work.effects(), 1);
+}
+
+#[tokio::test]
+async fn other_contents_under_one_id_conflict_where_that_is_asked_for() {
+    let lenient = Bench::new(standard()).await;
+    let strict = Bench::with(standard(), |builder| builder.fingerprint(FingerprintPolicy::RawPayload)).await;
+    for (bench, letters) in [(lenient, 0), (strict, 1)] {
+        bench.work.let_go(10);
+        for body in ["{\"a\":1}", "{ \"a\": 1 }"] {
+            assert_eq!(ask(bench.server, bench.signed("msg_1", body)).await.status, StatusCode::OK);
+        }
+        assert_eq!((bench.work.effects(), bench.letters.0.lock().unwrap().len()), (1, letters));
+    }
+}
+
+#[tokio::test]
+async fn a_sender_that_reads_the_answer_gets_the_first_one_again() {
+    let reads = || {
+        Provider::custom("acme", |webhook| Ok(Verified::Event(webhook.header("id").ok().map(str::to_owned))))
+    };
+    let bench = Bench::new(reads().reading("text/xml")).await;
+    bench.work.let_go(10);
+    let request =
+        || Request::post("/hook").header("host", "test").header("id", "1").body(Full::default()).unwrap();
+    for _ in 0..2 {
+        let reply = ask(bench.server, request()).await;
+        assert_eq!((&reply.body[..], reply.header("content-type")), (&b"effect 1"[..], Some("text/xml")));
+    }
+    // What has no id is put aside.
+    let without = Request::post("/hook").header("host", "test").body(Full::default()).unwrap();
+    assert_eq!(ask(bench.server, without).await.status, StatusCode::OK);
+    assert_eq!((bench.work.effects(), bench.letters.0.lock().unwrap().len()), (1, 1));
+    let get = Request::get("/hook").header("host", "test").body(Full::default()).unwrap();
+    assert_eq!(ask(bench.server, get).await.status, StatusCode::METHOD_NOT_ALLOWED);
+}
+
+#[tokio::test]
+async fn a_challenge_is_answered_and_no_handler_hears_of_it() {
+    let bench =
+        Bench::new(Provider::custom("acme", |_| Ok(Verified::Challenge("3eZbrw1a".to_owned())))).await;
+    let reply = ask(bench.server, post("/hook", "", "")).await;
+    assert_eq!((&reply.body[..], reply.header("content-type")), (&b"3eZbrw1a"[..], Some("text/plain")));
+    assert_eq!(bench.store.faults().calls(Method::ClaimMany), 0);
+}
+
+fn event(content_type: &str, token: &str) -> http::request::Builder {
+    let request = Request::post("/hook").header("host", "test").header("content-type", content_type);
+    request.header("authorization", format!("Bearer {token}"))
+}
+
+/// The published cases of the HTTP binding, all of one event: where they come from is said beside them.
+#[tokio::test]
+async fn a_cloud_event_is_one_in_every_mode() {
+    let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../tests/data/cloudevents/http-protocol-binding.feature");
+    let feature = std::fs::read_to_string(file).unwrap();
+    let bench = Bench::new(Provider::cloud_events(["old", "new"]).unwrap()).await;
+    bench.work.let_go(10);
+    let mut sent = 0;
+    for scenario in feature.split("Given an HTTP request\n").skip(1) {
+        let message = scenario.split("\"\"\"").nth(1).unwrap();
+        let (head, body) = message.trim().split_once("\n\n").unwrap();
+        let types = scenario.split("Examples:").nth(1).unwrap().lines().skip(2);
+        let types = types.map_while(|line| line.trim().strip_prefix('|')?.strip_suffix('|'));
+        for content_type in types {
+            let mut request = Request::post("/hook").header("authorization", "Bearer new");
+            for line in head.lines().skip(1) {
+                let (name, value) = line.trim().split_once(": ").unwrap();
+                if name != "Content-Length" {
+                    request = request.header(name, value.replace("<contentType>", content_type.trim()));
+                }
+            }
+            let body = Full::new(Bytes::copy_from_slice(body.as_bytes()));
+            assert_eq!(ask(bench.server, request.body(body).unwrap()).await.status, StatusCode::OK);
+            sent += 1;
+        }
+    }
+    assert_eq!((sent, bench.work.effects()), (4, 1));
+    assert!(bench.letters.0.lock().unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn of_a_batch_each_event_is_claimed_by_itself() {
+    let bench = Bench::new(Provider::cloud_events(["token"]).unwrap()).await;
+    bench.work.let_go(10);
+    let one = |id: u32| format!(r#"{{"specversion":"1.0","type":"t","source":"s","id":"{id}"}}"#);
+    let send = async |body: String, token: &str| {
+        let body = Full::new(Bytes::from(body));
+        let request = event("application/cloudevents-batch+json; charset=utf-8", token).body(body).unwrap();
+        ask(bench.server, request).await
+    };
+    assert_eq!(send(format!("[{}]", one(1)), "another").await.code(), "signature-invalid");
+    assert_eq!(send(format!("[{}, {}]", one(1), one(2)), "token").await.status, StatusCode::OK);
+    assert_eq!(bench.work.effects(), 2);
+    assert_eq!(send(format!("[{},{},{}]", one(2), one(3), one(1)), "token").await.status, StatusCode::OK);
+    assert_eq!(bench.work.effects(), 3);
+    assert_eq!(send("[]".to_owned(), "token").await.status, StatusCode::OK);
+    assert_eq!(send(one(4), "token").await.code(), "batch-invalid");
+
+    let asks = Request::options("/hook")
+        .header("host", "test")
+        .header("webhook-request-origin", "events.example.com");
+    let agreed = ask(bench.server, asks.body(Full::default()).unwrap()).await;
+    assert_eq!(agreed.header("webhook-allowed-origin"), Some("events.example.com"));
+}
+
+/// A webhook of a provider that signs nothing, with one event of each id.
+fn several(ids: &[&str]) -> Request<Full<Bytes>> {
+    let events: Vec<String> = ids.iter().map(|id| format!(r#"{{"id":"{id}"}}"#)).collect();
+    let request = Request::post("/hook").header("host", "test").header("content-type", "application/json");
+    request.body(Full::new(Bytes::from(format!("[{}]", events.join(","))))).unwrap()
+}
+
+#[tokio::test]
+async fn a_custom_provider_can_say_that_a_body_has_several_events() {
+    let provider = Provider::custom("acme", |webhook| webhook.events("", |event| event.member("id")));
+    let bench = Bench::new(provider).await;
+    bench.work.let_go(10);
+    for (ids, effects) in [(&["a", "b"][..], 2), (&["a", "d"], 3), (&["d", "b", "a"], 3), (&[], 3)] {
+        assert_eq!(ask(bench.server, several(ids)).await.status, StatusCode::OK);
+        assert_eq!(bench.work.effects(), effects, "{ids:?}");
+    }
+}
+
+#[tokio::test]
+async fn several_events_are_done_when_all_of_them_are() {
+    let bench = Bench::new(standard()).await;
+    let runs = Arc::new(Mutex::new(Vec::new()));
+    let seen = Arc::clone(&runs);
+    let handler = move |context: Context| {
+        let payload = String::from_utf8_lossy(context.payload()).into_owned();
+        let fails = context.attempt() == 1 && payload.contains('b');
+        seen.lock().unwrap().push(payload);
+        std::future::ready(if fails { Err(Failure::retry_after(Duration::ZERO)) } else { Ok(()) })
+    };
+    let provider = Provider::custom("acme", |webhook| webhook.events("/value", |event| event.member("id")));
+    let receiver =
+        WebhookReceiver::builder(provider, "payments").build(bench.store.clone(), handler).unwrap();
+    let server = serve(Router::new().route_service("/hook", receiver)).await;
+    let body = r#"{"more":1,"value":[{"id":"a"}, {"id":"b"}, {"id":"c"}]}"#;
+    for status in [500, 200, 200] {
+        assert_eq!(ask(server, post("/hook", "", body)).await.status, status);
+    }
+    let wanted = [r#"{"id":"a"}"#, r#"{"id":"b"}"#, r#"{"id":"c"}"#, r#"{"id":"b"}"#];
+    assert_eq!(*runs.lock().unwrap(), wanted);
+    assert_eq!(ask(server, post("/hook", "", r#"{"value":7}"#)).await.code(), "batch-invalid");
+}

@@ -1,0 +1,101 @@
+//! Worker processes that are killed at random, on one store.
+#![allow(dead_code, reason = "other tests use the rest")]
+
+use std::env;
+use std::error::Error;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use einmal::claim::{ClaimAnswer, ClaimRequest, SettleAnswer, Stage, Standing};
+use einmal::{DedupStoreExt, TransactionalStore, TxAnswer};
+use einmal_postgres::{PostgresConfig, PostgresStore};
+
+use crate::common::{Schema, request};
+
+const IDS: usize = 400;
+const KILLS: usize = 20;
+/// Tells a child what it is, and where its work is.
+const WORK: &str = "EINMAL_KILLED_WORKER";
+
+/// In a child: books each id in the handler's transaction, until all are booked. Does nothing otherwise.
+#[tokio::test]
+async fn worker() {
+    let Ok(work) = env::var(WORK) else { return };
+    let (schema, address) = work.split_once(' ').unwrap();
+    let config = PostgresConfig::builder(address).schema(schema).build().unwrap();
+    let store = PostgresStore::connect(config).await.unwrap();
+    let insert = format!("INSERT INTO {schema}.ledger VALUES ($1)");
+    let mut errors = 0;
+    loop {
+        let mut left = 0;
+        for n in 0..IDS {
+            let id = n.to_string();
+            let mut request = request(&id);
+            // Whoever is killed holds its key for as long.
+            request.rules.lease = Duration::from_millis(300);
+            request.rules.max_crashes = u32::MAX;
+            let claim = match store.claim(ClaimRequest { started: true, ..request }).await.unwrap() {
+                ClaimAnswer::Acquired(claim) => claim,
+                ClaimAnswer::Completed(_) => continue,
+                _ => {
+                    left += 1;
+                    continue;
+                }
+            };
+            assert_eq!(claim.stage, Stage::Run);
+            let booked = async {
+                let tx = store.begin(&claim).await?;
+                tx.execute(&insert, &[&id]).await?;
+                Ok::<_, Box<dyn Error>>(store.commit(tx, &claim, None).await?)
+            };
+            match booked.await {
+                Ok(TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed))) => {}
+                // It was too slow, and another has the key: then that one books it.
+                Ok(_) => left += 1,
+                // Far too slow: the server has ended its transaction.
+                Err(error) => {
+                    (left, errors) = (left + 1, errors + 1);
+                    assert!(errors < IDS, "{error}");
+                }
+            }
+        }
+        if left == 0 {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+fn start(schema: &Schema) -> Child {
+    let work = format!("{} {}", schema.sql("@"), schema.address());
+    let mut command = Command::new(env::current_exe().unwrap());
+    command.args(["--exact", "kill::worker"]).env(WORK, work);
+    command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+}
+
+/// Three processes share the store and are killed again and again with work in flight. In the inbox nothing is lost and
+/// nothing doubled.
+#[tokio::test(flavor = "multi_thread")]
+async fn twenty_kills_at_random_lose_and_double_nothing_in_the_inbox() {
+    let Some(schema) = Schema::make().await else { return };
+    schema.run("CREATE TABLE @.ledger (id text)").await;
+    let client = schema.client().await;
+    let mut workers: Vec<Child> = (0..3).map(|_| start(&schema)).collect();
+    for kill in 0..KILLS {
+        tokio::time::sleep(Duration::from_millis(rand::random_range(20..150))).await;
+        let worker = &mut workers[kill % 3];
+        worker.kill().unwrap();
+        worker.wait().unwrap();
+        *worker = start(&schema);
+    }
+    for mut worker in workers {
+        let ended = tokio::task::spawn_blocking(move || worker.wait().unwrap()).await.unwrap();
+        assert!(ended.success(), "{ended}");
+    }
+    let count = schema.sql("SELECT count(*), count(DISTINCT id) FROM @.ledger");
+    let row = client.query_one(&count, &[]).await.unwrap();
+    assert_eq!((row.get::<_, i64>(0), row.get::<_, i64>(1)), (IDS as i64, IDS as i64));
+    let cut_off = schema.sql("SELECT count(*) FROM @.records WHERE interruptions > 0");
+    let cut_off: i64 = client.query_one(&cut_off, &[]).await.unwrap().get(0);
+    eprintln!("{cut_off} ids were in flight at a kill");
+}

@@ -1,0 +1,258 @@
+//! What users of comparable systems met, on a real server and in processes of their own.
+#![allow(dead_code, reason = "other tests use the rest")]
+
+use std::env;
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use einmal::claim::{Claim, ClaimAnswer, SettleAnswer, SettleRequest, Standing, Verb};
+use einmal::worker::{Lanes, Worker, WorkerConfig};
+use einmal::{
+    Context, DedupStore, DedupStoreExt, Delivery, Disposition, Failure, Idempotent, Policy, Position, Reply,
+    Scope, Settings, TransactionalStore, TxAnswer, TxHandler,
+};
+use einmal_postgres::{PostgresConfig, PostgresStore, PostgresTx};
+use einmal_testkit::{Fate, hand_source};
+use futures_util::future::join_all;
+use tokio_util::sync::CancellationToken;
+
+use crate::common::{Schema, proxy, request};
+
+const IDS: usize = 1000;
+/// As many are claimed together.
+const BATCH: usize = 20;
+const DONE: TxAnswer = TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed));
+/// Tells a child what it is, and where its work is.
+const WORK: &str = "EINMAL_SCENARIO";
+
+async fn acquire(store: &PostgresStore, id: &str) -> Claim {
+    match store.claim(request(id)).await.unwrap() {
+        ClaimAnswer::Acquired(claim) => claim,
+        other => panic!("{id}: {other:?}"),
+    }
+}
+
+fn delivery(id: &str) -> Delivery {
+    let headers = vec![("message-id".into(), Some(Bytes::from(id.to_owned())))];
+    Delivery::new(Position::in_log("t", 0, 7), None).with_headers(headers)
+}
+
+/// This test program once more, as a process that does only this.
+fn child(schema: &Schema, task: &str) -> Child {
+    let mut command = Command::new(env::current_exe().unwrap());
+    command
+        .args(["--exact", &format!("scenarios::{task}"), "--nocapture"])
+        .env(WORK, format!("{} {}", schema.sql("@"), schema.address()));
+    command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap()
+}
+
+/// In a child: its store, and its schema's name.
+async fn work() -> Option<(PostgresStore, String)> {
+    let work = env::var(WORK).ok()?;
+    let (schema, address) = work.split_once(' ').unwrap();
+    let config = PostgresConfig::builder(address).schema(schema).build().unwrap();
+    Some((PostgresStore::connect(config).await.unwrap(), schema.to_owned()))
+}
+
+/// In a child: runs whatever it gets, and notes each run outside of the store's transactions.
+#[tokio::test(flavor = "multi_thread")]
+async fn claimer() {
+    let Some((store, schema)) = work().await else { return };
+    let (note, address) =
+        (format!("INSERT INTO {schema}.runs SELECT unnest($1::text[])"), env::var(WORK).unwrap());
+    let (client, connection) =
+        tokio_postgres::connect(address.split_once(' ').unwrap().1, tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    let client = Arc::new(client);
+    let tasks = (0..8).map(|_| {
+        let (store, client, note) = (store.clone(), Arc::clone(&client), note.clone());
+        tokio::spawn(async move {
+            for first in (0..IDS).step_by(BATCH) {
+                let requests = (first..first + BATCH).map(|id| request(&id.to_string())).collect();
+                let (mut ran, mut settles) = (Vec::new(), Vec::new());
+                for answer in store.claim_many(requests).await {
+                    if let ClaimAnswer::Acquired(claim) = answer.unwrap() {
+                        ran.push(claim.key.id().as_str().to_owned());
+                        settles.push(SettleRequest {
+                            claim,
+                            verb: Verb::Complete { result: None },
+                            group: None,
+                        });
+                    }
+                }
+                client.execute(&note, &[&ran]).await.unwrap();
+                for answer in store.settle_many(settles).await {
+                    answer.unwrap();
+                }
+            }
+        })
+    });
+    join_all(tasks).await.into_iter().for_each(Result::unwrap);
+}
+
+#[tokio::test]
+async fn scenario_7_sixteen_tasks_in_two_processes_run_each_of_a_thousand_ids_once() {
+    let Some(schema) = Schema::make().await else { return };
+    schema.run("CREATE TABLE @.runs (id text)").await;
+    for mut child in [child(&schema, "claimer"), child(&schema, "claimer")] {
+        assert!(tokio::task::spawn_blocking(move || child.wait().unwrap()).await.unwrap().success());
+    }
+    let sql = schema.sql("SELECT count(*), count(DISTINCT id) FROM @.runs");
+    let row = schema.client().await.query_one(&sql, &[]).await.unwrap();
+    assert_eq!((row.get::<_, i64>(0), row.get::<_, i64>(1)), (IDS as i64, IDS as i64));
+}
+
+/// A claim is never part of the handler's transaction: whatever it is answered, that one goes on.
+#[tokio::test]
+async fn scenario_26_a_claim_that_meets_a_known_key_leaves_the_handlers_transaction_usable() {
+    let Some(schema) = Schema::make().await else { return };
+    schema.run("CREATE TABLE @.ledger (id text)").await;
+    let store = schema.store().await;
+    let known = acquire(&store, "known").await;
+    store.complete(&known, None).await.unwrap();
+    let held = acquire(&store, "m").await;
+    let tx = store.begin(&held).await.unwrap();
+    tx.execute(&schema.sql("INSERT INTO @.ledger VALUES ('before')"), &[]).await.unwrap();
+    assert!(matches!(store.claim(request("known")).await.unwrap(), ClaimAnswer::Completed(_)));
+    assert!(matches!(store.claim(request("m")).await.unwrap(), ClaimAnswer::InProgress { .. }));
+    tx.execute(&schema.sql("INSERT INTO @.ledger VALUES ('after')"), &[]).await.unwrap();
+    assert_eq!(store.commit(tx, &held, None).await.unwrap(), DONE);
+    let rows = schema.client().await.query(&schema.sql("SELECT FROM @.ledger"), &[]).await.unwrap();
+    assert_eq!(rows.len(), 2);
+}
+
+/// In a child: writes, says so, and never comes to the outcome.
+#[tokio::test]
+async fn writer() {
+    let Some((store, schema)) = work().await else { return };
+    let held = acquire(&store, "m").await;
+    let tx = store.begin(&held).await.unwrap();
+    tx.execute(&format!("INSERT INTO {schema}.ledger VALUES ('m')"), &[]).await.unwrap();
+    println!("\nwritten");
+    std::future::pending::<()>().await;
+}
+
+#[tokio::test]
+async fn scenario_27_killed_between_write_and_outcome_the_effect_is_there_once() {
+    let Some(schema) = Schema::make().await else { return };
+    schema.run("CREATE TABLE @.ledger (id text)").await;
+    let mut child = child(&schema, "writer");
+    let mut said = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(said.any(|line| line == "written"));
+    child.kill().unwrap();
+    child.wait().unwrap();
+
+    let store = schema.store().await;
+    schema.advance(Policy::default().rules().lease).await;
+    let held = acquire(&store, "m").await;
+    assert!(held.interrupted);
+    let tx = store.begin(&held).await.unwrap();
+    tx.execute(&schema.sql("INSERT INTO @.ledger VALUES ('m')"), &[]).await.unwrap();
+    assert_eq!(store.commit(tx, &held, None).await.unwrap(), DONE);
+    let rows = schema.client().await.query(&schema.sql("SELECT FROM @.ledger"), &[]).await.unwrap();
+    assert_eq!(rows.len(), 1);
+}
+
+/// Books its message; `fails` fails after it.
+struct Book(Schema);
+
+#[async_trait]
+impl TxHandler<PostgresStore> for Book {
+    async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
+        let id = context.key().id().as_str();
+        tx.execute(&self.0.sql("INSERT INTO @.ledger VALUES ($1)"), &[&id]).await?;
+        if id == "fails" { Err(Failure::retry_after(Duration::from_secs(60))) } else { Ok(Reply::none()) }
+    }
+}
+
+/// Neither who waits for its next attempt nor who waits for a copy has a transaction open meanwhile.
+#[tokio::test]
+async fn scenario_30_nobody_waits_inside_a_transaction() {
+    let Some(schema) = Schema::make().await else { return };
+    schema.run("CREATE TABLE @.ledger (id text)").await;
+    let store = schema.store().await;
+    let held = acquire(&store, "elsewhere").await;
+    let settings = Settings::new(Scope::new("scope").unwrap());
+    let once = Idempotent::in_tx(store.clone(), Book(schema.clone()), settings).unwrap();
+    let worker = Worker::new(&once, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() }).unwrap();
+    let (mut hand, source) = hand_source();
+    let shutdown = CancellationToken::new();
+    let running = tokio::spawn({
+        let shutdown = shutdown.clone();
+        async move { worker.run(source, shutdown).await }
+    });
+    hand.push(delivery("fails"));
+    let copy = hand.push(delivery("elsewhere"));
+
+    let client = schema.client().await;
+    let open =
+        "SELECT FROM pg_stat_activity WHERE application_name = '@' AND state LIKE 'idle in transaction%'";
+    let open = async || !client.query(&schema.sql(open), &[]).await.unwrap().is_empty();
+    let failed = request("fails").key;
+    let waits = async {
+        // Its roll-back is on the way then.
+        while store.get(&failed).await.unwrap().is_none_or(|record| record.phase_name() != "released")
+            || open().await
+        {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), waits).await.expect("a transaction stays open");
+    for _ in 0..50 {
+        assert!(!open().await);
+    }
+    store.complete(&held, None).await.unwrap();
+    assert_eq!(copy.wait().await, Fate::Settled);
+    shutdown.cancel();
+    running.await.unwrap().unwrap();
+}
+
+/// Messages of each of eight tasks.
+const EACH: i64 = 12;
+
+/// Connections are cut before, while and after the server does what it was asked for. What is settled is done once.
+#[tokio::test(flavor = "multi_thread")]
+async fn scenario_34_whenever_a_connection_is_cut_a_message_ends_done_once_or_unsettled() {
+    let Some(schema) = Schema::make().await else { return };
+    schema.run("CREATE TABLE @.ledger (id text)").await;
+    let healed = Arc::new(AtomicBool::new(true));
+    let between = proxy::cut_at_random(schema.address(), 30, Arc::clone(&healed)).await;
+    let store = PostgresStore::connect(schema.config_at(&between).build().unwrap()).await.unwrap();
+    healed.store(false, Ordering::Relaxed);
+    let policy = Policy::builder().lease(Duration::from_secs(1)).build().unwrap();
+    let settings = Settings::new(Scope::new("scope").unwrap()).policy(policy);
+    let once = Idempotent::in_tx(store, Book(schema.clone()), settings).unwrap();
+    let tasks = (0..8).map(|task| {
+        let once = once.clone();
+        tokio::spawn(async move {
+            let mut unsettled = 0;
+            for number in 0..EACH {
+                let delivery = delivery(&format!("{task} {number}"));
+                loop {
+                    match once.process(&delivery, &CancellationToken::new()).await {
+                        Disposition::Settle(_) => break,
+                        Disposition::Later { retry_after, .. } => tokio::time::sleep(retry_after).await,
+                        Disposition::Unsettled(problem) => assert!(!problem.is_fatal(), "{problem}"),
+                    }
+                    unsettled += 1;
+                }
+            }
+            unsettled
+        })
+    });
+    let unsettled: usize = join_all(tasks).await.into_iter().map(Result::unwrap).sum();
+    assert!(unsettled > 0, "nothing was cut off");
+    let sql = schema.sql("SELECT count(*), count(DISTINCT id) FROM @.ledger");
+    let row = schema.client().await.query_one(&sql, &[]).await.unwrap();
+    assert_eq!((row.get::<_, i64>(0), row.get::<_, i64>(1)), (8 * EACH, 8 * EACH));
+    let store = schema.store().await;
+    for (task, number) in (0..8).flat_map(|task| (0..EACH).map(move |number| (task, number))) {
+        let record = store.get(&request(&format!("{task} {number}")).key).await.unwrap().unwrap();
+        assert_eq!((record.phase_name(), record.counters.failures), ("completed", 0));
+    }
+}

@@ -1,0 +1,4 @@
+//! The embedded store on fjall against the suite.
+use crate::embedded;
+
+einmal_testkit::conformance!(embedded::Embedded::<einmal::store::fjall::Fjall>::default());

@@ -1,0 +1,4 @@
+//! The embedded store on sled against the suite.
+use crate::embedded;
+
+einmal_testkit::conformance!(embedded::Embedded::<einmal::store::sled::Sled>::default());

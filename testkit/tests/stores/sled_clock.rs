@@ -1,0 +1,208 @@
+//! A device whose clock says 1970, then today, then 1970 again, or a day in the future: what its store forgets, across restarts
+//! (rule 14).
+
+use std::path::Path;
+use std::time::Duration;
+
+use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Failing, Rules, Token};
+use einmal::{
+    DedupKey, DedupStore, DedupStoreExt, MessageId, Policy, Scope, SledConfig, SledStore, Timestamp,
+};
+use einmal_testkit::{ManualClock, START};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+const HOUR: Duration = Duration::from_secs(3600);
+const YEAR_1970: Timestamp = Timestamp::MIN;
+/// "Today" is 2100 here, see [`START`].
+const YEAR_2200: Timestamp = Timestamp::from_micros(7_258_118_400_000_000);
+
+fn today(later: Duration) -> Timestamp {
+    START.after(later)
+}
+
+/// The defaults: a lease of 30 s, a retention of 24 h, back-offs up to 5 min.
+fn rules() -> Rules {
+    Policy::default().rules()
+}
+
+fn key(id: &str) -> DedupKey {
+    DedupKey::new(Scope::new("sensors").unwrap(), MessageId::new(id).unwrap())
+}
+
+/// A device that is on.
+struct Device {
+    clock: ManualClock,
+    store: SledStore,
+}
+
+impl Device {
+    /// Its clock says `wall`, and has counted nothing yet.
+    async fn boot(path: &Path, wall: Timestamp) -> Self {
+        let clock = ManualClock::new();
+        clock.set_wall(wall);
+        let config = SledConfig::builder(path).clock(clock.shared()).build().unwrap();
+        Self { clock, store: SledStore::open(config).await.unwrap() }
+    }
+
+    async fn off(self) {
+        self.store.close().await.unwrap();
+    }
+
+    async fn claim(&self, id: &str) -> ClaimAnswer {
+        let (key, rules, token) = (key(id), rules(), Token::random());
+        let request = ClaimRequest { key, token, fingerprint: None, rules, started: true, group: None };
+        self.store.claim(request).await.unwrap()
+    }
+
+    async fn start(&self, id: &str) -> Claim {
+        match self.claim(id).await {
+            ClaimAnswer::Acquired(claim) => claim,
+            other => panic!("{id}: {other:?}"),
+        }
+    }
+
+    async fn complete(&self, id: &str) {
+        self.store.complete(&self.start(id).await, None).await.unwrap();
+    }
+
+    /// It may run again in five minutes.
+    async fn fail(&self, id: &str) {
+        let failing = Failing::Retry { delay: 5 * MINUTE };
+        self.store.fail(&self.start(id).await, failing).await.unwrap();
+    }
+
+    async fn is_remembered(&self, id: &str) -> bool {
+        matches!(self.claim(id).await, ClaimAnswer::Completed(_))
+    }
+
+    /// How long until `id`, which failed, may run.
+    async fn waits(&self, id: &str) -> Duration {
+        match self.claim(id).await {
+            ClaimAnswer::NotYet { retry_after, .. } => retry_after,
+            other => panic!("{id}: {other:?}"),
+        }
+    }
+
+    /// How long until `id`, which runs, may be taken over.
+    async fn runs(&self, id: &str) -> Duration {
+        match self.claim(id).await {
+            ClaimAnswer::InProgress { retry_after } => retry_after,
+            other => panic!("{id}: {other:?}"),
+        }
+    }
+
+    async fn purged(&self) -> u64 {
+        self.store.purge_expired(1000).await.unwrap().removed
+    }
+}
+
+#[tokio::test]
+async fn steps_of_the_clock_while_running_expire_nothing_and_hold_up_nobody() {
+    for boot in [YEAR_1970, today(HOUR)] {
+        let dir = tempfile::tempdir().unwrap();
+        let device = Device::boot(dir.path(), boot).await;
+        device.complete("done").await;
+        device.fail("failed").await;
+        device.start("running").await;
+        for wall in [today(HOUR), today(6 * HOUR), today(SECOND), YEAR_1970, YEAR_2200, today(HOUR)] {
+            device.clock.set_wall(wall);
+            device.clock.advance(SECOND);
+            assert!(device.is_remembered("done").await);
+            assert!((4 * MINUTE..5 * MINUTE).contains(&device.waits("failed").await));
+            assert!((20 * SECOND..30 * SECOND).contains(&device.runs("running").await));
+            assert_eq!(device.purged().await, 0);
+        }
+        device.clock.advance(30 * SECOND);
+        assert!(device.start("running").await.interrupted, "its lease is over");
+        device.clock.advance(5 * MINUTE);
+        device.start("failed").await;
+        device.clock.advance(24 * HOUR);
+        assert!(!device.is_remembered("done").await);
+    }
+}
+
+/// The first boots of a device that learns the date from the network, if at all.
+#[tokio::test]
+async fn from_1970_to_today_and_back_across_restarts_nothing_expires_in_bulk() {
+    for learns_while_running in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let device = Device::boot(dir.path(), YEAR_1970).await;
+        device.complete("first").await;
+        if learns_while_running {
+            device.clock.set_wall(today(HOUR));
+        }
+        device.fail("failed").await;
+        device.start("running").await;
+        device.clock.advance(MINUTE);
+        // The time is written down with what is written anyway.
+        device.complete("another").await;
+        device.off().await;
+
+        let device = Device::boot(dir.path(), today(2 * HOUR)).await;
+        assert!(device.is_remembered("first").await, "nobody knows how long it was off");
+        assert_eq!(device.purged().await, 0);
+        if learns_while_running {
+            device.start("failed").await;
+        } else {
+            assert_eq!(device.waits("failed").await, 4 * MINUTE);
+            device.clock.advance(4 * MINUTE);
+            device.start("failed").await;
+        }
+        assert!(device.start("running").await.interrupted, "a lease does not outlive its process");
+        device.complete("second").await;
+        device.off().await;
+
+        let device = Device::boot(dir.path(), YEAR_1970).await;
+        assert!(device.is_remembered("first").await && device.is_remembered("second").await);
+        device.fail("late").await;
+        assert_eq!(device.waits("late").await, 5 * MINUTE);
+        device.clock.advance(20 * HOUR);
+        device.complete("third").await;
+        device.off().await;
+
+        // It was on for all that time.
+        let device = Device::boot(dir.path(), today(22 * HOUR + 5 * MINUTE)).await;
+        for id in ["first", "second", "third"] {
+            assert!(device.is_remembered(id).await, "{id}");
+        }
+        device.start("late").await;
+        device.clock.advance(4 * HOUR);
+        assert!(!device.is_remembered("first").await && !device.is_remembered("second").await);
+        assert!(device.is_remembered("third").await);
+        device.off().await;
+
+        let device = Device::boot(dir.path(), today(48 * HOUR)).await;
+        assert!(!device.is_remembered("third").await, "it was off for a day, and both clocks were right");
+    }
+}
+
+/// A date in the future can't be told from having been off until then. But it happens once.
+#[tokio::test]
+async fn a_boot_in_the_future_ends_what_was_there_and_after_it_nothing_ends_early_or_waits_for_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let device = Device::boot(dir.path(), today(Duration::ZERO)).await;
+    device.complete("before").await;
+    device.fail("failed").await;
+    device.off().await;
+
+    let device = Device::boot(dir.path(), YEAR_2200).await;
+    assert_eq!(device.purged().await, 2);
+    assert_eq!(device.start("failed").await.counters.failures, 0, "forgotten");
+    device.complete("then").await;
+    device.fail("failed then").await;
+    device.off().await;
+
+    for later in [HOUR, 2 * HOUR] {
+        let device = Device::boot(dir.path(), today(later)).await;
+        assert!(device.is_remembered("then").await);
+        assert_eq!(device.waits("failed then").await, 5 * MINUTE, "no time off is counted before that date");
+        assert_eq!(device.purged().await, 0);
+        device.off().await;
+    }
+    let device = Device::boot(dir.path(), today(3 * HOUR)).await;
+    device.clock.advance(5 * MINUTE);
+    device.start("failed then").await;
+    device.clock.advance(24 * HOUR);
+    assert!(!device.is_remembered("then").await);
+}

@@ -1,0 +1,41 @@
+//! Two minutes of what `cargo xtask chaos` does for as long as one likes.
+
+use std::time::Duration;
+
+use einmal_amqp::Queues;
+use einmal_services::{Service, address_or_skip, skip};
+use einmal_tests::chaos::amqp::RabbitMq;
+use einmal_tests::chaos::broker::Broker;
+use einmal_tests::chaos::kafka::Kafka;
+use einmal_tests::chaos::run::{Settings, run};
+use einmal_tests::kafka_broker::NONE_OF_ITS_OWN;
+
+async fn two_minutes(on: impl Broker) {
+    let worker = env!("CARGO_BIN_EXE_kill-worker").into();
+    let report =
+        run(Settings { time: Duration::from_secs(120), seed: 7, rate: 200, worker }, on).await.unwrap();
+    println!("{}", serde_json::to_string_pretty(&report).unwrap());
+    assert!(report.is_ok(), "see above");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn faults_at_random_on_kafka_lose_and_double_nothing() {
+    let test = "faults_at_random_on_kafka_lose_and_double_nothing";
+    if address_or_skip(Service::Kafka, test).is_some() {
+        match Kafka::start().await.unwrap() {
+            Some(kafka) => two_minutes(kafka).await,
+            None => skip(test, Service::Kafka, NONE_OF_ITS_OWN),
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn faults_at_random_on_rabbitmq_lose_and_double_nothing() {
+    let test = "faults_at_random_on_rabbitmq_lose_and_double_nothing";
+    if address_or_skip(Service::RabbitMq, test).is_some() {
+        match RabbitMq::start(Queues::quorum()).await.unwrap() {
+            Some(rabbitmq) => two_minutes(rabbitmq).await,
+            None => skip(test, Service::RabbitMq, NONE_OF_ITS_OWN),
+        }
+    }
+}

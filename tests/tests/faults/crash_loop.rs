@@ -1,0 +1,81 @@
+//! A message that takes its process with it, each time, and an operator who does the same to many.
+
+use einmal::claim::Phase;
+use einmal_tests::crash_loop::{CrashLoop, POISON};
+use einmal_tests::poison::Death;
+use einmal_tests::trial::Trial;
+use einmal_tests::witness::lines;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use serde_json::{Value, json};
+
+fn trial(messages: usize, lanes: &'static str) -> Trial {
+    Trial::new(env!("CARGO_BIN_EXE_kill-worker"), messages.to_string(), messages, lanes, "inbox").unwrap()
+}
+
+async fn crash_loop(death: Death, lanes: &'static str, store: &'static str) {
+    let trial = trial(600, lanes).on(store);
+    let mut crash_loop = CrashLoop::begin(&trial, death).unwrap();
+    crash_loop.die().unwrap();
+    let ended = trial.spawn(None).unwrap().wait().unwrap();
+    assert!(ended.success(), "{ended}");
+    crash_loop.check().await.unwrap();
+    let letters: Vec<Value> =
+        lines(&trial.place.letters()).unwrap().iter().map(|line| line.parse().unwrap()).collect();
+    let payload = format!("payload of {POISON}");
+    assert_eq!(letters, [json!({"reason": "crash_loop", "id": POISON, "payload": payload, "attempts": 7})]);
+}
+
+macro_rules! scenario_36 {
+    ($($name:ident: $death:ident $lanes:literal $store:literal;)*) => {$(
+        #[tokio::test]
+        async fn $name() {
+            crash_loop(Death::$death, $lanes, $store).await;
+        }
+    )*};
+}
+
+scenario_36! {
+    scenario_36_abort_in_a_handler_ends_as_a_crash_loop: Abort "none" "sled";
+    scenario_36_abort_in_a_handler_ends_as_a_crash_loop_on_fjall: Abort "none" "fjall";
+    scenario_36_abort_in_an_ordered_lane_ends_as_a_crash_loop: Abort "partition" "sled";
+    scenario_36_a_stack_overflow_ends_as_a_crash_loop: StackOverflow "none" "sled";
+    scenario_36_an_allocation_that_fails_ends_as_a_crash_loop: OutOfMemory "none" "sled";
+}
+
+/// Whoever runs when an operator kills the process is interrupted, and no more. A kill can look like a crash of
+/// one message only, which ran alone after two kills before.
+#[tokio::test]
+async fn scenario_36_five_kills_by_an_operator_condemn_nobody() {
+    const KILLS: u32 = 5;
+    let trial = trial(3_000, "none");
+    std::fs::write(trial.place.pause(), "10").unwrap();
+    // A poison that is no message of the log: there are dead letters, and nobody dies of it.
+    std::fs::write(trial.place.poison(), "nobody Abort").unwrap();
+    let mut random = StdRng::seed_from_u64(36);
+    let (mut cut_off, mut most) = (0, 0);
+    for _ in 0..KILLS {
+        let cut = trial.kill_at_random(&mut random).unwrap();
+        (cut_off, most) = (cut_off + cut, most.max(cut));
+    }
+    assert!(most > 1, "several were in flight");
+    assert!(trial.spawn(None).unwrap().wait().unwrap().success());
+    trial.all_done_once(cut_off).unwrap();
+    assert!(lines(&trial.place.letters()).unwrap().is_empty(), "nobody is given up");
+    let (mut crashes, mut interrupted) = (0, 0);
+    for (id, record) in trial.records().await.unwrap() {
+        assert!(matches!(record.phase, Phase::Completed(_)), "{id}: {}", record.phase_name());
+        let counters = record.counters;
+        assert_eq!(counters.failures, 0, "{id}");
+        assert!(counters.interruptions <= KILLS, "{id}: {counters:?}");
+        assert!(
+            counters.crashes <= counters.interruptions.saturating_sub(2),
+            "{id} did not run alone: {counters:?}"
+        );
+        crashes += counters.crashes;
+        interrupted += u32::from(counters.interruptions > 0);
+    }
+    assert!(interrupted > 1, "nobody was interrupted");
+    assert!(crashes <= KILLS - 2, "one kill, one crash at most: {crashes}");
+    println!("{interrupted} messages were interrupted, {crashes} crashes charged");
+}

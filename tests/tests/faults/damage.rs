@@ -1,0 +1,242 @@
+//! Files that are damaged: whatever is done to whichever file, there is a typed error and nothing is touched, or the
+//! store opens and has lost nothing.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Rules, Token};
+use einmal::{
+    DedupKey, DedupStoreExt, FjallConfig, FjallStore, MessageId, Scope, SledConfig, SledStore,
+    StoreErrorKind, StoredResult, TransactionalStore,
+};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+const KEYS: usize = 300;
+
+type Files = BTreeMap<String, Vec<u8>>;
+
+fn request(id: usize) -> ClaimRequest {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let rules = Rules {
+        lease: HOUR,
+        retention: HOUR,
+        max_failures: 5,
+        max_crashes: 5,
+        max_delay: HOUR,
+        max_result: usize::MAX,
+    };
+    let key = DedupKey::new(Scope::new("orders").unwrap(), MessageId::new(format!("id-{id}")).unwrap());
+    ClaimRequest { key, token: Token::random(), fingerprint: None, rules, started: true, group: None }
+}
+
+fn result_of(id: usize) -> Bytes {
+    Bytes::from(format!("{id};").repeat(id % 60))
+}
+
+async fn acquire(store: &SledStore, id: usize) -> Claim {
+    match store.claim(request(id)).await.unwrap() {
+        ClaimAnswer::Acquired(claim) => claim,
+        other => panic!("not acquired: {other:?}"),
+    }
+}
+
+async fn open(path: &Path) -> Result<SledStore, einmal::StoreError> {
+    SledStore::open(SledConfig::new(path).unwrap()).await
+}
+
+async fn fill(store: &SledStore, ids: std::ops::Range<usize>) {
+    for id in ids {
+        let claim = acquire(store, id).await;
+        let mut tx = store.begin(&claim).await.unwrap();
+        tx.append("ledger", id.to_string()).unwrap();
+        store.commit(tx, &claim, Some(result_of(id))).await.unwrap();
+    }
+}
+
+fn read(path: &Path) -> Files {
+    let entries = fs::read_dir(path).unwrap().map(Result::unwrap);
+    let files = entries.filter(|entry| entry.file_type().unwrap().is_file());
+    files.map(|file| (file.file_name().into_string().unwrap(), fs::read(file.path()).unwrap())).collect()
+}
+
+fn write(path: &Path, files: &Files) {
+    fs::create_dir_all(path.join("blobs")).unwrap();
+    for (name, content) in files {
+        fs::write(path.join(name), content).unwrap();
+    }
+}
+
+/// Every kind of file that the store writes: after an orderly end, and as a kill leaves them.
+async fn whole(path: &Path) -> [Files; 2] {
+    let store = open(path).await.unwrap();
+    fill(&store, 0..KEYS / 3).await;
+    store.close().await.unwrap();
+    // Opened again, sled makes a snapshot; an unfinished one is set aside.
+    fs::write(path.join("snap.0FFFFFFFFFFFFFFF.generating"), "half of a snapshot").unwrap();
+    let store = open(path).await.unwrap();
+    fill(&store, KEYS / 3..KEYS * 2 / 3).await;
+    let mut held = Vec::new();
+    for id in KEYS..KEYS + 5 {
+        held.push(acquire(&store, id).await);
+    }
+    fill(&store, KEYS * 2 / 3..KEYS).await;
+    // A batch is answered first, and its number noted then. A kill between the two, and damage to that very batch, look
+    // like a batch that was never finished: so the last one is of a key that nobody asks for.
+    let last = acquire(&store, KEYS + 5).await;
+    store.complete(&last, None).await.unwrap();
+    // What a kill leaves: the writer is between two batches.
+    let killed = read(path);
+    store.close().await.unwrap();
+    [read(path), killed]
+}
+
+/// What is done to a file; `None` takes it away.
+fn damage(kind: usize, content: &[u8], random: &mut StdRng) -> Option<Vec<u8>> {
+    let mut bytes = content.to_vec();
+    // sled's file goes on with zeroes to the end of its segment.
+    let len = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
+    let at = if len == 0 { 0 } else { random.random_range(0..len) };
+    let end = (at + random.random_range(1..600)).min(len);
+    match kind {
+        0 => return None,
+        1 => bytes.clear(),
+        2 => bytes.fill(0),
+        3 => bytes.fill(0xa5),
+        4 => bytes.truncate(len.saturating_sub(1)),
+        5 => bytes.extend_from_slice(&[0xa5; 700]),
+        6 => bytes.iter_mut().step_by(97).for_each(|byte| *byte ^= 0xff),
+        kind => match kind % 4 {
+            0 => bytes.truncate(at),
+            1 => bytes[at..end].fill(0),
+            2 => random.fill(&mut bytes[at..end]),
+            _ => {
+                bytes[at..end.min(at + 1)].iter_mut().for_each(|byte| *byte ^= 1 << random.random_range(0..8))
+            }
+        },
+    }
+    Some(bytes)
+}
+
+/// After an opening that was refused. sled makes its snapshots anew, and cuts its log off where it can't read on;
+/// nothing else may be changed, and nothing may be gone.
+fn is_untouched(after: &Files, before: &Files, what: &str) {
+    for (name, content) in before {
+        let now = after.get(name);
+        match name.as_str() {
+            "db" => assert!(now.is_some_and(|now| now.len() >= content.len()), "{what}: {name}"),
+            name if name.starts_with("snap.") => {}
+            name => assert_eq!(now, Some(content), "{what}: {name}"),
+        }
+    }
+}
+
+/// Whether it opened.
+async fn survives(path: &Path, damaged: &Files, what: &str) -> bool {
+    write(path, damaged);
+    let opened = tokio::time::timeout(Duration::from_secs(120), open(path)).await;
+    let store = match opened.unwrap_or_else(|_| panic!("{what}: the opening never ends")) {
+        Ok(store) => store,
+        Err(error) => {
+            assert_eq!(error.kind(), StoreErrorKind::Corrupt, "{what}: {error}");
+            is_untouched(&read(path), damaged, what);
+            // Nor does it open later, as if what is damaged had never been.
+            let again = open(path).await.map(|_| ()).unwrap_err();
+            assert_eq!(again.kind(), StoreErrorKind::Corrupt, "{what}, again: {again}");
+            return false;
+        }
+    };
+    for id in 0..KEYS {
+        match store.claim(request(id)).await {
+            Ok(ClaimAnswer::Completed(outcome)) => {
+                assert_eq!(outcome.result, StoredResult::Kept(result_of(id)), "{what}: {id}");
+            }
+            Ok(other) => panic!("{what}: {id} is answered {other:?}"),
+            Err(error) => {
+                let typed = [StoreErrorKind::Corrupt, StoreErrorKind::Poisoned, StoreErrorKind::Undecodable];
+                assert!(typed.contains(&error.kind()), "{what}: {id}: {error}");
+            }
+        }
+    }
+    if let Ok(rows) = store.view("ledger").unwrap().len() {
+        assert_eq!(rows, KEYS, "{what}: rows");
+    }
+    let _ = store.close().await;
+    true
+}
+
+#[tokio::test]
+async fn whatever_is_damaged_is_an_error_or_loses_nothing() {
+    let seed: u64 = rand::random();
+    println!("seed {seed}");
+    let mut random = StdRng::seed_from_u64(seed);
+    let directory = tempfile::tempdir().unwrap();
+    let (mut opened, mut refused) = (0, 0);
+    for (state, files) in ["closed", "killed"].into_iter().zip(whole(&directory.path().join("whole")).await) {
+        let kinds = ["conf", "db", "einmal.aside.", "einmal.started", "snap."];
+        assert!(
+            kinds.iter().all(|kind| files.keys().any(|name| name.starts_with(kind))),
+            "{:?}",
+            files.keys()
+        );
+        for (name, content) in &files {
+            let times = if name == "db" { 40 } else { 14 };
+            for kind in 0..times {
+                let mut damaged = files.clone();
+                match damage(kind, content, &mut random) {
+                    Some(content) => damaged.insert(name.clone(), content),
+                    None => damaged.remove(name),
+                };
+                let path = directory.path().join("damaged");
+                let what = format!("{state}: {name}, damage {kind}, seed {seed}");
+                match survives(&path, &damaged, &what).await {
+                    true => opened += 1,
+                    false => refused += 1,
+                }
+                fs::remove_dir_all(&path).unwrap();
+            }
+        }
+    }
+    println!("{opened} opened, {refused} refused");
+    assert!(opened > 0 && refused > 0);
+}
+
+/// The mark of a store in the making says only that there is one: what is in it does not matter, and when it turns
+/// up beside a whole store, that loses nothing.
+#[tokio::test]
+async fn the_mark_of_a_store_in_the_making_costs_nothing() {
+    let directory = tempfile::tempdir().unwrap();
+    let [closed, _] = whole(&directory.path().join("whole")).await;
+    for content in ["", "garbage"] {
+        let mark = ("einmal.creating".to_owned(), content.as_bytes().to_vec());
+        let path = directory.path().join(format!("new-{}", content.len()));
+        write(&path, &Files::from([mark.clone()]));
+        let store = open(&path).await.unwrap();
+        fill(&store, 0..1).await;
+        store.close().await.unwrap();
+        let mut beside = closed.clone();
+        beside.extend([mark]);
+        let path = directory.path().join(format!("beside-{}", content.len()));
+        assert!(survives(&path, &beside, "a mark beside a whole store").await);
+    }
+}
+
+/// This crate turns on a feature of fjall with which it would compress: then what was written could not be opened
+/// again, here or by a build without it.
+#[tokio::test]
+async fn what_fjall_writes_does_not_depend_on_its_features() {
+    let directory = tempfile::tempdir().unwrap();
+    let open = || FjallStore::open(FjallConfig::new(directory.path()).unwrap());
+    let result = Bytes::from(vec![7; 8000]);
+    let store = open().await.unwrap();
+    let ClaimAnswer::Acquired(claim) = store.claim(request(1)).await.unwrap() else { panic!("not acquired") };
+    store.complete(&claim, Some(result.clone())).await.unwrap();
+    store.close().await.unwrap();
+
+    let store = open().await.unwrap();
+    let ClaimAnswer::Completed(outcome) = store.claim(request(1)).await.unwrap() else { panic!("forgotten") };
+    assert_eq!(outcome.result, StoredResult::Kept(result));
+}

@@ -1,0 +1,17 @@
+//! Kills, outages and damaged files.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "a test says what is wrong by failing"
+)]
+
+mod chaos;
+mod crash_loop;
+mod damage;
+mod kill;
+mod proxy;
+mod shared_store;
+mod store_outage;

@@ -1,0 +1,94 @@
+//! HTTP requests on PostgreSQL while the network between them is cut for longer than their leases.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use einmal::DedupStore;
+use einmal_http::{Body, IdempotencyLayer};
+use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
+use einmal_services::{Service as Needed, address_or_skip};
+use einmal_tests::proxy::Proxy;
+use einmal_tests::running::{LOOK, until};
+use futures_util::future::join_all;
+use http::{Request, Response};
+use http_body_util::Full;
+use tokio::sync::Semaphore;
+use tokio_postgres::NoTls;
+use tower::{Layer, Service, ServiceExt, service_fn};
+
+const PAYMENTS: usize = 20;
+const LEASE: Duration = Duration::from_secs(2);
+
+/// What a payment does: it is counted when it begins, and ends when it may.
+#[derive(Clone)]
+struct Bank {
+    begun: Arc<AtomicUsize>,
+    go_on: Arc<Semaphore>,
+}
+
+impl Bank {
+    async fn pay(self, _: Request<Body<Full<Bytes>>>) -> Result<Response<Full<Bytes>>, Infallible> {
+        self.begun.fetch_add(1, Ordering::SeqCst);
+        let _ = self.go_on.acquire().await.unwrap();
+        Ok(Response::new(Full::from("paid")))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_payment_is_made_twice_when_the_store_is_away_for_longer_than_the_lease() {
+    let test = "no_payment_is_made_twice_when_the_store_is_away_for_longer_than_the_lease";
+    let Some(address) = address_or_skip(Needed::Postgres, test) else { return };
+    let schema = format!("outage_{:08x}", rand::random::<u32>());
+    let direct = PostgresConfig::builder(&address).schema(&schema).build().unwrap();
+    migrate(&direct).await.unwrap();
+    let server = address.split_once('@').unwrap().1.split_once('/').unwrap().0;
+    let network = Proxy::start(server).await.unwrap();
+    let through = address.replace(server, &network.address().to_string());
+    let store = PostgresStore::connect(PostgresConfig::builder(through).schema(&schema).build().unwrap());
+    let layer = IdempotencyLayer::builder(store.await.unwrap()).unscoped().lease(LEASE).build().unwrap();
+    let bank = Bank { begun: Arc::default(), go_on: Arc::new(Semaphore::new(0)) };
+    let service = {
+        let bank = bank.clone();
+        layer.layer(service_fn(move |request| bank.clone().pay(request)))
+    };
+    let pay = async |payment: usize| {
+        let request = Request::post("/pay").header("idempotency-key", format!("payment-{payment}"));
+        let request = request.body(Full::from("100")).unwrap();
+        let response = service.clone().ready().await.unwrap().call(request).await.unwrap();
+        (response.status().as_u16(), response.headers().contains_key("idempotent-replayed"))
+    };
+
+    let first = join_all((0..PAYMENTS).map(&pay));
+    let outage = async {
+        until("all payments run", || Ok(bank.begun.load(Ordering::SeqCst) == PAYMENTS)).await.unwrap();
+        network.down();
+        bank.go_on.add_permits(PAYMENTS);
+    };
+    let (answers, ()) = tokio::join!(first, outage);
+    assert_eq!(answers, [(200, false); PAYMENTS], "the payments were made, and their clients must know");
+    // Their responses are not stored. To who asks meanwhile they are in progress, and not unknown.
+    assert_eq!(join_all((0..PAYMENTS).map(&pay)).await, [(409, false); PAYMENTS]);
+    let look = PostgresStore::connect(direct).await.unwrap();
+    while look.expired_claims(PAYMENTS).await.unwrap().len() < PAYMENTS {
+        tokio::time::sleep(LOOK).await;
+    }
+
+    network.resume();
+    // Clients that try again without a pause: the first to reach the store.
+    let retried = join_all((0..PAYMENTS).map(async |payment| {
+        loop {
+            match pay(payment).await {
+                (200, replayed) => return replayed,
+                _ => tokio::task::yield_now().await,
+            }
+        }
+    }));
+    assert_eq!(retried.await, [true; PAYMENTS]);
+    assert_eq!(bank.begun.load(Ordering::SeqCst), PAYMENTS, "payments that were made");
+    let (client, connection) = tokio_postgres::connect(&address, NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client.batch_execute(&format!("DROP SCHEMA {schema} CASCADE")).await.unwrap();
+}

@@ -1,0 +1,29 @@
+//! zstd on the real broker. `kafka/tests/features.rs` has what happens without that feature.
+
+use einmal_tests::kafka::Topic;
+use einmal_tests::kafka_worker::{Running, ids_of};
+
+/// Has the broker compress what comes from now on.
+async fn compress(topic: &Topic, codec: &str) {
+    use einmal_tests::kafka::options;
+    use rdkafka::admin::{AlterConfig, ResourceSpecifier};
+    let change = AlterConfig::new(ResourceSpecifier::Topic(&topic.name)).set("compression.type", codec);
+    let answers = topic.admin().unwrap().alter_configs([&change], &options()).await.unwrap();
+    assert!(answers.iter().all(Result::is_ok), "{answers:?}");
+}
+
+#[tokio::test]
+async fn zstd_comes_through_with_its_feature() {
+    let test = "zstd_comes_through_with_its_feature";
+    let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    let mut client = topic.client();
+    client.set("compression.type", "zstd").set("linger.ms", "20");
+    let more = " as before".repeat(20);
+    topic.produce_with(&client, 0..500, &more).unwrap();
+    compress(&topic, "zstd").await;
+    topic.produce_with(&topic.client(), 1_000..1_100, &more).unwrap();
+    let (worker, runs) = Running::by_header(&topic).unwrap();
+    worker.until_committed(&topic, &[600]).await.unwrap();
+    assert_eq!(runs.once().unwrap(), ids_of((0..500).chain(1_000..1_100)));
+    worker.stop().await.unwrap();
+}

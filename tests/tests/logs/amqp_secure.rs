@@ -1,0 +1,100 @@
+//! TLS, certificates of both sides, and passwords, on a real RabbitMQ.
+
+use einmal::MemoryStore;
+use einmal_amqp::{AmqpConfigBuilder, AmqpWorker, Queues};
+use einmal_services::{Service, address_or_skip, skip};
+use einmal_tests::amqp::Queue;
+use einmal_tests::amqp_broker::NONE_OF_ITS_OWN;
+use einmal_tests::amqp_raw::{Raw, properties, short};
+use einmal_tests::amqp_secure::SecureBroker;
+use einmal_tests::kafka_worker::ids_of;
+use einmal_tests::logs::Logs;
+use einmal_tests::running::{Running, Runs};
+
+async fn broker(test: &str, ask: bool) -> Option<SecureBroker> {
+    address_or_skip(Service::RabbitMq, test)?;
+    let broker = SecureBroker::start(ask).await.unwrap();
+    if broker.is_none() {
+        skip(test, Service::RabbitMq, NONE_OF_ITS_OWN);
+    }
+    broker
+}
+
+/// A queue with ten messages.
+async fn queue(broker: &SecureBroker, name: &str) -> Queue {
+    let queue = Queue::on(broker.broker.address(), name, Queues::classic()).await.unwrap();
+    queue.publish(0..10).await.unwrap();
+    queue
+}
+
+fn worker(config: AmqpConfigBuilder) -> (Running<AmqpWorker>, Runs) {
+    let runs = Runs::default();
+    let worker = AmqpWorker::builder(config.build().unwrap());
+    (Running::start(worker.build(MemoryStore::default(), runs.counter()).unwrap()), runs)
+}
+
+async fn comes_through(queue: &Queue, config: AmqpConfigBuilder) {
+    let (worker, runs) = worker(config);
+    worker.until("all", || Ok(runs.ids() == ids_of(0..10).len())).await.unwrap();
+    queue.until_empty().await.unwrap();
+    worker.stop().await.unwrap();
+    assert_eq!(queue.count(&queue.name).await.unwrap(), 0);
+}
+
+/// The health says why nothing comes, the worker goes on trying, and nothing has run.
+async fn is_refused(why: &str, config: AmqpConfigBuilder) {
+    let (worker, runs) = worker(config);
+    let said = worker.until_trouble(why).await.unwrap();
+    println!("{said}");
+    assert!(worker.worker().health().read().live);
+    assert_eq!(runs.ids(), 0);
+    worker.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_broker_is_trusted_by_its_authority_and_a_user_by_a_password_that_is_shown_nowhere() {
+    let logs = Logs::keep();
+    let test = "a_broker_is_trusted_by_its_authority_and_a_user_by_a_password_that_is_shown_nowhere";
+    let Some(broker) = broker(test, false).await else { return };
+    let (queue, password) = (queue(&broker, "tls").await, broker.secure.password());
+    let trusted = || broker.trusting("authority").unwrap();
+
+    is_refused("certificate", broker.config(&queue.name, password, broker.trusting("stranger").unwrap()))
+        .await;
+    let wrong = format!("wrong-{password}");
+    is_refused("ACCESS_REFUSED", broker.config(&queue.name, &wrong, trusted())).await;
+
+    let config = broker.config(&queue.name, password, trusted());
+    let shown = format!("{config:?} {:?}", config.clone().build().unwrap());
+    comes_through(&queue, config.clone()).await;
+
+    // What is read without the client is so by TLS too.
+    let mut raw = Raw::open(&queue.address).unwrap();
+    raw.publish("", queue.name.as_bytes(), &properties(&[(8, short(b"\xff"))]), b"content").unwrap();
+    let (worker, _) = worker(config);
+    queue.until_filled(&queue.dead_letters()).await.unwrap();
+    worker.stop().await.unwrap();
+    assert_eq!(raw.take(&queue.dead_letters()).unwrap().1, b"content");
+
+    assert!(!logs.lines(&["WARN", "ACCESS_REFUSED"]).is_empty() && shown.contains("amqps://"), "{shown}");
+    for secret in [password, &wrong] {
+        assert!(!shown.contains(secret));
+        assert_eq!(logs.lines(&[secret]), Vec::<String>::new());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_shows_its_certificate_where_it_is_asked_for_one() {
+    let logs = Logs::keep();
+    let test = "a_client_shows_its_certificate_where_it_is_asked_for_one";
+    let Some(broker) = broker(test, true).await else { return };
+    let (queue, password) = (queue(&broker, "mutual").await, broker.secure.password());
+    let trusted = || broker.trusting("authority").unwrap();
+
+    is_refused("alert", broker.config(&queue.name, password, trusted())).await;
+    let stranger = broker.showing(trusted(), "stranger-client").unwrap();
+    is_refused("alert", broker.config(&queue.name, password, stranger)).await;
+    let client = broker.showing(trusted(), "client").unwrap();
+    comes_through(&queue, broker.config(&queue.name, password, client)).await;
+    assert_eq!(logs.lines(&["BEGIN", "KEY"]), Vec::<String>::new());
+}

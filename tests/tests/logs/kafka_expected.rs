@@ -1,0 +1,219 @@
+//! What a worker relies on and the broker's topics are not, it says at its start: outcomes that are remembered
+//! for as long as messages are kept (rule 11), and a topic for dead letters.
+
+use std::time::Duration;
+
+use einmal::{Context, Failure, IdSource, Identify, MemoryStore, Policy};
+use einmal_amqp::{AmqpConfig, AmqpWorker};
+use einmal_kafka::{KafkaConfig, KafkaWorker};
+use einmal_tests::kafka::{Topic, options, until};
+use einmal_tests::kafka_worker::Running;
+use einmal_tests::logs::Logs;
+use einmal_tests::running::Runs;
+use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
+use rdkafka::mocking::MockCluster;
+use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+
+const WARNING: &str = "runs again. Give the worker's policy";
+
+fn worker_of(config: KafkaConfig) -> Running {
+    let policy = Policy::builder().retention(Duration::from_secs(3_600)).build().unwrap();
+    Running::counting(KafkaWorker::builder(config).policy(policy)).unwrap().0
+}
+
+#[tokio::test]
+async fn topics_that_keep_messages_longer_than_outcomes_are_warned_of_once() {
+    let logs = Logs::keep();
+    let kinds: [(&str, &[(&str, &str)]); 6] = [
+        ("longer", &[("retention.ms", "3600001")]),
+        ("no-limit", &[("retention.ms", "-1")]),
+        ("compact", &[("cleanup.policy", "compact"), ("retention.ms", "1000")]),
+        // A week.
+        ("broker-default", &[]),
+        ("as-long", &[("retention.ms", "3600000")]),
+        ("both", &[("cleanup.policy", "compact,delete"), ("retention.ms", "1800000")]),
+    ];
+    let mut topics = Vec::new();
+    for (kind, settings) in kinds {
+        let name = format!("topics_that_keep_messages_longer_than_outcomes_are_warned_of_once-{kind}");
+        let Some(topic) = Topic::for_test(&name, 2, settings).await.unwrap() else { return };
+        topics.push(topic);
+    }
+    let [longer, no_limit, compact, default, as_long, both] = &topics[..] else { panic!() };
+    let names = topics.iter().map(|topic| topic.name.clone());
+    let config = KafkaConfig::builder(longer.member()).topics(names).drain(Duration::from_secs(3));
+    let worker = worker_of(config.build().unwrap());
+    let warnings = |topic: &Topic| logs.lines(&["WARN", WARNING, &topic.name]);
+    let accepted = |topic: &Topic| logs.lines(&["DEBUG", "no longer than outcomes", &topic.name]);
+
+    // Past the assignment, which names the topics again.
+    longer.produce(0..4).unwrap();
+    worker.until_committed(longer, &[2, 2]).await.unwrap();
+    until("a word on each topic", || {
+        Ok(topics.iter().all(|topic| warnings(topic).len() + accepted(topic).len() > 0))
+    })
+    .await
+    .unwrap();
+    worker.stop().await.unwrap();
+    for (topic, says) in [
+        (longer, "keeps messages for 3600.001s"),
+        (no_limit, "keeps messages for ever"),
+        (compact, "keeps messages for ever"),
+        (default, "keeps messages for 604800s"),
+    ] {
+        let warnings = warnings(topic);
+        assert!(warnings.len() == 1 && warnings[0].contains(says), "{says}: {warnings:?}");
+        assert!(warnings[0].contains("outcomes are remembered for 3600s"), "{warnings:?}");
+    }
+    for topic in [as_long, both] {
+        assert_eq!(warnings(topic), Vec::<String>::new());
+    }
+}
+
+#[tokio::test]
+async fn a_topic_for_dead_letters_that_is_not_there_is_warned_of_once() {
+    let logs = Logs::keep();
+    let test = "a_topic_for_dead_letters_that_is_not_there_is_warned_of_once";
+    let Some(with) = Topic::for_test(&format!("{test}-with"), 1, &[]).await.unwrap() else { return };
+    let Some(without) = Topic::for_test(&format!("{test}-without"), 1, &[]).await.unwrap() else { return };
+    with.dead_letters().await.unwrap();
+    let names = [&with.name, &without.name];
+    let config = KafkaConfig::builder(with.member()).topics(names).drain(Duration::from_secs(3));
+    let handler = |_: Context| std::future::ready(Ok::<(), Failure>(()));
+    let worker = KafkaWorker::builder(config.build().unwrap()).build(MemoryStore::default(), handler);
+    let worker = Running::start(worker.unwrap());
+    let warnings =
+        |topic: &Topic| logs.lines(&["WARN", &format!("{}.dead-letter for dead letters", topic.name)]);
+    with.produce(0..4).unwrap();
+    worker.until_committed(&with, &[4]).await.unwrap();
+    until("the warning", || Ok(!warnings(&without).is_empty())).await.unwrap();
+    worker.stop().await.unwrap();
+    assert_eq!((warnings(&without).len(), warnings(&with).len()), (1, 0));
+}
+
+#[tokio::test]
+async fn a_topic_for_dead_letters_that_takes_less_than_its_source_is_warned_of() {
+    let logs = Logs::keep();
+    let test = "a_topic_for_dead_letters_that_takes_less_than_its_source_is_warned_of";
+    let less = [("max.message.bytes", "900000")];
+    let Some(large) = Topic::for_test(&format!("{test}-large"), 1, &[]).await.unwrap() else { return };
+    let Some(small) = Topic::for_test(&format!("{test}-small"), 1, &less).await.unwrap() else { return };
+    // Both by the broker's default, of about a mebibyte.
+    large.dead_letters().await.unwrap();
+    small.dead_letters().await.unwrap();
+    let names = [&large.name, &small.name];
+    let config = KafkaConfig::builder(large.member()).topics(names).drain(Duration::from_secs(3));
+    let handler = |_: Context| std::future::ready(Ok::<(), Failure>(()));
+    let worker = KafkaWorker::builder(config.build().unwrap()).build(MemoryStore::default(), handler);
+    let worker = Running::start(worker.unwrap());
+    let warnings = |topic: &Topic| logs.lines(&["WARN", "Raise max.message.bytes of", &topic.name]);
+    until("the warning", || Ok(!warnings(&large).is_empty())).await.unwrap();
+    // Read after the topic's own settings, in one go with those of the other.
+    until("a word on both", || {
+        let told =
+            |topic: &Topic| !logs.lines(&["einmal_kafka::topics", "keeps messages", &topic.name]).is_empty();
+        Ok(told(&large) && told(&small))
+    })
+    .await
+    .unwrap();
+    worker.stop().await.unwrap();
+    assert_eq!((warnings(&large).len(), warnings(&small).len()), (1, 0));
+}
+
+#[tokio::test]
+async fn topics_that_a_pattern_finds_are_warned_of_too() {
+    let logs = Logs::keep();
+    let test = "topics_that_a_pattern_finds_are_warned_of_too";
+    let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    let pattern = format!("^{}$", topic.name);
+    let config = KafkaConfig::builder(topic.member()).topics([pattern]).drain(Duration::from_secs(3));
+    let worker = worker_of(config.build().unwrap());
+    until("the warning", || Ok(!logs.lines(&["WARN", WARNING, &topic.name]).is_empty())).await.unwrap();
+    worker.stop().await.unwrap();
+}
+
+/// The mock knows no settings of topics.
+#[tokio::test]
+async fn a_broker_that_does_not_tell_holds_nothing_up() {
+    let logs = Logs::keep();
+    let mock = MockCluster::new(1).unwrap();
+    let name = format!("a_broker_that_does_not_tell_holds_nothing_up-{:016x}", rand::random::<u64>());
+    mock.create_topic(&name, 1, 1).unwrap();
+    let mut client = ClientConfig::new();
+    client.set("bootstrap.servers", mock.bootstrap_servers()).set("group.id", "g");
+    let worker = worker_of(KafkaConfig::builder(client).topics([&name]).build().unwrap());
+    until("a word", || Ok(!logs.lines(&["INFO", "does not tell how long", &name]).is_empty())).await.unwrap();
+    assert!(worker.worker().health().read().live);
+    worker.stop().await.unwrap();
+}
+
+/// Deleted before they were read, at the start and while it reads; a log that is shorter than the group was.
+#[tokio::test]
+async fn messages_that_are_passed_over_or_read_again_are_warned_of() {
+    let logs = Logs::keep();
+    let test = "messages_that_are_passed_over_or_read_again_are_warned_of";
+    let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    let warned =
+        |part: &str| logs.lines(&["WARN", "einmal_kafka::resets", &format!("{} [0]: ", topic.name), part]);
+    let run = async |reset: &str, warning: &str, committed: usize| {
+        let mut client = topic.member();
+        client.set("auto.offset.reset", reset);
+        let worker = worker_of(topic.config(client).build().unwrap());
+        worker.until(warning, || Ok(!warned(warning).is_empty())).await.unwrap();
+        if committed > 0 {
+            worker.until_committed(&topic, &[committed]).await.unwrap();
+        }
+        worker.stop().await.unwrap();
+    };
+    let at = |offset: i64| {
+        let mut list = TopicPartitionList::new();
+        list.add_partition_offset(&topic.name, 0, Offset::Offset(offset)).unwrap();
+        list
+    };
+    let commit = |offset: i64| {
+        let mut client = topic.member();
+        client.set("enable.auto.commit", "false");
+        let consumer: BaseConsumer = client.create().unwrap();
+        consumer.commit(&at(offset), CommitMode::Sync).unwrap();
+    };
+    topic.produce(0..30).unwrap();
+    topic.admin().unwrap().delete_records(&at(20), &options()).await.unwrap();
+    commit(5);
+    run("earliest", "up to 15 messages, from offset 5 on, were deleted", 30).await;
+    commit(5_000);
+    run("earliest", "the log ends at 30, before offset 5000", 30).await;
+    commit(6);
+    run("LATEST", "up to 10 more, from offset 20 on, are passed over", 0).await;
+    let all = warned("");
+    assert_eq!(all.len(), 3, "{all:?}");
+}
+
+#[tokio::test]
+async fn ids_that_two_topics_or_a_queue_and_a_group_can_share_are_warned_of() {
+    let (logs, store, cluster) = (Logs::keep(), MemoryStore::default(), MockCluster::new(1).unwrap());
+    let warnings = |name: &str| logs.lines(&["WARN", "Identify::per_topic", name]).len();
+    let in_payload = || Identify::new([IdSource::json_pointer("/id")]);
+    for (group, topics, identify, wanted) in [
+        ("group-of-two", &["orders", "customers"][..], in_payload(), 1),
+        ("group-of-a-pattern", &["^shop"], Identify::new([IdSource::RecordKey]), 1),
+        ("group-of-one", &["orders"], in_payload(), 0),
+        ("group-of-one", &["orders"], in_payload(), 0),
+        ("group-apart", &["orders", "customers"], in_payload().per_topic(), 0),
+        ("group-by-headers", &["orders", "customers"], Identify::default(), 0),
+    ] {
+        let mut client = ClientConfig::new();
+        client.set("bootstrap.servers", cluster.bootstrap_servers()).set("group.id", group);
+        let config = KafkaConfig::builder(client).topics(topics.iter().copied()).build().unwrap();
+        KafkaWorker::builder(config)
+            .identify(identify)
+            .build(store.clone(), Runs::default().counter())
+            .unwrap();
+        assert_eq!(warnings(group), wanted, "{group}");
+    }
+    for (queue, wanted) in [("queue-of-its-own", 0), ("group-of-one", 1)] {
+        // It is not run, and so connects to nothing.
+        let config = AmqpConfig::builder("amqp://broker.invalid", queue).build().unwrap();
+        AmqpWorker::builder(config).build(store.clone(), Runs::default().counter()).unwrap();
+        assert_eq!(warnings(queue), wanted, "{queue}");
+    }
+}

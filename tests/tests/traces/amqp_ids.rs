@@ -1,0 +1,138 @@
+//! Ids as producers write them, and their traces, through a real RabbitMQ.
+
+use std::sync::{Arc, Mutex};
+
+use crate::common::{TRACE, continue_trace, exported, place, spans, traceparent};
+use einmal::worker::{Lanes, WorkerConfig};
+use einmal::{Context, Failure, FingerprintPolicy, MemoryStore};
+use einmal_amqp::Queues;
+use einmal_tests::amqp::Queue;
+use einmal_tests::running::Running;
+use lapin::BasicProperties;
+use lapin::types::{AMQPValue, FieldTable};
+
+const BINARY: &str = r#"{"message": "Hello World!"}"#;
+const STRUCTURED: &str = r#"{
+    "specversion": "1.0", "type": "com.example.someevent", "source": "/mycontext", "id": "1234",
+    "datacontenttype": "application/json", "data": {"message":"Hello World!"}
+}"#;
+
+/// Property `message_id`, content type, headers, payload, and the id that it must run under; `None` where it must not.
+type Sent = (Option<&'static str>, &'static str, &'static [(&'static str, &'static str)], &'static str, Run);
+type Run = Option<&'static str>;
+
+/// The id that a handler ran under, and the trace that it was told of.
+type Ran = (String, Option<String>);
+
+const JSON: &str = "application/json";
+
+/// Each is another operation, but for repeats, which say so by the id of the first.
+const MESSAGES: [Sent; 10] = [
+    (Some("native"), JSON, &[], "{}", Some("native")),
+    // RabbitMQ has no binding of its own for CloudEvents: these are the names of AMQP 1.0, old and new.
+    (
+        None,
+        JSON,
+        &[
+            ("cloudEvents:id", "1234"),
+            ("cloudEvents:source", "/mycontext"),
+            ("cloudEvents:type", "com.example.someevent"),
+            ("cloudEvents:specversion", "1.0"),
+        ],
+        BINARY,
+        Some("ce:10:/mycontext:1234"),
+    ),
+    (
+        None,
+        JSON,
+        &[("cloudEvents_id", "1234"), ("cloudEvents_source", "/other")],
+        BINARY,
+        Some("ce:6:/other:1234"),
+    ),
+    // The same event as the second, in the other mode.
+    (None, "application/cloudevents+json", &[], STRUCTURED, None),
+    // MassTransit writes its id as the property, and into the envelope too.
+    (
+        Some("0c2a0000-5d6e"),
+        "application/vnd.masstransit+json",
+        &[],
+        r#"{"messageId": "0c2a0000-5d6e"}"#,
+        Some("0c2a0000-5d6e"),
+    ),
+    // Celery: the task's id, which it keeps when it tries again.
+    (None, JSON, &[("task", "shop.charge"), ("id", "7b5d54ef"), ("retries", "0")], "[]", Some("7b5d54ef")),
+    (Some("native"), JSON, &[], "{}", None),
+    // Half an event, for which no other place is looked at, and nothing at all.
+    (Some("1234"), JSON, &[("cloudEvents:id", "1234")], BINARY, None),
+    (None, JSON, &[], "{}", None),
+    // Celery wants another run.
+    (
+        None,
+        JSON,
+        &[("task", "shop.charge"), ("id", "7b5d54ef"), ("retries", "1")],
+        "[]",
+        Some("7b5d54ef#retry-1"),
+    ),
+];
+
+/// The producer's span of each message.
+fn parent(number: usize) -> String {
+    format!("{:016x}", number + 1)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scenario_43_ids_are_found_where_producers_write_them_and_their_traces_go_on_through_rabbitmq() {
+    // First: who makes a queue sets up a subscriber if there is none.
+    exported();
+    let test = "scenario_43_ids_are_found_where_producers_write_them_and_their_traces_go_on_through_rabbitmq";
+    let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
+    for (number, (message_id, content_type, headers, payload, _)) in MESSAGES.iter().enumerate() {
+        let mut table = FieldTable::default();
+        let trace = traceparent(TRACE, &parent(number));
+        for (name, value) in headers.iter().chain(&[("traceparent", trace.as_str())]) {
+            table.insert((*name).into(), AMQPValue::LongString((*value).into()));
+        }
+        let mut properties =
+            BasicProperties::default().with_headers(table).with_content_type((*content_type).into());
+        if let Some(id) = message_id {
+            properties = properties.with_message_id((*id).into());
+        }
+        queue.send(payload.as_bytes().to_vec(), properties).await.unwrap();
+    }
+
+    let runs: Arc<Mutex<Vec<Ran>>> = Arc::default();
+    let handler = {
+        let runs = Arc::clone(&runs);
+        move |context: Context| {
+            let run = (context.key().id().as_str().to_owned(), context.traceparent().map(str::to_owned));
+            runs.lock().unwrap().push(run);
+            std::future::ready(Ok::<(), Failure>(()))
+        }
+    };
+    let worker = queue
+        .worker(queue.config())
+        .unwrap()
+        .worker(WorkerConfig { lanes: Lanes::Partition, ..WorkerConfig::default() })
+        .fingerprint(FingerprintPolicy::CloudEvent)
+        .on_span(continue_trace)
+        .build(MemoryStore::default(), handler);
+    let running = Running::start(worker.unwrap());
+    running.until_answered(MESSAGES.len()).await.unwrap();
+    let summary = running.stop().await.unwrap();
+
+    let ran = MESSAGES.iter().enumerate().filter_map(|(number, sent)| Some((number, sent.4?)));
+    let expected: Vec<_> =
+        ran.map(|(number, id)| (id.to_owned(), Some(traceparent(TRACE, &parent(number))))).collect();
+    assert_eq!(*runs.lock().unwrap(), expected);
+    assert_eq!((summary.ran_ok, summary.duplicate, summary.conflict), (6, 2, 0), "{summary:?}");
+    assert_eq!(summary.rejected_before_claim, 2, "{summary:?}");
+
+    // Each span is a child of the one that its own message was sent in.
+    let of = |name| spans(name, &queue.name).iter().map(place).collect::<Vec<_>>();
+    let sent_in = |numbers: &[usize]| {
+        numbers.iter().map(|number| (TRACE.to_owned(), parent(*number))).collect::<Vec<_>>()
+    };
+    assert_eq!(of("einmal.attempt"), sent_in(&[0, 1, 2, 4, 5, 9]));
+    assert_eq!(of("einmal.duplicate"), sent_in(&[3, 6]));
+    assert_eq!(of("einmal.dead_letter"), sent_in(&[7, 8]));
+}
