@@ -159,7 +159,7 @@ fn settings_that_can_not_be_used_are_another_exit_code_than_failures() {
         (["--set", "hunter2"], "--set number 1"),
         (["--lease", "0s"], "lease"),
         (["--group", ""], "group"),
-        (["--slow", "1"], "a unit"),
+        (["--slow", "1"], "time unit needed"),
         (["--fail-rate", "101"], "0..=100"),
     ] {
         let (code, told) = consume(&more);

@@ -67,7 +67,11 @@ async fn ten_thousand_requests_and_a_kill_now_and_then_have_each_effect_exactly_
     let (mut child, address) = process::start("load::server", directory.path());
     let (server, next, cut_off) =
         (watch::Sender::new(address), Arc::<AtomicUsize>::default(), watch::Sender::new(0));
+    // Clients stay within reach of the next kill, however late it comes: it always finds requests to cut off.
+    let reach = |kill: usize| (kill + 1) * REQUESTS / (KILLS + 1) - CLIENTS;
+    let allowed = watch::Sender::new(reach(1));
     let clients = (0..CLIENTS).map(|_| {
+        let mut allowed = allowed.subscribe();
         let (mut server, next, cut_off) = (server.subscribe(), Arc::clone(&next), cut_off.clone());
         tokio::spawn(async move {
             let mut told = Vec::new();
@@ -76,6 +80,7 @@ async fn ten_thousand_requests_and_a_kill_now_and_then_have_each_effect_exactly_
                 if request >= REQUESTS {
                     return told;
                 }
+                allowed.wait_for(|allowed| request < *allowed).await.unwrap();
                 let key = key(request);
                 told.push((
                     key,
@@ -85,7 +90,8 @@ async fn ten_thousand_requests_and_a_kill_now_and_then_have_each_effect_exactly_
                             break run;
                         }
                         cut_off.send_modify(|requests| *requests += 1);
-                        server.wait_for(|now| *now != address).await.unwrap();
+                        // The next one can have the same port.
+                        server.changed().await.unwrap();
                     },
                 ));
             }
@@ -94,11 +100,12 @@ async fn ten_thousand_requests_and_a_kill_now_and_then_have_each_effect_exactly_
     let clients: Vec<_> = clients.collect();
     for kill in 1..=KILLS {
         while next.load(Ordering::Relaxed) < kill * REQUESTS / (KILLS + 1) {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
         let before = *cut_off.borrow();
         child.kill().unwrap();
         child.wait().unwrap();
+        allowed.send_replace(reach(kill + 1));
         cut_off.subscribe().wait_for(|requests| *requests > before).await.unwrap();
         let address;
         (child, address) = process::start("load::server", directory.path());

@@ -145,7 +145,8 @@ async fn scenario_40_one_slow_key_holds_back_no_other() {
         let config = queue.config().order_key(einmal_amqp::OrderKey::Header("number".to_owned()));
         let worker = queue.worker(config).unwrap().worker(in_lanes(lanes));
         let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
-        running.until("all others", || Ok(runs.ids() == Trial::distinct(MESSAGES) - 1)).await.unwrap();
+        let others = Trial::distinct(MESSAGES) - 1;
+        running.until("all others", || Ok(runs.ids() == others)).await.unwrap();
         assert_eq!(runs.of("m0"), 0);
         open.send_replace(true);
         running.until_answered(MESSAGES).await.unwrap();

@@ -95,7 +95,8 @@ async fn fails_under_load(test: &str, release: Release, kind: Queues) {
     }
     calm.store(true, Ordering::SeqCst);
     queue.reconnect(&broker.direct()).await.unwrap();
-    running.until("all runs", || Ok(runs.ids() == ids_of(0..MESSAGES).len())).await.unwrap();
+    let all = ids_of(0..MESSAGES).len();
+    running.until("all runs", || Ok(runs.ids() == all)).await.unwrap();
     running.until("all answers", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
     queue.until_empty().await.unwrap();
     let summary = running.stop().await.unwrap();

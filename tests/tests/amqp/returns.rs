@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use einmal::claim::{ClaimAnswer, ClaimRequest, SettleAnswer, Token, Verb};
 use einmal::{
-    Context, DedupKey, DedupStoreExt, Failure, FingerprintPolicy, MemoryStore, MessageId, Policy, Scope,
+    Context, DedupKey, DedupStoreExt, Failure, FingerprintPolicy, MemoryConfig, MemoryStore, MessageId,
+    Policy, Scope,
 };
 use einmal_amqp::{AmqpConfig, AmqpMessage, Delays, Queues};
+use einmal_testkit::ManualClock;
 use einmal_tests::amqp::{KINDS, Queue, properties};
 use einmal_tests::running::{Running, Runs};
 use lapin::types::{AMQPValue, FieldTable};
@@ -46,13 +48,18 @@ async fn a_message_that_waits_for_long_waits_with_the_broker() {
         };
         let policy = Policy::builder().max_wait(SECOND).build().unwrap();
         let config = queue.config().delays(Delays::new([SECOND]));
-        let running = Running::start(
-            queue.worker(config).unwrap().policy(policy).build(MemoryStore::default(), handler).unwrap(),
-        );
+        // The back-off ends when the test says so, however slow the broker is.
+        let clock = ManualClock::new();
+        let store = MemoryStore::new(MemoryConfig::default(), clock.shared());
+        let running =
+            Running::start(queue.worker(config).unwrap().policy(policy).build(store, handler).unwrap());
+        running.until("two returns", || Ok(running.worker().summary().not_yet >= 2)).await.unwrap();
+        assert_eq!(runs.of("later"), 1);
+        clock.advance(SECOND * 4);
         running.until("the second run", || Ok(runs.of("later") == 2)).await.unwrap();
         let summary = running.stop().await.unwrap();
         assert_eq!((summary.ran_ok, summary.duplicate, summary.unsettled), (1, 0, 0), "{summary:?}");
-        // At once after it failed, and then each time that it came too early, but for the last second.
+        // At once after it failed, and then each time that it came too early.
         assert!(summary.not_yet >= 2, "{summary:?}");
         assert_eq!(summary.received, summary.not_yet + 1, "{summary:?}");
         queue.until_empty().await.unwrap();
@@ -65,7 +72,9 @@ async fn a_copy_of_what_runs_elsewhere_is_given_back_for_later() {
     let test = "a_copy_of_what_runs_elsewhere_is_given_back_for_later";
     for kind in KINDS {
         let Some(queue) = Queue::for_test(test, kind()).await.unwrap() else { return };
-        let (runs, store) = (Runs::default(), Arc::new(MemoryStore::default()));
+        // The other one's lease does not end.
+        let store = Arc::new(MemoryStore::new(MemoryConfig::default(), ManualClock::new().shared()));
+        let runs = Runs::default();
         let policy = Policy::builder().max_wait(Duration::from_millis(200)).build().unwrap();
         let key = DedupKey::new(Scope::new(&queue.name).unwrap(), MessageId::new("theirs").unwrap());
         // Another process, as the store sees it.

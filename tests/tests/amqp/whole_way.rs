@@ -44,7 +44,7 @@ async fn messages_of_a_mebibyte_come_through_whole() {
                 let id = context.key().id().as_str();
                 let payload = context.payload();
                 assert!(payload.len() == 1 << 20 && id == format!("large-{}", payload[0]), "{id}");
-                assert!(payload.iter().all(|byte| *byte == payload[0]), "{id}");
+                assert!(payload[..] == vec![payload[0]; 1 << 20][..], "{id}");
                 runs.note(id);
                 std::future::ready(Ok::<(), Failure>(()))
             }
@@ -93,9 +93,8 @@ async fn with_one_consumer_at_a_time_the_queues_order_is_kept_across_workers() {
             if first.worker().summary().received > 0 { (first, second) } else { (second, first) };
         assert_eq!(idle.worker().summary().received, 0);
         busy.stop().await.unwrap();
-        idle.until("the rest", || Ok(ids_of(0..MESSAGES).len() == order.lock().unwrap().len()))
-            .await
-            .unwrap();
+        let all = ids_of(0..MESSAGES).len();
+        idle.until("the rest", || Ok(all == order.lock().unwrap().len())).await.unwrap();
         idle.stop().await.unwrap();
         queue.until_empty().await.unwrap();
         let mut expected: Vec<String> = Vec::new();

@@ -37,6 +37,7 @@ fn name(kills: usize, worker: usize) -> String {
 async fn killed(mut shared: Shared, feed: impl AsyncFn(std::ops::Range<usize>)) {
     let mut workers: Vec<Child> = (0..3).map(|n| shared.spawn(Some(&name(0, n)), 0).unwrap()).collect();
     let (mut random, mut kills, mut sent, mut cut_off) = (StdRng::seed_from_u64(6), 0, 0, 0);
+    let mut fed = HashSet::new();
     for turn in 0.. {
         if kills == KILLS {
             break;
@@ -45,8 +46,9 @@ async fn killed(mut shared: Shared, feed: impl AsyncFn(std::ops::Range<usize>)) 
         // The others leave nothing over for one that has just begun, so that there must always be more.
         let before = shared.starts(worker).await.unwrap();
         while shared.starts(worker).await.unwrap() <= before {
-            if shared.done().await.unwrap() + BACKLOG >= ids(sent).len() {
+            if shared.done().await.unwrap() + BACKLOG >= fed.len() {
                 feed(sent..sent + BACKLOG).await;
+                fed.extend((sent..sent + BACKLOG).map(id_of));
                 sent += BACKLOG;
             } else {
                 tokio::time::sleep(LOOK).await;
