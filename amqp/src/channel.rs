@@ -94,6 +94,11 @@ impl Serving {
     pub(crate) async fn serve(&self) -> Ended {
         let connection = match self.broker.connect("consuming").await {
             Ok(connection) => connection,
+            Err(refusal @ Trouble::Refused(_))
+                if self.config.login.fail_on_refusal && !self.broker.was_reached() =>
+            {
+                return Ended::ForGood(refusal.into_error("the broker refuses the login"));
+            }
             Err(trouble) => return Ended::Lost(trouble.into()),
         };
         if let Err(ended) = self.check_delays().await {

@@ -4,12 +4,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::InvalidSetting;
+use einmal::connect::trimmed;
+use einmal::{InvalidSetting, Password, Tls};
 use lapin::types::ShortString;
-use lapin::uri::{AMQPScheme, AMQPUri};
 
+use crate::address::Address;
 use crate::queues::{Delays, Queues};
-use crate::tls::Tls;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// What a queue's name may have, which is a short string of the protocol. Room for what Einmal puts behind it.
@@ -21,7 +21,8 @@ const MAX_NAME: usize = 220;
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct AmqpConfig {
-    pub(crate) uri: AMQPUri,
+    pub(crate) address: Address,
+    pub(crate) login: Login,
     pub(crate) queue: Arc<str>,
     pub(crate) limits: Limits,
     pub(crate) name: String,
@@ -30,6 +31,15 @@ pub struct AmqpConfig {
     pub(crate) order_key: OrderKey,
     pub(crate) replies: bool,
     pub(crate) tls: Tls,
+}
+
+/// What is set beside the address.
+#[derive(Clone, Default)]
+pub(crate) struct Login {
+    user: Option<String>,
+    vhost: Option<String>,
+    pub(crate) password: Option<Password>,
+    pub(crate) fail_on_refusal: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -57,7 +67,8 @@ impl AmqpConfig {
     /// Begins with the broker's address, as in `amqp://user:password@host:5672/vhost`, and the queue.
     ///
     /// The virtual host `/` is written as `%2f`, or left out with its slash. The address can carry `heartbeat` (in
-    /// seconds; 30 by default), `frame_max`, `channel_max` and `auth_mechanism` as a query.
+    /// seconds; 30 by default), `frame_max`, `channel_max`, `auth_mechanism`, `cacertfile`, `certfile` and `keyfile` as a
+    /// query. Several hosts, as in `amqp://one,two:5673/vhost`, or several addresses between commas, are tried in turn.
     pub fn builder(address: impl Into<String>, queue: impl Into<String>) -> AmqpConfigBuilder {
         let limits = Limits {
             prefetch: 256,
@@ -67,6 +78,7 @@ impl AmqpConfig {
         };
         AmqpConfigBuilder {
             address: address.into(),
+            login: Login::default(),
             queue: queue.into(),
             limits,
             name: None,
@@ -101,10 +113,9 @@ impl AmqpConfig {
 
 impl fmt::Debug for AmqpConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { uri, queue, limits, .. } = self;
-        let (host, port) = (&uri.authority.host, uri.authority.port);
+        let Self { address, queue, limits, .. } = self;
         let mut debug = f.debug_struct("AmqpConfig");
-        debug.field("broker", &format_args!("{}://{host}:{port}/{}", uri.scheme, uri.vhost));
+        debug.field("broker", &format_args!("{}", address.shown(address.nodes())));
         debug.field("queue", queue).field("limits", limits).finish_non_exhaustive()
     }
 }
@@ -114,6 +125,7 @@ impl fmt::Debug for AmqpConfig {
 #[must_use]
 pub struct AmqpConfigBuilder {
     address: String,
+    login: Login,
     queue: String,
     limits: Limits,
     name: Option<String>,
@@ -125,6 +137,31 @@ pub struct AmqpConfigBuilder {
 }
 
 impl AmqpConfigBuilder {
+    /// The user, in place of the address's. Nothing in it needs escaping.
+    pub fn user(mut self, user: impl AsRef<str>) -> Self {
+        self.login.user = Some(trimmed(user.as_ref()).to_owned());
+        self
+    }
+
+    /// The password, in place of the address's: a text, or a [`Password`] that is asked at each new connection.
+    pub fn password(mut self, password: impl Into<Password>) -> Self {
+        self.login.password = Some(password.into());
+        self
+    }
+
+    /// The virtual host, in place of the address's: `/` is written as it is.
+    pub fn vhost(mut self, vhost: impl AsRef<str>) -> Self {
+        self.login.vhost = Some(trimmed(vhost.as_ref()).to_owned());
+        self
+    }
+
+    /// Ends the consumer with an error when the broker refuses its first login: a wrong password, user or virtual
+    /// host. Off by default: it goes on trying, and says why in the health and the log. So it always does later on.
+    pub const fn fail_on_refusal(mut self, fail: bool) -> Self {
+        self.login.fail_on_refusal = fail;
+        self
+    }
+
     /// How many messages the broker hands out that are not acknowledged: 256 by default, 1 to 65,535. They are in
     /// memory, so this times your largest message is what the consumer can need. With fewer than the worker has
     /// handlers, some of these have nothing to do.
@@ -187,7 +224,8 @@ impl AmqpConfigBuilder {
         self
     }
 
-    /// What an `amqps` address is trusted by, and what the client shows.
+    /// What an `amqps` address is trusted by, and what the client shows. To log in by that certificate, the address
+    /// has `auth_mechanism=external`.
     pub fn tls(mut self, tls: Tls) -> Self {
         self.tls = tls;
         self
@@ -199,7 +237,7 @@ impl AmqpConfigBuilder {
     /// When one is missing or outside its bounds, or needs a feature of this crate that is not turned on. The error
     /// names the field, and never shows the address, which holds a password.
     pub fn build(self) -> Result<AmqpConfig, InvalidSetting> {
-        let Self { address, queue, limits, name, queues, delays, order_key, replies, tls } = self;
+        let Self { address, login, queue, limits, name, queues, delays, order_key, replies, tls } = self;
         let within = InvalidSetting::unless_within::<Duration>;
         InvalidSetting::unless_within("prefetch", &limits.prefetch, 1..=u16::MAX)?;
         within("connect_timeout", &limits.connect, SECOND..=SECOND * 300)?;
@@ -214,11 +252,29 @@ impl AmqpConfigBuilder {
             return Err(InvalidSetting::new("queue", problem));
         }
         let name = name.unwrap_or_else(|| format!("einmal {queue}"));
-        let uri = address_of(&address)?;
-        tls.check(uri.scheme == AMQPScheme::AMQPS)?;
+        InvalidSetting::unless_within(
+            "the length of vhost",
+            &login.vhost.as_ref().map_or(1, String::len),
+            1..=255,
+        )?;
+        login.password.iter().try_for_each(Password::check)?;
+        let address = Address::read(&address, login.user.as_deref(), login.vhost.as_deref())?;
+        let tls = address.read_parameters(tls)?;
+        crate::tls::check(&tls, address.is_encrypted())?;
         let delays = delays.or_else(|| queues.is_some().then(Delays::default));
         delays.iter().try_for_each(|delays| delays.check(queues.as_ref()))?;
-        Ok(AmqpConfig { uri, queue: queue.into(), limits, name, queues, delays, order_key, replies, tls })
+        Ok(AmqpConfig {
+            address,
+            login,
+            queue: queue.into(),
+            limits,
+            name,
+            queues,
+            delays,
+            order_key,
+            replies,
+            tls,
+        })
     }
 }
 
@@ -227,21 +283,6 @@ impl fmt::Debug for AmqpConfigBuilder {
         let mut debug = f.debug_struct("AmqpConfigBuilder");
         debug.field("queue", &self.queue).field("limits", &self.limits).finish_non_exhaustive()
     }
-}
-
-fn address_of(address: &str) -> Result<AMQPUri, InvalidSetting> {
-    // The parser's words never hold the credentials.
-    let problem = |words: String| InvalidSetting::new("address", words);
-    let mut uri: AMQPUri = address
-        .parse()
-        .map_err(|error| problem(format!("must be like amqp://user:password@host/vhost: {error}")))?;
-    uri.query.heartbeat.get_or_insert(30);
-    if uri.query.heartbeat == Some(0) {
-        return Err(problem(
-            "must not turn heartbeats off: a broker that is gone would not be noticed".to_owned(),
-        ));
-    }
-    Ok(uri)
 }
 
 /// A name that was checked to fit.
@@ -292,8 +333,9 @@ mod tests {
 
     #[test]
     fn heartbeats_are_always_on() {
-        let beat =
-            |address| AmqpConfig::builder(address, "q").build().map(|config| config.uri.query.heartbeat);
+        let beat = |address| {
+            AmqpConfig::builder(address, "q").build().map(|config| config.address.first.query.heartbeat)
+        };
         assert_eq!(beat("amqp://localhost").unwrap(), Some(30));
         assert_eq!(beat("amqp://localhost?heartbeat=5").unwrap(), Some(5));
         assert!(beat("amqp://localhost?heartbeat=0").is_err());

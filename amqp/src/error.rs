@@ -21,6 +21,9 @@ pub enum AmqpErrorKind {
     /// The connection did not close within its budget and was left behind. Acknowledgements may be missing: their
     /// messages come again and are answered by their stored outcomes.
     NotClosed,
+    /// The broker does not take the user, the password or the virtual host. A consumer ends by it only
+    /// [on request](crate::AmqpConfigBuilder::fail_on_refusal).
+    Refused,
 }
 
 /// A consumer's failure. No message is lost by it: what was not settled is delivered again.
@@ -61,6 +64,7 @@ impl fmt::Display for AmqpError {
         f.write_str(match self.kind {
             AmqpErrorKind::Queues => "; change the settings, or delete the queue",
             AmqpErrorKind::Stream => "; bind a quorum queue to the same exchange, and consume that",
+            AmqpErrorKind::Refused => "; check user, password and vhost, and the user's rights there",
             AmqpErrorKind::Broker => "; try again",
             AmqpErrorKind::Panicked => "; restart the process and report this",
             AmqpErrorKind::NotClosed => "; what it had settled is delivered again",

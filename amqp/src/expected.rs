@@ -177,7 +177,7 @@ async fn ask(broker: &Broker, connection: &Connection, config: &AmqpConfig) -> O
             Err((AMQPSoftError::PRECONDITIONFAILED, words)) => words,
             Err(_) => return None,
         };
-        let (name, value) = difference(&words, queue, &config.uri.vhost)?;
+        let (name, value) = difference(&words, queue, &config.address.first.vhost)?;
         match (name, value) {
             (name, _) if name == GUARD.0 => return None,
             ("durable", value) => options.durable = value == Some(AMQPValue::LongString("true".into())),

@@ -55,6 +55,7 @@
 //! process's alone does not follow a message to another consumer: there the message runs once more.
 
 mod acks;
+mod address;
 mod allowance;
 mod channel;
 mod config;
@@ -82,11 +83,11 @@ mod worker;
 pub use config::{AmqpConfig, AmqpConfigBuilder, OrderKey};
 pub use consumer::AmqpConsumer;
 pub use dead_letter::{AmqpDeadLetters, DeadLetterQueue};
+pub use einmal::{Password, Tls};
 pub use error::{AmqpError, AmqpErrorKind};
 pub use message::{AmqpMessage, delivery_of};
 pub use queues::{Delays, Queues};
 pub use source::{AmqpAck, AmqpSource};
-pub use tls::Tls;
 pub use worker::{AmqpWorker, AmqpWorkerBuilder, AmqpWorkerError};
 
 /// The client, whose types stand in this crate's.

@@ -1,58 +1,56 @@
-//! What an encrypted connection is trusted by, and what the client shows.
+//! Encrypts a socket. The client can do that itself, but not without the system's roots.
 
-use std::fmt;
+use std::io;
 
-use einmal::InvalidSetting;
-use lapin::tcp::{OwnedIdentity, OwnedTLSConfig};
+use einmal::{InvalidSetting, Tls};
+use futures_util::{AsyncRead, AsyncWrite};
+use lapin::tcp::AsyncTcpStream;
 
-/// For `amqps` addresses; needs the feature `tls`. By default the system's certificates are trusted, and the client
-/// shows none.
-///
-/// `Debug` shows no key.
-#[derive(Clone, Default)]
-#[must_use]
-pub struct Tls {
-    authorities: Option<String>,
-    identity: Option<(String, String)>,
+/// Finds what can't be used before anything connects.
+pub(crate) fn check(tls: &Tls, encrypted: bool) -> Result<(), InvalidSetting> {
+    if encrypted && !cfg!(feature = "tls") {
+        return Err(InvalidSetting::new("address", "is amqps, which needs the feature `tls` of einmal-amqp"));
+    }
+    tls.check((!encrypted).then_some("the address is not amqps"))
 }
 
-impl Tls {
-    /// Trusts these certificates too, in PEM.
-    pub fn trust(mut self, authorities: impl Into<String>) -> Self {
-        self.authorities = Some(authorities.into());
-        self
-    }
+#[cfg(feature = "tls")]
+pub(crate) async fn encrypt<S>(
+    plain: AsyncTcpStream<S>,
+    host: &str,
+    tls: &Tls,
+) -> io::Result<AsyncTcpStream<S>>
+where
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
+    use lapin::tcp::RustlsConnectorConfig as Config;
+    use rustls::pki_types::pem::PemObject;
+    use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-    /// Shows this certificate (or chain), with its unencrypted PKCS#8 key, both in PEM. To log in by it, the address
-    /// has `auth_mechanism=external`.
-    pub fn identity(mut self, certificate: impl Into<String>, key: impl Into<String>) -> Self {
-        self.identity = Some((certificate.into(), key.into()));
-        self
-    }
-
-    pub(crate) fn check(&self, encrypted: bool) -> Result<(), InvalidSetting> {
-        if encrypted && !cfg!(feature = "tls") {
-            let problem = "is amqps, which needs the feature `tls` of einmal-amqp";
-            return Err(InvalidSetting::new("address", problem));
+    // Not in the parser's words, which can repeat a line of the key.
+    let damaged = |_| io::Error::other("a certificate or the key of the setting `tls` is damaged");
+    let certificates = |pem: &str| {
+        CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>().map_err(damaged)
+    };
+    let roots = tls.roots(true);
+    let config = if roots.system { Config::new_with_native_certs()? } else { Config::default() };
+    let config = config.with_parsable_certificates(certificates(roots.own.unwrap_or_default())?);
+    let connector = match tls.certificate_and_key() {
+        Some((certificate, key)) => {
+            let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(damaged)?;
+            config.connector_with_single_cert(certificates(certificate)?, key)?
         }
-        if !encrypted && (self.authorities.is_some() || self.identity.is_some()) {
-            return Err(InvalidSetting::new("tls", "is of no use: the address is not amqps"));
-        }
-        Ok(())
-    }
-
-    pub(crate) fn for_client(&self) -> OwnedTLSConfig {
-        let pkcs8 = |(pem, key): &(String, String)| OwnedIdentity::PKCS8 {
-            pem: pem.clone().into_bytes(),
-            key: key.clone().into_bytes(),
-        };
-        OwnedTLSConfig { identity: self.identity.as_ref().map(pkcs8), cert_chain: self.authorities.clone() }
-    }
+        None => config.connector_with_no_client_auth()?,
+    };
+    // Large, with all that TLS has in it.
+    Box::pin(plain.into_rustls(&connector, host)).await
 }
 
-impl fmt::Debug for Tls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (authorities, identity) = (self.authorities.is_some(), self.identity.is_some());
-        f.debug_struct("Tls").field("authorities", &authorities).field("identity", &identity).finish()
-    }
+/// Refused by [`check`] before.
+#[cfg(not(feature = "tls"))]
+pub(crate) async fn encrypt<S>(_: AsyncTcpStream<S>, _: &str, _: &Tls) -> io::Result<AsyncTcpStream<S>>
+where
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
+    Err(io::ErrorKind::Unsupported.into())
 }

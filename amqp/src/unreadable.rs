@@ -75,7 +75,7 @@ pub(crate) async fn put_aside(
     };
     // A consumer, and not single reads: it waits for what is still on its way back, and has its turn where the queue
     // serves one consumer at a time.
-    let mut source = Wire::open(broker, "unreadable messages", config.uri.query.frame_max).await?;
+    let mut source = Wire::open(broker, "unreadable messages", config.address.first.query.frame_max).await?;
     let window = config.limits.prefetch.saturating_add(MORE);
     source.ask(AMQPClass::Basic(OfBasic::Qos(Qos { prefetch_count: window, global: false }))).await?;
     let consume = Consume {

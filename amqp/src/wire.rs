@@ -8,6 +8,7 @@ use amq_protocol::protocol::connection::{AMQPMethod as OfConnection, Open, Start
 use amq_protocol::protocol::{AMQPClass, channel, constants};
 use futures_util::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use lapin::types::{AMQPValue, FieldTable, LongString};
+use lapin::uri::AMQPUri;
 
 use crate::config::short;
 use crate::connection::{Broker, Trouble};
@@ -54,7 +55,7 @@ impl Frame {
 impl Wire {
     /// What the broker says of itself before anybody has logged in.
     pub(crate) async fn version(broker: &Broker) -> Result<String, Trouble> {
-        let (_, start) = Self::begin(broker).await?;
+        let (_, start, _) = Self::begin(broker).await?;
         match start.server_properties.inner().get("version") {
             Some(AMQPValue::LongString(version)) => {
                 Ok(String::from_utf8_lossy(version.as_bytes()).into_owned())
@@ -63,12 +64,13 @@ impl Wire {
         }
     }
 
-    async fn begin(broker: &Broker) -> Result<(Self, Start), Trouble> {
-        let socket = Box::new(broker.socket().await?);
+    async fn begin(broker: &Broker) -> Result<(Self, Start, AMQPUri), Trouble> {
+        let (socket, node) = broker.socket().await?;
+        let socket = Box::new(socket);
         let mut wire = Self { broker: broker.clone(), socket, received: VecDeque::new(), frame_max: 0 };
         wire.send(&AMQPFrame::ProtocolHeader(ProtocolVersion::amqp_0_9_1())).await?;
         match wire.answer().await? {
-            AMQPClass::Connection(OfConnection::Start(start)) => Ok((wire, start)),
+            AMQPClass::Connection(OfConnection::Start(start)) => Ok((wire, start, node)),
             _ => Err(odd("a start")),
         }
     }
@@ -79,8 +81,7 @@ impl Wire {
         purpose: &str,
         frame_max: Option<u32>,
     ) -> Result<Self, Trouble> {
-        let (mut wire, _) = Self::begin(broker).await?;
-        let uri = broker.uri();
+        let (mut wire, _, uri) = Self::begin(broker).await?;
         let mechanism = uri.query.auth_mechanism.unwrap_or_default();
         let credentials: Credentials = uri.authority.userinfo.clone().into();
         let mut client_properties = FieldTable::default();

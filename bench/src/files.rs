@@ -5,19 +5,15 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use walkdir::WalkDir;
 
 /// Bytes on the disk of all files below: of a file with holes, what is there.
 ///
 /// # Errors
 /// When a folder can't be read.
 pub fn size(folder: &Path) -> Result<u64> {
-    let mut sum = 0;
-    for entry in fs::read_dir(folder).with_context(|| folder.display().to_string())? {
-        let entry = entry?;
-        let is_folder = entry.file_type()?.is_dir();
-        sum += if is_folder { size(&entry.path())? } else { entry.metadata()?.blocks() * 512 };
-    }
-    Ok(sum)
+    let files = WalkDir::new(folder).into_iter().map(|entry| entry?.metadata());
+    files.map(|file| Ok(file.map(|file| if file.is_dir() { 0 } else { file.blocks() * 512 })?)).sum()
 }
 
 /// Copies a folder, and syncs the copy.

@@ -4,11 +4,8 @@
 /// `/proc`. Linux counts them in hundredths for programs.
 #[must_use]
 pub fn cpu() -> Option<f64> {
-    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // After the name, which is in brackets and can hold anything: user and system are fields 14 and 15 of all.
-    let mut ticks = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
-    let mut seconds = || Some(ticks.next()?.parse::<f64>().ok()? / 100.0);
-    Some(seconds()? + seconds()?)
+    let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    Some(std::time::Duration::try_from(used).ok()?.as_secs_f64())
 }
 
 /// A line of `/proc/self/status`, in KiB; `None` where there is no such file.

@@ -97,8 +97,10 @@ pub(crate) enum Command {
 #[derive(Debug, clap::Args)]
 pub(crate) struct KeyArgs {
     /// The scope: by default a consumer's group or queue.
+    #[arg(allow_hyphen_values = true)]
     scope: String,
     /// The message id.
+    #[arg(allow_hyphen_values = true)]
     id: String,
 }
 

@@ -1,7 +1,7 @@
 //! The whole of a store: looking through it, taking it out and in, beginning anew.
 
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, IsTerminal, Read, Write};
+use std::io::{self, BufReader, BufWriter, IsTerminal, Read};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -9,27 +9,28 @@ use anyhow::{Context, Result, bail};
 use einmal::Incomplete;
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 
+use crate::output::{remark, say};
 use crate::whole::Whole;
 
 const STREAM: &str = "-";
 
 pub(crate) fn verify<E: Engine>(directory: &Path) -> Result<ExitCode> {
     let verified = EmbeddedStore::<E>::verify(&EmbeddedConfig::new(directory)?)?;
-    println!("records         {}", verified.records);
-    println!("scopes          {}", verified.scopes);
-    println!("user's entries  {}", verified.user_entries);
-    println!("interrupted     {}", verified.notes);
+    say!("records         {}", verified.records);
+    say!("scopes          {}", verified.scopes);
+    say!("user's entries  {}", verified.user_entries);
+    say!("interrupted     {}", verified.notes);
     if let Some(bytes) = verified.bytes_on_disk {
-        println!("bytes on disk   {bytes}");
+        say!("bytes on disk   {bytes}");
     }
     if verified.found == 0 {
-        println!("nothing is wrong");
+        say!("nothing is wrong");
         return Ok(ExitCode::SUCCESS);
     }
     for finding in &verified.findings {
-        println!("wrong: {finding}");
+        say!("wrong: {finding}");
     }
-    println!("wrong in all: {}", verified.found);
+    say!("wrong in all: {}", verified.found);
     Ok(ExitCode::from(1))
 }
 
@@ -46,9 +47,9 @@ pub(crate) fn export<E: Engine>(directory: &Path, to: &Path) -> Result<ExitCode>
         file.end()?;
         exported
     };
-    eprintln!("exported {} records and {} entries of the user's", exported.records, exported.user_entries);
+    remark!("exported {} records and {} entries of the user's", exported.records, exported.user_entries);
     if exported.mended > 0 {
-        eprintln!("damaged bytes that were mended in the store: {}; have its disk checked", exported.mended);
+        remark!("damaged bytes that were mended in the store: {}; have its disk checked", exported.mended);
     }
     Ok(missing(&exported.missing))
 }
@@ -62,19 +63,19 @@ pub(crate) fn import<E: Engine>(directory: &Path, from: &Path, accept: bool) -> 
         Box::new(File::open(from).with_context(|| format!("{} can't be read", from.display()))?)
     };
     let imported = EmbeddedStore::import(&config, BufReader::new(source), incomplete)?;
-    eprintln!("imported {} records and {} entries of the user's", imported.records, imported.user_entries);
+    remark!("imported {} records and {} entries of the user's", imported.records, imported.user_entries);
     Ok(missing(&imported.missing))
 }
 
 fn missing(missing: &[String]) -> ExitCode {
     for what in missing {
-        eprintln!("missing: {what}");
+        remark!("missing: {what}");
     }
     if missing.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) }
 }
 
 pub(crate) fn reset<E: Engine>(directory: &Path) -> Result<ExitCode> {
     let reset = EmbeddedStore::<E>::reset(&EmbeddedConfig::new(directory)?)?;
-    writeln!(io::stdout(), "the old files are in {}", reset.old.display())?;
+    say!("the old files are in {}", reset.old.display());
     Ok(ExitCode::SUCCESS)
 }

@@ -2,22 +2,23 @@
 
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
 use einmal::claim::{ForceAnswer, ForgetAnswer, Phase, Record};
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
-use einmal::{DedupStore, StoredResult, Timestamp};
+use einmal::{DedupStore, FailReason, Failed, StoredResult, Timestamp};
 
 use crate::args::KeyArgs;
+use crate::output::say;
 
 pub(crate) fn stats<E: Engine>(directory: &Path) -> Result<ExitCode> {
     with::<E, _>(directory, async |store| {
         let stats = store.stats().await?;
-        println!("records        {}", stats.keys);
-        println!("interrupted    {}", stats.claims.unwrap_or_default());
+        say!("records        {}", stats.keys);
+        say!("interrupted    {}", stats.claims.unwrap_or_default());
         if let Some(bytes) = stats.bytes_on_disk {
-            println!("bytes on disk  {bytes}");
+            say!("bytes on disk  {bytes}");
         }
         Ok(ExitCode::SUCCESS)
     })
@@ -27,15 +28,15 @@ pub(crate) fn show<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitCod
     let key = key.key()?;
     with::<E, _>(directory, async |store| {
         let Some(record) = store.get(&key).await? else {
-            println!("nothing is known of {key}");
+            say!("nothing is known of {key}");
             return Ok(ExitCode::from(1));
         };
-        print(&record);
+        print(&record)?;
         Ok(ExitCode::SUCCESS)
     })
 }
 
-fn print(record: &Record) {
+fn print(record: &Record) -> Result<()> {
     let state = match &record.phase {
         Phase::InProgress { started: true, .. } => "its handler was interrupted; it runs again".to_owned(),
         Phase::InProgress { .. } => "claimed, and never started; it runs again".to_owned(),
@@ -49,30 +50,51 @@ fn print(record: &Record) {
             };
             format!("completed by attempt {} at {}, with {result}", outcome.attempt, at(outcome.at))
         }
-        Phase::Failed(failed) => format!("given up ({}), and dead-lettered", failed.reason.code()),
+        Phase::Failed(failed) => {
+            format!("given up ({}), and dead-lettered at {}", failed.reason.code(), at(failed.at))
+        }
     };
     let counters = record.counters;
-    println!("state          {state}");
-    println!("failures       {}", counters.failures);
-    println!("interruptions  {}", counters.interruptions);
-    println!("crashes        {}", counters.crashes);
-    println!("generation     {}", record.generation.get());
-    println!("fence          {}", record.fence.get());
-    println!("first claimed  {}", at(record.first_at));
-    println!("remembered to  {}", at(record.expires_at));
+    say!("state          {state}");
+    if let Phase::Owed(reason) | Phase::Failed(Failed { reason, .. }) = &record.phase {
+        say!("reason         {}", words(reason));
+    }
+    say!("failures       {}", counters.failures);
+    say!("interruptions  {}", counters.interruptions);
+    say!("crashes        {}", counters.crashes);
+    say!("generation     {}", record.generation.get());
+    say!("fence          {}", record.fence.get());
+    say!("first claimed  {}", at(record.first_at));
+    say!("remembered to  {}", at(record.expires_at));
+    Ok(())
 }
 
-/// In the store's time, which can be another than the wall's.
+/// On one line, and without what a terminal would obey.
+fn words(reason: &FailReason) -> String {
+    let words = match reason {
+        FailReason::Attempts => "its handler failed as often as it may",
+        FailReason::CrashLoop => "its process died each time that it ran alone",
+        other => other.detail().unwrap_or(other.code()),
+    };
+    words
+        .chars()
+        .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
+        .collect()
+}
+
+/// In the store's time, which lags behind the wall's where a machine was off and did not know for how long.
 fn at(time: Timestamp) -> String {
-    format!("{}.{:06} s", time.as_micros() / 1_000_000, time.as_micros() % 1_000_000)
+    const END_OF_9999: Duration = Duration::from_secs(253_402_300_799);
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_micros(time.as_micros()).min(END_OF_9999))
+        .to_string()
 }
 
 pub(crate) fn forget<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitCode> {
     let key = key.key()?;
     with::<E, _>(directory, async |store| {
         match store.forget(&key).await? {
-            ForgetAnswer::Forgotten => println!("forgotten: the next delivery of {key} runs"),
-            ForgetAnswer::Absent => println!("nothing is known of {key}"),
+            ForgetAnswer::Forgotten => say!("forgotten: the next delivery of {key} runs"),
+            ForgetAnswer::Absent => say!("nothing is known of {key}"),
             ForgetAnswer::RefusedLive => bail!("{key} is claimed: its handler may be running"),
             ForgetAnswer::RefusedOwed => bail!("the dead letter of {key} is not published yet"),
         }
@@ -85,9 +107,9 @@ pub(crate) fn force<E: Engine>(directory: &Path, key: &KeyArgs, retention: Durat
     with::<E, _>(directory, async |store| {
         match store.force(&key, retention).await? {
             ForceAnswer::Forced(fence) => {
-                println!("the next delivery of {key} runs, as generation {}", fence.get());
+                say!("the next delivery of {key} runs, as generation {}", fence.get());
             }
-            ForceAnswer::Absent => println!("nothing is known of {key}: its next delivery runs anyway"),
+            ForceAnswer::Absent => say!("nothing is known of {key}: its next delivery runs anyway"),
             ForceAnswer::RefusedLive => bail!("{key} is claimed: its handler may be running"),
         }
         Ok(ExitCode::SUCCESS)

@@ -3,6 +3,7 @@
 mod args;
 mod care;
 mod keys;
+mod output;
 mod whole;
 
 use std::ffi::OsStr;
@@ -16,6 +17,7 @@ use einmal::store::embedded::Engine;
 use einmal::store::sled::Sled;
 
 use crate::args::{Args, Command, EngineArg};
+use crate::output::remark;
 
 fn main() -> ExitCode {
     let args = Args::parse();
@@ -25,7 +27,7 @@ fn main() -> ExitCode {
         EngineArg::Fjall => run::<einmal::store::fjall::Fjall>(&args),
     };
     done.unwrap_or_else(|error| {
-        eprintln!("einmal: {error:#}");
+        remark!("einmal: {error:#}");
         ExitCode::from(2)
     })
 }

@@ -7,8 +7,10 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use bytes::Bytes;
-use einmal::claim::{ClaimAnswer, ClaimRequest, Rules, Token};
-use einmal::{DedupKey, DedupStoreExt, MessageId, Scope, SledConfig, SledStore};
+use einmal::claim::{ClaimAnswer, ClaimRequest, Failing, Rules, Token, Verb};
+use einmal::{
+    Clock, DedupKey, DedupStoreExt, FailReason, MessageId, Scope, SledConfig, SledStore, SystemClock,
+};
 
 fn key(id: &str) -> DedupKey {
     DedupKey::new(Scope::new("orders").unwrap(), MessageId::new(id).unwrap())
@@ -136,4 +138,32 @@ async fn what_is_damaged_or_in_use_is_said_and_left_alone() {
     std::fs::remove_dir_all(place.path().join("new")).unwrap();
     let accepted = [&arguments[..], &["--accept-incomplete"]].concat();
     assert!(ends(1, &accepted).contains("imported 2 records"));
+}
+
+#[tokio::test]
+async fn a_record_is_shown_in_words_and_dates_whatever_its_id_and_its_reader() {
+    let place = tempfile::tempdir().unwrap();
+    let (ids, path) = (["-Nx3_a", "-42", "--x"], place.path().to_str().unwrap());
+    let store = SledStore::open(SledConfig::new(path).unwrap()).await.unwrap();
+    for id in ids {
+        let ClaimAnswer::Acquired(claim) = store.claim(request(id)).await.unwrap() else { panic!() };
+        let reason = FailReason::Rejected("the bank's \"no\"\n\x1b[2J".into());
+        store.settle(&claim, Verb::Fail(Failing::ForGood(reason))).await.unwrap();
+    }
+    store.close().await.unwrap();
+    for id in ids {
+        let said = ends(0, &["show", path, "orders", id, "--engine", "sled"]);
+        assert!(said.contains(r#"the bank's "no"\n\u{1b}[2J"#), "{said}");
+        let date = said.lines().find_map(|line| line.strip_prefix("first claimed  ")).unwrap();
+        let date = humantime::parse_rfc3339(date).unwrap().duration_since(std::time::UNIX_EPOCH).unwrap();
+        assert!(date.as_secs().abs_diff(SystemClock.wall().as_micros() / 1_000_000) < 86_400, "{said}");
+    }
+    ends(0, &["force", path, "--retention", "1", "orders", "-42"]);
+    for (code, arguments) in
+        [(0, &["verify", path][..]), (0, &["stats", path]), (1, &["show", path, "no", "no"])]
+    {
+        let (_, gone) = std::io::pipe().unwrap();
+        let ended = Command::new(env!("CARGO_BIN_EXE_einmal")).args(arguments).stdout(gone).output().unwrap();
+        assert_eq!((ended.status.code(), said(&ended)), (Some(code), String::new()));
+    }
 }

@@ -138,7 +138,7 @@ impl Engine {
                     Err(DeadLetterError::new("its destination panicked"))
                 })
             }
-            None => Err(DeadLetterError::new("no destination for dead letters is set")),
+            None => Err(DeadLetterError::no_destination(letter.reason)),
         };
         match &sent {
             Ok(()) => {

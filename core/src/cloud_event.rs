@@ -80,6 +80,20 @@ pub(crate) fn identity(delivery: &Delivery) -> Result<Option<Identity<'_>>, Flaw
     }
 }
 
+/// Whether its content type says that its payload is an event.
+pub(crate) fn is_structured(delivery: &Delivery) -> bool {
+    matches!(mode(delivery), Ok(Some(Mode::Structured(_))))
+}
+
+/// Whether its payload is an event, and no header says that it is one.
+pub(crate) fn is_undeclared(delivery: &Delivery) -> bool {
+    let is_event = |payload: &Bytes| {
+        serde_json::from_slice(payload)
+            .is_ok_and(|event: serde_json::Value| event.get("specversion").is_some())
+    };
+    matches!(mode(delivery), Ok(None)) && delivery.payload().is_some_and(is_event)
+}
+
 fn mode(delivery: &Delivery) -> Result<Option<Mode<'_>>, Flaw> {
     let mut formats = delivery.header("content-type").flatten().map(|value| Format::of(media_type(value)));
     let format = formats.next().flatten();

@@ -31,6 +31,8 @@ pub enum DeadLetterReason {
     Undecodable,
     /// The broker's client can't read it, so that nothing can be known of it.
     Unreadable,
+    /// It has no payload, and [that is not wanted](crate::Tombstones::DeadLetter).
+    Tombstone,
 }
 
 impl DeadLetterReason {
@@ -43,6 +45,7 @@ impl DeadLetterReason {
             Self::BadId(_) => "bad_id",
             Self::Undecodable => "undecodable",
             Self::Unreadable => "unreadable",
+            Self::Tombstone => "tombstone",
         }
     }
 
@@ -52,7 +55,7 @@ impl DeadLetterReason {
         match self {
             Self::Failed(reason) => reason.detail(),
             Self::BadId(words) => Some(words),
-            Self::Conflict | Self::Undecodable | Self::Unreadable => None,
+            Self::Conflict | Self::Undecodable | Self::Unreadable | Self::Tombstone => None,
         }
     }
 }
@@ -183,6 +186,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 #[error("the dead letter was not confirmed: {message}; its message stays unsettled and is tried again")]
 pub struct DeadLetterError {
     message: String,
+    without_destination: Option<Box<DeadLetterReason>>,
     #[source]
     source: Option<Arc<dyn Error + Send + Sync>>,
 }
@@ -191,7 +195,20 @@ impl DeadLetterError {
     /// An error that says what happened.
     #[must_use]
     pub fn new(message: impl Into<String>) -> Self {
-        Self { message: message.into(), source: None }
+        Self { message: message.into(), without_destination: None, source: None }
+    }
+
+    pub(crate) fn no_destination(reason: DeadLetterReason) -> Self {
+        Self {
+            without_destination: Some(Box::new(reason)),
+            ..Self::new("no destination for dead letters is set")
+        }
+    }
+
+    /// The letter's reason, if no destination is set for it: then trying again does not help.
+    #[must_use]
+    pub fn without_destination(&self) -> Option<&DeadLetterReason> {
+        self.without_destination.as_deref()
     }
 
     /// With its cause.

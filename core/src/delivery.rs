@@ -75,6 +75,7 @@ pub struct Delivery(Arc<Parts>);
 #[derive(Clone)]
 struct Parts {
     payload: Option<Bytes>,
+    json: Option<Bytes>,
     key: Option<Bytes>,
     headers: Vec<Header>,
     position: Position,
@@ -90,7 +91,7 @@ impl Delivery {
     #[must_use]
     pub fn new(position: Position, payload: Option<Bytes>) -> Self {
         let (key, headers, attempt_hint, sent_at, original) = (None, Vec::new(), None, None, None);
-        Self(Arc::new(Parts { payload, key, headers, position, attempt_hint, sent_at, original }))
+        Self(Arc::new(Parts { payload, json: None, key, headers, position, attempt_hint, sent_at, original }))
     }
 
     /// With the record's key.
@@ -121,6 +122,20 @@ impl Delivery {
     #[must_use]
     pub fn with_original<T: Any + Send + Sync>(self, original: T) -> Self {
         self.change(|parts| parts.original = Some(Arc::new(original)))
+    }
+
+    /// With the JSON that its payload wraps, as a form does: [`Context::json`](crate::Context::json) then reads this.
+    #[must_use]
+    pub fn with_json(self, json: Bytes) -> Self {
+        self.change(|parts| parts.json = Some(json))
+    }
+
+    pub(crate) fn with_payload(self, payload: Option<Bytes>) -> Self {
+        self.change(|parts| parts.payload = payload)
+    }
+
+    pub(crate) fn json(&self) -> Option<&Bytes> {
+        self.0.json.as_ref().or(self.payload())
     }
 
     fn change(mut self, change: impl FnOnce(&mut Parts)) -> Self {

@@ -85,6 +85,12 @@ impl Engine {
 
     /// A message that has no key writes nothing to the store: its dead letter is named by its position.
     pub(crate) async fn without_id(&self, delivery: &Delivery, no_id: NoId) -> Disposition {
+        if self.identifier.passes_over(&no_id) {
+            return Disposition::Settle(Settled::Passed { result: None });
+        }
+        if no_id == NoId::Tombstone {
+            return self.put_aside(delivery, DeadLetterReason::Tombstone, None).await;
+        }
         tracing::warn!(position = %delivery.position(), problem = %no_id, "the message has no usable id");
         if self.identifier.identify.missing() == MissingIdPolicy::Fail {
             return Disposition::Unsettled(Unsettled::NoId(no_id));

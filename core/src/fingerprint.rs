@@ -4,14 +4,20 @@
 //! lose the new content in silence. A record therefore keeps a hash of the content it was claimed with.
 
 use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 
 use crate::cloud_event;
 use crate::delivery::Delivery;
 use crate::error::InvalidSetting;
+use crate::identify::is_envelope;
+use crate::payload::without_mark;
+use crate::quiet::caught_at;
 
 /// A SHA-256 of what must be equal in a true repeat, with the version of the rule that chose it.
 ///
@@ -30,6 +36,8 @@ impl Fingerprint {
     const JSON: u8 = 2;
     /// Version of [`FingerprintPolicy::CloudEvent`].
     const CLOUD_EVENT: u8 = 3;
+    /// Version of [`FingerprintPolicy::Message`], for an envelope.
+    const ENVELOPE: u8 = 4;
     /// Added to the version of its content in [`Fingerprint::of_record`].
     const RECORD: u8 = 64;
     /// Versions from here on are the user's: see [`Fingerprint::custom`].
@@ -77,6 +85,27 @@ impl Fingerprint {
             Sha256::new().chain_update(digest).chain_update(record.sent_at()?.as_micros().to_be_bytes());
         let hash = hash.chain_update(record.key().map(AsRef::as_ref).unwrap_or_default());
         Some(Self { version: Self::RECORD | version, digest: hash.finalize().into() })
+    }
+
+    /// Of the type and the message in an envelope of MassTransit, as they are written.
+    fn of_envelope(delivery: &Delivery) -> Option<Self> {
+        #[derive(Deserialize)]
+        struct Envelope<'a> {
+            #[serde(rename = "messageType", default)]
+            types: Value,
+            #[serde(borrow)]
+            message: &'a RawValue,
+        }
+        let payload = delivery.payload().filter(|_| is_envelope(delivery))?;
+        let digest = match serde_json::from_slice(without_mark(payload)) {
+            Ok(Envelope { types, message }) => Sha256::digest(format!("[{types},{message}]")).into(),
+            Err(_) => tagged(Some(payload)),
+        };
+        Some(Self { version: Self::ENVELOPE, digest })
+    }
+
+    pub(crate) const fn is_of_envelope(self) -> bool {
+        self.version == Self::ENVELOPE
     }
 
     /// The version of the rule.
@@ -132,7 +161,7 @@ fn remove(value: &mut Value, pointer: &str) {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FingerprintPolicy {
-    /// The payload's bytes. The default.
+    /// The payload's bytes.
     #[default]
     RawPayload,
     /// The payload as canonical JSON, see [`Fingerprint::canonical_json`].
@@ -147,6 +176,35 @@ pub enum FingerprintPolicy {
     /// Nothing: an id that comes back with another content gets the old outcome in silence. For producers
     /// whose payload differs on every attempt.
     Unchecked,
+    /// The payload's bytes; of an envelope of MassTransit only its message and that one's type, for `sentTime` and `host`
+    /// differ when it is published again. What a worker and [`Settings`](crate::Settings) have unless told otherwise.
+    Message,
+    /// What a function says: see [`FingerprintPolicy::custom`].
+    Custom(CustomFingerprint),
+}
+
+type Content = Box<dyn Fn(&Delivery) -> Option<Vec<u8>> + Send + Sync>;
+
+/// See [`FingerprintPolicy::custom`]. It equals its clones only.
+#[derive(Clone)]
+pub struct CustomFingerprint {
+    version: u8,
+    /// Its panics are caught.
+    content: Arc<AssertUnwindSafe<Content>>,
+}
+
+impl PartialEq for CustomFingerprint {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.content, &other.content)
+    }
+}
+
+impl Eq for CustomFingerprint {}
+
+impl fmt::Debug for CustomFingerprint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "v{}", self.version)
+    }
 }
 
 pub(crate) const NO_POINTER: &str = "must name members by JSON pointers, as `/event/id`";
@@ -157,8 +215,23 @@ pub(crate) fn is_pointer(text: &str) -> bool {
 }
 
 impl FingerprintPolicy {
+    /// The bytes that `content` makes of a delivery, such as its payload unpacked. Where it answers `None` or panics, the
+    /// payload's own.
+    ///
+    /// Count `version` up, from 0 to 63, whenever the function changes: older records then answer without the check.
+    #[must_use]
+    pub fn custom(
+        version: u8,
+        content: impl Fn(&Delivery) -> Option<Vec<u8>> + Send + Sync + 'static,
+    ) -> Self {
+        Self::Custom(CustomFingerprint { version, content: Arc::new(AssertUnwindSafe(Box::new(content))) })
+    }
+
     /// Finds what would leave nothing out: each repeat would be a conflict.
     pub(crate) fn check(&self) -> Result<(), InvalidSetting> {
+        if let Self::Custom(custom) = self {
+            return InvalidSetting::unless_within("fingerprint version", &custom.version, 0..=63);
+        }
         let Self::CanonicalJson { leave_out } = self else { return Ok(()) };
         match leave_out.iter().find(|pointer| !is_pointer(pointer)) {
             Some(pointer) => {
@@ -180,6 +253,12 @@ impl FingerprintPolicy {
                 None => Fingerprint::raw(payload),
             }),
             Self::Unchecked => None,
+            Self::Message => Fingerprint::of_envelope(delivery).or_else(|| Some(Fingerprint::raw(payload))),
+            Self::Custom(CustomFingerprint { version, content }) => {
+                let own = caught_at(delivery.position(), || (content.0)(delivery)).flatten();
+                let digest = tagged(own.as_deref().or(payload));
+                Some(Fingerprint { version: Fingerprint::FIRST_CUSTOM_VERSION | version, digest })
+            }
         }
     }
 }

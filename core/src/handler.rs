@@ -234,19 +234,14 @@ impl Context {
         self.0.delivery.payload().map(AsRef::as_ref).unwrap_or_default()
     }
 
-    /// The payload read as JSON.
+    /// The payload read as JSON, with a byte order mark or without.
     ///
     /// # Errors
-    /// A rejection when it is no JSON of this type: reading it again would not help. The reason tells where,
-    /// and none of the content.
+    /// A rejection when it is no JSON of this type: reading it again would not help. The reason tells what it is
+    /// and where, and none of the content.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
-        serde_json::from_slice(self.payload()).map_err(|error| {
-            let (line, column) = (error.line(), error.column());
-            let what = error.classify();
-            Failure::reject(format!(
-                "the payload can't be read: {what:?} error at line {line} column {column}"
-            ))
-        })
+        let read = crate::payload::json(self.0.delivery.json().map(AsRef::as_ref));
+        read.map_err(|why| Failure::reject(format!("the payload can't be read: {why}")))
     }
 
     /// The producer's trace context: see [`Delivery::traceparent`].

@@ -77,6 +77,7 @@ mod attempt;
 pub mod claim;
 mod clock;
 mod cloud_event;
+pub mod connect;
 mod dead_letter;
 mod delivery;
 mod engine;
@@ -91,6 +92,7 @@ mod mode;
 pub mod names;
 mod observe;
 mod outcome;
+mod payload;
 mod policy;
 mod quiet;
 mod run;
@@ -105,14 +107,17 @@ pub mod worker;
 
 pub use attempt::{Effect, InTx, Run};
 pub use clock::{Clock, SystemClock, Timestamp};
+pub use connect::{Password, Tls};
 pub use dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters};
 pub use delivery::{Delivery, Header, Position};
 pub use error::{InvalidSetting, StoreError, StoreErrorKind};
-pub use fingerprint::{Fingerprint, FingerprintPolicy};
+pub use fingerprint::{CustomFingerprint, Fingerprint, FingerprintPolicy};
 pub use handler::{Context, Failure, Handler, Reply, TxHandler};
 pub use id::{DedupKey, InvalidId, MAX_LEN, MAX_PREFIX_LEN, MessageId, Scope};
 pub use idempotent::Idempotent;
-pub use identify::{CustomId, IdSource, Identify, LookupId, MissingIdPolicy, NoId, NotNow};
+pub use identify::{
+    CustomId, Decode, IdSource, Identify, LookupId, MissingIdPolicy, NoId, NotNow, Tombstones, Undecoded,
+};
 pub use mode::{Mode, ModeSwitch};
 pub use observe::Observed;
 pub use outcome::{FailReason, Failed, MAX_REASON_LEN, Outcome, StoredResult};

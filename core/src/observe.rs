@@ -64,6 +64,9 @@ impl Engine {
         stop: Stop<'_>,
         mut reached: impl FnMut(Reached),
     ) -> Disposition {
+        if matches!(identified, Some(Err(no_id)) if self.identifier.passes_over(no_id)) {
+            return Disposition::Settle(Settled::Passed { result: None });
+        }
         // Among others: who is suspected of crashes under `Enforce`, and runs alone, stays alone.
         let _company = tokio::select! {
             biased;

@@ -50,6 +50,7 @@ impl Backoff {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Policy {
     rules: Rules,
+    is_retention_set: bool,
     max_run: Duration,
     backoff: Backoff,
     max_wait: Duration,
@@ -70,6 +71,7 @@ impl Default for Policy {
                 max_delay: backoff.max,
                 max_result: 8 * 1024,
             },
+            is_retention_set: false,
             max_run: Duration::from_secs(300),
             backoff,
             max_wait: Duration::from_secs(5),
@@ -84,6 +86,15 @@ impl Policy {
     /// The defaults, to be changed.
     pub fn builder() -> PolicyBuilder {
         PolicyBuilder(Self::default())
+    }
+
+    /// With a longer default of the retention, for an adapter whose senders repeat for longer. One that was set stays.
+    #[must_use]
+    pub fn or_retention(mut self, retention: Duration) -> Self {
+        if !self.is_retention_set {
+            self.rules.retention = retention.clamp(self.rules.retention, 10 * YEAR);
+        }
+        self
     }
 
     /// What claims are judged by.
@@ -154,6 +165,7 @@ impl PolicyBuilder {
     /// its operators can redeliver: after it a repeat is a new operation.
     pub const fn retention(mut self, retention: Duration) -> Self {
         self.0.rules.retention = retention;
+        self.0.is_retention_set = true;
         self
     }
 

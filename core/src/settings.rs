@@ -12,7 +12,7 @@ use crate::engine::Engine;
 use crate::error::InvalidSetting;
 use crate::fingerprint::FingerprintPolicy;
 use crate::id::Scope;
-use crate::identify::{Identifier, Identify};
+use crate::identify::{Identifier, Identify, Tombstones};
 use crate::lease::Leases;
 use crate::mode::{Mode, ModeSwitch};
 use crate::observe::Observer;
@@ -29,6 +29,7 @@ pub struct Settings {
     scope: Option<Scope>,
     identify: Identify,
     fingerprint: FingerprintPolicy,
+    tombstones: Tombstones,
     policy: Policy,
     clock: Arc<dyn Clock>,
     dead_letters: Option<Arc<dyn DeadLetters>>,
@@ -43,7 +44,8 @@ impl Default for Settings {
         Self {
             scope: None,
             identify: Identify::default(),
-            fingerprint: FingerprintPolicy::default(),
+            fingerprint: FingerprintPolicy::Message,
+            tombstones: Tombstones::default(),
             policy: Policy::default(),
             clock: Arc::new(SystemClock),
             dead_letters: None,
@@ -55,7 +57,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// In `scope`, with ids from the places of [`Identify::default`], a fingerprint of the raw payload, the
+    /// In `scope`, with ids from the places of [`Identify::default`], the fingerprint [`FingerprintPolicy::Message`], the
     /// default [`Policy`], nowhere to put dead letters, in the mode [`Enforce`](crate::Mode::Enforce).
     pub fn new(scope: Scope) -> Self {
         Self::default().scope(scope)
@@ -76,6 +78,12 @@ impl Settings {
     /// What must be equal in a true repeat.
     pub fn fingerprint(mut self, fingerprint: FingerprintPolicy) -> Self {
         self.fingerprint = fingerprint;
+        self
+    }
+
+    /// What becomes of records without a value.
+    pub const fn tombstones(mut self, tombstones: Tombstones) -> Self {
+        self.tombstones = tombstones;
         self
     }
 
@@ -157,7 +165,12 @@ impl Settings {
             policy: self.policy,
             leases,
             scope_label,
-            identifier: Identifier::new(scope.clone(), self.identify, self.fingerprint),
+            identifier: Identifier {
+                scope: scope.clone(),
+                identify: self.identify,
+                fingerprint: self.fingerprint,
+                tombstones: self.tombstones,
+            },
             scope,
             dead_letters: self.dead_letters,
             last_errors: LastErrors::default(),

@@ -39,7 +39,8 @@ pub enum Settled {
         result: Option<Bytes>,
     },
     /// The handler ran to its end, or did not want it, and the store had no part in it: in the mode
-    /// [`Off`](crate::Mode::Off), or in `Observe` without a message id.
+    /// [`Off`](crate::Mode::Off), or in `Observe` without a message id. Or it is a tombstone that is
+    /// [passed over](crate::Tombstones::PassOver).
     Passed {
         /// What the handler returned.
         result: Option<Bytes>,

@@ -41,6 +41,7 @@ macro_rules! pages {
 pages! {
     readme: "../../README.md",
     choosing_a_store: "../../docs/choosing-a-store.md",
+    connecting: "../../docs/connecting.md",
     deploying: "../../docs/deploying.md",
     edge: "../../docs/edge.md",
     glossary: "../../docs/glossary.md",

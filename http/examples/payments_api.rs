@@ -57,7 +57,7 @@ async fn main() -> Result<()> {
         .build()?;
     let app = Router::new()
         .route("/payments", post(pay))
-        .layer(idempotency.clone())
+        .route_layer(idempotency.clone())
         .with_state(Arc::new(AtomicU64::new(paid)));
     let listener = tokio::net::TcpListener::bind(ADDRESS).await?;
 

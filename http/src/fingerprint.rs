@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 /// By default: method, path, query and the bytes of the body. Headers never count.
 ///
 /// A body of `multipart/form-data` has a boundary that most clients choose anew on every attempt: leave it out with
-/// [`without_body`](Fingerprints::without_body), or have the client fix the boundary.
+/// [`without_boundary`](Fingerprints::without_boundary).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Fingerprints {
@@ -17,6 +17,7 @@ pub struct Fingerprints {
     path: bool,
     query: bool,
     body: BodyPart,
+    boundary: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +29,7 @@ enum BodyPart {
 
 impl Default for Fingerprints {
     fn default() -> Self {
-        Self { method: true, path: true, query: true, body: BodyPart::Bytes }
+        Self { method: true, path: true, query: true, body: BodyPart::Bytes, boundary: true }
     }
 }
 
@@ -64,6 +65,12 @@ impl Fingerprints {
         self
     }
 
+    /// The boundary of a `multipart` body may differ. Its parts may not.
+    pub const fn without_boundary(mut self) -> Self {
+        self.boundary = false;
+        self
+    }
+
     pub(crate) fn of(self, request: &request::Parts, body: &[u8]) -> Fingerprint {
         let mut hash = Sha256::new();
         let mut part = |bytes: &[u8]| {
@@ -83,10 +90,17 @@ impl Fingerprints {
                 .for_each(|pair| part(pair.as_bytes()));
             part(b"");
         }
-        match self.body {
-            BodyPart::Out => {}
-            BodyPart::Bytes => part(body),
-            BodyPart::Json => match canonical(body) {
+        match (self.body, (!self.boundary).then(|| delimiter(request)).flatten()) {
+            (BodyPart::Out, _) => {}
+            (_, Some(delimiter)) => {
+                let mut from = 0;
+                for at in memchr::memmem::find_iter(body, &delimiter).chain([body.len()]) {
+                    part(body.get(from..at).unwrap_or_default());
+                    from = at + delimiter.len();
+                }
+            }
+            (BodyPart::Bytes, None) => part(body),
+            (BodyPart::Json, None) => match canonical(body) {
                 Some(canonical) => part(&canonical),
                 None => part(body),
             },
@@ -107,6 +121,12 @@ fn sorted(query: &str) -> Vec<&str> {
     let mut pairs: Vec<&str> = query.split('&').filter(|pair| !pair.is_empty()).collect();
     pairs.sort_by_key(|pair| pair.split('=').next());
     pairs
+}
+
+/// What stands between the parts of a `multipart` body.
+fn delimiter(request: &request::Parts) -> Option<String> {
+    let kind: mime::Mime = request.headers.get(http::header::CONTENT_TYPE)?.to_str().ok()?.parse().ok()?;
+    Some(format!("--{}", kind.get_param(mime::BOUNDARY).filter(|_| kind.type_() == mime::MULTIPART)?))
 }
 
 fn canonical(body: &[u8]) -> Option<Vec<u8>> {
@@ -147,6 +167,27 @@ mod tests {
         assert_eq!(of("b=2&a=1&b=1"), of("a=1&b=2&b=1"));
         assert_ne!(of("b=2&b=1"), of("b=1&b=2"));
         assert_ne!(of("a=1&b=2"), of("a=1b=2"));
+    }
+
+    #[test]
+    fn a_new_boundary_is_the_same_request_on_request() {
+        let upload = |rule: Fingerprints, boundary: &str, file: &str| {
+            let request = Request::post("/")
+                .header("content-type", format!("multipart/form-data; boundary={boundary}"));
+            let boundary = boundary.trim_matches('"');
+            let body =
+                format!("--{boundary}\r\ncontent-type: text/plain\r\n\r\n{file}\r\n--{boundary}--\r\n");
+            rule.of(&request.body(()).unwrap().into_parts().0, body.as_bytes())
+        };
+        let (strict, rule) = (Fingerprints::default(), Fingerprints::default().without_boundary());
+        assert_ne!(upload(strict, "----One", "a"), upload(strict, "two", "a"));
+        assert_eq!(upload(rule, "----One", "a"), upload(rule, "\"t=o\"", "a"));
+        assert_ne!(upload(rule, "one", "a"), upload(rule, "one", "b"));
+        assert_eq!(
+            of(rule, "POST", "/", "{}"),
+            of(strict, "POST", "/", "{}"),
+            "what is stored of others stays"
+        );
     }
 
     #[test]

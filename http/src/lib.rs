@@ -93,12 +93,13 @@
 //!
 //! # The order of layers
 //!
-//! Outside in: trace, timeout, compression, authentication, rate limit, body limit, **idempotency**, handler.
+//! Outside in: trace, CORS, timeout, compression, authentication, rate limit, body limit, **idempotency**, handler.
 //!
 //! - A timeout outside gives the client its 408 or 504 and the handler goes on: the retry gets its response. Inside it
 //!   would cut off the handler.
 //! - Nothing here ends a handler that hangs, and its key is in progress for as long. Where that can happen give the handler
 //!   a limit of its own, longer than the one outside.
+//! - CORS outside: its headers are not stored, and a browser needs them on replays and on the layer's own answers too.
 //! - Compression outside: what is stored is plain, and each client gets the encoding that it asked for.
 //! - Authentication outside: the scope is known, and a stored response goes to its owner only.
 //! - A rate limit outside: its 429 is never stored.

@@ -42,6 +42,12 @@ impl Problem {
         self.code
     }
 
+    /// Whether the same again would get the same.
+    #[cfg(feature = "webhook")]
+    pub(crate) fn is_final(&self) -> bool {
+        self.status.is_client_error()
+    }
+
     /// Whether it is that there is no key at all.
     pub(crate) fn is_missing(&self) -> bool {
         self.code == MISSING

@@ -21,7 +21,7 @@ pub enum ResponsePolicy {
     /// [`Everything`](ResponsePolicy::Everything).
     #[default]
     Deterministic,
-    /// Whatever the handler returned, 5xx too.
+    /// Whatever the handler returned, 5xx too. Mark "nothing was done, try again" by [`DoNotKeep`].
     Everything,
     /// What Stripe's first API keeps: everything that came of work, also 500; and not what was refused before it, by
     /// 400, 401, 403, 409 and 429.

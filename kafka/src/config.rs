@@ -2,14 +2,18 @@
 
 pub(crate) mod check;
 pub(crate) mod features;
+pub(crate) mod login;
+mod pasted;
 mod shown;
 
 use std::fmt;
 use std::time::Duration;
 
-use einmal::InvalidSetting;
+use einmal::connect::trimmed;
+use einmal::{InvalidSetting, Password, Tls};
 use rdkafka::ClientConfig;
 
+pub use self::pasted::tidy;
 use self::shown::shown;
 
 /// Settings of a consumer. Made by [`KafkaConfig::builder`].
@@ -19,6 +23,8 @@ use self::shown::shown;
 #[non_exhaustive]
 pub struct KafkaConfig {
     pub(crate) client: ClientConfig,
+    /// Until it is put into `client`.
+    pub(crate) password: Option<Password>,
     pub(crate) topics: Vec<String>,
     pub(crate) group: String,
     pub(crate) limits: Limits,
@@ -69,7 +75,13 @@ impl KafkaConfig {
     /// second member under the same one fences the first, which then ends with a fatal error: give one to each
     /// replica, never one to all.
     pub fn builder(client: ClientConfig) -> KafkaConfigBuilder {
-        KafkaConfigBuilder { client, topics: Vec::new(), limits: Limits::default() }
+        KafkaConfigBuilder {
+            client,
+            tls: Tls::default(),
+            password: None,
+            topics: Vec::new(),
+            limits: Limits::default(),
+        }
     }
 
     /// The consumer group.
@@ -99,6 +111,13 @@ impl KafkaConfig {
         const FIELD: &str = "topic.blacklist";
         let all = self.client.get(FIELD).map_or_else(|| pattern.to_owned(), |set| format!("{set},{pattern}"));
         self.client.set(FIELD, all);
+    }
+
+    /// With this as its password from now on.
+    pub(crate) fn with_password(&self, password: &str) -> Self {
+        let mut config = Self { password: None, ..self.clone() };
+        config.client.set(login::PASSWORD, password);
+        config
     }
 
     /// The settings of another client of the same cluster.
@@ -138,6 +157,8 @@ impl fmt::Debug for KafkaConfig {
 #[must_use]
 pub struct KafkaConfigBuilder {
     client: ClientConfig,
+    tls: Tls,
+    password: Option<Password>,
     topics: Vec<String>,
     limits: Limits,
 }
@@ -151,6 +172,27 @@ impl KafkaConfigBuilder {
                 self.topics.push(topic);
             }
         }
+        self
+    }
+
+    /// The user of PLAIN and SCRAM, in place of `sasl.username`.
+    pub fn user(mut self, user: impl AsRef<str>) -> Self {
+        self.client.set("sasl.username", trimmed(user.as_ref()));
+        self
+    }
+
+    /// Its password, in place of `sasl.password`: a text, or a [`Password`].
+    ///
+    /// A [`KafkaWorker`](crate::KafkaWorker) asks for it at its start, and while the broker refuses it. With a new one it
+    /// joins its group anew. A [`KafkaConsumer`](crate::KafkaConsumer) keeps the one that it was started with.
+    pub fn password(mut self, password: impl Into<Password>) -> Self {
+        self.password = Some(password.into());
+        self
+    }
+
+    /// What a broker is trusted by, and what the client shows, in place of the settings `ssl.…`.
+    pub fn tls(mut self, tls: Tls) -> Self {
+        self.tls = tls;
         self
     }
 
@@ -213,7 +255,9 @@ impl KafkaConfigBuilder {
     /// be committed before outcomes are stored, or when one needs a feature of this crate that is not turned
     /// on. The error names the field, and the feature.
     pub fn build(self) -> Result<KafkaConfig, InvalidSetting> {
-        let Self { mut client, topics, limits } = self;
+        let Self { mut client, tls, password, topics, limits } = self;
+        pasted::tidy(&mut client)?;
+        login::set(&mut client, &tls, password.as_ref())?;
         check::limits(&limits)?;
         check::topics(&topics)?;
         let group = check::group(&client)?;
@@ -225,7 +269,7 @@ impl KafkaConfigBuilder {
         let max_poll_interval = check::intervals(&client, &limits)?;
         // Last, for the checks above have better words.
         check::known(&client)?;
-        Ok(KafkaConfig { client, topics, group, limits, max_poll_interval })
+        Ok(KafkaConfig { client, password, topics, group, limits, max_poll_interval })
     }
 }
 

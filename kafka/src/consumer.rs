@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::worker::{HealthCell, Limits, Member};
+use futures_util::FutureExt;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use tokio::sync::oneshot;
 
@@ -52,7 +53,15 @@ impl KafkaConsumer {
     /// # Errors
     /// When the client can't be made of its settings, can't subscribe, or no thread can be had.
     pub fn start(config: &KafkaConfig, health: HealthCell) -> Result<(KafkaSource, Self), KafkaError> {
-        Self::start_for_worker(config, health, None)
+        let Some(password) = &config.password else { return Self::start_for_worker(config, health, None) };
+        let problem = match password.get().now_or_never() {
+            Some(Ok(password)) => {
+                return Self::start_for_worker(&config.with_password(&password), health, None);
+            }
+            Some(Err(error)) => error.to_string(),
+            None => "only a KafkaWorker waits for the function of a password".to_owned(),
+        };
+        Err(KafkaError::new(KafkaErrorKind::Setup, problem))
     }
 
     /// The same for a worker: with a warning of topics that are not as it expects, and with its bounds.

@@ -3,17 +3,18 @@
 mod letter;
 
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::{DeadLetter, DeadLetterError, DeadLetters, InvalidSetting};
+use einmal::{DeadLetter, DeadLetterError, DeadLetters, InvalidSetting, Password};
 use rdkafka::ClientConfig;
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
 
 use crate::config::check::{OF_TOPICS, is_topic, millis, within, without_group};
 use crate::config::features::features;
+use crate::config::login::PASSWORD;
 use crate::context::Beside;
 use crate::error::{KafkaError, KafkaErrorKind};
 
@@ -108,8 +109,9 @@ pub struct KafkaDeadLetters {
     /// With a pattern: the topics that are consumed by their own name.
     by_name: Option<Vec<String>>,
     timeout: Duration,
-    /// Made anew when it fails for good, as an idempotent producer can.
-    producer: Mutex<LetterProducer>,
+    password: Option<Password>,
+    /// Made anew when it fails for good, as an idempotent producer can, or its password may have changed.
+    producer: Mutex<Option<LetterProducer>>,
 }
 
 impl KafkaDeadLetters {
@@ -123,10 +125,18 @@ impl KafkaDeadLetters {
     /// # Errors
     /// When a setting contradicts that, or the client can't be made of them.
     pub fn new(client: &ClientConfig, topic: DeadLetterTopic) -> Result<Self, KafkaError> {
+        Self::logging_in(client, None, topic)
+    }
+
+    pub(crate) fn logging_in(
+        client: &ClientConfig,
+        password: Option<Password>,
+        topic: DeadLetterTopic,
+    ) -> Result<Self, KafkaError> {
         let (config, timeout) = producer_settings(client)
             .map_err(|error| KafkaError::new(KafkaErrorKind::Setup, format!("dead letters: {error}")))?;
-        let producer = Mutex::new(make(&config)?);
-        Ok(Self { config, topic, by_name: None, timeout, producer })
+        let producer = Mutex::new(password.is_none().then(|| make(&config)).transpose()?);
+        Ok(Self { config, topic, by_name: None, timeout, password, producer })
     }
 
     /// Of a worker that consumes these: a pattern among them can find the topics of its own letters.
@@ -143,20 +153,30 @@ impl KafkaDeadLetters {
             && self.by_name.as_ref().is_some_and(|names| !names.iter().any(|name| name == source))
     }
 
-    fn producer(&self) -> LetterProducer {
-        self.producer.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    fn kept(&self) -> MutexGuard<'_, Option<LetterProducer>> {
+        self.producer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn replace_if_dead(&self, used: &LetterProducer) {
-        if used.client().fatal_error().is_none() {
-            return;
+    async fn producer(&self) -> Result<LetterProducer, String> {
+        if let Some(producer) = &*self.kept() {
+            return Ok(producer.clone());
         }
-        let mut current = self.producer.lock().unwrap_or_else(PoisonError::into_inner);
-        if current.client().fatal_error().is_some() {
-            match make(&self.config) {
-                Ok(new) => *current = new,
-                Err(error) => tracing::error!(%error, "the producer of dead letters could not be made anew"),
-            }
+        let mut config = self.config.clone();
+        if let Some(password) = &self.password {
+            config.set(PASSWORD, crate::rotation::current(password).await?);
+        }
+        match &mut *self.kept() {
+            Some(producer) => Ok(producer.clone()),
+            none => Ok(none.insert(make(&config).map_err(|error| error.to_string())?).clone()),
+        }
+    }
+
+    fn forget_if_dead(&self, used: &LetterProducer, error: &ClientError) {
+        // That is all that it says of a refused login.
+        let may_be_refused =
+            self.password.is_some() && error.rdkafka_error_code() == Some(Code::MessageTimedOut);
+        if may_be_refused || used.client().fatal_error().is_some() {
+            self.kept().take_if(|kept| std::ptr::eq(kept.client(), used.client()));
         }
     }
 
@@ -195,12 +215,12 @@ impl DeadLetters for KafkaDeadLetters {
                 format!("{source} holds dead letters itself: leave it out of the pattern that found it");
             return Err(DeadLetterError::new(problem));
         }
-        let producer = self.producer();
+        let producer = self.producer().await.map_err(DeadLetterError::new)?;
         let limit = self.timeout + GRACE;
         match tokio::time::timeout(limit, self.send(&producer, &letter)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => {
-                self.replace_if_dead(&producer);
+                self.forget_if_dead(&producer, &error);
                 let topic = self.topic.of(letter.delivery.position().source());
                 Err(DeadLetterError::new(problem(&error, &topic, &letter)).with_source(error))
             }
@@ -213,7 +233,7 @@ impl Drop for KafkaDeadLetters {
     /// What somebody awaits is confirmed to them. Whatever else is on its way gets a little time, on another
     /// thread, for dropping a producer throws it away.
     fn drop(&mut self) {
-        let producer = self.producer();
+        let Some(producer) = self.kept().take() else { return };
         if producer.in_flight_count() > 0 {
             let flush = move || {
                 let _ = producer.flush(GRACE);

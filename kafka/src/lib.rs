@@ -49,6 +49,7 @@
 //! | `tls` | `security.protocol` SSL and SASL_SSL | OpenSSL of the system, with headers |
 //! | `sasl` | SCRAM; PLAIN is always there | the same: librdkafka takes its hashes from it |
 //! | `zstd` | messages compressed with zstd; gzip, snappy and lz4 are always there | nothing |
+//! | `schema-registry` | `SchemaRegistry`, for JSON Schema, Avro and Protobuf | `tls` too for an `https` address |
 //!
 //! Kerberos and OIDC are features of `rdkafka` itself, `gssapi` and `curl`.
 //!
@@ -72,19 +73,25 @@ pub mod names;
 mod offsets;
 mod partition;
 mod poll;
+#[cfg(feature = "schema-registry")]
+mod registry;
 mod resets;
+mod rotation;
 mod share;
 mod source;
 mod topics;
 mod trouble;
 mod worker;
 
-pub use config::{KafkaConfig, KafkaConfigBuilder};
+pub use config::{KafkaConfig, KafkaConfigBuilder, tidy};
 pub use consumer::KafkaConsumer;
 pub use dead_letter::{DeadLetterTopic, KafkaDeadLetters};
+pub use einmal::{Password, Tls};
 pub use error::{KafkaError, KafkaErrorKind};
 pub use source::{KafkaAck, KafkaSource};
 pub use worker::{KafkaBuildError, KafkaWorker, KafkaWorkerBuilder, KafkaWorkerError};
+#[cfg(feature = "schema-registry")]
+pub use {registry::SchemaRegistry, schema_registry_converter::async_impl::schema_registry::SrSettings};
 
 /// The client, whose types stand in this crate's.
 pub use rdkafka;

@@ -18,8 +18,10 @@ use crate::source::TopicPartition;
 /// What the client would say again and again is over when it has not been heard of for so long.
 const TROUBLE_FOR: Duration = Duration::from_secs(60);
 
+/// The name of each trouble of a consumer begins so.
+pub(crate) const OURS: &str = "kafka ";
 const CLIENT: &str = "kafka client";
-const SECURITY: &str = "kafka security";
+pub(crate) const SECURITY: &str = "kafka security";
 const UNREADABLE: &str = "kafka unreadable messages";
 
 /// The errors of the client that are not fatal: it goes on trying by itself.

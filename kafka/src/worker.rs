@@ -12,6 +12,7 @@ use crate::config::KafkaConfig;
 use crate::consumer::KafkaConsumer;
 use crate::dead_letter::{DeadLetterTopic, KafkaDeadLetters};
 use crate::error::KafkaError;
+use crate::rotation::Rotation;
 use crate::topics::Expected;
 
 /// Why a [`KafkaWorker`] can't be built.
@@ -68,8 +69,13 @@ impl KafkaWorker {
     /// not given back. Cancel `shutdown` instead.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, KafkaWorkerError> {
         let health = self.worker.health().clone();
-        let told = Some((self.expected.clone(), self.limits));
-        let (source, consumer) = KafkaConsumer::start_for_worker(&self.config, health.clone(), told)
+        let told = (self.expected.clone(), self.limits);
+        if let Some(password) = self.config.password.clone() {
+            let (config, worker) = (self.config.clone(), Arc::clone(&self.worker));
+            let (sources, members) = Rotation { config, password, worker, told }.start();
+            return self.worker.run_member(sources, members, shutdown).await;
+        }
+        let (source, consumer) = KafkaConsumer::start_for_worker(&self.config, health.clone(), Some(told))
             .inspect_err(|error| health.fatal(error.to_string()))?;
         self.worker.run_member(source, consumer, shutdown).await
     }
@@ -113,7 +119,7 @@ impl Adapter for KafkaConfig {
         self.check_max_run(policy.max_run())?;
         if let Some(topic) = &letters {
             topic.check(self.topics())?;
-            let published = KafkaDeadLetters::new(&self.client, topic.clone())?;
+            let published = KafkaDeadLetters::logging_in(&self.client, self.password.clone(), topic.clone())?;
             settings = settings.dead_letters(published.consuming(self.topics()));
         }
         let worker = Arc::new(worker(settings)?);

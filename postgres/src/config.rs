@@ -3,10 +3,11 @@
 use std::fmt;
 use std::time::Duration;
 
-use einmal::InvalidSetting;
-use tokio_postgres::config::{SslMode, TargetSessionAttrs};
+use einmal::connect::trimmed;
+use einmal::{InvalidSetting, Password, Tls};
+use tokio_postgres::config::TargetSessionAttrs;
 
-use crate::tls::Tls;
+use crate::address::{self, Address};
 
 /// The longest name of a schema and of what stands before each table's, in bytes: PostgreSQL cuts names at 63.
 const MAX_NAME: usize = 32;
@@ -27,6 +28,9 @@ pub struct PostgresConfig {
     pub(crate) durable_claims: bool,
     pub(crate) pooler: bool,
     pub(crate) tls: Tls,
+    /// The certificate may be for another name than the host's.
+    pub(crate) any_name: bool,
+    pub(crate) password: Option<Password>,
 }
 
 /// What a store holds at most.
@@ -67,10 +71,12 @@ impl PostgresConfig {
     pub fn builder(address: impl Into<String>) -> PostgresConfigBuilder {
         PostgresConfigBuilder {
             address: address.into(),
+            user: None,
+            password: None,
             names: Names { schema: "einmal".to_owned(), prefix: String::new() },
             max_keys: 100_000_000,
             max_keys_per_scope: None,
-            max_value: 8 * 1024,
+            max_value: 256 * 1024,
             store_connections: 4,
             tx_connections: 16,
             timeout: SECOND * 10,
@@ -92,9 +98,7 @@ impl PostgresConfig {
 impl fmt::Debug for PostgresConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PostgresConfig")
-            .field("hosts", &self.server.get_hosts())
-            .field("database", &self.server.get_dbname())
-            .field("user", &self.server.get_user())
+            .field("server", &format_args!("{}", address::show(&self.server)))
             .field("names", &self.names)
             .field("bounds", &self.bounds)
             .field("store_connections", &self.store_connections)
@@ -108,6 +112,8 @@ impl fmt::Debug for PostgresConfig {
 #[must_use]
 pub struct PostgresConfigBuilder {
     address: String,
+    user: Option<String>,
+    password: Option<Password>,
     names: Names,
     max_keys: u64,
     max_keys_per_scope: Option<u64>,
@@ -128,6 +134,18 @@ impl fmt::Debug for PostgresConfigBuilder {
 }
 
 impl PostgresConfigBuilder {
+    /// The user, in place of the address's. Nothing in it needs escaping.
+    pub fn user(mut self, user: impl AsRef<str>) -> Self {
+        self.user = Some(trimmed(user.as_ref()).to_owned());
+        self
+    }
+
+    /// The password, in place of the address's: a text, or a [`Password`] that is asked at each new connection.
+    pub fn password(mut self, password: impl Into<Password>) -> Self {
+        self.password = Some(password.into());
+        self
+    }
+
     /// The schema in which its tables and functions are; `einmal` unless set. Small letters, digits and `_`.
     pub fn schema(mut self, schema: impl Into<String>) -> Self {
         self.names.schema = schema.into();
@@ -160,7 +178,7 @@ impl PostgresConfigBuilder {
         self
     }
 
-    /// The longest result that is kept, in bytes: up to 1 MiB, 8 KiB unless set.
+    /// The longest result that is kept, in bytes: up to 1 MiB, 256 KiB unless set.
     pub const fn max_value(mut self, bytes: usize) -> Self {
         self.max_value = bytes;
         self
@@ -206,7 +224,7 @@ impl PostgresConfigBuilder {
         self
     }
 
-    /// What an encrypted connection is trusted by. One is made where the address has `sslmode=require`, and nowhere else.
+    /// What an encrypted connection is trusted by. One is made where the address asks for it, as by `sslmode=require`.
     pub fn tls(mut self, tls: Tls) -> Self {
         self.tls = tls;
         self
@@ -217,21 +235,13 @@ impl PostgresConfigBuilder {
     /// # Errors
     /// When one is outside its bounds, in words that name it.
     pub fn build(self) -> Result<PostgresConfig, InvalidSetting> {
-        // Not in the parser's words: they can repeat what they don't understand, and that can be a password.
-        // The client does not know this word for it; names and certificates are always checked here.
-        let address = self.address.replace("sslmode=verify-full", "sslmode=require");
-        let mut server: tokio_postgres::Config = address.parse().map_err(|_| {
-            InvalidSetting::new("address", "is none of PostgreSQL, as `postgres://user@host/database`")
-        })?;
-        if server.get_hosts().is_empty() {
-            return Err(InvalidSetting::new("address", "names no host"));
+        let Address { mut server, tls, any_name, pooler } =
+            Address::read(&self.address, self.tls, self.pooler)?;
+        if let Some(user) = self.user {
+            server.user(user);
         }
-        let encrypted = server.get_ssl_mode() == SslMode::Require;
-        self.tls.check(encrypted)?;
-        if !encrypted {
-            // "If the server has it, whoever it is" protects nobody.
-            server.ssl_mode(SslMode::Disable);
-        }
+        self.password.iter().try_for_each(Password::check)?;
+        crate::tls::check(&server, &tls)?;
         check_name("schema", &self.names.schema)?;
         if !self.names.prefix.is_empty() {
             check_name("prefix", &self.names.prefix)?;
@@ -270,8 +280,10 @@ impl PostgresConfigBuilder {
             tx_connections: self.tx_connections,
             timeout: self.timeout,
             durable_claims: self.durable_claims,
-            pooler: self.pooler,
-            tls: self.tls,
+            pooler,
+            tls,
+            any_name,
+            password: self.password,
         })
     }
 }

@@ -88,6 +88,12 @@ pub(crate) fn trouble(error: tokio_postgres::Error) -> Trouble {
     Trouble { error: StoreError::new(kind, words(&error)), cause, said: Some(error) }
 }
 
+/// What it means that no connection is made. Settings that `have_worked` are not wrong: a password is being changed,
+/// say, and no message is to blame for that.
+pub(crate) fn of_connecting(error: tokio_postgres::Error, have_worked: bool) -> Trouble {
+    if have_worked { Trouble::unavailable(words(&error)) } else { trouble(error) }
+}
+
 /// Whose fault it is when a handler's statement fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Blame {
@@ -134,12 +140,25 @@ fn words(error: &tokio_postgres::Error) -> String {
     let Some(db) = error.as_db_error() else {
         let who =
             if is_unreachable(error) { "PostgreSQL can't be reached" } else { "PostgreSQL's client says" };
-        return format!("{who}: {}", chain(error));
+        let said = chain(error);
+        let remedy = match () {
+            () if said.contains("UnknownIssuer") => "; name the server's root certificate by `sslrootcert`",
+            () if said.contains("not valid for name") => {
+                "; use that name, or `sslmode=verify-ca` with `sslrootcert`"
+            }
+            () if said.contains("CaUsedAsEndEntity") => "; the server's own certificate must have `CA:FALSE`",
+            () => "",
+        };
+        return format!("{who}: {said}{remedy}");
     };
     let (state, message) = (db.code().code(), db.message());
     let remedy = match state {
         "25P03" => "; call others before the first statement, or have a longer lease",
         "25P04" => "; call others before the first statement, or raise the server's transaction_timeout",
+        "08P01" if message.contains("startup parameter") => {
+            "; behind a pooler add `pgbouncer=true` to the address"
+        }
+        "28000" if message.contains("no encryption") => "; it may want `sslmode=require`",
         _ => "",
     };
     // Only of values that don't fit does the message itself repeat them.

@@ -66,6 +66,7 @@
 //! |---|---|
 //! | `tls` | addresses with `sslmode=require`, by rustls; off by default |
 
+mod address;
 mod alone;
 mod batch;
 mod claim;
@@ -84,10 +85,10 @@ mod tls;
 mod tx;
 
 pub use config::{PostgresConfig, PostgresConfigBuilder};
+pub use einmal::{Password, Tls};
 pub use error::store_error;
 pub use schema::{Migration, migrate, migrations};
 pub use store::PostgresStore;
-pub use tls::Tls;
 pub use tx::PostgresTx;
 
 /// The client, whose types stand in this crate's.

@@ -1,6 +1,7 @@
 //! Connections: some for the store alone, others for handlers.
 
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::time::Duration;
 
 use deadpool::Runtime;
@@ -10,7 +11,7 @@ use tokio_postgres::{Row, Statement};
 
 use crate::config::PostgresConfig;
 use crate::error::{Cause, Trouble, trouble};
-use crate::session::{Manager, Object};
+use crate::session::{Login, Manager, Object};
 
 type Pool = managed::Pool<Manager>;
 
@@ -44,6 +45,7 @@ impl std::fmt::Debug for Connections {
 impl Connections {
     /// Connects to nothing yet.
     pub(crate) fn new(config: &PostgresConfig) -> Result<Self, Trouble> {
+        let login = Login { password: config.password.clone(), has_worked: Arc::default() };
         let pool = |size, always: &str| {
             let mut server = config.server.clone();
             if !config.pooler {
@@ -54,8 +56,8 @@ impl Connections {
                     "{ours} -c default_transaction_isolation=read\\ committed {own} {always}"
                 ));
             }
-            let manager =
-                config.tls.manager(server).map_err(|error| Trouble::unavailable(error.to_string()))?;
+            let manager = crate::tls::manager(server, config, login.clone())
+                .map_err(|error| Trouble::unavailable(error.to_string()))?;
             Pool::builder(manager)
                 .max_size(size)
                 .runtime(Runtime::Tokio1)
@@ -85,7 +87,8 @@ impl Connections {
     /// One that nobody has used, in the place of one of the pool.
     pub(crate) async fn new_for_handler(&self) -> Result<Object, Trouble> {
         let mut client = self.for_handler().await?;
-        *client = self.within(pin!(managed::Manager::create(self.handlers.manager()))).await?;
+        let new = tokio::time::timeout(self.timeout, managed::Manager::create(self.handlers.manager())).await;
+        *client = new.map_err(|_| Trouble::unavailable(NOT_IN_TIME))??;
         Ok(client)
     }
 
@@ -178,13 +181,15 @@ fn give_back<T>(client: Object, answer: &Result<T, Trouble>) {
     }
 }
 
-fn lacking(error: PoolError<tokio_postgres::Error>, setting: &str) -> Trouble {
+const NOT_IN_TIME: &str = "PostgreSQL did not take a connection in time";
+
+fn lacking(error: PoolError<Trouble>, setting: &str) -> Trouble {
     match error {
-        PoolError::Backend(error) => trouble(error),
+        PoolError::Backend(trouble) => trouble,
         PoolError::Timeout(TimeoutType::Wait) => {
             Trouble::unavailable(format!("none of the connections became free in time: see {setting}"))
         }
-        PoolError::Timeout(_) => Trouble::unavailable("PostgreSQL did not take a connection in time"),
-        other => Trouble::unavailable(format!("no connection: {other}")),
+        PoolError::Timeout(_) => Trouble::unavailable(NOT_IN_TIME),
+        other => Trouble::unavailable(format!("no connection: {other:?}")),
     }
 }

@@ -4,18 +4,22 @@
 
 use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Instant;
 
 use deadpool::managed::{self, Metrics, RecycleError, RecycleResult};
 use deadpool_postgres::ClientWrapper;
+use einmal::Password;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Config, Error, Socket};
+
+use crate::error::{Trouble, of_connecting};
 
 /// A connection of a pool.
 pub(crate) type Object = managed::Object<Manager>;
 
-type Connecting = Pin<Box<dyn Future<Output = Result<Session, Error>> + Send>>;
+type Connecting = Pin<Box<dyn Future<Output = Result<Session, Trouble>> + Send>>;
 
 /// Makes connections, and says which are used again.
 pub(crate) struct Manager {
@@ -24,13 +28,20 @@ pub(crate) struct Manager {
     outdated: Mutex<Option<Instant>>,
 }
 
+/// What the pools of one store share.
+#[derive(Clone)]
+pub(crate) struct Login {
+    pub(crate) password: Option<Password>,
+    pub(crate) has_worked: Arc<AtomicBool>,
+}
+
 pub(crate) struct Session {
     client: ClientWrapper,
     ended: Arc<OnceLock<Error>>,
 }
 
 impl Manager {
-    pub(crate) fn new<T>(server: Config, tls: T) -> Self
+    pub(crate) fn new<T>(server: Config, tls: T, login: Login) -> Self
     where
         T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
         T::Stream: Send,
@@ -38,9 +49,16 @@ impl Manager {
         <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
     {
         let connect = move || -> Connecting {
-            let (server, tls) = (server.clone(), tls.clone());
+            let (mut server, tls, login) = (server.clone(), tls.clone(), login.clone());
             Box::pin(async move {
-                let (client, mut connection) = server.connect(tls).await?;
+                if let Some(password) = &login.password {
+                    server.password(
+                        password.get().await.map_err(|error| Trouble::unavailable(error.to_string()))?,
+                    );
+                }
+                let refused = |error| of_connecting(error, login.has_worked.load(Ordering::Relaxed));
+                let (client, mut connection) = server.connect(tls).await.map_err(refused)?;
+                login.has_worked.store(true, Ordering::Relaxed);
                 let ended = Arc::new(OnceLock::new());
                 let noted = Arc::clone(&ended);
                 let task = tokio::spawn(async move {
@@ -64,13 +82,13 @@ impl Manager {
 
 impl managed::Manager for Manager {
     type Type = Session;
-    type Error = Error;
+    type Error = Trouble;
 
-    async fn create(&self) -> Result<Session, Error> {
+    async fn create(&self) -> Result<Session, Trouble> {
         (self.connect)().await
     }
 
-    async fn recycle(&self, session: &mut Session, metrics: &Metrics) -> RecycleResult<Error> {
+    async fn recycle(&self, session: &mut Session, metrics: &Metrics) -> RecycleResult<Trouble> {
         let outdated = *self.outdated.lock().unwrap_or_else(PoisonError::into_inner);
         if session.is_closed() || outdated.is_some_and(|outdated| metrics.created <= outdated) {
             return Err(RecycleError::message("it is closed or outdated"));

@@ -16,7 +16,8 @@ pub struct SecureBroker {
     pub broker: OwnBroker,
     /// Who vouches for whom, and the user's password.
     pub secure: Secure,
-    port: u16,
+    /// Where it listens with TLS.
+    pub port: u16,
 }
 
 impl SecureBroker {

@@ -122,6 +122,17 @@ impl OwnBroker {
         }
     }
 
+    /// Stops it, puts `new` in the place of `old` in its settings, and starts it again.
+    ///
+    /// # Errors
+    /// When it does not come back.
+    pub async fn restart_with(&mut self, old: &str, new: &str) -> Result<()> {
+        self.signal(Signal::TERM)?;
+        self.wait()?;
+        fs::write(self.settings(), fs::read_to_string(self.settings())?.replace(old, new))?;
+        self.run().await
+    }
+
     fn settings(&self) -> PathBuf {
         self.directory.path().join("server.properties")
     }

@@ -68,7 +68,9 @@ impl Secure {
         Ok(())
     }
 
-    pub(crate) fn file(&self, name: &str) -> PathBuf {
+    /// A certificate or a key, as `client.pem` or `client.key`.
+    #[must_use]
+    pub fn file(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 

@@ -3,7 +3,7 @@
 use crate::delivery::Delivery;
 use crate::fingerprint::{Fingerprint, FingerprintPolicy};
 use crate::id::{DedupKey, Scope};
-use crate::identify::{Identify, NoId, NotNow};
+use crate::identify::{Identify, MissingIdPolicy, NoId, NotNow, Tombstones};
 
 /// Which operation a delivery belongs to, and with what content.
 ///
@@ -13,7 +13,7 @@ use crate::identify::{Identify, NoId, NotNow};
 pub(crate) struct Identity {
     pub(crate) key: DedupKey,
     pub(crate) fingerprint: Option<Fingerprint>,
-    /// Of the content alone, where `fingerprint` has more: older records have this one.
+    /// What older records have, where `fingerprint` is of a newer rule.
     pub(crate) content: Option<Fingerprint>,
 }
 
@@ -23,25 +23,38 @@ pub(crate) type Identified = Result<Identity, NoId>;
 /// Finds identities.
 #[derive(Debug)]
 pub(crate) struct Identifier {
-    scope: Scope,
+    pub(crate) scope: Scope,
     pub(crate) identify: Identify,
-    fingerprint: FingerprintPolicy,
+    pub(crate) fingerprint: FingerprintPolicy,
+    pub(crate) tombstones: Tombstones,
 }
 
 impl Identifier {
-    pub(crate) const fn new(scope: Scope, identify: Identify, fingerprint: FingerprintPolicy) -> Self {
-        Self { scope, identify, fingerprint }
-    }
-
     /// Asks what `delivery` is. Only [`Engine::identify`](crate::engine::Engine::identify) does.
     pub(crate) async fn ask(&self, delivery: &Delivery) -> Result<Identified, NotNow> {
-        let found = self.identify.find(delivery).await?;
+        let missing = match self.tombstones {
+            _ if delivery.payload().is_some() => self.identify.missing(),
+            Tombstones::RunWithId => self.identify.missing(),
+            Tombstones::Run => MissingIdPolicy::Position,
+            Tombstones::PassOver | Tombstones::DeadLetter => return Ok(Err(NoId::Tombstone)),
+        };
+        let found = self.identify.find(delivery, missing).await?;
         Ok(found.map(|found| {
-            let (key, content) = (DedupKey::new(self.scope.clone(), found.id), self.fingerprint.of(delivery));
+            let key = DedupKey::new(self.scope.clone(), found.id);
+            let is_own = matches!(self.fingerprint, FingerprintPolicy::Custom(_));
+            let read = found.unwrapped.as_ref().filter(|_| !is_own).unwrap_or(delivery);
+            let content = self.fingerprint.of(read);
+            let older = content.is_some_and(Fingerprint::is_of_envelope);
+            let older = older.then(|| FingerprintPolicy::RawPayload.of(read)).flatten();
             match found.is_position.then(|| Fingerprint::of_record(content, delivery)).flatten() {
-                None => Identity { key, fingerprint: content, content: None },
-                fingerprint => Identity { key, fingerprint, content },
+                None => Identity { key, fingerprint: content, content: older },
+                fingerprint => Identity { key, fingerprint, content: older.or(content) },
             }
         }))
+    }
+
+    /// Whether a message is settled without anything else.
+    pub(crate) fn passes_over(&self, no_id: &NoId) -> bool {
+        *no_id == NoId::Tombstone && self.tombstones == Tombstones::PassOver
     }
 }

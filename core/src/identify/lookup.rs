@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use serde_json::Value;
 
-use super::Flaw;
+use super::{Flaw, source};
 use crate::delivery::Delivery;
 use crate::id::MessageId;
 use crate::quiet::{Quiet, caught_at, drop_quietly, panic_text};
@@ -43,21 +44,52 @@ impl fmt::Display for NotNow {
     }
 }
 
-/// What `function` finds. A panic is an answer: the next look at the same message would end in it too.
-pub(super) async fn look_up(
-    function: &LookupId,
+/// See [`IdSource::Decoded`](crate::IdSource::Decoded).
+pub type Decode = Arc<dyn Fn(Delivery) -> BoxFuture<'static, Result<Value, Undecoded>> + Send + Sync>;
+
+/// Why a payload was not [decoded](crate::IdSource::decoded). Its words go into logs: keep the payload out of them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Undecoded {
+    /// It never will be, for this reason: its message has no id.
+    Unreadable(String),
+    /// Somebody is away who is needed for it: its message waits, as for a [look-up](crate::IdSource::lookup).
+    NotNow(NotNow),
+}
+
+type Looked = Result<Result<Option<MessageId>, Flaw>, NotNow>;
+
+/// What `function` finds.
+pub(super) async fn look_up(function: &LookupId, delivery: &Delivery) -> Looked {
+    let Some(found) = ask(&**function, delivery).await else { return Ok(Err(Flaw::Panicked)) };
+    Ok(found?.map(MessageId::new).transpose().map_err(Flaw::from))
+}
+
+/// What is at `pointer`, in what `function` makes of the payload.
+pub(super) async fn decode(function: &Decode, pointer: &str, delivery: &Delivery) -> Looked {
+    if delivery.payload().is_none() {
+        return Ok(Ok(None));
+    }
+    match ask(&**function, delivery).await {
+        Some(Ok(value)) => Ok(source::member(&value, pointer)),
+        Some(Err(Undecoded::Unreadable(why))) => Ok(Err(Flaw::Unreadable(crate::outcome::cut(why)))),
+        Some(Err(Undecoded::NotNow(not_now))) => Err(not_now),
+        None => Ok(Err(Flaw::Panicked)),
+    }
+}
+
+/// `None` after a panic. That is an answer: the next look at the same message would end in it too.
+async fn ask<T>(
+    function: &(dyn Fn(Delivery) -> BoxFuture<'static, T> + Send + Sync),
     delivery: &Delivery,
-) -> Result<Result<Option<MessageId>, Flaw>, NotNow> {
+) -> Option<T> {
     let position = delivery.position();
-    let Some(answer) = caught_at(position, || function(delivery.clone())) else {
-        return Ok(Err(Flaw::Panicked));
-    };
+    let answer = caught_at(position, || function(delivery.clone()))?;
     match AssertUnwindSafe(Quiet::new(answer)).catch_unwind().await {
-        Ok(found) => Ok(found?.map(MessageId::new).transpose().map_err(Flaw::from)),
+        Ok(answer) => Some(answer),
         Err(panic) => {
             tracing::error!(%position, panic = panic_text(&*panic), "the look-up of a message id panicked");
             drop_quietly(panic);
-            Ok(Err(Flaw::Panicked))
+            None
         }
     }
 }

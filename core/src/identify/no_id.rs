@@ -42,6 +42,17 @@ pub enum NoId {
     /// A look-up has not answered, and was not waited for. A worker waits: there this is no reason.
     #[error("the look-up of the message id has no answer now: {0}")]
     NotNow(NotNow),
+    /// The payload may hold one, and is not what it was taken for.
+    #[error("the payload can't be read: {problem} (its id was looked for in {looked_in})")]
+    Unreadable {
+        /// The places.
+        looked_in: String,
+        /// What it is instead, and where.
+        problem: String,
+    },
+    /// It is a tombstone, and [these](crate::Tombstones) are not to run.
+    #[error("it is a tombstone")]
+    Tombstone,
 }
 
 /// What is wrong with the id in a place.
@@ -49,6 +60,7 @@ pub enum NoId {
 pub(crate) enum Flaw {
     Invalid(InvalidId),
     Malformed(&'static str),
+    Unreadable(String),
     Panicked,
     Ambiguous,
 }
@@ -61,6 +73,7 @@ impl Flaw {
         match self {
             Self::Invalid(problem) => NoId::Invalid { place, problem },
             Self::Malformed(problem) => NoId::Malformed { place, problem },
+            Self::Unreadable(problem) => NoId::Unreadable { looked_in: place, problem },
             Self::Panicked => NoId::Panicked,
             Self::Ambiguous => NoId::Ambiguous { place },
         }

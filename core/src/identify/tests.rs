@@ -27,7 +27,7 @@ fn the_first_place_that_holds_one_decides() {
     assert_eq!(id(&chain, &delivery(r#"{"id":"b"}"#, &[("event-id", Some(b"a"))])).unwrap(), "a");
     assert_eq!(id(&chain, &delivery(r#"{"id":42}"#, &[("event-id", None)])).unwrap(), "42");
     assert!(matches!(id(&chain, &delivery(r#"{"id":null}"#, &[])), Err(NoId::Missing { .. })));
-    assert!(matches!(id(&chain, &delivery("not json", &[])), Err(NoId::Missing { .. })));
+    assert!(matches!(id(&chain, &delivery("not json", &[])), Err(NoId::Unreadable { .. })));
 }
 
 /// Every message would become a dead letter, or every repeat a conflict.

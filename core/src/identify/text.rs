@@ -15,7 +15,9 @@ pub(super) fn debezium(delivery: &Delivery, header: &str) -> Result<Option<Messa
     one(delivery, header, |text| match text {
         // What a converter makes of a value that is missing. All such messages would share it.
         "null" => Err(Flaw::EMPTY),
-        text if text.starts_with('{') => in_schema(text).map(Cow::Owned),
+        text if text.starts_with('{') && super::spelling::guid(text).is_none() => {
+            in_schema(text).map(Cow::Owned)
+        }
         text => unquoted(text),
     })
 }
@@ -41,7 +43,7 @@ pub(super) fn mass_transit(delivery: &Delivery) -> Result<Option<MessageId>, Fla
 }
 
 /// Whether the payload is an envelope of MassTransit.
-pub(super) fn is_envelope(delivery: &Delivery) -> bool {
+pub(crate) fn is_envelope(delivery: &Delivery) -> bool {
     let mut types = delivery.header("content-type").flatten();
     types.any(|value| media_type(value).eq_ignore_ascii_case(b"application/vnd.masstransit+json"))
 }

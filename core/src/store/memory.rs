@@ -33,7 +33,7 @@ pub struct MemoryConfig {
 
 impl Default for MemoryConfig {
     fn default() -> Self {
-        Self { max_keys: 1_000_000, max_keys_per_scope: 1_000_000, max_value: 8 * 1024 }
+        Self { max_keys: 1_000_000, max_keys_per_scope: 1_000_000, max_value: 256 * 1024 }
     }
 }
 

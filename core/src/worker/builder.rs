@@ -9,7 +9,7 @@ use crate::fingerprint::FingerprintPolicy;
 use crate::handler::{Handler, TxHandler};
 use crate::id::Scope;
 use crate::idempotent::Idempotent;
-use crate::identify::Identify;
+use crate::identify::{Identify, Tombstones};
 use crate::mode::ModeSwitch;
 use crate::policy::Policy;
 use crate::settings::Settings;
@@ -98,6 +98,12 @@ impl<A: Adapter> WorkerBuilder<A> {
     /// What must be equal in a true repeat.
     pub fn fingerprint(mut self, fingerprint: FingerprintPolicy) -> Self {
         self.chosen.settings = self.chosen.settings.fingerprint(fingerprint);
+        self
+    }
+
+    /// What becomes of records without a value.
+    pub fn tombstones(mut self, tombstones: Tombstones) -> Self {
+        self.chosen.settings = self.chosen.settings.tombstones(tombstones);
         self
     }
 

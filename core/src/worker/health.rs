@@ -52,6 +52,12 @@ impl HealthCell {
         });
     }
 
+    /// The names of the troubles that are noted.
+    #[must_use]
+    pub fn troubles(&self) -> Vec<String> {
+        self.change(|notes| notes.troubles.keys().cloned().collect())
+    }
+
     /// How things are now.
     #[must_use]
     pub fn read(&self) -> Health {

@@ -49,7 +49,10 @@ impl Final {
             Settled::Ignored => Self::Ignored,
             Settled::Duplicate(_) | Settled::FailedBefore(_) => Self::Duplicate,
             Settled::DeadLettered { reason: DeadLetterReason::Conflict, .. } => Self::Conflict,
-            Settled::DeadLettered { reason: DeadLetterReason::BadId(_), .. } => Self::RejectedBeforeClaim,
+            Settled::DeadLettered {
+                reason: DeadLetterReason::BadId(_) | DeadLetterReason::Tombstone,
+                ..
+            } => Self::RejectedBeforeClaim,
             Settled::DeadLettered {
                 reason: DeadLetterReason::Failed(FailReason::Parked(_)),
                 ran: true,
@@ -84,13 +87,14 @@ pub struct Summary {
     pub parked: u64,
     /// Given up before: dead-lettered, not run.
     pub dead_lettered_without_run: u64,
-    /// No usable id: dead-lettered.
+    /// No usable id, or a tombstone: dead-lettered.
     pub rejected_before_claim: u64,
     /// Given back to the broker for later: a copy of it is handled in another process.
     pub in_progress: u64,
     /// Given back to the broker for later: it waits for its next attempt.
     pub not_yet: u64,
-    /// Handled and settled without the store: in the mode `Off`, or in `Observe` without a usable id.
+    /// Handled and settled without the store: in the mode `Off`, or in `Observe` without a usable id. And
+    /// tombstones that were passed over.
     pub passed: u64,
     /// Left to be delivered again: store error, lost lease, shutdown, revoked.
     pub unsettled: u64,

@@ -10,5 +10,6 @@
 
 mod cloud_events;
 mod panics;
+mod spellings;
 mod state_model;
 mod worker;

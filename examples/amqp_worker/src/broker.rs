@@ -17,6 +17,9 @@ pub(crate) struct BrokerArgs {
     /// A file that holds the address. It goes before --url.
     #[arg(long, env = "EINMAL_AMQP_URL_FILE", value_name = "FILE")]
     url_file: Option<PathBuf>,
+    /// End when the broker refuses the first login, instead of trying again.
+    #[arg(long, env = "EINMAL_FAIL_ON_REFUSAL")]
+    fail_on_refusal: bool,
     /// The queue. Its name is the scope too.
     #[arg(long, env = "EINMAL_QUEUE", default_value = "payments")]
     queue: String,
@@ -35,14 +38,14 @@ enum QueueType {
 }
 
 impl BrokerArgs {
-    pub(crate) fn url(&self) -> Result<String> {
+    fn url(&self) -> Result<String> {
         let Some(path) = &self.url_file else { return Ok(self.url.clone()) };
         let url = std::fs::read_to_string(path);
         Ok(url.with_context(|| format!("the address in {}", path.display()))?.trim().to_owned())
     }
 
     pub(crate) fn config(&self) -> Result<AmqpConfigBuilder> {
-        let config = AmqpConfig::builder(self.url()?, &self.queue);
+        let config = AmqpConfig::builder(self.url()?, &self.queue).fail_on_refusal(self.fail_on_refusal);
         Ok(match self.declare {
             Some(QueueType::Quorum) => config.declare(Queues::quorum()),
             Some(QueueType::Classic) => config.declare(Queues::classic()),

@@ -8,7 +8,7 @@ use einmal_examples::handler::Payment;
 use einmal_examples::produce::PaymentArgs;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties, PublisherConfirm};
+use lapin::{BasicProperties, Channel, Confirmation, PublisherConfirm};
 use tokio::time::timeout;
 
 use crate::broker::BrokerArgs;
@@ -17,7 +17,6 @@ use crate::broker::BrokerArgs;
 pub(crate) const ACCOUNT: &str = "account";
 const PERSISTENT: u8 = 2;
 const PATIENCE: Duration = Duration::from_secs(60);
-const REACH: Duration = Duration::from_secs(10);
 /// Messages under way; beyond it the oldest is waited for.
 const UNCONFIRMED: usize = 1_000;
 
@@ -33,9 +32,7 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
     // Its settings are checked also where nothing is to be made.
     let config = args.broker.config()?.build()?;
     config.declare_queues(Some(&args.broker.dead_letters())).await?;
-    let url = args.broker.url()?;
-    let connecting = Connection::connect(&url, ConnectionProperties::default());
-    let connection = timeout(REACH, connecting).await.context("no broker answers")?.context("the broker")?;
+    let connection = config.connect().await?;
     let channel = connection.create_channel().await?;
     channel.confirm_select(ConfirmSelectOptions::default()).await?;
 

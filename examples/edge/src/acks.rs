@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use einmal::Settled;
 use einmal::worker::Ack;
 use tokio::sync::watch;
 
@@ -19,6 +20,8 @@ struct Lines {
     mark: u64,
     /// From the mark on.
     settled: VecDeque<bool>,
+    /// One was counted, now or before.
+    any_used: bool,
 }
 
 impl Acks {
@@ -35,9 +38,14 @@ impl Acks {
         LineAck { number, acks: Arc::clone(self) }
     }
 
-    fn settle(&self, number: u64) {
+    pub(crate) fn any_used(&self) -> bool {
+        self.lines.lock().unwrap_or_else(PoisonError::into_inner).any_used
+    }
+
+    fn settle(&self, number: u64, used: bool) {
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
-        let Lines { mark, settled } = &mut *lines;
+        let Lines { mark, settled, any_used } = &mut *lines;
+        *any_used |= used;
         let at = number.checked_sub(*mark).and_then(|at| usize::try_from(at).ok());
         if let Some(line) = at.and_then(|at| settled.get_mut(at)) {
             *line = true;
@@ -59,7 +67,11 @@ pub(crate) struct LineAck {
 
 impl Ack for LineAck {
     fn settle(self) {
-        self.acks.settle(self.number);
+        self.acks.settle(self.number, false);
+    }
+
+    fn settle_as(self, settled: &Settled) {
+        self.acks.settle(self.number, matches!(settled, Settled::Ran { .. } | Settled::Duplicate(_)));
     }
 }
 

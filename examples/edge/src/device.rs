@@ -10,13 +10,13 @@ use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use einmal::worker::{Ack, Assignment, Incoming};
 use einmal::{Delivery, Position};
-use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{mpsc, watch};
 
 use crate::acks::{Acks, LineAck};
 use crate::event;
-use crate::lines::{self, Line};
+use crate::lines::{Line, Lines};
 
 /// The header of a line that was too long to be kept: its length.
 pub(crate) const CUT: &str = "cut-from";
@@ -50,26 +50,26 @@ impl FromStr for Device {
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-type Lines = mpsc::Sender<Incoming<LineAck>>;
+type Intake = mpsc::Sender<Incoming<LineAck>>;
 
 impl Device {
     /// Reads lines into `to` until there are no more, which on a socket is never. Dropping it loses none: what was
-    /// not settled comes again.
-    pub(crate) async fn read(&self, to: &Lines) -> Result<()> {
+    /// not settled comes again. Hands out what becomes of a file's lines.
+    pub(crate) async fn read(&self, to: &Intake) -> Result<Option<Arc<Acks>>> {
         match self {
-            Self::Stdin => once(BufReader::new(tokio::io::stdin()), to).await,
+            Self::Stdin => once(tokio::io::stdin(), to).await.map(Some),
             Self::File(path) => {
-                let file = tokio::fs::File::open(path).await;
-                once(BufReader::new(file.with_context(|| format!("the file {}", path.display()))?), to).await
+                let read = async { once(tokio::fs::File::open(path).await?, to).await };
+                read.await.map(Some).with_context(|| format!("the file {}", path.display()))
             }
             Self::Tcp(_) | Self::Unix(_) => {
                 self.again_and_again(to).await;
-                Ok(())
+                Ok(None)
             }
         }
     }
 
-    async fn again_and_again(&self, to: &Lines) {
+    async fn again_and_again(&self, to: &Intake) {
         let mut pause = FIRST_PAUSE;
         while !to.is_closed() {
             let ended = match self.connect().await {
@@ -97,28 +97,25 @@ impl Device {
 }
 
 /// Nobody is there to be told what is settled.
-async fn once(reader: impl AsyncBufRead + Unpin, to: &Lines) -> Result<()> {
-    take_in(reader, &Acks::new().0, false, to).await
+async fn once(reader: impl AsyncRead + Unpin, to: &Intake) -> Result<Arc<Acks>> {
+    let (acks, _) = Acks::new();
+    take_in(Lines::of_file(reader).await?, &acks, to).await?;
+    Ok(acks)
 }
 
 /// Takes lines in and tells what is settled, until the device goes.
-async fn talk(stream: Box<dyn Duplex>, to: &Lines) -> Result<()> {
+async fn talk(stream: Box<dyn Duplex>, to: &Intake) -> Result<()> {
     let (reader, writer) = tokio::io::split(stream);
     let (acks, told) = Acks::new();
     tokio::select! {
-        ended = take_in(BufReader::new(reader), &acks, true, to) => ended,
+        ended = take_in(Lines::of_socket(reader), &acks, to) => ended,
         ended = tell(writer, told) => ended,
     }
 }
 
-async fn take_in(
-    mut reader: impl AsyncBufRead + Unpin,
-    acks: &Arc<Acks>,
-    whole: bool,
-    to: &Lines,
-) -> Result<()> {
-    while let Some(line) = lines::next(&mut reader, whole).await? {
-        if line.bytes.is_empty() {
+async fn take_in(mut lines: Lines<impl AsyncRead + Unpin>, acks: &Arc<Acks>, to: &Intake) -> Result<()> {
+    while let Some(line) = lines.next().await? {
+        if line.is_blank() {
             acks.line().settle();
             continue;
         }

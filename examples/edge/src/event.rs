@@ -1,6 +1,6 @@
 //! A line of the device.
 
-use einmal::Failure;
+use einmal::{Context, Failure};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -21,11 +21,8 @@ pub(crate) struct Event {
 impl Event {
     /// # Errors
     /// A rejection: such a line will never be an event. The reason shows nothing of its content.
-    pub(crate) fn read(line: &[u8]) -> Result<Self, Failure> {
-        let event: Self = serde_json::from_slice(line).map_err(|error| {
-            let (what, column) = (error.classify(), error.column());
-            Failure::reject(format!("the line is no event: {what:?} error at column {column}"))
-        })?;
+    pub(crate) fn read(context: &Context) -> Result<Self, Failure> {
+        let event: Self = context.json()?;
         if !is_name(&event.sensor) {
             return Err(Failure::reject(format!("a sensor's name has 1 to {MAX_SENSOR} bytes")));
         }

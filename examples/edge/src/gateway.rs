@@ -49,7 +49,7 @@ impl Gateway {
 #[async_trait]
 impl TxHandler<SledStore> for Gateway {
     async fn handle(&self, context: Context, tx: &mut SledTx) -> Result<Reply, Failure> {
-        let event = Event::read(context.payload())?;
+        let event = Event::read(&context)?;
         let sensor = event.sensor.as_bytes();
         if !self.sensors.knows(&event.sensor) {
             return Err(Failure::reject("there are as many sensors already as there may be"));

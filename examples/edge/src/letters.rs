@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::device::CUT;
 use crate::forward::sync_directory_of;
+use crate::lines::MAX_LINE;
 
 #[derive(Debug)]
 pub(crate) struct LetterFile {
@@ -53,10 +54,11 @@ impl DeadLetters for LetterFile {
     async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
         let payload = letter.delivery.payload().map(AsRef::as_ref).unwrap_or_default();
         let cut_from = letter.delivery.header(CUT).flatten().next();
+        let too_long = cut_from.map(|_| format!("the line is longer than {MAX_LINE} bytes"));
         let line = json!({
             "letter": letter.id,
             "reason": letter.reason.code(),
-            "detail": letter.reason.detail(),
+            "detail": too_long.as_deref().or(letter.reason.detail()),
             "at": letter.last_at.as_micros(),
             "attempts": letter.attempts,
             // Bytes that are no text can't be told otherwise.

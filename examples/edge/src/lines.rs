@@ -1,11 +1,14 @@
-//! One line at a time, however long it is.
+//! One event at a time, however long it is, and however its file was saved.
 
+use std::collections::VecDeque;
 use std::io;
 
-use tokio::io::{AsyncBufRead, AsyncBufReadExt};
+use encoding_rs::{Decoder, UTF_16BE, UTF_16LE};
+use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// The longest line that is kept.
 pub(crate) const MAX_LINE: usize = 16 * 1024;
+const MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// A line without its end.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -21,54 +24,206 @@ impl Line {
     pub(crate) const fn is_cut(&self) -> bool {
         self.len > self.bytes.len() as u64
     }
+
+    /// Also the Ctrl-Z with which DOS ends a file.
+    pub(crate) fn is_blank(&self) -> bool {
+        !self.is_cut() && matches!(self.bytes.trim_ascii(), b"" | b"\x1a")
+    }
+
+    fn push(&mut self, byte: u8) {
+        self.len += 1;
+        if self.bytes.len() < MAX_LINE {
+            self.bytes.push(byte);
+        }
+        // Files that were put together have one in their middle.
+        if self.bytes == MARK {
+            *self = Self::default();
+        }
+    }
 }
 
-/// The next line; `None` at the end. The last one needs no newline, unless `whole` lines are wanted only.
-pub(crate) async fn next(reader: &mut (impl AsyncBufRead + Unpin), whole: bool) -> io::Result<Option<Line>> {
-    let mut line = Line::default();
-    loop {
-        let found = reader.fill_buf().await?;
-        if found.is_empty() {
-            let something = line.len > 0 && !whole;
-            return Ok(something.then_some(line));
-        }
-        let end = found.iter().position(|byte| *byte == b'\n');
-        let part = found.get(..end.unwrap_or(found.len())).unwrap_or_default();
-        let room = MAX_LINE - line.bytes.len();
-        line.bytes.extend_from_slice(part.get(..room).unwrap_or(part));
-        line.len += part.len() as u64;
-        let used = part.len() + usize::from(end.is_some());
-        reader.consume(used);
-        if end.is_some() {
-            if !line.is_cut() && line.bytes.pop_if(|last| *last == b'\r').is_some() {
-                line.len -= 1;
+/// Where events end.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    /// A device counts its lines, so a CR in noise must make none: it ends a line only behind JSON.
+    Socket,
+    /// At CR and LF.
+    Lines,
+    /// At their closing braces: in an array, or printed over several lines.
+    Objects { depth: usize, in_string: bool, escaped: bool },
+}
+
+pub(crate) struct Lines<R> {
+    reader: R,
+    utf16: Option<Decoder>,
+    /// Read, and not yet split. Bytes that are no UTF-8 stay as they are, for the dead letters.
+    text: VecDeque<u8>,
+    form: Form,
+    /// The last line has ended at a CR.
+    behind_cr: bool,
+}
+
+impl<R: AsyncRead + Unpin> Lines<R> {
+    /// Whole lines only: what a device breaks off, it sends again.
+    pub(crate) const fn of_socket(reader: R) -> Self {
+        Self { reader, utf16: None, text: VecDeque::new(), form: Form::Socket, behind_cr: false }
+    }
+
+    /// Finds encoding and form by the file's beginning.
+    pub(crate) async fn of_file(reader: R) -> io::Result<Self> {
+        let mut file = Self::of_socket(reader);
+        while file.text.len() < MARK.len() && file.read().await? {}
+        let begin: Vec<u8> = file.text.drain(..).collect();
+        file.utf16 = match begin[..] {
+            [0xff, 0xfe, ..] | [b'{' | b'[', 0, ..] => Some(UTF_16LE.new_decoder()),
+            [0xfe, 0xff, ..] | [0, b'{' | b'[', ..] => Some(UTF_16BE.new_decoder()),
+            _ => None,
+        };
+        file.decode(begin.strip_prefix(MARK).unwrap_or(&begin));
+        while file.text.make_contiguous().trim_ascii().len() < 2
+            && file.text.len() < MAX_LINE
+            && file.read().await?
+        {}
+        let has_objects = match file.text.make_contiguous().trim_ascii_start() {
+            [b'[', rest @ ..] => rest.trim_ascii_start().starts_with(b"{"),
+            [b'{', rest @ ..] => {
+                matches!(rest, [b'\r' | b'\n', ..]) && rest.trim_ascii_start().starts_with(b"\"")
             }
-            return Ok(Some(line));
+            _ => false,
+        };
+        file.form = if has_objects {
+            Form::Objects { depth: 0, in_string: false, escaped: false }
+        } else {
+            Form::Lines
+        };
+        Ok(file)
+    }
+
+    /// The next line; `None` at the end.
+    pub(crate) async fn next(&mut self) -> io::Result<Option<Line>> {
+        let mut line = Line::default();
+        loop {
+            while let Some(byte) = self.text.pop_front() {
+                if self.ends(&mut line, byte) {
+                    return Ok(Some(line));
+                }
+            }
+            if !self.read().await? {
+                return Ok((line.len > 0 && self.form != Form::Socket).then_some(line));
+            }
         }
+    }
+
+    /// Takes in a byte, and says whether the line is whole.
+    fn ends(&mut self, line: &mut Line, byte: u8) -> bool {
+        let behind_cr = std::mem::take(&mut self.behind_cr);
+        let is_json = |line: &Line| serde_json::from_slice::<serde_json::Map<_, _>>(&line.bytes).is_ok();
+        match (&mut self.form, byte) {
+            (Form::Socket, b'\r' | b'\n') if behind_cr => self.behind_cr = byte == b'\r',
+            (Form::Socket, b'\r') if !line.is_cut() && is_json(line) => {
+                self.behind_cr = true;
+                return true;
+            }
+            (Form::Socket, b'\n')
+            | (Form::Lines, b'\r' | b'\n')
+            | (Form::Objects { depth: 0, in_string: false, .. }, b'[' | b']' | b',' | b'\r' | b'\n') => {
+                return true;
+            }
+            (Form::Objects { .. }, b' ' | b'\t') if line.len == 0 => {}
+            (Form::Objects { depth, in_string, escaped }, _) => {
+                line.push(byte);
+                match byte {
+                    _ if std::mem::take(escaped) => {}
+                    b'\\' => *escaped = *in_string,
+                    b'"' => *in_string = !*in_string,
+                    // A missing quote spoils one event, and not all behind it.
+                    b'\n' => *in_string = false,
+                    b'{' if !*in_string => *depth += 1,
+                    b'}' if !*in_string => {
+                        *depth = depth.saturating_sub(1);
+                        return *depth == 0;
+                    }
+                    _ => {}
+                }
+            }
+            _ => line.push(byte),
+        }
+        false
+    }
+
+    /// Whether there was more.
+    async fn read(&mut self) -> io::Result<bool> {
+        let mut bytes = Vec::with_capacity(8 * 1024);
+        self.reader.read_buf(&mut bytes).await?;
+        self.decode(&bytes);
+        Ok(!bytes.is_empty())
+    }
+
+    fn decode(&mut self, bytes: &[u8]) {
+        let Some(decoder) = &mut self.utf16 else { return self.text.extend(bytes) };
+        let mut text = String::with_capacity(decoder.max_utf8_buffer_length(bytes.len()).unwrap_or_default());
+        let _ = decoder.decode_to_string(bytes, &mut text, false);
+        self.text.extend(text.as_bytes());
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::BufReader;
+    use tokio::io::{AsyncWriteExt, DuplexStream};
 
     use super::*;
 
-    async fn all(text: &[u8], whole: bool) -> Vec<(usize, u64)> {
-        // A small buffer: lines come in pieces.
-        let (mut reader, mut lines) = (BufReader::with_capacity(7, text), Vec::new());
-        while let Some(line) = next(&mut reader, whole).await.unwrap() {
-            lines.push((line.bytes.len(), line.len));
+    /// Byte by byte.
+    fn trickle(text: impl Into<Vec<u8>>) -> DuplexStream {
+        let ((reader, mut writer), text) = (tokio::io::duplex(1), text.into());
+        tokio::spawn(async move { writer.write_all(&text).await });
+        reader
+    }
+
+    async fn all(mut lines: Lines<impl AsyncRead + Unpin>) -> Vec<Line> {
+        let mut all = Vec::new();
+        while let Some(line) = lines.next().await.unwrap() {
+            all.push(line);
         }
-        lines
+        all
     }
 
     #[tokio::test]
-    #[allow(clippy::unwrap_used, reason = "a test")]
-    async fn lines_are_bounded_and_what_is_behind_a_long_one_is_not_lost() {
-        assert_eq!(all(b"one\r\n\nthe third line\nlast", false).await, [(3, 3), (0, 0), (14, 14), (4, 4)]);
-        assert_eq!(all(b"one\nhalf a li", true).await, [(3, 3)], "the rest comes again");
+    async fn lines_of_a_device_are_bounded_and_counted_as_it_counts_them() {
+        let lens = async |text: &[u8]| -> Vec<_> {
+            all(Lines::of_socket(text)).await.iter().map(|line| (line.bytes.len(), line.len)).collect()
+        };
+        assert_eq!(
+            lens(b"{}\r\n\n{}\r\r\nno\rise\n{}\r{}\r").await,
+            [2, 0, 2, 6, 2, 2].map(|len| (len, len as u64))
+        );
+        assert_eq!(lens(b"one\nhalf a li").await, [(3, 3)], "the rest comes again");
         let long = [vec![b'x'; 3 * MAX_LINE], b"\nnext\n".to_vec()].concat();
-        assert_eq!(all(&long, true).await, [(MAX_LINE, 3 * MAX_LINE as u64), (4, 4)]);
+        assert_eq!(lens(&long).await, [(MAX_LINE, 3 * MAX_LINE as u64), (4, 4)]);
+    }
+
+    #[tokio::test]
+    async fn a_file_has_the_same_events_however_it_was_saved() {
+        let events = [r#"{"id":"Küche 😀"}"#, r#"{"at":{"x":[1,2]},"id":"}\",\\"}"#];
+        let [one, two] = events;
+        let values = events.map(|event| serde_json::from_str::<serde_json::Value>(event).unwrap());
+        for text in [
+            format!("{one}\n{two}"),
+            format!("\u{feff}{one}\r\n \t\r\n\u{feff}{two}\r\n\x1a"),
+            format!("{one}\r{two}\r"),
+            format!("[{one}, {two}]"),
+            format!("\u{feff}\n{:#}\n", serde_json::json!(values)),
+            format!("{:#}\n{:#}\n", values[0], values[1]),
+        ] {
+            let utf16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();
+            for saved in [text.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+                let lines = all(Lines::of_file(trickle(saved)).await.unwrap()).await;
+                let read = lines
+                    .iter()
+                    .filter(|line| !line.is_blank())
+                    .map(|line| serde_json::from_slice(&line.bytes));
+                assert_eq!(read.collect::<Result<Vec<serde_json::Value>, _>>().unwrap(), values, "{text:?}");
+            }
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use einmal::worker::{Lanes, Limits, Worker, WorkerConfig};
 use einmal::{IdSource, Idempotent, Identify, Policy, Scope, Settings, SledConfig, SledStore};
 use tokio::sync::mpsc;
@@ -46,7 +46,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     let settings = Settings::new(Scope::new("edge")?)
         .identify(Identify::new([IdSource::json_pointer("/id")]))
         .policy(policy)
-        .dead_letters(LetterFile::new(letters, args.max_letters << 20));
+        .dead_letters(LetterFile::new(letters.clone(), args.max_letters << 20));
     let forward = Forward::start(args.to, args.max_file << 20);
     let gateway = Gateway::new(&store, forward, usize::try_from(args.max_sensors)?)?;
     let gateway = Idempotent::in_tx(store, gateway, settings)?;
@@ -64,11 +64,20 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         taken_in = summary.received,
         new = summary.ran_ok,
         repeats = summary.duplicate,
+        put_aside = summary.received - summary.ran_ok - summary.duplicate - summary.unsettled,
         unsettled = summary.unsettled,
         "stopped"
     );
-    if !shutdown.is_cancelled() {
-        reader.await??;
+    if !shutdown.is_cancelled()
+        && let Some(file) = reader.await??
+    {
+        ensure!(summary.received > 0, "nothing was used: there was no event");
+        ensure!(
+            file.any_used(),
+            "nothing was used: {} says why, of each of {} lines",
+            letters.display(),
+            summary.received
+        );
     }
     Ok(())
 }

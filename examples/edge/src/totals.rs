@@ -1,5 +1,6 @@
 //! What the gateway counted.
 
+use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
@@ -29,7 +30,12 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
         for (sensor, totals) in page {
             let totals: Totals =
                 serde_json::from_slice(&totals).context("a sensor's totals can't be read")?;
-            println!("{}", json!({"sensor": String::from_utf8_lossy(&sensor), "totals": totals}));
+            let line = json!({"sensor": String::from_utf8_lossy(&sensor), "totals": totals});
+            match writeln!(std::io::stdout(), "{line}") {
+                // `head` has seen enough.
+                Err(error) if error.kind() == ErrorKind::BrokenPipe => break,
+                written => written?,
+            }
         }
     }
     Ok(store.close().await?)

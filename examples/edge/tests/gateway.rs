@@ -231,3 +231,26 @@ fn a_full_file_downstream_holds_up_and_loses_nothing() {
     assert_eq!(forwarded.len(), EVENTS, "each once: nothing was killed");
     assert_eq!(totals(&data), expected(EVENTS));
 }
+
+#[test]
+fn a_file_of_which_nothing_is_used_is_an_error_each_time() {
+    let place = tempfile::tempdir().unwrap();
+    let (bad, good) = ("id;value\n \n{\"id\":\"1\"}\n", format!("\u{feff}[{},\r\n7]", event(0)));
+    for (text, code, words) in [
+        (bad, 1, "put_aside=2"),
+        (bad, 1, "dead-letters.jsonl says why"),
+        ("\n", 1, "no event"),
+        (&good, 0, "new=1 repeats=0 put_aside=1"),
+        (&good, 0, "new=0 repeats=1 put_aside=1"),
+    ] {
+        std::fs::write(place.path().join("in"), text).unwrap();
+        let mut command = Command::new(PROGRAM);
+        command
+            .args(["run", "--from", "file:in", "--to", "file:out"])
+            .current_dir(&place)
+            .env_remove("RUST_LOG");
+        let ended = command.output().unwrap();
+        let said = String::from_utf8_lossy(&ended.stderr);
+        assert!(ended.status.code() == Some(code) && said.contains(words), "{text:?}: {said}");
+    }
+}

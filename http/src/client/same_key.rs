@@ -19,6 +19,7 @@ use super::OperationKey;
 /// |---|---|
 /// | none: no connection, a timeout, a response that breaks off in its head | sent again after a back-off |
 /// | 409, 429, 503, and the 502 and 504 of proxies | the same, and not before its `retry-after` |
+/// | any that says `idempotent-replayed: true` | returned: it is stored, and would come again |
 /// | every other, 422 (the key was used for something else) among them | returned |
 ///
 /// It covers POST and PATCH, and any request that has an [`OperationKey`] or the header already. The last answer, or
@@ -103,6 +104,7 @@ impl SameKey {
     /// How long to wait before the next attempt; `None` when this answer is the last.
     fn wait(&self, answer: &Result<Response>, attempt: u32) -> Option<Duration> {
         let asked = match answer {
+            Ok(response) if is_replayed(response) => return None,
             Ok(response) if is_passing(response.status()) => self.retry_after(response).unwrap_or_default(),
             // It may have been sent, or its answer be lost. What could not be built will not be built next time either.
             Err(Error::Reqwest(error)) if !error.is_builder() && !error.is_redirect() => Duration::ZERO,
@@ -121,6 +123,13 @@ impl SameKey {
         let at = httpdate::parse_http_date(value).ok()?.duration_since(UNIX_EPOCH).ok()?;
         Some(at.saturating_sub(Duration::from_micros(self.clock.wall().as_micros())))
     }
+}
+
+fn is_replayed(response: &Response) -> bool {
+    response
+        .headers()
+        .get(crate::replay::REPLAYED)
+        .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"))
 }
 
 /// Whether the same request can get another answer later.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use subtle::ConstantTimeEq;
 
-use super::providers::Provider;
+use super::providers::{DAY, Provider};
 use super::verify::{Refused, Verified, Webhook};
 use crate::body::Body;
 
@@ -20,7 +20,7 @@ impl Provider {
     pub fn cloud_events<T: AsRef<str>>(
         tokens: impl IntoIterator<Item = T>,
     ) -> Result<Self, einmal::InvalidSetting> {
-        let mut provider = Self::of("cloudevents", tokens, |provider, webhook| {
+        let provider = Self::of("cloudevents", tokens, |provider, webhook| {
             let shown = webhook.header("authorization")?;
             let (scheme, token) = shown.split_once(' ').ok_or(Refused::Header("authorization"))?;
             let is_it = |secret: &Vec<u8>| bool::from(secret.ct_eq(token.trim().as_bytes()));
@@ -29,16 +29,19 @@ impl Provider {
                 false => Err(Refused::Signature),
             }
         })?;
-        provider.cloud_events = true;
-        Ok(provider)
+        Ok(provider.of_cloud_events())
     }
 
     /// The same from anybody who reaches the endpoint: for a network that lets nobody else in.
     #[must_use]
     pub fn cloud_events_from_anyone() -> Self {
-        let mut provider = Self::custom("cloudevents", verified);
-        provider.cloud_events = true;
-        provider
+        Self::custom("cloudevents", verified).of_cloud_events()
+    }
+
+    /// With the limits of Pub/Sub, which is behind many senders.
+    fn of_cloud_events(mut self) -> Self {
+        (self.cloud_events, self.repeats_for, self.max_body) = (true, 7 * DAY, 10 << 20);
+        self
     }
 }
 

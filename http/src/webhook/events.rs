@@ -47,7 +47,7 @@ impl Webhook<'_> {
     ///     if !Webhook::is_signed(b"secret", &[webhook.body], signature.as_bytes()) {
     ///         return Err(Refused::Signature);
     ///     }
-    ///     webhook.events("", |event| event.member("event_id"))
+    ///     webhook.events("", |event| event.id_at("/event_id"))
     /// });
     /// # drop(provider);
     /// ```
@@ -64,7 +64,7 @@ impl Webhook<'_> {
     pub(super) fn each(&self, at: &str) -> Result<Vec<Event>, Refused> {
         // As they are written: numbers keep their digits.
         let events =
-            array(self.body, at).filter(|events| events.len() <= MOST_EVENTS).ok_or(Refused::Events)?;
+            array(self.unmarked(), at).filter(|events| events.len() <= MOST_EVENTS).ok_or(Refused::Events)?;
         let event = |event: &RawValue| Event::new(None, self.body.slice_ref(event.get().as_bytes()));
         Ok(events.into_iter().map(event).collect())
     }

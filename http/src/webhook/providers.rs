@@ -1,27 +1,35 @@
 //! Who sends webhooks, how each signs them, and where each puts the id of an event.
 
+mod standard;
+mod twilio;
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::InvalidSetting;
+use einmal::connect::{trimmed, unquoted};
 use sha2::{Digest, Sha256};
 
 use super::events::warn_of_one_id;
 use super::verify::{Keys, Refused, Verified, Webhook, base64, hex};
+
+pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 
 type Check = dyn Fn(&Provider, &Webhook<'_>) -> Result<Verified, Refused> + Send + Sync;
 
 /// Who sends the webhooks of an endpoint.
 ///
 /// Each takes several secrets, for the time in which one takes the place of another: a webhook is taken if one of them
-/// fits. `Debug` shows none.
+/// fits. White space and quotes around a secret do no harm. `Debug` shows none.
 #[derive(Clone)]
 pub struct Provider {
     pub(super) name: Arc<str>,
     pub(super) keys: Keys,
     tolerance: Duration,
-    url: Option<String>,
+    /// For how long it sends an event again.
+    pub(super) repeats_for: Duration,
+    pub(super) max_body: usize,
     body_as_id: bool,
     /// The type of the body that it reads in an answer; `None` when it reads the status only.
     pub(super) reads: Option<&'static str>,
@@ -36,78 +44,6 @@ impl fmt::Debug for Provider {
 }
 
 impl Provider {
-    /// [Standard Webhooks](https://www.standardwebhooks.com): the id is `webhook-id`. Secrets as `whsec_…`, or `whpk_…`
-    /// for those that are signed by ed25519.
-    ///
-    /// # Errors
-    /// When there is no secret, or one is not base64.
-    pub fn standard_webhooks<T: AsRef<str>>(
-        secrets: impl IntoIterator<Item = T>,
-    ) -> Result<Self, InvalidSetting> {
-        let headers = ["webhook-id", "webhook-timestamp", "webhook-signature"];
-        Self::standard("standard", secrets, move |_| headers)
-    }
-
-    /// Svix: as Standard Webhooks, with the headers `svix-…`, or `webhook-…` where its customer hides the name.
-    ///
-    /// # Errors
-    /// As for [`standard_webhooks`](Provider::standard_webhooks).
-    pub fn svix<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
-        Self::standard("svix", secrets, |webhook| match webhook.headers.contains_key("svix-id") {
-            true => ["svix-id", "svix-timestamp", "svix-signature"],
-            false => ["webhook-id", "webhook-timestamp", "webhook-signature"],
-        })
-    }
-
-    fn standard<T: AsRef<str>>(
-        name: &str,
-        secrets: impl IntoIterator<Item = T>,
-        headers: impl Fn(&Webhook<'_>) -> [&'static str; 3] + Send + Sync + 'static,
-    ) -> Result<Self, InvalidSetting> {
-        let check = move |provider: &Self, webhook: &Webhook<'_>| {
-            let [id_header, time_header, signature_header] = headers(webhook);
-            let (id, time) = (webhook.header(id_header)?, webhook.header(time_header)?);
-            // Only a dot parts what is signed: with one of its own, an id could be read as another.
-            if id.is_empty() || id.contains('.') {
-                return Err(Refused::Header(id_header));
-            }
-            webhook.signed_at(time, time_header, provider.tolerance)?;
-            let signed: [&[u8]; 5] = [id.as_bytes(), b".", time.as_bytes(), b".", webhook.body];
-            // What is of a version to come is passed over.
-            let fits = |entry: &str| match entry.split_once(',') {
-                Some(("v1", text)) => {
-                    base64(text).is_some_and(|it| provider.keys.signed_sha256(&signed, &it))
-                }
-                Some(("v1a", text)) => {
-                    base64(text).is_some_and(|it| provider.keys.signed_ed25519(&signed, &it))
-                }
-                _ => false,
-            };
-            let signature = webhook.header(signature_header)?;
-            let known = signature.split(' ').filter(|entry| entry.starts_with("v1")).take(MOST_SIGNATURES);
-            if known.into_iter().any(fits) { event(id) } else { Err(Refused::Signature) }
-        };
-        let mut provider = Self::checked_by(name, check);
-        for secret in secrets {
-            let secret = secret.as_ref();
-            let problem =
-                || InvalidSetting::new("secrets", "must be `whsec_` or `whpk_` and base64 behind it");
-            match secret.strip_prefix("whpk_") {
-                Some(public) => {
-                    let bytes = base64(public).and_then(|bytes| bytes.try_into().ok()).ok_or_else(problem)?;
-                    let key = ed25519_dalek::VerifyingKey::from_bytes(&bytes).map_err(|_| problem())?;
-                    provider.keys.public.push(key);
-                }
-                None => {
-                    let secret =
-                        base64(secret.strip_prefix("whsec_").unwrap_or(secret)).ok_or_else(problem)?;
-                    provider.keys.secrets.push(secret);
-                }
-            }
-        }
-        provider.with_keys()
-    }
-
     /// Stripe: the id is the member `id` of the body. The secret is the endpoint's, `whsec_…`.
     ///
     /// Stripe can make two events of one change: where that matters, compare the object that they are about.
@@ -125,20 +61,21 @@ impl Provider {
     }
 
     /// GitHub: the id is made of `x-github-hook-id` and `x-github-delivery`. It stays when a delivery is sent again by
-    /// hand, which is the only way in which GitHub does.
+    /// hand, which is the only way in which GitHub does. [`Context::json`](einmal::Context::json) reads its forms too.
     ///
     /// Neither these headers nor a time are signed: whoever got hold of a webhook can send it again as another event.
     ///
     /// # Errors
     /// When there is no secret, or an empty one.
     pub fn github<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
-        Self::of("github", secrets, |provider, webhook| {
+        let github = Self::of("github", secrets, |provider, webhook| {
             let signature = webhook.header("x-hub-signature-256")?;
             provider.fits(signature.strip_prefix("sha256=").and_then(hex), &[webhook.body])?;
             // Two apps get one event under one id, with other contents.
             let hook = webhook.header("x-github-hook-id").unwrap_or_default();
             Ok(Verified::Event(webhook.header("x-github-delivery").ok().map(|id| format!("{hook}/{id}"))))
-        })
+        })?;
+        Ok(Self { max_body: 25 << 20, ..github })
     }
 
     /// Shopify: the id is `x-shopify-webhook-id`, which is not signed, and neither is a time.
@@ -171,55 +108,6 @@ impl Provider {
         Ok(slack.reading("application/json"))
     }
 
-    /// Twilio: the id is `i-twilio-idempotency-token`, or the message's `MessageSid` with its `MessageStatus`. It reads
-    /// the answer: what the handler returns is TwiML, and a repeat gets the same. Only POST is taken.
-    ///
-    /// `url` is the one that Twilio was given, without its query: it is signed, and behind a proxy this server knows
-    /// another.
-    ///
-    /// # Errors
-    /// When there is no secret, or an empty one.
-    pub fn twilio<T: AsRef<str>>(
-        tokens: impl IntoIterator<Item = T>,
-        url: impl Into<String>,
-    ) -> Result<Self, InvalidSetting> {
-        let mut twilio = Self::of("twilio", tokens, |provider, webhook| {
-            let signature = base64(webhook.header("x-twilio-signature")?);
-            let query = webhook.uri.query();
-            let url = provider.url.as_deref().unwrap_or_default();
-            let url = query.map_or_else(|| url.to_owned(), |query| format!("{url}?{query}"));
-            let find = |pairs: &[(String, String)], name: &str| {
-                pairs.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone())
-            };
-            let in_query = pairs(query.unwrap_or_default().as_bytes());
-            let form = match find(&in_query, "bodySHA256") {
-                // Of a body that is no form only the hash is signed.
-                Some(hash) => {
-                    if hex(&hash).is_none_or(|hash| hash[..] != Sha256::digest(webhook.body)[..]) {
-                        return Err(Refused::Signature);
-                    }
-                    Vec::new()
-                }
-                None => pairs(webhook.body),
-            };
-            let mut signed = vec![url.as_bytes()];
-            signed.extend(form.iter().flat_map(|(key, value)| [key.as_bytes(), value.as_bytes()]));
-            if !signature.is_some_and(|signature| provider.keys.signed_sha1(&signed, &signature)) {
-                return Err(Refused::Signature);
-            }
-            let of_message =
-                || Some(format!("{}/{}", find(&form, "MessageSid")?, find(&form, "MessageStatus")?));
-            let token = webhook.header("i-twilio-idempotency-token").ok().map(str::to_owned);
-            match token.or_else(of_message) {
-                // Event Streams can send several at once.
-                None if webhook.body.starts_with(b"[") => webhook.events("", |event| event.member("id")),
-                id => Ok(Verified::Event(id)),
-            }
-        })?;
-        twilio.url = Some(url.into());
-        Ok(twilio.reading("text/xml"))
-    }
-
     /// Square: the id is the member `event_id` of the body. `url` is the one that Square was given, byte for byte: it is
     /// signed.
     ///
@@ -229,14 +117,12 @@ impl Provider {
         keys: impl IntoIterator<Item = T>,
         url: impl Into<String>,
     ) -> Result<Self, InvalidSetting> {
-        let mut square = Self::of("square", keys, |provider, webhook| {
+        let url = trimmed(&url.into()).to_owned();
+        Self::of("square", keys, move |provider, webhook| {
             let signature = base64(webhook.header("x-square-hmacsha256-signature")?);
-            provider
-                .fits(signature, &[provider.url.as_deref().unwrap_or_default().as_bytes(), webhook.body])?;
+            provider.fits(signature, &[url.as_bytes(), webhook.body])?;
             Ok(Verified::Event(webhook.member("event_id")))
-        })?;
-        square.url = Some(url.into());
-        Ok(square)
+        })
     }
 
     /// Paddle Billing: the id is the member `event_id` of the body, which a replay by hand keeps. Its own libraries allow
@@ -264,9 +150,11 @@ impl Provider {
         name: impl Into<Arc<str>>,
         check: impl Fn(&Webhook<'_>) -> Result<Verified, Refused> + Send + Sync + 'static,
     ) -> Self {
-        Self::checked_by(name, move |own, webhook| {
+        let custom = Self::checked_by(name, move |own, webhook| {
             check(webhook).inspect(|verified| warn_of_one_id(&own.name, verified, webhook.body))
-        })
+        });
+        // The most that known senders do: Adyen, and Pub/Sub.
+        Self { repeats_for: 30 * DAY, max_body: 10 << 20, ..custom }
     }
 
     fn checked_by(
@@ -277,7 +165,8 @@ impl Provider {
             name: name.into(),
             keys: Keys::default(),
             tolerance: Duration::from_secs(300),
-            url: None,
+            repeats_for: 3 * DAY,
+            max_body: 1 << 20,
             body_as_id: false,
             reads: None,
             cloud_events: false,
@@ -291,8 +180,12 @@ impl Provider {
         check: impl Fn(&Self, &Webhook<'_>) -> Result<Verified, Refused> + Send + Sync + 'static,
     ) -> Result<Self, InvalidSetting> {
         let mut provider = Self::checked_by(name, check);
-        provider.keys.secrets =
-            secrets.into_iter().map(|secret| secret.as_ref().as_bytes().to_vec()).collect();
+        for secret in secrets {
+            // As it is, too: somebody may have chosen one with a space at its end.
+            let spellings = [unquoted(secret.as_ref()), trimmed(secret.as_ref()), secret.as_ref()];
+            provider.keys.secrets.extend(spellings.map(Vec::from));
+        }
+        provider.keys.secrets.dedup();
         provider.with_keys()
     }
 
@@ -359,10 +252,6 @@ fn hash(body: &[u8]) -> String {
 /// sender that is changing its secrets has two.
 const MOST_SIGNATURES: usize = 8;
 
-fn event(id: &str) -> Result<Verified, Refused> {
-    Ok(Verified::Event(Some(id.to_owned())))
-}
-
 /// A header of the form `t=1,v1=ab,v1=cd`.
 struct Pairs<'a> {
     header: &'static str,
@@ -383,12 +272,4 @@ impl<'a> Pairs<'a> {
     fn one(&self, name: &str) -> Result<&'a str, Refused> {
         self.all(name).next().ok_or(Refused::Header(self.header))
     }
-}
-
-/// The pairs of a form as Twilio signs them: sorted, each once.
-fn pairs(form: &[u8]) -> Vec<(String, String)> {
-    let mut pairs: Vec<(String, String)> = form_urlencoded::parse(form).into_owned().collect();
-    pairs.sort();
-    pairs.dedup();
-    pairs
 }

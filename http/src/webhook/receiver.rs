@@ -1,5 +1,7 @@
 //! The endpoint of webhooks.
 
+mod builder;
+
 use std::convert::Infallible;
 use std::fmt;
 use std::future::pending;
@@ -9,17 +11,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use einmal::{
-    Backoff, Clock, DeadLetters, Delivery, Disposition, FingerprintPolicy, Handler, Header, IdSource,
-    Idempotent, Identify, InvalidSetting, Later, ModeSwitch, Policy, Position, Scope, Settings, Settled,
-    SystemClock, TransactionalStore, TxHandler, Unsettled,
+    Clock, DeadLetter, DeadLetterReason, DeadLetters, Delivery, Disposition, Header, Later, Mode, ModeSwitch,
+    Position, Settled, Unsettled,
 };
 use futures_util::future::BoxFuture;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
 use tower_service::Service;
 use tracing::Instrument;
 
+pub use self::builder::WebhookReceiverBuilder;
 use super::cloud_events;
 use super::events::Event;
 use super::providers::Provider;
@@ -28,7 +29,7 @@ use crate::body::{self, Body, Read};
 use crate::problem::{self, Problem};
 use crate::tasks::Tasks;
 
-/// An endpoint for the webhooks of one [`Provider`]: it checks the signature, and then runs the [`Handler`] once for each
+/// An endpoint for the webhooks of one [`Provider`]: it checks the signature, and then runs the [handler](einmal::Handler) once for each
 /// event, as a worker does for the messages of a queue.
 ///
 /// It is a tower service that never fails; with axum, `Router::route_service` takes it. Cloning gives another handle of
@@ -37,7 +38,8 @@ use crate::tasks::Tasks;
 /// | | answer |
 /// |---|---|
 /// | done, now or before | 200, with the stored result where the sender [reads](Provider::reading) it |
-/// | given up, its dead letter published | 200 |
+/// | given up or never to be taken, its dead letter published | 200 |
+/// | the same without dead letters | 400 or 422, with the cause |
 /// | another delivery of it is being worked on | 503 and `retry-after`, never 200: the other can still fail |
 /// | its handler failed | 500; the next delivery reaches the handler |
 /// | the store failed, the server stops | 503 and `retry-after` |
@@ -57,6 +59,8 @@ struct Endpoint {
     tasks: Tasks,
     running: Arc<Semaphore>,
     once: Arc<Once>,
+    letters: Option<Arc<dyn DeadLetters>>,
+    mode: ModeSwitch,
 }
 
 /// An event, to the point where its sender can be told.
@@ -72,155 +76,10 @@ impl fmt::Debug for WebhookReceiver {
 }
 
 impl WebhookReceiver {
-    /// For the webhooks that `provider` sends to `endpoint`: a name of yours, 1 to 255 bytes, the same after a restart.
-    /// Ids are compared within one endpoint only.
-    pub fn builder(provider: Provider, endpoint: impl Into<String>) -> WebhookReceiverBuilder {
-        let settings = Settings::default().fingerprint(FingerprintPolicy::Unchecked);
-        let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-        WebhookReceiverBuilder {
-            provider,
-            endpoint: endpoint.into(),
-            settings,
-            policy: None,
-            has_letters: false,
-            clock,
-            max_body: 1024 * 1024,
-            max_running: 1024,
-        }
-    }
-
     /// For a shutdown: see [`IdempotencyLayer::drain`](crate::IdempotencyLayer::drain).
     #[must_use = "what still runs is cut off when the process ends"]
     pub async fn drain(&self, most: Duration) -> usize {
         self.0.tasks.drain(&*self.0.clock, most).await
-    }
-}
-
-fn default_policy(has_letters: bool) -> Policy {
-    let backoff = Backoff { initial: Duration::ZERO, factor: 1.0, max: Duration::ZERO };
-    let policy = Policy::builder().retention(WEEK).backoff(backoff);
-    // Given up without a letter, an event would never reach its handler again.
-    let policy = if has_letters { policy } else { policy.max_failures(1000).max_crashes(1000) };
-    policy.build().unwrap_or_default()
-}
-
-const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
-
-/// Settings of a [`WebhookReceiver`].
-#[derive(Debug)]
-#[must_use]
-pub struct WebhookReceiverBuilder {
-    provider: Provider,
-    endpoint: String,
-    settings: Settings,
-    /// Unless it is set.
-    policy: Option<Policy>,
-    has_letters: bool,
-    clock: Arc<dyn Clock>,
-    max_body: usize,
-    max_running: usize,
-}
-
-impl WebhookReceiverBuilder {
-    /// Where events go that are given up, have no id, or conflict. Without it they are answered by 503, and stay with their
-    /// sender until that gives up too; an event that the handler fails at or rejects reaches it again as often as it is sent.
-    pub fn dead_letters(mut self, dead_letters: impl DeadLetters) -> Self {
-        self.has_letters = true;
-        self.settings = self.settings.dead_letters(dead_letters);
-        self
-    }
-
-    /// Times and limits of the handler. By default those of [`Policy`], with a retention of 7 days, for as long as most
-    /// senders try or can be told to send again, and no back-off: the sender has its own. This takes the place of all of
-    /// them. Without [`dead_letters`](Self::dead_letters) the limits of failures and crashes are as high as they can be.
-    pub fn policy(mut self, policy: Policy) -> Self {
-        self.policy = Some(policy);
-        self
-    }
-
-    /// What must be equal in a true repeat. By default nothing: some senders render an event anew for each delivery.
-    pub fn fingerprint(mut self, fingerprint: FingerprintPolicy) -> Self {
-        self.settings = self.settings.fingerprint(fingerprint);
-        self
-    }
-
-    /// How far the answers of the store are obeyed. Signatures are checked in every mode.
-    pub fn mode(mut self, mode: impl Into<ModeSwitch>) -> Self {
-        self.settings = self.settings.mode(mode);
-        self
-    }
-
-    /// The longest body, in bytes, default 1 MiB.
-    pub const fn max_body(mut self, bytes: usize) -> Self {
-        self.max_body = bytes;
-        self
-    }
-
-    /// The most webhooks that are worked on at once, default 1,024. Beyond it they are answered by 503.
-    pub const fn max_running(mut self, webhooks: usize) -> Self {
-        self.max_running = webhooks;
-        self
-    }
-
-    /// Where time comes from.
-    pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
-        self.settings = self.settings.clock(Arc::clone(&clock));
-        self.clock = clock;
-        self
-    }
-
-    /// A receiver that runs `handler` and remembers in `store`.
-    ///
-    /// # Errors
-    /// When a setting is out of its bounds or does not fit the store.
-    pub fn build<S: einmal::DedupStore, H: Handler>(
-        self,
-        store: S,
-        handler: H,
-    ) -> Result<WebhookReceiver, InvalidSetting> {
-        self.join(|settings| Idempotent::new(store, handler, settings))
-    }
-
-    /// A receiver that runs `handler` in the transaction of its outcome.
-    ///
-    /// # Errors
-    /// As for [`build`](WebhookReceiverBuilder::build).
-    pub fn build_in_tx<S: TransactionalStore, H: TxHandler<S>>(
-        self,
-        store: S,
-        handler: H,
-    ) -> Result<WebhookReceiver, InvalidSetting> {
-        self.join(|settings| Idempotent::in_tx(store, handler, settings))
-    }
-
-    fn join<S: einmal::DedupStore, H: einmal::Run>(
-        self,
-        idempotent: impl FnOnce(Settings) -> Result<Idempotent<S, H>, InvalidSetting>,
-    ) -> Result<WebhookReceiver, InvalidSetting> {
-        InvalidSetting::unless_within("max_running", &self.max_running, 1..=Semaphore::MAX_PERMITS)?;
-        let running = Arc::new(Semaphore::new(self.max_running));
-        let name = &self.provider.name;
-        if name.contains('/') {
-            return Err(InvalidSetting::new("provider", "must have a name without `/`"));
-        }
-        let scope = Scope::with_prefix(&format!("webhook:{name}/"), &self.endpoint)
-            .map_err(|problem| InvalidSetting::new("endpoint", format!("can't be used: {problem}")))?;
-        let position = Position::in_queue(scope.as_str());
-        let id = match self.provider.cloud_events {
-            true => IdSource::cloud_events(),
-            false => {
-                IdSource::custom(|delivery| delivery.original::<EventId>().map(|EventId(id)| id.clone()))
-            }
-        };
-        let policy = self.policy.unwrap_or_else(|| default_policy(self.has_letters));
-        let settings = if self.has_letters { self.settings } else { self.settings.retry_rejected() };
-        let idempotent = idempotent(settings.policy(policy).scope(scope).identify(Identify::new([id])))?;
-        let once: Arc<Once> = Arc::new(move |delivery| {
-            let idempotent = idempotent.clone();
-            Box::pin(async move { idempotent.process(&delivery, &CancellationToken::new()).await })
-        });
-        let (provider, clock, max_body, tasks) = (self.provider, self.clock, self.max_body, Tasks::default());
-        Ok(WebhookReceiver(Arc::new(Endpoint { provider, position, clock, max_body, tasks, running, once })))
     }
 }
 
@@ -275,13 +134,14 @@ where
         Ok(Verified::Event(id)) => vec![Event::new(id, body)],
         Ok(Verified::Events(events)) => events,
         Ok(Verified::Challenge(text)) => return Ok(done(Some(Bytes::from(text)), Some("text/plain"))),
+        Err(Refused::Events) => {
+            let whole = delivery(Event::new(None, body), &endpoint.position, &kept(&parts.headers));
+            return put_aside(&endpoint, whole).await.map(|()| done(None, None));
+        }
         Err(refused) => return Err(refuse(&endpoint, refused)),
     };
     // 3. Claim each event, run the handler and store the outcome.
-    let headers = parts.headers.iter().filter(|(name, _)| !SECRET.contains(name));
-    let headers: Vec<Header> = headers
-        .map(|(name, value)| (name.as_str().into(), Some(Bytes::copy_from_slice(value.as_bytes()))))
-        .collect();
+    let headers = kept(&parts.headers);
     let position = endpoint.position.clone();
     let Some(entered) = endpoint.tasks.enter() else {
         return Err(problem::unavailable("draining", "this server is being stopped"));
@@ -295,7 +155,9 @@ where
         for event in events {
             match told(once(delivery(event, &position, &headers)).await) {
                 Ok(bytes) => result = bytes,
-                Err(problem) => not_done = not_done.or(Some(problem)),
+                // What can be done later must come again, whatever else can not.
+                Err(problem) if not_done.as_ref().is_none_or(Problem::is_final) => not_done = Some(problem),
+                Err(_) => {}
             }
         }
         drop((room, entered));
@@ -314,15 +176,43 @@ fn delivery(event: Event, position: &Position, headers: &[Header]) -> Delivery {
         headers.retain(|(name, _)| **name != *header::CONTENT_TYPE.as_str());
         headers.push((header::CONTENT_TYPE.as_str().into(), Some(Bytes::from_static(own.as_bytes()))));
     }
-    let delivery = Delivery::new(position.clone(), Some(event.payload)).with_headers(headers);
+    let json = json_in_form(&event.payload);
+    let mut delivery = Delivery::new(position.clone(), Some(event.payload)).with_headers(headers);
+    if let Some(json) = json {
+        delivery = delivery.with_json(json);
+    }
     match event.id {
         Some(id) => delivery.with_original(EventId(id)),
         None => delivery,
     }
 }
 
+/// GitHub and Slack can send their JSON as the one field of a form.
+fn json_in_form(body: &[u8]) -> Option<Bytes> {
+    let (_, json) = body.starts_with(b"payload=").then(|| form_urlencoded::parse(body).next())??;
+    Some(json.into_owned().into())
+}
+
+fn kept(headers: &HeaderMap) -> Vec<Header> {
+    let kept = headers.iter().filter(|(name, _)| !SECRET.contains(name));
+    kept.map(|(name, value)| (name.as_str().into(), Some(Bytes::copy_from_slice(value.as_bytes())))).collect()
+}
+
 /// Who is let in by these must not go on into dead letters.
 const SECRET: [header::HeaderName; 3] = [header::AUTHORIZATION, header::COOKIE, header::PROXY_AUTHORIZATION];
+
+/// Makes one dead letter of a webhook whose events can't be told apart.
+async fn put_aside(endpoint: &Endpoint, whole: Delivery) -> Result<(), Problem> {
+    let letters = endpoint.letters.as_ref().filter(|_| endpoint.mode.get() == Mode::Enforce);
+    let letters = letters.ok_or_else(|| refuse(endpoint, Refused::Events))?;
+    let reason = DeadLetterReason::BadId(Refused::Events.to_string());
+    let (scope, code) = (Arc::clone(endpoint.position.source()), reason.code());
+    let published = letters.publish(DeadLetter::of_message(whole, reason, endpoint.clock.wall())).await;
+    published.map_err(|error| stays(&Unsettled::DeadLetter(error)))?;
+    tracing::warn!(endpoint = %endpoint.position, problem = %Refused::Events, "dead letter published");
+    metrics::counter!(einmal::names::DEAD_LETTERED, "scope" => scope, "reason" => code).increment(1);
+    Ok(())
+}
 
 fn refuse(endpoint: &Endpoint, refused: Refused) -> Problem {
     tracing::warn!(endpoint = %endpoint.position, problem = %refused, "a webhook is refused");
@@ -349,14 +239,30 @@ fn told(disposition: Disposition) -> Result<Option<Bytes>, Problem> {
             Err(problem::unavailable("in-progress", "another delivery of the event is being worked on")
                 .after(wait))
         }
-        Disposition::Unsettled(unsettled) => {
-            match &unsettled {
-                Unsettled::Store(problem) => tracing::error!(%problem, "an event could not be claimed"),
-                problem => tracing::error!(%problem, "an event stays with its sender"),
-            }
-            Err(problem::unavailable("unsettled", "the event can't be taken now"))
-        }
+        Disposition::Unsettled(unsettled) => Err(stays(&unsettled)),
     }
+}
+
+/// Why an event stays with its sender.
+fn stays(unsettled: &Unsettled) -> Problem {
+    let never = match unsettled {
+        Unsettled::DeadLetter(error) => error.without_destination(),
+        _ => None,
+    };
+    let (status, code, detail) = match never {
+        Some(DeadLetterReason::BadId(why)) => (StatusCode::BAD_REQUEST, "event-invalid", why.as_str()),
+        Some(DeadLetterReason::Conflict) => {
+            (StatusCode::UNPROCESSABLE_ENTITY, "event-conflict", "its id came before, with another content")
+        }
+        Some(DeadLetterReason::Failed(_)) => {
+            (StatusCode::UNPROCESSABLE_ENTITY, "given-up", "it has failed as often as it may")
+        }
+        _ => {
+            tracing::error!(problem = %unsettled, "an event stays with its sender");
+            return problem::unavailable("unsettled", "the event can't be taken now");
+        }
+    };
+    Problem::new(status, code, "The event can't be taken", detail)
 }
 
 fn done<B>(result: Option<Bytes>, content_type: Option<&'static str>) -> Response<Body<B>> {

@@ -92,11 +92,24 @@ impl Webhook<'_> {
         signed::<Hmac<Sha256>>(secret, parts, signature)
     }
 
-    /// A member of a body that is a JSON object, if that is text.
+    /// A member of a body that is a JSON object, if that is text. [`id_at`](Self::id_at) finds more.
     #[must_use]
     pub fn member(&self, name: &str) -> Option<String> {
         let value: serde_json::Value = serde_json::from_slice(self.body).ok()?;
         value.get(name)?.as_str().map(str::to_owned)
+    }
+
+    /// The text or whole number that `pointer` names in a JSON body (RFC 6901), as `/data/id`.
+    #[must_use]
+    pub fn id_at(&self, pointer: &str) -> Option<String> {
+        let value: serde_json::Value = serde_json::from_slice(self.unmarked()).ok()?;
+        let id = value.pointer(&format!("/{}", pointer.strip_prefix('/').unwrap_or(pointer)))?;
+        id.as_str().map(str::to_owned).or_else(|| (id.is_u64() || id.is_i64()).then(|| id.to_string()))
+    }
+
+    /// The body without a byte order mark.
+    pub(super) fn unmarked(&self) -> &[u8] {
+        self.body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(self.body)
     }
 
     /// Checks the time at which it was signed, in seconds since 1970. A retry is signed anew.

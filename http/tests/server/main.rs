@@ -11,6 +11,7 @@ mod common;
 
 mod around;
 mod client;
+mod defaults;
 mod inbox;
 mod kill;
 mod layer;

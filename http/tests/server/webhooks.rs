@@ -1,5 +1,7 @@
 //! Webhooks under a real server: each event is handled once, and its sender is told the truth.
 
+mod senders;
+
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -345,53 +347,12 @@ async fn of_a_batch_each_event_is_claimed_by_itself() {
     assert_eq!(send(format!("[{},{},{}]", one(2), one(3), one(1)), "token").await.status, StatusCode::OK);
     assert_eq!(bench.work.effects(), 3);
     assert_eq!(send("[]".to_owned(), "token").await.status, StatusCode::OK);
-    assert_eq!(send(one(4), "token").await.code(), "batch-invalid");
+    assert_eq!(send(one(4), "token").await.status, StatusCode::OK);
+    assert_eq!((bench.work.effects(), bench.letters.0.lock().unwrap().len()), (3, 1), "no batch");
 
     let asks = Request::options("/hook")
         .header("host", "test")
         .header("webhook-request-origin", "events.example.com");
     let agreed = ask(bench.server, asks.body(Full::default()).unwrap()).await;
     assert_eq!(agreed.header("webhook-allowed-origin"), Some("events.example.com"));
-}
-
-/// A webhook of a provider that signs nothing, with one event of each id.
-fn several(ids: &[&str]) -> Request<Full<Bytes>> {
-    let events: Vec<String> = ids.iter().map(|id| format!(r#"{{"id":"{id}"}}"#)).collect();
-    let request = Request::post("/hook").header("host", "test").header("content-type", "application/json");
-    request.body(Full::new(Bytes::from(format!("[{}]", events.join(","))))).unwrap()
-}
-
-#[tokio::test]
-async fn a_custom_provider_can_say_that_a_body_has_several_events() {
-    let provider = Provider::custom("acme", |webhook| webhook.events("", |event| event.member("id")));
-    let bench = Bench::new(provider).await;
-    bench.work.let_go(10);
-    for (ids, effects) in [(&["a", "b"][..], 2), (&["a", "d"], 3), (&["d", "b", "a"], 3), (&[], 3)] {
-        assert_eq!(ask(bench.server, several(ids)).await.status, StatusCode::OK);
-        assert_eq!(bench.work.effects(), effects, "{ids:?}");
-    }
-}
-
-#[tokio::test]
-async fn several_events_are_done_when_all_of_them_are() {
-    let bench = Bench::new(standard()).await;
-    let runs = Arc::new(Mutex::new(Vec::new()));
-    let seen = Arc::clone(&runs);
-    let handler = move |context: Context| {
-        let payload = String::from_utf8_lossy(context.payload()).into_owned();
-        let fails = context.attempt() == 1 && payload.contains('b');
-        seen.lock().unwrap().push(payload);
-        std::future::ready(if fails { Err(Failure::retry_after(Duration::ZERO)) } else { Ok(()) })
-    };
-    let provider = Provider::custom("acme", |webhook| webhook.events("/value", |event| event.member("id")));
-    let receiver =
-        WebhookReceiver::builder(provider, "payments").build(bench.store.clone(), handler).unwrap();
-    let server = serve(Router::new().route_service("/hook", receiver)).await;
-    let body = r#"{"more":1,"value":[{"id":"a"}, {"id":"b"}, {"id":"c"}]}"#;
-    for status in [500, 200, 200] {
-        assert_eq!(ask(server, post("/hook", "", body)).await.status, status);
-    }
-    let wanted = [r#"{"id":"a"}"#, r#"{"id":"b"}"#, r#"{"id":"c"}"#, r#"{"id":"b"}"#];
-    assert_eq!(*runs.lock().unwrap(), wanted);
-    assert_eq!(ask(server, post("/hook", "", r#"{"value":7}"#)).await.code(), "batch-invalid");
 }

@@ -7,13 +7,20 @@ use rdkafka::ClientConfig;
 /// The client's settings, with secrets left out.
 pub(super) fn shown(client: &ClientConfig) -> BTreeMap<&str, &str> {
     let settings = client.config_map().into_iter();
-    settings.map(|(field, value)| (field, if is_secret(field) { "(hidden)" } else { value })).collect()
+    let is_hidden = |field: &str, value: &str| {
+        is_secret(&field.to_ascii_lowercase())
+            || super::pasted::has_login(value)
+            || value.contains("PRIVATE KEY")
+    };
+    settings.map(|(field, value)| (field, if is_hidden(field, value) { "(hidden)" } else { value })).collect()
 }
 
 fn is_secret(field: &str) -> bool {
     let harmless = ["sasl.mechanism", "sasl.mechanisms", "sasl.oauthbearer.method"].contains(&field);
     let secret = ["sasl.", "ssl.key", "ssl_key"].iter().any(|prefix| field.starts_with(prefix))
-        || ["password", "secret", "token", "jaas", "credential"].iter().any(|part| field.contains(part));
+        || ["password", "secret", "token", "jaas", "credential", "user.info"]
+            .iter()
+            .any(|part| field.contains(part));
     secret && !harmless
 }
 

@@ -8,6 +8,7 @@ use einmal::claim::{Claim, ClaimAnswer, SettleAnswer, Standing};
 use einmal::{DedupKey, DedupStore, DedupStoreExt, StoreError, TransactionalStore, TxAnswer};
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
 use futures_util::future::join_all;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinHandle;
 use tokio_postgres::{NoTls, connect};
 
@@ -146,10 +147,28 @@ async fn a_crash_of_the_server_takes_claims_only_where_that_was_asked_for() {
         };
         let done = acquired(store.claim(id("done")).await);
         store.complete(&done, None).await.unwrap();
+        // Its next turn could come before the crash, and write the claims.
+        let writer =
+            client.query_one("SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'", &[]);
+        let writer: i32 = writer.await.unwrap().get(0);
+        let signal = |signal| kill_process(Pid::from_raw(writer).unwrap(), signal).unwrap();
+        let sleeps = "SELECT FROM pg_stat_activity WHERE wait_event = 'WalWriterMain'";
+        loop {
+            signal(Signal::STOP);
+            // Elsewhere it may hold a lock.
+            if client.query_opt(sleeps, &[]).await.unwrap().is_some() {
+                break;
+            }
+            signal(Signal::CONT);
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
         // Alone, and with others.
         let alone = acquired(store.claim(id("alone")).await);
         let both = store.claim_many(vec![id("one"), id("two")]).await.into_iter().map(acquired);
         let held: Vec<Claim> = std::iter::once(alone).chain(both).collect();
+        // As the others get it. It ends by this before it does anything else.
+        signal(Signal::QUIT);
+        signal(Signal::CONT);
         server.kill().unwrap();
         server.start(&SETTINGS).unwrap();
         let again = |key: &str| {

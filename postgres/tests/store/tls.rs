@@ -1,16 +1,16 @@
-//! Encrypted connections, to a pooler that ends them.
-#![allow(dead_code, reason = "other tests use the rest")]
+//! Encrypted connections.
 
 use std::fs;
 use std::process::Command;
 
-use einmal::DedupStoreExt;
 use einmal::claim::ClaimAnswer;
+use einmal::{DedupStoreExt, Password, TransactionalStore};
 use einmal_postgres::{PostgresStore, Tls};
+use einmal_services::postgres::Programs;
 use tempfile::TempDir;
 
 use crate::common::pooler::Pooler;
-use crate::common::{Schema, request};
+use crate::common::{Schema, own, request};
 
 /// A certificate for 127.0.0.1 that vouches for itself, and its key.
 fn certificate(dir: &TempDir, name: &str) -> (String, String) {
@@ -59,4 +59,51 @@ async fn a_server_is_trusted_by_its_certificate_only() {
         assert!(error.to_string().contains("certificate"), "{error}");
     }
     connect("disable", Tls::default()).await.unwrap_err();
+}
+
+/// As a hosted one: a private root, a password by SCRAM, and a name that its certificate does not have.
+#[tokio::test]
+async fn the_address_of_a_hosted_database_works_and_its_password_can_change() {
+    let test = "the_address_of_a_hosted_database_works_and_its_password_can_change";
+    let Some((dir, server)) = own::cluster(test) else { return };
+    let ((pem, key), (stranger, _)) = (certificate(&dir, "server"), certificate(&dir, "stranger"));
+    Programs::find().unwrap().give(key.as_ref()).unwrap();
+    let rules = "host all einmal 127.0.0.1/32 trust\nhostssl all app 127.0.0.1/32 scram-sha-256\n";
+    fs::write(dir.path().join("data/pg_hba.conf"), rules).unwrap();
+    server.start(&["ssl=on", &format!("ssl_cert_file={pem}"), &format!("ssl_key_file={key}")]).unwrap();
+    let schema = Schema::at(server.address()).await;
+    let made =
+        r#"CREATE ROLE app SUPERUSER LOGIN PASSWORD 'a@b/1'; CREATE SCHEMA "My Shop" CREATE TABLE orders ()"#;
+    schema.run_as_is(made).await;
+    let secret = dir.path().join("secret");
+    fs::write(&secret, "a@b/1\n").unwrap();
+    let connect = async |host: &str, query: &str| {
+        let config = schema.config_at(&format!("postgres://{host}:{}/postgres?{query}", server.port()));
+        PostgresStore::connect(config.user("app").password(Password::file(&secret)).build().unwrap()).await
+    };
+    for (host, query, cure) in [
+        ("127.0.0.1", String::new(), "`sslmode=require`"),
+        ("127.0.0.1", "sslmode=require".to_owned(), "`sslrootcert`"),
+        ("localhost", format!("sslmode=verify-full&sslrootcert={pem}"), "`sslmode=verify-ca`"),
+        ("localhost", format!("sslmode=verify-ca&sslrootcert={stranger}"), "certificate"),
+    ] {
+        let said = connect(host, &format!("hostaddr=127.0.0.1&{query}")).await.unwrap_err().to_string();
+        assert!(said.contains(cure), "{query}: {said}");
+    }
+    let query = format!("sslmode=verify-ca&sslrootcert={pem}&channel_binding=require&schema=My%20Shop");
+    let store = connect("localhost", &query).await.unwrap();
+    let ClaimAnswer::Acquired(claim) = store.claim(request("m")).await.unwrap() else {
+        panic!("not acquired")
+    };
+
+    schema.run_as_is("ALTER ROLE app PASSWORD 'new'").await;
+    let write = async || store.begin(&claim).await?.execute("INSERT INTO orders DEFAULT VALUES", &[]).await;
+    let between = write().await.unwrap_err();
+    assert!(
+        between.is_retryable() && between.to_string().contains("28P01"),
+        "no message is charged: {between}"
+    );
+    assert!(!connect("localhost", &query).await.unwrap_err().is_retryable(), "at the start it is wrong");
+    fs::write(&secret, "new\n").unwrap();
+    assert_eq!(write().await.unwrap(), 1);
 }

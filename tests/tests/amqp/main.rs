@@ -12,6 +12,7 @@ mod claims;
 mod faults;
 mod kill;
 mod letters;
+mod login;
 mod own_broker;
 mod processes;
 mod requests;

@@ -22,5 +22,7 @@ mod membership;
 mod observe;
 mod order;
 mod pressure;
+#[cfg(feature = "secure")]
+mod registry;
 mod rights;
 mod topics;

@@ -1,12 +1,13 @@
 //! TLS, certificates of both sides, and passwords, on a real RabbitMQ.
 
 use einmal::MemoryStore;
-use einmal_amqp::{AmqpConfigBuilder, AmqpWorker, Queues};
+use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpWorker, Queues, Tls};
 use einmal_services::{Service, address_or_skip, skip};
 use einmal_tests::amqp::Queue;
 use einmal_tests::amqp_broker::NONE_OF_ITS_OWN;
 use einmal_tests::amqp_raw::{Raw, properties, short};
 use einmal_tests::amqp_secure::SecureBroker;
+use einmal_tests::kafka_secure::USER;
 use einmal_tests::kafka_worker::ids_of;
 use einmal_tests::logs::Logs;
 use einmal_tests::running::{Running, Runs};
@@ -96,5 +97,16 @@ async fn a_client_shows_its_certificate_where_it_is_asked_for_one() {
     is_refused("alert", broker.config(&queue.name, password, stranger)).await;
     let client = broker.showing(trusted(), "client").unwrap();
     comes_through(&queue, broker.config(&queue.name, password, client)).await;
+
+    let file = |name| broker.secure.file(name).display().to_string();
+    let (root, certificate, key) = (file("authority.pem"), file("client.pem"), file("client.key"));
+    let address =
+        format!("amqps://127.0.0.1:{}?cacertfile={root}&certfile={certificate}&keyfile={key}", broker.port);
+    let by_files = AmqpConfig::builder(address, &queue.name).user(USER).password(password);
+    by_files.clone().build().unwrap().connect().await.unwrap();
+    for (authority, is_trusted) in [("authority.pem", true), ("stranger.pem", false)] {
+        let only = Tls::default().trust_only(std::fs::read_to_string(file(authority)).unwrap());
+        assert_eq!(by_files.clone().tls(only).build().unwrap().connect().await.is_ok(), is_trusted);
+    }
     assert_eq!(logs.lines(&["BEGIN", "KEY"]), Vec::<String>::new());
 }

@@ -1,8 +1,9 @@
 //! TLS, certificates of both sides, and passwords, on a real broker.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use einmal::{Context, Failure, MemoryStore};
+use einmal::{Context, Failure, MemoryStore, Password, Tls};
 use einmal_kafka::{DeadLetterTopic, KafkaWorker};
 use einmal_services::{Service, address_or_skip, skip};
 use einmal_tests::kafka::{Topic, until};
@@ -74,6 +75,19 @@ async fn certificates_are_checked_on_both_sides() {
     })
     .await;
 
+    let pem = |name| std::fs::read_to_string(secure.file(name)).unwrap();
+    for trust in [Tls::trust_only, Tls::trust_also] {
+        let topic = topic(&broker, "in-the-words-of-all").await;
+        let mut client = topic.member();
+        secure.over_mutual_tls(&mut client);
+        secure.trusting(&mut client, "stranger");
+        let tls = trust(Tls::default(), pem("authority.pem")).identity(pem("client.pem"), pem("client.key"));
+        let (worker, _) =
+            Running::counting(KafkaWorker::builder(topic.config(client).tls(tls).build().unwrap())).unwrap();
+        worker.until_committed(&topic, &[10]).await.unwrap();
+        worker.stop().await.unwrap();
+    }
+
     let untrusted = "certificate verify failed";
     is_refused(&broker, "untrusted-broker", untrusted, |client| {
         secure.over_tls(client);
@@ -102,7 +116,7 @@ async fn passwords_are_asked_for_and_shown_nowhere() {
     let logs = Logs::keep();
     let test = "passwords_are_asked_for_and_shown_nowhere";
     let secure = Secure::new().unwrap();
-    let Some(broker) = broker(test, &secure).await else { return };
+    let Some(mut broker) = broker(test, &secure).await else { return };
 
     comes_through(&broker, "scram", |client| secure.over_sasl(client, "SCRAM-SHA-512")).await;
     comes_through(&broker, "plain", |client| secure.over_sasl(client, "PLAIN")).await;
@@ -143,6 +157,8 @@ async fn passwords_are_asked_for_and_shown_nowhere() {
     shutdown.cancel();
     work.await.unwrap().unwrap();
 
+    a_new_password_is_taken(&mut broker, &secure).await;
+
     // There is much to find it in.
     assert!(!logs.lines(&["librdkafka", "SASL"]).is_empty() && !logs.lines(&["ERROR", REFUSED]).is_empty());
     assert!(shown.contains("sasl.password"), "{shown}");
@@ -150,4 +166,35 @@ async fn passwords_are_asked_for_and_shown_nowhere() {
         assert!(!shown.contains(secret));
         assert_eq!(logs.lines(&[secret]), Vec::<String>::new());
     }
+}
+
+/// By the consumer, and by the producer of dead letters.
+async fn a_new_password_is_taken(broker: &mut OwnBroker, secure: &Secure) {
+    let (topic, file) = (topic(broker, "rotated").await, tempfile::NamedTempFile::new().unwrap());
+    topic.dead_letters().await.unwrap();
+    std::fs::write(&file, secure.password()).unwrap();
+    let mut client = topic.member();
+    secure.over_sasl(&mut client, "PLAIN");
+    client.set("sasl.password", "not this").set("delivery.timeout.ms", "5000");
+    let config = topic.config(client).password(Password::file(file.path())).close(Duration::from_secs(10));
+    let runs = Runs::default();
+    let noted = runs.clone();
+    let refuse = move |context: Context| {
+        noted.note(context.key().id().as_str());
+        std::future::ready(Err::<(), _>(Failure::reject("no")))
+    };
+    let worker = Running::start(
+        KafkaWorker::builder(config.build().unwrap()).build(MemoryStore::default(), refuse).unwrap(),
+    );
+    worker.until_committed(&topic, &[10]).await.unwrap();
+
+    let new = format!("new-{}", secure.password());
+    broker.restart_with(secure.password(), &new).await.unwrap();
+    worker.until_trouble("Invalid username or password").await.unwrap();
+    std::fs::write(&file, new + "\n").unwrap();
+    topic.produce(10..20).unwrap();
+    worker.until_committed(&topic, &[20]).await.unwrap();
+    worker.until("good health", || Ok(worker.worker().health().read().ready)).await.unwrap();
+    worker.stop().await.unwrap();
+    assert_eq!(runs.once().unwrap(), ids_of(0..20));
 }

@@ -5,15 +5,18 @@ use std::time::Instant;
 
 use einmal_bench::now;
 use einmal_bench::process::{cpu, memory};
+use histogram::{AtomicHistogram, Config};
 use serde::{Deserialize, Serialize};
 
 use crate::load::{Message, number_in};
 
 /// Sixteen steps for each doubling: a time is told to 6 %.
-const STEPS: u32 = 4;
-const BUCKETS: usize = 64 << STEPS;
+#[allow(clippy::panic, reason = "when it is compiled")]
+const STEPS: Config = match Config::new(4, 64) {
+    Ok(steps) => steps,
+    Err(_) => panic!("no histogram has these steps"),
+};
 
-#[derive(Debug)]
 pub(crate) struct Meter {
     /// One bit an operation.
     seen: Vec<AtomicU64>,
@@ -21,9 +24,15 @@ pub(crate) struct Meter {
     unique: AtomicU64,
     answered: AtomicU64,
     /// Answers by the nanoseconds from taken to answered.
-    times: Vec<AtomicU64>,
+    times: AtomicHistogram,
     began: Instant,
     cpu: Option<f64>,
+}
+
+impl std::fmt::Debug for Meter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Meter").field("answered", &self.answered).finish_non_exhaustive()
+    }
 }
 
 impl Meter {
@@ -36,7 +45,7 @@ impl Meter {
             handled: AtomicU64::new(0),
             unique: AtomicU64::new(0),
             answered: AtomicU64::new(0),
-            times: zeros(BUCKETS),
+            times: AtomicHistogram::with_config(&STEPS),
             cpu: cpu(),
             began: now(),
         }
@@ -58,15 +67,16 @@ impl Meter {
     pub(crate) fn answered(&self, message: &Message) {
         self.answered.fetch_add(1, Ordering::Relaxed);
         let nanos = u64::try_from(message.taken.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        if let Some(bucket) = self.times.get(bucket(nanos)) {
-            bucket.fetch_add(1, Ordering::Relaxed);
-        }
+        // It has room for every number.
+        let _ = self.times.increment(nanos);
     }
 
     /// Ends the time.
     pub(crate) fn end(&self, delivered: u64, to_run: u64) -> Measured {
         let seconds = self.began.elapsed().as_secs_f64();
-        let times: Vec<u64> = self.times.iter().map(|count| count.load(Ordering::Relaxed)).collect();
+        let micros = |percent| {
+            self.times.load().percentile(percent).ok().flatten().map_or(0.0, |at| at.end() as f64 / 1e3)
+        };
         Measured {
             delivered,
             to_run,
@@ -75,8 +85,8 @@ impl Meter {
             answered: self.answered.load(Ordering::Relaxed),
             seconds,
             cpu_seconds: cpu().zip(self.cpu).map(|(now, then)| now - then),
-            p50_us: percentile(&times, 50),
-            p99_us: percentile(&times, 99),
+            p50_us: micros(50.0),
+            p99_us: micros(99.0),
             rss_mib: memory("VmRSS").map(|kib| kib / 1024),
             ..Measured::default()
         }
@@ -141,30 +151,6 @@ impl Measured {
     }
 }
 
-fn bucket(nanos: u64) -> usize {
-    let nanos = nanos.max(1 << STEPS);
-    let doubling = nanos.ilog2();
-    let step = (nanos >> (doubling - STEPS)) & ((1 << STEPS) - 1);
-    usize::try_from(u64::from(doubling << STEPS) + step).unwrap_or_default().min(BUCKETS - 1)
-}
-
-/// The upper end of the bucket that holds the percentile, in microseconds.
-#[allow(clippy::cast_precision_loss, reason = "for people")]
-fn percentile(times: &[u64], percent: u64) -> f64 {
-    let total: u64 = times.iter().sum();
-    let wanted = (total * percent).div_ceil(100);
-    let mut sum = 0;
-    for (at, count) in times.iter().enumerate() {
-        sum += count;
-        if sum >= wanted && wanted > 0 {
-            let (doubling, step) = (at >> STEPS, at & ((1 << STEPS) - 1));
-            let low = (1_u128 << doubling) as f64;
-            return low * (1.0 + (step + 1) as f64 / f64::from(1_u32 << STEPS)) / 1e3;
-        }
-    }
-    0.0
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -207,14 +193,10 @@ mod tests {
 
     #[test]
     fn percentiles_are_near_what_they_should_be() {
-        let mut times = vec![0; BUCKETS];
-        for micros in 1..=1000_u64 {
-            times[bucket(micros * 1000)] += 1;
-        }
-        for (percent, about) in [(50, 500.0), (99, 990.0)] {
-            let got = percentile(&times, percent);
-            assert!((about..about * 1.07).contains(&got), "{percent}: {got}");
-        }
-        assert_eq!(percentile(&vec![0; BUCKETS], 99), 0.0);
+        let meter = Meter::begin(0);
+        assert_eq!(meter.end(0, 0).p99_us, 0.0);
+        (1..=1000).for_each(|micros| meter.times.increment(micros * 1000).unwrap());
+        let Measured { p50_us, p99_us, .. } = meter.end(0, 0);
+        assert!((500.0..535.0).contains(&p50_us) && (990.0..1060.0).contains(&p99_us), "{p50_us} {p99_us}");
     }
 }

@@ -9,8 +9,8 @@ use super::engine::Engine;
 use crate::clock::{Clock, SystemClock};
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind, within};
 
-/// The longest result that can be kept. Larger values make sled's file grow without end.
-const MAX_VALUE: usize = 8 * 1024;
+/// The longest result that is kept, unless it is set: what the HTTP layer keeps of a response.
+const MAX_VALUE: usize = 256 * 1024;
 /// What it can be raised to.
 const LONGEST_VALUE: usize = 1 << 20;
 
@@ -178,7 +178,7 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
         self
     }
 
-    /// The longest result that is kept, in bytes: up to 1 MiB, and 8,192 unless set. The operation of a longer one
+    /// The longest result that is kept, in bytes: up to 1 MiB, and 256 KiB unless set. The operation of a longer one
     /// is done and not run again; its repeats get no result.
     pub const fn max_value(mut self, bytes: usize) -> Self {
         self.config.base.max_value = bytes;

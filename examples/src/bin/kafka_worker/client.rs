@@ -82,6 +82,7 @@ impl ClientArgs {
             property.put(&mut client, &format!("--set number {}", number + 1))?;
         }
         client.set("bootstrap.servers", &self.brokers);
+        einmal_kafka::tidy(&mut client)?;
         Ok(client)
     }
 }
@@ -90,7 +91,7 @@ fn read(path: &Path, client: &mut ClientConfig) -> Result<()> {
     let shown = path.display();
     let text = std::fs::read_to_string(path).with_context(|| format!("the properties in {shown}"))?;
     for (number, line) in text.lines().enumerate() {
-        let line = line.trim();
+        let line = einmal::connect::trimmed(line);
         if line.is_empty() || line.starts_with('#') {
             continue;
         }

@@ -1,0 +1,192 @@
+//! A broker's address as people write it. The client reads each node of it.
+
+use einmal::connect::address::{file, has_host, shown, unescaped};
+use einmal::connect::unquoted;
+use einmal::{InvalidSetting, Tls};
+use lapin::uri::{AMQPScheme, AMQPUri};
+
+/// The nodes of one cluster, and one virtual host in it.
+#[derive(Clone)]
+pub(crate) struct Address {
+    /// All agree with it in scheme and virtual host.
+    pub(crate) first: AMQPUri,
+    others: Vec<AMQPUri>,
+    /// `amqp://app:4711/x@broker` names a virtual host `x@broker`, or has the password `4711/x`.
+    is_ambiguous: bool,
+    query: String,
+}
+
+fn wrong(problem: impl Into<String>) -> InvalidSetting {
+    InvalidSetting::new("address", problem)
+}
+
+impl Address {
+    /// `user` and `vhost` take the place of those in `text`.
+    pub(crate) fn read(text: &str, user: Option<&str>, vhost: Option<&str>) -> Result<Self, InvalidSetting> {
+        let (mut nodes, mut is_ambiguous, mut queries) = (Vec::new(), false, Vec::new());
+        for url in urls(unquoted(text)) {
+            let (scheme, rest) =
+                url.split_once("://").ok_or_else(|| wrong(format!("{LIKE}: it has no `://`")))?;
+            let (authority, rest) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+            let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
+            let may_be_login = rest.contains('@') && authority.contains(':') && !authority.contains('@');
+            if has_host(path) || has_host(query) || (may_be_login && query.contains('@')) {
+                return Err(unescaped());
+            }
+            is_ambiguous |= may_be_login;
+            queries.push(query);
+            for authority in authorities(authority) {
+                // The parser's words never hold the credentials.
+                let unread =
+                    |why| if rest.contains('@') { unescaped() } else { wrong(format!("{LIKE}: {why}")) };
+                let mut node: AMQPUri = format!("{scheme}://{authority}{rest}").parse().map_err(unread)?;
+                node.authority.userinfo.username =
+                    user.map_or(node.authority.userinfo.username, str::to_owned);
+                node.vhost = vhost.map_or(node.vhost, str::to_owned);
+                if *node.query.heartbeat.get_or_insert(30) == 0 {
+                    return Err(wrong(
+                        "must not turn heartbeats off: a broker that is gone would not be noticed",
+                    ));
+                }
+                nodes.push(node);
+            }
+        }
+        let (first, others) = nodes.split_first().ok_or_else(|| wrong(LIKE))?;
+        if others.iter().any(|other| other.scheme != first.scheme || other.vhost != first.vhost) {
+            return Err(wrong("must have the same scheme and virtual host for each of its hosts"));
+        }
+        if first.vhost.is_empty() {
+            return Err(wrong(
+                "has a vhost with no name: for the vhost `/` leave the last slash out, or write /%2F",
+            ));
+        }
+        Ok(Self { first: first.clone(), others: others.to_vec(), is_ambiguous, query: queries.join("&") })
+    }
+
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &AMQPUri> + Clone {
+        std::iter::once(&self.first).chain(&self.others)
+    }
+
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.first.scheme == AMQPScheme::AMQPS
+    }
+
+    /// `tls` with the files that RabbitMQ's parameters name, where it has none of its own. Warns of the parameters that
+    /// nobody reads.
+    pub(crate) fn read_parameters(&self, mut tls: Tls) -> Result<Tls, InvalidSetting> {
+        let (mut certificate, mut key) = (None, None);
+        let lacks_identity = self.is_encrypted() && tls.certificate_and_key().is_none();
+        for (name, value) in form_urlencoded::parse(self.query.as_bytes()) {
+            match &*name {
+                "heartbeat" | "frame_max" | "channel_max" | "connection_timeout" | "auth_mechanism" => {}
+                "verify" if value == "verify_peer" => {}
+                "cacertfile" if self.is_encrypted() && tls.roots(true).own.is_none() => {
+                    tls = tls.trust_also(file(&name, &value)?);
+                }
+                "certfile" if lacks_identity => certificate = Some(file(&name, &value)?),
+                "keyfile" if lacks_identity => key = Some(file(&name, &value)?),
+                _ if name.contains('@') => return Err(unescaped()),
+                _ => tracing::warn!(parameter = ?name, "a parameter of the broker's address has no effect"),
+            }
+        }
+        Ok(match certificate {
+            // One file can hold both.
+            Some(certificate) => tls.identity(&certificate, key.as_ref().unwrap_or(&certificate)),
+            None => tls,
+        })
+    }
+
+    /// These of its nodes, for people.
+    pub(crate) fn shown<'a>(&self, nodes: impl IntoIterator<Item = &'a AMQPUri>) -> String {
+        let AMQPUri { scheme, vhost, .. } = &self.first;
+        if self.is_ambiguous {
+            return format!("{scheme}://… (it has an `@` behind a `/`: in a password write that as %2F)");
+        }
+        shown(
+            &scheme.to_string(),
+            nodes.into_iter().map(|node| (&node.authority.host, node.authority.port)),
+            vhost,
+        )
+    }
+}
+
+const LIKE: &str = "must be like amqp://user:password@host/vhost";
+
+/// Spring lists whole addresses between commas, and Celery between semicolons.
+fn urls(text: &str) -> Vec<&str> {
+    let is_between = |c: char| c == ',' || c == ';' || c.is_whitespace();
+    let (mut urls, mut rest) = (Vec::new(), text);
+    loop {
+        let mut halves = rest.match_indices("amqp").map(|(at, _)| rest.split_at(at));
+        let begins = |next: &str| next.starts_with("amqp://") || next.starts_with("amqps://");
+        let Some((url, next)) = halves.find(|(url, next)| url.ends_with(is_between) && begins(next)) else {
+            urls.push(rest);
+            return urls;
+        };
+        urls.push(url.trim_end_matches(is_between));
+        rest = next;
+    }
+}
+
+/// Each host of `user:password@one,two`, or of `user:password@one,user:password@two`, with its login.
+fn authorities(all: &str) -> Vec<String> {
+    let has_login = |part: &str| part.split_once('@').is_some_and(|(login, _)| login.contains(':'));
+    let hosts_from = if all.split(',').all(has_login) { 0 } else { all.rfind('@').map_or(0, |at| at + 1) };
+    let (login, hosts) = all.split_at(hosts_from);
+    // Behind a last comma the client would find its default, this machine.
+    hosts.trim_matches(',').split(',').map(|host| format!("{login}{}", host.trim())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::AmqpConfig;
+
+    #[test]
+    fn addresses_as_people_have_them() {
+        for (text, shown, password) in [
+            ("amqp://app:hush@broker/shop\n", "amqp://broker:5672/shop", "hush"),
+            ("\u{feff}\"amqp://app:hush@broker//\"\r\n", "amqp://broker:5672//", "hush"),
+            ("amqp://app:hush%2F1@[::1]:1/%2f?locale=en", "amqp://[::1]:1//", "hush/1"),
+            ("amqp://app:hush@7,7@broker", "amqp://broker:5672//", "hush@7,7"),
+            ("amqp://host/team@prod", "amqp://host:5672/team@prod", "guest"),
+            ("amqp://app:hush@host:1/team@prod", "amqp://host:1/team@prod", "hush"),
+            ("amqp://app:4711/hush@broker", "%2F", "guest"),
+            ("amqp://app:hush@a:1, b,/shop", "amqp://a:1,b:5672/shop", "hush"),
+            ("amqp://app:hush@a:1,app:hush@b:2/shop", "amqp://a:1,b:2/shop", "hush"),
+            ("amqp://app:hush@a:1, amqp://app:hush@b:2", "amqp://a:1,b:2//", "hush"),
+            ("amqp://app:hush@a:1/shop;amqp://app:hush@b:2/shop", "amqp://a:1,b:2/shop", "hush"),
+        ] {
+            let config = AmqpConfig::builder(text, "q").build().unwrap();
+            let debug = format!("{config:?}");
+            assert!(debug.contains(shown) && !debug.contains("hush") && !debug.contains("4711"), "{debug}");
+            assert!(
+                config.address.nodes().all(|node| node.authority.userinfo.password == password),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn what_can_not_be_meant_is_refused_with_its_cure() {
+        for (text, words) in [
+            ("amqp://app:4711/hush@broker:5672/shop", "%2F"),
+            ("amqp://app:4711/hush@broker/shop", "%2F"),
+            ("amqp://app:hush/hush@broker", "%2F"),
+            ("amqp://app:a@hush/hush@broker/shop", "%40"),
+            ("amqp://app:4711?hush@broker", "%3F"),
+            ("amqp://app:a@hush?hush@broker", "%3F"),
+            ("amqp://app:4711#hush@broker", "%23"),
+            ("amqp://app:hush@broker/", "vhost with no name"),
+            ("amqp://app:hush@a,amqp://b/shop", "the same scheme and virtual host"),
+            ("app:hush@broker:5672", "no `://`"),
+            ("https://app:hush@broker:15672", "must be like amqp://"),
+            ("amqps://broker?cacertfile=/hush", "`cacertfile`"),
+        ] {
+            let said = AmqpConfig::builder(text, "q").build().unwrap_err().to_string();
+            assert!(
+                said.contains(words) && !said.contains("hush") && !said.contains("4711"),
+                "{text}: {said}"
+            );
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! For adapters: what may be said of a server's address. Each client reads its addresses itself.
+
+use crate::error::InvalidSetting;
+
+/// All of an address that is ever printed.
+#[must_use]
+pub fn shown<H: AsRef<str>>(scheme: &str, hosts: impl IntoIterator<Item = (H, u16)>, path: &str) -> String {
+    let place = |(host, port): (H, u16)| match host.as_ref() {
+        host if host.contains(':') => format!("[{host}]:{port}"),
+        host => format!("{host}:{port}"),
+    };
+    format!("{scheme}://{}/{path}", hosts.into_iter().map(place).collect::<Vec<_>>().join(","))
+}
+
+/// Whether a URL's path goes on as `@host:port` or `@host/`. Then it began at a slash in the password.
+#[must_use]
+pub fn has_host(path: &str) -> bool {
+    path.split_once('@').is_some_and(|(_, rest)| rest.contains([':', '/']))
+}
+
+/// The refusal of a URL whose password has a character that ends it.
+#[must_use]
+pub fn unescaped() -> InvalidSetting {
+    let problem = "has an `@` where none can be: in user and password write `/` as %2F, `@` as %40, `?` as %3F and `#` \
+                   as %23, or set the password beside the address";
+    InvalidSetting::new("address", problem)
+}
+
+/// The text of the file that a parameter of an address names.
+///
+/// # Errors
+/// When it can't be read.
+pub fn file(parameter: &str, path: &str) -> Result<String, InvalidSetting> {
+    // Not its value: people paste the key itself there.
+    let unread = |error| format!("names a file by `{parameter}` that can't be read as PEM text: {error}");
+    std::fs::read_to_string(path).map_err(|error| InvalidSetting::new("address", unread(error)))
+}

@@ -1,0 +1,72 @@
+//! A payload as JSON, or what it is instead. Nothing here repeats its content.
+
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::error::Category;
+
+/// Without the byte order mark that .NET and Windows put before UTF-8.
+pub(crate) fn without_mark(payload: &[u8]) -> &[u8] {
+    payload.strip_prefix(b"\xef\xbb\xbf").unwrap_or(payload)
+}
+
+/// The error ends the sentence "the payload can't be read: ".
+pub(crate) fn json<T: DeserializeOwned>(payload: Option<&[u8]>) -> Result<T, String> {
+    let payload = without_mark(payload.ok_or("there is none (a tombstone): see `Tombstones`")?);
+    serde_json::from_slice(payload).map_err(|error| match encoding(payload) {
+        Some(encoding) => format!("it {encoding}"),
+        None if payload.trim_ascii().is_empty() => "it is empty".to_owned(),
+        None => format!("{}, at line {} column {}", fault(payload, &error), error.line(), error.column()),
+    })
+}
+
+/// The same error, where the payload is known to be wrapped or broken JSON, and not just something else.
+pub(crate) fn hidden_json(payload: Option<&[u8]>) -> Option<String> {
+    let is_meant =
+        |bytes| encoding(bytes).is_some() || without_mark(bytes).trim_ascii_start().starts_with(b"{");
+    payload.is_none_or(is_meant).then(|| json::<IgnoredAny>(payload).err())?
+}
+
+/// Of what a serializer has been through twice.
+pub(crate) const TWICE: &str = "it is a JSON string that holds JSON: its producer encodes it twice";
+
+fn encoding(payload: &[u8]) -> Option<&'static str> {
+    Some(match payload {
+        [0x1f, 0x8b, ..] => "is compressed with gzip: unpack it first",
+        [0x78, 0x01 | 0x9c | 0xda, ..] => "is compressed with zlib: unpack it first",
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => "is compressed with zstd: unpack it first",
+        [0x04, 0x22, 0x4d, 0x18, ..] => "is compressed with lz4: unpack it first",
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => "is UTF-32: JSON must be UTF-8",
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{' | b'[', 0, _, 0, ..] | [0, b'{' | b'[', 0, ..] => {
+            "is UTF-16: JSON must be UTF-8"
+        }
+        [0, _, _, _, _, _, ..] => {
+            "begins with a schema registry's prefix: read it with the feature `schema-registry` of einmal-kafka"
+        }
+        [b'O', b'b', b'j', 1, ..] => "is an Avro container, not JSON",
+        [0xac, 0xed, ..] => "is a serialized Java object, not JSON",
+        [b'e', b'y', b'J', ..] | [b'H', b'4', b's', b'I', ..] => "is base64: decode it first",
+        _ => return None,
+    })
+}
+
+fn fault(payload: &[u8], error: &serde_json::Error) -> String {
+    let line = payload.split(|byte| *byte == b'\n').nth(error.line().saturating_sub(1)).unwrap_or_default();
+    let here = line.get(error.column().saturating_sub(1)..).unwrap_or_default();
+    let said = error.to_string();
+    let said = said.rsplit_once(" at line ").map_or(said.as_str(), |(words, _)| words);
+    match error.classify() {
+        Category::Eof => "its JSON breaks off",
+        Category::Data if payload.starts_with(b"\"{") => TWICE,
+        // These name a field of the type. Others repeat a value.
+        Category::Data if said.starts_with("missing field `") || said.starts_with("duplicate field `") => {
+            said
+        }
+        Category::Data => "a value is not of the type that is wanted",
+        _ if here.starts_with(b"NaN") => "it has NaN, which JSON does not know",
+        _ if here.starts_with(b"Infinity") => "it has Infinity, which JSON does not know",
+        _ if here.starts_with(b"'") => "it has single quotes, where JSON has double ones",
+        _ if here.starts_with(b"<") => "it is XML or HTML, not JSON",
+        _ if std::str::from_utf8(payload).is_err() => "it is not UTF-8",
+        _ => return format!("it is no JSON: {said}"),
+    }
+    .to_owned()
+}

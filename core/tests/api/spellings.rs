@@ -1,0 +1,236 @@
+//! Ids and payloads as producers really write them.
+
+use std::io::{Read, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use einmal::{
+    Context, DeadLetter, DeadLetterError, DeadLetters, Delivery, Disposition, Failure, FingerprintPolicy,
+    IdSource, Idempotent, Identify, MemoryStore, MissingIdPolicy, Mode, Position, Scope, Settings, Settled,
+    Tombstones,
+};
+use tokio_util::sync::CancellationToken;
+
+type Headers<'a> = &'a [(&'a str, &'a [u8])];
+
+const GUID: &str = "0f8fad5b-d9cb-469f-a165-70867728950e";
+const EVENT: &str = r#"{"specversion":"1.0","type":"t","source":"shop","id":"7","data":{}}"#;
+const ENVELOPE: (&str, &[u8]) = ("content-type", b"application/vnd.masstransit+json");
+
+fn message(payload: impl AsRef<[u8]>, headers: Headers<'_>) -> Delivery {
+    let headers = headers.iter().map(|(name, value)| ((*name).into(), Some(Bytes::copy_from_slice(value))));
+    let payload = Some(Bytes::copy_from_slice(payload.as_ref()));
+    Delivery::new(Position::in_log("t", 2, 9), payload).with_headers(headers.collect())
+}
+
+fn id(identify: &Identify, delivery: &Delivery) -> String {
+    identify.identify(delivery).map_or_else(|no_id| no_id.to_string(), |id| id.as_str().to_owned())
+}
+
+#[derive(Debug)]
+struct Bin;
+
+#[async_trait::async_trait]
+impl DeadLetters for Bin {
+    async fn publish(&self, _: DeadLetter) -> Result<(), DeadLetterError> {
+        Ok(())
+    }
+}
+
+fn settings() -> Settings {
+    Settings::new(Scope::new("s").unwrap()).dead_letters(Bin)
+}
+
+async fn nothing(_: Context) -> Result<(), Failure> {
+    Ok(())
+}
+
+async fn fate<H: einmal::Run>(once: &Idempotent<Arc<MemoryStore>, H>, delivery: &Delivery) -> String {
+    match once.process(delivery, &CancellationToken::new()).await {
+        Disposition::Settle(Settled::Ran { .. }) => "ran",
+        Disposition::Settle(Settled::Passed { .. }) => "passed",
+        Disposition::Settle(Settled::Duplicate(_)) => "duplicate",
+        Disposition::Settle(Settled::DeadLettered { reason, .. }) => {
+            return reason.detail().unwrap_or(reason.code()).to_owned();
+        }
+        other => panic!("{other:?}"),
+    }
+    .to_owned()
+}
+
+fn gzip(text: &str, at: u32) -> Vec<u8> {
+    let mut packed = flate2::GzBuilder::new().mtime(at).write(Vec::new(), flate2::Compression::fast());
+    packed.write_all(text.as_bytes()).unwrap();
+    packed.finish().unwrap()
+}
+
+#[test]
+fn the_spellings_of_a_guid_are_one_id_on_request_only() {
+    let (upper, plain) = (GUID.to_uppercase(), GUID.replace('-', ""));
+    let wrapped =
+        [("{", "}"), ("(", ")"), ("\"", "\""), ("\"{", "}\""), ("urn:uuid:", ""), (" ", " "), ("", "")];
+    let (by_header, in_json) = (Identify::default(), Identify::new([IdSource::json_pointer("/id")]));
+    for written in
+        wrapped.map(|(before, behind)| format!("{before}{upper}{behind}")).into_iter().chain([plain])
+    {
+        let (normalized, bytes) = (by_header.clone().normalized(), written.as_bytes());
+        for name in ["message-id", "MessageId", "id", "NServiceBus.MessageId"] {
+            assert_eq!(
+                id(&normalized, &message("", &[(name, bytes), (name, GUID.as_bytes())])),
+                GUID,
+                "{written}"
+            );
+        }
+        let of_spring = message("", &[("ce_id", bytes), ("ce_source", b"\"shop\"")]);
+        assert_eq!(id(&normalized, &of_spring), format!("ce:4:shop:{GUID}"));
+        let json = message(serde_json::json!({ "id": written }).to_string(), &[("message-id", bytes)]);
+        assert_eq!(id(&in_json.clone().normalized(), &json), GUID);
+        assert_eq!([id(&in_json, &json), id(&by_header, &json)], [&*written; 2]);
+    }
+    assert_eq!(id(&by_header.normalized(), &message("", &[("message-id", b"Order-A")])), "Order-A");
+}
+
+#[test]
+fn new_places_are_looked_at_only_where_the_old_ones_have_no_id() {
+    let marked = format!("\u{feff}{EVENT}");
+    let table: [(&str, Headers<'_>, &str); 15] = [
+        (EVENT, &[], "ce:4:shop:7"),
+        (EVENT, &[("content-type", b"text/plain")], "ce:4:shop:7"),
+        (&marked, &[("content-type", b"application/cloudevents+json")], "ce:4:shop:7"),
+        ("\u{feff}{\"messageId\":\"m\"}", &[ENVELOPE], "m"),
+        ("", &[("NServiceBus.MessageId", b"n")], "n"),
+        ("", &[("message-id", b"\xa1\x03abc")], "abc"),
+        ("", &[("message-id", b"\xb1\0\0\0\x03abc")], "abc"),
+        ("", &[("id", b"\x81\0\0\0\0\0\0\x01\0")], "256"),
+        ("", &[("id", b"\x98\x0f\x8f\xad\x5b\xd9\xcb\x46\x9f\xa1\x65\x70\x86\x77\x28\x95\x0e")], GUID),
+        ("", &[("cloudEvents:id", b"\xa1\x017"), ("cloudEvents:source", b"\xa1\x04shop")], "ce:4:shop:7"),
+        (EVENT, &[("message-id", b"old")], "old"),
+        (EVENT, &[("message-id", b"\xa1\x03old")], "old"),
+        (EVENT, &[("id", b"old")], "old"),
+        ("", &[("NServiceBus.MessageId", b"n"), ("id", b"old")], "old"),
+        ("", &[("message-id", b"q1234")], "q1234"),
+    ];
+    for (payload, headers, wanted) in table {
+        assert_eq!(id(&Identify::default(), &message(payload, headers)), wanted, "{payload} {headers:?}");
+    }
+    assert!(Identify::default().identify(&message("", &[("message-id", b"\xa1\x02abc")])).is_err());
+    let or_position = Identify::default().or(MissingIdPolicy::Position);
+    assert_eq!(id(&or_position, &message(EVENT, &[("NServiceBus.MessageId", b"n")])), "t[2]@9");
+    let chain = Identify::new([IdSource::json_pointer("/id"), IdSource::header("nr")]);
+    assert_eq!(id(&chain, &message(&marked, &[])), "7");
+    assert_eq!(id(&chain, &message(&marked, &[("nr", b"old")])), "old");
+}
+
+#[tokio::test]
+async fn a_payload_that_is_no_json_is_named_and_not_repeated() {
+    #[derive(serde::Deserialize)]
+    struct Order {
+        #[serde(rename = "id")]
+        _id: String,
+    }
+    let text = r#"{"id":"hush"}"#;
+    let table: [(Vec<u8>, &str); 14] = [
+        (gzip(text, 0), "gzip"),
+        (text.encode_utf16().flat_map(u16::to_le_bytes).collect(), "UTF-16"),
+        (format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_be_bytes).collect(), "UTF-16"),
+        ([b"\0\0\0\0\x07", text.as_bytes()].concat(), "schema registry's prefix"),
+        ("{\"id\":\"hush\",\n \"x\": NaN}".into(), "NaN, which JSON does not know, at line 2 column 7"),
+        (r#"{"id":"hush","x":-Infinity}"#.into(), "Infinity"),
+        ("{'id': 'hush'}".into(), "single quotes"),
+        (r#"{"id":"hush",}"#.into(), "trailing comma, at line 1 column 14"),
+        (r#"{"id":"hush"#.into(), "breaks off"),
+        (b"{\"id\":\"hush\xe4\"}".into(), "not UTF-8"),
+        (format!("{text:?}").into(), "encodes it twice"),
+        ("eyJpZCI6Imh1c2gifQ==".into(), "base64"),
+        ("<id>hush</id>".into(), "XML"),
+        (Vec::new(), "is empty"),
+    ];
+    let in_json = Identify::new([IdSource::json_pointer("/id")]);
+    let read = async |payload: &[u8]| {
+        let handler = |context: Context| async move { context.json::<Order>().map(drop) };
+        let once = Idempotent::new(Arc::default(), handler, settings()).unwrap();
+        fate(&once, &message(payload, &[("message-id", b"1")])).await
+    };
+    for (payload, words) in table {
+        for said in [id(&in_json, &message(&payload, &[])), read(&payload).await] {
+            assert!(
+                said.contains(words) && !said.contains("hush") && !said.contains("no message id"),
+                "{said}"
+            );
+        }
+    }
+    for headers in [&[][..], &[ENVELOPE], &[("content-type", &b"application/cloudevents+json"[..])]] {
+        assert!(id(&Identify::default(), &message(gzip(EVENT, 0), headers)).contains("gzip"));
+    }
+    assert!(id(&in_json, &message("{}", &[])).starts_with("no message id was found"));
+    assert!(read(b"{}").await.contains("missing field `id`"));
+    assert!(!read(br#"{"id":4711}"#).await.contains("4711"));
+    assert_eq!(read(format!("\u{feff}{text}").as_bytes()).await, "ran");
+}
+
+#[tokio::test]
+async fn tombstones_run_are_passed_over_or_become_dead_letters() {
+    let bare = Delivery::new(Position::in_log("t", 2, 9), None);
+    let named = bare.clone().with_headers(vec![("message-id".into(), Some("1".into()))]);
+    for (policy, wanted) in [
+        (Tombstones::RunWithId, ["ran", "`Tombstones`", "`Tombstones`"]),
+        (Tombstones::Run, ["ran", "ran", "duplicate"]),
+        (Tombstones::PassOver, ["passed"; 3]),
+        (Tombstones::DeadLetter, ["tombstone"; 3]),
+    ] {
+        let once = Idempotent::new(Arc::default(), nothing, settings().tombstones(policy)).unwrap();
+        for (delivery, wanted) in [&named, &bare, &bare].into_iter().zip(wanted) {
+            let fate = fate(&once, delivery).await;
+            assert!(fate == wanted || wanted.starts_with('`') && fate.contains(wanted), "{policy:?}: {fate}");
+        }
+        assert!(fate(&once, &message("", &[])).await.starts_with("no message id"), "empty is no tombstone");
+    }
+    for mode in [Mode::Off, Mode::Observe] {
+        let never = |_: Context| async { Err::<(), _>(Failure::reject("it ran")) };
+        let settings = settings().tombstones(Tombstones::PassOver).mode(mode);
+        assert_eq!(fate(&Idempotent::new(Arc::default(), never, settings).unwrap(), &named).await, "passed");
+    }
+}
+
+#[tokio::test]
+async fn an_envelope_that_is_published_again_is_no_conflict() {
+    let sent = |id: &str, at: u32, cents: u32| {
+        let beside = format!(r#""messageId":"{id}","sentTime":"{at}","host":{{"processId":{at}}}"#);
+        message(
+            format!(r#"{{{beside},"messageType":["urn:Paid"],"message":{{"cents":{cents}}}}}"#),
+            &[ENVELOPE],
+        )
+    };
+    let store = Arc::<MemoryStore>::default();
+    let released =
+        Idempotent::new(store.clone(), nothing, settings().fingerprint(FingerprintPolicy::RawPayload));
+    assert_eq!(fate(&released.unwrap(), &sent("old", 1, 5)).await, "ran");
+    let once = Idempotent::new(store, nothing, settings()).unwrap();
+    for (id, at, cents, wanted) in [
+        ("new", 1, 5, "ran"),
+        ("new", 2, 5, "duplicate"),
+        ("new", 1, 6, "conflict"),
+        ("old", 1, 5, "duplicate"),
+        ("old", 1, 6, "conflict"),
+    ] {
+        assert_eq!(fate(&once, &sent(id, at, cents)).await, wanted, "{id} {at} {cents}");
+    }
+}
+
+#[tokio::test]
+async fn a_payload_that_was_packed_anew_is_no_conflict_by_a_function_of_ones_own() {
+    let unpacked = FingerprintPolicy::custom(0, |delivery| {
+        let mut content = Vec::new();
+        flate2::read::GzDecoder::new(&delivery.payload()?[..]).read_to_end(&mut content).unwrap();
+        Some(content)
+    });
+    let once = Idempotent::new(Arc::default(), nothing, settings().fingerprint(unpacked)).unwrap();
+    for (payload, wanted) in [
+        (gzip("a", 1), "ran"),
+        (gzip("a", 2), "duplicate"),
+        (gzip("b", 1), "conflict"),
+        ("the function panics".into(), "conflict"),
+    ] {
+        assert_eq!(fate(&once, &message(payload, &[("message-id", b"1")])).await, wanted);
+    }
+}

@@ -1,0 +1,175 @@
+//! Settings as they are copied from a provider's page, or from a client in another language.
+
+use einmal::InvalidSetting;
+use einmal::connect::{trimmed, unquoted};
+use rdkafka::ClientConfig;
+
+const BROKERS: [&str; 2] = ["bootstrap.servers", "metadata.broker.list"];
+
+/// How names of Java's client begin, and what is meant here. The first that fits counts.
+const OF_JAVA: [(&str, &str); 20] = [
+    ("sasl.jaas.config", "set `sasl.username` and `sasl.password`"),
+    ("sasl.client.callback", "set `sasl.oauthbearer.method=oidc`, or `sasl.username` and `sasl.password`"),
+    ("sasl.login.", "set `sasl.oauthbearer.method=oidc`, or `sasl.username` and `sasl.password`"),
+    ("ssl.truststore.certificates", "set `ssl.ca.pem`"),
+    ("ssl.truststore.", "set `ssl.ca.location` to a PEM file, which `keytool -exportcert -rfc` writes"),
+    ("ssl.keystore.key", "set `ssl.key.pem`"),
+    ("ssl.keystore.certificate.chain", "set `ssl.certificate.pem`"),
+    (
+        "ssl.keystore.type",
+        "`ssl.keystore.location` takes PKCS#12; for PEM set `ssl.certificate.location` and `ssl.key.location`",
+    ),
+    ("ssl.protocol", "take it out, the newest version of TLS is chosen"),
+    ("ssl.enabled.protocols", "take it out, the newest version of TLS is chosen"),
+    ("key.", "take it out, a handler gets bytes"),
+    ("value.", "take it out, a handler gets bytes"),
+    ("schema.registry.", "give it to a `SchemaRegistry` (feature `schema-registry`)"),
+    ("basic.auth.", "give it to a `SchemaRegistry` (feature `schema-registry`)"),
+    ("max.poll.records", "set the worker's `limits.deliveries`"),
+    ("fetch.max.wait.ms", "set `fetch.wait.max.ms`"),
+    ("max.request.size", "set `message.max.bytes`"),
+    ("receive.buffer.bytes", "set `socket.receive.buffer.bytes`"),
+    ("send.buffer.bytes", "set `socket.send.buffer.bytes`"),
+    ("default.api.timeout.ms", "set `socket.timeout.ms`"),
+];
+
+/// Takes off what files leave around secrets and addresses. [`KafkaConfig`](crate::KafkaConfig) does that by itself: this
+/// is for a producer of your own.
+///
+/// # Errors
+/// When a setting is written for another client, with the name of the one that is meant.
+pub fn tidy(client: &mut ClientConfig) -> Result<(), InvalidSetting> {
+    let given = client.clone();
+    for (field, value) in given.config_map() {
+        if let Some(cure) = instead(field, value) {
+            return Err(InvalidSetting::new(
+                "client",
+                format!("has `{field}` as another client wants it: {cure}"),
+            ));
+        }
+    }
+    let secrets =
+        ["sasl.username", "sasl.password", "sasl.oauthbearer.client.id", "sasl.oauthbearer.client.secret"];
+    for field in secrets.into_iter().chain(["ssl.key.password", "ssl.keystore.password"]) {
+        given.get(field).map(|value| client.set(field, trimmed(value)));
+    }
+    for field in BROKERS.into_iter().chain(["security.protocol", "sasl.mechanism", "sasl.mechanisms"]) {
+        given.get(field).map(|value| client.set(field, unquoted(value)));
+    }
+    let protocol = client.get("security.protocol").unwrap_or("plaintext");
+    match BROKERS.iter().find_map(|field| unusable(client.get(field)?, protocol)) {
+        Some(problem) => Err(InvalidSetting::new("bootstrap.servers", problem)),
+        None => Ok(()),
+    }
+}
+
+fn instead(field: &str, value: &str) -> Option<String> {
+    // As Spring, Python and the environment write it.
+    let dotted = trimmed(field).to_ascii_lowercase().replace(['_', '-'], ".");
+    let prefixes = ["spring.", "kafka.", "consumer.", "properties."];
+    let name =
+        prefixes.iter().fold(dotted.as_str(), |name, prefix| name.strip_prefix(prefix).unwrap_or(name));
+    let cure = match name {
+        "partition.assignment.strategy" if value.contains("Assignor") => {
+            "write range, roundrobin or cooperative-sticky"
+        }
+        "auto.offset.reset" if value == "none" => "write `error`",
+        "ssl.endpoint.identification.algorithm" if value.is_empty() => "write `none`, or `https`",
+        "sasl.plain.username" | "sasl.plain.password" => "set `sasl.username` and `sasl.password`",
+        "ssl.cafile" => "set `ssl.ca.location`",
+        _ => match OF_JAVA.iter().find(|(java, _)| name.starts_with(java)) {
+            Some((_, cure)) => cure,
+            None => {
+                let is_taken = |name| ClientConfig::new().set(name, value).create_native_config().is_ok();
+                return (name != field && !is_taken(field) && is_taken(name))
+                    .then(|| format!("set `{name}`"));
+            }
+        },
+    };
+    Some(cure.to_owned())
+}
+
+/// Whether a list of brokers has more in it than places: that can be a secret.
+pub(super) fn has_login(list: &str) -> bool {
+    list.contains(['@', '=', '?'])
+}
+
+/// Why the client would find no broker in `list`. It would say so in its log only, and wait.
+fn unusable(list: &str, protocol: &str) -> Option<String> {
+    if has_login(list) {
+        return Some(
+            "must have only host:port: a login belongs into `sasl.username` and `sasl.password`".to_owned(),
+        );
+    }
+    let fault = |broker: &str| {
+        if broker.contains([';', '"', '\'']) {
+            return Some(
+                "must have host:port between commas, without quotes, brackets or semicolons".to_owned(),
+            );
+        }
+        let scheme = broker.split_once("://")?.0.to_ascii_lowercase();
+        let is_encrypted = ["ssl", "tls", "https", "kafkas"].iter().any(|word| scheme.contains(word));
+        let meant = match (scheme.contains("sasl"), is_encrypted) {
+            _ if scheme.eq_ignore_ascii_case(protocol) => return None,
+            (true, true) => "SASL_SSL",
+            (true, false) => "SASL_PLAINTEXT",
+            (false, true) => "SSL",
+            (false, false) => "PLAINTEXT",
+        };
+        Some(format!("must have host:port without `{scheme}://`: that is `security.protocol={meant}`"))
+    };
+    let faults: Option<Vec<_>> =
+        list.split([',', ' ']).filter(|broker| !broker.is_empty()).map(fault).collect();
+    faults?.pop()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{KafkaConfig, KafkaConfigBuilder};
+
+    fn with(field: &str, value: &str) -> KafkaConfigBuilder {
+        let mut client = ClientConfig::new();
+        client.set("group.id", "g").set("bootstrap.servers", "localhost:9092").set(field, value);
+        KafkaConfig::builder(client).topics(["t"])
+    }
+
+    #[test]
+    fn what_is_meant_for_another_client_gets_the_name_that_is_meant() {
+        let servers = "bootstrap.servers";
+        for (field, value, cure) in [
+            (servers, "kafka+ssl://a:9096,kafka+ssl://b:9096", "`security.protocol=SSL`"),
+            (servers, "SASL_SSL://a:9092", "`security.protocol=SASL_SSL`"),
+            (servers, "kafka://app:hush@a:9092", "`sasl.password`"),
+            (servers, "Endpoint=sb://a/;SharedAccessKey=hush", "`sasl.password`"),
+            (servers, "a:9092;b:9092", "between commas"),
+            (servers, r#"["a:9092", "b:9092"]"#, "between commas"),
+            ("sasl.jaas.config", "PlainLoginModule required password='hush';", "`sasl.username`"),
+            ("KAFKA_SASL_JAAS_CONFIG", "hush", "`sasl.username`"),
+            ("KAFKA_SASL_PASSWORD", "hush", "`sasl.password`"),
+            ("ssl.truststore.location", "trust.jks", "`ssl.ca.location`"),
+            ("basic.auth.user.info", "app:hush", "`SchemaRegistry`"),
+            ("value.deserializer", "StringDeserializer", "a handler gets bytes"),
+            ("fetch.max.wait.ms", "5", "`fetch.wait.max.ms`"),
+            ("max.poll.records", "5", "`limits.deliveries`"),
+            ("spring.kafka.consumer.auto-offset-reset", "earliest", "`auto.offset.reset`"),
+            ("partition.assignment.strategy", "CooperativeStickyAssignor", "cooperative-sticky"),
+        ] {
+            let builder = with(field, value);
+            let said = format!("{builder:?} {}", builder.clone().build().unwrap_err());
+            assert!(said.contains(cure) && !said.contains("hush"), "{said}");
+        }
+    }
+
+    #[test]
+    fn what_files_leave_around_a_value_is_taken_off() {
+        for (field, value, meant) in [
+            ("sasl.password", "hush\n", "hush"),
+            ("bootstrap.servers", "\"a:1, [::1]:2\"\r\n", "a:1, [::1]:2"),
+            ("bootstrap.servers", "PLAINTEXT://a:1", "PLAINTEXT://a:1"),
+            ("log_level", "3", "3"),
+        ] {
+            assert_eq!(with(field, value).build().unwrap().client.get(field), Some(meant));
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Payloads behind the prefix of a schema registry: JSON Schema, Avro and Protobuf.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::Arc;
+
+use einmal::{Context, Delivery, Failure, IdSource, NotNow, Undecoded};
+use schema_registry_converter::async_impl::avro::AvroDecoder;
+use schema_registry_converter::async_impl::proto_decoder::ProtoDecoder;
+use schema_registry_converter::async_impl::schema_registry::{SrSettings, get_schema_by_id};
+use schema_registry_converter::error::SRCError;
+use schema_registry_converter::prost_reflect::SerializeOptions;
+use schema_registry_converter::schema_registry_common::{BytesResult, SchemaType, get_bytes_result};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::sync::RwLock;
+
+/// Reads payloads as Confluent's serializers write them, by the schemas of a registry. Each schema is fetched when it is
+/// first met. Cloning gives another handle of the same.
+///
+/// ```no_run
+/// use einmal::{Context, Failure, Identify};
+/// use einmal_kafka::{SchemaRegistry, SrSettings};
+///
+/// let registry = SchemaRegistry::new(SrSettings::new("http://localhost:8081".to_owned()));
+/// let identify = Identify::new([registry.id_at("/payment_id")]);
+/// let handler = move |context: Context| {
+///     let registry = registry.clone();
+///     async move {
+///         let payment: serde_json::Value = registry.read(&context).await?;
+///         Ok::<(), Failure>(())
+///     }
+/// };
+/// ```
+#[derive(Clone)]
+pub struct SchemaRegistry(Arc<Parts>);
+
+struct Parts {
+    settings: SrSettings,
+    types: RwLock<HashMap<u32, SchemaType>>,
+    avro: AvroDecoder,
+    protobuf: ProtoDecoder,
+}
+
+impl SchemaRegistry {
+    /// Of the registry that `settings` name. It connects to nothing yet.
+    #[must_use]
+    pub fn new(settings: SrSettings) -> Self {
+        let (avro, protobuf) = (AvroDecoder::new(settings.clone()), ProtoDecoder::new(settings.clone()));
+        Self(Arc::new(Parts { settings, types: RwLock::default(), avro, protobuf }))
+    }
+
+    /// The field at `pointer` is a message's id, by its name in the schema. While the registry is away or refuses the
+    /// login, messages of a new schema wait, and spend no attempt.
+    #[must_use]
+    pub fn id_at(&self, pointer: impl Into<Arc<str>>) -> IdSource {
+        let registry = self.clone();
+        IdSource::decoded(pointer, move |delivery| {
+            let registry = registry.clone();
+            // An id that Protobuf has left out is none: many messages would share its 0.
+            async move { registry.decode(&delivery, false).await }
+        })
+    }
+
+    /// The payload as `T`. JSON is not checked against its schema.
+    ///
+    /// # Errors
+    /// A rejection when it can't be read; a failure that is tried again while the registry is away.
+    pub async fn read<T: DeserializeOwned>(&self, context: &Context) -> Result<T, Failure> {
+        let reject = |why: &str| Failure::reject(format!("the payload can't be read: {why}"));
+        match self.decode(context.delivery(), true).await {
+            Ok(value) => serde_json::from_value(value).map_err(|error| match error.to_string() {
+                // Other errors repeat a value.
+                said if said.starts_with("missing field `") => reject(&said),
+                _ => reject("a value is not of the type that is wanted"),
+            }),
+            Err(Undecoded::Unreadable(why)) => Err(reject(&why)),
+            Err(Undecoded::NotNow(why)) => Err(Failure::retry(why.to_string())),
+        }
+    }
+
+    async fn decode(&self, delivery: &Delivery, with_defaults: bool) -> Result<Value, Undecoded> {
+        let (Parts { avro, protobuf, .. }, payload) = (&*self.0, delivery.payload().map(AsRef::as_ref));
+        let BytesResult::Valid(id, content) = get_bytes_result(payload) else {
+            return Err(Undecoded::Unreadable("it has no prefix of a schema registry".to_owned()));
+        };
+        let decoded = match self.type_of(id).await? {
+            SchemaType::Json => Ok(serde_json::from_slice(content).ok()),
+            SchemaType::Avro => Box::pin(avro.decode(payload)).await.map(|read| read.value.try_into().ok()),
+            SchemaType::Protobuf => Box::pin(protobuf.decode_with_context(payload)).await.map(|read| {
+                let options =
+                    SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false);
+                let options = options.skip_default_fields(!with_defaults);
+                read?.value.serialize_with_options(serde_json::value::Serializer, &options).ok()
+            }),
+            other => return Err(Undecoded::Unreadable(format!("its schema {id} is of the type {other:?}"))),
+        };
+        match decoded {
+            Ok(Some(value)) => Ok(value),
+            // The client keeps what went wrong with a schema, and nothing that did with a payload.
+            Err(error) if error.retriable || error.cached => {
+                avro.remove_errors_from_cache();
+                protobuf.remove_errors_from_cache();
+                Err(away(id, &error))
+            }
+            _ => {
+                Err(Undecoded::Unreadable(format!("it does not fit its schema {id}, or has NaN or Infinity")))
+            }
+        }
+    }
+
+    async fn type_of(&self, id: u32) -> Result<SchemaType, Undecoded> {
+        if let Some(known) = self.0.types.read().await.get(&id) {
+            return Ok(known.clone());
+        }
+        match Box::pin(get_schema_by_id(id, &self.0.settings)).await {
+            Ok(schema) => Ok(self.0.types.write().await.entry(id).or_insert(schema.schema_type).clone()),
+            // Any other 404 is of a wrong address, for which no message is to blame.
+            Err(error) if error.cause.as_ref().is_some_and(|cause| cause.contains("error_code: 40403")) => {
+                Err(Undecoded::Unreadable(format!("the registry does not know its schema {id}")))
+            }
+            Err(error) => Err(away(id, &error)),
+        }
+    }
+}
+
+/// Without its cause, which can hold the address.
+fn away(id: u32, error: &SRCError) -> Undecoded {
+    Undecoded::NotNow(NotNow::new(format!("the schema {id} can't be had: {}", error.error)))
+}
+
+/// Its settings can hold a password.
+impl fmt::Debug for SchemaRegistry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SchemaRegistry").finish_non_exhaustive()
+    }
+}

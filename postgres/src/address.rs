@@ -1,0 +1,230 @@
+//! A server's address as hosted databases and other languages' clients write it.
+//!
+//! The client reads it. It refuses any parameter that it does not know, so the parameters are looked at here first.
+
+mod parameters;
+
+use std::error::Error;
+
+use einmal::connect::address::{file, has_host, shown, unescaped};
+use einmal::connect::unquoted;
+use einmal::{InvalidSetting, Tls};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use tokio_postgres::Config;
+use tokio_postgres::config::{Host, SslMode};
+
+use self::parameters::Own;
+
+/// What an address says.
+pub(crate) struct Address {
+    pub(crate) server: Config,
+    pub(crate) tls: Tls,
+    /// `sslmode=verify-ca`.
+    pub(crate) any_name: bool,
+    pub(crate) pooler: bool,
+}
+
+type Parameters = Vec<(String, String)>;
+
+fn wrong(problem: impl Into<String>) -> InvalidSetting {
+    InvalidSetting::new("address", problem)
+}
+
+fn no_address() -> InvalidSetting {
+    wrong("is none of PostgreSQL, as `postgres://user@host/database` or `host=… user=… dbname=…`")
+}
+
+impl Address {
+    /// What `tls` has stays, and so does a `pooler`.
+    pub(crate) fn read(text: &str, mut tls: Tls, pooler: bool) -> Result<Self, InvalidSetting> {
+        let text = unquoted(text);
+        let (url, parameters) = match behind_scheme(text) {
+            Some(rest) => split_url(rest).map(|(url, parameters)| (Some(url), parameters))?,
+            None => (None, split_words(text)?),
+        };
+        let (own, parameters) = Own::take(parameters)?;
+        let mut server = join(url, &parameters).parse::<Config>().map_err(|error| {
+            // Its other words can repeat what it does not understand, and that can be a password.
+            let said =
+                error.source().map(ToString::to_string).filter(|said| said.starts_with("invalid value"));
+            said.map_or_else(no_address, |said| wrong(format!("has an {said}")))
+        })?;
+        if server.get_hosts().is_empty() {
+            return Err(wrong("names no host"));
+        }
+        // "If the server has it, whoever it is" protects nobody.
+        let encrypted = own.encrypted.unwrap_or(own.root.is_some() || own.certificate.is_some());
+        server.ssl_mode(if encrypted { SslMode::Require } else { SslMode::Disable });
+        if let Some(root) =
+            own.root.filter(|root| encrypted && root != "system" && tls.roots(false).own.is_none())
+        {
+            tls = tls.trust_only(file("sslrootcert", &root)?);
+        }
+        if let Some(certificate) =
+            own.certificate.filter(|_| encrypted && tls.certificate_and_key().is_none())
+        {
+            let key = own
+                .key
+                .ok_or_else(|| wrong("has `sslcert` without `sslkey`; the server's root is `sslrootcert`"))?;
+            tls = tls.identity(file("sslcert", &certificate)?, file("sslkey", &key)?);
+        }
+        let pooler = pooler || own.pooler;
+        if let Some(path) = own.search_path {
+            if pooler {
+                return Err(wrong(
+                    "has a `schema`, which a pooler does not pass on: use ALTER ROLE … SET search_path",
+                ));
+            }
+            let path = path.replace('\\', "\\\\").replace(' ', "\\ ");
+            server.options(format!("{} -c search_path={path}", server.get_options().unwrap_or_default()));
+        }
+        // Under the system's roots anybody has a certificate for some name.
+        let any_name = own.any_name && !tls.roots(false).system;
+        Ok(Self { server, tls, any_name, pooler })
+    }
+}
+
+/// For people.
+pub(crate) fn show(server: &Config) -> String {
+    let hosts = server.get_hosts().iter().map(|host| match host {
+        Host::Tcp(name) => name.clone(),
+        #[cfg(unix)]
+        Host::Unix(folder) => folder.display().to_string(),
+    });
+    let ports = server.get_ports().iter().copied().cycle().chain(std::iter::repeat(5432));
+    shown("postgres", hosts.zip(ports), server.get_dbname().unwrap_or_default())
+}
+
+/// Also of JDBC's `jdbc:postgresql://` and SQLAlchemy's `postgresql+asyncpg://`.
+fn behind_scheme(text: &str) -> Option<&str> {
+    let (scheme, rest) = text.strip_prefix("jdbc:").unwrap_or(text).split_once("://")?;
+    let name = scheme.split('+').next()?.to_ascii_lowercase();
+    ["postgres", "postgresql"].contains(&name.as_str()).then_some(rest)
+}
+
+/// What comes before the query, and the query.
+fn split_url(url: &str) -> Result<(&str, Parameters), InvalidSetting> {
+    // The client ends the login at the first `@`, whatever stands before it. JDBC has its login in the query.
+    let is_query =
+        |text: &str| ["?user=", "&user=", "?password=", "&password="].iter().any(|name| text.contains(name));
+    let login =
+        url.split_once('@').filter(|(login, _)| !is_query(login)).map_or(0, |(login, _)| login.len() + 1);
+    let (_, rest) = url.split_at(login);
+    let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let (hosts, path) = place.split_once('/').unwrap_or((place, ""));
+    if hosts.contains('@') || has_host(path) {
+        return Err(unescaped());
+    }
+    let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    let parameter = |pair| match str::split_once(pair, '=') {
+        Some((name, value)) if !name.contains('@') => Ok((decode(name), decode(value))),
+        _ if pair.contains('@') => Err(unescaped()),
+        _ => Err(wrong("has a parameter without `=`; in a value write `&` as %26")),
+    };
+    let parameters =
+        query.split('&').filter(|pair| !pair.is_empty()).map(parameter).collect::<Result<_, _>>()?;
+    Ok((url.split_at(login + place.len()).0, parameters))
+}
+
+/// Of libpq's `name=value name='a value'`.
+fn split_words(mut text: &str) -> Result<Parameters, InvalidSetting> {
+    if text.contains(';') && text.starts_with(|first: char| first.is_ascii_uppercase()) {
+        return Err(wrong(
+            "is in the form of .NET: write it as `postgres://user:password@host:5432/database`",
+        ));
+    }
+    let mut parameters = Vec::new();
+    while !text.is_empty() {
+        let (name, rest) = text.split_once('=').ok_or_else(no_address)?;
+        let quoted = rest.trim_start().strip_prefix('\'');
+        let (mut rest, mut value) = (quoted.unwrap_or(rest.trim_start()).chars(), String::new());
+        loop {
+            match (rest.next(), quoted) {
+                (None, Some(_)) => return Err(wrong("has a quote that does not end")),
+                (None, None) | (Some('\''), Some(_)) => break,
+                (Some(space), None) if space.is_whitespace() => break,
+                (Some('\\'), _) => value.extend(rest.next()),
+                (Some(other), _) => value.push(other),
+            }
+        }
+        parameters.push((name.trim().to_owned(), value));
+        text = rest.as_str().trim_start();
+    }
+    Ok(parameters)
+}
+
+fn join(url: Option<&str>, parameters: &Parameters) -> String {
+    let each = parameters.iter().map(|(name, value)| match url {
+        Some(_) => format!("{name}={}&", utf8_percent_encode(value, NON_ALPHANUMERIC)),
+        None => format!("{name}='{}' ", value.replace('\\', "\\\\").replace('\'', "\\'")),
+    });
+    url.map(|url| format!("postgres://{url}?")).into_iter().chain(each).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(text: &str) -> Result<Address, InvalidSetting> {
+        Address::read(text, Tls::default(), false)
+    }
+
+    #[test]
+    fn addresses_as_people_have_them() {
+        for (text, password, encrypted, pooler) in [
+            ("\"postgres://app:hush@db/shop\"\n", "hush", false, false),
+            ("postgres://app:a/b?c#d%40@db/shop", "a/b?c#d@", false, false),
+            ("postgres://app:sslmode=verify-full@db/shop", "sslmode=verify-full", false, false),
+            ("postgresql+asyncpg://app:hush@db/shop?ssl=require", "hush", true, false),
+            ("jdbc:postgresql://db:5432/shop?user=app@db&password=a+b@c&ssl=true", "a+b@c", true, false),
+            ("postgresql://app:hush@db/shop?sslmode=require&channel_binding=require", "hush", true, false),
+            (
+                "postgres://app.ref:hush@db/shop?pgbouncer=true&connection_limit=1&schema=public",
+                "hush",
+                false,
+                true,
+            ),
+            ("postgres://app.ref:hush@db/shop?sslmode=require&supa=base-pooler.x", "hush", true, true),
+            ("postgres://app:hush@db/shop?sslmode=verify-full&sslrootcert=system", "hush", true, false),
+            ("postgres://app:hush@db/shop?sslmode=verify-ca&gssencmode=disable&", "hush", true, false),
+            ("host=db dbname = shop password='it\\'s so' sslmode='verify-full'", "it's so", true, false),
+            ("host=db password=a\\ b;c dbname=shop target_session_attrs=primary", "a b;c", false, false),
+        ] {
+            let address = read(text).unwrap_or_else(|error| panic!("{text}: {error}"));
+            assert_eq!(show(&address.server), "postgres://db:5432/shop", "{text}");
+            assert_eq!(address.server.get_password(), Some(password.as_bytes()), "{text}");
+            let is_encrypted = address.server.get_ssl_mode() == SslMode::Require;
+            assert_eq!(
+                (is_encrypted, address.pooler, address.any_name),
+                (encrypted, pooler, false),
+                "{text}"
+            );
+        }
+        let several = read("postgres://app@one:1,[::1]/team@prod").unwrap();
+        assert_eq!(show(&several.server), "postgres://one:1,[::1]:5432/team@prod");
+    }
+
+    #[test]
+    fn what_can_not_be_meant_is_refused_with_its_cure() {
+        for (text, words) in [
+            ("postgres://app:nacht@hush@db/shop", "%40"),
+            ("postgres://app@db:hush@db/shop", "%40"),
+            ("postgres://app:a@hush/hush@db/shop", "%2F"),
+            ("postgres://app:a@hush?hush@db/shop?sslmode=require", "%3F"),
+            ("postgres://app:hush/shop", "`port`"),
+            ("postgres://app:hush@db/shop?sslcrl=x", "`sslcrl`"),
+            ("postgres://app:hush@db/shop?sslmode=no-verify", "`sslmode`"),
+            ("postgres://app:hush@db/shop?sslrootcert=/hush", "`sslrootcert`"),
+            ("postgres://app:hush@db/shop?connect_timeout=5s", "`connect_timeout`"),
+            ("postgres://app:hush@db/shop?pgbouncer=true&schema=app", "ALTER ROLE"),
+            ("postgres://db/shop?password=a&hush=b", "behind `password`"),
+            ("host=db password=a hush user=app", "behind `password`"),
+            ("Host=db;Username=app;Password=hush", ".NET"),
+            ("psql 'postgres://app:hush@db/shop?sslmode=require'", "is none of PostgreSQL"),
+            ("mysql://app:hush@db/shop", "is none of PostgreSQL"),
+        ] {
+            let said = read(text).map(drop).unwrap_err().to_string();
+            assert!(said.contains(words) && !said.contains("hush"), "{text}: {said}");
+        }
+    }
+}

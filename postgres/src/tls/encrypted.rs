@@ -1,0 +1,105 @@
+//! The settings of rustls.
+
+use std::sync::Arc;
+
+use einmal::{InvalidSetting, Tls};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use tokio_postgres_rustls::MakeRustlsConnect;
+
+fn wrong(problem: &str) -> InvalidSetting {
+    InvalidSetting::new("tls", problem)
+}
+
+fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, InvalidSetting> {
+    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+    read.ok()
+        .filter(|read| !read.is_empty())
+        .ok_or_else(|| wrong("has no certificate in PEM where one is due"))
+}
+
+pub(super) fn connector(tls: &Tls, any_name: bool) -> Result<MakeRustlsConnect, InvalidSetting> {
+    let (trusted, mut roots) = (tls.roots(false), RootCertStore::empty());
+    roots.add_parsable_certificates(trusted.own.map(certificates).transpose()?.unwrap_or_default());
+    if trusted.system {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    }
+    if roots.is_empty() {
+        return Err(wrong("trusts nobody: name a root certificate that can be read"));
+    }
+    // Named, since a process can have two of them, and then none by default.
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let algorithms = provider.signature_verification_algorithms;
+    let client = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|_| wrong("finds no version of TLS"))?;
+    let client = match any_name {
+        true => client.dangerous().with_custom_certificate_verifier(Arc::new(AnyName { roots, algorithms })),
+        false => client.with_root_certificates(roots),
+    };
+    let mut client = match tls.certificate_and_key() {
+        Some((certificate, key)) => {
+            let key =
+                PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| wrong("has a damaged key"))?;
+            let client = client.with_client_auth_cert(certificates(certificate)?, key);
+            client.map_err(|_| wrong("has a key and a certificate that don't belong together"))?
+        }
+        None => client.with_no_client_auth(),
+    };
+    // As libpq does: `sslnegotiation=direct` needs it.
+    client.alpn_protocols = vec![b"postgresql".to_vec()];
+    Ok(MakeRustlsConnect::new(client))
+}
+
+/// `sslmode=verify-ca`: for servers that are reached by an address that their certificate does not have.
+#[derive(Debug)]
+struct AnyName {
+    roots: RootCertStore,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for AnyName {
+    fn verify_server_cert(
+        &self,
+        server: &CertificateDer<'_>,
+        between: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        verify_server_cert_signed_by_trust_anchor(
+            &server.try_into()?,
+            &self.roots,
+            between,
+            now,
+            self.algorithms.all,
+        )?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}

@@ -1,0 +1,72 @@
+//! Several hosts, and a login that is wrong, or changes.
+
+use einmal::{MemoryStore, Password};
+use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpWorker, Queues};
+use einmal_services::{Url, free_port};
+use einmal_tests::amqp::Queue;
+use einmal_tests::proxy::Proxy;
+use einmal_tests::running::{Running, Runs};
+
+async fn proxy(url: &Url) -> Proxy {
+    Proxy::start(format!("{}:{}", url.host, url.port.unwrap_or(5672))).await.unwrap()
+}
+
+/// With the login beside an address that has a wrong one.
+fn at(hosts: impl std::fmt::Display, queue: &Queue) -> AmqpConfigBuilder {
+    let url = Url::parse(&queue.address).unwrap();
+    AmqpConfig::builder(format!("amqp://no:no@{hosts}/"), &queue.name)
+        .user(url.user.as_deref().unwrap_or("guest"))
+        .password(url.password.as_deref().unwrap_or("guest"))
+        .vhost(url.path.as_deref().unwrap_or("/"))
+}
+
+fn start(config: AmqpConfigBuilder) -> Running<AmqpWorker> {
+    let worker = AmqpWorker::builder(config.build().unwrap());
+    Running::start(worker.build(MemoryStore::default(), Runs::default().counter()).unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn several_hosts_are_tried_in_turn() {
+    let test = "several_hosts_are_tried_in_turn";
+    let Some(queue) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };
+    let url = Url::parse(&queue.address).unwrap();
+    let (one, two, nobody) = (proxy(&url).await, proxy(&url).await, free_port().unwrap());
+    let hosts = format!("127.0.0.1:{nobody},{},{},127.0.0.1:{nobody}", one.address(), two.address());
+    let running = start(at(hosts, &queue));
+    queue.publish(0..1).await.unwrap();
+    running.until_answered(1).await.unwrap();
+    one.cut();
+    drop(one);
+    queue.publish(10..11).await.unwrap();
+    running.until("work by the next host", || Ok(running.worker().summary().ran_ok == 2)).await.unwrap();
+    running.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_login_ends_the_start_on_request_and_a_new_password_is_taken() {
+    let test = "a_refused_login_ends_the_start_on_request_and_a_new_password_is_taken";
+    let Some(queue) = Queue::for_test(test, Queues::classic()).await.unwrap() else { return };
+    let url = Url::parse(&queue.address).unwrap();
+    let proxy = proxy(&url).await;
+    let config = at(proxy.address(), &queue).fail_on_refusal(true);
+    for (wrong, words) in
+        [(config.clone().password("hush"), "ACCESS_REFUSED"), (config.clone().vhost("none"), "vhost none")]
+    {
+        let said = start(wrong).end().await.unwrap_err().to_string();
+        assert!(said.contains(words) && said.contains("check user") && !said.contains("hush"), "{said}");
+    }
+
+    let (file, right) =
+        (tempfile::NamedTempFile::new().unwrap(), url.password.unwrap_or("guest".into()) + "\n");
+    std::fs::write(&file, &right).unwrap();
+    let running = start(config.password(Password::file(file.path())));
+    queue.until_consumed().await.unwrap();
+    // As between the broker's change and the file's.
+    std::fs::write(&file, "outdated").unwrap();
+    proxy.cut();
+    running.until_trouble("ACCESS_REFUSED").await.unwrap();
+    std::fs::write(&file, &right).unwrap();
+    queue.publish(0..1).await.unwrap();
+    running.until_answered(1).await.unwrap();
+    running.stop().await.unwrap();
+}

@@ -1,0 +1,92 @@
+//! Payloads behind a schema's id. The registry is a stand-in that answers as Confluent's does.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use axum::extract::Path;
+use axum::http::StatusCode;
+use einmal::{Context, Failure, Identify, MemoryStore, Tombstones};
+use einmal_kafka::{KafkaWorker, SchemaRegistry, SrSettings};
+use einmal_tests::kafka::Topic;
+use einmal_tests::kafka_worker::Running;
+use einmal_tests::running::PATIENCE;
+use rdkafka::message::{Headers, Message};
+use rdkafka::producer::{FutureProducer, FutureRecord};
+use serde_json::{Value, json};
+
+const AVRO: &str = r#"{"type":"record","name":"Paid","fields":[
+    {"name":"payment_id","type":["null","string"]},{"name":"cents","type":"long"}]}"#;
+const PROTOBUF: &str = r#"syntax = "proto3"; message Paid { int64 payment_id = 1; int64 cents = 2; }"#;
+
+async fn registry(is_open: Arc<AtomicBool>) -> SchemaRegistry {
+    let schema = async move |Path(id): Path<u32>| {
+        let (status, answer) = match id {
+            _ if !is_open.load(Ordering::SeqCst) => {
+                (401, json!({"error_code": 401, "message": "Unauthorized"}))
+            }
+            1 => (200, json!({"schemaType": "JSON", "schema": "{}"})),
+            2 => (200, json!({ "schema": AVRO })),
+            3 => (200, json!({"schemaType": "PROTOBUF", "schema": PROTOBUF})),
+            _ => (404, json!({"error_code": 40403, "message": "Schema not found"})),
+        };
+        (StatusCode::from_u16(status).unwrap(), answer.to_string())
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = format!("http://{}", listener.local_addr().unwrap());
+    let router = axum::Router::new().route("/schemas/ids/{id}", axum::routing::get(schema));
+    tokio::spawn(async { axum::serve(listener, router).await });
+    SchemaRegistry::new(SrSettings::new_builder(address).no_proxy().build().unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn payloads_behind_a_registrys_prefix_are_identified_and_read() {
+    let test = "payloads_behind_a_registrys_prefix_are_identified_and_read";
+    let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    let letters = topic.dead_letters().await.unwrap();
+    let good: [&[u8]; 3] = [
+        b"\0\0\0\0\x01{\"payment_id\":\"j\",\"cents\":1}",
+        b"\0\0\0\0\x02\x02\x02a\x04",
+        b"\0\0\0\0\x03\0\x08\x07",
+    ];
+    let bad: [(&[u8], &str); 5] = [
+        (b"\0\0\0\0\x02\x7f", "does not fit its schema 2"),
+        (b"\0\0\0\0\x03\0\xff", "does not fit its schema 3"),
+        (b"\0\0\0\0\x03\0\x10\x05", "no message id was found"),
+        (b"\0\0\0\0\x09{}", "does not know its schema 9"),
+        (b"{}", "no prefix"),
+    ];
+    let producer: FutureProducer = topic.client().create().unwrap();
+    for payload in good.into_iter().chain(bad.map(|(payload, _)| payload)).chain(good).map(Some).chain([None])
+    {
+        let record = FutureRecord::<(), [u8]> { payload, ..FutureRecord::to(&topic.name) };
+        producer.send(record, PATIENCE).await.unwrap();
+    }
+
+    let (is_open, read) = (Arc::<AtomicBool>::default(), Arc::new(Mutex::new(Vec::new())));
+    let (registry, noted) = (registry(is_open.clone()).await, read.clone());
+    let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap())
+        .identify(Identify::new([registry.id_at("/payment_id")]))
+        .tombstones(Tombstones::PassOver);
+    let handler = move |context: Context| {
+        let (registry, noted) = (registry.clone(), noted.clone());
+        async move {
+            let paid: Value = registry.read(&context).await?;
+            noted.lock().unwrap().push(format!("{} {}", context.key().id(), paid["cents"]));
+            Ok::<(), Failure>(())
+        }
+    };
+    let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
+    running.until_trouble("401").await.unwrap();
+    is_open.store(true, Ordering::SeqCst);
+    running.until_committed(&topic, &[12]).await.unwrap();
+    let summary = running.stop().await.unwrap();
+    assert_eq!(*read.lock().unwrap(), ["j 1", "a 2", "7 0"]);
+    assert_eq!((summary.duplicate, summary.passed), (3, 1));
+    let letters = topic.read(&letters).unwrap();
+    assert_eq!(letters.len(), bad.len());
+    for (letter, (_, words)) in letters.iter().zip(bad) {
+        let detail = letter.headers().unwrap().iter().find(|header| header.key == "einmal-detail").unwrap();
+        let detail = String::from_utf8_lossy(detail.value.unwrap());
+        assert!(detail.contains(words), "{detail}");
+    }
+}
