@@ -1,6 +1,6 @@
 //! A broker's address as people write it. The client reads each node of it.
 
-use einmal::connect::address::{file, has_host, shown, unescaped};
+use einmal::connect::address::{check_name, check_start, file, has_host, shown, unescaped};
 use einmal::connect::unquoted;
 use einmal::{InvalidSetting, Tls};
 use lapin::uri::{AMQPScheme, AMQPUri};
@@ -24,6 +24,7 @@ impl Address {
     /// `user` and `vhost` take the place of those in `text`.
     pub(crate) fn read(text: &str, user: Option<&str>, vhost: Option<&str>) -> Result<Self, InvalidSetting> {
         let (mut nodes, mut is_ambiguous, mut queries) = (Vec::new(), false, Vec::new());
+        check_start(unquoted(text), "amqp")?;
         for url in urls(unquoted(text)) {
             let (scheme, rest) =
                 url.split_once("://").ok_or_else(|| wrong(format!("{LIKE}: it has no `://`")))?;
@@ -40,6 +41,7 @@ impl Address {
                 let unread =
                     |why| if rest.contains('@') { unescaped() } else { wrong(format!("{LIKE}: {why}")) };
                 let mut node: AMQPUri = format!("{scheme}://{authority}{rest}").parse().map_err(unread)?;
+                check_name(&node.authority.host).and(check_name(&node.vhost))?;
                 node.authority.userinfo.username =
                     user.map_or(node.authority.userinfo.username, str::to_owned);
                 node.vhost = vhost.map_or(node.vhost, str::to_owned);
@@ -86,6 +88,10 @@ impl Address {
                 "certfile" if lacks_identity => certificate = Some(file(&name, &value)?),
                 "keyfile" if lacks_identity => key = Some(file(&name, &value)?),
                 _ if name.contains('@') => return Err(unescaped()),
+                // It may be the rest of a password.
+                _ if self.query.contains('@') => {
+                    tracing::warn!("a parameter of the broker's address has no effect")
+                }
                 _ => tracing::warn!(parameter = ?name, "a parameter of the broker's address has no effect"),
             }
         }
@@ -110,7 +116,7 @@ impl Address {
     }
 }
 
-const LIKE: &str = "must be like amqp://user:password@host/vhost";
+const LIKE: &str = "must be like amqp://user:password@host/vhost, or amqps://… for TLS";
 
 /// Spring lists whole addresses between commas, and Celery between semicolons.
 fn urls(text: &str) -> Vec<&str> {
@@ -178,6 +184,10 @@ mod tests {
             ("amqp://app:4711#hush@broker", "%23"),
             ("amqp://app:hush@broker/", "vhost with no name"),
             ("amqp://app:hush@a,amqp://b/shop", "the same scheme and virtual host"),
+            ("amqp://broker/shop;password=hush", "within a name"),
+            ("amqp://broker;password=hush", "within a name"),
+            ("export AMQP_URL='amqp://app:hush@broker'", "a variable's name"),
+            ("amqp+ssl://app:hush@broker", "amqps://"),
             ("app:hush@broker:5672", "no `://`"),
             ("https://app:hush@broker:15672", "must be like amqp://"),
             ("amqps://broker?cacertfile=/hush", "`cacertfile`"),

@@ -43,7 +43,14 @@ where
         None => config.connector_with_no_client_auth()?,
     };
     // Large, with all that TLS has in it.
-    Box::pin(plain.into_rustls(&connector, host)).await
+    Box::pin(plain.into_rustls(&connector, host)).await.map_err(|error| {
+        match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+            Some(rustls::Error::InvalidMessage(_)) => {
+                io::Error::other("this port does not speak TLS: that of amqps is usually 5671")
+            }
+            _ => error,
+        }
+    })
 }
 
 /// Refused by [`check`] before.

@@ -310,11 +310,11 @@ impl Engine {
                 self.retry(claim, delay, error)
             }
             FailureKind::Reject(words) => {
-                tracing::warn!(cause, reason = %words.escape_debug(), "the handler rejected the message");
+                tracing::warn!(cause, reason = ?words, "the handler rejected the message");
                 self.for_good(claim, FailReason::Rejected(words), error)
             }
             FailureKind::Park(words) => {
-                tracing::warn!(cause, reason = %words.escape_debug(), "the handler parked the message");
+                tracing::warn!(cause, reason = ?words, "the handler parked the message");
                 self.for_good(claim, FailReason::Parked(words), error)
             }
             FailureKind::Ignore => Ended::Ignored,

@@ -183,7 +183,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 
 /// A dead letter could not be published, or it is not known whether it was.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("the dead letter was not confirmed: {message}; its message stays unsettled and is tried again")]
+#[error("the dead letter was not confirmed: {message}; its message stays unsettled")]
 pub struct DeadLetterError {
     message: String,
     without_destination: Option<Box<DeadLetterReason>>,

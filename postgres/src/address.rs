@@ -6,7 +6,7 @@ mod parameters;
 
 use std::error::Error;
 
-use einmal::connect::address::{file, has_host, shown, unescaped};
+use einmal::connect::address::{check_name, check_start, file, has_host, shown, unescaped};
 use einmal::connect::unquoted;
 use einmal::{InvalidSetting, Tls};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
@@ -38,6 +38,7 @@ impl Address {
     /// What `tls` has stays, and so does a `pooler`.
     pub(crate) fn read(text: &str, mut tls: Tls, pooler: bool) -> Result<Self, InvalidSetting> {
         let text = unquoted(text);
+        check_start(text, "postgres")?;
         let (url, parameters) = match behind_scheme(text) {
             Some(rest) => split_url(rest).map(|(url, parameters)| (Some(url), parameters))?,
             None => (None, split_words(text)?),
@@ -52,6 +53,8 @@ impl Address {
         if server.get_hosts().is_empty() {
             return Err(wrong("names no host"));
         }
+        check_name(&show(&server))?;
+        check_name(server.get_user().unwrap_or_default())?;
         // "If the server has it, whoever it is" protects nobody.
         let encrypted = own.encrypted.unwrap_or(own.root.is_some() || own.certificate.is_some());
         server.ssl_mode(if encrypted { SslMode::Require } else { SslMode::Disable });
@@ -121,8 +124,12 @@ fn split_url(url: &str) -> Result<(&str, Parameters), InvalidSetting> {
         _ if pair.contains('@') => Err(unescaped()),
         _ => Err(wrong("has a parameter without `=`; in a value write `&` as %26")),
     };
-    let parameters =
+    let parameters: Parameters =
         query.split('&').filter(|pair| !pair.is_empty()).map(parameter).collect::<Result<_, _>>()?;
+    // The query may be the rest of a password: then no parameter of it may be named.
+    if login > 0 && query.contains('@') && Own::take(parameters.clone()).is_err() {
+        return Err(unescaped());
+    }
     Ok((url.split_at(login + place.len()).0, parameters))
 }
 
@@ -146,6 +153,9 @@ fn split_words(mut text: &str) -> Result<Parameters, InvalidSetting> {
                 (Some('\\'), _) => value.extend(rest.next()),
                 (Some(other), _) => value.push(other),
             }
+        }
+        if ["user", "dbname"].contains(&name.trim()) && quoted.is_none() && value.ends_with([',', ';']) {
+            return Err(wrong("must have only spaces between its parameters"));
         }
         parameters.push((name.trim().to_owned(), value));
         text = rest.as_str().trim_start();
@@ -220,7 +230,14 @@ mod tests {
             ("postgres://db/shop?password=a&hush=b", "behind `password`"),
             ("host=db password=a hush user=app", "behind `password`"),
             ("Host=db;Username=app;Password=hush", ".NET"),
-            ("psql 'postgres://app:hush@db/shop?sslmode=require'", "is none of PostgreSQL"),
+            ("psql 'postgres://app:hush@db/shop?sslmode=require'", "a command"),
+            ("DATABASE_URL=postgresql://app:hush@db/shop", "a variable's name"),
+            ("host=db;user=app;password=hush", "within a name"),
+            ("host=db user=app;Pwd=hush", "within a name"),
+            ("jdbc:postgresql://db/shop;user=app;password=hush", "within a name"),
+            ("postgres://db/shop&password=hush", "within a name"),
+            ("postgres://app:x@y?hush=1@db/shop", "%3F"),
+            ("host=db, user=app, password=hush", "only spaces"),
             ("mysql://app:hush@db/shop", "is none of PostgreSQL"),
         ] {
             let said = read(text).map(drop).unwrap_err().to_string();

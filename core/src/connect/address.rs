@@ -26,6 +26,34 @@ pub fn unescaped() -> InvalidSetting {
     InvalidSetting::new("address", problem)
 }
 
+/// Looks at the name of a host, a user, a database or a virtual host. Servers repeat these in their errors.
+///
+/// # Errors
+/// When a parameter has slipped into it, behind a wrong separator. That can be the password.
+pub fn check_name(name: &str) -> Result<(), InvalidSetting> {
+    let name = name.to_ascii_lowercase().replace(' ', "");
+    if ["password=", "passwd=", "pass=", "pwd=", "sslmode="].iter().any(|parameter| name.contains(parameter))
+    {
+        let problem =
+            "has a parameter within a name: parameters follow `?` and `&` in a URL, and a space elsewhere";
+        return Err(InvalidSetting::new("address", problem));
+    }
+    Ok(())
+}
+
+/// Looks at how an address begins.
+///
+/// # Errors
+/// When a command or a variable's name was pasted with it, before `scheme`.
+pub fn check_start(text: &str, scheme: &str) -> Result<(), InvalidSetting> {
+    let before = text.split_once("://").and_then(|(before, _)| before.rsplit_once(['=', ' ', '\'', '"']));
+    if before.is_some_and(|(_, last)| last.starts_with(scheme)) {
+        let problem = format!("has a command or a variable's name before `{scheme}`: take that out");
+        return Err(InvalidSetting::new("address", problem));
+    }
+    Ok(())
+}
+
 /// The text of the file that a parameter of an address names.
 ///
 /// # Errors

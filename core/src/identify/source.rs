@@ -222,7 +222,7 @@ pub(super) fn member(value: &Value, pointer: &str) -> Result<Option<MessageId>, 
         Some(Value::Number(number)) if number.is_u64() || number.is_i64() => {
             Ok(Some(MessageId::new(number.to_string())?))
         }
-        Some(_) => Err(Flaw::Malformed("it is neither a text nor a whole number")),
+        Some(_) => Err(Flaw::Malformed("it is neither a text nor a whole number of at most 64 bits")),
     }
 }
 

@@ -77,6 +77,9 @@ impl<R: AsyncRead + Unpin> Lines<R> {
         file.utf16 = match begin[..] {
             [0xff, 0xfe, ..] | [b'{' | b'[', 0, ..] => Some(UTF_16LE.new_decoder()),
             [0xfe, 0xff, ..] | [0, b'{' | b'[', ..] => Some(UTF_16BE.new_decoder()),
+            [0x1f, 0x8b, 8, ..] | [b'P', b'K', 3, ..] | [0x28, 0xb5, 0x2f, ..] => {
+                return Err(io::Error::other("the input is compressed (gzip, zip or zstd): unpack it first"));
+            }
             _ => None,
         };
         file.decode(begin.strip_prefix(MARK).unwrap_or(&begin));
@@ -200,6 +203,12 @@ mod tests {
         assert_eq!(lens(b"one\nhalf a li").await, [(3, 3)], "the rest comes again");
         let long = [vec![b'x'; 3 * MAX_LINE], b"\nnext\n".to_vec()].concat();
         assert_eq!(lens(&long).await, [(MAX_LINE, 3 * MAX_LINE as u64), (4, 4)]);
+    }
+
+    #[tokio::test]
+    async fn a_compressed_file_is_refused_whole() {
+        let refused = Lines::of_file(trickle(b"\x1f\x8b\x08\0\n")).await.err().unwrap();
+        assert!(refused.to_string().contains("gzip"));
     }
 
     #[tokio::test]

@@ -190,7 +190,7 @@ fn garbage_becomes_dead_letters_with_its_bytes_within_a_bound() {
     // A device that has gone mad: megabytes of nonsense.
     let nonsense: String = (0..3_000).map(|line| format!("{line}{}\n", "?".repeat(1_000))).collect();
     std::fs::write(&input, nonsense).unwrap();
-    gateway(&data, &from, &to).end();
+    assert_eq!(gateway(&data, &from, &to).exit_code(), Some(1), "nothing was used");
     let on_disk: u64 = ["dead-letters.jsonl", "dead-letters.jsonl.1"]
         .map(|name| std::fs::metadata(data.join(name)).unwrap().len())
         .iter()

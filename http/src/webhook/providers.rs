@@ -56,7 +56,7 @@ impl Provider {
             let time = signature.one("t")?;
             webhook.signed_at(time, signature.header, provider.tolerance)?;
             provider.fits(signature.all("v1").filter_map(hex), &[time.as_bytes(), b".", webhook.body])?;
-            Ok(Verified::Event(webhook.member("id")))
+            Ok(Verified::Event(webhook.id_at("/id")))
         })
     }
 
@@ -102,7 +102,7 @@ impl Provider {
             provider.fits(signature, &[b"v0:", time.as_bytes(), b":", webhook.body])?;
             match (webhook.member("type").as_deref(), webhook.member("challenge")) {
                 (Some("url_verification"), Some(challenge)) => Ok(Verified::Challenge(challenge)),
-                _ => Ok(Verified::Event(webhook.member("event_id"))),
+                _ => Ok(Verified::Event(webhook.id_at("/event_id"))),
             }
         })?;
         Ok(slack.reading("application/json"))
@@ -121,7 +121,7 @@ impl Provider {
         Self::of("square", keys, move |provider, webhook| {
             let signature = base64(webhook.header("x-square-hmacsha256-signature")?);
             provider.fits(signature, &[url.as_bytes(), webhook.body])?;
-            Ok(Verified::Event(webhook.member("event_id")))
+            Ok(Verified::Event(webhook.id_at("/event_id")))
         })
     }
 
@@ -136,7 +136,7 @@ impl Provider {
             let time = signature.one("ts")?;
             webhook.signed_at(time, signature.header, provider.tolerance)?;
             provider.fits(signature.all("h1").filter_map(hex), &[time.as_bytes(), b":", webhook.body])?;
-            Ok(Verified::Event(webhook.member("event_id")))
+            Ok(Verified::Event(webhook.id_at("/event_id")))
         })?;
         Ok(paddle.tolerance(Duration::from_secs(5)))
     }

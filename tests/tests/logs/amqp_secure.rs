@@ -62,6 +62,11 @@ async fn a_broker_is_trusted_by_its_authority_and_a_user_by_a_password_that_is_s
 
     is_refused("certificate", broker.config(&queue.name, password, broker.trusting("stranger").unwrap()))
         .await;
+    is_refused(
+        "does not speak TLS",
+        AmqpConfig::builder(queue.address.replace("amqp:", "amqps:"), &queue.name),
+    )
+    .await;
     let wrong = format!("wrong-{password}");
     is_refused("ACCESS_REFUSED", broker.config(&queue.name, &wrong, trusted())).await;
 

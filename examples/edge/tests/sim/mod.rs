@@ -46,8 +46,11 @@ impl Gateway {
     }
 
     pub(crate) fn end(&mut self) {
-        let ended = self.0.wait().unwrap();
-        assert!(ended.success(), "{ended}");
+        assert_eq!(self.exit_code(), Some(0));
+    }
+
+    pub(crate) fn exit_code(&mut self) -> Option<i32> {
+        self.0.wait().unwrap().code()
     }
 }
 

@@ -65,6 +65,24 @@ async fn secrets_fit_as_files_have_them() {
 }
 
 #[tokio::test]
+async fn an_id_is_found_behind_a_byte_order_mark() {
+    let body = "\u{feff}{\"id\":\"1\",\"event_id\":\"1\"}";
+    let signed = |before| hex(sha256("hush", &format!("{before}{body}")));
+    let headers = [
+        ("stripe-signature", &*format!("t=1,v1={}", signed("1."))),
+        ("paddle-signature", &format!("ts=1;h1={}", signed("1:"))),
+        ("x-slack-signature", &format!("v0={}", signed("v0:1:"))),
+        ("x-slack-request-timestamp", "1"),
+    ];
+    for provider in [Provider::stripe, Provider::paddle, Provider::slack] {
+        let bench = Bench::new(provider(["hush"]).unwrap().tolerance(Duration::MAX)).await;
+        bench.work.let_go(1);
+        ask(bench.server, request(&headers, body)).await;
+        assert_eq!(bench.work.effects(), 1);
+    }
+}
+
+#[tokio::test]
 async fn secrets_of_standard_webhooks_fit_as_they_are_given_out() {
     let public = "whpk_A6EHv/POEL4dcN0Y50vAmWfk1jCbpQ1fHdyGZBJVMbg=";
     for (given, key, fits) in [

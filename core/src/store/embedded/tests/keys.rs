@@ -176,9 +176,9 @@ async fn a_result_over_the_bound_is_not_kept_and_not_run_again() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
     let claim = acquire(&store, &key("1")).await;
-    store.complete(&claim, Some(vec![0; 8193].into())).await.unwrap();
+    store.complete(&claim, Some(vec![0; 256 * 1024 + 1].into())).await.unwrap();
     let ClaimAnswer::Completed(outcome) = store.claim(request(&key("1"))).await.unwrap() else { panic!() };
-    assert_eq!(outcome.result, StoredResult::NotKept { len: 8193 });
+    assert_eq!(outcome.result, StoredResult::NotKept { len: 256 * 1024 + 1 });
 }
 
 #[tokio::test]
