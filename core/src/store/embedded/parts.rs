@@ -2,7 +2,7 @@
 //!
 //! Neither database is made for large values, and sled never frees them. So a result that is longer than a part is
 //! written in entries of its own, in the batch that makes its record durable, and goes in the batch that takes the
-//! record away. What decides about a key reads the record alone.
+//! record away. What needs no result reads the record alone.
 
 use bytes::{Bytes, BytesMut};
 

@@ -228,7 +228,9 @@ impl Shared {
             Some(Entry { write: Some(waiters), .. }) => return Ok(Step::Wait(waiters.join())),
             Some(entry) => (Some(&entry.record), entry.on_disk),
             None => {
-                read = self.head(&claim.key)?;
+                // A completion that is sent again is known by its result, all of it.
+                let is_completion = matches!(verb, Verb::Complete { .. });
+                read = if is_completion { self.read(&claim.key)? } else { self.head(&claim.key)? };
                 (read.as_ref().map(|(record, _)| record), read.as_ref().map(|(_, parts)| *parts))
             }
         };
