@@ -50,13 +50,23 @@ impl Backoff {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Policy {
     rules: Rules,
-    is_retention_set: bool,
+    is_retention_set: IsSet,
     max_run: Duration,
     backoff: Backoff,
     max_wait: Duration,
     pipeline: usize,
     only_process: bool,
     fail_fast: Option<(u32, Duration)>,
+}
+
+/// Whether the user chose a value. Policies with the same values are equal, whoever chose them.
+#[derive(Clone, Copy, Debug)]
+struct IsSet(bool);
+
+impl PartialEq for IsSet {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
 }
 
 impl Default for Policy {
@@ -71,7 +81,7 @@ impl Default for Policy {
                 max_delay: backoff.max,
                 max_result: 8 * 1024,
             },
-            is_retention_set: false,
+            is_retention_set: IsSet(false),
             max_run: Duration::from_secs(300),
             backoff,
             max_wait: Duration::from_secs(5),
@@ -91,7 +101,7 @@ impl Policy {
     /// With a longer default of the retention, for an adapter whose senders repeat for longer. One that was set stays.
     #[must_use]
     pub fn or_retention(mut self, retention: Duration) -> Self {
-        if !self.is_retention_set {
+        if !self.is_retention_set.0 {
             self.rules.retention = retention.clamp(self.rules.retention, 10 * YEAR);
         }
         self
@@ -165,7 +175,7 @@ impl PolicyBuilder {
     /// its operators can redeliver: after it a repeat is a new operation.
     pub const fn retention(mut self, retention: Duration) -> Self {
         self.0.rules.retention = retention;
-        self.0.is_retention_set = true;
+        self.0.is_retention_set = IsSet(true);
         self
     }
 

@@ -234,3 +234,15 @@ async fn a_payload_that_was_packed_anew_is_no_conflict_by_a_function_of_ones_own
         assert_eq!(fate(&once, &message(payload, &[("message-id", b"1")])).await, wanted);
     }
 }
+
+#[test]
+fn a_retention_that_spells_out_the_default_equals_it_and_is_not_raised() {
+    let default = einmal::Policy::default();
+    let week = default.rules().retention;
+    let chosen = einmal::Policy::builder().retention(week).build().unwrap();
+    assert_eq!(chosen, default);
+    assert_eq!(
+        [chosen, default].map(|policy| policy.or_retention(2 * week).rules().retention),
+        [week, 2 * week]
+    );
+}
