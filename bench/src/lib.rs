@@ -1,5 +1,6 @@
 //! What the benchmarks share: how rates are told, what a process has used, where files lie, and what machine it is.
 
+pub mod figures;
 pub mod files;
 pub mod keys;
 pub mod machine;

@@ -19,7 +19,7 @@ use clap::{Parser, ValueEnum};
 use einmal::{Context, DedupStore, Failure, MemoryStore, SledConfig, SledStore};
 use einmal_amqp::{AmqpConfig, AmqpWorker};
 use einmal_bench::witness::{Witness, id_of};
-use einmal_bench::{Spread, rate};
+use einmal_bench::{Spread, figures, rate};
 use einmal_services::Service;
 use futures_util::StreamExt;
 use lapin::options::{
@@ -136,6 +136,7 @@ async fn main() -> Result<()> {
                         "{name}: {per_second:.0}/s, {:.2} s of CPU",
                         measured.cpu_seconds.unwrap_or_default()
                     );
+                    figures::note(&format!("amqp {subject:?}"), per_second)?;
                     rates.entry((*kind, *prefetch, *subject)).or_default().push(per_second);
                 }
             }

@@ -21,13 +21,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
 use einmal_bench::machine::Machine;
-use einmal_bench::rate;
+use einmal_bench::{figures, rate};
 use einmal_services::Service;
 use load::{Clients, Keys, Told};
 use server::{Done, Subject};
 use table::{Line, Table};
 
 /// For all cells, the bare one too.
+#[cfg(feature = "http")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -165,6 +166,7 @@ async fn cell(args: &Args, subject: Subject, connections: usize, kind: Kind) -> 
     );
     let cpu = after.cpu_seconds.zip(before.cpu_seconds).map(|(after, before)| after - before);
     let cpu_us = cpu.map_or(0.0, |seconds| seconds * 1e6 / rate(answered, 1.0));
+    figures::note(&format!("http {subject:?}"), rate(answered, seconds))?;
     Ok(Line { per_second: rate(answered, seconds), p50_us, p99_us, cpu_us })
 }
 

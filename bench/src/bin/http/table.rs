@@ -24,9 +24,6 @@ type What = (usize, Kind, Subject);
 #[derive(Default)]
 pub(crate) struct Table(BTreeMap<What, BTreeMap<usize, Option<Line>>>);
 
-/// Of the rate of the handler bare, on fjall with 64 connections and fresh keys.
-const TARGET: f64 = 0.5;
-
 impl Table {
     pub(crate) fn add(&mut self, round: usize, what: What, line: Option<Line>) {
         self.0.entry(what).or_default().insert(round, line);
@@ -68,14 +65,6 @@ impl Table {
                 text,
                 "| {kind} | {connections} | {} | {rate} | {ratio} | {p50} | {p99} | {cpu} | {void} |",
                 subject.what()
-            );
-        }
-        if let Some(ratio) = self.ratio((64, Kind::Fresh, Subject::Fjall)) {
-            let met = if ratio.median >= TARGET { "met" } else { "**unmet**" };
-            let _ = writeln!(
-                text,
-                "\nfjall ÷ bare, 64 connections, fresh keys: {}; wanted ≥ {TARGET}: {met}.",
-                ratio.text(2)
             );
         }
         text

@@ -7,7 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{
-    Context, DedupStore, Durability, Failure, MemoryConfig, MemoryStore, SledConfig, SledStore, SystemClock,
+    Context, DedupStore, Durability, Failure, FjallConfig, FjallStore, MemoryConfig, MemoryStore, SledConfig,
+    SledStore, SystemClock,
 };
 use einmal_bench::process::memory;
 use einmal_bench::{now, rate};
@@ -35,6 +36,8 @@ pub(crate) enum Cell {
     FsyncNone,
     FlushPartition,
     FlushNone,
+    FjallPartition,
+    FjallNone,
     PostgresPartition,
     PostgresNone,
     InboxPartition,
@@ -42,7 +45,7 @@ pub(crate) enum Cell {
 }
 
 impl Cell {
-    const ALL: [(Self, &'static str); 11] = [
+    const ALL: [(Self, &'static str); 13] = [
         (Self::Bare, "bare"),
         (Self::MemoryPartition, "memory-partition"),
         (Self::MemoryNone, "memory-none"),
@@ -50,6 +53,8 @@ impl Cell {
         (Self::FsyncNone, "fsync-none"),
         (Self::FlushPartition, "flush-partition"),
         (Self::FlushNone, "flush-none"),
+        (Self::FjallPartition, "fjall-partition"),
+        (Self::FjallNone, "fjall-none"),
         (Self::PostgresPartition, "postgres-partition"),
         (Self::PostgresNone, "postgres-none"),
         (Self::InboxPartition, "inbox-partition"),
@@ -86,9 +91,12 @@ impl Cell {
 
     const fn lanes(self) -> Lanes {
         match self {
-            Self::MemoryNone | Self::FsyncNone | Self::FlushNone | Self::PostgresNone | Self::InboxNone => {
-                Lanes::None
-            }
+            Self::MemoryNone
+            | Self::FjallNone
+            | Self::FsyncNone
+            | Self::FlushNone
+            | Self::PostgresNone
+            | Self::InboxNone => Lanes::None,
             _ => Lanes::Partition,
         }
     }
@@ -101,6 +109,8 @@ impl Cell {
             Self::MemoryNone => "Einmal, memory, unordered",
             Self::FsyncPartition | Self::FlushPartition => "Einmal, sled, ordered by partition",
             Self::FsyncNone | Self::FlushNone => "Einmal, sled, unordered",
+            Self::FjallPartition => "Einmal, fjall, ordered by partition",
+            Self::FjallNone => "Einmal, fjall, unordered",
             Self::PostgresPartition => "Einmal, PostgreSQL, ordered by partition",
             Self::PostgresNone => "Einmal, PostgreSQL, unordered",
             Self::InboxPartition => "Einmal, a row each in PostgreSQL's inbox, ordered by partition",
@@ -113,7 +123,9 @@ impl Cell {
         match self {
             Self::Bare => "no store",
             Self::MemoryPartition | Self::MemoryNone => "none",
-            Self::FsyncPartition | Self::FsyncNone => "power loss (fdatasync)",
+            Self::FsyncPartition | Self::FsyncNone | Self::FjallPartition | Self::FjallNone => {
+                "power loss (fdatasync)"
+            }
             Self::FlushPartition | Self::FlushNone => "process death",
             _ => "what the server survives",
         }
@@ -164,6 +176,9 @@ pub(crate) fn run(cell: Cell, args: &Args, brokers: &str, topic: &str) -> Result
     let group = format!("{topic}-{:016x}", rand::random::<u64>());
     let mut member = client(brokers);
     member.set("group.id", &group).set("auto.offset.reset", "earliest");
+    // The adapter's defaults. With the client's own, the bare consumer mostly waits for its fetch back-off.
+    member.set("check.crcs", "true").set("fetch.queue.backoff.ms", "10");
+    member.set("queued.min.messages", "1000").set("queued.max.messages.kbytes", "16384");
     let witness = Arc::new(Witness::new(args.messages)?);
     let observer = Observer::new(args, &member, topic, witness)?;
     let before = memory("VmRSS");
@@ -172,6 +187,17 @@ pub(crate) fn run(cell: Cell, args: &Args, brokers: &str, topic: &str) -> Result
         _ if cell.is_on_a_server() => {
             let inbox = matches!(cell, Cell::InboxPartition | Cell::InboxNone);
             runtime()?.block_on(postgres::run(&member, topic, cell.lanes(), inbox, observer))?
+        }
+        _ if matches!(cell, Cell::FjallPartition | Cell::FjallNone) => {
+            let (place, keys) = (tempfile::tempdir_in(&args.dir)?, usize::try_from(args.messages)?);
+            let config =
+                FjallConfig::builder(place.path().join("store")).max_keys(keys).max_keys_per_scope(keys);
+            runtime()?.block_on(async {
+                let store = FjallStore::open(config.build()?).await?;
+                let measured = einmal(&member, topic, cell.lanes(), store.clone(), observer).await?;
+                store.close().await?;
+                anyhow::Ok(measured)
+            })?
         }
         None => {
             let max_keys = usize::try_from(args.messages)?;

@@ -6,7 +6,7 @@
 //!
 //! - Every cell does the same with a message: it finds the header `message-id`, reads the number in it, notes
 //!   that number as seen, and adds up the payload's bytes.
-//! - The bare cell is a `BaseConsumer` with the client's own defaults: a loop that polls, one thread, a commit
+//! - The bare cell is a `BaseConsumer` that fetches as the adapter does: a loop that polls, one thread, a commit
 //!   each 100 ms that it does not wait for. Einmal has its own defaults, which also commit each 100 ms; beyond
 //!   the bare cell it copies the message, hashes the payload, and claims and stores each id.
 //! - Each store has room for all ids: its bounds, a million by default, are set to the number of messages. All
@@ -31,6 +31,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
+use einmal_bench::{figures, rate};
 use einmal_services::Service;
 
 use cell::{Cell, Measured};
@@ -125,6 +126,11 @@ fn rounds(args: &Args, topic: &str) -> Result<Report> {
             let counts = round >= args.warmup;
             let what = if counts { format!("round {}", round - args.warmup) } else { "warm-up".to_owned() };
             eprintln!("{what}, {}: {}", row.name(), measured.text(args.messages));
+            if !measured.is_void(args.messages) {
+                let (name, cpu) = (row.cell.name(), measured.cpu_seconds.unwrap_or_default());
+                figures::note(&format!("kafka {name}"), rate(args.messages, measured.seconds))?;
+                figures::note(&format!("cpu {name}"), 1e6 / rate(args.messages, cpu))?;
+            }
             if counts {
                 row.rounds.push(measured);
             }
