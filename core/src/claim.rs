@@ -12,8 +12,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::Timestamp;
-use crate::fingerprint::Fingerprint;
-use crate::id::DedupKey;
+use crate::message::fingerprint::Fingerprint;
+use crate::message::id::DedupKey;
 use crate::outcome::{FailReason, Failed, Outcome};
 
 pub use record::{Counters, Ended, EndedBy, Phase, Record};

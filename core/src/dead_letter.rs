@@ -13,8 +13,8 @@ use sha2::{Digest, Sha256};
 
 use crate::claim::Fence;
 use crate::clock::Timestamp;
-use crate::delivery::Delivery;
-use crate::id::DedupKey;
+use crate::message::delivery::Delivery;
+use crate::message::id::DedupKey;
 use crate::outcome::FailReason;
 
 /// Why a message became a dead letter.
@@ -241,8 +241,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::delivery::Position;
-    use crate::id::{MessageId, Scope};
+    use crate::message::delivery::Position;
+    use crate::message::id::{MessageId, Scope};
 
     const EARLY: Timestamp = Timestamp::from_micros(1);
     const LATE: Timestamp = Timestamp::from_micros(u64::MAX);

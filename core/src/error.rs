@@ -4,8 +4,9 @@ use std::error::Error;
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
-use crate::id::{DedupKey, Scope};
+use crate::message::id::{DedupKey, Scope};
 
 /// What kind of thing went wrong in a store, by what the caller can do about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -141,6 +142,11 @@ impl Error for StoreError {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         self.source.as_ref().map(|source| &**source as &(dyn Error + 'static))
     }
+}
+
+/// A call that is not answered in time is one whose answer is lost.
+pub(crate) fn no_answer(limit: Duration) -> StoreError {
+    StoreError::new(StoreErrorKind::Unavailable, format!("the store did not answer within {limit:?}"))
 }
 
 /// A setting outside its bounds. Found when the thing is built, not when a message meets it.

@@ -1,23 +1,22 @@
 //! What the user writes: a handler of one message.
 
+mod context;
+mod effect;
+
 use std::error::Error;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
-use tokio_util::sync::CancellationToken;
 
-use crate::claim::{Claim, Fence};
-use crate::delivery::Delivery;
-use crate::error::InvalidSetting;
-use crate::id::DedupKey;
 use crate::store::transactional::TransactionalStore;
+
+pub use context::Context;
+pub(crate) use context::Held;
+pub(crate) use effect::Commit;
+pub use effect::{Effect, InTx, Run};
 
 /// Does the work of one message. Plain async functions of a [`Context`] are handlers too.
 ///
@@ -179,129 +178,5 @@ impl Failure {
 impl<E: Error + Send + Sync + 'static> From<E> for Failure {
     fn from(error: E) -> Self {
         Self::retry(error)
-    }
-}
-
-/// What a handler is given. Cheap to clone.
-#[derive(Clone, Debug)]
-pub struct Context(Arc<Inner>);
-
-struct Inner {
-    delivery: Delivery,
-    claim: Claim,
-    /// Cancelled with its lease.
-    lost: CancellationToken,
-    /// Made for the first who asks. Most handlers never do.
-    cancelled: OnceLock<CancellationToken>,
-    is_cut_off: AtomicBool,
-    after: Mutex<Vec<BoxFuture<'static, ()>>>,
-}
-
-impl fmt::Debug for Inner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut debug = f.debug_struct("Inner");
-        debug.field("delivery", &self.delivery).field("claim", &self.claim).finish_non_exhaustive()
-    }
-}
-
-impl Context {
-    pub(crate) fn new(delivery: Delivery, claim: Claim, lost: CancellationToken) -> Self {
-        let (cancelled, is_cut_off, after) = Default::default();
-        Self(Arc::new(Inner { delivery, claim, lost, cancelled, is_cut_off, after }))
-    }
-
-    /// The handler will not end: work that it gave to other tasks is told.
-    pub(crate) fn cut_off(&self) {
-        self.0.is_cut_off.store(true, Ordering::SeqCst);
-        if let Some(cancelled) = self.0.cancelled.get() {
-            cancelled.cancel();
-        }
-    }
-
-    pub(crate) fn take_after(&self) -> Vec<BoxFuture<'static, ()>> {
-        std::mem::take(&mut *self.0.after.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    /// The message as it was delivered.
-    #[must_use]
-    pub fn delivery(&self) -> &Delivery {
-        &self.0.delivery
-    }
-
-    /// The message's bytes; empty when it has none (see [`Delivery::payload`] for the difference).
-    #[must_use]
-    pub fn payload(&self) -> &[u8] {
-        self.0.delivery.payload().map(AsRef::as_ref).unwrap_or_default()
-    }
-
-    /// The payload read as JSON, with a byte order mark or without.
-    ///
-    /// # Errors
-    /// A rejection when it is no JSON of this type: reading it again would not help. The reason tells what it is
-    /// and where, and none of the content.
-    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
-        let read = crate::payload::json(self.0.delivery.json().map(AsRef::as_ref));
-        read.map_err(|why| Failure::reject(format!("the payload can't be read: {why}")))
-    }
-
-    /// The producer's trace context: see [`Delivery::traceparent`].
-    #[must_use]
-    pub fn traceparent(&self) -> Option<&str> {
-        self.0.delivery.traceparent()
-    }
-
-    /// Scope and message id: the same on every attempt.
-    #[must_use]
-    pub fn key(&self) -> &DedupKey {
-        &self.0.claim.key
-    }
-
-    /// Which attempt this is, from 1. Always 1 for a run without a claim, in [`Observe` and
-    /// `Off`](crate::Mode).
-    #[must_use]
-    pub fn attempt(&self) -> u32 {
-        self.0.claim.attempt()
-    }
-
-    /// Whether an earlier attempt had started and was cut off, so that its effect may have happened. A store
-    /// may not know: the embedded one can lose such a note with the power.
-    #[must_use]
-    pub fn interrupted(&self) -> bool {
-        self.0.claim.interrupted
-    }
-
-    /// This attempt's fence: a callee that remembers the highest it has seen can refuse an older owner. Not
-    /// for an idempotency key: it differs on every attempt. 0, which no claim has, for a run without one in
-    /// [`Observe` and `Off`](crate::Mode).
-    #[must_use]
-    pub fn fence(&self) -> Fence {
-        self.0.claim.fence
-    }
-
-    /// An idempotency key for a call that this handler makes: the same on every attempt of this message, and
-    /// another for every `label`: see [`DedupKey::downstream_key`].
-    ///
-    /// # Errors
-    /// When `max_len` is below 32.
-    pub fn downstream_key(&self, label: &str, max_len: usize) -> Result<String, InvalidSetting> {
-        self.key().downstream_key(label, max_len)
-    }
-
-    /// Runs `future` once the outcome is durable: a notification, a cache to be dropped. Never for a
-    /// duplicate. Lost when the process dies first, so nothing that must happen belongs here. In
-    /// [`Observe` and `Off`](crate::Mode) it is run once the handler of any copy is done.
-    pub fn after_completion(&self, future: impl Future<Output = ()> + Send + 'static) {
-        self.0.after.lock().unwrap_or_else(PoisonError::into_inner).push(Box::pin(future));
-    }
-
-    /// Cancelled when this attempt is: for work handed to other tasks.
-    #[must_use]
-    pub fn cancelled(&self) -> &CancellationToken {
-        let cancelled = self.0.cancelled.get_or_init(|| self.0.lost.child_token());
-        // Looked at after the token is there, as it is set before it is looked for.
-        if self.0.is_cut_off.load(Ordering::SeqCst) {
-            cancelled.cancel();
-        }
-        cancelled
     }
 }

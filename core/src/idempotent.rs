@@ -1,24 +1,26 @@
-//! The path of one message, in reading order.
+//! The way into the flow for one message at a time; in `run`, for work without a message.
+
+mod run;
 
 use std::sync::Arc;
 
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::attempt::{Ended, InTx, Run, Start};
-use crate::claim::Token;
-use crate::delivery::Delivery;
-use crate::engine::{Claimed, Engine, Stored};
-use crate::error::{InvalidSetting, StoreError};
-use crate::handler::{Handler, TxHandler};
-use crate::identify::Identified;
-use crate::lease::Lease;
-use crate::mode::Mode;
-use crate::observe::{Look, Observed};
+use crate::error::InvalidSetting;
+use crate::flow::claim::{self, Subject};
+use crate::flow::disposition::{Disposition, Unsettled};
+use crate::flow::writer::Until;
+use crate::flow::{self, Flow, Handled, Observed, RunPermit};
+use crate::handler::{Handler, InTx, Run, TxHandler};
+use crate::message::Message;
+use crate::message::delivery::Delivery;
 use crate::settings::Settings;
-use crate::settle::Disposition;
 use crate::stop::Stop;
 use crate::store::DedupStore;
 use crate::store::transactional::TransactionalStore;
+
+pub use run::{Answer, RunError};
 
 /// Runs a handler once for each message id.
 ///
@@ -29,15 +31,17 @@ use crate::store::transactional::TransactionalStore;
 /// For any other code there is [`run`](Idempotent::run).
 #[derive(Debug)]
 pub struct Idempotent<S, H = ()> {
-    pub(crate) engine: Arc<Engine>,
+    pub(crate) flow: Arc<Flow>,
     store: Arc<S>,
     pub(crate) handler: Arc<H>,
+    /// Places, by their bytes, of outcomes that are stored with nobody waiting for it.
+    late: Arc<Semaphore>,
 }
 
 impl<S, H> Clone for Idempotent<S, H> {
     fn clone(&self) -> Self {
-        let (engine, store) = (Arc::clone(&self.engine), Arc::clone(&self.store));
-        Self { engine, store, handler: Arc::clone(&self.handler) }
+        let (flow, store) = (Arc::clone(&self.flow), Arc::clone(&self.store));
+        Self { flow, store, handler: Arc::clone(&self.handler), late: Arc::clone(&self.late) }
     }
 }
 
@@ -47,9 +51,7 @@ impl<S: DedupStore> Idempotent<S> {
     /// # Errors
     /// When a setting does not fit the store.
     pub fn without_handler(store: S, settings: Settings) -> Result<Self, InvalidSetting> {
-        let store = Arc::new(store);
-        let engine = settings.engine(Arc::<S>::clone(&store))?;
-        Ok(Self { engine: Arc::new(engine), store, handler: Arc::new(()) })
+        Self::of(Arc::new(store), (), settings)
     }
 }
 
@@ -59,9 +61,7 @@ impl<S: DedupStore, H: Handler> Idempotent<S, H> {
     /// # Errors
     /// When a setting does not fit the store.
     pub fn new(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
-        let store = Arc::new(store);
-        let engine = settings.engine(Arc::<S>::clone(&store))?;
-        Ok(Self { engine: Arc::new(engine), store, handler: Arc::new(handler) })
+        Self::of(Arc::new(store), handler, settings)
     }
 }
 
@@ -72,23 +72,26 @@ impl<S: TransactionalStore, H: TxHandler<S>> Idempotent<S, InTx<S, H>> {
     /// When a setting does not fit the store.
     pub fn in_tx(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
         let store = Arc::new(store);
-        let engine = settings.engine(Arc::<S>::clone(&store))?;
-        let handler = Arc::new(InTx { store: Arc::clone(&store), handler });
-        Ok(Self { engine: Arc::new(engine), store, handler })
+        Self::of(Arc::clone(&store), InTx { store, handler }, settings)
     }
 }
 
 impl<S: DedupStore, H> Idempotent<S, H> {
+    fn of(store: Arc<S>, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
+        let flow = Arc::new(settings.flow(Arc::<S>::clone(&store))?);
+        Ok(Self { flow, store, handler: Arc::new(handler), late: Arc::new(Semaphore::new(run::LATE_MOST)) })
+    }
+
     /// The store.
     #[must_use]
     pub fn store(&self) -> &S {
         &self.store
     }
 
-    /// What was counted in the mode [`Observe`](Mode::Observe).
+    /// What was counted in the mode [`Observe`](crate::Mode::Observe).
     #[must_use]
     pub fn observed(&self) -> Observed {
-        self.engine.observed()
+        self.flow.observer.observed()
     }
 }
 
@@ -102,105 +105,28 @@ impl<S: DedupStore, H: Run> Idempotent<S, H> {
     /// Dropping the future stops the handler; its key can be claimed again when the lease has ended, and
     /// the next attempt is told that one was interrupted. Cancelling `cancel` is the better way.
     pub async fn process(&self, delivery: &Delivery, cancel: &CancellationToken) -> Disposition {
-        let (engine, handler, stop) = (&self.engine, &*self.handler, Stop::from(cancel));
-        let identified = engine.identify(delivery, stop).await;
-        match (engine.mode.get(), identified) {
-            (Mode::Enforce, Ok(identified)) => {
-                engine.process(handler, delivery, &identified, Token::random(), stop, |_| ()).await
-            }
-            (Mode::Enforce, Err(unsettled)) => Disposition::Unsettled(unsettled),
-            (mode, identified) => {
-                let look = Look { mode, token: Token::random(), counted: &mut false, later: None };
-                engine.observe(handler, delivery, identified.ok().as_ref(), look, stop, |_| ()).await
-            }
+        let (flow, mode, stop) = (&*self.flow, self.flow.mode.get(), Stop(cancel, None));
+        let mut message = Message::new(delivery.clone());
+        if let Err(unsettled) = flow::identify(flow, mode, &mut message, stop).await {
+            return Disposition::Unsettled(unsettled);
         }
-    }
-}
-
-/// How far the processing of a message has come.
-pub(crate) enum Reached {
-    /// The claim is held.
-    Claimed,
-    /// The handler has returned, and its outcome is on its way to the disk.
-    Ran,
-    /// The store does not take the outcome; it is sent again.
-    HeldUp(StoreError),
-}
-
-/// What a message came to with a run of its handler.
-#[allow(clippy::large_enum_variant, reason = "taken apart at once, where it is made")]
-pub(crate) enum Ran {
-    /// The handler has ended, and what came of it is to be stored.
-    Ended(Lease, Ended),
-    /// Decided without a run.
-    Decided(Disposition),
-}
-
-impl Engine {
-    /// `token` names the claim: the same as before when the store's last answer was an error.
-    pub(crate) async fn process(
-        &self,
-        handler: &dyn Run,
-        delivery: &Delivery,
-        identified: &Identified,
-        token: Token,
-        stop: Stop<'_>,
-        mut reached: impl FnMut(Reached) + Send,
-    ) -> Disposition {
-        match self.handle(handler, delivery, identified, token, stop, &mut reached).await {
-            Ran::Ended(lease, ended) => {
-                self.finish(handler, lease, ended, delivery, stop, &mut reached).await
-            }
-            Ran::Decided(disposition) => disposition,
-        }
-    }
-
-    pub(crate) async fn handle(
-        &self,
-        handler: &dyn Run,
-        delivery: &Delivery,
-        identified: &Identified,
-        token: Token,
-        stop: Stop<'_>,
-        reached: &mut (impl FnMut(Reached) + Send),
-    ) -> Ran {
-        // 1. Which operation is it? That was found before, once.
-        let identity = match identified {
-            Ok(identity) => identity,
-            Err(no_id) => return Ran::Decided(self.without_id(delivery, no_id.clone()).await),
+        let Some(permit) = cancel.run_until_cancelled(RunPermit::among_others()).await else {
+            return Disposition::Unsettled(Unsettled::Cancelled);
         };
-        // 2. Claim it, or learn what became of it.
-        let (lease, start) = match self.claim(identity, delivery, token, stop).await {
-            Claimed::Run(lease, start) => (lease, start),
-            Claimed::Decided(disposition) => return Ran::Decided(disposition),
+        let claimed = claim::one(flow, mode, Subject::Message(&message), Some(permit)).await;
+        let mut completion = match flow::handle(flow, &*self.handler, &message, claimed, stop, &mut ()).await
+        {
+            Handled::Done(completion) => completion,
+            Handled::Decided(disposition) => return disposition,
         };
-        reached(Reached::Claimed);
-        // 3. Run the handler.
-        let ended = self.attempt(handler, &lease, delivery, start, stop).await;
-        reached(Reached::Ran);
-        Ran::Ended(lease, ended)
-    }
-
-    pub(crate) async fn finish(
-        &self,
-        handler: &dyn Run,
-        mut lease: Lease,
-        mut ended: Ended,
-        delivery: &Delivery,
-        stop: Stop<'_>,
-        reached: &mut (impl FnMut(Reached) + Send),
-    ) -> Disposition {
-        // 4. Store what came of it, durably. 5. The caller settles.
-        let held_up = &mut |error: &StoreError| reached(Reached::HeldUp(error.clone()));
-        let mut conflicts = 0;
-        loop {
-            match self.store_outcome(lease, ended, delivery, stop, held_up).await {
-                Stored::As(disposition) => return disposition,
-                Stored::RunAgain(same) => lease = same,
+        match completion.write(flow, Until::Stopped(stop)).await {
+            Ok(()) => Disposition::Settle(completion.finish()),
+            Err(unsettled) => {
+                if unsettled.leaves_claim() {
+                    completion.lease.give_back().await;
+                }
+                Disposition::Unsettled(unsettled)
             }
-            conflicts += 1;
-            self.after_conflict(conflicts).await;
-            ended = self.attempt(handler, &lease, delivery, Start::Before, stop).await;
         }
     }
 }

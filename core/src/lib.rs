@@ -72,59 +72,51 @@
 //! | `sled` | yes | the embedded store on sled |
 //! | `fjall` | no | the embedded store on fjall |
 
-mod aside;
-mod attempt;
+// A message goes through these in their order. ARCHITECTURE.md has the map.
+mod message;
+
 pub mod claim;
-mod clock;
-mod cloud_event;
-pub mod connect;
-mod dead_letter;
-mod delivery;
-mod engine;
-mod error;
-mod fingerprint;
-mod handler;
-mod id;
-mod idempotent;
-mod identify;
-mod lease;
-mod mode;
-pub mod names;
-mod observe;
-mod outcome;
-mod payload;
-mod policy;
-mod quiet;
-mod run;
-mod settings;
-mod settle;
-mod span;
-mod stop;
 pub mod store;
-mod storing;
-mod trace_context;
+
+mod flow;
 pub mod worker;
 
-pub use attempt::{Effect, InTx, Run};
+// What users write and set.
+pub mod connect;
+mod dead_letter;
+mod handler;
+mod idempotent;
+mod mode;
+mod policy;
+mod settings;
+
+// What all of them use.
+mod clock;
+mod error;
+mod metric;
+pub mod names;
+mod outcome;
+mod stop;
+mod unwind;
+
 pub use clock::{Clock, SystemClock, Timestamp};
 pub use connect::{Password, Tls};
 pub use dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters};
-pub use delivery::{Delivery, Header, Position};
 pub use error::{InvalidSetting, StoreError, StoreErrorKind};
-pub use fingerprint::{CustomFingerprint, Fingerprint, FingerprintPolicy};
-pub use handler::{Context, Failure, Handler, Reply, TxHandler};
-pub use id::{DedupKey, InvalidId, MAX_LEN, MAX_PREFIX_LEN, MessageId, Scope};
-pub use idempotent::Idempotent;
-pub use identify::{
+pub use flow::Observed;
+pub use flow::disposition::{Disposition, Later, Settled, Unsettled};
+pub use handler::{Context, Effect, Failure, Handler, InTx, Reply, Run, TxHandler};
+pub use idempotent::{Answer, Idempotent, RunError};
+pub use message::delivery::{Delivery, Header, Position};
+pub use message::fingerprint::{CustomFingerprint, Fingerprint, FingerprintPolicy};
+pub use message::id::{DedupKey, InvalidId, MAX_LEN, MAX_PREFIX_LEN, MessageId, Scope};
+pub use message::identify::{
     CustomId, Decode, IdSource, Identify, LookupId, MissingIdPolicy, NoId, NotNow, Tombstones, Undecoded,
 };
 pub use mode::{Mode, ModeSwitch};
-pub use observe::Observed;
 pub use outcome::{FailReason, Failed, MAX_REASON_LEN, Outcome, StoredResult};
 pub use policy::{Backoff, Policy, PolicyBuilder};
-pub use run::{Answer, RunError};
 pub use settings::Settings;
-pub use settle::{Disposition, Later, Settled, Unsettled};
 #[cfg(any(feature = "sled", feature = "fjall"))]
 pub use store::embedded::{Durability, Exported, Imported, Incomplete, Reset, Verified};
 #[cfg(feature = "fjall")]

@@ -2,23 +2,18 @@
 
 use std::sync::Arc;
 
-use tokio::sync::Semaphore;
-
-use crate::aside::LastErrors;
 use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
-use crate::delivery::Delivery;
-use crate::engine::Engine;
 use crate::error::InvalidSetting;
-use crate::fingerprint::FingerprintPolicy;
-use crate::id::Scope;
-use crate::identify::{Identifier, Identify, Tombstones};
-use crate::lease::Leases;
+use crate::flow::{Client, Flow, Leases, Observer, Publisher, Spans};
+use crate::message::delivery::Delivery;
+use crate::message::fingerprint::FingerprintPolicy;
+use crate::message::id::Scope;
+use crate::message::identify::{Identifier, Identify, Tombstones};
+use crate::metric::Metric;
 use crate::mode::{Mode, ModeSwitch};
-use crate::observe::Observer;
+use crate::names;
 use crate::policy::Policy;
-use crate::run::LATE_MOST;
-use crate::span::Spans;
 use crate::store::DedupStore;
 use crate::store::local::User;
 
@@ -140,7 +135,7 @@ impl Settings {
         self
     }
 
-    pub(crate) fn engine(self, store: Arc<dyn DedupStore>) -> Result<Engine, InvalidSetting> {
+    pub(crate) fn flow(self, store: Arc<dyn DedupStore>) -> Result<Flow, InvalidSetting> {
         self.identify.check()?;
         self.fingerprint.check()?;
         let (max, store_max) = (self.policy.max_result(), store.capabilities().max_value);
@@ -158,27 +153,21 @@ impl Settings {
         let scope_label: Arc<str> = scope.to_string().into();
         let (clock, lease) = (Arc::clone(&self.clock), self.policy.rules().lease);
         let store = User::new(store, self.policy.only_process(), Arc::clone(&clock), self.mode.clone());
-        let leases = Leases::new(Arc::clone(&store), clock, lease, Arc::clone(&scope_label));
-        Ok(Engine {
-            store,
+        let client = Client { store, clock, lease, scope_label: Arc::clone(&scope_label) };
+        let Self { identify, fingerprint, tombstones, .. } = self;
+        Ok(Flow {
             clock: self.clock,
             policy: self.policy,
-            leases,
-            scope_label,
-            identifier: Identifier {
-                scope: scope.clone(),
-                identify: self.identify,
-                fingerprint: self.fingerprint,
-                tombstones: self.tombstones,
-            },
-            scope,
-            dead_letters: self.dead_letters,
-            last_errors: LastErrors::default(),
-            retry_rejected: self.retry_rejected,
-            spans: self.spans,
-            observer: Observer::default(),
             mode: self.mode,
-            late: Arc::new(Semaphore::new(LATE_MOST)),
+            retry_rejected: self.retry_rejected,
+            identifier: Identifier { scope, identify, fingerprint, tombstones },
+            leases: Leases::new(client.clone()),
+            client,
+            observer: Observer::new(&scope_label),
+            dead_letters: Publisher::new(self.dead_letters),
+            spans: self.spans,
+            runs: Metric::new(names::RUNS, &scope_label),
+            handler_seconds: Metric::new(names::HANDLER_SECONDS, &scope_label),
         })
     }
 }

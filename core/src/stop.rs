@@ -1,38 +1,50 @@
-//! A wish to stop that can come from more than one side.
+//! Wishes to stop. They are looked at several times for each message, and seldom waited for.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio_util::sync::CancellationToken;
 
-/// Asked for as soon as one of its tokens is cancelled.
-///
-/// It borrows them: all tasks of a worker have the same ones, and each clone is a lock that they would fight for.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Stop<'a> {
-    one: &'a CancellationToken,
-    other: Option<&'a CancellationToken>,
+/// A token that takes no lock to be looked at, and no memory until it is waited for.
+#[derive(Debug, Default)]
+pub(crate) struct Signal {
+    raised: AtomicBool,
+    token: OnceLock<CancellationToken>,
 }
 
-impl<'a> Stop<'a> {
-    pub(crate) const fn either(one: &'a CancellationToken, other: &'a CancellationToken) -> Self {
-        Self { one, other: Some(other) }
+impl Signal {
+    pub(crate) fn raise(&self) {
+        self.raised.store(true, Ordering::Release);
+        self.token().cancel();
     }
 
+    pub(crate) fn is_raised(&self) -> bool {
+        self.raised.load(Ordering::Acquire)
+    }
+
+    pub(crate) async fn raised(&self) {
+        self.token().cancelled().await;
+    }
+
+    pub(crate) fn token(&self) -> &CancellationToken {
+        self.token.get_or_init(CancellationToken::new)
+    }
+}
+
+/// Asked for by a message's source, or by its worker.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stop<'a>(pub(crate) &'a CancellationToken, pub(crate) Option<&'a Signal>);
+
+impl Stop<'_> {
     pub(crate) fn is_asked(self) -> bool {
-        self.one.is_cancelled() || self.other.is_some_and(CancellationToken::is_cancelled)
+        self.1.is_some_and(Signal::is_raised) || self.0.is_cancelled()
     }
 
     pub(crate) async fn asked(self) {
-        match self.other {
-            None => self.one.cancelled().await,
-            Some(other) => tokio::select! {
-                () = self.one.cancelled() => {}
-                () = other.cancelled() => {}
-            },
+        let Some(worker) = self.1 else { return self.0.cancelled().await };
+        tokio::select! {
+            () = self.0.cancelled() => {}
+            () = worker.raised() => {}
         }
-    }
-}
-
-impl<'a> From<&'a CancellationToken> for Stop<'a> {
-    fn from(token: &'a CancellationToken) -> Self {
-        Self { one: token, other: None }
     }
 }

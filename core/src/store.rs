@@ -30,7 +30,7 @@ use crate::claim::{
     SettleRequest, Verb,
 };
 use crate::error::StoreError;
-use crate::id::DedupKey;
+use crate::message::id::DedupKey;
 
 pub use batch::Groups;
 pub use local::LocalState;
@@ -275,11 +275,15 @@ pub trait DedupStoreExt: DedupStore {
 
 impl<S: DedupStore + ?Sized> DedupStoreExt for S {}
 
-fn only<T>(answers: Vec<Result<T, StoreError>>) -> Result<T, StoreError> {
-    answers.into_iter().next().unwrap_or_else(|| {
-        let message = "the store answered a batch of one with no answer";
-        Err(StoreError::new(crate::error::StoreErrorKind::Misuse, message))
-    })
+pub(crate) fn only<T>(answers: Vec<Result<T, StoreError>>) -> Result<T, StoreError> {
+    answers.into_iter().next().unwrap_or_else(|| Err(missing_answer()))
+}
+
+pub(crate) fn missing_answer() -> StoreError {
+    StoreError::new(
+        crate::error::StoreErrorKind::Misuse,
+        "the store left an item of a batch without an answer",
+    )
 }
 
 type Answers<'a, T> = Pin<Box<dyn Future<Output = Vec<Result<T, StoreError>>> + Send + 'a>>;

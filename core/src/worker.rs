@@ -3,52 +3,52 @@
 //! An adapter brings a [`Source`]; the worker brings back each [`Ack`] when, and only when, the outcome of
 //! its delivery is durable.
 
+// A delivery comes by `intake` as an `item`. A `lane` or `unordered` gives it to the flow. It is settled in the `pipeline`, or
+// has to `wait`.
 mod budget;
 mod builder;
 mod health;
 mod housekeeping;
+mod intake;
 mod item;
 mod lane;
 mod lanes;
 mod member;
-mod pace;
 mod pipeline;
-mod recorder;
-mod single;
+mod queues;
+pub mod quota;
 mod source;
-mod tally;
-mod together;
+mod summary;
+mod tasks;
+mod unordered;
 mod wait;
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use tokio::sync::Semaphore;
-use tokio::task::{JoinError, JoinSet};
+use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
-use crate::attempt::Run;
 use crate::clock::timeout;
-use crate::engine::Engine;
 use crate::error::{InvalidSetting, within};
+use crate::flow::Flow;
+use crate::flow::disposition::Unsettled;
+use crate::handler::Run;
 use crate::idempotent::Idempotent;
-use crate::settle::Unsettled;
+use crate::stop::Signal;
 use crate::store::DedupStore;
 use budget::Budget;
-use item::Item;
-use lanes::Queues;
-use tally::Tally;
-use together::Together;
+use summary::Counters;
+use tasks::Tasks;
 
 pub use builder::{Adapter, Chosen, WorkerBuilder};
 pub use health::{Health, HealthCell};
 pub use lanes::Lanes;
 pub use member::Member;
 pub use source::{Ack, Assignment, Incoming, Source};
-pub use tally::Summary;
+pub use summary::Summary;
 
 /// How much a worker does at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,50 +115,35 @@ pub struct Worker {
 impl fmt::Debug for Worker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut debug = f.debug_struct("Worker");
-        debug.field("scope", &self.shared.engine.scope).field("config", &self.config).finish_non_exhaustive()
+        debug
+            .field("scope", &self.shared.flow.identifier.scope)
+            .field("config", &self.config)
+            .finish_non_exhaustive()
     }
 }
 
-pub(crate) struct Shared {
-    engine: Arc<Engine>,
+struct Shared {
+    flow: Arc<Flow>,
     handler: Arc<dyn Run>,
     budget: Arc<Budget>,
     slots: Arc<Semaphore>,
-    tally: Tally,
+    counters: Counters,
     health: HealthCell,
-    troubled: AtomicBool,
     stalled_after: Duration,
     /// Nothing more is started.
-    closing: CancellationToken,
+    closing: Signal,
     /// What runs is cancelled.
-    cancelled: CancellationToken,
+    cancelled: Signal,
     fatal: Mutex<Option<Unsettled>>,
 }
 
 impl Shared {
-    /// Takes back the troubles that hold up no delivery any more.
-    fn look_for_recovery(&self) {
-        if !self.troubled.load(Ordering::Relaxed) {
-            return;
-        }
-        let troubles = self.budget.held_up();
-        troubles.iter().filter(|(_, holds)| !holds).for_each(|(name, _)| self.health.clear(name));
-        if troubles.iter().all(|(_, holds)| !holds) {
-            self.troubled.store(false, Ordering::Relaxed);
-        }
-    }
-
-    fn trouble(&self, name: &str, reason: String) {
-        self.troubled.store(true, Ordering::Relaxed);
-        self.health.trouble(name, reason);
-    }
-
     fn fail(&self, unsettled: Unsettled) {
         tracing::error!(problem = %unsettled, "the worker stops");
         self.health.fatal(unsettled.to_string());
         self.fatal.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(unsettled);
-        self.closing.cancel();
-        self.cancelled.cancel();
+        self.closing.raise();
+        self.cancelled.raise();
     }
 }
 
@@ -178,19 +163,18 @@ impl Worker {
         within("limits.waiting", &limits.waiting, 1..=usize::MAX)?;
         within("drain", &config.drain, Duration::ZERO..=Duration::from_secs(3600))?;
         within("stalled_after", &config.stalled_after, Duration::from_secs(1)..=Duration::MAX)?;
-        let engine = Arc::clone(&idempotent.engine);
+        let (flow, health) = (Arc::clone(&idempotent.flow), HealthCell::default());
         let shared = Shared {
             handler: Arc::<H>::clone(&idempotent.handler),
-            budget: Arc::new(Budget::new(limits)),
+            budget: Arc::new(Budget::new(limits, health.clone())),
             slots: Arc::new(Semaphore::new(limits.handlers)),
-            tally: Tally::new(engine.scope_label.clone()),
-            health: HealthCell::default(),
-            troubled: AtomicBool::new(false),
+            counters: Counters::new(&flow.client.scope_label),
+            health,
             stalled_after: config.stalled_after,
-            closing: CancellationToken::new(),
-            cancelled: CancellationToken::new(),
+            closing: Signal::default(),
+            cancelled: Signal::default(),
             fatal: Mutex::default(),
-            engine,
+            flow,
         };
         Ok(Self { shared: Arc::new(shared), config })
     }
@@ -204,7 +188,7 @@ impl Worker {
     /// What it has answered so far.
     #[must_use]
     pub fn summary(&self) -> Summary {
-        self.shared.tally.summary(self.shared.engine.observed())
+        self.shared.counters.summary(self.shared.flow.observer.observed())
     }
 
     /// Processes what `source` delivers until it ends or `shutdown` is cancelled.
@@ -218,105 +202,48 @@ impl Worker {
     /// in stays unsettled.
     ///
     /// # Cancel safety
-    /// Dropping the future stops all handlers; nothing is settled that is not durable, but claims are not
-    /// given back. Cancel `shutdown` instead.
+    /// Dropping the future stops all handlers; nothing is settled that is not durable, but their claims are
+    /// not given back. Cancel `shutdown` instead.
     pub async fn run<S: Source>(
         &self,
         mut source: S,
         shutdown: CancellationToken,
     ) -> Result<Summary, WorkerError> {
-        let shared = &self.shared;
-        let mut tasks = JoinSet::new();
-        let (queues, together) = (Arc::new(Queues::new()), Arc::new(Together::new()));
-        let panicked = {
-            let house = housekeeping::keep_house(shared);
-            tokio::pin!(house);
-            'intake: loop {
-                let arrived = next(shared, &mut source);
-                let incoming = tokio::select! {
-                    biased;
-                    () = shutdown.cancelled() => {
-                        shared.closing.cancel();
-                        break None;
-                    }
-                    () = shared.closing.cancelled() => break None,
-                    Some(ended) = tasks.join_next(), if !tasks.is_empty() => {
-                        // With all that have ended: to come here costs more than to look.
-                        let mut ended = std::iter::successors(Some(ended), |_| tasks.try_join_next());
-                        match ended.find_map(Result::err) {
-                            None => continue,
-                            error => break error,
-                        }
-                    },
-                    // Before the deliveries, of which there may be no end.
-                    () = &mut house => continue,
-                    incoming = arrived => incoming,
-                };
-                let Some(incoming) = incoming else { break None };
-                self.dispatch(incoming, &queues, &together, &mut tasks);
-                // And what is there already: to look at all of the above costs more than a delivery.
-                for _ in 0..AT_ONCE {
-                    match next(shared, &mut source).now_or_never() {
-                        Some(Some(incoming)) => self.dispatch(incoming, &queues, &together, &mut tasks),
-                        Some(None) => break 'intake None,
-                        None => continue 'intake,
-                    }
-                }
-                // A source that is always ready must leave its thread to the store's upkeep too.
-                tokio::task::yield_now().await;
-            }
-        };
-        let panicked = match panicked {
-            Some(error) => Some(error),
-            None => self.drain(&mut tasks, &shutdown).await,
-        };
-        if timeout(&*shared.engine.clock, GIVE_BACK, tasks.shutdown()).await.is_none() {
+        let (shared, tasks) = (&self.shared, Tasks::new());
+        tokio::select! {
+            biased;
+            () = shutdown.cancelled() => shared.closing.raise(),
+            () = tasks.panicked() => shared.closing.raise(),
+            () = shared.closing.raised() => {}
+            () = housekeeping::keep_house(shared) => {}
+            () = intake::take_in(shared, &mut source, self.config.lanes, tasks.spawner()) => {}
+        }
+        let panicked = self.drain(&tasks, &shutdown).await;
+        if timeout(&*shared.flow.clock, GIVE_BACK, tasks.shutdown()).await.is_none() {
             tracing::error!("a handler blocks its thread and can't be stopped");
         }
-        // What still waits for a task that was stopped is unsettled.
-        drop((queues, together));
         self.end(panicked)
-    }
-
-    fn dispatch<A: Ack>(
-        &self,
-        incoming: Incoming<A>,
-        queues: &Arc<Queues<A>>,
-        together: &Arc<Together<A>>,
-        tasks: &mut JoinSet<()>,
-    ) {
-        let item = Item::new(incoming, &self.shared);
-        let shared = Arc::clone(&self.shared);
-        match self.config.lanes.of(&item.delivery) {
-            // In a box: the runtime moves a new task's future about a dozen times, and this one is large.
-            None => drop(tasks.spawn(Box::pin(single::process(shared, Arc::clone(together), item)))),
-            Some(lane) => {
-                if queues.push(&lane, item) {
-                    tasks.spawn(lanes::process(shared, Arc::clone(queues), lane));
-                }
-            }
-        }
     }
 
     /// Waits for what runs; after `shutdown` no longer than the budget, and then a little for claims to be
     /// given back.
-    async fn drain(&self, tasks: &mut JoinSet<()>, shutdown: &CancellationToken) -> Option<JoinError> {
+    async fn drain(&self, tasks: &Tasks, shutdown: &CancellationToken) -> Option<JoinError> {
         let shared = &self.shared;
         let budget = async {
             tokio::select! {
-                () = shutdown.cancelled() => shared.closing.cancel(),
-                () = shared.closing.cancelled() => {}
+                () = shutdown.cancelled() => shared.closing.raise(),
+                () = shared.closing.raised() => {}
             }
-            shared.engine.clock.sleep(self.config.drain).await;
+            shared.flow.clock.sleep(self.config.drain).await;
         };
         let over = tokio::select! {
             biased;
-            panicked = join_all(tasks) => return panicked,
-            () = budget => tasks.len(),
+            panicked = tasks.join() => return panicked,
+            () = budget => self.summary().in_flight,
         };
         tracing::warn!(running = over, "the time to drain is over; what still runs is cancelled");
-        shared.cancelled.cancel();
-        timeout(&*shared.engine.clock, GIVE_BACK, join_all(tasks)).await.flatten()
+        shared.cancelled.raise();
+        timeout(&*shared.flow.clock, GIVE_BACK, tasks.join()).await.flatten()
     }
 
     fn end(&self, panicked: Option<JoinError>) -> Result<Summary, WorkerError> {
@@ -331,23 +258,5 @@ impl Worker {
     }
 }
 
-/// How many deliveries are taken in before anything else is looked at.
-const AT_ONCE: usize = 64;
-
-/// The next delivery, when there is room for one.
-async fn next<S: Source>(shared: &Shared, source: &mut S) -> Option<Incoming<S::Ack>> {
-    shared.budget.room().await;
-    source.next().await
-}
-
 /// How long cancelled handlers may take to give their claims back.
 const GIVE_BACK: Duration = Duration::from_secs(2);
-
-async fn join_all(tasks: &mut JoinSet<()>) -> Option<JoinError> {
-    while let Some(ended) = tasks.join_next().await {
-        if let Err(error) = ended {
-            return Some(error);
-        }
-    }
-    None
-}

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Fence, Stage, Token};
 use crate::clock::Timestamp;
-use crate::fingerprint::Fingerprint;
+use crate::message::fingerprint::Fingerprint;
 use crate::outcome::{FailReason, Failed, Outcome};
 
 /// What a store keeps of a key. Its serde form is what durable stores write: fields and variants are only

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::error::{StoreError, StoreErrorKind};
-use crate::id::Scope;
+use crate::message::id::Scope;
 
 /// How many expired records a claim that meets a bound takes away before it is refused, step by step until there is room
 /// or nothing more has expired: a few make room in a full store, and those of a full scope can stand behind all others.

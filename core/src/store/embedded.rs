@@ -47,7 +47,7 @@ use crate::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
 use crate::error::{StoreError, StoreErrorKind};
-use crate::id::DedupKey;
+use crate::message::id::DedupKey;
 
 pub(crate) use self::config::Base;
 pub use self::config::{Durability, EmbeddedConfig, EmbeddedConfigBuilder, WritePoint};

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
-use crate::id::Scope;
+use crate::message::id::Scope;
 use held::Keys;
 use upkeep::Upkeep;
 pub(crate) use user::User;

@@ -18,7 +18,7 @@ use crate::claim::{
 };
 use crate::clock::{Clock, SystemClock, Timestamp};
 use crate::error::{StoreError, StoreErrorKind};
-use crate::id::{DedupKey, KeyMap};
+use crate::message::id::{DedupKey, KeyMap};
 
 /// Bounds of a store, by default a million keys, of which one scope may have them all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -354,7 +354,7 @@ impl DedupStore for MemoryStore {
 mod tests {
     use super::*;
     use crate::claim::{Claim, Token, Verb};
-    use crate::id::{MessageId, Scope};
+    use crate::message::id::{MessageId, Scope};
     use crate::policy::Policy;
     use crate::store::DedupStoreExt;
 

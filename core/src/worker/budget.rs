@@ -1,159 +1,180 @@
-//! How much a worker takes in before it makes its broker wait.
+//! How much a worker takes in before it makes its broker wait, and what holds up that which it has.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use slab::Slab;
 use tokio::sync::Notify;
 
-use super::Limits;
-use super::health::{DEAD_LETTERS, FAILURES, LOOK_UPS, STORE};
-use crate::delivery::Position;
+use super::quota::Amount;
+use super::{HealthCell, Limits};
+use crate::message::delivery::{Delivery, Position};
 
-/// What is in flight. Intake asks for room before it takes the next delivery.
+/// What is in flight. Intake asks for room before it takes more.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(super) struct Budget {
     limits: Limits,
+    health: HealthCell,
     used: Mutex<Used>,
     freed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Used {
-    /// By order of arrival: when, from where, how many bytes.
-    deliveries: BTreeMap<u64, (Duration, Position, usize)>,
-    next: u64,
+    /// Each with when it came.
+    deliveries: Slab<(Duration, Delivery)>,
     bytes: usize,
-    waiting: usize,
-    held_up_by_store: usize,
-    held_up_by_dead_letters: usize,
-    held_up_by_look_ups: usize,
-    held_up_by_failures: usize,
+    holds: BTreeMap<Cause, usize>,
+    intake_waits: bool,
 }
 
-/// A delivery's place. Dropped, it is free.
-#[derive(Debug)]
-pub(crate) struct Place {
-    budget: Arc<Budget>,
-    number: u64,
+impl Used {
+    fn held_by(&self, cause: Cause) -> usize {
+        self.holds.get(&cause).copied().unwrap_or_default()
+    }
 }
 
-/// Counts something that keeps a delivery from being worked on.
-#[derive(Debug)]
-pub(crate) struct Hold {
-    budget: Arc<Budget>,
-    counter: fn(&mut Used) -> &mut usize,
+/// What keeps a delivery from being worked on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Cause {
+    /// Its copy, or its back-off.
+    Waiting,
+    /// Until the store is back, nothing more is taken in.
+    Store,
+    DeadLetters,
+    LookUps,
+    /// In its lane one message after the other fails.
+    Failures,
 }
 
-impl Drop for Place {
-    fn drop(&mut self) {
-        let mut used = self.budget.lock();
-        if let Some((_, _, size)) = used.deliveries.remove(&self.number) {
-            used.bytes = used.bytes.saturating_sub(size);
+impl Cause {
+    /// Its name in the health.
+    const fn trouble(self) -> Option<&'static str> {
+        match self {
+            Self::Waiting => None,
+            Self::Store => Some("store"),
+            Self::DeadLetters => Some("dead letters"),
+            Self::LookUps => Some("look-ups of message ids"),
+            Self::Failures => Some("failures"),
         }
-        drop(used);
-        self.budget.freed.notify_one();
+    }
+}
+
+/// Counts a delivery that is held up. A trouble leaves the health with the last of its holds.
+#[derive(Debug)]
+pub(super) struct Hold(Arc<Budget>, Cause);
+
+impl Hold {
+    pub(super) fn because(self, reason: String) -> Self {
+        if let Some(name) = self.1.trouble() {
+            self.0.health.trouble(name, reason);
+        }
+        self
     }
 }
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        let mut used = self.budget.lock();
-        let counter = (self.counter)(&mut used);
-        *counter = counter.saturating_sub(1);
-        drop(used);
-        self.budget.freed.notify_one();
+        let mut used = self.0.lock();
+        let count = used.holds.entry(self.1).or_default();
+        *count = count.saturating_sub(1);
+        if let Some(name) = self.1.trouble().filter(|_| *count == 0) {
+            self.0.health.clear(name);
+        }
+        self.0.wake_intake(used);
+    }
+}
+
+pub(super) struct Freeing<'a>(&'a Budget, bool);
+
+impl Drop for Freeing<'_> {
+    fn drop(&mut self) {
+        if self.1 {
+            self.0.freed.notify_one();
+        }
     }
 }
 
 impl Budget {
-    pub(crate) fn new(limits: Limits) -> Self {
-        Self { limits, used: Mutex::default(), freed: Notify::new() }
+    pub(super) fn new(limits: Limits, health: HealthCell) -> Self {
+        Self { limits, health, used: Mutex::default(), freed: Notify::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, Used> {
         self.used.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends when one more delivery may be taken in. Only the intake waits here, so that one waker is enough.
-    /// The bound on bytes is passed by at most one delivery, whose size nobody knows before.
-    pub(crate) async fn room(&self) {
-        loop {
-            let freed = self.freed.notified();
-            if self.has_room() {
-                return;
-            }
-            freed.await;
+    /// How much more may be taken in now.
+    pub(super) fn room(&self) -> Amount {
+        let mut used = self.lock();
+        let bound = Amount { messages: self.limits.deliveries, bytes: self.limits.bytes };
+        let is_open = used.held_by(Cause::Waiting) < self.limits.waiting && used.held_by(Cause::Store) == 0;
+        let room = if is_open {
+            bound - Amount { messages: used.deliveries.len(), bytes: used.bytes }
+        } else {
+            Amount::default()
+        };
+        used.intake_waits = room.is_used_up();
+        room
+    }
+
+    /// Only the intake waits here, so that one waker is enough.
+    pub(super) async fn wait_for_room(&self) {
+        while self.room().is_used_up() {
+            self.freed.notified().await;
         }
     }
 
-    fn has_room(&self) -> bool {
-        let used = self.lock();
-        used.deliveries.len() < self.limits.deliveries
-            && used.bytes < self.limits.bytes
-            && used.waiting < self.limits.waiting
-            && used.held_up_by_store == 0
+    fn wake_intake(&self, mut used: MutexGuard<'_, Used>) {
+        if std::mem::take(&mut used.intake_waits) {
+            drop(used);
+            self.freed.notify_one();
+        }
     }
 
-    pub(crate) fn take(self: &Arc<Self>, at: Duration, position: Position, size: usize) -> Place {
+    /// A place for each.
+    pub(super) fn take<'a>(
+        &self,
+        at: Duration,
+        deliveries: impl Iterator<Item = &'a Delivery>,
+    ) -> Vec<usize> {
         let mut used = self.lock();
-        let number = used.next;
-        used.next += 1;
-        used.bytes += size;
-        used.deliveries.insert(number, (at, position, size));
-        drop(used);
-        Place { budget: Arc::clone(self), number }
+        let place = |delivery: &Delivery| {
+            used.bytes += delivery.size();
+            used.deliveries.insert((at, delivery.clone()))
+        };
+        deliveries.map(place).collect()
     }
 
-    fn hold(self: &Arc<Self>, counter: fn(&mut Used) -> &mut usize) -> Hold {
-        *counter(&mut self.lock()) += 1;
-        Hold { budget: Arc::clone(self), counter }
+    pub(super) fn free(&self, place: usize) {
+        let mut used = self.lock();
+        let size = used.deliveries.try_remove(place).map_or(0, |(_, delivery)| delivery.size());
+        used.bytes = used.bytes.saturating_sub(size);
+        self.wake_intake(used);
     }
 
-    /// A delivery waits for its copy or its back-off.
-    pub(crate) fn waiting(self: &Arc<Self>) -> Hold {
-        self.hold(|used| &mut used.waiting)
+    /// Many places are freed while this lives. The intake is woken after the last: else it would take in one at a time.
+    pub(super) fn freeing(&self) -> Freeing<'_> {
+        Freeing(self, std::mem::take(&mut self.lock().intake_waits))
     }
 
-    /// A delivery waits for the store: until it is back, nothing more is taken in.
-    pub(crate) fn held_up_by_store(self: &Arc<Self>) -> Hold {
-        self.hold(|used| &mut used.held_up_by_store)
-    }
-
-    /// A delivery waits for its dead letter to be confirmed.
-    pub(crate) fn held_up_by_dead_letters(self: &Arc<Self>) -> Hold {
-        self.hold(|used| &mut used.held_up_by_dead_letters)
-    }
-
-    /// A delivery waits for the look-up of its id.
-    pub(crate) fn held_up_by_look_ups(self: &Arc<Self>) -> Hold {
-        self.hold(|used| &mut used.held_up_by_look_ups)
-    }
-
-    /// A lane waits for one failing message after the other.
-    pub(crate) fn held_up_by_failures(self: &Arc<Self>) -> Hold {
-        self.hold(|used| &mut used.held_up_by_failures)
-    }
-
-    /// Each trouble by its name in the health, and whether it holds up a delivery.
-    pub(crate) fn held_up(&self) -> [(&'static str, bool); 4] {
-        let used = self.lock();
-        [
-            (STORE, used.held_up_by_store > 0),
-            (DEAD_LETTERS, used.held_up_by_dead_letters > 0),
-            (LOOK_UPS, used.held_up_by_look_ups > 0),
-            (FAILURES, used.held_up_by_failures > 0),
-        ]
+    pub(super) fn hold(self: &Arc<Self>, cause: Cause) -> Hold {
+        *self.lock().holds.entry(cause).or_default() += 1;
+        Hold(Arc::clone(self), cause)
     }
 
     /// The delivery that has been in flight for longest, and since when.
-    pub(crate) fn oldest(&self) -> Option<(Duration, Position)> {
-        self.lock().deliveries.first_key_value().map(|(_, (at, position, _))| (*at, position.clone()))
+    pub(super) fn oldest(&self) -> Option<(Duration, Position)> {
+        let used = self.lock();
+        let (at, position) =
+            used.deliveries.iter().map(|(_, (at, delivery))| (*at, delivery.position())).min()?;
+        Some((at, position.clone()))
     }
 
     /// Deliveries, bytes, waiting.
-    pub(crate) fn gauges(&self) -> (usize, usize, usize) {
+    pub(super) fn gauges(&self) -> (usize, usize, usize) {
         let used = self.lock();
-        (used.deliveries.len(), used.bytes, used.waiting)
+        (used.deliveries.len(), used.bytes, used.held_by(Cause::Waiting))
     }
 }

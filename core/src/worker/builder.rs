@@ -2,14 +2,13 @@
 
 use std::any::type_name;
 
-use crate::attempt::Run;
-use crate::delivery::Delivery;
 use crate::error::InvalidSetting;
-use crate::fingerprint::FingerprintPolicy;
-use crate::handler::{Handler, TxHandler};
-use crate::id::Scope;
+use crate::handler::{Handler, Run, TxHandler};
 use crate::idempotent::Idempotent;
-use crate::identify::{Identify, Tombstones};
+use crate::message::delivery::Delivery;
+use crate::message::fingerprint::FingerprintPolicy;
+use crate::message::id::Scope;
+use crate::message::identify::{Identify, Tombstones};
 use crate::mode::ModeSwitch;
 use crate::policy::Policy;
 use crate::settings::Settings;
@@ -184,8 +183,8 @@ impl<A: Adapter> WorkerBuilder<A> {
                      one: there it can run once more. Run one worker process, or take a shared store"
                 );
             }
-            let engine = &idempotent.engine;
-            let (scope, identify) = (&engine.scope, &engine.identifier.identify);
+            let flow = &idempotent.flow;
+            let (scope, identify) = (&flow.identifier.scope, &flow.identifier.identify);
             if reads_several && identify.mixes_topics() {
                 tracing::warn!(
                     %scope,
@@ -193,7 +192,7 @@ impl<A: Adapter> WorkerBuilder<A> {
                      its own, order 1 is taken for a repeat of customer 1. `Identify::per_topic` keeps them apart"
                 );
             }
-            if is_named && !identify.is_per_topic() && engine.store.shares_name(scope, type_name::<A>()) {
+            if is_named && !identify.is_per_topic() && flow.client.store.shares_name(scope, type_name::<A>()) {
                 tracing::warn!(
                     %scope,
                     "a queue and a group of this name use one store: a message of the one is taken for a repeat of the \

@@ -3,12 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Names of the troubles that hold up deliveries.
-pub(super) const STORE: &str = "store";
-pub(super) const DEAD_LETTERS: &str = "dead letters";
-pub(super) const LOOK_UPS: &str = "look-ups of message ids";
-pub(super) const FAILURES: &str = "failures";
-
 /// How a worker is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Health {

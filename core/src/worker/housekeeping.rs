@@ -3,36 +3,36 @@
 use std::time::Duration;
 
 use super::Shared;
+use crate::flow::disposition::Unsettled;
 use crate::mode::Mode;
 use crate::names;
-use crate::settle::Unsettled;
 
 const EVERY: Duration = Duration::from_secs(1);
 
 /// Goes on until it is dropped.
-pub(crate) async fn keep_house(shared: &Shared) {
+pub(super) async fn keep_house(shared: &Shared) {
     loop {
         // Also where no message comes.
-        shared.engine.store.keep_tidy();
-        shared.engine.clock.sleep(EVERY).await;
-        let mode = shared.engine.mode.get();
-        metrics::gauge!(names::MODE, "scope" => shared.engine.scope_label.clone()).set(f64::from(mode as u8));
+        shared.flow.client.store.keep_tidy();
+        shared.flow.clock.sleep(EVERY).await;
+        let mode = shared.flow.mode.get();
+        metrics::gauge!(names::MODE, "scope" => shared.flow.client.scope_label.clone())
+            .set(f64::from(mode as u8));
         in_flight(shared);
-        if let Some(error) = shared.engine.store.upkeep_failed()
+        if let Some(error) = shared.flow.client.store.upkeep_failed()
             && error.is_fatal()
             && mode == Mode::Enforce
         {
             shared.fail(Unsettled::Store(error));
         }
         look_for_stalls(shared);
-        shared.look_for_recovery();
     }
 }
 
 #[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
 fn in_flight(shared: &Shared) {
     let (deliveries, bytes, waiting) = shared.budget.gauges();
-    let scope = || shared.engine.scope_label.clone();
+    let scope = || shared.flow.client.scope_label.clone();
     metrics::gauge!(names::IN_FLIGHT, "scope" => scope()).set(deliveries as f64);
     metrics::gauge!(names::IN_FLIGHT_BYTES, "scope" => scope()).set(bytes as f64);
     metrics::gauge!(names::WAITING, "scope" => scope()).set(waiting as f64);
@@ -40,7 +40,7 @@ fn in_flight(shared: &Shared) {
 
 /// Polling happily while one lane stands still for hours is the failure that nobody sees.
 fn look_for_stalls(shared: &Shared) {
-    let now = shared.engine.clock.monotonic();
+    let now = shared.flow.clock.monotonic();
     match shared.budget.oldest() {
         Some((since, position)) if now.saturating_sub(since) > shared.stalled_after => {
             let age = now.saturating_sub(since).as_secs();

@@ -4,105 +4,85 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Shared;
-use super::budget::Place;
 use super::source::{Ack, Assignment, Incoming};
-use super::tally::Final;
-use crate::claim::Token;
-use crate::delivery::Delivery;
-use crate::id::DedupKey;
-use crate::identify::{Identified, Identity};
-use crate::names;
-use crate::quiet::caught_at;
-use crate::settle::{Later, Settled, Unsettled};
+use super::summary::Final;
+use super::wait::Waited;
+use crate::flow;
+use crate::flow::disposition::{Later, Settled, Unsettled};
+use crate::message::Message;
 use crate::stop::Stop;
+use crate::unwind::caught_at;
 
-/// A delivery, the right to settle it, and its place in the budget. Dropped without an answer it counts as
-/// unsettled.
-pub(crate) struct Item<A: Ack> {
-    pub(crate) delivery: Delivery,
-    /// What it is, once that [is found](Item::identify).
-    pub(crate) identified: Option<Identified>,
-    /// Names its next claim. Kept as long as the store answers claims with errors, so that a claim whose
-    /// answer was lost is found again; a new one as soon as there was an answer.
-    pub(crate) token: Token,
-    /// Whether the mode `Observe` has counted it.
-    pub(crate) counted: bool,
-    pub(crate) assignment: Assignment,
+/// A message, the right to settle it, and its place in the budget. Dropped without an answer it counts as unsettled.
+pub(super) struct Item<A: Ack> {
+    pub(super) message: Message,
+    pub(super) waited: Option<Box<Waited>>,
+    assignment: Assignment,
     ack: Option<A>,
     shared: Arc<Shared>,
     received_at: Duration,
-    _place: Place,
+    place: usize,
 }
 
 impl<A: Ack> Item<A> {
-    pub(crate) fn new(incoming: Incoming<A>, shared: &Arc<Shared>) -> Self {
-        let Incoming { delivery, assignment, ack } = incoming;
-        let received_at = shared.engine.clock.monotonic();
-        let place = shared.budget.take(received_at, delivery.position().clone(), delivery.size());
-        shared.tally.received();
-        let (token, shared) = (Token::random(), Arc::clone(shared));
-        Self {
-            delivery,
-            identified: None,
-            token,
-            counted: false,
-            assignment,
-            ack: Some(ack),
-            shared,
-            received_at,
-            _place: place,
-        }
+    /// Takes in what has arrived.
+    pub(super) fn receive(shared: &Arc<Shared>, arrived: &mut Vec<Incoming<A>>) -> Vec<Self> {
+        let received_at = shared.flow.clock.monotonic();
+        let places = shared.budget.take(received_at, arrived.iter().map(|incoming| &incoming.delivery));
+        shared.counters.received(arrived.len() as u64);
+        let item = |(Incoming { delivery, assignment, ack }, place)| {
+            let (message, shared) = (Message::new(delivery), Arc::clone(shared));
+            Self { message, waited: None, assignment, ack: Some(ack), shared, received_at, place }
+        };
+        arrived.drain(..).zip(places).map(item).collect()
     }
 
     /// Finds out what it is, unless that is known.
-    pub(crate) async fn identify(&mut self) -> Result<(), Unsettled> {
-        if self.identified.is_none() {
-            self.identified = Some(self.shared.engine.identify(&self.delivery, self.no_start()).await?);
-        }
+    pub(super) async fn identify(&mut self) -> Result<(), Unsettled> {
+        let (flow, no_start) =
+            (&self.shared.flow, Stop(&self.assignment.closing, Some(&self.shared.closing)));
+        flow::identify(flow, flow.mode.get(), &mut self.message, no_start).await?;
+        self.waited.iter_mut().for_each(|waited| waited.identified());
         Ok(())
     }
 
-    /// `None` when it has none, or none is known yet.
-    pub(crate) fn identity(&self) -> Option<&Identity> {
-        self.identified.as_ref()?.as_ref().ok()
-    }
-
-    pub(crate) fn key(&self) -> Option<&DedupKey> {
-        self.identity().map(|identity| &identity.key)
+    /// It is claimed: nothing holds it up any more, however long its handler takes.
+    pub(super) fn claimed(&mut self) {
+        self.waited.iter_mut().for_each(|waited| waited.claimed());
     }
 
     /// Asked for when nothing more should be started for this delivery.
-    pub(crate) fn no_start(&self) -> Stop<'_> {
-        Stop::either(&self.shared.closing, &self.assignment.closing)
+    pub(super) fn no_start(&self) -> Stop<'_> {
+        Stop(&self.assignment.closing, Some(&self.shared.closing))
     }
 
-    /// Whether [that](Item::no_start) is asked for by now.
-    pub(crate) fn is_closing(&self) -> bool {
-        self.shared.closing.is_cancelled() || self.assignment.closing.is_cancelled()
+    pub(super) fn is_closing(&self) -> bool {
+        self.no_start().is_asked()
     }
 
     /// Asked for when what runs for this delivery must end.
-    pub(crate) fn no_more(&self) -> Stop<'_> {
-        Stop::either(&self.shared.cancelled, &self.assignment.lost)
+    pub(super) fn no_more(&self) -> Stop<'_> {
+        Stop(&self.assignment.lost, Some(&self.shared.cancelled))
+    }
+
+    /// What stops a handler that is about to start.
+    pub(super) fn stop(&self) -> Stop<'_> {
+        if self.is_closing() { self.no_start() } else { self.no_more() }
     }
 
     /// Settles it with its broker, unless it is another's by now. What `settled` says is durable.
-    pub(crate) fn settle(mut self, settled: &Settled) {
-        if self.assignment.lost.is_cancelled() {
-            return;
-        }
-        if let Some(ack) = self.ack.take() {
-            // An ack that is lost means another delivery, which the outcome answers.
-            let _ = caught_at(self.delivery.position(), || ack.settle_as(settled));
-            let seconds = self.shared.engine.clock.monotonic().saturating_sub(self.received_at).as_secs_f64();
-            let scope = Arc::clone(&self.shared.engine.scope_label);
-            metrics::histogram!(names::SETTLE_SECONDS, "scope" => scope).record(seconds);
-            self.shared.tally.answered(Final::of(settled));
-        }
+    pub(super) fn settle(mut self, settled: &Settled) {
+        self.waited = None;
+        let Some(ack) = self.ack.take_if(|_| !self.assignment.lost.is_cancelled()) else { return };
+        // An ack that is lost means another delivery, which the outcome answers.
+        let _ = caught_at(self.message.delivery.position(), || ack.settle_as(settled));
+        let Shared { flow, counters, .. } = &*self.shared;
+        counters.settle_seconds.record(flow.clock.monotonic().saturating_sub(self.received_at));
+        counters.answered(Final::of(settled));
     }
 
     /// Gives it back to its broker, if that takes it, to come again after about `delay`. Whether it is gone.
-    pub(crate) async fn return_later(&mut self, why: Later, delay: Duration) -> bool {
+    pub(super) async fn return_later(&mut self, why: Later, delay: Duration) -> bool {
         let Some(ack) = self.ack.as_mut().filter(|_| !self.assignment.closing.is_cancelled()) else {
             return false;
         };
@@ -112,7 +92,7 @@ impl<A: Ack> Item<A> {
         };
         if returned {
             self.ack = None;
-            self.shared.tally.answered(if why == Later::InProgress {
+            self.shared.counters.answered(if why == Later::InProgress {
                 Final::InProgress
             } else {
                 Final::NotYet
@@ -125,7 +105,8 @@ impl<A: Ack> Item<A> {
 impl<A: Ack> Drop for Item<A> {
     fn drop(&mut self) {
         if self.ack.is_some() {
-            self.shared.tally.answered(Final::Unsettled);
+            self.shared.counters.answered(Final::Unsettled);
         }
+        self.shared.budget.free(self.place);
     }
 }

@@ -5,357 +5,223 @@
 //! few behind slow ones. It runs one handler after the other; an outcome may be on its way to the disk while
 //! the next handler runs.
 
-mod claims;
+mod batch_size;
 mod streak;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use tokio::sync::OwnedSemaphorePermit;
+use futures_util::FutureExt;
+use futures_util::future::{join, join_all};
 
-use self::claims::Next;
+use self::batch_size::BatchSize;
 use self::streak::Streak;
 use super::Shared;
 use super::item::Item;
-use super::pace::Pace;
-use super::pipeline::{Broken, Done, Pipeline};
-use super::recorder::Recorder;
+use super::lanes::LaneId;
+use super::pipeline::{Done, Pipeline};
+use super::queues::Queues;
 use super::source::Ack;
-use super::wait::{Again, Patience};
-use crate::attempt::{Company, Effect, Ended, Start};
-use crate::claim::{Failing, Stage, Token};
-use crate::delivery::Delivery;
-use crate::engine::Stored;
-use crate::lease::Lease;
+use super::wait::settle_or_wait;
+use crate::claim::Failing;
+use crate::clock::timeout;
+use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
+use crate::flow::disposition::{Disposition, Later};
+use crate::flow::{self, ASK_MOST, Caller, Handled, Lease, NotDone, Order, RunPermit};
+use crate::message::delivery::Position;
 use crate::mode::Mode;
-use crate::observe::Look;
-use crate::settle::{Disposition, Later, Unsettled};
-use crate::stop::Stop;
 
-pub(crate) struct Lane<A: Ack> {
-    shared: Arc<Shared>,
+/// Processes a lane until nothing waits for it.
+pub(super) async fn process<A: Ack>(shared: Arc<Shared>, queues: Arc<Queues<LaneId, Item<A>>>, id: LaneId) {
+    let (depth, arrived) = (shared.flow.policy.pipeline(), queues.arrived(&id));
+    let mut lane = Lane {
+        shared: &shared,
+        window: VecDeque::new(),
+        batch_size: BatchSize::new(depth),
+        pipeline: Pipeline::new(&shared, Order::Strict),
+        mode: shared.flow.mode.get(),
+        streak: Streak::default(),
+    };
+    loop {
+        queues.take(&id, depth.saturating_sub(lane.window.len()), |item| lane.window.push_back(item));
+        let mut waits = None;
+        if !lane.window.is_empty() {
+            waits = lane.advance().await;
+        } else if lane.pipeline.len() > 0 {
+            tokio::select! {
+                biased;
+                () = lane.pipeline.step() => {}
+                () = arrived.notified() => {}
+            }
+        } else if queues.end(&id) {
+            return;
+        }
+        if waits.is_some() || lane.pipeline.is_broken() {
+            Box::pin(lane.wait(waits)).await;
+        }
+    }
+}
+
+/// Its methods return why the window's head must wait. They end early when the pipeline is broken.
+struct Lane<'a, A: Ack> {
+    shared: &'a Shared,
     /// Taken from the lane's queue and not answered, in order.
     window: VecDeque<Item<A>>,
-    pace: Pace,
-    pipeline: Pipeline<A>,
-    recorder: Recorder,
-    patience: Patience,
+    batch_size: BatchSize,
+    pipeline: Pipeline<'a, A>,
+    /// Of what is in the pipeline.
+    mode: Mode,
     streak: Streak,
 }
 
-/// Why a run of messages ended before its last.
-enum Stopped {
-    /// The message at the window's head must wait.
-    Wait(Disposition),
-    /// An outcome was refused or is not known.
-    Broken(Broken),
-}
-
-impl From<Broken> for Stopped {
-    fn from(broken: Broken) -> Self {
-        Self::Broken(broken)
-    }
-}
-
-impl<A: Ack> Lane<A> {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        let pipeline = Pipeline::new(Arc::clone(&shared));
-        let recorder = Recorder::new(Arc::clone(&shared.engine));
-        let (window, pace) = (VecDeque::new(), Pace::new(shared.engine.policy.pipeline()));
-        Self {
-            shared,
-            window,
-            pace,
-            pipeline,
-            recorder,
-            patience: Patience::default(),
-            streak: Streak::default(),
-        }
-    }
-
-    /// How many more items the lane can look at.
-    pub(crate) fn room(&self) -> usize {
-        self.shared.engine.policy.pipeline().saturating_sub(self.window.len())
-    }
-
-    pub(crate) fn push(&mut self, items: impl IntoIterator<Item = Item<A>>) {
-        self.window.extend(items);
-    }
-
-    pub(crate) fn is_idle(&self) -> bool {
-        self.window.is_empty() && self.pipeline.is_empty() && self.recorder.is_empty()
-    }
-
-    pub(crate) fn has_work(&self) -> bool {
-        !self.window.is_empty()
-    }
-
-    /// Stores what is done, with nothing else to do.
-    ///
-    /// # Cancel safety
-    /// Dropped, it goes on where it was with the next call.
-    pub(crate) async fn store_done(&mut self) -> Result<(), Broken> {
-        self.recorder.drain().await;
-        self.pipeline.drain().await
-    }
-
-    /// Processes a run of messages from the window's head.
-    pub(crate) async fn advance(&mut self) {
-        // A span that is closing starts nothing more; the broker delivers these to whoever has it next.
+impl<A: Ack> Lane<'_, A> {
+    /// Claims a batch from the window's head, and runs it.
+    async fn advance(&mut self) -> Option<Disposition> {
+        let Shared { flow, slots, .. } = self.shared;
+        // What is done sets out now, so that the next claims are made while it is on its way.
+        let _ = self.pipeline.step().now_or_never();
+        // The broker delivers these to whoever has their partition next.
         self.window.retain(|item| !item.is_closing());
-        match self.run().await {
-            Ok(()) => {}
-            Err(Stopped::Broken(broken)) => self.restart(broken).await,
-            Err(Stopped::Wait(disposition)) => self.wait(disposition).await,
+        if let Some(waits) = self.identify().await {
+            return Some(waits);
         }
+        let no_start = self.window.front().filter(|_| !self.pipeline.is_broken())?.no_start();
+        let (slot, permit) = tokio::select! {
+            biased;
+            both = async { (slots.acquire().await, RunPermit::among_others().await) } => both,
+            () = no_start.asked() => return None,
+            () = self.pipeline.broken() => return None,
+        };
+        let (mode, key) =
+            (flow.mode.get(), self.window.front().filter(|head| !head.is_closing())?.message.key());
+        // What was claimed in another mode ends first. An observed repeat waits for its outcome, to be counted as one.
+        if mode != self.mode || (mode != Mode::Enforce && key.is_some_and(|key| self.pipeline.holds(key))) {
+            drop((slot, permit));
+            self.pipeline.drain_to(0).await;
+            self.mode = mode;
+            return None;
+        }
+        let count = if mode == Mode::Enforce { self.batch_size.now() } else { 1 };
+        let subjects: Vec<_> =
+            self.window.iter().take(count).map(|item| Subject::Message(&item.message)).collect();
+        let permit = Some(permit).filter(|_| self.pipeline.len() < flow.policy.pipeline());
+        let claims = claim::many(flow, mode, &subjects, Order::Strict, permit).await;
+        let mut claims = claims.into_iter();
+        let waits = self.run(&mut claims).await;
+        // In one call, and before the lane waits.
+        Lease::give_back_all(claims.flatten().collect()).await;
+        waits
     }
 
-    /// A slot to run in; claims nothing before it has one, and stores meanwhile what is done. `None` when it
-    /// is not wanted any more.
-    async fn slot(&mut self) -> Result<Option<(OwnedSemaphorePermit, Company)>, Stopped> {
-        let Some(head) = self.window.front() else { return Ok(None) };
-        if head.is_closing() {
-            return Ok(None);
+    /// Finds out what the next messages are. Look-ups go on side by side, and what is done is stored meanwhile.
+    async fn identify(&mut self) -> Option<Disposition> {
+        let (flow, count) = (&self.shared.flow, self.batch_size.now());
+        if self.window.iter_mut().take(count).all(|item| item.message.try_identify(&flow.identifier)) {
+            return None;
         }
-        let no_start = head.no_start();
-        let slots = Arc::clone(&self.shared.slots);
-        let slot = async {
-            let slot = slots.acquire_owned().await.ok()?;
-            Some((slot, Company::new(false).await))
-        };
+        let mut next = self.window.iter_mut().take(count).map(Item::identify);
+        // What has no answer by then is asked again, at the latest as the head: it must not hold up this one.
+        let all = join(next.next()?, timeout(&*flow.clock, ASK_MOST, join_all(next)));
         tokio::select! {
             biased;
-            slot = slot => Ok(slot),
-            () = no_start.asked() => Ok(None),
-            broken = self.pipeline.broken() => Err(broken.into()),
-            never = self.recorder.go_on() => never,
+            (head, _) = all => head.err().map(Disposition::Unsettled),
+            () = self.pipeline.broken() => None,
         }
     }
 
-    async fn run(&mut self) -> Result<(), Stopped> {
-        self.identify().await?;
-        let Some((_slot, company)) = self.slot().await? else { return Ok(()) };
-        match self.shared.engine.mode.get() {
-            Mode::Enforce => self.recorder.drain().await,
-            mode => {
-                drop(company);
-                return self.observe_head(mode).await;
-            }
-        }
-        let mut nexts = self.claim_run(company).await;
-        if nexts.is_empty() {
-            return self.without_id().await;
-        }
-        let (claimed, began) = (nexts.len(), self.shared.engine.clock.monotonic());
-        let mut stale = false;
-        while let Some(next) = nexts.pop_front() {
-            let runs = matches!(next, Next::Held { .. });
-            let ended = self.one(next).await;
-            let took = self.shared.engine.clock.monotonic().saturating_sub(began);
-            if ended.is_ok() && self.pace.has_time(took, claimed - nexts.len()) {
-                stale |= runs;
-                continue;
-            }
-            // What took long is stored before anything else begins, and so is what this may be a copy of.
-            let store_first = match &ended {
-                Ok(()) => true,
-                Err(Stopped::Wait(Disposition::Later { why: Later::InProgress, .. })) => {
-                    stale || !self.pipeline.is_empty()
-                }
-                Err(_) => false,
-            };
-            let ended =
-                if store_first { self.pipeline.drain().await.map_err(Stopped::Broken) } else { ended };
-            // Claimed and not started: given back, uncharged, before the lane waits.
-            let held = nexts.iter().filter_map(|next| match next {
-                Next::Held { lease, .. } => Some(lease),
-                Next::Answer(_) => None,
-            });
-            self.shared.engine.give_back(held.collect()).await;
-            return ended;
-        }
-        Ok(())
-    }
-
-    fn head(&self) -> Option<Delivery> {
-        self.window.front().map(|item| item.delivery.clone())
-    }
-
-    async fn without_id(&mut self) -> Result<(), Stopped> {
-        let Some(head) = self.window.front() else { return Ok(()) };
-        let Some(Err(no_id)) = &head.identified else { return Ok(()) };
-        let disposition = self.shared.engine.without_id(&head.delivery, no_id.clone()).await;
-        self.answer_head(disposition)
-    }
-
-    /// Processes the message at the window's head.
-    async fn one(&mut self, next: Next) -> Result<(), Stopped> {
-        let Some(delivery) = self.head() else { return Ok(()) };
-        let engine = Arc::clone(&self.shared.engine);
-        match next {
-            Next::Held { lease, start } => match lease.claim.stage.clone() {
-                Stage::Run => self.run_head(lease, start).await,
-                Stage::DeadLetter(reason) => {
-                    drop(start);
-                    self.drain_before(&lease).await?;
-                    let disposition = engine.publish(lease, &delivery, reason, false).await;
-                    self.answer_head(disposition)
-                }
-            },
-            Next::Answer(answer) => {
-                let Some(identity) = self.window.front().and_then(Item::identity) else { return Ok(()) };
-                // What was acquired is held, and no such answer.
-                let disposition = engine.decided(answer, engine.clock.monotonic(), identity, &delivery).await;
-                self.answer_head(disposition)
-            }
-        }
-    }
-
-    /// Stores what came before the holder of `lease`, whose own outcome must not be durable earlier.
-    async fn drain_before(&mut self, lease: &Lease) -> Result<(), Stopped> {
-        let drained = self.pipeline.drain().await;
-        if drained.is_err() {
-            self.shared.engine.give_back(vec![lease]).await;
-        }
-        drained.map_err(Stopped::Broken)
-    }
-
-    /// Runs the handler of the window's head, while earlier outcomes go to the disk.
-    async fn run_head(&mut self, mut lease: Lease, mut start: Start) -> Result<(), Stopped> {
-        if let Err(broken) = self.pipeline.make_room().await {
-            self.shared.engine.give_back(vec![&lease]).await;
-            return Err(broken.into());
-        }
-        let mut conflicts = 0;
+    /// Runs one after the other, for as long as a batch may take.
+    async fn run(&mut self, claims: &mut std::vec::IntoIter<Claimed>) -> Option<Disposition> {
+        let flow = &self.shared.flow;
+        let (began, mut done, mut any_ran) = (flow.clock.monotonic(), 0, false);
         loop {
-            let mut ended = match self.attempt_head(&lease, start).await? {
-                Ended::Done(Effect { reply, commit: None }, context) => {
-                    if let Some(item) = self.window.pop_front() {
-                        self.patience = Patience::default();
-                        self.streak = Streak::default();
-                        self.pipeline.push(Done { item, lease, context, reply });
-                    }
-                    return Ok(());
+            match claims.as_slice().first()? {
+                Err(Unclaimed::Behind) if done > 0 => return None,
+                // It may be a copy of what is on its way to the disk.
+                Err(Unclaimed::Wait(Later::InProgress, _)) if any_ran || self.pipeline.len() > 0 => break,
+                Err(_) => {}
+                Ok(_) if self.pipeline.drain_to(flow.policy.pipeline().saturating_sub(1)).await => {
+                    any_ran = true
                 }
-                // Given back before anything else: there may be little time left.
-                Ended::Stopped(unsettled) => {
-                    let disposition = self.shared.engine.leave(&lease, unsettled).await;
-                    return self.answer_head(disposition);
+                Ok(_) => return None,
+            }
+            if let Some(waits) = self.run_head(claims.next()?).await {
+                return Some(waits);
+            }
+            done += 1;
+            // What took long is stored before anything else begins.
+            if !self.batch_size.has_time(flow.clock.monotonic().saturating_sub(began), done) {
+                break;
+            }
+        }
+        self.pipeline.drain_to(0).await;
+        None
+    }
+
+    async fn run_head(&mut self, claimed: Claimed) -> Option<Disposition> {
+        let Self { shared, window, pipeline, streak, mode, .. } = self;
+        let head = window.front_mut()?;
+        if claimed.is_ok() {
+            head.claimed();
+        }
+        let (message, stop) = (&head.message, head.stop());
+        let mut earlier =
+            Earlier { shared, pipeline, streak, mode: *mode, position: message.delivery.position() };
+        match flow::handle(&shared.flow, &*shared.handler, message, claimed, stop, &mut earlier).await {
+            Handled::Done(mut completion) => {
+                *streak = Streak::default();
+                let mut item = window.pop_front();
+                if let Some(settled) = completion.finish_early() {
+                    item.take()?.settle(&settled);
                 }
-                other => other,
-            };
-            // Anything else is stored after all that came before it.
-            self.drain_before(&lease).await?;
-            let Some(item) = self.window.front() else { return Ok(()) };
-            let (delivery, no_more) = (item.delivery.clone(), item.no_more());
-            let engine = &self.shared.engine;
-            if let Ended::Failed { failing: Failing::Retry { delay }, asked, .. } = &mut ended {
-                self.streak.failed(&self.shared, delivery.position());
-                *delay = asked.unwrap_or_else(|| self.streak.shorten(*delay, &engine.policy));
+                pipeline.push(Done { completion, item });
             }
-            match engine.store_outcome(lease, ended, &delivery, no_more, &mut |_| ()).await {
-                Stored::As(disposition) => return self.answer_head(disposition),
-                Stored::RunAgain(same) => (lease, start) = (same, Start::Before),
+            Handled::Decided(Disposition::Settle(settled)) => {
+                streak.settled(&settled);
+                window.pop_front()?.settle(&settled);
             }
-            conflicts += 1;
-            self.shared.engine.after_conflict(conflicts).await;
+            Handled::Decided(waits) => return Some(waits),
         }
+        None
     }
 
-    async fn attempt_head(&mut self, lease: &Lease, start: Start) -> Result<Ended, Stopped> {
-        let Some(item) = self.window.front() else { return Ok(Ended::Stopped(Unsettled::Cancelled)) };
-        let shared = Arc::clone(&self.shared);
-        let (delivery, no_more) = (item.delivery.clone(), item.no_more());
-        if item.is_closing() {
-            return Ok(Ended::Stopped(Unsettled::Cancelled));
-        }
-        // The handler that is not wanted any more is dropped here, before its claim is given back.
-        let broken = tokio::select! {
-            biased;
-            ended = shared.engine.attempt(&*shared.handler, lease, &delivery, start, no_more) => {
-                return Ok(ended);
-            }
-            broken = self.pipeline.broken() => broken,
-        };
-        shared.engine.give_back(vec![lease]).await;
-        Err(Stopped::Broken(broken))
-    }
-
-    /// The window's head, in a mode that obeys no answer of the store.
-    async fn observe_head(&mut self, mode: Mode) -> Result<(), Stopped> {
-        // What was claimed under `Enforce` ends under it, and first.
-        self.pipeline.drain().await?;
-        self.patience.answered(&self.shared);
-        let shared = Arc::clone(&self.shared);
-        let engine = &shared.engine;
-        self.recorder.make_room(engine.policy.pipeline()).await;
-        let Some(item) = self.window.front_mut() else { return Ok(()) };
-        if item.key().is_some_and(|key| self.recorder.holds(key)) {
-            self.recorder.drain().await;
-        }
-        if item.is_closing() {
-            return Ok(());
-        }
-        let mut done = Vec::new();
-        let no_more = Stop::either(&shared.cancelled, &item.assignment.lost);
-        let token = std::mem::replace(&mut item.token, Token::random());
-        let look = Look { mode, token, counted: &mut item.counted, later: Some(&mut done) };
-        let identified = item.identified.as_ref();
-        let disposition = tokio::select! {
-            biased;
-            disposition = engine.observe(&*shared.handler, &item.delivery, identified, look, no_more, |_| ()) => disposition,
-            never = self.recorder.go_on() => never,
-        };
-        self.recorder.extend(done);
-        self.answer_head(disposition)
-    }
-
-    fn answer_head(&mut self, disposition: Disposition) -> Result<(), Stopped> {
-        match disposition {
-            Disposition::Settle(settled) => {
-                self.patience = Patience::default();
-                self.streak.settled(&settled);
-                self.shared.look_for_recovery();
-                if let Some(item) = self.window.pop_front() {
-                    item.settle(&settled);
-                }
-                Ok(())
-            }
-            other => Err(Stopped::Wait(other)),
-        }
-    }
-
-    /// Puts back what is not durable, so that it is processed again in its order.
-    pub(crate) async fn restart(&mut self, broken: Broken) {
-        let back = self.pipeline.take_back();
-        // Refused where the outcome is stored after all, which the next claim then tells.
-        self.shared.engine.give_back(back.iter().map(|done| &done.lease).collect()).await;
-        for Done { mut item, .. } in back.into_iter().rev() {
-            item.token = Token::random();
+    /// Waits for the head, which holds its lane. What could not be stored is put back first, to be processed again in order.
+    async fn wait(&mut self, mut waits: Option<Disposition>) {
+        self.pipeline.drain_to(0).await;
+        for (item, why) in self.pipeline.take_failed().await.into_iter().rev() {
             self.window.push_front(item);
+            waits = Some(Disposition::Unsettled(why));
         }
-        self.wait(Disposition::Unsettled(broken.0)).await;
-    }
-
-    /// Waits for the head, which holds its lane.
-    async fn wait(&mut self, disposition: Disposition) {
-        self.recorder.drain().await;
-        if let Err(broken) = self.pipeline.drain().await {
-            return Box::pin(self.restart(broken)).await;
-        }
-        let Some(mut head) = self.window.pop_front() else { return };
-        let again = match disposition {
-            Disposition::Settle(_) => Again::Yes,
-            Disposition::Later { why, retry_after } => {
-                self.patience.later(&self.shared, &mut head, why, retry_after).await
-            }
-            Disposition::Unsettled(unsettled) => {
-                self.patience.unsettled(&self.shared, &mut head, unsettled).await
-            }
-        };
-        // Not wanted any more: dropped, and with it what is behind it, at the next look.
-        if again == Again::Yes {
+        if let Some(waits) = waits
+            && let Some(head) = self.window.pop_front()
+            && let Some(head) = settle_or_wait(self.shared, head, waits, Order::Strict).await
+        {
             self.window.push_front(head);
         }
+    }
+}
+
+/// The messages before the head, at `position`.
+struct Earlier<'a, 'b, A: Ack> {
+    shared: &'a Shared,
+    pipeline: &'a mut Pipeline<'b, A>,
+    streak: &'a mut Streak,
+    mode: Mode,
+    position: &'a Position,
+}
+
+impl<A: Ack> Caller for Earlier<'_, '_, A> {
+    async fn cancelled(&mut self) {
+        self.pipeline.broken().await;
+    }
+
+    async fn before_write(&mut self, failure: Option<&mut NotDone>) -> bool {
+        if self.mode != Mode::Enforce {
+            return true;
+        }
+        if let Some(NotDone::Failed { failing: Failing::Retry { delay }, asked, .. }) = failure {
+            self.streak.failed(self.shared, self.position);
+            *delay = asked.unwrap_or_else(|| self.streak.shorten(*delay, &self.shared.flow.policy));
+        }
+        self.pipeline.drain_to(0).await
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio_util::sync::CancellationToken;
 
-use crate::delivery::Delivery;
-use crate::settle::Settled;
+use crate::flow::disposition::Settled;
+use crate::message::delivery::Delivery;
 
 /// The right to settle one delivery with its broker. Used up by settling, so that nothing is settled twice;
 /// dropped, the delivery is unsettled and will be delivered again.

@@ -5,42 +5,96 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::Shared;
-use super::budget::Hold;
-use super::health::{DEAD_LETTERS, LOOK_UPS, STORE};
+use super::budget::{Cause, Hold};
 use super::item::Item;
 use super::source::Ack;
-use crate::claim::Token;
-use crate::error::StoreError;
+use crate::flow::Order;
+use crate::flow::disposition::{Disposition, Later, Unsettled};
+use crate::message::Message;
 use crate::names;
-use crate::settle::{Later, Unsettled};
-use crate::stop::Stop;
 
 const FIRST: Duration = Duration::from_millis(50);
 const MOST: Duration = Duration::from_secs(1);
-const STORE_MOST: Duration = Duration::from_secs(10);
+/// Where a server is away.
+const OUTAGE_MOST: Duration = Duration::from_secs(10);
 
-/// How one delivery, or the head of a lane, has waited so far.
+/// How a delivery has waited so far. Its holds stay while it is tried again.
 #[derive(Debug, Default)]
-pub(crate) struct Patience {
+pub(super) struct Waited {
     rounds: u32,
-    waited_for_copy: Duration,
+    for_copy: Duration,
     timed_out: bool,
-    /// What holds it up, also while it is tried again: until that has worked, nothing more is taken in.
     held_up: Option<Hold>,
-    /// The look-up of its id had no answer.
-    no_id_now: Option<Hold>,
-    /// It waits, also while it asks whether it still must.
+    look_up: Option<Hold>,
     waiting: Option<Hold>,
 }
 
-/// Whether to process the delivery again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Again {
-    Yes,
-    No,
+/// Settles `item`, or waits as `disposition` says. It comes back if it is to be processed again.
+pub(super) async fn settle_or_wait<A: Ack>(
+    shared: &Shared,
+    mut item: Item<A>,
+    disposition: Disposition,
+    order: Order,
+) -> Option<Item<A>> {
+    let (flow, mut waited) = (&shared.flow, item.waited.take().unwrap_or_default());
+    // A copy in this process says when it is done.
+    let mut copy_here = None;
+    let is_copy = matches!(disposition, Disposition::Later { why: Later::InProgress, .. });
+    let pause = match disposition {
+        Disposition::Settle(settled) => {
+            item.settle(&settled);
+            return None;
+        }
+        Disposition::Unsettled(unsettled) => waited.unsettled(shared, &item.message, unsettled)?,
+        Disposition::Later { why, retry_after } => {
+            (waited.held_up, waited.waiting) = (None, Some(shared.budget.hold(Cause::Waiting)));
+            copy_here =
+                item.message.key().filter(|_| is_copy).and_then(|key| flow.client.store.released(key));
+            let (pause, is_long) = match why {
+                Later::InProgress if copy_here.is_some() => (retry_after.max(FIRST), false),
+                Later::InProgress => (
+                    waited.pause(MOST).min(retry_after.max(FIRST)),
+                    waited.for_copy >= flow.policy.max_wait(),
+                ),
+                // No back-off, and yet no spinning.
+                Later::FailedUncharged => (waited.pause(MOST).max(retry_after), false),
+                Later::NotYet | Later::Failed => {
+                    waited.rounds = 0;
+                    (retry_after, retry_after > flow.policy.max_wait())
+                }
+            };
+            // A long wait is left to a broker that takes it. A lane holds its head.
+            if is_long && order == Order::Any && item.return_later(why, retry_after).await {
+                return None;
+            }
+            pause
+        }
+    };
+    let (began, no_start) = (flow.clock.monotonic(), item.no_start());
+    tokio::select! {
+        biased;
+        () = no_start.asked() => return None,
+        () = copy_here.unwrap_or_default().cancelled_owned() => {}
+        () = flow.clock.sleep(pause) => {}
+    }
+    if is_copy {
+        waited.waited_for_copy(shared, &item.message, flow.clock.monotonic().saturating_sub(began));
+    }
+    item.waited = Some(waited);
+    Some(item)
 }
 
-impl Patience {
+impl Waited {
+    pub(super) fn identified(&mut self) {
+        if self.look_up.take().is_some() {
+            self.rounds = 0;
+        }
+    }
+
+    pub(super) fn claimed(&mut self) {
+        (self.held_up, self.waiting) = (None, None);
+    }
+
     /// Growing, with jitter: what waits together must not come back together.
     fn pause(&mut self, most: Duration) -> Duration {
         let ceiling = FIRST.saturating_mul(1 << self.rounds.min(10)).min(most);
@@ -48,152 +102,51 @@ impl Patience {
         ceiling.mul_f64(rand::rng().random_range(0.5..1.0))
     }
 
-    /// It is known what it is.
-    pub(crate) fn identified(&mut self, shared: &Shared) {
-        if self.no_id_now.take().is_some() {
-            self.rounds = 0;
-            shared.look_for_recovery();
-        }
-    }
-
-    /// It is claimed: nothing holds it up any more, however long its handler takes.
-    pub(crate) fn answered(&mut self, shared: &Shared) {
-        self.waiting = None;
-        if self.held_up.take().is_some() {
-            shared.look_for_recovery();
-        }
-    }
-
-    /// The store does not take its outcome, or its claim.
-    pub(crate) fn held_up_by_store(&mut self, shared: &Shared, error: &StoreError) {
-        self.held_up = Some(shared.budget.held_up_by_store());
-        shared.trouble(STORE, format!("the store failed: {error}"));
-    }
-
-    /// Gives the delivery back to a broker that takes it, where it would wait in memory for longer than the
-    /// policy's `max_wait`. Whether it is gone. A copy of what runs in this process stays: it is told when that ends.
-    pub(crate) async fn leave_to_broker<A: Ack>(
-        &mut self,
-        shared: &Shared,
-        item: &mut Item<A>,
-        why: Later,
-        retry_after: Duration,
-    ) -> bool {
-        let most = shared.engine.policy.max_wait();
-        let is_long = match why {
-            Later::InProgress => self.waited_for_copy >= most && !runs_here(shared, item),
-            Later::NotYet | Later::Failed => retry_after > most,
-            Later::FailedUncharged => false,
-        };
-        if !is_long {
-            return false;
-        }
-        self.waiting.get_or_insert_with(|| shared.budget.waiting());
-        item.return_later(why, retry_after).await
-    }
-
-    /// Waits until asking again makes sense.
-    pub(crate) async fn later<A: Ack>(
-        &mut self,
-        shared: &Shared,
-        item: &mut Item<A>,
-        why: Later,
-        retry_after: Duration,
-    ) -> Again {
-        self.held_up = None;
-        shared.look_for_recovery();
-        item.token = Token::random();
-        self.waiting.get_or_insert_with(|| shared.budget.waiting());
-        if why == Later::FailedUncharged {
-            // No back-off, and yet no spinning.
-            let pause = self.pause(MOST).max(retry_after);
-            return sleep(shared, pause, item.no_start()).await;
-        }
-        if why != Later::InProgress {
-            self.rounds = 0;
-            return sleep(shared, retry_after, item.no_start()).await;
-        }
-        let (began, stop) = (shared.engine.clock.monotonic(), item.no_start());
-        let here = item.key().and_then(|key| shared.engine.store.released(key));
-        let again = match here {
-            // A copy in this process: it says when it is done.
-            Some(let_go) => tokio::select! {
-                () = let_go.cancelled() => Again::Yes,
-                again = sleep(shared, retry_after.max(FIRST), stop) => again,
-            },
-            None => {
-                let pause = self.pause(MOST).min(retry_after.max(FIRST));
-                sleep(shared, pause, stop).await
-            }
-        };
-        self.waited_for_copy += shared.engine.clock.monotonic().saturating_sub(began);
-        if self.waited_for_copy >= shared.engine.policy.max_wait() && !self.timed_out {
-            self.timed_out = true;
-            let (key, position) = (item.key().map(tracing::field::display), item.delivery.position());
+    fn waited_for_copy(&mut self, shared: &Shared, message: &Message, time: Duration) {
+        self.for_copy += time;
+        if self.for_copy >= shared.flow.policy.max_wait() && !std::mem::replace(&mut self.timed_out, true) {
+            let (key, position) = (message.key().map(tracing::field::display), message.delivery.position());
             tracing::warn!(key, %position, "a copy still runs after the longest wait");
-            let scope = shared.engine.scope_label.clone();
-            metrics::counter!(names::WAIT_TIMED_OUT, "scope" => scope).increment(1);
+            metrics::counter!(names::WAIT_TIMED_OUT, "scope" => shared.flow.client.scope_label.clone())
+                .increment(1);
         }
-        again
     }
 
-    /// Waits until what went wrong may have passed. Fatal troubles stop the worker.
-    pub(crate) async fn unsettled<A: Ack>(
-        &mut self,
-        shared: &Shared,
-        item: &mut Item<A>,
-        unsettled: Unsettled,
-    ) -> Again {
-        let (key, position) = (item.key().map(tracing::field::display), item.delivery.position());
-        if unsettled.is_fatal() {
-            tracing::error!(key, %position, "the message stays unsettled");
-            shared.fail(unsettled);
-            return Again::No;
-        }
-        match unsettled {
-            Unsettled::Cancelled => return Again::No,
+    /// How long until what went wrong may have passed; `None` when it is not tried again.
+    fn unsettled(&mut self, shared: &Shared, message: &Message, unsettled: Unsettled) -> Option<Duration> {
+        let (key, position) = (message.key().map(tracing::field::display), message.delivery.position());
+        let hold = |cause| shared.budget.hold(cause);
+        let most = match unsettled {
+            Unsettled::Cancelled => return None,
+            fatal if fatal.is_fatal() => {
+                tracing::error!(key, %position, "the message stays unsettled");
+                shared.fail(fatal);
+                return None;
+            }
             Unsettled::Store(error) => {
                 tracing::warn!(key, %position, %error, "the store failed; the message waits for it");
-                self.held_up_by_store(shared, &error);
-                return sleep(shared, self.pause(STORE_MOST), item.no_start()).await;
+                self.held_up = Some(hold(Cause::Store).because(format!("the store failed: {error}")));
+                return Some(self.pause(OUTAGE_MOST));
             }
             Unsettled::DeadLetter(error) => {
-                self.held_up = Some(shared.budget.held_up_by_dead_letters());
-                shared.trouble(DEAD_LETTERS, error.to_string());
-                self.waiting.get_or_insert_with(|| shared.budget.waiting());
-                let pause = self.pause(STORE_MOST);
-                item.token = Token::random();
-                return sleep(shared, pause, item.no_start()).await;
+                self.held_up = Some(hold(Cause::DeadLetters).because(error.to_string()));
+                OUTAGE_MOST
             }
             Unsettled::NoIdNow(not_now) => {
                 tracing::warn!(%position, %not_now, "the look-up of the message's id has no answer; the message waits");
-                self.no_id_now = Some(shared.budget.held_up_by_look_ups());
-                shared.trouble(LOOK_UPS, format!("the look-up of a message id has no answer: {not_now}"));
-                self.waiting.get_or_insert_with(|| shared.budget.waiting());
-                return sleep(shared, self.pause(STORE_MOST), item.no_start()).await;
+                let reason = format!("the look-up of a message id has no answer: {not_now}");
+                self.look_up = Some(hold(Cause::LookUps).because(reason));
+                OUTAGE_MOST
             }
             other => {
                 tracing::warn!(key, %position, problem = %other, "not settled; it is processed again");
                 // Most often it is the store that could not be reached: that shows with the next claim.
-                let store = matches!(other, Unsettled::LeaseLost | Unsettled::OutcomeUnknown(_));
-                self.held_up = store.then(|| shared.budget.held_up_by_store());
+                self.held_up = matches!(other, Unsettled::LeaseLost | Unsettled::OutcomeUnknown(_))
+                    .then(|| hold(Cause::Store));
+                MOST
             }
-        }
-        shared.look_for_recovery();
-        item.token = Token::random();
-        self.waiting.get_or_insert_with(|| shared.budget.waiting());
-        sleep(shared, self.pause(MOST), item.no_start()).await
-    }
-}
-
-fn runs_here<A: Ack>(shared: &Shared, item: &Item<A>) -> bool {
-    item.key().is_some_and(|key| shared.engine.store.released(key).is_some())
-}
-
-async fn sleep(shared: &Shared, duration: Duration, stop: Stop<'_>) -> Again {
-    tokio::select! {
-        biased;
-        () = stop.asked() => Again::No,
-        () = shared.engine.clock.sleep(duration) => Again::Yes,
+        };
+        self.waiting = Some(hold(Cause::Waiting));
+        Some(self.pause(most))
     }
 }

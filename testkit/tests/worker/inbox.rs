@@ -290,7 +290,8 @@ async fn what_work_wrote_is_stored_with_its_result_or_neither() {
         for (fault, told, rows) in [
             (None, "ran", 1),
             (Some(Commit::ErrorAfter), "ran", 1),
-            (Some(Commit::HangAfter), "not committed", 1),
+            // An observed run outlives its lease, and then finds its outcome.
+            (Some(Commit::HangAfter), if mode == Mode::Observe { "ran" } else { "not committed" }, 1),
             (Some(Commit::ErrorBefore), "not committed", 0),
             (Some(Commit::HangBefore), "not committed", 0),
             (Some(Commit::Conflict), "outrun", 0),

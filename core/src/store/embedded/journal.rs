@@ -25,7 +25,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::record;
 use crate::claim::Record;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::id::DedupKey;
+use crate::message::id::DedupKey;
 
 pub(super) const FILE_NAME: &str = "einmal.started";
 

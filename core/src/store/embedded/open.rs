@@ -20,7 +20,7 @@ use super::wal::{self, WriteAhead};
 use super::writer::Writer;
 use crate::claim::Phase;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::id::{DedupKey, Scope};
+use crate::message::id::{DedupKey, Scope};
 use crate::store::StoreTime;
 use crate::store::counts::Counts;
 

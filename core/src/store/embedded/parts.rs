@@ -10,7 +10,7 @@ use super::disk::{Batch, Disk};
 use super::record;
 use crate::claim::{Phase, Record};
 use crate::error::StoreError;
-use crate::id::DedupKey;
+use crate::message::id::DedupKey;
 use crate::outcome::{Outcome, StoredResult};
 
 /// The longest part, in bytes.

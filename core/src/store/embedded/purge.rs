@@ -12,7 +12,7 @@ use super::record;
 use super::shared::{Shared, Step, Write};
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::id::DedupKey;
+use crate::message::id::DedupKey;
 
 /// How many listed keys are looked at for each that may be taken away, and at least.
 const LOOKS: usize = 4;

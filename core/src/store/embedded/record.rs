@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use crate::claim::{Phase, Record, Stage};
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::id::DedupKey;
+use crate::message::id::DedupKey;
 use crate::outcome::{Outcome, StoredResult};
 use crate::store::TimeMark;
 
@@ -277,8 +277,8 @@ mod tests {
 
     use super::*;
     use crate::claim::{Counters, Ended, EndedBy, Fence, Token};
-    use crate::fingerprint::Fingerprint;
-    use crate::id::{MessageId, Scope};
+    use crate::message::fingerprint::Fingerprint;
+    use crate::message::id::{MessageId, Scope};
     use crate::outcome::FailReason;
 
     fn record(phase: Phase) -> Record {

@@ -19,7 +19,7 @@ use crate::claim::{
 };
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::id::DedupKey;
+use crate::message::id::DedupKey;
 use crate::outcome::{Outcome, StoredResult};
 use crate::store::StoreTime;
 use crate::store::counts::Counts;

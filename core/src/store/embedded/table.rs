@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::journal::Slot;
 use crate::claim::Record;
 use crate::clock::Timestamp;
-use crate::id::{DedupKey, KeyMap};
+use crate::message::id::{DedupKey, KeyMap};
 
 /// A power of two, many times the threads that a process has.
 const SHARDS: usize = 64;

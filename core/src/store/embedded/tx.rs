@@ -16,7 +16,7 @@ use super::shared::{Shared, Step};
 use super::writer::{Draft, Job, Verdict, Writer};
 use crate::claim::{Claim, Token, Verb};
 use crate::error::{StoreError, StoreErrorKind};
-use crate::id::DedupKey;
+use crate::message::id::DedupKey;
 use crate::store::transactional::{TransactionalStore, TxAnswer};
 
 /// The most reads and writes of one transaction.

@@ -21,7 +21,7 @@ use super::shared::{Next, Shared, Write, closed};
 use super::tx::Effects;
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::id::{DedupKey, Scope};
+use crate::message::id::{DedupKey, Scope};
 
 /// When a batch takes in no more: by its writes, by its bytes.
 pub(super) const MAX_WRITES: usize = 4096;

@@ -1,13 +1,14 @@
 //! Who holds which key in this process, and which claims of it were never answered.
 
+use std::collections::hash_map::Entry;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
 use crate::claim::{ClaimAnswer, ClaimRequest, Token};
-use crate::fingerprint::Fingerprint;
-use crate::id::{DedupKey, KeyMap};
+use crate::message::fingerprint::Fingerprint;
+use crate::message::id::{DedupKey, KeyMap};
 
 /// The most unanswered claims that are remembered, and for how long: until their messages have come again.
 const MOST_UNANSWERED: usize = 10_000;
@@ -17,7 +18,7 @@ const UNANSWERED_FOR: Duration = Duration::from_secs(3600);
 pub(super) struct Keys(Mutex<Table>);
 
 #[derive(Default)]
-struct Table {
+pub(super) struct Table {
     taken: KeyMap<Holder>,
     unanswered: KeyMap<Unanswered>,
 }
@@ -68,9 +69,21 @@ pub(super) enum Taken {
 }
 
 impl Keys {
-    fn lock(&self) -> MutexGuard<'_, Table> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Table> {
         // Nothing panics between two changes that belong together.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Table {
+    /// Why [`ask`](Table::ask) would say no.
+    pub(super) fn taken(&mut self, request: &ClaimRequest) -> Option<Taken> {
+        let holder = self.taken.get_mut(&request.key)?;
+        Some(if holder.holds {
+            Taken::Held(Box::new(holder.answer(request)))
+        } else {
+            Taken::Asked(holder.changed())
+        })
     }
 
     /// Takes the right to ask the store for a key. It is asked under the token of the key's unanswered claim, if there is
@@ -79,60 +92,47 @@ impl Keys {
     /// The store is not asked for a key that is held here, whatever it would say. It may have been away for longer than
     /// the lease, and would give the key away while its outcome is still on the way. Nor are two claims of a key sent at
     /// once: one that was held up by the network could arrive when the other's lease is over.
-    pub(super) fn ask(
-        &self,
-        request: &mut ClaimRequest,
-        now: impl FnOnce() -> Duration,
-    ) -> Result<(), Taken> {
-        let mut table = self.lock();
-        if let Some(holder) = table.taken.get_mut(&request.key) {
-            let held = holder.holds.then(|| Taken::Held(Box::new(holder.answer(request))));
-            return Err(held.unwrap_or_else(|| Taken::Asked(holder.changed())));
-        }
-        if !table.unanswered.is_empty()
-            && let Some(Unanswered { token, since }) = table.unanswered.remove(&request.key)
+    pub(super) fn ask(&mut self, request: &mut ClaimRequest, now: impl FnOnce() -> Duration) -> bool {
+        let Entry::Vacant(free) = self.taken.entry(request.key.clone()) else { return false };
+        if !self.unanswered.is_empty()
+            && let Some(Unanswered { token, since }) = self.unanswered.remove(&request.key)
             && now().saturating_sub(since) <= UNANSWERED_FOR
         {
             request.token = token;
         }
         let ClaimRequest { token, fingerprint, .. } = *request;
-        let holder = Holder { token, fingerprint, lease: request.rules.lease, holds: false, changed: None };
-        table.taken.insert(request.key.clone(), holder);
-        Ok(())
+        free.insert(Holder { token, fingerprint, lease: request.rules.lease, holds: false, changed: None });
+        true
     }
 
     /// Who has asked for `key` has got it.
-    pub(super) fn hold(&self, key: &DedupKey) {
-        if let Some(holder) = self.lock().taken.get_mut(key) {
+    pub(super) fn hold(&mut self, key: &DedupKey) {
+        if let Some(holder) = self.taken.get_mut(key) {
             holder.holds = true;
             holder.change();
         }
     }
 
     /// Who has asked for `key` has not got it, or lets go of it.
-    pub(super) fn let_go(&self, key: &DedupKey) {
-        let holder = self.lock().taken.remove(key);
-        if let Some(mut holder) = holder {
+    pub(super) fn let_go(&mut self, key: &DedupKey) {
+        if let Some(mut holder) = self.taken.remove(key) {
             holder.change();
         }
     }
 
     /// Who has asked for `key` has had no answer.
-    pub(super) fn unanswered(&self, key: &DedupKey, now: Duration) {
-        let mut table = self.lock();
-        let Some(mut holder) = table.taken.remove(key) else { return };
-        let unanswered = &mut table.unanswered;
-        if unanswered.len() >= MOST_UNANSWERED {
+    pub(super) fn unanswered(&mut self, key: &DedupKey, now: Duration) {
+        let Some(mut holder) = self.taken.remove(key) else { return };
+        if self.unanswered.len() >= MOST_UNANSWERED {
             // Who is forgotten waits for a lease at the worst.
-            unanswered.clear();
+            self.unanswered.clear();
         }
-        unanswered.insert(key.clone(), Unanswered { token: holder.token, since: now });
+        self.unanswered.insert(key.clone(), Unanswered { token: holder.token, since: now });
         holder.change();
     }
 
     /// Ends when this process lets go of `key`; `None` when it does not hold it.
-    pub(super) fn released(&self, key: &DedupKey) -> Option<CancellationToken> {
-        let mut table = self.lock();
-        table.taken.get_mut(key).filter(|holder| holder.holds).map(Holder::changed)
+    pub(super) fn released(&mut self, key: &DedupKey) -> Option<CancellationToken> {
+        self.taken.get_mut(key).filter(|holder| holder.holds).map(Holder::changed)
     }
 }

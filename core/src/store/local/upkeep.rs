@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use super::{LocalState, User};
 use crate::clock::{Clock, timeout};
-use crate::engine::no_answer;
-use crate::error::{StoreError, StoreErrorKind};
+use crate::error::{StoreError, StoreErrorKind, no_answer};
 use crate::mode::Mode;
 use crate::names;
 

@@ -7,12 +7,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::LocalState;
 use super::held::Taken;
-use crate::claim::{ClaimAnswer, ClaimRequest, Token};
+use crate::claim::{ClaimAnswer, ClaimRequest};
 use crate::clock::Clock;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::id::{DedupKey, Scope};
+use crate::message::id::{DedupKey, Scope};
 use crate::mode::ModeSwitch;
-use crate::store::{DedupStore, DedupStoreExt};
+use crate::store::{DedupStore, missing_answer};
 
 /// A user of a store. Claims go through it, and are told what this process knows; all else is the store's.
 #[derive(Debug)]
@@ -54,94 +54,63 @@ impl User {
         self.is_alone
     }
 
-    /// Claims one key. Who gets it holds it here until it [lets go](User::let_go).
-    pub(crate) async fn claim(&self, mut request: ClaimRequest) -> Result<ClaimAnswer, StoreError> {
-        let asked = match self.ask(&mut request).await {
-            Ok(asked) => asked,
-            Err(answer) => return Ok(answer),
-        };
-        let answer = (*self.store).claim(request).await;
-        asked.answered(&answer);
-        answer
-    }
-
-    /// Claims keys of one group, up to the first that somebody else here holds or asks for: what is behind that is not
-    /// looked at.
+    /// Claims the keys of one group, or keys without any. Who gets one holds it here until it [lets go](User::let_go).
+    ///
+    /// A key that somebody else here holds or asks for is answered `Behind`, as is the rest of its group. Only the first of
+    /// a group, and a key that comes alone, is waited for and answered as the store would.
     pub(crate) async fn claim_many(
         &self,
         mut requests: Vec<ClaimRequest>,
     ) -> Vec<Result<ClaimAnswer, StoreError>> {
+        self.keep_tidy();
         let count = requests.len();
-        let Some(first) = requests.first_mut() else { return Vec::new() };
-        let mut answers = match self.ask(first).await {
-            Err(answer) => vec![Ok(answer)],
-            Ok(first) => {
-                let mut asked = self.ask_behind(first, &mut requests);
-                let answers = (*self.store).claim_many(requests).await;
-                // A repeat can get the key where the record of the first expired between them.
-                for (at, answer) in answers.iter().enumerate() {
-                    if let (Some(&Err(first)), Ok(ClaimAnswer::Acquired(_))) = (asked.get(at), answer) {
-                        asked.swap(first, at);
-                    }
-                }
-                for (asked, answer) in asked.into_iter().zip(&answers) {
-                    asked.into_iter().for_each(|asked| asked.answered(answer));
-                }
-                answers
+        let mut answers = loop {
+            match self.ask(&mut requests) {
+                Ok(_) if requests.is_empty() => break Vec::new(),
+                Ok(asked) => break asked.answered(self.store.claim_many(requests).await),
+                Err(Taken::Held(answer)) => break vec![Ok(*answer)],
+                Err(Taken::Asked(changed)) => changed.cancelled().await,
             }
         };
         answers.resize(count, Ok(ClaimAnswer::Behind));
         answers
     }
 
-    /// Cuts off what can't be asked for now. For each that is left the right to it; for a repeat of an earlier one,
-    /// where that stands.
-    fn ask_behind<'a>(
-        &'a self,
-        first: Asked<'a>,
-        requests: &mut Vec<ClaimRequest>,
-    ) -> Vec<Result<Asked<'a>, usize>> {
-        let mut asked = Vec::with_capacity(requests.len());
-        asked.push(Ok(first));
-        while let (earlier, [next, ..]) = requests.split_at_mut(asked.len()) {
-            let right = self.ask_now(next).ok().map(Ok);
+    /// Takes the rights to ask the store, and leaves the requests that it can be asked.
+    fn ask(&self, requests: &mut Vec<ClaimRequest>) -> Result<Asked<'_>, Taken> {
+        let mut table = self.local.0.keys.lock();
+        let head = requests.first().filter(|first| first.group.is_some() || requests.len() == 1);
+        if let Some(taken) = head.and_then(|head| table.taken(head)) {
+            return Err(taken);
+        }
+        let mut rights = Vec::with_capacity(requests.len());
+        while let (earlier, [next, ..]) = requests.split_at_mut(rights.len()) {
+            let is_free = table.ask(next, || self.clock.monotonic());
             let is_same =
                 |other: &ClaimRequest| other.key == next.key && other.fingerprint == next.fingerprint;
-            let Some(right) = right.or_else(|| earlier.iter().position(is_same).map(Err)) else { break };
-            if right.is_err() {
-                // The first may have adopted this one's token, and both would be told that the claim is theirs.
-                next.token = Token::random();
-            }
-            asked.push(right);
+            rights.push(if is_free {
+                Right::To(next.key.clone())
+            } else if next.group.is_none() {
+                Right::None
+            } else if let Some(first) = earlier.iter().position(is_same) {
+                Right::Of(first)
+            } else {
+                break;
+            });
         }
-        requests.truncate(asked.len());
-        asked
-    }
-
-    /// The right to ask the store for a key; the answer where it need not be asked.
-    async fn ask(&self, request: &mut ClaimRequest) -> Result<Asked<'_>, ClaimAnswer> {
-        self.keep_tidy();
-        loop {
-            match self.ask_now(request) {
-                Ok(asked) => return Ok(asked),
-                Err(Taken::Held(answer)) => return Err(*answer),
-                Err(Taken::Asked(changed)) => changed.cancelled().await,
-            }
-        }
-    }
-
-    fn ask_now(&self, request: &mut ClaimRequest) -> Result<Asked<'_>, Taken> {
-        self.local.0.keys.ask(request, || self.clock.monotonic())?;
-        Ok(Asked { user: self, key: Some(request.key.clone()) })
+        drop(table);
+        let mut each = rights.iter();
+        requests.retain(|_| matches!(each.next(), Some(Right::To(_) | Right::Of(_))));
+        Ok(Asked { user: self, rights })
     }
 
     pub(crate) fn let_go(&self, key: &DedupKey) {
-        self.local.0.keys.let_go(key);
+        self.local.0.keys.lock().let_go(key);
     }
 
     /// Ends when this process lets go of `key`, through whichever handle it is held; `None` when it does not hold it.
     pub(crate) fn released(&self, key: &DedupKey) -> Option<CancellationToken> {
-        self.local.0.keys.released(key)
+        self.local.0.keys.lock().released(key)
     }
 
     /// Sees to it that what has expired is taken away, for as long as the store is used.
@@ -161,28 +130,55 @@ impl User {
     }
 }
 
-/// A claim on its way. Dropped without an answer it is remembered, for the store may have made it.
+/// Claims on their way. Those without an answer are remembered, for the store may have made them.
 struct Asked<'a> {
     user: &'a User,
-    key: Option<DedupKey>,
+    rights: Vec<Right>,
+}
+
+/// Why the store may be asked for a key.
+enum Right {
+    To(DedupKey),
+    /// It repeats an earlier request of its group.
+    Of(usize),
+    None,
 }
 
 impl Asked<'_> {
-    fn answered(mut self, answer: &Result<ClaimAnswer, StoreError>) {
-        if answer.as_ref().is_err_and(|error| error.kind() == StoreErrorKind::Unavailable) {
-            return;
+    fn answered(
+        mut self,
+        mut answers: Vec<Result<ClaimAnswer, StoreError>>,
+    ) -> Vec<Result<ClaimAnswer, StoreError>> {
+        for at in 0..self.rights.len() {
+            match (self.rights.get(at), answers.get(at)) {
+                (Some(Right::None), _) => answers.insert(at, Ok(ClaimAnswer::Behind)),
+                (_, None) => answers.push(Err(missing_answer())),
+                // A repeat can get the key where the record of the first expired between them.
+                (Some(&Right::Of(first)), Some(Ok(ClaimAnswer::Acquired(_)))) => self.rights.swap(first, at),
+                _ => {}
+            }
         }
-        if let Some(key) = self.key.take() {
-            let keys = &self.user.local.0.keys;
-            if matches!(answer, Ok(ClaimAnswer::Acquired(_))) { keys.hold(&key) } else { keys.let_go(&key) }
+        let mut table = self.user.local.0.keys.lock();
+        for (right, answer) in self.rights.drain(..).zip(&answers) {
+            let Right::To(key) = right else { continue };
+            match answer {
+                Ok(ClaimAnswer::Acquired(_)) => table.hold(&key),
+                Err(error) if error.kind() == StoreErrorKind::Unavailable => {
+                    table.unanswered(&key, self.user.clock.monotonic())
+                }
+                _ => table.let_go(&key),
+            }
         }
+        answers
     }
 }
 
 impl Drop for Asked<'_> {
     fn drop(&mut self) {
-        if let Some(key) = self.key.take() {
-            self.user.local.0.keys.unanswered(&key, self.user.clock.monotonic());
+        for right in &self.rights {
+            if let Right::To(key) = right {
+                self.user.local.0.keys.lock().unanswered(key, self.user.clock.monotonic());
+            }
         }
     }
 }

@@ -4,13 +4,12 @@
 use std::time::Duration;
 
 use crate::dead_letter::DeadLetterReason;
-use crate::delivery::Position;
+use crate::flow::disposition::Settled;
+use crate::message::delivery::Position;
 use crate::outcome::FailReason;
 use crate::policy::Policy;
-use crate::settle::Settled;
 use crate::worker::Shared;
-use crate::worker::budget::Hold;
-use crate::worker::health::FAILURES;
+use crate::worker::budget::{Cause, Hold};
 
 #[derive(Default)]
 pub(super) struct Streak {
@@ -26,13 +25,12 @@ impl Streak {
         if self.given_up == 0 {
             return;
         }
-        self.said = Some(shared.budget.held_up_by_failures());
         let reason = format!(
             "{} in a row failed, up to {position}, and each holds back the messages behind it until it is given up: \
              `Lanes::Key` lets other keys pass, and the policy's `fail_fast` shortens the waits",
             self.given_up.saturating_add(1)
         );
-        shared.trouble(FAILURES, reason);
+        self.said = Some(shared.budget.hold(Cause::Failures).because(reason));
     }
 
     /// What is left of a `backoff` by now.

@@ -3,7 +3,7 @@
 use super::*;
 use crate::claim::{ClaimRequest, Fence, Rules, Token, state};
 use crate::clock::Timestamp;
-use crate::id::{MAX_LEN, MAX_PREFIX_LEN, MessageId, Scope};
+use crate::message::id::{MAX_LEN, MAX_PREFIX_LEN, MessageId, Scope};
 
 fn longest() -> (DedupKey, Record) {
     let scope = Scope::with_prefix(&"p".repeat(MAX_PREFIX_LEN), "s".repeat(MAX_LEN)).unwrap();
@@ -17,7 +17,7 @@ fn longest() -> (DedupKey, Record) {
         max_delay: long,
         max_result: 0,
     };
-    let fingerprint = Some(crate::fingerprint::Fingerprint::raw(None));
+    let fingerprint = Some(crate::message::fingerprint::Fingerprint::raw(None));
     let token = Token::from_bytes([255; 16]);
     let request = ClaimRequest { key: key.clone(), token, fingerprint, rules, started: true, group: None };
     let (change, _) = state::claim(None, &request, Timestamp::MAX, Fence::new(u64::MAX));

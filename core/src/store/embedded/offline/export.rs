@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::stream::{self, Counted, Head, Sink};
 use super::walk::Walk;
 use crate::error::StoreError;
-use crate::id::DedupKey;
+use crate::message::id::DedupKey;
 use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::disk::Disk;
 use crate::store::embedded::engine::Engine;

@@ -9,7 +9,7 @@ use super::stream::{self, Counted, Source, damaged};
 use crate::claim::Record;
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::id::{DedupKey, Scope};
+use crate::message::id::{DedupKey, Scope};
 use crate::store::StoreTime;
 use crate::store::embedded::EmbeddedStore;
 use crate::store::embedded::config::EmbeddedConfig;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::claim::Record;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::id::DedupKey;
+use crate::message::id::DedupKey;
 use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::disk::{Batch, Database, changes};
 use crate::store::embedded::engine::Engine;

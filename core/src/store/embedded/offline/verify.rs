@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use super::walk::Walk;
 use crate::clock::Timestamp;
 use crate::error::StoreError;
-use crate::id::{DedupKey, Scope};
+use crate::message::id::{DedupKey, Scope};
 use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::engine::Engine;
 use crate::store::embedded::open::{Found, read_state, scope_of};

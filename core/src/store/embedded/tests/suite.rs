@@ -23,7 +23,7 @@ use crate::claim::{
 };
 use crate::clock::{Clock, SystemClock, Timestamp};
 use crate::error::{StoreError, StoreErrorKind};
-use crate::id::{DedupKey, MessageId, Scope};
+use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::store::embedded::disk::{Batch, Disk, Entry, Log};
 use crate::store::embedded::{
     Durability, EmbeddedConfig, EmbeddedConfigBuilder, EmbeddedStore, open as opening, record,

@@ -1,0 +1,79 @@
+//! The one path of every message: claim, run, store the outcome. Only after that may the caller settle.
+//!
+//! | step | file |
+//! |---|---|
+//! | 1. claim a batch; one message is a batch of one | `claim` |
+//! | 2. without a claim: the stored outcome answers, or the message waits | `answer` |
+//! | 2. with one: run the handler | `attempt` |
+//! | 3. say what is to be stored | `completion`, or `failure` and `dead_letters` |
+//! | 4. store it, with whatever else is done | `writer` |
+//!
+//! `path` takes a message from its claim to the writer. Beneath the steps lie `lease` (a held claim), `isolation` (who
+//! runs alone), `observe` (the modes that obey no answer) and `client` (calls of the store).
+//!
+//! Here "settle" is what a broker is told. What the store is told is a "write".
+
+mod answer;
+mod attempt;
+pub(crate) mod claim;
+mod client;
+mod completion;
+mod dead_letters;
+pub(crate) mod disposition;
+mod failure;
+mod isolation;
+mod lease;
+mod observe;
+mod path;
+mod span;
+pub(crate) mod writer;
+
+use std::sync::Arc;
+
+use crate::clock::Clock;
+use crate::message::identify::Identifier;
+use crate::metric::Metric;
+use crate::mode::ModeSwitch;
+use crate::policy::Policy;
+
+pub(crate) use attempt::NotDone;
+pub(crate) use client::Client;
+pub(crate) use completion::Completion;
+pub(crate) use dead_letters::Publisher;
+pub(crate) use isolation::RunPermit;
+pub(crate) use lease::{Lease, Leases};
+pub use observe::Observed;
+pub(crate) use observe::{ASK_MOST, Observer, Seen, without_key};
+pub(crate) use path::{Caller, Handled, after_conflict, handle, identify};
+pub(crate) use span::Spans;
+
+/// What the steps work with. [`Settings`](crate::Settings) make it.
+#[derive(Debug)]
+pub(crate) struct Flow {
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) policy: Policy,
+    pub(crate) mode: ModeSwitch,
+    pub(crate) retry_rejected: bool,
+    pub(crate) identifier: Identifier,
+    pub(crate) client: Client,
+    pub(crate) leases: Arc<Leases>,
+    pub(crate) observer: Observer,
+    pub(crate) dead_letters: Publisher,
+    pub(crate) spans: Spans,
+    pub(crate) runs: Metric,
+    pub(crate) handler_seconds: Metric,
+}
+
+/// Whether the messages of a batch wait for each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Order {
+    /// Nothing is claimed or stored behind the first that is not.
+    Strict,
+    Any,
+}
+
+impl Order {
+    fn group(self) -> Option<u32> {
+        (self == Self::Strict).then_some(0)
+    }
+}

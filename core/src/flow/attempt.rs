@@ -1,0 +1,174 @@
+//! Step 2, with a claim: one run of the handler, whatever the handler does.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tracing::Instrument;
+
+use super::disposition::Unsettled;
+use super::{Flow, Lease, RunPermit};
+use crate::claim::{Claim, Failing, SettleAnswer, Stage, Verb};
+use crate::clock::timeout;
+use crate::error::StoreError;
+use crate::handler::{Context, Effect, Failure, FailureKind, Run};
+use crate::message::delivery::Delivery;
+use crate::outcome::FailReason;
+use crate::stop::Stop;
+use crate::store::only;
+use crate::unwind::{Caught, caught, drop_caught, panic_text};
+
+/// Why an attempt leaves no completion.
+pub(crate) enum NotDone {
+    /// `asked` is the wait that the handler asked for itself, `error` what it failed of.
+    Failed { failing: Failing, asked: Option<Duration>, error: Option<String> },
+    /// The handler does not want the message.
+    Ignored,
+    /// The operation was given up before, and its dead letter is owed.
+    GivenUp(FailReason),
+    /// It was stopped from outside, or could not be started. Charged to nobody.
+    Stopped(Unsettled),
+}
+
+type Attempt = Result<(Effect, Context), NotDone>;
+
+pub(super) async fn attempt(
+    flow: &Flow,
+    handler: &dyn Run,
+    lease: &mut Lease,
+    delivery: &Delivery,
+    stop: Stop<'_>,
+) -> Attempt {
+    if let Stage::DeadLetter(reason) = &lease.claim().stage {
+        return Err(NotDone::GivenUp(reason.clone()));
+    }
+    if let Some(stopped) = is_stopped(lease, stop) {
+        return Err(stopped);
+    }
+    if lease.permit.is_none() {
+        lease.permit = Some(tokio::select! {
+            biased;
+            permit = may_start(flow, lease) => permit.map_err(NotDone::Stopped)?,
+            stopped = stopped(lease, stop) => return Err(stopped),
+        });
+    }
+    lease.start();
+    let attempt = run(flow, handler, lease, delivery, stop).await;
+    if !lease.runs_alone() {
+        lease.permit = None;
+    }
+    attempt
+}
+
+/// Waits for a permit, and only then tells the store that the handler starts.
+async fn may_start(flow: &Flow, lease: &Lease) -> Result<RunPermit, Unsettled> {
+    let permit = if lease.runs_alone() { RunPermit::alone().await } else { RunPermit::among_others().await };
+    if lease.must_announce {
+        let answers =
+            flow.client.write(vec![lease.request(Verb::Started, None)], flow.client.longest_call()).await;
+        if let SettleAnswer::Refused(refusal) = only(answers).map_err(Unsettled::Store)? {
+            return Err(flow.client.refused(refusal));
+        }
+    }
+    Ok(permit)
+}
+
+async fn run(flow: &Flow, handler: &dyn Run, lease: &Lease, delivery: &Delivery, stop: Stop<'_>) -> Attempt {
+    let (claim, max_run) = (lease.claim(), flow.policy.max_run());
+    let context = Context::new(delivery.clone(), Arc::clone(&lease.held));
+    let cut_off = CutOff(&context);
+    let span = flow.spans.attempt(claim, delivery);
+    let run = Caught::new(handler.run(context.clone(), claim)).instrument(span.clone());
+    flow.runs.add(1);
+    let began = flow.clock.monotonic();
+    let ended = tokio::select! {
+        biased;
+        ended = timeout(&*flow.clock, max_run, run) => ended,
+        stopped = stopped(lease, stop) => return Err(stopped),
+    };
+    flow.handler_seconds.record(flow.clock.monotonic().saturating_sub(began));
+    let _in_span = span.enter();
+    let not_done = match ended {
+        Some(Ok(Ok(effect))) => {
+            std::mem::forget(cut_off);
+            return Ok((effect, context));
+        }
+        Some(Ok(Err(failure))) => failed(flow, claim, failure),
+        Some(Err(panic)) => {
+            tracing::error!(panic = panic_text(&*panic), "the handler panicked");
+            let error = format!("the handler panicked: {}", panic_text(&*panic));
+            drop_caught(panic);
+            retry(flow, claim, None, Some(error))
+        }
+        None => {
+            tracing::error!(?max_run, "the handler ran too long and was cancelled");
+            retry(flow, claim, None, Some(format!("the handler ran for longer than max_run, {max_run:?}")))
+        }
+    };
+    // A handler that fails because it was told to stop is not to blame.
+    let is_retry = matches!(not_done, NotDone::Failed { failing: Failing::Retry { .. }, .. });
+    Err(is_stopped(lease, stop).filter(|_| is_retry).unwrap_or(not_done))
+}
+
+/// A run that has not ended well. Dropped, it tells whoever works for its handler.
+struct CutOff<'a>(&'a Context);
+
+impl Drop for CutOff<'_> {
+    fn drop(&mut self) {
+        self.0.cancelled().cancel();
+    }
+}
+
+/// Ends with the reason when a handler must not go on.
+async fn stopped(lease: &Lease, stop: Stop<'_>) -> NotDone {
+    NotDone::Stopped(tokio::select! {
+        biased;
+        () = lease.held.lost.raised() => Unsettled::LeaseLost,
+        () = stop.asked() => Unsettled::Cancelled,
+    })
+}
+
+/// The same, if it is so now.
+fn is_stopped(lease: &Lease, stop: Stop<'_>) -> Option<NotDone> {
+    if lease.held.lost.is_raised() {
+        return Some(NotDone::Stopped(Unsettled::LeaseLost));
+    }
+    stop.is_asked().then(|| NotDone::Stopped(Unsettled::Cancelled))
+}
+
+fn failed(flow: &Flow, claim: &Claim, failure: Failure) -> NotDone {
+    // The handler's own calls to the store, in its transaction: the message can't help it.
+    if let Some(error) = failure.source.as_ref().and_then(|source| source.downcast_ref::<StoreError>())
+        && (error.is_retryable() || error.is_fatal())
+    {
+        flow.client.count(error);
+        return NotDone::Stopped(Unsettled::Store(error.clone()));
+    }
+    let error = failure.source.as_ref().and_then(|source| caught(|| source.to_string()));
+    let cause = error.as_deref().unwrap_or("not given");
+    drop_caught(failure.source);
+    let reason = match failure.kind {
+        FailureKind::Ignore => return NotDone::Ignored,
+        FailureKind::Retry(delay) => {
+            tracing::warn!(cause, "the handler failed");
+            return retry(flow, claim, delay, error);
+        }
+        FailureKind::Reject(words) => {
+            tracing::warn!(cause, reason = ?words, "the handler rejected the message");
+            FailReason::Rejected(words)
+        }
+        FailureKind::Park(words) => {
+            tracing::warn!(cause, reason = ?words, "the handler parked the message");
+            FailReason::Parked(words)
+        }
+    };
+    match flow.retry_rejected {
+        true => retry(flow, claim, None, Some(reason.to_string())),
+        false => NotDone::Failed { failing: Failing::ForGood(reason), asked: None, error },
+    }
+}
+
+pub(super) fn retry(flow: &Flow, claim: &Claim, asked: Option<Duration>, error: Option<String>) -> NotDone {
+    let failures = claim.counters.failures.saturating_add(1);
+    let delay = asked.unwrap_or_else(|| flow.policy.backoff().delay(failures));
+    NotDone::Failed { failing: Failing::Retry { delay }, asked, error }
+}

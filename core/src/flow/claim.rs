@@ -1,0 +1,137 @@
+//! Step 1: keys are claimed, many in one call.
+
+use std::time::Duration;
+
+use super::disposition::Later;
+use super::{Flow, Lease, Order, RunPermit, observe};
+use crate::claim::{ClaimAnswer, ClaimRequest, Stage, Token};
+use crate::error::StoreError;
+use crate::message::Message;
+use crate::message::delivery::Position;
+use crate::message::id::DedupKey;
+use crate::message::identify::Identity;
+use crate::mode::Mode;
+use crate::names;
+use crate::outcome::{Failed, Outcome};
+
+/// What a claim came to.
+pub(crate) type Claimed = Result<Lease, Unclaimed>;
+
+/// Why a handler does not run.
+pub(crate) enum Unclaimed {
+    Completed(Outcome),
+    Failed(Failed),
+    Conflict,
+    Wait(Later, Duration),
+    /// Not looked at: it is behind another of its order, or its key is taken in this process.
+    Behind,
+    /// It has no key, or the mode asks nothing.
+    NotAsked,
+    Error(StoreError),
+}
+
+/// What is claimed.
+#[derive(Clone, Copy)]
+pub(crate) enum Subject<'a> {
+    Message(&'a Message),
+    /// Work without a message.
+    Work(&'a Identity),
+}
+
+impl<'a> Subject<'a> {
+    fn identity(self) -> Option<&'a Identity> {
+        match self {
+            Self::Message(message) => message.identity(),
+            Self::Work(identity) => Some(identity),
+        }
+    }
+
+    pub(super) fn key(self) -> Option<&'a DedupKey> {
+        self.identity().map(|identity| &identity.key)
+    }
+
+    pub(super) const fn message(self) -> Option<&'a Message> {
+        if let Self::Message(message) = self { Some(message) } else { None }
+    }
+
+    pub(super) fn position(self) -> Option<Position> {
+        self.message().map(|message| message.delivery.position().clone())
+    }
+}
+
+/// One answer for each subject; in a strict order only up to the first without a key.
+///
+/// With a `permit` their handlers start at once, in a strict order only the first one. Its claim says so, which spares a call.
+pub(crate) async fn many(
+    flow: &Flow,
+    mode: Mode,
+    subjects: &[Subject<'_>],
+    order: Order,
+    permit: Option<RunPermit>,
+) -> Vec<Claimed> {
+    let keyless = subjects.iter().position(|subject| order == Order::Strict && subject.key().is_none());
+    let subjects = keyless.and_then(|last| subjects.get(..=last)).unwrap_or(subjects);
+    let permit_of = |at: usize| permit.as_ref().filter(|_| order == Order::Any || at == 0);
+
+    let (rules, sent_at) = (flow.policy.rules(), flow.clock.monotonic());
+    let mut requests = Vec::with_capacity(subjects.len());
+    for (at, subject) in subjects.iter().enumerate() {
+        let Some(Identity { key, fingerprint, .. }) = subject.identity().cloned() else { continue };
+        // What is only observed has never started: no crash there is charged to anybody.
+        let started = mode == Mode::Enforce && permit_of(at).is_some();
+        requests.push(ClaimRequest {
+            key,
+            token: Token::random(),
+            fingerprint,
+            rules,
+            started,
+            group: order.group(),
+        });
+    }
+    let answers = match observe::time_to_ask(flow, mode) {
+        Some(limit) => flow.client.claim(requests, limit).await,
+        None => Vec::new(),
+    };
+
+    let mut answers = answers.into_iter();
+    let claimed = |(at, subject): (usize, &Subject<'_>)| {
+        let answer = subject.key().and_then(|_| answers.next()).ok_or(Unclaimed::NotAsked);
+        let claimed = answer.and_then(|answer| read(flow, mode, *subject, answer, sent_at));
+        let mut lease = observe::claimed(flow, mode, *subject, claimed)?;
+        if lease.claim().stage == Stage::Run && !lease.runs_alone() {
+            lease.permit = permit_of(at).cloned();
+            lease.must_announce &= lease.permit.is_none();
+        }
+        Ok(lease)
+    };
+    subjects.iter().enumerate().map(claimed).collect()
+}
+
+/// A batch of one.
+pub(crate) async fn one(flow: &Flow, mode: Mode, subject: Subject<'_>, permit: Option<RunPermit>) -> Claimed {
+    many(flow, mode, &[subject], Order::Any, permit).await.pop().unwrap_or(Err(Unclaimed::Behind))
+}
+
+fn read(
+    flow: &Flow,
+    mode: Mode,
+    subject: Subject<'_>,
+    answer: Result<ClaimAnswer, StoreError>,
+    sent_at: Duration,
+) -> Claimed {
+    Err(match answer {
+        Ok(ClaimAnswer::Acquired(claim)) => {
+            if claim.interrupted {
+                metrics::counter!(names::TAKEN_OVER, "scope" => flow.client.scope_label.clone()).increment(1);
+            }
+            return Ok(Lease::new(&flow.leases, claim, subject.position(), mode, sent_at));
+        }
+        Ok(ClaimAnswer::Completed(outcome)) => Unclaimed::Completed(outcome),
+        Ok(ClaimAnswer::Failed(failed)) => Unclaimed::Failed(failed),
+        Ok(ClaimAnswer::Conflict) => Unclaimed::Conflict,
+        Ok(ClaimAnswer::InProgress { retry_after }) => Unclaimed::Wait(Later::InProgress, retry_after),
+        Ok(ClaimAnswer::NotYet { retry_after, .. }) => Unclaimed::Wait(Later::NotYet, retry_after),
+        Ok(ClaimAnswer::Behind) => Unclaimed::Behind,
+        Err(error) => Unclaimed::Error(error),
+    })
+}

@@ -1,0 +1,75 @@
+//! Calls of the store: each has a time limit, and its errors are counted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::disposition::Unsettled;
+use crate::claim::{ClaimAnswer, ClaimRequest, Record, Refusal, SettleAnswer, SettleRequest};
+use crate::clock::{Clock, timeout};
+use crate::error::{StoreError, no_answer};
+use crate::message::id::DedupKey;
+use crate::names;
+use crate::store::local::User;
+use crate::store::missing_answer;
+
+pub(super) type Answers<T> = Vec<Result<T, StoreError>>;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Client {
+    pub(crate) store: Arc<User>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) lease: Duration,
+    /// Of the metrics. Not the claims' own scopes: there can be one for each caller.
+    pub(crate) scope_label: Arc<str>,
+}
+
+impl Client {
+    /// Longer, and what is claimed or written would no longer be worth much.
+    pub(super) fn longest_call(&self) -> Duration {
+        self.lease / 3
+    }
+
+    pub(super) async fn claim(&self, requests: Vec<ClaimRequest>, limit: Duration) -> Answers<ClaimAnswer> {
+        let count = requests.len();
+        self.one_each(timeout(&*self.clock, limit, self.store.claim_many(requests)).await, count, limit)
+    }
+
+    pub(super) async fn write(&self, requests: Vec<SettleRequest>, limit: Duration) -> Answers<SettleAnswer> {
+        let count = requests.len();
+        self.one_each(timeout(&*self.clock, limit, self.store.settle_many(requests)).await, count, limit)
+    }
+
+    pub(crate) async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
+        self.call(self.store.get(key), self.longest_call()).await
+    }
+
+    pub(super) async fn call<T>(
+        &self,
+        call: impl Future<Output = Result<T, StoreError>>,
+        limit: Duration,
+    ) -> Result<T, StoreError> {
+        let answer = timeout(&*self.clock, limit, call).await;
+        answer.unwrap_or_else(|| Err(no_answer(limit))).inspect_err(|error| self.count(error))
+    }
+
+    /// One answer for each of `count` requests.
+    fn one_each<T>(&self, answers: Option<Answers<T>>, count: usize, limit: Duration) -> Answers<T> {
+        let (in_time, mut answers) = (answers.is_some(), answers.unwrap_or_default());
+        answers.resize_with(count, || Err(if in_time { missing_answer() } else { no_answer(limit) }));
+        if let Some(error) = answers.iter().find_map(|answer| answer.as_ref().err()) {
+            self.count(error);
+        }
+        answers
+    }
+
+    pub(super) fn count(&self, error: &StoreError) {
+        let kind = format!("{:?}", error.kind());
+        metrics::counter!(names::STORE_ERRORS, "scope" => self.scope_label.clone(), "kind" => kind)
+            .increment(1);
+    }
+
+    pub(super) fn refused(&self, refusal: Refusal) -> Unsettled {
+        metrics::counter!(names::REFUSED, "scope" => self.scope_label.clone(), "refusal" => refusal.to_string()).increment(1);
+        Unsettled::Refused(refusal)
+    }
+}

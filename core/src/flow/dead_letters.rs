@@ -1,0 +1,114 @@
+//! Dead letters are published first, and recorded then.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tracing::Instrument;
+
+use super::disposition::{Disposition, Settled, Unsettled};
+use super::writer::{Until, write_one};
+use super::{Flow, Lease};
+use crate::claim::{Claim, Fence, Verb};
+use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters};
+use crate::message::Message;
+use crate::message::delivery::Delivery;
+use crate::message::id::DedupKey;
+use crate::names;
+use crate::outcome::{FailReason, cut};
+use crate::unwind::{Caught, drop_caught};
+
+/// So many last errors are kept. Then all are forgotten: most are of letters that other processes have published.
+const MOST_ERRORS: usize = 4096;
+
+#[derive(Debug)]
+pub(crate) struct Publisher {
+    destination: Option<Arc<dyn DeadLetters>>,
+    /// What the handlers failed of whose letters are not confirmed yet. No record has a place for it.
+    last_errors: Mutex<HashMap<(DedupKey, Fence), String>>,
+}
+
+impl Publisher {
+    pub(crate) fn new(destination: Option<Arc<dyn DeadLetters>>) -> Self {
+        Self { destination, last_errors: Mutex::default() }
+    }
+
+    fn last_errors(&self) -> MutexGuard<'_, HashMap<(DedupKey, Fence), String>> {
+        self.last_errors.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn note_error(&self, claim: &Claim, error: Option<String>) {
+        let mut errors = self.last_errors();
+        if errors.len() >= MOST_ERRORS {
+            errors.clear();
+        }
+        // A copy, which takes no more room than is left of it.
+        errors.extend(error.map(|error| ((claim.key.clone(), claim.generation), cut(error).as_str().into())));
+    }
+
+    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
+        let Some(destination) = &self.destination else {
+            return Err(DeadLetterError::no_destination(letter.reason));
+        };
+        Caught::new(destination.publish(letter)).await.unwrap_or_else(|panic| {
+            drop_caught(panic);
+            Err(DeadLetterError::new("its destination panicked"))
+        })
+    }
+}
+
+/// Publishes the letter that the store says is owed, and records it. Whatever goes wrong, it stays owed.
+pub(super) async fn of_operation(
+    flow: &Flow,
+    lease: &Lease,
+    delivery: &Delivery,
+    reason: FailReason,
+    ran: bool,
+) -> Result<Settled, Unsettled> {
+    let Claim { key, generation, counters, first_at, .. } = lease.claim();
+    let mut letter = DeadLetter::of_operation(
+        delivery.clone(),
+        key.clone(),
+        *generation,
+        reason.clone(),
+        flow.clock.wall(),
+    );
+    let operation = (key.clone(), *generation);
+    letter.last_error = flow.dead_letters.last_errors().get(&operation).cloned();
+    // An attempt that ended in these words is in no counter: it was not charged.
+    let uncounted = ran || matches!(reason, FailReason::Rejected(_) | FailReason::Parked(_));
+    let attempts = counters.attempts().saturating_add(u32::from(uncounted));
+    tokio::select! {
+        biased;
+        sent = send(flow, letter.with_history(attempts, *first_at)) => sent?,
+        () = lease.held.lost.raised() => return Err(Unsettled::LeaseLost),
+    }
+    write_one(flow, lease, Verb::DeadLettered, Until::lease_ends(flow)).await?;
+    flow.dead_letters.last_errors().remove(&operation);
+    Ok(Settled::DeadLettered { reason: DeadLetterReason::Failed(reason), ran })
+}
+
+/// Publishes the letter of a message that has no operation of its own, and writes nothing. The key that it names, if any,
+/// is another message's, or can't be read: it is for people who look into it.
+pub(super) async fn of_message(flow: &Flow, message: &Message, reason: DeadLetterReason) -> Disposition {
+    let letter = DeadLetter::of_message(message.delivery.clone(), reason.clone(), flow.clock.wall());
+    match send(flow, letter.naming(message.key().cloned())).await {
+        Ok(()) => Disposition::Settle(Settled::DeadLettered { reason, ran: false }),
+        Err(unsettled) => Disposition::Unsettled(unsettled),
+    }
+}
+
+async fn send(flow: &Flow, letter: DeadLetter) -> Result<(), Unsettled> {
+    let span = flow.spans.dead_letter(&flow.identifier.scope, letter.key.as_ref(), &letter);
+    let (key, position) = (letter.key.as_ref().map(ToString::to_string), letter.delivery.position().clone());
+    let (reason, attempts, scope) = (letter.reason.code(), letter.attempts, flow.client.scope_label.clone());
+    let sent = flow.dead_letters.publish(letter).instrument(span.clone()).await;
+    let _in_span = span.enter();
+    if let Err(error) = sent {
+        tracing::error!(key, %position, attempts, reason, %error, "dead letter not confirmed");
+        metrics::counter!(names::DEAD_LETTER_ERRORS, "scope" => scope).increment(1);
+        return Err(Unsettled::DeadLetter(error));
+    }
+    tracing::warn!(key, %position, attempts, reason, "dead letter published");
+    metrics::counter!(names::DEAD_LETTERED, "scope" => scope, "reason" => reason).increment(1);
+    Ok(())
+}

@@ -1,0 +1,143 @@
+//! A held claim is a guard. It is renewed while it lives. Dropped before its handler has started, it is given back in the
+//! background; dropped after that, it lapses.
+
+mod renew;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Flow;
+use super::isolation::RunPermit;
+use crate::claim::{Claim, Counters, Fence, SettleAnswer, SettleRequest, Stage, Token, Verb};
+use crate::handler::Held;
+use crate::message::delivery::Position;
+use crate::message::id::DedupKey;
+use crate::mode::Mode;
+use crate::stop::Signal;
+
+pub(crate) use renew::Leases;
+
+const GIVE_BACK_MOST: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(crate) struct Lease {
+    pub(crate) held: Arc<Held>,
+    /// An attempt ends in the mode in which it began. `Off` also for what is observed and has no key.
+    pub(crate) mode: Mode,
+    /// Where it is renewed. `None` for a run that no store knows of.
+    renewed: Option<(Arc<Leases>, usize)>,
+    pub(super) permit: Option<RunPermit>,
+    /// The store has yet to be told that the handler starts.
+    pub(super) must_announce: bool,
+    gives_back: bool,
+}
+
+impl Lease {
+    /// Of a claim that was asked for at `sent_at`.
+    pub(super) fn new(
+        leases: &Arc<Leases>,
+        claim: Claim,
+        position: Option<Position>,
+        mode: Mode,
+        sent_at: Duration,
+    ) -> Self {
+        let held = Arc::new(Held { claim, position, lost: Signal::default() });
+        let renewed = Some((Arc::clone(leases), leases.insert(Arc::clone(&held), mode, sent_at)));
+        Self { held, mode, renewed, permit: None, must_announce: mode == Mode::Enforce, gives_back: true }
+    }
+
+    /// For a run without a claim: attempt 1, fence 0.
+    pub(crate) fn unclaimed(flow: &Flow, key: DedupKey, position: Option<Position>, mode: Mode) -> Self {
+        let claim = Claim {
+            key,
+            token: Token::random(),
+            fence: Fence::default(),
+            generation: Fence::default(),
+            stage: Stage::Run,
+            counters: Counters::default(),
+            interrupted: false,
+            alone: false,
+            first_at: flow.clock.wall(),
+            rules: flow.policy.rules(),
+        };
+        let held = Arc::new(Held { claim, position, lost: Signal::default() });
+        Self { held, mode, renewed: None, permit: None, must_announce: false, gives_back: false }
+    }
+
+    pub(crate) fn claim(&self) -> &Claim {
+        &self.held.claim
+    }
+
+    pub(crate) const fn is_claimed(&self) -> bool {
+        self.renewed.is_some()
+    }
+
+    pub(crate) fn is_enforced(&self) -> bool {
+        self.mode == Mode::Enforce
+    }
+
+    pub(super) fn runs_alone(&self) -> bool {
+        self.claim().alone && self.is_enforced()
+    }
+
+    /// From here on there may be an effect.
+    pub(crate) const fn start(&mut self) {
+        (self.must_announce, self.gives_back) = (false, false);
+    }
+
+    /// How long it can still be relied on; `None` when it was lost, or not renewed in time.
+    pub(super) fn left(&self) -> Option<Duration> {
+        let (leases, place) = self.renewed.as_ref()?;
+        leases.left(*place)
+    }
+
+    pub(super) fn request(&self, verb: Verb, group: Option<u32>) -> SettleRequest {
+        SettleRequest { claim: self.claim().clone(), verb, group }
+    }
+
+    /// Key, position and attempt, for a line of the log.
+    pub(super) fn names(&self) -> (&DedupKey, Option<impl tracing::Value>, u32) {
+        (&self.claim().key, self.held.position.as_ref().map(tracing::field::display), self.claim().attempt())
+    }
+
+    pub(crate) async fn give_back(self) {
+        // In a box, as all that is rare: else the future of every message would have room for it.
+        Box::pin(Self::give_back_all(vec![self])).await;
+    }
+
+    /// Gives claims back uncharged, and tries that once. Should it fail, they lapse.
+    pub(crate) async fn give_back_all(mut all: Vec<Self>) {
+        all.retain(Self::is_claimed);
+        all.iter_mut().for_each(|lease| lease.gives_back = false);
+        let Some((leases, _)) = all.first().and_then(|first| first.renewed.as_ref()) else { return };
+        let requests =
+            all.iter().map(|lease| lease.request(Verb::Release { delay: Duration::ZERO }, None)).collect();
+        let answers = leases.client.write(requests, GIVE_BACK_MOST).await;
+        for (lease, answer) in all.iter().zip(answers) {
+            let (key, position, attempt) = lease.names();
+            match answer {
+                Ok(SettleAnswer::Applied(_)) => {}
+                Ok(SettleAnswer::Refused(refusal)) => drop(leases.client.refused(refusal)),
+                Err(problem) => {
+                    tracing::warn!(%key, position, attempt, %problem, "a claim could not be given back")
+                }
+            }
+        }
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let renewed = self.renewed.take();
+        if self.gives_back
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            let heir =
+                Self { held: Arc::clone(&self.held), renewed, permit: None, gives_back: false, ..*self };
+            runtime.spawn(heir.give_back());
+        } else if let Some((leases, place)) = renewed {
+            leases.remove(place);
+            leases.client.store.let_go(&self.claim().key);
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Keeps claims alive: one task renews all of a flow, many in one call.
+//!
+//! A holder counts its lease from *before* it sent the claim or the renewal, so that it never believes in a lease longer
+//! than the store does.
+
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use slab::Slab;
+
+use crate::claim::{Refusal, SettleAnswer, SettleRequest, Verb};
+use crate::flow::client::Client;
+use crate::handler::Held;
+use crate::mode::Mode;
+use crate::names;
+
+/// The claims that a flow holds.
+#[derive(Debug)]
+pub(crate) struct Leases {
+    pub(super) client: Client,
+    table: Mutex<Table>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    entries: Slab<Entry>,
+    keeper_runs: bool,
+}
+
+#[derive(Debug)]
+struct Entry {
+    held: Arc<Held>,
+    mode: Mode,
+    /// `None` once it is lost.
+    counted_from: Option<Duration>,
+}
+
+impl Leases {
+    pub(crate) fn new(client: Client) -> Arc<Self> {
+        Arc::new(Self { client, table: Mutex::default() })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn insert(self: &Arc<Self>, held: Arc<Held>, mode: Mode, sent_at: Duration) -> usize {
+        let mut table = self.lock();
+        let place = table.entries.insert(Entry { held, mode, counted_from: Some(sent_at) });
+        if !std::mem::replace(&mut table.keeper_runs, true) {
+            drop(table);
+            tokio::spawn(Keeper(Some(Arc::clone(self))).run());
+        }
+        place
+    }
+
+    pub(super) fn remove(&self, place: usize) {
+        self.lock().entries.try_remove(place);
+    }
+
+    pub(super) fn left(&self, place: usize) -> Option<Duration> {
+        let counted_from = self.lock().entries.get(place)?.counted_from?;
+        self.left_of(counted_from)
+    }
+
+    /// A holder does not rely on the last tenth of its lease.
+    fn left_of(&self, counted_from: Duration) -> Option<Duration> {
+        let Client { clock, lease, .. } = &self.client;
+        (counted_from + *lease - *lease / 10).checked_sub(clock.monotonic()).filter(|left| !left.is_zero())
+    }
+
+    /// Renewals are due after a third of the lease; this often is looked whether one is.
+    fn tick(&self) -> Duration {
+        self.client.lease / 12
+    }
+
+    /// What is due. `None` when nothing is held: the next claim then starts another keeper.
+    fn due(&self) -> Option<Vec<(usize, Arc<Held>)>> {
+        let mut table = self.lock();
+        table.keeper_runs = !table.entries.is_empty();
+        let soon = self.client.clock.monotonic() + self.tick();
+        let is_due =
+            |entry: &Entry| entry.counted_from.is_some_and(|from| from + self.client.lease / 3 <= soon);
+        let due = table.entries.iter().filter(|(_, entry)| is_due(entry));
+        table.keeper_runs.then(|| due.map(|(place, entry)| (place, Arc::clone(&entry.held))).collect())
+    }
+
+    async fn renew(&self, due: Vec<(usize, Arc<Held>)>) {
+        let sent_at = self.client.clock.monotonic();
+        let request = |(_, held): &(_, Arc<Held>)| SettleRequest {
+            claim: held.claim.clone(),
+            verb: Verb::Renew,
+            group: None,
+        };
+        let mut call = pin!(self.client.write(due.iter().map(request).collect(), self.client.longest_call()));
+        // A call that hangs must not keep the holders from noticing that their time is over.
+        let answers = loop {
+            tokio::select! {
+                biased;
+                answers = &mut call => break answers,
+                () = self.client.clock.sleep(self.tick()) => self.lose_what_is_over(),
+            }
+        };
+        for ((place, held), answer) in due.iter().zip(answers) {
+            let mut table = self.lock();
+            // Its place can be another's by now.
+            let is_kept = |entry: &&mut Entry| Arc::ptr_eq(&entry.held, held) && entry.counted_from.is_some();
+            let Some(entry) = table.entries.get_mut(*place).filter(is_kept) else { continue };
+            match answer {
+                Ok(SettleAnswer::Applied(_)) => entry.counted_from = Some(sent_at),
+                // Its holder has just ended it, and waits for the answer: that is no loss.
+                Ok(SettleAnswer::Refused(Refusal::AlreadyEnded)) | Err(_) => {}
+                Ok(SettleAnswer::Refused(refusal)) => {
+                    self.client.refused(refusal);
+                    self.lose(entry, &refusal.to_string());
+                }
+            }
+        }
+        self.lose_what_is_over();
+    }
+
+    /// Where nobody else can claim their keys, holders go on, and are renewed when the store is back.
+    fn lose_what_is_over(&self) {
+        if self.client.store.is_alone() {
+            return;
+        }
+        for (_, entry) in &mut self.lock().entries {
+            if entry.counted_from.is_some_and(|from| self.left_of(from).is_none()) {
+                self.lose(entry, "it could not be renewed");
+            }
+        }
+    }
+
+    fn lose(&self, entry: &mut Entry, why: &str) {
+        let Held { claim, position, lost } = &*entry.held;
+        let position = position.as_ref().map(tracing::field::display);
+        tracing::warn!(key = %claim.key, position, attempt = claim.attempt(), "the lease was lost, {why}");
+        metrics::counter!(names::LEASE_LOST, "scope" => self.client.scope_label.clone()).increment(1);
+        entry.counted_from = None;
+        // An observed run goes on: only its record is not stored.
+        if entry.mode == Mode::Enforce {
+            lost.raise();
+        }
+    }
+}
+
+/// The right to be the one task that renews. Gone with its runtime or by a panic, the next claim starts another.
+struct Keeper(Option<Arc<Leases>>);
+
+impl Keeper {
+    async fn run(mut self) {
+        while let Some(leases) = &self.0 {
+            leases.client.clock.sleep(leases.tick()).await;
+            match leases.due() {
+                Some(due) if due.is_empty() => {}
+                Some(due) => leases.renew(due).await,
+                None => self.0 = None,
+            }
+        }
+    }
+}
+
+impl Drop for Keeper {
+    fn drop(&mut self) {
+        if let Some(leases) = &self.0 {
+            leases.lock().keeper_runs = false;
+        }
+    }
+}

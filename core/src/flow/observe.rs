@@ -1,0 +1,147 @@
+//! `Observe` and `Off` take the same path as `Enforce`, and get other answers on it: every claim may run, every completion
+//! counts as stored, and no failure is charged. What the store really said is counted.
+
+mod counts;
+
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
+
+use super::claim::{Claimed, Subject, Unclaimed};
+use super::disposition::{Disposition, Later, Settled, Unsettled};
+use super::{Flow, Lease, NotDone};
+use crate::claim::{Failing, SettleAnswer, Stage, Standing, Token};
+use crate::error::{StoreError, StoreErrorKind};
+use crate::message::Message;
+use crate::message::delivery::Position;
+use crate::message::id::{DedupKey, MessageId};
+use crate::mode::Mode;
+
+pub use counts::Observed;
+pub(crate) use counts::{Observer, Seen};
+
+/// The longest that a handler waits for an answer that it does not need.
+pub(crate) const ASK_MOST: Duration = Duration::from_secs(1);
+/// For so long a store that failed is not asked again.
+const LEFT_ALONE: Duration = Duration::from_secs(5);
+
+/// How long a claim may take; `None` when the store is not asked.
+pub(super) fn time_to_ask(flow: &Flow, mode: Mode) -> Option<Duration> {
+    match mode {
+        Mode::Enforce => Some(flow.client.longest_call()),
+        Mode::Observe if !flow.observer.leaves_alone(flow.clock.monotonic()) => {
+            Some(flow.client.longest_call().min(ASK_MOST))
+        }
+        Mode::Observe | Mode::Off => None,
+    }
+}
+
+/// The answer to a claim, as `mode` has it.
+pub(super) fn claimed(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Claimed) -> Claimed {
+    let no_id = subject.message().and_then(Message::no_id);
+    if mode == Mode::Enforce || no_id.is_some_and(|no_id| flow.identifier.passes_over(no_id)) {
+        return claimed;
+    }
+    let position = subject.position();
+    let at = position.as_ref().map(tracing::field::display);
+    let seen = match (&claimed, no_id) {
+        (_, Some(problem)) => {
+            tracing::debug!(position = at, %problem, "no usable id; it runs");
+            Seen::Rejected
+        }
+        (Ok(lease), _) if lease.claim().stage == Stage::Run => Seen::Run,
+        (Ok(_), _) => Seen::DeadLetter,
+        (Err(Unclaimed::Behind), _) => return claimed,
+        (Err(Unclaimed::Completed(_) | Unclaimed::Failed(_)), _) => Seen::Duplicate,
+        (Err(Unclaimed::Conflict), _) => {
+            let key = subject.key().map(tracing::field::display);
+            tracing::warn!(key, position = at, "the id came back with another content; it runs");
+            Seen::Conflict
+        }
+        (Err(Unclaimed::Wait(Later::NotYet, _)), _) => Seen::NotYet,
+        (Err(Unclaimed::Wait(..)), _) => Seen::InProgress,
+        (Err(Unclaimed::NotAsked), _) => Seen::Unknown,
+        (Err(Unclaimed::Error(error)), _) => {
+            leave_alone(flow, error);
+            if error.kind() == StoreErrorKind::Undecodable { Seen::DeadLetter } else { Seen::Unknown }
+        }
+    };
+    if mode == Mode::Observe && subject.message().is_none_or(Message::first_observed) {
+        flow.observer.count(seen);
+    }
+    match subject.key() {
+        _ if seen == Seen::Run => claimed,
+        Some(key) => Ok(Lease::unclaimed(flow, key.clone(), position, mode)),
+        None => Ok(without_key(flow, position)),
+    }
+}
+
+/// Whether the store is told of a completion at all.
+pub(super) fn is_written(flow: &Flow, lease: &Lease) -> bool {
+    let is_written = lease.is_claimed() && time_to_ask(flow, lease.mode).is_some();
+    if lease.is_claimed() && !is_written {
+        flow.observer.count(Seen::NotStored);
+    }
+    is_written
+}
+
+/// The answer to a completion, as the mode of `lease` has it.
+pub(super) fn written(
+    flow: &Flow,
+    lease: &Lease,
+    answer: Result<SettleAnswer, StoreError>,
+) -> Result<SettleAnswer, StoreError> {
+    match answer {
+        Ok(SettleAnswer::Refused(refusal)) if !lease.is_enforced() => drop(flow.client.refused(refusal)),
+        Err(error) if !lease.is_enforced() => leave_alone(flow, &error),
+        answer => return answer,
+    }
+    flow.observer.count(Seen::NotStored);
+    Ok(SettleAnswer::Applied(Standing::Completed))
+}
+
+/// What becomes of a message that is not done. One that is rejected or parked is held: without a dead letter it would be lost.
+pub(super) fn not_done(flow: &Flow, lease: &Lease, not_done: NotDone) -> Disposition {
+    let retry_after = match not_done {
+        NotDone::Ignored if lease.mode == Mode::Observe => return Disposition::Settle(Settled::Ignored),
+        NotDone::Ignored => return Disposition::Settle(Settled::Passed { result: None }),
+        NotDone::Stopped(Unsettled::Cancelled) => return Disposition::Unsettled(Unsettled::Cancelled),
+        NotDone::Failed { failing, asked, .. } => {
+            if lease.is_claimed() {
+                flow.observer.count(if matches!(failing, Failing::Retry { .. }) {
+                    Seen::Failed
+                } else {
+                    Seen::GivenUp
+                });
+            }
+            asked.unwrap_or_default().min(flow.policy.rules().max_delay)
+        }
+        NotDone::Stopped(problem) => {
+            let (key, position, attempt) = lease.names();
+            tracing::warn!(%key, position, attempt, %problem, "the handler's transaction was not committed");
+            Duration::ZERO
+        }
+        NotDone::GivenUp(_) => Duration::ZERO,
+    };
+    Disposition::Later { why: Later::FailedUncharged, retry_after }
+}
+
+/// A store that has failed is left alone for a while: no message waits for it, and the log does not fill.
+fn leave_alone(flow: &Flow, error: &StoreError) {
+    let now = flow.clock.monotonic();
+    if (error.kind() == StoreErrorKind::Unavailable || error.is_fatal()) && !flow.observer.leaves_alone(now) {
+        tracing::warn!(%error, "the store failed; messages run without it");
+        flow.observer.leave_alone(now.saturating_add(LEFT_ALONE));
+    }
+}
+
+/// The id that stands in is made of the message's place, so that it is the same on every attempt; random where a place is no
+/// name. It begins as no id from outside can.
+pub(crate) fn without_key(flow: &Flow, position: Option<Position>) -> Lease {
+    let name = match position.as_ref().filter(|position| position.offset().is_some()) {
+        Some(position) => Sha256::digest(position.to_string()).to_vec(),
+        None => Token::random().as_bytes().to_vec(),
+    };
+    let id = MessageId::stand_in(&crate::dead_letter::hex(&name));
+    Lease::unclaimed(flow, DedupKey::new(flow.identifier.scope.clone(), id), position, Mode::Off)
+}

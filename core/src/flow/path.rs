@@ -1,0 +1,116 @@
+//! The steps in their order, for one message of a batch.
+
+use std::time::Duration;
+
+use rand::RngExt;
+
+use super::answer::answer;
+use super::attempt::attempt;
+use super::claim::Claimed;
+use super::disposition::{Disposition, Unsettled};
+use super::{ASK_MOST, Completion, Flow, NotDone, failure};
+use crate::clock::timeout;
+use crate::handler::Run;
+use crate::message::Message;
+use crate::message::identify::NotNow;
+use crate::mode::Mode;
+use crate::stop::Stop;
+
+/// Before the claim: finds out what `message` is. Only under `Enforce` does it have to wait for a look-up.
+pub(crate) async fn identify(
+    flow: &Flow,
+    mode: Mode,
+    message: &mut Message,
+    stop: Stop<'_>,
+) -> Result<(), Unsettled> {
+    let limit = flow.client.longest_call().min(if mode == Mode::Enforce { Duration::MAX } else { ASK_MOST });
+    let found = tokio::select! {
+        biased;
+        found = timeout(&*flow.clock, limit, message.identify(&flow.identifier)) => found,
+        () = stop.asked() => return Err(Unsettled::Cancelled),
+    };
+    match found.unwrap_or_else(|| Err(NotNow::new(format!("no answer within {limit:?}")))) {
+        Err(not_now) if mode == Mode::Enforce => Err(Unsettled::NoIdNow(not_now)),
+        _ => Ok(()),
+    }
+}
+
+/// What [`handle`] leaves to its caller.
+pub(crate) enum Handled {
+    /// Give it to a writer, and settle when that has stored it.
+    Done(Completion),
+    Decided(Disposition),
+}
+
+/// Where the messages before this one have a say in it. By default there are none.
+pub(crate) trait Caller: Send {
+    /// Polled while the handler runs. Ends when that must be cancelled.
+    fn cancelled(&mut self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+
+    /// The handler has ended, and a transaction or a `failure` is stored next. Whether that may be.
+    fn before_write(&mut self, _failure: Option<&mut NotDone>) -> impl Future<Output = bool> + Send {
+        std::future::ready(true)
+    }
+}
+
+impl Caller for () {}
+
+/// After the claim: answers `message`, or runs its handler.
+pub(crate) async fn handle(
+    flow: &Flow,
+    handler: &dyn Run,
+    message: &Message,
+    claimed: Claimed,
+    stop: Stop<'_>,
+    caller: &mut impl Caller,
+) -> Handled {
+    const CANCELLED: NotDone = NotDone::Stopped(Unsettled::Cancelled);
+    let mut lease = match claimed {
+        Ok(lease) => lease,
+        Err(unclaimed) => return Handled::Decided(answer(flow, message, unclaimed).await),
+    };
+    let mut conflicts = 0;
+    let not_done = loop {
+        let ran = tokio::select! {
+            biased;
+            ran = attempt(flow, handler, &mut lease, &message.delivery, stop) => ran,
+            () = caller.cancelled() => break CANCELLED,
+        };
+        let mut completion = match ran {
+            Ok((effect, context)) => Completion::new(lease, effect, Some(context)),
+            // Given back before anything else: there may be little time left.
+            Err(stopped @ NotDone::Stopped(_)) => break stopped,
+            Err(mut failure) => {
+                break if caller.before_write(Some(&mut failure)).await { failure } else { CANCELLED };
+            }
+        };
+        let stored = match completion.is_in_tx() {
+            false if completion.is_written(flow) => return Handled::Done(completion),
+            false => Ok(true),
+            true if caller.before_write(None).await => Box::pin(completion.commit(flow)).await,
+            true => Err(Unsettled::Cancelled),
+        };
+        if let Ok(true) = stored {
+            return Handled::Decided(Disposition::Settle(completion.finish()));
+        }
+        lease = completion.lease;
+        if let Err(unsettled) = stored {
+            break failure::of_commit(flow, &lease, unsettled);
+        }
+        // What the transaction had read has changed: again, under the same claim.
+        conflicts += 1;
+        after_conflict(flow, conflicts).await;
+    };
+    Handled::Decided(Box::pin(failure::store(flow, lease, &message.delivery, not_done)).await)
+}
+
+/// Waits from the second conflict on, and longer each time: those that fight for one key must not all try again at once.
+pub(crate) async fn after_conflict(flow: &Flow, conflicts: u32) {
+    if let Some(exponent) = conflicts.checked_sub(2) {
+        let ceiling = Duration::from_millis(200.min(1 << exponent.min(10)));
+        let wait = ceiling.mul_f64(rand::rng().random::<f64>());
+        flow.clock.sleep(wait).await;
+    }
+}

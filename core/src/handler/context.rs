@@ -1,0 +1,140 @@
+//! What a handler is given.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+use futures_util::future::BoxFuture;
+use serde::de::DeserializeOwned;
+use tokio_util::sync::CancellationToken;
+
+use super::Failure;
+use crate::claim::{Claim, Fence};
+use crate::error::InvalidSetting;
+use crate::message::delivery::{Delivery, Position};
+use crate::message::id::DedupKey;
+use crate::stop::Signal;
+
+/// A claim as its lease and the contexts of its attempts share it.
+#[derive(Debug)]
+pub(crate) struct Held {
+    pub(crate) claim: Claim,
+    /// Where its message stands, if it has one.
+    pub(crate) position: Option<Position>,
+    /// Raised when its handler can't rely on it any more.
+    pub(crate) lost: Signal,
+}
+
+/// What a handler is given. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Context(Arc<Inner>);
+
+struct Inner {
+    delivery: Delivery,
+    held: Arc<Held>,
+    /// Made for the first who asks. Most handlers never do.
+    cancelled: OnceLock<CancellationToken>,
+    after: Mutex<Vec<BoxFuture<'static, ()>>>,
+}
+
+impl fmt::Debug for Inner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut debug = f.debug_struct("Inner");
+        debug.field("delivery", &self.delivery).field("claim", &self.held.claim).finish_non_exhaustive()
+    }
+}
+
+impl Context {
+    pub(crate) fn new(delivery: Delivery, held: Arc<Held>) -> Self {
+        Self(Arc::new(Inner { delivery, held, cancelled: OnceLock::new(), after: Mutex::default() }))
+    }
+
+    /// Whether anything is to run after completion, or a clone can still add to that.
+    pub(crate) fn is_needed_later(&mut self) -> bool {
+        Arc::get_mut(&mut self.0)
+            .is_none_or(|inner| !inner.after.get_mut().is_ok_and(|after| after.is_empty()))
+    }
+
+    /// Starts what was to run [after completion](Context::after_completion).
+    pub(crate) fn completed(&self) {
+        let after = std::mem::take(&mut *self.0.after.lock().unwrap_or_else(PoisonError::into_inner));
+        after.into_iter().for_each(|future| drop(tokio::spawn(future)));
+    }
+
+    /// The message as it was delivered.
+    #[must_use]
+    pub fn delivery(&self) -> &Delivery {
+        &self.0.delivery
+    }
+
+    /// The message's bytes; empty when it has none (see [`Delivery::payload`] for the difference).
+    #[must_use]
+    pub fn payload(&self) -> &[u8] {
+        self.0.delivery.payload().map(AsRef::as_ref).unwrap_or_default()
+    }
+
+    /// The payload read as JSON, with a byte order mark or without.
+    ///
+    /// # Errors
+    /// A rejection when it is no JSON of this type: reading it again would not help. The reason tells what it is
+    /// and where, and none of the content.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+        let read = crate::message::payload::json(self.0.delivery.json().map(AsRef::as_ref));
+        read.map_err(|why| Failure::reject(format!("the payload can't be read: {why}")))
+    }
+
+    /// The producer's trace context: see [`Delivery::traceparent`].
+    #[must_use]
+    pub fn traceparent(&self) -> Option<&str> {
+        self.0.delivery.traceparent()
+    }
+
+    /// Scope and message id: the same on every attempt.
+    #[must_use]
+    pub fn key(&self) -> &DedupKey {
+        &self.0.held.claim.key
+    }
+
+    /// Which attempt this is, from 1. Always 1 for a run without a claim, in [`Observe` and
+    /// `Off`](crate::Mode).
+    #[must_use]
+    pub fn attempt(&self) -> u32 {
+        self.0.held.claim.attempt()
+    }
+
+    /// Whether an earlier attempt had started and was cut off, so that its effect may have happened. A store
+    /// may not know: the embedded one can lose such a note with the power.
+    #[must_use]
+    pub fn interrupted(&self) -> bool {
+        self.0.held.claim.interrupted
+    }
+
+    /// This attempt's fence: a callee that remembers the highest it has seen can refuse an older owner. Not
+    /// for an idempotency key: it differs on every attempt. 0, which no claim has, for a run without one in
+    /// [`Observe` and `Off`](crate::Mode).
+    #[must_use]
+    pub fn fence(&self) -> Fence {
+        self.0.held.claim.fence
+    }
+
+    /// An idempotency key for a call that this handler makes: the same on every attempt of this message, and
+    /// another for every `label`: see [`DedupKey::downstream_key`].
+    ///
+    /// # Errors
+    /// When `max_len` is below 32.
+    pub fn downstream_key(&self, label: &str, max_len: usize) -> Result<String, InvalidSetting> {
+        self.key().downstream_key(label, max_len)
+    }
+
+    /// Runs `future` once the outcome is durable: a notification, a cache to be dropped. Never for a
+    /// duplicate. Lost when the process dies first, so nothing that must happen belongs here. In
+    /// [`Observe` and `Off`](crate::Mode) it is run once the handler of any copy is done.
+    pub fn after_completion(&self, future: impl Future<Output = ()> + Send + 'static) {
+        self.0.after.lock().unwrap_or_else(PoisonError::into_inner).push(Box::pin(future));
+    }
+
+    /// Cancelled when this attempt is: for work handed to other tasks.
+    #[must_use]
+    pub fn cancelled(&self) -> &CancellationToken {
+        self.0.cancelled.get_or_init(|| self.0.held.lost.token().child_token())
+    }
+}

@@ -1,0 +1,94 @@
+//! What a handler leaves to be stored, with or without a transaction of its store.
+
+use std::fmt;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use super::{Context, Failure, Handler, Reply, TxHandler};
+use crate::claim::Claim;
+use crate::error::StoreError;
+use crate::store::transactional::{TransactionalStore, TxAnswer};
+
+/// A handler as Einmal runs it: with or without a transaction of its store.
+#[async_trait]
+pub trait Run: Send + Sync + 'static {
+    /// Runs the handler once.
+    #[doc(hidden)]
+    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure>;
+}
+
+/// What work has done and leaves to be stored: its result, and the transaction that it wrote in, if it did.
+pub struct Effect {
+    pub(crate) reply: Reply,
+    pub(crate) commit: Option<Box<dyn Commit>>,
+}
+
+impl Effect {
+    /// A result, and writes in `tx`, which was begun in `store` for this work's claim: both are stored, or neither.
+    pub fn in_tx<S: TransactionalStore>(result: impl Into<Reply>, store: Arc<S>, tx: S::Tx) -> Self {
+        Self { reply: result.into(), commit: Some(Box::new(Pending { store, tx })) }
+    }
+}
+
+impl<R: Into<Reply>> From<R> for Effect {
+    fn from(result: R) -> Self {
+        Self { reply: result.into(), commit: None }
+    }
+}
+
+/// Shows no result.
+impl fmt::Debug for Effect {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Effect").field("in_tx", &self.commit.is_some()).finish_non_exhaustive()
+    }
+}
+
+/// A transaction that waits for its outcome.
+#[async_trait]
+pub(crate) trait Commit: Send {
+    async fn commit(self: Box<Self>, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError>;
+
+    /// Without an outcome; `false` when it must run again.
+    async fn commit_alone(self: Box<Self>) -> Result<bool, StoreError>;
+}
+
+#[async_trait]
+impl<H: Handler> Run for H {
+    async fn run(&self, context: Context, _: &Claim) -> Result<Effect, Failure> {
+        Ok(self.handle(context).await?.into())
+    }
+}
+
+/// A [`TxHandler`] together with the store that it writes to.
+#[derive(Debug)]
+pub struct InTx<S, H> {
+    pub(crate) store: Arc<S>,
+    pub(crate) handler: H,
+}
+
+struct Pending<S: TransactionalStore> {
+    store: Arc<S>,
+    tx: S::Tx,
+}
+
+#[async_trait]
+impl<S: TransactionalStore> Commit for Pending<S> {
+    async fn commit(self: Box<Self>, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {
+        self.store.commit(self.tx, claim, result).await
+    }
+
+    async fn commit_alone(self: Box<Self>) -> Result<bool, StoreError> {
+        self.store.commit_alone(self.tx).await
+    }
+}
+
+#[async_trait]
+impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
+    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
+        let mut tx = self.store.begin(claim).await?;
+        let reply = self.handler.handle(context, &mut tx).await?;
+        Ok(Effect::in_tx(reply, Arc::clone(&self.store), tx))
+    }
+}

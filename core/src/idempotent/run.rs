@@ -1,0 +1,329 @@
+//! The same promise for any code: no delivery, no handler, a typed result.
+//!
+//! Work that fails frees its key, uncharged: there is no message that could become a dead letter, and the caller is there to
+//! decide. Nor does it count as started: a caller who goes away is no crash.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use rand::RngExt;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::error::Category;
+
+use super::Idempotent;
+use crate::claim::{Claim, Phase, Stage};
+use crate::error::{StoreError, StoreErrorKind};
+use crate::flow::claim::{self, Subject, Unclaimed};
+use crate::flow::disposition::{Later, Unsettled};
+use crate::flow::writer::Until;
+use crate::flow::{self, Completion, Seen};
+use crate::handler::{Effect, Reply};
+use crate::message::fingerprint::Fingerprint;
+use crate::message::id::DedupKey;
+use crate::message::identify::Identity;
+use crate::mode::Mode;
+use crate::outcome::{FailReason, StoredResult};
+use crate::store::DedupStore;
+
+/// What came of a [`run`](Idempotent::run).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
+pub enum Answer<T> {
+    /// The work ran now, and its outcome is stored.
+    Ran(T),
+    /// It ran before, with this result.
+    Replayed(T),
+    /// It ran before; its result was longer than the store keeps.
+    ReplayedWithoutResult,
+    /// It is running elsewhere. Ask again.
+    InProgress {
+        /// When the other's lease ends at the latest.
+        retry_after: Duration,
+    },
+    /// It may run again after this time.
+    NotYet {
+        /// From now.
+        retry_after: Duration,
+    },
+    /// The key was used before with another fingerprint.
+    Conflict,
+    /// It was given up before, for this reason.
+    GivenUp(FailReason),
+}
+
+/// Why a [`run`](Idempotent::run) has no answer.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RunError<E> {
+    /// The work failed. Its key is free, and no attempt is charged: the next call runs it again.
+    #[error("the work failed")]
+    Work(#[source] E),
+    /// The store failed before the work ran.
+    #[error("the store failed before the work ran: {0}")]
+    Store(#[source] StoreError),
+    /// The work was stopped, or its outcome was refused or is not known.
+    #[error(transparent)]
+    Unsettled(Unsettled),
+    /// What the work's transaction had read has changed meanwhile. Nothing was written, and the key is free: run it
+    /// again, [after a pause](Idempotent::after_conflict).
+    #[error("what the work had read has changed meanwhile")]
+    Outrun,
+    /// The work's transaction was refused, or the store failed: nothing was written, as far as is known. The next call
+    /// runs it again, or finds that it was committed.
+    #[error("the transaction was not committed: {0}")]
+    NotCommitted(#[source] Unsettled),
+    /// The result can't be written as JSON, or the stored one can't be read as `T`. In the first case the
+    /// work has run and its key is free again.
+    #[error("the result can't be written or read as JSON of this type ({0:?})")]
+    Result(Category),
+}
+
+impl<S: DedupStore, H> Idempotent<S, H> {
+    /// Runs `work` once for `key`, and answers every other call with its stored result.
+    ///
+    /// When the store can't be reached to keep the outcome, the answer is an error after the lease, and the outcome
+    /// is sent for as long as this process lives: the next call finds it when the store is back.
+    ///
+    /// An error of the work frees the key without charging an attempt: the caller decides about trying
+    /// again. `work` is cancelled when its lease is lost; it may run for longer than the policy's `max_run`.
+    ///
+    /// In the modes [`Observe` and `Off`](Mode) the work always runs, and its result is the answer.
+    ///
+    /// # Errors
+    /// See [`RunError`]. After a failing store the same call may be made again.
+    ///
+    /// # Cancel safety
+    /// Dropping the future drops the work; the key can be claimed again when the lease has ended.
+    pub async fn run<T, E, F, Fut>(
+        &self,
+        key: &DedupKey,
+        fingerprint: Option<Fingerprint>,
+        work: F,
+    ) -> Result<Answer<T>, RunError<E>>
+    where
+        T: Serialize + DeserializeOwned,
+        F: FnOnce() -> Fut,
+        Fut: Future<Output = Result<T, E>>,
+    {
+        let keep = |value: T| match serde_json::to_vec(&value) {
+            Ok(bytes) => (value, Ok(Reply::bytes(bytes).into())),
+            Err(error) => (value, Err(error.classify())),
+        };
+        self.run_once(key, fingerprint, |_| work(), keep, from_json).await
+    }
+
+    /// The same for work that wants to know its claim, and whose result is bytes already, or was
+    /// [left with a transaction](Effect::in_tx). A result that was stored as none is empty.
+    ///
+    /// Without a claim, in [`Observe` and `Off`](Mode), the work is given one that nothing knows of: attempt 1,
+    /// fence 0.
+    ///
+    /// # Errors
+    /// See [`Idempotent::run`], also for what happens when the future is dropped.
+    pub async fn run_claimed<E, F, Fut>(
+        &self,
+        key: &DedupKey,
+        fingerprint: Option<Fingerprint>,
+        work: F,
+    ) -> Result<Answer<Bytes>, RunError<E>>
+    where
+        F: FnOnce(Claim) -> Fut,
+        Fut: Future<Output = Result<Effect, E>>,
+    {
+        let keep = |effect: Effect| (effect.reply.0.clone().unwrap_or_default(), Ok(effect));
+        let read = |result: &StoredResult| {
+            Ok(match result {
+                StoredResult::NotKept { .. } => Answer::ReplayedWithoutResult,
+                StoredResult::Kept(bytes) => Answer::Replayed(bytes.clone()),
+                StoredResult::None => Answer::Replayed(Bytes::new()),
+            })
+        };
+        self.run_once(key, fingerprint, work, keep, read).await
+    }
+
+    /// Whether a claim of `key` would be answered without a run: it is done, given up or in progress. Nothing is written,
+    /// as it would be for a claim that is given back because there is no room to run.
+    ///
+    /// # Errors
+    /// When the store failed.
+    pub async fn has_answer(&self, key: &DedupKey) -> Result<bool, StoreError> {
+        let record = self.flow.client.get(key).await?;
+        Ok(record.is_some_and(|record| !matches!(record.phase, Phase::Released { .. })))
+    }
+
+    /// A claim that no store knows of, for a transaction of work that has no key:
+    /// see [`commit_alone`](Idempotent::commit_alone).
+    #[must_use]
+    pub fn unclaimed(&self) -> Claim {
+        flow::without_key(&self.flow, None).claim().clone()
+    }
+
+    /// Makes what was written under an [`unclaimed`](Idempotent::unclaimed) claim durable, and keeps no result. `false`
+    /// when what it had read has changed meanwhile: nothing was written.
+    ///
+    /// # Errors
+    /// When the store failed; the writes may have been committed.
+    ///
+    /// # Cancel safety
+    /// As after an error.
+    pub async fn commit_alone(&self, effect: Effect) -> Result<bool, Unsettled> {
+        Completion::new(flow::without_key(&self.flow, None), effect, None).commit(&self.flow).await
+    }
+
+    /// Waits before work is run again whose transaction was outrun, from the second time on and longer each time (up
+    /// to 200 ms): those that fight for one row must not all try again at once.
+    pub async fn after_conflict(&self, conflicts: u32) {
+        flow::after_conflict(&self.flow, conflicts).await;
+    }
+
+    /// Waits until it makes sense to ask again for a `key` that was in progress: until this process lets go of
+    /// it, or for a moment (up to 250 ms) where another holds it. `most` at the longest.
+    pub async fn wait_for(&self, key: &DedupKey, most: Duration) {
+        let clock = &self.flow.clock;
+        // With jitter: who waits together must not come back together.
+        let soon = ASK_AGAIN.mul_f64(rand::rng().random_range(0.5..1.0));
+        match self.flow.client.store.released(key) {
+            Some(let_go) => tokio::select! {
+                () = let_go.cancelled() => {}
+                () = clock.sleep(most) => {}
+            },
+            None => clock.sleep(most.min(soon)).await,
+        }
+    }
+
+    /// Counts work that came without a usable key and runs all the same, in the mode [`Observe`](Mode::Observe):
+    /// `Enforce` would have rejected it.
+    pub fn saw_no_key(&self) {
+        if self.flow.mode.get() == Mode::Observe {
+            self.flow.observer.count(Seen::Rejected);
+        }
+    }
+}
+
+const ASK_AGAIN: Duration = Duration::from_millis(250);
+/// What the outcomes may take, in bytes, that wait for the store without a caller.
+pub(crate) const LATE_MOST: usize = 64 * 1024 * 1024;
+/// What one takes beside its result, in bytes, roughly.
+const LATE_OVERHEAD: u32 = 4096;
+
+impl<S: DedupStore, H> Idempotent<S, H> {
+    /// `keep` makes of what the work returns the caller's value and what is stored.
+    async fn run_once<W, T, E, F, Fut>(
+        &self,
+        key: &DedupKey,
+        fingerprint: Option<Fingerprint>,
+        work: F,
+        keep: impl FnOnce(W) -> (T, Result<Effect, Category>),
+        read: impl FnOnce(&StoredResult) -> Result<Answer<T>, RunError<E>>,
+    ) -> Result<Answer<T>, RunError<E>>
+    where
+        F: FnOnce(Claim) -> Fut,
+        Fut: Future<Output = Result<W, E>>,
+    {
+        let (flow, identity) = (&*self.flow, Identity { key: key.clone(), fingerprint, content: None });
+        let mut asked_again = false;
+        let mut lease = loop {
+            return Ok(match claim::one(flow, flow.mode.get(), Subject::Work(&identity), None).await {
+                Ok(lease) => break lease,
+                // The caller's next try may reach another process, and would wait there for this claim's lease to end.
+                Err(Unclaimed::Error(error))
+                    if error.kind() == StoreErrorKind::Unavailable && !asked_again =>
+                {
+                    asked_again = true;
+                    continue;
+                }
+                Err(Unclaimed::Error(error)) => return Err(RunError::Store(error)),
+                Err(Unclaimed::Completed(outcome)) => read(&outcome.result)?,
+                Err(Unclaimed::Failed(failed)) => Answer::GivenUp(failed.reason),
+                Err(Unclaimed::Conflict) => Answer::Conflict,
+                Err(Unclaimed::Wait(Later::NotYet, retry_after)) => Answer::NotYet { retry_after },
+                Err(Unclaimed::Wait(_, retry_after)) => Answer::InProgress { retry_after },
+                Err(Unclaimed::Behind | Unclaimed::NotAsked) => {
+                    Answer::InProgress { retry_after: Duration::ZERO }
+                }
+            });
+        };
+        if let Stage::DeadLetter(reason) = lease.claim().stage.clone() {
+            // There is no message here to publish: it stays owed to whoever has it.
+            lease.give_back().await;
+            return Ok(Answer::GivenUp(reason));
+        }
+        lease.start();
+        let work = async { work(lease.claim().clone()).await.map(keep).map_err(RunError::Work) };
+        let worked = tokio::select! {
+            biased;
+            worked = AssertUnwindSafe(work).catch_unwind() => worked,
+            () = lease.held.lost.raised() => Ok(Err(RunError::Unsettled(Unsettled::LeaseLost))),
+        };
+        let answer = match worked {
+            Ok(Ok((value, Ok(effect)))) => {
+                return self
+                    .complete(Completion::new(lease, effect, None))
+                    .await
+                    .map(|()| Answer::Ran(value));
+            }
+            // It could not be replayed, and is this caller's all the same.
+            Ok(Ok((value, Err(_)))) if !lease.is_enforced() => Ok(Ok(Answer::Ran(value))),
+            Ok(Ok((_, Err(category)))) => Ok(Err(RunError::Result(category))),
+            Ok(Err(error)) => Ok(Err(error)),
+            Err(panic) => Err(panic),
+        };
+        lease.give_back().await;
+        answer.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+
+    async fn complete<E>(&self, mut completion: Completion) -> Result<(), RunError<E>> {
+        let flow = &*self.flow;
+        let why_not = match completion.is_in_tx() {
+            true => match Box::pin(completion.commit(flow)).await {
+                Ok(true) => None,
+                Ok(false) => Some(RunError::Outrun),
+                Err(unsettled) => Some(RunError::NotCommitted(unsettled)),
+            },
+            false if completion.is_written(flow) => {
+                completion.write(flow, Until::lease_ends(flow)).await.err().map(RunError::Unsettled)
+            }
+            false => None,
+        };
+        match why_not {
+            None => drop(completion.finish()),
+            Some(RunError::Unsettled(Unsettled::OutcomeUnknown(None))) => self.complete_late(completion),
+            // Refused where the outcome is stored after all, which the next call then tells.
+            Some(_) => completion.lease.give_back().await,
+        }
+        why_not.map_or(Ok(()), Err)
+    }
+
+    /// Goes on storing the outcome of a caller who has waited long enough, so that its next try finds it. Where too much
+    /// waits already, the claim is left to end by itself.
+    fn complete_late(&self, mut completion: Completion) {
+        let (key, attempt) = (completion.lease.claim().key.clone(), completion.lease.claim().attempt());
+        let size = completion.result.as_ref().map_or(0, Bytes::len);
+        let size = u32::try_from(size).unwrap_or(u32::MAX).saturating_add(LATE_OVERHEAD);
+        let Ok(place) = Arc::clone(&self.late).try_acquire_many_owned(size) else {
+            return tracing::error!(%key, attempt, "too many outcomes wait for the store; this one is given up");
+        };
+        let flow = Arc::clone(&self.flow);
+        tokio::spawn(async move {
+            let _place = place;
+            match completion.write(&flow, Until::Stored).await.map(|()| completion.finish()) {
+                Ok(_) => tracing::info!(%key, attempt, "the outcome is stored after all"),
+                Err(problem) => tracing::error!(%key, attempt, %problem, "the outcome could not be stored"),
+            }
+        });
+    }
+}
+
+fn from_json<T: DeserializeOwned, E>(result: &StoredResult) -> Result<Answer<T>, RunError<E>> {
+    let bytes: &[u8] = match result {
+        StoredResult::NotKept { .. } => return Ok(Answer::ReplayedWithoutResult),
+        StoredResult::Kept(bytes) => bytes,
+        StoredResult::None => b"null",
+    };
+    let value = serde_json::from_slice(bytes).map_err(|error| RunError::Result(error.classify()))?;
+    Ok(Answer::Replayed(value))
+}

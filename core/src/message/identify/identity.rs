@@ -1,0 +1,75 @@
+//! What a delivery is: found once, before it is claimed, and from then on with it.
+
+use crate::message::delivery::Delivery;
+use crate::message::fingerprint::{Fingerprint, FingerprintPolicy};
+use crate::message::id::{DedupKey, Scope};
+use crate::message::identify::{IdSource, Identify, MissingIdPolicy, NoId, NotNow, Tombstones};
+
+/// Which operation a delivery belongs to, and with what content.
+///
+/// Whoever comes later is given this, and does not ask the message again: a function that answers differently the
+/// second time would settle one message by another's outcome.
+#[derive(Clone, Debug)]
+pub(crate) struct Identity {
+    pub(crate) key: DedupKey,
+    pub(crate) fingerprint: Option<Fingerprint>,
+    /// What older records have, where `fingerprint` is of a newer rule.
+    pub(crate) content: Option<Fingerprint>,
+}
+
+/// The identity of a delivery, or why it has none. Either is final.
+pub(crate) type Identified = Result<Identity, NoId>;
+
+/// Finds identities.
+#[derive(Debug)]
+pub(crate) struct Identifier {
+    pub(crate) scope: Scope,
+    pub(crate) identify: Identify,
+    pub(crate) fingerprint: FingerprintPolicy,
+    pub(crate) tombstones: Tombstones,
+}
+
+impl Identifier {
+    /// Asks what `delivery` is. Only a [`Message`](crate::message::Message) does.
+    pub(in crate::message) async fn ask(&self, delivery: &Delivery) -> Result<Identified, NotNow> {
+        let missing = match self.tombstones {
+            _ if delivery.payload().is_some() => self.identify.missing(),
+            Tombstones::RunWithId => self.identify.missing(),
+            Tombstones::Run => MissingIdPolicy::Position,
+            Tombstones::PassOver | Tombstones::DeadLetter => return Ok(Err(NoId::Tombstone)),
+        };
+        let found = self.identify.find(delivery, missing).await?;
+        Ok(found.map(|found| {
+            let key = DedupKey::new(self.scope.clone(), found.id);
+            let is_own = matches!(self.fingerprint, FingerprintPolicy::Custom(_));
+            let read = found.unwrapped.as_ref().filter(|_| !is_own).unwrap_or(delivery);
+            let content = self.fingerprint.of(read);
+            let older = content.is_some_and(Fingerprint::is_of_envelope);
+            let older = older.then(|| FingerprintPolicy::RawPayload.of(read)).flatten();
+            match found.is_position.then(|| Fingerprint::of_record(content, delivery)).flatten() {
+                None => Identity { key, fingerprint: content, content: older },
+                fingerprint => Identity { key, fingerprint, content: older.or(content) },
+            }
+        }))
+    }
+
+    /// Whether an answer can have to be waited for.
+    pub(crate) fn looks_up(&self) -> bool {
+        self.identify
+            .sources
+            .iter()
+            .any(|source| matches!(source, IdSource::Lookup(_) | IdSource::Decoded(..)))
+    }
+
+    /// Whether `delivery` costs too little to be worth another thread: it is small, and no code of the user's is asked.
+    pub(crate) fn is_cheap(&self, delivery: &Delivery) -> bool {
+        delivery.size() <= 2048
+            && !matches!(self.fingerprint, FingerprintPolicy::Custom(_))
+            && !self.identify.sources.iter().any(IdSource::is_function)
+    }
+
+    /// Whether a message is settled without anything else.
+    pub(crate) fn passes_over(&self, no_id: &NoId) -> bool {
+        *no_id == NoId::Tombstone && self.tombstones == Tombstones::PassOver
+    }
+}

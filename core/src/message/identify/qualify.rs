@@ -1,0 +1,128 @@
+//! Where the id that a producer wrote names more than one operation: what tells them apart becomes a part of it.
+
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+use super::IdSource;
+use super::text::is_envelope;
+use crate::dead_letter::hex;
+use crate::message::delivery::Delivery;
+use crate::message::id::{InvalidId, MAX_LEN, MessageId};
+
+/// Frameworks that want another run send a message again under its id, and count that beside it. The first keeps the
+/// bare id. An id that is not the framework's own stays as it is.
+pub(super) fn by_retry(
+    id: MessageId,
+    source: &IdSource,
+    delivery: &Delivery,
+) -> Result<MessageId, InvalidId> {
+    let count = match source {
+        IdSource::MassTransit => mass_transit(delivery),
+        IdSource::Header(name) | IdSource::DebeziumOutbox(name) => {
+            // On RabbitMQ MassTransit's id is the property too, which is looked at first.
+            let is_property = name.eq_ignore_ascii_case("message-id");
+            celery(&id, delivery).or_else(|| is_property.then(|| mass_transit(delivery))?)
+        }
+        _ => None,
+    };
+    match count {
+        None | Some(0) => Ok(id),
+        Some(count) => fitted(&format!("{}#retry-{count}", id.as_str())),
+    }
+}
+
+/// The length tells where the name ends, so that no two pairs have one id.
+pub(super) fn by_topic(id: &MessageId, delivery: &Delivery) -> Result<MessageId, InvalidId> {
+    let position = delivery.position();
+    let kind = if position.offset().is_some() { "topic" } else { "queue" };
+    fitted(&format!("{kind}:{}:{}:{}", position.source().len(), position.source(), id.as_str()))
+}
+
+fn fitted(id: &str) -> Result<MessageId, InvalidId> {
+    if id.len() <= MAX_LEN {
+        MessageId::new(id)
+    } else {
+        MessageId::new(format!("sha256:{}", hex(&Sha256::digest(id))))
+    }
+}
+
+fn celery(id: &MessageId, delivery: &Delivery) -> Option<u64> {
+    header(delivery, "task")?;
+    header(delivery, "id").filter(|task| *task == id.as_str())?;
+    header(delivery, "retries")?.parse().ok()
+}
+
+/// None where it has given the message a new id for that, and keeps the old one beside it.
+fn mass_transit(delivery: &Delivery) -> Option<u64> {
+    #[derive(serde::Deserialize)]
+    struct Envelope {
+        headers: Value,
+    }
+    let payload = delivery.payload().filter(|_| is_envelope(delivery));
+    let envelope = payload.and_then(|payload| serde_json::from_slice::<Envelope>(payload).ok());
+    let read = |name| {
+        let inside = || Some(envelope.as_ref()?.headers.get(name)?.to_string());
+        header(delivery, name).map(str::to_owned).or_else(inside)
+    };
+    let count = read("MT-Redelivery-Count").filter(|_| read("MT-OriginalMessageId").is_none())?;
+    count.trim_matches('"').parse().ok()
+}
+
+fn header<'a>(delivery: &'a Delivery, name: &'a str) -> Option<&'a str> {
+    std::str::from_utf8(delivery.header(name).flatten().last()?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use crate::{Delivery, IdSource, Identify, Position};
+
+    type Headers<'a> = &'a [(&'a str, &'a str)];
+
+    fn id(identify: &Identify, position: Position, headers: Headers<'_>, payload: &'static str) -> String {
+        let headers =
+            headers.iter().map(|(name, value)| ((*name).into(), Some(Bytes::from(value.to_string()))));
+        let delivery = Delivery::new(position, Some(payload.into())).with_headers(headers.collect());
+        identify.identify(&delivery).unwrap().as_str().to_owned()
+    }
+
+    #[test]
+    fn a_repeat_on_purpose_is_another_operation() {
+        let (task, count) = (("task", "shop.charge"), "MT-Redelivery-Count");
+        let envelope = ("content-type", "application/vnd.masstransit+json");
+        let table: [(Headers<'_>, &str, &str); 11] = [
+            (&[task, ("id", "a"), ("retries", "0")], "", "a"),
+            (&[task, ("id", "a")], "", "a"),
+            (&[task, ("id", "a"), ("retries", "2")], "", "a#retry-2"),
+            // Not Celery's message, and not its id.
+            (&[("id", "a"), ("retries", "2")], "", "a"),
+            (&[task, ("id", "a"), ("retries", "2"), ("message-id", "own")], "", "own"),
+            (&[("MessageId", "a"), (count, "0")], "", "a"),
+            (&[("MessageId", "a"), (count, "1")], "", "a#retry-1"),
+            (&[("message-id", "a"), (count, "1")], "", "a#retry-1"),
+            (&[("MessageId", "b"), (count, "1"), ("MT-OriginalMessageId", "a")], "", "b"),
+            (&[envelope], r#"{"messageId":"a","headers":{"MT-Redelivery-Count":3}}"#, "a#retry-3"),
+            (&[envelope], r#"{"messageId":"a","headers":{}}"#, "a"),
+        ];
+        for (headers, payload, wanted) in table {
+            assert_eq!(
+                id(&Identify::default(), Position::in_queue("q"), headers, payload),
+                wanted,
+                "{headers:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn ids_that_are_counted_in_each_topic_are_kept_apart_on_request() {
+        let identify = Identify::new([IdSource::header("nr"), IdSource::Position]).per_topic();
+        let of = |position, nr: &str| id(&identify, position, &[("nr", nr)], "");
+        let topic = |name| Position::in_log(name, 3, 7);
+        assert_eq!(of(topic("orders"), "1"), "topic:6:orders:1");
+        assert_eq!(of(Position::in_queue("orders"), "1"), "queue:6:orders:1");
+        let long = "x".repeat(255);
+        assert_ne!(of(topic("orders"), &long), of(topic("customers"), &long));
+        assert_eq!(id(&identify, topic("orders"), &[], ""), "orders[3]@7", "it has its topic");
+    }
+}

@@ -1,0 +1,119 @@
+//! The search for an id, in two looks.
+//!
+//! The first takes the delivery as it is. Only where that finds no id, the second takes it
+//! [unwrapped](spelling::unwrapped). New places and spellings belong to the second: a message whose id changed with an
+//! upgrade would run again.
+
+use serde_json::Value;
+
+use super::source::{at_position, look};
+use super::{
+    Flaw, IdSource, Identify, MissingIdPolicy, NoId, NotNow, is_envelope, lookup, qualify, spelling,
+};
+use crate::message::delivery::Delivery;
+use crate::message::id::MessageId;
+use crate::message::{cloud_event, payload};
+
+pub(super) struct Found {
+    pub(super) id: MessageId,
+    pub(super) is_position: bool,
+    /// What the second look found it in.
+    pub(super) unwrapped: Option<Delivery>,
+}
+
+impl Identify {
+    pub(super) async fn find(
+        &self,
+        original: &Delivery,
+        missing: MissingIdPolicy,
+    ) -> Result<Result<Found, NoId>, NotNow> {
+        let respelled = self.normalized.then(|| spelling::respelled(original));
+        let delivery = respelled.as_ref().unwrap_or(original);
+        let mut flawed = None;
+        for source in &self.sources {
+            let looked = match source {
+                IdSource::Lookup(function) => lookup::look_up(function, original).await?,
+                IdSource::Decoded(pointer, function) => lookup::decode(function, pointer, original).await?,
+                IdSource::Custom(_) => look(source, original, false),
+                source => look(source, delivery, self.normalized),
+            };
+            match self.found(looked, source, delivery) {
+                Ok(Some(found)) => return Ok(Ok(found)),
+                Ok(None) => continue,
+                Err(flaw) => flawed = Some((source, flaw)),
+            }
+            break;
+        }
+        let is_missing = flawed.as_ref().is_none_or(|(_, flaw)| *flaw == Flaw::EMPTY);
+        if is_missing
+            && missing == MissingIdPolicy::Position
+            && let Some(Ok(id)) = at_position(delivery)
+        {
+            return Ok(Ok(Found { id, is_position: true, unwrapped: None }));
+        }
+        Ok(self.look_again(delivery, flawed))
+    }
+
+    /// In the place that ended the first look, or else in all.
+    fn look_again(&self, delivery: &Delivery, flawed: Option<(&IdSource, Flaw)>) -> Result<Found, NoId> {
+        let unwrapped = spelling::unwrapped(delivery);
+        let sources = match &flawed {
+            Some((source, _)) => vec![*source],
+            None => self.sources.iter().chain(&self.last).collect(),
+        };
+        for source in sources.into_iter().filter(|source| !source.is_function()) {
+            match self.found(look(source, &unwrapped, self.normalized), source, &unwrapped) {
+                Ok(Some(found)) => return Ok(Found { unwrapped: Some(unwrapped), ..found }),
+                Ok(None) => {}
+                Err(flaw) => return Err(why(source, flaw, &unwrapped)),
+            }
+        }
+        Err(flawed.map_or_else(|| self.why_missing(delivery), |(source, flaw)| why(source, flaw, delivery)))
+    }
+
+    fn found(
+        &self,
+        looked: Result<Option<MessageId>, Flaw>,
+        source: &IdSource,
+        delivery: &Delivery,
+    ) -> Result<Option<Found>, Flaw> {
+        let Some(id) = looked? else { return Ok(None) };
+        let is_position = matches!(source, IdSource::Position);
+        let id = if self.normalized { MessageId::new(spelling::normal(id.as_str()))? } else { id };
+        let id = qualify::by_retry(id, source, delivery)?;
+        let id = if self.per_topic && !is_position { qualify::by_topic(&id, delivery)? } else { id };
+        Ok(Some(Found { id, is_position, unwrapped: None }))
+    }
+
+    fn why_missing(&self, delivery: &Delivery) -> NoId {
+        let bytes = delivery.payload().map(AsRef::as_ref);
+        let has = |place: fn(&IdSource) -> bool| self.sources.iter().any(place);
+        let problem = if bytes.is_some() && has(|source| matches!(source, IdSource::Decoded(..))) {
+            None
+        } else if bytes.is_none() || has(|source| matches!(source, IdSource::JsonPointer(_))) {
+            match payload::json::<Value>(bytes) {
+                Ok(Value::String(text)) if text.starts_with('{') => Some(payload::TWICE.to_owned()),
+                read => read.err(),
+            }
+        } else if has(|source| matches!(source, IdSource::CloudEvents | IdSource::Custom(_))) {
+            payload::hidden_json(bytes)
+        } else {
+            None
+        };
+        let looked_in = format!("{:?}", self.sources.iter().chain(&self.last).collect::<Vec<_>>());
+        match problem {
+            Some(problem) => NoId::Unreadable { looked_in, problem },
+            None => NoId::Missing { looked_in },
+        }
+    }
+}
+
+fn why(source: &IdSource, flaw: Flaw, delivery: &Delivery) -> NoId {
+    let is_in_payload = match (source, &flaw) {
+        (IdSource::CloudEvents, Flaw::Malformed(_)) => cloud_event::is_structured(delivery),
+        (IdSource::MassTransit, Flaw::Malformed(_)) => is_envelope(delivery),
+        _ => false,
+    };
+    let hidden = is_in_payload.then(|| payload::hidden_json(delivery.payload().map(AsRef::as_ref)));
+    hidden.flatten().map_or(flaw, Flaw::Unreadable).at(format!("{source:?}"))
+}

@@ -1,0 +1,73 @@
+//! The user's code can panic in more places than its handler's body: in a `Drop`, in an error's `Display`, in
+//! a function that finds ids. Wherever it does, it is that message's failure and nobody else's.
+
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use futures_util::future::BoxFuture;
+
+use crate::message::delivery::Position;
+
+/// What `call` returns; `None` when it panics. For calls within the span of their message.
+pub(crate) fn caught<T>(call: impl FnOnce() -> T) -> Option<T> {
+    catch(None, call)
+}
+
+/// The same, for the message at `position`.
+pub(crate) fn caught_at<T>(position: &Position, call: impl FnOnce() -> T) -> Option<T> {
+    catch(Some(position), call)
+}
+
+fn catch<T>(position: Option<&Position>, call: impl FnOnce() -> T) -> Option<T> {
+    match catch_unwind(AssertUnwindSafe(call)) {
+        Ok(value) => Some(value),
+        Err(panic) => {
+            let position = position.map(tracing::field::display);
+            tracing::error!(position, panic = panic_text(&*panic), "the user's code panicked");
+            drop_caught(panic);
+            None
+        }
+    }
+}
+
+/// Drops `value`, whatever its `Drop` does.
+pub(crate) fn drop_caught<T>(value: T) {
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| drop(value))) {
+        tracing::error!(panic = panic_text(&*panic), "the user's code panicked while it was dropped");
+        // Its own `Drop` may be the next to panic.
+        std::mem::forget(panic);
+    }
+}
+
+pub(crate) fn panic_text(panic: &(dyn Any + Send)) -> &str {
+    let text = panic.downcast_ref::<&str>().copied();
+    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no text")
+}
+
+/// A future whose panics are caught: when it is polled, and when it is dropped.
+pub(crate) struct Caught<'a, T>(Option<BoxFuture<'a, T>>);
+
+impl<'a, T> Caught<'a, T> {
+    pub(crate) const fn new(future: BoxFuture<'a, T>) -> Self {
+        Self(Some(future))
+    }
+}
+
+impl<T> Future for Caught<'_, T> {
+    type Output = std::thread::Result<T>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        match &mut self.0 {
+            Some(future) => catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(context)))?.map(Ok),
+            None => Poll::Pending,
+        }
+    }
+}
+
+impl<T> Drop for Caught<'_, T> {
+    fn drop(&mut self) {
+        drop_caught(self.0.take());
+    }
+}

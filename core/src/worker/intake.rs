@@ -1,0 +1,52 @@
+//! Takes deliveries from the source while there is room, and sorts them into lanes.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+
+use super::item::Item;
+use super::queues::Queues;
+use super::quota::Amount;
+use super::source::Source;
+use super::tasks::Spawner;
+use super::unordered::Unordered;
+use super::{Lanes, Shared, lane};
+
+/// The most that are taken in at once.
+const AT_ONCE: usize = 64;
+
+/// Ends with the source. Nothing is lost when it is dropped.
+pub(super) async fn take_in<S: Source>(shared: &Arc<Shared>, source: &mut S, lanes: Lanes, tasks: Spawner) {
+    let (queues, unordered) = (Arc::new(Queues::new()), Unordered::new(Arc::clone(shared), tasks.clone()));
+    let (mut arrived, mut ordered) = (Vec::new(), Vec::new());
+    loop {
+        shared.budget.wait_for_room().await;
+        let mut next = Some(source.next().await);
+        let mut room = shared.budget.room();
+        // And what is there already. The bound on bytes is passed by at most one, whose size nobody knows before.
+        while let Some(Some(incoming)) = next {
+            room = room - Amount::of_one(incoming.delivery.size());
+            arrived.push(incoming);
+            next = if room.is_used_up() || arrived.len() == AT_ONCE {
+                None
+            } else {
+                source.next().now_or_never()
+            };
+        }
+        let is_full = arrived.len() == AT_ONCE;
+        let sort = |item: Item<S::Ack>| {
+            let Some(lane) = lanes.of(&item.message.delivery) else { return Some(item) };
+            ordered.push((lane, item));
+            None
+        };
+        unordered.receive(Item::receive(shared, &mut arrived).into_iter().filter_map(sort).collect());
+        for id in queues.push(ordered.drain(..)) {
+            tasks.spawn(lane::process(Arc::clone(shared), Arc::clone(&queues), id));
+        }
+        if next.is_some() {
+            return;
+        }
+        // A source that is always ready must leave its thread to the others too.
+        if is_full { tokio::task::yield_now().await } else { tokio::task::coop::consume_budget().await }
+    }
+}

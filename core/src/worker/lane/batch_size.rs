@@ -1,0 +1,37 @@
+//! How many messages a lane claims at once.
+//!
+//! What is left of a run after its time is given back once the message that runs is done, and not meanwhile: a store that
+//! hangs at that moment would keep the claims until their leases end.
+
+use std::time::Duration;
+
+/// So long a run of messages may take: copies elsewhere wait for what is claimed and has not started.
+const RUN: Duration = Duration::from_secs(1);
+
+/// As many as take no longer than [`RUN`], judged by the runs before.
+#[derive(Debug)]
+pub(super) struct BatchSize {
+    now: usize,
+    most: usize,
+}
+
+impl BatchSize {
+    /// Begins with `most`.
+    pub(super) const fn new(most: usize) -> Self {
+        Self { now: most, most }
+    }
+
+    pub(super) const fn now(&self) -> usize {
+        self.now
+    }
+
+    /// Whether a run that is through with `done` messages, and `took` so long, may go on.
+    pub(super) fn has_time(&mut self, took: Duration, done: usize) -> bool {
+        if took >= RUN {
+            self.now = done;
+        } else if done == self.now && took < RUN / 2 {
+            self.now = (2 * done).min(self.most);
+        }
+        took < RUN
+    }
+}

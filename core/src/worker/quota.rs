@@ -1,0 +1,135 @@
+//! For adapters: how much of a common bound one partition or queue may take: as much as is left for the others.
+//!
+//! One alone takes half of the bound by that, two take a third each, and so on: whoever comes next finds room, and
+//! no partition that stands still takes it all. (The literature has it as "dynamic thresholds", of Choudhury and
+//! Hahne, for the buffers of a switch.)
+
+use std::ops::{Add, Sub};
+
+/// Messages and their bytes. Sums and differences saturate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Amount {
+    /// How many.
+    pub messages: usize,
+    /// Their [sizes](crate::Delivery::size) together.
+    pub bytes: usize,
+}
+
+impl Amount {
+    /// One message.
+    #[must_use]
+    pub const fn of_one(bytes: usize) -> Self {
+        Self { messages: 1, bytes }
+    }
+
+    /// As much again.
+    #[must_use]
+    pub const fn twice(self) -> Self {
+        Self { messages: self.messages.saturating_mul(2), bytes: self.bytes.saturating_mul(2) }
+    }
+
+    /// Of room: whether there is none for another message.
+    #[must_use]
+    pub const fn is_used_up(self) -> bool {
+        self.messages == 0 || self.bytes == 0
+    }
+
+    const fn is_below(self, other: Self) -> bool {
+        self.messages < other.messages && self.bytes < other.bytes
+    }
+}
+
+impl Add for Amount {
+    type Output = Self;
+    fn add(self, other: Self) -> Self {
+        let messages = self.messages.saturating_add(other.messages);
+        Self { messages, bytes: self.bytes.saturating_add(other.bytes) }
+    }
+}
+
+impl Sub for Amount {
+    type Output = Self;
+    fn sub(self, other: Self) -> Self {
+        let messages = self.messages.saturating_sub(other.messages);
+        Self { messages, bytes: self.bytes.saturating_sub(other.bytes) }
+    }
+}
+
+/// What all partitions together may have and have of something.
+#[derive(Clone, Copy, Debug)]
+pub struct Quota {
+    bound: Amount,
+    used: Amount,
+}
+
+impl Quota {
+    /// With nothing used.
+    #[must_use]
+    pub const fn new(bound: Amount) -> Self {
+        Self { bound, used: Amount { messages: 0, bytes: 0 } }
+    }
+
+    /// What all have together.
+    #[must_use]
+    pub const fn used(&self) -> Amount {
+        self.used
+    }
+
+    /// A partition that had `before` has `now`.
+    pub fn changed(&mut self, before: Amount, now: Amount) {
+        self.used = self.used - before + now;
+    }
+
+    /// Whether one that has `mine` may take one more, of whatever size. `alone` there is nobody to leave room for.
+    #[must_use]
+    pub fn may_take(&self, mine: Amount, alone: bool) -> bool {
+        if alone { self.used.is_below(self.bound) } else { mine.is_below(self.bound - self.used) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn filled(bound: usize, takers: usize) -> Vec<usize> {
+        let mut quota = Quota::new(Amount { messages: bound, bytes: usize::MAX });
+        let mut have = vec![Amount::default(); takers];
+        let mut more = true;
+        while more {
+            more = false;
+            for mine in &mut have {
+                if quota.may_take(*mine, false) {
+                    let before = *mine;
+                    *mine = before + Amount::of_one(10);
+                    quota.changed(before, *mine);
+                    more = true;
+                }
+            }
+        }
+        have.into_iter().map(|mine| mine.messages).collect()
+    }
+
+    #[test]
+    fn whoever_comes_next_finds_room() {
+        assert_eq!(filled(1024, 1), [512]);
+        assert_eq!(filled(1024, 3), [256; 3]);
+        for takers in 1..20 {
+            let have = filled(1024, takers);
+            assert!(have.iter().all(|mine| *mine >= 1024 / (takers + 1)), "{have:?}");
+            assert!(have.iter().sum::<usize>() < 1024, "{have:?}");
+        }
+    }
+
+    #[test]
+    fn bytes_bound_as_messages_do_and_one_alone_has_all() {
+        let mut quota = Quota::new(Amount { messages: 100, bytes: 1_000 });
+        let large = Amount::of_one(600);
+        quota.changed(Amount::default(), large);
+        assert!(!quota.may_take(large, false) && quota.may_take(large, true));
+        assert!(quota.may_take(Amount::default(), false), "another has room");
+        quota.changed(large, large.twice());
+        assert!(!quota.may_take(Amount::default(), false) && !quota.may_take(large.twice(), true));
+        quota.changed(large.twice(), Amount::default());
+        assert_eq!(quota.used(), Amount::default());
+    }
+}

@@ -1,0 +1,88 @@
+//! Messages that were claimed together, and the tasks that share them.
+//!
+//! A task takes one after the other, so that handlers which end at once need no task each. Before it begins, it starts
+//! helpers, which do the same: so no message waits for another's handler, whether that awaits, computes or blocks.
+
+use std::iter::Zip;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::vec::IntoIter;
+
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::flow::claim::Claimed;
+use crate::flow::{Caller, NotDone};
+use crate::worker::item::Item;
+use crate::worker::source::Ack;
+
+pub(super) struct Batch<A: Ack>(Mutex<State<A>>);
+
+struct State<A: Ack> {
+    left: Zip<IntoIter<Item<A>>, IntoIter<Claimed>>,
+    /// Tasks that are started and have not joined yet.
+    coming: usize,
+    slots: OwnedSemaphorePermit,
+    /// How many of these are in use.
+    running: usize,
+}
+
+impl<A: Ack> State<A> {
+    /// Only once all have started. Freed one by one, each would become a batch of its own.
+    fn free_slots(&mut self) {
+        if self.left.len() == 0 {
+            drop(self.slots.split(self.slots.num_permits().saturating_sub(self.running)));
+        }
+    }
+}
+
+impl<A: Ack> Batch<A> {
+    pub(super) fn new(items: Vec<Item<A>>, claims: Vec<Claimed>, slots: OwnedSemaphorePermit) -> Self {
+        Self(Mutex::new(State { left: items.into_iter().zip(claims), coming: 1, slots, running: 0 }))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State<A>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A task begins. How many helpers it must start.
+    ///
+    /// Two at a time, and one more for each thread than there are messages: Tokio keeps the task that a thread started last
+    /// for that thread, also while it blocks.
+    pub(super) fn join(&self) -> usize {
+        let threads = tokio::runtime::Handle::current().metrics().num_workers();
+        let mut state = self.lock();
+        let helpers = if state.left.len() > 1 && state.coming < state.left.len() + threads { 2 } else { 0 };
+        state.coming = state.coming.saturating_sub(1) + helpers;
+        helpers
+    }
+
+    pub(super) fn next(&self) -> Option<(Item<A>, Claimed, Slot<'_, A>)> {
+        let mut state = self.lock();
+        let (item, claimed) = state.left.next()?;
+        state.running += 1;
+        state.free_slots();
+        Some((item, claimed, Slot(self)))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.lock().left.len() == 0
+    }
+}
+
+/// The slot of one handler.
+pub(super) struct Slot<'a, A: Ack>(&'a Batch<A>);
+
+impl<A: Ack> Drop for Slot<'_, A> {
+    fn drop(&mut self) {
+        let mut state = self.0.lock();
+        state.running -= 1;
+        state.free_slots();
+    }
+}
+
+impl<A: Ack> Caller for Option<Slot<'_, A>> {
+    /// A slot is for running: it is free again while the outcome is on its way to the disk.
+    async fn before_write(&mut self, _: Option<&mut NotDone>) -> bool {
+        *self = None;
+        true
+    }
+}
