@@ -1,5 +1,7 @@
 //! Settings of a consumer, checked once, when they are built.
 
+pub(crate) mod address;
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,8 +10,8 @@ use einmal::connect::trimmed;
 use einmal::{InvalidSetting, Password, Tls};
 use lapin::types::ShortString;
 
-use crate::address::Address;
-use crate::queues::{Delays, Queues};
+use crate::client::queues::{Delays, Queues};
+use crate::config::address::Address;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// What a queue's name may have, which is a short string of the protocol. Room for what Einmal puts behind it.
@@ -260,7 +262,7 @@ impl AmqpConfigBuilder {
         login.password.iter().try_for_each(Password::check)?;
         let address = Address::read(&address, login.user.as_deref(), login.vhost.as_deref())?;
         let tls = address.read_parameters(tls)?;
-        crate::tls::check(&tls, address.is_encrypted())?;
+        crate::client::tls::check(&tls, address.is_encrypted())?;
         let delays = delays.or_else(|| queues.is_some().then(Delays::default));
         delays.iter().try_for_each(|delays| delays.check(queues.as_ref()))?;
         Ok(AmqpConfig {

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use einmal::{DeadLetter, DeadLetterError, DeadLetters, InvalidSetting};
 
+use crate::client::connection::Broker;
+use crate::client::publisher::Publisher;
 use crate::config::AmqpConfig;
-use crate::connection::Broker;
 use crate::message::again;
-use crate::publisher::Publisher;
 
 /// The queue that dead letters of a queue go to. Make it yourself, or have it
 /// [declared](crate::AmqpConfigBuilder::declare).

@@ -55,38 +55,22 @@
 //! process's alone does not follow a message to another consumer: there the message runs once more.
 
 mod acks;
-mod address;
-mod allowance;
-mod channel;
+mod client;
 mod config;
-mod connection;
-mod consumer;
 mod dead_letter;
-mod errands;
 mod error;
-mod expected;
-mod lost;
 mod message;
 pub mod names;
-mod properties;
-mod publisher;
-mod queues;
-mod returns;
 mod source;
-mod tls;
-mod unreadable;
-mod watch;
-mod window;
-mod wire;
 mod worker;
 
+pub use client::consumer::AmqpConsumer;
+pub use client::queues::{Delays, Queues};
 pub use config::{AmqpConfig, AmqpConfigBuilder, OrderKey};
-pub use consumer::AmqpConsumer;
 pub use dead_letter::{AmqpDeadLetters, DeadLetterQueue};
 pub use einmal::{Password, Tls};
 pub use error::{AmqpError, AmqpErrorKind};
 pub use message::{AmqpMessage, delivery_of};
-pub use queues::{Delays, Queues};
 pub use source::{AmqpAck, AmqpSource};
 pub use worker::{AmqpWorker, AmqpWorkerBuilder, AmqpWorkerError};
 

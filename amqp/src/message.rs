@@ -1,5 +1,7 @@
 //! A message of the broker as Einmal's delivery, and back.
 
+pub(crate) mod properties;
+
 use std::sync::Arc;
 
 use bytes::Bytes;

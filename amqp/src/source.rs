@@ -12,10 +12,10 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::errands::Errands;
+use crate::client::prefetch::{Wait, Window};
+use crate::client::replies::Replies;
+use crate::client::returns::Returns;
 use crate::names;
-use crate::returns::Returns;
-use crate::window::{Wait, Window};
 
 /// One channel of the consumer. Its deliveries can be acknowledged on it and nowhere else, so that all that is to be
 /// said of them is said to it; when it has ended nobody listens.
@@ -76,9 +76,9 @@ impl Generation {
 }
 
 /// What an acknowledgement can do beside being sent.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Means {
-    pub(crate) errands: Errands,
+    pub(crate) replies: Replies,
     pub(crate) returns: Returns,
     pub(crate) window: Arc<Window>,
     /// Nothing more is wanted.
@@ -92,14 +92,14 @@ pub struct AmqpAck {
     tag: Option<u64>,
     delivery: Delivery,
     generation: Arc<Generation>,
-    means: Means,
+    means: Arc<Means>,
     delivered: Instant,
     /// Its place among those that wait for their retry here.
     waiting: Option<Wait>,
 }
 
 impl AmqpAck {
-    pub(crate) fn new(tag: u64, delivery: Delivery, generation: Arc<Generation>, means: Means) -> Self {
+    pub(crate) fn new(tag: u64, delivery: Delivery, generation: Arc<Generation>, means: Arc<Means>) -> Self {
         let (tag, delivered, waiting) = (Some(tag), Instant::now(), None);
         Self { tag, delivery, generation, means, delivered, waiting }
     }
@@ -157,8 +157,8 @@ impl Ack for AmqpAck {
     /// Where something is to be published first, as the reply to a request, after that is confirmed.
     fn settle_as(mut self, settled: &Settled) {
         let Some(tag) = self.tag.take() else { return };
-        match self.means.errands.of(&self.delivery, settled) {
-            Some(errand) => self.means.errands.run(errand, Arc::clone(&self.generation), tag),
+        match self.means.replies.of(&self.delivery, settled) {
+            Some(outgoing) => self.means.replies.run(outgoing, Arc::clone(&self.generation), tag),
             None => self.generation.settle(tag),
         }
     }

@@ -8,13 +8,13 @@ use einmal::worker::{
 use einmal::{InvalidSetting, Settings};
 use tokio_util::sync::CancellationToken;
 
+use crate::client::connection::Broker;
+use crate::client::consumer::AmqpConsumer;
+use crate::client::expected::Expected;
+use crate::client::publisher::Publisher;
 use crate::config::AmqpConfig;
-use crate::connection::Broker;
-use crate::consumer::AmqpConsumer;
 use crate::dead_letter::{AmqpDeadLetters, DeadLetterQueue};
 use crate::error::AmqpError;
-use crate::expected::Expected;
-use crate::publisher::Publisher;
 
 /// Why an [`AmqpWorker`] stopped by itself.
 #[derive(Debug, thiserror::Error)]

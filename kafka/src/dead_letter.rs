@@ -12,10 +12,10 @@ use rdkafka::ClientConfig;
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
 
+use crate::client::context::Beside;
 use crate::config::check::{OF_TOPICS, is_topic, millis, within, without_group};
 use crate::config::features::features;
 use crate::config::login::PASSWORD;
-use crate::context::Beside;
 use crate::error::{KafkaError, KafkaErrorKind};
 
 type LetterProducer = FutureProducer<Beside>;
@@ -163,7 +163,7 @@ impl KafkaDeadLetters {
         }
         let mut config = self.config.clone();
         if let Some(password) = &self.password {
-            config.set(PASSWORD, crate::rotation::current(password).await?);
+            config.set(PASSWORD, crate::client::rotation::current(password).await?);
         }
         match &mut *self.kept() {
             Some(producer) => Ok(producer.clone()),

@@ -58,33 +58,20 @@
 //! forms anew. What was settled by then is delivered again, and answered by its stored outcome. A store that
 //! is one process's alone does not follow a partition to another: there the message runs once more.
 
-mod ask;
-mod commit;
+mod client;
 mod config;
-mod consumer;
-mod context;
-mod damage;
 mod dead_letter;
-mod engine;
 mod error;
-mod ledger;
 mod message;
 pub mod names;
 mod offsets;
-mod partition;
-mod poll;
 #[cfg(feature = "schema-registry")]
 mod registry;
-mod resets;
-mod rotation;
-mod share;
 mod source;
-mod topics;
-mod trouble;
 mod worker;
 
+pub use client::consumer::KafkaConsumer;
 pub use config::{KafkaConfig, KafkaConfigBuilder, tidy};
-pub use consumer::KafkaConsumer;
 pub use dead_letter::{DeadLetterTopic, KafkaDeadLetters};
 pub use einmal::{Password, Tls};
 pub use error::{KafkaError, KafkaErrorKind};

@@ -4,6 +4,9 @@
 //! in whatever order messages finish. The arithmetic counts only messages *received*: a log has holes, left
 //! by compaction and by the markers of transactions, and no message will ever come for them.
 
+pub(crate) mod ledger;
+pub(crate) mod partition;
+
 use std::collections::VecDeque;
 
 /// The offset to commit: that of the first message to read next, which is one more than the last settled.

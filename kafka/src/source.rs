@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::Position;
-use einmal::worker::{Ack, Incoming, Source};
+use einmal::worker::quota::Amount;
+use einmal::worker::{Ack, Assignment, Incoming, Source};
+use einmal::{Delivery, Position};
 use rdkafka::error::RDKafkaErrorCode;
 use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
 
 use crate::offsets::NextOffset;
 
@@ -93,26 +93,36 @@ impl WayBack {
 #[derive(Debug)]
 pub struct KafkaAck {
     ticket: Option<Ticket>,
-    /// Of the span that the delivery is out in.
-    closing: CancellationToken,
-    back: WayBack,
+    span: Arc<Span>,
 }
 
-impl KafkaAck {
-    pub(crate) const fn new(ticket: Ticket, closing: CancellationToken, back: WayBack) -> Self {
-        Self { ticket: Some(ticket), closing, back }
+/// What all deliveries share that are handed out of a partition until it is called in.
+#[derive(Debug)]
+pub(crate) struct Span {
+    pub(crate) assignment: Assignment,
+    pub(crate) back: WayBack,
+}
+
+impl Span {
+    pub(crate) fn new(back: WayBack) -> Arc<Self> {
+        Arc::new(Self { assignment: Assignment::default(), back })
+    }
+
+    pub(crate) fn incoming(self: &Arc<Self>, delivery: Delivery, ticket: Ticket) -> Incoming<KafkaAck> {
+        let ack = KafkaAck { ticket: Some(ticket), span: Arc::clone(self) };
+        Incoming { delivery, assignment: self.assignment.clone(), ack }
     }
 }
 
 impl Ack for KafkaAck {
     fn settle(mut self) {
         let settled = {
-            let mut settled = self.back.settled();
+            let mut settled = self.span.back.settled();
             settled.extend(self.ticket.take());
             settled.len()
         };
         if settled == MANY {
-            let _ = self.back.0.commands.send(Command::Room);
+            let _ = self.span.back.0.commands.send(Command::Room);
         }
     }
 }
@@ -121,9 +131,9 @@ impl Drop for KafkaAck {
     fn drop(&mut self) {
         if let Some(ticket) = self.ticket.take() {
             // At once: what comes behind it in its partition must not be handed out before it.
-            self.closing.cancel();
+            self.span.assignment.closing.cancel();
             // No receiver: the consumer has ended, and the message will be delivered again.
-            let _ = self.back.0.commands.send(Command::Dropped(ticket));
+            let _ = self.span.back.0.commands.send(Command::Dropped(ticket));
         }
     }
 }
@@ -165,29 +175,25 @@ impl Queue {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds to the end, past the bounds if need be: it is for the caller to look at them first. Whether there is
-    /// [room](Queue::has_room) for more.
-    pub(crate) fn push(&self, incoming: Incoming<KafkaAck>) -> bool {
+    /// Adds what `take` gives for the room that there is, and wakes the worker once for all of it.
+    ///
+    /// When that fills it, [`Command::Room`] is sent as soon as less than half is used: sent with the next taking, it would
+    /// wake the thread for each single message.
+    pub(crate) fn fill(&self, take: impl FnOnce(Amount) -> Vec<Incoming<KafkaAck>>) {
         let mut waiting = self.lock();
         if waiting.ended || waiting.abandoned {
-            return false;
+            return;
         }
-        waiting.bytes += incoming.delivery.size();
-        waiting.deliveries.push_back(incoming);
-        let room = waiting.uses_less_than(self.max_len, self.max_bytes);
-        waiting.asked_for_room = !room;
+        let used = Amount { messages: waiting.deliveries.len(), bytes: waiting.bytes };
+        let more = take(Amount { messages: self.max_len, bytes: self.max_bytes } - used);
+        let is_news = !more.is_empty();
+        waiting.bytes += more.iter().map(|incoming| incoming.delivery.size()).sum::<usize>();
+        waiting.deliveries.extend(more);
+        waiting.asked_for_room = !waiting.uses_less_than(self.max_len, self.max_bytes);
         drop(waiting);
-        self.filled.notify_one();
-        room
-    }
-
-    /// Whether less than each bound is used. If not, [`Command::Room`] is sent as soon as less than half is: sent
-    /// with the next taking, it would wake the thread for each single message.
-    pub(crate) fn has_room(&self) -> bool {
-        let mut waiting = self.lock();
-        let room = waiting.uses_less_than(self.max_len, self.max_bytes);
-        waiting.asked_for_room = !room;
-        room
+        if is_news {
+            self.filled.notify_one();
+        }
     }
 
     /// Takes back what `belongs` says belongs to a lost partition.
@@ -272,20 +278,13 @@ impl Drop for KafkaSource {
 mod tests {
     use std::sync::mpsc::{Receiver, channel};
 
-    use einmal::Delivery;
-    use einmal::worker::Assignment;
-
     use super::*;
 
     fn incoming(offset: i64, back: &WayBack) -> Incoming<KafkaAck> {
         let at = Arc::new(TopicPartition { topic: "t".into(), partition: 0 });
         let ticket = Ticket { at, epoch: Epoch(1), offset };
         let delivery = Delivery::new(Position::in_log("t", 0, offset), None);
-        Incoming {
-            delivery,
-            assignment: Assignment::default(),
-            ack: KafkaAck::new(ticket, CancellationToken::new(), back.clone()),
-        }
+        Span::new(back.clone()).incoming(delivery, ticket)
     }
 
     fn source(len: usize) -> (KafkaSource, WayBack, Receiver<Command>) {
@@ -319,14 +318,17 @@ mod tests {
             let (source, back, received) = source(len);
             let is_told = || matches!(received.try_recv(), Ok(Command::Room));
             for offset in (0..5).take(len) {
-                assert_eq!(source.queue.push(incoming(offset, &back)), offset + 1 < len as i64);
+                source.queue.fill(|room| {
+                    assert_eq!(room.messages as i64, len as i64 - offset);
+                    vec![incoming(offset, &back)]
+                });
             }
             let mut kept = Vec::new();
             for taken in 1..=len {
                 kept.extend(source.take().unwrap());
                 assert_eq!(is_told(), taken == taken_until_room, "{taken} of {len}");
             }
-            assert!(source.queue.has_room() && source.take().is_none() && !is_told());
+            assert!(source.take().is_none() && !is_told());
         }
     }
 }

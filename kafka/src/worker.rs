@@ -8,12 +8,12 @@ use einmal::worker::{
 use einmal::{InvalidSetting, Settings};
 use tokio_util::sync::CancellationToken;
 
+use crate::client::consumer::KafkaConsumer;
+use crate::client::rotation::Rotation;
+use crate::client::topics::Expected;
 use crate::config::KafkaConfig;
-use crate::consumer::KafkaConsumer;
 use crate::dead_letter::{DeadLetterTopic, KafkaDeadLetters};
 use crate::error::KafkaError;
-use crate::rotation::Rotation;
-use crate::topics::Expected;
 
 /// Why a [`KafkaWorker`] can't be built.
 #[derive(Debug, thiserror::Error)]

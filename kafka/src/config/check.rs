@@ -13,7 +13,7 @@ use rdkafka::types::RDKafkaType;
 use rdkafka::util::get_rdkafka_version;
 
 use super::Limits;
-use crate::context::Beside;
+use crate::client::context::Beside;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -8,22 +8,22 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use einmal::worker::quota::Amount;
 use einmal::worker::{HealthCell, Limits, Member};
 use futures_util::FutureExt;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use tokio::sync::oneshot;
 
-use crate::ask;
-use crate::commit;
+use crate::client::ask;
+use crate::client::commit;
+use crate::client::context::Context;
+use crate::client::poll::Poller;
+use crate::client::state::State;
+use crate::client::topics::{self, Expected};
 use crate::config::KafkaConfig;
-use crate::context::Context;
-use crate::engine::Engine;
 use crate::error::{KafkaError, KafkaErrorKind};
-use crate::ledger::Ledger;
-use crate::poll::Poller;
-use crate::share::Amount;
+use crate::offsets::ledger::Ledger;
 use crate::source::{Command, KafkaSource, Queue, WayBack};
-use crate::topics::{self, Expected};
 
 /// How many messages may wait for their turn, for each that may wait for the worker.
 const AHEAD: usize = 64;
@@ -82,16 +82,15 @@ impl KafkaConsumer {
         let ledger = Ledger::new(WayBack::new(commands.clone()), out, waiting);
         let (committer, jobs) = channel();
         let (asker, questions) = channel();
-        let mut engine =
-            Engine::new(ledger, queue.clone(), config.limits, received, committer, health.clone());
-        engine.asker = Some(asker);
+        let mut state = State::new(ledger, queue.clone(), config.limits, received, committer, health.clone());
+        state.asker = Some(asker);
         let expected = worker.map(|(expected, _)| expected);
-        engine.topics = topics::watch(config.without_group(), expected, config.resets_to_end());
+        state.topics = topics::watch(config.without_group(), expected, config.resets_to_end());
         // What a pattern finds is known once it is assigned.
-        engine.look_at_topics(config.topics.iter().filter(|topic| !topic.starts_with('^')));
+        state.look_at_topics(config.topics.iter().filter(|topic| !topic.starts_with('^')));
         let mut consumer: BaseConsumer<Context> = config
             .client
-            .create_with_context(Context::new(engine))
+            .create_with_context(Context::new(state))
             .map_err(setup("the Kafka client could not be made"))?;
         let wake = commands.clone();
         // Called by the client's own threads: it must not wait.
@@ -110,7 +109,7 @@ impl KafkaConsumer {
         let (asking, answers, patience) = (consumer.clone(), commands.clone(), ask::patience(&config.client));
         let asker = spawn("einmal-kafka-ask", move || ask::run(&asking, &questions, patience, &answers));
         // Else the threads there are would wait for ever.
-        let asker = asker.inspect_err(|_| context.engine().dismiss())?;
+        let asker = asker.inspect_err(|_| context.state().dismiss())?;
         let is_static = config.is_static();
         let polling = spawn("einmal-kafka", move || {
             let _ = ended_tx.send(run(&consumer, is_static, &health));
@@ -121,7 +120,7 @@ impl KafkaConsumer {
             let _ = catch_unwind(AssertUnwindSafe(move || drop(consumer)));
             let _ = gone_tx.send(());
         });
-        polling.inspect_err(|_| context.engine().dismiss())?;
+        polling.inspect_err(|_| context.state().dismiss())?;
         let source = KafkaSource { queue, commands: commands.clone() };
         Ok((source, Self { commands, ended, gone, budget: config.limits.close }))
     }
@@ -188,10 +187,10 @@ fn run(consumer: &BaseConsumer<Context>, is_static: bool, health: &HealthCell) -
         tracing::error!(%error, "the Kafka consumer has ended");
         health.fatal(error.to_string());
     }
-    let mut engine = consumer.context().engine();
-    engine.dismiss();
-    engine.ledger.end_all();
-    engine.queue.end();
+    let mut state = consumer.context().state();
+    state.dismiss();
+    state.ledger.end_all();
+    state.queue.end();
     result
 }
 

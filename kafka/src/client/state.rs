@@ -7,22 +7,22 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::time::Duration;
 
 use einmal::worker::HealthCell;
-use einmal::{Clock, Delivery, SystemClock};
+use einmal::{Clock, SystemClock};
 use rdkafka::Statistics;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
-use crate::ask::Question;
-use crate::commit::Due;
+use crate::client::ask::Question;
+use crate::client::commit::Due;
+use crate::client::resets::Reset;
+use crate::client::topics::Told;
+use crate::client::trouble::Troubles;
+use crate::client::trouble::reading::{is_member, is_read, some_of};
 use crate::config::Limits;
-use crate::ledger::{Ledger, These};
 use crate::names;
 use crate::offsets::NextOffset;
-use crate::partition::Partition;
-use crate::resets::Reset;
+use crate::offsets::ledger::{Ledger, These};
+use crate::offsets::partition::Partition;
 use crate::source::{Command, Epoch, Queue, TopicPartition};
-use crate::topics::Told;
-use crate::trouble::Troubles;
-use crate::trouble::reading::{is_member, is_read, some_of};
 
 /// After a failed commit the next one waits so long.
 const COMMIT_AGAIN_AFTER: Duration = Duration::from_millis(500);
@@ -47,7 +47,7 @@ pub(crate) fn now() -> Duration {
 }
 
 #[derive(Debug)]
-pub(crate) struct Engine {
+pub(crate) struct State {
     pub(crate) ledger: Ledger,
     pub(crate) queue: Arc<Queue>,
     pub(crate) limits: Limits,
@@ -71,7 +71,7 @@ pub(crate) struct Engine {
     refused_meanwhile: bool,
 }
 
-impl Engine {
+impl State {
     pub(crate) fn new(
         ledger: Ledger,
         queue: Arc<Queue>,
@@ -126,21 +126,10 @@ impl Engine {
         self.stopping |= self.queue.is_abandoned();
     }
 
-    /// Takes a message in, and hands out what it can of its partition.
-    pub(crate) fn receive(&mut self, delivery: Delivery) {
-        let (topic, number) = (delivery.position().source().clone(), delivery.position().partition());
-        self.ledger.receive(delivery, now());
-        if let Some(number) = number
-            && self.queue.has_room()
-        {
-            self.ledger.hand_out_of(&topic, number, |incoming| self.queue.push(incoming));
-        }
-    }
-
     /// Hands out what it can.
     pub(crate) fn hand_out(&mut self) {
-        if !self.stopping && self.queue.has_room() {
-            self.ledger.hand_out(|incoming| self.queue.push(incoming));
+        if !self.stopping {
+            self.queue.fill(|room| self.ledger.hand_out(room));
         }
     }
 

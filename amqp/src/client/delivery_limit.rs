@@ -22,7 +22,7 @@ pub(crate) enum Limit {
 
 /// After how many returns a message has few deliveries left, and none.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Allowance {
+pub(crate) struct DeliveryLimit {
     few: u64,
     none: u64,
 }
@@ -38,7 +38,7 @@ pub(crate) enum Left {
     None,
 }
 
-impl Allowance {
+impl DeliveryLimit {
     /// For a queue without a limit, as those that Einmal makes.
     pub(crate) const NONE: Self = Self { few: u64::MAX, none: u64::MAX };
 
@@ -73,27 +73,27 @@ mod tests {
 
     #[test]
     fn a_message_is_published_anew_well_before_its_limit_and_where_order_is_kept_later() {
-        let left = |allowance: Allowance, returned: u32| {
+        let left = |delivery_limit: DeliveryLimit, returned: u32| {
             let delivery = Delivery::new(Position::in_queue("q"), None);
-            allowance.left(&delivery.with_attempt_hint(Some(returned + 1)))
+            delivery_limit.left(&delivery.with_attempt_hint(Some(returned + 1)))
         };
-        let any = Allowance::new(Limit::Told(20), false);
+        let any = DeliveryLimit::new(Limit::Told(20), false);
         assert_eq!(
             [0, 9, 10, 20].map(|count| left(any, count)),
             [Left::Many, Left::Many, Left::None, Left::None]
         );
-        let ordered = Allowance::new(Limit::Told(20), true);
+        let ordered = DeliveryLimit::new(Limit::Told(20), true);
         assert_eq!(
             [9, 10, 14, 15].map(|count| left(ordered, count)),
             [Left::Many, Left::Few, Left::Few, Left::None]
         );
         // The smallest limits too are no reason to publish what was never returned.
         assert_eq!(
-            [0, 1].map(|count| left(Allowance::new(Limit::Told(0), false), count)),
+            [0, 1].map(|count| left(DeliveryLimit::new(Limit::Told(0), false), count)),
             [Left::Many, Left::None]
         );
-        assert_eq!(left(Allowance::new(Limit::Assumed(Some(20)), false), 3), Left::None);
-        assert_eq!(left(Allowance::new(Limit::Assumed(None), true), 1_000), Left::Many);
-        assert_eq!(left(Allowance::NONE, 1_000), Left::Many);
+        assert_eq!(left(DeliveryLimit::new(Limit::Assumed(Some(20)), false), 3), Left::None);
+        assert_eq!(left(DeliveryLimit::new(Limit::Assumed(None), true), 1_000), Left::Many);
+        assert_eq!(left(DeliveryLimit::NONE, 1_000), Left::Many);
     }
 }

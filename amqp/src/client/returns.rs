@@ -8,10 +8,10 @@ use einmal::Delivery;
 use lapin::BasicProperties;
 use tokio::time::{Instant, sleep};
 
+use crate::client::publisher::{NotPublished, Publisher};
+use crate::client::queues::Delays;
 use crate::message::{AmqpMessage, again};
 use crate::names;
-use crate::publisher::{NotPublished, Publisher};
-use crate::queues::Delays;
 
 /// After a failure, how long no other message tries.
 const PAUSE: Duration = Duration::from_secs(10);

@@ -13,21 +13,21 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::channel::{CONSUMER, Ended, Serving, UNREADABLE};
+use crate::client::channel::{CONSUMER, Ended, Serving, UNREADABLE};
+use crate::client::connection::Broker;
+use crate::client::expected::Expected;
+use crate::client::lost::Lost;
+use crate::client::prefetch::Window;
+use crate::client::publisher::{NotPublished, Publisher};
+use crate::client::replies::Replies;
+use crate::client::returns::Returns;
+use crate::client::unreadable;
+use crate::client::watch::TIMED_OUT;
 use crate::config::AmqpConfig;
-use crate::connection::Broker;
 use crate::dead_letter::DeadLetterQueue;
-use crate::errands::Errands;
 use crate::error::{AmqpError, AmqpErrorKind};
-use crate::expected::Expected;
-use crate::lost::Lost;
 use crate::names;
-use crate::publisher::{NotPublished, Publisher};
-use crate::returns::Returns;
 use crate::source::{AmqpSource, Intake, Means};
-use crate::unreadable;
-use crate::watch::TIMED_OUT;
-use crate::window::Window;
 
 /// Between two tries where a message can't be read, and has no place to go to: each uses up a delivery of all that came
 /// with it.
@@ -111,15 +111,15 @@ impl AmqpConsumer {
     ) -> (AmqpSource, Self) {
         publisher.report_to(health.clone());
         let (intake, stopping) = (Arc::new(Intake::default()), Stopping::default());
-        let errands = TaskTracker::new();
+        let replies = TaskTracker::new();
         let means = Means {
-            errands: Errands {
+            replies: Replies {
                 publisher: Arc::clone(&publisher),
                 queue: Arc::clone(&config.queue),
                 health: health.clone(),
                 replies: config.replies,
                 letters: letters.clone(),
-                under_way: errands.clone(),
+                under_way: replies.clone(),
             },
             returns: Returns::new(Arc::clone(&publisher), Arc::clone(&config.queue), config.delays.clone()),
             window: Arc::new(Window::new(config.limits.prefetch, config.limits.consumer_timeout)),
@@ -131,10 +131,10 @@ impl AmqpConsumer {
             letters,
             expected,
             in_order,
-            allowance: Mutex::new(None),
+            delivery_limit: Mutex::new(None),
             intake: Arc::clone(&intake),
-            means,
-            errands,
+            means: Arc::new(means),
+            replies,
             stopping: stopping.clone(),
             health: health.clone(),
         };

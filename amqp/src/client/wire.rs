@@ -10,8 +10,8 @@ use futures_util::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use lapin::types::{AMQPValue, FieldTable, LongString};
 use lapin::uri::AMQPUri;
 
+use crate::client::connection::{Broker, Trouble};
 use crate::config::short;
-use crate::connection::{Broker, Trouble};
 
 /// The one channel of such a connection.
 const CHANNEL: u16 = 1;

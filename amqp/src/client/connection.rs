@@ -13,10 +13,10 @@ use lapin::uri::{AMQPScheme, AMQPUri};
 use lapin::{Connection, ConnectionProperties, ErrorKind};
 use tokio::time::timeout;
 
-use crate::address::Address;
+use crate::client::tls::encrypt;
 use crate::config::AmqpConfig;
+use crate::config::address::Address;
 use crate::error::{AmqpError, AmqpErrorKind};
-use crate::tls::encrypt;
 
 /// Where the broker is, and how to get in.
 #[derive(Clone)]

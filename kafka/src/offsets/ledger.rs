@@ -1,17 +1,17 @@
 //! The partitions that are assigned now. Nothing of an assignment that has ended is counted here.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::Delivery;
 use einmal::worker::Incoming;
+use einmal::worker::quota::{Amount, Quota};
 
-use crate::commit::Due;
+use crate::client::commit::Due;
 use crate::names;
 use crate::offsets::NextOffset;
-use crate::partition::Partition;
-use crate::share::{Amount, Pool};
+use crate::offsets::partition::Partition;
 use crate::source::{Epoch, KafkaAck, Ticket, TopicPartition, WayBack};
 
 /// Partitions by topic and number.
@@ -19,21 +19,21 @@ pub(crate) type These = [(String, i32)];
 
 #[derive(Debug)]
 pub(crate) struct Ledger {
-    partitions: HashMap<Arc<str>, BTreeMap<i32, Partition>>,
+    partitions: BTreeMap<Arc<str>, BTreeMap<i32, Partition>>,
     last_epoch: Epoch,
     back: WayBack,
     /// What is handed out and not settled, against what the worker takes.
-    out: Pool,
+    out: Quota,
     /// What is received and waits to be handed out.
-    waiting: Pool,
+    waiting: Quota,
     /// Who is first to be handed out of.
     turn: usize,
 }
 
 impl Ledger {
     pub(crate) fn new(back: WayBack, out: Amount, waiting: Amount) -> Self {
-        let (out, waiting) = (Pool::new(out), Pool::new(waiting));
-        Self { partitions: HashMap::new(), last_epoch: Epoch(0), back, out, waiting, turn: 0 }
+        let (out, waiting) = (Quota::new(out), Quota::new(waiting));
+        Self { partitions: BTreeMap::new(), last_epoch: Epoch(0), back, out, waiting, turn: 0 }
     }
 
     /// A partition was assigned: a new epoch of it begins.
@@ -45,7 +45,7 @@ impl Ledger {
             None => Arc::from(topic),
         };
         let at = Arc::new(TopicPartition { topic: topic.clone(), partition });
-        let new = Partition::new(at, self.last_epoch);
+        let new = Partition::new(at, self.last_epoch, self.back.clone());
         self.partitions.entry(topic).or_default().insert(partition, new);
     }
 
@@ -64,7 +64,7 @@ impl Ledger {
 
     /// All epochs are over.
     pub(crate) fn end_all(&mut self) {
-        for (_, partition) in self.partitions.drain().flat_map(|(_, partitions)| partitions) {
+        for (_, partition) in std::mem::take(&mut self.partitions).into_values().flatten() {
             partition.lose();
         }
         self.out.changed(self.out.used(), Amount::default());
@@ -83,63 +83,42 @@ impl Ledger {
     }
 
     /// Takes a message in, if its partition has a live epoch.
-    pub(crate) fn receive(&mut self, delivery: Delivery, now: Duration) {
-        let topic = delivery.position().source().clone();
+    pub(crate) fn receive(&mut self, topic: &str, delivery: Delivery, now: Duration) {
         let Some(number) = delivery.position().partition() else { return };
-        let received = self.change(&topic, number, |partition, _| partition.receive(delivery, now));
+        let received = self.change(topic, number, |partition| partition.receive(delivery, now));
         if let Some(Err(delivery)) = received {
             // The log was cut, made anew or rewound. Old offsets mean other messages now: what is out of
             // the old pass can't be settled, and the new one is counted from its own beginning.
             tracing::warn!(position = %delivery.position(), "offsets went backwards: a new pass begins");
-            self.assign(&topic, number);
-            self.change(&topic, number, |partition, _| partition.receive(delivery, now));
+            self.assign(topic, number);
+            self.change(topic, number, |partition| partition.receive(delivery, now));
         }
     }
 
-    /// Hands out of one partition what it may have out, as long as `take` says that it takes more.
-    pub(crate) fn hand_out_of(
-        &mut self,
-        topic: &str,
-        number: i32,
-        mut take: impl FnMut(Incoming<KafkaAck>) -> bool,
-    ) {
-        let alone = self.is_alone();
-        while let Some(partition) = self.get(topic, number)
-            && self.out.may_take(partition.out(), alone)
-            && let Some(incoming) = self.change(topic, number, Partition::hand_out).flatten()
-            && take(incoming)
-        {}
-    }
-
-    /// Hands out of all partitions, one after the other, what they may have out, as long as `take` says that it
-    /// takes more.
-    pub(crate) fn hand_out(&mut self, mut take: impl FnMut(Incoming<KafkaAck>) -> bool) {
-        if self.waiting.used().messages == 0 {
-            return;
-        }
-        let alone = self.is_alone();
-        let Self { partitions, back, out, waiting, turn, .. } = self;
-        let mut all: Vec<_> = partitions.values_mut().flat_map(BTreeMap::values_mut).collect();
+    /// Hands out of all partitions, one after the other, what they may have out, until `room` is used up.
+    pub(crate) fn hand_out(&mut self, mut room: Amount) -> Vec<Incoming<KafkaAck>> {
+        let (alone, mut handed) = (self.is_alone(), Vec::new());
+        let Self { partitions, out, waiting, turn, .. } = self;
+        let all = partitions.values_mut().flat_map(BTreeMap::values_mut);
+        let mut all: VecDeque<_> = all.filter(|partition| partition.waiting().messages > 0).collect();
         // Nobody is always the first, in case that there is room for one only.
-        *turn = turn.wrapping_add(1);
-        let first = *turn % all.len().max(1);
-        all.rotate_left(first);
-        let mut more = true;
-        while std::mem::take(&mut more) {
-            for partition in &mut all {
-                let before = (partition.out(), partition.waiting());
-                if !out.may_take(before.0, alone) {
-                    continue;
-                }
-                let Some(incoming) = partition.hand_out(back) else { continue };
+        *turn = turn.wrapping_add(usize::from(!room.is_used_up()));
+        all.rotate_left(*turn % all.len().max(1));
+        while !room.is_used_up()
+            && let Some(partition) = all.pop_front()
+        {
+            let before = (partition.out(), partition.waiting());
+            if out.may_take(before.0, alone)
+                && let Some(incoming) = partition.hand_out()
+            {
                 out.changed(before.0, partition.out());
                 waiting.changed(before.1, partition.waiting());
-                more = true;
-                if !take(incoming) {
-                    return;
-                }
+                room = room - Amount::of_one(incoming.delivery.size());
+                handed.push(incoming);
+                all.push_back(partition);
             }
         }
+        handed
     }
 
     fn is_alone(&self) -> bool {
@@ -158,15 +137,10 @@ impl Ledger {
         waiting.messages == 0 || self.waiting.may_take(waiting.twice(), self.is_alone())
     }
 
-    fn change<T>(
-        &mut self,
-        topic: &str,
-        partition: i32,
-        how: impl FnOnce(&mut Partition, &WayBack) -> T,
-    ) -> Option<T> {
+    fn change<T>(&mut self, topic: &str, partition: i32, how: impl FnOnce(&mut Partition) -> T) -> Option<T> {
         let found = self.partitions.get_mut(topic)?.get_mut(&partition)?;
         let before = (found.out(), found.waiting());
-        let done = how(found, &self.back);
+        let done = how(found);
         self.out.changed(before.0, found.out());
         self.waiting.changed(before.1, found.waiting());
         Some(done)
@@ -191,7 +165,7 @@ impl Ledger {
             return metrics::counter!(names::STALE_SETTLES).increment(1);
         }
         let TopicPartition { topic, partition } = &*ticket.at;
-        self.change(topic, *partition, |partition, _| partition.settled(ticket.offset));
+        self.change(topic, *partition, |partition| partition.settled(ticket.offset));
     }
 
     /// A delivery came back unsettled.
@@ -201,7 +175,7 @@ impl Ledger {
         }
         let TopicPartition { topic, partition } = &*ticket.at;
         let called_in =
-            self.change(topic, *partition, |partition, _| partition.dropped(ticket.offset, now, drain));
+            self.change(topic, *partition, |partition| partition.dropped(ticket.offset, now, drain));
         if called_in == Some(true) {
             tracing::warn!(
                 topic = &**topic,
@@ -225,7 +199,7 @@ impl Ledger {
     /// Nothing more of `these` is to be started.
     pub(crate) fn close(&mut self, these: &These) {
         for (topic, number) in these {
-            self.change(topic, *number, |partition, _| partition.close());
+            self.change(topic, *number, |partition| partition.close());
         }
     }
 
@@ -253,7 +227,7 @@ impl Ledger {
     pub(crate) fn last_commit(&mut self, these: &These, now: Duration) -> Vec<Due> {
         let mut due = Vec::new();
         for (topic, number) in these {
-            due.extend(self.change(topic, *number, |partition, _| partition.last_commit(now)).flatten());
+            due.extend(self.change(topic, *number, |partition| partition.last_commit(now)).flatten());
         }
         due
     }

@@ -14,7 +14,7 @@ use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};
 use tokio_util::sync::CancellationToken;
 
-use crate::context::{Context, code};
+use crate::client::context::{Context, code};
 use crate::offsets::NextOffset;
 use crate::source::{Command, Epoch, TopicPartition};
 
@@ -85,10 +85,10 @@ mod tests {
     use rdkafka::mocking::MockCluster;
 
     use super::*;
+    use crate::client::state::State;
     use crate::config::KafkaConfig;
-    use crate::engine::Engine;
-    use crate::ledger::Ledger;
     use crate::offsets::Tracker;
+    use crate::offsets::ledger::Ledger;
     use crate::share::Amount;
     use crate::source::{Queue, WayBack};
 
@@ -116,7 +116,7 @@ mod tests {
         let (commands, received) = channel();
         let (committer, jobs) = channel();
         let any = Amount { messages: 1, bytes: 1 };
-        let engine = Engine::new(
+        let state = State::new(
             Ledger::new(WayBack::new(commands.clone()), any, any),
             Arc::new(Queue::new(1, 1)),
             config.limits,
@@ -124,11 +124,10 @@ mod tests {
             committer.clone(),
             HealthCell::default(),
         );
-        let consumer: BaseConsumer<Context> =
-            config.client.create_with_context(Context::new(engine)).unwrap();
+        let consumer: BaseConsumer<Context> = config.client.create_with_context(Context::new(state)).unwrap();
         committer.send(vec![due(0, true), due(1, false)]).unwrap();
         drop(committer);
-        consumer.context().engine().committer = None;
+        consumer.context().state().committer = None;
         run(&consumer, &jobs, &commands);
 
         let mut list = TopicPartitionList::new();

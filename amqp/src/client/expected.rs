@@ -17,12 +17,12 @@ use lapin::protocol::{AMQPErrorKind, AMQPSoftError};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Connection, ErrorKind};
 
-use crate::allowance::{self, Limit};
+use crate::client::connection::{Broker, Trouble};
+use crate::client::delivery_limit::{self, Limit};
+use crate::client::queues::is_from;
+use crate::client::wire::Wire;
 use crate::config::{AmqpConfig, short};
-use crate::connection::{Broker, Trouble};
 use crate::dead_letter::DeadLetterQueue;
-use crate::queues::is_from;
-use crate::wire::Wire;
 
 /// What keeps a declaration from making a queue: also one for which it is meant, for this is no time.
 const GUARD: (&str, &str) = ("x-max-age", "1einmal");
@@ -137,7 +137,7 @@ pub(crate) async fn look(
 /// What quorum queues have that say nothing else.
 async fn default_deliveries(broker: &Broker) -> Limit {
     let is_old = Wire::version(broker).await.is_ok_and(|version| !is_from(&version, (4, 0)));
-    Limit::Assumed((!is_old).then_some(allowance::DEFAULT))
+    Limit::Assumed((!is_old).then_some(delivery_limit::DEFAULT))
 }
 
 /// The arguments of a queue, as text.

@@ -10,7 +10,7 @@ use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::metadata::Metadata;
 
-use crate::context::Context;
+use crate::client::context::Context;
 use crate::source::Command;
 
 /// How long the broker may take to answer, once it has come to the question.

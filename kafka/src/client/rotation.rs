@@ -14,8 +14,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::topics::Expected;
-use crate::trouble::{OURS, SECURITY};
+use crate::client::topics::Expected;
+use crate::client::trouble::{OURS, SECURITY};
 use crate::{KafkaAck, KafkaConfig, KafkaConsumer, KafkaError, KafkaErrorKind, KafkaSource};
 
 const LOOK: Duration = Duration::from_secs(1);

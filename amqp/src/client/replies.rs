@@ -9,10 +9,10 @@ use einmal::{Backoff, DeadLetter, Delivery, Settled};
 use lapin::BasicProperties;
 use tokio_util::task::TaskTracker;
 
+use crate::client::publisher::{NotPublished, Publisher};
 use crate::dead_letter::DeadLetterQueue;
 use crate::message::{AmqpMessage, EXCHANGE, PERSISTENT, ROUTING_KEY, again};
 use crate::names;
-use crate::publisher::{NotPublished, Publisher};
 use crate::source::Generation;
 
 const BACKOFF: Backoff =
@@ -25,7 +25,7 @@ const TROUBLE: &str = "replies and returned letters";
 
 /// Knows which messages have something to be published, and publishes it.
 #[derive(Clone, Debug)]
-pub(crate) struct Errands {
+pub(crate) struct Replies {
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) queue: Arc<str>,
     pub(crate) health: HealthCell,
@@ -36,7 +36,7 @@ pub(crate) struct Errands {
     pub(crate) under_way: TaskTracker,
 }
 
-pub(crate) struct Errand {
+pub(crate) struct Outgoing {
     to: String,
     properties: BasicProperties,
     payload: Bytes,
@@ -44,8 +44,8 @@ pub(crate) struct Errand {
     is_letter: bool,
 }
 
-impl Errands {
-    pub(crate) fn of(&self, delivery: &Delivery, settled: &Settled) -> Option<Errand> {
+impl Replies {
+    pub(crate) fn of(&self, delivery: &Delivery, settled: &Settled) -> Option<Outgoing> {
         match settled {
             Settled::FailedBefore(_) => self.letter(delivery),
             Settled::Ran { result } | Settled::Passed { result } => self.reply(delivery, result.as_ref()),
@@ -54,7 +54,7 @@ impl Errands {
         }
     }
 
-    fn reply(&self, request: &Delivery, result: Option<&Bytes>) -> Option<Errand> {
+    fn reply(&self, request: &Delivery, result: Option<&Bytes>) -> Option<Outgoing> {
         let payload = result.filter(|_| self.replies)?.clone();
         let asked = &request.original::<AmqpMessage>()?.properties;
         let to = asked.reply_to().as_ref()?.to_string();
@@ -62,12 +62,12 @@ impl Errands {
         if let Some(id) = asked.correlation_id() {
             properties = properties.with_correlation_id(id.clone());
         }
-        Some(Errand { to, properties, payload, is_letter: false })
+        Some(Outgoing { to, properties, payload, is_letter: false })
     }
 
     /// A dead letter that somebody has moved back without forcing its key: its operation is still given up. It was
     /// taken from where the letters lie, so that it would be nowhere.
-    fn letter(&self, delivery: &Delivery) -> Option<Errand> {
+    fn letter(&self, delivery: &Delivery) -> Option<Outgoing> {
         let to = self.letters.as_ref()?.of(&self.queue);
         delivery.header("einmal-letter-id").next()?;
         tracing::warn!(
@@ -81,35 +81,35 @@ impl Errands {
             Some((&**name, String::from_utf8_lossy(value.as_ref().filter(|_| is_own)?).into_owned()))
         });
         let payload = delivery.payload().cloned().unwrap_or_default();
-        Some(Errand { to, properties: again(delivery, own), payload, is_letter: true })
+        Some(Outgoing { to, properties: again(delivery, own), payload, is_letter: true })
     }
 
     /// Publishes it in the background, and then settles its message. Tried again until it is confirmed, has nowhere to
     /// go, or the message's channel has ended: then the message comes again, and so does this.
-    pub(crate) fn run(&self, errand: Errand, generation: Arc<Generation>, tag: u64) {
-        let errands = self.clone();
+    pub(crate) fn run(&self, outgoing: Outgoing, generation: Arc<Generation>, tag: u64) {
+        let replies = self.clone();
         self.under_way.spawn(async move {
             let (mut failures, mut refusals) = (0, 0);
             while !generation.is_over() {
-                let Err(error) = errands.publish(&errand).await else { return generation.settle(tag) };
+                let Err(error) = replies.publish(&outgoing).await else { return generation.settle(tag) };
                 refusals += u32::from(matches!(error, NotPublished::Refused));
                 let nowhere = matches!(error, NotPublished::Unroutable(_) | NotPublished::Unwritable);
-                if !errand.is_letter && (nowhere || refusals == REFUSALS) {
-                    tracing::warn!(queue = %errands.queue, %error, "a reply is given up");
-                    errands.health.clear(TROUBLE);
+                if !outgoing.is_letter && (nowhere || refusals == REFUSALS) {
+                    tracing::warn!(queue = %replies.queue, %error, "a reply is given up");
+                    replies.health.clear(TROUBLE);
                     return generation.settle(tag);
                 }
                 failures += 1;
                 let wait = BACKOFF.delay(failures);
-                tracing::warn!(queue = %errands.queue, %error, ?wait, "what goes before an acknowledgement is tried again");
-                errands.health.trouble(TROUBLE, format!("can't be published: {error}"));
+                tracing::warn!(queue = %replies.queue, %error, ?wait, "what goes before an acknowledgement is tried again");
+                replies.health.trouble(TROUBLE, format!("can't be published: {error}"));
                 tokio::time::sleep(wait).await;
             }
         });
     }
 
-    async fn publish(&self, errand: &Errand) -> Result<(), NotPublished> {
-        let Errand { to, properties, payload, is_letter } = errand;
+    async fn publish(&self, outgoing: &Outgoing) -> Result<(), NotPublished> {
+        let Outgoing { to, properties, payload, is_letter } = outgoing;
         let sent = self.publisher.publish(to, properties.clone(), payload).await;
         if sent.is_ok() {
             self.health.clear(TROUBLE);

@@ -12,13 +12,13 @@ use rdkafka::message::{BorrowedMessage, Message};
 use rdkafka::topic_partition_list::TopicPartitionListElem;
 use rdkafka::{Offset, TopicPartitionList};
 
-use crate::context::{Context, code};
-use crate::damage::{Place, whose};
-use crate::engine::{LOOK_EVERY, now};
+use crate::client::context::{Context, code};
+use crate::client::damage::{Place, whose};
+use crate::client::state::{LOOK_EVERY, now};
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::message::detach;
 use crate::names;
-use crate::partition::Partition;
+use crate::offsets::partition::Partition;
 
 /// The client is polled at least so often.
 const TICK: Duration = Duration::from_millis(100);
@@ -54,16 +54,17 @@ impl<'a> Poller<'a> {
         let mut wait = Duration::ZERO;
         loop {
             let close_by = {
-                let mut engine = self.consumer.context().engine();
-                engine.follow(wait);
-                engine.hand_out();
-                engine.close_by
+                let mut state = self.consumer.context().state();
+                state.follow(wait);
+                state.hand_out();
+                state.close_by
             };
             if let Some(close_by) = close_by {
                 self.close(close_by);
                 return Ok(());
             }
             let more = self.intake()?;
+            self.consumer.context().state().hand_out();
             let now = now();
             let chores = now >= self.chores_at;
             if chores {
@@ -83,12 +84,12 @@ impl<'a> Poller<'a> {
     }
 
     fn is_any_out(&self) -> bool {
-        self.consumer.context().engine().ledger.iter().any(|partition| partition.out().messages > 0)
+        self.consumer.context().state().ledger.iter().any(|partition| partition.out().messages > 0)
     }
 
     /// Takes messages from the client while there is room for them. True when there may be more.
     fn intake(&self) -> Result<bool, KafkaError> {
-        let stopping = self.consumer.context().engine().stopping;
+        let stopping = self.consumer.context().state().stopping;
         if stopping {
             self.pause_and_resume();
             self.poll_all()?;
@@ -99,8 +100,8 @@ impl<'a> Poller<'a> {
 
     /// Whether there is room for the next message, whosever it is.
     fn has_room(&self) -> bool {
-        let engine = self.consumer.context().engine();
-        engine.ledger.iter().all(|partition| partition.is_paused() || engine.ledger.has_room_for(partition))
+        let state = self.consumer.context().state();
+        state.ledger.iter().all(|partition| partition.is_paused() || state.ledger.has_room_for(partition))
     }
 
     /// Polls until there is nothing, or no room for more. True when there may be more.
@@ -115,6 +116,7 @@ impl<'a> Poller<'a> {
                 }
                 Polled::Nothing => return Ok(false),
                 Polled::Full => {
+                    self.consumer.context().state().hand_out();
                     self.pause_and_resume();
                     if !self.has_room() {
                         return Ok(false);
@@ -146,13 +148,13 @@ impl<'a> Poller<'a> {
             // The client can't find its way in a batch whose checksum is wrong: it reads those before it again and
             // again, each time as a new pass.
             Some(Err(error)) if code(&error) == Code::BadMessage => {
-                let words = context.engine().client.words(Code::BadMessage).unwrap_or_default();
+                let words = context.state().client.words(Code::BadMessage).unwrap_or_default();
                 let whose = whose(&words, &self.places());
                 let message = format!("a batch of {whose} is damaged, and is not passed over: {words}");
                 return Err(KafkaError::new(KafkaErrorKind::Damaged, message));
             }
             Some(Err(error)) => {
-                context.engine().client.polled(code(&error), now());
+                context.state().client.polled(code(&error), now());
             }
         }
         Ok(Polled::Something)
@@ -171,21 +173,22 @@ impl<'a> Poller<'a> {
     }
 
     fn receive(&self, message: &BorrowedMessage<'_>) -> Polled {
-        let mut engine = self.consumer.context().engine();
+        let mut state = self.consumer.context().state();
+        let (name, number) = (message.topic(), message.partition());
         // The client can give out a message of a partition that it has just given up. Nobody may work on it.
-        let Some(topic) = engine.ledger.topic(message.topic(), message.partition()) else {
+        let Some(topic) = state.ledger.topic(name, number) else {
             metrics::counter!(names::UNOWNED).increment(1);
             return Polled::Something;
         };
         // Passed over, and therefore counted as never received: it is not committed past.
-        if engine.stopping {
+        if state.stopping {
             return Polled::Something;
         }
-        engine.client.works();
-        engine.receive(detach(topic, message));
-        match engine.ledger.get(message.topic(), message.partition()) {
+        state.client.works();
+        state.ledger.receive(name, detach(topic, message), now());
+        match state.ledger.get(name, number) {
             Some(one) if one.is_paused() => Polled::Something,
-            Some(one) if one.is_full(engine.limits.max_span) || !engine.ledger.has_room_for(one) => {
+            Some(one) if one.is_full(state.limits.max_span) || !state.ledger.has_room_for(one) => {
                 Polled::Full
             }
             _ => Polled::Something,
@@ -194,11 +197,11 @@ impl<'a> Poller<'a> {
 
     /// Offers again what came back unsettled.
     fn offer_again(&self) {
-        let mut engine = self.consumer.context().engine();
-        if engine.stopping {
+        let mut state = self.consumer.context().state();
+        if state.stopping {
             return;
         }
-        engine.ledger.offer_again(now());
+        state.ledger.offer_again(now());
     }
 
     /// Tells the client which partitions to fetch from, where that differs from what it was told last.
@@ -208,22 +211,22 @@ impl<'a> Poller<'a> {
     /// what was fetched of it ahead, and takes a moment to undo. So one that is soon through is waited for, and one
     /// that has enough to do meanwhile is paused until there is much room for it.
     fn pause_and_resume(&self) {
-        let mut engine = self.consumer.context().engine();
-        let (now, limits) = (now(), engine.limits);
-        let any_new = engine.ledger.iter().any(Partition::is_new);
+        let mut state = self.consumer.context().state();
+        let (now, limits) = (now(), state.limits);
+        let any_new = state.ledger.iter().any(Partition::is_new);
         let hold = |partition: &Partition| {
             let no_room = match partition.is_paused() {
-                true => !engine.ledger.has_much_room_for(partition),
+                true => !state.ledger.has_much_room_for(partition),
                 false => {
-                    !engine.ledger.has_room_for(partition)
+                    !state.ledger.has_room_for(partition)
                         && partition.can_wait(any_new, limits.pause_after, now)
                 }
             };
-            engine.stopping || no_room || partition.is_full(limits.max_span)
+            state.stopping || no_room || partition.is_full(limits.max_span)
         };
-        let all: Vec<bool> = engine.ledger.iter().map(hold).collect();
+        let all: Vec<bool> = state.ledger.iter().map(hold).collect();
         let (mut pause, mut resume) = (TopicPartitionList::new(), TopicPartitionList::new());
-        for (partition, hold) in engine.ledger.iter().zip(&all) {
+        for (partition, hold) in state.ledger.iter().zip(&all) {
             if *hold != partition.is_paused() {
                 let list = if *hold { &mut pause } else { &mut resume };
                 list.add_partition(&partition.at.topic, partition.at.partition);
@@ -231,7 +234,7 @@ impl<'a> Poller<'a> {
         }
         let paused = pause.count() == 0 || told("pause", self.consumer.pause(&pause));
         let resumed = resume.count() == 0 || told("resume", self.consumer.resume(&resume));
-        for (partition, hold) in engine.ledger.iter_mut().zip(all) {
+        for (partition, hold) in state.ledger.iter_mut().zip(all) {
             if hold != partition.is_paused() && if hold { paused } else { resumed } {
                 partition.paused(hold);
             }
@@ -239,7 +242,7 @@ impl<'a> Poller<'a> {
     }
 
     fn commit(&self) {
-        self.consumer.context().engine().commit();
+        self.consumer.context().state().commit();
     }
 
     fn check(&mut self, now: Duration) -> Result<(), KafkaError> {
@@ -247,7 +250,7 @@ impl<'a> Poller<'a> {
             return Ok(());
         }
         self.checks_at = now + Duration::from_secs(1);
-        self.consumer.context().engine().check_health();
+        self.consumer.context().state().check_health();
         match self.consumer.client().fatal_error() {
             None => Ok(()),
             Some((code, reason)) => Err(KafkaError::new(
@@ -261,13 +264,13 @@ impl<'a> Poller<'a> {
     /// revocation, whose callback waits for nothing that the worker has given back by now.
     fn close(&self, close_by: Duration) {
         self.pause_and_resume();
-        self.consumer.context().engine().ledger.iter_mut().for_each(Partition::hurry);
+        self.consumer.context().state().ledger.iter_mut().for_each(Partition::hurry);
         // The group is told of the leaving even when nothing can be committed.
         let commit_by = now() + close_by.saturating_sub(now()).mul_f64(0.6);
         loop {
-            self.consumer.context().engine().follow(Duration::ZERO);
+            self.consumer.context().state().follow(Duration::ZERO);
             self.commit();
-            let owing = self.consumer.context().engine().ledger.iter().filter(|p| p.owes_commit()).count();
+            let owing = self.consumer.context().state().ledger.iter().filter(|p| p.owes_commit()).count();
             if owing == 0 {
                 break;
             }
@@ -285,12 +288,12 @@ impl<'a> Poller<'a> {
         if self.is_static {
             // To unsubscribe would be to leave. Dropped without that, the client keeps its place for whoever comes under
             // its name.
-            let mut engine = self.consumer.context().engine();
-            let all = engine.ledger.all();
-            return engine.give_up(&all, false);
+            let mut state = self.consumer.context().state();
+            let all = state.ledger.all();
+            return state.give_up(&all, false);
         }
         self.consumer.unsubscribe();
-        while !self.consumer.context().engine().ledger.is_empty() && now() < close_by {
+        while !self.consumer.context().state().ledger.is_empty() && now() < close_by {
             let _ = self.poll(CHORES_EVERY);
         }
     }

@@ -8,11 +8,11 @@ use lapin::types::FieldTable;
 use lapin::{Channel, Queue};
 use tokio::time::{Instant, sleep};
 
-use crate::allowance::Allowance;
-use crate::channel::{Serving, UNREADABLE};
+use crate::client::channel::{Serving, UNREADABLE};
+use crate::client::delivery_limit::DeliveryLimit;
+use crate::client::expected;
+use crate::client::lost::Lost;
 use crate::config::short;
-use crate::expected;
-use crate::lost::Lost;
 use crate::names;
 
 /// How often the broker is asked whether the queue, and a consumer of it, are still there.
@@ -28,24 +28,24 @@ const WAITING: &str = "waiting";
 
 impl Serving {
     /// Looks at the queue, before it is consumed for the first time.
-    pub(crate) async fn look_once(&self, channel: &Channel) -> Result<Allowance, Lost> {
-        let known = *self.allowance.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(allowance) = known {
-            return Ok(allowance);
+    pub(crate) async fn look_once(&self, channel: &Channel) -> Result<DeliveryLimit, Lost> {
+        let known = *self.delivery_limit.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(delivery_limit) = known {
+            return Ok(delivery_limit);
         }
         let is_declared = self.config.queues.as_ref().is_some_and(|queues| queues.has_main());
-        let allowance = if is_declared { Allowance::NONE } else { self.look(channel).await? };
+        let delivery_limit = if is_declared { DeliveryLimit::NONE } else { self.look(channel).await? };
         if let Some(expected) = self.expected.filter(|_| self.in_order)
             && let Some(fault) = expected.judge_order(self.means.window.timeout())
         {
             tracing::warn!(queue = self.config.queue(), "{fault}");
         }
-        *self.allowance.lock().unwrap_or_else(PoisonError::into_inner) = Some(allowance);
-        Ok(allowance)
+        *self.delivery_limit.lock().unwrap_or_else(PoisonError::into_inner) = Some(delivery_limit);
+        Ok(delivery_limit)
     }
 
     /// Looks at a queue that others made.
-    async fn look(&self, channel: &Channel) -> Result<Allowance, Lost> {
+    async fn look(&self, channel: &Channel) -> Result<DeliveryLimit, Lost> {
         // One that is not there says nothing.
         self.ask(channel).await?;
         // Over a connection of its own, for what it asks for is refused many times.
@@ -60,7 +60,7 @@ impl Serving {
             self.means.returns.make_no_copies();
         }
         let costs = self.in_order || known.drops || self.means.returns.are_the_brokers();
-        Ok(Allowance::new(known.deliveries, costs))
+        Ok(DeliveryLimit::new(known.deliveries, costs))
     }
 
     async fn ask(&self, channel: &Channel) -> Result<Queue, Lost> {

@@ -11,19 +11,19 @@ use rdkafka::config::RDKafkaLogLevel as Level;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 
-use crate::engine::{Engine, now};
+use crate::client::resets::Reset;
+use crate::client::state::{State, now};
 use crate::names;
-use crate::resets::Reset;
 
 #[derive(Debug)]
 pub(crate) struct Context {
-    engine: Mutex<Engine>,
+    state: Mutex<State>,
     served: AtomicU64,
 }
 
 impl Context {
-    pub(crate) const fn new(engine: Engine) -> Self {
-        Self { engine: Mutex::new(engine), served: AtomicU64::new(0) }
+    pub(crate) const fn new(state: State) -> Self {
+        Self { state: Mutex::new(state), served: AtomicU64::new(0) }
     }
 
     /// How many lines of its log and errors the client has handed out. They stand in one queue with the messages,
@@ -33,16 +33,16 @@ impl Context {
     }
 
     /// Never held while the client is polled, for it may call back into here.
-    pub(crate) fn engine(&self) -> MutexGuard<'_, Engine> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         // A panic ends the thread's loop; what is left then is to give everything up, which any state allows.
-        self.engine.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn revoked(&self, consumer: &BaseConsumer<Self>, list: &TopicPartitionList) {
         let these = names(list);
         let lost = consumer.assignment_lost();
         tracing::info!(partitions = ?these, lost, "partitions are taken away");
-        self.engine().give_up(&these, lost);
+        self.state().give_up(&these, lost);
         metrics::counter!(names::REBALANCES, "kind" => if lost { "lost" } else { "revoked" }).increment(1);
     }
 }
@@ -60,21 +60,21 @@ impl ClientContext for Context {
         self.served.fetch_add(1, Ordering::Relaxed);
         log_line(level, facility, line);
         if let Some(reset) = Reset::of(facility, line) {
-            self.engine().reset(reset);
+            self.state().reset(reset);
         }
     }
 
     fn stats_raw(&self, json: &[u8]) {
         self.served.fetch_add(1, Ordering::Relaxed);
         match serde_json::from_slice(json) {
-            Ok(statistics) => self.engine().look(&statistics),
+            Ok(statistics) => self.state().look(&statistics),
             Err(error) => tracing::warn!(%error, "the Kafka client's statistics can't be read"),
         }
     }
 
     fn error(&self, error: ClientError, reason: &str) {
         self.served.fetch_add(1, Ordering::Relaxed);
-        self.engine().client.reported(code(&error), reason, now());
+        self.state().client.reported(code(&error), reason, now());
     }
 }
 
@@ -86,7 +86,7 @@ impl ConsumerContext for Context {
             // The client gives everything up after this.
             Rebalance::Error(error) => {
                 tracing::warn!(%error, "a rebalance failed");
-                self.engine().ledger.end_all();
+                self.state().ledger.end_all();
             }
         }
     }
@@ -101,7 +101,7 @@ impl ConsumerContext for Context {
             if let Err(error) = consumer.resume(list) {
                 tracing::error!(%error, "partitions that may be paused could not be resumed");
             }
-            self.engine().assign(&these);
+            self.state().assign(&these);
             metrics::counter!(names::REBALANCES, "kind" => "assigned").increment(1);
         }
     }

@@ -19,8 +19,8 @@ use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::client::connection::{Broker, Trouble};
 use crate::config::short;
-use crate::connection::{Broker, Trouble};
 
 /// The most messages that are under way at once.
 const CHANNELS: usize = 16;

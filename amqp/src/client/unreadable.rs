@@ -16,16 +16,16 @@ use lapin::types::FieldTable;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::channel::LAST_ACKS;
+use crate::client::channel::LAST_ACKS;
+use crate::client::connection::{Broker, Trouble};
+use crate::client::consumer::BACKOFF;
+use crate::client::publisher::NotPublished;
+use crate::client::wire::{Frame, Wire};
 use crate::config::{AmqpConfig, short};
-use crate::connection::{Broker, Trouble};
-use crate::consumer::BACKOFF;
 use crate::dead_letter::DeadLetterQueue;
+use crate::message::properties::{Properties, Reader};
 use crate::message::{EXCHANGE, ROUTING_KEY};
 use crate::names;
-use crate::properties::{Properties, Reader};
-use crate::publisher::NotPublished;
-use crate::wire::{Frame, Wire};
 
 /// How many messages are looked at beyond those that the client had: others may have come first.
 const MORE: u16 = 8;

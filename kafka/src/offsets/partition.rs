@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::Delivery;
-use einmal::worker::{Assignment, Incoming};
+use einmal::worker::Incoming;
+use einmal::worker::quota::Amount;
 use tokio_util::sync::CancellationToken;
 
-use crate::commit::Due;
+use crate::client::commit::Due;
 use crate::offsets::{NextOffset, Received, Tracker};
-use crate::share::Amount;
-use crate::source::{Epoch, KafkaAck, Ticket, TopicPartition, WayBack};
+use crate::source::{Epoch, KafkaAck, Span, Ticket, TopicPartition, WayBack};
 
 /// A delivery that came back unsettled is offered again after this time.
 const OFFER_AGAIN_AFTER: Duration = Duration::from_secs(1);
@@ -25,7 +25,7 @@ pub(crate) struct Partition {
     pub(crate) epoch: Epoch,
     /// Cancelled with the epoch. Spans within it can end earlier.
     ended: CancellationToken,
-    span: Assignment,
+    span: Arc<Span>,
     stage: Stage,
     tracker: Tracker,
     /// Received and not settled, to be offered again if they come back.
@@ -58,12 +58,12 @@ enum Stage {
 }
 
 impl Partition {
-    pub(crate) fn new(at: Arc<TopicPartition>, epoch: Epoch) -> Self {
+    pub(crate) fn new(at: Arc<TopicPartition>, epoch: Epoch, back: WayBack) -> Self {
         Self {
             at,
             epoch,
             ended: CancellationToken::new(),
-            span: Assignment::default(),
+            span: Span::new(back),
             stage: Stage::Open,
             tracker: Tracker::default(),
             held: BTreeMap::new(),
@@ -94,7 +94,7 @@ impl Partition {
     }
 
     /// Hands out the next that waits, if this is the time for it.
-    pub(crate) fn hand_out(&mut self, back: &WayBack) -> Option<Incoming<KafkaAck>> {
+    pub(crate) fn hand_out(&mut self) -> Option<Incoming<KafkaAck>> {
         if self.stage != Stage::Open {
             return None;
         }
@@ -104,9 +104,7 @@ impl Partition {
         self.waiting_bytes = self.waiting_bytes.saturating_sub(size);
         self.out = self.out + Amount::of_one(size);
         let ticket = Ticket { at: self.at.clone(), epoch: self.epoch, offset };
-        let assignment = self.span.clone();
-        let ack = KafkaAck::new(ticket, assignment.closing.clone(), back.clone());
-        Some(Incoming { delivery, assignment, ack })
+        Some(self.span.incoming(delivery, ticket))
     }
 
     pub(crate) fn settled(&mut self, offset: i64) {
@@ -123,7 +121,7 @@ impl Partition {
         if self.stage != Stage::Open {
             return false;
         }
-        self.span.closing.cancel();
+        self.span.assignment.closing.cancel();
         self.stage = Stage::CallingIn { lost_at: now + drain, again_at: now + OFFER_AGAIN_AFTER };
         true
     }
@@ -132,13 +130,13 @@ impl Partition {
     pub(crate) fn offer_again(&mut self, now: Duration) {
         let Stage::CallingIn { lost_at, again_at } = self.stage else { return };
         if now >= lost_at {
-            self.span.lost.cancel();
+            self.span.assignment.lost.cancel();
         }
         if self.out.messages > 0 || now < again_at {
             return;
         }
-        self.span.lost.cancel();
-        self.span = Assignment::default();
+        self.span.assignment.lost.cancel();
+        self.span = Span::new(self.span.back.clone());
         self.stage = Stage::Open;
         self.waiting = self.held.keys().map(|offset| (*offset, now)).collect();
         self.waiting_bytes = self.held.values().map(Delivery::size).sum();
@@ -147,14 +145,14 @@ impl Partition {
     /// Nothing more of it is to be started; what runs may end.
     pub(crate) fn close(&mut self) {
         self.stage = Stage::Closing;
-        self.span.closing.cancel();
+        self.span.assignment.closing.cancel();
     }
 
     /// Nothing of it can be settled any more.
     pub(crate) fn lose(&self) {
         self.ended.cancel();
-        self.span.closing.cancel();
-        self.span.lost.cancel();
+        self.span.assignment.closing.cancel();
+        self.span.assignment.lost.cancel();
     }
 
     pub(crate) const fn out(&self) -> Amount {

@@ -19,20 +19,20 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, tim
 use tokio_util::task::TaskTracker;
 
 use crate::acks::{Acks, How, Ready};
-use crate::allowance::{Allowance, Left};
+use crate::client::connection::{Broker, Trouble};
+use crate::client::consumer::Stopping;
+use crate::client::delivery_limit::{DeliveryLimit, Left};
+use crate::client::expected::Expected;
+use crate::client::lost::{Lost, PRIORITY};
+use crate::client::queues::{Delays, Undeclared, delays_by_itself};
+use crate::client::watch::{SPENT, spent};
+use crate::client::wire::Wire;
 use crate::config::{AmqpConfig, short};
-use crate::connection::{Broker, Trouble};
-use crate::consumer::Stopping;
 use crate::dead_letter::DeadLetterQueue;
 use crate::error::{AmqpError, AmqpErrorKind};
-use crate::expected::Expected;
-use crate::lost::{Lost, PRIORITY};
 use crate::message;
 use crate::names;
-use crate::queues::{Delays, Undeclared, delays_by_itself};
 use crate::source::{AmqpAck, Generation, Intake, Means};
-use crate::watch::{SPENT, spent};
-use crate::wire::Wire;
 
 /// The name of the consumer's trouble in the health.
 pub(crate) const CONSUMER: &str = "consumer";
@@ -56,10 +56,10 @@ pub(crate) struct Serving {
     /// Whether messages are processed in the order of the queue, or of keys.
     pub(crate) in_order: bool,
     /// How often the queue delivers a message; `None` until it has been looked at.
-    pub(crate) allowance: Mutex<Option<Allowance>>,
+    pub(crate) delivery_limit: Mutex<Option<DeliveryLimit>>,
     pub(crate) intake: Arc<Intake>,
-    pub(crate) means: Means,
-    pub(crate) errands: TaskTracker,
+    pub(crate) means: Arc<Means>,
+    pub(crate) replies: TaskTracker,
     pub(crate) stopping: Stopping,
     pub(crate) health: HealthCell,
 }
@@ -81,7 +81,7 @@ struct Out {
     generation: Arc<Generation>,
     assignment: Assignment,
     acks: Acks<Acker>,
-    allowance: Allowance,
+    delivery_limit: DeliveryLimit,
     /// What was published anew last, where order is kept: the next one waits for it.
     renewing: Option<JoinHandle<()>>,
     /// Given back unsettled, to be offered again then.
@@ -145,7 +145,7 @@ impl Serving {
         let queue = &self.config.queue;
         let channel = self.broker.answer(connection.create_channel()).await?;
         let looks = self.broker.answer(connection.create_channel()).await?;
-        let allowance = self.look_once(&looks).await?;
+        let delivery_limit = self.look_once(&looks).await?;
         // Before it consumes: else the broker hands out all that it has.
         let prefetch = self.means.window.open();
         self.broker.answer(channel.basic_qos(prefetch, BasicQosOptions::default())).await?;
@@ -163,7 +163,7 @@ impl Serving {
             // the copy that the broker delivers.
             assignment: Assignment::default(),
             acks: Acks::default(),
-            allowance,
+            delivery_limit,
             renewing: None,
             dropped: Vec::new(),
             offer_at: Instant::now(),
@@ -203,8 +203,8 @@ impl Serving {
                 let next = out.acks.take_next();
                 sending = (!next.is_empty()).then(|| self.tell(next));
             }
-            let quiet = sending.is_none() && !out.acks.has_news() && self.errands.is_empty();
-            if closing && !consuming && quiet && self.hear(out) == 0 {
+            let is_idle = sending.is_none() && !out.acks.has_news() && self.replies.is_empty();
+            if closing && !consuming && is_idle && self.hear(out) == 0 {
                 return Ok(());
             }
             tokio::select! {
@@ -224,9 +224,11 @@ impl Serving {
                     consuming = false;
                     self.intake.end();
                 }
-                next = consumer.next(), if consuming => match next {
-                    Some(delivery) => self.hand_out(delivery?, out)?,
-                    None => return Err(Lost::Cancelled),
+                mut next = consumer.next(), if consuming => loop {
+                    // With all that is there already, which the prefetch bounds.
+                    self.hand_out(next.ok_or(Lost::Cancelled)??, out)?;
+                    let Some(more) = consumer.next().now_or_never() else { break };
+                    next = more;
                 },
                 () = sleep_until(out.offer_at), if consuming && !out.dropped.is_empty() => {
                     for (tag, delivery) in std::mem::take(&mut out.dropped) {
@@ -235,9 +237,9 @@ impl Serving {
                 }
                 () = all.cancelled(), if !closing => {
                     closing = true;
-                    self.errands.close();
+                    self.replies.close();
                 }
-                () = self.errands.wait(), if closing && !self.errands.is_empty() => {}
+                () = self.replies.wait(), if closing && !self.replies.is_empty() => {}
             }
         }
     }
@@ -249,7 +251,7 @@ impl Serving {
         }
         let delivery = message::take(Arc::clone(&self.config.queue), &self.config.order_key, &mut native);
         out.acks.delivered(native.acker);
-        match out.allowance.left(&delivery) {
+        match out.delivery_limit.left(&delivery) {
             Left::None => self.renew(tag, delivery, out),
             Left::Few => {
                 self.means.window.spent(tag);
@@ -278,7 +280,7 @@ impl Serving {
         self.means.window.spent(tag);
         let (queue, health) = (Arc::clone(&self.config.queue), self.health.clone());
         let before = out.renewing.take();
-        let renewing = self.errands.spawn(async move {
+        let renewing = self.replies.spawn(async move {
             OptionFuture::from(before).await;
             if incoming.assignment.closing.is_cancelled() {
                 return;

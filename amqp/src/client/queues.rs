@@ -8,8 +8,8 @@ use lapin::protocol::{AMQPErrorKind, AMQPSoftError};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Connection, ErrorKind};
 
+use crate::client::connection::{Broker, Trouble};
 use crate::config::{AmqpConfig, short};
-use crate::connection::{Broker, Trouble};
 use crate::dead_letter::DeadLetterQueue;
 use crate::error::{AmqpError, AmqpErrorKind};
 

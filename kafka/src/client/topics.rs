@@ -14,9 +14,9 @@ use rdkafka::admin::{AdminClient, AdminOptions, ConfigResource, OwnedResourceSpe
 use rdkafka::config::FromClientConfigAndContext;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
-use crate::context::Beside;
+use crate::client::context::Beside;
+use crate::client::resets::Reset;
 use crate::dead_letter::DeadLetterTopic;
-use crate::resets::Reset;
 
 /// How long the broker may take to tell.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use lapin::ErrorKind;
 
-use crate::connection::Trouble;
-use crate::unreadable;
+use crate::client::connection::Trouble;
+use crate::client::unreadable;
 
 /// An argument of consumers, which a stream does not know.
 pub(crate) const PRIORITY: &str = "x-priority";

@@ -1,0 +1,21 @@
+//! All that talks to the broker.
+//!
+//! `consumer` serves one `channel` after the other. Beside it stand `prefetch`, `delivery_limit`, `watch`, and `lost` (why a
+//! channel ended). `replies` and `returns` go out by the `publisher`. `queues` are declared, or are as `expected`. What the
+//! client finds `unreadable` is fetched over the `wire`.
+
+pub(crate) mod channel;
+pub(crate) mod connection;
+pub(crate) mod consumer;
+pub(crate) mod delivery_limit;
+pub(crate) mod expected;
+pub(crate) mod lost;
+pub(crate) mod prefetch;
+pub(crate) mod publisher;
+pub(crate) mod queues;
+pub(crate) mod replies;
+pub(crate) mod returns;
+pub(crate) mod tls;
+pub(crate) mod unreadable;
+pub(crate) mod watch;
+pub(crate) mod wire;
