@@ -27,6 +27,7 @@ struct Used {
     bytes: usize,
     holds: BTreeMap<Cause, usize>,
     intake_waits: bool,
+    freeing: bool,
 }
 
 impl Used {
@@ -86,13 +87,13 @@ impl Drop for Hold {
     }
 }
 
-pub(super) struct Freeing<'a>(&'a Budget, bool);
+pub(super) struct Freeing<'a>(&'a Budget);
 
 impl Drop for Freeing<'_> {
     fn drop(&mut self) {
-        if self.1 {
-            self.0.freed.notify_one();
-        }
+let mut used = self.0.lock();
+used.freeing = false;
+self.0.wake_intake(used);
     }
 }
 
@@ -127,7 +128,7 @@ impl Budget {
     }
 
     fn wake_intake(&self, mut used: MutexGuard<'_, Used>) {
-        if std::mem::take(&mut used.intake_waits) {
+        if !used.freeing && std::mem::take(&mut used.intake_waits) {
             drop(used);
             self.freed.notify_one();
         }
@@ -156,7 +157,8 @@ impl Budget {
 
     /// Many places are freed while this lives. The intake is woken after the last: else it would take in one at a time.
     pub(super) fn freeing(&self) -> Freeing<'_> {
-        Freeing(self, std::mem::take(&mut self.lock().intake_waits))
+        self.lock().freeing = true;
+Freeing(self)
     }
 
     pub(super) fn hold(self: &Arc<Self>, cause: Cause) -> Hold {
