@@ -5,11 +5,15 @@ use std::process::Command;
 
 use anyhow::Result;
 use clap::Subcommand;
+use einmal_services::Service;
 
 use crate::command::{capture, cargo, run as run_command};
+use crate::services::{From, Session};
 
 #[derive(Subcommand)]
 pub(crate) enum Task {
+    /// The worker, Kafka, RabbitMQ and HTTP in one table. It starts the brokers where none are given.
+    Quick(Told),
     /// Stores beside each other: Einmal's, the disk below them, engines used by hand, and peers.
     Store(Told),
     /// What an embedded store costs beside its work: `purge`, `space` and `notes`.
@@ -35,6 +39,7 @@ const NO_KAFKA: &str = "--no-default-features";
 
 pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
     let (name, told, features) = match task {
+        Task::Quick(told) => return quick(root, told),
         Task::Store(told) => ("store", told, SUBJECTS.as_slice()),
         Task::Upkeep(told) => ("upkeep", told, SUBJECTS.as_slice()),
         Task::Postgres(told) => ("postgres", told, POSTGRES.as_slice()),
@@ -43,6 +48,16 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
     let mut command = cargo_bench(root, "run");
     command.args(["--quiet", "--release", "--locked", "--bin", name, NO_KAFKA]).args(features);
     run_command(command.arg("--").args(&told.args))
+}
+
+fn quick(root: &Path, told: &Told) -> Result<()> {
+    const BUILD: [&str; 4] = ["--release", "--locked", "--features", "fjall"];
+    let programs = ["quick", "worker", "kafka_throughput", "amqp_throughput", "http"];
+    run_command(cargo_bench(root, "build").args(BUILD).args(programs.map(|name| format!("--bin={name}"))))?;
+    let mut session = Session::begin(root, &[Service::Kafka, Service::RabbitMq], From::Any)?;
+    let mut command = cargo_bench(root, "run");
+    command.args(BUILD).args(["--quiet", "--bin=quick", "--"]).args(&told.args);
+    run_command(command.envs(session.report().addresses())).and(session.end())
 }
 
 /// Every subject too.

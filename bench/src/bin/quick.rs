@@ -28,11 +28,13 @@ struct Args {
 }
 
 /// What a row says; its figure, or the ratio of two; its digits behind the point; its target.
-const ROWS: [(&str, &str, usize, &str); 20] = [
+const ROWS: [(&str, &str, usize, &str); 22] = [
     ("memory store alone, messages a second", "rate memory alone", 0, ""),
+    ("bare loop ÷ that", "rate memory loop/rate memory alone", 2, ""),
     ("ordered worker ÷ that", "rate memory ordered/rate memory alone", 2, "≥ 0.4"),
     ("unordered worker ÷ that", "rate memory unordered/rate memory alone", 2, "≥ 0.4"),
     ("fjall alone, messages a second", "rate fjall alone", 0, ""),
+    ("bare loop ÷ that", "rate fjall loop/rate fjall alone", 2, ""),
     ("ordered worker ÷ that", "rate fjall ordered/rate fjall alone", 2, "≥ 0.8"),
     ("unordered worker ÷ that", "rate fjall unordered/rate fjall alone", 2, "≥ 0.8"),
     ("Kafka worker ÷ that", "kafka fjall-partition/rate fjall alone", 2, "≥ 0.6"),
@@ -55,17 +57,17 @@ fn commands(shrink: u32) -> Vec<String> {
     let load = |command: &str, messages: u32| format!("{command} --messages {}", messages / shrink);
     let mut all = Vec::new();
     for store in ["memory", "fjall"] {
-        let subjects = ["alone", "ordered", "unordered"];
-        all.extend(subjects.map(|subject| load(&format!("worker rate {store} {subject}"), 300_000)));
+        let subjects = ["alone", "loop", "ordered", "unordered"];
+        all.extend(subjects.map(|subject| load(&format!("worker rate {store} {subject}"), 200_000)));
     }
     for subject in ["ordered", "unordered"] {
         all.push(load(&format!("worker latency fjall {subject}"), 2_000));
         all.push(load(&format!("worker bytes memory {subject}"), 100_000));
     }
-    all.push(load("kafka_throughput --rounds 1 --warmup 0 --only memory-partition,fjall-partition", 600_000));
+    all.push(load("kafka_throughput --rounds 1 --warmup 0 --only memory-partition,fjall-partition", 400_000));
     all.push(load(
         "amqp_throughput --rounds 1 --queues quorum --prefetch 1024 --subjects many,fjall",
-        100_000,
+        50_000,
     ));
     let http = "http --rounds 1 --million 0 --connections 64 --keys fresh --subjects bare,fjall";
     all.push(format!("{http} --seconds {}", 1.5 / f64::from(shrink)));

@@ -13,13 +13,14 @@ use clap::{Parser, ValueEnum};
 use einmal::claim::{ClaimAnswer, ClaimRequest, SettleAnswer, SettleRequest, Token, Verb};
 use einmal::worker::{Ack, Assignment, Incoming, Lanes, Limits, Worker, WorkerConfig};
 use einmal::{
-    Context, DedupKey, DedupStore, Delivery, Failure, FjallConfig, FjallStore, Handler, IdSource, Idempotent,
-    Identify, MemoryStore, MessageId, Policy, Position, Scope, Settings,
+    Context, DedupKey, DedupStore, Delivery, Failure, Fingerprint, FjallConfig, FjallStore, Handler,
+    IdSource, Idempotent, Identify, MemoryStore, MessageId, Policy, Position, Scope, Settings,
 };
 use einmal_bench::process::{cpu, memory};
 use einmal_bench::witness::ID;
 use einmal_bench::{Spread, figures, now, rate};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 #[derive(Debug, Parser)]
@@ -55,6 +56,8 @@ enum Store {
 enum Subject {
     /// The store without a worker.
     Alone,
+    /// The least that any worker must do: take messages in, hash them, claim and complete. No handler, lease or bound.
+    Loop,
     Ordered,
     Unordered,
 }
@@ -87,13 +90,10 @@ async fn measure(args: &Args, store: impl DedupStore) -> Result<f64> {
     let nothing = |_: Context| async { Ok::<(), Failure>(()) };
     match (args.figure, args.subject) {
         (Figure::Rate, Subject::Alone) => rate_alone(&store, count).await,
+        (Figure::Rate, Subject::Loop) => rate_of_loop(Arc::new(store), count).await,
         (Figure::Rate, _) => rate_of(&worker(store, nothing, config)?, count).await,
-        (Figure::Latency, Subject::Alone) => {
-            let scope = Scope::new("alone")?;
-            median_time(count, async |number| batch(&store, &scope, number..number + 1).await).await
-        }
+        (_, Subject::Alone | Subject::Loop) => bail!("only a worker has this figure"),
         (Figure::Latency, _) => latency(worker(store, nothing, config)?, count).await,
-        (Figure::Bytes, Subject::Alone) => bail!("only a worker has messages in flight"),
         (Figure::Bytes, _) => {
             let limits = Limits { deliveries: usize::try_from(count)?, ..Limits::default() };
             let endless = |_: Context| std::future::pending::<Result<(), Failure>>();
@@ -108,15 +108,19 @@ fn worker(store: impl DedupStore, handler: impl Handler, config: WorkerConfig) -
 }
 
 /// Claims and completes.
-async fn batch(store: &impl DedupStore, scope: &Scope, numbers: std::ops::Range<u64>) -> Result<()> {
+async fn batch(
+    store: &impl DedupStore,
+    scope: &Scope,
+    ids: Vec<(MessageId, Option<Fingerprint>)>,
+) -> Result<()> {
     let rules = Policy::default().rules();
-    let mut claims = Vec::with_capacity(numbers.size_hint().0);
-    for number in numbers {
-        let key = DedupKey::new(scope.clone(), MessageId::new(format!("m-{number}"))?);
+    let mut claims = Vec::with_capacity(ids.len());
+    for (id, fingerprint) in ids {
+        let key = DedupKey::new(scope.clone(), id);
         claims.push(ClaimRequest {
             key,
             token: Token::random(),
-            fingerprint: None,
+            fingerprint,
             rules,
             started: true,
             group: None,
@@ -143,7 +147,9 @@ async fn rate_alone(store: &impl DedupStore, count: u64) -> Result<f64> {
         if first >= count {
             return anyhow::Ok(());
         }
-        batch(store, &scope, first..count.min(first + 128)).await?;
+        let ids =
+            (first..count.min(first + 128)).map(|number| Ok((MessageId::new(format!("m-{number}"))?, None)));
+        batch(store, &scope, ids.collect::<Result<_>>()?).await?;
     };
     tokio::try_join!(one(), one(), one(), one())?;
     Ok(rate(count, began.elapsed().as_secs_f64()))
@@ -174,6 +180,30 @@ fn source(count: u64) -> mpsc::Receiver<Incoming<Told>> {
     source
 }
 
+/// Eight tasks with batches of up to 128: as many in flight as a worker has.
+async fn rate_of_loop(store: Arc<impl DedupStore>, count: u64) -> Result<f64> {
+    let (source, began) = (Arc::new(Mutex::new(source(count))), now());
+    let mut tasks = JoinSet::new();
+    for _ in 0..8 {
+        let (store, source, scope) = (Arc::clone(&store), Arc::clone(&source), Scope::new("loop")?);
+        tasks.spawn(async move {
+            let mut arrived = Vec::new();
+            while source.lock().await.recv_many(&mut arrived, 128).await > 0 {
+                let mut ids = Vec::with_capacity(arrived.len());
+                for Incoming { delivery, .. } in &arrived {
+                    let id = MessageId::from_bytes(delivery.header(ID).flatten().next().context("no id")?)?;
+                    ids.push((id, Some(Fingerprint::raw(delivery.payload().map(AsRef::as_ref)))));
+                }
+                batch(&store, &scope, ids).await?;
+                arrived.clear();
+            }
+            anyhow::Ok(())
+        });
+    }
+    tasks.join_all().await.into_iter().collect::<Result<()>>()?;
+    Ok(rate(count, began.elapsed().as_secs_f64()))
+}
+
 async fn rate_of(worker: &Worker, count: u64) -> Result<f64> {
     let began = now();
     let summary = worker.run(source(count), CancellationToken::new()).await?;
@@ -184,19 +214,11 @@ async fn rate_of(worker: &Worker, count: u64) -> Result<f64> {
 async fn latency(worker: Worker, count: u64) -> Result<f64> {
     let (sender, source) = mpsc::channel(1);
     tokio::spawn(async move { worker.run(source, CancellationToken::new()).await });
-    let one = async |number| {
-        let (told, settled) = oneshot::channel();
-        let _ = sender.send(message(number, Told(Some(told)))).await;
-        settled.await.context("a message was not settled")
-    };
-    median_time(count, one).await
-}
-
-async fn median_time(count: u64, one: impl AsyncFn(u64) -> Result<()>) -> Result<f64> {
     let mut times = Vec::new();
     for number in 0..count {
-        let began = now();
-        one(number).await?;
+        let (began, (told, settled)) = (now(), oneshot::channel());
+        let _ = sender.send(message(number, Told(Some(told)))).await;
+        settled.await.context("a message was not settled")?;
         times.push(began.elapsed().as_secs_f64() * 1e6);
     }
     Ok(Spread::of(times).context("no messages")?.median)
