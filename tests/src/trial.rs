@@ -307,17 +307,20 @@ pub fn wait(what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<(
 }
 
 fn rows<E: Engine>(store: &Path) -> Result<HashMap<String, usize>> {
-    // Kept while its view is read: the last handle closes it.
     let store = EmbeddedStore::<E>::open_blocking(EmbeddedConfig::new(store)?)?;
     let view = store.view("ledger")?;
     let mut rows = HashMap::new();
     let mut after = None;
     loop {
         let page = view.scan(after.as_deref(), 10_000)?;
-        let Some((last, _)) = page.last() else { return Ok(rows) };
+        let Some((last, _)) = page.last() else { break };
         after = Some(last.clone());
         for (_, id) in page {
             *rows.entry(String::from_utf8(id.to_vec())?).or_default() += 1;
         }
     }
+    // Dropped, it would close in the background. On a busy disk that takes longer than the next worker waits for its lock.
+    let closed = std::thread::spawn(move || einmal_testkit::conformance::block_on(store.close())).join();
+    closed.ok().context("the store panicked while it was closed")??;
+    Ok(rows)
 }
