@@ -2,7 +2,8 @@
 //!
 //! - For a store: the [suite](mod@conformance) that holds every store to its contract, and stores that break
 //!   a rule each ([`mutants`]) to hold the suite to its own.
-//! - For an adapter or a worker: [`FaultyStore`], a store that fails on demand; [`hand_source`], a source
+//! - For an adapter: the [suite for sources](sources).
+//! - For a worker: [`FaultyStore`], a store that fails on demand; [`hand_source`], a source
 //!   driven by hand; [`Duplicator`], which makes of messages what an at-least-once broker may.
 //! - For all of them: [`ManualClock`], so that no test waits for real time.
 
@@ -12,6 +13,7 @@ mod duplicator;
 mod faulty;
 mod hand;
 pub mod mutants;
+pub mod sources;
 
 pub use clock::{ManualClock, START};
 pub use duplicator::{Duplicator, Redelivered};

@@ -8,10 +8,11 @@
 )]
 
 mod broker_delays;
-mod claims;
+mod conformance;
 mod faults;
 mod kill;
 mod letters;
+mod log;
 mod login;
 mod own_broker;
 mod processes;

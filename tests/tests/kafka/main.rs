@@ -8,9 +8,9 @@
 )]
 
 mod apart;
-mod claims;
 #[cfg(feature = "secure")]
 mod codecs;
+mod conformance;
 mod crash_loop;
 mod fair;
 mod faults;
@@ -18,6 +18,7 @@ mod kill;
 mod kill_on_mock;
 mod lanes;
 mod letters;
+mod log;
 mod membership;
 mod observe;
 mod order;

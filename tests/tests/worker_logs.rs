@@ -9,6 +9,7 @@
     reason = "a test says what is wrong by failing"
 )]
 
+#[path = "worker/common/mod.rs"]
 mod common;
 
 use std::collections::BTreeMap;

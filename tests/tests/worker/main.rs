@@ -10,10 +10,10 @@
     reason = "a test says what is wrong by failing"
 )]
 
-#[path = "../common/mod.rs"]
 mod common;
 
 mod after;
+mod batches;
 mod bounds;
 mod claims;
 mod dead_letters;

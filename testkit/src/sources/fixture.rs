@@ -1,0 +1,130 @@
+//! What every case works with: a broker, a store, and a handler that does what its message's id says.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use einmal::claim::Record;
+use einmal::worker::{Lanes, Summary, WorkerConfig};
+use einmal::{
+    Backoff, Context, DedupKey, DedupStore, Failure, MemoryStore, MessageId, Policy, PolicyBuilder, Reply,
+    Scope,
+};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{Broker, Message};
+use crate::FaultyStore;
+
+pub(super) const SECOND: Duration = Duration::from_secs(1);
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+const SCOPE: &str = "conformance";
+
+pub(super) struct Fixture<B> {
+    pub(super) broker: B,
+    pub(super) store: FaultyStore<MemoryStore>,
+    pub(super) policy: PolicyBuilder,
+    pub(super) config: WorkerConfig,
+    /// Cancelled, it lets the handler of `stuck` end.
+    pub(super) release: CancellationToken,
+    runs: Arc<Mutex<Vec<String>>>,
+}
+
+pub(super) fn message(id: impl Into<String>) -> Message {
+    let id = id.into();
+    Message { id: Some(id.clone()), key: id, payload: b"first".to_vec() }
+}
+
+pub(super) async fn until(what: &str, condition: impl Fn() -> bool) {
+    let wait = async {
+        while !condition() {
+            sleep(LOOK_EVERY).await;
+        }
+    };
+    assert!(timeout(120 * SECOND, wait).await.is_ok(), "never came: {what}");
+}
+
+impl<B: Broker> Fixture<B> {
+    pub(super) async fn new(
+        case: &str,
+        lanes: Lanes,
+        ids: impl IntoIterator<Item: Into<String>>,
+    ) -> Option<Self> {
+        let broker = B::create(case).await?;
+        broker.publish(&ids.into_iter().map(message).collect::<Vec<_>>()).await;
+        let backoff = Backoff { initial: Duration::from_millis(2), ..Backoff::default() };
+        Some(Self {
+            broker,
+            store: FaultyStore::new(MemoryStore::default()),
+            policy: Policy::builder().max_failures(3).backoff(backoff),
+            config: WorkerConfig { lanes, ..WorkerConfig::default() },
+            release: CancellationToken::new(),
+            runs: Arc::default(),
+        })
+    }
+
+    /// The ids of the handler's runs, as they began.
+    pub(super) fn runs(&self) -> Vec<String> {
+        self.runs.lock().unwrap().clone()
+    }
+
+    pub(super) async fn record(&self, id: &str) -> Record {
+        let key = DedupKey::new(Scope::new(SCOPE).unwrap(), MessageId::new(id).unwrap());
+        self.store.inner().get(&key).await.unwrap().unwrap()
+    }
+
+    /// Runs a new worker until `meanwhile` has ended, and stops it in order. The broker must then have so many `left`.
+    pub(super) async fn work(
+        &self,
+        left: usize,
+        meanwhile: impl AsyncFnOnce(&dyn Fn() -> Summary),
+    ) -> Summary {
+        let (runs, release) = (Arc::clone(&self.runs), self.release.clone());
+        let handler = move |context: Context| {
+            runs.lock().unwrap().push(context.key().id().as_str().to_owned());
+            obey(context, release.clone())
+        };
+        let builder = self.broker.builder().scope(Scope::new(SCOPE).unwrap()).worker(self.config);
+        let worker = builder.policy(self.policy.build().unwrap()).build(self.store.clone(), handler).unwrap();
+        let (shutdown, summary) = (CancellationToken::new(), || B::summary(&worker));
+        tokio::join!(B::run(&worker, shutdown.clone()), async {
+            meanwhile(&summary).await;
+            shutdown.cancel();
+        });
+        let mut waited = Duration::ZERO;
+        while self.broker.unsettled().await != left && waited < B::LAG {
+            sleep(LOOK_EVERY).await;
+            waited += LOOK_EVERY;
+        }
+        assert_eq!(self.broker.unsettled().await, left, "unsettled at the broker, after {:?}", summary());
+        assert_eq!(summary().in_flight, 0);
+        summary()
+    }
+
+    /// Runs a new worker, which must get `count` deliveries and settle them all.
+    pub(super) async fn work_off(&self, count: u64) -> Summary {
+        let summary =
+            self.work(0, async |summary| until("all answers", || answered(summary()) >= count).await).await;
+        assert_eq!((summary.received, summary.unsettled), (count, 0), "{summary:?}");
+        summary
+    }
+}
+
+pub(super) const fn answered(summary: Summary) -> u64 {
+    summary.received - summary.in_flight
+}
+
+async fn obey(context: Context, release: CancellationToken) -> Result<Reply, Failure> {
+    match (context.key().id().as_str().trim_end_matches(char::is_numeric), context.attempt()) {
+        ("rejected", _) => return Err(Failure::reject("no")),
+        ("parked", _) => return Err(Failure::park("look at it")),
+        ("ignored", _) => return Err(Failure::ignore()),
+        ("failing", _) | ("flaky" | "later", 1) => return Err(Failure::retry("again")),
+        ("later", 2) => return Err(Failure::retry_after(3 * SECOND)),
+        ("small", _) => return Ok(Reply::bytes(vec![7; 8 * 1024])),
+        ("large", _) => return Ok(Reply::bytes(vec![7; 8 * 1024 + 1])),
+        ("slow", _) => sleep(3 * SECOND).await,
+        ("stuck", _) => release.cancelled().await,
+        _ => {}
+    }
+    Ok(Reply::none())
+}

@@ -1,0 +1,156 @@
+//! A third adapter, on a queue in memory, passes the suite for sources. With a fault it does not.
+
+#![allow(clippy::unwrap_used, reason = "a test says what is wrong by failing")]
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use einmal::worker::{
+    Ack, Adapter, Assignment, Chosen, Incoming, Source, Summary, Worker, WorkerBuilder, WorkerConfig,
+};
+use einmal::{DeadLetter, DeadLetterError, DeadLetters, Delivery, InvalidSetting, Position, Settings};
+use einmal_testkit::conformance::block_on;
+use einmal_testkit::sources::{Broker, Message, WorkerOf, cases};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// `fault` is the name of its case.
+#[derive(Clone, Debug)]
+struct Queue {
+    state: watch::Sender<State>,
+    fault: Arc<str>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    published: usize,
+    unsettled: BTreeMap<usize, Delivery>,
+    letters: Vec<Vec<u8>>,
+}
+
+/// With the number from which it reads on.
+struct Consumer(Queue, usize);
+
+#[async_trait]
+impl Source for Consumer {
+    type Ack = Tag;
+
+    async fn next(&mut self) -> Option<Incoming<Tag>> {
+        let Self(queue, from) = self;
+        let next = |state: &State| {
+            state.unsettled.range(*from..).next().map(|(number, delivery)| (*number, delivery.clone()))
+        };
+        let (number, delivery) =
+            next(&*queue.state.subscribe().wait_for(|state| next(state).is_some()).await.ok()?)?;
+        *from = number + 1;
+        if &*queue.fault == "acknowledges at once" {
+            Tag(queue.clone(), number).settle();
+        }
+        Some(Incoming { delivery, assignment: Assignment::default(), ack: Tag(queue.clone(), number) })
+    }
+}
+
+struct Tag(Queue, usize);
+
+impl Ack for Tag {
+    fn settle(self) {
+        if &*self.0.fault != "never acknowledges" {
+            self.0.state.send_modify(|state| drop(state.unsettled.remove(&self.1)));
+        }
+    }
+}
+
+#[async_trait]
+impl DeadLetters for Queue {
+    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
+        if &*self.fault != "loses letters" {
+            self.state.send_modify(|state| state.letters.push(letter.delivery.payload().unwrap().to_vec()));
+        }
+        Ok(())
+    }
+}
+
+impl Adapter for Queue {
+    type Letters = ();
+    type Worker = (Worker, Self);
+    type Error = InvalidSetting;
+
+    fn scope(&self) -> &str {
+        "queue"
+    }
+
+    fn join(
+        self,
+        chosen: Chosen<()>,
+        worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
+    ) -> Result<Self::Worker, InvalidSetting> {
+        Ok((worker(chosen.settings.dead_letters(self.clone()))?, self))
+    }
+}
+
+impl Broker for Queue {
+    type Adapter = Self;
+    const LAG: Duration = Duration::ZERO;
+
+    async fn create(case: &str) -> Option<Self> {
+        Some(Self { state: watch::Sender::default(), fault: case.into() })
+    }
+
+    async fn publish(&self, messages: &[Message]) {
+        for Message { id, key, payload, .. } in messages.iter().cloned() {
+            let delivery = Delivery::new(Position::in_queue("queue"), Some(payload.into()))
+                .with_key(Some(key.into()))
+                .with_headers(vec![("message-id".into(), id.map(Into::into))]);
+            self.state.send_modify(|state| {
+                state.published += 1;
+                state.unsettled.insert(state.published, delivery);
+            });
+        }
+    }
+
+    async fn unsettled(&self) -> usize {
+        self.state.borrow().unsettled.len()
+    }
+
+    async fn dead_letters(&self) -> Vec<Vec<u8>> {
+        self.state.borrow().letters.clone()
+    }
+
+    fn builder(&self) -> WorkerBuilder<Self> {
+        WorkerBuilder::new(self.clone(), WorkerConfig::default())
+    }
+
+    async fn run((worker, queue): &WorkerOf<Self>, shutdown: CancellationToken) {
+        worker.run(Consumer(queue.clone(), 0), shutdown).await.unwrap();
+    }
+
+    fn summary((worker, _): &WorkerOf<Self>) -> Summary {
+        worker.summary()
+    }
+}
+
+einmal_testkit::source_conformance!(Queue);
+
+#[test]
+#[should_panic(expected = "unsettled at the broker")]
+fn one_that_acknowledges_at_once_fails() {
+    block_on(cases::scenario_10_nothing_is_settled_while_outcomes_cant_be_stored::<Queue>(
+        "acknowledges at once",
+    ));
+}
+
+#[test]
+#[should_panic(expected = "unsettled at the broker")]
+fn one_that_never_acknowledges_fails() {
+    block_on(cases::repeats_run_once_and_all_is_settled::<Queue>("never acknowledges"));
+}
+
+#[test]
+#[should_panic(expected = "dead letters")]
+fn one_that_loses_letters_fails() {
+    block_on(cases::scenario_37_a_rejected_payload_reaches_the_dead_letters_as_it_came::<Queue>(
+        "loses letters",
+    ));
+}

@@ -1,0 +1,55 @@
+//! The suite for sources.
+
+use einmal::worker::Summary;
+use einmal_kafka::{KafkaConfig, KafkaWorker, KafkaWorkerBuilder};
+use einmal_testkit::sources::{Broker, Message};
+use einmal_tests::kafka::{Special, Topic};
+use rdkafka::Message as _;
+use tokio_util::sync::CancellationToken;
+
+einmal_testkit::source_conformance!(Kafka);
+
+struct Kafka {
+    topic: Topic,
+    letters: String,
+}
+
+impl Broker for Kafka {
+    type Adapter = KafkaConfig;
+
+    async fn create(case: &str) -> Option<Self> {
+        let topic = Topic::for_test(case, 1, &[]).await.unwrap()?;
+        Some(Self { letters: topic.dead_letters().await.unwrap(), topic })
+    }
+
+    async fn publish(&self, messages: &[Message]) {
+        let records = messages.iter().map(|Message { id, key, payload, .. }| Special {
+            id: id.as_deref(),
+            key: Some(key.as_bytes()),
+            payload: Some(payload),
+            ..Special::default()
+        });
+        self.topic.send(&records.collect::<Vec<_>>()).unwrap();
+    }
+
+    async fn unsettled(&self) -> usize {
+        self.topic.bounds(0).unwrap().1 - self.topic.committed().unwrap()[0]
+    }
+
+    async fn dead_letters(&self) -> Vec<Vec<u8>> {
+        let letters = self.topic.read(&self.letters).unwrap();
+        letters.iter().map(|letter| letter.payload().unwrap_or_default().to_vec()).collect()
+    }
+
+    fn builder(&self) -> KafkaWorkerBuilder {
+        KafkaWorker::builder(self.topic.config(self.topic.member()).build().unwrap())
+    }
+
+    async fn run(worker: &KafkaWorker, shutdown: CancellationToken) {
+        worker.run(shutdown).await.unwrap();
+    }
+
+    fn summary(worker: &KafkaWorker) -> Summary {
+        worker.summary()
+    }
+}
