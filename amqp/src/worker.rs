@@ -1,4 +1,6 @@
 //! Joins a consumer of a queue to Einmal's worker.
+//!
+//! By default nothing is kept in order: a queue with several consumers has no order to keep.
 
 use std::sync::Arc;
 

@@ -1,4 +1,12 @@
 //! One attempt at a request: claim, handler, response stored.
+//!
+//! This is core's `run_claimed` around a handler. A response that is not kept is an error of the work there, so the
+//! layer has no attempts, back-off or dead letters.
+//!
+//! The handler runs on a task of its own, for a server drops it in the middle of an effect when its client leaves. It
+//! has that task from the start: else task-locals would vanish half-way, and never in a test.
+//!
+//! Room for a handler is asked for after the claim, so that what is stored is answered however much runs.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;

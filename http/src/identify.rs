@@ -1,4 +1,6 @@
 //! Which operation a request is: the key in its header, and whose it is.
+//!
+//! A scope is required, or `unscoped()`. With a key alone, whoever guesses it gets another's response.
 
 use einmal::{DedupKey, Scope};
 use http::request::Parts;

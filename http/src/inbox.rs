@@ -1,4 +1,7 @@
 //! The transaction of a response, for its handler's own writes.
+//!
+//! A transaction begins when its handler asks for it, for connections are few; and a response that is not kept rolls it
+//! back, so that one policy says both.
 
 use std::fmt;
 use std::ops::DerefMut;

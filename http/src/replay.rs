@@ -1,4 +1,10 @@
 //! A response as the store keeps it, and back.
+//!
+//! Headers are kept by an allow-list. A session's cookie or a request's id in a replay is a fault that nobody sees in a
+//! test.
+//!
+//! A response that was too long is a 410 to its repeats, with the first one's status in words. Not 2xx, for its body is
+//! not there; not 5xx or 409, which ask for another try.
 
 use bytes::Bytes;
 use http::header::{self, HeaderName, HeaderValue};

@@ -1,4 +1,9 @@
 //! The path of one request, in reading order.
+//!
+//! A request that waits for its first copy waits with its connection, and holds no slot; a client that leaves ends it.
+//!
+//! A layer inside another leaves the request to it. With one store and prefix the inner one would wait for the outer
+//! one's claim, for ever.
 
 use std::future::{pending, poll_fn};
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! Which responses answer the repeats of their request.
+//!
+//! 5xx are not kept by default: most are passing troubles, and a client that retries wants to get past them. A panic
+//! counts as a 500 of the handler's.
 
 use std::fmt;
 use std::sync::Arc;

@@ -2,6 +2,14 @@
 //!
 //! Its plan stays in the session, where a function readies all that it needs anew in every transaction. What a statement
 //! does not answer, the functions `claim` and `settle` decide: it has written nothing then.
+//!
+//! Behind a pooler only the functions are used.
+//!
+//! Those statements rely on the session's settings (`synchronous_commit`, `lock_timeout`, the planner's), which come
+//! behind what the address says. A store asks at its start whether it has them.
+//!
+//! Far from its bounds a store counts its keys once a second, and not at each claim. It inserts without that only while
+//! there is room for half a million more, and the server's clock is within that second.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -2,6 +2,8 @@
 //!
 //! A call names each key once, and its keys are locked in their order, so that no two calls wait for each other. The
 //! same key again goes into a later call, and what is behind it in its group too.
+//!
+//! Groups keep their own order. When two of those cross, one is a victim, and its items are sent one by one.
 
 use std::collections::{HashMap, VecDeque};
 

@@ -2,6 +2,8 @@
 //!
 //! A commit costs a sync of the server's disk, and a call its round trip, however many keys are in it. So while as many
 //! calls are under way as may be, the next ones gather, and then go as one. Nobody is kept waiting for company.
+//!
+//! A caller who comes when no call is under way makes it in his own task. Dropped, it goes on in another.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::mem;

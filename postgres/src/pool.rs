@@ -1,4 +1,8 @@
 //! Connections: some for the store alone, others for handlers.
+//!
+//! tokio-postgres and deadpool, not sqlx. There are eight statements, and a handler gets a client that many know. What
+//! sqlx has beyond that (queries checked against a database at build, other databases) would be of no use and in every
+//! build.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;

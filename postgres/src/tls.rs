@@ -1,4 +1,6 @@
 //! Connections that are encrypted where the address asks for it.
+//!
+//! `sslmode=prefer` is taken for no TLS. It encrypts for whoever answers. `require` checks certificate and name.
 
 #[cfg(feature = "tls")]
 mod encrypted;

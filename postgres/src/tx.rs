@@ -1,4 +1,13 @@
 //! The inbox: a handler's own writes, in one transaction with its outcome.
+//!
+//! The inbox: the completing update is the last statement before the commit. Refused, everything is rolled back. The
+//! isolation is `READ COMMITTED`, for the renewal of a lease changes the same row, and under a higher one each handler
+//! that outlives a renewal would be rolled back.
+//!
+//! Errors of a handler's statements are `StoreError`s, so that a deadlock or a lost connection is not charged to the
+//! message. A statement that takes longer than the lease is, and so is a transaction that stands idle for longer: it
+//! will each time, and uncharged the handler would have its effect outside again and again. An error that can be
+//! either's is charged when it comes again on a new connection.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -36,11 +36,11 @@ fn every_named_test_exists() {
     sources(root, &mut all);
     let cells = text.lines().filter(|line| line.starts_with("| ")).filter_map(|row| row.split('|').nth(3));
     let names: Vec<&str> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
-    assert!(names.len() > 40, "only {} names were found", names.len());
+    assert_eq!(names.len() + 1, text.matches("\n| ").count(), "one test for each rule");
+    assert!(names.len() >= 16, "{names:?}");
     let metric = |name: &str| name.starts_with("einmal_") && all.contains(&format!("\"{name}\""));
-    let lint = |name: &str| name.ends_with("_used") || matches!(name, "panic" | "indexing_slicing");
     let defined: HashSet<&str> = all.lines().flat_map(defined).collect();
-    let there = |name: &str| defined.contains(name) || lint(name) || metric(name);
+    let there = |name: &str| defined.contains(name) || metric(name);
     // The page for users names some too. Nothing else there has so long a name.
     let guarantees = std::fs::read_to_string(root.join("docs/guarantees.md")).unwrap();
     let is_test = |name: &&str| name.matches('_').count() > 3 && !name.contains(char::is_whitespace);

@@ -1,4 +1,6 @@
 //! Keeps a consumer on its queue: connects, and connects again whenever the channel ends, for as long as it is wanted.
+//!
+//! The client's own recovery is never turned on: it hands out messages again without a word, and can end in silence.
 
 use std::any::Any;
 use std::panic::AssertUnwindSafe;

@@ -2,6 +2,9 @@
 //!
 //! Quorum queues count what comes back, whether it ran or not: a lost connection is charged to all that was handed out.
 //! By RabbitMQ 4's default the message is deleted after 20 of them. What is published anew is counted from the beginning.
+//!
+//! A smaller prefetch would spend fewer deliveries. But a quorum queue puts what comes back behind what came back
+//! before, and the order would turn with each lost connection.
 
 use einmal::Delivery;
 

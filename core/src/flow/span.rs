@@ -1,4 +1,7 @@
 //! The spans of a message, and how the user's own tracing hears of them.
+//!
+//! A trace is continued by a hook, not by a dependency. The parent must be set before a span begins, and core would
+//! have to follow each version of OpenTelemetry to do it.
 
 use std::fmt;
 use std::sync::Arc;

@@ -231,6 +231,7 @@ impl DedupKey {
         if max_len < 32 {
             return Err(InvalidSetting::new("max_len", format!("must be at least 32, not {max_len}")));
         }
+        // Without the generation: on an embedded store the attempt after a death can be a new one.
         // The encoded key says how long it is, so the label can't be taken for a part of it.
         let hash = Sha256::new().chain_update(self.encode()).chain_update(label).finalize();
         let mut text = crate::dead_letter::hex(&hash);

@@ -91,9 +91,9 @@ pub(super) struct Freeing<'a>(&'a Budget);
 
 impl Drop for Freeing<'_> {
     fn drop(&mut self) {
-let mut used = self.0.lock();
-used.freeing = false;
-self.0.wake_intake(used);
+        let mut used = self.0.lock();
+        used.freeing = false;
+        self.0.wake_intake(used);
     }
 }
 
@@ -158,7 +158,7 @@ impl Budget {
     /// Many places are freed while this lives. The intake is woken after the last: else it would take in one at a time.
     pub(super) fn freeing(&self) -> Freeing<'_> {
         self.lock().freeing = true;
-Freeing(self)
+        Freeing(self)
     }
 
     pub(super) fn hold(self: &Arc<Self>, cause: Cause) -> Hold {

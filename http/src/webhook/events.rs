@@ -1,5 +1,8 @@
 //! Webhooks that hold several events. Each has its own id, claim and outcome: a sender that comes again can have put
 //! them together in another way.
+//!
+//! A webhook's body is split into events only where its provider says so. A guess would change what released handlers
+//! get, and under which ids.
 
 use std::collections::HashMap;
 use std::fmt;

@@ -1,4 +1,7 @@
 //! Who sends webhooks, how each signs them, and where each puts the id of an event.
+//!
+//! Unsigned ids (GitHub, Shopify, Twilio) can't be made better here: the body's hash would make one event of two that
+//! are equal.
 
 mod standard;
 mod twilio;

@@ -1,4 +1,7 @@
 //! The endpoint of webhooks.
+//!
+//! An event in progress is a 503, never a 200: if the first delivery then fails, a sender that was told "done" does not
+//! come again.
 
 mod builder;
 

@@ -81,6 +81,7 @@ mod tests {
     use std::sync::mpsc::channel;
 
     use einmal::worker::HealthCell;
+    use einmal::worker::quota::Amount;
     use rdkafka::ClientConfig;
     use rdkafka::mocking::MockCluster;
 
@@ -89,7 +90,6 @@ mod tests {
     use crate::config::KafkaConfig;
     use crate::offsets::Tracker;
     use crate::offsets::ledger::Ledger;
-    use crate::share::Amount;
     use crate::source::{Queue, WayBack};
 
     fn due(partition: i32, ended: bool) -> Due {

@@ -1,4 +1,7 @@
 //! The partitions that are assigned now. Nothing of an assignment that has ended is counted here.
+//!
+//! Each has a quota of what is out and of what waits. Else one message that does not end would fill the worker with
+//! what lies behind it, and a backlog would be worked off in one partition at a time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

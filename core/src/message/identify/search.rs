@@ -3,6 +3,13 @@
 //! The first takes the delivery as it is. Only where that finds no id, the second takes it
 //! [unwrapped](spelling::unwrapped). New places and spellings belong to the second: a message whose id changed with an
 //! upgrade would run again.
+//!
+//! A place that holds half an id ends the search for one. The next place could make another operation of the message,
+//! and its repeat, whole this time, would run again.
+//!
+//! A header `idempotency-key` is no id by default: services pass a request's key on to every message that it causes.
+//! `id` is one, for Debezium writes it, and comes last; where it means something else, the second message is a
+//! conflict, which is loud.
 
 use serde_json::Value;
 

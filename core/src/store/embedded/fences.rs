@@ -1,4 +1,6 @@
 //! The fences that a store gives out.
+//!
+//! The upper 24 bits count the openings, and are synced at open. The lower 40 are a counter.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

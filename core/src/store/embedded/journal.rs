@@ -11,6 +11,9 @@
 //! an older one, it has lost its end, and the store is not opened as if nothing were missing. For the same
 //! reason a journal that is gone, or is no journal, is an error. Who wants to go on without it says so with an
 //! empty file.
+//!
+//! The file is not preallocated: to grow by a slot costs no more than to write one. A slot lies within a page, so that
+//! no kill tears it. `cargo xtask bench upkeep notes` measures what notes cost.
 
 #[cfg(test)]
 mod tests;

@@ -2,6 +2,8 @@
 //! anew.
 //!
 //! It works below the store, on the entries of its database. Nothing is claimed, taken over or expired by it.
+//!
+//! An export leaves out what can be made anew (lists of what ends, counts), so that an import also compacts.
 
 mod export;
 mod import;

@@ -2,6 +2,8 @@
 //!
 //! One tree, kinds apart by their first byte. Every value that is ours begins with a version byte, so that
 //! a later release can read an older file and an older release refuses a later one by name.
+//!
+//! Values are postcard, which is small, documented and stable.
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 

@@ -6,6 +6,9 @@
 //! That they are as large as they may be does not mean that there is no room: sled keeps what it has once taken,
 //! and fills it again. So it is noted how many keys there were when the files grew last. While there are fewer, new
 //! ones find their place in what is there; if they don't, the files grow, and from then on fewer are let in.
+//!
+//! A store is not copied into a smaller one while it runs: each outcome would have to go into two databases, and a
+//! crash between two renames would leave no store.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 

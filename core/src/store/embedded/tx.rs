@@ -1,4 +1,7 @@
 //! The inbox: a handler's own writes, in one batch with its outcome.
+//!
+//! Its reads are recorded with the values seen. The writer checks them before it applies the writes, or has the handler
+//! run again.
 
 use std::collections::BTreeMap;
 use std::fmt;

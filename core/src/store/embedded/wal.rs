@@ -7,6 +7,9 @@
 //!
 //! Every batch has a number. The database keeps that of the last batch that it has whole, and gets it last, so that
 //! after a crash it is plain what has to be moved again. To move a batch twice changes nothing.
+//!
+//! Why a log of our own: sled can't sync a batch without many small writes, and fjall's journal and memtable cost more
+//! than the rest of it. The files are written over so that a sync writes no new length.
 
 mod file;
 mod layers;

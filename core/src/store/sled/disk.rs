@@ -1,4 +1,7 @@
 //! sled's verbs, and what makes its writes durable.
+//!
+//! Measured of sled 0.34.7: an insert that returned is lost with the process, `flush` is no fsync on Linux, and many
+//! `flush_async` at once deadlock.
 
 use std::error::Error;
 use std::fs::File;
