@@ -104,8 +104,6 @@ impl Ledger {
         let Self { partitions, out, waiting, turn, .. } = self;
         let all = partitions.values_mut().flat_map(BTreeMap::values_mut);
         let mut all: VecDeque<_> = all.filter(|partition| partition.waiting().messages > 0).collect();
-        // Nobody is always the first, in case that there is room for one only.
-        *turn = turn.wrapping_add(usize::from(!room.is_used_up()));
         all.rotate_left(*turn % all.len().max(1));
         while !room.is_used_up()
             && let Some(partition) = all.pop_front()
@@ -121,6 +119,8 @@ impl Ledger {
                 all.push_back(partition);
             }
         }
+        // Nobody is always the first, in case that there is room for one only.
+        *turn = turn.wrapping_add(usize::from(!handed.is_empty()));
         handed
     }
 
@@ -259,5 +259,30 @@ impl Ledger {
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Partition> {
         self.partitions.values_mut().flat_map(BTreeMap::values_mut)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use einmal::Position;
+    use einmal::worker::Ack;
+
+    use super::*;
+
+    #[test]
+    fn partitions_take_turns_where_there_is_room_for_one() {
+        let [one, many] = [1, 100].map(|messages| Amount { messages, bytes: 1 });
+        let mut ledger = Ledger::new(WayBack::new(std::sync::mpsc::channel().0), one, many);
+        (0..2).for_each(|partition| ledger.assign("t", partition));
+        for offset in 0..8 {
+            let position = Position::in_log("t", offset % 2, offset.into());
+            ledger.receive("t", Delivery::new(position, None), Duration::ZERO);
+        }
+        for partition in [0, 1, 0, 1] {
+            let Incoming { delivery, ack, .. } = ledger.hand_out(many).pop().unwrap();
+            assert_eq!((delivery.position().partition(), ledger.hand_out(many).len()), (Some(partition), 0));
+            ack.settle();
+            ledger.note_settled();
+        }
     }
 }
