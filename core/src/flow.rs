@@ -43,7 +43,7 @@ pub(crate) use dead_letters::Publisher;
 pub(crate) use isolation::RunPermit;
 pub(crate) use lease::{Lease, Leases};
 pub use observe::Observed;
-pub(crate) use observe::{ASK_MOST, Observer, Seen, without_key};
+pub(crate) use observe::{Observer, SHORT_TIMEOUT, Seen, without_key};
 pub(crate) use path::{Caller, Handled, after_conflict, handle, identify};
 pub(crate) use span::Spans;
 

@@ -36,8 +36,8 @@ impl Completion {
     }
 
     /// Whether one without a transaction has to be written. Not so where the mode leaves the store out.
-    pub(crate) fn is_written(&self, flow: &Flow) -> bool {
-        observe::is_written(flow, &self.lease)
+    pub(crate) fn needs_write(&self, flow: &Flow) -> bool {
+        observe::needs_write(flow, &self.lease)
     }
 
     /// What the writer sends.

@@ -21,7 +21,7 @@ pub use counts::Observed;
 pub(crate) use counts::{Observer, Seen};
 
 /// The longest that a handler waits for an answer that it does not need.
-pub(crate) const ASK_MOST: Duration = Duration::from_secs(1);
+pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// For so long a store that failed is not asked again.
 const LEFT_ALONE: Duration = Duration::from_secs(5);
 
@@ -30,7 +30,7 @@ pub(super) fn time_to_ask(flow: &Flow, mode: Mode) -> Option<Duration> {
     match mode {
         Mode::Enforce => Some(flow.client.longest_call()),
         Mode::Observe if !flow.observer.leaves_alone(flow.clock.monotonic()) => {
-            Some(flow.client.longest_call().min(ASK_MOST))
+            Some(flow.client.longest_call().min(SHORT_TIMEOUT))
         }
         Mode::Observe | Mode::Off => None,
     }
@@ -77,12 +77,12 @@ pub(super) fn claimed(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Cl
 }
 
 /// Whether the store is told of a completion at all.
-pub(super) fn is_written(flow: &Flow, lease: &Lease) -> bool {
-    let is_written = lease.is_claimed() && time_to_ask(flow, lease.mode).is_some();
-    if lease.is_claimed() && !is_written {
+pub(super) fn needs_write(flow: &Flow, lease: &Lease) -> bool {
+    let needs_write = lease.is_claimed() && time_to_ask(flow, lease.mode).is_some();
+    if lease.is_claimed() && !needs_write {
         flow.observer.count(Seen::NotStored);
     }
-    is_written
+    needs_write
 }
 
 /// The answer to a completion, as the mode of `lease` has it.

@@ -8,7 +8,7 @@ use super::answer::answer;
 use super::attempt::attempt;
 use super::claim::Claimed;
 use super::disposition::{Disposition, Unsettled};
-use super::{ASK_MOST, Completion, Flow, NotDone, failure};
+use super::{Completion, Flow, NotDone, SHORT_TIMEOUT, failure};
 use crate::clock::timeout;
 use crate::handler::Run;
 use crate::message::Message;
@@ -23,7 +23,8 @@ pub(crate) async fn identify(
     message: &mut Message,
     stop: Stop<'_>,
 ) -> Result<(), Unsettled> {
-    let limit = flow.client.longest_call().min(if mode == Mode::Enforce { Duration::MAX } else { ASK_MOST });
+    let limit =
+        flow.client.longest_call().min(if mode == Mode::Enforce { Duration::MAX } else { SHORT_TIMEOUT });
     let found = tokio::select! {
         biased;
         found = timeout(&*flow.clock, limit, message.identify(&flow.identifier)) => found,
@@ -87,7 +88,7 @@ pub(crate) async fn handle(
             }
         };
         let stored = match completion.is_in_tx() {
-            false if completion.is_written(flow) => return Handled::Done(completion),
+            false if completion.needs_write(flow) => return Handled::Done(completion),
             false => Ok(true),
             true if caller.before_write(None).await => Box::pin(completion.commit(flow)).await,
             true => Err(Unsettled::Cancelled),

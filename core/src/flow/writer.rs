@@ -1,5 +1,6 @@
-//! Step 4: the one writer of outcomes. It sends whatever is done in one call, and sends it again until it is answered.
+//! Step 4: the writer of all outcomes outside a transaction.
 //!
+//! It sends whatever is done in one call, and sends it again until it is answered.
 //! One call is under way at a time, so that what is durable of a strict order is always a prefix.
 
 use std::collections::VecDeque;
@@ -38,7 +39,7 @@ pub(crate) enum Until<'a> {
 
 impl Until<'_> {
     pub(crate) fn lease_ends(flow: &Flow) -> Self {
-        Self::LeaseEnds(flow.client.store.is_alone().then(|| flow.clock.monotonic() + flow.client.lease))
+        Self::LeaseEnds(flow.client.store.is_exclusive().then(|| flow.clock.monotonic() + flow.client.lease))
     }
 
     fn is_over(self, flow: &Flow, lease: &Lease) -> bool {
@@ -70,18 +71,23 @@ impl Until<'_> {
     }
 }
 
+/// Its answers, and whether its time ran out.
+type Call<'a> = BoxFuture<'a, (Answers<SettleAnswer>, bool)>;
+
 pub(crate) struct Writer<'a, E> {
     flow: &'a Flow,
     order: Order,
     /// In the order in which they came. The first of them can be under way.
     entries: VecDeque<E>,
-    call: Option<BoxFuture<'a, Answers<SettleAnswer>>>,
+    call: Option<Call<'a>>,
+    /// In one call. Fewer after one that took too long, which may be because it was large.
+    most: usize,
     back_off: Duration,
 }
 
 impl<'a, E: Entry> Writer<'a, E> {
     pub(crate) const fn new(flow: &'a Flow, order: Order) -> Self {
-        Self { flow, order, entries: VecDeque::new(), call: None, back_off: Duration::ZERO }
+        Self { flow, order, entries: VecDeque::new(), call: None, most: usize::MAX, back_off: Duration::ZERO }
     }
 
     pub(crate) fn push(&mut self, entry: E) {
@@ -102,21 +108,25 @@ impl<'a, E: Entry> Writer<'a, E> {
         &mut self,
         mut ended: impl FnMut(E, Result<Standing, Unsettled>),
     ) -> Option<StoreError> {
-        let Self { flow, order, entries, call, back_off } = self;
+        let Self { flow, order, entries, call, most, back_off } = self;
         let (flow, is_strict) = (*flow, *order == Order::Strict);
         let over = entries.front().map(|first| first.until().over(flow, first.lease()))?;
-        let under_way = call.get_or_insert_with(|| send(flow, entries, *order, *back_off));
-        let answers = tokio::select! {
+        let under_way = call.get_or_insert_with(|| send(flow, entries.iter().take(*most), *order, *back_off));
+        let (answers, timed_out) = tokio::select! {
             biased;
             answers = under_way => answers,
-            () = over => Vec::new(),
+            () = over => (Vec::new(), false),
         };
         *call = None;
+        let (sent, before) = (answers.len(), entries.len());
+        *most = if timed_out { sent.div_ceil(2) } else { most.saturating_add(1 + *most / 8) };
+        // A switch of the mode is the way out when the store does not come back.
+        let lets_go = answers.iter().any(Result::is_err) && flow.mode.get() != Mode::Enforce;
 
         let (mut answers, mut held_up) = (answers.into_iter(), None);
         let (mut one_waits, mut one_failed) = (false, false);
         // Each is taken from the front, and what is not decided goes to the back.
-        for _ in 0..entries.len() {
+        for _ in 0..before {
             let Some(entry) = entries.pop_front() else { break };
             let answer = answers.next().map(|answer| observe::written(flow, entry.lease(), answer));
             let result = match answer {
@@ -126,8 +136,7 @@ impl<'a, E: Entry> Writer<'a, E> {
                 Some(Ok(SettleAnswer::Refused(refusal))) => Some(Err(flow.client.refused(refusal))),
                 Some(Err(error)) if !error.is_retryable() => Some(Err(not_known(&entry, Some(error)))),
                 _ if entry.until().is_over(flow, entry.lease()) => Some(Err(not_known(&entry, None))),
-                // A switch of the mode is the way out when the store does not come back.
-                Some(Err(_)) if flow.mode.get() != Mode::Enforce && entry.lease().left().is_none() => {
+                _ if lets_go && entry.lease().is_enforced() && entry.lease().left().is_none() => {
                     Some(Err(not_known(&entry, None)))
                 }
                 Some(Err(error)) if held_up.is_none() => {
@@ -145,26 +154,31 @@ impl<'a, E: Entry> Writer<'a, E> {
                 None => entries.push_back(entry),
             }
         }
-        *back_off =
-            if held_up.is_some() { (*back_off * 2).clamp(RETRY_FIRST, RETRY_MOST) } else { Duration::ZERO };
+        if timed_out && !is_strict {
+            entries.rotate_left(sent.min(entries.len()));
+        }
+        // One outcome that the store does not take must not slow down those that it does.
+        let grown =
+            if entries.len() < before { RETRY_FIRST } else { (*back_off * 2).clamp(RETRY_FIRST, RETRY_MOST) };
+        *back_off = if held_up.is_some() { grown } else { Duration::ZERO };
         held_up
     }
 }
 
-fn send<'a>(
+fn send<'a, 'e, E: Entry + 'e>(
     flow: &'a Flow,
-    entries: &VecDeque<impl Entry>,
+    entries: impl Iterator<Item = &'e E>,
     order: Order,
     back_off: Duration,
-) -> BoxFuture<'a, Answers<SettleAnswer>> {
+) -> Call<'a> {
     let group = |lease: &Lease| order.group().filter(|_| lease.is_enforced());
-    let requests =
-        entries.iter().map(|entry| entry.lease().request(entry.verb(), group(entry.lease()))).collect();
+    let requests = entries.map(|entry| entry.lease().request(entry.verb(), group(entry.lease()))).collect();
     Box::pin(async move {
         if !back_off.is_zero() {
             flow.clock.sleep(back_off).await;
         }
-        flow.client.write(requests, flow.client.longest_call()).await
+        let (began, limit) = (flow.clock.monotonic(), flow.client.longest_call());
+        (flow.client.write(requests, limit).await, flow.clock.monotonic() >= began + limit)
     })
 }
 

@@ -284,14 +284,15 @@ impl<S: DedupStore, H> Idempotent<S, H> {
                 Ok(false) => Some(RunError::Outrun),
                 Err(unsettled) => Some(RunError::NotCommitted(unsettled)),
             },
-            false if completion.is_written(flow) => {
+            false if completion.needs_write(flow) => {
                 completion.write(flow, Until::lease_ends(flow)).await.err().map(RunError::Unsettled)
             }
             false => None,
         };
-        match why_not {
+        match &why_not {
             None => drop(completion.finish()),
             Some(RunError::Unsettled(Unsettled::OutcomeUnknown(None))) => self.complete_late(completion),
+            Some(RunError::Unsettled(why) | RunError::NotCommitted(why)) if !why.leaves_claim() => {}
             // Refused where the outcome is stored after all, which the next call then tells.
             Some(_) => completion.lease.give_back().await,
         }

@@ -17,7 +17,8 @@ const AT_ONCE: usize = 64;
 
 /// Ends with the source. Nothing is lost when it is dropped.
 pub(super) async fn take_in<S: Source>(shared: &Arc<Shared>, source: &mut S, lanes: Lanes, tasks: Spawner) {
-    let (queues, unordered) = (Arc::new(Queues::new()), Unordered::new(Arc::clone(shared), tasks.clone()));
+    let (queues, unordered) =
+        (Arc::new(Queues::new()), Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None));
     let (mut arrived, mut ordered) = (Vec::new(), Vec::new());
     loop {
         shared.budget.wait_for_room().await;
@@ -33,7 +34,7 @@ pub(super) async fn take_in<S: Source>(shared: &Arc<Shared>, source: &mut S, lan
                 source.next().now_or_never()
             };
         }
-        let is_full = arrived.len() == AT_ONCE;
+        let (is_full, has_ended) = (arrived.len() == AT_ONCE, matches!(next, Some(None)));
         let sort = |item: Item<S::Ack>| {
             let Some(lane) = lanes.of(&item.message.delivery) else { return Some(item) };
             ordered.push((lane, item));
@@ -43,7 +44,7 @@ pub(super) async fn take_in<S: Source>(shared: &Arc<Shared>, source: &mut S, lan
         for id in queues.push(ordered.drain(..)) {
             tasks.spawn(lane::process(Arc::clone(shared), Arc::clone(&queues), id));
         }
-        if next.is_some() {
+        if has_ended {
             return;
         }
         // A source that is always ready must leave its thread to the others too.

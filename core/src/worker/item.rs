@@ -8,6 +8,7 @@ use super::source::{Ack, Assignment, Incoming};
 use super::summary::Final;
 use super::wait::Waited;
 use crate::flow;
+use crate::flow::claim::Claimed;
 use crate::flow::disposition::{Later, Settled, Unsettled};
 use crate::message::Message;
 use crate::stop::Stop;
@@ -21,7 +22,7 @@ pub(super) struct Item<A: Ack> {
     ack: Option<A>,
     shared: Arc<Shared>,
     received_at: Duration,
-    place: usize,
+    pub(super) place: usize,
 }
 
 impl<A: Ack> Item<A> {
@@ -39,35 +40,35 @@ impl<A: Ack> Item<A> {
 
     /// Finds out what it is, unless that is known.
     pub(super) async fn identify(&mut self) -> Result<(), Unsettled> {
-        let (flow, no_start) =
-            (&self.shared.flow, Stop(&self.assignment.closing, Some(&self.shared.closing)));
-        flow::identify(flow, flow.mode.get(), &mut self.message, no_start).await?;
+        let (flow, closing) = (&self.shared.flow, Stop(&self.assignment.closing, Some(&self.shared.closing)));
+        flow::identify(flow, flow.mode.get(), &mut self.message, closing).await?;
         self.waited.iter_mut().for_each(|waited| waited.identified());
         Ok(())
     }
 
-    /// It is claimed: nothing holds it up any more, however long its handler takes.
-    pub(super) fn claimed(&mut self) {
-        self.waited.iter_mut().for_each(|waited| waited.claimed());
+    pub(super) fn claimed(&mut self, claimed: &Claimed) {
+        if let (Some(waited), Ok(lease)) = (&mut self.waited, claimed) {
+            waited.claimed(&lease.claim().stage);
+        }
     }
 
     /// Asked for when nothing more should be started for this delivery.
-    pub(super) fn no_start(&self) -> Stop<'_> {
+    pub(super) fn closing(&self) -> Stop<'_> {
         Stop(&self.assignment.closing, Some(&self.shared.closing))
     }
 
     pub(super) fn is_closing(&self) -> bool {
-        self.no_start().is_asked()
+        self.closing().is_asked()
     }
 
     /// Asked for when what runs for this delivery must end.
-    pub(super) fn no_more(&self) -> Stop<'_> {
+    pub(super) fn cancellation(&self) -> Stop<'_> {
         Stop(&self.assignment.lost, Some(&self.shared.cancelled))
     }
 
     /// What stops a handler that is about to start.
     pub(super) fn stop(&self) -> Stop<'_> {
-        if self.is_closing() { self.no_start() } else { self.no_more() }
+        if self.is_closing() { self.closing() } else { self.cancellation() }
     }
 
     /// Settles it with its broker, unless it is another's by now. What `settled` says is durable.

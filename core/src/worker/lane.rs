@@ -22,12 +22,12 @@ use super::lanes::LaneId;
 use super::pipeline::{Done, Pipeline};
 use super::queues::Queues;
 use super::source::Ack;
-use super::wait::settle_or_wait;
+use super::wait::{copy_here, settle_or_wait};
 use crate::claim::Failing;
 use crate::clock::timeout;
 use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
 use crate::flow::disposition::{Disposition, Later};
-use crate::flow::{self, ASK_MOST, Caller, Handled, Lease, NotDone, Order, RunPermit};
+use crate::flow::{self, Caller, Handled, Lease, NotDone, Order, RunPermit, SHORT_TIMEOUT};
 use crate::message::delivery::Position;
 use crate::mode::Mode;
 
@@ -85,11 +85,11 @@ impl<A: Ack> Lane<'_, A> {
         if let Some(waits) = self.identify().await {
             return Some(waits);
         }
-        let no_start = self.window.front().filter(|_| !self.pipeline.is_broken())?.no_start();
+        let closing = self.window.front().filter(|_| !self.pipeline.is_broken())?.closing();
         let (slot, permit) = tokio::select! {
             biased;
             both = async { (slots.acquire().await, RunPermit::among_others().await) } => both,
-            () = no_start.asked() => return None,
+            () = closing.asked() => return None,
             () = self.pipeline.broken() => return None,
         };
         let (mode, key) =
@@ -105,11 +105,12 @@ impl<A: Ack> Lane<'_, A> {
         let subjects: Vec<_> =
             self.window.iter().take(count).map(|item| Subject::Message(&item.message)).collect();
         let permit = Some(permit).filter(|_| self.pipeline.len() < flow.policy.pipeline());
-        let claims = claim::many(flow, mode, &subjects, Order::Strict, permit).await;
+        let any_ran = self.pipeline.len() > 0;
+        let claims = self.pipeline.during(claim::many(flow, mode, &subjects, Order::Strict, permit)).await;
         let mut claims = claims.into_iter();
-        let waits = self.run(&mut claims).await;
+        let waits = self.run(&mut claims, any_ran).await;
         // In one call, and before the lane waits.
-        Lease::give_back_all(claims.flatten().collect()).await;
+        self.pipeline.during(Lease::give_back_all(claims.flatten().collect())).await;
         waits
     }
 
@@ -121,7 +122,7 @@ impl<A: Ack> Lane<'_, A> {
         }
         let mut next = self.window.iter_mut().take(count).map(Item::identify);
         // What has no answer by then is asked again, at the latest as the head: it must not hold up this one.
-        let all = join(next.next()?, timeout(&*flow.clock, ASK_MOST, join_all(next)));
+        let all = join(next.next()?, timeout(&*flow.clock, SHORT_TIMEOUT, join_all(next)));
         tokio::select! {
             biased;
             (head, _) = all => head.err().map(Disposition::Unsettled),
@@ -129,15 +130,19 @@ impl<A: Ack> Lane<'_, A> {
         }
     }
 
-    /// Runs one after the other, for as long as a batch may take.
-    async fn run(&mut self, claims: &mut std::vec::IntoIter<Claimed>) -> Option<Disposition> {
+    /// Runs one after the other, for as long as a batch may take. `any_ran`: outcomes were on their way during its claim.
+    async fn run(
+        &mut self,
+        claims: &mut std::vec::IntoIter<Claimed>,
+        mut any_ran: bool,
+    ) -> Option<Disposition> {
         let flow = &self.shared.flow;
-        let (began, mut done, mut any_ran) = (flow.clock.monotonic(), 0, false);
+        let (began, mut done) = (flow.clock.monotonic(), 0);
         loop {
             match claims.as_slice().first()? {
                 Err(Unclaimed::Behind) if done > 0 => return None,
                 // It may be a copy of what is on its way to the disk.
-                Err(Unclaimed::Wait(Later::InProgress, _)) if any_ran || self.pipeline.len() > 0 => break,
+                Err(Unclaimed::Wait(Later::InProgress, _)) if any_ran => break,
                 Err(_) => {}
                 Ok(_) if self.pipeline.drain_to(flow.policy.pipeline().saturating_sub(1)).await => {
                     any_ran = true
@@ -149,7 +154,9 @@ impl<A: Ack> Lane<'_, A> {
             }
             done += 1;
             // What took long is stored before anything else begins.
-            if !self.batch_size.has_time(flow.clock.monotonic().saturating_sub(began), done) {
+            if self.mode == Mode::Enforce
+                && !self.batch_size.has_time(flow.clock.monotonic().saturating_sub(began), done)
+            {
                 break;
             }
         }
@@ -160,9 +167,7 @@ impl<A: Ack> Lane<'_, A> {
     async fn run_head(&mut self, claimed: Claimed) -> Option<Disposition> {
         let Self { shared, window, pipeline, streak, mode, .. } = self;
         let head = window.front_mut()?;
-        if claimed.is_ok() {
-            head.claimed();
-        }
+        head.claimed(&claimed);
         let (message, stop) = (&head.message, head.stop());
         let mut earlier =
             Earlier { shared, pipeline, streak, mode: *mode, position: message.delivery.position() };
@@ -193,7 +198,8 @@ impl<A: Ack> Lane<'_, A> {
         }
         if let Some(waits) = waits
             && let Some(head) = self.window.pop_front()
-            && let Some(head) = settle_or_wait(self.shared, head, waits, Order::Strict).await
+            && let copy = copy_here(self.shared, &head.message)
+            && let Some(head) = settle_or_wait(self.shared, head, waits, copy, Order::Strict).await
         {
             self.window.push_front(head);
         }

@@ -26,7 +26,7 @@ impl<A: Ack> Entry for Done<A> {
     }
 
     fn until(&self) -> Until<'_> {
-        self.item.as_ref().map_or(Until::Stored, |item| Until::Stopped(item.no_more()))
+        self.item.as_ref().map_or(Until::Stored, |item| Until::Stopped(item.cancellation()))
     }
 }
 
@@ -89,6 +89,16 @@ impl<'a, A: Ack> Pipeline<'a, A> {
     pub(super) async fn broken(&mut self) {
         if self.drain_to(0).await {
             std::future::pending::<()>().await;
+        }
+    }
+
+    /// Stores while another `call` is made: that could need a connection which the write under way has.
+    pub(super) async fn during<T>(&mut self, call: impl Future<Output = T>) -> T {
+        let mut call = std::pin::pin!(call);
+        tokio::select! {
+            biased;
+            answer = &mut call => answer,
+            _ = self.drain_to(0) => call.await,
         }
     }
 

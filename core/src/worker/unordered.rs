@@ -17,7 +17,7 @@ use super::pipeline::{Done, Pipeline};
 use super::queues::Queues;
 use super::source::Ack;
 use super::tasks::Spawner;
-use super::wait::settle_or_wait;
+use super::wait::{copy_here, settle_or_wait};
 use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
 use crate::flow::disposition::Disposition;
 use crate::flow::{self, Handled, Order, RunPermit};
@@ -34,14 +34,16 @@ pub(super) struct Unordered<A: Ack> {
     shared: Arc<Shared>,
     tasks: Spawner,
     /// Waiting for a slot. Each is identified, or cheap to identify.
-    ready: Queues<(), Item<A>>,
+    ready: Queues<usize, Item<A>>,
+    /// Lanes wait for the same slots. Then each message has a queue of its own: all in one would get one turn between them.
+    among_lanes: bool,
     /// Waiting for the writer.
     done: Queues<(), Done<A>>,
 }
 
 impl<A: Ack> Unordered<A> {
-    pub(super) fn new(shared: Arc<Shared>, tasks: Spawner) -> Arc<Self> {
-        Arc::new(Self { shared, tasks, ready: Queues::new(), done: Queues::new() })
+    pub(super) fn new(shared: Arc<Shared>, tasks: Spawner, among_lanes: bool) -> Arc<Self> {
+        Arc::new(Self { shared, tasks, among_lanes, ready: Queues::new(), done: Queues::new() })
     }
 
     pub(super) fn receive(self: &Arc<Self>, mut items: Vec<Item<A>>) {
@@ -53,11 +55,13 @@ impl<A: Ack> Unordered<A> {
 
     /// On a task of its own `item` waits, if it must, and is identified. Then it is ready.
     fn prepare(self: &Arc<Self>, mut item: Item<A>, mut waits: Option<Disposition>) {
-        let this = Arc::clone(self);
+        let (this, mut copy) = (Arc::clone(self), copy_here(&self.shared, &item.message));
         self.tasks.spawn(async move {
             loop {
                 if let Some(waits) = waits {
-                    let Some(again) = settle_or_wait(&this.shared, item, waits, Order::Any).await else {
+                    let Some(again) =
+                        settle_or_wait(&this.shared, item, waits, copy.take(), Order::Any).await
+                    else {
                         return;
                     };
                     item = again;
@@ -71,17 +75,18 @@ impl<A: Ack> Unordered<A> {
     }
 
     fn enqueue(self: &Arc<Self>, items: impl IntoIterator<Item = Item<A>>) {
-        for () in self.ready.push(items.into_iter().map(|item| ((), item))) {
-            self.tasks.spawn(Arc::clone(self).dispatch());
+        let queued = |item: Item<A>| (if self.among_lanes { item.place } else { 0 }, item);
+        for queue in self.ready.push(items.into_iter().map(queued)) {
+            self.tasks.spawn(Arc::clone(self).dispatch(queue));
         }
     }
 
     /// Makes batches of what is ready, as slots are free.
-    async fn dispatch(self: Arc<Self>) {
+    async fn dispatch(self: Arc<Self>, queue: usize) {
         let (mut ready, mut sweep_at) = (VecDeque::new(), self.shared.flow.clock.monotonic() + SWEEP_EVERY);
         loop {
-            let Some((mut slots, permit)) = self.slot(&mut ready, &mut sweep_at).await else {
-                if self.ready.end(&()) { return } else { continue }
+            let Some((mut slots, permit)) = self.slot(queue, &mut ready, &mut sweep_at).await else {
+                if self.ready.end(&queue) { return } else { continue }
             };
             let more =
                 ready.len().min(MOST_CLAIMED).saturating_sub(1).min(self.shared.slots.available_permits());
@@ -91,17 +96,14 @@ impl<A: Ack> Unordered<A> {
                 slots.merge(more);
             }
             let items = ready.drain(..slots.num_permits().min(ready.len())).collect();
-            let batch = Arc::clone(&self).claim(items, slots, permit);
-            if ready.is_empty() && self.ready.end(&()) {
-                return batch.await;
-            }
-            self.tasks.spawn(batch);
+            self.tasks.spawn(Arc::clone(&self).claim(items, slots, permit));
         }
     }
 
     /// Waits for a slot, and drops meanwhile what is not wanted any more. `None` when nothing is ready.
     async fn slot(
         &self,
+        queue: usize,
         ready: &mut VecDeque<Item<A>>,
         sweep_at: &mut Duration,
     ) -> Option<(OwnedSemaphorePermit, RunPermit)> {
@@ -110,17 +112,17 @@ impl<A: Ack> Unordered<A> {
             Some((Arc::clone(slots).acquire_owned().await.ok()?, RunPermit::among_others().await))
         });
         loop {
-            self.ready.take(&(), usize::MAX, |item| ready.push_back(item));
+            self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));
             let now = flow.clock.monotonic();
             if *sweep_at <= now {
                 ready.retain(|item| !item.is_closing());
                 *sweep_at = now + SWEEP_EVERY;
             }
-            let no_start = ready.front()?.no_start();
+            let closing = ready.front()?.closing();
             tokio::select! {
                 biased;
                 slot = &mut slot => return slot,
-                () = no_start.asked() => *sweep_at = now,
+                () = closing.asked() => *sweep_at = now,
                 () = async { flow.clock.sleep(SWEEP_EVERY).await } => {}
             }
         }
@@ -141,9 +143,15 @@ impl<A: Ack> Unordered<A> {
     async fn run(self: Arc<Self>, batch: Arc<Batch<A>>) {
         (0..batch.join()).for_each(|_| self.help(Arc::clone(&batch)));
         let clock = &self.shared.flow.clock;
-        let mut since = clock.monotonic();
+        let (mut since, mut woke_another) = (clock.monotonic(), false);
         while let Some((item, claimed, slot)) = batch.next() {
-            self.run_one(item, claimed, slot).await;
+            woke_another |= slot.freed_others;
+            if claimed.is_ok() && std::mem::take(&mut woke_another) {
+                // Tokio keeps the task that a thread woke last for that thread, also while a handler blocks it. This one takes
+                // the place of the writer, the dispatcher or the intake, which all others depend on.
+                tokio::spawn(async {});
+            }
+            woke_another |= self.run_one(item, claimed, slot).await;
             if clock.monotonic().saturating_sub(since) > TIME_SLICE && !batch.is_empty() {
                 tokio::task::yield_now().await;
                 since = clock.monotonic();
@@ -155,26 +163,27 @@ impl<A: Ack> Unordered<A> {
         self.tasks.spawn(Arc::clone(self).run(batch));
     }
 
-    async fn run_one(self: &Arc<Self>, mut item: Item<A>, mut claimed: Claimed, slot: Slot<'_, A>) {
+    /// Whether it may have woken another task.
+    async fn run_one(self: &Arc<Self>, mut item: Item<A>, mut claimed: Claimed, slot: Slot<'_, A>) -> bool {
         let Shared { flow, handler, .. } = &*self.shared;
         if let Err(Unclaimed::Behind) = claimed {
             // A copy of it was on its way, in this batch or another.
             claimed =
                 Box::pin(claim::one(flow, flow.mode.get(), Subject::Message(&item.message), None)).await;
         }
-        if claimed.is_ok() {
-            item.claimed();
-        }
+        item.claimed(&claimed);
         let stop = item.stop();
         match flow::handle(flow, &**handler, &item.message, claimed, stop, &mut Some(slot)).await {
             Handled::Done(completion) => {
-                for () in self.done.push([((), Done { completion, item: Some(item) })]) {
-                    self.tasks.spawn(Arc::clone(self).store());
+                if self.done.push([((), Done { completion, item: Some(item) })]).is_empty() {
+                    return false;
                 }
+                self.tasks.spawn(Arc::clone(self).store());
             }
             Handled::Decided(Disposition::Settle(settled)) => item.settle(&settled),
             Handled::Decided(waits) => self.prepare(item, Some(waits)),
         }
+        true
     }
 
     /// Stores and settles until nothing is left.

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use rand::RngExt;
+use tokio_util::sync::CancellationToken;
 
 use super::Shared;
 use super::budget::{Cause, Hold};
 use super::item::Item;
 use super::source::Ack;
+use crate::claim::Stage;
 use crate::flow::Order;
 use crate::flow::disposition::{Disposition, Later, Unsettled};
 use crate::message::Message;
@@ -24,9 +26,15 @@ pub(super) struct Waited {
     rounds: u32,
     for_copy: Duration,
     timed_out: bool,
-    held_up: Option<Hold>,
+    store: Option<Hold>,
+    dead_letter: Option<Hold>,
     look_up: Option<Hold>,
     waiting: Option<Hold>,
+}
+
+/// A copy in this process says when it is done. To be asked without delay: afterwards it looks like one elsewhere.
+pub(super) fn copy_here(shared: &Shared, message: &Message) -> Option<CancellationToken> {
+    shared.flow.client.store.released(message.key()?)
 }
 
 /// Settles `item`, or waits as `disposition` says. It comes back if it is to be processed again.
@@ -34,11 +42,10 @@ pub(super) async fn settle_or_wait<A: Ack>(
     shared: &Shared,
     mut item: Item<A>,
     disposition: Disposition,
+    copy_here: Option<CancellationToken>,
     order: Order,
 ) -> Option<Item<A>> {
     let (flow, mut waited) = (&shared.flow, item.waited.take().unwrap_or_default());
-    // A copy in this process says when it is done.
-    let mut copy_here = None;
     let is_copy = matches!(disposition, Disposition::Later { why: Later::InProgress, .. });
     let pause = match disposition {
         Disposition::Settle(settled) => {
@@ -47,9 +54,8 @@ pub(super) async fn settle_or_wait<A: Ack>(
         }
         Disposition::Unsettled(unsettled) => waited.unsettled(shared, &item.message, unsettled)?,
         Disposition::Later { why, retry_after } => {
-            (waited.held_up, waited.waiting) = (None, Some(shared.budget.hold(Cause::Waiting)));
-            copy_here =
-                item.message.key().filter(|_| is_copy).and_then(|key| flow.client.store.released(key));
+            (waited.store, waited.dead_letter, waited.waiting) =
+                (None, None, Some(shared.budget.hold(Cause::Waiting)));
             let (pause, is_long) = match why {
                 Later::InProgress if copy_here.is_some() => (retry_after.max(FIRST), false),
                 Later::InProgress => (
@@ -70,11 +76,11 @@ pub(super) async fn settle_or_wait<A: Ack>(
             pause
         }
     };
-    let (began, no_start) = (flow.clock.monotonic(), item.no_start());
+    let (began, closing) = (flow.clock.monotonic(), item.closing());
     tokio::select! {
         biased;
-        () = no_start.asked() => return None,
-        () = copy_here.unwrap_or_default().cancelled_owned() => {}
+        () = closing.asked() => return None,
+        () = copy_here.unwrap_or_default().cancelled_owned(), if is_copy => {}
         () = flow.clock.sleep(pause) => {}
     }
     if is_copy {
@@ -91,8 +97,12 @@ impl Waited {
         }
     }
 
-    pub(super) fn claimed(&mut self) {
-        (self.held_up, self.waiting) = (None, None);
+    /// The store has answered. Nothing holds up a handler any more, however long it takes; a letter has yet to be confirmed.
+    pub(super) fn claimed(&mut self, stage: &Stage) {
+        self.store = None;
+        if *stage == Stage::Run {
+            (self.dead_letter, self.waiting) = (None, None);
+        }
     }
 
     /// Growing, with jitter: what waits together must not come back together.
@@ -125,11 +135,12 @@ impl Waited {
             }
             Unsettled::Store(error) => {
                 tracing::warn!(key, %position, %error, "the store failed; the message waits for it");
-                self.held_up = Some(hold(Cause::Store).because(format!("the store failed: {error}")));
+                self.store = Some(hold(Cause::Store).because(format!("the store failed: {error}")));
                 return Some(self.pause(OUTAGE_MOST));
             }
             Unsettled::DeadLetter(error) => {
-                self.held_up = Some(hold(Cause::DeadLetters).because(error.to_string()));
+                self.store = None;
+                self.dead_letter = Some(hold(Cause::DeadLetters).because(error.to_string()));
                 OUTAGE_MOST
             }
             Unsettled::NoIdNow(not_now) => {
@@ -141,7 +152,7 @@ impl Waited {
             other => {
                 tracing::warn!(key, %position, problem = %other, "not settled; it is processed again");
                 // Most often it is the store that could not be reached: that shows with the next claim.
-                self.held_up = matches!(other, Unsettled::LeaseLost | Unsettled::OutcomeUnknown(_))
+                self.store = matches!(other, Unsettled::LeaseLost | Unsettled::OutcomeUnknown(_))
                     .then(|| hold(Cause::Store));
                 MOST
             }

@@ -143,3 +143,74 @@ async fn a_task_that_panics_ends_its_worker() {
         within(worker(&clock, &store(&clock), nothing, 1).run(source, CancellationToken::new())).await;
     assert!(matches!(ended, Err(WorkerError::Panicked(_))), "{ended:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+async fn a_handler_that_blocks_holds_up_no_outcome_and_no_slot_of_another() {
+    for _ in 0..50 {
+        let (go_on, told) = std::sync::mpsc::channel::<()>();
+        let told = Mutex::new(told);
+        let handler = move |context: Context| {
+            if context.payload() == b"blocks" {
+                let _ = told.lock().unwrap().recv();
+            }
+            nothing(context)
+        };
+        let (clock, (mut hand, source)) = (ManualClock::new(), hand_source());
+        let [before, _, after] = ["before", "blocks", "after"].map(|id| hand.push(delivery(0, id)));
+        hand.end();
+        let worker = worker(&clock, &store(&clock), handler, 2);
+        let (summary, ()) = tokio::join!(worker.run(source, CancellationToken::new()), async {
+            assert_eq!([within(before.wait()).await, within(after.wait()).await], [Fate::Settled; 2]);
+            drop(go_on);
+        });
+        assert_eq!(summary.unwrap().ran_ok, 3);
+    }
+}
+
+#[tokio::test]
+async fn messages_without_a_key_have_their_turn_before_later_lanes() {
+    let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+    doors.close("first");
+    let config = with_limits(Lanes::Key, Limits { handlers: 1, ..Limits::default() });
+    let mut running =
+        start(store(&clock), gated(&journal, &doors), settings(&clock, &Letters::default()), config);
+    for (offset, id) in (0..).zip(["first", "a", "b", "c", "keyed"]) {
+        running.hand.push(delivery(offset, id).with_key((id == "keyed").then(|| id.into())));
+        settle_down().await;
+    }
+    doors.open("first");
+    within(running.hand.wait_all()).await;
+    assert_eq!(journal.lines().last().unwrap(), "end keyed");
+}
+
+#[tokio::test]
+async fn outcomes_that_are_too_many_for_the_time_of_one_call_are_stored_in_several() {
+    for lanes in [Lanes::Partition, Lanes::None] {
+        let clock = ManualClock::new();
+        let store = store(&clock);
+        store.inner().hang_beyond(10);
+        let mut running = start(store, nothing, settings(&clock, &Letters::default()), config(lanes));
+        for offset in 0..30 {
+            running.hand.push(delivery(offset, &offset.to_string()));
+        }
+        pass(&clock, 2 * LEASE).await;
+        assert_eq!(running.worker.summary().ran_ok, 30, "{lanes:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_lane_settles_what_is_stored_while_its_next_claim_is_under_way() {
+    let clock = ManualClock::new();
+    let store = store(&clock);
+    store.inner().stall(true);
+    store.faults().at(Method::ClaimMany, 2, Fault::HangBefore);
+    let mut running =
+        start(store.clone(), nothing, settings(&clock, &Letters::default()), config(Lanes::Partition));
+    let first = running.hand.push(delivery(0, "a"));
+    settle_down().await;
+    running.hand.push(delivery(1, "b"));
+    within(store.faults().wait_hanging(1)).await;
+    store.inner().stall(false);
+    settle_down().await;
+    assert_eq!(first.fate(), Fate::Settled);
+}

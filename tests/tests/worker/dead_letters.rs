@@ -237,3 +237,20 @@ async fn with_the_policy_fail_a_message_without_an_id_ends_the_worker() {
         assert_eq!(handle.fate(), Fate::Dropped);
     }
 }
+
+#[tokio::test]
+async fn a_worker_stays_not_ready_while_a_failed_letter_is_tried_again() {
+    for lanes in [Lanes::Partition, Lanes::None] {
+        let mut bench = crate::common::bench::Bench::new(lanes, einmal::Mode::Enforce);
+        bench.letters.fail(1);
+        bench.push("rejects");
+        settle_down().await;
+        bench.letters.hang(true);
+        pass(&bench.clock, 2 * SECOND).await;
+        assert_eq!(
+            (bench.letters.tried(), bench.running.worker.health().read().ready),
+            (2, false),
+            "{lanes:?}"
+        );
+    }
+}

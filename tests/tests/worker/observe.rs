@@ -339,3 +339,15 @@ async fn off_asks_the_store_nothing() {
         assert_eq!(bench.letters.tried(), 0);
     }
 }
+
+#[tokio::test]
+async fn an_observed_lane_waits_for_no_outcome_after_a_slow_handler() {
+    let mut bench = Bench::new(Lanes::Partition, Mode::Observe);
+    bench.store.inner().stall(true);
+    bench.doors.close("slow");
+    let [_, next] = ["slow", "next"].map(|id| bench.push(id));
+    pass(&bench.clock, 2 * SECOND).await;
+    bench.doors.open("slow");
+    settle_down().await;
+    assert_eq!(next.fate(), Fate::Settled);
+}

@@ -122,7 +122,7 @@ impl Leases {
 
     /// Where nobody else can claim their keys, holders go on, and are renewed when the store is back.
     fn lose_what_is_over(&self) {
-        if self.client.store.is_alone() {
+        if self.client.store.is_exclusive() {
             return;
         }
         for (_, entry) in &mut self.lock().entries {

@@ -20,7 +20,7 @@ pub(crate) struct User {
     store: Arc<dyn DedupStore>,
     local: LocalState,
     /// Nobody outside of this process claims keys, and nobody in it behind its back.
-    is_alone: bool,
+    is_exclusive: bool,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) mode: ModeSwitch,
 }
@@ -42,16 +42,16 @@ impl User {
         mode: ModeSwitch,
     ) -> Arc<Self> {
         let known = store.local_state().cloned();
-        let is_alone = only_process || (known.is_some() && !store.capabilities().shared);
+        let is_exclusive = only_process || (known.is_some() && !store.capabilities().shared);
         let local = known.unwrap_or_default();
-        let user = Arc::new(Self { store, local, is_alone, clock, mode });
+        let user = Arc::new(Self { store, local, is_exclusive, clock, mode });
         user.local.0.upkeep.join(&user);
         user
     }
 
     /// Whether a key stays its holder's, however long the store is away.
-    pub(crate) const fn is_alone(&self) -> bool {
-        self.is_alone
+    pub(crate) const fn is_exclusive(&self) -> bool {
+        self.is_exclusive
     }
 
     /// Claims the keys of one group, or keys without any. Who gets one holds it here until it [lets go](User::let_go).

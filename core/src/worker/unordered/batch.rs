@@ -26,11 +26,10 @@ struct State<A: Ack> {
 }
 
 impl<A: Ack> State<A> {
-    /// Only once all have started. Freed one by one, each would become a batch of its own.
-    fn free_slots(&mut self) {
-        if self.left.len() == 0 {
-            drop(self.slots.split(self.slots.num_permits().saturating_sub(self.running)));
-        }
+    /// Only once all have started. Freed one by one, each would become a batch of its own. Whether any were.
+    fn free_slots(&mut self) -> bool {
+        let unused = self.slots.num_permits().saturating_sub(self.running);
+        self.left.len() == 0 && unused > 0 && self.slots.split(unused).is_some()
     }
 }
 
@@ -59,8 +58,7 @@ impl<A: Ack> Batch<A> {
         let mut state = self.lock();
         let (item, claimed) = state.left.next()?;
         state.running += 1;
-        state.free_slots();
-        Some((item, claimed, Slot(self)))
+        Some((item, claimed, Slot { batch: self, freed_others: state.free_slots() }))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -69,11 +67,15 @@ impl<A: Ack> Batch<A> {
 }
 
 /// The slot of one handler.
-pub(super) struct Slot<'a, A: Ack>(&'a Batch<A>);
+pub(super) struct Slot<'a, A: Ack> {
+    batch: &'a Batch<A>,
+    /// Other slots were freed as it was taken.
+    pub(super) freed_others: bool,
+}
 
 impl<A: Ack> Drop for Slot<'_, A> {
     fn drop(&mut self) {
-        let mut state = self.0.lock();
+        let mut state = self.batch.lock();
         state.running -= 1;
         state.free_slots();
     }

@@ -28,6 +28,7 @@ pub struct Watching<S> {
     outcomes: Arc<Mutex<Vec<String>>>,
     spoilt: Arc<Mutex<Option<(String, Spoil)>>>,
     unreadable: Arc<Mutex<Option<String>>>,
+    most: Arc<Mutex<usize>>,
     /// Completions wait while this holds.
     stalled: watch::Sender<bool>,
     /// Without one, each of its users is like a process of its own.
@@ -42,6 +43,7 @@ impl<S: DedupStore> Watching<S> {
             spoilt: Arc::default(),
             unreadable: Arc::default(),
             stalled: watch::Sender::new(false),
+            most: Arc::new(Mutex::new(usize::MAX)),
             local: None,
         }
     }
@@ -54,6 +56,11 @@ impl<S: DedupStore> Watching<S> {
     /// While stalled, completions are on their way and do not arrive.
     pub fn stall(&self, stalled: bool) {
         self.stalled.send_replace(stalled);
+    }
+
+    /// A call with more completions than `most` never ends.
+    pub fn hang_beyond(&self, most: usize) {
+        *self.most.lock().unwrap() = most;
     }
 
     /// The next completion of `id` goes wrong, and with it what is behind it in its batch.
@@ -111,6 +118,9 @@ impl<S: DedupStore> DedupStore for Watching<S> {
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
         if requests.iter().any(|request| matches!(request.verb, Verb::Complete { .. })) {
+            if requests.len() > *self.most.lock().unwrap() {
+                std::future::pending::<()>().await;
+            }
             let _ = self.stalled.subscribe().wait_for(|stalled| !stalled).await.unwrap();
         }
         let mut open = Vec::new();
