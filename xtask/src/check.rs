@@ -80,7 +80,17 @@ fn docker(root: &Path) -> Result<()> {
 
 /// With the examples the dependencies have the features that they had in the lints, and are not checked again.
 fn docs(root: &Path) -> Result<()> {
-    let all = ["doc", "--no-deps", "--workspace", "--lib", "--bins", "--examples", "--features", SECURE];
+    let all = [
+        "doc",
+        "--no-deps",
+        "--workspace",
+        "--lib",
+        "--bins",
+        "--examples",
+        "--features",
+        SECURE,
+        "--exclude=einmal-bench-smoke",
+    ];
     // The program's pages would replace those of the library of its name.
     run_command(cargo(root).env("RUSTDOCFLAGS", "-D warnings").args(all).args(["--exclude", "einmal-cli"]))
 }
