@@ -24,6 +24,9 @@ use crate::witness::Place;
 
 const LANES: [&str; 3] = ["partition", "key", "none"];
 
+/// The log of the worker that runs now.
+const LOG: &str = "worker.log";
+
 /// What is asked for.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -128,13 +131,21 @@ pub async fn run<B: Broker>(settings: Settings, broker: B) -> Result<Report> {
         resident: vec![0; 10],
         settings,
     };
-    while chaos.since() < chaos.settings.time && chaos.ledger.violations.is_empty() {
-        chaos.work().await?;
-        // A short run has a kill too.
-        let fault = if chaos.faults.is_empty() { Fault::KillWorker } else { Fault::draw(&mut chaos.random) };
-        chaos.fault(fault).await?;
-    }
-    chaos.end().await
+    let ended = async {
+        while chaos.since() < chaos.settings.time && chaos.ledger.violations.is_empty() {
+            chaos.work().await?;
+            // A short run has a kill too.
+            let fault =
+                if chaos.faults.is_empty() { Fault::KillWorker } else { Fault::draw(&mut chaos.random) };
+            chaos.fault(fault).await?;
+        }
+        chaos.end().await
+    };
+    ended.await.with_context(|| {
+        let log = fs::read_to_string(directory.path().join(LOG)).unwrap_or_default();
+        let last: Vec<_> = log.lines().skip(log.lines().count().saturating_sub(40)).collect();
+        format!("the worker's last lines:\n{}", last.join("\n"))
+    })
 }
 
 fn spawn(settings: &Settings, broker: &impl Broker, place: &Place, random: &mut StdRng) -> Result<Worker> {
@@ -145,6 +156,8 @@ fn spawn(settings: &Settings, broker: &impl Broker, place: &Place, random: &mut 
         .args([lanes, "strict"])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
+        .env("RUST_LOG", std::env::var("RUST_LOG").as_deref().unwrap_or("warn,einmal_kafka=info"))
+        .stderr(fs::File::create(place.0.join(LOG))?)
         .spawn()?;
     Ok(Worker { child, lanes })
 }
@@ -168,7 +181,11 @@ impl<B: Broker> Chaos<B> {
             match longer {
                 Some(longer) if now >= longer => return Ok(()),
                 None if now >= until => {
-                    bail!("nothing was settled for {PATIENCE:?}, after {:?}", self.faults)
+                    let (sent, lanes) = (self.producer.as_ref().map_or(0, Producer::sent), self.worker.lanes);
+                    bail!(
+                        "nothing was settled for {PATIENCE:?}, after {before} of {sent} and {:?}, in lanes {lanes}",
+                        self.faults
+                    )
                 }
                 _ => tokio::time::sleep(Duration::from_millis(50)).await,
             }
