@@ -10,9 +10,6 @@ pub enum AmqpErrorKind {
     /// A queue is there with other arguments than those that it was to be made with. Change the settings, or delete
     /// the queue.
     Queues,
-    /// The queue is a stream, which keeps its messages and has no place for a consumer that comes back: read as a
-    /// queue, it has gaps. Consume a quorum or a classic queue.
-    Stream,
     /// The broker could not be reached, or did not do what it was asked. Only for what is asked for once: a consumer
     /// goes on trying.
     Broker,
@@ -21,6 +18,9 @@ pub enum AmqpErrorKind {
     /// The connection did not close within its budget and was left behind. Acknowledgements may be missing: their
     /// messages come again and are answered by their stored outcomes.
     NotClosed,
+    /// The queue is a stream, which keeps its messages and has no place for a consumer that comes back: read as a
+    /// queue, it has gaps. Consume a quorum or a classic queue.
+    Stream,
     /// The broker does not take the user, the password or the virtual host. A consumer ends by it only
     /// [on request](crate::AmqpConfigBuilder::fail_on_refusal).
     Refused,
