@@ -49,7 +49,10 @@ fn stopped_in_the_middle_again_and_again_each_payment_is_booked_once() {
 
     let mut worker = start(&[]);
     worker.until("the commit of everything", |_| group.committed() == MESSAGES);
-    assert!(!worker.says("WARN einmal_kafka::topics"), "`produce --create` makes what `consume` asks for");
+    assert!(
+        !worker.says("WARN einmal_kafka::client::topics"),
+        "`produce --create` makes what `consume` asks for"
+    );
     worker.until("a quiet page", |worker| worker.metrics().sum("einmal_in_flight", "") == 0);
     assert_eq!(worker.get("/health").unwrap().0, 200);
     let page = worker.metrics();

@@ -110,8 +110,9 @@ async fn a_topic_for_dead_letters_that_takes_less_than_its_source_is_warned_of()
     until("the warning", || Ok(!warnings(&large).is_empty())).await.unwrap();
     // Read after the topic's own settings, in one go with those of the other.
     until("a word on both", || {
-        let told =
-            |topic: &Topic| !logs.lines(&["einmal_kafka::topics", "keeps messages", &topic.name]).is_empty();
+        let told = |topic: &Topic| {
+            !logs.lines(&["einmal_kafka::client::topics", "keeps messages", &topic.name]).is_empty()
+        };
         Ok(told(&large) && told(&small))
     })
     .await
@@ -153,8 +154,9 @@ async fn messages_that_are_passed_over_or_read_again_are_warned_of() {
     let logs = Logs::keep();
     let test = "messages_that_are_passed_over_or_read_again_are_warned_of";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let warned =
-        |part: &str| logs.lines(&["WARN", "einmal_kafka::resets", &format!("{} [0]: ", topic.name), part]);
+    let warned = |part: &str| {
+        logs.lines(&["WARN", "einmal_kafka::client::resets", &format!("{} [0]: ", topic.name), part])
+    };
     let run = async |reset: &str, warning: &str, committed: usize| {
         let mut client = topic.member();
         client.set("auto.offset.reset", reset);
