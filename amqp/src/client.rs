@@ -5,6 +5,7 @@
 //! client finds `unreadable` is fetched over the `wire`.
 
 pub(crate) mod channel;
+mod close;
 pub(crate) mod connection;
 pub(crate) mod consumer;
 pub(crate) mod delivery_limit;

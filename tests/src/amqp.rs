@@ -56,7 +56,8 @@ impl Queue {
             .with_test_writer()
             .with_env_filter(EnvFilter::from_default_env())
             .try_init();
-        let name = format!("{}-{:016x}", test.get(..120).unwrap_or(test), rand::random::<u64>());
+        // Short: the broker tells a queue's arguments in words that it cuts at 255 bytes.
+        let name = format!("{}-{:016x}", test.get(..20).unwrap_or(test), rand::random::<u64>());
         Self::on_named(address, name, kind).await
     }
 

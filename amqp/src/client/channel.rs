@@ -1,7 +1,7 @@
 //! One channel of the consumer, from its connection to its end: the one place where deliveries are received and
 //! acknowledged.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use einmal::Delivery;
@@ -15,7 +15,7 @@ use lapin::options::{
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Acker, Connection, Consumer};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::task::TaskTracker;
 
 use crate::acks::{Acks, How, Ready};
@@ -41,9 +41,6 @@ pub(crate) const UNREADABLE: &str = "unreadable";
 /// How long a settled message behind an unsettled one waits for that, so that both go in one acknowledgement. It waits
 /// for one to two of these.
 const STRAGGLER: Duration = Duration::from_millis(4);
-/// How long the broker gets for the last acknowledgements before the channel is closed. For quorum queues it keeps those
-/// that come fast in the channel's process for some milliseconds, and forgets them when the channel is closed meanwhile.
-pub(crate) const LAST_ACKS: Duration = Duration::from_millis(200);
 /// When a delivery that was given back unsettled is offered again.
 const OFFER_AGAIN: Duration = Duration::from_secs(1);
 
@@ -57,6 +54,8 @@ pub(crate) struct Serving {
     pub(crate) in_order: bool,
     /// How often the queue delivers a message; `None` until it has been looked at.
     pub(crate) delivery_limit: Mutex<Option<DeliveryLimit>>,
+    /// Whether the queue has a single active consumer, if that is known.
+    pub(crate) single_active: OnceLock<bool>,
     pub(crate) intake: Arc<Intake>,
     pub(crate) means: Arc<Means>,
     pub(crate) replies: TaskTracker,
@@ -178,16 +177,7 @@ impl Serving {
         match ended {
             // The stream of deliveries knows best why.
             Err(lost) => Err(why(&mut consumer).await.unwrap_or(lost)),
-            Ok(()) => {
-                // Asked something, its process is as slow with the answer as it is with the rest.
-                for _ in 0..10 {
-                    sleep(LAST_ACKS / 10).await;
-                    self.broker.answer(channel.basic_qos(prefetch, BasicQosOptions::default())).await?;
-                }
-                // Dropped instead, they would be closing while the connection does, which the client calls an error.
-                self.broker.answer(looks.close(200, "done".into())).await?;
-                Ok(self.broker.answer(channel.close(200, "done".into())).await?)
-            }
+            Ok(()) => Ok(self.close(&channel, &consumer, &looks).await?),
         }
     }
 

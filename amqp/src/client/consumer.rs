@@ -4,7 +4,7 @@
 
 use std::any::Any;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -134,6 +134,7 @@ impl AmqpConsumer {
             expected,
             in_order,
             delivery_limit: Mutex::new(None),
+            single_active: OnceLock::new(),
             intake: Arc::clone(&intake),
             means: Arc::new(means),
             replies,

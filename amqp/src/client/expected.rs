@@ -98,6 +98,8 @@ pub(crate) struct Known {
     pub(crate) timeout: Option<Duration>,
     /// It drops messages when it is full.
     pub(crate) drops: bool,
+    /// It gives its messages to one consumer at a time.
+    pub(crate) single_active: Option<bool>,
 }
 
 /// Looks at the queue, and warns of what is not as it is `expected`.
@@ -120,7 +122,12 @@ pub(crate) async fn look(
     }
     let Some(arguments) = ask(broker, connection, config).await else {
         tracing::debug!(queue, "the broker does not tell the arguments of the queue");
-        return Known { deliveries: default_deliveries(broker).await, timeout: None, drops: false };
+        return Known {
+            deliveries: default_deliveries(broker).await,
+            timeout: None,
+            drops: false,
+            single_active: None,
+        };
     };
     let faults = expected.map(|expected| expected.judge(&arguments)).unwrap_or_default();
     faults.iter().for_each(|fault| tracing::warn!(queue, "{fault}"));
@@ -131,7 +138,13 @@ pub(crate) async fn look(
         None => default_deliveries(broker).await,
     };
     let drops = drops_by(&arguments).next().is_some();
-    Known { deliveries, drops, timeout: number(&arguments, "x-consumer-timeout").map(Duration::from_millis) }
+    let single_active = Some(arguments.get("x-single-active-consumer").is_some_and(|value| value != "false"));
+    Known {
+        deliveries,
+        drops,
+        single_active,
+        timeout: number(&arguments, "x-consumer-timeout").map(Duration::from_millis),
+    }
 }
 
 /// What quorum queues have that say nothing else.

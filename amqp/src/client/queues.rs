@@ -24,7 +24,7 @@ const DELIVERIES: i64 = 1_000_000;
 #[must_use]
 pub struct Queues {
     quorum: bool,
-    single_active_consumer: bool,
+    pub(crate) single_active_consumer: bool,
     only_beside: bool,
 }
 

@@ -16,7 +16,7 @@ use lapin::types::FieldTable;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::client::channel::LAST_ACKS;
+use crate::client::close::LAST_ACKS;
 use crate::client::connection::{Broker, Trouble};
 use crate::client::consumer::BACKOFF;
 use crate::client::publisher::NotPublished;

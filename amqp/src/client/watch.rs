@@ -33,8 +33,13 @@ impl Serving {
         if let Some(delivery_limit) = known {
             return Ok(delivery_limit);
         }
-        let is_declared = self.config.queues.as_ref().is_some_and(|queues| queues.has_main());
-        let delivery_limit = if is_declared { DeliveryLimit::NONE } else { self.look(channel).await? };
+        let delivery_limit = match self.config.queues.as_ref().filter(|queues| queues.has_main()) {
+            Some(declared) => {
+                let _ = self.single_active.set(declared.single_active_consumer);
+                DeliveryLimit::NONE
+            }
+            None => self.look(channel).await?,
+        };
         if let Some(expected) = self.expected.filter(|_| self.in_order)
             && let Some(fault) = expected.judge_order(self.means.window.timeout())
         {
@@ -55,6 +60,9 @@ impl Serving {
         self.broker.close(connection).await;
         if let Some(timeout) = known.timeout {
             self.means.window.learn(timeout);
+        }
+        if let Some(single_active) = known.single_active {
+            let _ = self.single_active.set(single_active);
         }
         if known.drops {
             self.means.returns.make_no_copies();

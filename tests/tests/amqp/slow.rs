@@ -10,7 +10,9 @@ use einmal_tests::amqp::{Queue, declare, properties};
 use einmal_tests::amqp_broker::OwnBroker;
 use einmal_tests::proxy::Direction;
 use einmal_tests::running::{Running, Runs};
+use futures_util::FutureExt;
 use lapin::types::{AMQPValue, FieldTable};
+use tokio_util::sync::CancellationToken;
 
 /// Then the broker says of the queue that it has no consumers.
 async fn a_slow_leader_is_waited_for(broker: &OwnBroker) {
@@ -84,4 +86,45 @@ async fn a_long_back_off_is_waited_in_parts(broker: &OwnBroker) {
     running.until("ten deliveries", || Ok(running.worker().summary().received > 10)).await.unwrap();
     let summary = running.stop().await.unwrap();
     assert!(summary.not_yet > summary.unsettled, "given back, and not taken back: {summary:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_acknowledgements_reach_a_slow_quorum_queue() {
+    const MESSAGES: usize = 100;
+    let test = "the_last_acknowledgements_reach_a_slow_quorum_queue";
+    let Some(broker) = OwnBroker::for_test(test, Release::Four, "").await.unwrap() else { return };
+    for kind in [Queues::quorum(), Queues::quorum().single_active_consumer()] {
+        let queue = Queue::on(broker.direct(), "last-acks", kind).await.unwrap();
+        queue.publish(0..MESSAGES).await.unwrap();
+        let (go, folder) = (CancellationToken::new(), tempfile::tempdir().unwrap());
+        let goes = go.clone();
+        // One after the other, so that each is acknowledged by itself.
+        let handler = move |_: Context| {
+            let paced =
+                goes.clone().cancelled_owned().then(|()| tokio::time::sleep(Duration::from_millis(10)));
+            paced.map(Ok::<(), Failure>)
+        };
+        let ordered = WorkerConfig { lanes: Lanes::Partition, ..WorkerConfig::default() };
+        let worker = queue.worker(AmqpConfig::builder(&queue.address, &queue.name)).unwrap().worker(ordered);
+        let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
+        running
+            .until("all of them", || Ok(running.worker().summary().received == MESSAGES as u64))
+            .await
+            .unwrap();
+
+        // It stands still until a second after the worker was told to stop.
+        let (leader, stopped) = (format!("'%2F_{}'", queue.name), folder.path().join("stopped"));
+        let stall = format!(
+            "sys:suspend({leader}), spawn(fun Wait() -> case filelib:is_file({stopped:?}) of \
+             true -> timer:sleep(1000), sys:resume({leader}); false -> timer:sleep(20), Wait() end end)."
+        );
+        broker.control(&["eval", &stall]).await.unwrap();
+        go.cancel();
+        running.until("their settles", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
+        std::fs::write(stopped, "").unwrap();
+        running.stop().await.unwrap();
+        // Its confirmation comes behind all that the queue was told before.
+        queue.publish(0..1).await.unwrap();
+        queue.until_count(&queue.name, 1).await.unwrap();
+    }
 }

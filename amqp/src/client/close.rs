@@ -1,0 +1,46 @@
+//! The orderly end of a channel: its last acknowledgements must reach the queue.
+//!
+//! While a quorum queue is slow, the broker keeps acknowledgements in the channel's process, and forgets them when the
+//! channel is closed. No acknowledgement is answered. But a consumer's start and end go through the queue's log too, and
+//! are answered only after all that came before them.
+
+use std::time::Duration;
+
+use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicQosOptions};
+use lapin::types::FieldTable;
+use lapin::{Channel, Consumer};
+use tokio::time::sleep;
+
+use crate::client::channel::Serving;
+use crate::client::connection::Trouble;
+use crate::config::short;
+
+/// How long the channel's process gets to pass on what it has kept.
+pub(crate) const LAST_ACKS: Duration = Duration::from_millis(200);
+
+impl Serving {
+    pub(crate) async fn close(
+        &self,
+        channel: &Channel,
+        consumer: &Consumer,
+        looks: &Channel,
+    ) -> Result<(), Trouble> {
+        let mut _standby = None;
+        // A cancel would let the next consumer overtake what this one has not begun. A second one gets nothing there.
+        if !self.in_order || self.single_active.get() == Some(&false) {
+            self.broker.answer(channel.basic_cancel(consumer.tag(), BasicCancelOptions::default())).await?;
+        } else if self.single_active.get() == Some(&true) {
+            let (queue, options) = (short(&self.config.queue), BasicConsumeOptions::default());
+            let standby = channel.basic_consume(queue, "".into(), options, FieldTable::default());
+            _standby = Some(self.broker.answer(standby).await?);
+        }
+        // Asked something, its process is as slow with the answer as it is with the rest.
+        for _ in 0..10 {
+            sleep(LAST_ACKS / 10).await;
+            self.broker.answer(channel.basic_qos(1, BasicQosOptions::default())).await?;
+        }
+        // Dropped instead, they would be closing while the connection does, which the client calls an error.
+        self.broker.answer(looks.close(200, "done".into())).await?;
+        self.broker.answer(channel.close(200, "done".into())).await
+    }
+}
