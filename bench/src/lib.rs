@@ -2,8 +2,12 @@
 
 pub mod figures;
 pub mod files;
+#[cfg(feature = "kafka")]
+pub mod kafka;
 pub mod keys;
 pub mod machine;
+#[cfg(feature = "postgres")]
+pub mod postgres;
 pub mod process;
 pub mod witness;
 

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 1. claim a batch; one message is a batch of one | `claim` |
 //! | 2. without a claim: the stored outcome answers, or the message waits | `answer` |
-//! | 2. with one: run the handler | `attempt` |
+//! | 2. with one: run the handler | `attempt`; `batch` for many at once |
 //! | 3. say what is to be stored | `completion`, or `failure` and `dead_letters` |
 //! | 4. store it, with whatever else is done | `writer` |
 //!
@@ -15,6 +15,7 @@
 
 mod answer;
 mod attempt;
+pub(crate) mod batch;
 pub(crate) mod claim;
 mod client;
 mod completion;
@@ -36,6 +37,7 @@ use crate::metric::Metric;
 use crate::mode::ModeSwitch;
 use crate::policy::Policy;
 
+pub(crate) use answer::repeat;
 pub(crate) use attempt::NotDone;
 pub(crate) use client::Client;
 pub(crate) use completion::Completion;

@@ -1,7 +1,9 @@
 //! What the user writes: a handler of one message.
 
+mod batch;
 mod context;
 mod effect;
+mod run;
 
 use std::error::Error;
 use std::fmt;
@@ -11,12 +13,16 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use serde::Serialize;
 
+use crate::error::StoreError;
 use crate::store::transactional::TransactionalStore;
 
+pub use batch::{Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx};
 pub use context::Context;
 pub(crate) use context::Held;
 pub(crate) use effect::Commit;
-pub use effect::{Effect, InTx, Run};
+pub use effect::Effect;
+pub(crate) use run::{Batch, Effects};
+pub use run::{InTx, Run};
 
 /// Does the work of one message. Plain async functions of a [`Context`] are handlers too.
 ///
@@ -133,6 +139,12 @@ pub(crate) enum FailureKind {
 impl Failure {
     const fn of(kind: FailureKind) -> Self {
         Self { kind, source: None }
+    }
+
+    /// An error of the handler's own calls to the store, in its transaction, that the message can't help.
+    pub(crate) fn of_store(&self) -> Option<&StoreError> {
+        let error = self.source.as_ref()?.downcast_ref::<StoreError>();
+        error.filter(|error| error.is_retryable() || error.is_fatal())
     }
 
     /// To be tried again after the policy's back-off. Charged: at the policy's limit the operation is given

@@ -12,7 +12,7 @@ use crate::flow::claim::{self, Subject};
 use crate::flow::disposition::{Disposition, Unsettled};
 use crate::flow::writer::Until;
 use crate::flow::{self, Flow, Handled, Observed, RunPermit};
-use crate::handler::{Handler, InTx, Run, TxHandler};
+use crate::handler::{BatchHandler, BatchTxHandler, Batched, BatchedInTx, Handler, InTx, Run, TxHandler};
 use crate::message::Message;
 use crate::message::delivery::Delivery;
 use crate::settings::Settings;
@@ -72,8 +72,41 @@ impl<S: TransactionalStore, H: TxHandler<S>> Idempotent<S, InTx<S, H>> {
     /// When a setting does not fit the store.
     pub fn in_tx(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
         let store = Arc::new(store);
-        Self::of(Arc::clone(&store), InTx { store, handler }, settings)
+        let this = Self::of(Arc::clone(&store), InTx { store, handler }, settings)?;
+        if this.flow.policy.shared_tx() > 1 {
+            check_commits_many(this.store(), "shared_tx")?;
+        }
+        Ok(this)
     }
+}
+
+impl<S: DedupStore, H: BatchHandler> Idempotent<S, Batched<H>> {
+    /// With a handler of many messages. A [`Worker`](crate::worker::Worker) makes the batches;
+    /// [`process`](Idempotent::process) gives it one message.
+    ///
+    /// # Errors
+    /// When a setting does not fit the store.
+    pub fn batch(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
+        Self::of(Arc::new(store), Batched(handler), settings)
+    }
+}
+
+impl<S: TransactionalStore, H: BatchTxHandler<S>> Idempotent<S, BatchedInTx<S, H>> {
+    /// As [`batch`](Idempotent::batch), in the transaction of the batch's outcomes.
+    ///
+    /// # Errors
+    /// When a setting does not fit the store.
+    pub fn batch_in_tx(store: S, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
+        check_commits_many(&store, "batch")?;
+        let store = Arc::new(store);
+        Self::of(Arc::clone(&store), BatchedInTx(InTx { store, handler }), settings)
+    }
+}
+
+fn check_commits_many(store: &impl TransactionalStore, field: &'static str) -> Result<(), InvalidSetting> {
+    let problem =
+        format!("needs a store with `commit_many`, and this one ({}) has none", store.capabilities().name);
+    if store.commits_many() { Ok(()) } else { Err(InvalidSetting::new(field, problem)) }
 }
 
 impl<S: DedupStore, H> Idempotent<S, H> {

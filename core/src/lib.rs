@@ -105,7 +105,10 @@ pub use dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters
 pub use error::{InvalidSetting, StoreError, StoreErrorKind};
 pub use flow::Observed;
 pub use flow::disposition::{Disposition, Later, Settled, Unsettled};
-pub use handler::{Context, Effect, Failure, Handler, InTx, Reply, Run, TxHandler};
+pub use handler::{
+    Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx, Context, Effect, Failure, Handler, InTx,
+    Reply, Run, TxHandler,
+};
 pub use idempotent::{Answer, Idempotent, RunError};
 pub use message::delivery::{Delivery, Header, Position};
 pub use message::fingerprint::{CustomFingerprint, Fingerprint, FingerprintPolicy};

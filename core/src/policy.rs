@@ -55,6 +55,8 @@ pub struct Policy {
     backoff: Backoff,
     max_wait: Duration,
     pipeline: usize,
+    batch: (usize, Duration),
+    shared_tx: usize,
     only_process: bool,
     fail_fast: Option<(u32, Duration)>,
 }
@@ -86,6 +88,8 @@ impl Default for Policy {
             backoff,
             max_wait: Duration::from_secs(5),
             pipeline: 64,
+            batch: (100, Duration::from_millis(10)),
+            shared_tx: 1,
             only_process: false,
             fail_fast: None,
         }
@@ -136,6 +140,18 @@ impl Policy {
     #[must_use]
     pub const fn pipeline(&self) -> usize {
         self.pipeline
+    }
+
+    /// How many messages a [batch handler](crate::BatchHandler) gets at most, and how long the first waits for the others.
+    #[must_use]
+    pub const fn batch(&self) -> (usize, Duration) {
+        self.batch
+    }
+
+    /// How many messages share a transaction at most.
+    #[must_use]
+    pub const fn shared_tx(&self) -> usize {
+        self.shared_tx
     }
 
     /// After how many messages that are given up in a row an ordered lane waits how long at the most.
@@ -218,6 +234,22 @@ impl PolicyBuilder {
         self
     }
 
+    /// A [batch handler](crate::BatchHandler) gets up to `most` messages (1 to 10,000), or those that came within `wait` of
+    /// the first (up to 1 min). By default 100 and 10 ms.
+    pub const fn batch(mut self, most: usize, wait: Duration) -> Self {
+        self.0.batch = (most, wait);
+        self
+    }
+
+    /// Up to `most` messages that are ready at the same moment share a transaction. 1 to 32; the default, 1, shares none.
+    ///
+    /// It is for a [`TxHandler`](crate::TxHandler) that returns within milliseconds. What it does outside the transaction
+    /// can repeat for all of them. Its locks, and what it sets for the transaction, reach the next message.
+    pub const fn shared_tx(mut self, most: usize) -> Self {
+        self.0.shared_tx = most;
+        self
+    }
+
     /// Once `after` messages in a row (from 1) have used up their attempts in an ordered lane, its back-offs last at most
     /// `wait`, until a handler is done again. A wait that a handler asks for stays.
     ///
@@ -259,6 +291,9 @@ impl PolicyBuilder {
         within("backoff.max", &backoff.max, backoff.initial..=24 * HOUR)?;
         within("max_wait", max_wait, Duration::ZERO..=Duration::from_secs(300))?;
         within("pipeline", pipeline, 1..=4096)?;
+        within("batch.most", &self.0.batch.0, 1..=10_000)?;
+        within("batch.wait", &self.0.batch.1, Duration::ZERO..=60 * SECOND)?;
+        within("shared_tx", &self.0.shared_tx, 1..=32)?;
         if let Some((after, _)) = &self.0.fail_fast {
             within("fail_fast", after, 1..=u32::MAX)?;
         }

@@ -37,6 +37,7 @@ use crate::flow::Flow;
 use crate::flow::disposition::Unsettled;
 use crate::handler::Run;
 use crate::idempotent::Idempotent;
+use crate::mode::Mode;
 use crate::stop::Signal;
 use crate::store::DedupStore;
 use budget::Budget;
@@ -57,7 +58,7 @@ pub struct Limits {
     pub deliveries: usize,
     /// Bytes of these; passed by at most one delivery. From 1, default 64 MiB.
     pub bytes: usize,
-    /// Handlers that run at once. 1 to 100,000, default 64.
+    /// Handlers that run at once; a batch counts as one. 1 to 100,000, default 64.
     pub handlers: usize,
     /// Deliveries, or heads of lanes, that wait for a copy or their back-off. At this bound nothing more is
     /// taken in. From 1, default 768.
@@ -127,6 +128,8 @@ struct Shared {
     handler: Arc<dyn Run>,
     budget: Arc<Budget>,
     slots: Arc<Semaphore>,
+    /// How many slots there are.
+    handlers: usize,
     counters: Counters,
     health: HealthCell,
     stalled_after: Duration,
@@ -138,6 +141,11 @@ struct Shared {
 }
 
 impl Shared {
+    /// How many messages run as one in `mode`, and how long they are waited for; `None` when each runs by itself.
+    fn batch(&self, mode: Mode) -> Option<(usize, Duration)> {
+        self.handler.batch(&self.flow.policy).filter(|_| mode == Mode::Enforce)
+    }
+
     fn fail(&self, unsettled: Unsettled) {
         tracing::error!(problem = %unsettled, "the worker stops");
         self.health.fatal(unsettled.to_string());
@@ -168,6 +176,7 @@ impl Worker {
             handler: Arc::<H>::clone(&idempotent.handler),
             budget: Arc::new(Budget::new(limits, health.clone())),
             slots: Arc::new(Semaphore::new(limits.handlers)),
+            handlers: limits.handlers,
             counters: Counters::new(&flow.client.scope_label),
             health,
             stalled_after: config.stalled_after,

@@ -26,7 +26,7 @@ use tokio_postgres::types::Type;
 use crate::config::{Bounds, Names};
 use crate::error::{Cause, Trouble};
 use crate::pool::Param;
-use crate::record::{COLUMNS, Columns, fence, micros, print_bytes, time};
+use crate::record::{COLUMNS, Columns, fence, micros, number, print_bytes, time};
 use crate::settle::kept;
 use crate::store::{Inner, NOT_WAITED_FOR};
 
@@ -233,7 +233,6 @@ impl Alone {
             return Ok(None);
         }
         let (data, too_long) = kept(result, store.bounds.value.min(claim.rules.max_result));
-        let number = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
         let completed = store
             .connections
             .execute(
@@ -241,8 +240,8 @@ impl Alone {
                 &[
                     (&claim.key.encode(), Type::BYTEA),
                     (&claim.token.as_bytes().as_slice(), Type::BYTEA),
-                    (&number(claim.fence.get()), Type::INT8),
-                    (&number(claim.generation.get()), Type::INT8),
+                    (&number(claim.fence), Type::INT8),
+                    (&number(claim.generation), Type::INT8),
                     (&micros(claim.rules.retention), Type::INT8),
                     (&(if too_long { 4_i16 } else { 0 }), Type::INT2),
                     (&data, Type::BYTEA),

@@ -41,65 +41,87 @@ impl Item for ClaimRequest {
     }
 
     async fn send(store: &Inner, items: &[&Self]) -> Result<Vec<Result<ClaimAnswer, StoreError>>, Trouble> {
-        let alone = store.alone.as_ref().filter(|_| items.len() == 1);
-        if let (Some(alone), [item]) = (alone, items)
-            && let Some(answer) = alone.claim(store, item).await?
-        {
-            return Ok(vec![Ok(answer)]);
-        }
-        let mut scopes: Vec<&str> = items.iter().map(|item| item.key.scope().as_str()).collect();
-        scopes.sort_unstable();
-        scopes.dedup();
-        let scope_of = |item: &&Self| match scopes.binary_search(&item.key.scope().as_str()) {
-            Ok(place) | Err(place) => i32::try_from(place + 1).unwrap_or(i32::MAX),
+        let known = store.known.look(store, items).await?;
+        let others: Vec<_> =
+            items.iter().zip(&known).filter_map(|(item, known)| known.is_none().then_some(*item)).collect();
+        let mut claimed =
+            if others.is_empty() { Vec::new() } else { claim(store, &others).await? }.into_iter();
+        let mut groups = Groups::default();
+        let answer = |(item, known): (&&Self, Option<ClaimAnswer>)| {
+            let answer = match known {
+                Some(_) if groups.is_behind(item.group) => Ok(ClaimAnswer::Behind),
+                Some(outcome) => Ok(outcome),
+                None => claimed.next()?,
+            };
+            item.saw(&mut groups, &answer);
+            Some(answer.inspect(|answer| store.known.saw(answer)))
         };
-        let scope_of: Vec<i32> = items.iter().map(scope_of).collect();
-        let scopes: Vec<&[u8]> = scopes.iter().map(|scope| scope.as_bytes()).collect();
-        let keys: Vec<Vec<u8>> = items.iter().map(|item| item.key.encode()).collect();
-        let tokens: Vec<&[u8]> = items.iter().map(|item| item.token.as_bytes().as_slice()).collect();
-        let prints: Vec<Option<Vec<u8>>> =
-            items.iter().map(|item| item.fingerprint.as_ref().and_then(print_bytes)).collect();
-        let starting: Vec<bool> = items.iter().map(|item| item.started).collect();
-        let lanes: Vec<Option<i64>> = items.iter().map(|item| item.group.map(i64::from)).collect();
-        let leases: Vec<i64> = items.iter().map(|item| micros(item.rules.lease)).collect();
-        let retentions: Vec<i64> = items.iter().map(|item| micros(item.rules.retention)).collect();
-        let failures: Vec<i32> = items.iter().map(|item| limit(item.rules.max_failures)).collect();
-        let crashes: Vec<i32> = items.iter().map(|item| limit(item.rules.max_crashes)).collect();
-        let delays: Vec<i64> = items.iter().map(|item| micros(item.rules.max_delay)).collect();
-        let most = |keys: u64| i64::try_from(keys).unwrap_or(i64::MAX);
-        let (most_keys, most_in_scope) = (most(store.bounds.keys), most(store.bounds.keys_per_scope));
-        let params: [Param<'_>; 14] = [
-            (&keys, Type::BYTEA_ARRAY),
-            (&tokens, Type::BYTEA_ARRAY),
-            (&prints, Type::BYTEA_ARRAY),
-            (&starting, Type::BOOL_ARRAY),
-            (&lanes, Type::INT8_ARRAY),
-            (&leases, Type::INT8_ARRAY),
-            (&retentions, Type::INT8_ARRAY),
-            (&failures, Type::INT4_ARRAY),
-            (&crashes, Type::INT4_ARRAY),
-            (&delays, Type::INT8_ARRAY),
-            (&scopes, Type::BYTEA_ARRAY),
-            (&scope_of, Type::INT4_ARRAY),
-            (&most_keys, Type::INT8),
-            (&most_in_scope, Type::INT8),
-        ];
-        let mut rows = store.connections.query(&store.sql.claim, &params).await?;
-        if store.room.make(store, items, &rows).await? {
-            // By the same tokens: who has a claim already keeps it.
-            rows = store.connections.query(&store.sql.claim, &params).await?;
-        }
-        let answers: Vec<_> = items.iter().zip(&rows).map(|(item, row)| answer(store, item, row)).collect();
-        if let (Some(alone), [Ok(answer)]) = (alone, answers.as_slice()) {
-            alone.saw(answer);
-        }
-        Ok(answers)
+        Ok(items.iter().zip(known).map_while(answer).collect())
     }
 
     /// Whoever has the key locked is at work on it.
     fn contended(&self, _: StoreError) -> Result<ClaimAnswer, StoreError> {
         Ok(ClaimAnswer::InProgress { retry_after: LOCKED.min(self.rules.lease) })
     }
+}
+
+async fn claim(
+    store: &Inner,
+    items: &[&ClaimRequest],
+) -> Result<Vec<Result<ClaimAnswer, StoreError>>, Trouble> {
+    let alone = store.alone.as_ref().filter(|_| items.len() == 1);
+    if let (Some(alone), [item]) = (alone, items)
+        && let Some(answer) = alone.claim(store, item).await?
+    {
+        return Ok(vec![Ok(answer)]);
+    }
+    let mut scopes: Vec<&str> = items.iter().map(|item| item.key.scope().as_str()).collect();
+    scopes.sort_unstable();
+    scopes.dedup();
+    let scope_of = |item: &&ClaimRequest| match scopes.binary_search(&item.key.scope().as_str()) {
+        Ok(place) | Err(place) => i32::try_from(place + 1).unwrap_or(i32::MAX),
+    };
+    let scope_of: Vec<i32> = items.iter().map(scope_of).collect();
+    let scopes: Vec<&[u8]> = scopes.iter().map(|scope| scope.as_bytes()).collect();
+    let keys: Vec<Vec<u8>> = items.iter().map(|item| item.key.encode()).collect();
+    let tokens: Vec<&[u8]> = items.iter().map(|item| item.token.as_bytes().as_slice()).collect();
+    let prints: Vec<Option<Vec<u8>>> =
+        items.iter().map(|item| item.fingerprint.as_ref().and_then(print_bytes)).collect();
+    let starting: Vec<bool> = items.iter().map(|item| item.started).collect();
+    let lanes: Vec<Option<i64>> = items.iter().map(|item| item.group.map(i64::from)).collect();
+    let leases: Vec<i64> = items.iter().map(|item| micros(item.rules.lease)).collect();
+    let retentions: Vec<i64> = items.iter().map(|item| micros(item.rules.retention)).collect();
+    let failures: Vec<i32> = items.iter().map(|item| limit(item.rules.max_failures)).collect();
+    let crashes: Vec<i32> = items.iter().map(|item| limit(item.rules.max_crashes)).collect();
+    let delays: Vec<i64> = items.iter().map(|item| micros(item.rules.max_delay)).collect();
+    let most = |keys: u64| i64::try_from(keys).unwrap_or(i64::MAX);
+    let (most_keys, most_in_scope) = (most(store.bounds.keys), most(store.bounds.keys_per_scope));
+    let params: [Param<'_>; 14] = [
+        (&keys, Type::BYTEA_ARRAY),
+        (&tokens, Type::BYTEA_ARRAY),
+        (&prints, Type::BYTEA_ARRAY),
+        (&starting, Type::BOOL_ARRAY),
+        (&lanes, Type::INT8_ARRAY),
+        (&leases, Type::INT8_ARRAY),
+        (&retentions, Type::INT8_ARRAY),
+        (&failures, Type::INT4_ARRAY),
+        (&crashes, Type::INT4_ARRAY),
+        (&delays, Type::INT8_ARRAY),
+        (&scopes, Type::BYTEA_ARRAY),
+        (&scope_of, Type::INT4_ARRAY),
+        (&most_keys, Type::INT8),
+        (&most_in_scope, Type::INT8),
+    ];
+    let mut rows = store.connections.query(&store.sql.claim, &params).await?;
+    if store.room.make(store, items, &rows).await? {
+        // By the same tokens: who has a claim already keeps it.
+        rows = store.connections.query(&store.sql.claim, &params).await?;
+    }
+    let answers: Vec<_> = items.iter().zip(&rows).map(|(item, row)| answer(store, item, row)).collect();
+    if let (Some(alone), [Ok(answer)]) = (alone, answers.as_slice()) {
+        alone.saw(answer);
+    }
+    Ok(answers)
 }
 
 fn answer(store: &Inner, item: &ClaimRequest, row: &Row) -> Result<ClaimAnswer, StoreError> {

@@ -22,12 +22,13 @@ impl Doubts {
         self.lock().contains(key)
     }
 
-    pub(crate) fn add(&self, key: &DedupKey) {
+    /// Whether it is new here.
+    pub(crate) fn add(&self, key: &DedupKey) -> bool {
         let mut keys = self.lock();
         if keys.len() >= MOST {
             keys.clear();
         }
-        keys.insert(key.clone());
+        keys.insert(key.clone())
     }
 
     pub(crate) fn remove(&self, key: &DedupKey) {

@@ -105,11 +105,21 @@ pub(crate) enum Blame {
     Unclear,
 }
 
+pub(crate) fn blame_of_state(state: &str) -> Blame {
+    match meaning(state) {
+        Meaning::TooLong | Meaning::Wrong => Blame::Message,
+        Meaning::Unclear | Meaning::Damaged => Blame::Unclear,
+        Meaning::Contended | Meaning::Server => Blame::Server,
+    }
+}
+
+pub(crate) fn is_contended(state: &str) -> bool {
+    meaning(state) == Meaning::Contended
+}
+
 pub(crate) fn blame(error: &tokio_postgres::Error) -> Blame {
-    match error.as_db_error().map(|db| meaning(db.code().code())) {
-        Some(Meaning::TooLong | Meaning::Wrong) => Blame::Message,
-        Some(Meaning::Unclear | Meaning::Damaged) => Blame::Unclear,
-        Some(Meaning::Contended | Meaning::Server) => Blame::Server,
+    match error.code() {
+        Some(state) => blame_of_state(state.code()),
         None if is_unreachable(error) => Blame::Server,
         // The client refuses it: values of other types, or more of them than the statement has.
         None => Blame::Message,
@@ -151,7 +161,10 @@ fn words(error: &tokio_postgres::Error) -> String {
         };
         return format!("{who}: {said}{remedy}");
     };
-    let (state, message) = (db.code().code(), db.message());
+    words_of_server(db.code().code(), db.message())
+}
+
+pub(crate) fn words_of_server(state: &str, message: &str) -> String {
     let remedy = match state {
         "25P03" => "; call others before the first statement, or have a longer lease",
         "25P04" => "; call others before the first statement, or raise the server's transaction_timeout",

@@ -65,15 +65,21 @@
 //! | feature | what |
 //! |---|---|
 //! | `tls` | addresses with `sslmode=require`, by rustls; off by default |
+//! | `sqlx-0_8`, `sqlx-0_9` | an [`Inbox`] on a `sqlx::PgPool` of that version |
+//! | `diesel-async` | an [`Inbox`] on a pool of diesel-async 0.10 |
 
 mod address;
 mod alone;
 mod batch;
+mod begin;
 mod claim;
+mod commit;
 mod config;
 mod doubt;
 mod error;
 mod gather;
+mod inbox;
+mod known;
 mod pool;
 mod record;
 mod room;
@@ -87,6 +93,9 @@ mod tx;
 pub use config::{PostgresConfig, PostgresConfigBuilder};
 pub use einmal::{Password, Tls};
 pub use error::store_error;
+#[cfg(feature = "diesel-async")]
+pub use inbox::diesel::{DieselPool, DieselTx};
+pub use inbox::{ClientError, Inbox, TxPool};
 pub use schema::{Migration, migrate, migrations};
 pub use store::PostgresStore;
 pub use tx::PostgresTx;

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use deadpool::Runtime;
 use deadpool::managed::{self, PoolError, QueueMode, TimeoutType};
+use futures_util::FutureExt;
+use futures_util::future::try_join;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Row, Statement};
 
@@ -133,12 +135,7 @@ impl Connections {
     }
 
     /// One statement, in one round trip once it has been prepared.
-    pub(crate) async fn query_on(
-        &self,
-        client: &Object,
-        sql: &str,
-        params: &[Param<'_>],
-    ) -> Result<Vec<Row>, Trouble> {
+    async fn query_on(&self, client: &Object, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, Trouble> {
         let call = pin!(async {
             if self.pooler {
                 return client.query_typed(sql, params).await;
@@ -147,6 +144,36 @@ impl Connections {
             client.query(&statement, &values).await
         });
         self.within(call).await
+    }
+
+    /// One statement and what is to be run `then`, in one round trip. The outer error is the statement's.
+    pub(crate) async fn execute_then(
+        &self,
+        client: &Object,
+        sql: &str,
+        params: &[Param<'_>],
+        then: &str,
+    ) -> Result<Result<(), Trouble>, Trouble> {
+        self.within(pin!(async {
+            let prepared = if self.pooler { None } else { Some(prepared(client, sql, params).await?) };
+            let statement = async {
+                match &prepared {
+                    Some((statement, values)) => client.execute(statement, values).await.map(drop),
+                    None => client.query_typed(sql, params).await.map(drop),
+                }
+            };
+            // Each is sent when it is first polled, and the second is not if the client refuses the first.
+            Ok(try_join(statement, client.batch_execute(then).map(Ok)).await?.1.map_err(trouble))
+        }))
+        .await
+    }
+
+    pub(crate) fn handlers_wait(&self) -> bool {
+        self.handlers.status().waiting > 0
+    }
+
+    pub(crate) fn of_store(&self) -> usize {
+        self.store.status().max_size
     }
 
     pub(crate) async fn execute_on(&self, client: &Object, sql: &str) -> Result<(), Trouble> {

@@ -6,9 +6,9 @@ use einmal::claim::{ClaimAnswer, Counters, Ended, EndedBy, Fence, Phase, Record,
 use einmal::{FailReason, Failed, Fingerprint, Outcome, StoredResult, Timestamp};
 use tokio_postgres::Row;
 
-const STARTED: i16 = 1;
+pub(crate) const STARTED: i16 = 1;
 const ALONE: i16 = 2;
-const TOO_LONG: i16 = 4;
+pub(crate) const TOO_LONG: i16 = 4;
 
 /// The longest time that is told apart from for ever: 18,000 years.
 const LONGEST: i64 = 1 << 59;
@@ -28,6 +28,10 @@ pub(crate) fn time(micros: i64) -> Timestamp {
 
 pub(crate) fn fence(number: i64) -> Fence {
     Fence::new(u64::try_from(number).unwrap_or_default())
+}
+
+pub(crate) fn number(fence: Fence) -> i64 {
+    i64::try_from(fence.get()).unwrap_or(i64::MAX)
 }
 
 /// As it stands in the table: its version, then its digest.

@@ -14,6 +14,7 @@ use einmal::Password;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Config, Error, Socket};
 
+use crate::begin::Ahead;
 use crate::error::{Trouble, of_connecting};
 
 /// A connection of a pool.
@@ -38,6 +39,7 @@ pub(crate) struct Login {
 pub(crate) struct Session {
     client: ClientWrapper,
     ended: Arc<OnceLock<Error>>,
+    pub(crate) ahead: Option<Ahead>,
 }
 
 impl Manager {
@@ -67,7 +69,7 @@ impl Manager {
                         let _ = noted.set(error);
                     }
                 });
-                Ok(Session { client: ClientWrapper::new(client, task), ended })
+                Ok(Session { client: ClientWrapper::new(client, task), ended, ahead: None })
             })
         };
         Self { connect: Box::new(connect), outdated: Mutex::new(None) }

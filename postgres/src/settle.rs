@@ -10,9 +10,9 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::batch::Item;
-use crate::error::{Cause, Trouble};
-use crate::record::{limit, micros, reason, reason_bytes, time};
-use crate::session::Object;
+use crate::error::Trouble;
+use crate::pool::Param;
+use crate::record::{limit, micros, number, reason, reason_bytes, time};
 use crate::store::{Inner, undecodable};
 
 impl Item for SettleRequest {
@@ -44,26 +44,18 @@ impl Item for SettleRequest {
         {
             return Ok(vec![Ok(answer)]);
         }
-        let rows = call(store, None, items).await?;
-        let answer = |(item, row): (&&Self, &Row)| answer(item, row).map(|(answer, _)| answer);
-        Ok(items.iter().zip(&rows).map(answer).collect())
+        let arguments = Arguments::of(store, items.iter().copied());
+        let rows = store.connections.query(&store.sql.settle, &arguments.params()).await?;
+        Ok(items
+            .iter()
+            .zip(&rows)
+            .map(|(item, row)| decided(row).ok_or_else(|| undecodable(&item.claim.key)))
+            .collect())
     }
 
     fn contended(&self, error: StoreError) -> Result<SettleAnswer, StoreError> {
         Err(error)
     }
-}
-
-/// The answer of one settle in the transaction that `client` has open, and whether it changed anything: what was
-/// applied before did not.
-pub(crate) async fn settle_in(
-    store: &Inner,
-    client: &Object,
-    request: &SettleRequest,
-) -> Result<(SettleAnswer, bool), Trouble> {
-    let rows = call(store, Some(client), &[request]).await?;
-    let row = rows.first().ok_or_else(|| Trouble::unavailable("PostgreSQL gave no answer"))?;
-    answer(request, row).map_err(|error| Trouble { error, cause: Cause::Refused, said: None })
 }
 
 /// What a verb is in the table, with its delay, its bytes, and whether they are only a length.
@@ -104,52 +96,89 @@ fn cut(reason: &FailReason) -> FailReason {
     }
 }
 
-async fn call(store: &Inner, client: Option<&Object>, items: &[&SettleRequest]) -> Result<Vec<Row>, Trouble> {
-    let (mut verbs, mut delays, mut given, mut too_long) = (vec![], vec![], vec![], vec![]);
-    for item in items {
-        let (verb, delay, bytes, length_only) = columns(item, store.bounds.value);
-        verbs.push(verb);
-        delays.push(micros(delay.min(item.claim.rules.max_delay)));
-        given.push(bytes);
-        too_long.push(length_only);
+/// Those of the function `settle`.
+#[derive(Default)]
+pub(crate) struct Arguments {
+    keys: Vec<Option<Vec<u8>>>,
+    tokens: Vec<Option<Vec<u8>>>,
+    fences: Vec<i64>,
+    generations: Vec<i64>,
+    verbs: Vec<i16>,
+    delays: Vec<i64>,
+    given: Vec<Option<Vec<u8>>>,
+    too_long: Vec<bool>,
+    lanes: Vec<Option<i64>>,
+    leases: Vec<i64>,
+    retentions: Vec<i64>,
+    failures: Vec<i32>,
+}
+
+impl Arguments {
+    pub(crate) fn of<'a>(store: &Inner, requests: impl IntoIterator<Item = &'a SettleRequest>) -> Self {
+        let mut all = Self::default();
+        for request @ SettleRequest { claim, group, .. } in requests {
+            let (verb, delay, bytes, length_only) = columns(request, store.bounds.value);
+            all.keys.push(Some(claim.key.encode()));
+            all.tokens.push(Some(claim.token.as_bytes().to_vec()));
+            all.fences.push(number(claim.fence));
+            all.generations.push(number(claim.generation));
+            all.verbs.push(verb);
+            all.delays.push(micros(delay.min(claim.rules.max_delay)));
+            all.given.push(bytes);
+            all.too_long.push(length_only);
+            all.lanes.push(group.map(i64::from));
+            all.leases.push(micros(claim.rules.lease));
+            all.retentions.push(micros(claim.rules.retention));
+            all.failures.push(limit(claim.rules.max_failures));
+        }
+        all
     }
-    let claims = || items.iter().map(|item| &item.claim);
-    let number = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
-    let keys: Vec<Vec<u8>> = claims().map(|claim| claim.key.encode()).collect();
-    let tokens: Vec<&[u8]> = claims().map(|claim| claim.token.as_bytes().as_slice()).collect();
-    let fences: Vec<i64> = claims().map(|claim| number(claim.fence.get())).collect();
-    let generations: Vec<i64> = claims().map(|claim| number(claim.generation.get())).collect();
-    let lanes: Vec<Option<i64>> = items.iter().map(|item| item.group.map(i64::from)).collect();
-    let leases: Vec<i64> = claims().map(|claim| micros(claim.rules.lease)).collect();
-    let retentions: Vec<i64> = claims().map(|claim| micros(claim.rules.retention)).collect();
-    let failures: Vec<i32> = claims().map(|claim| limit(claim.rules.max_failures)).collect();
-    let params: [crate::pool::Param<'_>; 12] = [
-        (&keys, Type::BYTEA_ARRAY),
-        (&tokens, Type::BYTEA_ARRAY),
-        (&fences, Type::INT8_ARRAY),
-        (&generations, Type::INT8_ARRAY),
-        (&verbs, Type::INT2_ARRAY),
-        (&delays, Type::INT8_ARRAY),
-        (&given, Type::BYTEA_ARRAY),
-        (&too_long, Type::BOOL_ARRAY),
-        (&lanes, Type::INT8_ARRAY),
-        (&leases, Type::INT8_ARRAY),
-        (&retentions, Type::INT8_ARRAY),
-        (&failures, Type::INT4_ARRAY),
-    ];
-    match client {
-        Some(client) => store.connections.query_on(client, &store.sql.settle, &params).await,
-        None => store.connections.query(&store.sql.settle, &params).await,
+
+    pub(crate) fn params(&self) -> [Param<'_>; 12] {
+        [
+            (&self.keys, Type::BYTEA_ARRAY),
+            (&self.tokens, Type::BYTEA_ARRAY),
+            (&self.fences, Type::INT8_ARRAY),
+            (&self.generations, Type::INT8_ARRAY),
+            (&self.verbs, Type::INT2_ARRAY),
+            (&self.delays, Type::INT8_ARRAY),
+            (&self.given, Type::BYTEA_ARRAY),
+            (&self.too_long, Type::BOOL_ARRAY),
+            (&self.lanes, Type::INT8_ARRAY),
+            (&self.leases, Type::INT8_ARRAY),
+            (&self.retentions, Type::INT8_ARRAY),
+            (&self.failures, Type::INT4_ARRAY),
+        ]
+    }
+
+    /// The same as texts, which every client can send.
+    pub(crate) fn texts(&self) -> [String; 12] {
+        fn array(items: impl Iterator<Item = Option<impl ToString>>) -> String {
+            let items: Vec<_> =
+                items.map(|item| item.map_or_else(|| "NULL".to_owned(), |item| item.to_string())).collect();
+            format!("{{{}}}", items.join(","))
+        }
+        let hex = |bytes: &[u8]| format!(r"\\x{:x}", Bytes::copy_from_slice(bytes));
+        let bytes = |all: &[Option<Vec<u8>>]| array(all.iter().map(|bytes| bytes.as_deref().map(hex)));
+        [
+            bytes(&self.keys),
+            bytes(&self.tokens),
+            array(self.fences.iter().map(Some)),
+            array(self.generations.iter().map(Some)),
+            array(self.verbs.iter().map(Some)),
+            array(self.delays.iter().map(Some)),
+            bytes(&self.given),
+            array(self.too_long.iter().map(Some)),
+            array(self.lanes.iter().copied()),
+            array(self.leases.iter().map(Some)),
+            array(self.retentions.iter().map(Some)),
+            array(self.failures.iter().map(Some)),
+        ]
     }
 }
 
-fn answer(item: &SettleRequest, row: &Row) -> Result<(SettleAnswer, bool), StoreError> {
-    decided(row).ok_or_else(|| undecodable(&item.claim.key))
-}
-
-fn decided(row: &Row) -> Option<(SettleAnswer, bool)> {
+fn decided(row: &Row) -> Option<SettleAnswer> {
     let code: i16 = row.try_get(0).ok()?;
-    let changed: bool = row.try_get(1).ok()?;
     let now = time(row.try_get(2).ok()?);
     let until = time(row.try_get::<_, Option<i64>>(3).ok()?.unwrap_or_default());
     let reason = || reason(row.try_get(4).ok()?);
@@ -168,8 +197,8 @@ fn decided(row: &Row) -> Option<(SettleAnswer, bool)> {
                 13 => Refusal::Behind,
                 _ => return None,
             };
-            return Some((SettleAnswer::Refused(refusal), false));
+            return Some(SettleAnswer::Refused(refusal));
         }
     };
-    Some((SettleAnswer::Applied(standing), changed))
+    Some(SettleAnswer::Applied(standing))
 }

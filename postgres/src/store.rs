@@ -8,14 +8,16 @@ use einmal::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
 use einmal::store::LocalState;
-use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind};
+use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, Timestamp};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::alone::Alone;
+use crate::commit::Commits;
 use crate::config::{Bounds, Names, PostgresConfig};
 use crate::doubt::Doubts;
 use crate::gather::Gather;
+use crate::known::Known;
 use crate::pool::{Connections, Param};
 use crate::record::{COLUMNS, RECORD, fence, micros, record, time};
 use crate::room::Room;
@@ -33,9 +35,11 @@ pub struct PostgresStore {
 pub(crate) struct Inner {
     pub(crate) connections: Connections,
     pub(crate) bounds: Bounds,
+    pub(crate) names: Names,
     pub(crate) sql: Statements,
     /// `None` behind a pooler that keeps no plans or no settings.
     pub(crate) alone: Option<Alone>,
+    pub(crate) known: Known,
     claims: Gather<ClaimRequest>,
     settles: Gather<SettleRequest>,
     pub(crate) room: Room,
@@ -51,6 +55,7 @@ pub(crate) const NOT_WAITED_FOR: &str = ", set_config('synchronous_commit', 'off
 pub(crate) struct Statements {
     pub(crate) claim: String,
     pub(crate) settle: String,
+    pub(crate) commits: Commits,
     get: String,
     forget: String,
     force: String,
@@ -73,6 +78,7 @@ impl Statements {
                 call("claim", 14).replace("SELECT *", &format!("SELECT *{NOT_WAITED_FOR}"))
             },
             settle: call("settle", 12),
+commits: Commits::new(names),
             get: names.write_into(&format!("SELECT {COLUMNS}, {RECORD}, @@now() FROM @@records t WHERE t.key = $1")),
             forget: call("forget", 1),
             force: call("force", 2),
@@ -94,7 +100,7 @@ pub(crate) fn undecodable(key: &DedupKey) -> StoreError {
 }
 
 /// What no server of ours answers.
-fn odd() -> StoreError {
+pub(crate) fn odd() -> StoreError {
     StoreError::new(StoreErrorKind::Misuse, "PostgreSQL answered in another form than expected")
 }
 
@@ -113,8 +119,10 @@ impl PostgresStore {
         let inner = Inner {
             connections,
             bounds: config.bounds,
+            names: config.names.clone(),
             sql: Statements::new(&config.names, config.durable_claims),
             alone: alone.then(|| Alone::new(&config.names, &config.bounds, config.durable_claims)),
+            known: Known::new(&config.names),
             claims: Gather::new(calls),
             settles: Gather::new(calls),
             room: Room::new(&config.names),
@@ -131,11 +139,18 @@ impl PostgresStore {
         self.inner.settles.rest().await;
     }
 
+    /// The record, expired or not, and the server's time.
+    pub(crate) async fn read(&self, key: &DedupKey) -> Result<Option<(Record, Timestamp)>, StoreError> {
+        let rows = self.rows(&self.inner.sql.get, &[(&key.encode(), Type::BYTEA)]).await?;
+        let Some(row) = rows.first() else { return Ok(None) };
+        Ok(Some((record(row).ok_or_else(|| undecodable(key))?, time(row.try_get(17).map_err(|_| odd())?))))
+    }
+
     async fn rows(&self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, StoreError> {
         self.inner.connections.query(sql, params).await.map_err(|trouble| trouble.error)
     }
 
-    async fn row(&self, sql: &str, params: &[Param<'_>]) -> Result<Row, StoreError> {
+    pub(crate) async fn row(&self, sql: &str, params: &[Param<'_>]) -> Result<Row, StoreError> {
         self.rows(sql, params).await?.into_iter().next().ok_or_else(odd)
     }
 }
@@ -161,11 +176,7 @@ impl DedupStore for PostgresStore {
     }
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
-        let rows = self.rows(&self.inner.sql.get, &[(&key.encode(), Type::BYTEA)]).await?;
-        let Some(row) = rows.first() else { return Ok(None) };
-        let record = record(row).ok_or_else(|| undecodable(key))?;
-        let now = time(row.try_get(17).map_err(|_| odd())?);
-        Ok(Some(record).filter(|record| !record.is_expired(now)))
+        Ok(self.read(key).await?.and_then(|(record, now)| (!record.is_expired(now)).then_some(record)))
     }
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {

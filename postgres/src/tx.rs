@@ -1,6 +1,6 @@
 //! The inbox: a handler's own writes, in one transaction with its outcome.
 //!
-//! The inbox: the completing update is the last statement before the commit. Refused, everything is rolled back. The
+//! The completing update is the last statement before the commit. Refused, everything is rolled back. The
 //! isolation is `READ COMMITTED`, for the renewal of a lease changes the same row, and under a higher one each handler
 //! that outlives a renewal would be rolled back.
 //!
@@ -14,21 +14,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use einmal::claim::{Claim, SettleAnswer, SettleRequest, Token, Verb};
+use einmal::claim::{Claim, SettleRequest, Token};
 use einmal::{DedupKey, StoreError, StoreErrorKind, TransactionalStore, TxAnswer};
 use futures_util::FutureExt;
-use scopeguard::ScopeGuard;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Row};
 
+use crate::begin::{Ahead, begin};
+use crate::commit::{self, NOT_HELD, Statement};
 use crate::error::{Blame, Cause, Trouble, blame, of_handler};
 use crate::session::Object;
-use crate::settle::settle_in;
 use crate::store::{Inner, PostgresStore};
-
-/// PostgreSQL's longest time-out.
-const MOST_MILLIS: u128 = i32::MAX as u128;
 
 /// The handler's side of a transaction.
 ///
@@ -147,27 +144,17 @@ impl PostgresTx {
     }
 
     /// `false` when another transaction was in the way and this one is rolled back.
-    async fn commit(mut self) -> Result<bool, StoreError> {
-        let committed = self.run("COMMIT").await;
+    fn end(mut self, committed: Result<(), Trouble>, ahead: Option<Ahead>) -> Result<bool, StoreError> {
         self.ended = committed.is_ok();
+        self.client.ahead = ahead.filter(|_| self.ended);
         if self.ended && self.again {
             self.store.doubts.remove(&self.key);
         }
-        Ok(self.unless_contended(committed)?.is_some())
-    }
-
-    /// `None` when another transaction was in the way and this one is rolled back.
-    fn unless_contended<T>(&self, answer: Result<T, Trouble>) -> Result<Option<T>, StoreError> {
-        match answer {
-            Ok(answer) => Ok(Some(answer)),
-            Err(trouble) if trouble.cause == Cause::Contended => Ok(None),
+        match committed {
+            Ok(()) => Ok(true),
+            Err(trouble) if trouble.cause == Cause::Contended => Ok(false),
             Err(trouble) => Err(self.error(trouble)),
         }
-    }
-
-    /// Whether or not there is an answer, nothing of it stays.
-    async fn roll_back(mut self) {
-        self.ended = self.run("ROLLBACK").await.is_ok();
     }
 }
 
@@ -178,23 +165,7 @@ impl TransactionalStore for PostgresStore {
     async fn begin(&self, claim: &Claim) -> Result<PostgresTx, StoreError> {
         let store = Arc::clone(&self.inner);
         let again = store.doubts.has(&claim.key);
-        let client = if again {
-            store.connections.new_for_handler().await
-        } else {
-            store.connections.for_handler().await
-        };
-        let client = client.map_err(|trouble| trouble.error)?;
-        // What stands still for longer than its lease may have lost its claim, and must not lock others out.
-        let lease = claim.rules.lease.as_millis().clamp(1, MOST_MILLIS);
-        let begin = format!(
-            "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE; \
-             SET LOCAL idle_in_transaction_session_timeout = {lease}; SET LOCAL statement_timeout = {lease}"
-        );
-        // As to a server that takes no writes since a failover, or where nobody waits for its answer any more: the next
-        // one must not get it.
-        let client = scopeguard::guard(client, |client| drop(Object::take(client)));
-        store.connections.execute_on(&client, &begin).await.map_err(|trouble| trouble.error)?;
-        let client = ScopeGuard::into_inner(client);
+        let client = begin(&store.connections, claim, again).await.map_err(|trouble| trouble.error)?;
         let (key, token, failed) = (claim.key.clone(), claim.token, Mutex::default());
         Ok(PostgresTx { client, store, key, token, again, failed, ended: false })
     }
@@ -205,29 +176,51 @@ impl TransactionalStore for PostgresStore {
         claim: &Claim,
         result: Option<Bytes>,
     ) -> Result<TxAnswer, StoreError> {
-        if tx.token != claim.token || !Arc::ptr_eq(&tx.store, &self.inner) {
+        if tx.token != claim.token {
             return Err(StoreError::new(
                 StoreErrorKind::Misuse,
                 "the transaction was begun for another claim",
             ));
         }
-        let request = SettleRequest { claim: claim.clone(), verb: Verb::Complete { result }, group: None };
-        match tx.unless_contended(settle_in(&self.inner, &tx.client, &request).await)? {
-            None => Ok(TxAnswer::Conflict),
-            Some((answer @ SettleAnswer::Applied(_), true)) => {
-                Ok(if tx.commit().await? { TxAnswer::Settled(answer) } else { TxAnswer::Conflict })
-            }
-            // Refused; or applied before, with what was written then.
-            Some((answer, _)) => {
-                tx.roll_back().await;
-                Ok(TxAnswer::Settled(answer))
-            }
-        }
+        commit::one(self, self, tx, claim, result).await
     }
 
     async fn commit_alone(&self, tx: PostgresTx) -> Result<bool, StoreError> {
         // The server takes a COMMIT after a statement that failed, and rolls back: this asks for an error.
         tx.run("SELECT").await.map_err(|trouble| tx.error(trouble))?;
-        tx.commit().await
+        let committed = tx.run("COMMIT").await;
+        tx.end(committed, None)
+    }
+
+    fn commits_many(&self) -> bool {
+        true
+    }
+
+    async fn commit_many(&self, tx: PostgresTx, requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
+        let store = &self.inner;
+        if !Arc::ptr_eq(&tx.store, store) {
+            return Err(StoreError::new(
+                StoreErrorKind::Misuse,
+                "the transaction was begun in another store",
+            ));
+        }
+        let ahead = Ahead::after(&store.connections, &requests);
+        let commit = ahead.as_ref().map_or_else(|| "COMMIT".to_owned(), Ahead::with_commit);
+        let statement = Statement::of(store, requests);
+        let (sql, params) = statement.parts(&store.sql.commits);
+        match store.connections.execute_then(&tx.client, sql, &params, &commit).await {
+            Err(Trouble { said: Some(said), .. }) if said.code() == Some(&NOT_HELD) => Ok(false),
+            committed => tx.end(committed.flatten(), ahead),
+        }
+    }
+
+    /// Sent, and not waited for. If it fails, so does all that follows, the way back to it included: each has its own name.
+    async fn savepoint(&self, tx: &mut PostgresTx, number: usize) {
+        let _ = tx.client.batch_execute(&format!("SAVEPOINT einmal_{number}")).now_or_never();
+    }
+
+    async fn roll_back_to_savepoint(&self, tx: &mut PostgresTx, number: usize) -> bool {
+        tx.failed = Mutex::default();
+        tx.run(&format!("ROLLBACK TO einmal_{number}")).await.is_ok()
     }
 }

@@ -20,6 +20,8 @@ pub(crate) enum Task {
     Upkeep(Told),
     /// The store on PostgreSQL beside `pgbench`, and while it purges.
     Postgres(Told),
+    /// From Kafka into the inbox on PostgreSQL, beside loops written by hand.
+    Inbox(Told),
     /// What the layer for `Idempotency-Key` costs, beside the same axum handler bare.
     Http(Told),
 }
@@ -39,7 +41,13 @@ const NO_KAFKA: &str = "--no-default-features";
 
 pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
     let (name, told, features) = match task {
-        Task::Quick(told) => return quick(root, told),
+        Task::Quick(told) => {
+            let parts = ["worker", "kafka_throughput", "amqp_throughput", "http"];
+            return with_services(root, "quick", &parts, &[Service::Kafka, Service::RabbitMq], told);
+        }
+        Task::Inbox(told) => {
+            return with_services(root, "inbox", &[], &[Service::Kafka, Service::Postgres], told);
+        }
         Task::Store(told) => ("store", told, SUBJECTS.as_slice()),
         Task::Upkeep(told) => ("upkeep", told, SUBJECTS.as_slice()),
         Task::Postgres(told) => ("postgres", told, POSTGRES.as_slice()),
@@ -50,13 +58,14 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
     run_command(command.arg("--").args(&told.args))
 }
 
-fn quick(root: &Path, told: &Told) -> Result<()> {
+/// `parts` are the programs that it starts.
+fn with_services(root: &Path, name: &str, parts: &[&str], services: &[Service], told: &Told) -> Result<()> {
     const BUILD: [&str; 4] = ["--release", "--locked", "--features", "fjall"];
-    let programs = ["quick", "worker", "kafka_throughput", "amqp_throughput", "http"];
+    let programs = parts.iter().chain([&name]);
     run_command(cargo_bench(root, "build").args(BUILD).args(programs.map(|name| format!("--bin={name}"))))?;
-    let mut session = Session::begin(root, &[Service::Kafka, Service::RabbitMq], From::Any)?;
+    let mut session = Session::begin(root, services, From::Any)?;
     let mut command = cargo_bench(root, "run");
-    command.args(BUILD).args(["--quiet", "--bin=quick", "--"]).args(&told.args);
+    command.args(BUILD).args(["--quiet", "--bin", name, "--"]).args(&told.args);
     run_command(command.envs(session.report().addresses())).and(session.end())
 }
 

@@ -9,6 +9,7 @@ use crate::dead_letter::DeadLetterReason;
 use crate::error::StoreErrorKind;
 use crate::message::Message;
 use crate::message::identify::{Identity, MissingIdPolicy, NoId};
+use crate::outcome::Outcome;
 
 pub(super) async fn answer(flow: &Flow, message: &Message, mut unclaimed: Unclaimed) -> Disposition {
     let Some(Identity { key, content, .. }) = message.identity() else {
@@ -23,18 +24,18 @@ pub(super) async fn answer(flow: &Flow, message: &Message, mut unclaimed: Unclai
         }
     }
     let position = message.delivery.position();
-    let repeat = |answered_by_attempt, settled| {
-        let span = flow.spans.duplicate(key, &message.delivery, answered_by_attempt);
-        span.in_scope(|| tracing::debug!("answered by the stored outcome"));
-        Disposition::Settle(settled)
-    };
+    let ask_again = Disposition::Later { why: Later::InProgress, retry_after: Duration::ZERO };
+    let duplicate = |outcome| Disposition::Settle(repeat(flow, message, outcome));
     let reason = match unclaimed {
-        Unclaimed::Completed(outcome) => return repeat(outcome.attempt, Settled::Duplicate(outcome)),
-        Unclaimed::Failed(failed) => return repeat(failed.attempts, Settled::FailedBefore(failed)),
-        Unclaimed::Wait(why, retry_after) => return Disposition::Later { why, retry_after },
-        Unclaimed::Behind | Unclaimed::NotAsked => {
-            return Disposition::Later { why: Later::InProgress, retry_after: Duration::ZERO };
+        Unclaimed::Completed(outcome) => return duplicate(outcome),
+        Unclaimed::Copy(outcome) => return outcome.get().cloned().map_or(ask_again, duplicate),
+        Unclaimed::Committed(settled) => return Disposition::Settle(settled),
+        Unclaimed::Failed(failed) => {
+            trace_repeat(flow, message, failed.attempts);
+            return Disposition::Settle(Settled::FailedBefore(failed));
         }
+        Unclaimed::Wait(why, retry_after) => return Disposition::Later { why, retry_after },
+        Unclaimed::Behind | Unclaimed::NotAsked => return ask_again,
         Unclaimed::Conflict => {
             tracing::error!(%key, %position, "the id came back with another content");
             DeadLetterReason::Conflict
@@ -46,6 +47,19 @@ pub(super) async fn answer(flow: &Flow, message: &Message, mut unclaimed: Unclai
         Unclaimed::Error(error) => return Disposition::Unsettled(Unsettled::Store(error)),
     };
     Box::pin(dead_letters::of_message(flow, message, reason)).await
+}
+
+/// The durable `outcome` answers `message`.
+pub(crate) fn repeat(flow: &Flow, message: &Message, outcome: Outcome) -> Settled {
+    trace_repeat(flow, message, outcome.attempt);
+    Settled::Duplicate(outcome)
+}
+
+fn trace_repeat(flow: &Flow, message: &Message, answered_by_attempt: u32) {
+    if let Some(key) = message.key() {
+        let span = flow.spans.duplicate(key, &message.delivery, answered_by_attempt);
+        span.in_scope(|| tracing::debug!("answered by the stored outcome"));
+    }
 }
 
 async fn without_key(flow: &Flow, message: &Message) -> Disposition {

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tracing::Instrument;
 
+use super::batch::Part;
 use super::disposition::Unsettled;
 use super::{Flow, Lease, RunPermit};
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Verb};
 use crate::clock::timeout;
-use crate::error::StoreError;
 use crate::handler::{Context, Effect, Failure, FailureKind, Run};
 use crate::message::delivery::Delivery;
 use crate::outcome::FailReason;
@@ -18,6 +18,7 @@ use crate::store::only;
 use crate::unwind::{Caught, caught, drop_caught, panic_text};
 
 /// Why an attempt leaves no completion.
+#[derive(Debug)]
 pub(crate) enum NotDone {
     /// `asked` is the wait that the handler asked for itself, `error` what it failed of.
     Failed { failing: Failing, asked: Option<Duration>, error: Option<String> },
@@ -38,6 +39,9 @@ pub(super) async fn attempt(
     delivery: &Delivery,
     stop: Stop<'_>,
 ) -> Attempt {
+    if let Part::Ran(ran) = std::mem::take(&mut lease.part) {
+        return ran.map(|(reply, context)| (reply.into(), context));
+    }
     if let Stage::DeadLetter(reason) = &lease.claim().stage {
         return Err(NotDone::GivenUp(reason.clone()));
     }
@@ -75,7 +79,7 @@ async fn may_start(flow: &Flow, lease: &Lease) -> Result<RunPermit, Unsettled> {
 async fn run(flow: &Flow, handler: &dyn Run, lease: &Lease, delivery: &Delivery, stop: Stop<'_>) -> Attempt {
     let (claim, max_run) = (lease.claim(), flow.policy.max_run());
     let context = Context::new(delivery.clone(), Arc::clone(&lease.held));
-    let cut_off = CutOff(&context);
+    let cut_off = CutOff(std::slice::from_ref(&context));
     let span = flow.spans.attempt(claim, delivery);
     let run = Caught::new(handler.run(context.clone(), claim)).instrument(span.clone());
     flow.runs.add(1);
@@ -104,22 +108,26 @@ async fn run(flow: &Flow, handler: &dyn Run, lease: &Lease, delivery: &Delivery,
             retry(flow, claim, None, Some(format!("the handler ran for longer than max_run, {max_run:?}")))
         }
     };
-    // A handler that fails because it was told to stop is not to blame.
+    Err(unless_stopped(not_done, lease, stop))
+}
+
+/// A handler that fails because it was told to stop is not to blame.
+pub(super) fn unless_stopped(not_done: NotDone, lease: &Lease, stop: Stop<'_>) -> NotDone {
     let is_retry = matches!(not_done, NotDone::Failed { failing: Failing::Retry { .. }, .. });
-    Err(is_stopped(lease, stop).filter(|_| is_retry).unwrap_or(not_done))
+    is_stopped(lease, stop).filter(|_| is_retry).unwrap_or(not_done)
 }
 
 /// A run that has not ended well. Dropped, it tells whoever works for its handler.
-struct CutOff<'a>(&'a Context);
+pub(super) struct CutOff<'a>(pub(super) &'a [Context]);
 
 impl Drop for CutOff<'_> {
     fn drop(&mut self) {
-        self.0.cancelled().cancel();
+        self.0.iter().for_each(|context| context.cancelled().cancel());
     }
 }
 
 /// Ends with the reason when a handler must not go on.
-async fn stopped(lease: &Lease, stop: Stop<'_>) -> NotDone {
+pub(super) async fn stopped(lease: &Lease, stop: Stop<'_>) -> NotDone {
     NotDone::Stopped(tokio::select! {
         biased;
         () = lease.held.lost.raised() => Unsettled::LeaseLost,
@@ -128,18 +136,15 @@ async fn stopped(lease: &Lease, stop: Stop<'_>) -> NotDone {
 }
 
 /// The same, if it is so now.
-fn is_stopped(lease: &Lease, stop: Stop<'_>) -> Option<NotDone> {
+pub(super) fn is_stopped(lease: &Lease, stop: Stop<'_>) -> Option<NotDone> {
     if lease.held.lost.is_raised() {
         return Some(NotDone::Stopped(Unsettled::LeaseLost));
     }
     stop.is_asked().then(|| NotDone::Stopped(Unsettled::Cancelled))
 }
 
-fn failed(flow: &Flow, claim: &Claim, failure: Failure) -> NotDone {
-    // The handler's own calls to the store, in its transaction: the message can't help it.
-    if let Some(error) = failure.source.as_ref().and_then(|source| source.downcast_ref::<StoreError>())
-        && (error.is_retryable() || error.is_fatal())
-    {
+pub(super) fn failed(flow: &Flow, claim: &Claim, failure: Failure) -> NotDone {
+    if let Some(error) = failure.of_store() {
         flow.client.count(error);
         return NotDone::Stopped(Unsettled::Store(error.clone()));
     }

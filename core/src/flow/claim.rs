@@ -1,8 +1,9 @@
 //! Step 1: keys are claimed, many in one call.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use super::disposition::Later;
+use super::disposition::{Later, Settled};
 use super::{Flow, Lease, Order, RunPermit, observe};
 use crate::claim::{ClaimAnswer, ClaimRequest, Stage, Token};
 use crate::error::StoreError;
@@ -22,6 +23,10 @@ pub(crate) enum Unclaimed {
     Completed(Outcome),
     Failed(Failed),
     Conflict,
+    /// It repeats an earlier message of its ordered batch. If that completes, its outcome is put here.
+    Copy(Arc<OnceLock<Outcome>>),
+    /// It has run in a [batch](super::batch), whose transaction is committed.
+    Committed(Settled),
     Wait(Later, Duration),
     /// Not looked at: it is behind another of its order, or its key is taken in this process.
     Behind,
@@ -61,17 +66,18 @@ impl<'a> Subject<'a> {
 
 /// One answer for each subject; in a strict order only up to the first without a key.
 ///
-/// With a `permit` their handlers start at once, in a strict order only the first one. Its claim says so, which spares a call.
+/// With a `permit` so many of their handlers start at once. Their claims say so, which spares a call.
 pub(crate) async fn many(
     flow: &Flow,
     mode: Mode,
     subjects: &[Subject<'_>],
     order: Order,
-    permit: Option<RunPermit>,
+    permit: Option<(RunPermit, usize)>,
 ) -> Vec<Claimed> {
     let keyless = subjects.iter().position(|subject| order == Order::Strict && subject.key().is_none());
     let subjects = keyless.and_then(|last| subjects.get(..=last)).unwrap_or(subjects);
-    let permit_of = |at: usize| permit.as_ref().filter(|_| order == Order::Any || at == 0);
+    let permit_of =
+        |at: usize| permit.as_ref().filter(|(_, starting)| at < *starting).map(|(permit, _)| permit);
 
     let (rules, sent_at) = (flow.policy.rules(), flow.clock.monotonic());
     let mut requests = Vec::with_capacity(subjects.len());
@@ -104,12 +110,32 @@ pub(crate) async fn many(
         }
         Ok(lease)
     };
-    subjects.iter().enumerate().map(claimed).collect()
+    let mut claims: Vec<_> = subjects.iter().enumerate().map(claimed).collect();
+    if order == Order::Strict {
+        link_copies(subjects, &mut claims);
+    }
+    claims
+}
+
+/// What is in progress by a claim of the same batch need not ask the store again.
+fn link_copies(subjects: &[Subject<'_>], claims: &mut [Claimed]) {
+    for (at, subject) in subjects.iter().enumerate() {
+        if let Some((earlier, [copy @ Err(Unclaimed::Wait(Later::InProgress, _)), ..])) =
+            claims.split_at_mut_checked(at)
+            && let Some(original) =
+                earlier.iter_mut().flatten().rfind(|lease| Some(&lease.claim().key) == subject.key())
+        {
+            *copy = Err(Unclaimed::Copy(Arc::clone(original.for_copies.get_or_insert_default())));
+        }
+    }
 }
 
 /// A batch of one.
 pub(crate) async fn one(flow: &Flow, mode: Mode, subject: Subject<'_>, permit: Option<RunPermit>) -> Claimed {
-    many(flow, mode, &[subject], Order::Any, permit).await.pop().unwrap_or(Err(Unclaimed::Behind))
+    many(flow, mode, &[subject], Order::Any, permit.map(|permit| (permit, 1)))
+        .await
+        .pop()
+        .unwrap_or(Err(Unclaimed::Behind))
 }
 
 fn read(

@@ -6,8 +6,9 @@ use bytes::Bytes;
 
 use super::disposition::{Settled, Unsettled};
 use super::writer::{self, Until};
-use super::{Flow, Lease, observe};
-use crate::claim::{Ended, EndedBy, SettleAnswer, Verb};
+use super::{Flow, Lease, RunPermit, observe};
+use crate::claim::{Claim, Ended, EndedBy, SettleAnswer, SettleRequest, Verb};
+use crate::error::StoreError;
 use crate::handler::{Commit, Context, Effect};
 use crate::mode::Mode;
 use crate::names;
@@ -52,13 +53,23 @@ impl Completion {
     }
 
     /// Commits the handler's transaction, with the outcome if there is a claim. `false` when the handler must run again.
-    pub(crate) async fn commit(&mut self, flow: &Flow) -> Result<bool, Unsettled> {
+    ///
+    /// The same commit can say that the `next` handler of its lane starts, which spares that a commit of its own.
+    pub(crate) async fn commit(&mut self, flow: &Flow, next: Option<&mut Lease>) -> Result<bool, Unsettled> {
         let (Some(tx), lease, client) = (self.tx.take(), &self.lease, &flow.client) else { return Ok(true) };
         let (claim, unknown) = (lease.claim(), |error| Unsettled::OutcomeUnknown(Some(error)));
         // Longer than other calls may take: it can hold much.
         let limit = client.lease;
         if !lease.is_enforced() && lease.left().is_none() {
             return client.call(tx.commit_alone(), limit).await.map_err(unknown);
+        }
+        if let Some(next) = next.filter(|next| next.must_announce && next.is_ordinary())
+            && let Some(permit) = RunPermit::try_among_others()
+        {
+            let requests = vec![lease.request(self.verb(), None), next.request(Verb::Started, None)];
+            let is_committed = commit_many(flow, tx, lease, requests).await?;
+            next.permit = is_committed.then_some(permit);
+            return Ok(is_committed);
         }
         let answer = tokio::select! {
             biased;
@@ -77,21 +88,15 @@ impl Completion {
                     Lease::unclaimed(flow, claim.key.clone(), lease.held.position.clone(), lease.mode);
                 Ok(false)
             }
-            Ok(TxAnswer::Conflict) => {
-                metrics::counter!(names::TX_CONFLICTS, "scope" => client.scope_label.clone()).increment(1);
-                Ok(false)
-            }
-            // Committed or not? The record says.
-            Err(error) => match client.get(&claim.key).await.map(|record| record?.ended) {
-                Ok(Some(Ended { token, by: EndedBy::Complete, .. })) if token == claim.token => Ok(true),
-                _ => Err(unknown(error)),
-            },
+            Ok(TxAnswer::Conflict) => Ok(conflict(flow)),
+            Err(error) => committed_after_all(flow, claim, error).await,
         }
     }
 
     /// It is durable: lets go of its key, and starts what was to follow.
     pub(crate) fn finish(self) -> Settled {
         let mode = self.lease.mode;
+        self.lease.tell_copies(self.result.as_ref());
         drop(self.lease);
         settled(mode, self.result, self.context)
     }
@@ -100,6 +105,38 @@ impl Completion {
     pub(crate) fn finish_early(&mut self) -> Option<Settled> {
         (!self.lease.is_enforced())
             .then(|| settled(self.lease.mode, self.result.clone(), self.context.take()))
+    }
+}
+
+/// Commits `tx` with `requests`, of which the first completes `first`. `false` when nothing was written.
+pub(super) async fn commit_many(
+    flow: &Flow,
+    tx: Box<dyn Commit>,
+    first: &Lease,
+    requests: Vec<SettleRequest>,
+) -> Result<bool, Unsettled> {
+    let answer = tokio::select! {
+        biased;
+        answer = flow.client.call(tx.commit_many(requests), flow.client.lease) => answer,
+        () = first.held.lost.raised() => return Err(Unsettled::OutcomeUnknown(None)),
+    };
+    match answer {
+        Ok(is_committed) => Ok(is_committed || conflict(flow)),
+        Err(error) => committed_after_all(flow, first.claim(), error).await,
+    }
+}
+
+/// Counts a transaction that is not committed.
+fn conflict(flow: &Flow) -> bool {
+    metrics::counter!(names::TX_CONFLICTS, "scope" => flow.client.scope_label.clone()).increment(1);
+    false
+}
+
+/// After an `error` only the record can tell.
+async fn committed_after_all(flow: &Flow, claim: &Claim, error: StoreError) -> Result<bool, Unsettled> {
+    match flow.client.get(&claim.key).await.map(|record| record?.ended) {
+        Ok(Some(Ended { token, by: EndedBy::Complete, .. })) if token == claim.token => Ok(true),
+        _ => Err(Unsettled::OutcomeUnknown(Some(error))),
     }
 }
 

@@ -22,6 +22,11 @@ impl RunPermit {
         Self::AmongOthers { _guard: Arc::new(RUNNING.read().await) }
     }
 
+    /// `None` where it would have to wait.
+    pub(super) fn try_among_others() -> Option<Self> {
+        Some(Self::AmongOthers { _guard: Arc::new(RUNNING.try_read().ok()?) })
+    }
+
     pub(super) async fn alone() -> Self {
         Self::Alone { _guard: Arc::new(RUNNING.write().await) }
     }

@@ -3,16 +3,20 @@
 
 mod renew;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::Flow;
+use super::batch::Part;
 use super::isolation::RunPermit;
 use crate::claim::{Claim, Counters, Fence, SettleAnswer, SettleRequest, Stage, Token, Verb};
 use crate::handler::Held;
 use crate::message::delivery::Position;
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
+use crate::outcome::{Outcome, StoredResult};
 use crate::stop::Signal;
 
 pub(crate) use renew::Leases;
@@ -29,6 +33,9 @@ pub(crate) struct Lease {
     pub(super) permit: Option<RunPermit>,
     /// The store has yet to be told that the handler starts.
     pub(super) must_announce: bool,
+    pub(super) part: Part,
+    /// Where copies of its message in the same batch find its outcome, once that is durable.
+    pub(super) for_copies: Option<Arc<OnceLock<Outcome>>>,
     gives_back: bool,
 }
 
@@ -43,7 +50,16 @@ impl Lease {
     ) -> Self {
         let held = Arc::new(Held { claim, position, lost: Signal::default() });
         let renewed = Some((Arc::clone(leases), leases.insert(Arc::clone(&held), mode, sent_at)));
-        Self { held, mode, renewed, permit: None, must_announce: mode == Mode::Enforce, gives_back: true }
+        Self {
+            held,
+            mode,
+            renewed,
+            permit: None,
+            part: Part::Open,
+            for_copies: None,
+            must_announce: mode == Mode::Enforce,
+            gives_back: true,
+        }
     }
 
     /// For a run without a claim: attempt 1, fence 0.
@@ -61,7 +77,16 @@ impl Lease {
             rules: flow.policy.rules(),
         };
         let held = Arc::new(Held { claim, position, lost: Signal::default() });
-        Self { held, mode, renewed: None, permit: None, must_announce: false, gives_back: false }
+        Self {
+            held,
+            mode,
+            renewed: None,
+            permit: None,
+            part: Part::Open,
+            for_copies: None,
+            must_announce: false,
+            gives_back: false,
+        }
     }
 
     pub(crate) fn claim(&self) -> &Claim {
@@ -78,6 +103,23 @@ impl Lease {
 
     pub(super) fn runs_alone(&self) -> bool {
         self.claim().alone && self.is_enforced()
+    }
+
+    /// Whether its handler is to run, and can do so beside others.
+    pub(super) fn is_ordinary(&self) -> bool {
+        self.is_enforced() && self.claim().stage == Stage::Run && !self.claim().alone
+    }
+
+    /// Its completion is durable. The time that the copies get is this process's, not the store's.
+    pub(super) fn tell_copies(&self, result: Option<&Bytes>) {
+        if let (Some(copies), Some((leases, _))) = (&self.for_copies, &self.renewed) {
+            let result = StoredResult::within(result.cloned(), self.claim().rules.max_result);
+            let _ = copies.set(Outcome {
+                result,
+                at: leases.client.clock.wall(),
+                attempt: self.claim().attempt(),
+            });
+        }
     }
 
     /// From here on there may be an effect.
@@ -132,8 +174,15 @@ impl Drop for Lease {
         if self.gives_back
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let heir =
-                Self { held: Arc::clone(&self.held), renewed, permit: None, gives_back: false, ..*self };
+            let heir = Self {
+                held: Arc::clone(&self.held),
+                renewed,
+                permit: None,
+                part: Part::Open,
+                for_copies: None,
+                gives_back: false,
+                ..*self
+            };
             runtime.spawn(heir.give_back());
         } else if let Some((leases, place)) = renewed {
             leases.remove(place);

@@ -51,7 +51,7 @@ pub(super) fn claimed(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Cl
         }
         (Ok(lease), _) if lease.claim().stage == Stage::Run => Seen::Run,
         (Ok(_), _) => Seen::DeadLetter,
-        (Err(Unclaimed::Behind), _) => return claimed,
+        (Err(Unclaimed::Behind | Unclaimed::Copy(_) | Unclaimed::Committed(_)), _) => return claimed,
         (Err(Unclaimed::Completed(_) | Unclaimed::Failed(_)), _) => Seen::Duplicate,
         (Err(Unclaimed::Conflict), _) => {
             let key = subject.key().map(tracing::field::display);

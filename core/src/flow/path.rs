@@ -8,7 +8,7 @@ use super::answer::answer;
 use super::attempt::attempt;
 use super::claim::Claimed;
 use super::disposition::{Disposition, Unsettled};
-use super::{Completion, Flow, NotDone, SHORT_TIMEOUT, failure};
+use super::{Completion, Flow, Lease, NotDone, SHORT_TIMEOUT, failure};
 use crate::clock::timeout;
 use crate::handler::Run;
 use crate::message::Message;
@@ -43,7 +43,7 @@ pub(crate) enum Handled {
     Decided(Disposition),
 }
 
-/// Where the messages before this one have a say in it. By default there are none.
+/// Where the messages around this one have a say in it. By default there are none.
 pub(crate) trait Caller: Send {
     /// Polled while the handler runs. Ends when that must be cancelled.
     fn cancelled(&mut self) -> impl Future<Output = ()> + Send {
@@ -53,6 +53,11 @@ pub(crate) trait Caller: Send {
     /// The handler has ended, and a transaction or a `failure` is stored next. Whether that may be.
     fn before_write(&mut self, _failure: Option<&mut NotDone>) -> impl Future<Output = bool> + Send {
         std::future::ready(true)
+    }
+
+    /// The claim whose handler starts as soon as this one's outcome is stored.
+    fn next(&mut self) -> Option<&mut Lease> {
+        None
     }
 }
 
@@ -90,7 +95,10 @@ pub(crate) async fn handle(
         let stored = match completion.is_in_tx() {
             false if completion.needs_write(flow) => return Handled::Done(completion),
             false => Ok(true),
-            true if caller.before_write(None).await => Box::pin(completion.commit(flow)).await,
+            true if caller.before_write(None).await => {
+                let next = caller.next().filter(|_| conflicts == 0 && handler.commits_on_server());
+                Box::pin(completion.commit(flow, next)).await
+            }
             true => Err(Unsettled::Cancelled),
         };
         if let Ok(true) = stored {

@@ -13,6 +13,7 @@ use super::disposition::Unsettled;
 use super::{Flow, Lease, Order, observe};
 use crate::claim::{Refusal, SettleAnswer, Standing, Verb};
 use crate::error::StoreError;
+use crate::message::id::DedupKey;
 use crate::mode::Mode;
 use crate::stop::Stop;
 
@@ -96,6 +97,10 @@ impl<'a, E: Entry> Writer<'a, E> {
 
     pub(crate) const fn entries(&self) -> &VecDeque<E> {
         &self.entries
+    }
+
+    pub(crate) fn entry_of(&mut self, key: &DedupKey) -> Option<&mut E> {
+        self.entries.iter_mut().rfind(|entry| entry.lease().claim().key == *key)
     }
 
     /// Makes one call, and gives each entry that it has decided to `ended`. Returns the error that holds up the others.

@@ -48,6 +48,10 @@ impl Context {
         Self(Arc::new(Inner { delivery, held, cancelled: OnceLock::new(), after: Mutex::default() }))
     }
 
+    pub(crate) fn claim(&self) -> &Claim {
+        &self.0.held.claim
+    }
+
     /// Whether anything is to run after completion, or a clone can still add to that.
     pub(crate) fn is_needed_later(&mut self) -> bool {
         Arc::get_mut(&mut self.0)

@@ -6,18 +6,10 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::{Context, Failure, Handler, Reply, TxHandler};
-use crate::claim::Claim;
+use super::Reply;
+use crate::claim::{Claim, SettleRequest};
 use crate::error::StoreError;
 use crate::store::transactional::{TransactionalStore, TxAnswer};
-
-/// A handler as Einmal runs it: with or without a transaction of its store.
-#[async_trait]
-pub trait Run: Send + Sync + 'static {
-    /// Runs the handler once.
-    #[doc(hidden)]
-    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure>;
-}
 
 /// What work has done and leaves to be stored: its result, and the transaction that it wrote in, if it did.
 pub struct Effect {
@@ -50,27 +42,15 @@ impl fmt::Debug for Effect {
 pub(crate) trait Commit: Send {
     async fn commit(self: Box<Self>, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError>;
 
+    async fn commit_many(self: Box<Self>, requests: Vec<SettleRequest>) -> Result<bool, StoreError>;
+
     /// Without an outcome; `false` when it must run again.
     async fn commit_alone(self: Box<Self>) -> Result<bool, StoreError>;
 }
 
-#[async_trait]
-impl<H: Handler> Run for H {
-    async fn run(&self, context: Context, _: &Claim) -> Result<Effect, Failure> {
-        Ok(self.handle(context).await?.into())
-    }
-}
-
-/// A [`TxHandler`] together with the store that it writes to.
-#[derive(Debug)]
-pub struct InTx<S, H> {
-    pub(crate) store: Arc<S>,
-    pub(crate) handler: H,
-}
-
-struct Pending<S: TransactionalStore> {
-    store: Arc<S>,
-    tx: S::Tx,
+pub(super) struct Pending<S: TransactionalStore> {
+    pub(super) store: Arc<S>,
+    pub(super) tx: S::Tx,
 }
 
 #[async_trait]
@@ -79,16 +59,11 @@ impl<S: TransactionalStore> Commit for Pending<S> {
         self.store.commit(self.tx, claim, result).await
     }
 
+    async fn commit_many(self: Box<Self>, requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
+        self.store.commit_many(self.tx, requests).await
+    }
+
     async fn commit_alone(self: Box<Self>) -> Result<bool, StoreError> {
         self.store.commit_alone(self.tx).await
-    }
-}
-
-#[async_trait]
-impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
-    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
-        let mut tx = self.store.begin(claim).await?;
-        let reply = self.handler.handle(context, &mut tx).await?;
-        Ok(Effect::in_tx(reply, Arc::clone(&self.store), tx))
     }
 }

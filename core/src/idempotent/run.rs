@@ -171,7 +171,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     /// # Cancel safety
     /// As after an error.
     pub async fn commit_alone(&self, effect: Effect) -> Result<bool, Unsettled> {
-        Completion::new(flow::without_key(&self.flow, None), effect, None).commit(&self.flow).await
+        Completion::new(flow::without_key(&self.flow, None), effect, None).commit(&self.flow, None).await
     }
 
     /// Waits before work is run again whose transaction was outrun, from the second time on and longer each time (up
@@ -242,9 +242,9 @@ impl<S: DedupStore, H> Idempotent<S, H> {
                 Err(Unclaimed::Conflict) => Answer::Conflict,
                 Err(Unclaimed::Wait(Later::NotYet, retry_after)) => Answer::NotYet { retry_after },
                 Err(Unclaimed::Wait(_, retry_after)) => Answer::InProgress { retry_after },
-                Err(Unclaimed::Behind | Unclaimed::NotAsked) => {
-                    Answer::InProgress { retry_after: Duration::ZERO }
-                }
+                Err(
+                    Unclaimed::Behind | Unclaimed::NotAsked | Unclaimed::Copy(_) | Unclaimed::Committed(_),
+                ) => Answer::InProgress { retry_after: Duration::ZERO },
             });
         };
         if let Stage::DeadLetter(reason) = lease.claim().stage.clone() {
@@ -279,7 +279,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     async fn complete<E>(&self, mut completion: Completion) -> Result<(), RunError<E>> {
         let flow = &*self.flow;
         let why_not = match completion.is_in_tx() {
-            true => match Box::pin(completion.commit(flow)).await {
+            true => match Box::pin(completion.commit(flow, None)).await {
                 Ok(true) => None,
                 Ok(false) => Some(RunError::Outrun),
                 Err(unsettled) => Some(RunError::NotCommitted(unsettled)),

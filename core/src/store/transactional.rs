@@ -1,11 +1,13 @@
 //! Stores that take a handler's own writes into the outcome's transaction: the inbox.
 
+use std::error::Error;
+
 use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::DedupStore;
-use crate::claim::{Claim, SettleAnswer};
-use crate::error::StoreError;
+use crate::claim::{Claim, SettleAnswer, SettleRequest};
+use crate::error::{StoreError, StoreErrorKind};
 
 /// Answers a commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,4 +58,35 @@ pub trait TransactionalStore: DedupStore {
     /// # Cancel safety
     /// As after an error.
     async fn commit_alone(&self, tx: Self::Tx) -> Result<bool, StoreError>;
+
+    /// Whether it has [`commit_many`](Self::commit_many), which batches in one transaction need.
+    fn commits_many(&self) -> bool {
+        false
+    }
+
+    /// Makes the handlers' writes and all `requests` durable, or nothing. These name different keys, and complete them.
+    /// A [shared](crate::Capabilities::shared) store can also be told that the next handler has started.
+    ///
+    /// `false` when nothing was written: a request is refused or was applied before, or something that was read has changed.
+    ///
+    /// # Errors
+    /// As for [`commit`](Self::commit).
+    async fn commit_many(&self, _tx: Self::Tx, _requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
+        Err(StoreError::new(StoreErrorKind::Misuse, "this store commits one outcome at a time"))
+    }
+
+    /// Marks where the handler of this number begins in a [shared transaction](crate::PolicyBuilder::shared_tx).
+    async fn savepoint(&self, _tx: &mut Self::Tx, _number: usize) {}
+
+    /// Undoes what was written since that [`savepoint`](Self::savepoint), and says whether it has. If not, the
+    /// transaction is dropped, and its messages run again in halves.
+    async fn roll_back_to_savepoint(&self, _tx: &mut Self::Tx, _number: usize) -> bool {
+        false
+    }
+
+    /// What the `error` of a handler means, if it is one of this store's client. A
+    /// [retryable](StoreError::is_retryable) one is not charged to the message.
+    fn handler_error(&self, _claim: &Claim, _error: &(dyn Error + 'static)) -> Option<StoreError> {
+        None
+    }
 }

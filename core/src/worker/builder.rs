@@ -3,7 +3,7 @@
 use std::any::type_name;
 
 use crate::error::InvalidSetting;
-use crate::handler::{Handler, Run, TxHandler};
+use crate::handler::{BatchHandler, BatchTxHandler, Handler, Run, TxHandler};
 use crate::idempotent::Idempotent;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::FingerprintPolicy;
@@ -156,6 +156,30 @@ impl<A: Adapter> WorkerBuilder<A> {
         H: TxHandler<S>,
     {
         self.join(|settings| Idempotent::in_tx(store, handler, settings))
+    }
+
+    /// A worker that gives `handler` many messages at once.
+    ///
+    /// # Errors
+    /// As for [`build`](WorkerBuilder::build).
+    pub fn build_batch<S: DedupStore, H: BatchHandler>(
+        self,
+        store: S,
+        handler: H,
+    ) -> Result<A::Worker, A::Error> {
+        self.join(|settings| Idempotent::batch(store, handler, settings))
+    }
+
+    /// A worker that gives `handler` many messages at once, in the transaction of their outcomes.
+    ///
+    /// # Errors
+    /// As for [`build`](WorkerBuilder::build).
+    pub fn build_batch_in_tx<S, H>(self, store: S, handler: H) -> Result<A::Worker, A::Error>
+    where
+        S: TransactionalStore,
+        H: BatchTxHandler<S>,
+    {
+        self.join(|settings| Idempotent::batch_in_tx(store, handler, settings))
     }
 
     fn join<S: DedupStore, H: Run>(

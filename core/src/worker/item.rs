@@ -3,11 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Notify;
+
 use super::Shared;
 use super::source::{Ack, Assignment, Incoming};
 use super::summary::Final;
 use super::wait::Waited;
 use crate::flow;
+use crate::flow::batch::Member;
 use crate::flow::claim::Claimed;
 use crate::flow::disposition::{Later, Settled, Unsettled};
 use crate::message::Message;
@@ -49,6 +52,26 @@ impl<A: Ack> Item<A> {
     pub(super) fn claimed(&mut self, claimed: &Claimed) {
         if let (Some(waited), Ok(lease)) = (&mut self.waited, claimed) {
             waited.claimed(&lease.claim().stage);
+        }
+    }
+
+    pub(super) fn member<'a>(&'a mut self, claimed: &'a mut Claimed) -> Member<'a> {
+        self.claimed(claimed);
+        Member { claimed, delivery: &self.message.delivery, stop: self.stop() }
+    }
+
+    /// As the first of `have` messages: waits for more to have `arrived`, if a batch is to be filled. Whether it has waited.
+    pub(super) async fn wait_for_batch(&mut self, have: usize, arrived: &Notify) -> bool {
+        let (flow, closing) = (&self.shared.flow, self.closing());
+        let Some((most, wait)) = self.shared.batch(flow.mode.get()) else { return false };
+        let left = (self.received_at + wait).saturating_sub(flow.clock.monotonic());
+        if have >= most || left.is_zero() {
+            return false;
+        }
+        tokio::select! {
+            () = arrived.notified() => true,
+            () = flow.clock.sleep(left) => true,
+            () = closing.asked() => false,
         }
     }
 

@@ -27,16 +27,18 @@ use crate::claim::Failing;
 use crate::clock::timeout;
 use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
 use crate::flow::disposition::{Disposition, Later};
-use crate::flow::{self, Caller, Handled, Lease, NotDone, Order, RunPermit, SHORT_TIMEOUT};
+use crate::flow::{self, Caller, Handled, Lease, NotDone, Order, RunPermit, SHORT_TIMEOUT, batch};
 use crate::message::delivery::Position;
 use crate::mode::Mode;
 
 /// Processes a lane until nothing waits for it.
 pub(super) async fn process<A: Ack>(shared: Arc<Shared>, queues: Arc<Queues<LaneId, Item<A>>>, id: LaneId) {
-    let (depth, arrived) = (shared.flow.policy.pipeline(), queues.arrived(&id));
+    let depth = shared.batch(Mode::Enforce).map_or(shared.flow.policy.pipeline(), |(most, _)| most);
+    let arrived = queues.arrived(&id);
     let mut lane = Lane {
         shared: &shared,
         window: VecDeque::new(),
+        depth,
         batch_size: BatchSize::new(depth),
         pipeline: Pipeline::new(&shared, Order::Strict),
         mode: shared.flow.mode.get(),
@@ -44,9 +46,11 @@ pub(super) async fn process<A: Ack>(shared: Arc<Shared>, queues: Arc<Queues<Lane
     };
     loop {
         queues.take(&id, depth.saturating_sub(lane.window.len()), |item| lane.window.push_back(item));
-        let mut waits = None;
-        if !lane.window.is_empty() {
-            waits = lane.advance().await;
+        let (have, mut waits) = (lane.window.len(), None);
+        if let Some(head) = lane.window.front_mut() {
+            if !lane.pipeline.during(head.wait_for_batch(have, &arrived)).await {
+                waits = lane.advance().await;
+            }
         } else if lane.pipeline.len() > 0 {
             tokio::select! {
                 biased;
@@ -67,6 +71,8 @@ struct Lane<'a, A: Ack> {
     shared: &'a Shared,
     /// Taken from the lane's queue and not answered, in order.
     window: VecDeque<Item<A>>,
+    /// The most that are claimed at once, and the most outcomes on their way.
+    depth: usize,
     batch_size: BatchSize,
     pipeline: Pipeline<'a, A>,
     /// Of what is in the pipeline.
@@ -104,11 +110,24 @@ impl<A: Ack> Lane<'_, A> {
         let count = if mode == Mode::Enforce { self.batch_size.now() } else { 1 };
         let subjects: Vec<_> =
             self.window.iter().take(count).map(|item| Subject::Message(&item.message)).collect();
-        let permit = Some(permit).filter(|_| self.pipeline.len() < flow.policy.pipeline());
+        let starting = if self.shared.batch(mode).is_some() {
+            count
+        } else {
+            usize::from(self.pipeline.len() < self.depth)
+        };
+        let permit = Some((permit, starting)).filter(|_| starting > 0);
         let any_ran = self.pipeline.len() > 0;
         let claims = self.pipeline.during(claim::many(flow, mode, &subjects, Order::Strict, permit)).await;
-        let mut claims = claims.into_iter();
+        let (unclaimed, mut claims) = (self.window.len().saturating_sub(claims.len()), claims.into_iter());
         let waits = self.run(&mut claims, any_ran).await;
+        // A batch handler can have gone on behind a failure. What it has done must not run again.
+        let mut at = self.window.len().saturating_sub(unclaimed + claims.len());
+        for claimed in claims.as_mut_slice() {
+            match batch::take_done(claimed) {
+                Some(completion) => self.pipeline.push(Done::new(completion, self.window.remove(at))),
+                None => at += 1,
+            }
+        }
         // In one call, and before the lane waits.
         self.pipeline.during(Lease::give_back_all(claims.flatten().collect())).await;
         waits
@@ -136,25 +155,41 @@ impl<A: Ack> Lane<'_, A> {
         claims: &mut std::vec::IntoIter<Claimed>,
         mut any_ran: bool,
     ) -> Option<Disposition> {
-        let flow = &self.shared.flow;
+        let (flow, in_batches) = (&self.shared.flow, self.shared.batch(self.mode).is_some());
         let (began, mut done) = (flow.clock.monotonic(), 0);
         loop {
             match claims.as_slice().first()? {
                 Err(Unclaimed::Behind) if done > 0 => return None,
                 // It may be a copy of what is on its way to the disk.
                 Err(Unclaimed::Wait(Later::InProgress, _)) if any_ran => break,
-                Err(_) => {}
-                Ok(_) if self.pipeline.drain_to(flow.policy.pipeline().saturating_sub(1)).await => {
-                    any_ran = true
+                Err(Unclaimed::Copy(outcome)) if outcome.get().is_none() => {
+                    if let Some(copy) = self.pipeline.push_copy(self.window.pop_front()?, Arc::clone(outcome))
+                    {
+                        self.window.push_front(copy);
+                        return None;
+                    }
+                    claims.next();
+                    done += 1;
+                    continue;
                 }
+                Err(_) => {}
+                claimed if in_batches && batch::is_open(claimed) => {
+                    self.pipeline.drain_to(0).await.then_some(())?;
+                    let members = self.window.iter_mut().zip(claims.as_mut_slice());
+                    let members = members.map(|(item, claimed)| item.member(claimed)).collect();
+                    Box::pin(batch::run(flow, &*self.shared.handler, members, Order::Strict)).await;
+                    any_ran = true;
+                }
+                Ok(_) if self.pipeline.drain_to(self.depth.saturating_sub(1)).await => any_ran = true,
                 Ok(_) => return None,
             }
-            if let Some(waits) = self.run_head(claims.next()?).await {
+            if let Some(waits) = self.run_head(claims.next()?, claims.as_mut_slice()).await {
                 return Some(waits);
             }
             done += 1;
             // What took long is stored before anything else begins.
             if self.mode == Mode::Enforce
+                && !in_batches
                 && !self.batch_size.has_time(flow.clock.monotonic().saturating_sub(began), done)
             {
                 break;
@@ -164,21 +199,27 @@ impl<A: Ack> Lane<'_, A> {
         None
     }
 
-    async fn run_head(&mut self, claimed: Claimed) -> Option<Disposition> {
+    async fn run_head(&mut self, claimed: Claimed, later: &mut [Claimed]) -> Option<Disposition> {
         let Self { shared, window, pipeline, streak, mode, .. } = self;
         let head = window.front_mut()?;
         head.claimed(&claimed);
         let (message, stop) = (&head.message, head.stop());
-        let mut earlier =
-            Earlier { shared, pipeline, streak, mode: *mode, position: message.delivery.position() };
-        match flow::handle(&shared.flow, &*shared.handler, message, claimed, stop, &mut earlier).await {
+        let mut neighbours = Neighbours {
+            shared,
+            later,
+            pipeline,
+            streak,
+            mode: *mode,
+            position: message.delivery.position(),
+        };
+        match flow::handle(&shared.flow, &*shared.handler, message, claimed, stop, &mut neighbours).await {
             Handled::Done(mut completion) => {
                 *streak = Streak::default();
                 let mut item = window.pop_front();
                 if let Some(settled) = completion.finish_early() {
                     item.take()?.settle(&settled);
                 }
-                pipeline.push(Done { completion, item });
+                pipeline.push(Done::new(completion, item));
             }
             Handled::Decided(Disposition::Settle(settled)) => {
                 streak.settled(&settled);
@@ -206,18 +247,26 @@ impl<A: Ack> Lane<'_, A> {
     }
 }
 
-/// The messages before the head, at `position`.
-struct Earlier<'a, 'b, A: Ack> {
+/// The messages around the head, at `position`.
+struct Neighbours<'a, 'b, A: Ack> {
     shared: &'a Shared,
     pipeline: &'a mut Pipeline<'b, A>,
     streak: &'a mut Streak,
     mode: Mode,
     position: &'a Position,
+    later: &'a mut [Claimed],
 }
 
-impl<A: Ack> Caller for Earlier<'_, '_, A> {
+impl<A: Ack> Caller for Neighbours<'_, '_, A> {
     async fn cancelled(&mut self) {
         self.pipeline.broken().await;
+    }
+
+    fn next(&mut self) -> Option<&mut Lease> {
+        let is_repeat = |claimed: &Claimed| {
+            matches!(claimed, Err(Unclaimed::Completed(_) | Unclaimed::Failed(_) | Unclaimed::Copy(_)))
+        };
+        self.later.iter_mut().find(|claimed| !is_repeat(claimed))?.as_mut().ok()
     }
 
     async fn before_write(&mut self, failure: Option<&mut NotDone>) -> bool {

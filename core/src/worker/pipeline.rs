@@ -1,19 +1,30 @@
 //! Messages whose handlers are done, on their way through the writer. Each is settled once its outcome is durable.
 
+use std::sync::{Arc, OnceLock};
+
 use super::Shared;
 use super::budget::{Cause, Hold};
 use super::item::Item;
 use super::source::Ack;
-use crate::claim::Verb;
+use crate::claim::{Refusal, Verb};
 use crate::flow::disposition::Unsettled;
 use crate::flow::writer::{Entry, Until, Writer};
-use crate::flow::{Completion, Lease, Order};
+use crate::flow::{self, Completion, Lease, Order};
 use crate::message::id::DedupKey;
+use crate::outcome::Outcome;
 
 pub(super) struct Done<A: Ack> {
-    pub(super) completion: Completion,
+    completion: Completion,
     /// `None` for one that is only observed, and settled already.
-    pub(super) item: Option<Item<A>>,
+    item: Option<Item<A>>,
+    /// Repeats of it in its lane, and where they find its outcome.
+    copies: Vec<(Item<A>, Arc<OnceLock<Outcome>>)>,
+}
+
+impl<A: Ack> Done<A> {
+    pub(super) const fn new(completion: Completion, item: Option<Item<A>>) -> Self {
+        Self { completion, item, copies: Vec::new() }
+    }
 }
 
 impl<A: Ack> Entry for Done<A> {
@@ -48,6 +59,15 @@ impl<'a, A: Ack> Pipeline<'a, A> {
         self.writer.push(done);
     }
 
+    /// `copy` is settled with its original. It comes back if that is not here.
+    pub(super) fn push_copy(&mut self, copy: Item<A>, outcome: Arc<OnceLock<Outcome>>) -> Option<Item<A>> {
+        let Some(original) = copy.message.key().and_then(|key| self.writer.entry_of(key)) else {
+            return Some(copy);
+        };
+        original.copies.push((copy, outcome));
+        None
+    }
+
     /// How many are not decided yet.
     pub(super) fn len(&self) -> usize {
         self.writer.entries().len()
@@ -69,6 +89,11 @@ impl<'a, A: Ack> Pipeline<'a, A> {
                 freeing.get_or_insert_with(|| self.shared.budget.freeing());
                 let settled = done.completion.finish();
                 done.item.into_iter().for_each(|item| item.settle(&settled));
+                for (copy, outcome) in done.copies {
+                    let Some(outcome) = outcome.get().cloned() else { continue };
+                    let settled = flow::repeat(&self.shared.flow, &copy.message, outcome);
+                    copy.settle(&settled);
+                }
             }
             Err(unsettled) => self.failed.push((done, unsettled)),
         };
@@ -106,9 +131,10 @@ impl<'a, A: Ack> Pipeline<'a, A> {
     /// the next claim then tells.
     pub(super) async fn take_failed(&mut self) -> Vec<(Item<A>, Unsettled)> {
         let (mut leases, mut items) = (Vec::new(), Vec::new());
-        for (Done { completion, item }, why) in self.failed.drain(..) {
+        for (Done { completion, item, copies }, why) in self.failed.drain(..) {
             leases.extend(why.leaves_claim().then_some(completion.lease));
             items.extend(item.map(|item| (item, why)));
+            items.extend(copies.into_iter().map(|(copy, _)| (copy, Unsettled::Refused(Refusal::Behind))));
         }
         Lease::give_back_all(leases).await;
         items

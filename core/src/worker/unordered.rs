@@ -18,15 +18,19 @@ use super::queues::Queues;
 use super::source::Ack;
 use super::tasks::Spawner;
 use super::wait::{copy_here, settle_or_wait};
+use crate::clock::timeout;
 use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
 use crate::flow::disposition::Disposition;
 use crate::flow::{self, Handled, Order, RunPermit};
+use crate::mode::Mode;
 
 /// The most in one call.
 const MOST_CLAIMED: usize = 256;
 const MOST_STORED: usize = 1024;
 /// So often what waits for a slot is looked through: a partition that is given up waits for its deliveries.
 const SWEEP_EVERY: Duration = Duration::from_millis(250);
+/// For so long a free slot waits for others, where claims are dear.
+const SLOTS_WAIT: Duration = Duration::from_millis(4);
 /// After so long a task leaves its thread to the others, before it runs the next handler.
 const TIME_SLICE: Duration = Duration::from_micros(500);
 
@@ -43,6 +47,7 @@ pub(super) struct Unordered<A: Ack> {
 
 impl<A: Ack> Unordered<A> {
     pub(super) fn new(shared: Arc<Shared>, tasks: Spawner, among_lanes: bool) -> Arc<Self> {
+        let among_lanes = among_lanes && shared.batch(Mode::Enforce).is_none();
         Arc::new(Self { shared, tasks, among_lanes, ready: Queues::new(), done: Queues::new() })
     }
 
@@ -85,9 +90,18 @@ impl<A: Ack> Unordered<A> {
     async fn dispatch(self: Arc<Self>, queue: usize) {
         let (mut ready, mut sweep_at) = (VecDeque::new(), self.shared.flow.clock.monotonic() + SWEEP_EVERY);
         loop {
+            self.fill(queue, &mut ready).await;
             let Some((mut slots, permit)) = self.slot(queue, &mut ready, &mut sweep_at).await else {
                 if self.ready.end(&queue) { return } else { continue }
             };
+            if let Some((most, _)) = self.shared.batch(self.shared.flow.mode.get()) {
+                let items = ready.drain(..most.min(ready.len())).collect();
+                self.tasks.spawn(Arc::clone(&self).run_as_one(items, slots, permit));
+                continue;
+            }
+            if self.shared.handler.commits_on_server() {
+                self.wait_for_slots(ready.len()).await;
+            }
             let more =
                 ready.len().min(MOST_CLAIMED).saturating_sub(1).min(self.shared.slots.available_permits());
             if let Ok(more) =
@@ -96,8 +110,25 @@ impl<A: Ack> Unordered<A> {
                 slots.merge(more);
             }
             let items = ready.drain(..slots.num_permits().min(ready.len())).collect();
-            self.tasks.spawn(Arc::clone(&self).claim(items, slots, permit));
+            self.tasks.spawn(Arc::clone(&self).run_side_by_side(items, slots, permit));
         }
+    }
+
+    /// Waits until a batch handler's batch is full, or its time is over.
+    async fn fill(&self, queue: usize, ready: &mut VecDeque<Item<A>>) {
+        while self.shared.batch(Mode::Enforce).is_some() {
+            self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));
+            let (have, Some(first)) = (ready.len(), ready.front_mut()) else { return };
+            if !first.wait_for_batch(have, &self.ready.arrived(&queue)).await {
+                return;
+            }
+        }
+    }
+
+    /// Under load slots are freed one by one, and each would cost the server a commit for its claim.
+    async fn wait_for_slots(&self, ready: usize) {
+        let more = u32::try_from(ready.saturating_sub(1).min(self.shared.handlers / 2)).unwrap_or_default();
+        drop(timeout(&*self.shared.flow.clock, SLOTS_WAIT, self.shared.slots.acquire_many(more)).await);
     }
 
     /// Waits for a slot, and drops meanwhile what is not wanted any more. `None` when nothing is ready.
@@ -128,14 +159,62 @@ impl<A: Ack> Unordered<A> {
         }
     }
 
-    async fn claim(self: Arc<Self>, mut items: Vec<Item<A>>, slots: OwnedSemaphorePermit, permit: RunPermit) {
+    async fn claim(&self, items: &mut Vec<Item<A>>, permit: RunPermit) -> Vec<Claimed> {
         let flow = &self.shared.flow;
         items.retain(|item| !item.is_closing());
-        for item in &mut items {
+        for item in &mut *items {
             item.message.try_identify(&flow.identifier);
         }
         let subjects: Vec<_> = items.iter().map(|item| Subject::Message(&item.message)).collect();
-        let claims = claim::many(flow, flow.mode.get(), &subjects, Order::Any, Some(permit)).await;
+        claim::many(flow, flow.mode.get(), &subjects, Order::Any, Some((permit, subjects.len()))).await
+    }
+
+    /// Gives them to a batch handler, or to a shared transaction.
+    async fn run_as_one(
+        self: Arc<Self>,
+        mut items: Vec<Item<A>>,
+        _slot: OwnedSemaphorePermit,
+        permit: RunPermit,
+    ) {
+        let Shared { flow, handler, .. } = &*self.shared;
+        let claims = self.claim(&mut items, permit).await;
+        let mut left: Vec<_> = items.into_iter().zip(claims).collect();
+        loop {
+            // What takes no time waits for no handler.
+            for (item, mut claimed) in std::mem::take(&mut left) {
+                if let Some(completion) = flow::batch::take_done(&mut claimed) {
+                    self.end(item, Handled::Done(completion));
+                } else if let Err(
+                    Unclaimed::Behind
+                    | Unclaimed::Wait(..)
+                    | Unclaimed::Completed(_)
+                    | Unclaimed::Committed(_),
+                ) = claimed
+                {
+                    self.handle(item, claimed, None).await;
+                } else {
+                    left.push((item, claimed));
+                }
+            }
+            let open = left.iter_mut().filter(|(_, claimed)| flow::batch::is_open(claimed));
+            let members: Vec<_> = open.map(|(item, claimed)| item.member(claimed)).collect();
+            if members.is_empty() {
+                break;
+            }
+            flow::batch::run(flow, &**handler, members, Order::Any).await;
+        }
+        for (item, claimed) in left {
+            self.handle(item, claimed, None).await;
+        }
+    }
+
+    async fn run_side_by_side(
+        self: Arc<Self>,
+        mut items: Vec<Item<A>>,
+        slots: OwnedSemaphorePermit,
+        permit: RunPermit,
+    ) {
+        let claims = self.claim(&mut items, permit).await;
         self.run(Arc::new(Batch::new(items, claims, slots))).await;
     }
 
@@ -151,7 +230,7 @@ impl<A: Ack> Unordered<A> {
                 // the place of the writer, the dispatcher or the intake, which all others depend on.
                 tokio::spawn(async {});
             }
-            woke_another |= self.run_one(item, claimed, slot).await;
+            woke_another |= self.handle(item, claimed, Some(slot)).await;
             if clock.monotonic().saturating_sub(since) > TIME_SLICE && !batch.is_empty() {
                 tokio::task::yield_now().await;
                 since = clock.monotonic();
@@ -164,18 +243,28 @@ impl<A: Ack> Unordered<A> {
     }
 
     /// Whether it may have woken another task.
-    async fn run_one(self: &Arc<Self>, mut item: Item<A>, mut claimed: Claimed, slot: Slot<'_, A>) -> bool {
+    async fn handle(
+        self: &Arc<Self>,
+        mut item: Item<A>,
+        mut claimed: Claimed,
+        mut slot: Option<Slot<'_, A>>,
+    ) -> bool {
         let Shared { flow, handler, .. } = &*self.shared;
-        if let Err(Unclaimed::Behind) = claimed {
+        if let (Err(Unclaimed::Behind), Some(_)) = (&claimed, &slot) {
             // A copy of it was on its way, in this batch or another.
             claimed =
                 Box::pin(claim::one(flow, flow.mode.get(), Subject::Message(&item.message), None)).await;
         }
         item.claimed(&claimed);
         let stop = item.stop();
-        match flow::handle(flow, &**handler, &item.message, claimed, stop, &mut Some(slot)).await {
+        let handled = flow::handle(flow, &**handler, &item.message, claimed, stop, &mut slot).await;
+        self.end(item, handled)
+    }
+
+    fn end(self: &Arc<Self>, item: Item<A>, handled: Handled) -> bool {
+        match handled {
             Handled::Done(completion) => {
-                if self.done.push([((), Done { completion, item: Some(item) })]).is_empty() {
+                if self.done.push([((), Done::new(completion, Some(item)))]).is_empty() {
                     return false;
                 }
                 self.tasks.spawn(Arc::clone(self).store());

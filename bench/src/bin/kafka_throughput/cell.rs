@@ -23,7 +23,6 @@ use crate::observer::{Observer, PATIENCE};
 use crate::{Args, Class, postgres};
 use einmal_bench::witness::{ID, Witness};
 
-pub(crate) const REQUEST: Duration = Duration::from_secs(30);
 const COMMIT_EVERY: Duration = Duration::from_millis(100);
 
 /// What reads the topic.
@@ -162,23 +161,12 @@ impl Measured {
     }
 }
 
-pub(crate) fn client(brokers: &str) -> ClientConfig {
-    let mut client = ClientConfig::new();
-    client.set("bootstrap.servers", brokers);
-    client
-}
-
 pub(crate) fn runtime() -> Result<tokio::runtime::Runtime> {
     Ok(tokio::runtime::Builder::new_multi_thread().enable_all().build()?)
 }
 
 pub(crate) fn run(cell: Cell, args: &Args, brokers: &str, topic: &str) -> Result<Measured> {
-    let group = format!("{topic}-{:016x}", rand::random::<u64>());
-    let mut member = client(brokers);
-    member.set("group.id", &group).set("auto.offset.reset", "earliest");
-    // The adapter's defaults. With the client's own, the bare consumer mostly waits for its fetch back-off.
-    member.set("check.crcs", "true").set("fetch.queue.backoff.ms", "10");
-    member.set("queued.min.messages", "1000").set("queued.max.messages.kbytes", "16384");
+    let member = einmal_bench::kafka::member(brokers, topic);
     let witness = Arc::new(Witness::new(args.messages)?);
     let observer = Observer::new(args, &member, topic, witness)?;
     let before = memory("VmRSS");

@@ -23,7 +23,6 @@
 mod cell;
 mod observer;
 mod postgres;
-mod produce;
 mod report;
 
 use std::path::{Path, PathBuf};
@@ -31,7 +30,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
-use einmal_bench::{figures, rate};
+use einmal_bench::{figures, kafka, rate};
 use einmal_services::Service;
 
 use cell::{Cell, Measured};
@@ -103,10 +102,14 @@ fn main() -> Result<()> {
         println!("{}", serde_json::to_string(&measured)?);
         return Ok(());
     }
-    let topic = produce::topic(&args, &brokers)?;
+    let Args { messages, size, partitions, ref compression, .. } = args;
+    let topic = kafka::topic(
+        &kafka::Load { messages, size, partitions, compression, original: |own| own },
+        &brokers,
+    )?;
     let measured = rounds(&args, &topic);
     // Its room is given back, however it went.
-    produce::delete(&brokers, &topic)?;
+    kafka::delete(&brokers, &topic)?;
     print!("{}", measured?.text()?);
     Ok(())
 }

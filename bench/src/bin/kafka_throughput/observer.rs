@@ -10,7 +10,8 @@ use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
 use crate::Args;
-use crate::cell::{Measured, REQUEST};
+use crate::cell::Measured;
+use einmal_bench::kafka::REQUEST;
 use einmal_bench::witness::Witness;
 
 /// Without progress for so long, a cell ends as it is, and is void.

@@ -13,7 +13,7 @@ use einmal_bench::{Spread, now, rate};
 use einmal_postgres::PostgresStore;
 use rand::seq::SliceRandom;
 
-use crate::server::Server;
+use einmal_bench::postgres::Server;
 use crate::{driver, pgbench};
 
 #[derive(Clone, Debug, clap::Args)]

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use einmal_bench::{now, rate};
 use tokio::task::JoinSet;
 
-use crate::server::Server;
+use einmal_bench::postgres::Server;
 
 const INSERT: &str = "INSERT INTO bare VALUES (md5($1::bigint::text), 0, now(), NULL) ON CONFLICT DO NOTHING";
 const UPDATE: &str = "UPDATE bare SET state = 1, at = now() WHERE key = md5($1::bigint::text)";

@@ -8,7 +8,6 @@ mod beside;
 mod driver;
 mod pgbench;
 mod purge;
-mod server;
 
 use std::path::PathBuf;
 

@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::server::Server;
+use einmal_bench::postgres::Server;
 
 /// With the room in each page that the store's own has, or most of the updates would cost more than they need to.
 const TABLE: &str =

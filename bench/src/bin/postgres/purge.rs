@@ -14,7 +14,7 @@ use einmal_bench::keys::{Load, Phase, RETENTION, request};
 use einmal_bench::{Spread, now};
 use einmal_postgres::PostgresStore;
 
-use crate::server::Server;
+use einmal_bench::postgres::Server;
 
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct Args {

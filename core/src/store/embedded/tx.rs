@@ -17,7 +17,7 @@ use super::engine::Engine;
 use super::record;
 use super::shared::{Shared, Step};
 use super::writer::{Draft, Job, Verdict, Writer};
-use crate::claim::{Claim, Token, Verb};
+use crate::claim::{Claim, SettleRequest, Token, Verb};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::store::transactional::{TransactionalStore, TxAnswer};
@@ -272,7 +272,7 @@ impl<E: Engine> TransactionalStore for EmbeddedStore<E> {
                 Step::Write(answer, write) => (answer, write),
             };
             let (done, verdict) = oneshot::channel();
-            permit.send(Job::Commit { write: Some(write), effects: tx.effects, done });
+            permit.send(Job::Commit { writes: vec![write], effects: tx.effects, done });
             return Ok(match self.handle.verdict(verdict).await? {
                 Verdict::Written => TxAnswer::Settled(answer),
                 Verdict::Conflict => TxAnswer::Conflict,
@@ -281,14 +281,32 @@ impl<E: Engine> TransactionalStore for EmbeddedStore<E> {
     }
 
     async fn commit_alone(&self, tx: EmbeddedTx) -> Result<bool, StoreError> {
+        self.commit_many(tx, Vec::new()).await
+    }
+
+    fn commits_many(&self) -> bool {
+        true
+    }
+
+    async fn commit_many(&self, tx: EmbeddedTx, requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
         let shared = &self.handle.shared;
         if !Arc::ptr_eq(&tx.shared, shared) {
             return misuse("the transaction was begun in another store".to_owned());
         }
         let permit = self.handle.permit().await?;
         shared.check()?;
+        let (now, mut writes) = (shared.time.now(), Vec::with_capacity(requests.len()));
+        for request in &requests {
+            match shared.settle(&request.claim, &request.verb, now) {
+                Ok(Step::Write(_, write)) => writes.push(write),
+                other => {
+                    writes.iter().for_each(|write| shared.not_written(&write.key));
+                    return other.map(|_| false);
+                }
+            }
+        }
         let (done, verdict) = oneshot::channel();
-        permit.send(Job::Commit { write: None, effects: tx.effects, done });
+        permit.send(Job::Commit { writes, effects: tx.effects, done });
         Ok(self.handle.verdict(verdict).await? == Verdict::Written)
     }
 }

@@ -35,8 +35,8 @@ pub(super) enum Job {
     Write { writes: Vec<Write>, done: oneshot::Sender<Result<Verdict, StoreError>> },
     /// What a purge found.
     Purge { plan: Plan, done: oneshot::Sender<Result<Verdict, StoreError>> },
-    /// A handler's writes, with their outcome or alone.
-    Commit { write: Option<Write>, effects: Effects, done: oneshot::Sender<Result<Verdict, StoreError>> },
+    /// Handlers' writes, with their outcomes or alone.
+    Commit { writes: Vec<Write>, effects: Effects, done: oneshot::Sender<Result<Verdict, StoreError>> },
     /// Nothing any more.
     Close { done: oneshot::Sender<()> },
 }
@@ -153,14 +153,12 @@ impl Writer {
                     draft.listed.extend(plan.again);
                     waiting.push((done, Ok(Verdict::Written)));
                 }
-                Job::Commit { write, effects, done } => {
+                Job::Commit { writes, effects, done } => {
                     let verdict = effects.stage(self, &mut draft);
-                    if let Some(write) = write {
-                        if let Ok(Verdict::Written) = verdict {
-                            self.stage(&mut draft, vec![write]);
-                        } else {
-                            self.shared.not_written(&write.key);
-                        }
+                    if let Ok(Verdict::Written) = verdict {
+                        self.stage(&mut draft, writes);
+                    } else {
+                        writes.iter().for_each(|write| self.shared.not_written(&write.key));
                     }
                     waiting.push((done, verdict));
                 }
@@ -274,9 +272,8 @@ fn refuse(job: Job, error: &StoreError) {
 impl Job {
     fn writes(&self) -> &[Write] {
         match self {
-            Self::Write { writes, .. } => writes,
+            Self::Write { writes, .. } | Self::Commit { writes, .. } => writes,
             Self::Purge { plan, .. } => &plan.writes,
-            Self::Commit { write, .. } => write.as_slice(),
             Self::Close { .. } => &[],
         }
     }

@@ -57,7 +57,8 @@ impl User {
     /// Claims the keys of one group, or keys without any. Who gets one holds it here until it [lets go](User::let_go).
     ///
     /// A key that somebody else here holds or asks for is answered `Behind`, as is the rest of its group. Only the first of
-    /// a group, and a key that comes alone, is waited for and answered as the store would.
+    /// a group, and a key that comes alone, is waited for and answered as the store would. A repeat within a group is
+    /// answered by what its original got, and does not stop the group.
     pub(crate) async fn claim_many(
         &self,
         mut requests: Vec<ClaimRequest>,
@@ -92,7 +93,7 @@ impl User {
                 Right::To(next.key.clone())
             } else if next.group.is_none() {
                 Right::None
-            } else if let Some(first) = earlier.iter().position(is_same) {
+            } else if let Some(first) = earlier.iter().rposition(is_same) {
                 Right::Of(first)
             } else {
                 break;
@@ -100,7 +101,7 @@ impl User {
         }
         drop(table);
         let mut each = rights.iter();
-        requests.retain(|_| matches!(each.next(), Some(Right::To(_) | Right::Of(_))));
+        requests.retain(|_| matches!(each.next(), Some(Right::To(_))));
         Ok(Asked { user: self, rights })
     }
 
@@ -136,7 +137,7 @@ struct Asked<'a> {
     rights: Vec<Right>,
 }
 
-/// Why the store may be asked for a key.
+/// Whether the store is asked for a key.
 enum Right {
     To(DedupKey),
     /// It repeats an earlier request of its group.
@@ -152,9 +153,16 @@ impl Asked<'_> {
         for at in 0..self.rights.len() {
             match (self.rights.get(at), answers.get(at)) {
                 (Some(Right::None), _) => answers.insert(at, Ok(ClaimAnswer::Behind)),
+                (Some(&Right::Of(original)), _) => {
+                    let answer = match answers.get(original) {
+                        Some(Ok(ClaimAnswer::Acquired(claim))) => {
+                            Ok(ClaimAnswer::InProgress { retry_after: claim.rules.lease })
+                        }
+                        other => other.cloned().unwrap_or(Ok(ClaimAnswer::Behind)),
+                    };
+                    answers.insert(at, answer);
+                }
                 (_, None) => answers.push(Err(missing_answer())),
-                // A repeat can get the key where the record of the first expired between them.
-                (Some(&Right::Of(first)), Some(Ok(ClaimAnswer::Acquired(_)))) => self.rights.swap(first, at),
                 _ => {}
             }
         }

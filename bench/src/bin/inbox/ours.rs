@@ -1,0 +1,62 @@
+//! Einmal, with its defaults.
+
+use anyhow::Result;
+use async_trait::async_trait;
+use einmal::worker::{Lanes, WorkerConfig};
+use einmal::{Answers, BatchTxHandler, Context, Failure, Policy, Reply, Scope, TxHandler};
+use einmal_kafka::{KafkaConfig, KafkaWorker};
+use einmal_postgres::{PostgresStore, PostgresTx};
+use tokio_util::sync::CancellationToken;
+
+use crate::{BOOK, BOOK_MANY, Measured, Run};
+
+pub(crate) enum Kind {
+    Single,
+    Shared,
+    Batch,
+}
+
+struct Book;
+
+#[async_trait]
+impl TxHandler<PostgresStore> for Book {
+    async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
+        tx.execute(BOOK, &[&context.key().id().as_str(), &context.payload()]).await?;
+        Ok(Reply::none())
+    }
+}
+
+#[async_trait]
+impl BatchTxHandler<PostgresStore> for Book {
+    async fn handle(&self, batch: Vec<Context>, tx: &mut PostgresTx) -> Result<Answers, Failure> {
+        let rows = batch.iter().map(|context| (context.key().id().as_str(), context.payload()));
+        let (ids, payloads): (Vec<_>, Vec<_>) = rows.unzip();
+        tx.execute(BOOK_MANY, &[&ids, &payloads]).await?;
+        Ok(batch.iter().map(|_| Ok(Reply::none())).collect())
+    }
+}
+
+pub(crate) async fn run(run: &Run<'_>, kind: Kind, lanes: Lanes) -> Result<Measured> {
+    let store = run.server.store(true).await?;
+    let builder = KafkaWorker::builder(KafkaConfig::builder(run.member.clone()).topics([run.topic]).build()?)
+        .scope(Scope::new("payments")?)
+        .worker(WorkerConfig { lanes, ..WorkerConfig::default() })
+        .dead_letters(None);
+    let worker = match kind {
+        Kind::Single => builder.build_in_tx(store, Book)?,
+        Kind::Shared => builder.policy(Policy::builder().shared_tx(32).build()?).build_in_tx(store, Book)?,
+        Kind::Batch => builder.build_batch_in_tx(store, Book)?,
+    };
+    let shutdown = CancellationToken::new();
+    let measure = async {
+        let _stops = shutdown.drop_guard_ref();
+        run.measure(|| {
+            let summary = worker.summary();
+            (summary.received > 0, summary.ran_ok + summary.duplicate)
+        })
+        .await
+    };
+    let (ended, measured) = tokio::join!(worker.run(shutdown.clone()), measure);
+    ended?;
+    measured
+}

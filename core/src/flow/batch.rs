@@ -1,0 +1,235 @@
+//! Step 2 for many claims at once: one run of a batch handler, or one shared transaction.
+//!
+//! It goes ahead of the path of each message, and leaves with each claim what came of it. The path then stores that, as if
+//! the handler had just returned. A message without company takes the path as it is. So does the last of the halves of a
+//! batch that fails as a whole, and only there is such a failure charged.
+
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tracing::{Instrument, Span};
+
+use super::attempt::{CutOff, failed, is_stopped, stopped, unless_stopped};
+use super::claim::{Claimed, Unclaimed};
+use super::completion::commit_many;
+use super::disposition::Unsettled;
+use super::{Completion, Flow, Lease, NotDone, Order, RunPermit};
+use crate::clock::timeout;
+use crate::error::StoreErrorKind;
+use crate::handler::{Batch, Commit, Context, Effects, Failure, Reply, Run};
+use crate::message::delivery::Delivery;
+use crate::stop::Stop;
+use crate::unwind::{Caught, caught, drop_caught, panic_text};
+
+/// The part of a claim in batches.
+#[derive(Debug, Default)]
+pub(super) enum Part {
+    #[default]
+    Open,
+    /// A batch ends with it.
+    Last,
+    /// It joins none.
+    Single,
+    Ran(Box<Result<(Reply, Context), NotDone>>),
+}
+
+/// A message that was claimed with others.
+pub(crate) struct Member<'a> {
+    pub(crate) claimed: &'a mut Claimed,
+    pub(crate) delivery: &'a Delivery,
+    pub(crate) stop: Stop<'a>,
+}
+
+impl Member<'_> {
+    fn set(&mut self, part: Part) {
+        if let Ok(lease) = self.claimed {
+            lease.part = part;
+        }
+    }
+}
+
+/// Whether [`run`] has anything to do where this comes first.
+pub(crate) const fn is_open(claimed: &Claimed) -> bool {
+    matches!(claimed, Ok(Lease { part: Part::Open | Part::Last, .. }))
+}
+
+/// Takes out the work that a batch has done for `claimed`, if that has yet to be stored.
+pub(crate) fn take_done(claimed: &mut Claimed) -> Option<Completion> {
+    let Ok(Lease { part: Part::Ran(ran), .. }) = claimed else { return None };
+    let (reply, context) = ran.as_ref().as_ref().ok()?.clone();
+    let mut lease = std::mem::replace(claimed, Err(Unclaimed::Behind)).ok()?;
+    lease.part = Part::Open;
+    Some(Completion::new(lease, reply.into(), Some(context)))
+}
+
+/// Runs the first of `members` with as many of the others as may be, until it is no longer [open](is_open).
+pub(crate) async fn run(flow: &Flow, handler: &dyn Run, mut members: Vec<Member<'_>>, order: Order) {
+    // Who waits for its turn must hold no permit: one that runs alone would wait for it, and all others behind that one.
+    let leases = members.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
+    let mut permit = leases.fold(None, |permit, lease| lease.permit.take().or(permit));
+    while members.first().is_some_and(|first| is_open(first.claimed)) {
+        let mut batch = gather(&mut members, order);
+        if batch.len() < 2 {
+            return members.iter_mut().take(1).for_each(|first| first.set(Part::Single));
+        }
+        let whole = match run_handler(flow, handler, &mut batch, order, permit.take()).await {
+            Ok(Some(ran)) => keep(flow, &mut batch, ran).await,
+            stopped_or_failed => stopped_or_failed.map(drop),
+        };
+        if let Err(cause) = whole {
+            let (scope, messages) = (&flow.identifier.scope, batch.len());
+            let position = batch.first().map(|first| tracing::field::display(first.delivery.position()));
+            tracing::warn!(%scope, position, messages, cause, "a batch failed as a whole, and runs again in halves");
+            for (at, member) in (1..).zip(batch) {
+                member.set(if at == messages / 2 || at == messages { Part::Last } else { Part::Open });
+            }
+        }
+    }
+}
+
+/// The batch that begins with the first of `members`.
+fn gather<'m, 'a>(members: &'m mut [Member<'a>], order: Order) -> Vec<&'m mut Member<'a>> {
+    let mut batch = Vec::new();
+    for member in members {
+        match &*member.claimed {
+            Ok(lease)
+                if is_open(member.claimed)
+                    && lease.is_ordinary()
+                    && is_stopped(lease, member.stop).is_none() =>
+            {
+                let is_last = matches!(lease.part, Part::Last);
+                batch.push(member);
+                if is_last {
+                    break;
+                }
+            }
+            Err(Unclaimed::Completed(_) | Unclaimed::Failed(_) | Unclaimed::Copy(_)) => {}
+            _ if order == Order::Strict || batch.is_empty() => break,
+            _ => {}
+        }
+    }
+    batch
+}
+
+struct Ran {
+    effects: Effects,
+    contexts: Vec<Context>,
+    spans: Vec<Span>,
+}
+
+/// `None` when one of them was stopped. An error is why the batch has failed as a whole.
+async fn run_handler(
+    flow: &Flow,
+    handler: &dyn Run,
+    batch: &mut [&mut Member<'_>],
+    order: Order,
+    permit: Option<RunPermit>,
+) -> Result<Option<Ran>, String> {
+    let (mut contexts, mut spans, mut stops) = (Vec::new(), Vec::new(), FuturesUnordered::new());
+    let span = tracing::error_span!("einmal.batch", scope = %flow.identifier.scope, messages = batch.len());
+    for member in batch {
+        let Ok(lease) = member.claimed else { continue };
+        lease.start();
+        contexts.push(Context::new(member.delivery.clone(), Arc::clone(&lease.held)));
+        spans.push(flow.spans.attempt(lease.claim(), member.delivery));
+        span.follows_from(spans.last().and_then(Span::id));
+        stops.push(stopped(lease, member.stop));
+    }
+    let Some(first) = contexts.first().map(Context::claim) else { return Ok(None) };
+    let (cut_off, clock, max_run) = (CutOff(&contexts), &*flow.clock, flow.policy.max_run());
+    let run = async {
+        let _permit = match permit {
+            Some(permit) => permit,
+            None => RunPermit::among_others().await,
+        };
+        let batch =
+            Batch { first, contexts: &contexts, spans: &spans, in_order: order == Order::Strict, clock };
+        let began = clock.monotonic();
+        let ended = timeout(clock, max_run, Caught::new(handler.run_batch(batch)).instrument(span)).await;
+        flow.handler_seconds.record(clock.monotonic().saturating_sub(began));
+        let ran = if let Some(Ok(Ok(effects))) = &ended { effects.answers.len() } else { contexts.len() };
+        flow.runs.add(ran as u64);
+        ended
+    };
+    let ended = tokio::select! {
+        biased;
+        ended = run => ended,
+        _ = stops.next() => return Ok(None),
+    };
+    match ended {
+        Some(Ok(Ok(effects))) => {
+            std::mem::forget(cut_off);
+            Ok(Some(Ran { effects, contexts, spans }))
+        }
+        Some(Ok(Err(failure))) => Err(cause(failure)),
+        Some(Err(panic)) => {
+            let cause = format!("the handler panicked: {}", panic_text(&*panic));
+            drop_caught(panic);
+            Err(cause)
+        }
+        None => Err(format!("the handler ran for longer than max_run, {max_run:?}")),
+    }
+}
+
+fn cause(failure: Failure) -> String {
+    let cause = failure.source.as_ref().and_then(|source| caught(|| source.to_string()));
+    drop_caught(failure.source);
+    cause.unwrap_or_else(|| format!("{:?}", failure.kind))
+}
+
+/// Leaves each answer with its claim, and commits the transaction if there is one.
+async fn keep(flow: &Flow, batch: &mut [&mut Member<'_>], ran: Ran) -> Result<(), String> {
+    let Ran { effects: Effects { answers, tx, is_rolled_back }, contexts, spans } = ran;
+    for (((member, answer), context), span) in batch.iter_mut().zip(answers).zip(contexts).zip(spans) {
+        let Ok(lease) = member.claimed else { continue };
+        if is_rolled_back || answer.is_err() {
+            context.cancelled().cancel();
+        }
+        lease.part = match answer {
+            Ok(_) if is_rolled_back => continue,
+            // It may have failed of another's statement, after which a server refuses all.
+            Err(failure) if is_rolled_back => {
+                drop_caught(failure);
+                Part::Single
+            }
+            Ok(reply) => Part::Ran(Box::new(Ok((reply, context)))),
+            Err(failure) => {
+                let not_done = span.in_scope(|| failed(flow, lease.claim(), failure));
+                Part::Ran(Box::new(Err(unless_stopped(not_done, lease, member.stop))))
+            }
+        };
+    }
+    match tx {
+        Some(tx) => commit(flow, batch, tx).await,
+        None => Ok(()),
+    }
+}
+
+async fn commit(flow: &Flow, batch: &mut [&mut Member<'_>], tx: Box<dyn Commit>) -> Result<(), String> {
+    let mut done: Vec<_> =
+        batch.iter_mut().filter_map(|member| Some((take_done(member.claimed)?, member))).collect();
+    let requests =
+        done.iter().map(|(completion, _)| completion.lease.request(completion.verb(), None)).collect();
+    let Some((Completion { lease: first, .. }, _)) = done.first_mut() else { return Ok(()) };
+    let committed = commit_many(flow, tx, first, requests).await;
+    for (completion, member) in done {
+        *member.claimed = match committed {
+            Ok(true) => Err(Unclaimed::Committed(completion.finish())),
+            _ => Ok(completion.lease),
+        };
+    }
+    let error = match committed {
+        Ok(true) => return Ok(()),
+        Ok(false) => return Err("a claim, or something that it had read, has changed".to_owned()),
+        Err(Unsettled::OutcomeUnknown(error)) => error,
+        Err(_) => None,
+    };
+    if let Some(refusal) = error.as_ref().filter(|error| error.kind() == StoreErrorKind::Misuse) {
+        return Err(refusal.to_string());
+    }
+    // Those that failed too: they may have failed of what the others wrote.
+    let unknown = || NotDone::Stopped(Unsettled::OutcomeUnknown(error.clone()));
+    batch.iter_mut().for_each(|member| member.set(Part::Ran(Box::new(Err(unknown())))));
+    Ok(())
+}

@@ -1,0 +1,150 @@
+//! Handlers of all kinds, as the flow runs them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tracing::{Instrument, Span};
+
+use super::effect::{Commit, Pending};
+use super::{Answers, Context, Effect, Failure, Handler, TxHandler};
+use crate::claim::Claim;
+use crate::clock::Clock;
+use crate::policy::Policy;
+use crate::store::transactional::TransactionalStore;
+
+/// After so long a shared transaction takes no further handler: it holds the locks of all of them.
+const SHARED_FOR: Duration = Duration::from_millis(100);
+
+/// A handler as Einmal runs it: with or without a transaction of its store.
+#[async_trait]
+pub trait Run: Send + Sync + 'static {
+    /// Runs the handler once.
+    #[doc(hidden)]
+    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure>;
+
+    /// How many messages it takes at once, and how long they are waited for; `None` when it takes one.
+    #[doc(hidden)]
+    fn batch(&self, _: &Policy) -> Option<(usize, Duration)> {
+        None
+    }
+
+    /// An error is that of the whole batch.
+    #[doc(hidden)]
+    async fn run_batch(&self, _: Batch<'_>) -> Result<Effects, Failure> {
+        Err(Failure::retry("the handler takes no batches"))
+    }
+
+    /// Whether its transactions are on a server, and can take more than one request.
+    #[doc(hidden)]
+    fn commits_on_server(&self) -> bool {
+        false
+    }
+}
+
+/// Two messages or more.
+#[derive(Debug)]
+pub struct Batch<'a> {
+    pub(crate) first: &'a Claim,
+    pub(crate) contexts: &'a [Context],
+    pub(crate) spans: &'a [Span],
+    pub(crate) in_order: bool,
+    pub(crate) clock: &'a dyn Clock,
+}
+
+/// What the run of a batch leaves.
+#[allow(missing_debug_implementations, reason = "nobody outside can name it")]
+pub struct Effects {
+    /// Of its first messages, and at least one. The others have not run.
+    pub(crate) answers: Answers,
+    pub(crate) tx: Option<Box<dyn Commit>>,
+    /// Nothing of it stays, and no answer counts.
+    pub(crate) is_rolled_back: bool,
+}
+
+impl Effects {
+    pub(super) const fn new(answers: Answers) -> Self {
+        Self { answers, tx: None, is_rolled_back: false }
+    }
+}
+
+#[async_trait]
+impl<H: Handler> Run for H {
+    async fn run(&self, context: Context, _: &Claim) -> Result<Effect, Failure> {
+        Ok(self.handle(context).await?.into())
+    }
+}
+
+/// A [`TxHandler`] together with the store that it writes to.
+#[derive(Debug)]
+pub struct InTx<S, H> {
+    pub(crate) store: Arc<S>,
+    pub(crate) handler: H,
+}
+
+impl<S: TransactionalStore, H> InTx<S, H> {
+    /// Halves would fare no better where this fails, so each message gets the error.
+    pub(super) async fn begin(&self, batch: &Batch<'_>) -> Result<S::Tx, Effects> {
+        let begun = self.store.begin(batch.first).await;
+        begun
+            .map_err(|error| Effects::new(batch.contexts.iter().map(|_| Err(error.clone().into())).collect()))
+    }
+
+    pub(super) fn effects(&self, answers: Answers, tx: S::Tx) -> Effects {
+        Effects {
+            tx: Some(Box::new(Pending { store: Arc::clone(&self.store), tx })),
+            ..Effects::new(answers)
+        }
+    }
+
+    /// With the store's own error in the place of its client's.
+    pub(super) fn failure(&self, claim: &Claim, failure: Failure) -> Failure {
+        match failure.source.as_deref().and_then(|error| self.store.handler_error(claim, error)) {
+            Some(error) => failure.because(error),
+            None => failure,
+        }
+    }
+}
+
+#[async_trait]
+impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
+    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
+        let mut tx = self.store.begin(claim).await?;
+        let reply =
+            self.handler.handle(context, &mut tx).await.map_err(|failure| self.failure(claim, failure))?;
+        Ok(Effect::in_tx(reply, Arc::clone(&self.store), tx))
+    }
+
+    fn batch(&self, policy: &Policy) -> Option<(usize, Duration)> {
+        (policy.shared_tx() > 1).then_some((policy.shared_tx(), Duration::ZERO))
+    }
+
+    async fn run_batch(&self, batch: Batch<'_>) -> Result<Effects, Failure> {
+        let mut tx = match self.begin(&batch).await {
+            Ok(tx) => tx,
+            Err(failed) => return Ok(failed),
+        };
+        let (until, mut answers) = (batch.clock.monotonic() + SHARED_FOR, Vec::new());
+        for (context, span) in batch.contexts.iter().zip(batch.spans) {
+            self.store.savepoint(&mut tx, answers.len()).await;
+            let answer = self.handler.handle(context.clone(), &mut tx).instrument(span.clone()).await;
+            let is_last = (answer.is_err() && batch.in_order) || batch.clock.monotonic() >= until;
+            answers.push(match answer.map_err(|failure| self.failure(context.claim(), failure)) {
+                // A deadlock, say, can come of the locks that the others hold.
+                Err(failure) if failure.of_store().is_some() => return Err(failure),
+                Err(failure) if !self.store.roll_back_to_savepoint(&mut tx, answers.len()).await => {
+                    return Err(failure);
+                }
+                answer => answer,
+            });
+            if is_last {
+                break;
+            }
+        }
+        Ok(self.effects(answers, tx))
+    }
+
+    fn commits_on_server(&self) -> bool {
+        self.store.commits_many() && self.store.capabilities().shared
+    }
+}

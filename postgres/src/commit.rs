@@ -1,0 +1,176 @@
+//! The last statement of a handler's transaction: it stores the outcomes, or fails.
+//!
+//! It fails where a claim is not held any more, so the `COMMIT` can follow without waiting for its answer. It fails by a
+//! cast, for plain SQL can't raise an error, and a new function would need a migration.
+
+use bytes::Bytes;
+use einmal::claim::state::{self, Change};
+use einmal::claim::{Claim, Refusal, SettleAnswer, SettleRequest, Standing, Verb};
+use einmal::{StoreError, TransactionalStore, TxAnswer};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
+
+use crate::config::Names;
+use crate::pool::Param;
+use crate::record::{STARTED, TOO_LONG, limit, micros, number};
+use crate::settle::{Arguments, kept};
+use crate::store::{Inner, PostgresStore};
+
+/// What the cast fails with.
+pub(crate) const NOT_HELD: SqlState = SqlState::INVALID_TEXT_REPRESENTATION;
+const WORDS: &str = "'einmal: the claim is not held any more, and its transaction is rolled back: '";
+
+/// For any requests.
+const MANY: &str =
+    "SELECT (@WORDS || s.answer)::boolean FROM @@settle($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12) s
+    WHERE s.answer >= 9 OR NOT s.changed";
+
+/// For one completion, and the start of the next handler, at little more than half of the function's cost.
+///
+/// It inserts nothing that stays. An `UPDATE` could keep a plan from when the table was small, and read all of it: a handler's
+/// connection does not have the store's settings. This always takes the index.
+const FEW: &str = "INSERT INTO @@records AS t VALUES @ROWS ON CONFLICT (key) DO UPDATE SET
+    expires_at = excluded.expires_at, until = excluded.until, attempts = excluded.attempts, state = excluded.state,
+    flags = excluded.flags, token = excluded.token, data = excluded.data,
+    ended_fence = coalesce(excluded.ended_fence, t.ended_fence), ended_by = coalesce(excluded.ended_by, t.ended_by),
+    ended_token = coalesce(excluded.ended_token, t.ended_token)
+WHERE CASE WHEN t.token = coalesce(excluded.token, excluded.ended_token) AND t.fence = excluded.fence
+        AND t.generation = excluded.generation AND t.state = 0 AND t.expires_at > @@now()
+    THEN true ELSE (@WORDS || t.state)::boolean END
+RETURNING set_config('synchronous_commit', 'on', CASE WHEN t.first_at >= 0 THEN true ELSE (@WORDS || t.first_at)::boolean END)";
+const COMPLETED: &str =
+    "($1, $2, -1, @@now() + $5, 0, @@now(), $2, 0, 0, 0, $6, 4, $7, 2, $3, NULL, $4, NULL, $8)";
+const NEXT: &str = "($9, $10, -1, @@now() + $5, 0, @@now() + $13, NULL, 0, 0, 0, 0, 0, $14, NULL, $11, $12, NULL, NULL, NULL)";
+
+#[derive(Debug)]
+pub(crate) struct Commits {
+    many: String,
+    one: String,
+    one_and_next: String,
+}
+
+impl Commits {
+    pub(crate) fn new(names: &Names) -> Self {
+        let sql = |sql: &str, rows: &[&str]| {
+            names.write_into(&sql.replace("@WORDS", WORDS).replace("@ROWS", &rows.join(", ")))
+        };
+        Self { many: sql(MANY, &[]), one: sql(FEW, &[COMPLETED]), one_and_next: sql(FEW, &[COMPLETED, NEXT]) }
+    }
+}
+
+/// The statement for some requests.
+pub(crate) enum Statement {
+    Many(Arguments),
+    Few {
+        own: Owner,
+        retention: i64,
+        attempts: i32,
+        flags: i16,
+        data: Option<Vec<u8>>,
+        next: Option<Owner>,
+        lease: i64,
+    },
+}
+
+/// What shows that a claim is held.
+pub(crate) struct Owner {
+    generation: i64,
+    fence: i64,
+    key: Vec<u8>,
+    token: Vec<u8>,
+}
+
+impl Owner {
+    fn of(claim: &Claim) -> Self {
+        let (generation, fence) = (number(claim.generation), number(claim.fence));
+        Self { generation, fence, key: claim.key.encode(), token: claim.token.as_bytes().to_vec() }
+    }
+
+    fn params(&self) -> [Param<'_>; 4] {
+        [
+            (&self.generation, Type::INT8),
+            (&self.fence, Type::INT8),
+            (&self.key, Type::BYTEA),
+            (&self.token, Type::BYTEA),
+        ]
+    }
+}
+
+impl Statement {
+    pub(crate) fn of(store: &Inner, requests: Vec<SettleRequest>) -> Self {
+        Self::of_few(store, &requests).unwrap_or_else(|| Self::Many(arguments(store, requests)))
+    }
+
+    fn of_few(store: &Inner, requests: &[SettleRequest]) -> Option<Self> {
+        let [SettleRequest { claim, verb: Verb::Complete { result }, .. }, rest @ ..] = requests else {
+            return None;
+        };
+        let next = match rest {
+            [] => None,
+            [SettleRequest { claim: next, verb: Verb::Started, .. }]
+                if next.rules == claim.rules && !next.alone =>
+            {
+                Some(Owner::of(next))
+            }
+            _ => return None,
+        };
+        // Behind a pooler it would be planned each time. A record that ends sooner than it would have must be looked at sooner.
+        if store.connections.pooler || claim.rules.retention < claim.rules.lease {
+            return None;
+        }
+        let (data, too_long) = kept(result, store.bounds.value.min(claim.rules.max_result));
+        let (retention, lease) = (micros(claim.rules.retention), micros(claim.rules.lease));
+        let (attempts, flags) = (limit(claim.attempt()), if too_long { TOO_LONG } else { 0 });
+        Some(Self::Few { own: Owner::of(claim), retention, attempts, flags, data, next, lease })
+    }
+
+    pub(crate) fn parts<'a>(&'a self, sql: &'a Commits) -> (&'a str, Vec<Param<'a>>) {
+        match self {
+            Self::Many(arguments) => (&sql.many, arguments.params().into()),
+            Self::Few { own, retention, attempts, flags, data, next, lease } => {
+                let mut params = Vec::from(own.params());
+                params.extend_from_slice(&[
+                    (retention, Type::INT8),
+                    (attempts, Type::INT4),
+                    (flags, Type::INT2),
+                    (data, Type::BYTEA),
+                ]);
+                let Some(next) = next else { return (&sql.one, params) };
+                params.extend(next.params());
+                params.extend_from_slice(&[(lease, Type::INT8), (&STARTED, Type::INT2)]);
+                (&sql.one_and_next, params)
+            }
+        }
+    }
+}
+
+/// By their keys, as renewals lock them.
+pub(crate) fn arguments(store: &Inner, mut requests: Vec<SettleRequest>) -> Arguments {
+    requests.sort_by_cached_key(|request| request.claim.key.encode());
+    Arguments::of(store, &requests)
+}
+
+/// One commit is a batch of one. Where nothing was written, the record in `store` says why.
+pub(crate) async fn one<I: TransactionalStore>(
+    inbox: &I,
+    store: &PostgresStore,
+    tx: I::Tx,
+    claim: &Claim,
+    result: Option<Bytes>,
+) -> Result<TxAnswer, StoreError> {
+    let verb = Verb::Complete { result };
+    if inbox
+        .commit_many(tx, vec![SettleRequest { claim: claim.clone(), verb: verb.clone(), group: None }])
+        .await?
+    {
+        return Ok(TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed)));
+    }
+    let Some((record, now)) = store.read(&claim.key).await? else {
+        return Ok(TxAnswer::Settled(SettleAnswer::Refused(Refusal::Superseded)));
+    };
+    Ok(match state::settle(Some(&record), claim, &verb, now, store.inner.bounds.value) {
+        // Refused; or applied before, with what was written then.
+        (Change::Keep, answer) => TxAnswer::Settled(answer),
+        _ => TxAnswer::Conflict,
+    })
+}

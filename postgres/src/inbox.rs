@@ -1,0 +1,235 @@
+//! The inbox for handlers that write with another client, on connections of the user's own pool.
+
+#[cfg(feature = "diesel-async")]
+pub(crate) mod diesel;
+mod pool;
+#[cfg(any(feature = "sqlx-0_8", feature = "sqlx-0_9"))]
+mod sqlx;
+
+use std::error::Error;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use einmal::claim::{
+    Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
+};
+use einmal::store::LocalState;
+use einmal::{
+    Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, TransactionalStore,
+    TxAnswer,
+};
+
+use crate::begin::time_limit;
+use crate::commit;
+use crate::error::{Blame, blame_of_state, is_contended};
+use crate::store::{PostgresStore, odd};
+
+pub use pool::{ClientError, TxPool};
+
+const LIMITS: &str = "SELECT set_config('idle_in_transaction_session_timeout', $1, true), set_config('statement_timeout', $1, true)";
+
+/// A row for each request that is applied.
+const SETTLE: &str = "SELECT 1 FROM @@settle(
+    $1::text::bytea[], $2::text::bytea[], $3::text::int8[], $4::text::int8[], $5::text::int2[], $6::text::int8[],
+    $7::text::bytea[], $8::text::bool[], $9::text::int8[], $10::text::int8[], $11::text::int8[], $12::text::int4[]
+) s WHERE s.answer < 9 AND s.changed";
+
+/// Tells a database from all others, and from its standbys.
+const DATABASE: &str = "concat(current_database(), ' ', extract(epoch FROM pg_postmaster_start_time()))";
+
+/// A [`PostgresStore`] whose handlers get their transactions from a pool of yours. Claims and renewals keep the store's own
+/// connections.
+///
+/// Handlers pass their client's errors on with `?`. They are judged, and time is limited, as in a
+/// [`PostgresTx`](crate::PostgresTx). The isolation is your pool's.
+pub struct Inbox<P> {
+    store: PostgresStore,
+    pool: Arc<P>,
+    settle: Arc<str>,
+}
+
+impl<P> Clone for Inbox<P> {
+    fn clone(&self) -> Self {
+        Self { store: self.store.clone(), pool: Arc::clone(&self.pool), settle: Arc::clone(&self.settle) }
+    }
+}
+
+/// A pool can hold a password.
+impl<P> fmt::Debug for Inbox<P> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Inbox").field("store", &self.store).finish_non_exhaustive()
+    }
+}
+
+impl<P: TxPool> Inbox<P> {
+    /// Looks whether `pool` can store outcomes in `store`.
+    ///
+    /// # Errors
+    /// When the pool leads to another database, its role lacks a right, or the store has only one connection of its own.
+    pub async fn new(store: PostgresStore, pool: P) -> Result<Self, StoreError> {
+        let wrong = |problem: &str| Err(StoreError::new(StoreErrorKind::Misuse, problem));
+        if store.inner.connections.of_store() < 2 {
+            return wrong("store_connections must be at least 2 beside a pool of your own");
+        }
+        let database = store.row(&format!("SELECT {DATABASE}"), &[]).await?.try_get(0).map_err(|_| odd())?;
+        let inbox = Self { settle: store.inner.names.write_into(SETTLE).into(), store, pool: Arc::new(pool) };
+        let (mut tx, same) = inbox.begin_with(format!("SELECT 1 WHERE {DATABASE} = $1"), database).await?;
+        if same != 1 {
+            return wrong(
+                "the pool leads to another database than the store: effects and outcomes must be in one",
+            );
+        }
+        let write = inbox.store.inner.names.write_into("UPDATE @@records SET state = state WHERE false");
+        if let Err(error) = P::execute(&mut tx, &write, &[]).await {
+            let (error, schema) = (P::explain(&error), &inbox.store.inner.names.schema);
+            return wrong(&format!(
+                "the pool's role needs USAGE of the schema {schema:?}, and SELECT and UPDATE of its records: {error}"
+            ));
+        }
+        Ok(inbox)
+    }
+
+    /// Begins with a statement. Whatever fails here, no message is to blame.
+    async fn begin_with(&self, sql: String, param: String) -> Result<(P::Tx, u64), StoreError> {
+        let (pool, timeout) = (Arc::clone(&self.pool), self.store.inner.connections.timeout);
+        // On a task of its own: cut off in their `BEGIN`, clients put a connection back with its transaction open.
+        let begun = tokio::spawn(async move {
+            let mut tx = pool.begin().await?;
+            P::execute(&mut tx, &sql, &[param]).await.map(|rows| (tx, rows))
+        });
+        let why = match tokio::time::timeout(timeout, begun).await {
+            Ok(Ok(Ok(begun))) => return Ok(begun),
+            Ok(Ok(Err(error))) => P::explain(&error).to_string(),
+            Ok(Err(ended)) => ended.to_string(),
+            Err(_) => format!("no connection within {timeout:?}; the server is away, or the pool too small"),
+        };
+        Err(StoreError::new(StoreErrorKind::Unavailable, format!("the pool began no transaction: {why}")))
+    }
+
+    /// What can be either's fault is the message's when it comes again.
+    fn error(&self, key: Option<&DedupKey>, error: &ClientError) -> StoreError {
+        let blame = match error {
+            ClientError::Server { state, .. } => blame_of_state(state),
+            ClientError::Connection(_) => Blame::Unclear,
+            ClientError::Other(_) => Blame::Message,
+        };
+        let doubts = &self.store.inner.doubts;
+        let is_charged = match (blame, key) {
+            (Blame::Unclear, Some(key)) => !doubts.add(key),
+            _ => blame == Blame::Message,
+        };
+        StoreError::new(
+            if is_charged { StoreErrorKind::Misuse } else { StoreErrorKind::Unavailable },
+            error.to_string(),
+        )
+    }
+
+    /// Commits if `sql` gives so many `rows`.
+    async fn commit_after(
+        &self,
+        mut tx: P::Tx,
+        key: Option<&DedupKey>,
+        sql: &str,
+        params: &[String],
+        rows: usize,
+    ) -> Result<bool, StoreError> {
+        let committed = match P::execute(&mut tx, sql, params).await {
+            Ok(given) if given == rows as u64 => P::commit(tx).await.map(|()| true),
+            other => other.map(|_| false),
+        };
+        committed.or_else(|error| match P::explain(&error) {
+            ClientError::Server { state, .. } if is_contended(&state) => Ok(false),
+            error => Err(self.error(key, &error)),
+        })
+    }
+}
+
+#[async_trait]
+impl<P: TxPool> TransactionalStore for Inbox<P> {
+    type Tx = P::Tx;
+
+    async fn begin(&self, claim: &Claim) -> Result<P::Tx, StoreError> {
+        Ok(self.begin_with(LIMITS.to_owned(), time_limit(claim).to_string()).await?.0)
+    }
+
+    async fn commit(&self, tx: P::Tx, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {
+        commit::one(self, &self.store, tx, claim, result).await
+    }
+
+    async fn commit_alone(&self, tx: P::Tx) -> Result<bool, StoreError> {
+        // The server takes a COMMIT after a statement that failed, and rolls back: this asks for an error.
+        self.commit_after(tx, None, "SELECT 1", &[], 1).await
+    }
+
+    fn commits_many(&self) -> bool {
+        true
+    }
+
+    async fn commit_many(&self, tx: P::Tx, requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
+        let (count, first) = (requests.len(), requests.first().map(|first| first.claim.key.clone()));
+        let params = commit::arguments(&self.store.inner, requests).texts();
+        self.commit_after(tx, first.as_ref(), &self.settle, &params, count).await
+    }
+
+    async fn savepoint(&self, tx: &mut P::Tx, number: usize) {
+        // If it fails, so does all that follows, the way back to it included.
+        let _ = P::execute(tx, &format!("SAVEPOINT einmal_{number}"), &[]).await;
+    }
+
+    async fn roll_back_to_savepoint(&self, tx: &mut P::Tx, number: usize) -> bool {
+        P::execute(tx, &format!("ROLLBACK TO einmal_{number}"), &[]).await.is_ok()
+    }
+
+    fn handler_error(&self, claim: &Claim, error: &(dyn Error + 'static)) -> Option<StoreError> {
+        let error = std::iter::successors(Some(error), |&error| error.source())
+            .find_map(|error| error.downcast_ref())?;
+        Some(self.error(Some(&claim.key), &P::explain(error)))
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl<P: TxPool> DedupStore for Inbox<P> {
+    fn capabilities(&self) -> Capabilities {
+        self.store.capabilities()
+    }
+
+    fn local_state(&self) -> Option<&LocalState> {
+        self.store.local_state()
+    }
+
+    async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
+        self.store.claim_many(requests).await
+    }
+
+    async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
+        self.store.settle_many(requests).await
+    }
+
+    async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
+        self.store.get(key).await
+    }
+
+    async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
+        self.store.forget(key).await
+    }
+
+    async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {
+        self.store.force(key, retention).await
+    }
+
+    async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>, StoreError> {
+        self.store.expired_claims(limit).await
+    }
+
+    async fn purge_expired(&self, limit: usize) -> Result<Purged, StoreError> {
+        self.store.purge_expired(limit).await
+    }
+
+    async fn stats(&self) -> Result<Stats, StoreError> {
+        self.store.stats().await
+    }
+}

@@ -1,0 +1,114 @@
+//! diesel-async, with any of its pools.
+
+use std::fmt;
+use std::ops::{Deref, DerefMut};
+
+use async_trait::async_trait;
+use diesel::result::{DatabaseErrorKind, Error};
+use diesel::sql_types::Text;
+use diesel_async::{AnsiTransactionManager as Manager, AsyncPgConnection, RunQueryDsl, TransactionManager};
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryFutureExt};
+use scopeguard::ScopeGuard;
+
+use super::{ClientError, TxPool};
+
+type Connection = Box<dyn DerefMut<Target = AsyncPgConnection> + Send>;
+
+/// Connections of diesel-async, for an [`Inbox`](crate::Inbox).
+pub struct DieselPool(Box<dyn Fn() -> BoxFuture<'static, Result<Connection, String>> + Send + Sync>);
+
+impl DieselPool {
+    /// `get` takes a connection out of `pool`: `async |pool| pool.get().await`, or `get_owned` with bb8.
+    pub fn new<P, F, C, E>(pool: P, get: impl Fn(P) -> F + Send + Sync + 'static) -> Self
+    where
+        P: Clone + Send + Sync + 'static,
+        F: Future<Output = Result<C, E>> + Send + 'static,
+        C: DerefMut<Target = AsyncPgConnection> + Send + 'static,
+        E: fmt::Display,
+    {
+        let boxed = |connection: C| -> Connection { Box::new(connection) };
+        Self(Box::new(move || get(pool.clone()).map_ok(boxed).map_err(|error| error.to_string()).boxed()))
+    }
+}
+
+impl fmt::Debug for DieselPool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DieselPool").finish_non_exhaustive()
+    }
+}
+
+/// A connection in the transaction of an outcome. Its own `transaction` makes a savepoint.
+pub struct DieselTx(ScopeGuard<Connection, fn(Connection)>);
+
+impl fmt::Debug for DieselTx {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DieselTx").finish_non_exhaustive()
+    }
+}
+
+impl Deref for DieselTx {
+    type Target = AsyncPgConnection;
+
+    fn deref(&self) -> &AsyncPgConnection {
+        &self.0
+    }
+}
+
+impl DerefMut for DieselTx {
+    fn deref_mut(&mut self) -> &mut AsyncPgConnection {
+        &mut self.0
+    }
+}
+
+/// A pool would keep the transaction open, and its locks, until the connection is next asked for.
+fn roll_back(mut connection: Connection) {
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        // One savepoint after the other, until there is no transaction left.
+        runtime.spawn(async move { while Manager::rollback_transaction(&mut **connection).await.is_ok() {} });
+    }
+}
+
+#[async_trait]
+impl TxPool for DieselPool {
+    type Tx = DieselTx;
+    type Error = Error;
+
+    async fn begin(&self) -> Result<DieselTx, Error> {
+        let none = |why| Error::DatabaseError(DatabaseErrorKind::UnableToSendCommand, Box::new(why));
+        let mut tx = DieselTx(scopeguard::guard(self.0().await.map_err(none)?, roll_back));
+        Manager::begin_transaction(&mut *tx).await?;
+        Ok(tx)
+    }
+
+    async fn execute(tx: &mut DieselTx, sql: &str, params: &[String]) -> Result<u64, Error> {
+        let query = params
+            .iter()
+            .fold(diesel::sql_query(sql).into_boxed(), |query, param| query.bind::<Text, _>(param));
+        Ok(query.execute(&mut **tx).await? as u64)
+    }
+
+    async fn commit(mut tx: DieselTx) -> Result<(), Error> {
+        // After a handler has dropped a transaction of its own half-way, this would only release a savepoint.
+        if Manager::transaction_manager_status_mut(&mut *tx)
+            .transaction_depth()?
+            .is_some_and(|depth| depth.get() > 1)
+        {
+            return Err(Error::AlreadyInTransaction);
+        }
+        Manager::commit_transaction(&mut *tx).await?;
+        drop(ScopeGuard::into_inner(tx.0));
+        Ok(())
+    }
+
+    fn explain(error: &Error) -> ClientError {
+        match error {
+            Error::DatabaseError(_, said) => match (said.sqlstate(), said.message().to_owned()) {
+                (Some(state), message) => ClientError::Server { state: state.as_str().to_owned(), message },
+                (None, message) => ClientError::Connection(message),
+            },
+            Error::RollbackErrorOnCommit { commit_error, .. } => Self::explain(commit_error),
+            _ => ClientError::Other(error.to_string()),
+        }
+    }
+}

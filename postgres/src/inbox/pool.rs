@@ -1,0 +1,63 @@
+//! What an inbox needs of a client.
+
+use std::error::Error;
+use std::fmt;
+
+use async_trait::async_trait;
+
+use crate::error::words_of_server;
+
+/// A pool of any client of PostgreSQL, for an [`Inbox`](crate::Inbox). This crate's features implement it for sqlx and
+/// diesel-async.
+#[async_trait]
+pub trait TxPool: Send + Sync + 'static {
+    /// What handlers write through. Dropped, it must be rolled back.
+    type Tx: Send + 'static;
+    /// The client's error, which handlers pass on too.
+    type Error: Error + Send + Sync + 'static;
+
+    /// Takes a connection, and begins a transaction.
+    async fn begin(&self) -> Result<Self::Tx, Self::Error>;
+
+    /// Runs one statement, whose parameters are all of the type `text`. Returns how many rows it selected or changed.
+    async fn execute(tx: &mut Self::Tx, sql: &str, params: &[String]) -> Result<u64, Self::Error>;
+
+    /// Commits.
+    async fn commit(tx: Self::Tx) -> Result<(), Self::Error>;
+
+    /// What kind of error this is. That decides whether a message is charged with it.
+    fn explain(error: &Self::Error) -> ClientError;
+}
+
+/// What went wrong in a client's call.
+#[derive(Clone, PartialEq, Eq)]
+pub enum ClientError {
+    /// The server refused it.
+    Server {
+        /// The SQLSTATE, as `23505`.
+        state: String,
+        /// Its message, without the details: those repeat values.
+        message: String,
+    },
+    /// The connection is lost. A message is charged from its second time on: its handler may leave the transaction idle until
+    /// the server ends it.
+    Connection(String),
+    /// The client refused it, or can't read the answer.
+    Other(String),
+}
+
+impl fmt::Display for ClientError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Server { state, message } => f.write_str(&words_of_server(state, message)),
+            Self::Connection(words) | Self::Other(words) => write!(f, "PostgreSQL's client says: {words}"),
+        }
+    }
+}
+
+/// Without the values that the server's message can repeat.
+impl fmt::Debug for ClientError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
