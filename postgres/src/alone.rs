@@ -101,11 +101,11 @@ struct Looked {
 
 /// There is much room.
 #[derive(Clone, Copy, Debug)]
-struct Much {
+pub(crate) struct Much {
     /// By the server's clock, in microseconds since 1970. So a process that stood still in between inserts nothing.
-    until: i64,
+    pub(crate) until: i64,
     /// Whether scopes are counted.
-    by_scope: bool,
+    pub(crate) by_scope: bool,
 }
 
 impl Alone {
@@ -144,7 +144,7 @@ impl Alone {
     }
 
     /// `None` when there is not much room, and keys may not be inserted without another look at the bounds.
-    async fn room(&self, store: &Inner) -> Result<Option<Much>, Trouble> {
+    pub(crate) async fn room(&self, store: &Inner) -> Result<Option<Much>, Trouble> {
         if self.most_keys < MUCH {
             return Ok(None);
         }
@@ -257,7 +257,7 @@ impl Alone {
     }
 }
 
-fn acquired(item: &ClaimRequest, row: &Row) -> Option<ClaimAnswer> {
+pub(crate) fn acquired(item: &ClaimRequest, row: &Row) -> Option<ClaimAnswer> {
     let at: i64 = row.try_get(0).ok()?;
     let fence = fence(at);
     Some(ClaimAnswer::Acquired(Claim {

@@ -1,4 +1,4 @@
-//! Claims: one call of the function `claim`.
+//! Claims: one call of the function `claim`, for what `alone` and `bulk` leave to it.
 
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::batch::Item;
+use crate::bulk::Found;
 use crate::error::Trouble;
 use crate::pool::Param;
 use crate::record::{Columns, limit, micros, print_bytes, time};
@@ -41,22 +42,30 @@ impl Item for ClaimRequest {
     }
 
     async fn send(store: &Inner, items: &[&Self]) -> Result<Vec<Result<ClaimAnswer, StoreError>>, Trouble> {
-        let known = store.known.look(store, items).await?;
-        let others: Vec<_> =
-            items.iter().zip(&known).filter_map(|(item, known)| known.is_none().then_some(*item)).collect();
-        let mut claimed =
-            if others.is_empty() { Vec::new() } else { claim(store, &others).await? }.into_iter();
+        let found = store.bulk.read(store, items).await?;
+        let open = items.iter().zip(&found).filter(|(_, found)| !matches!(found, Found::Outcome(_)));
+        let open: Vec<_> = open.map(|(item, _)| *item).collect();
+        let mut claimed = if open.is_empty() {
+            Vec::new()
+        } else if !found.iter().any(|found| matches!(found, Found::Other))
+            && let Some(new) = store.bulk.insert(store, &open).await?
+        {
+            new.into_iter().map(Ok).collect()
+        } else {
+            claim(store, &open).await?
+        }
+        .into_iter();
         let mut groups = Groups::default();
-        let answer = |(item, known): (&&Self, Option<ClaimAnswer>)| {
-            let answer = match known {
-                Some(_) if groups.is_behind(item.group) => Ok(ClaimAnswer::Behind),
-                Some(outcome) => Ok(outcome),
-                None => claimed.next()?,
+        let answer = |(item, found): (&&Self, Found)| {
+            let answer = match found {
+                Found::Outcome(_) if groups.is_behind(item.group) => Ok(ClaimAnswer::Behind),
+                Found::Outcome(outcome) => Ok(outcome),
+                Found::Nothing | Found::Other => claimed.next()?,
             };
             item.saw(&mut groups, &answer);
-            Some(answer.inspect(|answer| store.known.saw(answer)))
+            Some(answer)
         };
-        Ok(items.iter().zip(known).map_while(answer).collect())
+        Ok(items.iter().zip(found).map_while(answer).collect())
     }
 
     /// Whoever has the key locked is at work on it.

@@ -40,6 +40,8 @@ pub(crate) struct Session {
     client: ClientWrapper,
     ended: Arc<OnceLock<Error>>,
     pub(crate) ahead: Option<Ahead>,
+    /// Of its last handler's transaction, in milliseconds.
+    pub(crate) time_limit: Option<u128>,
 }
 
 impl Manager {
@@ -69,7 +71,7 @@ impl Manager {
                         let _ = noted.set(error);
                     }
                 });
-                Ok(Session { client: ClientWrapper::new(client, task), ended, ahead: None })
+                Ok(Session { client: ClientWrapper::new(client, task), ended, ahead: None, time_limit: None })
             })
         };
         Self { connect: Box::new(connect), outdated: Mutex::new(None) }

@@ -13,11 +13,11 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::alone::Alone;
+use crate::bulk::Bulk;
 use crate::commit::Commits;
 use crate::config::{Bounds, Names, PostgresConfig};
 use crate::doubt::Doubts;
 use crate::gather::Gather;
-use crate::known::Known;
 use crate::pool::{Connections, Param};
 use crate::record::{COLUMNS, RECORD, fence, micros, record, time};
 use crate::room::Room;
@@ -39,12 +39,19 @@ pub(crate) struct Inner {
     pub(crate) sql: Statements,
     /// `None` behind a pooler that keeps no plans or no settings.
     pub(crate) alone: Option<Alone>,
-    pub(crate) known: Known,
+    pub(crate) bulk: Bulk,
     claims: Gather<ClaimRequest>,
     settles: Gather<SettleRequest>,
     pub(crate) room: Room,
     pub(crate) doubts: Doubts,
     local: LocalState,
+}
+
+impl Inner {
+    /// Whether what is set in a session stays there.
+    pub(crate) const fn keeps_sessions(&self) -> bool {
+        self.alone.is_some()
+    }
 }
 
 /// One more column of a claim: its commit is answered before it is on the disk.
@@ -122,7 +129,7 @@ impl PostgresStore {
             names: config.names.clone(),
             sql: Statements::new(&config.names, config.durable_claims),
             alone: alone.then(|| Alone::new(&config.names, &config.bounds, config.durable_claims)),
-            known: Known::new(&config.names),
+            bulk: Bulk::new(&config.names, config.durable_claims),
             claims: Gather::new(calls),
             settles: Gather::new(calls),
             room: Room::new(&config.names),

@@ -21,7 +21,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Row};
 
-use crate::begin::{Ahead, begin};
+use crate::begin::{Ahead, COMMIT_AND_BEGIN, begin};
 use crate::commit::{self, NOT_HELD, Statement};
 use crate::error::{Blame, Cause, Trouble, blame, of_handler};
 use crate::session::Object;
@@ -165,7 +165,7 @@ impl TransactionalStore for PostgresStore {
     async fn begin(&self, claim: &Claim) -> Result<PostgresTx, StoreError> {
         let store = Arc::clone(&self.inner);
         let again = store.doubts.has(&claim.key);
-        let client = begin(&store.connections, claim, again).await.map_err(|trouble| trouble.error)?;
+        let client = begin(&store, claim, again).await.map_err(|trouble| trouble.error)?;
         let (key, token, failed) = (claim.key.clone(), claim.token, Mutex::default());
         Ok(PostgresTx { client, store, key, token, again, failed, ended: false })
     }
@@ -204,11 +204,11 @@ impl TransactionalStore for PostgresStore {
                 "the transaction was begun in another store",
             ));
         }
-        let ahead = Ahead::after(&store.connections, &requests);
-        let commit = ahead.as_ref().map_or_else(|| "COMMIT".to_owned(), Ahead::with_commit);
+        let ahead = Ahead::after(store, &requests);
+        let commit = if ahead.is_some() { COMMIT_AND_BEGIN } else { "COMMIT" };
         let statement = Statement::of(store, requests);
         let (sql, params) = statement.parts(&store.sql.commits);
-        match store.connections.execute_then(&tx.client, sql, &params, &commit).await {
+        match store.connections.execute_then(&tx.client, sql, &params, commit).await {
             Err(Trouble { said: Some(said), .. }) if said.code() == Some(&NOT_HELD) => Ok(false),
             committed => tx.end(committed.flatten(), ahead),
         }
