@@ -40,6 +40,7 @@ macro_rules! pages {
 #[cfg(doctest)]
 pages! {
     readme: "../../README.md",
+    batches: "../../docs/batches.md",
     choosing_a_store: "../../docs/choosing-a-store.md",
     connecting: "../../docs/connecting.md",
     deploying: "../../docs/deploying.md",

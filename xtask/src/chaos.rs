@@ -1,6 +1,7 @@
 //! `cargo xtask chaos`: faults at random, and a count at the end.
 
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::Result;
 use clap::Subcommand;
@@ -21,6 +22,8 @@ pub(crate) enum Task {
         #[command(flatten)]
         run: Run,
     },
+    /// Workers that share the inbox on a PostgreSQL of their own.
+    Postgres(Run),
     /// Power losses of the embedded store. As root, on Linux, with loop devices.
     Power(Power),
 }
@@ -65,6 +68,10 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         Task::Kafka(run) => run_broker(root, Service::Kafka, "kafka", run),
         Task::Amqp { queue: Queue::Quorum, run } => run_broker(root, Service::RabbitMq, "quorum", run),
         Task::Amqp { queue: Queue::Classic, run } => run_broker(root, Service::RabbitMq, "classic", run),
+        Task::Postgres(run) => {
+            let mut session = Session::begin(root, &[Service::Kafka, Service::Postgres], From::Any)?;
+            run_command(chaos(root, "postgres", run)?.envs(session.report().addresses())).and(session.end())
+        }
         Task::Power(power) => run_power(root, power),
     }
 }
@@ -84,6 +91,10 @@ fn run_broker(root: &Path, service: Service, on: &str, run: &Run) -> Result<()> 
     let mut session = Session::begin(root, &[service], From::Programs)?;
     session.report().print();
     session.end()?;
+    run_command(&mut chaos(root, on, run)?)
+}
+
+fn chaos(root: &Path, on: &str, run: &Run) -> Result<Command> {
     // Both programs: the one that makes the faults starts the other.
     run_command(cargo(root).args(["build", "-p", "einmal-tests", "--bins"]))?;
     let mut command = cargo(root);
@@ -92,5 +103,5 @@ fn run_broker(root: &Path, service: Service, on: &str, run: &Run) -> Result<()> 
     if let Some(seed) = run.seed {
         command.args(["--seed", &seed.to_string()]);
     }
-    run_command(&mut command)
+    Ok(command)
 }

@@ -39,7 +39,7 @@ pub(crate) struct Args {
 const NEEDED: &[Service] = &[Service::Kafka, Service::RabbitMq, Service::Postgres];
 
 /// What the clients can be given beyond the default, of which some is built in C.
-pub(crate) const SECURE: &str = "einmal-tests/secure,einmal-postgres/tls";
+pub(crate) const SECURE: &str = "einmal-tests/secure,einmal-tests/clients,einmal-postgres/tls";
 
 pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let skips = skip_file(root);

@@ -1,11 +1,11 @@
-//! The first worker: from a Kafka topic into a table, in the transaction of the outcome.
+//! The first worker: from a Kafka topic into a table, a batch at a time, in the transaction of its outcomes.
 
 use std::time::Duration;
 
 use anyhow::Result;
 use async_trait::async_trait;
 use einmal::worker::{Lanes, WorkerConfig};
-use einmal::{Context, Failure, IdSource, Identify, Policy, Reply, TxHandler};
+use einmal::{Answers, BatchTxHandler, Context, Failure, IdSource, Identify, Policy, Reply};
 use einmal_examples::handler::Payment;
 use einmal_kafka::{KafkaConfig, KafkaWorker};
 use einmal_postgres::{PostgresStore, PostgresTx};
@@ -28,13 +28,20 @@ pub(crate) struct Args {
 struct Book;
 
 #[async_trait]
-impl TxHandler<PostgresStore> for Book {
-    async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
-        let payment: Payment = context.json()?;
-        let account = i64::try_from(payment.account)?;
-        let order = "INSERT INTO shop.orders (id, account, cents) VALUES ($1, $2, $3)";
-        tx.execute(order, &[&payment.id, &account, &payment.cents]).await?;
-        Ok(Reply::none())
+impl BatchTxHandler<PostgresStore> for Book {
+    async fn handle(&self, batch: Vec<Context>, tx: &mut PostgresTx) -> Result<Answers, Failure> {
+        let (mut ids, mut accounts, mut cents) = (Vec::new(), Vec::new(), Vec::new());
+        let read = |context: &Context| {
+            let payment: Payment = context.json()?;
+            accounts.push(i64::try_from(payment.account)?);
+            ids.push(payment.id);
+            cents.push(payment.cents);
+            Ok(Reply::none())
+        };
+        let answers = batch.iter().map(read).collect();
+        let orders = "INSERT INTO shop.orders (id, account, cents) SELECT * FROM unnest($1::text[], $2::int8[], $3::int8[])";
+        tx.execute(orders, &[&ids, &accounts, &cents]).await?;
+        Ok(answers)
     }
 }
 
@@ -55,7 +62,7 @@ pub(crate) async fn run(
         .identify(Identify::new([IdSource::json_pointer("/id")]))
         .policy(policy)
         .worker(worker)
-        .build_in_tx(store, Book)?;
+        .build_batch_in_tx(store, Book)?;
     let summary = worker.run(shutdown).await?;
     println!("{} booked, {} repeats", summary.ran_ok, summary.duplicate);
     Ok(())

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use einmal::claim::{Claim, ClaimAnswer, EndedBy, Refusal, SettleAnswer, Standing};
+use einmal::claim::{EndedBy, Refusal, SettleAnswer, Standing};
 use einmal::{
     Backoff, Context, Delivery, Disposition, Failure, Idempotent, Policy, Position, Reply, Scope, Settings,
     StoreErrorKind, TransactionalStore, TxAnswer, TxHandler,
@@ -17,19 +17,12 @@ use futures_util::future::join_all;
 use tokio::sync::Barrier;
 use tokio_util::sync::CancellationToken;
 
-use crate::common::{Schema, request};
+use crate::common::{Schema, claim, request};
 
 async fn schema() -> Option<Schema> {
     let schema = Schema::make().await?;
     schema.run("CREATE TABLE @.ledger (id text, amount integer CHECK (amount > 0))").await;
     Some(schema)
-}
-
-async fn claim(store: &PostgresStore, id: &str) -> Claim {
-    match store.claim(request(id)).await.unwrap() {
-        ClaimAnswer::Acquired(claim) => claim,
-        other => panic!("{other:?}"),
-    }
 }
 
 async fn book(schema: &Schema, tx: &PostgresTx, id: &str) {

@@ -10,8 +10,10 @@
 #[allow(dead_code, reason = "other tests use the rest")]
 mod common;
 
+mod batches;
 mod blame;
 mod bounds;
+mod clients;
 mod conformance;
 mod connections;
 mod failover;
@@ -22,6 +24,7 @@ mod kill;
 mod language;
 mod pooler;
 mod purge;
+mod release;
 mod scenarios;
 mod server;
 mod state;

@@ -1,4 +1,4 @@
-//! Through a pooler that gives a connection away after each transaction.
+//! Through a pooler.
 
 use einmal::claim::{ClaimAnswer, SettleAnswer, Standing};
 use einmal::{DedupStoreExt, TransactionalStore, TxAnswer};
@@ -6,6 +6,7 @@ use einmal_postgres::PostgresStore;
 use futures_util::future::join_all;
 
 use crate::common::pooler::Pooler;
+use crate::common::work::Ledger;
 use crate::common::{Schema, request};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -36,4 +37,18 @@ async fn claims_outcomes_and_transactions_go_through_a_pooler() {
     assert_eq!(join_all(work).await.into_iter().map(Result::unwrap).sum::<i32>(), 32);
     let rows = schema.client().await.query(&schema.sql("SELECT FROM @.ledger"), &[]).await.unwrap();
     assert_eq!(rows.len(), 32);
+}
+
+#[tokio::test]
+async fn the_inbox_holds_in_both_modes_of_a_pooler() {
+    let session = "pool_mode = session\ndefault_pool_size = 30\nignore_startup_parameters = options";
+    for (settings, is_told) in [("default_pool_size = 4", true), (session, true), (session, false)] {
+        let Some(pooler) = Pooler::start("the_inbox_holds_in_both_modes_of_a_pooler", settings).await else {
+            return;
+        };
+        let Some(ledger) = Ledger::make().await else { return };
+        let config =
+            ledger.schema.config_at(&pooler.address).pooler(is_told).tx_connections(3).build().unwrap();
+        crate::clients::holds(&ledger, PostgresStore::connect(config).await.unwrap()).await;
+    }
 }

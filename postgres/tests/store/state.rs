@@ -11,6 +11,7 @@ use einmal::claim::{
 };
 use einmal::{
     DedupKey, DedupStore, DedupStoreExt, FailReason, Fingerprint, MessageId, Purged, Scope, Timestamp,
+    TransactionalStore, TxAnswer,
 };
 use einmal_postgres::PostgresStore;
 use proptest::prelude::*;
@@ -143,7 +144,15 @@ impl Run<'_> {
 
     async fn settle(&mut self, claim: Claim, verb: Verb) -> Result<(), TestCaseError> {
         let (change, expected) = state::settle(self.slot.as_ref(), &claim, &verb, self.now, MAX_RESULT);
-        prop_assert_eq!(self.server.store.settle(&claim, verb).await.unwrap(), expected);
+        let store = &self.server.store;
+        match verb {
+            // Half of the completions are those of an inbox.
+            Verb::Complete { result } if self.requests.len().is_multiple_of(2) => {
+                let answer = store.commit(store.begin(&claim).await.unwrap(), &claim, result).await.unwrap();
+                prop_assert_eq!(answer, TxAnswer::Settled(expected));
+            }
+            verb => prop_assert_eq!(store.settle(&claim, verb).await.unwrap(), expected),
+        }
         self.apply(change);
         Ok(())
     }
@@ -285,7 +294,7 @@ async fn whole_batches_are_answered_as_core_answers() {
         let claim = |n: usize| ClaimRequest {
             fingerprint: (n > 0).then(|| Fingerprint::raw(Some(b"x"))),
             started: n != 1,
-            rules: rules(u8::try_from(n % 3).unwrap()),
+            rules: rules(if stranger { 0 } else { u8::try_from(n % 3).unwrap() }),
             ..crate::common::request(&format!("{stranger} {n}"))
         };
         let requests: Vec<ClaimRequest> = (0..results.len()).map(claim).collect();

@@ -1,4 +1,4 @@
-//! `cargo xtask chaos kafka` and `amqp`: faults at random against a worker on a real broker, and a count at the end.
+//! `cargo xtask chaos kafka`, `amqp` and `postgres`: faults at random against a worker on a real broker, and a count at the end.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -6,7 +6,9 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
 use einmal_amqp::Queues;
+use einmal_services::Service;
 use einmal_tests::chaos::amqp::RabbitMq;
+use einmal_tests::chaos::inbox;
 use einmal_tests::chaos::kafka::Kafka;
 use einmal_tests::chaos::run::{Settings, run};
 use tracing_subscriber::EnvFilter;
@@ -22,6 +24,8 @@ enum On {
     Quorum,
     /// RabbitMQ, with a classic queue.
     Classic,
+    /// The inbox on PostgreSQL, fed by the Kafka of `EINMAL_KAFKA_BROKERS`.
+    Postgres,
 }
 
 /// Kills, stops and cuts off a worker and its broker at random, and counts what came of it.
@@ -54,11 +58,21 @@ async fn main() -> Result<ExitCode> {
     let time = Duration::from_secs(args.minutes * 60);
     let settings = Settings { time, seed, rate: args.rate, worker };
     let report = match args.on {
+        On::Postgres => {
+            let settings = Settings { worker: settings.worker.with_file_name("inbox-worker"), ..settings };
+            let report =
+                inbox::run(settings, Service::Kafka.address().context(NONE)?).await?.context(NONE)?;
+            return tell(&report, report.ok);
+        }
         On::Kafka => run(settings, Kafka::start().await?.context(NONE)?).await,
         On::Quorum => run(settings, RabbitMq::start(Queues::quorum()).await?.context(NONE)?).await,
         On::Classic => run(settings, RabbitMq::start(Queues::classic()).await?.context(NONE)?).await,
     };
     let report = report.with_context(|| format!("chaos with seed {seed}"))?;
+    tell(&report, report.is_ok())
+}
+
+fn tell(report: &impl serde::Serialize, is_ok: bool) -> Result<ExitCode> {
     println!("{}", serde_json::to_string_pretty(&report)?);
-    Ok(if report.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

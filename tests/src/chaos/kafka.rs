@@ -39,6 +39,25 @@ impl Kafka {
     }
 }
 
+pub(super) fn produce(topic: &Topic, per_second: usize) -> Result<Producer> {
+    let mut client = topic.client();
+    // In order and once each, however long the broker is away: an offset tells its message's number.
+    client.set("enable.idempotence", "true").set("message.timeout.ms", "0");
+    client.set("socket.timeout.ms", "3000").set("reconnect.backoff.max.ms", "1000");
+    let producer: ThreadedProducer<DefaultProducerContext> = client.create()?;
+    let name = topic.name.clone();
+    Ok(Producer::start(move |pace| {
+        while let Some(numbers) = pace.next(per_second, Duration::from_millis(20)) {
+            for number in numbers {
+                send(&producer, &name, i32::try_from(number % PARTITIONS)?, number, "")?;
+            }
+        }
+        producer.flush(PATIENCE).context("the producer's last messages")?;
+        ensure!(producer.in_flight_count() == 0, "the producer has messages left");
+        Ok(())
+    }))
+}
+
 #[async_trait]
 impl Broker for Kafka {
     fn source(&self) -> String {
@@ -46,22 +65,7 @@ impl Broker for Kafka {
     }
 
     fn produce(&self, per_second: usize) -> Result<Producer> {
-        let mut client = self.topic.client();
-        // In order and once each, however long the broker is away: an offset tells its message's number.
-        client.set("enable.idempotence", "true").set("message.timeout.ms", "0");
-        client.set("socket.timeout.ms", "3000").set("reconnect.backoff.max.ms", "1000");
-        let producer: ThreadedProducer<DefaultProducerContext> = client.create()?;
-        let name = self.topic.name.clone();
-        Ok(Producer::start(move |pace| {
-            while let Some(numbers) = pace.next(per_second, Duration::from_millis(20)) {
-                for number in numbers {
-                    send(&producer, &name, i32::try_from(number % PARTITIONS)?, number, "")?;
-                }
-            }
-            producer.flush(PATIENCE).context("the producer's last messages")?;
-            ensure!(producer.in_flight_count() == 0, "the producer has messages left");
-            Ok(())
-        }))
+        produce(&self.topic, per_second)
     }
 
     fn proxy(&self) -> &Proxy {

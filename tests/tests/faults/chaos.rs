@@ -39,3 +39,19 @@ async fn faults_at_random_on_rabbitmq_lose_and_double_nothing() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_fault_of_postgresql_and_its_workers_loses_and_doubles_nothing() {
+    let test = "each_fault_of_postgresql_and_its_workers_loses_and_doubles_nothing";
+    let Some(brokers) = address_or_skip(Service::Kafka, test) else { return };
+    let settings = Settings {
+        time: Duration::ZERO,
+        seed: 7,
+        rate: 50,
+        worker: env!("CARGO_BIN_EXE_inbox-worker").into(),
+    };
+    match einmal_tests::chaos::inbox::run(settings, brokers).await.unwrap() {
+        Some(report) => assert!(report.ok, "{report:#?}"),
+        None => skip(test, Service::Postgres, ": of a test's own: install its programs"),
+    }
+}

@@ -13,9 +13,11 @@
 mod common;
 
 mod after;
+mod batch_handlers;
 mod batches;
 mod bounds;
 mod claims;
+mod copies;
 mod dead_letters;
 mod failures;
 mod faults;

@@ -53,7 +53,11 @@ fn newer_than_claimed(metadata: &Metadata) -> Result<Vec<String>> {
     let claimed = claimed.context("the workspace has no members")?;
 
     let mut newer = Vec::new();
-    for package in dependencies {
+    // Only who has sqlx 0.9, and so its Rust, turns its feature on.
+    for package in dependencies
+        .into_iter()
+        .filter(|package| !(package.name.starts_with("sqlx") && package.version.starts_with("0.9.")))
+    {
         if required(package)?.is_some_and(|version| version > claimed) {
             let asks = package.rust_version.as_deref().unwrap_or_default();
             newer.push(format!("{} {} ({asks})", package.name, package.version));

@@ -3,14 +3,15 @@
 pub(crate) mod own;
 pub(crate) mod pooler;
 pub(crate) mod proxy;
+pub(crate) mod work;
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::claim::{ClaimRequest, Token};
-use einmal::{DedupKey, MessageId, Policy, Scope, StoreErrorKind};
+use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Token};
+use einmal::{DedupKey, DedupStore, DedupStoreExt, MessageId, Policy, Scope, StoreErrorKind};
 use einmal_postgres::{PostgresConfig, PostgresConfigBuilder, PostgresStore, migrate};
 use einmal_services::{Service, address_or_skip};
 use einmal_testkit::conformance::{Bounds, Harness};
@@ -112,6 +113,13 @@ pub(crate) fn request(id: &str) -> ClaimRequest {
         rules: Policy::default().rules(),
         started: true,
         group: None,
+    }
+}
+
+pub(crate) async fn claim(store: &impl DedupStore, id: &str) -> Claim {
+    match store.claim(request(id)).await.unwrap() {
+        ClaimAnswer::Acquired(claim) => claim,
+        other => panic!("{other:?}"),
     }
 }
 

@@ -92,6 +92,23 @@ impl TransactionalStore for Inbox {
         }
     }
 
+    fn commits_many(&self) -> bool {
+        true
+    }
+
+    async fn commit_many(&self, writes: Self::Tx, requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
+        let planned = self.plan.lock().unwrap().front().copied();
+        let is_committed = self.commit_alone(writes).await?;
+        if is_committed {
+            self.dedup.inner().settle_many(requests).await;
+        }
+        if planned == Some(Commit::ErrorAfter) {
+            Err(down(StoreErrorKind::Unavailable))
+        } else {
+            Ok(is_committed)
+        }
+    }
+
     async fn commit_alone(&self, writes: Self::Tx) -> Result<bool, StoreError> {
         let planned = self.plan.lock().unwrap().pop_front();
         match planned {

@@ -1,0 +1,133 @@
+//! The inbox holds the same with every client.
+
+use std::time::Duration;
+
+use einmal::claim::{Phase, Refusal, SettleAnswer, SettleRequest, Verb};
+use einmal::worker::Lanes;
+use einmal::{DedupStoreExt, Idempotent, TransactionalStore, TxAnswer};
+
+use crate::common::claim;
+use crate::common::work::{Ledger, Sql, settings, work};
+
+pub(crate) async fn holds<S: TransactionalStore<Tx: Sql> + Clone>(ledger: &Ledger, store: S) {
+    commits_all_or_nothing(ledger, &store).await;
+    // In a shared transaction one that fails is rolled back alone.
+    let once = Idempotent::in_tx(store.clone(), ledger.clone(), ledger.timeless(settings(32))).unwrap();
+    work(&once, Lanes::None, "a ignores b").await;
+    assert_eq!((ledger.commits().await, ledger.runs("a")), (vec!["held".to_owned(), "a b".to_owned()], 1));
+    ledger.books_each_once(store).await;
+}
+
+async fn commits_all_or_nothing<S: TransactionalStore<Tx: Sql>>(ledger: &Ledger, store: &S) {
+    let (held, lost, gone) =
+        (claim(store, "held").await, claim(store, "lost").await, claim(store, "gone").await);
+    for claim in [&lost, &gone] {
+        store.release(claim, Duration::ZERO).await.unwrap();
+    }
+    claim(store, "lost").await;
+    store.forget(&gone.key).await.unwrap();
+    let book = async |claim| {
+        let mut tx = store.begin(claim).await.unwrap();
+        tx.run(ledger.schema.sql("INSERT INTO @.ledger VALUES ('held')")).await.unwrap();
+        tx
+    };
+    let complete = Verb::Complete { result: None };
+    for (stale, refusal) in [(&lost, Refusal::TakenOver), (&gone, Refusal::Superseded)] {
+        let answer = store.commit(book(stale).await, stale, None).await.unwrap();
+        assert_eq!(answer, TxAnswer::Settled(SettleAnswer::Refused(refusal)));
+        for verb in [&complete, &Verb::Started] {
+            let both = [(&held, &complete), (stale, verb)];
+            let requests = both.map(|(claim, verb)| SettleRequest {
+                claim: claim.clone(),
+                verb: verb.clone(),
+                group: None,
+            });
+            assert!(!store.commit_many(book(&held).await, requests.into()).await.unwrap());
+        }
+    }
+    assert!(ledger.commits().await.is_empty() && store.get(&gone.key).await.unwrap().is_none());
+    // The second time it was applied before, and writes nothing.
+    let result = bytes::Bytes::from_iter(0..=255);
+    for _ in 0..2 {
+        store.commit(book(&held).await, &held, Some(result.clone())).await.unwrap();
+    }
+    let Phase::Completed(outcome) = store.get(&held.key).await.unwrap().unwrap().phase else { panic!() };
+    assert_eq!(outcome.result.bytes(), Some(&result));
+}
+
+#[tokio::test]
+async fn with_tokio_postgres() {
+    let Some(ledger) = Ledger::make().await else { return };
+    holds(&ledger, ledger.schema.store().await).await;
+}
+
+macro_rules! with_sqlx {
+    ($name:ident, $feature:literal, $sqlx:ident, $trusted:path) => {
+        #[cfg(feature = $feature)]
+        mod $name {
+            use einmal_postgres::{Inbox, PostgresStore};
+
+            use super::*;
+
+            #[async_trait::async_trait]
+            impl Sql for $sqlx::PgTransaction<'static> {
+                async fn run(&mut self, sql: String) -> Result<(), einmal::Failure> {
+                    Ok($sqlx::query($trusted(&*sql)).execute(&mut **self).await.map(drop)?)
+                }
+            }
+
+            #[tokio::test]
+            async fn the_inbox_holds() {
+                let Some(ledger) = Ledger::make().await else { return };
+                let pool = $sqlx::PgPool::connect(ledger.schema.address()).await.unwrap();
+                holds(&ledger, Inbox::new(ledger.schema.store().await, pool.clone()).await.unwrap()).await;
+                pool.close().await;
+            }
+
+            #[tokio::test]
+            async fn what_could_never_work_is_refused_at_once() {
+                let Some(Ledger { schema, .. }) = Ledger::make().await else { return };
+                let options: $sqlx::postgres::PgConnectOptions = schema.address().parse().unwrap();
+                for (options, connections, words) in [
+                    (options.clone().database("template1"), 2, "another database"),
+                    (options.clone().options([("role", "pg_monitor")]), 2, "needs USAGE"),
+                    (options, 1, "store_connections must be at least 2"),
+                ] {
+                    let config = schema.config().store_connections(connections).build().unwrap();
+                    let store = PostgresStore::connect(config).await.unwrap();
+                    let pool = $sqlx::PgPool::connect_lazy_with(options);
+                    let error = Inbox::new(store, pool.clone()).await.unwrap_err();
+                    pool.close().await;
+                    assert!(error.to_string().contains(words), "{error}");
+                }
+            }
+        }
+    };
+}
+
+with_sqlx!(with_sqlx_0_8, "sqlx-0_8", sqlx, std::convert::identity);
+with_sqlx!(with_sqlx_0_9, "sqlx-0_9", sqlx_0_9, sqlx_0_9::AssertSqlSafe);
+
+#[cfg(feature = "diesel-async")]
+mod with_diesel {
+    use diesel_async::pooled_connection::{AsyncDieselConnectionManager, deadpool::Pool};
+    use diesel_async::{AsyncPgConnection, SimpleAsyncConnection};
+    use einmal_postgres::{DieselPool, DieselTx, Inbox};
+
+    use super::*;
+
+    #[async_trait::async_trait]
+    impl Sql for DieselTx {
+        async fn run(&mut self, sql: String) -> Result<(), einmal::Failure> {
+            Ok(self.batch_execute(&sql).await?)
+        }
+    }
+
+    #[tokio::test]
+    async fn the_inbox_holds() {
+        let Some(ledger) = Ledger::make().await else { return };
+        let manager = AsyncDieselConnectionManager::<AsyncPgConnection>::new(ledger.schema.address());
+        let pool = DieselPool::new(Pool::builder(manager).build().unwrap(), async |pool| pool.get().await);
+        holds(&ledger, Inbox::new(ledger.schema.store().await, pool).await.unwrap()).await;
+    }
+}

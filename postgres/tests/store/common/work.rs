@@ -1,0 +1,163 @@
+//! A worker that books messages into a ledger, through any client.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use einmal::worker::{Lanes, Worker, WorkerConfig};
+use einmal::{
+    Answers, Backoff, BatchTxHandler, Context, DedupStore, Delivery, Failure, Idempotent, Policy, Position,
+    Reply, Run, Scope, Settings, TransactionalStore, TxHandler,
+};
+use einmal_postgres::PostgresTx;
+use einmal_testkit::{Fate, ManualClock, hand_source};
+use tokio_util::sync::CancellationToken;
+
+use super::{Schema, request};
+
+/// A client's transaction.
+#[async_trait]
+pub(crate) trait Sql: Send {
+    async fn run(&mut self, sql: String) -> Result<(), Failure>;
+}
+
+#[async_trait]
+impl Sql for PostgresTx {
+    async fn run(&mut self, sql: String) -> Result<(), Failure> {
+        Ok(self.execute(&sql, &[]).await.map(drop)?)
+    }
+}
+
+/// Books each message, and then does what its id says.
+#[derive(Clone)]
+pub(crate) struct Ledger {
+    pub(crate) schema: Schema,
+    runs: Arc<Mutex<Vec<String>>>,
+    clock: ManualClock,
+}
+
+#[async_trait]
+impl<S: TransactionalStore<Tx: Sql>> TxHandler<S> for Ledger {
+    async fn handle(&self, context: Context, tx: &mut S::Tx) -> Result<Reply, Failure> {
+        let id = context.key().id().as_str();
+        self.runs.lock().unwrap().push(id.to_owned());
+        let mut run = async |sql: &str| tx.run(self.schema.sql(sql)).await;
+        run(&format!("INSERT INTO @.ledger VALUES ('{id}')")).await?;
+        match (id, context.attempt(), self.runs(id)) {
+            ("fails", 1, _) => run("SELECT 1 / 0").await?,
+            ("swallows", 1, _) => drop(run("SELECT 1 / 0").await),
+            ("deferred", 1, _) => run("INSERT INTO @.deferred VALUES (1), (1)").await?,
+            ("deadlock", _, 1 | 2) => run("DO $$ BEGIN RAISE SQLSTATE '40P01'; END $$").await?,
+            ("cut", _, 1) => run("SELECT pg_terminate_backend(pg_backend_pid())").await?,
+            ("ignores", ..) => return Err(Failure::ignore()),
+            ("slow", ..) => self.clock.advance(Duration::from_secs(1)),
+            _ => {}
+        }
+        Ok(Reply::bytes(id.to_owned()))
+    }
+}
+
+/// Goes on after a statement has failed, though the server then refuses all others.
+#[async_trait]
+impl<S: TransactionalStore<Tx: Sql>> BatchTxHandler<S> for Ledger {
+    async fn handle(&self, batch: Vec<Context>, tx: &mut S::Tx) -> Result<Answers, Failure> {
+        let mut answers = Vec::new();
+        for context in batch {
+            answers.push(TxHandler::<S>::handle(self, context, tx).await);
+        }
+        Ok(answers)
+    }
+}
+
+pub(crate) fn settings(shared_tx: usize) -> Settings {
+    let backoff = Backoff { initial: Duration::ZERO, ..Backoff::default() };
+    let policy = Policy::builder().backoff(backoff).shared_tx(shared_tx).batch(100, Duration::ZERO);
+    Settings::new(Scope::new("scope").unwrap()).policy(policy.build().unwrap())
+}
+
+/// Until all are settled.
+pub(crate) async fn work(once: &Idempotent<impl DedupStore, impl Run>, lanes: Lanes, ids: &str) {
+    let (mut hand, source) = hand_source();
+    for (offset, id) in (0..).zip(ids.split(' ')) {
+        let headers = vec![("message-id".into(), Some(id.to_owned().into()))];
+        hand.push(Delivery::new(Position::in_log("t", 0, offset), None).with_headers(headers));
+    }
+    hand.end();
+    let worker = Worker::new(once, WorkerConfig { lanes, ..WorkerConfig::default() }).unwrap();
+    let run = worker.run(source, CancellationToken::new());
+    tokio::time::timeout(Duration::from_secs(120), run).await.unwrap().unwrap();
+    assert!(hand.wait_all().await.iter().all(|fate| *fate == Fate::Settled));
+}
+
+impl Ledger {
+    pub(crate) async fn make() -> Option<Self> {
+        let schema = Schema::make().await?;
+        let tables = "CREATE TABLE @.ledger (id text, number serial, tx int8 DEFAULT txid_current());
+            CREATE TABLE @.deferred (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)";
+        schema.run(tables).await;
+        Some(Self { schema, runs: Arc::default(), clock: ManualClock::new() })
+    }
+
+    pub(crate) fn runs(&self, id: &str) -> usize {
+        self.runs.lock().unwrap().iter().filter(|ran| *ran == id).count()
+    }
+
+    /// With a clock that only the message `slow` moves.
+    pub(crate) fn timeless(&self, settings: Settings) -> Settings {
+        settings.clock(self.clock.shared())
+    }
+
+    /// The ids of each transaction.
+    pub(crate) async fn commits(&self) -> Vec<String> {
+        let sql = self
+            .schema
+            .sql("SELECT string_agg(id, ' ' ORDER BY number) FROM @.ledger GROUP BY tx ORDER BY min(number)");
+        self.schema.client().await.query(&sql, &[]).await.unwrap().iter().map(|row| row.get(0)).collect()
+    }
+
+    /// With each kind of handler and of trouble: every row once, in order, and only the guilty are charged.
+    pub(crate) async fn books_each_once<S: TransactionalStore<Tx: Sql> + Clone>(&self, store: S) {
+        let ids = "a fails b a swallows c deferred ignores deadlock cut d b";
+        for (lanes, kind) in
+            [Lanes::Partition, Lanes::None].into_iter().flat_map(|lanes| [1, 32, 0].map(|kind| (lanes, kind)))
+        {
+            self.schema.run("DELETE FROM @.ledger; DELETE FROM @.records").await;
+            self.runs.lock().unwrap().clear();
+            match kind {
+                0 => {
+                    work(
+                        &Idempotent::batch_in_tx(store.clone(), self.clone(), settings(1)).unwrap(),
+                        lanes,
+                        ids,
+                    )
+                    .await
+                }
+                shared => {
+                    work(
+                        &Idempotent::in_tx(store.clone(), self.clone(), settings(shared)).unwrap(),
+                        lanes,
+                        ids,
+                    )
+                    .await
+                }
+            }
+            let commits = self.commits().await.join(" ");
+            let [mut booked, mut wanted] = [&commits, "a fails b swallows c deferred deadlock cut d"]
+                .map(|ids| Vec::from_iter(ids.split(' ')));
+            if lanes == Lanes::None {
+                booked.sort_unstable();
+                wanted.sort_unstable();
+            }
+            assert_eq!(booked, wanted, "{lanes:?} {kind}");
+            for id in wanted {
+                let record = store.get(&request(id).key).await.unwrap().unwrap();
+                let is_guilty = ["fails", "swallows", "deferred"].contains(&id);
+                assert_eq!(
+                    (record.phase_name(), record.counters.attempts()),
+                    ("completed", is_guilty.into()),
+                    "{lanes:?} {kind} {id}"
+                );
+            }
+        }
+    }
+}

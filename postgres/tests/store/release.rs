@@ -1,0 +1,56 @@
+//! A worker of the first release beside a new one. It is played by the statements that it sends.
+
+use einmal::Idempotent;
+use einmal::worker::Lanes;
+use tokio::task::yield_now;
+
+use crate::common::request;
+use crate::common::work::{Ledger, settings, work};
+
+const CLAIM: &str = "SELECT answer, o_fence, o_generation FROM @.claim(ARRAY[$1::bytea], '{sixteen byte tok}', '{NULL}', '{t}', '{NULL}',
+    '{30000000}', '{86400000000}', '{5}', '{5}', '{300000000}', '{scope}', '{1}', 100000000, 100000000)";
+const SETTLE: &str = "SELECT changed AND answer = 1 FROM @.settle(ARRAY[$1::bytea], '{sixteen byte tok}', ARRAY[$2::int8], ARRAY[$3::int8], '{2}',
+    '{0}', '{NULL}', '{f}', '{NULL}', '{30000000}', '{86400000000}', '{5}')";
+
+/// Returns how many it has booked.
+async fn old_worker(ledger: &Ledger, ids: &[String]) -> usize {
+    let (schema, mut client, mut booked) = (&ledger.schema, ledger.schema.client().await, 0);
+    let version: i32 = client.query_one(&schema.sql("SELECT version FROM @.meta"), &[]).await.unwrap().get(0);
+    assert_eq!(version, 1, "it starts with no other");
+    for id in ids {
+        let key = request(id).key.encode();
+        let claim = loop {
+            match client.query_one(&schema.sql(CLAIM), &[&key]).await {
+                Ok(row) if row.get::<_, i16>(0) != 1 => break row,
+                Ok(_) => yield_now().await,
+                Err(error) => assert_eq!(error.code().unwrap().code(), "55P03"),
+            }
+        };
+        if claim.get::<_, i16>(0) != 2 {
+            let (tx, [fence, generation]) =
+                (client.transaction().await.unwrap(), [1, 2].map(|at| claim.get::<_, i64>(at)));
+            tx.execute(&schema.sql("INSERT INTO @.ledger VALUES ($1)"), &[id]).await.unwrap();
+            assert!(
+                tx.query_one(&schema.sql(SETTLE), &[&key, &fence, &generation])
+                    .await
+                    .unwrap()
+                    .get::<_, bool>(0)
+            );
+            tx.commit().await.unwrap();
+            booked += 1;
+        }
+    }
+    booked
+}
+
+#[tokio::test]
+async fn old_and_new_workers_book_each_message_once_between_them() {
+    let Some(ledger) = Ledger::make().await else { return };
+    let once = Idempotent::in_tx(ledger.schema.store().await, ledger.clone(), settings(4)).unwrap();
+    let ids: Vec<_> = (100..200).map(|id| id.to_string()).collect();
+    work(&once, Lanes::Partition, &ids[..5].join(" ")).await;
+    assert_eq!(old_worker(&ledger, &ids[..10]).await, 5);
+    let all = ids.join(" ");
+    tokio::join!(work(&once, Lanes::Partition, &all), old_worker(&ledger, &ids));
+    assert_eq!(ledger.commits().await.join(" "), all);
+}

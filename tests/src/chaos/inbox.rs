@@ -1,0 +1,177 @@
+//! Three workers book a Kafka topic into the inbox on PostgreSQL. They and the server are killed, stopped and cut off.
+//!
+//! Each worker draws its kind of handler, and whether it keeps order. Two are one group. The third has a group of its own in
+//! the same scope, and fights them for a third of the keys: with all, it would make up for what they lose.
+
+use std::collections::{BTreeMap, HashSet};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use einmal::{Clock, SystemClock};
+use einmal_postgres::{PostgresConfig, migrate};
+use einmal_services::postgres::Cluster;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use rustix::process::{Pid, Signal, kill_process};
+use serde::Serialize;
+use tokio::time::sleep;
+use tokio_postgres::{NoTls, Row};
+
+use super::kafka::{PARTITIONS, produce};
+use super::run::Settings;
+use crate::kafka::Topic;
+use crate::log_broker::id_of;
+use crate::proxy::{Direction, Flow, Proxy};
+use crate::running::{LOOK, Progress};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum Fault {
+    KillWorker,
+    KillServer,
+    /// Sometimes for longer than its leases.
+    StopWorker,
+    StopServer,
+    /// What the server says is lost, and then the connections.
+    Swallow,
+}
+
+/// Each comes once, and then they are drawn.
+const FAULTS: [Fault; 6] = [
+    Fault::KillWorker,
+    Fault::KillServer,
+    Fault::Swallow,
+    Fault::StopWorker,
+    Fault::StopServer,
+    Fault::KillWorker,
+];
+
+/// What came of it.
+#[derive(Debug, Serialize)]
+pub struct Report {
+    /// Whether all is as it must be.
+    pub ok: bool,
+    seed: u64,
+    produced: usize,
+    distinct: usize,
+    lost: usize,
+    doubled_in_the_inbox: usize,
+    /// Handlers that a fault has cut off.
+    interruptions: i64,
+    rows_by_kind: BTreeMap<String, usize>,
+    faults: BTreeMap<Fault, usize>,
+}
+
+struct Worker(Child);
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+async fn query(server: &Cluster, sql: &str) -> Result<Vec<Row>> {
+    let (client, connection) = tokio_postgres::connect(&server.address(), NoTls).await?;
+    tokio::spawn(connection);
+    Ok(client.query(sql, &[]).await?)
+}
+
+async fn number(server: &Cluster, sql: &str) -> Result<i64> {
+    Ok(query(server, sql).await?.first().context("no row")?.get(0))
+}
+
+/// Makes faults for the time that is asked for, lets the workers come to the end, and counts. `None` where a server of its
+/// own can't be had.
+///
+/// # Errors
+/// When something fails that none of the faults explains.
+pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> {
+    let folder = tempfile::tempdir()?;
+    let Some(server) = Cluster::make(folder.path())? else { return Ok(None) };
+    // Outcomes must be durable all the same.
+    let start = || server.start(&["synchronous_commit=off"]);
+    start()?;
+    migrate(&PostgresConfig::new(server.address())?).await?;
+    query(&server, "CREATE TABLE public.ledger (id text, kind text)").await?;
+    let proxy = Proxy::start(format!("127.0.0.1:{}", server.port())).await?;
+    let topic = Topic::create(brokers, "chaos", PARTITIONS, &[]).await?;
+    let spawn = |place: usize, random: &mut StdRng| {
+        let mut worker = Command::new(&settings.worker);
+        worker
+            .arg(format!("postgres://einmal@{}/postgres", proxy.address()))
+            .args([&topic.brokers, &topic.name]);
+        worker.args([format!("{}{}", topic.name, if place == 2 { "-rival" } else { "" }), place.to_string()]);
+        worker
+            .args(["single", "shared", "batch"].choose(random))
+            .args(["ordered", "unordered"].choose(random));
+        anyhow::Ok(Worker(worker.stdin(Stdio::piped()).spawn()?))
+    };
+    let mut random = StdRng::seed_from_u64(settings.seed);
+    let mut workers = (0..3).map(|place| spawn(place, &mut random)).collect::<Result<Vec<_>>>()?;
+    let producer = produce(&topic, settings.rate)?;
+
+    let (until, mut faults, mut first) =
+        (SystemClock.monotonic() + settings.time, BTreeMap::new(), FAULTS.iter());
+    let booked = || number(&server, "SELECT count(*) FROM public.ledger");
+    while let Some(&fault) =
+        first.next().or_else(|| FAULTS.choose(&mut random).filter(|_| SystemClock.monotonic() < until))
+    {
+        let (before, mut progress) = (booked().await?, Progress::new("work since the last fault", 1));
+        while !progress.is_all((booked().await? > before).into()).with_context(|| format!("{faults:?}"))? {
+            sleep(10 * LOOK).await;
+        }
+        sleep(Duration::from_millis(random.random_range(0..3_000))).await;
+        *faults.entry(fault).or_default() += 1;
+        let (place, lasts) =
+            (random.random_range(0..3), sleep(Duration::from_millis(random.random_range(200..4_000))));
+        let worker = workers.get_mut(place).context("no worker")?;
+        ensure!(worker.0.try_wait()?.is_none(), "a worker ended by itself");
+        match fault {
+            Fault::KillWorker => *worker = spawn(place, &mut random)?,
+            Fault::KillServer => server.kill().and_then(|()| start())?,
+            Fault::StopWorker => {
+                kill_process(Pid::from_child(&worker.0), Signal::STOP)?;
+                lasts.await;
+                kill_process(Pid::from_child(&worker.0), Signal::CONT)?;
+            }
+            Fault::StopServer => {
+                server.signal("STOP")?;
+                lasts.await;
+                server.signal("CONT")?;
+            }
+            Fault::Swallow => {
+                proxy.set(Direction::ToClient, Flow::Swallow);
+                lasts.await;
+                proxy.cut();
+                proxy.resume();
+            }
+        }
+    }
+
+    let produced = tokio::task::spawn_blocking(move || producer.finish()).await??;
+    let mut progress = Progress::new("committed offsets", produced);
+    while !progress.is_all(topic.committed()?.iter().sum())? {
+        sleep(10 * LOOK).await;
+    }
+    let rows = query(&server, "TABLE public.ledger").await?;
+    let (mut found, mut rows_by_kind) = (HashSet::<String>::new(), BTreeMap::new());
+    for row in &rows {
+        found.insert(row.get(0));
+        *rows_by_kind.entry(row.get(1)).or_default() += 1;
+    }
+    let ids: HashSet<_> = (0..produced).map(id_of).collect();
+    Ok(Some(Report {
+        ok: found == ids && rows.len() == ids.len(),
+        seed: settings.seed,
+        produced,
+        distinct: ids.len(),
+        lost: ids.difference(&found).count(),
+        doubled_in_the_inbox: rows.len() - found.len(),
+        interruptions: number(&server, "SELECT sum(interruptions) FROM einmal.records").await?,
+        rows_by_kind,
+        faults,
+    }))
+}

@@ -1,0 +1,30 @@
+//! Repeats that follow their original in one batch of a lane.
+
+use einmal::Mode;
+use einmal::worker::Lanes;
+use einmal_testkit::{Fate, Fault, Method};
+
+use crate::common::bench::Bench;
+use crate::common::*;
+
+#[tokio::test]
+async fn they_cost_no_call_and_are_settled_only_with_their_original() {
+    let mut bench = Bench::new(Lanes::Partition, Mode::Enforce);
+    bench.store.faults().at(Method::SettleMany, 1, Fault::HangBefore);
+    let handles = ["a", "a", "b", "a", "b", "c"].map(|id| bench.push(id));
+    within(bench.store.faults().wait_hanging(1)).await;
+    settle_down().await;
+    assert!(handles.iter().all(|handle| handle.fate() == Fate::Pending));
+    assert_eq!(drive(&bench.clock, bench.running.hand.wait_all()).await, [Fate::Settled; 6]);
+    assert_eq!(bench.journal.lines(), ["a", "b", "c"]);
+    assert_eq!((bench.store.faults().calls(Method::ClaimMany), bench.summary().duplicate), (1, 3));
+}
+
+#[tokio::test]
+async fn one_whose_original_left_no_outcome_runs_in_its_place_of_the_order() {
+    let mut bench = Bench::new(Lanes::Partition, Mode::Enforce);
+    let ids = ["ignores", "a", "ignores", "b"];
+    let _handles = ids.map(|id| bench.push(id));
+    assert_eq!(within(bench.running.hand.wait_all()).await, [Fate::Settled; 4]);
+    assert_eq!(bench.journal.lines(), ids);
+}
