@@ -29,7 +29,13 @@ use crate::store::{PostgresStore, odd};
 
 pub use pool::{ClientError, TxPool};
 
-const LIMITS: &str = "SELECT set_config('idle_in_transaction_session_timeout', $1, true), set_config('statement_timeout', $1, true)";
+const LIMITS: &str = "SELECT set_config('idle_in_transaction_session_timeout', $1, true), set_config('statement_timeout', $1, true),
+    set_config('einmal.tx', 'open', true)";
+
+/// Fails where the transaction has ended behind the handler's back: sqlx rolls all of it back when a nested `begin` fails or
+/// is cancelled. The outcome would be committed without its effect.
+const IS_OPEN: &str = "current_setting(CASE current_setting('einmal.tx', true) WHEN 'open' THEN 'einmal.tx'
+    ELSE 'einmal.the_transaction_ended_in_its_handler' END) = 'open'";
 
 /// A row for each request that is applied.
 const SETTLE: &str = "SELECT 1 FROM @@settle(
@@ -44,7 +50,7 @@ const DATABASE: &str = "concat(current_database(), ' ', extract(epoch FROM pg_po
 /// connections.
 ///
 /// Handlers pass their client's errors on with `?`. They are judged, and time is limited, as in a
-/// [`PostgresTx`](crate::PostgresTx). The isolation is your pool's.
+/// [`PostgresTx`](crate::PostgresTx).
 pub struct Inbox<P> {
     store: PostgresStore,
     pool: Arc<P>,
@@ -68,18 +74,29 @@ impl<P: TxPool> Inbox<P> {
     /// Looks whether `pool` can store outcomes in `store`.
     ///
     /// # Errors
-    /// When the pool leads to another database, its role lacks a right, or the store has only one connection of its own.
+    /// When the pool leads to another database, its role lacks a right, its isolation is not `READ COMMITTED`, or
+    /// the store has only one connection of its own.
     pub async fn new(store: PostgresStore, pool: P) -> Result<Self, StoreError> {
         let wrong = |problem: &str| Err(StoreError::new(StoreErrorKind::Misuse, problem));
         if store.inner.connections.of_store() < 2 {
             return wrong("store_connections must be at least 2 beside a pool of your own");
         }
         let database = store.row(&format!("SELECT {DATABASE}"), &[]).await?.try_get(0).map_err(|_| odd())?;
-        let inbox = Self { settle: store.inner.names.write_into(SETTLE).into(), store, pool: Arc::new(pool) };
+        let inbox = Self {
+            settle: store.inner.names.write_into(&format!("{SETTLE} AND {IS_OPEN}")).into(),
+            store,
+            pool: Arc::new(pool),
+        };
         let (mut tx, same) = inbox.begin_with(format!("SELECT 1 WHERE {DATABASE} = $1"), database).await?;
         if same != 1 {
             return wrong(
                 "the pool leads to another database than the store: effects and outcomes must be in one",
+            );
+        }
+        let isolation = "SELECT 1 WHERE current_setting('transaction_isolation') = 'read committed'";
+        if let Ok(0) = P::execute(&mut tx, isolation, &[]).await {
+            return wrong(
+                "the pool's isolation must be READ COMMITTED: else no handler that outlives a renewal of its lease could commit",
             );
         }
         let write = inbox.store.inner.names.write_into("UPDATE @@records SET state = state WHERE false");
@@ -140,6 +157,9 @@ impl<P: TxPool> Inbox<P> {
             Ok(given) if given == rows as u64 => P::commit(tx).await.map(|()| true),
             other => other.map(|_| false),
         };
+        if let (Ok(true), Some(key)) = (&committed, key) {
+            self.store.inner.doubts.remove(key);
+        }
         committed.or_else(|error| match P::explain(&error) {
             ClientError::Server { state, .. } if is_contended(&state) => Ok(false),
             error => Err(self.error(key, &error)),
@@ -161,7 +181,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
 
     async fn commit_alone(&self, tx: P::Tx) -> Result<bool, StoreError> {
         // The server takes a COMMIT after a statement that failed, and rolls back: this asks for an error.
-        self.commit_after(tx, None, "SELECT 1", &[], 1).await
+        self.commit_after(tx, None, &format!("SELECT 1 WHERE {IS_OPEN}"), &[], 1).await
     }
 
     fn commits_many(&self) -> bool {
@@ -174,9 +194,9 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         self.commit_after(tx, first.as_ref(), &self.settle, &params, count).await
     }
 
-    async fn savepoint(&self, tx: &mut P::Tx, number: usize) {
-        // If it fails, so does all that follows, the way back to it included.
-        let _ = P::execute(tx, &format!("SAVEPOINT einmal_{number}"), &[]).await;
+    async fn savepoint(&self, tx: &mut P::Tx, number: usize) -> Result<(), StoreError> {
+        let made = P::execute(tx, &format!("SAVEPOINT einmal_{number}"), &[]).await;
+        made.map(drop).map_err(|error| self.error(None, &P::explain(&error)))
     }
 
     async fn roll_back_to_savepoint(&self, tx: &mut P::Tx, number: usize) -> bool {

@@ -215,8 +215,9 @@ impl TransactionalStore for PostgresStore {
     }
 
     /// Sent, and not waited for. If it fails, so does all that follows, the way back to it included: each has its own name.
-    async fn savepoint(&self, tx: &mut PostgresTx, number: usize) {
+    async fn savepoint(&self, tx: &mut PostgresTx, number: usize) -> Result<(), StoreError> {
         let _ = tx.client.batch_execute(&format!("SAVEPOINT einmal_{number}")).now_or_never();
+        Ok(())
     }
 
     async fn roll_back_to_savepoint(&self, tx: &mut PostgresTx, number: usize) -> bool {

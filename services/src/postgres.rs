@@ -12,6 +12,9 @@ use crate::{Service, free_port, which};
 /// It refuses to be root. Then it is the user of its package.
 const USER: &str = "postgres";
 
+/// The variable that names the folder of the programs, where they are not the system's.
+pub const BIN: &str = "EINMAL_POSTGRES_BIN";
+
 /// Its programs, and who they run as.
 #[derive(Clone, Debug)]
 pub struct Programs {
@@ -21,6 +24,9 @@ pub struct Programs {
 
 /// The folder with `initdb` and `postgres`. Debian keeps it off the path, one for each version.
 fn bin() -> Option<PathBuf> {
+    if let Some(named) = std::env::var_os(BIN) {
+        return Some(named.into());
+    }
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let mut versions: Vec<(u32, PathBuf)> = versions
         .filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path().join("bin"))))
@@ -43,13 +49,19 @@ impl Programs {
     /// Those of the newest version; `None` where there are none, or nobody whom they would run as.
     #[must_use]
     pub fn find() -> Option<Self> {
+        Self::at(bin()?)
+    }
+
+    /// Those in this folder.
+    #[must_use]
+    pub fn at(bin: PathBuf) -> Option<Self> {
         let id = |flag: &str| {
             let output = Command::new("id").args([flag, USER]).output().ok()?;
             String::from_utf8(output.stdout).ok()?.trim().parse::<u32>().ok()
         };
         let root = fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
         let user = if root { Some((id("-u")?, id("-g")?)) } else { None };
-        Some(Self { bin: bin()?, user })
+        Some(Self { bin, user })
     }
 
     /// Gives a folder to who they run as.
@@ -90,12 +102,19 @@ impl Cluster {
     /// # Errors
     /// When it can't be made.
     pub fn make(dir: &Path) -> Result<Option<Self>> {
-        let Some(programs) = Programs::find() else { return Ok(None) };
+        Programs::find().map(|programs| Self::make_with(programs, dir)).transpose()
+    }
+
+    /// The same with these programs.
+    ///
+    /// # Errors
+    /// When it can't be made.
+    pub fn make_with(programs: Programs, dir: &Path) -> Result<Self> {
         programs.give(dir)?;
         let own = Self::in_dir(programs, dir)?;
         let words = ["--auth=trust", "--username=einmal", "--encoding=UTF8", "--locale=C.UTF-8", "--no-sync"];
         own.run("initdb", &words)?;
-        Ok(Some(own))
+        Ok(own)
     }
 
     fn in_dir(programs: Programs, dir: &Path) -> Result<Self> {

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use einmal_services::postgres::{BIN, Cluster, Programs};
 use einmal_services::{Exempt, Service};
 
 use crate::bench;
@@ -41,6 +42,10 @@ const NEEDED: &[Service] = &[Service::Kafka, Service::RabbitMq, Service::Postgre
 /// What the clients can be given beyond the default, of which some is built in C.
 pub(crate) const SECURE: &str = "einmal-tests/secure,einmal-tests/clients,einmal-postgres/tls";
 
+/// The same without what changes librdkafka: so both builds share the other crates.
+const WITHOUT_C: &str =
+    "einmal-tests/amqp-tls,einmal-tests/clients,einmal-postgres/tls,einmal-kafka/schema-registry";
+
 pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let skips = skip_file(root);
     reset(&skips)?;
@@ -55,6 +60,9 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
         interrupt::check()?;
         part.env("EINMAL_SKIPPED_TESTS", &skips).envs(addresses.iter().copied());
         tests = tests.and(timed(name, || run_command(&mut part)));
+    }
+    if let Some(bin) = std::env::var_os("EINMAL_POSTGRES_18").filter(|_| args.filter.is_empty()) {
+        tests = tests.and(timed("tests on PostgreSQL 18", || on_other_postgres(root, args, bin.as_ref())));
     }
     // Before the doc tests: the last lines of a good run are cargo's own summary.
     let reported = read_skips(&skips)?;
@@ -105,10 +113,27 @@ fn parts(root: &Path, args: &Args) -> Vec<(&'static str, Command)> {
         parts.push(("tests of the benchmarks", args.add_to(bench::tests(root))));
     }
     if args.is_secure() {
-        parts.push(("tests of librdkafka without TLS, SASL and zstd", of_workspace(&["--test", "features"])));
+        parts.push((
+            "tests of librdkafka without TLS, SASL and zstd",
+            of_workspace(&["--test", "features", "--features", WITHOUT_C]),
+        ));
     }
     parts.push(("tests", of_workspace(args.features())));
     parts
+}
+
+/// The store's tests once more, with the programs in `bin`. conda-forge's have no translations.
+fn on_other_postgres(root: &Path, args: &Args, bin: &Path) -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let server = Cluster::make_with(
+        Programs::at(bin.to_owned()).context("there is no user `postgres`")?,
+        folder.path(),
+    )?;
+    server.start(&["max_connections=500"])?;
+    let mut command = Runner::find(root).command(root);
+    command.args(["--workspace", "--test", "store"]).args(args.features());
+    command.env(Service::Postgres.variable(), server.address()).env(BIN, bin);
+    run_command(args.add_to(command).args(["--skip", "language::"]))
 }
 
 fn not_exempt(skipped: &[String], exempt: &Exempt) -> usize {

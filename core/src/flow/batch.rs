@@ -73,6 +73,9 @@ pub(crate) async fn run(flow: &Flow, handler: &dyn Run, mut members: Vec<Member<
         if batch.len() < 2 {
             return members.iter_mut().take(1).for_each(|first| first.set(Part::Single));
         }
+        let is_half =
+            batch.last().is_some_and(|last| matches!(last.claimed, Ok(Lease { part: Part::Last, .. })));
+        let began = flow.clock.monotonic();
         let whole = match run_handler(flow, handler, &mut batch, order, permit.take()).await {
             Ok(Some(ran)) => keep(flow, &mut batch, ran).await,
             stopped_or_failed => stopped_or_failed.map(drop),
@@ -81,14 +84,20 @@ pub(crate) async fn run(flow: &Flow, handler: &dyn Run, mut members: Vec<Member<
             let (scope, messages) = (&flow.identifier.scope, batch.len());
             let position = batch.first().map(|first| tracing::field::display(first.delivery.position()));
             tracing::warn!(%scope, position, messages, cause, "a batch failed as a whole, and runs again in halves");
+            // Each further half could take as long, and all of them longer than the broker waits.
+            let hangs = is_half && flow.clock.monotonic() >= began + flow.policy.max_run();
             for (at, member) in (1..).zip(batch) {
-                member.set(if at == messages / 2 || at == messages { Part::Last } else { Part::Open });
+                member.set(if hangs || at == messages / 2 || at == messages {
+                    Part::Last
+                } else {
+                    Part::Open
+                });
             }
         }
     }
 }
 
-/// The batch that begins with the first of `members`.
+/// The batch that begins with the first of `members`. What has failed before joins none: it could break each anew.
 fn gather<'m, 'a>(members: &'m mut [Member<'a>], order: Order) -> Vec<&'m mut Member<'a>> {
     let mut batch = Vec::new();
     for member in members {
@@ -96,6 +105,7 @@ fn gather<'m, 'a>(members: &'m mut [Member<'a>], order: Order) -> Vec<&'m mut Me
             Ok(lease)
                 if is_open(member.claimed)
                     && lease.is_ordinary()
+                    && lease.claim().counters.failures == 0
                     && is_stopped(lease, member.stop).is_none() =>
             {
                 let is_last = matches!(lease.part, Part::Last);

@@ -126,7 +126,7 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
         };
         let (until, mut answers) = (batch.clock.monotonic() + SHARED_FOR, Vec::new());
         for (context, span) in batch.contexts.iter().zip(batch.spans) {
-            self.store.savepoint(&mut tx, answers.len()).await;
+            self.store.savepoint(&mut tx, answers.len()).await?;
             let answer = self.handler.handle(context.clone(), &mut tx).instrument(span.clone()).await;
             let is_last = (answer.is_err() && batch.in_order) || batch.clock.monotonic() >= until;
             answers.push(match answer.map_err(|failure| self.failure(context.claim(), failure)) {

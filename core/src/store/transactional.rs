@@ -76,7 +76,12 @@ pub trait TransactionalStore: DedupStore {
     }
 
     /// Marks where the handler of this number begins in a [shared transaction](crate::PolicyBuilder::shared_tx).
-    async fn savepoint(&self, _tx: &mut Self::Tx, _number: usize) {}
+    ///
+    /// # Errors
+    /// When the transaction is of no use any more.
+    async fn savepoint(&self, _tx: &mut Self::Tx, _number: usize) -> Result<(), StoreError> {
+        Ok(())
+    }
 
     /// Undoes what was written since that [`savepoint`](Self::savepoint), and says whether it has. If not, the
     /// transaction is dropped, and its messages run again in halves.

@@ -85,12 +85,31 @@ macro_rules! with_sqlx {
             }
 
             #[tokio::test]
+            async fn a_transaction_that_the_client_has_rolled_back_stores_no_outcome() {
+                let Some(Ledger { schema, .. }) = Ledger::make().await else { return };
+                let pool = $sqlx::PgPool::connect(schema.address()).await.unwrap();
+                let inbox = Inbox::new(schema.store().await, pool.clone()).await.unwrap();
+                let held = claim(&inbox, "m").await;
+                let mut tx = inbox.begin(&held).await.unwrap();
+                tx.run("SELECT 1 / 0".to_owned()).await.unwrap_err();
+                $sqlx::Acquire::begin(&mut tx).await.unwrap_err();
+                let committed = inbox.commit(tx, &held, None).await;
+                pool.close().await;
+                assert!(!committed.unwrap_err().is_retryable());
+            }
+
+            #[tokio::test]
             async fn what_could_never_work_is_refused_at_once() {
                 let Some(Ledger { schema, .. }) = Ledger::make().await else { return };
                 let options: $sqlx::postgres::PgConnectOptions = schema.address().parse().unwrap();
                 for (options, connections, words) in [
                     (options.clone().database("template1"), 2, "another database"),
                     (options.clone().options([("role", "pg_monitor")]), 2, "needs USAGE"),
+                    (
+                        options.clone().options([("default_transaction_isolation", "serializable")]),
+                        2,
+                        "READ COMMITTED",
+                    ),
                     (options, 1, "store_connections must be at least 2"),
                 ] {
                     let config = schema.config().store_connections(connections).build().unwrap();

@@ -173,7 +173,7 @@ async fn one_that_fails_takes_nobody_with_it() {
 async fn a_handler_that_stops_at_a_failure_keeps_the_order() {
     let (setup, ids) = (Setup::new(), "a stops b c");
     let running = setup.plain(Lanes::Partition, ids);
-    assert_eq!(setup.batches(&running).await, [ids, "stops b c"]);
+    assert_eq!(setup.batches(&running).await, [ids, "stops", "b c"]);
     assert_eq!((running.hand.settled(), setup.charged(ids).await), (vec![0, 1, 2, 3], vec![0, 1, 0, 0]));
 }
 
@@ -187,6 +187,17 @@ async fn a_batch_that_fails_as_a_whole_runs_in_halves_and_only_the_culprit_is_ch
         assert_eq!(batches, [&ids, "a b", &format!("c {culprit}"), "c", culprit, culprit]);
         assert_eq!(setup.charged(&ids).await, [0, 0, 0, 1]);
     }
+}
+
+#[tokio::test]
+async fn after_the_second_time_out_each_runs_alone() {
+    let (setup, ids) = (Setup::new(), "hangs a b c d e f g");
+    let settings = settings(&setup.clock, &setup.letters);
+    let once = Idempotent::batch(setup.store.clone(), setup.bulk.clone(), settings).unwrap();
+    assert_eq!(
+        setup.batches(&begin(&once, Lanes::Partition, ids)).await,
+        [ids, "hangs a b c", "hangs", "hangs", "a b c d e f g"]
+    );
 }
 
 #[tokio::test]

@@ -11,13 +11,15 @@ use crate::common::*;
 async fn they_cost_no_call_and_are_settled_only_with_their_original() {
     let mut bench = Bench::new(Lanes::Partition, Mode::Enforce);
     bench.store.faults().at(Method::SettleMany, 1, Fault::HangBefore);
-    let handles = ["a", "a", "b", "a", "b", "c"].map(|id| bench.push(id));
+    let handles = ["a", "a", "a"].map(|id| bench.push(id));
     within(bench.store.faults().wait_hanging(1)).await;
     settle_down().await;
     assert!(handles.iter().all(|handle| handle.fate() == Fate::Pending));
-    assert_eq!(drive(&bench.clock, bench.running.hand.wait_all()).await, [Fate::Settled; 6]);
-    assert_eq!(bench.journal.lines(), ["a", "b", "c"]);
-    assert_eq!((bench.store.faults().calls(Method::ClaimMany), bench.summary().duplicate), (1, 3));
+    drive(&bench.clock, bench.running.hand.wait_all()).await;
+    let _handles = ["b", "b", "c", "a", "b", "d"].map(|id| bench.push(id));
+    assert_eq!(within(bench.running.hand.wait_all()).await, [Fate::Settled; 9]);
+    assert_eq!(bench.journal.lines(), ["a", "b", "c", "d"]);
+    assert_eq!((bench.store.faults().calls(Method::ClaimMany), bench.summary().duplicate), (2, 5));
 }
 
 #[tokio::test]

@@ -17,7 +17,8 @@ use tokio::task::JoinSet;
 use crate::{BOOK, BOOK_MANY, Measured, PARTITIONS, Run};
 
 const SEE: &str = "INSERT INTO public.seen VALUES ($1) ON CONFLICT DO NOTHING";
-const SEE_MANY: &str = "INSERT INTO public.seen SELECT unnest($1::text[]) ON CONFLICT DO NOTHING RETURNING id";
+const SEE_MANY: &str =
+    "INSERT INTO public.seen SELECT unnest($1::text[]) ON CONFLICT DO NOTHING RETURNING id";
 
 struct Record {
     id: String,
@@ -36,7 +37,8 @@ pub(crate) async fn run(run: &Run<'_>, most: usize) -> Result<Measured> {
         // Without a bound, so that no partition waits for another.
         let (sender, records) = mpsc::unbounded_channel();
         partitions.push(sender);
-        let (consumer, answered, topic) = (Arc::clone(&consumer), Arc::clone(&answered), run.topic.to_owned());
+        let (consumer, answered, topic) =
+            (Arc::clone(&consumer), Arc::clone(&answered), run.topic.to_owned());
         tasks.spawn(book(run.server.client().await?, records, most, move |done| {
             consumer.store_offset(&topic, partition, done.last().context("no record")?.offset)?;
             answered.fetch_add(done.len() as u64, Ordering::Relaxed);
@@ -49,7 +51,10 @@ pub(crate) async fn run(run: &Run<'_>, most: usize) -> Result<Measured> {
             let id = message.headers().and_then(|headers| headers.try_get(0)?.value).context("no id")?;
             let payload = message.payload().unwrap_or_default().to_vec();
             let record = Record { id: String::from_utf8(id.to_vec())?, payload, offset: message.offset() };
-            partitions.get(usize::try_from(message.partition())?).context("no such partition")?.send(record)?;
+            partitions
+                .get(usize::try_from(message.partition())?)
+                .context("no such partition")?
+                .send(record)?;
         }
     });
     let progress = || (answered.load(Ordering::Relaxed) > 0, answered.load(Ordering::Relaxed));
@@ -77,7 +82,8 @@ async fn book(
                 tx.execute(&book, &[id, payload]).await?;
             }
         } else {
-            let rows = tx.query(&see_many, &[&batch.iter().map(|record| &record.id).collect::<Vec<_>>()]).await?;
+            let rows =
+                tx.query(&see_many, &[&batch.iter().map(|record| &record.id).collect::<Vec<_>>()]).await?;
             let mut new: HashSet<&str> = rows.iter().map(|row| row.get(0)).collect();
             let new = batch.iter().filter(|record| new.remove(record.id.as_str()));
             let (ids, payloads): (Vec<_>, Vec<_>) = new.map(|record| (&record.id, &record.payload)).unzip();

@@ -91,7 +91,13 @@ fn main() -> Result<()> {
     let args = Args::parse();
     let brokers = Service::Kafka.address().context("there is no broker: run `cargo xtask bench inbox`")?;
     let server = Server::start(&args.dir, 0)?;
-    let load = kafka::Load { messages: args.messages, size: 100, partitions: PARTITIONS, compression: "none", original };
+    let load = kafka::Load {
+        messages: args.messages,
+        size: 100,
+        partitions: PARTITIONS,
+        compression: "none",
+        original,
+    };
     let topic = kafka::topic(&load, &brokers)?;
     let measured = tokio::runtime::Runtime::new()?.block_on(table(&args, &server, &brokers, &topic));
     measured.and(kafka::delete(&brokers, &topic))
@@ -109,7 +115,9 @@ async fn table(args: &Args, server: &Server, brokers: &str, topic: &str) -> Resu
         }
     }
     println!("{}\n", server.told().await?);
-    println!("| | messages a second | ÷ the first | µs of CPU a message: worker / server |\n|---|---|---|---|");
+    println!(
+        "| | messages a second | ÷ the first | µs of CPU a message: worker / server |\n|---|---|---|---|"
+    );
     for (cell, row) in cells.iter().zip(&rows) {
         let of = |figure: fn(&Measured) -> f64| Spread::of(row.iter().map(figure)).context("no rounds");
         let ratios = row.iter().zip(rows.iter().flatten()).map(|(own, first)| own.rate / first.rate);

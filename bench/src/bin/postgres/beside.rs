@@ -13,8 +13,8 @@ use einmal_bench::{Spread, now, rate};
 use einmal_postgres::PostgresStore;
 use rand::seq::SliceRandom;
 
-use einmal_bench::postgres::Server;
 use crate::{driver, pgbench};
+use einmal_bench::postgres::Server;
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Args {
