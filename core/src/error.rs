@@ -39,7 +39,7 @@ pub struct StoreError {
     message: String,
     at: Option<String>,
     source: Option<Arc<dyn Error + Send + Sync>>,
-    /// Another error says what to do.
+    /// Its message, or another error, says what to do.
     is_cause: bool,
 }
 
@@ -71,6 +71,12 @@ impl StoreError {
             Ok(cause) => Arc::new(Self { is_cause: true, ..*cause }),
             Err(source) => source.into(),
         });
+        self
+    }
+
+    /// Its message says what to do.
+    pub(crate) const fn without_advice(mut self) -> Self {
+        self.is_cause = true;
         self
     }
 

@@ -5,7 +5,7 @@
 //! | 1. claim a batch; one message is a batch of one | `claim` |
 //! | 2. without a claim: the stored outcome answers, or the message waits | `answer` |
 //! | 2. with one: run the handler | `attempt`; `batch` for many at once |
-//! | 3. say what is to be stored | `completion`, or `failure` and `dead_letters` |
+//! | 3. say what is to be stored | `completion` with `sending`, or `failure` and `dead_letters` |
 //! | 4. store it, with whatever else is done | `writer` |
 //!
 //! `path` takes a message from its claim to the writer. Beneath the steps lie `lease` (a held claim), `isolation` (who
@@ -26,6 +26,7 @@ mod isolation;
 mod lease;
 mod observe;
 mod path;
+mod sending;
 mod span;
 pub(crate) mod writer;
 
@@ -35,6 +36,7 @@ use crate::clock::Clock;
 use crate::message::identify::Identifier;
 use crate::metric::Metric;
 use crate::mode::ModeSwitch;
+use crate::outbox::Open;
 use crate::policy::Policy;
 
 pub(crate) use answer::repeat;
@@ -47,6 +49,7 @@ pub(crate) use lease::{Lease, Leases};
 pub use observe::Observed;
 pub(crate) use observe::{Observer, SHORT_TIMEOUT, Seen, without_key};
 pub(crate) use path::{Caller, Handled, after_conflict, handle, identify};
+pub(crate) use sending::Sent;
 pub(crate) use span::Spans;
 
 /// What the steps work with. [`Settings`](crate::Settings) make it.
@@ -61,6 +64,7 @@ pub(crate) struct Flow {
     pub(crate) leases: Arc<Leases>,
     pub(crate) observer: Observer,
     pub(crate) dead_letters: Publisher,
+    pub(crate) outbox: Option<Arc<Open>>,
     pub(crate) spans: Spans,
     pub(crate) runs: Metric,
     pub(crate) handler_seconds: Metric,

@@ -1,6 +1,7 @@
 //! The way into the flow for one message at a time; in `run`, for work without a message.
 
 mod run;
+mod send;
 
 use std::sync::Arc;
 

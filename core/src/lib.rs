@@ -62,6 +62,8 @@
 //! [`TransactionalStore`] a [`TxHandler`] writes in the outcome's own transaction, and its effect happens
 //! exactly once.
 //!
+//! What a handler [sends](outbox) is stored with its outcome, and a [relay] delivers it.
+//!
 //! What is guaranteed when, how to choose a store and how to run a worker: the repository has a page for each
 //! topic under `docs`.
 //!
@@ -80,6 +82,10 @@ pub mod store;
 
 mod flow;
 pub mod worker;
+
+// What its handler sends goes through these.
+pub mod outbox;
+pub mod relay;
 
 // What users write and set.
 pub mod connect;

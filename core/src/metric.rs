@@ -13,7 +13,11 @@ pub(crate) struct Metric(Key);
 
 impl Metric {
     pub(crate) fn new(name: &'static str, scope: &Arc<str>) -> Self {
-        Self(Key::from_parts(name, vec![Label::new("scope", Arc::clone(scope))]))
+        Self::labelled(name, "scope", Arc::clone(scope))
+    }
+
+    pub(crate) fn labelled(name: &'static str, label: &'static str, value: Arc<str>) -> Self {
+        Self(Key::from_parts(name, vec![Label::new(label, value)]))
     }
 
     pub(crate) fn with(self, label: &'static str, value: &'static str) -> Self {

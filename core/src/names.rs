@@ -49,3 +49,19 @@ pub const LIVE_KEYS: &str = "einmal_live_keys";
 pub const BYTES_ON_DISK: &str = "einmal_bytes_on_disk";
 /// Counter: expired records taken away.
 pub const PURGED: &str = "einmal_purged_total";
+/// Counter: deliveries that a destination has confirmed. This and all below have the label `destination`.
+pub const RELAY_SENT: &str = "einmal_relay_sent_total";
+/// Counter: deliveries that were not confirmed, by label `blame`: `down`, `postponed`, `failed`, `rejected`.
+pub const RELAY_FAILED: &str = "einmal_relay_failed_total";
+/// Counter: messages that became dead letters, by label `reason`: `attempts`, `rejected`, `too_old`.
+pub const RELAY_BURIED: &str = "einmal_relay_dead_lettered_total";
+/// Histogram: seconds from a message's outcome to its confirmation.
+pub const RELAY_SECONDS: &str = "einmal_relay_stored_to_confirmed_seconds";
+/// Gauge: messages that wait in a queue.
+pub const QUEUE_WAITING: &str = "einmal_queue_waiting";
+/// Gauge: bytes of these.
+pub const QUEUE_BYTES: &str = "einmal_queue_bytes";
+/// Gauge: seconds that the oldest of these has waited.
+pub const QUEUE_OLDEST: &str = "einmal_queue_oldest_seconds";
+/// Gauge: dead letters of a queue.
+pub const QUEUE_DEAD: &str = "einmal_queue_dead_letters";

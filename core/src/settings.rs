@@ -13,6 +13,7 @@ use crate::message::identify::{Identifier, Identify, Tombstones};
 use crate::metric::Metric;
 use crate::mode::{Mode, ModeSwitch};
 use crate::names;
+use crate::outbox::{Open, Outbox};
 use crate::policy::Policy;
 use crate::store::DedupStore;
 use crate::store::local::User;
@@ -28,6 +29,7 @@ pub struct Settings {
     policy: Policy,
     clock: Arc<dyn Clock>,
     dead_letters: Option<Arc<dyn DeadLetters>>,
+    outbox: Option<Outbox>,
     retry_rejected: bool,
     spans: Spans,
     mode: ModeSwitch,
@@ -44,6 +46,7 @@ impl Default for Settings {
             policy: Policy::default(),
             clock: Arc::new(SystemClock),
             dead_letters: None,
+            outbox: None,
             retry_rejected: false,
             spans: Spans::default(),
             mode: ModeSwitch::default(),
@@ -91,6 +94,12 @@ impl Settings {
     /// Where dead letters go. Without it a message that is given up stays owed and unsettled.
     pub fn dead_letters(mut self, dead_letters: impl DeadLetters) -> Self {
         self.dead_letters = Some(Arc::new(dead_letters));
+        self
+    }
+
+    /// Where the handler may [send](crate::Context::send) to. The store must have a queue.
+    pub fn outbox(mut self, outbox: Outbox) -> Self {
+        self.outbox = Some(outbox);
         self
     }
 
@@ -152,6 +161,8 @@ impl Settings {
         }
         let scope_label: Arc<str> = scope.to_string().into();
         let (clock, lease) = (Arc::clone(&self.clock), self.policy.rules().lease);
+        let open = |outbox| Open::new(outbox, Arc::clone(&store), Arc::clone(&clock)).map(Arc::new);
+        let outbox = self.outbox.map(open).transpose()?;
         let store = User::new(store, self.policy.only_process(), Arc::clone(&clock), self.mode.clone());
         let client = Client { store, clock, lease, scope_label: Arc::clone(&scope_label) };
         let Self { identify, fingerprint, tombstones, .. } = self;
@@ -165,6 +176,7 @@ impl Settings {
             client,
             observer: Observer::new(&scope_label),
             dead_letters: Publisher::new(self.dead_letters),
+            outbox,
             spans: self.spans,
             runs: Metric::new(names::RUNS, &scope_label),
             handler_seconds: Metric::new(names::HANDLER_SECONDS, &scope_label),

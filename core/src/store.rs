@@ -12,6 +12,7 @@ pub mod embedded;
 pub mod fjall;
 pub(crate) mod local;
 pub mod memory;
+pub mod queue;
 #[cfg(feature = "sled")]
 pub mod sled;
 mod time;
@@ -29,11 +30,12 @@ use crate::claim::{
     Claim, ClaimAnswer, ClaimRequest, Failing, ForceAnswer, ForgetAnswer, Record, SettleAnswer,
     SettleRequest, Verb,
 };
-use crate::error::StoreError;
+use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 
 pub use batch::Groups;
 pub use local::LocalState;
+use queue::QueueStore;
 pub use time::{StoreTime, TimeMark};
 
 /// What a store is and can hold. Layers check their own bounds against it when they are built.
@@ -154,6 +156,12 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
     /// Without one, each handler, worker and layer is on its own: after an outage that was longer than the lease, one can
     /// run what another has done and not stored yet.
     fn local_state(&self) -> Option<&LocalState> {
+        None
+    }
+
+    /// Its queue, which keeps what handlers [send](crate::outbox). A wrapper gives out that of the store below it, or wraps
+    /// that too.
+    fn queue(&self) -> Option<&dyn QueueStore> {
         None
     }
 
@@ -280,10 +288,21 @@ pub(crate) fn only<T>(answers: Vec<Result<T, StoreError>>) -> Result<T, StoreErr
 }
 
 pub(crate) fn missing_answer() -> StoreError {
-    StoreError::new(
-        crate::error::StoreErrorKind::Misuse,
-        "the store left an item of a batch without an answer",
-    )
+    StoreError::new(StoreErrorKind::Misuse, "the store left an item of a batch without an answer")
+}
+
+/// Refuses a store without a queue, for `field`.
+pub(crate) fn queue_of<'a>(
+    store: &'a dyn DedupStore,
+    field: &'static str,
+) -> Result<&'a dyn QueueStore, InvalidSetting> {
+    let problem =
+        || format!("needs a store with a queue, and this one ({}) has none", store.capabilities().name);
+    store.queue().ok_or_else(|| InvalidSetting::new(field, problem()))
+}
+
+pub(crate) fn no_queue() -> StoreError {
+    StoreError::new(StoreErrorKind::Misuse, "this store has no queue")
 }
 
 type Answers<'a, T> = Pin<Box<dyn Future<Output = Vec<Result<T, StoreError>>> + Send + 'a>>;
@@ -297,6 +316,10 @@ impl<S: DedupStore + ?Sized> DedupStore for Arc<S> {
 
     fn local_state(&self) -> Option<&LocalState> {
         (**self).local_state()
+    }
+
+    fn queue(&self) -> Option<&dyn QueueStore> {
+        (**self).queue()
     }
 
     // These two as the macro would write them, but for its second box around the store's own future.

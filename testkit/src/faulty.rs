@@ -129,6 +129,10 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
         self.inner.local_state()
     }
 
+    fn queue(&self) -> Option<&dyn einmal::store::queue::QueueStore> {
+        self.inner.queue()
+    }
+
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
         self.batch(Method::ClaimMany, false, requests, |requests| self.inner.claim_many(requests)).await
     }

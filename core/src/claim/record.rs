@@ -128,6 +128,12 @@ impl Record {
         matches!(self.phase, Phase::InProgress { lease_until, .. } if lease_until <= now)
     }
 
+    /// Whether it was [accepted](crate::store::queue::accept) and waits for its outcome.
+    #[must_use]
+    pub fn is_accepted(&self) -> bool {
+        self.expires_at.since(self.first_at) >= crate::store::queue::UNTIL_OUTCOME
+    }
+
     /// Whether the record counts as absent. A live claim never does.
     #[must_use]
     pub fn is_expired(&self, now: Timestamp) -> bool {

@@ -103,7 +103,7 @@ fn fresh(request: &ClaimRequest, now: Timestamp, fence: Fence) -> Record {
     }
 }
 
-const fn charge_interruption(record: &mut Record, started: bool, alone: bool) {
+pub(crate) const fn charge_interruption(record: &mut Record, started: bool, alone: bool) {
     if started {
         record.counters.interruptions = record.counters.interruptions.saturating_add(1);
         if alone {

@@ -13,7 +13,10 @@ use crate::outcome::Outcome;
 
 pub(super) async fn answer(flow: &Flow, message: &Message, mut unclaimed: Unclaimed) -> Disposition {
     let Some(Identity { key, content, .. }) = message.identity() else {
-        return without_key(flow, message).await;
+        return match unclaimed {
+            Unclaimed::Error(error) => Disposition::Unsettled(Unsettled::Store(error)),
+            _ => without_key(flow, message).await,
+        };
     };
     // The store compares no two versions of fingerprints: an older record would answer for any content.
     if let (Unclaimed::Completed(_) | Unclaimed::Failed(_), Some(content)) = (&unclaimed, content) {

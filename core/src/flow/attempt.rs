@@ -1,6 +1,5 @@
 //! Step 2, with a claim: one run of the handler, whatever the handler does.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tracing::Instrument;
@@ -78,7 +77,7 @@ async fn may_start(flow: &Flow, lease: &Lease) -> Result<RunPermit, Unsettled> {
 
 async fn run(flow: &Flow, handler: &dyn Run, lease: &Lease, delivery: &Delivery, stop: Stop<'_>) -> Attempt {
     let (claim, max_run) = (lease.claim(), flow.policy.max_run());
-    let context = Context::new(delivery.clone(), Arc::clone(&lease.held));
+    let context = lease.context(flow, delivery);
     let cut_off = CutOff(std::slice::from_ref(&context));
     let span = flow.spans.attempt(claim, delivery);
     let run = Caught::new(handler.run(context.clone(), claim)).instrument(span.clone());
@@ -122,7 +121,7 @@ pub(super) struct CutOff<'a>(pub(super) &'a [Context]);
 
 impl Drop for CutOff<'_> {
     fn drop(&mut self) {
-        self.0.iter().for_each(|context| context.cancelled().cancel());
+        self.0.iter().for_each(Context::cut_off);
     }
 }
 

@@ -4,15 +4,13 @@
 //! the handler had just returned. A message without company takes the path as it is. So does the last of the halves of a
 //! batch that fails as a whole, and only there is such a failure charged.
 
-use std::sync::Arc;
-
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tracing::{Instrument, Span};
 
 use super::attempt::{CutOff, failed, is_stopped, stopped, unless_stopped};
 use super::claim::{Claimed, Unclaimed};
-use super::completion::commit_many;
+use super::completion::{attach, commit_many};
 use super::disposition::Unsettled;
 use super::{Completion, Flow, Lease, NotDone, Order, RunPermit};
 use crate::clock::timeout;
@@ -141,7 +139,7 @@ async fn run_handler(
     for member in batch {
         let Ok(lease) = member.claimed else { continue };
         lease.start();
-        contexts.push(Context::new(member.delivery.clone(), Arc::clone(&lease.held)));
+        contexts.push(lease.context(flow, member.delivery));
         spans.push(flow.spans.attempt(lease.claim(), member.delivery));
         span.follows_from(spans.last().and_then(Span::id));
         stops.push(stopped(lease, member.stop));
@@ -194,7 +192,7 @@ async fn keep(flow: &Flow, batch: &mut [&mut Member<'_>], ran: Ran) -> Result<()
     for (((member, answer), context), span) in batch.iter_mut().zip(answers).zip(contexts).zip(spans) {
         let Ok(lease) = member.claimed else { continue };
         if is_rolled_back || answer.is_err() {
-            context.cancelled().cancel();
+            context.cut_off();
         }
         lease.part = match answer {
             Ok(_) if is_rolled_back => continue,
@@ -216,13 +214,17 @@ async fn keep(flow: &Flow, batch: &mut [&mut Member<'_>], ran: Ran) -> Result<()
     }
 }
 
-async fn commit(flow: &Flow, batch: &mut [&mut Member<'_>], tx: Box<dyn Commit>) -> Result<(), String> {
+async fn commit(flow: &Flow, batch: &mut [&mut Member<'_>], mut tx: Box<dyn Commit>) -> Result<(), String> {
     let mut done: Vec<_> =
         batch.iter_mut().filter_map(|member| Some((take_done(member.claimed)?, member))).collect();
     let requests =
         done.iter().map(|(completion, _)| completion.lease.request(completion.verb(), None)).collect();
+    let sent: Vec<_> = done.iter().flat_map(|(completion, _)| completion.attached().entries).collect();
     let Some((Completion { lease: first, .. }, _)) = done.first_mut() else { return Ok(()) };
-    let committed = commit_many(flow, tx, first, requests).await;
+    let committed = match attach(flow, &mut *tx, sent.into()).await {
+        Ok(()) => commit_many(flow, tx, first, requests).await,
+        Err(unsettled) => Err(unsettled),
+    };
     for (completion, member) in done {
         *member.claimed = match committed {
             Ok(true) => Err(Unclaimed::Committed(completion.finish())),

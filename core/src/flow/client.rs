@@ -11,6 +11,7 @@ use crate::message::id::DedupKey;
 use crate::names;
 use crate::store::local::User;
 use crate::store::missing_answer;
+use crate::store::queue::Attached;
 
 pub(super) type Answers<T> = Vec<Result<T, StoreError>>;
 
@@ -37,6 +38,24 @@ impl Client {
     pub(super) async fn write(&self, requests: Vec<SettleRequest>, limit: Duration) -> Answers<SettleAnswer> {
         let count = requests.len();
         self.one_each(timeout(&*self.clock, limit, self.store.settle_many(requests)).await, count, limit)
+    }
+
+    /// The same with what is attached to each; `attached` is empty where nothing is.
+    pub(super) async fn write_with(
+        &self,
+        requests: Vec<SettleRequest>,
+        attached: Vec<Attached>,
+        limit: Duration,
+    ) -> Answers<SettleAnswer> {
+        if attached.is_empty() {
+            return self.write(requests, limit).await;
+        }
+        let count = requests.len();
+        let Some(queue) = self.store.queue() else { return vec![Err(crate::store::no_queue()); count] };
+        let answers =
+            timeout(&*self.clock, limit, queue.settle_with(requests.into_iter().zip(attached).collect()))
+                .await;
+        self.one_each(answers, count, limit)
     }
 
     pub(crate) async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {

@@ -5,13 +5,14 @@
 use bytes::Bytes;
 
 use super::disposition::{Settled, Unsettled};
-use super::writer::{self, Until};
-use super::{Flow, Lease, RunPermit, observe};
+use super::writer::{self, One, Until};
+use super::{Flow, Lease, RunPermit, Sent, observe};
 use crate::claim::{Claim, Ended, EndedBy, SettleAnswer, SettleRequest, Verb};
 use crate::error::StoreError;
 use crate::handler::{Commit, Context, Effect};
 use crate::mode::Mode;
 use crate::names;
+use crate::store::queue::Attached;
 use crate::store::transactional::TxAnswer;
 
 /// Work that is done, and not durable yet.
@@ -19,6 +20,7 @@ pub(crate) struct Completion {
     pub(crate) lease: Lease,
     pub(crate) result: Option<Bytes>,
     tx: Option<Box<dyn Commit>>,
+    sent: Option<Box<Sent>>,
     context: Option<Context>,
 }
 
@@ -29,11 +31,37 @@ impl Completion {
             let (key, position, attempt) = lease.names();
             tracing::error!(%key, position, attempt, len, max, "the result is too long and is not kept for repeats");
         }
-        Self { lease, result, tx: effect.commit, context: context.take_if(Context::is_needed_later) }
+        let sent = context.as_ref().map_or(effect.sender, Context::close).and_then(|sender| sender.sent());
+        Self { lease, result, tx: effect.commit, sent, context: context.take_if(Context::is_needed_later) }
     }
 
     pub(crate) const fn is_in_tx(&self) -> bool {
         self.tx.is_some()
+    }
+
+    /// Where the mode does not wait for an outcome, what was sent without a transaction is stored by itself.
+    pub(crate) async fn send_alone(&mut self, flow: &Flow) -> Result<(), Unsettled> {
+        let Some(sent) = self.sent.take_if(|_| self.tx.is_none() && !self.lease.is_enforced()) else {
+            return Ok(());
+        };
+        let push = async { sent.outbox.queue()?.push(sent.entries.clone()).await };
+        Box::pin(flow.client.call(push, flow.client.longest_call())).await.map_err(Unsettled::Store)?;
+        sent.outbox.stored(&sent.entries);
+        Ok(())
+    }
+
+    pub(crate) const fn has_sent(&self) -> bool {
+        self.sent.is_some()
+    }
+
+    /// The bytes of its result, and of what it has sent.
+    pub(crate) fn size(&self) -> usize {
+        self.result.as_ref().map_or(0, Bytes::len) + self.attached().bytes()
+    }
+
+    /// What is written with its outcome.
+    pub(crate) fn attached(&self) -> Attached {
+        Sent::attached(self.sent.as_deref())
     }
 
     /// Whether one without a transaction has to be written. Not so where the mode leaves the store out.
@@ -48,15 +76,17 @@ impl Completion {
 
     /// Stores it as a batch of one.
     pub(crate) async fn write(&mut self, flow: &Flow, until: Until<'_>) -> Result<(), Unsettled> {
-        let verb = self.verb();
-        writer::write_one(flow, &self.lease, verb, until).await.map(drop)
+        let one = One { lease: &self.lease, verb: self.verb(), sent: self.sent.as_deref(), until };
+        writer::write(flow, one).await.map(drop)
     }
 
     /// Commits the handler's transaction, with the outcome if there is a claim. `false` when the handler must run again.
     ///
     /// The same commit can say that the `next` handler of its lane starts, which spares that a commit of its own.
     pub(crate) async fn commit(&mut self, flow: &Flow, next: Option<&mut Lease>) -> Result<bool, Unsettled> {
-        let (Some(tx), lease, client) = (self.tx.take(), &self.lease, &flow.client) else { return Ok(true) };
+        let Some(mut tx) = self.tx.take() else { return self.send_alone(flow).await.map(|()| true) };
+        attach(flow, &mut *tx, self.attached()).await?;
+        let (lease, client) = (&self.lease, &flow.client);
         let (claim, unknown) = (lease.claim(), |error| Unsettled::OutcomeUnknown(Some(error)));
         // Longer than other calls may take: it can hold much.
         let limit = client.lease;
@@ -96,6 +126,7 @@ impl Completion {
     /// It is durable: lets go of its key, and starts what was to follow.
     pub(crate) fn finish(self) -> Settled {
         let mode = self.lease.mode;
+        self.sent.iter().for_each(|sent| sent.outbox.stored(&sent.entries));
         self.lease.tell_copies(self.result.as_ref());
         drop(self.lease);
         settled(mode, self.result, self.context)
@@ -106,6 +137,17 @@ impl Completion {
         (!self.lease.is_enforced())
             .then(|| settled(self.lease.mode, self.result.clone(), self.context.take()))
     }
+}
+
+/// Its errors are judged as those of the commit are.
+pub(super) async fn attach(flow: &Flow, tx: &mut dyn Commit, attached: Attached) -> Result<(), Unsettled> {
+    if attached.is_empty() {
+        return Ok(());
+    }
+    flow.client
+        .call(tx.attach(attached), flow.client.lease)
+        .await
+        .map_err(|error| Unsettled::OutcomeUnknown(Some(error)))
 }
 
 /// Commits `tx` with `requests`, of which the first completes `first`. `false` when nothing was written.

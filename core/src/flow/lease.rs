@@ -12,8 +12,8 @@ use super::Flow;
 use super::batch::Part;
 use super::isolation::RunPermit;
 use crate::claim::{Claim, Counters, Fence, SettleAnswer, SettleRequest, Stage, Token, Verb};
-use crate::handler::Held;
-use crate::message::delivery::Position;
+use crate::handler::{Context, Held};
+use crate::message::delivery::{Delivery, Position};
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
 use crate::outcome::{Outcome, StoredResult};
@@ -91,6 +91,11 @@ impl Lease {
 
     pub(crate) fn claim(&self) -> &Claim {
         &self.held.claim
+    }
+
+    /// For a run of its handler.
+    pub(super) fn context(&self, flow: &Flow, delivery: &Delivery) -> Context {
+        Context::new(delivery.clone(), Arc::clone(&self.held), flow.outbox.clone(), self.mode)
     }
 
     pub(crate) const fn is_claimed(&self) -> bool {

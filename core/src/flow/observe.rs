@@ -118,7 +118,7 @@ pub(super) fn not_done(flow: &Flow, lease: &Lease, not_done: NotDone) -> Disposi
         }
         NotDone::Stopped(problem) => {
             let (key, position, attempt) = lease.names();
-            tracing::warn!(%key, position, attempt, %problem, "the handler's transaction was not committed");
+            tracing::warn!(%key, position, attempt, %problem, "what the handler wrote or sent was not committed");
             Duration::ZERO
         }
         NotDone::GivenUp(_) => Duration::ZERO,

@@ -93,8 +93,10 @@ pub(crate) async fn handle(
             }
         };
         let stored = match completion.is_in_tx() {
-            false if completion.needs_write(flow) => return Handled::Done(completion),
-            false => Ok(true),
+            false => match completion.send_alone(flow).await {
+                Ok(()) if completion.needs_write(flow) => return Handled::Done(completion),
+                sent => sent.map(|()| true),
+            },
             true if caller.before_write(None).await => {
                 let next = caller.next().filter(|_| conflicts == 0 && handler.commits_on_server());
                 Box::pin(completion.commit(flow, next)).await

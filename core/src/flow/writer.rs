@@ -10,12 +10,13 @@ use futures_util::future::BoxFuture;
 
 use super::client::Answers;
 use super::disposition::Unsettled;
-use super::{Flow, Lease, Order, observe};
+use super::{Flow, Lease, Order, Sent, observe};
 use crate::claim::{Refusal, SettleAnswer, Standing, Verb};
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
 use crate::stop::Stop;
+use crate::store::queue::Attached;
 
 const RETRY_FIRST: Duration = Duration::from_millis(20);
 const RETRY_MOST: Duration = Duration::from_secs(1);
@@ -24,6 +25,7 @@ const RETRY_MOST: Duration = Duration::from_secs(1);
 pub(crate) trait Entry: Send {
     fn lease(&self) -> &Lease;
     fn verb(&self) -> Verb;
+    fn attached(&self) -> Attached;
     fn until(&self) -> Until<'_>;
 }
 
@@ -172,18 +174,22 @@ impl<'a, E: Entry> Writer<'a, E> {
 
 fn send<'a, 'e, E: Entry + 'e>(
     flow: &'a Flow,
-    entries: impl Iterator<Item = &'e E>,
+    entries: impl Iterator<Item = &'e E> + Clone,
     order: Order,
     back_off: Duration,
 ) -> Call<'a> {
     let group = |lease: &Lease| order.group().filter(|_| lease.is_enforced());
+    let mut attached: Vec<_> = flow.outbox.iter().flat_map(|_| entries.clone().map(E::attached)).collect();
+    if attached.iter().all(Attached::is_empty) {
+        attached.clear();
+    }
     let requests = entries.map(|entry| entry.lease().request(entry.verb(), group(entry.lease()))).collect();
     Box::pin(async move {
         if !back_off.is_zero() {
             flow.clock.sleep(back_off).await;
         }
         let (began, limit) = (flow.clock.monotonic(), flow.client.longest_call());
-        (flow.client.write(requests, limit).await, flow.clock.monotonic() >= began + limit)
+        (flow.client.write_with(requests, attached, limit).await, flow.clock.monotonic() >= began + limit)
     })
 }
 
@@ -202,8 +208,12 @@ pub(super) async fn write_one(
     verb: Verb,
     until: Until<'_>,
 ) -> Result<Standing, Unsettled> {
+    write(flow, One { lease, verb, sent: None, until }).await
+}
+
+pub(super) async fn write(flow: &Flow, one: One<'_>) -> Result<Standing, Unsettled> {
     let (mut writer, mut written) = (Writer::new(flow, Order::Any), None);
-    writer.push(One(lease, verb, until));
+    writer.push(one);
     loop {
         writer.step(|_, result| written = Some(result)).await;
         if let Some(result) = written {
@@ -212,18 +222,27 @@ pub(super) async fn write_one(
     }
 }
 
-struct One<'a>(&'a Lease, Verb, Until<'a>);
+pub(super) struct One<'a> {
+    pub(super) lease: &'a Lease,
+    pub(super) verb: Verb,
+    pub(super) sent: Option<&'a Sent>,
+    pub(super) until: Until<'a>,
+}
 
 impl Entry for One<'_> {
     fn lease(&self) -> &Lease {
-        self.0
+        self.lease
     }
 
     fn verb(&self) -> Verb {
-        self.1.clone()
+        self.verb.clone()
+    }
+
+    fn attached(&self) -> Attached {
+        Sent::attached(self.sent)
     }
 
     fn until(&self) -> Until<'_> {
-        self.2
+        self.until
     }
 }

@@ -12,7 +12,10 @@ use crate::claim::{Claim, Fence};
 use crate::error::InvalidSetting;
 use crate::message::delivery::{Delivery, Position};
 use crate::message::id::DedupKey;
+use crate::mode::Mode;
+use crate::outbox::{Message, Open, SendError, Sender};
 use crate::stop::Signal;
+use crate::store::queue::EntryId;
 
 /// A claim as its lease and the contexts of its attempts share it.
 #[derive(Debug)]
@@ -34,6 +37,10 @@ struct Inner {
     /// Made for the first who asks. Most handlers never do.
     cancelled: OnceLock<CancellationToken>,
     after: Mutex<Vec<BoxFuture<'static, ()>>>,
+    outbox: Option<Arc<Open>>,
+    mode: Mode,
+    /// Made for the first message. `None` where the run has ended without one.
+    sender: OnceLock<Option<Sender>>,
 }
 
 impl fmt::Debug for Inner {
@@ -44,8 +51,21 @@ impl fmt::Debug for Inner {
 }
 
 impl Context {
-    pub(crate) fn new(delivery: Delivery, held: Arc<Held>) -> Self {
-        Self(Arc::new(Inner { delivery, held, cancelled: OnceLock::new(), after: Mutex::default() }))
+    pub(crate) fn new(delivery: Delivery, held: Arc<Held>, outbox: Option<Arc<Open>>, mode: Mode) -> Self {
+        let (cancelled, after, sender) = Default::default();
+        Self(Arc::new(Inner { delivery, held, cancelled, after, outbox, mode, sender }))
+    }
+
+    /// Its handler has ended. What has taken its messages, if it has sent any.
+    pub(crate) fn close(&self) -> Option<Sender> {
+        self.0.outbox.as_ref()?;
+        self.0.sender.get_or_init(|| None).clone()
+    }
+
+    /// Its run has not ended well: what it has sent is discarded, and whoever works for it is told.
+    pub(crate) fn cut_off(&self) {
+        drop(self.close().map(|sender| sender.close()));
+        self.cancelled().cancel();
     }
 
     pub(crate) fn claim(&self) -> &Claim {
@@ -127,6 +147,17 @@ impl Context {
     /// When `max_len` is below 32.
     pub fn downstream_key(&self, label: &str, max_len: usize) -> Result<String, InvalidSetting> {
         self.key().downstream_key(label, max_len)
+    }
+
+    /// Adds `message` to this run's outcome. If that is stored, a [relay](crate::relay) delivers the message. If the handler
+    /// fails, ignores its message, runs again or is cut off, it never was sent.
+    ///
+    /// # Errors
+    /// When its destination is not [declared](crate::Settings::outbox), its name was used in this run, or the handler has ended.
+    pub fn send(&self, message: Message) -> Result<EntryId, SendError> {
+        let Inner { delivery, held, outbox, mode, sender, .. } = &*self.0;
+        let new = || Some(Sender::of_claim(outbox.clone(), &held.claim, *mode).continuing(delivery));
+        sender.get_or_init(new).as_ref().ok_or(SendError::Closed)?.send(message)
     }
 
     /// Runs `future` once the outcome is durable: a notification, a cache to be dropped. Never for a

@@ -9,24 +9,34 @@ use bytes::Bytes;
 use super::Reply;
 use crate::claim::{Claim, SettleRequest};
 use crate::error::StoreError;
+use crate::outbox::Sender;
+use crate::store::queue::Attached;
 use crate::store::transactional::{TransactionalStore, TxAnswer};
 
 /// What work has done and leaves to be stored: its result, and the transaction that it wrote in, if it did.
 pub struct Effect {
     pub(crate) reply: Reply,
     pub(crate) commit: Option<Box<dyn Commit>>,
+    pub(crate) sender: Option<Sender>,
 }
 
 impl Effect {
     /// A result, and writes in `tx`, which was begun in `store` for this work's claim: both are stored, or neither.
     pub fn in_tx<S: TransactionalStore>(result: impl Into<Reply>, store: Arc<S>, tx: S::Tx) -> Self {
-        Self { reply: result.into(), commit: Some(Box::new(Pending { store, tx })) }
+        Self { reply: result.into(), commit: Some(Box::new(Pending { store, tx })), sender: None }
+    }
+
+    /// With what was given to `sender`, which was [made](crate::Idempotent::sender) for this work's claim.
+    #[must_use]
+    pub fn sending(mut self, sender: Sender) -> Self {
+        self.sender = Some(sender);
+        self
     }
 }
 
 impl<R: Into<Reply>> From<R> for Effect {
     fn from(result: R) -> Self {
-        Self { reply: result.into(), commit: None }
+        Self { reply: result.into(), commit: None, sender: None }
     }
 }
 
@@ -40,6 +50,8 @@ impl fmt::Debug for Effect {
 /// A transaction that waits for its outcome.
 #[async_trait]
 pub(crate) trait Commit: Send {
+    async fn attach(&mut self, attached: Attached) -> Result<(), StoreError>;
+
     async fn commit(self: Box<Self>, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError>;
 
     async fn commit_many(self: Box<Self>, requests: Vec<SettleRequest>) -> Result<bool, StoreError>;
@@ -55,6 +67,10 @@ pub(super) struct Pending<S: TransactionalStore> {
 
 #[async_trait]
 impl<S: TransactionalStore> Commit for Pending<S> {
+    async fn attach(&mut self, attached: Attached) -> Result<(), StoreError> {
+        self.store.attach(&mut self.tx, attached).await
+    }
+
     async fn commit(self: Box<Self>, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {
         self.store.commit(self.tx, claim, result).await
     }

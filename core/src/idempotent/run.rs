@@ -72,7 +72,7 @@ pub enum RunError<E> {
     /// again, [after a pause](Idempotent::after_conflict).
     #[error("what the work had read has changed meanwhile")]
     Outrun,
-    /// The work's transaction was refused, or the store failed: nothing was written, as far as is known. The next call
+    /// The work's transaction or its messages were refused, or the store failed: nothing was written, as far as is known. The next call
     /// runs it again, or finds that it was committed.
     #[error("the transaction was not committed: {0}")]
     NotCommitted(#[source] Unsettled),
@@ -171,7 +171,10 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     /// # Cancel safety
     /// As after an error.
     pub async fn commit_alone(&self, effect: Effect) -> Result<bool, Unsettled> {
-        Completion::new(flow::without_key(&self.flow, None), effect, None).commit(&self.flow, None).await
+        let mut completion = Completion::new(flow::without_key(&self.flow, None), effect, None);
+        let is_committed = completion.commit(&self.flow, None).await?;
+        drop(is_committed.then(|| completion.finish()));
+        Ok(is_committed)
     }
 
     /// Waits before work is run again whose transaction was outrun, from the second time on and longer each time (up
@@ -212,7 +215,7 @@ const LATE_OVERHEAD: u32 = 4096;
 
 impl<S: DedupStore, H> Idempotent<S, H> {
     /// `keep` makes of what the work returns the caller's value and what is stored.
-    async fn run_once<W, T, E, F, Fut>(
+    pub(super) async fn run_once<W, T, E, F, Fut>(
         &self,
         key: &DedupKey,
         fingerprint: Option<Fingerprint>,
@@ -284,11 +287,14 @@ impl<S: DedupStore, H> Idempotent<S, H> {
                 Ok(false) => Some(RunError::Outrun),
                 Err(unsettled) => Some(RunError::NotCommitted(unsettled)),
             },
-            false if completion.needs_write(flow) => {
-                completion.write(flow, Until::lease_ends(flow)).await.err().map(RunError::Unsettled)
-            }
-            false => None,
+            false => match completion.send_alone(flow).await {
+                Ok(()) if completion.needs_write(flow) => {
+                    completion.write(flow, Until::lease_ends(flow)).await.err().map(RunError::Unsettled)
+                }
+                sent => sent.err().map(RunError::NotCommitted),
+            },
         };
+        let has_sent = completion.has_sent();
         match &why_not {
             None => drop(completion.finish()),
             Some(RunError::Unsettled(Unsettled::OutcomeUnknown(None))) => self.complete_late(completion),
@@ -296,15 +302,18 @@ impl<S: DedupStore, H> Idempotent<S, H> {
             // Refused where the outcome is stored after all, which the next call then tells.
             Some(_) => completion.lease.give_back().await,
         }
-        why_not.map_or(Ok(()), Err)
+        match why_not {
+            // Its work is not done without its messages.
+            Some(RunError::Unsettled(why)) if has_sent => Err(RunError::NotCommitted(why)),
+            other => other.map_or(Ok(()), Err),
+        }
     }
 
     /// Goes on storing the outcome of a caller who has waited long enough, so that its next try finds it. Where too much
     /// waits already, the claim is left to end by itself.
     fn complete_late(&self, mut completion: Completion) {
         let (key, attempt) = (completion.lease.claim().key.clone(), completion.lease.claim().attempt());
-        let size = completion.result.as_ref().map_or(0, Bytes::len);
-        let size = u32::try_from(size).unwrap_or(u32::MAX).saturating_add(LATE_OVERHEAD);
+        let size = u32::try_from(completion.size()).unwrap_or(u32::MAX).saturating_add(LATE_OVERHEAD);
         let Ok(place) = Arc::clone(&self.late).try_acquire_many_owned(size) else {
             return tracing::error!(%key, attempt, "too many outcomes wait for the store; this one is given up");
         };
@@ -319,7 +328,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     }
 }
 
-fn from_json<T: DeserializeOwned, E>(result: &StoredResult) -> Result<Answer<T>, RunError<E>> {
+pub(super) fn from_json<T: DeserializeOwned, E>(result: &StoredResult) -> Result<Answer<T>, RunError<E>> {
     let bytes: &[u8] = match result {
         StoredResult::NotKept { .. } => return Ok(Answer::ReplayedWithoutResult),
         StoredResult::Kept(bytes) => bytes,

@@ -3,13 +3,14 @@
 //! The parts, in reading order: `record` (what is on the disk), `table` (what is in memory), `shared` (what
 //! happens to one key, under its lock), `handle` (a call from its decision to its durable end), `writer` (the
 //! one thread that writes), `wal` (where to: a log in front of the database), `space` (what the files take),
-//! `journal` (which handlers ran when the process died), `purge`, `tx` and `view` (the inbox), `open`, `config`. What
+//! `journal` (which handlers ran when the process died), `purge`, `tx` and `view` (the inbox), `queue` and `accept`, `open`, `config`. What
 //! a database must do is `disk` and `engine`; `store/sled` and `store/fjall` do it.
 //!
 //! The rule that shapes it: a write that returned is not durable before a sync. So nobody hears of an outcome,
 //! and no reader sees it, before the files are synced; until then the key is kept in memory and answers
 //! `InProgress`.
 
+mod accept;
 mod config;
 pub(crate) mod disk;
 pub(crate) mod engine;
@@ -20,6 +21,7 @@ mod offline;
 pub(crate) mod open;
 mod parts;
 mod purge;
+mod queue;
 pub(crate) mod record;
 mod shared;
 mod space;
@@ -42,6 +44,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 
 use self::handle::Handle;
 use self::writer::{Job, QUEUE, Writer};
+use super::queue::QueueStore;
 use super::{Capabilities, DedupStore, Groups, LocalState, Purged, Stats};
 use crate::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
@@ -186,6 +189,10 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
         Some(&self.handle.local)
     }
 
+    fn queue(&self) -> Option<&dyn QueueStore> {
+        Some(self)
+    }
+
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
         let mut groups = Groups::default();
         let mut answers = Vec::with_capacity(requests.len());
@@ -202,7 +209,7 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
-        self.handle.settle_many(requests).await
+        self.handle.settle_many(requests, Vec::new()).await
     }
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {

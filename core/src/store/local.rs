@@ -9,9 +9,12 @@ mod user;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tokio::sync::Notify;
 
 use crate::message::id::Scope;
+use crate::store::queue::QueueName;
 use held::Keys;
 use upkeep::Upkeep;
 pub(crate) use user::User;
@@ -30,6 +33,15 @@ struct State {
     upkeep: Upkeep,
     /// Scopes that are the names of consumers, and which kind of consumer had each first.
     named: Mutex<HashMap<Scope, &'static str>>,
+    arrivals: Mutex<HashMap<QueueName, Arc<Notify>>>,
+}
+
+impl LocalState {
+    /// By this, who stores entries wakes who takes them.
+    pub(crate) fn arrivals(&self, queue: &QueueName) -> Arc<Notify> {
+        let mut arrivals = self.0.arrivals.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(arrivals.entry(queue.clone()).or_default())
+    }
 }
 
 /// Shows nobody's keys.

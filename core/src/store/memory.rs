@@ -1,5 +1,9 @@
 //! The executable reference: every rule of the contract, nothing kept.
 
+mod queue;
+#[cfg(test)]
+mod tests;
+
 use std::cmp::Ordering as Order;
 use std::collections::hash_map::Entry as Slot;
 use std::collections::{BinaryHeap, HashMap};
@@ -10,6 +14,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::counts::{Counts, make_room};
+use super::queue::QueueStore;
 use super::time::StoreTime;
 use super::{Capabilities, DedupStore, Groups, LocalState, Purged, Stats};
 use crate::claim::{
@@ -43,6 +48,7 @@ impl Default for MemoryConfig {
 #[derive(Clone, Debug)]
 pub struct MemoryStore {
     keys: Arc<Keys>,
+    queues: Arc<queue::InMemory>,
     time: StoreTime,
     config: MemoryConfig,
     local: LocalState,
@@ -114,7 +120,13 @@ impl MemoryStore {
     pub fn new(config: MemoryConfig, clock: Arc<dyn Clock>) -> Self {
         let counts = Counts::new(config.max_keys, config.max_keys_per_scope, HashMap::new());
         let keys = Keys { parts: Default::default(), counts, last_fence: AtomicU64::new(0) };
-        Self { keys: Arc::new(keys), time: StoreTime::begin(clock), config, local: LocalState::default() }
+        Self {
+            keys: Arc::new(keys),
+            queues: Arc::default(),
+            time: StoreTime::begin(clock),
+            config,
+            local: LocalState::default(),
+        }
     }
 
     fn claim_one(&self, request: &ClaimRequest, now: Timestamp) -> Result<ClaimAnswer, StoreError> {
@@ -131,14 +143,36 @@ impl MemoryStore {
         }
         answer
     }
+
+    /// `changed` is told of each request that changes its record.
+    fn settle_all(
+        &self,
+        requests: &[SettleRequest],
+        mut changed: impl FnMut(usize) -> Result<(), StoreError>,
+    ) -> Vec<Result<SettleAnswer, StoreError>> {
+        let (now, mut groups) = (self.time.now(), Groups::default());
+        let mut answers = Vec::with_capacity(requests.len());
+        for (at, SettleRequest { claim, verb, group }) in requests.iter().enumerate() {
+            let answer = if groups.is_behind(*group) {
+                Ok(SettleAnswer::Refused(Refusal::Behind))
+            } else {
+                let mut part = self.keys.lock(&claim.key);
+                let (change, answer) =
+                    state::settle(part.record(&claim.key), claim, verb, now, self.config.max_value);
+                let beside = if matches!(change, state::Change::Keep) { Ok(()) } else { changed(at) };
+                beside.map(|()| part.change(&claim.key, change, &self.keys)).map(|()| answer)
+            };
+            groups.saw_settle(*group, &answer);
+            answers.push(answer);
+        }
+        answers
+    }
 }
 
 impl Keys {
     fn lock(&self, key: &DedupKey) -> MutexGuard<'_, Part> {
-        // The middle of the hash: a part's own places are chosen by both its ends.
-        let at = usize::try_from((key.hash() >> 32) % PARTS as u64).unwrap_or_default();
         let [first, ..] = &self.parts;
-        lock(self.parts.get(at).unwrap_or(first))
+        lock(self.parts.get(part_of(key)).unwrap_or(first))
     }
 
     fn next_fence(&self) -> Fence {
@@ -167,6 +201,11 @@ impl Keys {
         }
         purged
     }
+}
+
+/// By the middle of its hash: a part's own places are chosen by both its ends.
+fn part_of(key: &DedupKey) -> usize {
+    usize::try_from((key.hash() >> 32) % PARTS as u64).unwrap_or_default()
 }
 
 fn lock(part: &Mutex<Part>) -> MutexGuard<'_, Part> {
@@ -265,6 +304,10 @@ impl DedupStore for MemoryStore {
         Some(&self.local)
     }
 
+    fn queue(&self) -> Option<&dyn QueueStore> {
+        Some(self)
+    }
+
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
         let now = self.time.now();
         let mut groups = Groups::default();
@@ -282,24 +325,7 @@ impl DedupStore for MemoryStore {
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
-        let now = self.time.now();
-        let mut groups = Groups::default();
-        let mut answers = Vec::with_capacity(requests.len());
-        for SettleRequest { claim, verb, group } in &requests {
-            let answer = if groups.is_behind(*group) {
-                SettleAnswer::Refused(Refusal::Behind)
-            } else {
-                let mut part = self.keys.lock(&claim.key);
-                let old = part.record(&claim.key);
-                let (change, answer) = state::settle(old, claim, verb, now, self.config.max_value);
-                part.change(&claim.key, change, &self.keys);
-                answer
-            };
-            let answer = Ok(answer);
-            groups.saw_settle(*group, &answer);
-            answers.push(answer);
-        }
-        answers
+        self.settle_all(&requests, |_| Ok(()))
     }
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
@@ -347,42 +373,5 @@ impl DedupStore for MemoryStore {
     async fn stats(&self) -> Result<Stats, StoreError> {
         let claims: usize = self.keys.parts.iter().map(|part| lock(part).claims).sum();
         Ok(Stats { keys: self.keys.counts.keys() as u64, claims: Some(claims as u64), bytes_on_disk: None })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::claim::{Claim, Token, Verb};
-    use crate::message::id::{MessageId, Scope};
-    use crate::policy::Policy;
-    use crate::store::DedupStoreExt;
-
-    async fn claim(store: &MemoryStore, id: usize) -> Claim {
-        let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new(id.to_string()).unwrap());
-        let (token, rules) = (Token::random(), Policy::default().rules());
-        let request = ClaimRequest { key, token, fingerprint: None, rules, started: true, group: None };
-        match store.claim(request).await.unwrap() {
-            ClaimAnswer::Acquired(claim) => claim,
-            other => panic!("{other:?}"),
-        }
-    }
-
-    /// However often a key is touched or taken away, there is about one time to look at it.
-    #[tokio::test]
-    async fn times_to_look_at_keys_do_not_gather() {
-        let store = MemoryStore::default();
-        for _ in 0..1_000 {
-            let held = claim(&store, 0).await;
-            store.renew(&held).await.unwrap();
-            store.settle(&held, Verb::Complete { result: None }).await.unwrap();
-            assert_eq!(store.forget(&held.key).await.unwrap(), ForgetAnswer::Forgotten);
-        }
-        for id in 0..100 {
-            claim(&store, id).await;
-        }
-        let times: usize = store.keys.parts.iter().map(|part| lock(part).due.len()).sum();
-        assert_eq!(store.stats().await.unwrap().keys, 100);
-        assert!(times <= 2 * 100 + PARTS * PASSED, "{times}");
     }
 }

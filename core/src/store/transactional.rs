@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::DedupStore;
+use super::queue::Attached;
 use crate::claim::{Claim, SettleAnswer, SettleRequest};
 use crate::error::{StoreError, StoreErrorKind};
 
@@ -58,6 +59,15 @@ pub trait TransactionalStore: DedupStore {
     /// # Cancel safety
     /// As after an error.
     async fn commit_alone(&self, tx: Self::Tx) -> Result<bool, StoreError>;
+
+    /// Adds entries of the [queue](DedupStore::queue) to `tx`: they are stored if, and when, it is committed. A store with a
+    /// queue has this too.
+    ///
+    /// # Errors
+    /// When the transaction is of no use any more.
+    async fn attach(&self, _tx: &mut Self::Tx, _attached: Attached) -> Result<(), StoreError> {
+        Err(super::no_queue())
+    }
 
     /// Whether it has [`commit_many`](Self::commit_many), which batches in one transaction need.
     fn commits_many(&self) -> bool {

@@ -10,6 +10,7 @@ use crate::message::fingerprint::FingerprintPolicy;
 use crate::message::id::Scope;
 use crate::message::identify::{Identify, Tombstones};
 use crate::mode::ModeSwitch;
+use crate::outbox::Outbox;
 use crate::policy::Policy;
 use crate::settings::Settings;
 use crate::store::DedupStore;
@@ -121,6 +122,12 @@ impl<A: Adapter> WorkerBuilder<A> {
     /// Where dead letters go. `None` leaves what is given up owed and unsettled.
     pub fn dead_letters(mut self, letters: Option<A::Letters>) -> Self {
         self.chosen.letters = letters;
+        self
+    }
+
+    /// Where the handler may [send](crate::Context::send) to. A [`Relay`](crate::relay::Relay) delivers it.
+    pub fn outbox(mut self, outbox: Outbox) -> Self {
+        self.chosen.settings = self.chosen.settings.outbox(outbox);
         self
     }
 

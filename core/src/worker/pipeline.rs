@@ -12,6 +12,7 @@ use crate::flow::writer::{Entry, Until, Writer};
 use crate::flow::{self, Completion, Lease, Order};
 use crate::message::id::DedupKey;
 use crate::outcome::Outcome;
+use crate::store::queue::Attached;
 
 pub(super) struct Done<A: Ack> {
     completion: Completion,
@@ -34,6 +35,10 @@ impl<A: Ack> Entry for Done<A> {
 
     fn verb(&self) -> Verb {
         self.completion.verb()
+    }
+
+    fn attached(&self) -> Attached {
+        self.completion.attached()
     }
 
     fn until(&self) -> Until<'_> {

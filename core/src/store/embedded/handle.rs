@@ -7,11 +7,13 @@ use std::thread::JoinHandle;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
 use super::purge::Plan;
+use super::queue::Beside;
 use super::shared::{Shared, Step, Write, closed};
-use super::writer::{Job, MAX_WRITES, Verdict};
+use super::writer::{Job, MAX_BYTES, MAX_WRITES, Verdict};
 use crate::claim::{ClaimAnswer, ClaimRequest, Refusal, SettleAnswer, SettleRequest, Verb};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::counts::make_room;
+use crate::store::queue::Attached;
 use crate::store::{Groups, LocalState, Purged};
 
 /// The most records that one purge takes away, whatever it was asked: they are one batch.
@@ -39,9 +41,15 @@ struct Drafted<'a> {
     permit: mpsc::Permit<'a, Job>,
     writes: Vec<Write>,
     items: Vec<usize>,
+    /// Of entries.
+    bytes: usize,
 }
 
 impl Drafted<'_> {
+    fn is_full(&self) -> bool {
+        self.writes.len() >= MAX_WRITES || self.bytes >= MAX_BYTES
+    }
+
     fn send(self) -> Sent {
         let (done, verdict) = oneshot::channel();
         self.permit.send(Job::Write { writes: self.writes, done });
@@ -81,7 +89,7 @@ impl Handle {
                     let _ = ended.await;
                 }
                 Step::Write(answer, write) => {
-                    let sent = Drafted { permit, writes: vec![write], items: Vec::new() }.send();
+                    let sent = Drafted { permit, writes: vec![write], items: Vec::new(), bytes: 0 }.send();
                     self.verdict(sent.verdict).await?;
                     return Ok(answer);
                 }
@@ -109,9 +117,11 @@ impl Handle {
         }
     }
 
+    /// `attached` has one for each request, or none.
     pub(super) async fn settle_many(
         &self,
         requests: Vec<SettleRequest>,
+        mut attached: Vec<Attached>,
     ) -> Vec<Result<SettleAnswer, StoreError>> {
         let mut groups = Groups::default();
         let mut answers = Vec::with_capacity(requests.len());
@@ -121,7 +131,9 @@ impl Handle {
                 Ok(SettleAnswer::Refused(Refusal::Behind))
             } else {
                 let at = (item, requests.len() - item);
-                self.settle(at, request, &mut drafted, &mut sent).await
+                let attached =
+                    attached.get_mut(item).map(std::mem::take).filter(|attached| !attached.is_empty());
+                self.settle(at, request, attached, &mut drafted, &mut sent).await
             };
             groups.saw_settle(request.group, &answer);
             answers.push(answer);
@@ -145,17 +157,18 @@ impl Handle {
         &'a self,
         (item, left): (usize, usize),
         request: &SettleRequest,
+        attached: Option<Attached>,
         drafted: &mut Option<Drafted<'a>>,
         sent: &mut Vec<Sent>,
     ) -> Result<SettleAnswer, StoreError> {
         // These two are of the memory, and must not wait behind the disk: a lease depends on them.
         let writes = !matches!(request.verb, Verb::Started | Verb::Renew);
         loop {
-            sent.extend(drafted.take_if(|drafted| drafted.writes.len() >= MAX_WRITES).map(Drafted::send));
+            sent.extend(drafted.take_if(|drafted| drafted.is_full()).map(Drafted::send));
             if writes && drafted.is_none() {
                 let (permit, most) = (self.permit().await?, left.min(MAX_WRITES));
                 let (writes, items) = (Vec::with_capacity(most), Vec::with_capacity(most));
-                *drafted = Some(Drafted { permit, writes, items });
+                *drafted = Some(Drafted { permit, writes, items, bytes: 0 });
             }
             match self.shared.settle(&request.claim, &request.verb, self.shared.time.now())? {
                 Step::Done(answer) => return Ok(answer),
@@ -164,8 +177,10 @@ impl Handle {
                     sent.extend(drafted.take().map(Drafted::send));
                     let _ = ended.await;
                 }
-                Step::Write(answer, write) => {
+                Step::Write(answer, mut write) => {
                     if let Some(drafted) = drafted {
+                        drafted.bytes += attached.as_ref().map_or(0, Attached::bytes);
+                        write.beside = attached.map(|attached| Box::new(Beside::Attached(attached)));
                         drafted.writes.push(write);
                         drafted.items.push(item);
                     }

@@ -12,17 +12,19 @@ use super::disk::{Batch, Database, Disk, Log, changes};
 use super::engine::Engine;
 use super::fences::{Fences, MAX_EPOCH};
 use super::journal::{self, Journal, Noted};
+use super::queue::Drafted;
 use super::record::{self, State};
 use super::shared::Shared;
 use super::space::Space;
 use super::table::{Entry, Table};
 use super::wal::{self, WriteAhead};
 use super::writer::Writer;
-use crate::claim::Phase;
+use crate::claim::{Fence, Phase};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::{DedupKey, Scope};
 use crate::store::StoreTime;
 use crate::store::counts::Counts;
+use crate::store::queue::ordered::Queues;
 
 /// There from before the database makes its first file until the store's own first batch is durable: a store
 /// whose making was cut off holds nothing yet and may be made again; any other one without a format is
@@ -113,6 +115,8 @@ pub(super) fn open<E: Engine>(
 
     let keys = counts.iter().map(|(scope, count)| (scope.clone(), usize::try_from(*count).unwrap_or(0)));
     let in_memory = Counts::new(base.max_keys, base.max_keys_per_scope, keys.collect());
+    let queues = Queues::open(&Drafted(&*disk, &mut Batch::new()), Fence::new(state.epoch << 40))
+        .map_err(|e| base.error(e.kind(), e.message()).with_source(e))?;
     let ahead = WriteAhead::start(&base, disk).map_err(io("its log can't be begun"))?;
     let disk = wrap(Arc::new(ahead));
     let shared = Shared {
@@ -129,7 +133,7 @@ pub(super) fn open<E: Engine>(
     };
     take_over(&shared, noted)?;
     let lists = state.epoch << 40;
-    Ok(Writer { shared: Arc::new(shared), disk, state, counts, appended: HashMap::new(), lists })
+    Ok(Writer { shared: Arc::new(shared), disk, state, counts, appended: HashMap::new(), lists, queues })
 }
 
 pub(super) fn open_database<E: Engine>(base: &Base) -> Result<Arc<dyn Database>, StoreError> {

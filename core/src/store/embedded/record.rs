@@ -13,6 +13,7 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::outcome::{Outcome, StoredResult};
 use crate::store::TimeMark;
+use crate::store::queue::ordered;
 
 /// The version of the whole layout, kept under [`FORMAT_KEY`].
 pub(super) const FORMAT: u8 = 1;
@@ -128,6 +129,11 @@ pub(super) fn of_appended(tree: &[u8]) -> Vec<u8> {
     prefixed(APPENDED, tree)
 }
 
+/// The key of a queue's row, as [`Kind::Queue`] has it.
+pub(super) fn of_queue(rest: &[u8]) -> Vec<u8> {
+    prefixed(ordered::PREFIX, rest)
+}
+
 /// What an entry is, and what of its key comes behind that.
 pub(crate) enum Kind<'a> {
     Record(&'a [u8]),
@@ -136,6 +142,8 @@ pub(crate) enum Kind<'a> {
     Count(&'a [u8]),
     User(&'a [u8]),
     Appended(&'a [u8]),
+    /// A row of a [queue](ordered).
+    Queue(&'a [u8]),
     /// What the store knows about itself.
     Ours,
     Unknown,
@@ -150,6 +158,7 @@ pub(crate) fn kind(key: &[u8]) -> Kind<'_> {
         [COUNT, rest @ ..] => Kind::Count(rest),
         [USER, rest @ ..] => Kind::User(rest),
         [APPENDED, rest @ ..] => Kind::Appended(rest),
+        [ordered::PREFIX, rest @ ..] => Kind::Queue(rest),
         _ => Kind::Unknown,
     }
 }

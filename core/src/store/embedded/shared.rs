@@ -10,6 +10,7 @@ use super::disk::{Disk, Log, io_cause};
 use super::fences::Fences;
 use super::journal::{Journal, Slot};
 use super::parts::{self, Stored};
+use super::queue::Beside;
 use super::record;
 use super::space::Space;
 use super::table::{Entry, Shard, Table, Waiters};
@@ -68,6 +69,7 @@ pub(super) struct Write {
     pub(super) was_on_disk: Option<u8>,
     /// The generation that an operator asked for.
     pub(super) forced: Option<Fence>,
+    pub(super) beside: Option<Box<Beside>>,
 }
 
 /// How a key stands after a write.
@@ -303,7 +305,7 @@ impl Shared {
     }
 
     /// Keeps the key from others until its write has ended.
-    fn begin_write(
+    pub(super) fn begin_write(
         &self,
         shard: &mut Shard,
         key: &DedupKey,
@@ -330,7 +332,7 @@ impl Shared {
             was_on_disk = Some(parts);
             shard.insert(key.clone(), Entry { record, on_disk: was_on_disk, slot: None, write: waiters });
         }
-        Ok(Write { key: key.clone(), next, value, was_on_disk, forced: None })
+        Ok(Write { key: key.clone(), next, value, was_on_disk, forced: None, beside: None })
     }
 
     /// The write is durable: only now do others see it, and only now does the entry leave the memory. What is left

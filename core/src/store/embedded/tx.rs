@@ -20,6 +20,7 @@ use super::writer::{Draft, Job, Verdict, Writer};
 use crate::claim::{Claim, SettleRequest, Token, Verb};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
+use crate::store::queue::Attached;
 use crate::store::transactional::{TransactionalStore, TxAnswer};
 
 /// The most reads and writes of one transaction.
@@ -65,6 +66,8 @@ pub(super) struct Effects {
     reads: BTreeMap<Vec<u8>, Option<Bytes>>,
     writes: Batch,
     appends: Vec<(String, Vec<u8>)>,
+    /// Bounded by who sends, and not counted here.
+    pub(super) attached: Vec<Attached>,
     operations: usize,
     bytes: usize,
 }
@@ -136,8 +139,8 @@ impl EmbeddedTx {
 }
 
 impl Effects {
-    pub(super) const fn bytes(&self) -> usize {
-        self.bytes
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes + self.attached.iter().map(Attached::bytes).sum::<usize>()
     }
 
     fn charge(&mut self, bytes: usize) -> Result<(), StoreError> {
@@ -282,6 +285,11 @@ impl<E: Engine> TransactionalStore for EmbeddedStore<E> {
 
     async fn commit_alone(&self, tx: EmbeddedTx) -> Result<bool, StoreError> {
         self.commit_many(tx, Vec::new()).await
+    }
+
+    async fn attach(&self, tx: &mut EmbeddedTx, attached: Attached) -> Result<(), StoreError> {
+        tx.effects.attached.push(attached);
+        Ok(())
     }
 
     fn commits_many(&self) -> bool {

@@ -16,16 +16,19 @@ use super::disk::{Batch, Log};
 use super::journal::Slot;
 use super::parts::{self, Stored};
 use super::purge::Plan;
+use super::queue::{Call, Drafted};
 use super::record::{self, State};
 use super::shared::{Next, Shared, Write, closed};
 use super::tx::Effects;
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::{DedupKey, Scope};
+use crate::store::queue::UNTIL_OUTCOME;
+use crate::store::queue::ordered::{Access, Queues};
 
 /// When a batch takes in no more: by its writes, by its bytes.
 pub(super) const MAX_WRITES: usize = 4096;
-const MAX_BYTES: usize = 4 << 20;
+pub(super) const MAX_BYTES: usize = 4 << 20;
 /// The most calls that wait for the writer; the next one waits to be let in.
 pub(super) const QUEUE: usize = 4096;
 
@@ -37,6 +40,8 @@ pub(super) enum Job {
     Purge { plan: Plan, done: oneshot::Sender<Result<Verdict, StoreError>> },
     /// Handlers' writes, with their outcomes or alone.
     Commit { writes: Vec<Write>, effects: Effects, done: oneshot::Sender<Result<Verdict, StoreError>> },
+    /// A call of the queue.
+    Queue { call: Call, done: oneshot::Sender<Result<Verdict, StoreError>> },
     /// Nothing any more.
     Close { done: oneshot::Sender<()> },
 }
@@ -59,6 +64,7 @@ pub(super) struct Writer {
     /// The last numbers given to appended values.
     pub(super) appended: HashMap<String, u64>,
     pub(super) lists: u64,
+    pub(super) queues: Queues,
 }
 
 /// A batch in the making.
@@ -71,6 +77,8 @@ pub(super) struct Draft {
     listed: Vec<(Timestamp, DedupKey)>,
     counted: HashMap<Scope, u64>,
     pub(super) appended: HashMap<String, u64>,
+    /// A queue could not be read, and nothing of this batch may be written.
+    failed: Option<StoreError>,
 }
 
 /// Somebody who waits, and what to tell them if the batch becomes durable.
@@ -153,9 +161,17 @@ impl Writer {
                     draft.listed.extend(plan.again);
                     waiting.push((done, Ok(Verdict::Written)));
                 }
-                Job::Commit { writes, effects, done } => {
+                Job::Queue { call, done } => {
+                    self.in_queues(&mut draft, call.0);
+                    waiting.push((done, Ok(Verdict::Written)));
+                }
+                Job::Commit { writes, mut effects, done } => {
+                    let attached = std::mem::take(&mut effects.attached);
                     let verdict = effects.stage(self, &mut draft);
                     if let Ok(Verdict::Written) = verdict {
+                        self.in_queues(&mut draft, |access| {
+                            attached.into_iter().try_for_each(|attached| access.attach(attached))
+                        });
                         self.stage(&mut draft, writes);
                     } else {
                         writes.iter().for_each(|write| self.shared.not_written(&write.key));
@@ -165,7 +181,12 @@ impl Writer {
                 Job::Close { .. } => {}
             }
         }
-        let written = if draft.batch.is_empty() { Ok(Vec::new()) } else { self.make_durable(draft) };
+        self.in_queues(&mut draft, |access| access.save());
+        let written = match draft.failed.take() {
+            Some(error) => Err(error),
+            None if draft.batch.is_empty() => Ok(Vec::new()),
+            None => self.make_durable(draft),
+        };
         let show = |written: Vec<Vec<Write>>| {
             let removes = written.iter().flatten().any(|write| matches!(write.next, Next::Gone));
             let ended =
@@ -180,7 +201,17 @@ impl Writer {
         (written.map(show), waiting)
     }
 
-    fn stage(&self, draft: &mut Draft, mut writes: Vec<Write>) {
+    fn in_queues(&mut self, draft: &mut Draft, call: impl FnOnce(&mut Access<'_>) -> Result<(), StoreError>) {
+        if draft.failed.is_none() {
+            let rows = &mut Drafted(&*self.disk, &mut draft.batch);
+            draft.failed =
+                call(&mut Access { queues: &mut self.queues, rows, now: self.shared.time.now() }).err();
+        }
+    }
+
+    fn stage(&mut self, draft: &mut Draft, mut writes: Vec<Write>) {
+        let mut besides = writes.iter_mut().filter_map(|write| write.beside.take());
+        self.in_queues(draft, |access| besides.try_for_each(|beside| beside.stage(access)));
         for write in &mut writes {
             let value = write.value.take();
             let is_put = value.is_some();
@@ -201,10 +232,13 @@ impl Writer {
     }
 
     fn make_durable(&mut self, draft: Draft) -> Result<Vec<Vec<Write>>, StoreError> {
-        let Draft { mut batch, written, listed, counted, appended } = draft;
+        let Draft { mut batch, written, listed, counted, appended, .. } = draft;
         let due = written.iter().flatten();
         let due = due.filter_map(|write| Some((write.next.expires_at()?, &write.key)));
-        let due = due.chain(listed.iter().map(|(at, key)| (*at, key))).collect();
+        // An accepted key is listed with its outcome.
+        let never = self.shared.time.now().after(UNTIL_OUTCOME / 4 * 3);
+        let due =
+            due.filter(|(at, _)| *at < never).chain(listed.iter().map(|(at, key)| (*at, key))).collect();
         for (at, list) in record::expiry_lists(due) {
             batch.insert(self.new_list_key(at), Some(list));
         }
@@ -260,7 +294,10 @@ impl Writer {
 
 fn refuse(job: Job, error: &StoreError) {
     match job {
-        Job::Write { done, .. } | Job::Purge { done, .. } | Job::Commit { done, .. } => {
+        Job::Write { done, .. }
+        | Job::Purge { done, .. }
+        | Job::Commit { done, .. }
+        | Job::Queue { done, .. } => {
             let _ = done.send(Err(error.clone()));
         }
         Job::Close { done } => {
@@ -274,15 +311,20 @@ impl Job {
         match self {
             Self::Write { writes, .. } | Self::Commit { writes, .. } => writes,
             Self::Purge { plan, .. } => &plan.writes,
-            Self::Close { .. } => &[],
+            Self::Queue { .. } | Self::Close { .. } => &[],
         }
     }
 
     fn size(&self) -> (usize, usize) {
         let writes = self.writes();
-        let records: usize = writes.iter().map(|write| write.value.as_ref().map_or(0, Stored::len)).sum();
+        let len = |write: &Write| {
+            write.value.as_ref().map_or(0, Stored::len)
+                + write.beside.as_ref().map_or(0, |beside| beside.bytes())
+        };
+        let records: usize = writes.iter().map(len).sum();
         let more = match self {
             Self::Commit { effects, .. } => effects.bytes(),
+            Self::Queue { call, .. } => call.1,
             Self::Write { .. } | Self::Purge { .. } | Self::Close { .. } => 0,
         };
         (writes.len(), records + more)

@@ -55,13 +55,19 @@ impl Disk for FjallDisk {
     fn scan(&self, prefix: &[u8], after: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError> {
         use std::ops::Bound::{Excluded, Included, Unbounded};
         let start = if after < prefix { Included(prefix) } else { Excluded(after) };
+        // With an end, or it would step over all that was removed behind the prefix.
+        let end = prefix.iter().rposition(|byte| *byte < u8::MAX).and_then(|last| {
+            let (byte, before) = prefix.get(..=last)?.split_last()?;
+            Some([before, &[byte + 1]].concat())
+        });
+        if end.as_deref().is_some_and(|end| end <= after) {
+            return Ok(Vec::new());
+        }
+        let end = end.as_deref().map_or(Unbounded, Excluded);
         guarded(|| {
             let mut found = Vec::new();
-            for entry in self.keyspace.range::<&[u8], _>((start, Unbounded)).take(limit) {
+            for entry in self.keyspace.range::<&[u8], _>((start, end)).take(limit) {
                 let (key, value) = entry.into_inner()?;
-                if !key.starts_with(prefix) {
-                    break;
-                }
                 found.push((Bytes::from_owner(key), Bytes::from_owner(value)));
             }
             Ok(found)

@@ -31,7 +31,7 @@ pub struct Exported {
 }
 
 impl<E: Engine> EmbeddedStore<E> {
-    /// Writes all that the store of `config` holds to `to`: records, the user's trees, fences, its time, and
+    /// Writes all that the store of `config` holds to `to`: records, the user's trees, queues, fences, its time, and
     /// which handlers ran when its process died. It is written in one pass, and needs little memory.
     ///
     /// What can't be read is left out, and [said](Exported::missing): whatever is forgotten that way would run
@@ -88,6 +88,7 @@ impl<E: Engine> EmbeddedStore<E> {
                         counted.appended += 1;
                         sink.frame(stream::APPENDED, tree, &value)?;
                     }
+                    Kind::Queue(key) => sink.frame(stream::QUEUE, key, &value)?,
                     // Made anew of the records.
                     Kind::Count(_) | Kind::Expiry | Kind::Ours => {}
                     Kind::Record(_) | Kind::Unknown => {

@@ -136,6 +136,7 @@ impl<'a> Filling<'a> {
                 self.put(record::record_key(&key), value)
             }
             stream::PART => self.put(record::of_part(&key), value),
+            stream::QUEUE => self.put(record::of_queue(&key), value),
             stream::USER => {
                 self.counted.user_entries += 1;
                 self.put(record::of_user(&key), value)

@@ -33,6 +33,8 @@ pub(super) const USER: u8 = b'u';
 pub(super) const APPENDED: u8 = b'a';
 /// Encoded dedup key; the record of a handler that ran when its process died.
 pub(super) const NOTE: u8 = b'n';
+/// The key of a queue's row, without its first byte; the row. The first release knows none, and refuses such an export.
+pub(super) const QUEUE: u8 = b'q';
 const END: u8 = b'z';
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -123,7 +123,9 @@ impl Look {
                 match parts::decode(value) {
                     Some((record, parts)) => {
                         let hash = self.hasher.hash_one(&key);
-                        self.ends.insert(hash, record.expires_at);
+                        if !record.is_accepted() {
+                            self.ends.insert(hash, record.expires_at);
+                        }
                         if parts > 0 {
                             *self.parts.entry(hash).or_default() += i64::from(parts);
                         }
@@ -151,7 +153,7 @@ impl Look {
                 _ => self.finding("the number of a scope's records can't be decoded".to_owned()),
             },
             Kind::User(_) => self.report.user_entries += 1,
-            Kind::Appended(_) | Kind::Ours => {}
+            Kind::Appended(_) | Kind::Queue(_) | Kind::Ours => {}
             Kind::Unknown => self.finding("an entry is not known here".to_owned()),
         }
     }

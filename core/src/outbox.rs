@@ -1,0 +1,88 @@
+//! Messages that are sent with an outcome: stored in its atomic write, and delivered by a [relay](crate::relay) afterwards.
+//!
+//! ```
+//! use einmal::outbox::{Message, Outbox};
+//! use einmal::{Context, Failure, Idempotent, MemoryStore, Scope, Settings};
+//!
+//! async fn book(context: Context) -> Result<(), Failure> {
+//!     let customer: String = context.json()?;
+//!     context.send(Message::to("invoices").named("invoice").in_order_of(&customer).json(&customer)?)?;
+//!     Ok(())
+//! }
+//!
+//! let settings = Settings::new(Scope::new("orders")?).outbox(Outbox::new(["invoices"]));
+//! let idempotent = Idempotent::new(MemoryStore::default(), book, settings)?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+mod message;
+mod open;
+mod sender;
+
+use std::fmt;
+use std::sync::Arc;
+
+pub(crate) use message::Content;
+pub use message::Message;
+pub(crate) use open::Open;
+pub use sender::{SendError, Sender};
+
+/// How much may wait. At a bound no handler starts. What runs then is still stored, so it can be passed by that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Bound {
+    /// Messages, from 1.
+    pub messages: u64,
+    /// Their bytes, from 1.
+    pub bytes: u64,
+}
+
+type Trace = dyn Fn() -> Vec<(String, String)> + Send + Sync;
+
+/// Declares where handlers send to, and how much may wait.
+#[derive(Clone)]
+#[must_use]
+pub struct Outbox {
+    destinations: Vec<(String, Bound)>,
+    total: Bound,
+    trace: Option<Arc<Trace>>,
+}
+
+impl Outbox {
+    /// With these destinations, each bounded at a million waiting messages and 1 GiB.
+    pub fn new(destinations: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let each = Bound { messages: 1_000_000, bytes: 1 << 30 };
+        let destinations = destinations.into_iter().map(|name| (name.into(), each)).collect();
+        Self { destinations, total: Bound { messages: 10_000_000, bytes: 10 << 30 }, trace: None }
+    }
+
+    /// With one more destination, or another bound for one that it has.
+    pub fn destination(mut self, name: impl Into<String>, bound: Bound) -> Self {
+        let name = name.into();
+        self.destinations.retain(|(other, _)| *other != name);
+        self.destinations.push((name, bound));
+        self
+    }
+
+    /// The bound of all queues in the store together, with their dead letters. By default ten million messages and 10 GiB.
+    pub const fn total(mut self, bound: Bound) -> Self {
+        self.total = bound;
+        self
+    }
+
+    /// Asks `headers` at each `send` for the headers of the trace, such as those that OpenTelemetry's propagator makes of the
+    /// current span. By default `traceparent` and `tracestate` of the message that is handled go on as they are.
+    pub fn trace<I>(mut self, headers: impl Fn() -> I + Send + Sync + 'static) -> Self
+    where
+        I: IntoIterator<Item = (String, String)>,
+    {
+        self.trace = Some(Arc::new(move || headers().into_iter().collect()));
+        self
+    }
+}
+
+impl fmt::Debug for Outbox {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut debug = f.debug_struct("Outbox");
+        debug.field("destinations", &self.destinations).field("total", &self.total).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,167 @@
+//! An outbox on its store: whether there is room, and whom to wake.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{Mutex, Notify};
+
+use super::{Bound, Outbox};
+use crate::clock::{Clock, timeout};
+use crate::error::{InvalidSetting, StoreError, StoreErrorKind, no_answer, within};
+use crate::store::DedupStore;
+use crate::store::queue::{Counts, Entry, QueueName, QueueStore};
+
+/// For so long the store's counts are believed; and how long where they say that it is full.
+const FRESH: Duration = Duration::from_secs(1);
+const FRESH_WHEN_FULL: Duration = Duration::from_millis(100);
+const LOOK_MOST: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(crate) struct Open {
+    pub(super) outbox: Outbox,
+    store: Arc<dyn DedupStore>,
+    destinations: Vec<Declared>,
+    total: Level,
+    clock: Arc<dyn Clock>,
+    /// When the store was last looked at, and how that went. Held by who looks.
+    looked: Mutex<Option<(Duration, Result<(), StoreError>)>>,
+}
+
+#[derive(Debug)]
+struct Declared {
+    queue: QueueName,
+    level: Level,
+    relay: Arc<Notify>,
+}
+
+/// What the store said last, and what this process has stored since.
+#[derive(Debug)]
+struct Level {
+    bound: Bound,
+    messages: AtomicU64,
+    bytes: AtomicU64,
+}
+
+impl Level {
+    fn new(bound: Bound) -> Result<Self, InvalidSetting> {
+        within("outbox bound of messages", &bound.messages, 1..=u64::MAX)?;
+        within("outbox bound of bytes", &bound.bytes, 1..=u64::MAX)?;
+        Ok(Self { bound, messages: AtomicU64::new(0), bytes: AtomicU64::new(0) })
+    }
+
+    fn set(&self, (messages, bytes): (u64, u64)) {
+        self.messages.store(messages, Ordering::Relaxed);
+        self.bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    fn add(&self, entry: &Entry) {
+        self.messages.fetch_add(1, Ordering::Relaxed);
+        self.bytes.fetch_add(entry.body.len() as u64, Ordering::Relaxed);
+    }
+
+    /// The bound that is reached, and its unit.
+    fn reached(&self) -> Option<(u64, &'static str)> {
+        let both =
+            [(&self.messages, self.bound.messages, "messages"), (&self.bytes, self.bound.bytes, "bytes")];
+        both.into_iter()
+            .find(|(now, most, _)| now.load(Ordering::Relaxed) >= *most)
+            .map(|(_, most, unit)| (most, unit))
+    }
+}
+
+impl Open {
+    pub(crate) fn new(
+        outbox: Outbox,
+        store: Arc<dyn DedupStore>,
+        clock: Arc<dyn Clock>,
+    ) -> Result<Self, InvalidSetting> {
+        crate::store::queue_of(&*store, "outbox")?;
+        if outbox.destinations.is_empty() {
+            return Err(InvalidSetting::new("outbox", "needs at least one destination"));
+        }
+        let declared = |(name, bound): &(String, Bound)| {
+            let queue = QueueName::new(name)?;
+            let relay = store.local_state().map(|local| local.arrivals(&queue)).unwrap_or_default();
+            Ok(Declared { queue, level: Level::new(*bound)?, relay })
+        };
+        let destinations = outbox.destinations.iter().map(declared).collect::<Result<_, InvalidSetting>>()?;
+        Ok(Self {
+            total: Level::new(outbox.total)?,
+            outbox,
+            store,
+            destinations,
+            clock,
+            looked: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn queue(&self) -> Result<&dyn QueueStore, StoreError> {
+        self.store.queue().ok_or_else(crate::store::no_queue)
+    }
+
+    pub(super) fn find(&self, destination: &str) -> Option<&QueueName> {
+        self.queues().find(|queue| queue.as_str() == destination)
+    }
+
+    pub(super) fn queues(&self) -> impl Iterator<Item = &QueueName> {
+        self.destinations.iter().map(|declared| &declared.queue)
+    }
+
+    /// `entries` are durable.
+    pub(crate) fn stored(&self, entries: &[Entry]) {
+        for entry in entries {
+            self.total.add(entry);
+            if let Some(declared) = self.destinations.iter().find(|declared| declared.queue == entry.queue) {
+                declared.level.add(entry);
+                declared.relay.notify_one();
+            }
+        }
+    }
+
+    /// Whether more work may begin.
+    pub(crate) async fn check_room(&self) -> Result<(), StoreError> {
+        let mut looked = self.looked.lock().await;
+        let is_good = matches!(*looked, Some((_, Ok(())))) && self.full().is_none();
+        let fresh = if is_good { FRESH } else { FRESH_WHEN_FULL };
+        if looked.as_ref().is_none_or(|(at, _)| self.clock.monotonic() >= *at + fresh) {
+            let counts = timeout(&*self.clock, LOOK_MOST, self.queue()?.look()).await;
+            let seen = counts.unwrap_or_else(|| Err(no_answer(LOOK_MOST))).map(|counts| self.saw(&counts));
+            *looked = Some((self.clock.monotonic(), seen));
+        }
+        match &*looked {
+            // A store that is away is met by the claim.
+            Some((_, Err(error))) if !error.is_retryable() => Err(error.clone()),
+            _ => self.full().map_or(Ok(()), Err),
+        }
+    }
+
+    fn saw(&self, counts: &[Counts]) {
+        let with_dead = |(messages, bytes): (u64, u64), of: &Counts| {
+            (messages + of.waiting + of.dead_letters(), bytes + of.bytes + of.dead_bytes)
+        };
+        self.total.set(counts.iter().fold((0, 0), with_dead));
+        for Declared { queue, level, .. } in &self.destinations {
+            level
+                .set(counts.iter().find(|of| of.queue == *queue).map_or((0, 0), |of| (of.waiting, of.bytes)));
+        }
+    }
+
+    fn full(&self) -> Option<StoreError> {
+        let of_one = self.destinations.iter().find_map(|Declared { queue, level, .. }| {
+            let (most, unit) = level.reached()?;
+            Some(format!(
+                "the outbox is full: {most} {unit} wait for {:?}; run its relay, or raise its bound",
+                queue.as_str()
+            ))
+        });
+        let message = of_one.or_else(|| {
+            let (most, unit) = self.total.reached()?;
+            Some(format!(
+                "the outbox is full: the store's queues hold {most} {unit}; run their relays, resend or discard dead letters, \
+                 or raise `Outbox::total`"
+            ))
+        });
+        Some(StoreError::new(StoreErrorKind::Full, message?).without_advice())
+    }
+}

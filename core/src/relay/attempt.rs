@@ -1,0 +1,77 @@
+//! One delivery, and the verdict that follows from it.
+
+use std::time::Duration;
+
+use tracing::{Instrument, error_span};
+
+use super::window::Item;
+use super::{Blame, Outgoing, Shared, Target, Undelivered};
+use crate::clock::timeout;
+use crate::store::queue::{History, Taken, Verdict};
+use crate::unwind::{Caught, caught, drop_caught, panic_text};
+
+pub(super) async fn deliver(shared: &Shared, target: &Target, taken: &Taken) -> Result<(), Undelivered> {
+    let Some(message) = Outgoing::decode(taken.id, &taken.body) else {
+        return Err(Undelivered::rejected(
+            "it was stored by a later release: upgrade the relay, and resend it",
+        ));
+    };
+    let span = error_span!(
+        "einmal.deliver",
+        destination = target.queue.as_str(),
+        id = %taken.id,
+        attempt = taken.history.failures.saturating_add(1),
+        traceparent = message.traceparent(),
+    );
+    if let Some(hook) = shared.on_span.as_ref().filter(|_| !span.is_disabled()) {
+        caught(|| hook(&span, &message));
+    }
+    let limit = target.policy.time_limit;
+    match timeout(&*shared.clock, limit, Caught::new(target.destination.deliver(&message)).instrument(span))
+        .await
+    {
+        Some(Ok(answer)) => answer,
+        Some(Err(panic)) => {
+            let failed = Undelivered::failed(format!("the destination panicked: {}", panic_text(&*panic)));
+            drop_caught(panic);
+            Err(failed)
+        }
+        None => Err(Undelivered::down(format!("no confirmation within {limit:?}"))),
+    }
+}
+
+/// Of a message that was not delivered, while its destination goes on.
+pub(super) fn verdict(target: &Target, item: &Item, undelivered: Undelivered, now: Duration) -> Verdict {
+    let (Undelivered { blame, why, retry_after }, policy) = (undelivered, &target.policy);
+    let mut history = History { last_error: Some(why), ..item.taken.history.clone() };
+    let count = if matches!(blame, Blame::Failed | Blame::Rejected) {
+        &mut history.failures
+    } else {
+        &mut history.postponed
+    };
+    *count = count.saturating_add(1);
+    if blame == Blame::Rejected {
+        return bury(target, &item.taken, "rejected", history);
+    }
+    if history.failures >= policy.max_attempts {
+        return bury(target, &item.taken, "attempts", history);
+    }
+    let backoff = policy.backoff.ceiling(history.failures.saturating_add(history.postponed));
+    // At least half of it: attempts that follow each other at once would be spent for nothing.
+    let delay = backoff.mul_f64(rand::random_range(0.5..1.0)).max(retry_after.unwrap_or_default());
+    // It comes back in time to be buried.
+    let delay =
+        delay.min(policy.max_age.saturating_sub(item.age(now))).min(Duration::from_secs(u32::MAX.into()));
+    let (destination, id, why) = (target.queue.as_str(), item.taken.id, history.last_error.as_deref());
+    if blame == Blame::Failed || target.counters.may_warn(now) {
+        tracing::warn!(destination, %id, why, failures = history.failures, ?delay, "not delivered; it waits with its ordering key");
+    }
+    Verdict::Wait { delay, history }
+}
+
+pub(super) fn bury(target: &Target, taken: &Taken, reason: &'static str, history: History) -> Verdict {
+    let (destination, last_error) = (target.queue.as_str(), history.last_error.as_deref());
+    tracing::error!(destination, id = %taken.id, reason, last_error, "the message becomes a dead letter in the store");
+    target.counters.buried(reason);
+    Verdict::Bury { reason: reason.to_owned(), history }
+}

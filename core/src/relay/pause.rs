@@ -1,0 +1,68 @@
+//! A destination that is down gets one message at a time, ever more seldom, until it takes one.
+
+use std::time::Duration;
+
+use super::Undelivered;
+use crate::policy::Backoff;
+use crate::store::queue::QueueName;
+use crate::worker::HealthCell;
+
+const BETWEEN_PROBES: Backoff =
+    Backoff { initial: Duration::from_millis(100), factor: 2.0, max: Duration::from_secs(10) };
+/// Whatever the other side asks for.
+const MOST: Duration = Duration::from_secs(24 * 3600);
+
+pub(super) struct Pause<'a> {
+    queue: &'a QueueName,
+    health: &'a HealthCell,
+    /// Until when, and after how many failed probes.
+    paused: Option<(Duration, u32)>,
+}
+
+impl<'a> Pause<'a> {
+    pub(super) const fn new(queue: &'a QueueName, health: &'a HealthCell) -> Self {
+        Self { queue, health, paused: None }
+    }
+
+    pub(super) fn until(&self) -> Option<Duration> {
+        self.paused.map(|(until, _)| until)
+    }
+
+    /// A delivery that `began` then has found the destination down.
+    pub(super) fn down(&mut self, why: &Undelivered, began: Duration, now: Duration) {
+        let destination = self.queue.as_str();
+        let (until, probes) = match self.paused {
+            // It was under way when the pause began.
+            Some((until, probes)) if began < until => (until, probes),
+            before => {
+                let probes = before.map_or(0, |(_, probes)| probes.saturating_add(1));
+                if before.is_none() {
+                    tracing::warn!(destination, %why, "the destination is down; its messages wait, uncharged");
+                }
+                self.health
+                    .trouble(self.trouble(), format!("the destination {destination:?} is down: {why}"));
+                (now + BETWEEN_PROBES.ceiling(probes + 1).mul_f64(rand::random_range(0.5..1.0)), probes)
+            }
+        };
+        self.paused = Some((until.max(now + why.retry_after.unwrap_or_default().min(MOST)), probes));
+    }
+
+    /// The destination has answered a delivery that `began` then.
+    pub(super) fn up(&mut self, began: Duration) {
+        if self.paused.take_if(|(until, _)| began >= *until).is_some() {
+            tracing::info!(destination = self.queue.as_str(), "the destination is back");
+            self.health.clear(&self.trouble());
+        }
+    }
+
+    /// Nothing is left to try it with.
+    pub(super) fn idle(&mut self, now: Duration) {
+        if self.paused.take_if(|(until, _)| now >= *until + BETWEEN_PROBES.max).is_some() {
+            self.health.clear(&self.trouble());
+        }
+    }
+
+    fn trouble(&self) -> String {
+        format!("destination {}", self.queue)
+    }
+}

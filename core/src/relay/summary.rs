@@ -1,0 +1,104 @@
+//! What a relay counts, for its summary, its metrics and its health.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::Blame;
+use crate::metric::Metric;
+use crate::names;
+use crate::store::queue::{Counts, QueueName};
+use crate::worker::HealthCell;
+
+/// Of one destination.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Summary {
+    /// Deliveries of this relay that were confirmed.
+    pub sent: u64,
+    /// Those that were not, charged or not.
+    pub failed: u64,
+    /// Messages that this relay made dead letters.
+    pub buried: u64,
+    /// What the store held when it was last asked, which is about once a second.
+    pub queue: Counts,
+}
+
+pub(super) struct Counters {
+    queue: QueueName,
+    summary: Mutex<Summary>,
+    warned_at: Mutex<Option<Duration>>,
+    sent: Metric,
+    seconds: Metric,
+}
+
+impl Counters {
+    pub(super) fn new(queue: &QueueName) -> Self {
+        let metric = |name| Metric::labelled(name, "destination", queue.label());
+        Self {
+            summary: Mutex::new(Summary {
+                sent: 0,
+                failed: 0,
+                buried: 0,
+                queue: Counts::empty(queue.clone()),
+            }),
+            warned_at: Mutex::default(),
+            sent: metric(names::RELAY_SENT),
+            seconds: metric(names::RELAY_SECONDS),
+            queue: queue.clone(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Summary> {
+        self.summary.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn summary(&self) -> Summary {
+        self.lock().clone()
+    }
+
+    pub(super) fn sent(&self, age: Duration) {
+        self.lock().sent += 1;
+        self.sent.add(1);
+        self.seconds.record(age);
+    }
+
+    pub(super) fn failed(&self, blame: Blame) {
+        self.lock().failed += 1;
+        let blame = format!("{blame:?}").to_lowercase();
+        metrics::counter!(names::RELAY_FAILED, "destination" => self.queue.label(), "blame" => blame)
+            .increment(1);
+    }
+
+    pub(super) fn buried(&self, reason: &'static str) {
+        self.lock().buried += 1;
+        metrics::counter!(names::RELAY_BURIED, "destination" => self.queue.label(), "reason" => reason)
+            .increment(1);
+    }
+
+    /// Once a second: what is not a message's fault befalls many at once.
+    pub(super) fn may_warn(&self, now: Duration) -> bool {
+        let mut at = self.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
+        at.take_if(|at| now >= *at + Duration::from_secs(1));
+        at.is_none() && at.replace(now).is_none()
+    }
+
+    #[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
+    pub(super) fn saw(&self, counts: &Counts, stalled_after: Option<Duration>, health: &HealthCell) {
+        let (queue, oldest) = (&self.queue, counts.oldest.unwrap_or_default());
+        let gauge = |name, value| metrics::gauge!(name, "destination" => queue.label()).set(value);
+        gauge(names::QUEUE_WAITING, counts.waiting as f64);
+        gauge(names::QUEUE_BYTES, counts.bytes as f64);
+        gauge(names::QUEUE_OLDEST, oldest.as_secs_f64());
+        gauge(names::QUEUE_DEAD, counts.dead_letters() as f64);
+        let trouble = format!("stalled {queue}");
+        if stalled_after.is_some_and(|limit| oldest > limit) {
+            health.trouble(
+                trouble,
+                format!("a message has waited for {:?} for {} s", queue.as_str(), oldest.as_secs()),
+            );
+        } else {
+            health.clear(&trouble);
+        }
+        self.lock().queue = counts.clone();
+    }
+}

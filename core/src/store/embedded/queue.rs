@@ -1,0 +1,186 @@
+//! The queue of the embedded store. Every call runs on the writer's thread, within a batch, and is answered when that is
+//! durable: so nothing is taken that a crash could undo. A batch that changes nothing is not synced.
+
+use std::fmt;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use super::EmbeddedStore;
+use super::disk::{Batch, Disk};
+use super::engine::Engine;
+use super::shared::closed;
+use super::writer::Job;
+use crate::claim::{SettleAnswer, SettleRequest, Token};
+use crate::error::StoreError;
+use crate::store::queue::ordered::{self, Access, Rows};
+use crate::store::queue::{
+    AcceptAnswer, AcceptRequest, Attached, Counts, Entry, EntryId, History, Holding, Noting, Page, Place,
+    Progress, QueueName, QueueStore, Take, Takings, Verdict, Which,
+};
+
+type Result<T> = std::result::Result<T, StoreError>;
+
+/// What goes into a queue with the write of a key.
+#[derive(Debug)]
+pub(super) enum Beside {
+    Attached(Attached),
+    Accepted(Entry),
+}
+
+impl Beside {
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Attached(attached) => attached.bytes(),
+            Self::Accepted(entry) => entry.body.len(),
+        }
+    }
+
+    pub(super) fn stage(self, access: &mut Access<'_>) -> Result<()> {
+        match self {
+            Self::Attached(attached) => access.attach(attached),
+            Self::Accepted(entry) => access.accept(entry),
+        }
+    }
+}
+
+type Run = dyn FnOnce(&mut Access<'_>) -> Result<()> + Send;
+
+/// A call for the writer's thread, and the bytes that it writes. An error poisons the store.
+pub(super) struct Call(pub(super) Box<Run>, pub(super) usize);
+
+impl fmt::Debug for Call {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Call({} bytes)", self.1)
+    }
+}
+
+/// The disk as it will be after a batch.
+pub(super) struct Drafted<'a>(pub(super) &'a dyn Disk, pub(super) &'a mut Batch);
+
+impl Rows for Drafted<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        match self.1.get(key) {
+            Some(value) => Ok(value.as_deref().map(Bytes::copy_from_slice)),
+            None => self.0.get(key),
+        }
+    }
+
+    fn scan(&self, prefix: &[u8], after: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>> {
+        let mut after = Bytes::copy_from_slice(after.max(prefix));
+        loop {
+            let mut page = self.0.scan(prefix, &after, limit)?;
+            // What the batch has behind the disk's page is left for the next one.
+            let end = page.last().map(|(key, _)| key.clone());
+            let changes = self.1.range::<[u8], _>((Excluded(&*after), Unbounded));
+            let changes = changes.take_while(|(key, _)| {
+                end.as_ref().map_or(key.starts_with(prefix), |end| key.as_slice() <= &**end)
+            });
+            let set = changes.filter_map(|(key, value)| {
+                Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value.as_ref()?)))
+            });
+            page.retain(|(key, _)| !self.1.contains_key(&**key));
+            page.extend(set.take(limit));
+            page.sort_by(|(one, _), (other, _)| one.cmp(other));
+            page.truncate(limit);
+            match end {
+                Some(end) if page.is_empty() => after = end,
+                _ => return Ok(page),
+            }
+        }
+    }
+
+    fn set(&mut self, key: Vec<u8>, value: Option<Vec<u8>>) {
+        self.1.insert(key, value);
+    }
+}
+
+impl<E: Engine> EmbeddedStore<E> {
+    async fn access<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        call: impl FnOnce(&mut Access<'_>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let ((done, verdict), (answer, answered)) = (oneshot::channel(), oneshot::channel());
+        let call = Call(Box::new(move |access| call(access).map(|value| drop(answer.send(value)))), bytes);
+        self.handle.permit().await?.send(Job::Queue { call, done });
+        self.handle.verdict(verdict).await?;
+        answered.await.map_err(|_| closed())
+    }
+}
+
+#[async_trait]
+impl<E: Engine> QueueStore for EmbeddedStore<E> {
+    async fn settle_with(&self, requests: Vec<(SettleRequest, Attached)>) -> Vec<Result<SettleAnswer>> {
+        let (requests, attached) = requests.into_iter().unzip();
+        self.handle.settle_many(requests, attached).await
+    }
+
+    async fn push(&self, entries: Vec<Entry>) -> Result<()> {
+        let attached = Attached::from(entries);
+        self.access(attached.bytes(), |access| access.attach(attached)).await
+    }
+
+    async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>> {
+        self.handle.accept(&requests).await
+    }
+
+    async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<Holding>> {
+        self.access(0, move |access| access.hold(holder, queues)).await
+    }
+
+    async fn release(&self, holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> Result<()> {
+        let queue = queue.clone();
+        let release = move |access: &mut Access<'_>| {
+            access.release(holder, &queue, shards);
+            Ok(())
+        };
+        self.access(0, release).await
+    }
+
+    async fn take(&self, take: Take) -> Result<Takings> {
+        self.access(0, move |access| access.take(&take)).await
+    }
+
+    async fn finish(&self, queue: &QueueName, verdicts: Vec<(Place, Verdict)>) -> Result<Vec<bool>> {
+        let queue = queue.clone();
+        self.access(0, move |access| access.finish(&queue, verdicts)).await
+    }
+
+    async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
+        ordered::check(&noting)?;
+        self.access(0, move |access| access.note(id, noting)).await
+    }
+
+    async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<()> {
+        self.access(entry.body.len(), move |access| access.bury(entry, reason, history)).await
+    }
+
+    async fn look(&self) -> Result<Vec<Counts>> {
+        self.access(0, |access| access.look()).await
+    }
+
+    async fn list(
+        &self,
+        queue: &QueueName,
+        which: Which,
+        after: Option<Bytes>,
+        limit: usize,
+    ) -> Result<Page> {
+        let queue = queue.clone();
+        self.access(0, move |access| access.list(&queue, which, after, limit)).await
+    }
+
+    async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
+        let queue = queue.clone();
+        self.access(0, move |access| access.unbury(&queue, numbers, true)).await
+    }
+
+    async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
+        let queue = queue.clone();
+        self.access(0, move |access| access.unbury(&queue, numbers, false)).await
+    }
+}

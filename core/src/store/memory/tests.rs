@@ -1,0 +1,34 @@
+
+use super::*;
+use crate::claim::{Claim, Token, Verb};
+use crate::message::id::{MessageId, Scope};
+use crate::policy::Policy;
+use crate::store::DedupStoreExt;
+
+async fn claim(store: &MemoryStore, id: usize) -> Claim {
+    let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new(id.to_string()).unwrap());
+    let (token, rules) = (Token::random(), Policy::default().rules());
+    let request = ClaimRequest { key, token, fingerprint: None, rules, started: true, group: None };
+    match store.claim(request).await.unwrap() {
+        ClaimAnswer::Acquired(claim) => claim,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// However often a key is touched or taken away, there is about one time to look at it.
+#[tokio::test]
+async fn times_to_look_at_keys_do_not_gather() {
+    let store = MemoryStore::default();
+    for _ in 0..1_000 {
+        let held = claim(&store, 0).await;
+        store.renew(&held).await.unwrap();
+        store.settle(&held, Verb::Complete { result: None }).await.unwrap();
+        assert_eq!(store.forget(&held.key).await.unwrap(), ForgetAnswer::Forgotten);
+    }
+    for id in 0..100 {
+        claim(&store, id).await;
+    }
+    let times: usize = store.keys.parts.iter().map(|part| lock(part).due.len()).sum();
+    assert_eq!(store.stats().await.unwrap().keys, 100);
+    assert!(times <= 2 * 100 + PARTS * PASSED, "{times}");
+}

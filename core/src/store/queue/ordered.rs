@@ -1,0 +1,199 @@
+//! Queues on an ordered map with one writer: what the stores in memory, on sled and on fjall share.
+//!
+//! `layout` says what is in the map, `lists` how an entry moves through it, `aside` which keys wait. Leases are in memory only,
+//! and each queue is one shard: nobody outside of this process can hold one.
+//!
+//! A database steps over removed rows one by one, and a queue is made of them. So every scan begins at a row that is known to
+//! be there or behind it, and asks for no more than are counted.
+
+mod aside;
+mod layout;
+mod lists;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+pub(crate) use self::layout::{PREFIX, Rows};
+use self::lists::Lists;
+use super::{
+    Attached, Counts, Entry, EntryId, History, Holding, MAX_NOTE, Noting, Page, Place, Progress, QueueName,
+    Shard, ShardLease, Take, Takings, Verdict, Which,
+};
+use crate::claim::{Fence, Token};
+use crate::clock::Timestamp;
+use crate::error::{StoreError, StoreErrorKind};
+
+type Result<T> = std::result::Result<T, StoreError>;
+
+/// What is known of the rows without reading them. After an error it is of no use any more.
+#[derive(Debug, Default)]
+pub(crate) struct Queues {
+    lists: BTreeMap<QueueName, Lists>,
+    leases: BTreeMap<QueueName, Lease>,
+    last_fence: Fence,
+}
+
+#[derive(Debug)]
+struct Lease {
+    holder: Token,
+    shard: Shard,
+    until: Timestamp,
+}
+
+/// The queues with their rows, at one moment.
+pub(crate) struct Access<'a> {
+    pub(crate) queues: &'a mut Queues,
+    pub(crate) rows: &'a mut dyn Rows,
+    pub(crate) now: Timestamp,
+}
+
+#[cfg(any(feature = "sled", feature = "fjall"))]
+impl Queues {
+    /// Fences begin behind `last_fence`.
+    pub(crate) fn open(rows: &dyn Rows, last_fence: Fence) -> Result<Self> {
+        let mut lists = BTreeMap::new();
+        for (name, state) in layout::all(rows, &layout::STATES)? {
+            let name = std::str::from_utf8(&name).ok().and_then(|name| QueueName::new(name).ok());
+            let name = name.ok_or_else(layout::undecodable)?;
+            lists.insert(name.clone(), Lists::open(rows, &name, layout::decode(&state)?)?);
+        }
+        Ok(Self { lists, leases: BTreeMap::new(), last_fence })
+    }
+}
+
+/// Before a call, so that a wrong one is not taken for a failure of the rows.
+pub(crate) fn check(noting: &Noting) -> Result<()> {
+    match noting {
+        Noting::Write(note) if note.len() > MAX_NOTE => Err(StoreError::new(
+            StoreErrorKind::Misuse,
+            format!("a note has at most {MAX_NOTE} bytes, not {}", note.len()),
+        )),
+        _ => Ok(()),
+    }
+}
+
+impl Access<'_> {
+    fn lists(&mut self, queue: &QueueName) -> (&mut Lists, &mut dyn Rows) {
+        (self.queues.lists.entry(queue.clone()).or_insert_with(|| Lists::new(queue)), self.rows)
+    }
+
+    fn is_held(&self, queue: &QueueName, shard: Shard) -> bool {
+        self.queues.leases.get(queue).is_some_and(|lease| lease.shard == shard)
+    }
+
+    /// Writes the counts that have changed. They must become durable together with the rows.
+    pub(crate) fn save(&mut self) -> Result<()> {
+        self.queues.lists.iter_mut().try_for_each(|(name, lists)| lists.save(self.rows, name))
+    }
+
+    pub(crate) fn attach(&mut self, Attached { entries, done }: Attached) -> Result<()> {
+        let now = self.now;
+        for entry in entries {
+            let (lists, rows) = self.lists(&entry.queue);
+            lists.push(rows, entry, false, now)?;
+        }
+        let Some((queue, place)) = done else { return Ok(()) };
+        let (lists, rows) = self.lists(&queue);
+        lists.finish(rows, place, Verdict::Done, now)
+    }
+
+    pub(crate) fn accept(&mut self, entry: Entry) -> Result<()> {
+        let (now, (lists, rows)) = (self.now, self.lists(&entry.queue));
+        rows.set(layout::note_key(entry.id), Some(layout::encode(&Progress::default(), &[])?));
+        lists.push(rows, entry, true, now)
+    }
+
+    pub(crate) fn hold(&mut self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<Holding>> {
+        let now = self.now;
+        let holding = |(queue, left): (QueueName, Duration)| {
+            let Queues { leases, last_fence, .. } = &mut *self.queues;
+            let shard = match leases.get(&queue) {
+                Some(lease) if lease.holder == holder => Some(lease.shard),
+                Some(lease) if now < lease.until => None,
+                _ => {
+                    *last_fence = last_fence.next();
+                    Some(Shard { number: 0, fence: *last_fence })
+                }
+            };
+            leases
+                .extend(shard.map(|shard| (queue.clone(), Lease { holder, shard, until: now.after(left) })));
+            let (lists, rows) = self.lists(&queue);
+            let leases = shard.into_iter().map(|shard| ShardLease { shard, left, surplus: false }).collect();
+            Ok(Holding {
+                leases,
+                due: shard.is_some() && lists.is_due(now),
+                counts: lists.counts(rows, queue, now)?,
+            })
+        };
+        queues.into_iter().map(holding).collect()
+    }
+
+    pub(crate) fn release(&mut self, holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) {
+        let is_meant = shards.is_none_or(|shards| shards.contains(&0));
+        self.queues.leases.retain(|name, lease| !(is_meant && name == queue && lease.holder == holder));
+    }
+
+    pub(crate) fn take(&mut self, take: &Take) -> Result<Takings> {
+        let Some(&shard) = take.shards.iter().find(|shard| self.is_held(&take.queue, **shard)) else {
+            return Ok(Takings::default());
+        };
+        let (now, (lists, rows)) = (self.now, self.lists(&take.queue));
+        lists.take(rows, take, shard, now)
+    }
+
+    pub(crate) fn finish(&mut self, queue: &QueueName, verdicts: Vec<(Place, Verdict)>) -> Result<Vec<bool>> {
+        let apply = |(place, verdict): (Place, Verdict)| {
+            if !self.is_held(queue, place.shard) {
+                return Ok(false);
+            }
+            let (now, (lists, rows)) = (self.now, self.lists(queue));
+            lists.finish(rows, place, verdict, now).map(|()| true)
+        };
+        verdicts.into_iter().map(apply).collect()
+    }
+
+    pub(crate) fn note(&mut self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
+        let key = layout::note_key(id);
+        let Some(found) = self.rows.get(&key)? else { return Ok(None) };
+        let mut progress: Progress = layout::decode(&found)?;
+        match noting {
+            Noting::Read => return Ok(Some(progress)),
+            Noting::Write(note) => progress.note = note,
+            Noting::Cancel => progress.cancel = true,
+        }
+        self.rows.set(key, Some(layout::encode(&progress, &[])?));
+        Ok(Some(progress))
+    }
+
+    pub(crate) fn bury(&mut self, entry: Entry, reason: String, history: History) -> Result<()> {
+        let (now, (lists, rows)) = (self.now, self.lists(&entry.queue));
+        lists.push_dead(rows, entry, reason, history, now)
+    }
+
+    pub(crate) fn look(&self) -> Result<Vec<Counts>> {
+        let used = self.queues.lists.iter().filter(|(_, lists)| !lists.is_empty());
+        used.map(|(name, lists)| lists.counts(self.rows, name.clone(), self.now)).collect()
+    }
+
+    pub(crate) fn list(
+        &self,
+        queue: &QueueName,
+        which: Which,
+        after: Option<Bytes>,
+        limit: usize,
+    ) -> Result<Page> {
+        let Some(lists) = self.queues.lists.get(queue) else { return Ok(Page::default()) };
+        lists.page(self.rows, which, after, limit, self.now)
+    }
+
+    /// Takes dead letters out: to `resend` them, or for good.
+    pub(crate) fn unbury(&mut self, queue: &QueueName, numbers: Vec<u64>, resend: bool) -> Result<u64> {
+        let (now, (lists, rows)) = (self.now, self.lists(queue));
+        numbers
+            .into_iter()
+            .map(|number| lists.unbury(rows, number, resend.then_some(now)).map(u64::from))
+            .sum()
+    }
+}

@@ -1,0 +1,59 @@
+//! The keys of one queue that are aside. In memory too, at about 100 bytes each.
+
+use std::collections::{BTreeSet, HashMap};
+
+use serde::{Deserialize, Serialize};
+
+use super::Result;
+use super::layout::{self, Keys, Rows, WAIT};
+use crate::clock::Timestamp;
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Wait {
+    pub(super) until: Timestamp,
+    /// The number of its first entry.
+    pub(super) first: u64,
+    pub(super) entries: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Aside {
+    keys: HashMap<u64, Wait>,
+    by_time: BTreeSet<(Timestamp, u64)>,
+    by_age: BTreeSet<(u64, u64)>,
+}
+
+impl Aside {
+    pub(super) fn get(&self, order: u64) -> Option<Wait> {
+        self.keys.get(&order).copied()
+    }
+
+    /// A key without entries is not aside any more.
+    pub(super) fn set(&mut self, rows: &mut dyn Rows, keys: &Keys, order: u64, wait: Wait) -> Result<()> {
+        let wait = Some(wait).filter(|wait| wait.entries > 0);
+        rows.set(keys.key(WAIT, &[order]), wait.map(|wait| layout::encode(&wait, &[])).transpose()?);
+        self.remember(order, wait);
+        Ok(())
+    }
+
+    pub(super) fn remember(&mut self, order: u64, wait: Option<Wait>) {
+        if let Some(old) = self.keys.remove(&order) {
+            self.by_time.remove(&(old.until, order));
+            self.by_age.remove(&(old.first, order));
+        }
+        if let Some(wait) = wait {
+            self.keys.insert(order, wait);
+            self.by_time.insert((wait.until, order));
+            self.by_age.insert((wait.first, order));
+        }
+    }
+
+    pub(super) fn due(&self, now: Timestamp) -> impl Iterator<Item = (u64, Wait)> {
+        self.by_time.range(..=(now, u64::MAX)).filter_map(|&(_, order)| Some((order, self.get(order)?)))
+    }
+
+    /// Order and number of the oldest entry.
+    pub(super) fn oldest(&self) -> Option<[u64; 2]> {
+        self.by_age.first().map(|&(number, order)| [order, number])
+    }
+}

@@ -1,0 +1,218 @@
+//! The keys and values of queues. Numbers in keys have their big end first. Values are postcard behind a version byte.
+//!
+//! | key | value |
+//! |---|---|
+//! | `qs` name | [`State`] |
+//! | `qn` id | the progress of an accepted entry |
+//! | `qe` length, name, then: | |
+//! | `a` order, number | an entry that is aside |
+//! | `d` time, number | one that is delayed |
+//! | `r` number | one that is ready |
+//! | `x` number | a dead letter |
+//! | `p` first number, count | a part of a long body |
+//! | `w` order | a key that is aside |
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+
+use bytes::{Bytes, BytesMut};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::Result;
+use crate::clock::Timestamp;
+use crate::error::{StoreError, StoreErrorKind};
+use crate::store::queue::{Entry, EntryId, History, QueueName};
+
+/// What all keys of queues begin with.
+pub(crate) const PREFIX: u8 = b'q';
+pub(super) const STATES: [u8; 2] = [PREFIX, b's'];
+pub(super) const ASIDE: u8 = b'a';
+pub(super) const DELAYED: u8 = b'd';
+pub(super) const READY: u8 = b'r';
+pub(super) const DEAD: u8 = b'x';
+pub(super) const WAIT: u8 = b'w';
+const PART: u8 = b'p';
+
+const VERSION: u8 = 1;
+/// A longer body is kept in parts of this length: sled never frees large values. Parts stay where they are when their entry moves.
+const PART_LEN: usize = 7 * 1024;
+
+/// An ordered map. What is set is seen at once.
+pub(crate) trait Rows {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
+
+    /// At most `limit` rows whose keys begin with `prefix` and come after `after`. Only at the end there are none.
+    fn scan(&self, prefix: &[u8], after: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>>;
+
+    /// `None` removes.
+    fn set(&mut self, key: Vec<u8>, value: Option<Vec<u8>>);
+}
+
+impl Rows for BTreeMap<Vec<u8>, Bytes> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        Ok(Self::get(self, key).cloned())
+    }
+
+    fn scan(&self, prefix: &[u8], after: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>> {
+        let found = self.range::<[u8], _>((Excluded(after.max(prefix)), Unbounded));
+        let found = found.take_while(|(key, _)| key.starts_with(prefix)).take(limit);
+        Ok(found.map(|(key, value)| (Bytes::copy_from_slice(key), value.clone())).collect())
+    }
+
+    fn set(&mut self, key: Vec<u8>, value: Option<Vec<u8>>) {
+        match value {
+            Some(value) => self.insert(key, value.into()),
+            None => self.remove(&key),
+        };
+    }
+}
+
+/// The counts of a queue.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct State {
+    /// The number that was given last.
+    pub(super) last: u64,
+    /// No ready entry has this number, or a lower one.
+    pub(super) gone: u64,
+    pub(super) ready: u64,
+    pub(super) waiting: u64,
+    pub(super) bytes: u64,
+    pub(super) dead: BTreeMap<String, u64>,
+    pub(super) dead_bytes: u64,
+}
+
+/// An entry. A short body follows it.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Row {
+    pub(super) id: EntryId,
+    pub(super) order: u64,
+    /// From when on it ages.
+    pub(super) at: Timestamp,
+    pub(super) len: u64,
+    /// Under which number a long body is kept.
+    parts: Option<u64>,
+    pub(super) has_note: bool,
+    pub(super) history: History,
+    pub(super) reason: Option<String>,
+    #[serde(skip)]
+    short: Bytes,
+}
+
+/// Makes the keys of one queue.
+#[derive(Debug)]
+pub(super) struct Keys(Vec<u8>);
+
+impl Keys {
+    pub(super) fn of(queue: &QueueName) -> Self {
+        let name = queue.as_str().as_bytes();
+        Self([&[PREFIX, b'e', u8::try_from(name.len()).unwrap_or(u8::MAX)], name].concat())
+    }
+
+    pub(super) fn key(&self, kind: u8, numbers: &[u64]) -> Vec<u8> {
+        let mut key = Vec::with_capacity(self.0.len() + 1 + 8 * numbers.len());
+        key.extend_from_slice(&self.0);
+        key.push(kind);
+        numbers.iter().for_each(|number| key.extend_from_slice(&number.to_be_bytes()));
+        key
+    }
+
+    /// A new row, with the parts of its body written.
+    pub(super) fn row(&self, rows: &mut dyn Rows, entry: Entry, number: u64, at: Timestamp) -> Row {
+        let Entry { id, order, body, .. } = entry;
+        let (len, parts) = (body.len() as u64, (body.len() > PART_LEN).then_some(number));
+        for (count, part) in (0..).zip(body.chunks(PART_LEN)).filter(|_| parts.is_some()) {
+            rows.set(self.key(PART, &[number, count]), Some(part.to_vec()));
+        }
+        let short = if parts.is_some() { Bytes::new() } else { body };
+        Row { id, order, at, len, parts, has_note: false, history: History::default(), reason: None, short }
+    }
+
+    fn parts(&self, row: &Row) -> impl Iterator<Item = Vec<u8>> {
+        let counts = 0..row.len.div_ceil(PART_LEN as u64);
+        row.parts
+            .into_iter()
+            .flat_map(move |number| counts.clone().map(move |count| self.key(PART, &[number, count])))
+    }
+
+    pub(super) fn body(&self, rows: &dyn Rows, row: &Row) -> Result<Bytes> {
+        if row.parts.is_none() {
+            return Ok(row.short.clone());
+        }
+        let mut body = BytesMut::new();
+        for key in self.parts(row) {
+            body.extend_from_slice(&rows.get(&key)?.ok_or_else(undecodable)?);
+        }
+        Ok(body.freeze())
+    }
+
+    pub(super) fn remove_body(&self, rows: &mut dyn Rows, row: &Row) {
+        self.parts(row).for_each(|key| rows.set(key, None));
+    }
+}
+
+impl Row {
+    pub(super) fn put(&self, rows: &mut dyn Rows, key: Vec<u8>) -> Result<()> {
+        rows.set(key, Some(encode(self, &self.short)?));
+        Ok(())
+    }
+
+    pub(super) fn get(rows: &dyn Rows, key: &[u8]) -> Result<Option<Self>> {
+        rows.get(key)?.as_ref().map(Self::read).transpose()
+    }
+
+    pub(super) fn read(value: &Bytes) -> Result<Self> {
+        let (row, short) = split(value)?;
+        Ok(Self { short: value.slice_ref(short), ..row })
+    }
+}
+
+/// The last number of a key.
+pub(super) fn number(key: &[u8]) -> u64 {
+    key.last_chunk().copied().map_or(0, u64::from_be_bytes)
+}
+
+pub(super) fn state_key(queue: &QueueName) -> Vec<u8> {
+    [&STATES, queue.as_str().as_bytes()].concat()
+}
+
+pub(super) fn note_key(id: EntryId) -> Vec<u8> {
+    [[PREFIX, b'n'].as_slice(), id.as_bytes()].concat()
+}
+
+/// All rows under `prefix`, with what their keys have behind it.
+#[cfg(any(feature = "sled", feature = "fjall"))]
+pub(super) fn all(rows: &dyn Rows, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>> {
+    let (mut all, mut after) = (Vec::new(), Bytes::new());
+    loop {
+        let page = rows.scan(prefix, &after, 1000)?;
+        let Some((last, _)) = page.last() else { return Ok(all) };
+        after = last.clone();
+        all.extend(page.into_iter().map(|(key, value)| (key.slice(prefix.len()..), value)));
+    }
+}
+
+pub(super) fn encode(value: &impl Serialize, tail: &[u8]) -> Result<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(64 + tail.len());
+    bytes.push(VERSION);
+    let unfit =
+        |error| StoreError::new(StoreErrorKind::Misuse, "an entry can't be encoded").with_source(error);
+    let mut bytes = postcard::to_extend(value, bytes).map_err(unfit)?;
+    bytes.extend_from_slice(tail);
+    Ok(bytes)
+}
+
+pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T> {
+    split(value).map(|(value, _)| value)
+}
+
+fn split<T: DeserializeOwned>(value: &[u8]) -> Result<(T, &[u8])> {
+    value
+        .strip_prefix(&[VERSION])
+        .and_then(|rest| postcard::take_from_bytes(rest).ok())
+        .ok_or_else(undecodable)
+}
+
+pub(super) fn undecodable() -> StoreError {
+    StoreError::new(StoreErrorKind::Corrupt, "a part of a queue is missing, damaged, or of a later release")
+}
