@@ -4,7 +4,7 @@ pub(crate) mod check;
 pub(crate) mod features;
 pub(crate) mod login;
 mod pasted;
-mod shown;
+pub(crate) mod shown;
 
 use std::fmt;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use std::time::Duration;
 use einmal::connect::trimmed;
 use einmal::{InvalidSetting, Password, Tls};
 use rdkafka::ClientConfig;
+use rdkafka::types::RDKafkaType;
 
 pub use self::pasted::tidy;
 use self::shown::shown;
@@ -268,7 +269,7 @@ impl KafkaConfigBuilder {
         check::strategy(&client)?;
         let max_poll_interval = check::intervals(&client, &limits)?;
         // Last, for the checks above have better words.
-        check::known(&client)?;
+        check::known(&client, RDKafkaType::RD_KAFKA_CONSUMER)?;
         Ok(KafkaConfig { client, password, topics, group, limits, max_poll_interval })
     }
 }

@@ -3,7 +3,6 @@
 mod letter;
 
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -12,18 +11,15 @@ use rdkafka::ClientConfig;
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
 
-use crate::client::context::Beside;
-use crate::config::check::{OF_TOPICS, is_topic, millis, within, without_group};
-use crate::config::features::features;
-use crate::config::login::PASSWORD;
+use crate::client::context::{Beside, code};
+use crate::client::producer::{Generation, Renewable, TIMEOUTS, confirmed_by_all, size_setting};
+use crate::config::check::{OF_TOPICS, is_topic, millis, within};
 use crate::error::{KafkaError, KafkaErrorKind};
 
 type LetterProducer = FutureProducer<Beside>;
 
 /// How long a full queue of the producer is waited for, between two looks at it.
 const QUEUE_FULL: Duration = Duration::from_millis(50);
-/// The most that the client allows for `message.max.bytes`.
-const LARGEST: &str = "1000000000";
 /// The client gives up on its own; this is for a client that doesn't.
 const GRACE: Duration = Duration::from_secs(5);
 
@@ -104,14 +100,11 @@ impl DeadLetterTopic {
 /// since 1970). Those that an earlier dead letter left in a message that was sent again are replaced. A header
 /// whose name is not UTF-8 can't be read through the client, nor copied.
 pub struct KafkaDeadLetters {
-    config: ClientConfig,
     topic: DeadLetterTopic,
     /// With a pattern: the topics that are consumed by their own name.
     by_name: Option<Vec<String>>,
     timeout: Duration,
-    password: Option<Password>,
-    /// Made anew when it fails for good, as an idempotent producer can, or its password may have changed.
-    producer: Mutex<Option<LetterProducer>>,
+    producer: Renewable<Beside>,
 }
 
 impl KafkaDeadLetters {
@@ -135,8 +128,7 @@ impl KafkaDeadLetters {
     ) -> Result<Self, KafkaError> {
         let (config, timeout) = producer_settings(client)
             .map_err(|error| KafkaError::new(KafkaErrorKind::Setup, format!("dead letters: {error}")))?;
-        let producer = Mutex::new(password.is_none().then(|| make(&config)).transpose()?);
-        Ok(Self { config, topic, by_name: None, timeout, password, producer })
+        Ok(Self { topic, by_name: None, timeout, producer: make(config, password)? })
     }
 
     /// Of a worker that consumes these: a pattern among them can find the topics of its own letters.
@@ -153,30 +145,11 @@ impl KafkaDeadLetters {
             && self.by_name.as_ref().is_some_and(|names| !names.iter().any(|name| name == source))
     }
 
-    fn kept(&self) -> MutexGuard<'_, Option<LetterProducer>> {
-        self.producer.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    async fn producer(&self) -> Result<LetterProducer, String> {
-        if let Some(producer) = &*self.kept() {
-            return Ok(producer.clone());
-        }
-        let mut config = self.config.clone();
-        if let Some(password) = &self.password {
-            config.set(PASSWORD, crate::client::rotation::current(password).await?);
-        }
-        match &mut *self.kept() {
-            Some(producer) => Ok(producer.clone()),
-            none => Ok(none.insert(make(&config).map_err(|error| error.to_string())?).clone()),
-        }
-    }
-
-    fn forget_if_dead(&self, used: &LetterProducer, error: &ClientError) {
+    fn forget_if_dead(&self, generation: Generation, used: &LetterProducer, error: &ClientError) {
         // That is all that it says of a refused login.
-        let may_be_refused =
-            self.password.is_some() && error.rdkafka_error_code() == Some(Code::MessageTimedOut);
+        let may_be_refused = self.producer.asks_for_password() && code(error) == Code::MessageTimedOut;
         if may_be_refused || used.client().fatal_error().is_some() {
-            self.kept().take_if(|kept| std::ptr::eq(kept.client(), used.client()));
+            self.producer.take(generation);
         }
     }
 
@@ -215,12 +188,12 @@ impl DeadLetters for KafkaDeadLetters {
                 format!("{source} holds dead letters itself: leave it out of the pattern that found it");
             return Err(DeadLetterError::new(problem));
         }
-        let producer = self.producer().await.map_err(DeadLetterError::new)?;
+        let (generation, producer) = self.producer.get().await.map_err(DeadLetterError::new)?;
         let limit = self.timeout + GRACE;
         match tokio::time::timeout(limit, self.send(&producer, &letter)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => {
-                self.forget_if_dead(&producer, &error);
+                self.forget_if_dead(generation, &producer, &error);
                 let topic = self.topic.of(letter.delivery.position().source());
                 Err(DeadLetterError::new(problem(&error, &topic, &letter)).with_source(error))
             }
@@ -233,7 +206,7 @@ impl Drop for KafkaDeadLetters {
     /// What somebody awaits is confirmed to them. Whatever else is on its way gets a little time, on another
     /// thread, for dropping a producer throws it away.
     fn drop(&mut self) {
-        let Some(producer) = self.kept().take() else { return };
+        let Some(producer) = self.producer.take_any() else { return };
         if producer.in_flight_count() > 0 {
             let flush = move || {
                 let _ = producer.flush(GRACE);
@@ -251,11 +224,7 @@ impl fmt::Debug for KafkaDeadLetters {
 
 /// What is wrong, and what to do where that is known: a letter that is too large never becomes smaller.
 fn problem(error: &ClientError, topic: &str, letter: &DeadLetter) -> String {
-    let setting = match error.rdkafka_error_code() {
-        Some(Code::MessageSizeTooLarge) => "max.message.bytes",
-        Some(Code::MessageBatchTooLarge) => "segment.bytes",
-        _ => return format!("{error} (topic {topic})"),
-    };
+    let Some(setting) = size_setting(code(error)) else { return format!("{error} (topic {topic})") };
     let (size, position) = (letter::size(letter), letter.delivery.position());
     format!(
         "the letter of {position} is too large for the topic {topic}: raise that topic's {setting}, to {size} at \
@@ -263,37 +232,17 @@ fn problem(error: &ClientError, topic: &str, letter: &DeadLetter) -> String {
     )
 }
 
-fn make(config: &ClientConfig) -> Result<LetterProducer, KafkaError> {
-    let doing = "the producer of dead letters could not be made";
-    config
-        .create_with_context(Beside)
-        .map_err(|error| KafkaError::of_client(KafkaErrorKind::Setup, doing, error))
+fn make(config: ClientConfig, password: Option<Password>) -> Result<Renewable<Beside>, KafkaError> {
+    Renewable::new(config, password, Beside).started("dead letters")
 }
 
 fn producer_settings(client: &ClientConfig) -> Result<(ClientConfig, Duration), InvalidSetting> {
-    features(client)?;
-    let mut config = without_group(client);
-    let is = |field: &str, allowed: &[&str]| {
-        config.get(field).is_none_or(|value| allowed.contains(&value.to_ascii_lowercase().as_str()))
-    };
-    if !is("enable.idempotence", &["true", "t", "1"]) {
-        return Err(InvalidSetting::new("enable.idempotence", "must be true or left out"));
-    }
-    for field in ["acks", "request.required.acks"] {
-        if !is(field, &["all", "-1"]) {
-            return Err(InvalidSetting::new(field, "must be all or left out"));
-        }
-    }
-    let field =
-        ["message.timeout.ms", "delivery.timeout.ms"].into_iter().find(|field| client.get(field).is_some());
+    let mut config = confirmed_by_all(client)?;
+    let field = TIMEOUTS.into_iter().find(|field| client.get(field).is_some());
     let timeout = millis(client, field.unwrap_or("delivery.timeout.ms"), 30_000)?;
     let bounds = Duration::from_secs(1)..=Duration::from_secs(300);
     within("delivery.timeout.ms", &timeout, bounds)?;
-    config.remove("message.timeout.ms");
     config.set("delivery.timeout.ms", timeout.as_millis().to_string());
-    config.set("enable.idempotence", "true").set("acks", "all");
-    config.remove("request.required.acks");
-    config.set("message.max.bytes", LARGEST);
     // Not the fastest, but the smallest that every build has, and every reader.
     if ["compression.type", "compression.codec"].iter().all(|field| config.get(field).is_none()) {
         config.set("compression.type", "gzip");
@@ -304,6 +253,7 @@ fn producer_settings(client: &ClientConfig) -> Result<(ClientConfig, Duration), 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::producer::LARGEST;
 
     fn refused(field: &str, value: &str) -> &'static str {
         let mut client = ClientConfig::new();
@@ -324,7 +274,7 @@ mod tests {
         let (config, timeout) = producer_settings(&client).unwrap();
         assert_eq!(timeout, Duration::from_secs(7));
         assert_eq!((config.get("group.id"), config.get("acks")), (None, Some("all")));
-        assert!(make(&config).is_ok());
+        assert!(make(config, None).is_ok());
     }
 
     #[test]
@@ -334,7 +284,7 @@ mod tests {
         let (config, _) = producer_settings(&client).unwrap();
         assert_eq!(config.get("message.max.bytes"), Some(LARGEST));
         assert_eq!(config.get("compression.type"), Some("gzip"));
-        assert!(make(&config).is_ok());
+        assert!(make(config, None).is_ok());
         client.set("compression.codec", "none");
         let (config, _) = producer_settings(&client).unwrap();
         assert_eq!((config.get("compression.codec"), config.get("compression.type")), (Some("none"), None));

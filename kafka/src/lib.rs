@@ -31,6 +31,9 @@
 //! [`KafkaConsumer::start`] gives a [`KafkaSource`] of deliveries, each with a [`KafkaAck`]. Settle in any
 //! order: what is committed is the first message that is not settled.
 //!
+//! # Sending
+//! [`KafkaDestination`] is a topic that a [relay](einmal::relay) delivers to.
+//!
 //! # What holds
 //! - A committed offset never lies past an unsettled message and never goes back while a partition is
 //!   assigned; holes in the log don't stop it.
@@ -61,6 +64,7 @@
 mod client;
 mod config;
 mod dead_letter;
+mod destination;
 mod error;
 mod message;
 pub mod names;
@@ -73,6 +77,7 @@ mod worker;
 pub use client::consumer::KafkaConsumer;
 pub use config::{KafkaConfig, KafkaConfigBuilder, tidy};
 pub use dead_letter::{DeadLetterTopic, KafkaDeadLetters};
+pub use destination::{KafkaDestination, KafkaDestinationBuilder};
 pub use einmal::{Password, Tls};
 pub use error::{KafkaError, KafkaErrorKind};
 pub use source::{KafkaAck, KafkaSource};

@@ -24,6 +24,13 @@ const CLIENT: &str = "kafka client";
 pub(crate) const SECURITY: &str = "kafka security";
 const UNREADABLE: &str = "kafka unreadable messages";
 
+/// Whether broker and client do not accept each other. With TLS 1.3 a broker refuses the client's certificate after the
+/// handshake: then it is the transport.
+pub(crate) fn is_refusal(code: Code, reason: &str) -> bool {
+    matches!(code, Code::Authentication | Code::SSL | Code::SaslAuthenticationFailed)
+        || reason.contains("SSL alert number")
+}
+
 /// The errors of the client that are not fatal: it goes on trying by itself.
 #[derive(Debug)]
 pub(crate) struct Troubles {
@@ -77,9 +84,7 @@ impl Troubles {
         if self.topics.reported(code, reason, now) {
             return;
         }
-        let refused = matches!(code, Code::Authentication | Code::SSL | Code::SaslAuthenticationFailed);
-        // With TLS 1.3 a broker refuses the client's certificate after the handshake: then it is the transport.
-        if refused || reason.contains("SSL alert number") {
+        if is_refusal(code, reason) {
             // It stays until something works: a wrong password does not become right, and the client says the
             // same once in a while only.
             let sentence = format!("the broker and this client do not accept each other ({code}): {reason}");

@@ -61,7 +61,7 @@ pub(super) fn topics(topics: &[String]) -> Result<(), InvalidSetting> {
 const BROKERS: [&str; 3] = ["bootstrap.servers", "metadata.broker.list", "test.mock.num.brokers"];
 
 /// The client waits for ever, and in silence, for a broker whose address nobody gives it.
-pub(super) fn brokers(client: &ClientConfig) -> Result<(), InvalidSetting> {
+pub(crate) fn brokers(client: &ClientConfig) -> Result<(), InvalidSetting> {
     let names_any = |list: &str| list.split(',').any(|broker| !broker.trim().is_empty());
     match BROKERS.iter().any(|field| client.get(field).is_some_and(names_any)) {
         true => Ok(()),
@@ -186,7 +186,7 @@ pub(super) fn intervals(client: &ClientConfig, limits: &Limits) -> Result<Durati
 }
 
 /// Asks the client for its own view: of each setting, and of all together, which it gives only when it is made.
-pub(super) fn known(client: &ClientConfig) -> Result<(), InvalidSetting> {
+pub(crate) fn known(client: &ClientConfig, kind: RDKafkaType) -> Result<(), InvalidSetting> {
     let refused = |problem: String| Err(InvalidSetting::new("client", problem));
     let mut trial = client.clone();
     // It must talk to nobody.
@@ -197,7 +197,7 @@ pub(super) fn known(client: &ClientConfig) -> Result<(), InvalidSetting> {
     let made = client
         .create_native_config()
         .and_then(|_| trial.create_native_config())
-        .and_then(|settings| Client::new(&trial, settings, RDKafkaType::RD_KAFKA_CONSUMER, Beside));
+        .and_then(|settings| Client::new(&trial, settings, kind, Beside));
     match made {
         // Its words hold the value.
         Err(ClientError::ClientConfig(_, _, field, _)) => {

@@ -5,7 +5,7 @@ use rdkafka::ClientConfig;
 
 pub(crate) const PASSWORD: &str = "sasl.password";
 
-pub(super) fn set(
+pub(crate) fn set(
     client: &mut ClientConfig,
     tls: &Tls,
     password: Option<&Password>,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rdkafka::ClientConfig;
 
 /// The client's settings, with secrets left out.
-pub(super) fn shown(client: &ClientConfig) -> BTreeMap<&str, &str> {
+pub(crate) fn shown(client: &ClientConfig) -> BTreeMap<&str, &str> {
     let settings = client.config_map().into_iter();
     let is_hidden = |field: &str, value: &str| {
         is_secret(&field.to_ascii_lowercase())

@@ -1,0 +1,119 @@
+//! Why a record was not delivered, in words. Of one that got nowhere the client says only that it timed out: the cause
+//! is among the errors that it has reported beside it.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use einmal::relay::Outgoing;
+use rdkafka::ClientContext;
+use rdkafka::config::RDKafkaLogLevel as Level;
+use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
+
+use crate::client::context::{Beside, code};
+use crate::client::producer::size_setting;
+use crate::client::trouble::is_refusal;
+
+/// What the producers of one destination have reported since a record was last confirmed.
+#[derive(Clone, Default)]
+pub(super) struct Causes(Arc<Mutex<Noted>>);
+
+#[derive(Default)]
+struct Noted {
+    last: Option<String>,
+    is_refused: bool,
+    /// Why a producer was ended, for the records that it still had.
+    ended_for: Option<String>,
+}
+
+impl ClientContext for Causes {
+    fn log(&self, level: Level, facility: &str, line: &str) {
+        Beside.log(level, facility, line);
+    }
+
+    fn error(&self, error: ClientError, reason: &str) {
+        tracing::debug!(%error, reason, "the producer of a destination reports an error");
+        let (code, mut noted) = (code(&error), self.noted());
+        // It follows the error that says more.
+        if code == Code::AllBrokersDown && noted.last.is_some() {
+            return;
+        }
+        noted.is_refused = is_refusal(code, reason);
+        noted.last = Some(match code {
+            _ if noted.is_refused => format!("the broker and this client do not accept each other: {reason}"),
+            Code::AllBrokersDown => format!("{reason} (a wrong security.protocol looks like this, too)"),
+            _ => reason.to_owned(),
+        });
+    }
+}
+
+impl Causes {
+    fn noted(&self) -> MutexGuard<'_, Noted> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn clear(&self) {
+        *self.noted() = Noted::default();
+    }
+
+    pub(super) fn is_refused(&self) -> bool {
+        self.noted().is_refused
+    }
+
+    pub(super) fn fatal(&self, code: Code, reason: &str) {
+        self.ended_for(format!("the producer has failed, and a new one is made ({code}): {reason}"));
+    }
+
+    pub(super) fn ended_for(&self, why: String) {
+        self.noted().ended_for = Some(why);
+    }
+
+    /// Of a record that ended with `code` through no fault of its own.
+    pub(super) fn words(&self, code: Code, topic: &str) -> String {
+        let noted = self.noted();
+        match code {
+            Code::UnknownTopic | Code::UnknownTopicOrPartition | Code::UnknownPartition => {
+                format!("there is no topic {topic}: make it, or correct its name")
+            }
+            Code::TopicAuthorizationFailed => format!("this user may not write to {topic}: grant it WRITE"),
+            Code::MessageTimedOut | Code::OperationTimedOut => match &noted.last {
+                Some(cause) => format!("no confirmation for the topic {topic}: {cause}"),
+                None => format!(
+                    "no confirmation for the topic {topic}: a partition's leader does not answer, or too few of its \
+                     replicas are in sync"
+                ),
+            },
+            Code::Fatal | Code::PurgeQueue | Code::PurgeInflight => {
+                noted.ended_for.clone().unwrap_or_else(|| "the producer is replaced by a new one".to_owned())
+            }
+            _ => format!("the topic {topic} takes nothing: {code}"),
+        }
+    }
+}
+
+/// Whether it is said of a batch for what is in it.
+pub(super) fn is_of_a_record(code: Code) -> bool {
+    matches!(
+        code,
+        Code::MessageSizeTooLarge
+            | Code::MessageBatchTooLarge
+            | Code::InvalidMessage
+            | Code::InvalidMessageSize
+            | Code::InvalidRecord
+            | Code::InvalidDifferentRecord
+    )
+}
+
+/// Of a record that was refused in a batch of its own.
+pub(super) fn refusal(code: Code, topic: &str, message: &Outgoing) -> String {
+    match size_setting(code) {
+        Some(setting) => {
+            let bytes = message.payload().map_or(0, |payload| payload.len());
+            format!(
+                "with a payload of {bytes} bytes it is too large for the topic {topic}: raise its {setting}"
+            )
+        }
+        None if message.key().is_none() => {
+            format!("the topic {topic} refuses it, as a compacted one does a record without a key: {code}")
+        }
+        None => format!("the topic {topic} refuses it: {code}"),
+    }
+}

@@ -1,0 +1,92 @@
+//! The settings of a destination's producers.
+
+use std::time::Duration;
+
+use einmal::InvalidSetting;
+use rdkafka::ClientConfig;
+use rdkafka::types::RDKafkaType;
+
+use super::KafkaDestinationBuilder;
+use crate::client::producer::{TIMEOUTS, confirmed_by_all, is};
+use crate::config::check::{self, OF_TOPICS, is_topic, millis, within};
+use crate::config::{login, tidy};
+
+/// The client finds what has timed out up to a second late.
+const LATE: Duration = Duration::from_millis(1250);
+const LINGER: [&str; 2] = ["linger.ms", "queue.buffering.max.ms"];
+
+pub(super) struct Settings {
+    pub(super) batched: ClientConfig,
+    pub(super) alone: ClientConfig,
+    pub(super) alone_within: Duration,
+}
+
+impl Settings {
+    pub(super) fn of(builder: &KafkaDestinationBuilder) -> Result<Self, InvalidSetting> {
+        let KafkaDestinationBuilder { client, topic, tls, password, policy } = builder;
+        policy.check()?;
+        within("time_limit", &policy.time_limit, Duration::from_secs(2)..=Duration::from_secs(600))?;
+        if !is_topic(topic) {
+            return Err(InvalidSetting::new("topic", format!("must be a name {OF_TOPICS}, not {topic:?}")));
+        }
+        let mut client = client.clone();
+        tidy(&mut client)?;
+        login::set(&mut client, tls, password.as_ref())?;
+        check::brokers(&client)?;
+        refuse_contrary(&client)?;
+
+        let mut batched = confirmed_by_all(&client)?;
+        for (field, default) in [
+            ("partitioner", "murmur2_random"),
+            ("allow.auto.create.topics", "false"),
+            // Else a missing topic is waited for beyond the time limit, and never named.
+            ("topic.metadata.propagation.max.ms", "0"),
+        ] {
+            batched.set(field, client.get(field).unwrap_or(default));
+        }
+        let timeout = timeout(&client, policy.time_limit)?;
+        batched.set("delivery.timeout.ms", timeout.as_millis().to_string());
+        check::known(&batched, RDKafkaType::RD_KAFKA_PRODUCER)?;
+
+        let mut alone = batched.clone();
+        for field in LINGER.into_iter().chain(["message.send.max.retries"]) {
+            alone.remove(field);
+        }
+        alone.set("batch.num.messages", "1").set("linger.ms", "0");
+        // An idempotent one would start its sequence anew at each refusal. This one repeats nothing instead.
+        alone.set("enable.idempotence", "false").set("retries", "0");
+        alone.set("delivery.timeout.ms", (timeout / 2).as_millis().to_string());
+        Ok(Self { batched, alone, alone_within: timeout / 2 })
+    }
+}
+
+fn refuse_contrary(client: &ClientConfig) -> Result<(), InvalidSetting> {
+    if client.get("transactional.id").is_some() {
+        return Err(InvalidSetting::new(
+            "transactional.id",
+            "must be left out: a relay begins no transaction",
+        ));
+    }
+    for (field, problem) in [
+        ("delivery.report.only.error", "must be false or left out: each confirmation is waited for"),
+        ("enable.gapless.guarantee", "must be false or left out: one refused record would end the producer"),
+    ] {
+        if !is(client, field, &["false", "f", "0"]) {
+            return Err(InvalidSetting::new(field, problem));
+        }
+    }
+    Ok(())
+}
+
+/// A longer one that is set may be meant for the dead letters of a consumer with the same settings.
+fn timeout(client: &ClientConfig, time_limit: Duration) -> Result<Duration, InvalidSetting> {
+    let mut timeout = time_limit.saturating_sub(LATE).max(time_limit / 2);
+    for field in TIMEOUTS {
+        let set = millis(client, field, 0)?;
+        if !set.is_zero() {
+            within(field, &set, Duration::from_secs(1)..=Duration::MAX)?;
+            timeout = timeout.min(set);
+        }
+    }
+    Ok(timeout)
+}
