@@ -25,6 +25,9 @@
 //! [`AmqpConsumer::start`] gives an [`AmqpSource`] of deliveries, each with an [`AmqpAck`]. Settle in any order. For a
 //! loop on lapin's own consumer there is [`delivery_of`].
 //!
+//! # Sending
+//! [`AmqpDestination`] is an exchange or a queue that a [relay](einmal::relay) delivers to.
+//!
 //! # What holds
 //! - A message is acknowledged on the channel that delivered it, after it is settled, once. All that is settled before
 //!   the first unsettled one goes in one acknowledgement.
@@ -58,6 +61,7 @@ mod acks;
 mod client;
 mod config;
 mod dead_letter;
+mod destination;
 mod error;
 mod message;
 pub mod names;
@@ -68,6 +72,7 @@ pub use client::consumer::AmqpConsumer;
 pub use client::queues::{Delays, Queues};
 pub use config::{AmqpConfig, AmqpConfigBuilder, OrderKey};
 pub use dead_letter::{AmqpDeadLetters, DeadLetterQueue};
+pub use destination::{AmqpDestination, AmqpDestinationBuilder};
 pub use einmal::{Password, Tls};
 pub use error::{AmqpError, AmqpErrorKind};
 pub use message::{AmqpMessage, delivery_of};

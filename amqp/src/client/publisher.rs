@@ -5,7 +5,7 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use amq_protocol::protocol::basic::gen_properties;
@@ -15,14 +15,14 @@ use futures_util::StreamExt;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::types::FieldTable;
 use lapin::{BasicProperties, Channel, Confirmation, Connection, Event};
-use tokio::sync::{Mutex as AsyncMutex, Semaphore};
-use tokio::time::timeout;
+use tokio::sync::{RwLock, RwLockReadGuard, Semaphore};
+use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::connection::{Broker, Trouble};
 use crate::config::short;
 
-/// The most messages that are under way at once.
+/// The most messages of a worker that are under way at once.
 const CHANNELS: usize = 16;
 /// How long a confirmation is waited for. A broker that is short of memory or disk gives none.
 const CONFIRMATION: Duration = Duration::from_secs(30);
@@ -42,30 +42,58 @@ pub(crate) enum NotPublished {
     Trouble(#[from] Trouble),
 }
 
-/// Publishes to queues of one broker, over a connection of its own that is made when it is needed.
+/// Where a message goes, and how long its confirmation is waited for.
+#[derive(Clone, Copy)]
+pub(crate) struct Route<'a> {
+    pub(crate) exchange: &'a str,
+    pub(crate) key: &'a str,
+    pub(crate) mandatory: bool,
+    pub(crate) patience: Duration,
+}
+
+/// Publishes to one broker, over a connection of its own that is made when it is needed.
 pub(crate) struct Publisher {
     broker: Broker,
     health: OnceLock<HealthCell>,
     permits: Semaphore,
     idle: Mutex<Vec<Channel>>,
-    connection: AsyncMutex<Option<Open>>,
+    link: RwLock<Link>,
     /// The largest frame that the broker takes.
     frame_max: AtomicU32,
 }
 
+#[derive(Default)]
+struct Link {
+    open: Option<Open>,
+    /// When connecting last failed, and why.
+    failure: Option<(Instant, String)>,
+}
+
+impl Link {
+    fn connected(&self) -> Option<&Open> {
+        self.open.as_ref().filter(|open| open.connection.status().connected())
+    }
+}
+
 struct Open {
     connection: Connection,
+    /// What the broker said when it last stopped taking messages.
+    blocked_for: Arc<Mutex<String>>,
     _events: AbortOnDropHandle<()>,
 }
 
 impl Publisher {
-    pub(crate) const fn new(broker: Broker) -> Self {
+    pub(crate) fn new(broker: Broker) -> Self {
+        Self::with_channels(broker, CHANNELS)
+    }
+
+    pub(crate) fn with_channels(broker: Broker, channels: usize) -> Self {
         Self {
             broker,
             health: OnceLock::new(),
-            permits: Semaphore::const_new(CHANNELS),
+            permits: Semaphore::new(channels),
             idle: Mutex::new(Vec::new()),
-            connection: AsyncMutex::const_new(None),
+            link: RwLock::default(),
             frame_max: AtomicU32::new(0),
         }
     }
@@ -85,30 +113,47 @@ impl Publisher {
         properties: BasicProperties,
         payload: &[u8],
     ) -> Result<(), NotPublished> {
+        // A client that waits for its reply without a queue can be reached, and counts as no route all the same.
+        let mandatory = !queue.starts_with("amq.rabbitmq.reply-to.");
+        let route = Route { exchange: "", key: queue, mandatory, patience: CONFIRMATION };
+        self.publish_by(route, |frame_max| writable(properties, frame_max), payload).await
+    }
+
+    /// The same by any route, with the `properties` that fit into a frame of the size that they are told.
+    pub(crate) async fn publish_by(
+        &self,
+        Route { exchange, key, mandatory, patience }: Route<'_>,
+        properties: impl FnOnce(u32) -> Option<BasicProperties>,
+        payload: &[u8],
+    ) -> Result<(), NotPublished> {
         // Never closed, so there always is one.
         let _permit = self.permits.acquire().await;
         // It goes back only when nothing of it is under way any more.
         let channel = self.channel().await?;
-        let Some(properties) = writable(properties, self.frame_max.load(Ordering::Relaxed)) else {
+        let Some(properties) = properties(self.frame_max.load(Ordering::Relaxed)) else {
             self.idle().push(channel);
             return Err(NotPublished::Unwritable);
         };
-        // A client that waits for its reply without a queue can be reached, and counts as no route all the same.
-        let mandatory = !queue.starts_with("amq.rabbitmq.reply-to.");
         let options = BasicPublishOptions { mandatory, immediate: false };
         let confirmed = async {
-            let published = channel.basic_publish("".into(), short(queue), options, payload, properties);
+            let published = channel.basic_publish(short(exchange), short(key), options, payload, properties);
             published.await?.await
         };
-        let confirmation = timeout(CONFIRMATION, confirmed).await;
-        let confirmation =
-            confirmation.map_err(|_| Trouble::Silence(CONFIRMATION))?.map_err(Trouble::from)?;
+        let confirmation = timeout(patience, confirmed).await;
+        let confirmation = confirmation.map_err(|_| Trouble::Silence(patience))?.map_err(Trouble::from)?;
         self.idle().push(channel);
         match confirmation {
             Confirmation::Ack(None) => Ok(()),
-            Confirmation::Ack(Some(_)) => Err(NotPublished::Unroutable(queue.to_owned())),
+            Confirmation::Ack(Some(_)) => Err(NotPublished::Unroutable(key.to_owned())),
             Confirmation::Nack(_) | Confirmation::NotRequested => Err(NotPublished::Refused),
         }
+    }
+
+    /// Why the broker takes no messages, while it says so.
+    pub(crate) fn blocked(&self) -> Option<String> {
+        let link = self.link.try_read().ok()?;
+        let open = link.connected().filter(|open| open.connection.status().blocked())?;
+        Some(open.blocked_for.lock().unwrap_or_else(PoisonError::into_inner).clone())
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<Channel>> {
@@ -121,45 +166,61 @@ impl Publisher {
                 return Ok(channel);
             }
         }
-        let mut open = self.connection.lock().await;
-        let connection = match &mut *open {
-            Some(open) if open.connection.status().connected() => &open.connection,
-            closed => {
-                let connection = self.broker.connect("publishing").await?;
-                self.frame_max.store(connection.configuration().frame_max(), Ordering::Relaxed);
-                let events = AbortOnDropHandle::new(tokio::spawn(watch(
-                    &connection,
-                    self.health.get().cloned().unwrap_or_default(),
-                )));
-                &closed.insert(Open { connection, _events: events }).connection
-            }
-        };
-        let channel = self.broker.answer(connection.create_channel()).await?;
+        let open = self.open().await?;
+        let channel = self.broker.answer(open.connection.create_channel()).await?;
         self.broker.answer(channel.confirm_select(ConfirmSelectOptions::default())).await?;
         Ok(channel)
+    }
+
+    /// Shared, so that many channels are opened at once.
+    async fn open(&self) -> Result<RwLockReadGuard<'_, Open>, Trouble> {
+        let asked_at = Instant::now();
+        if let Ok(open) = RwLockReadGuard::try_map(self.link.read().await, Link::connected) {
+            return Ok(open);
+        }
+        let mut link = self.link.write().await;
+        if link.connected().is_none() {
+            // Those who have waited for an attempt must not each make another.
+            if let Some((_, why)) = link.failure.as_ref().filter(|(at, _)| *at > asked_at) {
+                return Err(Trouble::Odd(why.clone()));
+            }
+            let connection = self.broker.connect("publishing").await;
+            let connection =
+                connection.inspect_err(|why| link.failure = Some((Instant::now(), why.to_string())))?;
+            self.frame_max.store(connection.configuration().frame_max(), Ordering::Relaxed);
+            let (health, blocked_for) = (self.health.get().cloned().unwrap_or_default(), Arc::default());
+            let events =
+                AbortOnDropHandle::new(tokio::spawn(watch(&connection, health, Arc::clone(&blocked_for))));
+            link.open = Some(Open { connection, blocked_for, _events: events });
+        }
+        RwLockReadGuard::try_map(link.downgrade(), Link::connected)
+            .map_err(|_| Trouble::Odd("the connection has ended as soon as it was made".to_owned()))
     }
 
     /// Ends the connection.
     pub(crate) async fn close(&self) {
         // Until it is closed: dropped before, they would be closing too, and the client calls that an error.
         let _idle = std::mem::take(&mut *self.idle());
-        if let Some(open) = self.connection.lock().await.take() {
+        if let Some(open) = self.link.write().await.open.take() {
             self.broker.close(open.connection).await;
         }
     }
 }
 
 /// The client ends the connection over properties that it can't write, or that don't fit into a frame, and what others
-/// publish with it. A message that is published once more has Einmal's headers beside its own: where there is no room
-/// for both, its own are kept; and where these can't be written, Einmal's.
-fn writable(properties: BasicProperties, frame_max: u32) -> Option<BasicProperties> {
+/// publish with it.
+pub(crate) fn fits(properties: &BasicProperties, frame_max: u32) -> bool {
     // What a frame has beside the properties.
     const AROUND: usize = 32;
     let most = usize::try_from(frame_max).unwrap_or(usize::MAX);
-    let fits = |properties: &BasicProperties| {
-        let written = gen_properties(properties)(Vec::new().into());
-        written.is_ok_and(|written| written.into_inner().0.len() + AROUND <= most)
-    };
+    let written = gen_properties(properties)(Vec::new().into());
+    written.is_ok_and(|written| written.into_inner().0.len() + AROUND <= most)
+}
+
+/// A message that is published once more has Einmal's headers beside its own: where there is no room for both, its own
+/// are kept; and where these can't be written, Einmal's.
+fn writable(properties: BasicProperties, frame_max: u32) -> Option<BasicProperties> {
+    let fits = |properties: &BasicProperties| fits(properties, frame_max);
     if fits(&properties) {
         return Some(properties);
     }
@@ -176,7 +237,11 @@ fn writable(properties: BasicProperties, frame_max: u32) -> Option<BasicProperti
 }
 
 /// Says in the health when the broker takes nothing more.
-fn watch(connection: &Connection, health: HealthCell) -> impl Future<Output = ()> + Send + 'static {
+fn watch(
+    connection: &Connection,
+    health: HealthCell,
+    blocked_for: Arc<Mutex<String>>,
+) -> impl Future<Output = ()> + Send + 'static {
     let mut events = Box::pin(connection.events_listener());
     async move {
         while let Some(event) = events.next().await {
@@ -184,6 +249,7 @@ fn watch(connection: &Connection, health: HealthCell) -> impl Future<Output = ()
                 Event::ConnectionBlocked(why) => {
                     tracing::warn!(%why, "the broker takes no messages");
                     health.trouble(BLOCKED, format!("the broker takes no messages: {why}"));
+                    *blocked_for.lock().unwrap_or_else(PoisonError::into_inner) = why;
                 }
                 Event::Connected | Event::ConnectionUnblocked | Event::Error(_) => health.clear(BLOCKED),
                 _ => {}
