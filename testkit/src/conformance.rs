@@ -59,6 +59,7 @@ pub mod interruption;
 pub mod isolation;
 mod list;
 pub mod operator;
+pub mod queue;
 pub mod release;
 pub mod renew;
 mod run;

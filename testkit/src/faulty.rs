@@ -1,6 +1,7 @@
 //! A store that fails on demand.
 
 mod plan;
+mod queue;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use einmal::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Verb,
 };
 use einmal::store::LocalState;
+use einmal::store::queue::QueueStore;
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind};
 
 pub use plan::{Fault, Faults, Method};
@@ -55,7 +57,7 @@ impl<S: DedupStore> FaultyStore<S> {
         method: Method,
         call: impl Future<Output = Result<T, StoreError>> + Send,
     ) -> Result<T, StoreError> {
-        let Some(fault) = self.faults.next(method, false) else { return call.await };
+        let Some(fault) = self.faults.next(method, method == Method::SettleMany) else { return call.await };
         match fault {
             Fault::ErrorBefore => Err(injected(method, fault)),
             Fault::ErrorDuring | Fault::ErrorAfter => {
@@ -129,8 +131,8 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
         self.inner.local_state()
     }
 
-    fn queue(&self) -> Option<&dyn einmal::store::queue::QueueStore> {
-        self.inner.queue()
+    fn queue(&self) -> Option<&dyn QueueStore> {
+        self.inner.queue().and(Some(self))
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {

@@ -1,7 +1,7 @@
 //! Test kit of Einmal, for who writes a store, an adapter or a handler.
 //!
 //! - For a store: the [suite](mod@conformance) that holds every store to its contract, and stores that break
-//!   a rule each ([`mutants`]) to hold the suite to its own.
+//!   a rule each ([`mutants`]) to hold the suite to its own. Its queue has [a suite too](conformance::queue).
 //! - For an adapter: the [suite for sources](sources).
 //! - For a worker: [`FaultyStore`], a store that fails on demand; [`hand_source`], a source
 //!   driven by hand; [`Duplicator`], which makes of messages what an at-least-once broker may.

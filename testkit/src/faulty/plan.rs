@@ -8,7 +8,8 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 
-/// A method of [`DedupStore`](einmal::DedupStore).
+/// A method of [`DedupStore`](einmal::DedupStore). Calls of its queue count as `SettleMany` where they change entries, and
+/// else as `Get`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[allow(missing_docs, reason = "each is the method of its name")]
 pub enum Method {

@@ -2,3 +2,4 @@
 use crate::embedded;
 
 einmal_testkit::conformance!(embedded::Embedded::<einmal::store::fjall::Fjall>::default());
+einmal_testkit::queue_conformance!(embedded::Embedded::<einmal::store::fjall::Fjall>::default());

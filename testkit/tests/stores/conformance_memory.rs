@@ -48,6 +48,7 @@ mod typed {
     use super::*;
 
     einmal_testkit::conformance!(Memory::new(|store| store));
+    einmal_testkit::queue_conformance!(Memory::new(|store| store));
 }
 
 mod erased {
@@ -60,4 +61,5 @@ mod wrapped {
     use super::*;
 
     einmal_testkit::conformance!(Memory::new(FaultyStore::new));
+    einmal_testkit::queue_conformance!(Memory::new(FaultyStore::new));
 }

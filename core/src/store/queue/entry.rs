@@ -172,7 +172,7 @@ mod tests {
     fn ids_are_fixed_and_no_counter_is_a_name() {
         let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("k").unwrap());
         let named = |generation, name| EntryId::named(&key, Fence::new(generation), name);
-        assert_eq!(named(7, "invoice").to_string(), "@@ID@@");
+        assert_eq!(named(7, "invoice").to_string(), "92993adc-343a-8965-ad88-e03b743bb9ff");
         assert_ne!(named(7, "invoice"), named(8, "invoice"));
         assert_ne!(named(7, "\0\0\0\0"), EntryId::counted(&key, Fence::new(7), 0));
     }

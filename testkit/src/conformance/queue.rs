@@ -1,0 +1,206 @@
+//! The suite for the [queue](einmal::store::queue) of a store. [`queue_conformance!`](crate::queue_conformance!) makes a test of
+//! each case, with the [`Harness`] of the store's own suite.
+
+pub mod accept;
+pub mod dead;
+pub mod model;
+pub mod order;
+pub mod outcome;
+pub mod shards;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use einmal::DedupStore;
+use einmal::claim::Token;
+use einmal::store::queue::{
+    Counts, Entry, EntryId, History, Holding, Listed, QueueName, QueueStore, Shard, Take, Taken, Verdict,
+    Which,
+};
+
+use super::Harness;
+use super::desk::Desk;
+
+/// Makes a test of each case of the [suite for queues](mod@crate::conformance::queue), as [`conformance!`](crate::conformance!)
+/// does.
+#[macro_export]
+macro_rules! queue_conformance {
+    ($harness:expr $(,)?) => {
+        $crate::queue_conformance! {
+            [$harness]
+            outcome::entries_are_stored_with_their_outcome,
+            outcome::a_refused_outcome_stores_no_entry,
+            outcome::an_outcome_sent_again_stores_its_entries_once,
+            outcome::entries_of_a_group_are_a_prefix,
+            outcome::an_entry_leaves_with_its_outcome,
+            outcome::bodies_of_any_size_come_back_whole,
+            order::what_is_not_finished_is_taken_again,
+            order::take_keeps_its_bounds,
+            order::a_key_waits_as_a_whole_and_alone,
+            order::a_key_that_is_aside_comes_in_runs,
+            order::a_delayed_entry_takes_its_place_when_due,
+            order::queues_are_apart,
+            shards::a_shard_has_one_holder,
+            shards::late_verdicts_change_nothing,
+            shards::holders_share_the_shards,
+            shards::due_says_whether_there_is_work,
+            dead::a_dead_letter_keeps_all_and_frees_its_key,
+            dead::dead_letters_are_resent_or_discarded,
+            dead::lists_come_in_pages,
+            accept::an_accepted_key_has_one_entry,
+            accept::an_accepted_key_does_not_expire,
+            accept::keys_are_accepted_all_or_none,
+            accept::a_key_that_was_left_is_accepted,
+            accept::a_redrive_reopens_only_its_own_failure,
+            accept::of_many_at_once_one_is_accepted,
+            accept::notes_live_as_long_as_their_entry,
+            model::any_sequence_of_calls_keeps_order_and_counts,
+        }
+    };
+    ([$harness:expr] $($group:ident::$case:ident,)+) => {$(
+        #[test]
+        fn $case() {
+            $crate::conformance::block_on(async {
+                let harness = $harness;
+                $crate::conformance::queue::$group::$case(&harness).await;
+            });
+        }
+    )+};
+}
+
+const LEASE: Duration = Duration::from_secs(3600);
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn name(name: &str) -> QueueName {
+    QueueName::new(name).unwrap()
+}
+
+/// An entry of the queue `q`, whose body is `text`. Keys are spread as their hashes would be.
+fn entry(key: u64, text: &str) -> Entry {
+    let (id, order) =
+        (EntryId::from_bytes(*Token::random().as_bytes()), (key + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    Entry {
+        queue: name("q"),
+        id,
+        order,
+        delay: Duration::ZERO,
+        body: Bytes::copy_from_slice(text.as_bytes()),
+    }
+}
+
+fn text(body: &Bytes) -> &str {
+    std::str::from_utf8(body).unwrap()
+}
+
+fn texts(taken: &[Taken]) -> Vec<&str> {
+    taken.iter().map(|taken| text(&taken.body)).collect()
+}
+
+fn history(failures: u32) -> History {
+    History { failures, postponed: 7, last_error: Some("it's \"ä\" \\ {,}".to_owned()) }
+}
+
+fn wait(delay: Duration) -> Verdict {
+    Verdict::Wait { delay, history: history(1) }
+}
+
+fn bury(reason: &str) -> Verdict {
+    Verdict::Bury { reason: reason.to_owned(), history: history(2) }
+}
+
+/// One who works on a queue.
+struct Holder<'a> {
+    queue: &'a dyn QueueStore,
+    name: QueueName,
+    token: Token,
+    shards: Vec<Shard>,
+}
+
+impl<H: Harness> Desk<'_, H> {
+    fn queue(&self) -> &dyn QueueStore {
+        self.store.queue().expect("a store with a queue")
+    }
+
+    async fn push(&self, entries: impl IntoIterator<Item = Entry>) {
+        self.queue().push(entries.into_iter().collect()).await.unwrap();
+    }
+
+    async fn holder(&self) -> Holder<'_> {
+        self.holder_of("q").await
+    }
+
+    async fn holder_of(&self, queue: &str) -> Holder<'_> {
+        let mut holder =
+            Holder { queue: self.queue(), name: name(queue), token: Token::random(), shards: Vec::new() };
+        holder.hold().await;
+        holder
+    }
+
+    async fn counts(&self) -> Counts {
+        let all = self.queue().look().await.unwrap();
+        all.into_iter().find(|counts| counts.queue == name("q")).unwrap_or_else(|| Counts::empty(name("q")))
+    }
+
+    async fn list(&self, which: Which, limit: usize) -> Vec<Listed> {
+        let (mut all, mut after) = (Vec::new(), None);
+        loop {
+            let page = self.queue().list(&name("q"), which, after, limit).await.unwrap();
+            assert!(page.entries.len() <= limit);
+            all.extend(page.entries);
+            after = page.next;
+            if after.is_none() {
+                return all;
+            }
+        }
+    }
+
+    /// After a kill, where the store survives one.
+    async fn crash_if_durable(self) -> Self {
+        if self.store.capabilities().durable { self.crash().await.unwrap() } else { self }
+    }
+}
+
+impl Holder<'_> {
+    async fn hold(&mut self) -> Holding {
+        let holding = self.queue.hold(self.token, vec![(self.name.clone(), LEASE)]).await.unwrap().remove(0);
+        self.shards = holding.leases.iter().map(|lease| lease.shard).collect();
+        holding
+    }
+
+    async fn leave(self) {
+        self.queue.release(self.token, &self.name, None).await.unwrap();
+    }
+
+    fn asking(&self, have: &[Taken], limit: usize) -> Take {
+        let mut skip: Vec<_> = have.iter().map(|taken| taken.place.number).collect();
+        skip.sort_unstable();
+        Take { queue: self.name.clone(), shards: self.shards.clone(), skip, limit, bytes: usize::MAX }
+    }
+
+    /// All that can be had beside `have`.
+    async fn take_beside(&self, have: &[Taken]) -> Vec<Taken> {
+        let mut all = have.to_vec();
+        for _ in 0..1000 {
+            let takings = self.queue.take(self.asking(&all, 1000)).await.unwrap();
+            let is_end = takings.entries.is_empty() && !takings.more;
+            all.extend(takings.entries);
+            if is_end {
+                return all.split_off(have.len());
+            }
+        }
+        panic!("there is always more");
+    }
+
+    async fn take(&self) -> Vec<Taken> {
+        self.take_beside(&[]).await
+    }
+
+    async fn finish(&self, taken: &[Taken], verdict: Verdict) -> Vec<bool> {
+        let verdicts = taken.iter().map(|taken| (taken.place, verdict.clone())).collect();
+        self.queue.finish(&self.name, verdicts).await.unwrap()
+    }
+
+    async fn apply(&self, taken: &[Taken], verdict: Verdict) {
+        assert_eq!(self.finish(taken, verdict).await, vec![true; taken.len()]);
+    }
+}

@@ -1,0 +1,100 @@
+//! Who may work on a queue.
+
+use std::collections::HashSet;
+
+use einmal::store::queue::{Entry, Verdict};
+
+use super::{Desk, Harness, LEASE, MINUTE, bury, entry, texts, wait};
+
+/// For as long as it keeps its lease, with one fence. The next has a higher one.
+pub async fn a_shard_has_one_holder<H: Harness>(harness: &H) {
+    let desk = Desk::open(harness).await;
+    let mut first = desk.holder().await;
+    let shards = first.shards.clone();
+    assert!(!shards.is_empty());
+    for _ in 0..5 {
+        desk.advance(LEASE / 2).await;
+        let holding = first.hold().await;
+        assert!(
+            holding
+                .leases
+                .iter()
+                .all(|lease| (LEASE / 4 * 3..=LEASE).contains(&lease.left) && !lease.surplus),
+            "{holding:?}"
+        );
+        assert_eq!(first.shards, shards);
+    }
+    let other = desk.holder().await;
+    assert_eq!(other.shards, []);
+    // It frees only its own.
+    other.leave().await;
+    let other = desk.holder().await;
+    assert_eq!(other.shards, []);
+    other.leave().await;
+    first.leave().await;
+    let next = desk.holder().await;
+    assert_eq!(next.shards.len(), shards.len());
+    assert!(
+        shards
+            .iter()
+            .all(|old| next.shards.iter().any(|new| new.number == old.number && new.fence > old.fence))
+    );
+}
+
+/// After a take-over the old holder removes nothing and gets nothing.
+pub async fn late_verdicts_change_nothing<H: Harness>(harness: &H) {
+    let desk = Desk::open(harness).await;
+    desk.push([entry(1, "a")]).await;
+    let mut old = desk.holder().await;
+    let taken = old.take().await;
+    desk.advance(LEASE).await;
+    let heir = desk.holder().await;
+    for verdict in [Verdict::Done, wait(MINUTE), bury("late")] {
+        assert_eq!(old.finish(&taken, verdict).await, [false]);
+    }
+    assert_eq!(old.take().await, []);
+    assert_eq!(old.hold().await.leases, []);
+    let again = heir.take().await;
+    assert_eq!((texts(&again), again[0].id, &again[0].history), (vec!["a"], taken[0].id, &taken[0].history));
+}
+
+/// Each entry is then in the shards of exactly one, and none has more than its share.
+pub async fn holders_share_the_shards<H: Harness>(harness: &H) {
+    let desk = Desk::open(harness).await;
+    desk.push((0..300).map(|key| entry(key, "a"))).await;
+    let mut holders = vec![desk.holder().await];
+    let all = holders[0].shards.len();
+    holders.extend([desk.holder().await, desk.holder().await]);
+    for _ in 0..3 {
+        for holder in &mut holders {
+            let leases = holder.hold().await.leases;
+            let surplus = leases.iter().filter(|lease| lease.surplus).map(|lease| lease.shard.number);
+            desk.queue().release(holder.token, &holder.name, Some(surplus.collect())).await.unwrap();
+        }
+    }
+    let (mut shards, mut ids) = (HashSet::new(), HashSet::new());
+    for holder in &holders {
+        assert!(holder.shards.len() <= all.div_ceil(3));
+        assert!(holder.shards.iter().all(|shard| shards.insert(shard.number)));
+        assert!(holder.take().await.iter().all(|taken| ids.insert(taken.id)));
+    }
+    assert_eq!((shards.len(), ids.len()), (all, 300));
+}
+
+/// An idle relay asks for nothing else, so it must hear of each kind of work.
+pub async fn due_says_whether_there_is_work<H: Harness>(harness: &H) {
+    let desk = Desk::open(harness).await;
+    let mut holder = desk.holder().await;
+    assert!(!holder.hold().await.due);
+    desk.push([Entry { delay: MINUTE, ..entry(1, "a") }]).await;
+    for verdict in [wait(MINUTE), Verdict::Done] {
+        desk.advance(MINUTE).await;
+        let holding = holder.hold().await;
+        assert!(holding.due && holding.counts.waiting == 1, "{holding:?}");
+        holder.apply(&holder.take().await, verdict).await;
+    }
+    assert_eq!(holder.take().await, []);
+    assert!(!holder.hold().await.due);
+    desk.push([entry(1, "b")]).await;
+    assert!(holder.hold().await.due);
+}

@@ -1,0 +1,90 @@
+//! The queue of a faulty store. Calls that change entries fail as [`Method::SettleMany`] does, the others as [`Method::Get`].
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use einmal::claim::{SettleAnswer, SettleRequest, Token};
+use einmal::store::queue::{
+    AcceptAnswer, AcceptRequest, Attached, Counts, Entry, EntryId, History, Holding, Noting, Page, Place,
+    Progress, QueueName, QueueStore, Take, Takings, Verdict, Which,
+};
+use einmal::{DedupStore, StoreError, StoreErrorKind};
+
+use super::{FaultyStore, Method};
+
+type Result<T> = std::result::Result<T, StoreError>;
+
+impl<S: DedupStore> FaultyStore<S> {
+    fn below(&self) -> Result<&dyn QueueStore> {
+        self.inner
+            .queue()
+            .ok_or_else(|| StoreError::new(StoreErrorKind::Misuse, "the store below has no queue"))
+    }
+}
+
+#[async_trait]
+impl<S: DedupStore> QueueStore for FaultyStore<S> {
+    async fn settle_with(&self, requests: Vec<(SettleRequest, Attached)>) -> Vec<Result<SettleAnswer>> {
+        match self.below() {
+            Ok(queue) => {
+                self.batch(Method::SettleMany, true, requests, |requests| queue.settle_with(requests)).await
+            }
+            Err(error) => vec![Err(error); requests.len()],
+        }
+    }
+
+    async fn push(&self, entries: Vec<Entry>) -> Result<()> {
+        self.single(Method::SettleMany, self.below()?.push(entries)).await
+    }
+
+    async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>> {
+        self.single(Method::SettleMany, self.below()?.accept(requests)).await
+    }
+
+    async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<Holding>> {
+        self.single(Method::Get, self.below()?.hold(holder, queues)).await
+    }
+
+    async fn release(&self, holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> Result<()> {
+        self.single(Method::Get, self.below()?.release(holder, queue, shards)).await
+    }
+
+    async fn take(&self, take: Take) -> Result<Takings> {
+        self.single(Method::Get, self.below()?.take(take)).await
+    }
+
+    async fn finish(&self, queue: &QueueName, verdicts: Vec<(Place, Verdict)>) -> Result<Vec<bool>> {
+        self.single(Method::SettleMany, self.below()?.finish(queue, verdicts)).await
+    }
+
+    async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
+        self.single(Method::Get, self.below()?.note(id, noting)).await
+    }
+
+    async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<()> {
+        self.single(Method::SettleMany, self.below()?.bury(entry, reason, history)).await
+    }
+
+    async fn look(&self) -> Result<Vec<Counts>> {
+        self.single(Method::Get, self.below()?.look()).await
+    }
+
+    async fn list(
+        &self,
+        queue: &QueueName,
+        which: Which,
+        after: Option<Bytes>,
+        limit: usize,
+    ) -> Result<Page> {
+        self.single(Method::Get, self.below()?.list(queue, which, after, limit)).await
+    }
+
+    async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
+        self.single(Method::SettleMany, self.below()?.resend(queue, numbers)).await
+    }
+
+    async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
+        self.single(Method::SettleMany, self.below()?.discard(queue, numbers)).await
+    }
+}
