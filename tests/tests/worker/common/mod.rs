@@ -16,6 +16,7 @@
 
 pub mod bench;
 pub mod inbox;
+pub mod outbox;
 pub mod seen;
 pub mod watching;
 

@@ -1,0 +1,184 @@
+//! A store with a queue, a look into that, and a destination that a test scripts.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use einmal::outbox::{Message, Outbox};
+use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Relay, RelayError, Summary, Undelivered};
+use einmal::store::queue::{Listed, QueueName, Which};
+use einmal::{Clock, DedupStore, Idempotent, MemoryConfig, MemoryStore, Settings};
+use einmal_testkit::{FaultyStore, ManualClock};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use super::{Letters, key, settings};
+
+pub type Store = FaultyStore<MemoryStore>;
+
+pub fn store(clock: &ManualClock) -> Store {
+    FaultyStore::new(MemoryStore::new(MemoryConfig::default(), clock.shared()))
+}
+
+pub fn sending(clock: &ManualClock) -> Settings {
+    settings(clock, &Letters::default()).outbox(Outbox::new(["out", "other"]))
+}
+
+/// To `out`. What `text` has before a dash is its ordering key.
+pub fn message(text: &str) -> Message {
+    let key = text.split('-').next().unwrap();
+    Message::to("out").in_order_of(key).payload(text.to_owned())
+}
+
+pub fn text(message: &Outgoing) -> String {
+    String::from_utf8(message.payload().map(Bytes::as_ref).unwrap_or_default().to_vec()).unwrap()
+}
+
+pub async fn list(store: &impl DedupStore, which: Which) -> Vec<Listed> {
+    store.queue().unwrap().list(&QueueName::new("out").unwrap(), which, None, 100_000).await.unwrap().entries
+}
+
+/// What waits for `out`.
+pub async fn waiting(store: &impl DedupStore) -> Vec<Outgoing> {
+    list(store, Which::Waiting).await.iter().map(|listed| Outgoing::of_listed(listed).unwrap()).collect()
+}
+
+pub async fn waiting_texts(store: &impl DedupStore) -> Vec<String> {
+    waiting(store).await.iter().map(text).collect()
+}
+
+/// Stores them as one operation would.
+pub async fn send(store: &Store, clock: &ManualClock, messages: impl IntoIterator<Item = Message>) {
+    let once = Idempotent::without_handler(store.inner().clone(), sending(clock)).unwrap();
+    let work = async |sender: einmal::outbox::Sender| {
+        messages.into_iter().try_for_each(|message| sender.send(message).map(drop))
+    };
+    let _ = once.run_sending(&key(&rand::random::<u64>().to_string()), None, work).await.unwrap();
+}
+
+/// How long a delivery takes, and its answer.
+type Script = dyn Fn(&str) -> (Duration, Result<(), Undelivered>) + Send;
+
+/// Confirms at once, unless it is told otherwise.
+#[derive(Clone)]
+pub struct Scripted {
+    clock: ManualClock,
+    pub policy: DeliveryPolicy,
+    seen: Arc<Mutex<Seen>>,
+}
+
+#[derive(Default)]
+struct Seen {
+    script: Option<Box<Script>>,
+    tried: Vec<(String, Duration)>,
+    confirmed: Vec<(String, String)>,
+}
+
+impl Scripted {
+    pub fn new(clock: &ManualClock) -> Self {
+        Self { clock: clock.clone(), policy: DeliveryPolicy::default(), seen: Arc::default() }
+    }
+
+    pub fn script(&self, script: impl Fn(&str) -> (Duration, Result<(), Undelivered>) + Send + 'static) {
+        self.seen.lock().unwrap().script = Some(Box::new(script));
+    }
+
+    pub fn answers(&self, answer: impl Fn(&str) -> Result<(), Undelivered> + Send + 'static) {
+        self.script(move |text| (Duration::ZERO, answer(text)));
+    }
+
+    pub fn tried(&self) -> Vec<String> {
+        self.seen.lock().unwrap().tried.iter().map(|(text, _)| text.clone()).collect()
+    }
+
+    pub fn tried_at(&self) -> Vec<Duration> {
+        self.seen.lock().unwrap().tried.iter().map(|(_, at)| *at).collect()
+    }
+
+    pub fn confirmed(&self) -> Vec<String> {
+        self.confirmed_with_ids().into_iter().map(|(text, _)| text).collect()
+    }
+
+    pub fn confirmed_with_ids(&self) -> Vec<(String, String)> {
+        self.seen.lock().unwrap().confirmed.clone()
+    }
+
+    pub fn count(&self) -> usize {
+        self.seen.lock().unwrap().confirmed.len()
+    }
+}
+
+#[async_trait]
+impl Destination for Scripted {
+    fn policy(&self) -> DeliveryPolicy {
+        self.policy
+    }
+
+    async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
+        let text = text(message);
+        assert_ne!(text, "panic");
+        let (takes, answer) = {
+            let mut seen = self.seen.lock().unwrap();
+            seen.tried.push((text.clone(), self.clock.monotonic()));
+            seen.script.as_ref().map_or((Duration::ZERO, Ok(())), |script| script(&text))
+        };
+        if !takes.is_zero() {
+            self.clock.sleep(takes).await;
+        }
+        answer.inspect(|()| self.seen.lock().unwrap().confirmed.push((text, message.id().to_string())))
+    }
+}
+
+/// A relay that runs.
+pub struct Relaying {
+    pub relay: Arc<Relay>,
+    pub shutdown: CancellationToken,
+    pub task: JoinHandle<Result<Vec<Summary>, RelayError>>,
+}
+
+impl Relaying {
+    pub fn to(store: &Store, clock: &ManualClock, destination: &Scripted) -> Self {
+        Self::of(
+            Relay::builder(store.clone())
+                .clock(clock.shared())
+                .destination("out", destination.clone())
+                .build()
+                .unwrap(),
+        )
+    }
+
+    pub fn of(relay: Relay) -> Self {
+        let (relay, shutdown) = (Arc::new(relay), CancellationToken::new());
+        let (running, stop) = (Arc::clone(&relay), shutdown.clone());
+        Self { relay, shutdown, task: tokio::spawn(async move { running.run(stop).await }) }
+    }
+
+    pub fn reasons(&self) -> String {
+        self.relay.health().read().reasons.join("; ")
+    }
+}
+
+/// Lets time pass, from one sleeper to the next, until `condition` holds. A simulated day at most.
+pub async fn run_until(clock: &ManualClock, mut condition: impl AsyncFnMut() -> bool) {
+    let until = clock.monotonic() + Duration::from_secs(24 * 3600);
+    loop {
+        for _ in 0..8 {
+            tokio::task::yield_now().await;
+        }
+        if condition().await {
+            return;
+        }
+        assert!(clock.monotonic() < until, "it never comes");
+        clock.advance_to_next();
+    }
+}
+
+pub async fn run_for(clock: &ManualClock, time: Duration) {
+    let until = clock.monotonic() + time;
+    run_until(clock, async || clock.monotonic() >= until).await;
+}
+
+pub async fn is_empty(store: &Store) -> bool {
+    store.inner().queue().unwrap().look().await.unwrap().iter().all(|counts| counts.waiting == 0)
+}

@@ -1,0 +1,200 @@
+//! The relay, and what its destinations answer.
+
+use std::time::Duration;
+
+use einmal::outbox::Message;
+use einmal::relay::{DeliveryPolicy, Relay, Undelivered};
+use einmal::store::queue::{QueueName, Which};
+use einmal::{Clock, DedupStore};
+use einmal_testkit::{ManualClock, Method};
+
+use crate::common::outbox::{
+    Relaying, Scripted, Store, is_empty, list, message, run_for, run_until, send, store,
+};
+use crate::common::{SECOND, settle_down};
+
+pub(crate) fn bench() -> (ManualClock, Store, Scripted) {
+    let clock = ManualClock::new();
+    (clock.clone(), store(&clock), Scripted::new(&clock))
+}
+
+async fn dead(store: &Store) -> Vec<(String, u32, String)> {
+    let dead = list(store, Which::Dead).await.into_iter();
+    dead.map(|dead| (dead.reason.unwrap(), dead.history.failures, dead.history.last_error.unwrap())).collect()
+}
+
+#[tokio::test]
+async fn one_message_of_a_key_is_under_way_and_many_keys_at_once() {
+    let (clock, store, mut destination) = bench();
+    destination.policy.at_once = 3;
+    destination.script(|_| (SECOND, Ok(())));
+    send(&store, &clock, ["a-1", "a-2", "b-1", "c-1", "d-1"].map(message)).await;
+    let _relay = Relaying::to(&store, &clock, &destination);
+    settle_down().await;
+    assert_eq!(destination.tried(), ["a-1", "b-1", "c-1"]);
+    assert!(!is_empty(&store).await);
+    run_until(&clock, async || is_empty(&store).await).await;
+    assert_eq!(destination.tried().len(), 5);
+}
+
+#[tokio::test]
+async fn what_this_process_stores_wakes_its_relay_and_an_idle_one_asks_once_a_second() {
+    let (clock, store, destination) = bench();
+    let relay =
+        Relay::builder(store.clone()).clock(clock.shared()).destination("other", Scripted::new(&clock));
+    let _relay = Relaying::of(relay.destination("out", destination.clone()).build().unwrap());
+    run_for(&clock, 5 * SECOND).await;
+    send(&store, &clock, [message("a")]).await;
+    settle_down().await;
+    assert_eq!(destination.confirmed(), ["a"], "no time has passed");
+
+    run_for(&clock, 5 * SECOND).await;
+    let calls = || store.faults().calls(Method::Get) + store.faults().calls(Method::SettleMany);
+    let before = calls();
+    run_for(&clock, 60 * SECOND).await;
+    assert!((50..=60).contains(&(calls() - before)), "{}", calls() - before);
+}
+
+#[tokio::test]
+async fn a_message_that_fails_holds_up_its_key_alone_until_it_is_a_dead_letter() {
+    let (clock, store, destination) = bench();
+    destination.answers(|text| match text {
+        "a-1" => Err(Undelivered::failed("too\nlarge")),
+        "c-1" => Err(Undelivered::rejected("gone")),
+        _ => Ok(()),
+    });
+    send(&store, &clock, ["a-1", "a-2", "b-1", "c-1", "c-2", "panic"].map(message)).await;
+    let relay = Relaying::to(&store, &clock, &destination);
+    run_for(&clock, 3 * SECOND).await;
+    send(&store, &clock, ["a-3", "b-2"].map(message)).await;
+    run_until(&clock, async || is_empty(&store).await).await;
+    assert_eq!(destination.confirmed(), ["b-1", "c-2", "b-2", "a-2", "a-3"]);
+    assert_eq!(destination.tried().iter().filter(|text| *text == "a-1").count(), 5);
+    let letters = dead(&store).await;
+    assert_eq!(
+        letters[..2],
+        [("attempts".into(), 5, "too large".into()), ("rejected".into(), 1, "gone".into())]
+    );
+    assert!(letters[2].2.starts_with("the destination panicked"), "{letters:?}");
+    let summary = &relay.relay.summary()[0];
+    assert_eq!((summary.sent, summary.failed, summary.buried), (5, 11, 3));
+
+    destination.answers(|_| Ok(()));
+    let first = list(&store, Which::Dead).await.remove(0);
+    store.queue().unwrap().resend(&QueueName::new("out").unwrap(), vec![first.number]).await.unwrap();
+    run_until(&clock, async || destination.count() == 6).await;
+    assert_eq!(destination.confirmed_with_ids()[5], ("a-1".to_owned(), first.id.to_string()));
+}
+
+#[tokio::test]
+async fn a_destination_that_is_down_is_paused_charges_nobody_and_holds_up_no_other() {
+    // It says so, or it is silent.
+    for takes in [Duration::ZERO, Duration::MAX] {
+        let (clock, store, destination) = bench();
+        let other = Scripted::new(&clock);
+        destination.script(move |_| (takes, Err(Undelivered::down("no route"))));
+        let all: Vec<_> = (0..3000).map(|number| format!("{}-{number}", number % 100)).collect();
+        send(&store, &clock, all.iter().map(|text| message(text))).await;
+        let relay = Relay::builder(store.clone()).clock(clock.shared()).destination("other", other.clone());
+        let relay = Relaying::of(relay.destination("out", destination.clone()).build().unwrap());
+        run_for(&clock, 30 * 60 * SECOND).await;
+        assert!(destination.tried().len() < 100 + 400, "{} attempts", destination.tried().len());
+        let reasons = relay.reasons();
+        assert!(reasons.contains(r#""out" is down: no"#) && reasons.contains("has waited"), "{reasons}");
+        send(&store, &clock, [Message::to("other")]).await;
+        run_until(&clock, async || other.count() == 1).await;
+        let waiting = list(&store, Which::Waiting).await;
+        assert!(waiting.len() == 3000 && waiting.iter().all(|listed| listed.history.failures == 0));
+
+        destination.answers(|_| Ok(()));
+        run_until(&clock, async || is_empty(&store).await && relay.reasons().is_empty()).await;
+        let mut confirmed = destination.confirmed();
+        confirmed.sort_by_key(|text| text.split('-').next().unwrap().parse::<usize>().unwrap());
+        assert!(confirmed.iter().eq((0..100).flat_map(|key| all.iter().skip(key).step_by(100))));
+    }
+}
+
+#[tokio::test]
+async fn a_part_that_is_down_does_not_stop_the_rest() {
+    let (clock, store, destination) = bench();
+    destination
+        .script(|text| if text.starts_with("down") { (Duration::MAX, Ok(())) } else { (SECOND, Ok(())) });
+    send(&store, &clock, (0..50).map(|key| message(&format!("down{key}")))).await;
+    let relay = Relaying::to(&store, &clock, &destination);
+    send(&store, &clock, (0..100).map(|number| message(&format!("up-{number}")))).await;
+    run_for(&clock, 105 * SECOND).await;
+    assert_eq!((destination.count(), relay.relay.summary()[0].buried), (100, 0));
+}
+
+#[tokio::test]
+async fn retry_after_is_obeyed() {
+    for undelivered in
+        [Undelivered::down("busy"), Undelivered::postponed("busy"), Undelivered::failed("busy")]
+    {
+        let (clock, store, destination) = bench();
+        destination.answers(move |_| Err(undelivered.clone().retry_after(600 * SECOND)));
+        send(&store, &clock, [message("a")]).await;
+        let _relay = Relaying::to(&store, &clock, &destination);
+        run_until(&clock, async || destination.tried().len() == 3).await;
+        let gaps: Vec<_> = destination.tried_at().windows(2).map(|two| two[1] - two[0]).collect();
+        assert!(gaps.iter().all(|gap| (600 * SECOND..603 * SECOND).contains(gap)), "{gaps:?}");
+    }
+}
+
+#[tokio::test]
+async fn nothing_waits_for_longer_than_its_destination_says() {
+    let week = 7 * 24 * 3600 * SECOND;
+    for undelivered in [
+        Undelivered::down("away"),
+        Undelivered::postponed("away"),
+        Undelivered::down("away").retry_after(week),
+    ] {
+        let (clock, store, mut destination) = bench();
+        destination.policy.max_age = 600 * SECOND;
+        destination.answers(move |_| Err(undelivered.clone()));
+        send(&store, &clock, ["a", "b", "c"].map(message)).await;
+        let _relay = Relaying::to(&store, &clock, &destination);
+        run_until(&clock, async || is_empty(&store).await).await;
+        assert!((600 * SECOND..605 * SECOND).contains(&clock.monotonic()), "{:?}", clock.monotonic());
+        assert_eq!(dead(&store).await, vec![("too_old".to_owned(), 0, "away".to_owned()); 3]);
+    }
+}
+
+#[tokio::test]
+async fn the_backlog_of_a_slow_key_does_not_hold_up_others() {
+    let (clock, store, mut destination) = bench();
+    destination.policy.at_once = 8;
+    destination.script(|text| (if text.starts_with("slow") { SECOND / 10 } else { Duration::ZERO }, Ok(())));
+    let slow: Vec<_> = (0..3000).map(|number| format!("slow-{number}")).collect();
+    send(&store, &clock, slow.iter().map(|text| message(text)).chain([message("other")])).await;
+    let _relay = Relaying::to(&store, &clock, &destination);
+    run_until(&clock, async || destination.count() == 3001).await;
+    let mut confirmed = destination.confirmed();
+    let at = confirmed.iter().position(|text| text == "other").unwrap();
+    confirmed.remove(at);
+    assert!(at < 10 && confirmed == slow, "{at}");
+}
+
+#[tokio::test]
+async fn a_delayed_message_waits_its_time_and_holds_up_nothing() {
+    let (clock, store, destination) = bench();
+    send(&store, &clock, [message("a-late").after(60 * SECOND), message("a-now")]).await;
+    let _relay = Relaying::to(&store, &clock, &destination);
+    run_until(&clock, async || destination.count() == 2).await;
+    assert_eq!(destination.confirmed(), ["a-now", "a-late"]);
+    assert!((60 * SECOND..62 * SECOND).contains(&destination.tried_at()[1]));
+}
+
+#[test]
+fn a_wrong_setting_is_named() {
+    let (_, store, mut destination) = bench();
+    let error = |builder: einmal::relay::RelayBuilder| builder.build().unwrap_err().to_string();
+    let to = |name: &str, destination: &Scripted| {
+        Relay::builder(store.clone()).destination(name, destination.clone())
+    };
+    assert!(error(Relay::builder(store.clone())).contains("at least one"));
+    assert!(error(to("a", &destination).destination("a", destination.clone())).contains("twice"));
+    assert!(error(to("", &destination)).starts_with("destination needs another name"));
+    destination.policy = DeliveryPolicy { at_once: 0, ..destination.policy };
+    assert_eq!(error(to("a", &destination)), "at_once must lie between 1 and 10000, not 0");
+}

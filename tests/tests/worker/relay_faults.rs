@@ -1,0 +1,99 @@
+//! The relay, when its store fails, when it stops, and beside another.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use einmal::relay::{Relay, RelayError, Undelivered};
+use einmal::{Clock, FjallConfig, FjallStore};
+use einmal_testkit::{Fault, FaultyStore};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use crate::common::outbox::{Relaying, is_empty, message, run_for, run_until, send, waiting_texts};
+use crate::common::{SECOND, drive, settle_down, within};
+use crate::relay::bench;
+
+#[tokio::test]
+async fn whatever_fails_each_message_arrives_in_the_order_of_its_key_under_one_id() {
+    for seed in 0..6 {
+        let (clock, store, mut destination) = bench();
+        (destination.policy.at_once, destination.policy.max_attempts) = (16, u32::MAX);
+        store.faults().seeded(seed, 0.1, &Fault::ALL);
+        let random = Mutex::new(StdRng::seed_from_u64(seed));
+        destination.script(move |_| {
+            let mut random = random.lock().unwrap();
+            let takes = Duration::from_millis(random.random_range(0..4) * 10);
+            let answer = match random.random_range(0..100) {
+                0 => Err(Undelivered::down("no")),
+                1 => Err(Undelivered::postponed("no")),
+                2 => Err(Undelivered::failed("no")),
+                _ => Ok(()),
+            };
+            (takes, answer)
+        });
+        let key = |number: usize| if number.is_multiple_of(3) { number % 40 } else { 0 };
+        send(&store, &clock, (0..1200).map(|number| message(&format!("{}-{number}", key(number))))).await;
+        let mut relays = [(); 2].map(|()| Relaying::to(&store, &clock, &destination));
+        for turn in 0..4 {
+            run_until(&clock, async || destination.count() > 250 * turn).await;
+            let old = std::mem::replace(&mut relays[turn % 2], Relaying::to(&store, &clock, &destination));
+            if turn < 2 { old.task.abort() } else { old.shutdown.cancel() }
+        }
+        run_until(&clock, async || is_empty(&store).await).await;
+
+        let (mut ids, mut first) = (HashMap::new(), BTreeMap::<usize, Vec<usize>>::new());
+        for (text, id) in destination.confirmed_with_ids() {
+            let number = text.split('-').nth(1).unwrap().parse().unwrap();
+            match ids.insert(number, id.clone()) {
+                Some(before) => assert_eq!(before, id),
+                None => first.entry(key(number)).or_default().push(number),
+            }
+        }
+        assert!(ids.len() == 1200 && first.values().all(|numbers| numbers.is_sorted()), "seed {seed}");
+    }
+}
+
+#[tokio::test]
+async fn no_delivery_outlasts_its_lease_and_the_relay_goes_on_when_its_store_is_back() {
+    let (clock, store, destination) = bench();
+    destination.script(|_| (SECOND, Ok(())));
+    send(&store, &clock, (0..100).map(|number| message(&format!("a-{number}")))).await;
+    let relay = Relaying::to(&store, &clock, &destination);
+    settle_down().await;
+    store.faults().down(true);
+    run_for(&clock, 90 * SECOND).await;
+    // The lease has 30 s, and a delivery may take 10.
+    assert!(destination.count() > 10 && destination.tried_at().iter().all(|at| *at <= 20 * SECOND));
+    assert!(relay.reasons().contains("the relay's store failed"), "{}", relay.reasons());
+    store.faults().down(false);
+    run_until(&clock, async || is_empty(&store).await && relay.reasons().is_empty()).await;
+    assert_eq!(destination.count(), 100);
+}
+
+#[tokio::test]
+async fn a_stop_waits_for_what_is_under_way_and_the_next_relay_begins_at_once() {
+    let (clock, store, destination) = bench();
+    destination.script(|_| (3 * SECOND, Ok(())));
+    send(&store, &clock, ["a-1", "a-2"].map(message)).await;
+    let first = Relaying::to(&store, &clock, &destination);
+    settle_down().await;
+    first.shutdown.cancel();
+    assert_eq!(drive(&clock, first.task).await.unwrap().unwrap()[0].sent, 1);
+    assert_eq!(waiting_texts(&store).await, ["a-2"]);
+    let (_next, now) = (Relaying::to(&store, &clock, &destination), clock.monotonic());
+    settle_down().await;
+    assert_eq!((destination.tried(), destination.tried_at()[1]), (vec!["a-1".into(), "a-2".into()], now));
+}
+
+#[tokio::test]
+async fn a_store_that_has_failed_for_good_ends_the_relay() {
+    let (folder, (_, _, destination)) = (tempfile::tempdir().unwrap(), bench());
+    let store = FjallStore::open(FjallConfig::new(folder.path()).unwrap()).await.unwrap();
+    let relay = Relaying::of(
+        Relay::builder(FaultyStore::new(store.clone())).destination("out", destination).build().unwrap(),
+    );
+    store.close().await.unwrap();
+    assert!(matches!(within(relay.task).await.unwrap(), Err(RelayError::Store(_))));
+    assert!(!relay.relay.health().read().live);
+}

@@ -1,0 +1,347 @@
+//! Rule 17: what a handler sends is stored with its outcome, or not at all.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use einmal::outbox::{Bound, Message, Outbox, SendError, Sender};
+use einmal::relay::Outgoing;
+use einmal::store::queue::Which;
+use einmal::worker::{Lanes, Worker};
+use einmal::{
+    Answer, Answers, BatchTxHandler, Context, DedupStore, Disposition, Failure, FjallConfig, FjallStore,
+    FjallTx, Handler, Idempotent, Incomplete, Mode, Reply, RunError, SledConfig, SledStore, StoreErrorKind,
+    TransactionalStore, TxHandler,
+};
+use einmal_testkit::{Fate, Fault, ManualClock, Method};
+use tokio_util::sync::CancellationToken;
+
+use crate::common::outbox::{
+    Relaying, Scripted, list, message, run_for, run_until, sending, store, text, waiting, waiting_texts,
+};
+use crate::common::{self, Letters, SECOND, config, delivery, drive, header, key, settings, start, within};
+
+/// Sends its payload, with the attempt behind it.
+async fn forward(context: Context) -> Result<(), Failure> {
+    context.send(message(&format!(
+        "{}-{}",
+        String::from_utf8_lossy(context.payload()),
+        context.attempt()
+    )))?;
+    Ok(())
+}
+
+async fn process<S: DedupStore, H: einmal::Run>(once: &Idempotent<S, H>, id: &str) -> Disposition {
+    within(once.process(&delivery(0, id), &CancellationToken::new())).await
+}
+
+#[tokio::test]
+async fn rule_17_only_the_attempt_whose_outcome_is_stored_has_sent() {
+    for lanes in [Lanes::Partition, Lanes::None] {
+        let clock = ManualClock::new();
+        let store = store(&clock);
+        let handler = |context: Context| async move {
+            forward(context.clone()).await?;
+            match (context.payload(), context.attempt()) {
+                (b"fails", 1) => Err(Failure::retry("not now")),
+                (b"panics", 1) => panic!("on purpose"),
+                (b"ignored", _) => Err(Failure::ignore()),
+                (b"rejected", _) => Err(Failure::reject("no")),
+                _ => Ok(()),
+            }
+        };
+        let mut running = start(store.clone(), handler, sending(&clock), config(lanes));
+        for (offset, id) in (0..).zip(["a", "fails", "a", "ignored", "panics", "rejected"]) {
+            running.hand.push(delivery(offset, id));
+        }
+        assert_eq!(drive(&clock, running.hand.wait_all()).await, [Fate::Settled; 6]);
+        let mut sent = waiting_texts(&store).await;
+        sent.sort();
+        assert_eq!(sent, ["a-1", "fails-2", "panics-2"], "{lanes:?}");
+    }
+}
+
+#[tokio::test]
+async fn whatever_the_store_does_each_message_is_sent_once_and_in_its_lanes_order() {
+    for seed in 0..8 {
+        let clock = ManualClock::new();
+        let store = store(&clock);
+        store.faults().seeded(seed, 0.3, &Fault::ERRORS);
+        let handler =
+            |context: Context| async move { context.send(message(context.key().id().as_str())).map(drop) };
+        let mut running = start(store.clone(), handler, sending(&clock), config(Lanes::Partition));
+        let ids: Vec<_> = (0..200).map(|number| format!("k-{number}")).collect();
+        for (offset, id) in (0..).zip(&ids) {
+            running.hand.push(delivery(offset, id));
+        }
+        drive(&clock, running.hand.wait_all()).await;
+        assert!(store.faults().total() > 0);
+        assert_eq!(waiting_texts(store.inner()).await, ids, "seed {seed}");
+    }
+}
+
+#[tokio::test]
+async fn every_attempt_sends_the_same_ids_and_a_forced_run_new_ones() {
+    let (clock, ids) = (ManualClock::new(), Arc::new(Mutex::new(Vec::new())));
+    let seen = Arc::clone(&ids);
+    let handler = move |context: Context| {
+        let sent = [message("a"), message("a").named("0"), message("a")]
+            .map(|message| context.send(message).unwrap());
+        seen.lock().unwrap().push(sent);
+        std::future::ready(if context.attempt() == 1 { Err(Failure::retry("not now")) } else { Ok(()) })
+    };
+    let once = Idempotent::new(store(&clock), handler, sending(&clock)).unwrap();
+    for _ in 0..2 {
+        let _ = process(&once, "a").await;
+    }
+    once.store().force(&key("a"), common::LEASE).await.unwrap();
+    let _ = process(&once, "a").await;
+    let [first, second, forced] = ids.lock().unwrap()[..] else { panic!("three runs") };
+    assert_eq!(first, second);
+    assert!(first[0] != first[1] && first[0] != first[2] && forced.iter().all(|id| !first.contains(id)));
+    assert!(waiting(once.store()).await.iter().map(Outgoing::id).eq(first));
+}
+
+#[tokio::test]
+async fn what_cannot_be_sent_is_an_error_at_the_send() {
+    let (clock, kept) = (ManualClock::new(), Arc::new(Mutex::new(Vec::new())));
+    let keep = Arc::clone(&kept);
+    let handler = move |context: Context| {
+        if context.payload() == b"sends" {
+            let error = |message| context.send(message).unwrap_err().to_string();
+            for name in ["first", "second"] {
+                context.send(message(name).named(name)).unwrap();
+                assert_eq!(context.send(message("again").named(name)), Err(SendError::SameName));
+            }
+            assert_eq!(
+                error(Message::to("ou")),
+                r#"the destination "ou" is not declared; the outbox has ["out", "other"]"#
+            );
+            assert!(error(message("a").payload(vec![0; 16 << 20])).contains("16 MiB"));
+            assert!(error(message("a").header("Message-Id", "1")).contains("message-id"));
+            assert!(error(message("a").header("a\r\nb", "1")).contains("control character"));
+            assert!(error(message("a").attribute("subject", "1")).contains("cloud_event"));
+            assert!(error(message("a").after(Duration::MAX)).contains("ten years"));
+        }
+        keep.lock().unwrap().push(context.clone());
+        std::future::ready(if context.payload() == b"fails" { Err(Failure::retry("no")) } else { Ok(()) })
+    };
+    let once = Idempotent::new(store(&clock), handler, sending(&clock)).unwrap();
+    for id in ["sends", "silent"] {
+        assert!(matches!(process(&once, id).await, Disposition::Settle(_)));
+    }
+    let _ = process(&once, "fails").await;
+    let late: Vec<_> = kept.lock().unwrap().iter().map(|context| context.send(message("late"))).collect();
+    assert_eq!(late, vec![Err(SendError::Closed); 3]);
+    assert_eq!(waiting_texts(once.store()).await, ["first", "second"]);
+
+    let without = |context: Context| {
+        std::future::ready(Ok::<_, Failure>(assert_eq!(context.send(message("a")), Err(SendError::NoOutbox))))
+    };
+    let once = Idempotent::new(store(&clock), without, settings(&clock, &Letters::default())).unwrap();
+    assert!(matches!(process(&once, "a").await, Disposition::Settle(_)));
+}
+
+#[test]
+fn a_store_without_a_queue_is_refused_by_name() {
+    let clock = ManualClock::new();
+    let error = Idempotent::new(common::store(&clock), forward, sending(&clock)).err().unwrap();
+    assert_eq!(error.to_string(), "outbox needs a store with a queue, and this one (memory) has none");
+    let relay =
+        einmal::relay::Relay::builder(common::store(&clock)).destination("out", Scripted::new(&clock));
+    assert!(relay.build().unwrap_err().to_string().contains("(memory) has none"));
+}
+
+#[tokio::test]
+async fn the_trace_goes_on_and_no_debug_shows_content() {
+    const PARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    let clock = ManualClock::new();
+    let handler = |context: Context| async move {
+        let secret = message("secret").header("secret", "secret").address("secret");
+        assert!(!format!("{secret:?}").contains("secret"));
+        context.send(secret)?;
+        context.send(message("own").header("traceparent", "own")).map(drop)
+    };
+    let hooked = Outbox::new(["out"]).trace(|| [("traceparent".to_owned(), "hook".to_owned())]);
+    for (settings, parent) in [(sending(&clock), PARENT), (sending(&clock).outbox(hooked), "hook")] {
+        let once = Idempotent::new(store(&clock), handler, settings).unwrap();
+        let traced =
+            delivery(0, "a").with_headers(vec![header("message-id", "a"), header("traceparent", PARENT)]);
+        let _ = once.process(&traced, &CancellationToken::new()).await;
+        let sent = waiting(once.store()).await;
+        assert_eq!(sent.iter().map(Outgoing::traceparent).collect::<Vec<_>>(), [Some(parent), Some("own")]);
+        assert!(
+            !format!("{sent:?} {:?} {:?}", list(once.store(), Which::Waiting).await, once.store().inner())
+                .contains("secret")
+        );
+    }
+}
+
+#[tokio::test]
+async fn at_a_bound_nothing_starts_and_what_runs_is_stored() {
+    let bound = Bound { messages: 3, bytes: 1 << 20 };
+    for outbox in [Outbox::new(["other"]).destination("out", bound), Outbox::new(["out"]).total(bound)] {
+        let clock = ManualClock::new();
+        let store = store(&clock);
+        let five =
+            |context: Context| async move { (0..5).try_for_each(|_| context.send(message("a")).map(drop)) };
+        let mut running =
+            start(store.clone(), five, sending(&clock).outbox(outbox), config(Lanes::Partition));
+        assert_eq!(drive(&clock, running.hand.push(delivery(0, "a")).wait()).await, Fate::Settled);
+        assert_eq!(
+            drive(&clock, running.hand.push(delivery(1, "a")).wait()).await,
+            Fate::Settled,
+            "a repeat is answered"
+        );
+        let next = running.hand.push(delivery(2, "b"));
+        run_for(&clock, 60 * SECOND).await;
+        assert_eq!((waiting(&store).await.len(), store.get(&key("b")).await.unwrap()), (5, None));
+        let health = running.worker.health().read();
+        assert!(!health.ready && health.reasons.concat().contains("the outbox is full"), "{health:?}");
+
+        let destination = Scripted::new(&clock);
+        let _relay = Relaying::to(&store, &clock, &destination);
+        run_until(&clock, async || next.fate() == Fate::Settled && destination.count() == 10).await;
+    }
+}
+
+#[tokio::test]
+async fn where_nothing_is_enforced_what_is_sent_is_stored_before_the_settle() {
+    for mode in [Mode::Observe, Mode::Off] {
+        let clock = ManualClock::new();
+        let store = store(&clock);
+        let once = Idempotent::new(store.clone(), forward, sending(&clock).mode(mode)).unwrap();
+        store.faults().at(Method::SettleMany, 1, Fault::ErrorBefore);
+        assert!(!matches!(process(&once, "a").await, Disposition::Settle(_)), "{mode}");
+        assert!(waiting(&store).await.is_empty());
+        for _ in 0..2 {
+            assert!(matches!(process(&once, "a").await, Disposition::Settle(_)));
+        }
+        let sent = waiting(&store).await;
+        assert!(sent.len() == 2 && sent[0].id() == sent[1].id(), "{mode}: {sent:?}");
+    }
+}
+
+#[tokio::test]
+async fn work_without_a_handler_sends_with_its_outcome() {
+    let clock = ManualClock::new();
+    let store = store(&clock);
+    let outbox = Outbox::new(["other"]).destination("out", Bound { messages: 1, bytes: 1 << 20 });
+    let once = Idempotent::without_handler(store.clone(), sending(&clock).outbox(outbox)).unwrap();
+    let run = async |id: &str, answer: Result<u8, ()>| {
+        let work = async |sender: Sender| {
+            answer
+                .inspect(|_| drop(sender.send(message(id))))
+                .inspect_err(|()| drop(sender.send(message("no"))))
+        };
+        once.run_sending(&key(id), None, work).await
+    };
+    assert!(matches!(run("a", Err(())).await, Err(RunError::Work(()))));
+    assert_eq!(run("a", Ok(1)).await.unwrap(), Answer::Ran(1));
+    assert_eq!(run("a", Ok(2)).await.unwrap(), Answer::Replayed(1));
+    assert!(
+        matches!(run("b", Ok(1)).await, Err(RunError::Store(error)) if error.kind() == StoreErrorKind::Full)
+    );
+    assert_eq!(once.sender_of(key("c")).await.unwrap_err().kind(), StoreErrorKind::Full);
+    assert_eq!(waiting_texts(&store).await, ["a"]);
+}
+
+/// Counts in one row, so that handlers side by side are outrun. `bad` is rejected after it has written and sent.
+struct Counting;
+
+fn count(context: &Context, tx: &mut FjallTx) -> Result<Reply, Failure> {
+    let before = tx.get("counts", b"all")?.map_or(0, |count| count[0]);
+    tx.put("counts", b"all", [before + 1])?;
+    context.send(message(&format!("count-{}", before + 1)))?;
+    if context.payload() == b"bad" { Err(Failure::reject("no")) } else { Ok(Reply::none()) }
+}
+
+#[async_trait]
+impl TxHandler<FjallStore> for Counting {
+    async fn handle(&self, context: Context, tx: &mut FjallTx) -> Result<Reply, Failure> {
+        let answer = count(&context, tx);
+        tokio::task::yield_now().await;
+        answer
+    }
+}
+
+#[async_trait]
+impl BatchTxHandler<FjallStore> for Counting {
+    async fn handle(&self, batch: Vec<Context>, tx: &mut FjallTx) -> Result<Answers, Failure> {
+        Ok(batch.iter().map(|context| count(context, tx)).collect())
+    }
+}
+
+#[tokio::test]
+async fn in_a_transaction_effect_outcome_and_messages_are_one() {
+    for kind in ["single", "shared", "batch"] {
+        let folder = tempfile::tempdir().unwrap();
+        let store = FjallStore::open(FjallConfig::new(folder.path()).unwrap()).await.unwrap();
+        let policy = common::policy().shared_tx(if kind == "shared" { 8 } else { 1 }).build().unwrap();
+        let settings = sending(&ManualClock::new()).clock(Arc::new(einmal::SystemClock)).policy(policy);
+        let worker = match kind {
+            "batch" => Worker::new(
+                &Idempotent::batch_in_tx(store.clone(), Counting, settings).unwrap(),
+                config(Lanes::None),
+            ),
+            _ => Worker::new(
+                &Idempotent::in_tx(store.clone(), Counting, settings).unwrap(),
+                config(Lanes::None),
+            ),
+        };
+        let mut running = common::run(worker.unwrap());
+        for number in 0..21 {
+            running
+                .hand
+                .push(delivery(number, &if number == 9 { "bad".to_owned() } else { number.to_string() }));
+        }
+        within(running.hand.wait_all()).await;
+        let all: Vec<_> = (1..=20).map(|count| format!("count-{count}")).collect();
+        assert_eq!(waiting_texts(&store).await, all, "{kind}");
+    }
+}
+
+#[tokio::test]
+async fn a_batch_handler_sends_for_each_message_that_is_done() {
+    let clock = ManualClock::new();
+    let store = store(&clock);
+    let handler = |batch: Vec<Context>| async move {
+        let mut answers = Vec::new();
+        for context in batch {
+            let is_bad = context.payload() == b"bad";
+            forward.handle(context).await?;
+            answers.push(if is_bad { Err(Failure::reject("no")) } else { Ok(Reply::none()) });
+        }
+        Ok(answers)
+    };
+    let once = Idempotent::batch(store.clone(), handler, sending(&clock)).unwrap();
+    let mut running = common::run(Worker::new(&once, config(Lanes::Partition)).unwrap());
+    for (offset, id) in (0..).zip(["a", "bad", "b"]) {
+        running.hand.push(delivery(offset, id));
+    }
+    drive(&clock, running.hand.wait_all()).await;
+    assert_eq!(waiting_texts(&store).await, ["a-1", "b-1"]);
+}
+
+#[tokio::test]
+async fn a_program_that_only_writes_sends_and_an_export_keeps_it() {
+    let (folder, long) = (tempfile::tempdir().unwrap(), "b".repeat(50_000));
+    let config = FjallConfig::new(folder.path().join("old")).unwrap();
+    let store = FjallStore::open(config.clone()).await.unwrap();
+    let once = Idempotent::without_handler(store.clone(), sending(&ManualClock::new())).unwrap();
+    for (id, commits) in [("a", true), ("dropped", false), (&long[..9], true)] {
+        let (sender, mut tx) =
+            (once.sender_of(key(id)).await.unwrap(), store.begin(&once.unclaimed()).await.unwrap());
+        sender.send(message(if id.len() == 9 { &long } else { id })).unwrap();
+        store.attach(&mut tx, sender.close().into()).await.unwrap();
+        assert!(!commits || store.commit_alone(tx).await.unwrap());
+    }
+    store.close().await.unwrap();
+
+    assert_eq!(FjallStore::verify(&config).unwrap().findings, [""; 0]);
+    let (mut export, config_of_new) = (Vec::new(), SledConfig::new(folder.path().join("new")).unwrap());
+    assert_eq!(FjallStore::export(&config, &mut export).unwrap().missing, [""; 0]);
+    SledStore::import(&config_of_new, export.as_slice(), Incomplete::Refuse).unwrap();
+    let new = SledStore::open(config_of_new).await.unwrap();
+    assert_eq!(waiting(&new).await.iter().map(text).collect::<Vec<_>>(), ["a", &long]);
+}
