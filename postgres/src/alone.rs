@@ -67,11 +67,10 @@ SELECT n.fence@COUNTED FROM new n, counted";
 const ROOM_IN_SCOPE: &str =
     "AND (SELECT coalesce(sum(c.keys), 0) FROM @@counts c WHERE c.scope = $8) < @MOST";
 
-/// The completion of a claim by its owner, whose record lives no shorter from now on than it did: so the purge need not
-/// look at it earlier. The time is read several times, as to join it costs more; and it returns nothing, as the server
-/// keeps what is returned until the end.
-const COMPLETE: &str = "UPDATE @@records t SET
-    expires_at = @@now() + $5, until = @@now(), ended_fence = t.fence,
+/// The completion of a claim by its owner. Only of an accepted key does it change when the purge looks. The time is read
+/// several times, as to join it costs more; and it returns nothing, as the server keeps what is returned until the end.
+pub(crate) const COMPLETE: &str = "UPDATE @@records t SET
+    expires_at = @@now() + $5, look_at = least(t.look_at, @@now() + $5), until = @@now(), ended_fence = t.fence,
     attempts = t.failures + t.interruptions + 1, state = 4, flags = $6, ended_by = 2, token = NULL,
     ended_token = t.token, data = $7
 WHERE t.key = $1 AND t.token = $2 AND t.fence = $3 AND t.generation = $4 AND t.state = 0
@@ -227,33 +226,37 @@ impl Alone {
         store: &Inner,
         item: &SettleRequest,
     ) -> Result<Option<SettleAnswer>, Trouble> {
-        let claim = &item.claim;
-        let Verb::Complete { result } = &item.verb else { return Ok(None) };
-        if claim.rules.retention < claim.rules.lease {
-            return Ok(None);
-        }
-        let (data, too_long) = kept(result, store.bounds.value.min(claim.rules.max_result));
-        let completed = store
-            .connections
-            .execute(
-                &self.complete,
-                &[
-                    (&claim.key.encode(), Type::BYTEA),
-                    (&claim.token.as_bytes().as_slice(), Type::BYTEA),
-                    (&number(claim.fence), Type::INT8),
-                    (&number(claim.generation), Type::INT8),
-                    (&micros(claim.rules.retention), Type::INT8),
-                    (&(if too_long { 4_i16 } else { 0 }), Type::INT2),
-                    (&data, Type::BYTEA),
-                ],
-            )
-            .await;
-        match completed {
-            Ok(rows) => Ok((rows > 0).then_some(SettleAnswer::Applied(Standing::Completed))),
-            // `settle` waits for longer.
-            Err(trouble) if trouble.cause == Cause::Contended => Ok(None),
-            Err(trouble) => Err(trouble),
-        }
+        complete(store, item, &self.complete, &[]).await
+    }
+}
+
+/// By `sql`, which is [`COMPLETE`], or has it in it and `more` parameters.
+pub(crate) async fn complete(
+    store: &Inner,
+    item: &SettleRequest,
+    sql: &str,
+    more: &[Param<'_>],
+) -> Result<Option<SettleAnswer>, Trouble> {
+    let claim = &item.claim;
+    let Verb::Complete { result } = &item.verb else { return Ok(None) };
+    if claim.rules.retention < claim.rules.lease {
+        return Ok(None);
+    }
+    let (data, too_long) = kept(result, store.bounds.value.min(claim.rules.max_result));
+    let params: [Param<'_>; 7] = [
+        (&claim.key.encode(), Type::BYTEA),
+        (&claim.token.as_bytes().as_slice(), Type::BYTEA),
+        (&number(claim.fence), Type::INT8),
+        (&number(claim.generation), Type::INT8),
+        (&micros(claim.rules.retention), Type::INT8),
+        (&(if too_long { 4_i16 } else { 0 }), Type::INT2),
+        (&data, Type::BYTEA),
+    ];
+    match store.connections.execute(sql, &[&params, more].concat()).await {
+        Ok(rows) => Ok((rows > 0).then_some(SettleAnswer::Applied(Standing::Completed))),
+        // `settle` waits for longer.
+        Err(trouble) if trouble.cause == Cause::Contended => Ok(None),
+        Err(trouble) => Err(trouble),
     }
 }
 

@@ -16,6 +16,9 @@ use crate::store::Inner;
 /// The most items of one call.
 pub(crate) const MOST: usize = 1000;
 
+/// The most bytes that the items of one call send, unless it is one item.
+const MOST_BYTES: usize = 32 << 20;
+
 /// What comes in batches: claims and settles.
 pub(crate) trait Item: Sized + Send + Sync + 'static {
     type Answer: Send + 'static;
@@ -29,6 +32,11 @@ pub(crate) trait Item: Sized + Send + Sync + 'static {
 
     /// Notes an answer in `groups`.
     fn saw(&self, groups: &mut Groups, answer: &Result<Self::Answer, StoreError>);
+
+    /// The size of the entries that it sends, if any. Those that do are in no earlier call than others before them.
+    fn sent_bytes(&self) -> Option<usize> {
+        None
+    }
 
     /// Sends these items in one call; one answer an item, in their order.
     fn send(
@@ -51,7 +59,7 @@ pub(crate) async fn run<T: Item>(store: &Inner, items: Vec<T>) -> Vec<Result<T::
                 *slot = Some(answer);
             }
         };
-        let (places, open): (Vec<usize>, Vec<&T>) =
+        let (mut places, open): (Vec<usize>, Vec<&T>) =
             call.iter().filter_map(|place| Some((*place, items.get(*place)?))).unzip();
         match T::send(store, &open).await {
             Ok(given) => {
@@ -62,6 +70,7 @@ pub(crate) async fn run<T: Item>(store: &Inner, items: Vec<T>) -> Vec<Result<T::
             // One key was locked for long, or a group's order crossed another's. Each for itself then: so nothing that
             // one waits for is held by another.
             Err(trouble) if trouble.cause == Cause::Contended && open.len() > 1 => {
+                places.sort_unstable();
                 places.into_iter().rev().for_each(|place| calls.push_front(vec![place]));
             }
             Err(trouble) => {
@@ -96,16 +105,22 @@ fn calls<T: Item>(items: &[T]) -> VecDeque<Vec<usize>> {
     let mut calls: Vec<Vec<usize>> = Vec::new();
     let mut of_keys: HashMap<&DedupKey, usize> = HashMap::with_capacity(items.len());
     let mut of_groups: HashMap<u32, usize> = HashMap::new();
+    let mut of_senders = 0;
     for (place, item) in items.iter().enumerate() {
+        let sends = item.sent_bytes().is_some();
         let after_its_key = of_keys.get(item.key()).map_or(0, |call| call + 1);
+        let earliest = if sends { after_its_key.max(of_senders) } else { after_its_key };
         let call = match item.group() {
             Some(group) => {
                 let with_its_group = of_groups.entry(group).or_default();
-                *with_its_group = after_its_key.max(*with_its_group);
+                *with_its_group = earliest.max(*with_its_group);
                 *with_its_group
             }
-            None => after_its_key,
+            None => earliest,
         };
+        if sends {
+            of_senders = call;
+        }
         of_keys.insert(item.key(), call);
         if calls.len() <= call {
             calls.resize_with(call + 1, Vec::new);
@@ -114,6 +129,7 @@ fn calls<T: Item>(items: &[T]) -> VecDeque<Vec<usize>> {
             places.push(place);
         }
     }
+    let mut calls: VecDeque<_> = calls.into_iter().flat_map(|places| cut(items, places)).collect();
     for places in &mut calls {
         places.sort_by_cached_key(|place| {
             items
@@ -122,5 +138,22 @@ fn calls<T: Item>(items: &[T]) -> VecDeque<Vec<usize>> {
                 .map_or((true, None), |item| (false, Some(item.key().encode())))
         });
     }
-    calls.iter().flat_map(|places| places.chunks(MOST)).map(<[usize]>::to_vec).collect()
+    calls
+}
+
+/// Into parts that one call can carry, in their order.
+fn cut<T: Item>(items: &[T], places: Vec<usize>) -> Vec<Vec<usize>> {
+    let (mut parts, mut bytes) = (Vec::<Vec<usize>>::new(), 0);
+    for place in places {
+        let own = items.get(place).and_then(Item::sent_bytes).unwrap_or(0);
+        bytes += own;
+        match parts.last_mut() {
+            Some(part) if part.len() < MOST && bytes <= MOST_BYTES => part.push(place),
+            _ => {
+                parts.push(vec![place]);
+                bytes = own;
+            }
+        }
+    }
+    parts
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use einmal::claim::{Claim, ClaimAnswer, ClaimRequest};
 use einmal::store::Groups;
-use einmal::{DedupKey, StoreError, StoreErrorKind};
+use einmal::{DedupKey, StoreError};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -13,6 +13,7 @@ use crate::bulk::Found;
 use crate::error::Trouble;
 use crate::pool::Param;
 use crate::record::{Columns, limit, micros, print_bytes, time};
+use crate::room::full;
 use crate::store::{Inner, undecodable};
 
 /// After so long whoever met a locked key may ask again.
@@ -122,7 +123,11 @@ async fn claim(
         (&most_in_scope, Type::INT8),
     ];
     let mut rows = store.connections.query(&store.sql.claim, &params).await?;
-    if store.room.make(store, items, &rows).await? {
+    let answers = items.iter().zip(&rows);
+    let answers: Vec<_> = answers
+        .filter_map(|(item, row)| Some((&item.key, row.try_get(0).ok()?, row.try_get(1).ok()?)))
+        .collect();
+    if store.room.make(store, answers, items.len()).await? {
         // By the same tokens: who has a claim already keeps it.
         rows = store.connections.query(&store.sql.claim, &params).await?;
     }
@@ -136,15 +141,12 @@ async fn claim(
 fn answer(store: &Inner, item: &ClaimRequest, row: &Row) -> Result<ClaimAnswer, StoreError> {
     let key = &item.key;
     let code: i16 = row.try_get(0).map_err(|_| undecodable(key))?;
-    let full = |bound: &str, most: u64| {
-        let message = format!("{bound} is reached: {most} keys");
-        Err(StoreError::new(StoreErrorKind::Full, message).with_scope(key.scope()))
-    };
+    if let Some(error) = full(store, key, code) {
+        return Err(error);
+    }
     match code {
         4 => return Ok(ClaimAnswer::Conflict),
         6 => return Ok(ClaimAnswer::Behind),
-        7 => return full("max_keys", store.bounds.keys),
-        8 => return full("max_keys_per_scope", store.bounds.keys_per_scope),
         _ => {}
     }
     decided(item, code, row).ok_or_else(|| undecodable(key))

@@ -31,7 +31,7 @@ const MANY: &str =
 /// connection does not have the store's settings. This always takes the index.
 const FEW: &str = "INSERT INTO @@records AS t VALUES @ROWS ON CONFLICT (key) DO UPDATE SET
     expires_at = excluded.expires_at, until = excluded.until, attempts = excluded.attempts, state = excluded.state,
-    flags = excluded.flags, token = excluded.token, data = excluded.data,
+    look_at = least(t.look_at, excluded.expires_at), flags = excluded.flags, token = excluded.token, data = excluded.data,
     ended_fence = coalesce(excluded.ended_fence, t.ended_fence), ended_by = coalesce(excluded.ended_by, t.ended_by),
     ended_token = coalesce(excluded.ended_token, t.ended_token)
 WHERE CASE WHEN t.token = coalesce(excluded.token, excluded.ended_token) AND t.fence = excluded.fence

@@ -9,6 +9,7 @@ mod sqlx;
 use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -17,6 +18,7 @@ use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
 use einmal::store::LocalState;
+use einmal::store::queue::{Attached, QueueStore};
 use einmal::{
     Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, TransactionalStore,
     TxAnswer,
@@ -25,6 +27,9 @@ use einmal::{
 use crate::begin::time_limit;
 use crate::commit;
 use crate::error::{Blame, blame_of_state, is_contended};
+use crate::queue::attach::Attach;
+use crate::queue::{PoolCheck, remedy};
+use crate::schema::QUEUE_VERSION;
 use crate::store::{PostgresStore, odd};
 
 pub use pool::{ClientError, TxPool};
@@ -82,7 +87,7 @@ impl<P: TxPool> Inbox<P> {
             return wrong("store_connections must be at least 2 beside a pool of your own");
         }
         let database = store.row(&format!("SELECT {DATABASE}"), &[]).await?.try_get(0).map_err(|_| odd())?;
-        let inbox = Self {
+        let mut inbox = Self {
             settle: store.inner.names.write_into(&format!("{SETTLE} AND {IS_OPEN}")).into(),
             store,
             pool: Arc::new(pool),
@@ -106,7 +111,31 @@ impl<P: TxPool> Inbox<P> {
                 "the pool's role needs USAGE of the schema {schema:?}, and SELECT and UPDATE of its records: {error}"
             ));
         }
+        let plain = inbox.clone();
+        inbox.store.pool_check = Some(Arc::new(PoolCheck {
+            ask: Box::new(move || Box::pin(plain.clone().check_queue())),
+            has_passed: AtomicBool::new(false),
+        }));
         Ok(inbox)
+    }
+
+    /// Whether the pool's role can use the queue.
+    async fn check_queue(self) -> Result<(), StoreError> {
+        let (mut tx, _) = self.begin_with("SELECT $1".to_owned(), String::new()).await?;
+        let check =
+            self.store.inner.names.write_into(&format!("SELECT 1 FROM @@queue_check({QUEUE_VERSION})"));
+        self.of_queue(&mut tx, &check, &[]).await.map(drop)
+    }
+
+    /// A statement of the queue.
+    async fn of_queue(&self, tx: &mut P::Tx, sql: &str, params: &[String]) -> Result<u64, StoreError> {
+        P::execute(tx, sql, params).await.map_err(|error| {
+            let error = P::explain(&error);
+            match if let ClientError::Server { state, .. } = &error { remedy(state) } else { None } {
+                Some(remedy) => StoreError::new(StoreErrorKind::Misuse, format!("{error}; {remedy}")),
+                None => self.error(None, &error),
+            }
+        })
     }
 
     /// Begins with a statement. Whatever fails here, no message is to blame.
@@ -184,6 +213,21 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         self.commit_after(tx, None, &format!("SELECT 1 WHERE {IS_OPEN}"), &[], 1).await
     }
 
+    /// `tx` can also be one that you have begun on the same pool, and commit yourself.
+    async fn attach(&self, tx: &mut P::Tx, attached: Attached) -> Result<(), StoreError> {
+        if attached.is_empty() {
+            return Ok(());
+        }
+        let (store, params) = (&self.store.inner, Attach::of([(1, &attached)]).texts());
+        if self.of_queue(tx, &store.queue.attach.of_texts_if_open, &params).await? == 0 {
+            // It is the user's own, or has ended behind its handler's back: then this fails, where entries would be committed.
+            self.of_queue(tx, &store.names.write_into("LOCK @@queue_counts IN ACCESS SHARE MODE"), &[])
+                .await?;
+            self.of_queue(tx, &store.queue.attach.of_texts, &params).await?;
+        }
+        Ok(())
+    }
+
     fn commits_many(&self) -> bool {
         true
     }
@@ -219,6 +263,10 @@ impl<P: TxPool> DedupStore for Inbox<P> {
 
     fn local_state(&self) -> Option<&LocalState> {
         self.store.local_state()
+    }
+
+    fn queue(&self) -> Option<&dyn QueueStore> {
+        self.store.queue()
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {

@@ -48,6 +48,11 @@
 //! # }
 //! ```
 //!
+//! # The queue
+//! What handlers [send](einmal::outbox) waits in tables of the same schema, and [relays](einmal::relay) in any process share
+//! it. [`migrate`] makes them too; their SQL is that of [`queue_migrations`]. A program that only writes puts its messages into
+//! its own transaction with [`PostgresStore::push_in`].
+//!
 //! # What holds
 //! - Time is the server's: no clock of a worker matters.
 //! - Outcomes are committed with `synchronous_commit = on`, whatever the server's default is, and so are claims unless
@@ -81,6 +86,7 @@ mod error;
 mod gather;
 mod inbox;
 mod pool;
+mod queue;
 mod record;
 mod room;
 mod schema;
@@ -96,7 +102,7 @@ pub use error::store_error;
 #[cfg(feature = "diesel-async")]
 pub use inbox::diesel::{DieselPool, DieselTx};
 pub use inbox::{ClientError, Inbox, TxPool};
-pub use schema::{Migration, migrate, migrations};
+pub use schema::{Migration, migrate, migrations, queue_migrations};
 pub use store::PostgresStore;
 pub use tx::PostgresTx;
 

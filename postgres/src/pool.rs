@@ -11,7 +11,7 @@ use std::time::Duration;
 use deadpool::Runtime;
 use deadpool::managed::{self, PoolError, QueueMode, TimeoutType};
 use futures_util::FutureExt;
-use futures_util::future::try_join;
+use futures_util::future::{join, try_join};
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Row, Statement};
 
@@ -144,6 +144,51 @@ impl Connections {
             client.query(&statement, &values).await
         });
         self.within(call).await
+    }
+
+    /// As [`query`](Self::query), behind a statement that is a transaction of its own. Both are one round trip.
+    pub(crate) async fn query_after(
+        &self,
+        (first, its): (&str, &[Param<'_>]),
+        sql: &str,
+        params: &[Param<'_>],
+    ) -> Result<Vec<Row>, Trouble> {
+        // A pooler can give its server to another between the two, with the second half sent.
+        if self.pooler {
+            self.query(first, its).await?;
+            return self.query(sql, params).await;
+        }
+        let client = self.for_store().await?;
+        let answer = self.after(&client, first, its, self.query_on(&client, sql, params)).await.flatten();
+        give_back(client, &answer);
+        answer
+    }
+
+    /// Sends a statement, and `then` without waiting for its answer. The outer error is the statement's. Where the client
+    /// refuses that, nothing of `then` is sent.
+    pub(crate) async fn after<T>(
+        &self,
+        client: &Object,
+        sql: &str,
+        params: &[Param<'_>],
+        then: impl Future<Output = T>,
+    ) -> Result<T, Trouble> {
+        let prepared =
+            if self.pooler { None } else { Some(self.within(pin!(prepared(client, sql, params))).await?) };
+        let statement = pin!(async {
+            match &prepared {
+                Some((statement, values)) => client.execute(statement, values).await.map(drop),
+                None => client.query_typed(sql, params).await.map(drop),
+            }
+        });
+        let mut first = pin!(self.within(statement));
+        // It is sent when it is first polled.
+        if let Some(answer) = first.as_mut().now_or_never() {
+            answer?;
+            return Ok(then.await);
+        }
+        let (first, then) = join(first, then).await;
+        first.map(|()| then)
     }
 
     /// One statement and what is to be run `then`, in one round trip. The outer error is the statement's.

@@ -6,8 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use einmal::claim::ClaimRequest;
-use tokio_postgres::Row;
+use einmal::{DedupKey, StoreError, StoreErrorKind};
 use tokio_postgres::types::Type;
 
 use crate::config::Names;
@@ -72,23 +71,21 @@ impl Room {
         self.passes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Looks for room where these claims were refused for want of it. Whether there is some now.
-    pub(crate) async fn make(
+    /// Looks for room where keys were refused for want of it: each comes with its answer and the server's time. Whether
+    /// there is some now.
+    pub(crate) async fn make<'a>(
         &self,
         store: &Inner,
-        items: &[&ClaimRequest],
-        answers: &[Row],
+        answers: impl IntoIterator<Item = (&'a DedupKey, i16, i64)>,
+        wanted: usize,
     ) -> Result<bool, Trouble> {
         let mut full = BTreeMap::new();
-        for (item, row) in items.iter().zip(answers) {
-            let (Ok(answer), Ok(now)) = (row.try_get::<_, i16>(0), row.try_get::<_, i64>(1)) else {
-                continue;
-            };
+        for (key, answer, now) in answers {
             match answer {
                 7 => full.insert(Vec::new(), now),
                 8 => {
-                    let mut scope = item.key.encode();
-                    scope.truncate(HEAD + item.key.scope().as_str().len());
+                    let mut scope = key.encode();
+                    scope.truncate(HEAD + key.scope().as_str().len());
                     full.insert(scope, now)
                 }
                 _ => continue,
@@ -103,7 +100,7 @@ impl Room {
             let removed = if scope.is_empty() {
                 purge(store, &mut pass, now).await
             } else {
-                self.look(store, &scope, &mut pass, now, items.len()).await
+                self.look(store, &scope, &mut pass, now, wanted).await
             };
             match removed {
                 Ok(removed) => made |= removed > 0,
@@ -156,6 +153,19 @@ impl Room {
         }
         Ok(removed)
     }
+}
+
+/// The error for an answer that says that a bound is reached.
+pub(crate) fn full(store: &Inner, key: &DedupKey, answer: i16) -> Option<StoreError> {
+    let (bound, most) = match answer {
+        7 => ("max_keys", store.bounds.keys),
+        8 => ("max_keys_per_scope", store.bounds.keys_per_scope),
+        _ => return None,
+    };
+    Some(
+        StoreError::new(StoreErrorKind::Full, format!("{bound} is reached: {most} keys"))
+            .with_scope(key.scope()),
+    )
 }
 
 /// Before the scope in an encoded key: the version, and the scope's length.

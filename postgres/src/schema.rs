@@ -1,5 +1,6 @@
 //! Tables and functions: how they get there, and what is said when they are not.
 
+use einmal::store::queue::MAX_RUN;
 use einmal::{StoreError, StoreErrorKind};
 use tokio_postgres::IsolationLevel;
 use tokio_postgres::types::Type;
@@ -15,7 +16,7 @@ const OLDEST_SERVER: i32 = 140_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Migration {
-    /// From 1, in order. The table `meta` knows the last one that was run.
+    /// From 1, in order. The table `meta`, or `queue_meta`, knows the last one that was run.
     pub version: i32,
     /// Run all of it in one transaction.
     pub sql: String,
@@ -29,6 +30,21 @@ const MIGRATIONS: &[&[&str]] = &[&[
     include_str!("sql/4_upkeep.sql"),
 ]];
 
+/// The same for the queue, whose last step has this version.
+const QUEUE_MIGRATIONS: [&[&str]; QUEUE_VERSION as usize] = [&[
+    include_str!("sql/queue/1_tables.sql"),
+    include_str!("sql/queue/2_write.sql"),
+    include_str!("sql/queue/3_take.sql"),
+    include_str!("sql/queue/4_hold.sql"),
+]];
+pub(crate) const QUEUE_VERSION: i32 = 1;
+
+/// What the queue's SQL says many times. `sql/README.md` says why.
+const PLANS: &str = "SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off \
+    SET plan_cache_mode = force_generic_plan";
+const VACUUM: &str = "vacuum_truncate = false, vacuum_index_cleanup = true, autovacuum_vacuum_scale_factor = 0, \
+    autovacuum_vacuum_threshold";
+
 /// All steps of the schema, with the names of `config`: for a database whose tables are made by its administrators. The
 /// schema itself must be there before.
 ///
@@ -40,10 +56,24 @@ pub fn migrations(config: &PostgresConfig) -> Vec<Migration> {
     (1..).zip(MIGRATIONS.iter().map(sql)).map(|(version, sql)| Migration { version, sql }).collect()
 }
 
-/// Brings the schema up to date, and makes it if it is not there. Several processes may do so at once.
+/// All steps of the queue's tables, which have a version of their own. They are run behind those of [`migrations`], and need
+/// the same rights. A store that sends nothing works without them.
+#[must_use]
+pub fn queue_migrations(config: &PostgresConfig) -> Vec<Migration> {
+    let sql = |parts: &[&str]| {
+        let sql = parts.join("\n").replace("@PLANS", PLANS).replace("@VACUUM", VACUUM);
+        config.names.write_into(&sql.replace("@RUN", &MAX_RUN.to_string()))
+    };
+    (1..).zip(QUEUE_MIGRATIONS.map(sql)).map(|(version, sql)| Migration { version, sql }).collect()
+}
+
+/// Brings the schema and its queue up to date, and makes it if it is not there. Several processes may do so at once.
 ///
 /// The first configuration whose [`max_keys_per_scope`](crate::PostgresConfigBuilder::max_keys_per_scope) is below its
 /// `max_keys` has the records counted by scope. All other calls of the store wait for that.
+///
+/// A role that may not create in a schema that is otherwise up to date leaves the queue as it is, with a warning: a program
+/// that sends nothing needs none.
 ///
 /// # Errors
 /// When the server can't be reached or does not allow it, or when records are to be counted and a `VACUUM` is at their
@@ -71,19 +101,33 @@ async fn steps(config: &PostgresConfig) -> Result<(), Trouble> {
     if there.is_empty() {
         run(&format!("CREATE SCHEMA \"{schema}\"")).await?;
     }
-    let meta = config.names.write_into("@@meta");
-    let meta =
-        transaction.query_typed("SELECT WHERE to_regclass($1) IS NOT NULL", &[(&meta, Type::TEXT)]).await;
-    let done = if meta.map_err(trouble)?.is_empty() {
-        0
-    } else {
-        let version = config.names.write_into("SELECT version FROM @@meta");
-        let row = transaction.query_typed(&version, &[]).await.map_err(trouble)?;
-        row.first().and_then(|row| row.try_get(0).ok()).unwrap_or(0)
-    };
-    for step in migrations(config).iter().filter(|step| step.version > done) {
-        run(&step.sql).await?;
-        tracing::info!(schema, version = step.version, "the schema was migrated");
+    let may_create = "SELECT WHERE has_schema_privilege($1, 'CREATE')";
+    let may_create =
+        !transaction.query_typed(may_create, &[(schema, Type::TEXT)]).await.map_err(trouble)?.is_empty();
+    for (table, steps) in [("meta", migrations(config)), ("queue_meta", queue_migrations(config))] {
+        let meta = config.names.write_into(&format!("@@{table}"));
+        let there =
+            transaction.query_typed("SELECT WHERE to_regclass($1) IS NOT NULL", &[(&meta, Type::TEXT)]).await;
+        let done = if there.map_err(trouble)?.is_empty() {
+            0
+        } else {
+            let row = transaction
+                .query_typed(&format!("SELECT version FROM {meta}"), &[])
+                .await
+                .map_err(trouble)?;
+            row.first().and_then(|row| row.try_get(0).ok()).unwrap_or(0)
+        };
+        for step in steps.iter().filter(|step| step.version > done) {
+            if table == "queue_meta" && !may_create {
+                tracing::warn!(
+                    schema,
+                    "this role can't make the queue's tables: to send, have the SQL of `queue_migrations` run"
+                );
+                break;
+            }
+            run(&step.sql).await?;
+            tracing::info!(schema, table, version = step.version, "the schema was migrated");
+        }
     }
     if config.bounds.of_scopes() {
         run(&config.names.write_into("SELECT @@recount(true) FROM @@meta m WHERE NOT m.by_scope")).await?;

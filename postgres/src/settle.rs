@@ -46,16 +46,21 @@ impl Item for SettleRequest {
         }
         let arguments = Arguments::of(store, items.iter().copied());
         let rows = store.connections.query(&store.sql.settle, &arguments.params()).await?;
-        Ok(items
-            .iter()
-            .zip(&rows)
-            .map(|(item, row)| decided(row).ok_or_else(|| undecodable(&item.claim.key)))
-            .collect())
+        Ok(answers(items, &rows))
     }
 
     fn contended(&self, error: StoreError) -> Result<SettleAnswer, StoreError> {
         Err(error)
     }
+}
+
+/// Of the rows of the function `settle`.
+pub(crate) fn answers(items: &[&SettleRequest], rows: &[Row]) -> Vec<Result<SettleAnswer, StoreError>> {
+    items
+        .iter()
+        .zip(rows)
+        .map(|(item, row)| decided(row).ok_or_else(|| undecodable(&item.claim.key)))
+        .collect()
 }
 
 /// What a verb is in the table, with its delay, its bytes, and whether they are only a length.
@@ -153,13 +158,9 @@ impl Arguments {
 
     /// The same as texts, which every client can send.
     pub(crate) fn texts(&self) -> [String; 12] {
-        fn array(items: impl Iterator<Item = Option<impl ToString>>) -> String {
-            let items: Vec<_> =
-                items.map(|item| item.map_or_else(|| "NULL".to_owned(), |item| item.to_string())).collect();
-            format!("{{{}}}", items.join(","))
-        }
-        let hex = |bytes: &[u8]| format!(r"\\x{:x}", Bytes::copy_from_slice(bytes));
-        let bytes = |all: &[Option<Vec<u8>>]| array(all.iter().map(|bytes| bytes.as_deref().map(hex)));
+        use text_array as array;
+        let bytes =
+            |all: &[Option<Vec<u8>>]| array(all.iter().map(|bytes| bytes.as_deref().map(text_of_bytes)));
         [
             bytes(&self.keys),
             bytes(&self.tokens),
@@ -175,6 +176,18 @@ impl Arguments {
             array(self.failures.iter().map(Some)),
         ]
     }
+}
+
+pub(crate) fn text_array(items: impl Iterator<Item = Option<impl ToString>>) -> String {
+    let items: Vec<_> =
+        items.map(|item| item.map_or_else(|| "NULL".to_owned(), |item| item.to_string())).collect();
+    format!("{{{}}}", items.join(","))
+}
+
+/// As an item of a [`text_array`].
+pub(crate) fn text_of_bytes(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    r"\\x".chars().chain(digits.filter_map(|digit| char::from_digit(digit.into(), 16))).collect()
 }
 
 fn decided(row: &Row) -> Option<SettleAnswer> {

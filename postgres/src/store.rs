@@ -8,6 +8,7 @@ use einmal::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
 use einmal::store::LocalState;
+use einmal::store::queue::QueueStore;
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, Timestamp};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -19,6 +20,8 @@ use crate::config::{Bounds, Names, PostgresConfig};
 use crate::doubt::Doubts;
 use crate::gather::Gather;
 use crate::pool::{Connections, Param};
+use crate::queue::settle::Sending;
+use crate::queue::{self, PoolCheck};
 use crate::record::{COLUMNS, RECORD, fence, micros, record, time};
 use crate::room::Room;
 use crate::schema;
@@ -29,6 +32,8 @@ use crate::schema;
 #[derive(Clone, Debug)]
 pub struct PostgresStore {
     pub(crate) inner: Arc<Inner>,
+    /// Only the handle of an inbox has one.
+    pub(crate) pool_check: Option<Arc<PoolCheck>>,
 }
 
 #[derive(Debug)]
@@ -42,6 +47,8 @@ pub(crate) struct Inner {
     pub(crate) bulk: Bulk,
     claims: Gather<ClaimRequest>,
     settles: Gather<SettleRequest>,
+    pub(crate) sends: Gather<Sending>,
+    pub(crate) queue: queue::Statements,
     pub(crate) room: Room,
     pub(crate) doubts: Doubts,
     local: LocalState,
@@ -113,7 +120,7 @@ pub(crate) fn odd() -> StoreError {
 
 impl PostgresStore {
     /// Connects, and looks whether the schema is there and of this release. It changes nothing: see
-    /// [`migrate`](crate::migrate).
+    /// [`migrate`](crate::migrate). The queue's tables are looked for only when it is used.
     ///
     /// # Errors
     /// When the server can't be reached, or the schema is missing, too old or too new.
@@ -132,11 +139,13 @@ impl PostgresStore {
             bulk: Bulk::new(&config.names, config.durable_claims),
             claims: Gather::new(calls),
             settles: Gather::new(calls),
+            sends: Gather::new(calls),
+            queue: queue::Statements::new(&config.names),
             room: Room::new(&config.names),
             doubts: Doubts::default(),
             local: LocalState::default(),
         };
-        Ok(Self { inner: Arc::new(inner) })
+        Ok(Self { inner: Arc::new(inner), pool_check: None })
     }
 
     /// Ends when no claim and no settle is under way, also none whose future was dropped: the server may still be at
@@ -144,6 +153,7 @@ impl PostgresStore {
     pub async fn rest(&self) {
         self.inner.claims.rest().await;
         self.inner.settles.rest().await;
+        self.inner.sends.rest().await;
     }
 
     /// The record, expired or not, and the server's time.
@@ -172,6 +182,10 @@ impl DedupStore for PostgresStore {
 
     fn local_state(&self) -> Option<&LocalState> {
         Some(&self.inner.local)
+    }
+
+    fn queue(&self) -> Option<&dyn QueueStore> {
+        Some(self)
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {

@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::{Claim, SettleRequest, Token};
+use einmal::store::queue::Attached;
 use einmal::{DedupKey, StoreError, StoreErrorKind, TransactionalStore, TxAnswer};
 use futures_util::FutureExt;
 use tokio_postgres::error::SqlState;
@@ -24,6 +25,8 @@ use tokio_postgres::{Client, Row};
 use crate::begin::{Ahead, COMMIT_AND_BEGIN, begin};
 use crate::commit::{self, NOT_HELD, Statement};
 use crate::error::{Blame, Cause, Trouble, blame, of_handler};
+use crate::queue::attach::Attach;
+use crate::queue::explained;
 use crate::session::Object;
 use crate::store::{Inner, PostgresStore};
 
@@ -51,6 +54,8 @@ pub struct PostgresTx {
     again: bool,
     /// What went wrong first. The server says of all that follows only that something did.
     failed: Mutex<Option<StoreError>>,
+    /// Since the last savepoint. It is sent with the commit, which saves a round trip.
+    attached: Vec<Attached>,
     ended: bool,
 }
 
@@ -143,6 +148,17 @@ impl PostgresTx {
         self.store.connections.execute_on(&self.client, sql).await
     }
 
+    /// Sends what is attached, and `then` in the same round trip. If the first fails, the server refuses the second, or takes
+    /// it for a roll-back.
+    async fn after_attached<T>(&self, then: impl Future<Output = Result<T, Trouble>>) -> Result<T, Trouble> {
+        if self.attached.is_empty() {
+            return then.await;
+        }
+        let attach = Attach::of(self.attached.iter().map(|attached| (1, attached)));
+        let (sql, params) = attach.statement(&self.store);
+        Box::pin(self.store.connections.after(&self.client, sql, &params, then)).await.map_err(explained)?
+    }
+
     /// `false` when another transaction was in the way and this one is rolled back.
     fn end(mut self, committed: Result<(), Trouble>, ahead: Option<Ahead>) -> Result<bool, StoreError> {
         self.ended = committed.is_ok();
@@ -167,7 +183,7 @@ impl TransactionalStore for PostgresStore {
         let again = store.doubts.has(&claim.key);
         let client = begin(&store, claim, again).await.map_err(|trouble| trouble.error)?;
         let (key, token, failed) = (claim.key.clone(), claim.token, Mutex::default());
-        Ok(PostgresTx { client, store, key, token, again, failed, ended: false })
+        Ok(PostgresTx { client, store, key, token, again, failed, attached: Vec::new(), ended: false })
     }
 
     async fn commit(
@@ -187,9 +203,21 @@ impl TransactionalStore for PostgresStore {
 
     async fn commit_alone(&self, tx: PostgresTx) -> Result<bool, StoreError> {
         // The server takes a COMMIT after a statement that failed, and rolls back: this asks for an error.
-        tx.run("SELECT").await.map_err(|trouble| tx.error(trouble))?;
-        let committed = tx.run("COMMIT").await;
+        let committed = if tx.attached.is_empty() {
+            tx.run("SELECT").await.map_err(|trouble| tx.error(trouble))?;
+            tx.run("COMMIT").await
+        } else {
+            // So does what is attached.
+            tx.after_attached(tx.run("COMMIT")).await
+        };
         tx.end(committed, None)
+    }
+
+    async fn attach(&self, tx: &mut PostgresTx, attached: Attached) -> Result<(), StoreError> {
+        if !attached.is_empty() {
+            tx.attached.push(attached);
+        }
+        Ok(())
     }
 
     fn commits_many(&self) -> bool {
@@ -208,7 +236,7 @@ impl TransactionalStore for PostgresStore {
         let commit = if ahead.is_some() { COMMIT_AND_BEGIN } else { "COMMIT" };
         let statement = Statement::of(store, requests);
         let (sql, params) = statement.parts(&store.sql.commits);
-        match store.connections.execute_then(&tx.client, sql, &params, commit).await {
+        match tx.after_attached(store.connections.execute_then(&tx.client, sql, &params, commit)).await {
             Err(Trouble { said: Some(said), .. }) if said.code() == Some(&NOT_HELD) => Ok(false),
             committed => tx.end(committed.flatten(), ahead),
         }
@@ -216,12 +244,15 @@ impl TransactionalStore for PostgresStore {
 
     /// Sent, and not waited for. If it fails, so does all that follows, the way back to it included: each has its own name.
     async fn savepoint(&self, tx: &mut PostgresTx, number: usize) -> Result<(), StoreError> {
+        tx.after_attached(async { Ok(()) }).await.map_err(|trouble| tx.error(trouble))?;
+        tx.attached.clear();
         let _ = tx.client.batch_execute(&format!("SAVEPOINT einmal_{number}")).now_or_never();
         Ok(())
     }
 
     async fn roll_back_to_savepoint(&self, tx: &mut PostgresTx, number: usize) -> bool {
         tx.failed = Mutex::default();
+        tx.attached.clear();
         tx.run(&format!("ROLLBACK TO einmal_{number}")).await.is_ok()
     }
 }

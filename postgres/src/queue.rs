@@ -1,0 +1,318 @@
+//! The queue: each method one call of a function of `sql/queue`.
+
+mod accept;
+pub(crate) mod attach;
+mod rows;
+pub(crate) mod settle;
+mod verdicts;
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use einmal::claim::{SettleAnswer, SettleRequest, Token};
+use einmal::store::queue::{
+    AcceptAnswer, AcceptRequest, Attached, Counts, Entry, EntryId, History, Holding, MAX_BYTES, MAX_NOTE,
+    Noting, Page, Place, Progress, QueueName, QueueStore, Take, Takings, Verdict, Which,
+};
+use einmal::{StoreError, StoreErrorKind};
+use futures_util::future::BoxFuture;
+use tokio_postgres::types::Type;
+use tokio_postgres::{Row, Transaction};
+
+use self::attach::Attach;
+use self::settle::Sending;
+use self::verdicts::Verdicts;
+use crate::config::Names;
+use crate::error::{Trouble, trouble};
+use crate::gather::Gather;
+use crate::pool::Param;
+use crate::record::{micros, number};
+use crate::schema::QUEUE_VERSION;
+use crate::store::{PostgresStore, odd};
+
+type Result<T> = std::result::Result<T, StoreError>;
+
+/// The statements, with their names put in.
+#[derive(Debug)]
+pub(crate) struct Statements {
+    pub(crate) attach: attach::Statements,
+    settle: settle::Statements,
+    accept: String,
+    hold: String,
+    release: String,
+    moves: String,
+    take: String,
+    finish: String,
+    note: String,
+    bury: String,
+    look: String,
+    list: String,
+    unbury: String,
+}
+
+impl Statements {
+    pub(crate) fn new(names: &Names) -> Self {
+        let call = |function: &str, params: usize| {
+            names.write_into(&format!("SELECT * FROM @@queue_{function}({})", places(1, params)))
+        };
+        Self {
+            attach: attach::Statements::new(names),
+            settle: settle::Statements::new(names),
+            accept: accept::statement(names),
+            hold: call("hold", 4) + " ORDER BY place",
+            release: call("release", 3),
+            moves: call("move", 5),
+            take: call("take", 6),
+            finish: call("finish", 10),
+            note: call("note", 3),
+            bury: call("bury", 8),
+            look: call("look", 1),
+            list: call("list", 4),
+            unbury: call("unbury", 3),
+        }
+    }
+}
+
+/// The parameters from `first` to `last`, as a list.
+fn places(first: usize, last: usize) -> String {
+    (first..=last).map(|n| format!("${n}")).collect::<Vec<_>>().join(", ")
+}
+
+/// What to do about an SQLSTATE that a statement of the queue has got.
+pub(crate) fn remedy(state: &str) -> Option<&'static str> {
+    match state {
+        "42P01" | "42883" | "3F000" => Some(
+            "the queue's tables are missing: call `einmal_postgres::migrate`, or have the SQL of `queue_migrations` run",
+        ),
+        "42501" => Some(
+            "for the queue, GRANT the role SELECT, INSERT, UPDATE and DELETE on the tables `queue_…`, and USAGE of their \
+             schema and sequence",
+        ),
+        _ => None,
+    }
+}
+
+/// With its [`remedy`], if it has one.
+pub(crate) fn explained(trouble: Trouble) -> Trouble {
+    match trouble.said.as_ref().and_then(|said| remedy(said.code()?.code())) {
+        Some(remedy) => {
+            Trouble::new(StoreErrorKind::Misuse, trouble.cause, format!("{}; {remedy}", trouble.error))
+        }
+        None => trouble,
+    }
+}
+
+/// Asks whether the pool of an [`Inbox`](crate::Inbox) can write to the queue, until it once could. Else its handlers would
+/// find out, and their messages be charged for it.
+pub(crate) struct PoolCheck {
+    pub(crate) ask: Box<dyn Fn() -> BoxFuture<'static, Result<()>> + Send + Sync>,
+    pub(crate) has_passed: AtomicBool,
+}
+
+impl fmt::Debug for PoolCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PoolCheck").field("has_passed", &self.has_passed).finish_non_exhaustive()
+    }
+}
+
+/// A bound that is far from overflowing in the server's sums.
+fn bound(most: usize) -> i64 {
+    i64::from(i32::try_from(most).unwrap_or(i32::MAX))
+}
+
+/// What is too high becomes a number that no shard or entry has.
+fn shard_number(shard: u32) -> i32 {
+    i32::try_from(shard).unwrap_or(-1).min(1 << 16)
+}
+
+fn entry_numbers(numbers: &[u64]) -> Vec<i64> {
+    numbers.iter().map(|number| number.cast_signed()).collect()
+}
+
+impl PostgresStore {
+    /// Adds entries to a transaction of your own, for a program that only writes: they are stored if, and when, you commit
+    /// it. They come from [`Sender::close`](einmal::outbox::Sender::close).
+    ///
+    /// The transaction must be in this store's database, at any isolation. Its commit waits for the disk, whatever
+    /// `synchronous_commit` was. With sqlx or diesel, use [`attach`](einmal::TransactionalStore::attach) of an
+    /// [`Inbox`](crate::Inbox).
+    ///
+    /// # Errors
+    /// When the queue's tables or the rights to them are missing, or the server failed. Roll the transaction back.
+    pub async fn push_in(&self, transaction: &Transaction<'_>, entries: Vec<Entry>) -> Result<()> {
+        if entries.is_empty() {
+            return Ok(());
+        }
+        let attached = Attached::from(entries);
+        let attach = Attach::of([(1, &attached)]);
+        let pushed = transaction.query_typed(&self.inner.queue.attach.any, &attach.params()).await;
+        pushed.map(drop).map_err(|error| explained(trouble(error)).error)
+    }
+
+    async fn ask(&self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>> {
+        self.inner.connections.query(sql, params).await.map_err(|trouble| explained(trouble).error)
+    }
+
+    async fn unbury(&self, queue: &QueueName, numbers: &[u64], resend: bool) -> Result<u64> {
+        let params: [Param<'_>; 3] = [
+            (&queue.as_str(), Type::TEXT),
+            (&entry_numbers(numbers), Type::INT8_ARRAY),
+            (&resend, Type::BOOL),
+        ];
+        let rows = self.ask(&self.inner.queue.unbury, &params).await?;
+        rows.first().and_then(|row| rows::count(row, 0)).ok_or_else(odd)
+    }
+}
+
+#[async_trait]
+impl QueueStore for PostgresStore {
+    async fn settle_with(&self, requests: Vec<(SettleRequest, Attached)>) -> Vec<Result<SettleAnswer>> {
+        let sending = |(place, (request, attached))| Sending { request, attached, place };
+        Gather::ask(
+            &self.inner,
+            |store| &store.sends,
+            requests.into_iter().enumerate().map(sending).collect(),
+        )
+        .await
+    }
+
+    async fn push(&self, entries: Vec<Entry>) -> Result<()> {
+        if entries.is_empty() {
+            return Ok(());
+        }
+        let attached = Attached::from(entries);
+        let attach = Attach::of([(1, &attached)]);
+        let (sql, params) = attach.statement(&self.inner);
+        self.ask(sql, &params).await.map(drop)
+    }
+
+    async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>> {
+        accept::accept(&self.inner, &requests).await
+    }
+
+    async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<Holding>> {
+        let (names, leases): (Vec<_>, Vec<_>) =
+            queues.iter().map(|(queue, lease)| (queue.as_str(), micros(*lease))).unzip();
+        let params: [Param<'_>; 4] = [
+            (&QUEUE_VERSION, Type::INT4),
+            (&holder.as_bytes().as_slice(), Type::BYTEA),
+            (&names, Type::TEXT_ARRAY),
+            (&leases, Type::INT8_ARRAY),
+        ];
+        let rows = self.ask(&self.inner.queue.hold, &params).await?;
+        let holdings = queues.iter().zip(&rows).map(|((queue, _), row)| rows::holding(queue.clone(), row));
+        holdings.collect::<Option<Vec<_>>>().filter(|all| all.len() == queues.len()).ok_or_else(odd)
+    }
+
+    async fn release(&self, holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> Result<()> {
+        let shards: Option<Vec<_>> = shards.map(|shards| shards.into_iter().map(shard_number).collect());
+        let params: [Param<'_>; 3] = [
+            (&holder.as_bytes().as_slice(), Type::BYTEA),
+            (&queue.as_str(), Type::TEXT),
+            (&shards, Type::INT4_ARRAY),
+        ];
+        self.ask(&self.inner.queue.release, &params).await.map(drop)
+    }
+
+    async fn take(&self, take: Take) -> Result<Takings> {
+        let (shards, fences): (Vec<_>, Vec<_>) =
+            take.shards.iter().map(|shard| (shard_number(shard.number), number(shard.fence))).unzip();
+        let bytes = i64::try_from(take.bytes).unwrap_or(i64::MAX);
+        let params: [Param<'_>; 6] = [
+            (&take.queue.as_str(), Type::TEXT),
+            (&shards, Type::INT4_ARRAY),
+            (&fences, Type::INT8_ARRAY),
+            (&entry_numbers(&take.skip), Type::INT8_ARRAY),
+            (&bound(take.limit), Type::INT8),
+            (&bytes, Type::INT8),
+        ];
+        let (sql, [moves @ .., _]) = (&self.inner.queue, &params);
+        let taken = self.inner.connections.query_after((&sql.moves, moves), &sql.take, &params).await;
+        rows::takings(&taken.map_err(|trouble| explained(trouble).error)?).ok_or_else(odd)
+    }
+
+    async fn finish(&self, queue: &QueueName, verdicts: Vec<(Place, Verdict)>) -> Result<Vec<bool>> {
+        if verdicts.is_empty() {
+            return Ok(Vec::new());
+        }
+        let rows = self.ask(&self.inner.queue.finish, &Verdicts::of(queue, &verdicts).params()).await?;
+        let valid: Vec<Option<i64>> = rows.first().and_then(|row| row.try_get(0).ok()).ok_or_else(odd)?;
+        let is_held = |(Place { shard, .. }, _): &(Place, Verdict)| {
+            valid.get(shard.number as usize) == Some(&Some(number(shard.fence)))
+        };
+        Ok(verdicts.iter().map(is_held).collect())
+    }
+
+    async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
+        let words = match &noting {
+            Noting::Write(note) if note.len() > MAX_NOTE => {
+                let problem = format!("a note has at most {MAX_NOTE} bytes, not {}", note.len());
+                return Err(StoreError::new(StoreErrorKind::Misuse, problem));
+            }
+            Noting::Write(note) => Some(note.as_ref()),
+            Noting::Read | Noting::Cancel => None,
+        };
+        let params: [Param<'_>; 3] = [
+            (&id.as_bytes().as_slice(), Type::BYTEA),
+            (&words, Type::BYTEA),
+            (&(noting == Noting::Cancel), Type::BOOL),
+        ];
+        let rows = self.ask(&self.inner.queue.note, &params).await?;
+        rows.first().map(|row| rows::progress(row).ok_or_else(odd)).transpose()
+    }
+
+    async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<()> {
+        let params: [Param<'_>; 8] = [
+            (&entry.queue.as_str(), Type::TEXT),
+            (&entry.id.as_bytes().as_slice(), Type::BYTEA),
+            (&entry.order.cast_signed(), Type::INT8),
+            (&entry.body.as_ref(), Type::BYTEA),
+            (&reason, Type::TEXT),
+            (&i64::from(history.failures), Type::INT8),
+            (&i64::from(history.postponed), Type::INT8),
+            (&history.last_error.as_deref().map(str::as_bytes), Type::BYTEA),
+        ];
+        self.ask(&self.inner.queue.bury, &params).await.map(drop)
+    }
+
+    async fn look(&self) -> Result<Vec<Counts>> {
+        let rows = self.ask(&self.inner.queue.look, &[(&QUEUE_VERSION, Type::INT4)]).await?;
+        if let Some(check) =
+            self.pool_check.as_ref().filter(|check| !check.has_passed.load(Ordering::Relaxed))
+        {
+            (check.ask)().await?;
+            check.has_passed.store(true, Ordering::Relaxed);
+        }
+        let counts = |row: &Row| rows::counts(QueueName::new(row.try_get::<_, &str>(6).ok()?).ok()?, row);
+        let mut all = rows.iter().map(counts).collect::<Option<Vec<_>>>().ok_or_else(odd)?;
+        all.sort_unstable_by(|one, other| one.queue.cmp(&other.queue));
+        Ok(all)
+    }
+
+    async fn list(
+        &self,
+        queue: &QueueName,
+        which: Which,
+        after: Option<Bytes>,
+        limit: usize,
+    ) -> Result<Page> {
+        let params: [Param<'_>; 4] = [
+            (&queue.as_str(), Type::TEXT),
+            (&rows::start(which, after.as_deref())?, Type::INT8_ARRAY),
+            (&bound(limit.max(1)), Type::INT8),
+            (&bound(MAX_BYTES), Type::INT8),
+        ];
+        rows::page(&self.ask(&self.inner.queue.list, &params).await?).ok_or_else(odd)
+    }
+
+    async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
+        self.unbury(queue, &numbers, true).await
+    }
+
+    async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
+        self.unbury(queue, &numbers, false).await
+    }
+}

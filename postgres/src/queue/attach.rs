@@ -1,0 +1,149 @@
+//! What is attached to outcomes, as the arguments of `queue_attach`.
+
+use einmal::store::queue::{Attached, Entry};
+use tokio_postgres::types::Type;
+
+use super::places;
+use crate::config::Names;
+use crate::pool::Param;
+use crate::record::micros;
+use crate::settle::{text_array, text_of_bytes};
+use crate::store::Inner;
+
+/// One entry without a delay, which is what most handlers send, for each row `@FROM`. The function readies three statements
+/// anew in every transaction.
+const ONE: &str = "put AS (
+    INSERT INTO @@queue_ready SELECT nextval('@@queue_numbers'), @ORDER, @@now(), @ORDER & 15, false, @QUEUE, @ID, @BODY @FROM
+    RETURNING at
+)
+INSERT INTO @@queue_counts AS c SELECT 1, octet_length(@BODY), put.at, pg_backend_pid(), false, @QUEUE, '' FROM put
+ON CONFLICT (queue, writer, dead, reason) DO UPDATE SET entries = c.entries + 1, bytes = c.bytes + excluded.bytes, at = excluded.at";
+
+/// For a client that sends only texts.
+const OF_TEXTS: &str = "SELECT 1 WHERE @IF @@queue_attach(
+    $1::text::text[], $2::text::bytea[], $3::text::int8[], $4::text::int8[], $5::text::bytea[], $6::text::int4[],
+    $7::text::text[], $8::text::int8[], $9::text::int8[], $10::text::int4[], '{t}'
+) @END";
+
+#[derive(Debug)]
+pub(crate) struct Statements {
+    pub(super) any: String,
+    one: String,
+    pub(crate) of_texts: String,
+    /// Writes nothing, and gives no row, unless the transaction was begun by an inbox and is still open.
+    pub(crate) of_texts_if_open: String,
+}
+
+impl Statements {
+    pub(super) fn new(names: &Names) -> Self {
+        let of_texts =
+            |before, behind| names.write_into(&OF_TEXTS.replace("@IF", before).replace("@END", behind));
+        Self {
+            any: names.write_into(&format!("SELECT @@queue_attach({}, '{{t}}')", places(1, 10))),
+            one: names.write_into(&format!(
+                "WITH {} RETURNING set_config('synchronous_commit', 'on', true)",
+                one(1, "")
+            )),
+            of_texts: of_texts("", ""),
+            of_texts_if_open: of_texts("CASE WHEN current_setting('einmal.tx', true) = 'open' THEN", "END"),
+        }
+    }
+}
+
+/// [`ONE`], whose parameters begin at `first`.
+pub(super) fn one(first: usize, from: &str) -> String {
+    let named = (first..).zip(["@QUEUE", "@ID", "@ORDER", "@BODY"]);
+    named.fold(ONE.replace("@FROM", from), |sql, (place, name)| sql.replace(name, &format!("${place}")))
+}
+
+#[derive(Default)]
+pub(crate) struct Attach<'a> {
+    queues: Vec<&'a str>,
+    ids: Vec<&'a [u8]>,
+    orders: Vec<i64>,
+    delays: Vec<i64>,
+    bodies: Vec<&'a [u8]>,
+    owners: Vec<i32>,
+    done_queues: Vec<&'a str>,
+    done_orders: Vec<i64>,
+    done_numbers: Vec<i64>,
+    done_owners: Vec<i32>,
+}
+
+impl<'a> Attach<'a> {
+    /// Each with the place of its request, from 1.
+    pub(crate) fn of(attached: impl IntoIterator<Item = (i32, &'a Attached)>) -> Self {
+        let mut all = Self::default();
+        for (owner, Attached { entries, done }) in attached {
+            entries.iter().for_each(|entry| all.add(owner, entry));
+            if let Some((queue, place)) = done {
+                all.done_queues.push(queue.as_str());
+                all.done_orders.push(place.order.cast_signed());
+                all.done_numbers.push(place.number.cast_signed());
+                all.done_owners.push(owner);
+            }
+        }
+        all
+    }
+
+    pub(super) fn add(&mut self, owner: i32, entry: &'a Entry) {
+        self.queues.push(entry.queue.as_str());
+        self.ids.push(entry.id.as_bytes());
+        self.orders.push(entry.order.cast_signed());
+        self.delays.push(micros(entry.delay));
+        self.bodies.push(&entry.body);
+        self.owners.push(owner);
+    }
+
+    /// The first five are of the entries alone.
+    pub(super) fn params(&self) -> [Param<'_>; 10] {
+        [
+            (&self.queues, Type::TEXT_ARRAY),
+            (&self.ids, Type::BYTEA_ARRAY),
+            (&self.orders, Type::INT8_ARRAY),
+            (&self.delays, Type::INT8_ARRAY),
+            (&self.bodies, Type::BYTEA_ARRAY),
+            (&self.owners, Type::INT4_ARRAY),
+            (&self.done_queues, Type::TEXT_ARRAY),
+            (&self.done_orders, Type::INT8_ARRAY),
+            (&self.done_numbers, Type::INT8_ARRAY),
+            (&self.done_owners, Type::INT4_ARRAY),
+        ]
+    }
+
+    /// Those of [`ONE`], if that is all there is.
+    pub(super) fn params_of_one(&self) -> Option<[Param<'_>; 4]> {
+        let ([0], []) = (self.delays.as_slice(), self.done_owners.as_slice()) else { return None };
+        Some([
+            (self.queues.first()?, Type::TEXT),
+            (self.ids.first()?, Type::BYTEA),
+            (self.orders.first()?, Type::INT8),
+            (self.bodies.first()?, Type::BYTEA),
+        ])
+    }
+
+    /// What writes all of it, whose owner is 1. Behind a pooler only a function keeps its plans.
+    pub(crate) fn statement<'s>(&'s self, store: &'s Inner) -> (&'s str, Vec<Param<'s>>) {
+        match self.params_of_one().filter(|_| !store.connections.pooler) {
+            Some(params) => (&store.queue.attach.one, params.into()),
+            None => (&store.queue.attach.any, self.params().into()),
+        }
+    }
+
+    pub(crate) fn texts(&self) -> [String; 10] {
+        let quoted = |name: &&str| Some(format!("\"{}\"", name.replace('\\', r"\\").replace('"', "\\\"")));
+        let bytes = |all: &[&[u8]]| text_array(all.iter().map(|bytes| Some(text_of_bytes(bytes))));
+        [
+            text_array(self.queues.iter().map(quoted)),
+            bytes(&self.ids),
+            text_array(self.orders.iter().map(Some)),
+            text_array(self.delays.iter().map(Some)),
+            bytes(&self.bodies),
+            text_array(self.owners.iter().map(Some)),
+            text_array(self.done_queues.iter().map(quoted)),
+            text_array(self.done_orders.iter().map(Some)),
+            text_array(self.done_numbers.iter().map(Some)),
+            text_array(self.done_owners.iter().map(Some)),
+        ]
+    }
+}

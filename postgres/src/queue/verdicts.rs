@@ -1,0 +1,74 @@
+//! Verdicts in their order, as sets that come to the same.
+
+use std::collections::HashMap;
+
+use einmal::store::queue::{History, Place, QueueName, Verdict};
+use tokio_postgres::types::Type;
+
+use super::shard_number;
+use crate::pool::Param;
+use crate::record::{micros, number};
+
+/// The arguments of `queue_finish`.
+#[derive(Default)]
+pub(super) struct Verdicts<'a> {
+    queue: &'a str,
+    shards: Vec<i32>,
+    fences: Vec<i64>,
+    orders: Vec<i64>,
+    numbers: Vec<i64>,
+    delays: Vec<Option<i64>>,
+    reasons: Vec<Option<&'a str>>,
+    failures: Vec<Option<i64>>,
+    postponed: Vec<Option<i64>>,
+    errors: Vec<Option<&'a [u8]>>,
+}
+
+impl<'a> Verdicts<'a> {
+    /// Of each entry: the first verdict that removes it, and the last `Wait` before that.
+    pub(super) fn of(queue: &'a QueueName, verdicts: &'a [(Place, Verdict)]) -> Self {
+        let mut counting: HashMap<&Place, [Option<usize>; 2]> = HashMap::with_capacity(verdicts.len());
+        for (at, (place, verdict)) in verdicts.iter().enumerate() {
+            match (counting.entry(place).or_default(), verdict) {
+                ([wait, None], Verdict::Wait { .. }) => *wait = Some(at),
+                ([_, end @ None], _) => *end = Some(at),
+                _ => {}
+            }
+        }
+        let mut counting: Vec<usize> = counting.into_values().flatten().flatten().collect();
+        counting.sort_unstable();
+        let mut all = Self { queue: queue.as_str(), ..Self::default() };
+        for (place, verdict) in counting.into_iter().filter_map(|at| verdicts.get(at)) {
+            let (delay, reason, history): (_, _, Option<&History>) = match verdict {
+                Verdict::Done => (None, None, None),
+                Verdict::Wait { delay, history } => (Some(micros(*delay)), None, Some(history)),
+                Verdict::Bury { reason, history } => (None, Some(reason.as_str()), Some(history)),
+            };
+            all.shards.push(shard_number(place.shard.number));
+            all.fences.push(number(place.shard.fence));
+            all.orders.push(place.order.cast_signed());
+            all.numbers.push(place.number.cast_signed());
+            all.delays.push(delay);
+            all.reasons.push(reason);
+            all.failures.push(history.map(|history| history.failures.into()));
+            all.postponed.push(history.map(|history| history.postponed.into()));
+            all.errors.push(history.and_then(|history| history.last_error.as_deref()).map(str::as_bytes));
+        }
+        all
+    }
+
+    pub(super) fn params(&self) -> [Param<'_>; 10] {
+        [
+            (&self.queue, Type::TEXT),
+            (&self.shards, Type::INT4_ARRAY),
+            (&self.fences, Type::INT8_ARRAY),
+            (&self.orders, Type::INT8_ARRAY),
+            (&self.numbers, Type::INT8_ARRAY),
+            (&self.delays, Type::INT8_ARRAY),
+            (&self.reasons, Type::TEXT_ARRAY),
+            (&self.failures, Type::INT8_ARRAY),
+            (&self.postponed, Type::INT8_ARRAY),
+            (&self.errors, Type::BYTEA_ARRAY),
+        ]
+    }
+}
