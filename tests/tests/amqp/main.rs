@@ -16,6 +16,9 @@ mod log;
 mod login;
 mod own_broker;
 mod processes;
+mod relay;
+#[path = "../kafka/relayed.rs"]
+mod relayed;
 mod requests;
 mod returns;
 mod slow;

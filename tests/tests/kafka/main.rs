@@ -25,5 +25,7 @@ mod order;
 mod pressure;
 #[cfg(feature = "secure")]
 mod registry;
+mod relay;
+mod relayed;
 mod rights;
 mod topics;

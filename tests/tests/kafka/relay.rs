@@ -1,0 +1,247 @@
+//! A topic as the destination of a relay.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use einmal::relay::DeliveryPolicy;
+use einmal::store::queue::Which;
+use einmal::{Context, Failure, MemoryStore};
+use einmal_kafka::{KafkaDestination, KafkaWorker};
+use einmal_services::{Service, address_or_skip, skip};
+use einmal_tests::kafka::{Topic, options};
+use einmal_tests::kafka_broker::{NONE_OF_ITS_OWN, OwnBroker};
+use einmal_tests::kafka_rights::Resource;
+use einmal_tests::running::{Running, until};
+use rdkafka::admin::{AlterConfig, ResourceSpecifier};
+use rdkafka::message::{Headers, OwnedMessage};
+use rdkafka::mocking::MockCluster;
+use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+use rdkafka::{ClientConfig, Message};
+
+use crate::relayed::{Relayed, TRACE, assert_in_order, message, numbered, patient, strict};
+
+fn relay(client: ClientConfig, topic: &str, policy: DeliveryPolicy) -> Relayed {
+    Relayed::start(KafkaDestination::builder(client, topic).policy(policy).build().unwrap())
+}
+
+fn headers(record: &OwnedMessage) -> Vec<(&str, &str)> {
+    let all = record.headers().unwrap().iter();
+    all.map(|header| (header.key, std::str::from_utf8(header.value.unwrap()).unwrap())).collect()
+}
+
+/// Ids and payloads.
+fn read(topic: &Topic) -> Vec<(String, Vec<u8>)> {
+    let records = topic.read(&topic.name).unwrap();
+    records
+        .iter()
+        .map(|record| (headers(record)[0].1.to_owned(), record.payload().unwrap().to_vec()))
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_record_has_its_id_and_headers_and_a_worker_finds_them() {
+    let test = "a_record_has_its_id_and_headers_and_a_worker_finds_them";
+    let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    let relayed = Relayed::start(KafkaDestination::new(topic.member(), &topic.name).unwrap());
+    let traced = || message().in_order_of("ann").header("traceparent", TRACE);
+    let event = traced().cloud_event("/shop", "paid").header("ce_id", "another").key("bob").json(&2).unwrap();
+    let ids = relayed.send([traced().header("tenant", "a"), event, traced().tombstone()]).await;
+    relayed.until_sent(3, 0).await;
+
+    let records = topic.read(&topic.name).unwrap();
+    assert_eq!(headers(&records[0]), [("message-id", &*ids[0]), ("traceparent", TRACE), ("tenant", "a")]);
+    let of_event = [
+        ("message-id", &*ids[1]),
+        ("content-type", "application/json"),
+        ("ce_specversion", "1.0"),
+        ("ce_id", &*ids[1]),
+        ("ce_source", "/shop"),
+        ("ce_type", "paid"),
+        ("traceparent", TRACE),
+    ];
+    assert_eq!(headers(&records[1]), of_event);
+    let contents: Vec<_> = records.iter().map(|record| (record.key().unwrap(), record.payload())).collect();
+    assert_eq!(contents, [(&b"ann"[..], Some(&b""[..])), (b"bob", Some(b"2")), (b"ann", None)]);
+
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let noted = Arc::clone(&seen);
+    let handler = move |context: Context| {
+        let trace = context.delivery().traceparent().map(str::to_owned);
+        noted.lock().unwrap().push((context.key().id().as_str().to_owned(), trace));
+        async { Ok::<(), Failure>(()) }
+    };
+    let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap());
+    let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
+    running.until("three runs", || Ok(seen.lock().unwrap().len() == 3)).await.unwrap();
+    running.stop().await.unwrap();
+    let found = [ids[0].clone(), format!("ce:5:/shop:{}", ids[1]), ids[2].clone()];
+    assert_eq!(*seen.lock().unwrap(), found.map(|id| (id, Some(TRACE.to_owned()))));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_go_where_java_puts_them_unless_a_partition_is_named() {
+    let test = "keys_go_where_java_puts_them_unless_a_partition_is_named";
+    let Some(topic) = Topic::for_test(test, 7, &[]).await.unwrap() else { return };
+    let relayed = relay(topic.client(), &topic.name, strict());
+    // From Kafka's own test of its murmur2.
+    let hashes = [("21", -973_932_308), ("foobar", -790_332_482), ("abc", 479_470_107_i32)];
+    let mut expected = [0; 7];
+    for (nth, (key, hash)) in hashes.into_iter().enumerate() {
+        relayed.send((0..1 << nth).map(|_| message().key(key))).await;
+        expected[usize::try_from(hash & i32::MAX).unwrap() % 7] += 1 << nth;
+    }
+    relayed.send((0..8).map(|_| message().key("21").partition(6))).await;
+    expected[6] += 8;
+    let astray = relayed.send([message().partition(7)]).await;
+    relayed.until_sent(15, 1).await;
+    relayed.until_said(Which::Dead, &astray[0], "has no partition 7").await;
+    assert_eq!([0, 1, 2, 3, 4, 5, 6].map(|partition| topic.bounds(partition).unwrap().1), expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_record_that_is_too_large_holds_up_its_key_and_no_other() {
+    let test = "a_record_that_is_too_large_holds_up_its_key_and_no_other";
+    let Some(topic) = Topic::for_test(test, 1, &[("max.message.bytes", "20000")]).await.unwrap() else {
+        return;
+    };
+    let relayed = relay(topic.client(), &topic.name, patient());
+    let payloads = [vec![b'1'; 30_000], b"2".to_vec(), b"3".to_vec()];
+    let held = payloads.clone().map(|payload| message().in_order_of("held").payload(payload));
+    let ids = relayed.send(held.into_iter().chain(numbered(0..100, 20))).await;
+    relayed.until_sent(100, 0).await;
+    let large = relayed.until_said(Which::Waiting, &ids[0], "max.message.bytes").await;
+    assert!(large.history.failures > 0);
+    assert_in_order(read(&topic), 100, 20);
+
+    let more = AlterConfig::new(ResourceSpecifier::Topic(&topic.name)).set("max.message.bytes", "100000");
+    topic.admin().unwrap().alter_configs([&more], &options()).await.unwrap().remove(0).unwrap();
+    relayed.until_sent(103, 0).await;
+    let mut rest: Vec<_> = read(&topic).into_iter().filter(|(id, _)| ids[..3].contains(id)).collect();
+    rest.dedup();
+    assert!(rest.into_iter().map(|(_, payload)| payload).eq(payloads));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_a_refused_batch_only_the_culprit_is_charged() {
+    let test = "of_a_refused_batch_only_the_culprit_is_charged";
+    let settings = [("max.message.bytes", "20000"), ("cleanup.policy", "compact")];
+    let Some(topic) = Topic::for_test(test, 1, &settings).await.unwrap() else { return };
+    let relayed = relay(topic.client(), &topic.name, strict());
+    let large = message().key("large").payload(vec![0; 30_000]);
+    let large = relayed.send(numbered(0..50, 50).chain([large])).await.remove(50);
+    relayed.until_sent(50, 1).await;
+    let keyless = relayed.send(numbered(50..100, 50).chain([message()])).await.remove(50);
+    relayed.until_sent(100, 2).await;
+    relayed.until_said(Which::Dead, &large, "30000 bytes it is too large").await;
+    relayed.until_said(Which::Dead, &keyless, "without a key").await;
+    assert_in_order(read(&topic), 100, 50);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_missing_topic_is_named_and_charges_nobody() {
+    let test = "a_missing_topic_is_named_and_charges_nobody";
+    let Some(mut topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    topic.name.push_str("-later");
+    let relayed = relay(topic.client(), &topic.name, strict());
+    relayed.send(numbered(0..2000, 100)).await;
+    relayed.until_down(&format!("there is no topic {}", topic.name)).await;
+    topic.make(&[]).await.unwrap();
+    relayed.until_sent(2000, 0).await;
+    relayed.until_ready().await;
+    assert_in_order(read(&topic), 2000, 100);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_rights_and_a_broker_that_is_away_are_named_and_charge_nobody() {
+    let test = "no_rights_and_a_broker_that_is_away_are_named_and_charge_nobody";
+    if address_or_skip(Service::Kafka, test).is_none() {
+        return;
+    }
+    let Some(broker) = OwnBroker::start_with_rights().await.unwrap() else {
+        return skip(test, Service::Kafka, NONE_OF_ITS_OWN);
+    };
+    let address = broker.proxy.address();
+    let topic = Topic::create(address.to_string(), "away", 1, &[]).await.unwrap();
+    Resource::Topic(&topic.name).show_only(address).unwrap();
+    let relayed = relay(topic.client(), &topic.name, strict());
+    relayed.send(numbered(0..3000, 30)).await;
+    relayed.until_down("may not write").await;
+    Resource::Topic(&topic.name).open(address).unwrap();
+    relayed.until_sent(100, 0).await;
+
+    broker.proxy.down();
+    relayed.send(numbered(3000..3030, 30)).await;
+    relayed.until_down(&address.to_string()).await;
+    broker.proxy.resume();
+    relayed.until_sent(3030, 0).await;
+    relayed.until_ready().await;
+    assert_in_order(read(&topic), 3030, 30);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_login_is_named_and_the_password_asked_for_again() {
+    let test = "a_refused_login_is_named_and_the_password_asked_for_again";
+    let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    let asked = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&asked);
+    let password = einmal::Password::from_fn(move || {
+        count.fetch_add(1, Ordering::SeqCst);
+        async { Ok::<_, std::io::Error>("hush".to_owned()) }
+    });
+    // This listener takes no login at all.
+    let mut client = topic.client();
+    client.set("security.protocol", "SASL_PLAINTEXT").set("sasl.mechanism", "PLAIN");
+    let builder = KafkaDestination::builder(client, &topic.name).user("app").password(password);
+    let relayed = Relayed::start(builder.policy(strict()).build().unwrap());
+    relayed.send(numbered(0..100, 100)).await;
+    assert!(!relayed.until_down("do not accept each other").await.contains("hush"));
+    until("a second question", || Ok(asked.load(Ordering::SeqCst) > 1)).await.unwrap();
+    assert!(asked.load(Ordering::SeqCst) < 100, "it was asked for each message");
+    assert_eq!(relayed.sent(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_producer_that_has_failed_for_good_is_replaced() {
+    let cluster = MockCluster::new(1).unwrap();
+    cluster.create_topic("t", 1, 1).unwrap();
+    let fatal = RDKafkaRespErr::RD_KAFKA_RESP_ERR_CLUSTER_AUTHORIZATION_FAILED;
+    cluster.request_errors(RDKafkaApiKey::InitProducerId, &[fatal; 1000]);
+    let mut client = ClientConfig::new();
+    client.set("bootstrap.servers", cluster.bootstrap_servers());
+    let relayed = relay(client, "t", strict());
+    relayed.send(numbered(0..10, 5)).await;
+    assert!(relayed.until_down("a new one is made").await.contains("Cluster authorization failed"));
+    assert!(!relayed.is_ready());
+    cluster.clear_request_errors(RDKafkaApiKey::InitProducerId);
+    relayed.until_sent(10, 0).await;
+}
+
+#[test]
+fn a_wrong_setting_of_a_destination_is_named() {
+    let with = |field: &str, value: &str, topic: &str| {
+        let mut client = ClientConfig::new();
+        client.set("test.mock.num.brokers", "1").set(field, value);
+        KafkaDestination::builder(client, topic)
+    };
+    for (field, value) in [
+        ("acks", "1"),
+        ("enable.idempotence", "false"),
+        ("transactional.id", "hush"),
+        ("delivery.report.only.error", "true"),
+        ("delivery.timeout.ms", "5"),
+        ("linger.ms", "60000"),
+        ("max.in.flight", "6"),
+        ("sasl.passwort", "hush"),
+    ] {
+        let said = with(field, value, "t").build().unwrap_err().to_string();
+        assert!(said.contains(field) && !said.contains("hush"), "{said}");
+    }
+    assert!(with("acks", "all", "a b").build().unwrap_err().to_string().starts_with("topic must"));
+    let hasty = DeliveryPolicy { time_limit: Duration::from_secs(1), ..strict() };
+    assert!(
+        with("acks", "all", "t").policy(hasty).build().unwrap_err().to_string().starts_with("time_limit")
+    );
+    let builder = with("sasl.password", "hush", "t");
+    assert!(!format!("{builder:?} {:?}", builder.clone().build().unwrap()).contains("hush"));
+}

@@ -1,0 +1,149 @@
+//! A relay on a store in memory, for the tests of both brokers' destinations.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use einmal::outbox::{Message, Outbox};
+use einmal::relay::{DeliveryPolicy, Destination, Relay};
+use einmal::store::queue::{Listed, QueueName, Which};
+use einmal::{
+    Backoff, Context, DedupKey, DedupStore, Failure, Idempotent, MemoryStore, MessageId, Scope, Settings,
+};
+use einmal_tests::running::{LOOK, PATIENCE, until};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+const OUT: &str = "out";
+pub(crate) const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+
+/// One charge makes a dead letter, so that none goes unseen.
+pub(crate) fn strict() -> DeliveryPolicy {
+    let backoff =
+        Backoff { initial: Duration::from_millis(50), factor: 2.0, max: Duration::from_millis(400) };
+    DeliveryPolicy {
+        time_limit: Duration::from_secs(3),
+        max_attempts: 1,
+        backoff,
+        ..DeliveryPolicy::default()
+    }
+}
+
+pub(crate) fn patient() -> DeliveryPolicy {
+    DeliveryPolicy { max_attempts: u32::MAX, ..strict() }
+}
+
+pub(crate) fn message() -> Message {
+    Message::to(OUT)
+}
+
+/// Each in the order of one of so many keys, with `key number` as its payload.
+pub(crate) fn numbered(numbers: std::ops::Range<usize>, keys: usize) -> impl Iterator<Item = Message> {
+    numbers.map(move |n| message().in_order_of((n % keys).to_string()).payload(format!("{} {n}", n % keys)))
+}
+
+/// That, without repeats of an id, these are all of [`numbered`], each key's in order.
+pub(crate) fn assert_in_order(read: impl IntoIterator<Item = (String, Vec<u8>)>, all: usize, keys: usize) {
+    let (mut ids, mut by_key) = (HashSet::new(), BTreeMap::<usize, Vec<usize>>::new());
+    for (_, payload) in read.into_iter().filter(|(id, _)| ids.insert(id.clone())) {
+        let text = String::from_utf8(payload).unwrap();
+        let (key, number) = text.split_once(' ').unwrap();
+        by_key.entry(key.parse().unwrap()).or_default().push(number.parse().unwrap());
+    }
+    assert_eq!(by_key, (0..keys).map(|key| (key, (key..all).step_by(keys).collect())).collect());
+}
+
+pub(crate) struct Relayed {
+    store: Arc<MemoryStore>,
+    relay: Arc<Relay>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl Relayed {
+    pub(crate) fn start(destination: impl Destination) -> Self {
+        let store = Arc::new(MemoryStore::default());
+        let relay =
+            Arc::new(Relay::builder(Arc::clone(&store)).destination(OUT, destination).build().unwrap());
+        let running = Arc::clone(&relay);
+        let task = tokio::spawn(async move { drop(running.run(CancellationToken::new()).await.unwrap()) });
+        Self { store, relay, _task: AbortOnDropHandle::new(task) }
+    }
+
+    /// With one outcome. Gives their ids.
+    pub(crate) async fn send(&self, messages: impl IntoIterator<Item = Message>) -> Vec<String> {
+        let scope = Scope::new("test").unwrap();
+        let settings = Settings::new(scope.clone()).outbox(Outbox::new([OUT]));
+        let unused = |_: Context| async { Ok::<(), Failure>(()) };
+        let idempotent = Idempotent::new(Arc::clone(&self.store), unused, settings).unwrap();
+        let key = DedupKey::new(scope, MessageId::new(rand::random::<u64>().to_string()).unwrap());
+        let mut ids = Vec::new();
+        let sent = idempotent.run_sending(&key, None, |sender| {
+            ids.extend(messages.into_iter().map(|message| sender.send(message).unwrap().to_string()));
+            async { Ok::<(), Failure>(()) }
+        });
+        let _ = sent.await.unwrap();
+        ids
+    }
+
+    pub(crate) fn sent(&self) -> u64 {
+        self.relay.summary()[0].sent
+    }
+
+    /// Waits until so many are confirmed, and no more than `dead` were given up.
+    pub(crate) async fn until_sent(&self, count: u64, dead: u64) {
+        let done = || {
+            let summary = &self.relay.summary()[0];
+            anyhow::ensure!(summary.buried <= dead, "a message was charged");
+            Ok(summary.sent >= count && summary.buried == dead)
+        };
+        if let Err(error) = until("confirmations", done).await {
+            let (dead, health) = (self.list(Which::Dead).await, self.relay.health().read());
+            panic!("{error}: {:?}, {health:?}, {dead:?}", self.relay);
+        }
+    }
+
+    /// Waits until the health says `words`, and gives its whole sentence.
+    pub(crate) async fn until_down(&self, words: &str) -> String {
+        let said = || self.relay.health().read().reasons.into_iter().find(|reason| reason.contains(words));
+        let mut found = None;
+        let waited = until(words, || {
+            found = said();
+            Ok(found.is_some())
+        });
+        waited.await.unwrap_or_else(|error| panic!("{error}: {:?}", self.relay.health().read()));
+        found.unwrap()
+    }
+
+    pub(crate) async fn until_ready(&self) {
+        until("good health", || Ok(self.is_ready())).await.unwrap();
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.relay.health().read().ready
+    }
+
+    async fn list(&self, which: Which) -> Vec<Listed> {
+        let queue = QueueName::new(OUT).unwrap();
+        self.store.queue().unwrap().list(&queue, which, None, 1000).await.unwrap().entries
+    }
+
+    /// Waits until the store says `words` of the message with this id.
+    pub(crate) async fn until_said(&self, which: Which, id: &str, words: &str) -> Listed {
+        let is_it = |listed: &Listed| {
+            listed.id.to_string() == id
+                && listed.history.last_error.as_ref().is_some_and(|why| why.contains(words))
+        };
+        let found = async {
+            loop {
+                if let Some(listed) = self.list(which).await.into_iter().find(is_it) {
+                    return listed;
+                }
+                tokio::time::sleep(LOOK).await;
+            }
+        };
+        match tokio::time::timeout(PATIENCE, found).await {
+            Ok(listed) => listed,
+            Err(_) => panic!("no word of {words:?}: {:?}", self.list(which).await),
+        }
+    }
+}
