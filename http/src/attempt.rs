@@ -29,6 +29,7 @@ use crate::operation::Operation;
 use crate::options::{Execution, OnAbandon, OnStoreError};
 use crate::problem::{self, Problem};
 use crate::replay;
+use crate::request::unclaimed;
 use crate::response::Answered;
 
 /// The handler, and what it is called with. Boxed, for it is moved from future to future.
@@ -181,11 +182,10 @@ where
         let Some(call) = to_call.take() else { return Err(NotDone::Busy) };
         let Call { mut inner, parts, body } = *call;
         let mut abandoned = Abandoned::of(route, &claim);
-        let inboxes = route.config.inboxes.as_ref();
-        let again = inboxes.map(|_| Box::new((parts.clone(), body.again())));
+        let again = route.config.inboxes.as_ref().map(|_| Box::new((parts.clone(), body.again())));
         let mut request = Request::from_parts(parts, body);
         request.extensions_mut().insert(Operation::of(&claim));
-        let mut written = inboxes.map(|inboxes| inboxes.open(claim.clone(), request.extensions_mut()));
+        let mut written = route.open(&claim, &mut request);
         let called = AssertUnwindSafe(async { inner.call(request).await }).catch_unwind().await;
         let Answered { response, record, code } = match called {
             Ok(Ok(response)) => route.keep(response).await,
@@ -216,7 +216,7 @@ where
                 return call.map_or_else(|| Tried::Refused(problem::not_committed()), Tried::Outrun);
             }
             Err(RunError::NotCommitted(problem)) => {
-                tracing::error!(%key, %problem, "the handler's transaction was not committed");
+                tracing::error!(%key, %problem, "the handler's transaction or its messages were not committed");
                 return Tried::Refused(problem::not_committed());
             }
             Err(RunError::Unsettled(problem)) => {
@@ -252,22 +252,20 @@ where
             problem::not_committed()
         }
         Err(RunError::Store(error)) => match (route.config.on_store_error, call) {
-            (OnStoreError::Run, Some(call)) => {
-                let Call { mut inner, parts, body } = *call;
+            // An outbox is full so that nothing more is sent.
+            (OnStoreError::Run, Some(call))
+                if route.config.outbox.is_none() || error.kind() != StoreErrorKind::Full =>
+            {
                 let Ok(_room) = route.running.try_acquire() else { return Tried::Refused(busy()) };
                 tracing::error!(%key, %error, "the store failed; the handler runs without a claim");
-                route.count("store_ignored");
+                let Call { inner, parts, body } = *call;
                 let mut request = Request::from_parts(parts, body);
                 request.extensions_mut().insert(Operation::unclaimed(key.clone()));
-                let response = inner.call(request).await;
-                return Tried::Answered(response.map(|response| response.map(Body::untouched)));
+                return Tried::Answered(Box::pin(unclaimed(route, inner, request, Some(key))).await);
             }
             _ => {
                 tracing::error!(%key, %error, "the store failed; the request is refused");
-                match error.kind() {
-                    StoreErrorKind::Full => problem::unavailable("full", "no new key can be taken now"),
-                    _ => problem::unavailable("store-unavailable", "nothing can be remembered now"),
-                }
+                problem::of_store(&error)
             }
         },
         Err(_) => {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::outbox::Outbox;
 use einmal::{
     Clock, DedupStore, Idempotent, InvalidSetting, MAX_LEN, ModeSwitch, Policy, Scope, Settings, SystemClock,
 };
@@ -33,6 +34,7 @@ pub(crate) enum ScopeRule {
 pub(crate) struct Config {
     pub(crate) store: Arc<dyn DedupStore>,
     pub(crate) inboxes: Option<Arc<dyn Inboxes>>,
+    pub(crate) outbox: Option<Outbox>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) tasks: Tasks,
     retention: Duration,
@@ -64,7 +66,7 @@ pub(crate) struct Config {
 /// Settings of an [`IdempotencyLayer`]. Every bound is checked by [`build`](IdempotencyLayerBuilder::build).
 #[derive(Clone)]
 #[must_use]
-pub struct IdempotencyLayerBuilder(Config);
+pub struct IdempotencyLayerBuilder(pub(crate) Config);
 
 impl fmt::Debug for IdempotencyLayerBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -84,6 +86,7 @@ impl IdempotencyLayerBuilder {
         Self(Config {
             store,
             inboxes,
+            outbox: None,
             clock: Arc::new(SystemClock),
             tasks: Tasks::default(),
             retention: Duration::from_secs(24 * 3600),
@@ -351,6 +354,7 @@ impl IdempotencyLayerBuilder {
             .policy(policy.build()?)
             .clock(Arc::clone(&config.clock))
             .mode(config.mode.clone());
+        let settings = config.outbox.clone().into_iter().fold(settings, Settings::outbox);
         Ok(IdempotencyLayer::new(Route {
             once: Idempotent::without_handler(Arc::clone(&config.store), settings)?,
             kept_headers: config.kept_headers.clone().into(),

@@ -41,8 +41,8 @@
 //! | without a key, with one that can't be used, or from nobody | 400 `key-missing`, `key-invalid`, `scope-missing`, `scope-invalid`; 401 `unauthorized` |
 //! | longer than allowed, or broken off | 413 `body-too-long`, 400 `body-broken`; nothing is claimed |
 //! | the same after a response that was too long, or took too long, to be kept | 410 `response-not-kept`; it is not run again |
-//! | while the store fails or is full, too much runs, or the server stops | 503 `store-unavailable`, `full`, `busy`, `draining`, and `retry-after` |
-//! | whose transaction could not be committed ([`Inbox`]) | 503 `not-committed`, and `retry-after` |
+//! | while the store fails, it or the outbox is full, too much runs, or the server stops | 503 `store-unavailable`, `full`, `busy`, `draining`, and `retry-after` |
+//! | whose transaction ([`Inbox`]) or [messages](IdempotencyLayerBuilder::outbox) could not be stored | 503 `not-committed`, and `retry-after` |
 //! | whose handler panicked | 500 `handler-panicked`, kept for its repeats [where any other 500 is](ResponsePolicy) |
 //! | whose response broke off | 500 `response-broken`; it is not run again, as after a response that was too long |
 //!
@@ -138,6 +138,9 @@
 //! # #[cfg(not(feature = "webhook"))]
 //! # fn main() {}
 //! ```
+//!
+//! `webhook::WebhookDestination` (feature `webhook-destination`) is the other side: a [relay](einmal::relay) sends messages
+//! through it as signed webhooks.
 
 mod attempt;
 mod body;
@@ -158,6 +161,9 @@ mod replay;
 mod request;
 mod response;
 mod responses;
+#[cfg(any(feature = "client", feature = "webhook-destination"))]
+mod retry_after;
+mod sending;
 mod service;
 mod tasks;
 #[cfg(feature = "webhook")]

@@ -52,6 +52,8 @@ pub enum OnStoreError {
     #[default]
     Refuse,
     /// Its handler runs without a claim: **its effect can happen twice**. Each is counted, and logged as an error.
+    ///
+    /// On a route with an [outbox](crate::IdempotencyLayerBuilder::outbox), not while that or the store is full.
     Run,
 }
 

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use einmal::InvalidId;
+use einmal::{InvalidId, StoreError, StoreErrorKind};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
 use serde::Serialize;
@@ -174,6 +174,13 @@ pub(crate) fn given_up() -> Problem {
 pub(crate) fn unavailable(code: &'static str, detail: &'static str) -> Problem {
     let title = "The request can't be taken now";
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, title, detail).after(Duration::from_secs(1))
+}
+
+pub(crate) fn of_store(error: &StoreError) -> Problem {
+    match error.kind() {
+        StoreErrorKind::Full => unavailable("full", "no new key can be taken now"),
+        _ => unavailable("store-unavailable", "nothing can be remembered now"),
+    }
 }
 
 pub(crate) fn not_committed() -> Problem {

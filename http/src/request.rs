@@ -93,19 +93,43 @@ where
 }
 
 /// The handler runs, and nothing is asked or promised.
-async fn pass<S, B, R>(
+fn pass<S, B, R>(
     route: &Route,
-    mut inner: S,
+    inner: S,
     parts: request::Parts,
     body: Body<B>,
+) -> impl Future<Output = Result<Response<Body<R>>, S::Error>>
+where
+    S: Service<Request<Body<B>>, Response = Response<R>>,
+{
+    unclaimed(route, inner, Request::from_parts(parts, body), None)
+}
+
+/// Runs the handler without a claim; what it wrote and sent is stored before its response is given. `key` is the one that the
+/// store has failed to claim, if any.
+pub(crate) async fn unclaimed<S, B, R>(
+    route: &Route,
+    mut inner: S,
+    mut request: Request<Body<B>>,
+    key: Option<&DedupKey>,
 ) -> Result<Response<Body<R>>, S::Error>
 where
     S: Service<Request<Body<B>>, Response = Response<R>>,
 {
-    route.count("passed");
-    let mut request = Request::from_parts(parts, body);
-    let inboxes = route.config.inboxes.as_ref();
-    let written = inboxes.map(|inboxes| inboxes.open(route.once.unclaimed(), request.extensions_mut()));
+    let sends = route.config.outbox.is_some();
+    if sends && let Err(error) = Box::pin(route.once.check_outbox()).await {
+        tracing::error!(%error, "nothing can be sent; the request is refused");
+        return Ok(route.refuse(&problem::of_store(&error)));
+    }
+    route.count(if key.is_some() { "store_ignored" } else { "passed" });
+    let written = if sends || route.config.inboxes.is_some() {
+        let mut claim = route.once.unclaimed();
+        // So that each such run of one request sends the same ids.
+        claim.key = key.cloned().unwrap_or(claim.key);
+        route.open(&claim, &mut request)
+    } else {
+        None
+    };
     let (parts, body) = inner.call(request).await?.into_parts();
     if let Some(written) = written.filter(|_| route.config.responses.keeps(&parts)) {
         let committed = match written.end(Bytes::new()) {
@@ -113,7 +137,7 @@ where
             None => Ok(false),
         };
         if !matches!(committed, Ok(true)) {
-            tracing::error!(?committed, "a handler's transaction was not committed");
+            tracing::error!(?committed, "a handler's transaction or its messages were not committed");
             return Ok(route.refuse(&problem::not_committed()));
         }
     }

@@ -2,11 +2,11 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::{Backoff, Clock, InvalidSetting, SystemClock};
-use http::header::{HeaderName, RETRY_AFTER};
+use http::header::HeaderName;
 use http::{Extensions, Method, StatusCode};
 use reqwest::{Request, Response};
 use reqwest_middleware::{Error, Middleware, Next, Result};
@@ -105,23 +105,15 @@ impl SameKey {
     fn wait(&self, answer: &Result<Response>, attempt: u32) -> Option<Duration> {
         let asked = match answer {
             Ok(response) if is_replayed(response) => return None,
-            Ok(response) if is_passing(response.status()) => self.retry_after(response).unwrap_or_default(),
+            Ok(response) if is_passing(response.status()) => {
+                crate::retry_after::read(response.headers(), &*self.clock).unwrap_or_default()
+            }
             // It may have been sent, or its answer be lost. What could not be built will not be built next time either.
             Err(Error::Reqwest(error)) if !error.is_builder() && !error.is_redirect() => Duration::ZERO,
             _ => return None,
         };
         let wait = asked.max(self.backoff.delay(attempt));
         (attempt < self.attempts && asked <= self.max_wait).then_some(wait)
-    }
-
-    /// In seconds, or as a date.
-    fn retry_after(&self, response: &Response) -> Option<Duration> {
-        let value = response.headers().get(RETRY_AFTER)?.to_str().ok()?.trim();
-        if let Ok(seconds) = value.parse() {
-            return Some(Duration::from_secs(seconds));
-        }
-        let at = httpdate::parse_http_date(value).ok()?.duration_since(UNIX_EPOCH).ok()?;
-        Some(at.saturating_sub(Duration::from_micros(self.clock.wall().as_micros())))
     }
 }
 

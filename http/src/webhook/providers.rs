@@ -6,6 +6,9 @@
 mod standard;
 mod twilio;
 
+#[cfg(feature = "webhook-destination")]
+pub(super) use standard::signing_keys;
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -253,7 +256,7 @@ fn hash(body: &[u8]) -> String {
 
 /// So many signatures of one webhook are looked at: each costs a hash of the whole body, and anybody can send them. A
 /// sender that is changing its secrets has two.
-const MOST_SIGNATURES: usize = 8;
+pub(super) const MOST_SIGNATURES: usize = 8;
 
 /// A header of the form `t=1,v1=ab,v1=cd`.
 struct Pairs<'a> {

@@ -1,4 +1,4 @@
-//! The layer, the receiver of webhooks and the client, on real sockets.
+//! The layer, webhooks in both directions, and the client, on real sockets.
 
 #![allow(
     clippy::unwrap_used,
@@ -12,6 +12,8 @@ mod common;
 mod around;
 mod client;
 mod defaults;
+#[cfg(feature = "webhook-destination")]
+mod destination;
 mod inbox;
 mod kill;
 mod layer;
@@ -21,5 +23,6 @@ mod modes;
 mod options;
 mod plain;
 mod responses;
+mod sending;
 #[cfg(feature = "webhook")]
 mod webhooks;

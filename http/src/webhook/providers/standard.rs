@@ -74,6 +74,26 @@ impl Provider {
     }
 }
 
+/// What a sender signs with: of the readings that a receiver takes, the one that the standard means.
+#[cfg(feature = "webhook-destination")]
+pub(in crate::webhook) fn signing_keys(secret: &str) -> Result<Vec<Vec<u8>>, &'static str> {
+    let one = |secret: &str| {
+        if secret.contains(char::is_whitespace) {
+            return Err("has one with a space or a line break in it: give each by itself, in one piece");
+        }
+        if secret.starts_with("whpk_") || secret.starts_with("whsk_") {
+            return Err("has a key of ed25519: webhooks are signed with a `whsec_…`");
+        }
+        let mut keys = Keys::default();
+        add(&mut keys, secret).ok_or("has one that is not `whsec_` and base64 behind it: is it cut off?")?;
+        keys.secrets.into_iter().next().filter(|key| !key.is_empty()).ok_or("has one that is empty")
+    };
+    match secret.strip_prefix("v1,") {
+        Some(several) => several.split('|').map(one).collect(),
+        None => Ok(vec![one(secret)?]),
+    }
+}
+
 /// `None` when it is not what its prefix says.
 fn add(keys: &mut Keys, secret: &str) -> Option<()> {
     // Supabase writes `v1,whsec_…`, and several between bars.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::outbox::Outbox;
 use einmal::{
     Backoff, Clock, DeadLetters, FingerprintPolicy, Handler, IdSource, Idempotent, Identify, InvalidSetting,
     ModeSwitch, Policy, Position, Scope, Settings, SystemClock, TransactionalStore, TxHandler,
@@ -80,6 +81,12 @@ impl WebhookReceiverBuilder {
     /// What must be equal in a true repeat. By default nothing: some senders render an event anew for each delivery.
     pub fn fingerprint(mut self, fingerprint: FingerprintPolicy) -> Self {
         self.settings = self.settings.fingerprint(fingerprint);
+        self
+    }
+
+    /// Lets the handler [send](einmal::Context::send) with its outcome. While the outbox is full, new events get 503.
+    pub fn outbox(mut self, outbox: Outbox) -> Self {
+        self.settings = self.settings.outbox(outbox);
         self
     }
 

@@ -11,7 +11,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use axum::Router;
 use axum::routing::post as on_post;
 use bytes::Bytes;
-use einmal::{MemoryConfig, MemoryStore};
+use einmal::relay::Outgoing;
+use einmal::store::queue::{QueueName, Which};
+use einmal::{DedupStore, MemoryConfig, MemoryStore};
 use einmal_http::{IdempotencyLayer, IdempotencyLayerBuilder};
 use einmal_testkit::{FaultyStore, ManualClock};
 use http::{HeaderMap, Request, Response, StatusCode};
@@ -27,6 +29,12 @@ pub type TestStore = FaultyStore<MemoryStore>;
 pub fn store(clock: &ManualClock) -> TestStore {
     let config = MemoryConfig { max_value: 256 * 1024, ..MemoryConfig::default() };
     FaultyStore::new(MemoryStore::new(config, clock.shared()))
+}
+
+/// The messages that wait for the destination `out`.
+pub async fn waiting(store: &impl DedupStore) -> Vec<Outgoing> {
+    let page = store.queue().unwrap().list(&QueueName::new("out").unwrap(), Which::Waiting, None, 100).await;
+    page.unwrap().entries.iter().map(|listed| Outgoing::of_listed(listed).unwrap()).collect()
 }
 
 /// A layer for one caller.

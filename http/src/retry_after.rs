@@ -1,0 +1,17 @@
+//! The header `Retry-After` of a response.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use einmal::Clock;
+use http::HeaderMap;
+use http::header::RETRY_AFTER;
+
+/// In seconds, or as a date.
+pub(crate) fn read(headers: &HeaderMap, clock: &dyn Clock) -> Option<Duration> {
+    let value = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
+    if let Ok(seconds) = value.parse() {
+        return Some(Duration::from_secs(seconds));
+    }
+    let at = httpdate::parse_http_date(value).ok()?.duration_since(UNIX_EPOCH).ok()?;
+    Some(at.saturating_sub(Duration::from_micros(clock.wall().as_micros())))
+}

@@ -1,0 +1,254 @@
+//! Sends webhooks: what is asked before a request, and what each answer means to the relay.
+
+mod builder;
+mod endpoint;
+mod guard;
+mod lanes;
+mod request;
+mod transport;
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Undelivered};
+use einmal::{Backoff, Clock};
+use http::StatusCode;
+
+pub use self::builder::WebhookDestinationBuilder;
+pub use self::endpoint::{Endpoint, Endpoints, EndpointsError};
+pub use self::guard::{AddressGuard, RefusedUrl};
+use self::lanes::{Gone, Lanes, Place};
+use self::transport::{NoAnswer, Transport};
+use super::providers::DAY;
+
+/// The longest name of an endpoint, in bytes: names are remembered.
+const MAX_NAME: usize = 255;
+
+/// A [relay](einmal::relay)'s destination that sends each message as a POST, signed as
+/// [Standard Webhooks](https://www.standardwebhooks.com) say. `webhook-id` is the message's id.
+///
+/// ```
+/// use einmal::{MemoryStore, relay::Relay};
+/// use einmal_http::webhook::{Endpoint, WebhookDestination};
+///
+/// let billing = Endpoint::new("http://billing.internal/hooks", ["whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"])?;
+/// let billing = WebhookDestination::to(billing).build()?;
+/// let relay = Relay::builder(MemoryStore::default()).destination("billing", billing).build()?;
+/// # Ok::<(), einmal::InvalidSetting>(())
+/// ```
+///
+/// | answer | [one URL](Self::to) | [customers' endpoints](Self::to_endpoints) |
+/// |---|---|---|
+/// | 2xx | delivered | delivered |
+/// | none, 429, 502, 503, 504 | the destination is paused | the message waits; the endpoint gets one at a time |
+/// | 410 | a dead letter; the others wait until a restart | a dead letter; [`Endpoints::gone`] is told |
+/// | any other, also a redirect | the message has failed, and waits | the same |
+///
+/// `Retry-After` is obeyed for up to a day. No proxy is used, and a response's body is never looked at.
+pub struct WebhookDestination {
+    to: To,
+    transport: Transport,
+    policy: DeliveryPolicy,
+    clock: Arc<dyn Clock>,
+}
+
+enum To {
+    One { endpoint: Endpoint, is_gone: AtomicBool },
+    Many { endpoints: Arc<dyn Endpoints>, lanes: Lanes },
+}
+
+/// Why an endpoint has not confirmed a message.
+struct Failure {
+    kind: Kind,
+    why: String,
+    retry_after: Option<Duration>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// The endpoint takes nothing now.
+    Away,
+    /// It does not take this message, or may not be called.
+    Refused,
+    /// It takes nothing any more.
+    Gone,
+    /// The message is no HTTP request.
+    Unfit,
+}
+
+impl Failure {
+    /// `away` says what it means that the endpoint is.
+    fn undelivered(self, away: fn(String) -> Undelivered) -> Undelivered {
+        let undelivered = match self.kind {
+            Kind::Away => away(self.why),
+            Kind::Refused => Undelivered::failed(self.why),
+            Kind::Gone | Kind::Unfit => Undelivered::rejected(self.why),
+        };
+        self.retry_after.into_iter().fold(undelivered, Undelivered::retry_after)
+    }
+}
+
+impl WebhookDestination {
+    /// The policy unless another is set: 15 s for a delivery, 64 at once, and attempts for 3 days, from 5 s to 6 h apart. A
+    /// message that waits that long is no reason for the relay not to be ready.
+    pub const POLICY: DeliveryPolicy = DeliveryPolicy {
+        time_limit: Duration::from_secs(15),
+        at_once: 64,
+        max_attempts: u32::MAX,
+        max_age: Duration::from_secs(3 * 24 * 3600),
+        backoff: Backoff { initial: Duration::from_secs(5), factor: 3.0, max: Duration::from_secs(6 * 3600) },
+        stalled_after: None,
+    };
+
+    async fn to_one(
+        &self,
+        (endpoint, is_gone): (&Endpoint, &AtomicBool),
+        message: &Outgoing,
+        deadline: Duration,
+    ) -> Result<(), Undelivered> {
+        if is_gone.load(Ordering::Relaxed) {
+            // Not dead letters: they are for the URL that its operator sets next, and the relay's health tells of it.
+            return Err(Undelivered::down(format!(
+                "{} has answered 410 and is not called any more: set another URL, and restart",
+                endpoint.url
+            )));
+        }
+        let Err(failure) = self.post(endpoint, message, deadline).await else { return Ok(()) };
+        if failure.kind == Kind::Gone && !is_gone.swap(true, Ordering::Relaxed) {
+            tracing::error!(endpoint = %endpoint.url, "the endpoint has answered 410; it is not called again until a restart");
+        }
+        Err(failure.undelivered(Undelivered::down))
+    }
+
+    /// Nothing here is `down`: that would pause every customer's webhooks.
+    async fn to_named(
+        &self,
+        (endpoints, lanes): (&dyn Endpoints, &Lanes),
+        message: &Outgoing,
+        deadline: Duration,
+    ) -> Result<(), Undelivered> {
+        let name =
+            message.address().filter(|name| (1..=MAX_NAME).contains(&name.len())).ok_or_else(|| {
+                Undelivered::rejected(
+                    "it names no endpoint: send it with `Message::address`, of 1 to 255 bytes",
+                )
+            })?;
+        let place = lanes.enter(name).await?;
+        let found = self.until(deadline, endpoints.find(name)).await;
+        let endpoint = found
+            .unwrap_or_else(|| Err("no answer in time".into()))
+            .map_err(|error| Undelivered::postponed(format!("its endpoint can't be looked up: {error}")))?
+            .ok_or_else(|| Undelivered::rejected("its endpoint does not exist, or not any more"))?;
+        if let Some(gone) = place.gone(&endpoint.url) {
+            if gone == Gone::Untold {
+                self.tell_gone(endpoints, name, &place, deadline).await;
+            }
+            return Err(Undelivered::rejected(format!("{} has answered 410 before", endpoint.url)));
+        }
+        let Err(failure) = self.post(&endpoint, message, deadline).await else {
+            place.answered();
+            return Ok(());
+        };
+        match failure.kind {
+            Kind::Away => place.away(),
+            Kind::Refused => place.answered(),
+            Kind::Unfit => {}
+            Kind::Gone => {
+                if place.ends(&endpoint.url) {
+                    self.tell_gone(endpoints, name, &place, deadline).await;
+                }
+            }
+        }
+        failure.retry_after.into_iter().for_each(|wait| place.pause(wait));
+        Err(failure.undelivered(Undelivered::postponed))
+    }
+
+    async fn tell_gone(&self, endpoints: &dyn Endpoints, name: &str, place: &Place<'_>, deadline: Duration) {
+        match self
+            .until(deadline, endpoints.gone(name))
+            .await
+            .unwrap_or_else(|| Err("no answer in time".into()))
+        {
+            Ok(()) => place.told(),
+            Err(error) => {
+                tracing::warn!(%error, "`Endpoints::gone` has failed; it is told again with the endpoint's next message");
+            }
+        }
+    }
+
+    async fn post(&self, endpoint: &Endpoint, message: &Outgoing, deadline: Duration) -> Result<(), Failure> {
+        let (url, failure) = (&endpoint.url, |kind, why| Failure { kind, why, retry_after: None });
+        let request =
+            request::signed(endpoint, message, self.clock.wall()).map_err(|why| failure(Kind::Unfit, why))?;
+        let response = match self.until(deadline, self.transport.send(url, request)).await {
+            Some(Ok(response)) => response,
+            Some(Err(NoAnswer::Refused(why))) => {
+                return Err(failure(Kind::Refused, format!("{url} is not called: {why}")));
+            }
+            Some(Err(NoAnswer::Unreachable(why))) => {
+                return Err(failure(Kind::Away, format!("{url} can't be reached: {why}")));
+            }
+            None => return Err(failure(Kind::Away, format!("{url} has not answered in time"))),
+        };
+        let status = response.status;
+        let (kind, advice) = match status {
+            _ if status.is_success() => return Ok(()),
+            StatusCode::GONE => (Kind::Gone, ", which ends it"),
+            StatusCode::TOO_MANY_REQUESTS
+            | StatusCode::BAD_GATEWAY
+            | StatusCode::SERVICE_UNAVAILABLE
+            | StatusCode::GATEWAY_TIMEOUT => (Kind::Away, ""),
+            _ if status.is_redirection() => {
+                (Kind::Refused, "; no redirect is followed: set the URL that it leads to")
+            }
+            _ => (Kind::Refused, ""),
+        };
+        let asked = crate::retry_after::read(&response.headers, &*self.clock);
+        let retry_after =
+            asked.filter(|wait| kind != Kind::Gone && !wait.is_zero()).map(|wait| wait.min(DAY));
+        Err(Failure { kind, why: format!("{url} has answered {}{advice}", status.as_u16()), retry_after })
+    }
+
+    async fn until<T>(&self, deadline: Duration, future: impl Future<Output = T>) -> Option<T> {
+        until(&*self.clock, deadline, future).await
+    }
+}
+
+/// `None` when `future` has not ended at `deadline`.
+async fn until<T>(clock: &dyn Clock, deadline: Duration, future: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        biased;
+        output = future => Some(output),
+        () = async { clock.sleep(deadline.saturating_sub(clock.monotonic())).await } => None,
+    }
+}
+
+#[async_trait]
+impl Destination for WebhookDestination {
+    fn policy(&self) -> DeliveryPolicy {
+        self.policy
+    }
+
+    async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
+        // Before the relay's limit, at which the whole destination would count as down.
+        let limit = self.policy.time_limit;
+        let deadline = self.clock.monotonic() + limit - (limit / 5).min(Duration::from_secs(1));
+        match &self.to {
+            To::One { endpoint, is_gone } => self.to_one((endpoint, is_gone), message, deadline).await,
+            To::Many { endpoints, lanes } => self.to_named((&**endpoints, lanes), message, deadline).await,
+        }
+    }
+}
+
+impl fmt::Debug for WebhookDestination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut debug = f.debug_struct("WebhookDestination");
+        if let To::One { endpoint, .. } = &self.to {
+            debug.field("endpoint", endpoint);
+        }
+        debug.field("policy", &self.policy).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,245 @@
+//! Connections, to addresses that the guard has checked and to no other. Nothing here knows of proxies or redirects.
+//!
+//! A connection has no task: it goes on only while a delivery waits for it. So nothing is sent after that is dropped, which
+//! the relay's lease relies on.
+
+use std::collections::VecDeque;
+use std::error::Error;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use einmal::{Clock, InvalidSetting, Tls};
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use http::{Request, Response, response};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use url::Host;
+
+use super::endpoint::Url;
+use super::{AddressGuard, RefusedUrl, until};
+
+/// A body is read only so that its connection can be used again: so much of it, and for so long.
+const BODY_MOST: usize = 16 * 1024;
+const BODY_TIME: Duration = Duration::from_millis(100);
+const HEAD_MOST: usize = 64 * 1024;
+/// A connection that has not been used for so long may have been forgotten on the way, without a word.
+const IDLE_MOST: Duration = Duration::from_secs(20);
+/// After this the next address is tried beside one that is silent (RFC 8305).
+const NEXT_ADDRESS: Duration = Duration::from_millis(250);
+
+pub(super) enum NoAnswer {
+    Refused(RefusedUrl),
+    Unreachable(String),
+}
+
+impl NoAnswer {
+    fn of(error: impl Error) -> Self {
+        Self::Unreachable(
+            error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}")),
+        )
+    }
+}
+
+pub(super) struct Transport {
+    guard: AddressGuard,
+    tls: Option<TlsConnector>,
+    clock: Arc<dyn Clock>,
+    /// The oldest first.
+    idle: Mutex<VecDeque<Idle>>,
+    most_idle: usize,
+}
+
+struct Idle {
+    origin: Arc<str>,
+    since: Duration,
+    connection: Connection,
+}
+
+impl Transport {
+    pub(super) fn new(
+        guard: AddressGuard,
+        tls: Option<TlsConnector>,
+        most_idle: usize,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        Self { guard, tls, clock, idle: Mutex::default(), most_idle }
+    }
+
+    pub(super) async fn send(
+        &self,
+        url: &Url,
+        request: Request<Full<Bytes>>,
+    ) -> Result<response::Parts, NoAnswer> {
+        // The other side may have closed it meanwhile, which says nothing about the endpoint.
+        if let Some(mut connection) = self.take_idle(url)
+            && let Ok(response) = connection.send(request.clone()).await
+        {
+            return Ok(self.finish(url, connection, response).await);
+        }
+        let mut connection = self.connect(url).await?;
+        let response = connection.send(request).await.map_err(NoAnswer::of)?;
+        Ok(self.finish(url, connection, response).await)
+    }
+
+    async fn finish(
+        &self,
+        url: &Url,
+        mut connection: Connection,
+        response: Response<Incoming>,
+    ) -> response::Parts {
+        let (parts, body) = response.into_parts();
+        let read = beside(&mut connection.io, Limited::new(body, BODY_MOST).collect());
+        let read = until(&*self.clock, self.clock.monotonic() + BODY_TIME, read).await;
+        if matches!(read, Some(Ok(_))) && connection.io.is_some() {
+            let mut idle = self.idle();
+            if idle.len() >= self.most_idle {
+                idle.pop_front();
+            }
+            idle.push_back(Idle {
+                origin: Arc::clone(&url.origin),
+                since: self.clock.monotonic(),
+                connection,
+            });
+        }
+        parts
+    }
+
+    fn take_idle(&self, url: &Url) -> Option<Connection> {
+        let (mut idle, now) = (self.idle(), self.clock.monotonic());
+        idle.retain(|idle| now < idle.since + IDLE_MOST);
+        let at = idle.iter().rposition(|idle| idle.origin == url.origin)?;
+        idle.remove(at).map(|idle| idle.connection)
+    }
+
+    fn idle(&self) -> MutexGuard<'_, VecDeque<Idle>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn connect(&self, url: &Url) -> Result<Connection, NoAnswer> {
+        let addresses = self.guard.addresses(url).await.map_err(|refused| match refused {
+            RefusedUrl::Unresolved => NoAnswer::of(refused),
+            refused => NoAnswer::Refused(refused),
+        })?;
+        let stream = self.first_of(addresses, url.port).await.map_err(NoAnswer::of)?;
+        stream.set_nodelay(true).map_err(NoAnswer::of)?;
+        if !url.is_https {
+            return Connection::over(stream).await;
+        }
+        let name = match &url.host {
+            Host::Domain(name) => ServerName::try_from(name.clone()).map_err(NoAnswer::of)?,
+            Host::Ipv4(address) => IpAddr::from(*address).into(),
+            Host::Ipv6(address) => IpAddr::from(*address).into(),
+        };
+        let tls = self.tls.as_ref().ok_or_else(|| NoAnswer::Unreachable("TLS is not set up".to_owned()))?;
+        let stream = tls.connect(name, stream).await;
+        Connection::over(stream.map_err(|error| NoAnswer::Unreachable(format!("TLS has failed: {error}")))?)
+            .await
+    }
+
+    async fn first_of(&self, addresses: Vec<IpAddr>, port: u16) -> std::io::Result<TcpStream> {
+        let (mut left, mut trying) = (addresses.into_iter(), FuturesUnordered::new());
+        let mut last = std::io::ErrorKind::AddrNotAvailable.into();
+        loop {
+            trying.extend(left.next().map(|address| TcpStream::connect(SocketAddr::new(address, port))));
+            let ended = match left.len() {
+                0 => Some(trying.next().await),
+                _ => until(&*self.clock, self.clock.monotonic() + NEXT_ADDRESS, trying.next()).await,
+            };
+            match ended {
+                Some(Some(Ok(stream))) => return Ok(stream),
+                Some(Some(Err(error))) => last = error,
+                Some(None) => return Err(last),
+                None => {}
+            }
+        }
+    }
+}
+
+struct Connection {
+    sender: http1::SendRequest<Full<Bytes>>,
+    /// Reads and writes, until it is closed. Its errors reach the request.
+    io: Option<BoxFuture<'static, hyper::Result<()>>>,
+}
+
+impl Connection {
+    async fn over(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Result<Self, NoAnswer> {
+        let begun = http1::Builder::new().max_buf_size(HEAD_MOST).handshake(TokioIo::new(stream));
+        let (sender, io) = begun.await.map_err(NoAnswer::of)?;
+        Ok(Self { sender, io: Some(Box::pin(io)) })
+    }
+
+    async fn send(&mut self, request: Request<Full<Bytes>>) -> hyper::Result<Response<Incoming>> {
+        let Self { sender, io } = self;
+        let exchange = async {
+            sender.ready().await?;
+            sender.send_request(request).await
+        };
+        beside(io, exchange).await
+    }
+}
+
+/// Keeps a connection going while `future` waits for it.
+async fn beside<T>(
+    io: &mut Option<BoxFuture<'static, hyper::Result<()>>>,
+    future: impl Future<Output = T>,
+) -> T {
+    let mut future = pin!(future);
+    if let Some(open) = io {
+        tokio::select! {
+            biased;
+            _ = open => {}
+            output = &mut future => return output,
+        }
+    }
+    *io = None;
+    future.await
+}
+
+pub(super) fn connector(tls: &Tls) -> Result<TlsConnector, InvalidSetting> {
+    let wrong = |problem: &str| InvalidSetting::new("tls", problem);
+    let certificates = |pem: &str| {
+        let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+        read.ok().filter(|read| !read.is_empty()).ok_or_else(|| wrong("has a damaged certificate"))
+    };
+    let (trusted, mut roots) = (tls.roots(false), RootCertStore::empty());
+    for own in trusted.own.map(certificates).transpose()?.unwrap_or_default() {
+        roots.add(own).map_err(|_| wrong("has a damaged certificate"))?;
+    }
+    if trusted.system {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    }
+    if roots.is_empty() {
+        return Err(wrong(
+            "trusts nobody: install the system's roots (`ca-certificates`), or name one by `trust_only`",
+        ));
+    }
+    // Named, since a process can have two of them, and then none by default.
+    let client = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .map_err(|_| wrong("finds no version of TLS"))?
+        .with_root_certificates(roots);
+    let mut client = match tls.certificate_and_key() {
+        Some((certificate, key)) => {
+            let key =
+                PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| wrong("has a damaged key"))?;
+            let client = client.with_client_auth_cert(certificates(certificate)?, key);
+            client.map_err(|_| wrong("has a key and a certificate that don't belong together"))?
+        }
+        None => client.with_no_client_auth(),
+    };
+    client.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(Arc::new(client).into())
+}

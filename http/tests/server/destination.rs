@@ -1,0 +1,389 @@
+//! Webhooks that are sent: to servers of the test's own, on loopback.
+
+mod customers;
+mod guard;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
+
+use crate::common::*;
+use axum::Router;
+use bytes::Bytes;
+use einmal::outbox::{Bound, Message, Outbox};
+use einmal::relay::{Blame, DeliveryPolicy, Destination, Outgoing, Relay, Undelivered};
+use einmal::store::queue::{Entry, EntryId};
+use einmal::{
+    Clock, Context, DedupKey, DedupStore, Failure, Idempotent, MemoryStore, MessageId, Scope, Settings, Tls,
+};
+use einmal_http::webhook::{AddressGuard, Endpoint, Provider, WebhookDestination, WebhookReceiver};
+use einmal_testkit::ManualClock;
+use http::{Request, Response};
+use http_body_util::BodyExt;
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+
+/// That of the standard's own example.
+const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
+const OTHER_SECRET: &str = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD";
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Answers as the payload says: a status, perhaps with a `retry-after` behind it, or one of a few words.
+#[derive(Clone)]
+struct Mock {
+    address: SocketAddr,
+    connections: Arc<AtomicUsize>,
+    got: watch::Sender<Vec<Request<Bytes>>>,
+}
+
+impl Mock {
+    async fn new() -> Self {
+        Self::at("127.0.0.1:0", None).await
+    }
+
+    async fn at(address: &str, tls: Option<TlsAcceptor>) -> Self {
+        let listener = TcpListener::bind(address).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mock = Self { address, connections: Arc::default(), got: watch::Sender::default() };
+        let serving = mock.clone();
+        tokio::spawn(async move {
+            loop {
+                let (stream, mock) = (listener.accept().await.unwrap().0, serving.clone());
+                mock.connections.fetch_add(1, Ordering::SeqCst);
+                match tls.clone() {
+                    None => tokio::spawn(mock.serve(stream)),
+                    Some(tls) => {
+                        tokio::spawn(async move { mock.serve(tls.accept(stream).await.ok()?).await })
+                    }
+                };
+            }
+        });
+        mock
+    }
+
+    async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin) -> Option<()> {
+        let service = hyper::service::service_fn(|request| self.clone().answer(request));
+        hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service).await.ok()
+    }
+
+    async fn answer(
+        self,
+        request: Request<hyper::body::Incoming>,
+    ) -> std::io::Result<Response<axum::body::Body>> {
+        use futures_util::stream;
+        let (parts, body) = request.into_parts();
+        let body = body.collect().await.unwrap().to_bytes();
+        self.got.send_modify(|got| got.push(Request::from_parts(parts, body.clone())));
+        let text = std::str::from_utf8(&body).unwrap();
+        let (first, retry_after) = text.split_once(' ').unwrap_or((text, ""));
+        let body = match first {
+            "silence" => std::future::pending().await,
+            "hang-up-once" if self.requests() == 2 => return Err(std::io::ErrorKind::Other.into()),
+            "endless" => {
+                axum::body::Body::from_stream(stream::repeat(Ok::<_, String>("private ".repeat(512))))
+            }
+            "unfinished" => axum::body::Body::from_stream(stream::pending::<Result<Bytes, String>>()),
+            _ => "private".into(),
+        };
+        let response = Response::builder().status(first.parse().unwrap_or(200_u16));
+        Ok(response.header("retry-after", retry_after).header("location", self.url()).body(body).unwrap())
+    }
+
+    fn url(&self) -> String {
+        format!("http://{}/hooks/private?token=private", self.address)
+    }
+
+    fn requests(&self) -> usize {
+        self.got.borrow().len()
+    }
+
+    fn connections(&self) -> usize {
+        self.connections.load(Ordering::SeqCst)
+    }
+
+    async fn wait_for(&self, requests: usize) {
+        self.got.subscribe().wait_for(|got| got.len() >= requests).await.unwrap();
+    }
+
+    fn destination(&self, clock: &ManualClock) -> WebhookDestination {
+        let endpoint = Endpoint::new(self.url(), [SECRET]).unwrap();
+        WebhookDestination::to(endpoint).clock(clock.shared()).build().unwrap()
+    }
+}
+
+fn saying(text: &str) -> Message {
+    Message::to("out").payload(text.to_owned())
+}
+
+async fn entries(messages: impl IntoIterator<Item = Message>) -> Vec<Entry> {
+    let scope = Scope::new("test").unwrap();
+    let settings = Settings::new(scope.clone()).outbox(Outbox::new(["out"]));
+    let once = Idempotent::without_handler(MemoryStore::default(), settings).unwrap();
+    let sender = once.sender_of(DedupKey::new(scope, MessageId::new("1").unwrap())).await.unwrap();
+    for message in messages {
+        sender.send(message).unwrap();
+    }
+    sender.close()
+}
+
+async fn deliver(destination: &WebhookDestination, message: Message) -> Result<(), Undelivered> {
+    let entry = entries([message]).await.remove(0);
+    let answer = destination.deliver(&Outgoing::decode(entry.id, &entry.body).unwrap()).await;
+    let shown = format!("{answer:?} {destination:?}").replace("(private)", "");
+    assert!(!shown.contains("private"), "a part of a URL or of a response is shown: {shown}");
+    answer
+}
+
+async fn blame(destination: &WebhookDestination, message: Message) -> Option<Blame> {
+    deliver(destination, message).await.err().map(|undelivered| undelivered.blame())
+}
+
+/// Runs a relay of `messages` until `done` ends.
+async fn relayed(destination: WebhookDestination, messages: Vec<Message>, done: impl AsyncFnOnce(&Relay)) {
+    let store = MemoryStore::default();
+    store.queue().unwrap().push(entries(messages).await).await.unwrap();
+    let relay = Relay::builder(store).destination("out", destination).build().unwrap();
+    tokio::select! {
+        ended = relay.run(CancellationToken::new()) => panic!("{ended:?}"),
+        () = done(&relay) => {}
+        () = tokio::time::sleep(60 * SECOND) => panic!("not done: {:?}", relay.summary()),
+    }
+}
+
+async fn wait_sent(relay: &Relay, messages: u64) {
+    while relay.summary()[0].sent < messages {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_request_has_all_of_its_message_and_a_signature_of_each_secret() {
+    let (mock, clock) = (Mock::new().await, ManualClock::new());
+    clock.set_wall(einmal::Timestamp::from_micros(1_614_265_330_000_000));
+    let url = format!(" \"http://ann:p%40ss@{}/a?b=c#d\"\n", mock.address);
+    let secrets = [format!(" {SECRET}\r\n"), format!("'{}'", &SECRET[6..]), "plain-text!".to_owned()];
+    let endpoint = Endpoint::new(url, secrets).unwrap();
+    assert_eq!(format!("{endpoint:?}"), format!("Endpoint(http://{})", mock.address));
+    let destination = WebhookDestination::to(endpoint).clock(clock.shared()).build().unwrap();
+    let message = Message::to("out").json(&[1]).unwrap().header("X-Own", "1").header("x-own", "2");
+    let message = message.cloud_event("/shop", "paid").attribute("subject", "5 € \"%");
+    let body = entries([message]).await.remove(0).body;
+    destination.deliver(&Outgoing::decode(EntryId::from_bytes([0x11; 16]), &body).unwrap()).await.unwrap();
+
+    let got = &mock.got.borrow()[0];
+    assert_eq!((got.method().as_str(), got.uri().to_string().as_str()), ("POST", "/a?b=c"));
+    assert_eq!(got.body(), "[1]");
+    let id = "11111111-1111-1111-1111-111111111111";
+    for (name, expected) in [
+        ("webhook-id", id),
+        ("webhook-timestamp", "1614265330"),
+        // Made by Python's `hmac`.
+        (
+            "webhook-signature",
+            "v1,X0uT5ZMmuFnQk3HwWQYQf/VhKeKiUch4sLYV6ZBSKSo= \
+             v1,X0uT5ZMmuFnQk3HwWQYQf/VhKeKiUch4sLYV6ZBSKSo= \
+             v1,HDMKojUOsAblzyWjXmR3+p6f/FqI0XG1DBmaLBF6zX8=",
+        ),
+        ("host", &mock.address.to_string()),
+        ("authorization", "Basic YW5uOnBAc3M="),
+        ("content-type", "application/json"),
+        ("x-own", "1,2"),
+        ("ce-specversion", "1.0"),
+        ("ce-id", id),
+        ("ce-source", "/shop"),
+        ("ce-type", "paid"),
+        ("ce-subject", "5%20%E2%82%AC%20%22%25"),
+    ] {
+        let values: Vec<_> = got.headers().get_all(name).iter().map(|it| it.to_str().unwrap()).collect();
+        assert_eq!(values.join(","), expected, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn each_answer_of_ones_own_endpoint_means_what_the_table_says() {
+    let (mock, clock) = (Mock::new().await, ManualClock::new());
+    let destination = mock.destination(&clock);
+    let table = [
+        (None, &["200", "202", "204"][..]),
+        (Some(Blame::Down), &["429", "502", "503", "504"]),
+        (Some(Blame::Failed), &["301", "302", "307", "308", "400", "401", "404", "500"]),
+        (Some(Blame::Rejected), &["410"]),
+    ];
+    for (expected, status) in table.iter().flat_map(|(blame, all)| all.iter().map(move |one| (blame, one))) {
+        assert_eq!(blame(&destination, saying(status)).await, *expected, "{status}");
+    }
+    let after = deliver(&destination, saying("200")).await.unwrap_err();
+    assert!(after.blame() == Blame::Down && after.to_string().contains("410"), "{after:?}");
+    assert_eq!(
+        (mock.requests(), mock.connections()),
+        (16, 1),
+        "no redirect is followed, and no call after 410"
+    );
+}
+
+#[tokio::test]
+async fn retry_after_is_obeyed_in_seconds_and_as_a_date_for_up_to_a_day() {
+    let (mock, clock) = (Mock::new().await, ManualClock::new());
+    clock.set_wall(einmal::Timestamp::from_micros(1_800_000_000_000_000));
+    let destination = mock.destination(&clock);
+    let date =
+        httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_micros(clock.wall().as_micros()) + 90 * SECOND);
+    for (asked, seconds) in [("120", 120), (&date, 90), ("18446744073709551615", 24 * 3600)] {
+        let answer = deliver(&destination, saying(&format!("429 {asked}"))).await.unwrap_err();
+        assert_eq!(answer, Undelivered::down(&answer).retry_after(seconds * SECOND));
+    }
+    let answer = deliver(&destination, saying("500 7")).await.unwrap_err();
+    assert_eq!(answer, Undelivered::failed(&answer).retry_after(7 * SECOND));
+    let answer = deliver(&destination, saying("503 soon")).await.unwrap_err();
+    assert_eq!(answer, Undelivered::down(&answer));
+}
+
+#[tokio::test]
+async fn silence_ends_before_the_relays_limit() {
+    let (mock, clock) = (Mock::new().await, ManualClock::new());
+    let destination = mock.destination(&clock);
+    let policy = destination.policy();
+    assert_eq!(
+        (policy.time_limit, policy.max_age, policy.max_attempts),
+        (15 * SECOND, 259_200 * SECOND, u32::MAX)
+    );
+    let began = clock.monotonic();
+    let (answer, ()) = tokio::join!(blame(&destination, saying("silence")), async {
+        mock.wait_for(1).await;
+        clock.advance_to_next();
+    });
+    assert_eq!((answer, clock.monotonic() - began), (Some(Blame::Down), 14 * SECOND));
+}
+
+#[tokio::test]
+async fn no_body_is_waited_for_and_a_closed_connection_is_no_failure() {
+    let (mock, clock) = (Mock::new().await, ManualClock::new());
+    // Time stands still: only the bound of bytes ends the last.
+    let destination = mock.destination(&clock);
+    for text in ["200", "hang-up-once", "endless"] {
+        assert_eq!(blame(&destination, saying(text)).await, None, "{text}");
+    }
+    assert_eq!((mock.requests(), mock.connections()), (4, 2));
+    let destination = WebhookDestination::to(Endpoint::new(mock.url(), [SECRET]).unwrap()).build().unwrap();
+    assert_eq!(blame(&destination, saying("unfinished")).await, None);
+}
+
+#[tokio::test]
+async fn nobody_listening_is_down() {
+    // Bound, so that the port is nobody else's.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let endpoint =
+        Endpoint::new(format!("http://{}/private", socket.local_addr().unwrap()), [SECRET]).unwrap();
+    let destination = WebhookDestination::to(endpoint).build().unwrap();
+    assert_eq!(blame(&destination, saying("200")).await, Some(Blame::Down));
+}
+
+#[tokio::test]
+async fn a_message_that_is_no_request_is_rejected() {
+    let mock = Mock::new().await;
+    let destination = mock.destination(&ManualClock::new());
+    for (name, value) in [("Host", "private"), ("webhook-id", "1"), ("a b", "1"), ("a", "private\r\nb: c")] {
+        assert_eq!(
+            blame(&destination, saying("200").header(name, value)).await,
+            Some(Blame::Rejected),
+            "{name}"
+        );
+    }
+    assert_eq!(mock.connections(), 0);
+}
+
+#[test]
+fn what_is_wrong_is_named_and_not_repeated() {
+    let url = "https://hooks.test/private";
+    for (url, secrets, cause) in [
+        ("hooks.test/private", &[SECRET][..], "must begin with `https://`"),
+        ("hooks.test:8080/private", &[SECRET], "must begin with `https://`"),
+        ("ftp://hooks.test/private", &[SECRET], "must begin with `https://`"),
+        ("https://hooks.test/private\nand more", &[SECRET], "line break"),
+        ("https://ann:private/x@hooks.test/", &[SECRET], "password"),
+        ("https://", &[SECRET], "host"),
+        (url, &[], "1 to 8"),
+        (url, &[SECRET; 9], "1 to 8"),
+        (url, &[" \n"], "empty"),
+        (url, &["whsec_"], "empty"),
+        (url, &["whsec_private!"], "base64"),
+        (url, &["whsec_private\nAAAA"], "line break"),
+        (url, &["whsk_private"], "ed25519"),
+    ] {
+        let said = Endpoint::new(url, secrets).unwrap_err().to_string();
+        assert!(said.contains(cause) && !said.contains("private"), "{url} {secrets:?}: {said}");
+    }
+    let to = |url| WebhookDestination::to(Endpoint::new(url, [SECRET]).unwrap());
+    for (builder, field) in [
+        (to(url).per_endpoint(1), "per_endpoint"),
+        (to(url).policy(DeliveryPolicy { at_once: 0, ..WebhookDestination::POLICY }), "at_once"),
+        (to(url).tls(Tls::default().trust_only("/etc/ca.pem")), "tls"),
+        (to("http://hooks.test").tls(Tls::default().trust_only(CERTIFICATE)), "tls"),
+        (to("http://hooks.test").guard(AddressGuard::default().https_only(true)), "url"),
+    ] {
+        assert_eq!(builder.build().unwrap_err().field(), field);
+    }
+}
+
+/// Signed by itself, for `hooks.test`, until 2119. Its key protects nothing.
+const CERTIFICATE: &str = include_str!("destination/hooks.test.pem");
+
+#[tokio::test]
+async fn https_reaches_only_who_is_vouched_for_under_its_name() {
+    let key = PrivateKeyDer::from_pem_slice(include_bytes!("destination/hooks.test.key")).unwrap();
+    let server = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let server = server.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let server =
+        server.with_single_cert(vec![CertificateDer::from_pem_slice(CERTIFICATE.as_bytes()).unwrap()], key);
+    let mock = Mock::at("127.0.0.1:0", Some(Arc::new(server.unwrap()).into())).await;
+    let (ip, port, ours) = (mock.address.ip(), mock.address.port(), Tls::default().trust_only(CERTIFICATE));
+    let guard =
+        AddressGuard::default().allow("127.0.0.1").unwrap().resolver(move |_| async move { Ok(vec![ip]) });
+    for (host, tls, passes) in [
+        ("hooks.test", ours.clone(), true),
+        ("other.test", ours, false),
+        ("hooks.test", Tls::default(), false),
+    ] {
+        let endpoint = Endpoint::new(format!("https://{host}:{port}/private"), [SECRET]).unwrap();
+        let destination = WebhookDestination::to(endpoint).guard(guard.clone()).tls(tls).build().unwrap();
+        match deliver(&destination, saying("200")).await {
+            Ok(()) => assert!(passes, "{host}"),
+            Err(why) => assert!(!passes && why.to_string().contains("certificate"), "{host}: {why}"),
+        }
+    }
+    assert_eq!(mock.requests(), 1);
+}
+
+/// The receiver knows the second secret only, and sends on what it gets.
+#[tokio::test]
+async fn einmals_own_receiver_takes_each_message_once_and_can_send_itself() {
+    let store = MemoryStore::default();
+    let forward = |event: Context| async move {
+        event.send(Message::to("out").payload(event.payload().to_vec()))?;
+        Ok::<_, Failure>(())
+    };
+    let outbox = Outbox::new(["out"]).total(Bound { messages: 1, bytes: 1 << 20 });
+    let receiver =
+        WebhookReceiver::builder(Provider::standard_webhooks([SECRET]).unwrap(), "in").outbox(outbox);
+    let server =
+        serve(Router::new().route_service("/in", receiver.build(store.clone(), forward).unwrap())).await;
+    let to = |secrets: &[&str]| {
+        WebhookDestination::to(Endpoint::new(format!("http://{server}/in"), secrets).unwrap())
+            .build()
+            .unwrap()
+    };
+    assert_eq!(blame(&to(&[OTHER_SECRET]), saying("paid")).await, Some(Blame::Failed));
+    relayed(to(&[OTHER_SECRET, SECRET]), vec![saying("paid")], async |relay| wait_sent(relay, 1).await).await;
+    assert_eq!(blame(&to(&[SECRET]), saying("paid")).await, None, "a repeat, while the outbox is full");
+    assert_eq!(blame(&to(&[SECRET]), saying("paid").named("new")).await, Some(Blame::Down), "503");
+    let forwarded = waiting(&store).await;
+    assert_eq!((forwarded.len(), &forwarded[0].payload().unwrap()[..]), (1, &b"paid"[..]));
+}

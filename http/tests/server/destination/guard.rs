@@ -1,0 +1,130 @@
+//! Which addresses are called.
+//!
+//! An address that is not loopback is only ever given to `check`, which connects to nothing. What delivers gets the addresses of
+//! the test's own listeners, so that a guard that is broken reaches nobody else.
+
+use std::net::IpAddr;
+use std::sync::Mutex;
+
+use einmal_http::webhook::RefusedUrl;
+
+use super::customers::{Book, guarded};
+use super::*;
+
+/// With a resolver that answers what is set, and counts.
+fn resolving(guard: AddressGuard) -> (AddressGuard, impl Fn(&[&str]), Arc<AtomicUsize>) {
+    let (answer, asked) = (Arc::<Mutex<Vec<IpAddr>>>::default(), Arc::<AtomicUsize>::default());
+    let (read, counted) = (Arc::clone(&answer), Arc::clone(&asked));
+    let guard = guard.resolver(move |_| {
+        counted.fetch_add(1, Ordering::SeqCst);
+        std::future::ready(Ok(read.lock().unwrap().clone()))
+    });
+    let set =
+        move |all: &[&str]| *answer.lock().unwrap() = all.iter().map(|it| it.parse().unwrap()).collect();
+    (guard, set, asked)
+}
+
+#[tokio::test]
+async fn only_public_addresses_pass_however_they_are_spelled() {
+    let (guard, _, asked) = resolving(AddressGuard::default());
+    for (kind, hosts) in [
+        (
+            "loopback",
+            "127.0.0.1 127.255.0.9 127.1 2130706433 0x7f000001 0177.0.0.1 0x7f.1 127.0.0.1. %31%32%37.0.0.1",
+        ),
+        (
+            "loopback",
+            "１２７。０。０。１ public.test@127.0.0.1 127.0.0.1\\@public.test 127.0.0.1#@public.test",
+        ),
+        ("loopback", "[::1] [0:0:0:0:0:0:0:1] [::ffff:127.0.0.1] [::FFFF:7f00:1] [64:ff9b::7f00:1]"),
+        ("unspecified", "0 0.0.0.0 0.1.2.3 [::] [::ffff:0:0]"),
+        ("private", "10.0.0.1 172.16.0.0 172.31.255.255 192.168.1.1 [::ffff:10.0.0.1] [2a00::5efe:10.0.0.1]"),
+        ("carrier-grade NAT", "100.64.0.0 100.127.255.255"),
+        ("link-local", "169.254.0.1 [fe80::1] [febf::1] [64:ff9b::169.254.0.1]"),
+        ("unique-local", "[fc00::1] [fdff::1]"),
+        ("multicast", "224.0.0.1 239.255.255.255 [ff02::1]"),
+        (
+            "reserved",
+            "192.0.0.1 192.0.2.1 192.88.99.1 198.18.0.0 198.19.255.255 198.51.100.1 203.0.113.1 240.0.0.1",
+        ),
+        ("reserved", "255.255.255.255 [::127.0.0.1] [::ffff:0:127.0.0.1] [64:ff9b:1::1] [100::1] [2001::1]"),
+        ("reserved", "[2001:db8::1] [2002:7f00:1::] [3fff::1] [5f00::1] [fec0::1]"),
+        (
+            "",
+            "1.0.0.0 9.255.255.255 11.0.0.0 100.63.255.255 100.128.0.0 172.15.255.255 172.32.0.0 198.20.0.0",
+        ),
+        ("", "223.255.255.255 [2001:200::1] [2a00::1] [::ffff:11.0.0.0] [64:ff9b::11.0.0.0]"),
+    ] {
+        let expected = if kind.is_empty() { Ok(()) } else { Err(RefusedUrl::NotPublic(kind)) };
+        for host in hosts.split(' ') {
+            assert_eq!(guard.check(&format!("http://{host}/hooks")).await, expected, "{host}");
+        }
+    }
+    assert_eq!(asked.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test]
+async fn every_address_of_a_name_is_checked_and_chosen_networks_pass() {
+    let guard = AddressGuard::default().allow(" 10.1.0.0/16\n").unwrap().allow("fd00::1").unwrap();
+    let (guard, answer, _) = resolving(guard.https_only(true));
+    for (addresses, expected) in [
+        (&["11.0.0.0", "2a00::1"][..], Ok(())),
+        (&["11.0.0.0", "10.2.0.1"], Err(RefusedUrl::NotPublic("private"))),
+        (&["::ffff:127.0.0.1", "11.0.0.0"], Err(RefusedUrl::NotPublic("loopback"))),
+        (&["10.1.2.3", "::ffff:10.1.2.3", "fd00::1"], Ok(())),
+        (&["fd00::2"], Err(RefusedUrl::NotPublic("unique-local"))),
+        (&[], Err(RefusedUrl::Unresolved)),
+    ] {
+        answer(addresses);
+        assert_eq!(guard.check(" https://hooks.test/\n").await, expected, "{addresses:?}");
+    }
+    assert_eq!(guard.check("http://10.1.0.1/").await, Err(RefusedUrl::NotHttps));
+    assert_eq!(guard.allow("10.0.0.0/33").unwrap_err().field(), "allow");
+    let by_the_system = AddressGuard::default().check("http://localhost/").await;
+    assert_eq!(by_the_system, Err(RefusedUrl::NotPublic("loopback")));
+}
+
+#[tokio::test]
+async fn by_default_no_customers_endpoint_is_on_loopback() {
+    let mock = Mock::new().await;
+    let destination = WebhookDestination::to_endpoints(Book::of([("ann", mock.url())])).build().unwrap();
+    assert_eq!(blame(&destination, saying("200").address("ann")).await, Some(Blame::Failed));
+    assert_eq!(mock.connections(), 0);
+}
+
+/// 127.0.0.2 is allowed, and so stands for a public address. Only Linux has it without being told.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_name_that_turns_to_loopback_after_its_check_is_not_connected_to() {
+    let inside = Mock::new().await;
+    let public = Mock::at(&format!("127.0.0.2:{}", inside.address.port()), None).await;
+    let url = format!("http://hooks.test:{}/", inside.address.port());
+    let (guard, answer, asked) = resolving(AddressGuard::default().allow("127.0.0.2").unwrap());
+    answer(&["127.0.0.2"]);
+    assert_eq!(guard.check(&url).await, Ok(()));
+
+    let destination = guarded(&Book::of([("ann", url)]), guard).build().unwrap();
+    for addresses in [&["127.0.0.1"][..], &["127.0.0.2", "127.0.0.1"], &["::ffff:127.0.0.1"]] {
+        answer(addresses);
+        let refused = deliver(&destination, saying("200").address("ann")).await.unwrap_err();
+        assert!(refused.blame() == Blame::Failed && refused.to_string().contains("loopback"), "{refused}");
+    }
+    assert_eq!((inside.connections(), public.connections()), (0, 0));
+
+    answer(&["127.0.0.2"]);
+    asked.store(0, Ordering::SeqCst);
+    assert_eq!(blame(&destination, saying("200").address("ann")).await, None);
+    assert_eq!((asked.load(Ordering::SeqCst), inside.connections(), public.requests()), (1, 0, 1));
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn the_next_address_is_tried_where_one_refuses() {
+    let mock = Mock::new().await;
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 2], mock.address.port()).into()).unwrap();
+    let (guard, answer, _) = resolving(AddressGuard::default().allow("127.0.0.0/8").unwrap());
+    answer(&["127.0.0.2", "127.0.0.1"]);
+    let book = Book::of([("ann", format!("http://hooks.test:{}/", mock.address.port()))]);
+    assert_eq!(blame(&guarded(&book, guard).build().unwrap(), saying("200").address("ann")).await, None);
+}
