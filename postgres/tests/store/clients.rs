@@ -15,6 +15,7 @@ pub(crate) async fn holds<S: TransactionalStore<Tx: Sql> + Clone>(ledger: &Ledge
     let once = Idempotent::in_tx(store.clone(), ledger.clone(), ledger.timeless(settings(32))).unwrap();
     work(&once, Lanes::None, "a ignores b").await;
     assert_eq!((ledger.commits().await, ledger.runs("a")), (vec!["held".to_owned(), "a b".to_owned()], 1));
+    crate::queue::writes::are_stored_with_the_commit_only(&ledger.schema, &store).await;
     ledger.books_each_once(store).await;
 }
 

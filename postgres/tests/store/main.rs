@@ -24,6 +24,7 @@ mod kill;
 mod language;
 mod pooler;
 mod purge;
+mod queue;
 mod release;
 mod scenarios;
 mod server;

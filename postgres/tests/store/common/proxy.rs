@@ -1,7 +1,7 @@
 //! A network that fails at the worst moment.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use einmal_services::Url;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -17,6 +17,30 @@ pub(crate) async fn cut_after(address: &str, last: &'static [u8]) -> String {
 /// after its answer has come. As often as once in `most` of these, until it is `healed`.
 pub(crate) async fn cut_at_random(address: &str, most: u32, healed: Arc<AtomicBool>) -> String {
     between(address, move |client, server| pass_some(client, server, most, Arc::clone(&healed))).await
+}
+
+/// One that keeps all that clients say.
+pub(crate) async fn listening(address: &str) -> (String, Arc<Mutex<Vec<u8>>>) {
+    let said = Arc::<Mutex<Vec<u8>>>::default();
+    let kept = Arc::clone(&said);
+    let pass = move |mut client: TcpStream, mut server: TcpStream| {
+        let kept = Arc::clone(&kept);
+        async move {
+            let ((mut asks, mut hears), (mut answers, mut is_asked)) = (client.split(), server.split());
+            let keep = async {
+                let mut asked = vec![0; 1 << 16];
+                while let Ok(len @ 1..) = asks.read(&mut asked).await {
+                    kept.lock().unwrap().extend(&asked[..len]);
+                    is_asked.write_all(&asked[..len]).await.unwrap();
+                }
+            };
+            tokio::select! {
+                () = keep => {}
+                _ = tokio::io::copy(&mut answers, &mut hears) => {}
+            }
+        }
+    };
+    (between(address, pass).await, said)
 }
 
 async fn between<F: Future<Output = ()> + Send + 'static>(

@@ -1,0 +1,58 @@
+//! What only the queue on PostgreSQL has: transactions of others, rights, plans, and many relays.
+
+mod plans;
+mod relays;
+mod schema;
+pub(crate) mod writes;
+
+use std::time::Duration;
+
+use einmal::claim::Token;
+use einmal::store::queue::{Entry, EntryId, Holding, QueueName, QueueStore, Shard, Take, Taken, Verdict};
+use einmal_postgres::PostgresStore;
+
+const LEASE: Duration = Duration::from_secs(3600);
+const HOLDER: Token = Token::from_bytes([1; 16]);
+
+/// With all that an array's text must escape.
+fn name() -> QueueName {
+    QueueName::new(r#"q "1", {\ä}"#).unwrap()
+}
+
+fn entry(order: u64, body: &str) -> Entry {
+    let id = EntryId::from_bytes(rand::random());
+    Entry { queue: name(), id, order, delay: Duration::ZERO, body: body.to_owned().into() }
+}
+
+async fn hold(store: &PostgresStore, holder: Token) -> Holding {
+    store.hold(holder, vec![(name(), LEASE)]).await.unwrap().remove(0)
+}
+
+fn shards(holding: &Holding) -> Vec<Shard> {
+    holding.leases.iter().map(|lease| lease.shard).collect()
+}
+
+async fn take(store: &PostgresStore) -> Vec<Taken> {
+    let shards = shards(&hold(store, HOLDER).await);
+    store
+        .take(Take { queue: name(), shards, skip: Vec::new(), limit: 5000, bytes: usize::MAX })
+        .await
+        .unwrap()
+        .entries
+}
+
+/// Takes and removes all that is ready. Returns the bodies.
+async fn drain(store: &PostgresStore) -> Vec<String> {
+    let taken = take(store).await;
+    store.finish(&name(), taken.iter().map(|taken| (taken.place, Verdict::Done)).collect()).await.unwrap();
+    taken.iter().map(|taken| String::from_utf8_lossy(&taken.body).into_owned()).collect()
+}
+
+async fn until(mut holds: impl AsyncFnMut() -> bool) {
+    let wait = async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), wait).await.unwrap();
+}

@@ -1,0 +1,90 @@
+//! What a call reads does not depend on how much waits, whatever the tables held when it was planned.
+
+use tokio_postgres::Client;
+
+use crate::common::Schema;
+
+const ALL: &str = "'q', array(SELECT generate_series(0, 15)), @.queue_fences('q')";
+const EMPTY: &str = "'q', '{15}', (@.queue_fences('q'))[16:16]";
+
+/// Each table gets 20,000 rows, and none in the last shard. The first keys that are aside are due.
+const FILL: &str = "CREATE TEMPORARY VIEW e AS SELECT
+        nextval('@.queue_numbers') AS number, n / 15 * 16 + n % 15 AS ordering, 0 AS at, n % 15 AS shard, false AS noted,
+        'q' AS queue, ''::bytea AS id, ''::bytea AS body
+    FROM generate_series(1, 20000) n;
+    INSERT INTO @.queue_aside SELECT number, ordering + 1600000, at, shard, noted, queue, id, body, 0, 0 FROM e;
+    INSERT INTO @.queue_waits SELECT ordering, CASE WHEN ordering < 1600010 THEN 0 ELSE 1::int8 << 61 END, shard, queue FROM @.queue_aside;
+    INSERT INTO @.queue_delayed SELECT number, ordering, 1::int8 << 61, shard, noted, queue, id, body FROM e;
+    INSERT INTO @.queue_dead SELECT *, 0, 0, NULL, 'why' FROM e;
+    INSERT INTO @.queue_ready SELECT * FROM e;
+    SELECT @.queue_recount()";
+
+/// With the most rows that each may read. A move looks at 1,024 entries.
+fn calls() -> Vec<(String, i64)> {
+    let finish = |delay: &str, reason: &str| {
+        format!(
+            "SELECT @.queue_finish('q', array_agg((ordering & 15)::int), array_agg(fence), array_agg(ordering), array_agg(number),
+                array_agg({delay}::int8), array_agg({reason}::text), array_agg(0::int8), array_agg(0::int8), array_agg(NULL::bytea))
+            FROM (SELECT number, ordering, fence FROM @.queue_take({ALL}, '{{}}', 10, 1000) WHERE body IS NOT NULL
+                UNION ALL SELECT 0, 0, (@.queue_fences('q'))[1]) t"
+        )
+    };
+    vec![
+        ("SELECT FROM @.queue_hold(1, 'a', '{q}', '{3600000000}')".to_owned(), 300),
+        ("SELECT FROM @.queue_look(1)".to_owned(), 100),
+        (format!("SELECT @.queue_move({ALL}, '{{}}', 10)"), 1500),
+        (format!("SELECT FROM @.queue_take({ALL}, '{{}}', 10, 1000)"), 200),
+        (
+            format!(
+                "SELECT @.queue_move({EMPTY}, '{{}}', 10), (SELECT count(*) FROM @.queue_take({EMPTY}, '{{}}', 10, 1000))"
+            ),
+            100,
+        ),
+        (finish("0", "NULL"), 600),
+        (finish("NULL", "'why'"), 600),
+        (finish("NULL", "NULL"), 600),
+        ("SELECT FROM @.queue_list('q', '{1, 7, 0, 0}', 10, 1000)".to_owned(), 100),
+        ("SELECT FROM @.queue_list('q', '{2, 1610000, 0, 0}', 10, 1000)".to_owned(), 100),
+        ("SELECT FROM @.queue_list('q', '{3, 0, 0, 50000}', 10, 1000)".to_owned(), 100),
+        ("SELECT @.queue_unbury('q', '{50000, 50001}', true)".to_owned(), 100),
+    ]
+}
+
+/// Rows of tables and indexes, as this transaction has counted them.
+async fn read(schema: &Schema, client: &Client) -> i64 {
+    let sql = "SELECT sum(pg_stat_get_xact_tuples_returned(oid))::int8 FROM pg_class
+        WHERE relnamespace = '@'::regnamespace AND relname LIKE 'queue%'";
+    client.query_one(&schema.sql(sql), &[]).await.unwrap().get(0)
+}
+
+#[tokio::test]
+async fn calls_look_into_indexes_on_full_and_on_empty_shards() {
+    for (before, after) in [("", ""), ("ANALYZE", ""), ("", "ANALYZE")] {
+        let Some(schema) = Schema::make().await else { return };
+        let client = schema.client().await;
+        let run = async |sql: &str| client.batch_execute(&schema.sql(sql)).await.unwrap();
+        let analyze = async |command: &str| {
+            if !command.is_empty() {
+                run("ANALYZE @.queue_ready, @.queue_delayed, @.queue_aside, @.queue_waits, @.queue_dead")
+                    .await;
+            }
+        };
+        analyze(before).await;
+        // Each statement is planned on tables that are next to empty.
+        run("SELECT @.queue_attach('{q,q,q}', '{a,b,c}', '{1,2,3}', '{0,0,1}', '{a,b,c}', '{1,1,1}', '{}', '{}', '{}', '{}', '{t}')").await;
+        for (call, _) in calls() {
+            run(&call).await;
+            run(&format!("SELECT @.queue_move({ALL}, '{{}}', 10)")).await;
+        }
+        run(FILL).await;
+        analyze(after).await;
+        run("BEGIN").await;
+        for (call, most) in calls() {
+            let so_far = read(&schema, &client).await;
+            run(&call).await;
+            let rows = read(&schema, &client).await - so_far;
+            assert!(rows <= most, "{rows} rows after {before:?} and {after:?}: {call}");
+        }
+        run("ROLLBACK").await;
+    }
+}

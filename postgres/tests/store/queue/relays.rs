@@ -1,0 +1,170 @@
+//! Leases, and relays that share a queue.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use einmal::claim::Token;
+use einmal::outbox::{Message, Outbox};
+use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Relay, Undelivered};
+use einmal::store::queue::{QueueStore, Verdict};
+use einmal::{Context, Failure, Idempotent, Scope, Settings};
+use einmal_postgres::PostgresStore;
+use tokio_util::sync::CancellationToken;
+
+use super::{HOLDER, LEASE, drain, entry, hold, name, shards, take, until};
+use crate::common::{Schema, proxy, request};
+
+/// Notes each payload, with the relay that has delivered it.
+#[derive(Clone, Default)]
+struct Notes(usize, Arc<Mutex<Vec<(usize, (u64, u64))>>>);
+
+#[async_trait]
+impl Destination for Notes {
+    /// Leases are kept three times a second.
+    fn policy(&self) -> DeliveryPolicy {
+        DeliveryPolicy { time_limit: Duration::from_secs(1), ..DeliveryPolicy::default() }
+    }
+
+    async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
+        let (key, count) = std::str::from_utf8(message.payload().unwrap()).unwrap().split_once(' ').unwrap();
+        self.1.lock().unwrap().push((self.0, (key.parse().unwrap(), count.parse().unwrap())));
+        Ok(())
+    }
+}
+
+/// Runs until what it returns is awaited.
+fn relay(store: PostgresStore, notes: Notes) -> impl Future<Output = ()> {
+    let (relay, stop) =
+        (Relay::builder(store).destination("out", notes).build().unwrap(), CancellationToken::new());
+    let stopped = stop.clone();
+    let task = tokio::spawn(async move { relay.run(stopped).await.unwrap() });
+    async move {
+        stop.cancel();
+        task.await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn relays_share_the_shards_and_hand_them_over_with_nothing_doubled_or_out_of_order() {
+    let Some(schema) = Schema::make().await else { return };
+    let (store, notes) = (schema.store().await, Notes::default());
+    // No lease ends, however slow the machine.
+    schema
+        .run("CREATE OR REPLACE FUNCTION @.now() RETURNS bigint LANGUAGE sql AS 'SELECT 1::bigint << 50'")
+        .await;
+    let settings = Settings::new(Scope::new("scope").unwrap()).outbox(Outbox::new(["out"]));
+    let once = Idempotent::new(store.clone(), |_: Context| async { Ok::<_, Failure>(()) }, settings).unwrap();
+    let mut rounds = 0;
+    let mut send_until_delivered_by = async |relay: usize| {
+        until(async || {
+            let sender = once.sender_of(request(&rounds.to_string()).key).await.unwrap();
+            for key in 0..64_u64 {
+                sender
+                    .send(Message::to("out").in_order_of(key.to_string()).payload(format!("{key} {rounds}")))
+                    .unwrap();
+            }
+            store.push(sender.close()).await.unwrap();
+            rounds += 1;
+            notes.1.lock().unwrap().iter().any(|(by, _)| *by == relay)
+        })
+        .await;
+    };
+    let start = async |number| relay(schema.store().await, Notes(number, Arc::clone(&notes.1)));
+    let first = start(1).await;
+    send_until_delivered_by(1).await;
+    let second = start(2).await;
+    send_until_delivered_by(2).await;
+    let (client, halves) =
+        (schema.client().await, "SELECT FROM @.queue_shards GROUP BY holder HAVING count(holder) = 8");
+    until(async || client.execute(&schema.sql(halves), &[]).await.unwrap() == 2).await;
+    first.await;
+    let third = start(3).await;
+    send_until_delivered_by(3).await;
+    second.await;
+    until(async || store.look().await.unwrap().is_empty()).await;
+    third.await;
+
+    let mut next = HashMap::new();
+    for (_, (key, count)) in notes.1.lock().unwrap().iter() {
+        assert_eq!(next.insert(*key, count + 1).unwrap_or(0), *count, "of {key}");
+    }
+    assert_eq!(next.into_values().collect::<Vec<_>>(), [rounds; 64]);
+    let held = "SELECT FROM @.queue_holders UNION ALL SELECT FROM @.queue_shards WHERE holder IS NOT NULL";
+    assert_eq!(client.execute(&schema.sql(held), &[]).await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn an_idle_relay_makes_one_query_a_turn_for_all_its_queues() {
+    let Some(schema) = Schema::make().await else { return };
+    let (address, said) = proxy::listening(schema.address()).await;
+    // As behind a pooler, so that each query's text is sent.
+    let store =
+        PostgresStore::connect(schema.config_at(&address).pooler(true).build().unwrap()).await.unwrap();
+    let relay = Relay::builder(store).destination("a", Notes::default()).destination("b", Notes::default());
+    let relay = relay.build().unwrap();
+    said.lock().unwrap().clear();
+    let count = |words| String::from_utf8_lossy(&said.lock().unwrap()).matches(words).count();
+    tokio::select! {
+        ended = relay.run(CancellationToken::new()) => panic!("{ended:?}"),
+        () = until(async || count("queue_hold") >= 4) => assert_eq!(count("SELECT"), count("queue_hold")),
+    }
+}
+
+#[tokio::test]
+async fn leases_are_written_only_when_a_quarter_has_passed() {
+    let Some(schema) = Schema::make().await else { return };
+    let (store, client) = (schema.store().await, schema.client().await);
+    let sql = "SELECT string_agg(v, ' ') FROM (SELECT concat(xmin, ' ', xmax) v FROM @.queue_shards
+        UNION ALL SELECT concat(xmin, ' ', xmax) FROM @.queue_holders) t";
+    let versions = async || client.query_one(&schema.sql(sql), &[]).await.unwrap().get::<_, String>(0);
+    hold(&store, HOLDER).await;
+    let first = versions().await;
+    schema.advance(LEASE / 5).await;
+    store.push(vec![entry(1, "a")]).await.unwrap();
+    assert_eq!((drain(&store).await.len(), versions().await), (1, first.clone()));
+    schema.advance(LEASE / 10).await;
+    hold(&store, HOLDER).await;
+    assert_ne!(versions().await, first);
+}
+
+#[tokio::test]
+async fn a_finish_and_a_take_over_of_its_shard_exclude_each_other() {
+    let Some(schema) = Schema::make().await else { return };
+    let (store, client, heir) = (schema.store().await, schema.client().await, Token::random());
+    let (queue, run) = (name(), async |sql: &str| client.batch_execute(&schema.sql(sql)).await.unwrap());
+    store.push(vec![entry(3, "a")]).await.unwrap();
+    let fence = take(&store).await[0].place.shard.fence.get();
+    schema.advance(2 * LEASE).await;
+
+    let nothing = "'{NULL}', '{NULL}', '{NULL}', '{NULL}', '{NULL}'";
+    run(&format!(
+        "BEGIN; SELECT @.queue_finish('{queue}', '{{3}}', '{{{fence}}}', '{{3}}', '{{0}}', {nothing})"
+    ))
+    .await;
+    assert_eq!(shards(&hold(&store, heir).await).len(), 15);
+    run("COMMIT").await;
+    assert_eq!(shards(&hold(&store, heir).await).len(), 16);
+
+    store.release(heir, &queue, None).await.unwrap();
+    let place = take(&store).await[0].place;
+    schema.advance(2 * LEASE).await;
+    run(&format!("BEGIN; SELECT FROM @.queue_hold(1, 'heir', ARRAY['{queue}'], '{{3600000000}}')")).await;
+    let finish = async {
+        loop {
+            match store.finish(&queue, vec![(place, Verdict::Done)]).await {
+                Ok(applied) => return applied,
+                Err(error) => assert!(error.is_retryable(), "{error}"),
+            }
+        }
+    };
+    let take_over = async {
+        let waits =
+            "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+        until(async || client.execute(waits, &[]).await.unwrap() > 0).await;
+        run("COMMIT").await;
+    };
+    assert_eq!(tokio::join!(finish, take_over).0, [false]);
+    assert_eq!(store.look().await.unwrap()[0].waiting, 1);
+}
