@@ -14,7 +14,7 @@ use super::{AddressGuard, Endpoint, Endpoints, To, WebhookDestination};
 impl WebhookDestination {
     /// Every message goes to one endpoint of your own choice. Its address may be private.
     pub fn to(endpoint: Endpoint) -> WebhookDestinationBuilder {
-        WebhookDestinationBuilder::new(Whom::One(endpoint))
+        WebhookDestinationBuilder::new(Whom::One(Box::new(endpoint)))
     }
 
     /// Each message goes to the endpoint that its [address](einmal::outbox::Message::address) names. For URLs that others
@@ -25,7 +25,7 @@ impl WebhookDestination {
 }
 
 enum Whom {
-    One(Endpoint),
+    One(Box<Endpoint>),
     Many(Arc<dyn Endpoints>),
 }
 
@@ -92,7 +92,7 @@ impl WebhookDestinationBuilder {
             Whom::One(endpoint) => {
                 let (guard, is_plain) = (guard.unwrap_or_else(AddressGuard::open), !endpoint.url.is_https);
                 guard.check_written(&endpoint.url)?;
-                (To::One { endpoint, is_gone: AtomicBool::new(false) }, guard, is_plain)
+                (To::One { endpoint: *endpoint, is_gone: AtomicBool::new(false) }, guard, is_plain)
             }
             Whom::Many(endpoints) => {
                 let places = per_endpoint.unwrap_or(policy.at_once.div_ceil(8));
