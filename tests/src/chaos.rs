@@ -6,6 +6,7 @@
 
 pub mod amqp;
 pub mod broker;
+pub mod chain;
 pub mod fault;
 pub mod inbox;
 pub mod kafka;

@@ -22,6 +22,8 @@ pub(crate) enum Task {
     Postgres(Told),
     /// From Kafka into the inbox on PostgreSQL, beside loops written by hand.
     Inbox(Told),
+    /// The relay into Kafka from fjall and PostgreSQL, and what it costs a handler to send.
+    Outbox(Told),
     /// What the layer for `Idempotency-Key` costs, beside the same axum handler bare.
     Http(Told),
 }
@@ -47,6 +49,9 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         }
         Task::Inbox(told) => {
             return with_services(root, "inbox", &[], &[Service::Kafka, Service::Postgres], told);
+        }
+        Task::Outbox(told) => {
+            return with_services(root, "outbox", &[], &[Service::Kafka, Service::Postgres], told);
         }
         Task::Store(told) => ("store", told, SUBJECTS.as_slice()),
         Task::Upkeep(told) => ("upkeep", told, SUBJECTS.as_slice()),

@@ -24,6 +24,15 @@ pub(crate) enum Task {
     },
     /// Workers that share the inbox on a PostgreSQL of their own.
     Postgres(Run),
+    /// Three workers that each send the next message, over Kafka, RabbitMQ, PostgreSQL and fjall.
+    Chain {
+        /// Messages that go in.
+        #[arg(long, default_value_t = 100_000)]
+        inputs: u32,
+        /// Of the random choices; another one each time when not given.
+        #[arg(long)]
+        seed: Option<u64>,
+    },
     /// Power losses of the embedded store. As root, on Linux, with loop devices.
     Power(Power),
 }
@@ -72,6 +81,10 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
             let mut session = Session::begin(root, &[Service::Kafka, Service::Postgres], From::Any)?;
             run_command(chaos(root, "postgres", run)?.envs(session.report().addresses())).and(session.end())
         }
+        Task::Chain { inputs, seed } => {
+            install(root, &[Service::Kafka, Service::RabbitMq, Service::Postgres])?;
+            run_command(program(root, "chain", *seed)?.args(["--inputs", &inputs.to_string()]))
+        }
         Task::Power(power) => run_power(root, power),
     }
 }
@@ -87,20 +100,29 @@ fn run_power(root: &Path, power: &Power) -> Result<()> {
 }
 
 fn run_broker(root: &Path, service: Service, on: &str, run: &Run) -> Result<()> {
-    // The broker that is stopped and killed is another one: of this one only the programs are used.
-    let mut session = Session::begin(root, &[service], From::Programs)?;
-    session.report().print();
-    session.end()?;
+    install(root, &[service])?;
     run_command(&mut chaos(root, on, run)?)
 }
 
+/// The servers that are stopped and killed are others: of these only the programs are used.
+fn install(root: &Path, services: &[Service]) -> Result<()> {
+    let mut session = Session::begin(root, services, From::Programs)?;
+    session.report().print();
+    session.end()
+}
+
 fn chaos(root: &Path, on: &str, run: &Run) -> Result<Command> {
+    let mut command = program(root, on, run.seed)?;
+    command.args(["--minutes", &run.minutes.to_string(), "--rate", &run.rate.to_string()]);
+    Ok(command)
+}
+
+fn program(root: &Path, on: &str, seed: Option<u64>) -> Result<Command> {
     // Both programs: the one that makes the faults starts the other.
     run_command(cargo(root).args(["build", "-p", "einmal-tests", "--bins"]))?;
     let mut command = cargo(root);
     command.args(["run", "-q", "-p", "einmal-tests", "--bin", "chaos", "--", on]);
-    command.args(["--minutes", &run.minutes.to_string(), "--rate", &run.rate.to_string()]);
-    if let Some(seed) = run.seed {
+    if let Some(seed) = seed {
         command.args(["--seed", &seed.to_string()]);
     }
     Ok(command)

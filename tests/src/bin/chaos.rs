@@ -1,4 +1,4 @@
-//! `cargo xtask chaos kafka`, `amqp` and `postgres`: faults at random against a worker on a real broker, and a count at the end.
+//! `cargo xtask chaos kafka`, `amqp`, `postgres` and `chain`: faults at random against a worker on a real broker, and a count at the end.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -8,9 +8,9 @@ use clap::{Parser, ValueEnum};
 use einmal_amqp::Queues;
 use einmal_services::Service;
 use einmal_tests::chaos::amqp::RabbitMq;
-use einmal_tests::chaos::inbox;
 use einmal_tests::chaos::kafka::Kafka;
 use einmal_tests::chaos::run::{Settings, run};
+use einmal_tests::chaos::{chain, inbox};
 use tracing_subscriber::EnvFilter;
 
 const NONE: &str = "no broker of its own can be had: it needs `cargo xtask services up --from programs`";
@@ -26,6 +26,8 @@ enum On {
     Classic,
     /// The inbox on PostgreSQL, fed by the Kafka of `EINMAL_KAFKA_BROKERS`.
     Postgres,
+    /// Three workers that send on, over Kafka, RabbitMQ, PostgreSQL and fjall.
+    Chain,
 }
 
 /// Kills, stops and cuts off a worker and its broker at random, and counts what came of it.
@@ -42,6 +44,9 @@ struct Args {
     /// Messages a second.
     #[arg(long, default_value_t = 200)]
     rate: usize,
+    /// For the chain, in the place of minutes and rate.
+    #[arg(long, default_value_t = 100_000)]
+    inputs: i64,
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -62,6 +67,12 @@ async fn main() -> Result<ExitCode> {
             let settings = Settings { worker: settings.worker.with_file_name("inbox-worker"), ..settings };
             let report =
                 inbox::run(settings, Service::Kafka.address().context(NONE)?).await?.context(NONE)?;
+            return tell(&report, report.ok);
+        }
+        On::Chain => {
+            let report = chain::run(settings.worker.with_file_name("outbox-worker"), args.inputs, seed)
+                .await?
+                .context(NONE)?;
             return tell(&report, report.ok);
         }
         On::Kafka => run(settings, Kafka::start().await?.context(NONE)?).await,

@@ -64,7 +64,18 @@ pub struct Report {
     faults: BTreeMap<Fault, usize>,
 }
 
-struct Worker(Child);
+pub(super) struct Worker(pub(super) Child);
+
+impl Worker {
+    /// Kills it, and only then starts the next: that may need its files.
+    pub(super) fn replace(&mut self, next: impl FnOnce() -> Result<Self>) -> Result<()> {
+        ensure!(self.0.try_wait()?.is_none(), "a worker ended by itself");
+        self.0.kill()?;
+        self.0.wait()?;
+        *self = next()?;
+        Ok(())
+    }
+}
 
 impl Drop for Worker {
     fn drop(&mut self) {
@@ -73,13 +84,13 @@ impl Drop for Worker {
     }
 }
 
-async fn query(server: &Cluster, sql: &str) -> Result<Vec<Row>> {
+pub(super) async fn query(server: &Cluster, sql: &str) -> Result<Vec<Row>> {
     let (client, connection) = tokio_postgres::connect(&server.address(), NoTls).await?;
     tokio::spawn(connection);
     Ok(client.query(sql, &[]).await?)
 }
 
-async fn number(server: &Cluster, sql: &str) -> Result<i64> {
+pub(super) async fn number(server: &Cluster, sql: &str) -> Result<i64> {
     Ok(query(server, sql).await?.first().context("no row")?.get(0))
 }
 

@@ -55,3 +55,16 @@ async fn each_fault_of_postgresql_and_its_workers_loses_and_doubles_nothing() {
         None => skip(test, Service::Postgres, ": of a test's own: install its programs"),
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_chain_of_three_workers_has_each_effect_once_and_in_order_under_each_fault() {
+    let test = "a_chain_of_three_workers_has_each_effect_once_and_in_order_under_each_fault";
+    if [Service::Kafka, Service::RabbitMq].iter().any(|service| address_or_skip(*service, test).is_none()) {
+        return;
+    }
+    match einmal_tests::chaos::chain::run(env!("CARGO_BIN_EXE_outbox-worker").into(), 4500, 7).await.unwrap()
+    {
+        Some(report) => assert!(report.ok, "{report:#?}"),
+        None => skip(test, Service::Kafka, NONE_OF_ITS_OWN),
+    }
+}

@@ -13,5 +13,6 @@ mod crash_loop;
 mod damage;
 mod kill;
 mod proxy;
+mod relay;
 mod shared_store;
 mod store_outage;

@@ -1,0 +1,274 @@
+//! Three workers over two brokers and two stores, each sending the next message: see the program `outbox-worker`.
+//!
+//! The inputs come in slices, and a fault hits while each is on its way. At the end each link must have each number once, and
+//! those of a key in their order.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use einmal::{DedupStore, FjallConfig, FjallStore, SledConfig, SledStore, StoreError, StoreErrorKind};
+use einmal_amqp::Queues;
+use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
+use einmal_services::postgres::Cluster;
+use futures_util::future::try_join_all;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use rdkafka::message::{Header, OwnedHeaders};
+use rdkafka::producer::{FutureProducer, FutureRecord};
+use rustix::process::Signal;
+use serde::Serialize;
+use tokio::time::sleep;
+
+use super::inbox::{Worker, number, query};
+use crate::amqp::Queue;
+use crate::kafka::Topic;
+use crate::proxy::{Direction, Flow, Proxy};
+use crate::running::{LOOK, PATIENCE, Progress};
+use crate::{amqp_broker, kafka_broker};
+
+const LINKS: [&str; 3] = ["first", "second", "third"];
+/// Inputs for each fault, beyond one of each kind.
+const SLICE: i64 = 2000;
+
+/// The ordering key of a number. Few enough that each has several on their way at once.
+#[must_use]
+pub fn key_of(number: i64) -> String {
+    (number % 50).to_string()
+}
+
+/// The store at `sled:FOLDER`, `fjall:FOLDER` or `ADDRESS#SCHEMA`, which is made if it is not there.
+///
+/// # Errors
+/// When it can't be opened.
+pub async fn open(store: &str) -> Result<Arc<dyn DedupStore>> {
+    // Who had it before may still be closing it.
+    let is_locked = |error: &anyhow::Error| {
+        error.downcast_ref::<StoreError>().is_some_and(|error| error.kind() == StoreErrorKind::Locked)
+    };
+    let mut progress = Progress::new("the store's lock", 1);
+    loop {
+        match try_open(store).await {
+            Err(error) if is_locked(&error) => progress.is_all(0)?,
+            opened => return opened,
+        };
+    }
+}
+
+async fn try_open(store: &str) -> Result<Arc<dyn DedupStore>> {
+    Ok(match store.split_once(':') {
+        Some(("sled", folder)) => Arc::new(SledStore::open(SledConfig::new(folder)?).await?),
+        Some(("fjall", folder)) => Arc::new(FjallStore::open(FjallConfig::new(folder)?).await?),
+        _ => {
+            let (address, schema) = store.rsplit_once('#').context("no schema")?;
+            let config = PostgresConfig::builder(address).schema(schema).store_connections(2).build()?;
+            migrate(&config).await?;
+            Arc::new(PostgresStore::connect(config).await?)
+        }
+    })
+}
+
+/// What can go wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum Fault {
+    KillFirst,
+    KillSecond,
+    KillThird,
+    /// What the server says is lost, and then the connections.
+    CutKafka,
+    CutRabbitMq,
+    CutPostgres,
+    KillKafka,
+    KillRabbitMq,
+    KillPostgres,
+}
+
+/// In turn.
+const FAULTS: [Fault; 9] = [
+    Fault::KillFirst,
+    Fault::CutRabbitMq,
+    Fault::KillSecond,
+    Fault::CutKafka,
+    Fault::KillPostgres,
+    Fault::KillThird,
+    Fault::KillRabbitMq,
+    Fault::CutPostgres,
+    Fault::KillKafka,
+];
+
+/// What came of it.
+#[derive(Debug, Serialize)]
+pub struct Report {
+    /// Whether all is as it must be.
+    pub ok: bool,
+    seed: u64,
+    inputs: i64,
+    faults: BTreeMap<Fault, usize>,
+    links: BTreeMap<&'static str, Effects>,
+    /// Records of the last topic beyond one for each input.
+    delivered_again: i64,
+}
+
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+struct Effects {
+    lost: i64,
+    doubled: usize,
+    out_of_order: usize,
+}
+
+impl Effects {
+    /// Of `numbers` in the order of their effects.
+    fn of(numbers: &[i64], inputs: i64) -> Result<Self> {
+        let (distinct, mut last) = (numbers.iter().collect::<HashSet<_>>().len(), HashMap::new());
+        let is_late =
+            |number: &&i64| last.insert(key_of(**number), **number).is_some_and(|last| last > **number);
+        let out_of_order = numbers.iter().filter(is_late).count();
+        Ok(Self { lost: inputs - i64::try_from(distinct)?, doubled: numbers.len() - distinct, out_of_order })
+    }
+}
+
+/// Each tenth comes twice.
+async fn feed(producer: &FutureProducer, topic: &str, numbers: Range<i64>) -> Result<()> {
+    let mut sent = Vec::new();
+    for number in numbers.clone().chain(numbers.step_by(10)) {
+        let (text, key) = (number.to_string(), key_of(number));
+        let headers = OwnedHeaders::new().insert(Header { key: "message-id", value: Some(&text) });
+        sent.push(
+            producer
+                .send_result(FutureRecord::to(topic).key(&key).payload(&text).headers(headers))
+                .map_err(|(error, _)| error)?,
+        );
+    }
+    let answers =
+        tokio::time::timeout(PATIENCE, try_join_all(sent)).await.context("the inputs are not taken")??;
+    ensure!(answers.iter().all(Result::is_ok), "an input was not taken");
+    Ok(())
+}
+
+async fn cut(proxy: &Proxy, lasts: Duration) {
+    proxy.set(Direction::ToClient, Flow::Swallow);
+    sleep(lasts).await;
+    proxy.cut();
+    proxy.resume();
+}
+
+/// Runs so many inputs through the chain. `None` where servers of its own can't be had.
+///
+/// # Errors
+/// When something fails that none of the faults explains.
+pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Report>> {
+    let (folder, fjall) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let Some(server) = Cluster::make(folder.path())? else { return Ok(None) };
+    let (Some(mut kafka), Some(mut rabbitmq)) =
+        tokio::try_join!(kafka_broker::OwnBroker::start(), amqp_broker::OwnBroker::start())?
+    else {
+        return Ok(None);
+    };
+    server.start(&[])?;
+    migrate(&PostgresConfig::new(server.address())?).await?;
+    for table in ["first", "third"] {
+        query(&server, &format!("CREATE TABLE public.{table} (at bigserial PRIMARY KEY, number int8)"))
+            .await?;
+    }
+    let proxy = Proxy::start(format!("127.0.0.1:{}", server.port())).await?;
+    let topic = |name| Topic::create(kafka.proxy.address().to_string(), name, 3, &[]);
+    let (from, to) = (topic("inputs").await?, topic("outputs").await?);
+    let queue = Queue::on(rabbitmq.direct(), "chain", Queues::classic().single_active_consumer()).await?.name;
+    let amqp = rabbitmq.address();
+    let spawn = |link: &str| {
+        let mut worker = Command::new(&program);
+        worker.args([link, &format!("postgres://einmal@{}/postgres", proxy.address())]).arg(fjall.path());
+        worker.args([&from.brokers, &from.name, &to.name, &amqp, &queue]);
+        anyhow::Ok(Worker(worker.stdin(Stdio::piped()).spawn()?))
+    };
+    let [first, second, third] = LINKS.map(spawn);
+    let mut workers = [first?, second?, third?];
+    let producer: FutureProducer =
+        from.client().set("enable.idempotence", "true").set("message.timeout.ms", "0").create()?;
+
+    let reached = async |table: &str, count: i64| {
+        let (sql, mut progress) =
+            (format!("SELECT count(*) FROM public.{table}"), Progress::new(table, usize::try_from(count)?));
+        while !progress.is_all(number(&server, &sql).await?.min(count).try_into()?)? {
+            sleep(3 * LOOK).await;
+        }
+        anyhow::Ok(())
+    };
+    let (mut random, mut faults) = (StdRng::seed_from_u64(seed), BTreeMap::new());
+    let slices = (inputs / SLICE).max(FAULTS.len().try_into()?);
+    for (slice, fault) in (0..slices).zip(FAULTS.into_iter().cycle()) {
+        let numbers = inputs * slice / slices..inputs * (slice + 1) / slices;
+        // Else the first link would be done with all while the last has hardly begun.
+        reached("third", numbers.start).await.with_context(|| format!("after {faults:?}"))?;
+        feed(&producer, &from.name, numbers.clone()).await?;
+        let is_early = matches!(
+            fault,
+            Fault::KillFirst | Fault::CutRabbitMq | Fault::KillPostgres | Fault::KillRabbitMq
+        );
+        reached(if is_early { "first" } else { "third" }, numbers.start + 1).await?;
+        let lasts = Duration::from_millis(random.random_range(200..2000));
+        let [first, second, third] = &mut workers;
+        match fault {
+            Fault::KillFirst => first.replace(|| spawn("first"))?,
+            Fault::KillSecond => second.replace(|| spawn("second"))?,
+            Fault::KillThird => third.replace(|| spawn("third"))?,
+            Fault::CutKafka => cut(&kafka.proxy, lasts).await,
+            Fault::CutRabbitMq => cut(&rabbitmq.proxy, lasts).await,
+            Fault::CutPostgres => cut(&proxy, lasts).await,
+            Fault::KillPostgres => server.kill().and_then(|()| server.start(&[]))?,
+            Fault::KillKafka => {
+                kafka.signal(Signal::KILL).and_then(|()| kafka.wait())?;
+                kafka.run().await?;
+            }
+            Fault::KillRabbitMq => {
+                rabbitmq.signal(Signal::KILL).and_then(|()| rabbitmq.wait())?;
+                rabbitmq.run().await?;
+            }
+        }
+        *faults.entry(fault).or_default() += 1;
+    }
+    reached("third", inputs).await.with_context(|| format!("after {faults:?}"))?;
+
+    // What is delivered again could still double an effect.
+    let records = || (0..3).map(|partition| Ok(to.bounds(partition)?.1)).sum::<Result<usize>>();
+    let mut progress = Progress::new("the last link's offsets", 1);
+    while !progress
+        .is_all((to.committed().map(|all| all.iter().sum::<usize>()).ok() == Some(records()?)).into())?
+    {
+        sleep(10 * LOOK).await;
+    }
+    for worker in &mut workers {
+        ensure!(worker.0.try_wait()?.is_none(), "a worker ended by itself");
+    }
+    drop(workers);
+    let mut links =
+        BTreeMap::from([("second", Effects::of(&appended(fjall.path().to_owned()).await?, inputs)?)]);
+    for table in ["first", "third"] {
+        let rows = query(&server, &format!("SELECT number FROM public.{table} ORDER BY at")).await?;
+        links.insert(table, Effects::of(&rows.iter().map(|row| row.get(0)).collect::<Vec<_>>(), inputs)?);
+    }
+    let (ok, delivered_again) =
+        (links.values().all(|link| *link == Effects::default()), i64::try_from(records()?)? - inputs);
+    Ok(Some(Report { ok, seed, inputs, faults, links, delivered_again }))
+}
+
+/// The effects of the second link.
+async fn appended(folder: PathBuf) -> Result<Vec<i64>> {
+    let store = FjallStore::open(FjallConfig::new(folder)?).await?;
+    let (view, mut numbers, mut after) = (store.view("second")?, Vec::new(), None);
+    while let page = view.scan(after.as_deref(), 10_000)?
+        && let Some((last, _)) = page.last()
+    {
+        after = Some(last.clone());
+        for (_, number) in &page {
+            numbers.push(std::str::from_utf8(number)?.parse()?);
+        }
+    }
+    store.close().await?;
+    Ok(numbers)
+}

@@ -1,0 +1,186 @@
+//! A relay on a real Kafka is killed at each of its steps, or stands still past its lease.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io::{BufRead, BufReader};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use async_trait::async_trait;
+use einmal::outbox::{Message, Outbox, Sender};
+use einmal::relay::{Destination, Outgoing, Relay, Undelivered};
+use einmal::{DedupKey, DedupStore, Idempotent, MessageId, Scope, Settings};
+use einmal_kafka::KafkaDestination;
+use einmal_services::{Service, address_or_skip};
+use einmal_tests::chaos::chain::{key_of, open};
+use einmal_tests::kafka::Topic;
+use einmal_tests::running::{LOOK, PATIENCE, Progress, until};
+use futures_util::future::join_all;
+use rdkafka::Message as _;
+use rdkafka::message::Headers;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio_util::sync::CancellationToken;
+
+const MESSAGES: i64 = 500;
+
+async fn fill(store: Arc<dyn DedupStore>) {
+    let scope = Scope::new("relay").unwrap();
+    let once = Idempotent::without_handler(store, Settings::new(scope.clone()).outbox(Outbox::new(["next"])))
+        .unwrap();
+    let send = async |sender: Sender| {
+        (0..MESSAGES).try_for_each(|number| {
+            sender.send(Message::to("next").in_order_of(key_of(number)).json(&number)?).map(drop)
+        })
+    };
+    let _ =
+        once.run_sending(&DedupKey::new(scope, MessageId::new("all").unwrap()), None, send).await.unwrap();
+}
+
+fn spawn(store: &str, topic: &Topic, step: &str) -> Child {
+    let mut relay = Command::new(env!("CARGO_BIN_EXE_outbox-worker"));
+    relay.args(["relay", store, &topic.brokers, &topic.name, step]).env("RUST_LOG", "einmal=warn");
+    relay
+        .stdin(Stdio::piped())
+        .stderr(if step == "stops" { Stdio::piped() } else { Stdio::inherit() })
+        .spawn()
+        .unwrap()
+}
+
+async fn waiting(store: &dyn DedupStore) -> usize {
+    store
+        .queue()
+        .unwrap()
+        .look()
+        .await
+        .unwrap()
+        .iter()
+        .map(|counts| usize::try_from(counts.waiting).unwrap())
+        .sum()
+}
+
+/// Runs a relay of this process while `work` does.
+async fn beside<T>(store: &Arc<dyn DedupStore>, to: impl Destination, work: impl Future<Output = T>) -> T {
+    let (relay, stop) = (
+        Relay::builder(Arc::clone(store)).destination("next", to).build().unwrap(),
+        CancellationToken::new(),
+    );
+    let work = async {
+        let _stops = stop.drop_guard_ref();
+        work.await
+    };
+    let (ended, value) = tokio::join!(relay.run(stop.clone()), work);
+    ended.unwrap();
+    value
+}
+
+/// Delivers the rest. Then each number must be there under one id, the first copies of a key in order. How many came again.
+async fn rest(store: &Arc<dyn DedupStore>, topic: &Topic) -> usize {
+    let empty = async {
+        let mut progress = Progress::new("messages that wait", 0);
+        while !progress.is_all(waiting(&**store).await).unwrap() {
+            tokio::time::sleep(5 * LOOK).await;
+        }
+    };
+    beside(store, KafkaDestination::new(topic.client(), &topic.name).unwrap(), empty).await;
+    let (records, mut ids, mut keys) =
+        (topic.read(&topic.name).unwrap(), HashMap::new(), BTreeMap::<_, Vec<_>>::new());
+    for record in &records {
+        let number: i64 = serde_json::from_slice(record.payload().unwrap()).unwrap();
+        let id = record
+            .headers()
+            .unwrap()
+            .iter()
+            .find(|header| header.key == "message-id")
+            .unwrap()
+            .value
+            .unwrap();
+        match ids.insert(number, id) {
+            Some(first) => assert_eq!(first, id, "{number} came under two ids"),
+            None => keys.entry(key_of(number)).or_default().push(number),
+        }
+    }
+    assert!(
+        ids.len() == usize::try_from(MESSAGES).unwrap() && keys.values().all(|numbers| numbers.is_sorted()),
+        "{keys:?}"
+    );
+    records.len() - ids.len()
+}
+
+fn schema(address: &str) -> String {
+    format!("{address}#relay_{:08x}", rand::random::<u32>())
+}
+
+async fn drop_schema(store: &str) {
+    let Some((address, schema)) = store.rsplit_once('#') else { return };
+    let (client, connection) = tokio_postgres::connect(address, tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client.batch_execute(&format!("DROP SCHEMA {schema} CASCADE")).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_that_is_killed_at_any_step_loses_nothing_and_doubles_only_under_the_same_id() {
+    let test = "a_relay_that_is_killed_at_any_step_loses_nothing_and_doubles_only_under_the_same_id";
+    let Some(address) = address_or_skip(Service::Postgres, test) else { return };
+    let trial = async |kind: &str, step: &str| {
+        let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+        let folder = tempfile::tempdir().unwrap();
+        let place =
+            if kind == "postgres" { schema(&address) } else { format!("{kind}:{}", folder.path().display()) };
+        fill(open(&place).await.unwrap()).await;
+        let mut relay = spawn(&place, &topic, step);
+        until("its death", || Ok(relay.try_wait()?.is_some())).await.unwrap();
+        assert_eq!(relay.wait().unwrap().signal(), Some(9), "{kind}, {step}");
+        let store = open(&place).await.unwrap();
+        let left = waiting(&*store).await;
+        assert!(left > 0 && (step != "removed" || left < 500), "{kind}, {step}: {left} are left");
+        let again = rest(&store, &topic).await;
+        assert!(step != "confirmed" || again > 0, "{kind}: what was confirmed and not removed comes again");
+        drop_schema(&place).await;
+    };
+    for kind in ["sled", "fjall", "postgres"] {
+        // At once: on a shared store each waits for a lease to end.
+        join_all(["taken", "published", "confirmed", "removed"].map(|step| trial(kind, step))).await;
+    }
+}
+
+/// Counts its attempts.
+struct Down(Arc<AtomicUsize>);
+
+#[async_trait]
+impl Destination for Down {
+    async fn deliver(&self, _: &Outgoing) -> Result<(), Undelivered> {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        Err(Undelivered::down("so that every entry stays"))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_late_removals_of_a_relay_that_stood_still_change_nothing() {
+    let test = "the_late_removals_of_a_relay_that_stood_still_change_nothing";
+    let Some(address) = address_or_skip(Service::Postgres, test) else { return };
+    let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    let (place, attempts) = (schema(&address), Arc::new(AtomicUsize::new(0)));
+    let store = open(&place).await.unwrap();
+    fill(Arc::clone(&store)).await;
+    let mut old = spawn(&place, &topic, "stops");
+    let stands_still = || Ok(std::fs::read_to_string(format!("/proc/{}/stat", old.id()))?.contains(") T "));
+    until("its stop", stands_still).await.unwrap();
+
+    let late = async {
+        until("the take-over of every key", || Ok(attempts.load(Ordering::Relaxed) >= 50)).await.unwrap();
+        let (before, log) = (waiting(&*store).await, BufReader::new(old.stderr.take().unwrap()));
+        kill_process(Pid::from_child(&old), Signal::CONT).unwrap();
+        let is_refused =
+            move || log.lines().any(|line| line.unwrap().contains("another relay has taken over"));
+        assert!(
+            tokio::time::timeout(PATIENCE, tokio::task::spawn_blocking(is_refused)).await.unwrap().unwrap()
+        );
+        assert_eq!(waiting(&*store).await, before);
+    };
+    beside(&store, Down(Arc::clone(&attempts)), late).await;
+    old.kill().unwrap();
+    old.wait().unwrap();
+    assert!(rest(&store, &topic).await > 0, "what it could not remove comes again");
+    drop_schema(&place).await;
+}
