@@ -1,39 +1,52 @@
-//! A chain of two workers on one PostgreSQL: payments of a Kafka topic become orders, and orders are shipped. Start as many
-//! of each as you like, and kill them as you like: `verify` finds every order and every shipment once.
+//! A chain of three workers over two brokers and two stores. Each handler sends the next message with its outcome:
 //!
 //! ```text
-//! export EINMAL_POSTGRES_URL=postgres://postgres:postgres@127.0.0.1/postgres
+//! Kafka -> book (PostgreSQL) -> Kafka -> ship (PostgreSQL) -> RabbitMQ -> notify (sled) -> a line of output
+//! ```
+//!
+//! Start as many of `book` and `ship` as you like, and one `notify`. Kill them as you like: each effect happens once, and in
+//! the order of its account.
+//!
+//! ```text
+//! eval "$(cargo xtask services up --only kafka,rabbitmq,postgres)"
 //! cargo run -p einmal-examples --bin kafka_worker -- produce --create --count 10000 --repeats 30
 //! cargo run -p einmal-orders -- book
 //! cargo run -p einmal-orders -- ship
+//! cargo run -p einmal-orders -- notify
 //! cargo run -p einmal-orders -- verify
 //! ```
 //!
-//! In reading order: `book` (from Kafka into a table), `ship` (from that table on), `verify` (an audit).
+//! `handlers` has what the three do, `workers` how they are built, `verify` is an audit of the tables.
 
-mod book;
-mod ship;
+mod handlers;
 mod verify;
+mod workers;
 
 use std::io::IsTerminal;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
-use einmal::Policy;
-use einmal_examples::{report, signals};
-use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
-use tokio_postgres::{Client, NoTls};
-use tokio_util::sync::CancellationToken;
+use einmal_examples::report;
+use tokio_postgres::NoTls;
 use tracing_subscriber::EnvFilter;
 
-/// Orders from payments, each once, and each shipped once.
+/// Orders from payments: each booked once, shipped once, and told to its customer.
 #[derive(Debug, Parser)]
 struct Cli {
     /// The server, as in `postgres://user:password@host/database`.
     #[arg(long, env = "EINMAL_POSTGRES_URL", value_name = "URL", hide_env_values = true)]
     database: String,
+    /// The Kafka cluster.
+    #[arg(long, global = true, env = "EINMAL_KAFKA_BROKERS", value_name = "HOST:PORT")]
+    #[arg(default_value = "127.0.0.1:9092")]
+    brokers: String,
+    /// RabbitMQ, as in `amqp://user:password@host/vhost`.
+    #[arg(long, global = true, env = "EINMAL_AMQP_URL", value_name = "URL", hide_env_values = true)]
+    #[arg(default_value = "amqp://127.0.0.1")]
+    amqp: String,
     /// How long the work of a worker that was killed waits for another.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = humantime::parse_duration)]
     lease: Duration,
@@ -44,9 +57,22 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Book payments of a Kafka topic as orders.
-    Book(book::Args),
+    Book {
+        /// The payments.
+        #[arg(long, default_value = "payments")]
+        topic: String,
+        /// Its members share the topic.
+        #[arg(long, default_value = "orders")]
+        group: String,
+    },
     /// Ship what is booked.
     Ship,
+    /// Print a notice of each shipment.
+    Notify {
+        /// The folder of its store.
+        #[arg(long, value_name = "DIR", default_value = "orders-store")]
+        store: PathBuf,
+    },
     /// Say what there is. It fails when an order or a shipment is there twice, or a shipment has no order.
     Verify,
 }
@@ -58,7 +84,7 @@ async fn main() -> ExitCode {
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
         .init();
-    match run(Cli::parse()).await {
+    match run(&Cli::parse()).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("orders: {}", report::told(&error));
@@ -67,44 +93,28 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn run(cli: Cli) -> Result<()> {
-    let client = connect(&cli.database).await?;
-    // Two at once would both find no table.
-    client.batch_execute(TABLES).await.context("the tables could not be made")?;
-    if matches!(cli.command, Command::Verify) {
-        return verify::run(&client).await;
-    }
-    // All workers together must fit into the server's `max_connections`, 100 as a rule.
-    let config = PostgresConfig::builder(&cli.database).tx_connections(8).build()?;
-    migrate(&config).await?;
-    let store = PostgresStore::connect(config).await?;
-    let shutdown = CancellationToken::new();
-    signals::watch(shutdown.clone())?;
-    // Longer than the topic keeps its messages, which is 7 days unless it was told otherwise.
-    let policy = Policy::builder().lease(cli.lease).retention(8 * DAY).build()?;
-    match cli.command {
-        Command::Book(args) => book::run(&args, policy, store, shutdown).await,
-        Command::Ship => ship::run(&cli.database, policy, store, &shutdown).await,
-        Command::Verify => Ok(()),
-    }
-}
-
-const DAY: Duration = Duration::from_secs(24 * 3600);
-
-async fn connect(address: &str) -> Result<Client> {
-    let (client, connection) = tokio_postgres::connect(address, NoTls).await.context("no PostgreSQL")?;
+async fn run(cli: &Cli) -> Result<()> {
+    let (client, connection) =
+        tokio_postgres::connect(&cli.database, NoTls).await.context("no PostgreSQL")?;
     tokio::spawn(connection);
-    Ok(client)
+    client.batch_execute(TABLES).await.context("the tables could not be made")?;
+    // The topic and the queue between the workers. Shops on other databases can share the brokers.
+    let name = "SELECT 'orders.' || regexp_replace(current_database(), '[^A-Za-z0-9_-]', '-', 'g')";
+    let name: String = client.query_one(name, &[]).await?.get(0);
+    match &cli.command {
+        Command::Book { topic, group } => workers::book(cli, topic, group, &name).await,
+        Command::Ship => workers::ship(cli, &name).await,
+        Command::Notify { store } => workers::notify(cli, store, &name).await,
+        Command::Verify => verify::run(&client).await,
+    }
 }
 
-/// No id is unique here, on purpose: what is done twice shows.
+/// No id is unique here, on purpose: what is done twice shows. Under a lock, for two at once would both find no table.
 const TABLES: &str = "BEGIN;
     SELECT pg_advisory_xact_lock(hashtext('orders of einmal'));
     CREATE SCHEMA IF NOT EXISTS shop;
     CREATE TABLE IF NOT EXISTS shop.orders (id text NOT NULL, account bigint NOT NULL, cents bigint NOT NULL);
-    CREATE INDEX IF NOT EXISTS orders_id ON shop.orders (id);
     CREATE TABLE IF NOT EXISTS shop.shipments (id text NOT NULL, cents bigint NOT NULL);
-    CREATE INDEX IF NOT EXISTS shipments_id ON shop.shipments (id);
     COMMIT";
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `orders` as a user runs it: several workers of both kinds on one PostgreSQL, killed in the middle.
+//! `orders` as a user runs it: workers of all three kinds, killed in the middle.
 
 #![allow(
     dead_code,
@@ -11,14 +11,17 @@
 #[path = "../../tests/common/worker.rs"]
 mod worker;
 
+use std::collections::{HashMap, HashSet};
+use std::fs::File;
 use std::process::{Child, Command, Stdio};
 
 use einmal_services::{Service, address_or_skip};
 use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
 use tokio_postgres::NoTls;
 use worker::{produced, program, until};
 
-const TEST: &str = "workers_that_are_killed_book_and_ship_each_order_once";
+const TEST: &str = "workers_that_are_killed_book_ship_and_notify_once_and_in_order";
 
 /// A program of `einmal-examples`. Its `orders` starts this package's, and so both are tested.
 fn example(name: &str) -> Command {
@@ -33,20 +36,56 @@ struct Shop {
     brokers: String,
     database: String,
     topic: String,
+    amqp: String,
+    folder: TempDir,
+}
+
+/// A worker that does not outlive a test that fails.
+struct Started(Child);
+
+impl Drop for Started {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
 }
 
 impl Shop {
     fn orders(&self, command: &str) -> Command {
         let mut orders = example("orders");
-        orders.args(["--database", &self.database, "--lease", "2s", command]);
-        if command == "book" {
-            orders.args(["--brokers", &self.brokers, "--topic", &self.topic]);
-        }
+        orders.args(["--database", &self.database, "--lease", "6s", command]);
+        orders.args(["--brokers", &self.brokers, "--amqp", &self.amqp]);
+        match command {
+            "book" => orders.args(["--topic", &self.topic, "--group", &self.topic]),
+            "notify" => orders.arg("--store").arg(self.folder.path().join("store")),
+            _ => &mut orders,
+        };
         orders
     }
 
-    fn start(&self, command: &str) -> Child {
-        self.orders(command).stdout(Stdio::null()).spawn().unwrap()
+    fn start(&self, command: &str) -> Started {
+        let notices = || File::options().create(true).append(true).open(self.folder.path().join("notices"));
+        let output = if command == "notify" { notices().unwrap().into() } else { Stdio::null() };
+        Started(self.orders(command).stdout(output).spawn().unwrap())
+    }
+
+    /// How many notices there are, without repeats of an id. Each account's are numbered from 1, as its payments came.
+    fn notices(&self) -> u64 {
+        let text = std::fs::read_to_string(self.folder.path().join("notices")).unwrap();
+        let (mut ids, mut last) = (HashSet::new(), HashMap::new());
+        for line in text.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
+            let Some((id, notice)) = line.split_once(" account ").filter(|(id, _)| ids.insert(*id)) else {
+                continue;
+            };
+            let numbers: Vec<i64> =
+                notice.split([' ', ',', ':', '\n']).filter_map(|word| word.parse().ok()).collect();
+            let (parcel, offset) = last.insert(numbers[0], (numbers[1], numbers[2])).unwrap_or((0, -1));
+            assert!(
+                numbers[1] == parcel + 1 && numbers[2] > offset,
+                "{id}: {notice} after {parcel} of {offset}"
+            );
+        }
+        ids.len() as u64
     }
 
     /// Orders and shipments, as `verify` says them.
@@ -60,15 +99,17 @@ impl Shop {
 }
 
 #[tokio::test]
-async fn workers_that_are_killed_book_and_ship_each_order_once() {
+async fn workers_that_are_killed_book_ship_and_notify_once_and_in_order() {
     let Some(brokers) = address_or_skip(Service::Kafka, TEST) else { return };
     let Some(server) = address_or_skip(Service::Postgres, TEST) else { return };
+    let Some(amqp) = address_or_skip(Service::RabbitMq, TEST) else { return };
     let name = format!("orders_{:016x}", rand::random::<u64>());
     let (client, connection) = tokio_postgres::connect(&server, NoTls).await.unwrap();
     tokio::spawn(connection);
     client.batch_execute(&format!("CREATE DATABASE {name}")).await.unwrap();
     let (place, _) = server.rsplit_once('/').unwrap();
-    let shop = Shop { brokers, database: format!("{place}/{name}"), topic: name.clone() };
+    let (database, folder) = (format!("{place}/{name}"), TempDir::new().unwrap());
+    let shop = Shop { brokers, database, topic: name.clone(), amqp, folder };
 
     let mut produce = example("kafka_worker");
     produce.args(["produce", "--create", "--brokers", &shop.brokers, "--topic", &shop.topic, "--json"]);
@@ -76,20 +117,29 @@ async fn workers_that_are_killed_book_and_ship_each_order_once() {
         produced(produce.args(["--count", "10000", "--repeats", "30"]))["bookings"].as_u64().unwrap();
     assert_eq!(bookings, 7_000);
 
-    let mut workers = ["book", "book", "ship", "ship"].map(|command| (command, shop.start(command)));
-    for (turn, enough) in (1..=4).map(|turn| (turn, turn * 1_000)) {
-        until("shipments", || shop.verified().1 >= enough);
-        let (command, worker) = &mut workers[usize::try_from(turn).unwrap() - 1];
-        worker.kill().unwrap();
-        worker.wait().unwrap();
+    let mut workers =
+        ["book", "ship", "notify", "book", "ship"].map(|command| (command, shop.start(command)));
+    // Each kind is killed while it has work.
+    let done = |command| match command {
+        "book" => shop.verified().0,
+        "ship" => shop.verified().1,
+        _ => shop.notices(),
+    };
+    for (command, worker) in &mut workers[..3] {
+        until(command, || done(*command) >= 500);
+        worker.0.kill().unwrap();
+        worker.0.wait().unwrap();
+        assert!(done(*command) < bookings, "nothing was left to {command}");
         *worker = shop.start(command);
-        assert!(shop.verified().1 < bookings, "nothing was left to do");
     }
-    until("everything", || shop.verified() == (bookings, bookings));
+    until("everything", || {
+        std::thread::sleep(std::time::Duration::from_millis(100));
+        shop.notices() >= bookings
+    });
+    workers.iter().for_each(|(_, worker)| kill_process(Pid::from_child(&worker.0), Signal::TERM).unwrap());
     for (_, worker) in &mut workers {
-        kill_process(Pid::from_child(worker), Signal::TERM).unwrap();
-        assert!(worker.wait().unwrap().success());
+        assert!(worker.0.wait().unwrap().success());
     }
-    assert_eq!(shop.verified(), (bookings, bookings));
+    assert_eq!((shop.verified(), shop.notices()), ((bookings, bookings), bookings));
     client.batch_execute(&format!("DROP DATABASE {name}")).await.unwrap();
 }

@@ -1,0 +1,96 @@
+//! What the three workers do. Each writes, and sends the next message, in the transaction of its outcome.
+
+use std::io::Write;
+
+use async_trait::async_trait;
+use einmal::outbox::Message;
+use einmal::relay::{Destination, Outgoing, Undelivered};
+use einmal::{Answers, BatchTxHandler, Context, Failure, Reply, SledStore, SledTx, TxHandler};
+use einmal_examples::handler::Payment;
+use einmal_postgres::{PostgresStore, PostgresTx};
+use serde::{Deserialize, Serialize};
+
+#[derive(Serialize, Deserialize)]
+struct Order {
+    payment: Payment,
+    /// Where its payment stood in the topic. It rises within an account, so that the notices show the order.
+    offset: Option<i64>,
+}
+
+impl Order {
+    fn to(&self, destination: &'static str) -> Result<Message, Failure> {
+        let account = self.payment.account.to_string();
+        // RabbitMQ has no key: its worker keeps the order of this header.
+        Ok(Message::to(destination).in_order_of(&account).header("account", &account).json(self)?)
+    }
+}
+
+pub(crate) struct Book;
+
+#[async_trait]
+impl BatchTxHandler<PostgresStore> for Book {
+    async fn handle(&self, batch: Vec<Context>, tx: &mut PostgresTx) -> Result<Answers, Failure> {
+        let (mut ids, mut accounts, mut cents) = (Vec::new(), Vec::new(), Vec::new());
+        let book = |context: &Context| {
+            let order = Order { payment: context.json()?, offset: context.delivery().position().offset() };
+            context.send(order.to("orders")?)?;
+            accounts.push(i64::try_from(order.payment.account)?);
+            ids.push(order.payment.id);
+            cents.push(order.payment.cents);
+            Ok(Reply::none())
+        };
+        let answers = batch.iter().map(book).collect();
+        let orders = "INSERT INTO shop.orders SELECT * FROM unnest($1::text[], $2::int8[], $3::int8[])";
+        tx.execute(orders, &[&ids, &accounts, &cents]).await?;
+        Ok(answers)
+    }
+}
+
+pub(crate) struct Ship;
+
+#[async_trait]
+impl BatchTxHandler<PostgresStore> for Ship {
+    async fn handle(&self, batch: Vec<Context>, tx: &mut PostgresTx) -> Result<Answers, Failure> {
+        let (mut ids, mut cents) = (Vec::new(), Vec::new());
+        let ship = |context: &Context| {
+            let order: Order = context.json()?;
+            context.send(order.to("shipments")?)?;
+            ids.push(order.payment.id);
+            cents.push(order.payment.cents);
+            Ok(Reply::none())
+        };
+        let answers = batch.iter().map(ship).collect();
+        let shipments = "INSERT INTO shop.shipments SELECT * FROM unnest($1::text[], $2::int8[])";
+        tx.execute(shipments, &[&ids, &cents]).await?;
+        Ok(answers)
+    }
+}
+
+/// Numbers each account's parcels.
+pub(crate) struct Notify;
+
+#[async_trait]
+impl TxHandler<SledStore> for Notify {
+    async fn handle(&self, context: Context, tx: &mut SledTx) -> Result<Reply, Failure> {
+        let Order { payment: Payment { id, account, .. }, offset } = context.json()?;
+        let key = account.to_be_bytes();
+        let before = tx.get("parcels", &key)?.map_or(Ok([0; 8]), |count| count.as_ref().try_into())?;
+        let nth = u64::from_be_bytes(before) + 1;
+        tx.put("parcels", &key, nth.to_be_bytes())?;
+        let text =
+            format!("account {account}, parcel {nth}: {id} from offset {}", offset.unwrap_or_default());
+        context.send(Message::to("notices").in_order_of(key).payload(text))?;
+        Ok(Reply::none())
+    }
+}
+
+/// Stands for a mail server. After a kill a notice can come twice, under the same id.
+pub(crate) struct Print;
+
+#[async_trait]
+impl Destination for Print {
+    async fn deliver(&self, notice: &Outgoing) -> Result<(), Undelivered> {
+        let text = String::from_utf8_lossy(notice.payload().map(AsRef::as_ref).unwrap_or_default());
+        writeln!(std::io::stdout(), "{} {text}", notice.id()).map_err(Undelivered::down)
+    }
+}

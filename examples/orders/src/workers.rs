@@ -1,0 +1,106 @@
+//! How the three workers are built. Each has a relay beside it, which delivers what it sends.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Error, Result};
+use einmal::outbox::Outbox;
+use einmal::relay::{DeliveryPolicy, Relay};
+use einmal::worker::{Adapter, Lanes, Summary, WorkerBuilder, WorkerConfig};
+use einmal::{IdSource, Identify, Policy, SledConfig, SledStore};
+use einmal_amqp::{AmqpConfig, AmqpDestination, AmqpWorker, OrderKey, Queues};
+use einmal_examples::signals;
+use einmal_kafka::{KafkaConfig, KafkaDestination, KafkaWorker, KafkaWorkerBuilder};
+use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
+use futures_util::TryFutureExt;
+use rdkafka::ClientConfig;
+use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
+use tokio_util::sync::CancellationToken;
+
+use crate::Cli;
+use crate::handlers::{Book, Notify, Print, Ship};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+pub(crate) async fn book(cli: &Cli, payments: &str, group: &str, topic: &str) -> Result<()> {
+    let admin: AdminClient<_> = client(cli).create()?;
+    // Mostly they are there already. While one is missing, the log says so.
+    let letters = format!("{topic}.dead-letter");
+    let [orders, letters] = [topic, &letters].map(|name| NewTopic::new(name, 6, TopicReplication::Fixed(-1)));
+    let new = [orders, letters.set("max.message.bytes", "2097152")];
+    let _ = admin.create_topics(&new, &AdminOptions::new()).await;
+    drop(admin);
+
+    let store = postgres(cli).await?;
+    let worker = in_order(cli, kafka(cli, payments, group)?, "orders")?
+        .identify(Identify::new([IdSource::json_pointer("/id")]))
+        .build_batch_in_tx(store.clone(), Book)?;
+    let orders = KafkaDestination::builder(client(cli), topic).policy(delivery(cli)).build()?;
+    let relay = Relay::builder(store).destination("orders", orders).build()?;
+    let summary = beside(relay, |stop| worker.run(stop)).await?;
+    println!("{} booked, {} repeats", summary.ran_ok, summary.duplicate);
+    Ok(())
+}
+
+pub(crate) async fn ship(cli: &Cli, name: &str) -> Result<()> {
+    let store = postgres(cli).await?;
+    let worker =
+        in_order(cli, kafka(cli, name, name)?, "shipments")?.build_batch_in_tx(store.clone(), Ship)?;
+    let shipments = AmqpDestination::queue(&cli.amqp, name).policy(delivery(cli)).build()?;
+    let relay = Relay::builder(store).destination("shipments", shipments).build()?;
+    println!("{} shipped", beside(relay, |stop| worker.run(stop)).await?.ran_ok);
+    Ok(())
+}
+
+pub(crate) async fn notify(cli: &Cli, folder: &Path, queue: &str) -> Result<()> {
+    let store = SledStore::open(SledConfig::new(folder)?).await?;
+    let config = AmqpConfig::builder(&cli.amqp, queue).declare(Queues::quorum());
+    let config = config.order_key(OrderKey::Header("account".to_owned())).build()?;
+    let worker = in_order(cli, AmqpWorker::builder(config), "notices")?.build_in_tx(store.clone(), Notify)?;
+    let relay = Relay::builder(store).destination("notices", Print).build()?;
+    println!("{} notified", beside(relay, |stop| worker.run(stop)).await?.ran_ok);
+    Ok(())
+}
+
+/// An account's messages one after the other, those of different accounts at once.
+fn in_order<A: Adapter>(cli: &Cli, builder: WorkerBuilder<A>, sends_to: &str) -> Result<WorkerBuilder<A>> {
+    // Longer than a topic keeps its messages, which is 7 days unless it was told otherwise.
+    let policy = Policy::builder().lease(cli.lease).retention(8 * 86_400 * SECOND).build()?;
+    let worker = WorkerConfig { lanes: Lanes::Key, ..WorkerConfig::default() };
+    Ok(builder.policy(policy).worker(worker).outbox(Outbox::new([sends_to])))
+}
+
+/// Runs both until a signal comes, or one of them fails.
+async fn beside<W, E>(relay: Relay, worker: impl FnOnce(CancellationToken) -> W) -> Result<Summary>
+where
+    W: Future<Output = Result<Summary, E>>,
+    E: Into<Error>,
+{
+    let stop = CancellationToken::new();
+    signals::watch(stop.clone())?;
+    let (worker, relay) = (Box::pin(worker(stop.clone())), relay.run(stop));
+    Ok(tokio::try_join!(worker.err_into::<Error>(), relay.err_into())?.0)
+}
+
+/// A relay's lease is three times its time limit.
+fn delivery(cli: &Cli) -> DeliveryPolicy {
+    DeliveryPolicy { time_limit: (cli.lease / 3).clamp(2 * SECOND, 60 * SECOND), ..DeliveryPolicy::default() }
+}
+
+fn client(cli: &Cli) -> ClientConfig {
+    ClientConfig::new().set("bootstrap.servers", &cli.brokers).clone()
+}
+
+fn kafka(cli: &Cli, topic: &str, group: &str) -> Result<KafkaWorkerBuilder> {
+    let mut client = client(cli);
+    // After this time without a sign of life a worker's partitions are another's.
+    client.set("group.id", group).set("session.timeout.ms", "6000").set("heartbeat.interval.ms", "1000");
+    Ok(KafkaWorker::builder(KafkaConfig::builder(client).topics([topic]).drain(3 * SECOND).build()?))
+}
+
+async fn postgres(cli: &Cli) -> Result<PostgresStore> {
+    // All workers together must fit into the server's `max_connections`, 100 as a rule.
+    let config = PostgresConfig::builder(&cli.database).tx_connections(8).build()?;
+    migrate(&config).await?;
+    Ok(PostgresStore::connect(config).await?)
+}
