@@ -150,4 +150,21 @@ mod with_diesel {
         let pool = DieselPool::new(Pool::builder(manager).build().unwrap(), async |pool| pool.get().await);
         holds(&ledger, Inbox::new(ledger.schema.store().await, pool).await.unwrap()).await;
     }
+
+    #[tokio::test]
+    async fn entries_go_into_an_own_transaction() {
+        use einmal::store::queue::QueueStore;
+        use einmal_postgres::TxPool;
+
+        let Some(Ledger { schema, .. }) = Ledger::make().await else { return };
+        let manager = AsyncDieselConnectionManager::<AsyncPgConnection>::new(schema.address());
+        let (store, pool) = (schema.store().await, Pool::builder(manager).build().unwrap());
+        let pool = || DieselPool::new(pool.clone(), async |pool| pool.get().await);
+        let (inbox, mut tx) =
+            (Inbox::new(store.clone(), pool()).await.unwrap(), pool().begin().await.unwrap());
+        inbox.attach(&mut tx, vec![crate::queue::entry(1, "own")].into()).await.unwrap();
+        assert_eq!(store.look().await.unwrap(), []);
+        DieselPool::commit(tx).await.unwrap();
+        assert_eq!(store.look().await.unwrap()[0].waiting, 1);
+    }
 }

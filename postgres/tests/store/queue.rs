@@ -1,5 +1,6 @@
 //! What only the queue on PostgreSQL has: transactions of others, rights, plans, and many relays.
 
+mod conformance;
 mod plans;
 mod relays;
 mod schema;
@@ -19,7 +20,7 @@ fn name() -> QueueName {
     QueueName::new(r#"q "1", {\ä}"#).unwrap()
 }
 
-fn entry(order: u64, body: &str) -> Entry {
+pub(crate) fn entry(order: u64, body: &str) -> Entry {
     let id = EntryId::from_bytes(rand::random());
     Entry { queue: name(), id, order, delay: Duration::ZERO, body: body.to_owned().into() }
 }

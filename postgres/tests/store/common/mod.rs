@@ -138,7 +138,12 @@ async fn connect(address: &str) -> Client {
 
 impl Drop for Names {
     fn drop(&mut self) {
-        let (address, sql) = (self.address.clone(), format!("DROP SCHEMA IF EXISTS {} CASCADE", self.schema));
+        // A test that fails with a transaction open can't roll it back while its runtime waits here.
+        let sql = "SELECT pg_terminate_backend(a.pid) FROM pg_stat_activity a WHERE a.state = 'idle in transaction' AND a.pid IN (
+            SELECT l.pid FROM pg_locks l JOIN pg_class c ON c.oid = l.relation WHERE c.relnamespace = to_regnamespace('@')
+        ) AND a.datname = current_database();
+        DROP SCHEMA IF EXISTS @ CASCADE";
+        let (address, sql) = (self.address.clone(), sql.replace('@', &self.schema));
         // A test's own runtime may be the one that drops it.
         let gone = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -153,16 +158,24 @@ impl Drop for Names {
 pub(crate) struct Server {
     last: Mutex<Option<(Schema, Bounds)>>,
     opened: Mutex<Vec<PostgresStore>>,
+    pooler: Option<pooler::Pooler>,
 }
 
 impl Server {
+    pub(crate) fn behind(pooler: pooler::Pooler) -> Self {
+        Self { pooler: Some(pooler), ..Self::default() }
+    }
+
     fn last(&self) -> (Schema, Bounds) {
         self.last.lock().unwrap().clone().unwrap()
     }
 
     async fn open_again(&self) -> PostgresStore {
         let (schema, bounds) = self.last();
-        let config = schema.config();
+        let config = match &self.pooler {
+            Some(pooler) => schema.config_at(&pooler.address).pooler(true),
+            None => schema.config(),
+        };
         let config =
             config.max_keys(bounds.max_keys as u64).max_keys_per_scope(bounds.max_keys_per_scope as u64);
         let config = config.build().unwrap();

@@ -94,6 +94,7 @@ async fn what_is_inserted_first_and_committed_last_is_taken_and_keeps_nobody_wai
     store.push_in(&slow, vec![entry(1, "first")]).await.unwrap();
     assert_eq!(slow.query_one("SHOW synchronous_commit", &[]).await.unwrap().get::<_, &str>(0), "on");
 
+    other.batch_execute("SET lock_timeout = '10s'").await.unwrap();
     let undone = other.transaction().await.unwrap();
     store.push_in(&undone, vec![entry(1, "undone")]).await.unwrap();
     undone.rollback().await.unwrap();
