@@ -16,9 +16,12 @@ use tokio_util::sync::CancellationToken;
 use super::{HOLDER, LEASE, drain, entry, hold, name, shards, take, until};
 use crate::common::{Schema, proxy, request};
 
+/// A key, and which of its messages.
+type Payload = (u64, u64);
+
 /// Notes each payload, with the relay that has delivered it.
 #[derive(Clone, Default)]
-struct Notes(usize, Arc<Mutex<Vec<(usize, (u64, u64))>>>);
+struct Notes(usize, Arc<Mutex<Vec<(usize, Payload)>>>);
 
 #[async_trait]
 impl Destination for Notes {
