@@ -57,6 +57,7 @@ pages! {
     rabbitmq: "../../docs/rabbitmq.md",
     rolling_out: "../../docs/rolling-out.md",
     running: "../../docs/running.md",
+    sending: "../../docs/sending.md",
     testing: "../../docs/testing.md",
     upgrading: "../../docs/upgrading.md",
     webhooks: "../../docs/webhooks.md",

@@ -9,12 +9,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use einmal::claim::Claim;
-use einmal::outbox::{SendError, Sender};
+use einmal::outbox::Sender;
 use einmal::{Effect, StoreError, StoreErrorKind, TransactionalStore};
 use http::Extensions;
 use tokio::sync::{Mutex, MutexGuard};
-
-use crate::sending::Draft;
 
 /// The transaction in which a request's response is stored, in the request's extensions: with axum,
 /// `Extension<Inbox<SledStore>>` is an argument of the handler. There behind a layer that was made by
@@ -35,7 +33,7 @@ struct Open<S: TransactionalStore> {
     claim: Claim,
     tx: Mutex<State<S::Tx>>,
     /// Where the route has an outbox.
-    draft: Option<Arc<Draft>>,
+    sender: Option<Sender>,
 }
 
 enum State<T> {
@@ -68,8 +66,8 @@ impl<S: TransactionalStore> Inbox<S> {
     /// Undoes what was written, for a response that is kept all the same, such as "this name is taken". The next
     /// [`tx`](Inbox::tx) begins anew.
     ///
-    /// What was [sent](crate::IdempotencyLayerBuilder::outbox) until now is discarded too, and its `Sender` is closed: no
-    /// message tells of writes that were undone. Send what is to go out all the same by [`sender`](Inbox::sender).
+    /// What was [sent](crate::IdempotencyLayerBuilder::outbox) until now is discarded too: no message tells of
+    /// writes that were undone. What is sent after it goes out.
     ///
     /// In PostgreSQL a transaction is of no use after a statement that failed, and no response can be stored in it.
     ///
@@ -80,16 +78,8 @@ impl<S: TransactionalStore> Inbox<S> {
         if matches!(*state, State::Begun(_)) {
             *state = State::Unused;
         }
-        self.0.draft.iter().for_each(|draft| draft.begin_anew());
+        self.0.sender.iter().for_each(Sender::discard);
         Ok(())
-    }
-
-    /// What sends with this transaction: the request's `Sender`, or a new one after [`roll_back`](Inbox::roll_back).
-    ///
-    /// # Errors
-    /// When the layer has no [outbox](crate::IdempotencyLayerBuilder::outbox), or the response has been given already.
-    pub fn sender(&self) -> Result<Sender, SendError> {
-        self.0.draft.as_ref().ok_or(SendError::NoOutbox)?.sender().ok_or(SendError::Closed)
     }
 
     /// Waits for nobody: a handler that waited for itself would hold its key for ever.
@@ -117,7 +107,7 @@ impl<S: TransactionalStore> fmt::Debug for Inbox<S> {
 /// A store that gives inboxes, whatever its type.
 pub(crate) trait Inboxes: Send + Sync {
     /// Puts the inbox of `claim` where the handler finds it.
-    fn open(&self, claim: Claim, draft: Option<Arc<Draft>>, extensions: &mut Extensions) -> Box<dyn Written>;
+    fn open(&self, claim: Claim, sender: Option<Sender>, extensions: &mut Extensions) -> Box<dyn Written>;
 }
 
 /// What a handler wrote, until it is committed. Dropped without, it is rolled back.
@@ -129,8 +119,8 @@ pub(crate) trait Written: Send + Sync {
 pub(crate) struct Of<S>(pub(crate) Arc<S>);
 
 impl<S: TransactionalStore> Inboxes for Of<S> {
-    fn open(&self, claim: Claim, draft: Option<Arc<Draft>>, extensions: &mut Extensions) -> Box<dyn Written> {
-        let open = Open { store: Arc::clone(&self.0), claim, tx: Mutex::new(State::Unused), draft };
+    fn open(&self, claim: Claim, sender: Option<Sender>, extensions: &mut Extensions) -> Box<dyn Written> {
+        let open = Open { store: Arc::clone(&self.0), claim, tx: Mutex::new(State::Unused), sender };
         let inbox = Inbox(Arc::new(open));
         extensions.insert(inbox.clone());
         Box::new(inbox)

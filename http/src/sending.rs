@@ -2,12 +2,12 @@
 //!
 //! It ends as the writes of an inbox do, and behind the same trait: a route without an outbox carries nothing for it.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use einmal::claim::Claim;
 use einmal::outbox::{Outbox, Sender};
-use einmal::{DedupStore, Delivery, Effect, Idempotent, Position};
+use einmal::{Delivery, Effect, Position};
 use http::{HeaderMap, Request};
 
 use crate::config::{IdempotencyLayerBuilder, Route};
@@ -37,13 +37,11 @@ impl Route {
         if self.config.outbox.is_none() {
             return inboxes.map(|inboxes| inboxes.open(claim.clone(), None, request.extensions_mut()));
         }
-        let (once, trace) = (self.once.clone(), self.trace(request.headers()));
-        let sender = sender(&once, claim, trace.as_ref());
+        let sender = self.trace(request.headers()).iter().fold(self.once.sender(claim), Sender::continuing);
         let extensions = request.extensions_mut();
         extensions.insert(sender.clone());
-        let draft = Arc::new(Draft { once, claim: claim.clone(), trace, sender: Mutex::new(Some(sender)) });
-        let inbox = inboxes.map(|inboxes| inboxes.open(claim.clone(), Some(Arc::clone(&draft)), extensions));
-        Some(Box::new(Sending { draft, inbox }))
+        let inbox = inboxes.map(|inboxes| inboxes.open(claim.clone(), Some(sender.clone()), extensions));
+        Some(Box::new(Sending { sender, inbox, has_ended: AtomicBool::new(false) }))
     }
 
     /// As a delivery, so that core decides what a valid trace is.
@@ -58,40 +56,10 @@ impl Route {
     }
 }
 
-fn sender(once: &Idempotent<Arc<dyn DedupStore>>, claim: &Claim, trace: Option<&Delivery>) -> Sender {
-    trace.into_iter().fold(once.sender(claim), Sender::continuing)
-}
-
-/// The messages of one run of a handler.
-pub(crate) struct Draft {
-    once: Idempotent<Arc<dyn DedupStore>>,
-    claim: Claim,
-    trace: Option<Delivery>,
-    /// Until the run is over.
-    sender: Mutex<Option<Sender>>,
-}
-
-impl Draft {
-    pub(crate) fn sender(&self) -> Option<Sender> {
-        self.lock().clone()
-    }
-
-    /// Discards what was sent, and closes its sender. A new one takes its place.
-    pub(crate) fn begin_anew(&self) {
-        if let Some(current) = &mut *self.lock() {
-            drop(current.close());
-            *current = sender(&self.once, &self.claim, self.trace.as_ref());
-        }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Sender>> {
-        self.sender.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 struct Sending {
-    draft: Arc<Draft>,
+    sender: Sender,
     inbox: Option<Box<dyn Written>>,
+    has_ended: AtomicBool,
 }
 
 impl Written for Sending {
@@ -100,13 +68,16 @@ impl Written for Sending {
             Some(inbox) => inbox.end(record)?,
             None => record.into(),
         };
-        Some(effect.sending(self.draft.lock().take()?))
+        self.has_ended.store(true, Ordering::Relaxed);
+        Some(effect.sending(self.sender.clone()))
     }
 }
 
 /// A task that still has the sender must learn that nothing of it will be stored.
 impl Drop for Sending {
     fn drop(&mut self) {
-        drop(self.draft.lock().take().map(|sender| sender.close()));
+        if !*self.has_ended.get_mut() {
+            drop(self.sender.close());
+        }
     }
 }

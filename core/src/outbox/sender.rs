@@ -161,6 +161,12 @@ impl Sender {
         headers.extend(trace.into_iter().map(|(name, value)| (name.into(), value.into())));
     }
 
+    /// Takes back all that was sent so far, as when the writes that it tells of are undone. More can be sent after it.
+    pub fn discard(&self) {
+        let mut draft = self.draft();
+        *draft = Draft { continues: draft.continues.take(), is_closed: draft.is_closed, ..Draft::default() };
+    }
+
     /// Takes out what was sent. Nothing can be sent after this.
     ///
     /// For a transaction of your own, which the entries must go into. Einmal calls it for every run that it stores.

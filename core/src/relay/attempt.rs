@@ -56,9 +56,14 @@ pub(super) fn verdict(target: &Target, item: &Item, undelivered: Undelivered, no
     if history.failures >= policy.max_attempts {
         return bury(target, &item.taken, "attempts", history);
     }
-    let backoff = policy.backoff.ceiling(history.failures.saturating_add(history.postponed));
     // At least half of it: attempts that follow each other at once would be spent for nothing.
-    let delay = backoff.mul_f64(rand::random_range(0.5..1.0)).max(retry_after.unwrap_or_default());
+    let backoff = |count| policy.backoff.ceiling(count).mul_f64(rand::random_range(0.5..1.0));
+    let delay = match (blame, retry_after) {
+        (Blame::Failed, _) => backoff(history.failures).max(retry_after.unwrap_or_default()),
+        // Who is busy, and says until when, must not be left alone for hours.
+        (_, Some(asked)) => asked.max(backoff(1)),
+        (_, None) => backoff(history.postponed),
+    };
     // It comes back in time to be buried.
     let delay =
         delay.min(policy.max_age.saturating_sub(item.age(now))).min(Duration::from_secs(u32::MAX.into()));

@@ -206,8 +206,7 @@ async fn count(work: Work, inbox: Inbox<SledStore>, sender: Sender, body: String
     work.run().await;
     if body == "is taken" {
         inbox.roll_back().unwrap();
-        assert_eq!(sender.send(message("undone")), Err(SendError::Closed));
-        inbox.sender().unwrap().send(message("taken").named("counted")).unwrap();
+        sender.send(message("taken").named("counted")).unwrap();
         return StatusCode::UNPROCESSABLE_ENTITY.into_response();
     }
     StatusCode::OK.into_response()

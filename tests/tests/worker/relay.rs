@@ -142,6 +142,16 @@ async fn retry_after_is_obeyed() {
 }
 
 #[tokio::test]
+async fn the_back_off_does_not_grow_where_a_busy_destination_says_when_to_come_back() {
+    let (clock, store, destination) = bench();
+    destination.answers(|_| Err(Undelivered::postponed("busy").retry_after(2 * SECOND)));
+    send(&store, &clock, [message("a")]).await;
+    let _relay = Relaying::to(&store, &clock, &destination);
+    run_until(&clock, async || destination.tried().len() == 20).await;
+    assert!(clock.monotonic() < 20 * 4 * SECOND, "{:?}", clock.monotonic());
+}
+
+#[tokio::test]
 async fn nothing_waits_for_longer_than_its_destination_says() {
     let week = 7 * 24 * 3600 * SECOND;
     for undelivered in [

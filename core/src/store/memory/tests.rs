@@ -1,4 +1,3 @@
-
 use super::*;
 use crate::claim::{Claim, Token, Verb};
 use crate::message::id::{MessageId, Scope};

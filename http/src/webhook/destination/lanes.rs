@@ -1,7 +1,7 @@
 //! What keeps one customer's endpoint from holding up the others: each has a lane with a few places.
 //!
-//! A message that waits for a place holds one of the relay's. One that is postponed holds none, and its back-off grows as if it
-//! had failed. So a burst waits, for a moment. What is left then is postponed, each message to a time of its own, at a rate that
+//! A message that waits for a place holds one of the relay's. One that is postponed holds none, and waits for at least the
+//! first back-off. So a burst waits, for a moment. What is left then is postponed, each message to a time of its own, at a rate that
 //! the endpoint can take: coming back all at once, most would be postponed again and again, until they are too old.
 
 use std::collections::HashMap;
