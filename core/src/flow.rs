@@ -2,10 +2,10 @@
 //!
 //! | step | file |
 //! |---|---|
-//! | 1. claim a batch; one message is a batch of one | `claim` |
+//! | 1. claim a batch; one message is a batch of one | `claim`, if there is `room` to send |
 //! | 2. without a claim: the stored outcome answers, or the message waits | `answer` |
 //! | 2. with one: run the handler | `attempt`; `batch` for many at once |
-//! | 3. say what is to be stored | `completion` with `sending`, or `failure` and `dead_letters` |
+//! | 3. say what is to be stored | `completion`, or `failure` and `dead_letters` |
 //! | 4. store it, with whatever else is done | `writer` |
 //!
 //! `path` takes a message from its claim to the writer. Beneath the steps lie `lease` (a held claim), `isolation` (who
@@ -26,7 +26,7 @@ mod isolation;
 mod lease;
 mod observe;
 mod path;
-mod sending;
+mod room;
 mod span;
 pub(crate) mod writer;
 
@@ -49,7 +49,6 @@ pub(crate) use lease::{Lease, Leases};
 pub use observe::Observed;
 pub(crate) use observe::{Observer, SHORT_TIMEOUT, Seen, without_key};
 pub(crate) use path::{Caller, Handled, after_conflict, handle, identify};
-pub(crate) use sending::Sent;
 pub(crate) use span::Spans;
 
 /// What the steps work with. [`Settings`](crate::Settings) make it.

@@ -154,7 +154,7 @@ impl<S: DedupStore, H: Run> Idempotent<S, H> {
             Handled::Decided(disposition) => return disposition,
         };
         match completion.write(flow, Until::Stopped(stop)).await {
-            Ok(()) => Disposition::Settle(completion.finish()),
+            Ok(()) => Disposition::Settle(completion.finish(flow)),
             Err(unsettled) => {
                 if unsettled.leaves_claim() {
                     completion.lease.give_back().await;

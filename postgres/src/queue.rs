@@ -286,7 +286,9 @@ impl QueueStore for PostgresStore {
             (check.ask)().await?;
             check.has_passed.store(true, Ordering::Relaxed);
         }
-        let counts = |row: &Row| rows::counts(QueueName::new(row.try_get::<_, &str>(6).ok()?).ok()?, row);
+        let counts = |row: &Row| {
+            rows::counts(QueueName::new(row.try_get::<_, &str>(6).ok()?).ok()?, row.try_get(7).ok()?, row)
+        };
         let mut all = rows.iter().map(counts).collect::<Option<Vec<_>>>().ok_or_else(odd)?;
         all.sort_unstable_by(|one, other| one.queue.cmp(&other.queue));
         Ok(all)

@@ -15,10 +15,11 @@ mod common;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use common::seen::mixed;
+use common::seen::{Traced, mixed};
 use common::*;
+use einmal::relay::Undelivered;
 use einmal::worker::{Lanes, Limits, WorkerConfig};
-use einmal::{Delivery, Position};
+use einmal::{Context, Delivery, Position, names};
 use einmal_testkit::{Fate, Fault, ManualClock, Method};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 
@@ -124,4 +125,51 @@ async fn what_does_not_move_is_told_while_the_purge_hangs() {
     pass(&clock, 30 * SECOND).await;
     assert!(running.worker.health().read().ready);
     assert!(store.faults().injected(Method::PurgeExpired, Fault::HangBefore) > 1, "it is asked again");
+}
+
+#[tokio::test]
+async fn a_missing_relay_is_said_and_a_relay_counts_and_traces_without_showing_content() {
+    const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+    let (traced, recorder) = (Traced::listen(), DebuggingRecorder::new());
+    let (seen, _metrics) = (recorder.snapshotter(), metrics::set_default_local_recorder(&recorder));
+    let clock = ManualClock::new();
+    let store = outbox::store(&clock);
+    let handler = |context: Context| async move {
+        ["SECRET-good", "SECRET-bad"]
+            .iter()
+            .try_for_each(|text| context.send(outbox::message(text)).map(drop))
+    };
+    let mut running = start(store.clone(), handler, outbox::sending(&clock), config(Lanes::None));
+    running
+        .hand
+        .push(delivery(0, "a").with_headers(vec![header("message-id", "a"), header("traceparent", PARENT)]));
+    outbox::run_for(&clock, 60 * SECOND).await;
+    let lines = || format!("{:?}", traced.events.lock().unwrap());
+    assert_eq!(lines().matches("no relay runs for them").count(), 1);
+
+    let destination = outbox::Scripted::new(&clock);
+    destination.answers(|text| if text.ends_with("bad") { Err(Undelivered::failed("no")) } else { Ok(()) });
+    let _relay = outbox::Relaying::to(&store, &clock, &destination);
+    outbox::run_for(&clock, 60 * SECOND).await;
+    assert_eq!(lines().matches("no relay runs for them").count(), 1);
+    let spans = traced.spans("einmal.deliver");
+    assert!(
+        spans.len() == 6
+            && spans.iter().all(|span| span["traceparent"] == PARENT && span["destination"] == "out")
+    );
+    assert!(
+        lines().contains("becomes a dead letter") && !format!("{} {spans:?}", lines()).contains("SECRET")
+    );
+    let values: BTreeMap<_, _> = seen
+        .snapshot()
+        .into_vec()
+        .into_iter()
+        .map(|(key, _, _, value)| (key.key().name().to_owned(), value))
+        .collect();
+    for (name, count) in [(names::RELAY_SENT, 1), (names::RELAY_FAILED, 5), (names::RELAY_BURIED, 1)] {
+        assert_eq!(values[name], DebugValue::Counter(count), "{name}");
+    }
+    for (name, value) in [(names::QUEUE_WAITING, 0.0), (names::QUEUE_DEAD, 1.0)] {
+        assert_eq!(values[name], DebugValue::Gauge(value.into()), "{name}");
+    }
 }

@@ -219,15 +219,16 @@ async fn commit(flow: &Flow, batch: &mut [&mut Member<'_>], mut tx: Box<dyn Comm
         batch.iter_mut().filter_map(|member| Some((take_done(member.claimed)?, member))).collect();
     let requests =
         done.iter().map(|(completion, _)| completion.lease.request(completion.verb(), None)).collect();
-    let sent: Vec<_> = done.iter().flat_map(|(completion, _)| completion.attached().entries).collect();
+    let sent = done.iter().filter_map(|(completion, _)| completion.attached());
+    let sent: Vec<_> = sent.flat_map(|attached| attached.entries.to_vec()).collect();
     let Some((Completion { lease: first, .. }, _)) = done.first_mut() else { return Ok(()) };
-    let committed = match attach(flow, &mut *tx, sent.into()).await {
+    let committed = match attach(flow, &mut *tx, Some(sent.into())).await {
         Ok(()) => commit_many(flow, tx, first, requests).await,
         Err(unsettled) => Err(unsettled),
     };
     for (completion, member) in done {
         *member.claimed = match committed {
-            Ok(true) => Err(Unclaimed::Committed(completion.finish())),
+            Ok(true) => Err(Unclaimed::Committed(completion.finish(flow))),
             _ => Ok(completion.lease),
         };
     }

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::disposition::{Later, Settled};
-use super::{Flow, Lease, Order, RunPermit, observe, sending};
+use super::{Flow, Lease, Order, RunPermit, observe, room};
 use crate::claim::{ClaimAnswer, ClaimRequest, Stage, Token};
 use crate::error::StoreError;
 use crate::message::Message;
@@ -77,7 +77,7 @@ pub(crate) async fn many(
     let keyless = subjects.iter().position(|subject| order == Order::Strict && subject.key().is_none());
     let subjects = keyless.and_then(|last| subjects.get(..=last)).unwrap_or(subjects);
     if let Some(outbox) = &flow.outbox
-        && let Some(error) = Box::pin(sending::no_room(flow, outbox, subjects, mode == Mode::Enforce)).await
+        && let Some(error) = Box::pin(room::no_room(flow, outbox, subjects, mode == Mode::Enforce)).await
     {
         return subjects.iter().map(|_| Err(Unclaimed::Error(error.clone()))).collect();
     }

@@ -44,7 +44,7 @@ impl Client {
     pub(super) async fn write_with(
         &self,
         requests: Vec<SettleRequest>,
-        attached: Vec<Attached>,
+        attached: Vec<Option<Attached>>,
         limit: Duration,
     ) -> Answers<SettleAnswer> {
         if attached.is_empty() {
@@ -52,9 +52,14 @@ impl Client {
         }
         let count = requests.len();
         let Some(queue) = self.store.queue() else { return vec![Err(crate::store::no_queue()); count] };
-        let answers =
-            timeout(&*self.clock, limit, queue.settle_with(requests.into_iter().zip(attached).collect()))
-                .await;
+        let answers = timeout(
+            &*self.clock,
+            limit,
+            queue.settle_with(
+                requests.into_iter().zip(attached.into_iter().map(Option::unwrap_or_default)).collect(),
+            ),
+        )
+        .await;
         self.one_each(answers, count, limit)
     }
 

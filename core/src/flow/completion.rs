@@ -2,17 +2,19 @@
 //!
 //! Every way in makes a [`Completion`]. The writer stores it, or it is committed with the handler's transaction.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::disposition::{Settled, Unsettled};
 use super::writer::{self, One, Until};
-use super::{Flow, Lease, RunPermit, Sent, observe};
+use super::{Flow, Lease, RunPermit, observe};
 use crate::claim::{Claim, Ended, EndedBy, SettleAnswer, SettleRequest, Verb};
 use crate::error::StoreError;
 use crate::handler::{Commit, Context, Effect};
 use crate::mode::Mode;
 use crate::names;
-use crate::store::queue::Attached;
+use crate::store::queue::{Attached, Entry};
 use crate::store::transactional::TxAnswer;
 
 /// Work that is done, and not durable yet.
@@ -20,7 +22,8 @@ pub(crate) struct Completion {
     pub(crate) lease: Lease,
     pub(crate) result: Option<Bytes>,
     tx: Option<Box<dyn Commit>>,
-    sent: Option<Box<Sent>>,
+    /// At least one entry.
+    sent: Option<Arc<[Entry]>>,
     context: Option<Context>,
 }
 
@@ -44,9 +47,10 @@ impl Completion {
         let Some(sent) = self.sent.take_if(|_| self.tx.is_none() && !self.lease.is_enforced()) else {
             return Ok(());
         };
-        let push = async { sent.outbox.queue()?.push(sent.entries.clone()).await };
+        let push =
+            async { flow.client.store.queue().ok_or_else(crate::store::no_queue)?.push(sent.to_vec()).await };
         Box::pin(flow.client.call(push, flow.client.longest_call())).await.map_err(Unsettled::Store)?;
-        sent.outbox.stored(&sent.entries);
+        stored(flow, &sent);
         Ok(())
     }
 
@@ -56,12 +60,12 @@ impl Completion {
 
     /// The bytes of its result, and of what it has sent.
     pub(crate) fn size(&self) -> usize {
-        self.result.as_ref().map_or(0, Bytes::len) + self.attached().bytes()
+        self.result.as_ref().map_or(0, Bytes::len) + self.attached().map_or(0, |attached| attached.bytes())
     }
 
     /// What is written with its outcome.
-    pub(crate) fn attached(&self) -> Attached {
-        Sent::attached(self.sent.as_deref())
+    pub(crate) fn attached(&self) -> Option<Attached> {
+        self.sent.clone().map(|entries| Attached { entries, done: None })
     }
 
     /// Whether one without a transaction has to be written. Not so where the mode leaves the store out.
@@ -76,7 +80,7 @@ impl Completion {
 
     /// Stores it as a batch of one.
     pub(crate) async fn write(&mut self, flow: &Flow, until: Until<'_>) -> Result<(), Unsettled> {
-        let one = One { lease: &self.lease, verb: self.verb(), sent: self.sent.as_deref(), until };
+        let one = One { lease: &self.lease, verb: self.verb(), sent: self.sent.as_ref(), until };
         writer::write(flow, one).await.map(drop)
     }
 
@@ -124,9 +128,9 @@ impl Completion {
     }
 
     /// It is durable: lets go of its key, and starts what was to follow.
-    pub(crate) fn finish(self) -> Settled {
+    pub(crate) fn finish(self, flow: &Flow) -> Settled {
         let mode = self.lease.mode;
-        self.sent.iter().for_each(|sent| sent.outbox.stored(&sent.entries));
+        self.sent.iter().for_each(|sent| stored(flow, sent));
         self.lease.tell_copies(self.result.as_ref());
         drop(self.lease);
         settled(mode, self.result, self.context)
@@ -140,10 +144,12 @@ impl Completion {
 }
 
 /// Its errors are judged as those of the commit are.
-pub(super) async fn attach(flow: &Flow, tx: &mut dyn Commit, attached: Attached) -> Result<(), Unsettled> {
-    if attached.is_empty() {
-        return Ok(());
-    }
+pub(super) async fn attach(
+    flow: &Flow,
+    tx: &mut dyn Commit,
+    attached: Option<Attached>,
+) -> Result<(), Unsettled> {
+    let Some(attached) = attached.filter(|attached| !attached.is_empty()) else { return Ok(()) };
     flow.client
         .call(tx.attach(attached), flow.client.lease)
         .await
@@ -166,6 +172,10 @@ pub(super) async fn commit_many(
         Ok(is_committed) => Ok(is_committed || conflict(flow)),
         Err(error) => committed_after_all(flow, first.claim(), error).await,
     }
+}
+
+fn stored(flow: &Flow, entries: &[Entry]) {
+    flow.outbox.iter().for_each(|outbox| outbox.stored(entries));
 }
 
 /// Counts a transaction that is not committed.

@@ -104,7 +104,7 @@ pub(crate) async fn handle(
             true => Err(Unsettled::Cancelled),
         };
         if let Ok(true) = stored {
-            return Handled::Decided(Disposition::Settle(completion.finish()));
+            return Handled::Decided(Disposition::Settle(completion.finish(flow)));
         }
         lease = completion.lease;
         if let Err(unsettled) = stored {

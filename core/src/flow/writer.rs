@@ -4,19 +4,20 @@
 //! One call is under way at a time, so that what is durable of a strict order is always a prefix.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
 use super::client::Answers;
 use super::disposition::Unsettled;
-use super::{Flow, Lease, Order, Sent, observe};
+use super::{Flow, Lease, Order, observe};
 use crate::claim::{Refusal, SettleAnswer, Standing, Verb};
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
 use crate::stop::Stop;
-use crate::store::queue::Attached;
+use crate::store::queue::{self, Attached};
 
 const RETRY_FIRST: Duration = Duration::from_millis(20);
 const RETRY_MOST: Duration = Duration::from_secs(1);
@@ -25,7 +26,7 @@ const RETRY_MOST: Duration = Duration::from_secs(1);
 pub(crate) trait Entry: Send {
     fn lease(&self) -> &Lease;
     fn verb(&self) -> Verb;
-    fn attached(&self) -> Attached;
+    fn attached(&self) -> Option<Attached>;
     fn until(&self) -> Until<'_>;
 }
 
@@ -180,7 +181,7 @@ fn send<'a, 'e, E: Entry + 'e>(
 ) -> Call<'a> {
     let group = |lease: &Lease| order.group().filter(|_| lease.is_enforced());
     let mut attached: Vec<_> = flow.outbox.iter().flat_map(|_| entries.clone().map(E::attached)).collect();
-    if attached.iter().all(Attached::is_empty) {
+    if attached.iter().all(Option::is_none) {
         attached.clear();
     }
     let requests = entries.map(|entry| entry.lease().request(entry.verb(), group(entry.lease()))).collect();
@@ -225,7 +226,7 @@ pub(super) async fn write(flow: &Flow, one: One<'_>) -> Result<Standing, Unsettl
 pub(super) struct One<'a> {
     pub(super) lease: &'a Lease,
     pub(super) verb: Verb,
-    pub(super) sent: Option<&'a Sent>,
+    pub(super) sent: Option<&'a Arc<[queue::Entry]>>,
     pub(super) until: Until<'a>,
 }
 
@@ -238,8 +239,8 @@ impl Entry for One<'_> {
         self.verb.clone()
     }
 
-    fn attached(&self) -> Attached {
-        Sent::attached(self.sent)
+    fn attached(&self) -> Option<Attached> {
+        self.sent.cloned().map(|entries| Attached { entries, done: None })
     }
 
     fn until(&self) -> Until<'_> {

@@ -173,7 +173,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     pub async fn commit_alone(&self, effect: Effect) -> Result<bool, Unsettled> {
         let mut completion = Completion::new(flow::without_key(&self.flow, None), effect, None);
         let is_committed = completion.commit(&self.flow, None).await?;
-        drop(is_committed.then(|| completion.finish()));
+        drop(is_committed.then(|| completion.finish(&self.flow)));
         Ok(is_committed)
     }
 
@@ -296,7 +296,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         };
         let has_sent = completion.has_sent();
         match &why_not {
-            None => drop(completion.finish()),
+            None => drop(completion.finish(flow)),
             Some(RunError::Unsettled(Unsettled::OutcomeUnknown(None))) => self.complete_late(completion),
             Some(RunError::Unsettled(why) | RunError::NotCommitted(why)) if !why.leaves_claim() => {}
             // Refused where the outcome is stored after all, which the next call then tells.
@@ -320,7 +320,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         let flow = Arc::clone(&self.flow);
         tokio::spawn(async move {
             let _place = place;
-            match completion.write(&flow, Until::Stored).await.map(|()| completion.finish()) {
+            match completion.write(&flow, Until::Stored).await.map(|()| completion.finish(&flow)) {
                 Ok(_) => tracing::info!(%key, attempt, "the outcome is stored after all"),
                 Err(problem) => tracing::error!(%key, attempt, %problem, "the outcome could not be stored"),
             }

@@ -213,12 +213,16 @@ impl DedupKey {
     }
 
     pub(crate) fn encode_to(&self, bytes: &mut Vec<u8>) {
-        bytes.push(FORMAT);
+        self.encode_with(|part| bytes.extend_from_slice(part));
+    }
+
+    pub(crate) fn encode_with(&self, mut write: impl FnMut(&[u8])) {
+        write(&[FORMAT]);
         for part in [&self.of.0.0, &self.of.1.0] {
             // Both parts are at most 287 bytes long by construction.
             let len = u16::try_from(part.len()).unwrap_or(u16::MAX);
-            bytes.extend_from_slice(&len.to_be_bytes());
-            bytes.extend_from_slice(part.as_bytes());
+            write(&len.to_be_bytes());
+            write(part.as_bytes());
         }
     }
 

@@ -1,7 +1,7 @@
 //! An outbox on its store: whether there is room, and whom to wake.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Mutex, Notify};
@@ -10,11 +10,13 @@ use super::{Bound, Outbox};
 use crate::clock::{Clock, timeout};
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind, no_answer, within};
 use crate::store::DedupStore;
-use crate::store::queue::{Counts, Entry, QueueName, QueueStore};
+use crate::store::queue::{Counts, Entry, QueueName};
 
 /// For so long the store's counts are believed; and how long where they say that it is full.
 const FRESH: Duration = Duration::from_secs(1);
 const FRESH_WHEN_FULL: Duration = Duration::from_millis(100);
+/// For so long a message may wait for a relay to start, before that is said.
+const NO_RELAY_AFTER: Duration = Duration::from_secs(10);
 const LOOK_MOST: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -33,6 +35,8 @@ struct Declared {
     queue: QueueName,
     level: Level,
     relay: Arc<Notify>,
+    /// It was said that nobody delivers it.
+    is_unattended: AtomicBool,
 }
 
 /// What the store said last, and what this process has stored since.
@@ -83,7 +87,7 @@ impl Open {
         let declared = |(name, bound): &(String, Bound)| {
             let queue = QueueName::new(name)?;
             let relay = store.local_state().map(|local| local.arrivals(&queue)).unwrap_or_default();
-            Ok(Declared { queue, level: Level::new(*bound)?, relay })
+            Ok(Declared { queue, level: Level::new(*bound)?, relay, is_unattended: AtomicBool::new(false) })
         };
         let destinations = outbox.destinations.iter().map(declared).collect::<Result<_, InvalidSetting>>()?;
         Ok(Self {
@@ -94,10 +98,6 @@ impl Open {
             clock,
             looked: Mutex::default(),
         })
-    }
-
-    pub(crate) fn queue(&self) -> Result<&dyn QueueStore, StoreError> {
-        self.store.queue().ok_or_else(crate::store::no_queue)
     }
 
     pub(super) fn find(&self, destination: &str) -> Option<&QueueName> {
@@ -125,7 +125,12 @@ impl Open {
         let is_good = matches!(*looked, Some((_, Ok(())))) && self.full().is_none();
         let fresh = if is_good { FRESH } else { FRESH_WHEN_FULL };
         if looked.as_ref().is_none_or(|(at, _)| self.clock.monotonic() >= *at + fresh) {
-            let counts = timeout(&*self.clock, LOOK_MOST, self.queue()?.look()).await;
+            let counts = timeout(
+                &*self.clock,
+                LOOK_MOST,
+                self.store.queue().ok_or_else(crate::store::no_queue)?.look(),
+            )
+            .await;
             let seen = counts.unwrap_or_else(|| Err(no_answer(LOOK_MOST))).map(|counts| self.saw(&counts));
             *looked = Some((self.clock.monotonic(), seen));
         }
@@ -141,9 +146,18 @@ impl Open {
             (messages + of.waiting + of.dead_letters(), bytes + of.bytes + of.dead_bytes)
         };
         self.total.set(counts.iter().fold((0, 0), with_dead));
-        for Declared { queue, level, .. } in &self.destinations {
-            level
-                .set(counts.iter().find(|of| of.queue == *queue).map_or((0, 0), |of| (of.waiting, of.bytes)));
+        for Declared { queue, level, is_unattended, .. } in &self.destinations {
+            let counts = counts.iter().find(|of| of.queue == *queue);
+            level.set(counts.map_or((0, 0), |of| (of.waiting, of.bytes)));
+            let unattended = counts.filter(|of| !of.is_held && of.oldest >= Some(NO_RELAY_AFTER));
+            let was_said = is_unattended.swap(unattended.is_some(), Ordering::Relaxed);
+            if let Some(Counts { waiting, .. }) = unattended.filter(|_| !was_said) {
+                tracing::warn!(
+                    destination = queue.as_str(),
+                    waiting,
+                    "messages wait, and no relay runs for them: start a `Relay` with a destination of this name"
+                );
+            }
         }
     }
 

@@ -1,6 +1,6 @@
 //! What one run of an operation has sent, until its outcome is stored.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -10,7 +10,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Message, Open};
 use crate::claim::{Claim, Fence};
-use crate::flow::Sent;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
@@ -67,7 +66,7 @@ struct Inner {
 struct Draft {
     entries: Vec<Entry>,
     /// Of all entries but the first: most runs send one.
-    ids: HashSet<EntryId>,
+    ids: BTreeSet<EntryId>,
     unnamed: u32,
     bytes: usize,
     continues: Option<Delivery>,
@@ -89,9 +88,8 @@ impl Sender {
     }
 
     /// [Closes](Self::close) it.
-    pub(crate) fn sent(&self) -> Option<Box<Sent>> {
-        let entries = Some(self.close()).filter(|entries| !entries.is_empty())?;
-        Some(Box::new(Sent { outbox: self.0.outbox.clone()?, entries }))
+    pub(crate) fn sent(&self) -> Option<Arc<[Entry]>> {
+        Some(self.close()).filter(|entries| !entries.is_empty()).map(Into::into)
     }
 
     fn draft(&self) -> MutexGuard<'_, Draft> {
@@ -144,6 +142,10 @@ impl Sender {
         draft.bytes += body.len();
         // Stored, and compared between processes: it must never change.
         let order = xxh3_64(content.ordering_key.as_deref().unwrap_or(id.as_bytes()));
+        if draft.entries.is_empty() {
+            // Most runs send one.
+            draft.entries.reserve_exact(1);
+        }
         draft.entries.push(Entry { queue, id, order, delay, body });
         Ok(id)
     }

@@ -37,7 +37,7 @@ impl<A: Ack> Entry for Done<A> {
         self.completion.verb()
     }
 
-    fn attached(&self) -> Attached {
+    fn attached(&self) -> Option<Attached> {
         self.completion.attached()
     }
 
@@ -92,7 +92,7 @@ impl<'a, A: Ack> Pipeline<'a, A> {
         let ended = |done: Done<A>, result| match result {
             Ok(_) => {
                 freeing.get_or_insert_with(|| self.shared.budget.freeing());
-                let settled = done.completion.finish();
+                let settled = done.completion.finish(&self.shared.flow);
                 done.item.into_iter().for_each(|item| item.settle(&settled));
                 for (copy, outcome) in done.copies {
                     let Some(outcome) = outcome.get().cloned() else { continue };

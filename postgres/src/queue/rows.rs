@@ -27,7 +27,7 @@ pub(super) fn count(row: &Row, at: usize) -> Option<u64> {
     Some(u64::try_from(row.try_get::<_, i64>(at).ok()?).unwrap_or(0))
 }
 
-pub(super) fn counts(queue: QueueName, row: &Row) -> Option<Counts> {
+pub(super) fn counts(queue: QueueName, is_held: bool, row: &Row) -> Option<Counts> {
     let (reasons, letters): (Vec<String>, Vec<i64>) = (row.try_get(3).ok()?, row.try_get(4).ok()?);
     Some(Counts {
         queue,
@@ -36,6 +36,7 @@ pub(super) fn counts(queue: QueueName, row: &Row) -> Option<Counts> {
         oldest: row.try_get::<_, Option<i64>>(2).ok()?.map(span),
         dead: reasons.into_iter().zip(letters.into_iter().map(i64::cast_unsigned)).collect(),
         dead_bytes: count(row, 5)?,
+        is_held,
     })
 }
 
@@ -50,7 +51,7 @@ pub(super) fn holding(queue: QueueName, row: &Row) -> Option<Holding> {
             left: span(left),
             surplus: place >= share,
         });
-    Some(Holding { leases: leases.collect(), due: row.try_get(6).ok()?, counts: counts(queue, row)? })
+    Some(Holding { leases: leases.collect(), due: row.try_get(6).ok()?, counts: counts(queue, true, row)? })
 }
 
 pub(super) fn progress(row: &Row) -> Option<Progress> {

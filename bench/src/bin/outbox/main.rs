@@ -1,6 +1,6 @@
 //! The relay from fjall and from PostgreSQL into Kafka, and what it costs a handler to send.
 //!
-//! Messages have 100 bytes and 10,000 ordering keys. The topic has six partitions. Each figure gets a new store, and the
+//! Messages have 100 bytes and 10,000 ordering keys. The topic has six partitions: workers read its beginning, and relays add to its end. Each figure gets a new store, and the
 //! figures take turns.
 
 mod handlers;
@@ -116,10 +116,13 @@ impl Table {
     }
 }
 
-fn settings() -> Result<Settings> {
+fn outbox() -> Outbox {
     let bound = Bound { messages: u64::MAX, bytes: u64::MAX };
-    Ok(Settings::new(Scope::new("bench")?)
-        .outbox(Outbox::new(["out"]).destination("out", bound).total(bound)))
+    Outbox::new(["out"]).destination("out", bound).total(bound)
+}
+
+fn settings() -> Result<Settings> {
+    Ok(Settings::new(Scope::new("bench")?).outbox(outbox()))
 }
 
 fn message(number: u64) -> Message {
@@ -130,8 +133,13 @@ fn main() -> Result<()> {
     let args = Args::parse();
     let brokers = Service::Kafka.address().context("there is no broker: run `cargo xtask bench outbox`")?;
     let server = Server::start(&args.dir, 0)?;
-    let load =
-        kafka::Load { messages: 6, size: 100, partitions: 6, compression: "none", original: |number| number };
+    let load = kafka::Load {
+        messages: args.messages,
+        size: 100,
+        partitions: 6,
+        compression: "none",
+        original: |number| number,
+    };
     let topic = relay::Topic { name: kafka::topic(&load, &brokers)?, brokers };
     let measured = tokio::runtime::Runtime::new()?.block_on(async {
         let mut table = Table::default();
@@ -168,7 +176,7 @@ async fn measure<S: Stores>(
             Figure::Latency => {
                 table.note::<S>("relay, p99 at 1,000 a second, ms", relay::p99(stores, topic).await?)
             }
-            Figure::Handler => handlers::measure(stores, args.messages, round, table).await?,
+            Figure::Handler => handlers::measure(stores, topic, args.messages, round, table).await?,
             // These take long, and make their own rounds or need none.
             Figure::Idle if round == 0 => {
                 table.note::<S>("idle relay, % of a core", relay::idle(stores, topic, args.messages).await?)

@@ -94,7 +94,7 @@ impl Shared {
             shard.insert(key.clone(), Entry { record, on_disk: None, slot: None, write: None });
         }
         let mut write = self.begin_write(&mut shard, key, Change::Put(record.clone()))?;
-        write.beside = Some(Box::new(Beside::Accepted(request.entry.clone())));
+        write.beside = Some(Beside::Accepted(Box::new(request.entry.clone())));
         accepted.push(Accepted { write, record, is_new });
         Ok(answer)
     }

@@ -121,18 +121,17 @@ impl Handle {
     pub(super) async fn settle_many(
         &self,
         requests: Vec<SettleRequest>,
-        mut attached: Vec<Attached>,
+        attached: Vec<Attached>,
     ) -> Vec<Result<SettleAnswer, StoreError>> {
         let mut groups = Groups::default();
         let mut answers = Vec::with_capacity(requests.len());
-        let (mut drafted, mut sent) = (None, Vec::new());
+        let (mut drafted, mut sent, mut attached) = (None, Vec::new(), attached.into_iter());
         for (item, request) in requests.iter().enumerate() {
+            let attached = attached.next().filter(|attached| !attached.is_empty());
             let answer = if groups.is_behind(request.group) {
                 Ok(SettleAnswer::Refused(Refusal::Behind))
             } else {
                 let at = (item, requests.len() - item);
-                let attached =
-                    attached.get_mut(item).map(std::mem::take).filter(|attached| !attached.is_empty());
                 self.settle(at, request, attached, &mut drafted, &mut sent).await
             };
             groups.saw_settle(request.group, &answer);
@@ -180,7 +179,7 @@ impl Handle {
                 Step::Write(answer, mut write) => {
                     if let Some(drafted) = drafted {
                         drafted.bytes += attached.as_ref().map_or(0, Attached::bytes);
-                        write.beside = attached.map(|attached| Box::new(Beside::Attached(attached)));
+                        write.beside = attached.map(Beside::of);
                         drafted.writes.push(write);
                         drafted.items.push(item);
                     }

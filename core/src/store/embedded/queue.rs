@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -27,13 +28,24 @@ type Result<T> = std::result::Result<T, StoreError>;
 /// What goes into a queue with the write of a key.
 #[derive(Debug)]
 pub(super) enum Beside {
-    Attached(Attached),
-    Accepted(Entry),
+    /// By far the most usual, and so without a box.
+    Sent(Arc<[Entry]>),
+    Attached(Box<Attached>),
+    Accepted(Box<Entry>),
 }
 
 impl Beside {
+    pub(super) fn of(attached: Attached) -> Self {
+        if attached.done.is_none() {
+            Self::Sent(attached.entries)
+        } else {
+            Self::Attached(Box::new(attached))
+        }
+    }
+
     pub(super) fn bytes(&self) -> usize {
         match self {
+            Self::Sent(entries) => entries.iter().map(|entry| entry.body.len()).sum(),
             Self::Attached(attached) => attached.bytes(),
             Self::Accepted(entry) => entry.body.len(),
         }
@@ -41,8 +53,9 @@ impl Beside {
 
     pub(super) fn stage(self, access: &mut Access<'_>) -> Result<()> {
         match self {
-            Self::Attached(attached) => access.attach(attached),
-            Self::Accepted(entry) => access.accept(entry),
+            Self::Sent(entries) => access.attach(Attached { entries, done: None }),
+            Self::Attached(attached) => access.attach(*attached),
+            Self::Accepted(entry) => access.accept(*entry),
         }
     }
 }

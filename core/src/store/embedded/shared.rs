@@ -69,7 +69,7 @@ pub(super) struct Write {
     pub(super) was_on_disk: Option<u8>,
     /// The generation that an operator asked for.
     pub(super) forced: Option<Fence>,
-    pub(super) beside: Option<Box<Beside>>,
+    pub(super) beside: Option<Beside>,
 }
 
 /// How a key stands after a write.

@@ -16,7 +16,7 @@ use super::disk::{Batch, Log};
 use super::journal::Slot;
 use super::parts::{self, Stored};
 use super::purge::Plan;
-use super::queue::{Call, Drafted};
+use super::queue::{Beside, Call, Drafted};
 use super::record::{self, State};
 use super::shared::{Next, Shared, Write, closed};
 use super::tx::Effects;
@@ -318,8 +318,7 @@ impl Job {
     fn size(&self) -> (usize, usize) {
         let writes = self.writes();
         let len = |write: &Write| {
-            write.value.as_ref().map_or(0, Stored::len)
-                + write.beside.as_ref().map_or(0, |beside| beside.bytes())
+            write.value.as_ref().map_or(0, Stored::len) + write.beside.as_ref().map_or(0, Beside::bytes)
         };
         let records: usize = writes.iter().map(len).sum();
         let more = match self {

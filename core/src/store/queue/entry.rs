@@ -68,7 +68,9 @@ impl EntryId {
 
     fn of(key: &DedupKey, generation: Fence, kind: u8, name: &[u8]) -> Self {
         // The encoded key says how long it is, and all but the name has a fixed length.
-        let hash = Sha256::new().chain_update(key.encode()).chain_update(generation.get().to_be_bytes());
+        let mut hash = Sha256::new();
+        key.encode_with(|part| hash.update(part));
+        hash.update(generation.get().to_be_bytes());
         let hash: [u8; 32] = hash.chain_update([kind]).chain_update(name).finalize().into();
         Self(
             uuid::Builder::from_custom_bytes(hash.first_chunk().copied().unwrap_or_default())
@@ -127,8 +129,8 @@ impl fmt::Debug for Entry {
 /// What is written together with an outcome.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Attached {
-    /// What its handler has sent, in order.
-    pub entries: Vec<Entry>,
+    /// What its handler has sent, in order. Shared, for it is kept until the write is answered.
+    pub entries: Arc<[Entry]>,
     /// The entry that its handler has worked on. It is removed whatever its shard's fence is: the claim vouches for that.
     pub done: Option<(QueueName, Place)>,
 }
@@ -136,7 +138,7 @@ pub struct Attached {
 impl Attached {
     /// Whether there is nothing to write.
     #[must_use]
-    pub const fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.done.is_none()
     }
 
@@ -147,7 +149,7 @@ impl Attached {
 
 impl From<Vec<Entry>> for Attached {
     fn from(entries: Vec<Entry>) -> Self {
-        Self { entries, done: None }
+        Self { entries: entries.into(), done: None }
     }
 }
 

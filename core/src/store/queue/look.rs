@@ -23,13 +23,23 @@ pub struct Counts {
     pub dead: BTreeMap<String, u64>,
     /// The bytes of their bodies.
     pub dead_bytes: u64,
+    /// Whether somebody works on it, whose lease has not ended.
+    pub is_held: bool,
 }
 
 impl Counts {
     /// Of an empty queue.
     #[must_use]
     pub const fn empty(queue: QueueName) -> Self {
-        Self { queue, waiting: 0, bytes: 0, oldest: None, dead: BTreeMap::new(), dead_bytes: 0 }
+        Self {
+            queue,
+            waiting: 0,
+            bytes: 0,
+            oldest: None,
+            dead: BTreeMap::new(),
+            dead_bytes: 0,
+            is_held: false,
+        }
     }
 
     /// Dead letters of all reasons.

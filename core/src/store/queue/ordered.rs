@@ -9,6 +9,8 @@
 mod aside;
 mod layout;
 mod lists;
+#[cfg(any(feature = "sled", feature = "fjall"))]
+mod recount;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,6 +19,8 @@ use bytes::Bytes;
 
 pub(crate) use self::layout::{PREFIX, Rows};
 use self::lists::Lists;
+#[cfg(any(feature = "sled", feature = "fjall"))]
+pub(crate) use self::recount::recount;
 use super::{
     Attached, Counts, Entry, EntryId, History, Holding, MAX_NOTE, Noting, Page, Place, Progress, QueueName,
     Shard, ShardLease, Take, Takings, Verdict, Which,
@@ -90,7 +94,7 @@ impl Access<'_> {
 
     pub(crate) fn attach(&mut self, Attached { entries, done }: Attached) -> Result<()> {
         let now = self.now;
-        for entry in entries {
+        for entry in &*entries {
             let (lists, rows) = self.lists(&entry.queue);
             lists.push(rows, entry, false, now)?;
         }
@@ -102,7 +106,7 @@ impl Access<'_> {
     pub(crate) fn accept(&mut self, entry: Entry) -> Result<()> {
         let (now, (lists, rows)) = (self.now, self.lists(&entry.queue));
         rows.set(layout::note_key(entry.id), Some(layout::encode(&Progress::default(), &[])?));
-        lists.push(rows, entry, true, now)
+        lists.push(rows, &entry, true, now)
     }
 
     pub(crate) fn hold(&mut self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<Holding>> {
@@ -124,7 +128,7 @@ impl Access<'_> {
             Ok(Holding {
                 leases,
                 due: shard.is_some() && lists.is_due(now),
-                counts: lists.counts(rows, queue, now)?,
+                counts: lists.counts(rows, queue, true, now)?,
             })
         };
         queues.into_iter().map(holding).collect()
@@ -169,12 +173,13 @@ impl Access<'_> {
 
     pub(crate) fn bury(&mut self, entry: Entry, reason: String, history: History) -> Result<()> {
         let (now, (lists, rows)) = (self.now, self.lists(&entry.queue));
-        lists.push_dead(rows, entry, reason, history, now)
+        lists.push_dead(rows, &entry, reason, history, now)
     }
 
     pub(crate) fn look(&self) -> Result<Vec<Counts>> {
         let used = self.queues.lists.iter().filter(|(_, lists)| !lists.is_empty());
-        used.map(|(name, lists)| lists.counts(self.rows, name.clone(), self.now)).collect()
+        let is_held = |name| self.queues.leases.get(name).is_some_and(|lease| self.now < lease.until);
+        used.map(|(name, lists)| lists.counts(self.rows, name.clone(), is_held(name), self.now)).collect()
     }
 
     pub(crate) fn list(

@@ -45,12 +45,13 @@ END
 $$;
 
 CREATE FUNCTION @@queue_look(known integer)
-RETURNS TABLE (waiting bigint, bytes bigint, oldest bigint, reasons text[], letters bigint[], dead_bytes bigint, name text)
+RETURNS TABLE (waiting bigint, bytes bigint, oldest bigint, reasons text[], letters bigint[], dead_bytes bigint, name text, is_held boolean)
 LANGUAGE plpgsql VOLATILE @PLANS AS $$
 BEGIN
     PERFORM @@queue_check(known);
     RETURN QUERY
-        SELECT s.waiting, s.bytes, s.oldest, s.reasons, s.letters, s.dead_bytes, n.queue
+        SELECT s.waiting, s.bytes, s.oldest, s.reasons, s.letters, s.dead_bytes, n.queue,
+            EXISTS (SELECT FROM @@queue_holders h WHERE h.queue = n.queue AND h.until > @@now())
         FROM (SELECT DISTINCT c.queue FROM @@queue_counts c) n, @@queue_state(n.queue, '{}') s
         WHERE s.waiting > 0 OR cardinality(s.reasons) > 0;
 END

@@ -101,7 +101,7 @@ pub async fn an_entry_leaves_with_its_outcome<H: Harness>(harness: &H) {
     holder.leave().await;
     let stale = desk.start("a").await;
     desk.lapse().await;
-    let leaves = |at: usize| Attached { entries: Vec::new(), done: Some((name("q"), taken[at].place)) };
+    let leaves = |at: usize| Attached { done: Some((name("q"), taken[at].place)), ..Attached::default() };
     let heir = desk.start("a").await;
     refused(complete_with(&desk, &stale, leaves(0)).await);
     assert_eq!(desk.counts().await.waiting, 2);

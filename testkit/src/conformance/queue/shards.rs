@@ -47,7 +47,9 @@ pub async fn late_verdicts_change_nothing<H: Harness>(harness: &H) {
     desk.push([entry(1, "a")]).await;
     let mut old = desk.holder().await;
     let taken = old.take().await;
+    assert!(desk.counts().await.is_held);
     desk.advance(LEASE).await;
+    assert!(!desk.counts().await.is_held);
     let heir = desk.holder().await;
     for verdict in [Verdict::Done, wait(MINUTE), bury("late")] {
         assert_eq!(old.finish(&taken, verdict).await, [false]);

@@ -16,7 +16,9 @@ use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::disk::{Batch, Database, changes};
 use crate::store::embedded::engine::Engine;
 use crate::store::embedded::parts;
+use crate::store::embedded::queue::Drafted;
 use crate::store::embedded::record::{self, State};
+use crate::store::queue::ordered;
 
 /// How much is handed to the database at once.
 const MAX_ENTRIES: usize = 65_536;
@@ -28,7 +30,8 @@ pub enum Incomplete {
     /// It is refused.
     #[default]
     Refuse,
-    /// It is taken. Messages whose outcomes are missing run again when they are delivered again.
+    /// It is taken. Messages whose outcomes are missing run again when they are delivered again, and sent ones that are
+    /// missing are never delivered.
     Accept,
 }
 
@@ -89,9 +92,18 @@ impl<E: Engine> EmbeddedStore<E> {
             );
             return Err(config.base.error(StoreErrorKind::Misuse, &what));
         }
-        let notes = filling.end()?;
+        let (notes, mut missing) = (filling.end()?, said.missing);
+        if !missing.is_empty() {
+            // With counts that are off, a queue would look for rows that are not there.
+            let mut batch = Batch::new();
+            let removed = ordered::recount(&mut Drafted(&*making.disk, &mut batch))?;
+            making.disk.fill(changes(&batch), &[])?;
+            missing.extend(
+                (removed > 0).then(|| format!("{removed} entries of queues, of which parts were left")),
+            );
+        }
         making.finish(&state, &notes)?;
-        Ok(Imported { records: said.records, user_entries: said.user_entries, missing: said.missing })
+        Ok(Imported { records: said.records, user_entries: said.user_entries, missing })
     }
 }
 

@@ -27,7 +27,7 @@ pub struct Reset {
 
 impl<E: Engine> EmbeddedStore<E> {
     /// Puts an empty store in the place of the one in `config`'s directory, whatever state that is in, and
-    /// **forgets every outcome**: what is delivered again runs again. The old files are moved into a directory
+    /// **forgets every outcome**: what is delivered again runs again, and what waits in its queues is not delivered. The old files are moved into a directory
     /// beside, and nothing is deleted.
     ///
     /// Fences go on growing: from the old store's, if its database or `einmal.started` can be read, else from the

@@ -84,7 +84,7 @@ pub(super) struct State {
 
 /// An entry. A short body follows it.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Row {
+pub(super) struct Row<B = Bytes> {
     pub(super) id: EntryId,
     pub(super) order: u64,
     /// From when on it ages.
@@ -96,7 +96,7 @@ pub(super) struct Row {
     pub(super) history: History,
     pub(super) reason: Option<String>,
     #[serde(skip)]
-    short: Bytes,
+    short: B,
 }
 
 /// Makes the keys of one queue.
@@ -109,6 +109,14 @@ impl Keys {
         Self([&[PREFIX, b'e', u8::try_from(name.len()).unwrap_or(u8::MAX)], name].concat())
     }
 
+    /// The queue and the list that `key` is of.
+    #[cfg(any(feature = "sled", feature = "fjall"))]
+    pub(super) fn parse(key: &[u8]) -> Option<(QueueName, u8)> {
+        let [PREFIX, b'e', len, rest @ ..] = key else { return None };
+        let (name, rest) = rest.split_at_checked(usize::from(*len))?;
+        Some((QueueName::new(std::str::from_utf8(name).ok()?).ok()?, *rest.first()?))
+    }
+
     pub(super) fn key(&self, kind: u8, numbers: &[u64]) -> Vec<u8> {
         let mut key = Vec::with_capacity(self.0.len() + 1 + 8 * numbers.len());
         key.extend_from_slice(&self.0);
@@ -118,13 +126,19 @@ impl Keys {
     }
 
     /// A new row, with the parts of its body written.
-    pub(super) fn row(&self, rows: &mut dyn Rows, entry: Entry, number: u64, at: Timestamp) -> Row {
-        let Entry { id, order, body, .. } = entry;
+    pub(super) fn row<'a>(
+        &self,
+        rows: &mut dyn Rows,
+        entry: &'a Entry,
+        number: u64,
+        at: Timestamp,
+    ) -> Row<&'a [u8]> {
+        let &Entry { id, order, ref body, .. } = entry;
         let (len, parts) = (body.len() as u64, (body.len() > PART_LEN).then_some(number));
         for (count, part) in (0..).zip(body.chunks(PART_LEN)).filter(|_| parts.is_some()) {
             rows.set(self.key(PART, &[number, count]), Some(part.to_vec()));
         }
-        let short = if parts.is_some() { Bytes::new() } else { body };
+        let short = if parts.is_some() { &[][..] } else { body };
         Row { id, order, at, len, parts, has_note: false, history: History::default(), reason: None, short }
     }
 
@@ -151,12 +165,14 @@ impl Keys {
     }
 }
 
-impl Row {
+impl<B: AsRef<[u8]>> Row<B> {
     pub(super) fn put(&self, rows: &mut dyn Rows, key: Vec<u8>) -> Result<()> {
-        rows.set(key, Some(encode(self, &self.short)?));
+        rows.set(key, Some(encode(self, self.short.as_ref())?));
         Ok(())
     }
+}
 
+impl Row {
     pub(super) fn get(rows: &dyn Rows, key: &[u8]) -> Result<Option<Self>> {
         rows.get(key)?.as_ref().map(Self::read).transpose()
     }

@@ -104,7 +104,7 @@ impl Lists {
     pub(super) fn push(
         &mut self,
         rows: &mut dyn Rows,
-        entry: Entry,
+        entry: &Entry,
         has_note: bool,
         now: Timestamp,
     ) -> Result<()> {
@@ -121,7 +121,7 @@ impl Lists {
         row.put(rows, self.keys.key(DELAYED, &at))
     }
 
-    fn put_ready(&mut self, rows: &mut dyn Rows, number: u64, row: &Row) -> Result<()> {
+    fn put_ready(&mut self, rows: &mut dyn Rows, number: u64, row: &Row<impl AsRef<[u8]>>) -> Result<()> {
         self.state().ready += 1;
         row.put(rows, self.keys.key(READY, &[number]))
     }
@@ -314,7 +314,7 @@ impl Lists {
     pub(super) fn push_dead(
         &mut self,
         rows: &mut dyn Rows,
-        entry: Entry,
+        entry: &Entry,
         reason: String,
         history: History,
         now: Timestamp,
@@ -328,7 +328,7 @@ impl Lists {
         &mut self,
         rows: &mut dyn Rows,
         number: u64,
-        mut row: Row,
+        mut row: Row<impl AsRef<[u8]>>,
         reason: String,
         history: History,
     ) -> Result<()> {
@@ -371,7 +371,13 @@ impl Lists {
         self.state.waiting == 0 && self.state.dead.is_empty()
     }
 
-    pub(super) fn counts(&self, rows: &dyn Rows, queue: QueueName, now: Timestamp) -> Result<Counts> {
+    pub(super) fn counts(
+        &self,
+        rows: &dyn Rows,
+        queue: QueueName,
+        is_held: bool,
+        now: Timestamp,
+    ) -> Result<Counts> {
         let State { ready, waiting, bytes, dead_bytes, gone, .. } = self.state;
         let ready = match self.given.first() {
             Some(&first) => Row::get(rows, &self.keys.key(READY, &[first]))?,
@@ -381,7 +387,7 @@ impl Lists {
         let aside =
             self.aside.oldest().map(|at| Row::get(rows, &self.keys.key(ASIDE, &at))).transpose()?.flatten();
         let oldest = ready.iter().chain(&aside).map(|row| now.since(row.at)).max();
-        Ok(Counts { queue, waiting, bytes, oldest, dead: self.state.dead.clone(), dead_bytes })
+        Ok(Counts { queue, waiting, bytes, oldest, dead: self.state.dead.clone(), dead_bytes, is_held })
     }
 
     /// A page begins behind the key that the one before has ended with.
