@@ -143,19 +143,34 @@ pub(crate) async fn p99(stores: &impl Stores, topic: &Topic) -> Result<f64> {
     Ok(times.get(times.len() * 99 / 100).context("no messages")?.as_secs_f64() * 1e3)
 }
 
-/// This process and the server together, over twenty seconds.
+/// What this process and the server use together over `seconds`, in % of a core.
+async fn load(stores: &impl Stores, seconds: u64) -> Result<f64> {
+    let used = || anyhow::Ok(process::cpu().unwrap_or_default() + stores.server_cpu()?);
+    let (before, began) = (used()?, now());
+    tokio::time::sleep(Duration::from_secs(seconds)).await;
+    Ok(100.0 * (used()? - before) / began.elapsed().as_secs_f64())
+}
+
+/// A database that was filled at full speed has compactions or vacuums left. Five minutes at most.
+async fn rest(stores: &impl Stores) -> Result<()> {
+    for _ in 0..150 {
+        if load(stores, 2).await? < 10.0 {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Over twenty seconds, less what is used in twenty more without the relay.
 pub(crate) async fn idle(stores: &impl Stores, topic: &Topic, count: u64) -> Result<f64> {
     let ([writer, store], _folder) = stores.make().await?;
-    beside(store, topic.destination()?, async |relay| {
+    let with = beside(store.clone(), topic.destination()?, async |relay| {
         tokio::try_join!(fill(writer, count, 1000), confirmed(relay, count))?;
-        // The database clears up behind the messages.
-        tokio::time::sleep(Duration::from_secs(20)).await;
-        let used = || anyhow::Ok(process::cpu().unwrap_or_default() + stores.server_cpu()?);
-        let (before, began) = (used()?, now());
-        tokio::time::sleep(Duration::from_secs(20)).await;
-        Ok(100.0 * (used()? - before) / began.elapsed().as_secs_f64())
-    })
-    .await
+        // The server's next vacuum comes within this time.
+        tokio::time::sleep(Duration::from_secs(12)).await;
+        load(stores, 20).await
+    });
+    Ok(with.await? - load(stores, 20).await?)
 }
 
 /// The rate of `count` messages that wait already, after a fifth as many in which the clients connect.
@@ -178,6 +193,7 @@ pub(crate) async fn backlog<S: Stores>(
         for _ in 0..rounds {
             let ([writer, store], _folder) = stores.make().await?;
             fill(writer, args.messages / 5 + args.messages, 1000).await?;
+            rest(stores).await?;
             table.note::<S>(
                 "relay at a small backlog, messages a second",
                 work_off(store, topic, args.messages).await?,
@@ -188,6 +204,7 @@ pub(crate) async fn backlog<S: Stores>(
     small(args.rounds.div_ceil(2), table).await?;
     let ([writer, store], folder) = stores.make().await?;
     fill(writer, args.backlog, 5000).await?;
+    rest(stores).await?;
     for _ in 0..args.rounds {
         table.note::<S>(
             "relay at the large backlog, messages a second",

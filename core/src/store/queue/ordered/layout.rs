@@ -173,6 +173,11 @@ impl<B: AsRef<[u8]>> Row<B> {
 }
 
 impl Row {
+    /// Whether no other row belongs to it.
+    pub(super) const fn is_single(&self) -> bool {
+        self.parts.is_none() && !self.has_note
+    }
+
     pub(super) fn get(rows: &dyn Rows, key: &[u8]) -> Result<Option<Self>> {
         rows.get(key)?.as_ref().map(Self::read).transpose()
     }
