@@ -176,9 +176,12 @@ impl AmqpDestination {
             NotPublished::Unroutable(_) => {
                 of_the_key(format!("no queue takes {key:?} from the exchange {exchange:?}: bind one"))
             }
-            NotPublished::Refused => {
-                of_the_key(format!("a queue for {key:?} refuses messages: it is full, or its node is down"))
+            NotPublished::Refused if exchange.is_empty() => {
+                of_the_key(format!("the queue {key:?} refuses messages: it is full, or its node is down"))
             }
+            NotPublished::Refused => of_the_key(format!(
+                "a queue that the exchange {exchange:?} routes {key:?} to refuses messages: it is full, or its node is down"
+            )),
             NotPublished::Unwritable => Undelivered::failed(
                 "its headers are larger than a frame: send fewer, or raise the broker's frame_max",
             ),
@@ -199,7 +202,9 @@ impl AmqpDestination {
                 Some((ACCESS_REFUSED, words)) => {
                     Undelivered::down(format!("{words}: let this user write to the exchange"))
                 }
-                _ => self.blocked().unwrap_or_else(|| Undelivered::down(trouble)),
+                _ => self.blocked().unwrap_or_else(|| {
+                    Undelivered::down(format!("the connection to the broker has failed: {trouble}"))
+                }),
             },
         }
     }

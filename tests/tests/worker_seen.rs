@@ -173,3 +173,13 @@ async fn a_missing_relay_is_said_and_a_relay_counts_and_traces_without_showing_c
         assert_eq!(values[name], DebugValue::Gauge(value.into()), "{name}");
     }
 }
+
+#[tokio::test]
+async fn a_program_that_sends_once_hears_of_its_missing_relay() {
+    let (traced, clock) = (Traced::listen(), ManualClock::new());
+    let once = einmal::Idempotent::without_handler(outbox::store(&clock), outbox::sending(&clock)).unwrap();
+    let work = async |sender: einmal::outbox::Sender| sender.send(outbox::message("a")).map(drop);
+    let _ = once.run_sending(&key("a"), None, work).await.unwrap();
+    outbox::run_for(&clock, 16 * SECOND).await;
+    assert!(format!("{:?}", traced.events.lock().unwrap()).contains("no relay runs for them"));
+}

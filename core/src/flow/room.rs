@@ -1,5 +1,7 @@
 //! The look at the outbox before anything is claimed.
 
+use std::sync::Arc;
+
 use super::Flow;
 use super::claim::Subject;
 use crate::claim::Phase;
@@ -9,7 +11,7 @@ use crate::outbox::Open;
 /// Why `subjects` are not claimed now. A repeat that comes alone is still answered: its caller may be waiting.
 pub(super) async fn no_room(
     flow: &Flow,
-    outbox: &Open,
+    outbox: &Arc<Open>,
     subjects: &[Subject<'_>],
     is_enforced: bool,
 ) -> Option<StoreError> {

@@ -85,7 +85,14 @@ impl Message {
 
     /// With one more header. A `traceparent` of its own takes the place of the one that would go on.
     pub fn header(mut self, name: impl Into<Cow<'static, str>>, value: impl AsRef<[u8]>) -> Self {
-        self.content.headers.push((name.into(), Bytes::copy_from_slice(value.as_ref())));
+        let name = name.into();
+        // RabbitMQ has a property for it.
+        if name.eq_ignore_ascii_case("content-type")
+            && let Ok(content_type) = std::str::from_utf8(value.as_ref())
+        {
+            return self.content_type(content_type.to_owned());
+        }
+        self.content.headers.push((name, Bytes::copy_from_slice(value.as_ref())));
         self
     }
 

@@ -1,7 +1,7 @@
 //! An outbox on its store: whether there is room, and whom to wake.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use tokio::sync::{Mutex, Notify};
@@ -25,6 +25,7 @@ pub(crate) struct Open {
     store: Arc<dyn DedupStore>,
     destinations: Vec<Declared>,
     total: Level,
+    watched: Once,
     clock: Arc<dyn Clock>,
     /// When the store was last looked at, and how that went. Held by who looks.
     looked: Mutex<Option<(Duration, Result<(), StoreError>)>>,
@@ -97,6 +98,7 @@ impl Open {
             destinations,
             clock,
             looked: Mutex::default(),
+            watched: Once::new(),
         })
     }
 
@@ -119,8 +121,29 @@ impl Open {
         }
     }
 
+    /// Has the store looked at now and then, for as long as this lives: a missing relay is said also when nothing more is sent.
+    pub(crate) fn watch(self: &Arc<Self>) {
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        self.watched.call_once(|| {
+            let (outbox, clock) = (Arc::downgrade(self), Arc::clone(&self.clock));
+            runtime.spawn(async move {
+                loop {
+                    clock.sleep(NO_RELAY_AFTER / 2).await;
+                    let Some(outbox) = outbox.upgrade() else { return };
+                    // What is wrong is told by the next claim.
+                    let _ = outbox.look().await;
+                }
+            });
+        });
+    }
+
     /// Whether more work may begin.
-    pub(crate) async fn check_room(&self) -> Result<(), StoreError> {
+    pub(crate) async fn check_room(self: &Arc<Self>) -> Result<(), StoreError> {
+        self.watch();
+        self.look().await
+    }
+
+    async fn look(&self) -> Result<(), StoreError> {
         let mut looked = self.looked.lock().await;
         let is_good = matches!(*looked, Some((_, Ok(())))) && self.full().is_none();
         let fresh = if is_good { FRESH } else { FRESH_WHEN_FULL };

@@ -35,8 +35,8 @@ pub enum SendError {
         declared: Vec<String>,
     },
     /// This run has sent a message of the same name, and both would have one id.
-    #[error("this run has sent a message of the same name before: give each a name of its own")]
-    SameName,
+    #[error("this run has sent a message named {0:?} before: give each a name of its own")]
+    SameName(String),
     /// Its handler has ended.
     #[error("the handler has ended, and nothing more can be sent with its outcome: send before it returns")]
     Closed,
@@ -136,7 +136,7 @@ impl Sender {
         if let Some(first) = draft.entries.first().map(|first| first.id)
             && (first == id || !draft.ids.insert(id))
         {
-            return Err(SendError::SameName);
+            return Err(SendError::SameName(name.unwrap_or_default().into_owned()));
         }
         draft.unnamed += u32::from(name.is_none());
         draft.bytes += body.len();

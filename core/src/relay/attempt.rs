@@ -67,8 +67,9 @@ pub(super) fn verdict(target: &Target, item: &Item, undelivered: Undelivered, no
     // It comes back in time to be buried.
     let delay =
         delay.min(policy.max_age.saturating_sub(item.age(now))).min(Duration::from_secs(u32::MAX.into()));
+    let delay = Duration::from_millis(u64::try_from(delay.as_micros().div_ceil(1000)).unwrap_or(u64::MAX));
     let (destination, id, why) = (target.queue.as_str(), item.taken.id, history.last_error.as_deref());
-    if blame == Blame::Failed || target.counters.may_warn(now) {
+    if target.counters.may_warn(now) {
         tracing::warn!(destination, %id, why, failures = history.failures, ?delay, "not delivered; it waits with its ordering key");
     }
     Verdict::Wait { delay, history }

@@ -37,6 +37,7 @@ struct Route<'a> {
     holder: Token,
     /// With when they were asked for.
     leases: (Duration, Vec<ShardLease>),
+    stands_by: bool,
     window: Window,
     under_way: FuturesUnordered<BoxFuture<'a, Delivered>>,
     pause: Pause<'a>,
@@ -64,6 +65,7 @@ pub(super) async fn run(
         target: &target,
         holder,
         leases: Default::default(),
+        stands_by: false,
         window: Window::new(target.policy.at_once),
         under_way: FuturesUnordered::new(),
         pause: Pause::new(&target.queue, &shared.health),
@@ -101,6 +103,18 @@ pub(super) async fn run(
 impl<'a> Route<'a> {
     fn holds(&mut self, held: Option<&(Duration, Holding)>, now: Duration) {
         let Some((asked_at, holding)) = held else { return };
+        let (destination, waiting) = (self.target.queue.as_str(), holding.counts.waiting);
+        let stands_by = holding.leases.is_empty();
+        if stands_by && !self.stands_by {
+            let lease = self.target.policy.lease();
+            tracing::info!(
+                destination,
+                waiting,
+                ?lease,
+                "another relay holds the queue; this one joins it, or takes over after its lease"
+            );
+        }
+        self.stands_by = stands_by;
         self.leases = (*asked_at, holding.leases.clone());
         if holding.due || holding.leases.iter().any(|lease| lease.surplus) {
             self.look_at = Some(now);
@@ -167,15 +181,30 @@ impl<'a> Route<'a> {
             return self.window.end(place, Some(Verdict::Done));
         };
         self.target.counters.failed(undelivered.blame);
-        // Where others were confirmed meanwhile, only a part is down, such as one partition.
-        let others_pass = self.last_confirmed.is_some_and(|at| at > began + (now - began) / 2);
-        if undelivered.blame == Blame::Down && (!others_pass || undelivered.retry_after.is_some()) {
-            self.pause.down(&undelivered, began, now);
-            self.last_down = Some(undelivered.why);
-            return self.window.again(place);
+        if undelivered.blame != Blame::Down {
+            self.pause.up(began);
+        } else {
+            let is_whole = undelivered.retry_after.is_some() || !self.others_pass(&item, began, now);
+            if is_whole || self.pause.until().is_some() {
+                self.pause.down(&undelivered, began, now);
+                self.last_down = Some(undelivered.why.clone());
+            }
+            if is_whole {
+                return self.window.again(place, now);
+            }
         }
-        self.pause.up(began);
         self.window.end(place, Some(attempt::verdict(self.target, &item, undelivered, now)));
+    }
+
+    /// Whether others were confirmed late in this attempt, or since its last one. Then only a part is down, such as one
+    /// partition, or the message itself brings it about.
+    fn others_pass(&self, item: &Item, began: Duration, now: Duration) -> bool {
+        let since = match (item.down_at, item.taken.history.postponed) {
+            (Some(at), _) => at,
+            (None, 0) => began + (now - began) / 2,
+            (None, times) => began.saturating_sub(self.target.policy.backoff.ceiling(times) + HOLD_EVERY),
+        };
+        self.last_confirmed.is_some_and(|at| at > since)
     }
 
     /// When it is to be asked again, if it is too early for a call.

@@ -19,7 +19,7 @@ pub struct Summary {
     pub failed: u64,
     /// Messages that this relay made dead letters.
     pub buried: u64,
-    /// What the store held when it was last asked, which is about once a second.
+    /// What the store held when it last answered. It is asked about once a second; while it is away, this stays as it was.
     pub queue: Counts,
 }
 
@@ -75,7 +75,7 @@ impl Counters {
             .increment(1);
     }
 
-    /// Once a second: what is not a message's fault befalls many at once.
+    /// Once a second: one cause befalls many messages at once. Each has its own in its history.
     pub(super) fn may_warn(&self, now: Duration) -> bool {
         let mut at = self.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
         at.take_if(|at| now >= *at + Duration::from_secs(1));

@@ -16,6 +16,8 @@ const MAX_BYTES: usize = 32 << 20;
 pub(super) struct Item {
     pub(super) taken: Taken,
     at: Duration,
+    /// When its destination was down for it last.
+    pub(super) down_at: Option<Duration>,
 }
 
 impl Item {
@@ -59,7 +61,7 @@ impl Window {
     }
 
     pub(super) fn add(&mut self, taken: Taken, now: Duration) {
-        let (order, item) = (taken.place.order, Item { taken, at: now });
+        let (order, item) = (taken.place.order, Item { taken, at: now, down_at: None });
         match self.chains.entry(order) {
             Entry::Occupied(chain) => chain.into_mut().items.push_back(item),
             Entry::Vacant(free) => {
@@ -95,7 +97,11 @@ impl Window {
         found
     }
 
-    pub(super) fn again(&mut self, head: Place) {
+    /// It has found its destination down.
+    pub(super) fn again(&mut self, head: Place, now: Duration) {
+        if let Some(item) = self.chains.get_mut(&head.order).and_then(|chain| chain.items.front_mut()) {
+            item.down_at = Some(now);
+        }
         self.ready.push_back(head.order);
     }
 

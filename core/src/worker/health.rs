@@ -55,10 +55,10 @@ impl HealthCell {
     /// How things are now.
     #[must_use]
     pub fn read(&self) -> Health {
-        self.change(|notes| Health {
-            live: notes.fatal.is_none(),
-            ready: notes.fatal.is_none() && notes.troubles.is_empty(),
-            reasons: notes.fatal.iter().chain(notes.troubles.values()).cloned().collect(),
+        self.change(|notes| {
+            let mut reasons: Vec<_> = notes.fatal.iter().chain(notes.troubles.values()).cloned().collect();
+            reasons.dedup();
+            Health { live: notes.fatal.is_none(), ready: reasons.is_empty(), reasons }
         })
     }
 

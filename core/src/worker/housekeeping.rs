@@ -6,27 +6,16 @@ use super::Shared;
 use crate::flow::disposition::Unsettled;
 use crate::mode::Mode;
 use crate::names;
+use crate::outbox::Open;
 
 const EVERY: Duration = Duration::from_secs(1);
 
 /// Goes on until it is dropped.
 pub(super) async fn keep_house(shared: &Shared) {
-    tokio::join!(each_second(shared), look_at_outbox(shared));
-}
-
-/// So that a missing relay is said also when no more messages come.
-async fn look_at_outbox(shared: &Shared) {
-    while let Some(outbox) = &shared.flow.outbox {
-        shared.flow.clock.sleep(10 * EVERY).await;
-        // What is wrong is told by the next claim.
-        let _ = outbox.check_room().await;
-    }
-}
-
-async fn each_second(shared: &Shared) {
     loop {
         // Also where no message comes.
         shared.flow.client.store.keep_tidy();
+        shared.flow.outbox.iter().for_each(Open::watch);
         shared.flow.clock.sleep(EVERY).await;
         let mode = shared.flow.mode.get();
         metrics::gauge!(names::MODE, "scope" => shared.flow.client.scope_label.clone())

@@ -73,6 +73,8 @@ enum Kind {
     Away,
     /// It does not take this message, or may not be called.
     Refused,
+    /// It answers as for a wrong URL or a wrong secret.
+    Misdirected,
     /// It takes nothing any more.
     Gone,
     /// The message is no HTTP request.
@@ -84,7 +86,7 @@ impl Failure {
     fn undelivered(self, away: fn(String) -> Undelivered) -> Undelivered {
         let undelivered = match self.kind {
             Kind::Away => away(self.why),
-            Kind::Refused => Undelivered::failed(self.why),
+            Kind::Refused | Kind::Misdirected => Undelivered::failed(self.why),
             Kind::Gone | Kind::Unfit => Undelivered::rejected(self.why),
         };
         self.retry_after.into_iter().fold(undelivered, Undelivered::retry_after)
@@ -116,7 +118,11 @@ impl WebhookDestination {
                 endpoint.url
             )));
         }
-        let Err(failure) = self.post(endpoint, message, deadline).await else { return Ok(()) };
+        let Err(mut failure) = self.post(endpoint, message, deadline).await else { return Ok(()) };
+        // That is the operator's to mend, and so belongs into the health.
+        if failure.kind == Kind::Misdirected {
+            failure.kind = Kind::Away;
+        }
         if failure.kind == Kind::Gone && !is_gone.swap(true, Ordering::Relaxed) {
             tracing::error!(endpoint = %endpoint.url, "the endpoint has answered 410; it is not called again until a restart");
         }
@@ -202,7 +208,11 @@ impl WebhookDestination {
             | StatusCode::SERVICE_UNAVAILABLE
             | StatusCode::GATEWAY_TIMEOUT => (Kind::Away, ""),
             _ if status.is_redirection() => {
-                (Kind::Refused, "; no redirect is followed: set the URL that it leads to")
+                (Kind::Misdirected, "; no redirect is followed: set the URL that it leads to")
+            }
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => (Kind::Misdirected, "; is the secret right?"),
+            StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
+                (Kind::Misdirected, "; is the URL right?")
             }
             _ => (Kind::Refused, ""),
         };

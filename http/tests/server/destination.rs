@@ -213,7 +213,8 @@ async fn each_answer_of_ones_own_endpoint_means_what_the_table_says() {
     let table = [
         (None, &["200", "202", "204"][..]),
         (Some(Blame::Down), &["429", "502", "503", "504"]),
-        (Some(Blame::Failed), &["301", "302", "307", "308", "400", "401", "404", "500"]),
+        (Some(Blame::Failed), &["400", "422", "500"]),
+        (Some(Blame::Down), &["301", "302", "307", "308", "401", "403", "404", "405"]),
         (Some(Blame::Rejected), &["410"]),
     ];
     for (expected, status) in table.iter().flat_map(|(blame, all)| all.iter().map(move |one| (blame, one))) {

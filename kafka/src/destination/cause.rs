@@ -39,7 +39,9 @@ impl ClientContext for Causes {
         noted.is_refused = is_refusal(code, reason);
         noted.last = Some(match code {
             _ if noted.is_refused => format!("the broker and this client do not accept each other: {reason}"),
-            Code::AllBrokersDown => format!("{reason} (a wrong security.protocol looks like this, too)"),
+            Code::AllBrokersDown => {
+                "no broker answers: check bootstrap.servers and security.protocol".to_owned()
+            }
             _ => reason.to_owned(),
         });
     }
@@ -77,8 +79,8 @@ impl Causes {
             Code::MessageTimedOut | Code::OperationTimedOut => match &noted.last {
                 Some(cause) => format!("no confirmation for the topic {topic}: {cause}"),
                 None => format!(
-                    "no confirmation for the topic {topic}: a partition's leader does not answer, or too few of its \
-                     replicas are in sync"
+                    "no confirmation for the topic {topic}: no broker answers at bootstrap.servers, a partition's leader \
+                     does not, or too few of its replicas are in sync"
                 ),
             },
             Code::Fatal | Code::PurgeQueue | Code::PurgeInflight => {

@@ -45,6 +45,18 @@ impl Settings {
             batched.set(field, client.get(field).unwrap_or(default));
         }
         let timeout = timeout(&client, policy.time_limit)?;
+        for field in LINGER {
+            if client
+                .get(field)
+                .and_then(|millis| millis.parse::<f64>().ok())
+                .is_some_and(|millis| millis >= timeout.as_secs_f64() * 1e3)
+            {
+                let problem = format!(
+                    "must be below {timeout:?}, in which a record is to be delivered: lower it, or raise the policy's time_limit"
+                );
+                return Err(InvalidSetting::new(field, problem));
+            }
+        }
         batched.set("delivery.timeout.ms", timeout.as_millis().to_string());
         check::known(&batched, RDKafkaType::RD_KAFKA_PRODUCER)?;
 

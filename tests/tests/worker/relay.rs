@@ -127,6 +127,21 @@ async fn a_part_that_is_down_does_not_stop_the_rest() {
 }
 
 #[tokio::test]
+async fn a_message_that_alone_finds_its_destination_down_backs_off_and_pauses_nothing() {
+    let (clock, store, destination) = bench();
+    destination.answers(|text| if text == "poison" { Err(Undelivered::down("502")) } else { Ok(()) });
+    send(&store, &clock, [message("poison")]).await;
+    let relay = Relaying::to(&store, &clock, &destination);
+    for second in 0..120 {
+        run_for(&clock, SECOND).await;
+        send(&store, &clock, [message("other")]).await;
+        assert!(second < 15 || relay.reasons().is_empty(), "{second}: {}", relay.reasons());
+    }
+    let tried = destination.tried().iter().filter(|text| *text == "poison").count();
+    assert!(tried < 25, "{tried}");
+}
+
+#[tokio::test]
 async fn retry_after_is_obeyed() {
     for undelivered in
         [Undelivered::down("busy"), Undelivered::postponed("busy"), Undelivered::failed("busy")]

@@ -111,7 +111,10 @@ async fn what_cannot_be_sent_is_an_error_at_the_send() {
             let error = |message| context.send(message).unwrap_err().to_string();
             for name in ["first", "second"] {
                 context.send(message(name).named(name)).unwrap();
-                assert_eq!(context.send(message("again").named(name)), Err(SendError::SameName));
+                assert_eq!(
+                    context.send(message("again").named(name)),
+                    Err(SendError::SameName(name.to_owned()))
+                );
             }
             assert_eq!(
                 error(Message::to("ou")),

@@ -59,7 +59,7 @@ pub(crate) async fn are_stored_with_the_commit_only<S: TransactionalStore<Tx: Sq
         let mut tx = inbox.begin(&held).await.unwrap();
         for taken in take(&store).await {
             inbox
-                .attach(&mut tx, Attached { entries: Vec::new(), done: Some((name(), taken.place)) })
+                .attach(&mut tx, Attached { done: Some((name(), taken.place)), ..Attached::default() })
                 .await
                 .unwrap();
         }
@@ -178,7 +178,7 @@ async fn a_key_is_not_aside_after_outcomes_have_removed_its_entries_at_once() {
         let held = claim(&store, &taken.id.to_string()).await;
         let mut tx = store.begin(&held).await.unwrap();
         store
-            .attach(&mut tx, Attached { entries: Vec::new(), done: Some((name(), taken.place)) })
+            .attach(&mut tx, Attached { done: Some((name(), taken.place)), ..Attached::default() })
             .await
             .unwrap();
         open.push(tx);
