@@ -160,7 +160,7 @@ impl WebhookDestination {
         };
         match failure.kind {
             Kind::Away => place.away(),
-            Kind::Refused => place.answered(),
+            Kind::Refused | Kind::Misdirected => place.answered(),
             Kind::Unfit => {}
             Kind::Gone => {
                 if place.ends(&endpoint.url) {

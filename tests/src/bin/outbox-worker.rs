@@ -109,11 +109,11 @@ async fn main() -> Result<()> {
             };
             let before = waiting().await?;
             let removed = async {
-                while step == Step::Removed {
-                    if waiting().await? != before {
-                        signal(Signal::KILL);
+                if step == Step::Removed {
+                    while waiting().await? == before {
+                        tokio::time::sleep(Duration::from_millis(1)).await;
                     }
-                    tokio::time::sleep(Duration::from_millis(1)).await;
+                    signal(Signal::KILL);
                 }
                 anyhow::Ok(())
             };

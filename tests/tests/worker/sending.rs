@@ -139,7 +139,8 @@ async fn what_cannot_be_sent_is_an_error_at_the_send() {
     assert_eq!(waiting_texts(once.store()).await, ["first", "second"]);
 
     let without = |context: Context| {
-        std::future::ready(Ok::<_, Failure>(assert_eq!(context.send(message("a")), Err(SendError::NoOutbox))))
+        assert_eq!(context.send(message("a")), Err(SendError::NoOutbox));
+        std::future::ready(Ok::<_, Failure>(()))
     };
     let once = Idempotent::new(store(&clock), without, settings(&clock, &Letters::default())).unwrap();
     assert!(matches!(process(&once, "a").await, Disposition::Settle(_)));

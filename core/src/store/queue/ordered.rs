@@ -17,7 +17,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-pub(crate) use self::layout::{PREFIX, Rows};
+#[cfg(any(feature = "sled", feature = "fjall"))]
+pub(crate) use self::layout::PREFIX;
+pub(crate) use self::layout::Rows;
 use self::lists::Lists;
 #[cfg(any(feature = "sled", feature = "fjall"))]
 pub(crate) use self::recount::recount;
