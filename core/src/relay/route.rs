@@ -144,7 +144,7 @@ impl<'a> Route<'a> {
         let mut most = target.policy.at_once;
         if let Some(until) = self.pause.until() {
             self.window.extract(is_old).into_iter().for_each(|item| self.expire(&item));
-            self.window.shuffle();
+            self.window.choose_probe();
             most = usize::from(until <= now);
         }
         while self.under_way.len() < most

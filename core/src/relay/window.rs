@@ -80,9 +80,13 @@ impl Window {
         self.chains.get(&self.ready.pop_front()?)?.items.front().cloned()
     }
 
-    /// Any head is the next: the one that has failed, and fails again, must not be the only one that is tried.
-    pub(super) fn shuffle(&mut self) {
-        self.ready.rotate_left(rand::random_range(0..=self.ready.len()));
+    /// The next is the newest head that has not found its destination down, or else the one that did so longest ago: one that
+    /// fails each time must not be the only one that is tried.
+    pub(super) fn choose_probe(&mut self) {
+        let down_at = |order: &u64| self.chains.get(order)?.items.front()?.down_at;
+        let best =
+            self.ready.iter().enumerate().rev().min_by_key(|(_, order)| down_at(order)).map(|(at, _)| at);
+        self.ready.rotate_left(best.unwrap_or_default());
     }
 
     /// Takes out the heads that wait and are `wanted`, as [`next`](Self::next) would.

@@ -207,7 +207,8 @@ async fn a_delayed_message_waits_its_time_and_holds_up_nothing() {
     let _relay = Relaying::to(&store, &clock, &destination);
     run_until(&clock, async || destination.count() == 2).await;
     assert_eq!(destination.confirmed(), ["a-now", "a-late"]);
-    assert!((60 * SECOND..62 * SECOND).contains(&destination.tried_at()[1]));
+    let at = destination.tried_at();
+    assert!((60 * SECOND..62 * SECOND).contains(&(at[1] - at[0])), "{at:?}");
 }
 
 #[test]
