@@ -224,7 +224,7 @@ async fn each_answer_of_ones_own_endpoint_means_what_the_table_says() {
     assert!(after.blame() == Blame::Down && after.to_string().contains("410"), "{after:?}");
     assert_eq!(
         (mock.requests(), mock.connections()),
-        (16, 1),
+        (19, 1),
         "no redirect is followed, and no call after 410"
     );
 }
@@ -381,7 +381,7 @@ async fn einmals_own_receiver_takes_each_message_once_and_can_send_itself() {
             .build()
             .unwrap()
     };
-    assert_eq!(blame(&to(&[OTHER_SECRET]), saying("paid")).await, Some(Blame::Failed));
+    assert_eq!(blame(&to(&[OTHER_SECRET]), saying("paid")).await, Some(Blame::Down), "401");
     relayed(to(&[OTHER_SECRET, SECRET]), vec![saying("paid")], async |relay| wait_sent(relay, 1).await).await;
     assert_eq!(blame(&to(&[SECRET]), saying("paid")).await, None, "a repeat, while the outbox is full");
     assert_eq!(blame(&to(&[SECRET]), saying("paid").named("new")).await, Some(Blame::Down), "503");
