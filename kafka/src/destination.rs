@@ -101,7 +101,7 @@ impl KafkaDestinationBuilder {
     /// feature of this crate that is not turned on.
     pub fn build(self) -> Result<KafkaDestination, KafkaBuildError> {
         let Settings { batched, alone, alone_within } = Settings::of(&self)?;
-        let (Self { topic, password, policy, .. }, causes) = (self, Causes::default());
+        let (Self { topic, password, policy, .. }, causes) = (self, Causes::of(&batched));
         Ok(KafkaDestination {
             batched: Renewable::new(batched, password.clone(), causes.clone()).started("a destination")?,
             alone: Renewable::new(alone, password, causes.clone()),

@@ -4,17 +4,21 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use einmal::relay::Outgoing;
-use rdkafka::ClientContext;
 use rdkafka::config::RDKafkaLogLevel as Level;
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
+use rdkafka::{ClientConfig, ClientContext};
 
 use crate::client::context::{Beside, code};
 use crate::client::producer::size_setting;
 use crate::client::trouble::is_refusal;
 
 /// What the producers of one destination have reported since a record was last confirmed.
-#[derive(Clone, Default)]
-pub(super) struct Causes(Arc<Mutex<Noted>>);
+#[derive(Clone)]
+pub(super) struct Causes {
+    noted: Arc<Mutex<Noted>>,
+    /// The client does not always name them.
+    brokers: Arc<str>,
+}
 
 #[derive(Default)]
 struct Noted {
@@ -48,8 +52,14 @@ impl ClientContext for Causes {
 }
 
 impl Causes {
+    pub(super) fn of(client: &ClientConfig) -> Self {
+        let list = client.get("bootstrap.servers").or(client.get("metadata.broker.list")).unwrap_or_default();
+        // Nothing that may be a password.
+        Self { noted: Arc::default(), brokers: list.rsplit('@').next().unwrap_or_default().into() }
+    }
+
     fn noted(&self) -> MutexGuard<'_, Noted> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.noted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn clear(&self) {
@@ -70,16 +80,16 @@ impl Causes {
 
     /// Of a record that ended with `code` through no fault of its own.
     pub(super) fn words(&self, code: Code, topic: &str) -> String {
-        let noted = self.noted();
+        let (noted, brokers) = (self.noted(), &self.brokers);
         match code {
             Code::UnknownTopic | Code::UnknownTopicOrPartition | Code::UnknownPartition => {
                 format!("there is no topic {topic}: make it, or correct its name")
             }
             Code::TopicAuthorizationFailed => format!("this user may not write to {topic}: grant it WRITE"),
             Code::MessageTimedOut | Code::OperationTimedOut => match &noted.last {
-                Some(cause) => format!("no confirmation for the topic {topic}: {cause}"),
+                Some(cause) => format!("no confirmation for the topic {topic} at {brokers}: {cause}"),
                 None => format!(
-                    "no confirmation for the topic {topic}: no broker answers at bootstrap.servers, a partition's leader \
+                    "no confirmation for the topic {topic} at {brokers}: no broker answers, a partition's leader \
                      does not, or too few of its replicas are in sync"
                 ),
             },
