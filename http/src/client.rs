@@ -17,9 +17,15 @@
 //!
 //! A process that dies between sending and reading the answer does not know whether there was an effect. It has to send
 //! the same key again: one out of its books, or a random one that [`KeptKeys`] has kept.
+//!
+//! A server that answers 202 and works on is [asked until it has the final response](SameKey#long-operations).
 
+mod accepted;
+mod answer;
+mod follow;
 mod kept;
 mod key;
+mod poll;
 mod same_key;
 
 pub use kept::KeptKeys;

@@ -1,5 +1,7 @@
 //! The client's side: one operation, one key, as many attempts as it takes.
 
+mod following;
+
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -1,0 +1,345 @@
+//! A 202 is followed to the final response.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use einmal::{Backoff, Clock, Timestamp};
+use einmal_http::client::SameKey;
+use einmal_testkit::ManualClock;
+use futures_util::future::BoxFuture;
+use http::request::Parts;
+use reqwest::Response;
+use reqwest::redirect::Policy;
+use reqwest_middleware::{ClientBuilder, ClientWithMiddleware, Middleware, Next, RequestBuilder};
+use tokio::sync::watch;
+
+use super::SECOND;
+use crate::common::serve;
+
+const STATUS: &str = "/operations/s3cret";
+const RESULT: &str = "/operations/s3cret/result";
+const REPLAYED: (&str, &str) = ("idempotent-replayed", "true");
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Waits of less than a minute pass at once, and are noted. Longer ones are time limits, and come when they are due.
+#[derive(Clone, Debug)]
+struct Hasty {
+    clock: ManualClock,
+    waits: Arc<Mutex<Vec<u64>>>,
+}
+
+impl Clock for Hasty {
+    fn wall(&self) -> Timestamp {
+        self.clock.wall()
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.clock.monotonic()
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        let sleep = self.clock.sleep(duration);
+        if duration < MINUTE {
+            self.waits.lock().unwrap().push(duration.as_secs());
+            self.clock.advance(duration);
+        }
+        sleep
+    }
+}
+
+enum Step {
+    Answer(http::Response<Body>),
+    /// The connection is closed.
+    Gone,
+    /// No answer comes.
+    Silent,
+}
+
+fn answer(status: u16, headers: &[(&str, &str)], body: impl Into<Body>) -> Step {
+    let mut response = http::Response::builder().status(status);
+    for (name, value) in headers {
+        response = response.header(*name, *value);
+    }
+    Step::Answer(response.body(body.into()).unwrap())
+}
+
+fn running(after: &str) -> Step {
+    let headers = [("operation-location", STATUS), ("location", RESULT), ("retry-after", after)];
+    answer(202, &headers, format!("running {after}"))
+}
+
+fn done() -> Step {
+    answer(201, &[REPLAYED], "done")
+}
+
+/// A server that takes one step for each request, and 404 when none is left; and the time of its clients.
+struct Mock {
+    url: String,
+    steps: Arc<Mutex<VecDeque<Step>>>,
+    seen: watch::Receiver<Vec<Parts>>,
+    time: Hasty,
+}
+
+impl Mock {
+    async fn serve(steps: impl IntoIterator<Item = Step>) -> Self {
+        let steps = Arc::new(Mutex::new(VecDeque::from_iter(steps)));
+        let (see, seen) = watch::channel(Vec::new());
+        let left = Arc::clone(&steps);
+        let router = Router::new().fallback(move |request: Request| {
+            let step = left.lock().unwrap().pop_front().unwrap_or_else(|| answer(404, &[], ""));
+            let (head, body) = request.into_parts();
+            see.send_modify(|seen| seen.push(head));
+            async move {
+                axum::body::to_bytes(body, usize::MAX).await.unwrap();
+                match step {
+                    Step::Answer(response) => response,
+                    // Ends the connection's task, without a panic's message.
+                    Step::Gone => std::panic::resume_unwind(Box::new(())),
+                    Step::Silent => std::future::pending().await,
+                }
+            }
+        });
+        let time = Hasty { clock: ManualClock::new(), waits: Arc::default() };
+        Self { url: format!("http://{}", serve(router).await), steps, seen, time }
+    }
+
+    fn client(&self, same_key: SameKey, redirects: Policy) -> ClientWithMiddleware {
+        let plain = reqwest::Client::builder().no_proxy().redirect(redirects).build().unwrap();
+        ClientBuilder::new(plain).with(same_key.clock(Arc::new(self.time.clone()))).build()
+    }
+
+    fn post(&self, same_key: SameKey) -> RequestBuilder {
+        self.client(same_key, Policy::default()).post(format!("{}/pay", self.url)).body("100")
+    }
+
+    async fn pay(&self) -> Response {
+        send(self.post(SameKey::default())).await
+    }
+
+    fn paths(&self) -> Vec<String> {
+        self.seen.borrow().iter().map(|head| head.uri.to_string()).collect()
+    }
+
+    fn waits(&self) -> Vec<u64> {
+        self.time.waits.lock().unwrap().clone()
+    }
+
+    /// Lets time pass when that many requests have come.
+    async fn advance_at(&self, requests: usize, by: Duration) {
+        self.seen.clone().wait_for(|seen| seen.len() >= requests).await.unwrap();
+        self.time.clock.advance(by);
+    }
+}
+
+async fn send(request: RequestBuilder) -> Response {
+    tokio::time::timeout(10 * SECOND, request.send()).await.unwrap().unwrap()
+}
+
+async fn read(response: Response) -> String {
+    format!("{} {}", response.status().as_u16(), response.text().await.unwrap())
+}
+
+#[tokio::test]
+async fn it_asks_when_it_is_told_to_and_never_at_once() {
+    let mock = Mock::serve([running("3"), running("45"), running("0"), running("soon"), done()]).await;
+    assert_eq!(read(mock.pay().await).await, "201 done");
+    assert_eq!(mock.paths(), ["/pay", RESULT, RESULT, RESULT, RESULT]);
+    assert_eq!(mock.waits(), [3, 45, 1, 1]);
+}
+
+#[tokio::test]
+async fn a_stored_response_is_final_whatever_its_status() {
+    for status in [200, 202, 303, 404, 409, 422, 500, 503] {
+        let stored = answer(status, &[REPLAYED, ("location", "/own"), ("retry-after", "1")], "stored");
+        let mock = Mock::serve([running("1"), stored]).await;
+        let response = send(mock.client(SameKey::default(), Policy::none()).post(&mock.url)).await;
+        assert_eq!(response.headers()["location"], "/own");
+        assert_eq!(response.content_length(), Some(6));
+        assert_eq!((read(response).await, mock.paths().len()), (format!("{status} stored"), 2));
+    }
+}
+
+#[tokio::test]
+async fn a_poll_says_who_asks_and_nothing_of_the_work() {
+    let mock = Mock::serve([]).await;
+    let (status, result) = (format!("{}{STATUS}", mock.url), format!("{}{RESULT}", mock.url));
+    let absolute = answer(202, &[("operation-location", &status), ("location", &result)], "");
+    mock.steps.lock().unwrap().extend([absolute, done()]);
+    let same_key = SameKey::default().header_name("x-key".parse().unwrap());
+    // A stream, which can't be sent twice, can be followed.
+    let stream = reqwest::Body::wrap(String::from("100"));
+    let mut request = mock.post(same_key).bearer_auth("token").header("x-tenant", "a").body(stream);
+    for name in ["content-type", "content-digest", "if-match", "prefer"] {
+        request = request.header(name, "x");
+    }
+    assert_eq!(read(send(request).await).await, "201 done");
+    let poll = &mock.seen.borrow()[1];
+    let mut names: Vec<_> = poll.headers.keys().map(http::HeaderName::as_str).collect();
+    names.sort_unstable();
+    assert_eq!(names, ["accept", "authorization", "host", "x-tenant"]);
+    assert!(poll.method == "GET" && poll.headers["authorization"] == "Bearer token");
+}
+
+#[tokio::test]
+async fn a_server_that_is_away_uses_up_no_attempt() {
+    let mut steps = vec![running("1"), answer(503, &[("retry-after", "7")], ""), Step::Gone, Step::Gone];
+    steps.extend([408, 409, 429, 500, 502, 504].map(|status| answer(status, &[], "")));
+    steps.push(done());
+    let mock = Mock::serve(steps).await;
+    let none = Backoff { initial: Duration::ZERO, factor: 1.0, max: Duration::ZERO };
+    let response = send(mock.post(SameKey::default().attempts(1).unwrap().backoff(none))).await;
+    assert_eq!(read(response).await, "201 done");
+    assert_eq!(mock.waits(), [1, 7, 1, 1, 1, 1, 1, 1, 1, 1]);
+}
+
+#[tokio::test]
+async fn polls_that_fail_back_off() {
+    let away = (0..20).map(|_| answer(502, &[], ""));
+    let mock = Mock::serve([running("1")].into_iter().chain(away).chain([done()])).await;
+    assert_eq!(read(mock.pay().await).await, "201 done");
+    assert!(mock.waits().iter().any(|wait| *wait > 4), "{:?}", mock.waits());
+}
+
+#[tokio::test]
+async fn a_poll_without_an_answer_is_sent_again() {
+    let mock = Mock::serve([running("1"), Step::Silent, done()]).await;
+    let (response, ()) = tokio::join!(mock.pay(), mock.advance_at(2, MINUTE));
+    assert_eq!(read(response).await, "201 done");
+}
+
+#[tokio::test]
+async fn the_timeout_of_the_request_is_that_of_each_poll_and_spares_the_last_202() {
+    // The first 202 is older than the timeout when it is read.
+    let mock = Mock::serve([running("1"), Step::Silent, answer(404, &[], "")]).await;
+    let response = send(mock.post(SameKey::default()).timeout(SECOND)).await;
+    assert_eq!((read(response).await.as_str(), mock.paths().len()), ("202 running 1", 3));
+}
+
+#[tokio::test]
+async fn what_is_not_the_operations_is_never_taken_for_its_response() {
+    for status in [200, 202, 401, 403, 404] {
+        let mock = Mock::serve([running("1"), running("2"), answer(status, &[], ""), done()]).await;
+        assert_eq!(read(mock.pay().await).await, "202 running 2", "{status}");
+    }
+}
+
+#[tokio::test]
+async fn at_the_time_limit_the_last_202_is_returned() {
+    let limited = || SameKey::default().follow_for(MINUTE);
+    // The next poll would be too late.
+    let mock = Mock::serve([running("30"), running("20"), running("15"), done()]).await;
+    let response = send(mock.post(limited())).await;
+    assert!(response.headers()["operation-location"] == STATUS && response.headers()["location"] == RESULT);
+    assert_eq!((read(response).await.as_str(), mock.waits()), ("202 running 15", vec![30, 20]));
+    // In the middle of a poll.
+    let mock = Mock::serve([running("50"), Step::Silent]).await;
+    let (response, ()) = tokio::join!(send(mock.post(limited())), mock.advance_at(2, 10 * SECOND));
+    assert_eq!(read(response).await, "202 running 50");
+    // The limits of what can be said.
+    let mock = Mock::serve([running("1"), running("18446744073709551615")]).await;
+    assert_eq!(send(mock.post(SameKey::default().follow_for(Duration::MAX))).await.status(), 202);
+}
+
+#[tokio::test]
+async fn other_answers_are_not_followed() {
+    let both = [("operation-location", STATUS), ("location", RESULT)];
+    for first in [answer(202, &both[..1], ""), answer(202, &both[1..], ""), answer(201, &both, "")] {
+        let mock = Mock::serve([first]).await;
+        assert!(mock.pay().await.status().is_success());
+        assert_eq!(mock.paths(), ["/pay"]);
+    }
+    let mock = Mock::serve([running("1"), running("2"), done()]).await;
+    let switched_off = mock.post(SameKey::default().follow_for(Duration::ZERO));
+    let response = send(switched_off).await;
+    assert!(!response.headers()["location"].is_sensitive(), "it is not as it came");
+    assert_eq!(read(response).await, "202 running 1");
+    // Who polls by hand gets what there is.
+    let by_hand = mock.client(SameKey::default(), Policy::default()).get(format!("{}{RESULT}", mock.url));
+    assert_eq!(read(send(by_hand).await).await, "202 running 2");
+}
+
+#[tokio::test]
+async fn another_origin_is_never_polled() {
+    let other = Mock::serve([]).await;
+    let there = format!("{}{RESULT}", other.url);
+    for (status, result) in [(STATUS, &*there), (STATUS, &there["http:".len()..]), (&*there, RESULT)] {
+        let foreign = || answer(202, &[("operation-location", status), ("location", result)], "foreign");
+        let mock = Mock::serve([foreign(), running("1"), foreign()]).await;
+        assert_eq!(read(mock.pay().await).await, "202 foreign");
+        assert_eq!(read(mock.pay().await).await, "202 running 1");
+        assert!(other.paths().is_empty());
+    }
+    // Nor when a redirect led the request there.
+    let other = Mock::serve([running("1")]).await;
+    let mock = Mock::serve([answer(307, &[("location", &other.url)], "")]).await;
+    assert_eq!(read(mock.pay().await).await, "202 running 1");
+    assert_eq!((mock.paths().len(), other.paths().len()), (1, 1));
+}
+
+#[tokio::test]
+async fn a_redirect_is_the_response_only_when_the_operation_has_ended() {
+    let mock = Mock::serve([
+        running("1"),
+        answer(302, &[("location", "/login")], ""),
+        answer(200, &[], "who are you?"),
+        answer(200, &[], r#"{"status":"running"}"#),
+        answer(303, &[REPLAYED, ("location", "/receipt")], ""),
+        answer(200, &[], "receipt"),
+        answer(200, &[], r#"{"status":"succeeded"}"#),
+    ])
+    .await;
+    let response = mock.pay().await;
+    assert_eq!(response.url().path(), "/receipt");
+    assert_eq!(read(response).await, "200 receipt");
+    assert_eq!(mock.paths(), ["/pay", RESULT, "/login", STATUS, RESULT, "/receipt", STATUS]);
+}
+
+#[tokio::test]
+async fn the_addresses_are_in_no_debug_and_no_error() {
+    for last in [answer(422, &[REPLAYED], ""), running("7200")] {
+        let response = Mock::serve([running("1"), last]).await.pay().await;
+        let shown = format!("{response:?} {:?}", response.error_for_status_ref().err());
+        assert!(!shown.contains("s3cret") && shown.contains("/pay"), "{shown}");
+    }
+}
+
+#[tokio::test]
+async fn a_redirect_that_reqwest_refuses_ends_the_following() {
+    let mock = Mock::serve([running("1"), answer(303, &[REPLAYED, ("location", "/own")], ""), done()]).await;
+    let client = mock.client(SameKey::default(), Policy::custom(|attempt| attempt.error("none wanted")));
+    assert_eq!(read(send(client.post(&mock.url)).await).await, "202 running 1");
+}
+
+/// Numbers the requests that it sees, as a token would be renewed, and fails at the second.
+struct Numbering(AtomicU32);
+
+#[async_trait::async_trait]
+impl Middleware for Numbering {
+    async fn handle(
+        &self,
+        mut request: reqwest::Request,
+        extensions: &mut http::Extensions,
+        next: Next<'_>,
+    ) -> reqwest_middleware::Result<Response> {
+        let nth = self.0.fetch_add(1, Ordering::SeqCst);
+        if nth == 1 {
+            return Err(anyhow::anyhow!("no token now").into());
+        }
+        request.headers_mut().insert("x-nth", nth.into());
+        next.run(request, extensions).await
+    }
+}
+
+#[tokio::test]
+async fn middleware_further_in_sees_each_poll_and_may_fail() {
+    let mock = Mock::serve([running("1"), done()]).await;
+    let client = ClientBuilder::from_client(mock.client(SameKey::default(), Policy::default()));
+    let client = client.with(Numbering(AtomicU32::new(0))).build();
+    assert_eq!(read(send(client.post(&mock.url)).await).await, "201 done");
+    assert_eq!(mock.seen.borrow()[1].headers["x-nth"], "2");
+}
