@@ -2,6 +2,8 @@
 
 mod builder;
 mod endpoint;
+#[cfg(feature = "webhook-fetch")]
+mod fetcher;
 mod guard;
 mod lanes;
 mod request;
@@ -19,6 +21,8 @@ use http::StatusCode;
 
 pub use self::builder::WebhookDestinationBuilder;
 pub use self::endpoint::{Endpoint, Endpoints, EndpointsError};
+#[cfg(feature = "webhook-fetch")]
+pub use self::fetcher::HttpsFetcher;
 pub use self::guard::{AddressGuard, RefusedUrl};
 use self::lanes::{Gone, Lanes, Place};
 use self::transport::{NoAnswer, Transport};

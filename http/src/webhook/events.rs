@@ -108,7 +108,7 @@ fn is_of_one_among_several(id: &str, body: &[u8]) -> bool {
 }
 
 /// Of one webhook.
-const MOST_EVENTS: usize = 10_000;
+pub(super) const MOST_EVENTS: usize = 10_000;
 
 fn array<'a>(body: &'a [u8], at: &str) -> Option<Vec<&'a RawValue>> {
     let mut value: &RawValue = serde_json::from_slice(body).ok()?;

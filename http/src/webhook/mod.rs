@@ -1,19 +1,27 @@
 //! Webhooks: signature first, then claim, then handler. And, for a relay, the destination that sends them.
 
+mod answer;
 mod cloud_events;
 #[cfg(feature = "webhook-destination")]
 mod destination;
 mod events;
+#[cfg(feature = "webhook-keys")]
+mod fetch;
 mod providers;
 mod receiver;
 mod verify;
 
+pub use answer::Answer;
+#[cfg(feature = "webhook-fetch")]
+pub use destination::HttpsFetcher;
 #[cfg(feature = "webhook-destination")]
 pub use destination::{
     AddressGuard, Endpoint, Endpoints, EndpointsError, RefusedUrl, WebhookDestination,
     WebhookDestinationBuilder,
 };
 pub use events::Event;
+#[cfg(feature = "webhook-keys")]
+pub use fetch::{Fetch, FetchError};
 pub use providers::Provider;
 pub use receiver::{WebhookReceiver, WebhookReceiverBuilder};
 pub use verify::{Refused, Verified, Webhook};

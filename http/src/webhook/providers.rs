@@ -3,8 +3,26 @@
 //! Unsigned ids (GitHub, Shopify, Twilio) can't be made better here: the body's hash would make one event of two that
 //! are equal.
 
+mod adyen;
+#[cfg(feature = "webhook-keys")]
+mod certificate;
+mod discord;
+mod event_grid;
+mod hubspot;
+mod ids;
+mod meta;
+mod own;
+#[cfg(feature = "webhook-keys")]
+mod paypal;
+mod pubsub;
+#[cfg(feature = "webhook-keys")]
+mod sendgrid;
+#[cfg(feature = "webhook-keys")]
+mod sns;
 mod standard;
+mod token;
 mod twilio;
+mod zoom;
 
 #[cfg(feature = "webhook-destination")]
 pub(super) use standard::signing_keys;
@@ -13,16 +31,40 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::InvalidSetting;
+use async_trait::async_trait;
 use einmal::connect::{trimmed, unquoted};
-use sha2::{Digest, Sha256};
+use einmal::{Clock, InvalidSetting};
+use http::{Method, StatusCode};
 
-use super::events::warn_of_one_id;
-use super::verify::{Keys, Refused, Verified, Webhook, base64, hex};
+use self::ids::hash;
+use super::answer::Answer;
+use super::verify::{Keys, Refused, Verified, Webhook, base64, hex, within};
 
+pub(super) const HOUR: Duration = Duration::from_secs(3600);
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 
-type Check = dyn Fn(&Provider, &Webhook<'_>) -> Result<Verified, Refused> + Send + Sync;
+/// Of a check that waits. Few senders wait longer, and anybody can start one.
+const CHECK_LIMIT: Duration = Duration::from_secs(10);
+
+#[derive(Clone)]
+enum Check {
+    AtOnce(Arc<AtOnce>),
+    Awaited(Arc<dyn Awaited>),
+}
+
+type AtOnce = dyn Fn(&Provider, &Webhook<'_>) -> Result<Verified, Refused> + Send + Sync;
+
+#[async_trait]
+trait Awaited: Send + Sync {
+    async fn check(
+        &self,
+        provider: &Provider,
+        webhook: &Webhook<'_>,
+        clock: &dyn Clock,
+    ) -> Result<Verified, Refused>;
+}
+
+type Handshake = dyn Fn(&Webhook<'_>) -> Result<Answer, Refused> + Send + Sync;
 
 /// Who sends the webhooks of an endpoint.
 ///
@@ -33,19 +75,31 @@ pub struct Provider {
     pub(super) name: Arc<str>,
     pub(super) keys: Keys,
     tolerance: Duration,
+    /// What tells it that it need not send a webhook again.
+    pub(crate) received: Answer,
     /// For how long it sends an event again.
-    pub(super) repeats_for: Duration,
-    pub(super) max_body: usize,
+    pub(crate) repeats_for: Duration,
+    /// Whether it sends again after a 503.
+    pub(crate) comes_back: bool,
+    pub(crate) max_body: usize,
     body_as_id: bool,
-    /// The type of the body that it reads in an answer; `None` when it reads the status only.
-    pub(super) reads: Option<&'static str>,
+    /// The type of the body that it reads in an answer; `None` when it needs nothing of the handler's.
+    pub(crate) reads: Option<&'static str>,
     pub(super) cloud_events: bool,
-    check: Arc<Check>,
+    /// Those that come by another method than POST.
+    pub(super) handshakes: Vec<(Method, Arc<Handshake>)>,
+    secret_headers: Vec<&'static str>,
+    /// Each as `name=`.
+    secret_queries: Vec<String>,
+    check: Check,
 }
 
 impl fmt::Debug for Provider {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Provider").field("name", &self.name).finish_non_exhaustive()
+        let mut debug = f.debug_struct("Provider");
+        debug.field("name", &self.name).field("received", &self.received.status);
+        debug.field("repeats_for", &self.repeats_for).field("comes_back", &self.comes_back);
+        debug.finish_non_exhaustive()
     }
 }
 
@@ -81,7 +135,7 @@ impl Provider {
             let hook = webhook.header("x-github-hook-id").unwrap_or_default();
             Ok(Verified::Event(webhook.header("x-github-delivery").ok().map(|id| format!("{hook}/{id}"))))
         })?;
-        Ok(Self { max_body: 25 << 20, ..github })
+        Ok(Self { max_body: 25 << 20, ..github }.comes_back(false))
     }
 
     /// Shopify: the id is `x-shopify-webhook-id`, which is not signed, and neither is a time.
@@ -89,14 +143,16 @@ impl Provider {
     /// # Errors
     /// When there is no secret, or an empty one.
     pub fn shopify<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
-        Self::of("shopify", secrets, |provider, webhook| {
+        let shopify = Self::of("shopify", secrets, |provider, webhook| {
             provider.fits(base64(webhook.header("x-shopify-hmac-sha256")?), &[webhook.body])?;
             Ok(Verified::Event(webhook.header("x-shopify-webhook-id").ok().map(str::to_owned)))
-        })
+        })?;
+        Ok(shopify.repeats_for(4 * HOUR))
     }
 
     /// Slack's events: the id is the member `event_id` of the body. Its `url_verification` is answered without a handler.
-    /// Commands and interactions have no id: see [`or_body_as_id`](Provider::or_body_as_id).
+    /// Commands and interactions have no id: see [`or_body_as_id`](Provider::or_body_as_id). They read the handler's
+    /// answer, and events don't: see [`not_reading`](Provider::not_reading).
     ///
     /// # Errors
     /// When there is no secret, or an empty one.
@@ -111,7 +167,7 @@ impl Provider {
                 _ => Ok(Verified::Event(webhook.id_at("/event_id"))),
             }
         })?;
-        Ok(slack.reading("application/json"))
+        Ok(slack.reading("application/json").repeats_for(Duration::from_secs(360)))
     }
 
     /// Square: the id is the member `event_id` of the body. `url` is the one that Square was given, byte for byte: it is
@@ -124,11 +180,12 @@ impl Provider {
         url: impl Into<String>,
     ) -> Result<Self, InvalidSetting> {
         let url = trimmed(&url.into()).to_owned();
-        Self::of("square", keys, move |provider, webhook| {
+        let square = Self::of("square", keys, move |provider, webhook| {
             let signature = base64(webhook.header("x-square-hmacsha256-signature")?);
             provider.fits(signature, &[url.as_bytes(), webhook.body])?;
             Ok(Verified::Event(webhook.id_at("/event_id")))
-        })
+        })?;
+        Ok(square.repeats_for(DAY))
     }
 
     /// Paddle Billing: the id is the member `event_id` of the body, which a replay by hand keeps. Its own libraries allow
@@ -147,36 +204,29 @@ impl Provider {
         Ok(paddle.tolerance(Duration::from_secs(5)))
     }
 
-    /// Any other sender. `check` says what a webhook is, or why it is refused; nothing is claimed before.
-    /// [`Webhook::is_signed`] compares signatures as it must be done. `name`, 1 to 23 bytes without `/`, is a part of
-    /// every key.
-    ///
-    /// Where one webhook can hold several events, `check` must say so: see [`Webhook::events`].
-    pub fn custom(
-        name: impl Into<Arc<str>>,
-        check: impl Fn(&Webhook<'_>) -> Result<Verified, Refused> + Send + Sync + 'static,
-    ) -> Self {
-        let custom = Self::checked_by(name, move |own, webhook| {
-            check(webhook).inspect(|verified| warn_of_one_id(&own.name, verified, webhook.body))
-        });
-        // The most that known senders do: Adyen, and Pub/Sub.
-        Self { repeats_for: 30 * DAY, max_body: 10 << 20, ..custom }
-    }
-
     fn checked_by(
         name: impl Into<Arc<str>>,
         check: impl Fn(&Self, &Webhook<'_>) -> Result<Verified, Refused> + Send + Sync + 'static,
     ) -> Self {
+        Self::new(name, Check::AtOnce(Arc::new(check)))
+    }
+
+    fn new(name: impl Into<Arc<str>>, check: Check) -> Self {
         Self {
             name: name.into(),
             keys: Keys::default(),
             tolerance: Duration::from_secs(300),
+            received: Answer::empty(StatusCode::OK),
             repeats_for: 3 * DAY,
+            comes_back: true,
             max_body: 1 << 20,
             body_as_id: false,
             reads: None,
             cloud_events: false,
-            check: Arc::new(check),
+            handshakes: Vec::new(),
+            secret_headers: Vec::new(),
+            secret_queries: Vec::new(),
+            check,
         }
     }
 
@@ -204,8 +254,8 @@ impl Provider {
         Ok(self)
     }
 
-    /// How far the time of a signature may be from this server's, before or after. Default 5 min, and 5 s for Paddle.
-    /// GitHub, Shopify, Square and Twilio sign none.
+    /// How far the time of a signature may be from this server's, before or after. Default 5 min, unless its preset says
+    /// otherwise. GitHub, Shopify, Square, Twilio, Meta, Adyen and Event Grid sign none.
     #[must_use]
     pub const fn tolerance(mut self, tolerance: Duration) -> Self {
         self.tolerance = tolerance;
@@ -220,13 +270,6 @@ impl Provider {
         self
     }
 
-    /// The sender reads the answer: it gets what the handler returns, as this content type, and a repeat the same.
-    #[must_use]
-    pub const fn reading(mut self, content_type: &'static str) -> Self {
-        self.reads = Some(content_type);
-        self
-    }
-
     /// Whether `signature` is the HMAC-SHA256 of `parts`, one after the other, under one of the secrets.
     fn fits(&self, signatures: impl IntoIterator<Item = Vec<u8>>, parts: &[&[u8]]) -> Result<(), Refused> {
         let mut signatures = signatures.into_iter().take(MOST_SIGNATURES);
@@ -234,8 +277,13 @@ impl Provider {
         if fits { Ok(()) } else { Err(Refused::Signature) }
     }
 
-    pub(super) fn verify(&self, webhook: &Webhook<'_>) -> Result<Verified, Refused> {
-        let mut verified = (self.check)(self, webhook)?;
+    pub(super) async fn verify(&self, webhook: &Webhook<'_>, clock: &dyn Clock) -> Result<Verified, Refused> {
+        let mut verified = match &self.check {
+            Check::AtOnce(check) => check(self, webhook)?,
+            Check::Awaited(check) => within(clock, CHECK_LIMIT, check.check(self, webhook, clock))
+                .await
+                .ok_or(Refused::Unavailable)??,
+        };
         if self.body_as_id {
             match &mut verified {
                 Verified::Event(id @ None) => *id = Some(hash(webhook.body)),
@@ -250,8 +298,20 @@ impl Provider {
     }
 }
 
-fn hash(body: &[u8]) -> String {
-    Sha256::digest(body).iter().map(|byte| format!("{byte:02x}")).collect()
+/// What `read` makes of each of `texts`, which it gets without quotes and without any white space. One at least.
+fn decoded<T: AsRef<str>, K>(
+    field: &'static str,
+    texts: impl IntoIterator<Item = T>,
+    problem: &'static str,
+    read: impl Fn(&str) -> Option<K>,
+) -> Result<Vec<K>, InvalidSetting> {
+    let missing = || InvalidSetting::new(field, "must be there, and not empty");
+    let one = |text: T| match unquoted(text.as_ref()).split_whitespace().collect::<String>() {
+        text if text.is_empty() => Err(missing()),
+        text => read(&text).ok_or_else(|| InvalidSetting::new(field, problem)),
+    };
+    let all = texts.into_iter().map(one).collect::<Result<Vec<K>, _>>()?;
+    if all.is_empty() { Err(missing()) } else { Ok(all) }
 }
 
 /// So many signatures of one webhook are looked at: each costs a hash of the whole body, and anybody can send them. A

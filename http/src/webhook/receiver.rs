@@ -18,12 +18,14 @@ use einmal::{
     Position, Settled, Unsettled,
 };
 use futures_util::future::BoxFuture;
+use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use tokio::sync::Semaphore;
 use tower_service::Service;
 use tracing::Instrument;
 
 pub use self::builder::WebhookReceiverBuilder;
+use super::answer::Answer;
 use super::cloud_events;
 use super::events::Event;
 use super::providers::Provider;
@@ -40,13 +42,15 @@ use crate::tasks::Tasks;
 ///
 /// | | answer |
 /// |---|---|
-/// | done, now or before | 200, with the stored result where the sender [reads](Provider::reading) it |
-/// | given up or never to be taken, its dead letter published | 200 |
+/// | done, now or before | 200, or what else counts as [received](Provider::received); with the stored result where the sender [reads](Provider::reading) it |
+/// | given up or never to be taken, its dead letter published | received |
 /// | the same without dead letters | 400 or 422, with the cause |
 /// | another delivery of it is being worked on | 503 and `retry-after`, never 200: the other can still fail |
 /// | its handler failed | 500; the next delivery reaches the handler |
 /// | the store failed, the server stops | 503 and `retry-after` |
 /// | signature or time don't fit | 401; nothing is claimed |
+/// | a key can't be fetched | 503 and `retry-after`; nothing is claimed |
+/// | a handshake | what it asks for; nothing is claimed |
 /// | too long, broken off | 413, 400; nothing is claimed |
 ///
 /// The handler runs on a task of its own: a sender that does not wait for it cuts nothing off, and finds it done when it
@@ -114,15 +118,7 @@ where
     let provider = &endpoint.provider;
     let (parts, body) = request.into_parts();
     if parts.method != Method::POST {
-        let asks = provider.cloud_events && parts.method == Method::OPTIONS;
-        return Ok(asks.then(|| cloud_events::handshake(&parts.headers)).flatten().unwrap_or_else(|| {
-            let detail = "webhooks are taken by POST";
-            let problem =
-                Problem::new(StatusCode::METHOD_NOT_ALLOWED, "not-post", "Another method is needed", detail);
-            let mut response = problem.response(None);
-            response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("POST"));
-            response
-        }));
+        return without_post(&endpoint, &parts);
     }
     // 1. Its bytes, as they were signed.
     let body = match body::read(body, endpoint.max_body, pending()).await {
@@ -133,18 +129,19 @@ where
     // 2. Does it come from who it says?
     let webhook =
         Webhook { uri: &parts.uri, headers: &parts.headers, body: &body, at: endpoint.clock.wall() };
-    let events = match provider.verify(&webhook) {
+    let events = match provider.verify(&webhook, &*endpoint.clock).await {
         Ok(Verified::Event(id)) => vec![Event::new(id, body)],
         Ok(Verified::Events(events)) => events,
-        Ok(Verified::Challenge(text)) => return Ok(done(Some(Bytes::from(text)), Some("text/plain"))),
+        Ok(Verified::Challenge(text)) => return Ok(Answer::text(text).response()),
+        Ok(Verified::Handshake(answer)) => return Ok(answer.response()),
         Err(Refused::Events) => {
-            let whole = delivery(Event::new(None, body), &endpoint.position, &kept(&parts.headers));
-            return put_aside(&endpoint, whole).await.map(|()| done(None, None));
+            let whole = delivery(Event::new(None, body), &endpoint.position, &kept(provider, &parts.headers));
+            return put_aside(&endpoint, whole).await.map(|()| provider.received.response());
         }
         Err(refused) => return Err(refuse(&endpoint, refused)),
     };
     // 3. Claim each event, run the handler and store the outcome.
-    let headers = kept(&parts.headers);
+    let headers = kept(provider, &parts.headers);
     let position = endpoint.position.clone();
     let Some(entered) = endpoint.tasks.enter() else {
         return Err(problem::unavailable("draining", "this server is being stopped"));
@@ -168,9 +165,28 @@ where
     };
     // 4. Tell its sender.
     match tokio::spawn(work.instrument(tracing::Span::current())).await {
-        Ok(told) => Ok(done(told?.filter(|_| provider.reads.is_some()), provider.reads)),
+        Ok(told) => Ok(done(provider, told?)),
         Err(_) => Err(problem::unavailable("draining", "this server is being stopped")),
     }
+}
+
+/// A handshake, or a mistake.
+fn without_post<B>(endpoint: &Endpoint, parts: &Parts) -> Result<Response<Body<B>>, Problem> {
+    let provider = &endpoint.provider;
+    if let Some((_, answer)) = provider.handshakes.iter().find(|(method, _)| *method == parts.method) {
+        let (body, at) = (&Bytes::new(), endpoint.clock.wall());
+        let answer = answer(&Webhook { uri: &parts.uri, headers: &parts.headers, body, at });
+        return answer.map(|answer| answer.response()).map_err(|refused| refuse(endpoint, refused));
+    }
+    let asks = provider.cloud_events && parts.method == Method::OPTIONS;
+    Ok(asks.then(|| cloud_events::handshake(&parts.headers)).flatten().unwrap_or_else(|| {
+        let detail = "webhooks are taken by POST";
+        let problem =
+            Problem::new(StatusCode::METHOD_NOT_ALLOWED, "not-post", "Another method is needed", detail);
+        let mut response = problem.response(None);
+        response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("POST"));
+        response
+    }))
 }
 
 fn delivery(event: Event, position: &Position, headers: &[Header]) -> Delivery {
@@ -196,13 +212,10 @@ fn json_in_form(body: &[u8]) -> Option<Bytes> {
     Some(json.into_owned().into())
 }
 
-fn kept(headers: &HeaderMap) -> Vec<Header> {
-    let kept = headers.iter().filter(|(name, _)| !SECRET.contains(name));
+fn kept(provider: &Provider, headers: &HeaderMap) -> Vec<Header> {
+    let kept = headers.iter().filter(|(name, value)| provider.keeps(name, value));
     kept.map(|(name, value)| (name.as_str().into(), Some(Bytes::copy_from_slice(value.as_bytes())))).collect()
 }
-
-/// Who is let in by these must not go on into dead letters.
-const SECRET: [header::HeaderName; 3] = [header::AUTHORIZATION, header::COOKIE, header::PROXY_AUTHORIZATION];
 
 /// Makes one dead letter of a webhook whose events can't be told apart.
 async fn put_aside(endpoint: &Endpoint, whole: Delivery) -> Result<(), Problem> {
@@ -219,6 +232,10 @@ async fn put_aside(endpoint: &Endpoint, whole: Delivery) -> Result<(), Problem> 
 
 fn refuse(endpoint: &Endpoint, refused: Refused) -> Problem {
     tracing::warn!(endpoint = %endpoint.position, problem = %refused, "a webhook is refused");
+    if refused == Refused::Unavailable {
+        return problem::unavailable("not-checked", "the webhook can't be checked now; send it again")
+            .after(Duration::from_secs(5));
+    }
     if refused == Refused::Events {
         let title = "The events can't be read";
         return Problem::new(StatusCode::BAD_REQUEST, "batch-invalid", title, refused.to_string());
@@ -268,11 +285,9 @@ fn stays(unsettled: &Unsettled) -> Problem {
     Problem::new(status, code, "The event can't be taken", detail)
 }
 
-fn done<B>(result: Option<Bytes>, content_type: Option<&'static str>) -> Response<Body<B>> {
-    let content_type = content_type.filter(|_| result.is_some());
-    let mut response = Response::new(Body::whole(result.unwrap_or_default()));
-    if let Some(content_type) = content_type {
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+fn done<B>(provider: &Provider, result: Option<Bytes>) -> Response<Body<B>> {
+    match provider.reads.zip(result) {
+        Some((content_type, result)) => Answer::of(content_type, result).response(),
+        None => provider.received.response(),
     }
-    response
 }

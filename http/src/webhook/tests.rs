@@ -6,7 +6,8 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use einmal::Timestamp;
+use einmal::{SystemClock, Timestamp};
+use futures_util::FutureExt;
 use hmac::{Hmac, KeyInit, Mac};
 use http::{HeaderMap, HeaderName, Uri};
 use sha1::Sha1;
@@ -33,7 +34,8 @@ impl Case {
         }
         let (uri, body) = (self.uri.parse::<Uri>().unwrap(), Bytes::from_static(self.body.as_bytes()));
         let at = Timestamp::from_micros(self.at * 1_000_000);
-        self.provider.verify(&Webhook { uri: &uri, headers: &headers, body: &body, at })
+        let webhook = Webhook { uri: &uri, headers: &headers, body: &body, at };
+        self.provider.verify(&webhook, &SystemClock).now_or_never().unwrap()
     }
 
     fn signature(&mut self) -> &mut String {

@@ -7,12 +7,14 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use ed25519_dalek::{Signature, VerifyingKey};
-use einmal::Timestamp;
+use einmal::{Clock, Timestamp};
 use hmac::{Hmac, KeyInit, Mac};
 use http::{HeaderMap, Uri};
 use sha1::Sha1;
-use sha2::Sha256;
+use sha2::{Digest, Sha256};
+use subtle::ConstantTimeEq;
 
+use super::answer::Answer;
 use super::events::Event;
 
 /// A webhook as it came: what a [`Provider`](crate::webhook::Provider) looks at.
@@ -47,6 +49,8 @@ pub enum Verified {
     Events(Vec<Event>),
     /// No event: it asks for this text, and no handler hears of it.
     Challenge(String),
+    /// No event: it asks for this answer, and no handler hears of it.
+    Handshake(Answer),
 }
 
 /// Why a webhook is refused. It never repeats a part of it.
@@ -70,6 +74,15 @@ pub enum Refused {
     /// No secret fits its signature.
     #[error("its signature does not fit")]
     Signature,
+    /// This part of it, such as its topic or its token, is not what the endpoint was set up for.
+    #[error("its {0} is not what this endpoint takes")]
+    Unexpected(&'static str),
+    /// The certificate that it names is not on its sender's own host, or not valid at this server's time.
+    #[error("its certificate is not on its sender's host, or is not valid now")]
+    Certificate,
+    /// It can't be checked now, as when a key can't be fetched. Its sender gets a 503, and comes again.
+    #[error("it can't be checked now")]
+    Unavailable,
 }
 
 impl Webhook<'_> {
@@ -92,6 +105,29 @@ impl Webhook<'_> {
         signed::<Hmac<Sha256>>(secret, parts, signature)
     }
 
+    /// The HMAC-SHA256 of `parts` under `secret`, for a handshake that asks for one. Check first who asks: a stranger
+    /// could have a forged event signed. To check a signature take [`is_signed`](Self::is_signed).
+    #[must_use]
+    pub fn sign(secret: &[u8], parts: &[&[u8]]) -> Vec<u8> {
+        mac::<Hmac<Sha256>>(secret, parts).map(|mac| mac.finalize().into_bytes().to_vec()).unwrap_or_default()
+    }
+
+    /// Whether `shown` is `secret`. It takes as long for one that is nearly right as for any other. An empty secret fits
+    /// nothing.
+    #[must_use]
+    pub fn is_equal(secret: &[u8], shown: &[u8]) -> bool {
+        // Hashed, so that another length does not end it early.
+        !secret.is_empty() && Sha256::digest(secret)[..].ct_eq(&Sha256::digest(shown)[..]).into()
+    }
+
+    /// The one value of a parameter of the query, decoded. `None` when it is missing, or there twice.
+    #[must_use]
+    pub fn query(&self, name: &str) -> Option<String> {
+        let mut values = form_urlencoded::parse(self.uri.query()?.as_bytes()).filter(|(key, _)| key == name);
+        let (_, value) = values.next()?;
+        values.next().is_none().then(|| value.into_owned())
+    }
+
     /// A member of a body that is a JSON object, if that is text. [`id_at`](Self::id_at) finds more.
     #[must_use]
     pub fn member(&self, name: &str) -> Option<String> {
@@ -102,9 +138,13 @@ impl Webhook<'_> {
     /// The text or whole number that `pointer` names in a JSON body (RFC 6901), as `/data/id`.
     #[must_use]
     pub fn id_at(&self, pointer: &str) -> Option<String> {
-        let value: serde_json::Value = serde_json::from_slice(self.unmarked()).ok()?;
+        let value = self.json()?;
         let id = value.pointer(&format!("/{}", pointer.strip_prefix('/').unwrap_or(pointer)))?;
         id.as_str().map(str::to_owned).or_else(|| (id.is_u64() || id.is_i64()).then(|| id.to_string()))
+    }
+
+    pub(super) fn json(&self) -> Option<serde_json::Value> {
+        serde_json::from_slice(self.unmarked()).ok()
     }
 
     /// The body without a byte order mark.
@@ -117,8 +157,16 @@ impl Webhook<'_> {
     /// # Errors
     /// When it is more than `tolerance` away, before or after, or is no number.
     pub fn signed_at(&self, seconds: &str, header: &'static str, tolerance: Duration) -> Result<(), Refused> {
-        let signed: u64 = seconds.parse().map_err(|_| Refused::Header(header))?;
-        let off = Duration::from_secs((self.at.as_micros() / 1_000_000).abs_diff(signed));
+        self.signed_near(seconds.parse().map_err(|_| Refused::Header(header))?, tolerance)
+    }
+
+    /// When it came, in seconds since 1970.
+    pub(super) const fn seconds(&self) -> u64 {
+        self.at.as_micros() / 1_000_000
+    }
+
+    pub(super) fn signed_near(&self, seconds: u64, tolerance: Duration) -> Result<(), Refused> {
+        let off = Duration::from_secs(self.seconds().abs_diff(seconds));
         if off > tolerance { Err(Refused::Time { off, tolerance }) } else { Ok(()) }
     }
 }
@@ -147,9 +195,26 @@ impl Keys {
 }
 
 fn signed<M: Mac + KeyInit>(secret: &[u8], parts: &[&[u8]], signature: &[u8]) -> bool {
-    let Ok(mut mac) = <M as KeyInit>::new_from_slice(secret) else { return false };
+    mac::<M>(secret, parts).is_some_and(|mac| mac.verify_slice(signature).is_ok())
+}
+
+fn mac<M: Mac + KeyInit>(secret: &[u8], parts: &[&[u8]]) -> Option<M> {
+    let mut mac = <M as KeyInit>::new_from_slice(secret).ok()?;
     parts.iter().for_each(|part| mac.update(part));
-    mac.verify_slice(signature).is_ok()
+    Some(mac)
+}
+
+/// `None` when `future` takes longer than `limit`.
+pub(super) async fn within<T>(
+    clock: &dyn Clock,
+    limit: Duration,
+    future: impl Future<Output = T>,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        output = future => Some(output),
+        () = async { clock.sleep(limit).await } => None,
+    }
 }
 
 /// What is no base64 is no signature either.

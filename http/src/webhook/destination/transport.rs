@@ -94,6 +94,20 @@ impl Transport {
         Ok(self.finish(url, connection, response).await)
     }
 
+    /// The body of a 200, over a connection that is used for nothing else.
+    #[cfg(feature = "webhook-fetch")]
+    pub(super) async fn get(&self, url: &Url, max_len: usize) -> Result<Bytes, NoAnswer> {
+        let request = Request::get(&url.path).header(http::header::HOST, &url.host_header);
+        let request = request.header(http::header::USER_AGENT, "einmal").body(Full::default());
+        let mut connection = self.connect(url).await?;
+        let response = connection.send(request.map_err(NoAnswer::of)?).await.map_err(NoAnswer::of)?;
+        if response.status() != http::StatusCode::OK {
+            return Err(NoAnswer::Unreachable(format!("its host has answered {}", response.status())));
+        }
+        let body = beside(&mut connection.io, Limited::new(response.into_body(), max_len).collect()).await;
+        Ok(body.map_err(|error| NoAnswer::Unreachable(error.to_string()))?.to_bytes())
+    }
+
     async fn finish(
         &self,
         url: &Url,

@@ -3,7 +3,7 @@
 use einmal::InvalidSetting;
 use einmal::connect::unquoted;
 
-use super::{MOST_SIGNATURES, Provider};
+use super::{HOUR, MOST_SIGNATURES, Provider};
 use crate::webhook::verify::{Keys, Refused, Verified, Webhook, base64};
 
 impl Provider {
@@ -70,7 +70,8 @@ impl Provider {
             add(&mut provider.keys, unquoted(secret.as_ref()))
                 .ok_or_else(|| InvalidSetting::new("secrets", problem))?;
         }
-        provider.with_keys()
+        // The schedule that the standard gives as its example.
+        provider.repeats_for(76 * HOUR).with_keys()
     }
 }
 

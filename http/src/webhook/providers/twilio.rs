@@ -5,7 +5,7 @@ use einmal::connect::unquoted;
 use http::Uri;
 use sha2::{Digest, Sha256};
 
-use super::Provider;
+use super::{HOUR, Provider};
 use crate::webhook::verify::{Refused, Verified, base64, hex};
 
 impl Provider {
@@ -60,7 +60,8 @@ impl Provider {
                 id => Ok(Verified::Event(id)),
             }
         })?;
-        Ok(twilio.reading("text/xml"))
+        // Event Streams repeat for so long. Other webhooks come back only where their URL asks for it.
+        Ok(twilio.reading("text/xml").repeats_for(4 * HOUR).comes_back(false))
     }
 }
 

@@ -71,8 +71,8 @@ impl WebhookReceiverBuilder {
     /// [`dead_letters`](Self::dead_letters) the limits of failures and crashes are as high as they can be. This takes the
     /// place of all of that.
     ///
-    /// Unless the policy sets it, the retention outlasts the sender's repeats: 7 days; 8 for CloudEvents, and 31 for a
-    /// custom provider.
+    /// Unless the policy sets it, the retention outlasts the sender's repeats: 7 days; 8 for CloudEvents, Meta and
+    /// Pub/Sub, and 31 for Adyen and a custom provider.
     pub fn policy(mut self, policy: Policy) -> Self {
         self.policy = Some(policy);
         self
@@ -96,7 +96,8 @@ impl WebhookReceiverBuilder {
         self
     }
 
-    /// The longest body, in bytes, default 1 MiB; 25 MiB for GitHub, 10 MiB for CloudEvents and a custom provider.
+    /// The longest body, in bytes, default 1 MiB, or more where its provider sends more: 25 MiB for GitHub, 10 MiB for
+    /// CloudEvents and a custom provider.
     pub const fn max_body(mut self, bytes: usize) -> Self {
         self.max_body = bytes;
         self
@@ -146,10 +147,8 @@ impl WebhookReceiverBuilder {
     ) -> Result<WebhookReceiver, InvalidSetting> {
         InvalidSetting::unless_within("max_running", &self.max_running, 1..=Semaphore::MAX_PERMITS)?;
         let running = Arc::new(Semaphore::new(self.max_running));
+        self.provider.check_settings()?;
         let name = &self.provider.name;
-        if name.contains('/') {
-            return Err(InvalidSetting::new("provider", "must have a name without `/`"));
-        }
         let scope = Scope::with_prefix(&format!("webhook:{name}/"), &self.endpoint)
             .map_err(|problem| InvalidSetting::new("endpoint", format!("can't be used: {problem}")))?;
         let position = Position::in_queue(scope.as_str());
@@ -161,7 +160,7 @@ impl WebhookReceiverBuilder {
         };
         let (letters, mode, repeats_for) = (self.letters, self.mode, self.provider.repeats_for);
         let policy = self.policy.unwrap_or_else(|| default_policy(letters.is_some(), max_result));
-        let policy = policy.or_retention((repeats_for + DAY).max(7 * DAY));
+        let policy = policy.or_retention(repeats_for.saturating_add(DAY).max(7 * DAY));
         let settings = match letters.clone() {
             Some(letters) => self.settings.dead_letters(letters),
             None => self.settings.retry_rejected(),

@@ -1,0 +1,58 @@
+//! The certificates that PayPal and SNS name in their webhooks.
+//!
+//! One is trusted for where it was fetched from, over TLS. Its chain is not followed: SNS serves none.
+
+use std::ops::RangeInclusive;
+use std::time::{Duration, UNIX_EPOCH};
+
+use ring::signature::{RsaParameters, UnparsedPublicKey};
+use x509_cert::der::Decode;
+
+use crate::webhook::verify::base64;
+use crate::webhook::{Refused, Webhook};
+
+pub(super) struct Certificate {
+    key: Vec<u8>,
+    /// In seconds since 1970.
+    valid: RangeInclusive<u64>,
+}
+
+impl Certificate {
+    /// The first of a chain in PEM. Nothing may stand before it: a page of errors can echo what a stranger wrote.
+    pub(super) fn read(pem: &[u8]) -> Option<Self> {
+        let pem = str::from_utf8(pem).ok()?.trim_start().strip_prefix("-----BEGIN CERTIFICATE-----")?;
+        let (first, _) = pem.split_once("-----END CERTIFICATE-----")?;
+        let der = base64(&first.split_whitespace().collect::<String>())?;
+        let signed = x509_cert::Certificate::from_der(&der).ok()?.tbs_certificate;
+        let [from, to] = [signed.validity.not_before, signed.validity.not_after];
+        Some(Self {
+            key: signed.subject_public_key_info.subject_public_key.as_bytes()?.to_vec(),
+            valid: from.to_unix_duration().as_secs()..=to.to_unix_duration().as_secs(),
+        })
+    }
+
+    pub(super) fn has_signed(
+        &self,
+        webhook: &Webhook<'_>,
+        algorithm: &'static RsaParameters,
+        signed: &str,
+        signature: &[u8],
+    ) -> Result<(), Refused> {
+        if !self.valid.contains(&webhook.seconds()) {
+            return Err(Refused::Certificate);
+        }
+        let fits = UnparsedPublicKey::new(algorithm, &self.key).verify(signed.as_bytes(), signature);
+        fits.map_err(|_| Refused::Signature)
+    }
+}
+
+/// Whether `name` can only name a file: it holds nothing that a URL gives a meaning.
+pub(super) fn is_plain(name: &str) -> bool {
+    (1..=128).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+}
+
+/// Checks a time of RFC 3339, in UTC.
+pub(super) fn signed_on(webhook: &Webhook<'_>, time: &str, tolerance: Duration) -> Result<(), Refused> {
+    let since = humantime::parse_rfc3339(time).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    webhook.signed_near(since.ok_or(Refused::Unexpected("time"))?.as_secs(), tolerance)
+}

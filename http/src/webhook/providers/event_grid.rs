@@ -1,0 +1,68 @@
+//! Azure Event Grid, in its own schema and as CloudEvents. It signs nothing.
+
+use einmal::InvalidSetting;
+use http::{HeaderValue, Method, StatusCode, header};
+use serde_json::json;
+
+use super::token::{TOKEN, Tokens};
+use super::{DAY, Provider, ids};
+use crate::webhook::{Answer, Refused, Verified, Webhook};
+
+impl Provider {
+    /// Azure Event Grid, in its own schema or as CloudEvents. It shows one of `tokens`, which you choose: end the
+    /// subscription's URL with `?token=…`, or let it send `authorization: Bearer …`. Its validation needs the token too,
+    /// and is answered without a handler.
+    ///
+    /// The handler gets one event at a time. The id is its `id`, within its `topic` or `source`.
+    ///
+    /// # Errors
+    /// When there is no token, or an empty one.
+    pub fn event_grid<T: AsRef<str>>(tokens: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
+        let tokens = Tokens::new("tokens", tokens)?;
+        let same = tokens.clone();
+        let grid = Self::checked_by("eventgrid", move |_, webhook| {
+            tokens.shown_by(webhook)?;
+            events(webhook)
+        });
+        let grid = grid.handshake(Method::OPTIONS, move |webhook| {
+            same.shown_by(webhook)?;
+            agree(webhook)
+        });
+        // An event has up to 1 MB, and is not sent again after a 413.
+        Ok(Self { max_body: 2 << 20, ..grid }.repeats_for(DAY).secret_query(TOKEN))
+    }
+}
+
+fn events(webhook: &Webhook<'_>) -> Result<Verified, Refused> {
+    if webhook.header("aeg-event-type").is_ok_and(|it| it.eq_ignore_ascii_case("SubscriptionValidation")) {
+        let code = webhook.id_at("/0/data/validationCode").ok_or(Refused::Events)?;
+        return Ok(Verified::Handshake(Answer::json(json!({ "validationResponse": code }).to_string())));
+    }
+    if webhook.unmarked().trim_ascii_start().starts_with(b"{") {
+        return Ok(Verified::Event(id(webhook)));
+    }
+    let mut verified = webhook.events("", id)?;
+    let is_batch = |kind: &str| kind.to_ascii_lowercase().starts_with("application/cloudevents-batch");
+    if let Verified::Events(events) = &mut verified
+        && webhook.header("content-type").is_ok_and(is_batch)
+    {
+        events.iter_mut().for_each(|event| event.content_type = Some("application/cloudevents+json"));
+    }
+    Ok(verified)
+}
+
+fn id(event: &Webhook<'_>) -> Option<String> {
+    let event = event.json()?;
+    let text = |name: &str| event.get(name)?.as_str();
+    ids::within(text("source").or_else(|| text("topic")).unwrap_or_default(), text("id")?)
+}
+
+/// The handshake of CloudEvents.
+fn agree(webhook: &Webhook<'_>) -> Result<Answer, Refused> {
+    const ORIGIN: &str = "webhook-request-origin";
+    let origin = webhook.headers.get(ORIGIN).ok_or(Refused::Header(ORIGIN))?;
+    Ok(Answer::empty(StatusCode::OK)
+        .header(header::ALLOW, HeaderValue::from_static("POST"))
+        .header(header::HeaderName::from_static("webhook-allowed-origin"), origin.clone())
+        .header(header::HeaderName::from_static("webhook-allowed-rate"), HeaderValue::from_static("*")))
+}

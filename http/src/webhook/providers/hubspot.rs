@@ -1,0 +1,49 @@
+//! HubSpot, by version 3 of its signature.
+
+use einmal::InvalidSetting;
+use einmal::connect::unquoted;
+use http::Uri;
+
+use super::{DAY, Provider, ids};
+use crate::webhook::Refused;
+use crate::webhook::verify::base64;
+
+const TIME: &str = "x-hubspot-request-timestamp";
+
+impl Provider {
+    /// HubSpot. `secrets` are the app's client secrets. `url` is the one that HubSpot was given: it is signed, and behind a
+    /// proxy this server knows another. Its query is taken from each request.
+    ///
+    /// The handler gets one event at a time. `eventId` is not unique, so the id is all of the event but `attemptNumber`.
+    ///
+    /// # Errors
+    /// When there is no secret, or an empty one, or `url` is none.
+    pub fn hubspot<T: AsRef<str>>(
+        secrets: impl IntoIterator<Item = T>,
+        url: impl Into<String>,
+    ) -> Result<Self, InvalidSetting> {
+        let url = unquoted(&url.into()).split(['?', '#']).next().unwrap_or_default().to_owned();
+        if !url.parse::<Uri>().is_ok_and(|uri| uri.scheme().is_some()) {
+            let problem = "must be the whole address that HubSpot was given, as https://example.com/hook";
+            return Err(InvalidSetting::new("url", problem));
+        }
+        let hubspot = Self::of("hubspot", secrets, move |provider, webhook| {
+            let time = webhook.header(TIME)?;
+            let millis: u64 = time.parse().map_err(|_| Refused::Header(TIME))?;
+            webhook.signed_near(millis / 1000, provider.tolerance)?;
+            let query = webhook.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+            let url = as_signed(format!("{url}{query}"));
+            let signature = base64(webhook.header("x-hubspot-signature-v3")?);
+            provider.fits(signature, &[b"POST", url.as_bytes(), webhook.body, time.as_bytes()])?;
+            webhook.events("", |event| ids::of_object(event, &["attemptNumber"]))
+        })?;
+        // A hundred events, each with a property's value of up to 64 KiB.
+        Ok(Self { max_body: 8 << 20, ..hubspot }.repeats_for(DAY))
+    }
+}
+
+/// HubSpot signs these characters unescaped, and no others.
+fn as_signed(url: String) -> String {
+    let unescape = |url: String, it: u8| url.replace(&format!("%{it:02X}"), &char::from(it).to_string());
+    ":/?@!$'()*,;".bytes().fold(url, unescape)
+}

@@ -1,0 +1,132 @@
+//! Meta: WhatsApp, Messenger, Instagram and Pages. One body holds entries, an entry changes, and a change of WhatsApp
+//! messages and statuses.
+
+use einmal::InvalidSetting;
+use http::Method;
+use serde_json::{Map, Value, json};
+
+use super::token::Tokens;
+use super::{DAY, Provider, ids};
+use crate::webhook::events::MOST_EVENTS;
+use crate::webhook::verify::hex;
+use crate::webhook::{Answer, Event, Refused, Verified, Webhook};
+
+type Object = Map<String, Value>;
+
+/// An event's id, and the part of the body that holds only this event.
+type Part = (Option<String>, Object);
+
+impl Provider {
+    /// Meta: WhatsApp, Messenger, Instagram, Pages. `app_secrets` sign. `verify_token` is the text that you typed beside
+    /// the URL: its GET is answered without a handler.
+    ///
+    /// The handler gets a body of Meta's own form that holds one event: one entry, with one change, message or status. A
+    /// message of WhatsApp is known by its id and type. All else is known by its content: the statuses of a message share
+    /// its id.
+    ///
+    /// # Errors
+    /// When there is no secret or token, or an empty one.
+    pub fn meta<T: AsRef<str>>(
+        app_secrets: impl IntoIterator<Item = T>,
+        verify_token: impl AsRef<str>,
+    ) -> Result<Self, InvalidSetting> {
+        let token = Tokens::new("verify_token", [verify_token])?;
+        let meta = Self::of("meta", app_secrets, |provider, webhook| {
+            let signature = webhook.header("x-hub-signature-256")?;
+            provider.fits(signature.strip_prefix("sha256=").and_then(hex), &[webhook.body])?;
+            events(webhook).map(Verified::Events).ok_or(Refused::Events)
+        })?;
+        let meta = meta.handshake(Method::GET, move |webhook| {
+            if !webhook.query("hub.verify_token").is_some_and(|shown| token.has(&shown)) {
+                return Err(Refused::Unexpected("hub.verify_token"));
+            }
+            let subscribes = webhook.query("hub.mode").is_some_and(|mode| mode == "subscribe");
+            let challenge = webhook.query("hub.challenge").filter(|_| subscribes);
+            challenge.map(Answer::text).ok_or(Refused::Unexpected("hub.mode"))
+        });
+        Ok(Self { max_body: 3 << 20, ..meta }.repeats_for(7 * DAY))
+    }
+}
+
+fn events(webhook: &Webhook<'_>) -> Option<Vec<Event>> {
+    let Value::Object(mut body) = webhook.json()? else { return None };
+    let Value::Array(entries) = body.remove("entry")? else { return None };
+    let mut events = Vec::new();
+    for entry in entries {
+        let Value::Object(entry) = entry else { return None };
+        for (id, entry) in of_entry(entry) {
+            events.push(Event::new(id, Value::from(with(&body, "entry", json!([entry]))).to_string()));
+        }
+    }
+    (events.len() <= MOST_EVENTS).then_some(events)
+}
+
+fn of_entry(mut entry: Object) -> Vec<Part> {
+    let account = entry.get("id").map(|id| id.as_str().map_or_else(|| id.to_string(), str::to_owned));
+    let mut parts = Vec::new();
+    for (list, item) in take(&mut entry, &["changes", "messaging", "standby"]) {
+        let mut add = |id: Option<String>, item: Value| {
+            // What is of Messenger has a time of its own. Two changes can differ in nothing but their entry's.
+            let time = entry.get("time").filter(|_| list == "changes");
+            let id = id.unwrap_or_else(|| ids::of_content(json!([list, time, item])));
+            parts.push((id, with(&entry, list, json!([item]))));
+        };
+        match of_whatsapp(&item) {
+            Some(changes) => changes.into_iter().for_each(|(id, change)| add(id, change.into())),
+            None => add(None, item),
+        }
+    }
+    if parts.is_empty() {
+        parts.push((ids::of_content(entry.clone().into()), entry));
+    }
+    let account = account.unwrap_or_default();
+    parts.into_iter().map(|(id, entry)| (ids::within(&account, &id), entry)).collect()
+}
+
+/// `None` for a change that has no list of events.
+fn of_whatsapp(change: &Value) -> Option<Vec<Part>> {
+    let mut change = change.as_object()?.clone();
+    let Value::Object(mut value) = change.remove("value")? else { return None };
+    let items = take(&mut value, &["messages", "statuses", "message_echoes", "calls"]);
+    let contacts = take(&mut value, &["contacts"]);
+    let part = |(list, item): (&str, Value)| {
+        let text = |name: &str| item.get(name).and_then(Value::as_str);
+        let id = match (list, text("id")) {
+            // A message that can't be shown yet may come again under its id, with its real type.
+            ("messages", Some(id)) => format!("{}:{id}", text("type").unwrap_or_default()),
+            _ => format!("{list}:{}", ids::of_content(item.clone())),
+        };
+        let mut value = with(&value, list, json!([item]));
+        if !contacts.is_empty() {
+            // Handlers read the first contact. Its number can be written otherwise than the message's.
+            let all = contacts.iter().map(|(_, contact)| contact);
+            let number = text("from").or_else(|| text("recipient_id"));
+            let own =
+                all.clone().find(|it| number.is_some() && it.get("wa_id").and_then(Value::as_str) == number);
+            value.insert(
+                "contacts".to_owned(),
+                own.map_or_else(|| all.cloned().collect(), |own| json!([own])),
+            );
+        }
+        (Some(id), with(&change, "value", value.into()))
+    };
+    (!items.is_empty()).then(|| items.into_iter().map(part).collect())
+}
+
+/// Takes those of `lists` out of `object` that are arrays: each element, with the name of its list.
+fn take(object: &mut Object, lists: &[&'static str]) -> Vec<(&'static str, Value)> {
+    let mut taken = Vec::new();
+    for list in lists {
+        if let Some(Value::Array(items)) = object.get_mut(*list) {
+            taken.extend(items.drain(..).map(|item| (*list, item)));
+            object.remove(*list);
+        }
+    }
+    taken
+}
+
+fn with(object: &Object, name: &str, member: Value) -> Object {
+    let mut object = object.clone();
+    object.insert(name.to_owned(), member);
+    object
+}

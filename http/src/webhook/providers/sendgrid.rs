@@ -1,0 +1,47 @@
+//! SendGrid's Event Webhook, which is signed by ECDSA.
+
+use einmal::InvalidSetting;
+use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
+use x509_cert::der::Decode;
+use x509_cert::spki::{ObjectIdentifier, SubjectPublicKeyInfoRef};
+
+use super::{DAY, Provider, decoded};
+use crate::webhook::Refused;
+use crate::webhook::verify::base64;
+
+const TIME: &str = "x-twilio-email-event-webhook-timestamp";
+const P256: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.3.1.7");
+
+impl Provider {
+    /// SendGrid's signed Event Webhook. `public_keys` are its verification keys, in base64 as it shows them, or in PEM. The
+    /// handler gets one event at a time, whose id is `sg_event_id`. A signature may be 2 days old, since a repeat keeps the
+    /// first.
+    ///
+    /// # Errors
+    /// When there is no key, or one is no public key of P-256.
+    pub fn sendgrid<T: AsRef<str>>(public_keys: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
+        let problem = "must be SendGrid's verification keys, `MFkw…` or PEM: is one cut off, or an API key?";
+        let keys = decoded("public_keys", public_keys, problem, read)?;
+        let sendgrid = Self::checked_by("sendgrid", move |provider, webhook| {
+            let time = webhook.header(TIME)?;
+            webhook.signed_at(time, TIME, provider.tolerance)?;
+            let signature = base64(webhook.header("x-twilio-email-event-webhook-signature")?);
+            let (signed, signature) =
+                ([time.as_bytes(), webhook.body].concat(), signature.unwrap_or_default());
+            if !keys.iter().any(|key| key.verify(&signed, &signature).is_ok()) {
+                return Err(Refused::Signature);
+            }
+            webhook.events("", |event| event.id_at("/sg_event_id"))
+        });
+        Ok(sendgrid.repeats_for(DAY).tolerance(2 * DAY))
+    }
+}
+
+fn read(text: &str) -> Option<UnparsedPublicKey<Vec<u8>>> {
+    // An env file has the line breaks of PEM as `\n`.
+    let around = ["-----BEGINPUBLICKEY-----", "-----ENDPUBLICKEY-----", "\\r", "\\n"];
+    let der = base64(&around.iter().fold(text.to_owned(), |text, it| text.replace(it, "")))?;
+    let key = SubjectPublicKeyInfoRef::from_der(&der).ok()?;
+    let point = key.subject_public_key.as_bytes().filter(|_| key.algorithm.parameters_oid() == Ok(P256))?;
+    Some(UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, point.to_vec()))
+}

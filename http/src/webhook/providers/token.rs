@@ -1,0 +1,48 @@
+//! Secrets that a sender shows as they are.
+
+use einmal::InvalidSetting;
+use einmal::connect::{trimmed, unquoted};
+
+use crate::webhook::{Refused, Webhook};
+
+/// The parameter of the query that holds one.
+pub(super) const TOKEN: &str = "token";
+
+#[derive(Clone)]
+pub(super) struct Tokens(Vec<String>);
+
+impl Tokens {
+    pub(super) fn new<T: AsRef<str>>(
+        field: &'static str,
+        tokens: impl IntoIterator<Item = T>,
+    ) -> Result<Self, InvalidSetting> {
+        let tokens: Vec<String> =
+            tokens.into_iter().map(|token| trimmed(unquoted(token.as_ref())).to_owned()).collect();
+        if tokens.is_empty() || tokens.iter().any(String::is_empty) {
+            return Err(InvalidSetting::new(field, "must be there, and not empty"));
+        }
+        Ok(Self(tokens))
+    }
+
+    pub(super) fn has(&self, shown: &str) -> bool {
+        // A `+` of base64 that is pasted into a URL is read as a space.
+        let spellings = [shown.to_owned(), shown.replace(' ', "+")];
+        let is_shown =
+            |token: &String| spellings.iter().any(|it| Webhook::is_equal(token.as_bytes(), it.as_bytes()));
+        self.0.iter().any(is_shown)
+    }
+
+    /// In the query, or as a bearer's.
+    pub(super) fn shown_by(&self, webhook: &Webhook<'_>) -> Result<(), Refused> {
+        let fits = webhook.query(TOKEN).is_some_and(|shown| self.has(&shown))
+            || bearer(webhook).is_ok_and(|shown| self.has(shown));
+        if fits { Ok(()) } else { Err(Refused::Unexpected("token")) }
+    }
+}
+
+pub(super) fn bearer<'a>(webhook: &'a Webhook<'_>) -> Result<&'a str, Refused> {
+    match webhook.header("authorization")?.split_once(' ') {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => Ok(token.trim()),
+        _ => Err(Refused::Header("authorization")),
+    }
+}
