@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 1. claim a batch; one message is a batch of one | `claim`, if there is `room` to send |
 //! | 2. without a claim: the stored outcome answers, or the message waits | `answer` |
-//! | 2. with one: run the handler | `attempt`; `batch` for many at once |
+//! | 2. with one: run the handler | `attempt`; `batch` for many at once; `recover` around it |
 //! | 3. say what is to be stored | `completion`, or `failure` and `dead_letters` |
 //! | 4. store it, with whatever else is done | `writer` |
 //!
@@ -26,6 +26,7 @@ mod isolation;
 mod lease;
 mod observe;
 mod path;
+mod recover;
 mod room;
 mod span;
 pub(crate) mod writer;
@@ -33,6 +34,7 @@ pub(crate) mod writer;
 use std::sync::Arc;
 
 use crate::clock::Clock;
+use crate::handler::Recover;
 use crate::message::identify::Identifier;
 use crate::metric::Metric;
 use crate::mode::ModeSwitch;
@@ -59,6 +61,7 @@ pub(crate) struct Flow {
     pub(crate) mode: ModeSwitch,
     pub(crate) retry_rejected: bool,
     pub(crate) identifier: Identifier,
+    pub(crate) recover: Option<Recover>,
     pub(crate) client: Client,
     pub(crate) leases: Arc<Leases>,
     pub(crate) observer: Observer,
@@ -67,6 +70,13 @@ pub(crate) struct Flow {
     pub(crate) spans: Spans,
     pub(crate) runs: Metric,
     pub(crate) handler_seconds: Metric,
+}
+
+impl Flow {
+    /// Whether anything depends on what became of a run that was cut off.
+    fn recovers(&self) -> bool {
+        self.leases.keeps_open_effects
+    }
 }
 
 /// Whether the messages of a batch wait for each other.

@@ -3,6 +3,7 @@
 mod batch;
 mod context;
 mod effect;
+mod recover;
 mod run;
 
 use std::error::Error;
@@ -21,6 +22,8 @@ pub use context::Context;
 pub(crate) use context::Held;
 pub(crate) use effect::Commit;
 pub use effect::Effect;
+pub(crate) use recover::Recover;
+pub use recover::{OnUnknown, Recovered};
 pub(crate) use run::{Batch, Effects};
 pub use run::{InTx, Run};
 
@@ -177,6 +180,13 @@ impl Failure {
     #[must_use]
     pub const fn ignore() -> Self {
         Self::of(FailureKind::Ignore)
+    }
+
+    /// The job was [asked to end](Context::cancel_requested), and leaves nothing behind. It is not tried again, and is no
+    /// dead letter. For any other message this is a rejection.
+    #[must_use]
+    pub fn cancelled() -> Self {
+        Self::reject(crate::outcome::CANCELLED)
     }
 
     /// With its cause.

@@ -111,7 +111,7 @@ fn check_commits_many(store: &impl TransactionalStore, field: &'static str) -> R
 }
 
 impl<S: DedupStore, H> Idempotent<S, H> {
-    fn of(store: Arc<S>, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
+    pub(crate) fn of(store: Arc<S>, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
         let flow = Arc::new(settings.flow(Arc::<S>::clone(&store))?);
         Ok(Self { flow, store, handler: Arc::new(handler), late: Arc::new(Semaphore::new(run::LATE_MOST)) })
     }

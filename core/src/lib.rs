@@ -62,7 +62,8 @@
 //! [`TransactionalStore`] a [`TxHandler`] writes in the outcome's own transaction, and its effect happens
 //! exactly once.
 //!
-//! What a handler [sends](outbox) is stored with its outcome, and a [relay] delivers it.
+//! What a handler [sends](outbox) is stored with its outcome, and a [relay] delivers it. Work that no broker carries waits in
+//! the store as [jobs].
 //!
 //! What is guaranteed when, how to choose a store and how to run a worker: the repository has a page for each
 //! topic under `docs`.
@@ -86,6 +87,9 @@ pub mod worker;
 // What its handler sends goes through these.
 pub mod outbox;
 pub mod relay;
+
+// Work that is stored first comes by this.
+pub mod jobs;
 
 // What users write and set.
 pub mod connect;
@@ -113,7 +117,7 @@ pub use flow::Observed;
 pub use flow::disposition::{Disposition, Later, Settled, Unsettled};
 pub use handler::{
     Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx, Context, Effect, Failure, Handler, InTx,
-    Reply, Run, TxHandler,
+    OnUnknown, Recovered, Reply, Run, TxHandler,
 };
 pub use idempotent::{Answer, Idempotent, RunError};
 pub use message::delivery::{Delivery, Header, Position};

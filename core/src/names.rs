@@ -65,3 +65,5 @@ pub const QUEUE_BYTES: &str = "einmal_queue_bytes";
 pub const QUEUE_OLDEST: &str = "einmal_queue_oldest_seconds";
 /// Gauge: dead letters of a queue.
 pub const QUEUE_DEAD: &str = "einmal_queue_dead_letters";
+/// Gauge: how much of its bound a queue of accepted work has used, from 0 to 1; up to 2 with a reserve.
+pub const QUEUE_FILLED: &str = "einmal_queue_filled_ratio";

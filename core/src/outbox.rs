@@ -25,6 +25,7 @@ use std::sync::Arc;
 pub(crate) use message::Content;
 pub use message::Message;
 pub(crate) use open::Open;
+pub(crate) use sender::MAX_DELAY;
 pub use sender::{SendError, Sender};
 
 /// How much may wait. At a bound no handler starts. What runs then is still stored, so it can be passed by that.
@@ -34,6 +35,17 @@ pub struct Bound {
     pub messages: u64,
     /// Their bytes, from 1.
     pub bytes: u64,
+}
+
+impl Bound {
+    pub(crate) const NONE: Self = Self { messages: u64::MAX, bytes: u64::MAX };
+}
+
+/// A million messages and 1 GiB.
+impl Default for Bound {
+    fn default() -> Self {
+        Self { messages: 1_000_000, bytes: 1 << 30 }
+    }
 }
 
 type Trace = dyn Fn() -> Vec<(String, String)> + Send + Sync;
@@ -50,8 +62,7 @@ pub struct Outbox {
 impl Outbox {
     /// With these destinations, each bounded at a million waiting messages and 1 GiB.
     pub fn new(destinations: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        let each = Bound { messages: 1_000_000, bytes: 1 << 30 };
-        let destinations = destinations.into_iter().map(|name| (name.into(), each)).collect();
+        let destinations = destinations.into_iter().map(|name| (name.into(), Bound::default())).collect();
         Self { destinations, total: Bound { messages: 10_000_000, bytes: 10 << 30 }, trace: None }
     }
 
@@ -66,6 +77,19 @@ impl Outbox {
     /// The bound of all queues in the store together, with their dead letters. By default ten million messages and 10 GiB.
     pub const fn total(mut self, bound: Bound) -> Self {
         self.total = bound;
+        self
+    }
+
+    pub(crate) fn total_at_least(self, Bound { messages, bytes }: Bound) -> Self {
+        let total = Bound { messages: self.total.messages.max(messages), bytes: self.total.bytes.max(bytes) };
+        self.total(total)
+    }
+
+    pub(crate) fn without_bound_of(mut self, destination: &str) -> Self {
+        self.destinations
+            .iter_mut()
+            .filter(|(name, _)| name == destination)
+            .for_each(|(_, bound)| *bound = Bound::NONE);
         self
     }
 

@@ -10,6 +10,10 @@ use crate::clock::Timestamp;
 /// The longest reason that is kept, in bytes. A longer one is cut.
 pub const MAX_REASON_LEN: usize = 512;
 
+/// Records have no reasons of their own for these, so that older workers can read them. A stored format.
+pub(crate) const CANCELLED: &str = "cancelled on request";
+const INTERRUPTED: &str = "interrupted: outcome unknown";
+
 /// An operation that was done: the handler ran to its end and said so.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
@@ -112,6 +116,14 @@ impl FailReason {
             Self::Rejected(words) | Self::Parked(words) => Some(words),
             Self::Attempts | Self::CrashLoop => None,
         }
+    }
+
+    pub(crate) fn cancelled() -> Self {
+        Self::Rejected(CANCELLED.to_owned())
+    }
+
+    pub(crate) fn interrupted() -> Self {
+        Self::Parked(INTERRUPTED.to_owned())
     }
 
     pub(crate) fn cut(self) -> Self {

@@ -6,6 +6,7 @@ use rand::RngExt;
 
 use crate::claim::Rules;
 use crate::error::{InvalidSetting, within};
+use crate::handler::OnUnknown;
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -59,6 +60,7 @@ pub struct Policy {
     shared_tx: usize,
     only_process: bool,
     fail_fast: Option<(u32, Duration)>,
+    on_unknown: OnUnknown,
 }
 
 /// Whether the user chose a value. Policies with the same values are equal, whoever chose them.
@@ -92,6 +94,7 @@ impl Default for Policy {
             shared_tx: 1,
             only_process: false,
             fail_fast: None,
+            on_unknown: OnUnknown::default(),
         }
     }
 }
@@ -158,6 +161,12 @@ impl Policy {
     #[must_use]
     pub const fn fail_fast(&self) -> Option<(u32, Duration)> {
         self.fail_fast
+    }
+
+    /// What is done after a run that was cut off, when its effect is not known.
+    #[must_use]
+    pub const fn on_unknown(&self) -> OnUnknown {
+        self.on_unknown
     }
 
     /// Whether no other process uses the store.
@@ -257,6 +266,13 @@ impl PolicyBuilder {
     /// messages then sends the backlog to the dead letters.
     pub const fn fail_fast(mut self, after: u32, wait: Duration) -> Self {
         self.0.fail_fast = Some((after, wait));
+        self
+    }
+
+    /// What is done after a run that was cut off, when [`recover`](crate::Settings::recover) can't tell what became of it, or
+    /// there is none. By default the handler runs again. To forbid that costs what `recover` costs.
+    pub const fn on_unknown(mut self, on_unknown: OnUnknown) -> Self {
+        self.0.on_unknown = on_unknown;
         self
     }
 

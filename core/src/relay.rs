@@ -188,20 +188,7 @@ impl Shared {
 
     /// Notes how a call went, under the trouble's `name`. Only a fatal error is passed on.
     fn saw<T>(&self, name: &str, answer: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
-        match answer {
-            Ok(value) => {
-                self.health.clear(name);
-                Ok(Some(value))
-            }
-            Err(error) if error.is_fatal() => Err(error),
-            Err(error) => {
-                if !self.health.troubles().iter().any(|trouble| trouble == name) {
-                    tracing::warn!(%error, "the store failed; the relay waits for it");
-                }
-                self.health.trouble(name, format!("the relay's store failed: {error}"));
-                Ok(None)
-            }
-        }
+        self.health.saw_store(name, answer)
     }
 }
 

@@ -6,6 +6,7 @@ use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
 use crate::flow::{Client, Flow, Leases, Observer, Publisher, Spans};
+use crate::handler::{Context, Failure, OnUnknown, Recover, Recovered};
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::FingerprintPolicy;
 use crate::message::id::Scope;
@@ -30,7 +31,9 @@ pub struct Settings {
     clock: Arc<dyn Clock>,
     dead_letters: Option<Arc<dyn DeadLetters>>,
     outbox: Option<Outbox>,
+    recover: Option<Recover>,
     retry_rejected: bool,
+    of_jobs: bool,
     spans: Spans,
     mode: ModeSwitch,
 }
@@ -47,7 +50,9 @@ impl Default for Settings {
             clock: Arc::new(SystemClock),
             dead_letters: None,
             outbox: None,
+            recover: None,
             retry_rejected: false,
+            of_jobs: false,
             spans: Spans::default(),
             mode: ModeSwitch::default(),
         }
@@ -100,6 +105,29 @@ impl Settings {
     /// Where the handler may [send](crate::Context::send) to. The store must have a queue.
     pub fn outbox(mut self, outbox: Outbox) -> Self {
         self.outbox = Some(outbox);
+        self
+    }
+
+    /// Says what became of a run that was cut off: by a crash, a lost lease, a shutdown, `max_run` or a panic. It is asked
+    /// before the handler would run again, and looks where the effect would be, such as at the bank under
+    /// [`downstream_key`](Context::downstream_key). If it fails, the handler does not run. That is charged as
+    /// an attempt, and after the last one the message is parked.
+    ///
+    /// It costs each message one more sync, before its handler starts. And a run that a shutdown cuts off counts as an
+    /// interruption, whose key is free only when its lease has ended.
+    pub fn recover<F, Fut>(mut self, recover: F) -> Self
+    where
+        F: Fn(Context) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<Recovered, Failure>> + Send + 'static,
+    {
+        self.recover = Some(Recover::new(recover));
+        self
+    }
+
+    /// For the worker of the jobs in `queue`. If they send more of them, it must not stop because that is full.
+    pub(crate) fn of_jobs(mut self, queue: &str) -> Self {
+        self.outbox = self.outbox.map(|outbox| outbox.without_bound_of(queue));
+        self.of_jobs = true;
         self
     }
 
@@ -165,14 +193,16 @@ impl Settings {
         let outbox = self.outbox.map(open).transpose()?;
         let store = User::new(store, self.policy.only_process(), Arc::clone(&clock), self.mode.clone());
         let client = Client { store, clock, lease, scope_label: Arc::clone(&scope_label) };
-        let Self { identify, fingerprint, tombstones, .. } = self;
+        let Self { identify, fingerprint, tombstones, of_jobs, .. } = self;
+        let recovers = self.recover.is_some() || self.policy.on_unknown() == OnUnknown::Park;
         Ok(Flow {
             clock: self.clock,
             policy: self.policy,
             mode: self.mode,
             retry_rejected: self.retry_rejected,
-            identifier: Identifier { scope, identify, fingerprint, tombstones },
-            leases: Leases::new(client.clone()),
+            identifier: Identifier { scope, identify, fingerprint, tombstones, of_jobs },
+            recover: self.recover,
+            leases: Leases::new(client.clone(), recovers),
             client,
             observer: Observer::new(&scope_label),
             dead_letters: Publisher::new(self.dead_letters),

@@ -171,6 +171,15 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
     /// Changes held keys.
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>>;
 
+    /// Makes each [`Started`](Verb::Started) that was answered survive a power loss, where the store does not see to that
+    /// before it answers. Called only for handlers that must know of a run that was cut off.
+    ///
+    /// # Errors
+    /// When the store failed.
+    async fn sync_starts(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     /// The record of `key`, for people and tools; `None` when there is none or it has expired. What a
     /// worker may do is decided by a claim only.
     ///
@@ -337,6 +346,10 @@ impl<S: DedupStore + ?Sized> DedupStore for Arc<S> {
         Self: 'b,
     {
         (**self).settle_many(requests)
+    }
+
+    async fn sync_starts(&self) -> Result<(), StoreError> {
+        (**self).sync_starts().await
     }
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {

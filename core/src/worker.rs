@@ -32,7 +32,7 @@ use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::timeout;
-use crate::error::{InvalidSetting, within};
+use crate::error::{InvalidSetting, StoreError, within};
 use crate::flow::Flow;
 use crate::flow::disposition::Unsettled;
 use crate::handler::Run;
@@ -40,6 +40,7 @@ use crate::idempotent::Idempotent;
 use crate::mode::Mode;
 use crate::stop::Signal;
 use crate::store::DedupStore;
+use crate::store::local::User;
 use budget::Budget;
 use summary::Counters;
 use tasks::Tasks;
@@ -186,6 +187,20 @@ impl Worker {
             flow,
         };
         Ok(Self { shared: Arc::new(shared), config })
+    }
+
+    pub(crate) const fn with_lanes(mut self, lanes: Lanes) -> Self {
+        self.config.lanes = lanes;
+        self
+    }
+
+    pub(crate) fn store(&self) -> &User {
+        &self.shared.flow.client.store
+    }
+
+    /// Its source has found that the store has failed for good.
+    pub(crate) fn fail(&self, error: StoreError) {
+        self.shared.fail(Unsettled::Store(error));
     }
 
     /// How the worker is, for whoever supervises it; adapters note their own troubles there.

@@ -196,6 +196,11 @@ impl DedupStore for PostgresStore {
         Gather::ask(&self.inner, |store| &store.settles, requests).await
     }
 
+    /// `Started` is committed as an outcome is.
+    async fn sync_starts(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
         Ok(self.read(key).await?.and_then(|(record, now)| (!record.is_expired(now)).then_some(record)))
     }

@@ -144,6 +144,10 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
         self.batch(Method::SettleMany, settles, requests, |requests| self.inner.settle_many(requests)).await
     }
 
+    async fn sync_starts(&self) -> Result<(), StoreError> {
+        self.inner.sync_starts().await
+    }
+
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
         self.single(Method::Get, self.inner.get(key)).await
     }

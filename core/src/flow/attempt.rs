@@ -6,7 +6,7 @@ use tracing::Instrument;
 
 use super::batch::Part;
 use super::disposition::Unsettled;
-use super::{Flow, Lease, RunPermit};
+use super::{Flow, Lease, RunPermit, recover};
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Verb};
 use crate::clock::timeout;
 use crate::handler::{Context, Effect, Failure, FailureKind, Run};
@@ -29,7 +29,7 @@ pub(crate) enum NotDone {
     Stopped(Unsettled),
 }
 
-type Attempt = Result<(Effect, Context), NotDone>;
+pub(super) type Attempt = Result<(Effect, Context), NotDone>;
 
 pub(super) async fn attempt(
     flow: &Flow,
@@ -55,7 +55,10 @@ pub(super) async fn attempt(
         });
     }
     lease.start();
-    let attempt = run(flow, handler, lease, delivery, stop).await;
+    let attempt = match recover::is_needed(flow, lease) {
+        true => Box::pin(recover::attempt(flow, handler, lease, delivery, stop)).await,
+        false => run(flow, handler, lease, delivery, stop).await,
+    };
     if !lease.runs_alone() {
         lease.permit = None;
     }
@@ -75,7 +78,14 @@ async fn may_start(flow: &Flow, lease: &Lease) -> Result<RunPermit, Unsettled> {
     Ok(permit)
 }
 
-async fn run(flow: &Flow, handler: &dyn Run, lease: &Lease, delivery: &Delivery, stop: Stop<'_>) -> Attempt {
+pub(super) async fn run(
+    flow: &Flow,
+    handler: &dyn Run,
+    lease: &mut Lease,
+    delivery: &Delivery,
+    stop: Stop<'_>,
+) -> Attempt {
+    lease.is_effect_open = true;
     let (claim, max_run) = (lease.claim(), flow.policy.max_run());
     let context = lease.context(flow, delivery);
     let cut_off = CutOff(std::slice::from_ref(&context));
@@ -90,6 +100,7 @@ async fn run(flow: &Flow, handler: &dyn Run, lease: &Lease, delivery: &Delivery,
     };
     flow.handler_seconds.record(flow.clock.monotonic().saturating_sub(began));
     let _in_span = span.enter();
+    let has_answered = matches!(ended, Some(Ok(_)));
     let not_done = match ended {
         Some(Ok(Ok(effect))) => {
             std::mem::forget(cut_off);
@@ -107,6 +118,7 @@ async fn run(flow: &Flow, handler: &dyn Run, lease: &Lease, delivery: &Delivery,
             retry(flow, claim, None, Some(format!("the handler ran for longer than max_run, {max_run:?}")))
         }
     };
+    lease.is_effect_open = !has_answered;
     Err(unless_stopped(not_done, lease, stop))
 }
 

@@ -5,6 +5,7 @@
 //! batch that fails as a whole, and only there is such a failure charged.
 
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tracing::{Instrument, Span};
 
@@ -12,7 +13,7 @@ use super::attempt::{CutOff, failed, is_stopped, stopped, unless_stopped};
 use super::claim::{Claimed, Unclaimed};
 use super::completion::{attach, commit_many};
 use super::disposition::Unsettled;
-use super::{Completion, Flow, Lease, NotDone, Order, RunPermit};
+use super::{Completion, Flow, Lease, NotDone, Order, RunPermit, recover};
 use crate::clock::timeout;
 use crate::error::StoreErrorKind;
 use crate::handler::{Batch, Commit, Context, Effects, Failure, Reply, Run};
@@ -66,8 +67,12 @@ pub(crate) async fn run(flow: &Flow, handler: &dyn Run, mut members: Vec<Member<
     // Who waits for its turn must hold no permit: one that runs alone would wait for it, and all others behind that one.
     let leases = members.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
     let mut permit = leases.fold(None, |permit, lease| lease.permit.take().or(permit));
+    if members.iter().any(|member| member.claimed.as_ref().is_ok_and(|lease| recover::is_needed(flow, lease)))
+    {
+        Box::pin(prepare(flow, &mut members)).await;
+    }
     while members.first().is_some_and(|first| is_open(first.claimed)) {
-        let mut batch = gather(&mut members, order);
+        let mut batch = gather(flow, &mut members, order);
         if batch.len() < 2 {
             return members.iter_mut().take(1).for_each(|first| first.set(Part::Single));
         }
@@ -75,8 +80,13 @@ pub(crate) async fn run(flow: &Flow, handler: &dyn Run, mut members: Vec<Member<
             batch.last().is_some_and(|last| matches!(last.claimed, Ok(Lease { part: Part::Last, .. })));
         let began = flow.clock.monotonic();
         let whole = match run_handler(flow, handler, &mut batch, order, permit.take()).await {
-            Ok(Some(ran)) => keep(flow, &mut batch, ran).await,
-            stopped_or_failed => stopped_or_failed.map(drop),
+            Ended::Ran(ran) => keep(flow, &mut batch, ran).await,
+            Ended::Failed(cause) => Err(cause),
+            Ended::CutOff(cause) => {
+                let leases = batch.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
+                leases.for_each(|lease| lease.is_effect_open = true);
+                cause.map_or(Ok(()), Err)
+            }
         };
         if let Err(cause) = whole {
             let (scope, messages) = (&flow.identifier.scope, batch.len());
@@ -95,8 +105,22 @@ pub(crate) async fn run(flow: &Flow, handler: &dyn Run, mut members: Vec<Member<
     }
 }
 
+/// What [`recover`] does before one run. Whoever does not pass that goes alone, and meets it there.
+async fn prepare(flow: &Flow, members: &mut [Member<'_>]) {
+    let mut open: Vec<_> = members.iter_mut().filter(|member| is_open(member.claimed)).collect();
+    open.retain(|member| member.claimed.as_ref().is_ok_and(Lease::is_ordinary));
+    let leases: Vec<_> = open.iter().filter_map(|member| member.claimed.as_ref().ok()).collect();
+    let cancelled = join_all(leases.iter().map(|lease| recover::is_cancelled(flow, lease))).await;
+    let are_synced = recover::sync_starts(flow, &leases).await.is_ok();
+    for (member, cancelled) in open.into_iter().zip(cancelled) {
+        if !are_synced || !matches!(cancelled, Ok(false)) {
+            member.set(Part::Single);
+        }
+    }
+}
+
 /// The batch that begins with the first of `members`. What has failed before joins none: it could break each anew.
-fn gather<'m, 'a>(members: &'m mut [Member<'a>], order: Order) -> Vec<&'m mut Member<'a>> {
+fn gather<'m, 'a>(flow: &Flow, members: &'m mut [Member<'a>], order: Order) -> Vec<&'m mut Member<'a>> {
     let mut batch = Vec::new();
     for member in members {
         match &*member.claimed {
@@ -104,6 +128,7 @@ fn gather<'m, 'a>(members: &'m mut [Member<'a>], order: Order) -> Vec<&'m mut Me
                 if is_open(member.claimed)
                     && lease.is_ordinary()
                     && lease.claim().counters.failures == 0
+                    && !(flow.recovers() && recover::was_cut_off(lease))
                     && is_stopped(lease, member.stop).is_none() =>
             {
                 let is_last = matches!(lease.part, Part::Last);
@@ -126,14 +151,21 @@ struct Ran {
     spans: Vec<Span>,
 }
 
-/// `None` when one of them was stopped. An error is why the batch has failed as a whole.
+enum Ended {
+    Ran(Ran),
+    /// As a whole, for this cause.
+    Failed(String),
+    /// Without a cause, one of them was stopped.
+    CutOff(Option<String>),
+}
+
 async fn run_handler(
     flow: &Flow,
     handler: &dyn Run,
     batch: &mut [&mut Member<'_>],
     order: Order,
     permit: Option<RunPermit>,
-) -> Result<Option<Ran>, String> {
+) -> Ended {
     let (mut contexts, mut spans, mut stops) = (Vec::new(), Vec::new(), FuturesUnordered::new());
     let span = tracing::error_span!("einmal.batch", scope = %flow.identifier.scope, messages = batch.len());
     for member in batch {
@@ -144,7 +176,7 @@ async fn run_handler(
         span.follows_from(spans.last().and_then(Span::id));
         stops.push(stopped(lease, member.stop));
     }
-    let Some(first) = contexts.first().map(Context::claim) else { return Ok(None) };
+    let Some(first) = contexts.first().map(Context::claim) else { return Ended::CutOff(None) };
     let (cut_off, clock, max_run) = (CutOff(&contexts), &*flow.clock, flow.policy.max_run());
     let run = async {
         let _permit = match permit {
@@ -163,20 +195,20 @@ async fn run_handler(
     let ended = tokio::select! {
         biased;
         ended = run => ended,
-        _ = stops.next() => return Ok(None),
+        _ = stops.next() => return Ended::CutOff(None),
     };
     match ended {
         Some(Ok(Ok(effects))) => {
             std::mem::forget(cut_off);
-            Ok(Some(Ran { effects, contexts, spans }))
+            Ended::Ran(Ran { effects, contexts, spans })
         }
-        Some(Ok(Err(failure))) => Err(cause(failure)),
+        Some(Ok(Err(failure))) => Ended::Failed(cause(failure)),
         Some(Err(panic)) => {
             let cause = format!("the handler panicked: {}", panic_text(&*panic));
             drop_caught(panic);
-            Err(cause)
+            Ended::CutOff(Some(cause))
         }
-        None => Err(format!("the handler ran for longer than max_run, {max_run:?}")),
+        None => Ended::CutOff(Some(format!("the handler ran for longer than max_run, {max_run:?}"))),
     }
 }
 
@@ -201,7 +233,10 @@ async fn keep(flow: &Flow, batch: &mut [&mut Member<'_>], ran: Ran) -> Result<()
                 drop_caught(failure);
                 Part::Single
             }
-            Ok(reply) => Part::Ran(Box::new(Ok((reply, context)))),
+            Ok(reply) => {
+                lease.is_effect_open = true;
+                Part::Ran(Box::new(Ok((reply, context))))
+            }
             Err(failure) => {
                 let not_done = span.in_scope(|| failed(flow, lease.claim(), failure));
                 Part::Ran(Box::new(Err(unless_stopped(not_done, lease, member.stop))))
@@ -219,14 +254,15 @@ async fn commit(flow: &Flow, batch: &mut [&mut Member<'_>], mut tx: Box<dyn Comm
         batch.iter_mut().filter_map(|member| Some((take_done(member.claimed)?, member))).collect();
     let requests =
         done.iter().map(|(completion, _)| completion.lease.request(completion.verb(), None)).collect();
-    let sent = done.iter().filter_map(|(completion, _)| completion.attached());
-    let sent: Vec<_> = sent.flat_map(|attached| attached.entries.to_vec()).collect();
+    let attached: Vec<_> = done.iter().filter_map(|(completion, _)| completion.attached()).collect();
     let Some((Completion { lease: first, .. }, _)) = done.first_mut() else { return Ok(()) };
-    let committed = match attach(flow, &mut *tx, Some(sent.into())).await {
+    let committed = match attach(flow, &mut *tx, attached).await {
         Ok(()) => commit_many(flow, tx, first, requests).await,
         Err(unsettled) => Err(unsettled),
     };
-    for (completion, member) in done {
+    let is_refused = matches!(&committed, Err(Unsettled::OutcomeUnknown(Some(error))) if error.kind() == StoreErrorKind::Misuse);
+    for (mut completion, member) in done {
+        completion.lease.is_effect_open = committed.is_err() && !is_refused;
         *member.claimed = match committed {
             Ok(true) => Err(Unclaimed::Committed(completion.finish(flow))),
             _ => Ok(completion.lease),
@@ -238,7 +274,7 @@ async fn commit(flow: &Flow, batch: &mut [&mut Member<'_>], mut tx: Box<dyn Comm
         Err(Unsettled::OutcomeUnknown(error)) => error,
         Err(_) => None,
     };
-    if let Some(refusal) = error.as_ref().filter(|error| error.kind() == StoreErrorKind::Misuse) {
+    if let Some(refusal) = error.as_ref().filter(|_| is_refused) {
         return Err(refusal.to_string());
     }
     // Those that failed too: they may have failed of what the others wrote.

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use super::disposition::{Later, Settled};
 use super::{Flow, Lease, Order, RunPermit, observe, room};
-use crate::claim::{ClaimAnswer, ClaimRequest, Stage, Token};
+use crate::claim::{ClaimAnswer, ClaimRequest, Rules, Stage, Token};
 use crate::error::StoreError;
+use crate::jobs::Ticket;
 use crate::message::Message;
 use crate::message::delivery::Position;
 use crate::message::id::DedupKey;
@@ -14,6 +15,7 @@ use crate::message::identify::Identity;
 use crate::mode::Mode;
 use crate::names;
 use crate::outcome::{Failed, Outcome};
+use crate::store::queue::UNTIL_OUTCOME;
 
 /// What a claim came to.
 pub(crate) type Claimed = Result<Lease, Unclaimed>;
@@ -59,6 +61,10 @@ impl<'a> Subject<'a> {
         if let Self::Message(message) = self { Some(message) } else { None }
     }
 
+    fn job(self, flow: &Flow) -> Option<&'a Arc<Ticket>> {
+        flow.identifier.job(&self.message()?.delivery)
+    }
+
     pub(super) fn position(self) -> Option<Position> {
         self.message().map(|message| message.delivery.position().clone())
     }
@@ -90,6 +96,8 @@ pub(crate) async fn many(
         let Some(Identity { key, fingerprint, .. }) = subject.identity().cloned() else { continue };
         // What is only observed has never started: no crash there is charged to anybody.
         let started = mode == Mode::Enforce && permit_of(at).is_some();
+        let rules =
+            if subject.job(flow).is_some() { Rules { retention: UNTIL_OUTCOME, ..rules } } else { rules };
         requests.push(ClaimRequest {
             key,
             token: Token::random(),
@@ -155,7 +163,14 @@ fn read(
             if claim.interrupted {
                 metrics::counter!(names::TAKEN_OVER, "scope" => flow.client.scope_label.clone()).increment(1);
             }
-            return Ok(Lease::new(&flow.leases, claim, subject.position(), mode, sent_at));
+            return Ok(Lease::new(
+                &flow.leases,
+                claim,
+                subject.position(),
+                subject.job(flow).cloned(),
+                mode,
+                sent_at,
+            ));
         }
         Ok(ClaimAnswer::Completed(outcome)) => Unclaimed::Completed(outcome),
         Ok(ClaimAnswer::Failed(failed)) => Unclaimed::Failed(failed),

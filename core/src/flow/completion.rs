@@ -28,13 +28,15 @@ pub(crate) struct Completion {
 }
 
 impl Completion {
-    pub(crate) fn new(lease: Lease, effect: Effect, mut context: Option<Context>) -> Self {
+    pub(crate) fn new(mut lease: Lease, effect: Effect, mut context: Option<Context>) -> Self {
+        lease.is_effect_open = true;
         let (result, max) = (effect.reply.0, lease.claim().rules.max_result);
         if let Some(len) = result.as_ref().map(Bytes::len).filter(|len| *len > max && lease.is_claimed()) {
             let (key, position, attempt) = lease.names();
             tracing::error!(%key, position, attempt, len, max, "the result is too long and is not kept for repeats");
         }
-        let sent = context.as_ref().map_or(effect.sender, Context::close).and_then(|sender| sender.sent());
+        let sent =
+            context.as_ref().and_then(Context::close).or(effect.sender).and_then(|sender| sender.sent());
         Self { lease, result, tx: effect.commit, sent, context: context.take_if(Context::is_needed_later) }
     }
 
@@ -65,7 +67,7 @@ impl Completion {
 
     /// What is written with its outcome.
     pub(crate) fn attached(&self) -> Option<Attached> {
-        self.sent.clone().map(|entries| Attached { entries, done: None })
+        self.lease.attached(&Verb::Complete { result: None }, self.sent.as_ref())
     }
 
     /// Whether one without a transaction has to be written. Not so where the mode leaves the store out.
@@ -89,7 +91,7 @@ impl Completion {
     /// The same commit can say that the `next` handler of its lane starts, which spares that a commit of its own.
     pub(crate) async fn commit(&mut self, flow: &Flow, next: Option<&mut Lease>) -> Result<bool, Unsettled> {
         let Some(mut tx) = self.tx.take() else { return self.send_alone(flow).await.map(|()| true) };
-        attach(flow, &mut *tx, self.attached()).await?;
+        attach(flow, &mut *tx, self.attached().into_iter().collect()).await?;
         let (lease, client) = (&self.lease, &flow.client);
         let (claim, unknown) = (lease.claim(), |error| Unsettled::OutcomeUnknown(Some(error)));
         // Longer than other calls may take: it can hold much.
@@ -105,9 +107,10 @@ impl Completion {
             next.permit = is_committed.then_some(permit);
             return Ok(is_committed);
         }
+        let last = lease.request(self.verb(), None);
         let answer = tokio::select! {
             biased;
-            answer = client.call(tx.commit(claim, self.result.clone()), limit) => answer,
+            answer = client.call(tx.commit(&last.claim, self.result.clone()), limit) => answer,
             () = lease.held.lost.raised() => return Err(Unsettled::OutcomeUnknown(None)),
         };
         match answer {
@@ -147,13 +150,19 @@ impl Completion {
 pub(super) async fn attach(
     flow: &Flow,
     tx: &mut dyn Commit,
-    attached: Option<Attached>,
+    mut all: Vec<Attached>,
 ) -> Result<(), Unsettled> {
-    let Some(attached) = attached.filter(|attached| !attached.is_empty()) else { return Ok(()) };
-    flow.client
-        .call(tx.attach(attached), flow.client.lease)
-        .await
-        .map_err(|error| Unsettled::OutcomeUnknown(Some(error)))
+    if all.len() > 1 {
+        // Each can be a statement. Only the entries of jobs have to leave one by one.
+        let sent = all.iter_mut().flat_map(|attached| std::mem::take(&mut attached.entries).to_vec());
+        let sent = Attached::from(sent.collect::<Vec<_>>());
+        all.push(sent);
+    }
+    for attached in all.into_iter().filter(|attached| !attached.is_empty()) {
+        let attach = flow.client.call(tx.attach(attached), flow.client.lease);
+        attach.await.map_err(|error| Unsettled::OutcomeUnknown(Some(error)))?;
+    }
+    Ok(())
 }
 
 /// Commits `tx` with `requests`, of which the first completes `first`. `false` when nothing was written.

@@ -77,10 +77,13 @@ pub(super) async fn of_operation(
     // An attempt that ended in these words is in no counter: it was not charged.
     let uncounted = ran || matches!(reason, FailReason::Rejected(_) | FailReason::Parked(_));
     let attempts = counters.attempts().saturating_add(u32::from(uncounted));
-    tokio::select! {
-        biased;
-        sent = send(flow, letter.with_history(attempts, *first_at)) => sent?,
-        () = lease.held.lost.raised() => return Err(Unsettled::LeaseLost),
+    // Nobody has to look at a job that was not wanted any more.
+    if lease.held.job.is_none() || reason != FailReason::cancelled() {
+        tokio::select! {
+            biased;
+            sent = send(flow, letter.with_history(attempts, *first_at)) => sent?,
+            () = lease.held.lost.raised() => return Err(Unsettled::LeaseLost),
+        }
     }
     write_one(flow, lease, Verb::DeadLettered, Until::lease_ends(flow)).await?;
     flow.dead_letters.last_errors().remove(&operation);

@@ -18,6 +18,7 @@ pub(super) async fn store(
 ) -> Disposition {
     // A dead letter is an effect too.
     lease.start();
+    lease.is_ignored = matches!(not_done, NotDone::Ignored);
     let disposition = match lease.is_enforced() {
         false => observe::not_done(flow, &lease, not_done),
         true => match write(flow, &lease, delivery, not_done).await {

@@ -13,11 +13,13 @@ use super::batch::Part;
 use super::isolation::RunPermit;
 use crate::claim::{Claim, Counters, Fence, SettleAnswer, SettleRequest, Stage, Token, Verb};
 use crate::handler::{Context, Held};
+use crate::jobs::Ticket;
 use crate::message::delivery::{Delivery, Position};
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
 use crate::outcome::{Outcome, StoredResult};
 use crate::stop::Signal;
+use crate::store::queue::{Attached, Entry};
 
 pub(crate) use renew::Leases;
 
@@ -36,6 +38,10 @@ pub(crate) struct Lease {
     pub(super) part: Part,
     /// Where copies of its message in the same batch find its outcome, once that is durable.
     pub(super) for_copies: Option<Arc<OnceLock<Outcome>>>,
+    /// A handler has run under it, and has not said that it failed.
+    pub(super) is_effect_open: bool,
+    /// Its release is the end of its job.
+    pub(super) is_ignored: bool,
     gives_back: bool,
 }
 
@@ -45,10 +51,11 @@ impl Lease {
         leases: &Arc<Leases>,
         claim: Claim,
         position: Option<Position>,
+        job: Option<Arc<Ticket>>,
         mode: Mode,
         sent_at: Duration,
     ) -> Self {
-        let held = Arc::new(Held { claim, position, lost: Signal::default() });
+        let held = Arc::new(Held { claim, position, lost: Signal::default(), job });
         let renewed = Some((Arc::clone(leases), leases.insert(Arc::clone(&held), mode, sent_at)));
         Self {
             held,
@@ -58,6 +65,8 @@ impl Lease {
             part: Part::Open,
             for_copies: None,
             must_announce: mode == Mode::Enforce,
+            is_effect_open: false,
+            is_ignored: false,
             gives_back: true,
         }
     }
@@ -76,7 +85,7 @@ impl Lease {
             first_at: flow.clock.wall(),
             rules: flow.policy.rules(),
         };
-        let held = Arc::new(Held { claim, position, lost: Signal::default() });
+        let held = Arc::new(Held { claim, position, lost: Signal::default(), job: None });
         Self {
             held,
             mode,
@@ -85,6 +94,8 @@ impl Lease {
             part: Part::Open,
             for_copies: None,
             must_announce: false,
+            is_effect_open: false,
+            is_ignored: false,
             gives_back: false,
         }
     }
@@ -139,7 +150,31 @@ impl Lease {
     }
 
     pub(super) fn request(&self, verb: Verb, group: Option<u32>) -> SettleRequest {
-        SettleRequest { claim: self.claim().clone(), verb, group }
+        let mut claim = self.claim().clone();
+        if let Some(job) = self.job_ended_by(&verb) {
+            claim.rules.retention = job.retention;
+        }
+        SettleRequest { claim, verb, group }
+    }
+
+    /// What is written together with `verb`: what was `sent`, and the entry of a job that ends by it.
+    pub(super) fn attached(&self, verb: &Verb, sent: Option<&Arc<[Entry]>>) -> Option<Attached> {
+        let done = self.job_ended_by(verb).map(Ticket::entry);
+        (sent.is_some() || done.is_some())
+            .then(|| Attached { entries: sent.cloned().unwrap_or_default(), done })
+    }
+
+    fn job_ended_by(&self, verb: &Verb) -> Option<&Ticket> {
+        self.held
+            .job
+            .as_deref()
+            .filter(|_| self.is_ignored || matches!(verb, Verb::Complete { .. } | Verb::DeadLettered))
+    }
+
+    fn is_given_back(&self) -> bool {
+        let is_kept =
+            |leases: &Leases| leases.keeps_open_effects && self.is_effect_open && self.is_enforced();
+        self.renewed.as_ref().is_some_and(|(leases, _)| !is_kept(leases))
     }
 
     /// Key, position and attempt, for a line of the log.
@@ -154,8 +189,8 @@ impl Lease {
 
     /// Gives claims back uncharged, and tries that once. Should it fail, they lapse.
     pub(crate) async fn give_back_all(mut all: Vec<Self>) {
-        all.retain(Self::is_claimed);
-        all.iter_mut().for_each(|lease| lease.gives_back = false);
+        all.iter_mut().for_each(|lease| (lease.gives_back, lease.is_ignored) = (false, false));
+        all.retain(Self::is_given_back);
         let Some((leases, _)) = all.first().and_then(|first| first.renewed.as_ref()) else { return };
         let requests =
             all.iter().map(|lease| lease.request(Verb::Release { delay: Duration::ZERO }, None)).collect();

@@ -110,6 +110,7 @@ pub(crate) async fn handle(
         if let Err(unsettled) = stored {
             break failure::of_commit(flow, &lease, unsettled);
         }
+        lease.is_effect_open = false;
         // What the transaction had read has changed: again, under the same claim.
         conflicts += 1;
         after_conflict(flow, conflicts).await;

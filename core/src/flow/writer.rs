@@ -180,7 +180,8 @@ fn send<'a, 'e, E: Entry + 'e>(
     back_off: Duration,
 ) -> Call<'a> {
     let group = |lease: &Lease| order.group().filter(|_| lease.is_enforced());
-    let mut attached: Vec<_> = flow.outbox.iter().flat_map(|_| entries.clone().map(E::attached)).collect();
+    let can_attach = flow.outbox.is_some() || flow.identifier.of_jobs;
+    let mut attached = if can_attach { entries.clone().map(E::attached).collect() } else { Vec::new() };
     if attached.iter().all(Option::is_none) {
         attached.clear();
     }
@@ -240,7 +241,7 @@ impl Entry for One<'_> {
     }
 
     fn attached(&self) -> Option<Attached> {
-        self.sent.cloned().map(|entries| Attached { entries, done: None })
+        self.lease.attached(&self.verb, self.sent)
     }
 
     fn until(&self) -> Until<'_> {

@@ -3,13 +3,15 @@
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 use super::Failure;
 use crate::claim::{Claim, Fence};
-use crate::error::InvalidSetting;
+use crate::error::{InvalidSetting, StoreError};
+use crate::jobs::Ticket;
 use crate::message::delivery::{Delivery, Position};
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
@@ -25,6 +27,7 @@ pub(crate) struct Held {
     pub(crate) position: Option<Position>,
     /// Raised when its handler can't rely on it any more.
     pub(crate) lost: Signal,
+    pub(crate) job: Option<Arc<Ticket>>,
 }
 
 /// What a handler is given. Cheap to clone.
@@ -126,7 +129,8 @@ impl Context {
     }
 
     /// Whether an earlier attempt had started and was cut off, so that its effect may have happened. A store
-    /// may not know: the embedded one can lose such a note with the power.
+    /// may not know: the embedded one can lose such a note with the power, unless there is a
+    /// [`recover`](crate::Settings::recover).
     #[must_use]
     pub fn interrupted(&self) -> bool {
         self.0.held.claim.interrupted
@@ -165,6 +169,25 @@ impl Context {
     /// [`Observe` and `Off`](crate::Mode) it is run once the handler of any copy is done.
     pub fn after_completion(&self, future: impl Future<Output = ()> + Send + 'static) {
         self.0.after.lock().unwrap_or_else(PoisonError::into_inner).push(Box::pin(future));
+    }
+
+    /// Says how far a [job](crate::jobs) is, in up to 1 KiB, to those who ask for its status. Each call is a write to the
+    /// store. For any other message it does nothing.
+    ///
+    /// # Errors
+    /// When the note is too long, or the store failed.
+    pub async fn progress(&self, note: impl Into<Bytes>) -> Result<(), StoreError> {
+        let Some(job) = &self.0.held.job else { return Ok(()) };
+        job.progress(note.into()).await
+    }
+
+    /// Ends when somebody has asked to [cancel](crate::jobs::Jobs::cancel) this job; for any other message never. The handler
+    /// may go on all the same, or return [`Failure::cancelled`]. While it is waited for, it asks the store twice a second.
+    pub async fn cancel_requested(&self) {
+        match &self.0.held.job {
+            Some(job) => job.cancel_requested().await,
+            None => std::future::pending().await,
+        }
     }
 
     /// Cancelled when this attempt is: for work handed to other tasks.

@@ -42,6 +42,10 @@ impl Message {
         Self { destination: destination.into(), name: None, delay: Duration::ZERO, content }
     }
 
+    pub(crate) fn of(destination: String, content: Content, delay: Duration) -> Self {
+        Self { destination: destination.into(), name: None, delay, content }
+    }
+
     /// Names it within its operation. Its id is made of the name; without one, of how many unnamed ones were sent before it.
     pub fn named(mut self, name: impl Into<Cow<'static, str>>) -> Self {
         self.name = Some(name.into());
@@ -177,7 +181,7 @@ impl Content {
         })
     }
 
-    pub(super) fn encode(&self) -> Option<Bytes> {
+    pub(crate) fn encode(&self) -> Option<Bytes> {
         let mut bytes = vec![VERSION; 1 + postcard::experimental::serialized_size(self).ok()?];
         postcard::to_slice(self, bytes.get_mut(1..)?).ok()?;
         Some(bytes.into())

@@ -25,6 +25,8 @@ pub(crate) struct Open {
     store: Arc<dyn DedupStore>,
     destinations: Vec<Declared>,
     total: Level,
+    /// It is the way into a queue of jobs, and speaks of those.
+    of_jobs: bool,
     watched: Once,
     clock: Arc<dyn Clock>,
     /// When the store was last looked at, and how that went. Held by who looks.
@@ -98,7 +100,25 @@ impl Open {
             destinations,
             clock,
             looked: Mutex::default(),
+            of_jobs: false,
             watched: Once::new(),
+        })
+    }
+
+    pub(crate) const fn of_jobs(mut self) -> Self {
+        self.of_jobs = true;
+        self
+    }
+
+    /// The messages and bytes that wait in `queue`, as far as is known.
+    pub(crate) fn waiting(&self, queue: &QueueName) -> (u64, u64) {
+        let level = self
+            .destinations
+            .iter()
+            .find(|declared| declared.queue == *queue)
+            .map(|declared| &declared.level);
+        level.map_or((0, 0), |level| {
+            (level.messages.load(Ordering::Relaxed), level.bytes.load(Ordering::Relaxed))
         })
     }
 
@@ -175,28 +195,34 @@ impl Open {
             let unattended = counts.filter(|of| !of.is_held && of.oldest >= Some(NO_RELAY_AFTER));
             let was_said = is_unattended.swap(unattended.is_some(), Ordering::Relaxed);
             if let Some(Counts { waiting, .. }) = unattended.filter(|_| !was_said) {
-                tracing::warn!(
-                    destination = queue.as_str(),
-                    waiting,
-                    "messages wait, and no relay runs for them: start a `Relay` with a destination of this name"
-                );
+                let problem = match self.of_jobs {
+                    true => "accepted work waits, and no worker runs for it: call `run` of its worker",
+                    false => {
+                        "messages wait, and no relay runs for them: start a `Relay` with a destination of this name"
+                    }
+                };
+                tracing::warn!(destination = queue.as_str(), waiting, "{problem}");
             }
         }
     }
 
     fn full(&self) -> Option<StoreError> {
+        let (what, who, total) = match self.of_jobs {
+            true => ("queue", "worker", "this queue's bound"),
+            false => ("outbox", "relay", "`Outbox::total`"),
+        };
         let of_one = self.destinations.iter().find_map(|Declared { queue, level, .. }| {
             let (most, unit) = level.reached()?;
             Some(format!(
-                "the outbox is full: {most} {unit} wait for {:?}; run its relay, or raise its bound",
+                "the {what} is full: {most} {unit} wait for {:?}; run its {who}, or raise its bound",
                 queue.as_str()
             ))
         });
         let message = of_one.or_else(|| {
             let (most, unit) = self.total.reached()?;
             Some(format!(
-                "the outbox is full: the store's queues hold {most} {unit}; run their relays, resend or discard dead letters, \
-                 or raise `Outbox::total`"
+                "the {what} is full: the store's queues hold {most} {unit}; run their {who}s, resend or discard dead letters, \
+                 or raise {total}"
             ))
         });
         Some(StoreError::new(StoreErrorKind::Full, message?).without_advice())

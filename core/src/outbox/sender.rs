@@ -17,7 +17,7 @@ use crate::store::queue::{Entry, EntryId, MAX_BYTES};
 
 /// The most messages of one run.
 const MAX_MESSAGES: usize = 10_000;
-const MAX_DELAY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+pub(crate) const MAX_DELAY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// Why a message is not sent. Nothing that was sent before it is affected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -82,14 +82,9 @@ impl Counters {
         at.is_none() && at.replace(now).is_none()
     }
 
-    #[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
     pub(super) fn saw(&self, counts: &Counts, stalled_after: Option<Duration>, health: &HealthCell) {
         let (queue, oldest) = (&self.queue, counts.oldest.unwrap_or_default());
-        let gauge = |name, value| metrics::gauge!(name, "destination" => queue.label()).set(value);
-        gauge(names::QUEUE_WAITING, counts.waiting as f64);
-        gauge(names::QUEUE_BYTES, counts.bytes as f64);
-        gauge(names::QUEUE_OLDEST, oldest.as_secs_f64());
-        gauge(names::QUEUE_DEAD, counts.dead_letters() as f64);
+        counts.show();
         let trouble = format!("stalled {queue}");
         if stalled_after.is_some_and(|limit| oldest > limit) {
             health.trouble(

@@ -212,6 +212,19 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
         self.handle.settle_many(requests, Vec::new()).await
     }
 
+    async fn sync_starts(&self) -> Result<(), StoreError> {
+        let shared = Arc::clone(&self.handle.shared);
+        shared.check()?;
+        if shared.base.durability == Durability::Flush {
+            return Ok(());
+        }
+        let synced = tokio::task::spawn_blocking(move || shared.journal.sync()).await;
+        synced.map_err(std::io::Error::other).flatten().map_err(|error| {
+            let message = format!("the start of a handler could not be synced ({error})");
+            StoreError::new(crate::StoreErrorKind::Unavailable, message).with_source(error)
+        })
+    }
+
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
         let shared = &self.handle.shared;
         shared.check()?;

@@ -3,7 +3,7 @@
 use std::any::type_name;
 
 use crate::error::InvalidSetting;
-use crate::handler::{BatchHandler, BatchTxHandler, Handler, Run, TxHandler};
+use crate::handler::{BatchHandler, BatchTxHandler, Context, Failure, Handler, Recovered, Run, TxHandler};
 use crate::idempotent::Idempotent;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::FingerprintPolicy;
@@ -33,6 +33,11 @@ pub trait Adapter: Sized {
     /// Whether its messages can come from more than one topic or queue.
     fn reads_several(&self) -> bool {
         false
+    }
+
+    /// Whether its messages come from outside the store, and so can be delivered to a process that has another.
+    fn has_broker(&self) -> bool {
+        true
     }
 
     /// Checks what was chosen against its own settings, adds where dead letters go, and joins the consumer to the
@@ -131,6 +136,16 @@ impl<A: Adapter> WorkerBuilder<A> {
         self
     }
 
+    /// Says what became of a run that was cut off: see [`Settings::recover`].
+    pub fn recover<F, Fut>(mut self, recover: F) -> Self
+    where
+        F: Fn(Context) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<Recovered, Failure>> + Send + 'static,
+    {
+        self.chosen.settings = self.chosen.settings.recover(recover);
+        self
+    }
+
     /// Shows each span of a message to `hook`, which can continue the producer's trace: see
     /// [`Settings::on_span`].
     pub fn on_span(mut self, hook: impl Fn(&tracing::Span, &Delivery) + Send + Sync + 'static) -> Self {
@@ -189,12 +204,19 @@ impl<A: Adapter> WorkerBuilder<A> {
         self.join(|settings| Idempotent::batch_in_tx(store, handler, settings))
     }
 
+    /// For an adapter that runs handlers of its own kind.
+    #[doc(hidden)]
+    pub fn build_run<S: DedupStore, H: Run>(self, store: S, handler: H) -> Result<A::Worker, A::Error> {
+        self.join(|settings| Idempotent::of(std::sync::Arc::new(store), handler, settings))
+    }
+
     fn join<S: DedupStore, H: Run>(
         self,
         idempotent: impl FnOnce(Settings) -> Result<Idempotent<S, H>, InvalidSetting>,
     ) -> Result<A::Worker, A::Error> {
         let Self { adapter, scope, mut chosen } = self;
-        let (is_named, reads_several) = (scope.is_none(), adapter.reads_several());
+        let (is_named, reads_several, has_broker) =
+            (scope.is_none(), adapter.reads_several(), adapter.has_broker());
         let scope = match scope {
             Some(scope) => scope,
             None => Scope::new(adapter.scope()).map_err(|error| {
@@ -208,7 +230,7 @@ impl<A: Adapter> WorkerBuilder<A> {
         let config = chosen.worker;
         adapter.join(chosen, |settings| {
             let idempotent = idempotent(settings)?;
-            if !idempotent.store().capabilities().shared {
+            if has_broker && !idempotent.store().capabilities().shared {
                 tracing::warn!(
                     "the store is this process's alone, and does not follow a message that is delivered to another \
                      one: there it can run once more. Run one worker process, or take a shared store"

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use crate::error::StoreError;
+
 /// How a worker is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Health {
@@ -60,6 +62,28 @@ impl HealthCell {
             reasons.dedup();
             Health { live: notes.fatal.is_none(), ready: reasons.is_empty(), reasons }
         })
+    }
+
+    /// Notes how a call of a queue went, under the trouble's `name`. Only a fatal error is passed on.
+    pub(crate) fn saw_store<T>(
+        &self,
+        name: &str,
+        answer: Result<T, StoreError>,
+    ) -> Result<Option<T>, StoreError> {
+        match answer {
+            Ok(value) => {
+                self.clear(name);
+                Ok(Some(value))
+            }
+            Err(error) if error.is_fatal() => Err(error),
+            Err(error) => {
+                if !self.troubles().iter().any(|trouble| trouble == name) {
+                    tracing::warn!(%error, "the store failed; its queue waits for it");
+                }
+                self.trouble(name, format!("the queue's store failed: {error}"));
+                Ok(None)
+            }
+        }
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut Notes) -> T) -> T {

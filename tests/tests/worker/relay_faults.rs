@@ -65,7 +65,7 @@ async fn no_delivery_outlasts_its_lease_and_the_relay_goes_on_when_its_store_is_
     run_for(&clock, 90 * SECOND).await;
     // The lease has 30 s, and a delivery may take 10.
     assert!(destination.count() > 10 && destination.tried_at().iter().all(|at| *at <= 20 * SECOND));
-    assert!(relay.reasons().contains("the relay's store failed"), "{}", relay.reasons());
+    assert!(relay.reasons().contains("the queue's store failed"), "{}", relay.reasons());
     store.faults().down(false);
     run_until(&clock, async || is_empty(&store).await && relay.reasons().is_empty()).await;
     assert_eq!(destination.count(), 100);

@@ -19,6 +19,8 @@ use crate::names;
 #[derive(Debug)]
 pub(crate) struct Leases {
     pub(super) client: Client,
+    /// A claim whose effect is open is left to lapse, so that the next one is told.
+    pub(in crate::flow) keeps_open_effects: bool,
     table: Mutex<Table>,
 }
 
@@ -37,8 +39,8 @@ struct Entry {
 }
 
 impl Leases {
-    pub(crate) fn new(client: Client) -> Arc<Self> {
-        Arc::new(Self { client, table: Mutex::default() })
+    pub(crate) fn new(client: Client, keeps_open_effects: bool) -> Arc<Self> {
+        Arc::new(Self { client, keeps_open_effects, table: Mutex::default() })
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
@@ -133,7 +135,7 @@ impl Leases {
     }
 
     fn lose(&self, entry: &mut Entry, why: &str) {
-        let Held { claim, position, lost } = &*entry.held;
+        let Held { claim, position, lost, .. } = &*entry.held;
         let position = position.as_ref().map(tracing::field::display);
         tracing::warn!(key = %claim.key, position, attempt = claim.attempt(), "the lease was lost, {why}");
         metrics::counter!(names::LEASE_LOST, "scope" => self.client.scope_label.clone()).increment(1);

@@ -1,5 +1,8 @@
 //! What a delivery is: found once, before it is claimed, and from then on with it.
 
+use std::sync::Arc;
+
+use crate::jobs::Ticket;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::{Fingerprint, FingerprintPolicy};
 use crate::message::id::{DedupKey, Scope};
@@ -27,11 +30,16 @@ pub(crate) struct Identifier {
     pub(crate) identify: Identify,
     pub(crate) fingerprint: FingerprintPolicy,
     pub(crate) tombstones: Tombstones,
+    /// Its deliveries come from the store, and have their identity with them.
+    pub(crate) of_jobs: bool,
 }
 
 impl Identifier {
     /// Asks what `delivery` is. Only a [`Message`](crate::message::Message) does.
     pub(in crate::message) async fn ask(&self, delivery: &Delivery) -> Result<Identified, NotNow> {
+        if let Some(job) = self.job(delivery) {
+            return Ok(Ok(job.identity.clone()));
+        }
         let missing = match self.tombstones {
             _ if delivery.payload().is_some() => self.identify.missing(),
             Tombstones::RunWithId => self.identify.missing(),
@@ -51,6 +59,11 @@ impl Identifier {
                 fingerprint => Identity { key, fingerprint, content: older.or(content) },
             }
         }))
+    }
+
+    /// A job's delivery that its handler gives to another flow is a message as any other there.
+    pub(crate) fn job<'a>(&self, delivery: &'a Delivery) -> Option<&'a Arc<Ticket>> {
+        self.of_jobs.then(|| Ticket::of(delivery))?
     }
 
     /// Whether an answer can have to be waited for.

@@ -5,7 +5,7 @@
 //! every restart, for ever. Writing that to the database would double the writes of every message. So a
 //! started claim is noted in a slot of a small file beside it, by one `write` that is not synced: the
 //! operating system keeps it when the process dies. A power loss may take the note, and then one interruption
-//! is not charged.
+//! is not charged. Who must know of each has the file synced first.
 //!
 //! The file's head holds the number of the last batch that was made durable. If the database comes back with
 //! an older one, it has lost its end, and the store is not opened as if nothing were missing. For the same

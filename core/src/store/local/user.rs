@@ -54,6 +54,13 @@ impl User {
         self.is_exclusive
     }
 
+    /// Whether it is sure that `other` has another store.
+    pub(crate) fn is_other_than(&self, other: &Self) -> bool {
+        let can_tell = |user: &Self| user.store.local_state().is_some();
+        let are_shared = self.capabilities().shared && other.capabilities().shared;
+        can_tell(self) && can_tell(other) && !are_shared && !Arc::ptr_eq(&self.local.0, &other.local.0)
+    }
+
     /// Claims the keys of one group, or keys without any. Who gets one holds it here until it [lets go](User::let_go).
     ///
     /// A key that somebody else here holds or asks for is answered `Behind`, as is the rest of its group. Only the first of

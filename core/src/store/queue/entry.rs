@@ -13,7 +13,7 @@ use crate::claim::Fence;
 use crate::error::InvalidSetting;
 use crate::message::id::{DedupKey, MAX_LEN, check};
 
-/// The most bytes that one operation sends, and so the longest body.
+/// The most bytes that one operation sends. Only the body of a [job](crate::jobs::MAX_JOB) can be longer.
 pub const MAX_BYTES: usize = 16 << 20;
 
 /// The name of a queue: 1 to 255 bytes, no control characters. A destination's queue has the destination's name.

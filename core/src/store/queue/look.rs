@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{EntryId, History, QueueName};
+use crate::names;
 
 /// Of one queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +41,16 @@ impl Counts {
             dead_bytes: 0,
             is_held: false,
         }
+    }
+
+    /// Sets the gauges.
+    #[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
+    pub(crate) fn show(&self) {
+        let gauge = |name, value| metrics::gauge!(name, "destination" => self.queue.label()).set(value);
+        gauge(names::QUEUE_WAITING, self.waiting as f64);
+        gauge(names::QUEUE_BYTES, self.bytes as f64);
+        gauge(names::QUEUE_OLDEST, self.oldest.unwrap_or_default().as_secs_f64());
+        gauge(names::QUEUE_DEAD, self.dead_letters() as f64);
     }
 
     /// Dead letters of all reasons.

@@ -1,0 +1,272 @@
+//! Work that no broker carries: stored first, and run afterwards by a worker, once for each id.
+//!
+//! ```
+//! use einmal::jobs::{Job, Jobs, Status};
+//! use einmal::{Context, Failure, MemoryStore};
+//! use std::time::Duration;
+//! use tokio_util::sync::CancellationToken;
+//!
+//! async fn remind(context: Context) -> Result<(), Failure> {
+//!     println!("Dear {}", context.json::<String>()?);
+//!     Ok(())
+//! }
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let (store, stop) = (MemoryStore::default(), CancellationToken::new());
+//! let jobs = Jobs::builder(store.clone(), "reminders").build()?;
+//! let worker = jobs.worker().build(store, remind)?;
+//! tokio::spawn(async move { worker.run(stop).await });
+//!
+//! jobs.enqueue(Job::json("invoice-4711", "Ada")?).await?;
+//! let status = jobs.wait("invoice-4711", Duration::from_secs(60)).await?;
+//! assert!(matches!(status, Some(Status::Done(_))));
+//! # Ok(())
+//! # }
+//! ```
+
+// A `job` is stored here. The `source` of a `worker` takes it, and gives the flow a `ticket` with it. What is given up
+// becomes one of the `letters`.
+mod builder;
+mod job;
+mod letters;
+mod source;
+mod status;
+mod ticket;
+mod worker;
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::claim::Fence;
+use crate::clock::{Clock, timeout};
+use crate::error::{StoreError, StoreErrorKind, no_answer};
+use crate::message::id::{DedupKey, InvalidId, MessageId, Scope};
+use crate::names;
+use crate::outbox::{Bound, Message, Open};
+use crate::store::local::User;
+use crate::store::queue::{self, AcceptAnswer, AcceptRequest, Entry, QueueName, QueueStore};
+
+pub use builder::JobsBuilder;
+pub use job::{Job, MAX_JOB};
+pub use letters::DeadJob;
+pub use status::Status;
+pub(crate) use ticket::Ticket;
+pub use worker::{JobLetters, JobWorker, JobWorkerBuilder};
+
+/// The longest that the store is waited for.
+const CALL_MOST: Duration = Duration::from_secs(10);
+/// The most bytes in one write.
+const MAX_WRITE: usize = 2 * MAX_JOB;
+/// From this part of its bound on, a queue is said to fill up; and below which it has recovered.
+const ALARM: (f64, f64) = (0.5, 0.4);
+
+/// Why a job was not stored, or nothing is known of it.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum JobError {
+    /// Its id can't be used.
+    #[error("the job can't be named so: {0}")]
+    Id(#[from] InvalidId),
+    /// Its payload can't be written as JSON.
+    #[error("the job's payload can't be written as JSON ({0:?})")]
+    Json(serde_json::error::Category),
+    /// It is too large, or too far ahead.
+    #[error("the job can't be stored: {0}")]
+    Invalid(&'static str),
+    /// The store failed, and may have it or not: make the same call again. Or it is [full](StoreErrorKind::Full).
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// What came of storing a job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Enqueued {
+    /// It is durable, and will run.
+    New,
+    /// Its id came before, and nothing was added. That job stands so, but for its progress, which was not read.
+    Known(Status),
+    /// Its id came before with another content. Nothing was added.
+    Conflict,
+    /// Its id is held by work that was not stored first, and that can still fail. Nothing was added: ask again.
+    InProgress,
+}
+
+/// A queue of jobs in a store. Cloning gives another handle of the same.
+#[derive(Clone)]
+pub struct Jobs {
+    shared: Arc<Shared>,
+    scope: Scope,
+}
+
+struct Shared {
+    store: Arc<User>,
+    queue: QueueName,
+    clock: Arc<dyn Clock>,
+    bound: Bound,
+    /// Knows whether there is room, and wakes the worker.
+    room: Arc<Open>,
+    is_alarmed: AtomicBool,
+}
+
+impl fmt::Debug for Jobs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Jobs").field("queue", &self.name()).finish_non_exhaustive()
+    }
+}
+
+impl Jobs {
+    /// The name of its queue in the store, and in metrics.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.shared.queue.as_str()
+    }
+
+    /// The same queue, with ids that are compared within `scope`: for tenants, whose ids must not meet.
+    #[must_use]
+    pub fn in_scope(&self, scope: Scope) -> Self {
+        Self { shared: Arc::clone(&self.shared), scope }
+    }
+
+    /// Stores `job` together with its id, unless that is known. It is durable when this returns.
+    ///
+    /// # Errors
+    /// See [`JobError`]. While the queue is full, known ids are still answered.
+    ///
+    /// # Cancel safety
+    /// As after a store that failed.
+    pub async fn enqueue(&self, job: Job) -> Result<Enqueued, JobError> {
+        let answer = self.enqueue_all([job]).await?.pop();
+        Ok(answer.ok_or_else(crate::store::missing_answer)?)
+    }
+
+    /// The same for many, in one write: all that are new are stored, or none. One answer for each.
+    ///
+    /// # Errors
+    /// As for [`enqueue`](Self::enqueue).
+    pub async fn enqueue_all(&self, jobs: impl IntoIterator<Item = Job>) -> Result<Vec<Enqueued>, JobError> {
+        let mut bytes = 0;
+        let request = |job| {
+            let request = self.request(job)?;
+            bytes += request.entry.body.len();
+            if bytes > MAX_WRITE {
+                Err(JobError::Invalid("one write takes 64 MiB at most"))
+            } else {
+                Ok(request)
+            }
+        };
+        let requests = jobs.into_iter().map(request).collect::<Result<Vec<_>, _>>()?;
+        let enqueued = |answer| match answer {
+            AcceptAnswer::Accepted(_) => Enqueued::New,
+            AcceptAnswer::Known(record) => match (record.is_accepted(), Status::of(*record)) {
+                (false, Status::Open { .. }) => Enqueued::InProgress,
+                (_, status) => Enqueued::Known(status),
+            },
+            AcceptAnswer::Conflict => Enqueued::Conflict,
+        };
+        Ok(self.shared.accept(requests).await?.into_iter().map(enqueued).collect())
+    }
+
+    /// `job` as a message, which a handler [sends](crate::Context::send) with its outcome. Its outbox needs this queue's
+    /// [name](Self::name) as a destination.
+    ///
+    /// Here the id is compared when the job is to run, and not when it is stored. Until then it has no status, and it never
+    /// has progress or is cancelled.
+    ///
+    /// # Errors
+    /// When its id can't be used.
+    pub fn message(&self, job: Job) -> Result<Message, JobError> {
+        let (key, delay) = (self.key(&job.id)?, job.delay(&*self.shared.clock)?);
+        Ok(Message::of(self.name().to_owned(), job.content(&key), delay))
+    }
+
+    /// `job` as an entry, to be [attached](crate::TransactionalStore::attach) to a transaction. Its id is compared as that
+    /// of a [message](Self::message) is, and the queue's bound is not looked at.
+    ///
+    /// # Errors
+    /// See [`JobError`].
+    pub fn entry(&self, job: Job) -> Result<Entry, JobError> {
+        Ok(self.request(job)?.entry)
+    }
+
+    fn key(&self, id: &str) -> Result<DedupKey, InvalidId> {
+        Ok(DedupKey::new(self.scope.clone(), MessageId::new(id)?))
+    }
+
+    fn request(&self, job: Job) -> Result<AcceptRequest, JobError> {
+        let (key, delay, fingerprint) =
+            (self.key(&job.id)?, job.delay(&*self.shared.clock)?, job.fingerprint());
+        let entry = job::entry(&self.shared.queue, &key, &job.content(&key), delay)?;
+        Ok(AcceptRequest { key, fingerprint, failed_in: None, entry })
+    }
+}
+
+impl Shared {
+    fn queue(&self) -> Result<&dyn QueueStore, StoreError> {
+        self.store.queue().ok_or_else(crate::store::no_queue)
+    }
+
+    async fn call<T>(&self, call: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
+        timeout(&*self.clock, CALL_MOST, call).await.unwrap_or_else(|| Err(no_answer(CALL_MOST)))
+    }
+
+    async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>, StoreError> {
+        self.store.keep_tidy();
+        let room = self.room.check_room().await;
+        self.saw(self.room.waiting(&self.queue));
+        match room {
+            Err(full) if full.kind() == StoreErrorKind::Full => {
+                return self.call(self.known(&requests, full)).await;
+            }
+            other => other?,
+        }
+        let entries: Vec<_> = requests.iter().map(|request| request.entry.clone()).collect();
+        let answers = self.call(self.queue()?.accept(requests)).await?;
+        if answers.len() != entries.len() {
+            return Err(crate::store::missing_answer());
+        }
+        let stored =
+            entries.iter().zip(&answers).filter(|(_, answer)| matches!(answer, AcceptAnswer::Accepted(_)));
+        stored.for_each(|(entry, _)| self.room.stored(std::slice::from_ref(entry)));
+        Ok(answers)
+    }
+
+    /// The answers of requests that would store nothing; `full` if one of them would.
+    async fn known(
+        &self,
+        requests: &[AcceptRequest],
+        full: StoreError,
+    ) -> Result<Vec<AcceptAnswer>, StoreError> {
+        let mut answers = Vec::new();
+        for request in requests {
+            let Some(record) = self.store.get(&request.key).await? else { return Err(full) };
+            // The store has judged by its own time that it has not expired.
+            match queue::accept(Some(&record), request, record.first_at, Fence::default()).1 {
+                AcceptAnswer::Accepted(_) => return Err(full),
+                answer => answers.push(answer),
+            }
+        }
+        Ok(answers)
+    }
+
+    /// Says in time that the queue fills up. Not in the health: a server that is taken out of service accepts nothing.
+    #[allow(clippy::cast_precision_loss, reason = "it is a ratio")]
+    fn saw(&self, (waiting, bytes): (u64, u64)) {
+        let filled =
+            (waiting as f64 / self.bound.messages as f64).max(bytes as f64 / self.bound.bytes as f64);
+        metrics::gauge!(names::QUEUE_FILLED, "destination" => self.queue.label()).set(filled);
+        if filled < ALARM.1 {
+            self.is_alarmed.store(false, Ordering::Relaxed);
+        } else if filled >= ALARM.0 && !self.is_alarmed.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                queue = self.queue.as_str(),
+                waiting,
+                bytes,
+                bound = ?self.bound,
+                "the queue is half full, and will refuse work when it is full: run more handlers, or raise its bound"
+            );
+        }
+    }
+}

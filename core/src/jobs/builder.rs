@@ -1,0 +1,98 @@
+//! What a queue of jobs is told, checked when it is built.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use super::{Jobs, Shared};
+use crate::clock::{Clock, SystemClock};
+use crate::error::{InvalidSetting, within};
+use crate::message::id::{MAX_LEN, Scope};
+use crate::mode::ModeSwitch;
+use crate::outbox::{Bound, Open, Outbox};
+use crate::store::DedupStore;
+use crate::store::local::User;
+use crate::store::queue::QueueName;
+
+/// Builds [`Jobs`].
+#[derive(Debug)]
+#[must_use]
+pub struct JobsBuilder {
+    store: Arc<dyn DedupStore>,
+    prefix: String,
+    name: String,
+    bound: Bound,
+    has_reserve: bool,
+    clock: Arc<dyn Clock>,
+}
+
+impl Jobs {
+    /// The queue `name` in `store`. Ids are compared within it. An embedded store is opened once: give a clone of it.
+    pub fn builder(store: impl DedupStore, name: impl Into<String>) -> JobsBuilder {
+        JobsBuilder {
+            store: Arc::new(store),
+            prefix: "jobs:".to_owned(),
+            name: name.into(),
+            bound: Bound::default(),
+            has_reserve: false,
+            clock: Arc::new(SystemClock),
+        }
+    }
+}
+
+impl JobsBuilder {
+    /// What stands before the name in the store, as its queue and as its scope. Default `jobs:`.
+    pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.prefix = prefix.into();
+        self
+    }
+
+    /// How much may wait; by default a million jobs and 1 GiB. At half of it a warning is logged. At the bound new jobs
+    /// are refused, though calls that are under way can pass it.
+    pub const fn bound(mut self, bound: Bound) -> Self {
+        self.bound = bound;
+        self
+    }
+
+    /// For work that is lost when it is refused: as much again is taken beyond the bound, whatever other queues hold.
+    pub const fn reserve(mut self, has_reserve: bool) -> Self {
+        self.has_reserve = has_reserve;
+        self
+    }
+
+    /// Where time comes from.
+    pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
+        self.clock = clock;
+        self
+    }
+
+    /// The queue.
+    ///
+    /// # Errors
+    /// When the store has no queue, or name or bound can't be used.
+    pub fn build(self) -> Result<Jobs, InvalidSetting> {
+        let Self { store, prefix, name, bound, has_reserve, clock } = self;
+        crate::store::queue_of(&*store, "work that is accepted first")?;
+        within("bound.messages", &bound.messages, 1..=u64::MAX)?;
+        within("bound.bytes", &bound.bytes, 1..=u64::MAX)?;
+        let named = Scope::with_prefix(&prefix, &name).ok();
+        let (scope, queue) = named
+            .and_then(|scope| Some((scope.clone(), QueueName::new(scope.as_str()).ok()?)))
+            .ok_or_else(|| {
+                let most = MAX_LEN.saturating_sub(prefix.len());
+                InvalidSetting::new("name", format!("must have 1 to {most} bytes, and no control character"))
+            })?;
+        let times = |factor| Bound {
+            messages: bound.messages.saturating_mul(factor),
+            bytes: bound.bytes.saturating_mul(factor),
+        };
+        let mut outbox =
+            Outbox::new([queue.as_str()]).destination(queue.as_str(), times(1 + u64::from(has_reserve)));
+        outbox = if has_reserve { outbox.total(Bound::NONE) } else { outbox.total_at_least(times(2)) };
+        let room = Arc::new(Open::new(outbox, Arc::clone(&store), Arc::clone(&clock))?.of_jobs());
+        let store = User::new(store, false, Arc::clone(&clock), ModeSwitch::default());
+        Ok(Jobs {
+            shared: Arc::new(Shared { store, queue, clock, bound, room, is_alarmed: AtomicBool::new(false) }),
+            scope,
+        })
+    }
+}

@@ -1,0 +1,110 @@
+//! Jobs that were given up: they are kept in the store, beside their queue.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use super::job::{self, Job, Stored};
+use super::{JobError, Jobs};
+use crate::claim::Phase;
+use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters};
+use crate::message::delivery::Delivery;
+use crate::message::id::DedupKey;
+use crate::outcome::cut;
+use crate::store::queue::{AcceptAnswer, AcceptRequest, History, Listed, Which};
+
+/// A job that was given up.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct DeadJob {
+    /// Its key. What had no usable id has that of its letter here. `None` when the entry can't be read.
+    pub key: Option<DedupKey>,
+    /// Its payload and headers, if the entry can be read.
+    pub delivery: Option<Delivery>,
+    /// The [code](DeadLetterReason::code) of its reason.
+    pub reason: String,
+    /// Its attempts, and the words of the last.
+    pub history: History,
+    number: u64,
+}
+
+/// So any worker can keep its dead letters in the store.
+#[async_trait]
+impl DeadLetters for Jobs {
+    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
+        let failed = |error: JobError| DeadLetterError::new(error.to_string()).with_source(error);
+        let own = letter.key.clone().filter(|_| matches!(letter.reason, DeadLetterReason::Failed(_)));
+        let key = own.map_or_else(|| self.key(&letter.id), Ok).map_err(|error| failed(error.into()))?;
+        let content = Job::of_delivery("", &letter.delivery).compared_by(None).content(&key);
+        let entry = job::entry(&self.shared.queue, &key, &content, Duration::ZERO).map_err(failed)?;
+        let words = letter.reason.detail().map(str::to_owned).or(letter.last_error);
+        let last_error = words.map(|words| cut(words.replace('\0', " ")));
+        let history = History { failures: letter.attempts, postponed: 0, last_error };
+        let bury = async { self.shared.queue()?.bury(entry, letter.reason.code().to_owned(), history).await };
+        self.shared.call(bury).await.map_err(|error| failed(error.into()))
+    }
+}
+
+impl Jobs {
+    /// The oldest dead letters of this queue, of all scopes: at most `limit`, and about 16 MiB.
+    ///
+    /// # Errors
+    /// When the store failed; here and below.
+    pub async fn dead_letters(&self, limit: usize) -> Result<Vec<DeadJob>, JobError> {
+        let (shared, mut after) = (&*self.shared, None::<Bytes>);
+        let dead = |Listed { number, body, history, reason, .. }| {
+            let (delivery, keyed) =
+                Stored::read(&shared.queue, &body).map(|job| (job.delivery, job.keyed)).unzip();
+            DeadJob {
+                key: keyed.flatten().map(|(key, _)| key),
+                delivery,
+                reason: reason.unwrap_or_default(),
+                history,
+                number,
+            }
+        };
+        loop {
+            let page = shared.call(shared.queue()?.list(&shared.queue, Which::Dead, after, limit)).await?;
+            if !page.entries.is_empty() || page.next.is_none() {
+                return Ok(page.entries.into_iter().map(dead).collect());
+            }
+            after = page.next;
+        }
+    }
+
+    /// Has a dead letter run again, with all its attempts, and then removes the letter. `false`, and nothing changes, when
+    /// its key is done or open by now, or it can't be read.
+    ///
+    /// # Errors
+    /// See [`dead_letters`](Self::dead_letters). Also while the queue is full.
+    pub async fn redrive(&self, letter: &DeadJob) -> Result<bool, JobError> {
+        let (Some(key), Some(delivery)) = (&letter.key, &letter.delivery) else { return Ok(false) };
+        let shared = &*self.shared;
+        let failed = shared
+            .call(shared.store.get(key))
+            .await?
+            .filter(|record| matches!(record.phase, Phase::Failed(_)));
+        let content = Job::of_delivery("", delivery).compared_by(None).content(key);
+        let entry = job::entry(&shared.queue, key, &content, Duration::ZERO)?;
+        let failed_in = failed.map(|record| record.generation);
+        let answers = shared
+            .accept(vec![AcceptRequest { key: key.clone(), fingerprint: None, failed_in, entry }])
+            .await?;
+        let is_accepted = matches!(answers.first(), Some(AcceptAnswer::Accepted(_)));
+        if is_accepted {
+            self.discard(letter).await?;
+        }
+        Ok(is_accepted)
+    }
+
+    /// Removes a dead letter for good. Its id stays failed until its retention ends.
+    ///
+    /// # Errors
+    /// See [`dead_letters`](Self::dead_letters).
+    pub async fn discard(&self, letter: &DeadJob) -> Result<(), JobError> {
+        let shared = &*self.shared;
+        shared.call(shared.queue()?.discard(&shared.queue, vec![letter.number])).await?;
+        Ok(())
+    }
+}

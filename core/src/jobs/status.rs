@@ -1,0 +1,133 @@
+//! How a job stands, and the wish to cancel it.
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::job::entry_id;
+use super::{JobError, Jobs};
+use crate::claim::{Phase, Record};
+use crate::error::StoreError;
+use crate::message::id::DedupKey;
+use crate::outcome::{FailReason, Failed, Outcome};
+use crate::store::queue::{Noting, Progress};
+
+/// Who waits for a job that no handler here has asks so soon, and then later each time.
+const ASK_FIRST: Duration = Duration::from_millis(2);
+const ASK_MOST: Duration = Duration::from_millis(250);
+
+/// How a job stands.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Status {
+    /// It waits or runs.
+    #[non_exhaustive]
+    Open {
+        /// What its handler has [said](crate::Context::progress) last; empty at first.
+        progress: Bytes,
+        /// Whether somebody has asked to [cancel](Jobs::cancel) it.
+        cancel_requested: bool,
+    },
+    /// Its handler is done.
+    Done(Outcome),
+    /// It was given up, and is a dead letter.
+    Failed(Failed),
+    /// A run was cut off, and nobody knows whether its effect has happened. It is a dead letter.
+    Interrupted,
+    /// It was cancelled before it ran, or its handler [agreed](crate::Failure::cancelled) to that.
+    Cancelled,
+}
+
+impl Status {
+    pub(super) fn of(record: Record) -> Self {
+        match record.phase {
+            Phase::Completed(outcome) => Self::Done(outcome),
+            Phase::Failed(failed) if failed.reason == FailReason::cancelled() => Self::Cancelled,
+            Phase::Failed(failed) if failed.reason == FailReason::interrupted() => Self::Interrupted,
+            Phase::Failed(failed) => Self::Failed(failed),
+            _ => Self::open(Progress::default()),
+        }
+    }
+
+    fn open(Progress { note, cancel }: Progress) -> Self {
+        Self::Open { progress: note, cancel_requested: cancel }
+    }
+
+    /// Whether it has not ended.
+    #[must_use]
+    pub const fn is_open(&self) -> bool {
+        matches!(self, Self::Open { .. })
+    }
+}
+
+/// Progress can hold what the payload held: only its length is shown.
+impl fmt::Debug for Status {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Open { progress, cancel_requested } => {
+                write!(f, "Open({} bytes, cancel_requested: {cancel_requested})", progress.len())
+            }
+            Self::Done(outcome) => f.debug_tuple("Done").field(outcome).finish(),
+            Self::Failed(failed) => f.debug_tuple("Failed").field(failed).finish(),
+            Self::Interrupted => f.write_str("Interrupted"),
+            Self::Cancelled => f.write_str("Cancelled"),
+        }
+    }
+}
+
+impl Jobs {
+    /// How the job `id` stands. `None` when it never came, was ignored, or has ended longer ago than its retention.
+    ///
+    /// # Errors
+    /// When the id can't be one, or the store failed; here and below.
+    pub async fn status(&self, id: &str) -> Result<Option<Status>, JobError> {
+        Ok(self.noted(&self.key(id)?, Noting::Read).await?)
+    }
+
+    /// Asks for the job to be cancelled, and says how it stands. If it has not started by then, it never does, and ends as
+    /// cancelled when its turn comes. A handler that runs is [told](crate::Context::cancel_requested), and decides.
+    ///
+    /// # Errors
+    /// See [`status`](Self::status).
+    pub async fn cancel(&self, id: &str) -> Result<Option<Status>, JobError> {
+        Ok(self.noted(&self.key(id)?, Noting::Cancel).await?)
+    }
+
+    /// Waits until the job has ended, for `most` at the longest, and says how it stands, without its progress.
+    ///
+    /// # Errors
+    /// See [`status`](Self::status).
+    pub async fn wait(&self, id: &str, most: Duration) -> Result<Option<Status>, JobError> {
+        let (key, clock) = (self.key(id)?, &self.shared.clock);
+        let (until, mut pause) = (clock.monotonic().saturating_add(most), ASK_FIRST);
+        loop {
+            // Before the read: it may end in between.
+            let held_here = self.shared.store.released(&key);
+            let (status, left) = (self.read(&key).await?, until.saturating_sub(clock.monotonic()));
+            if left.is_zero() || !status.as_ref().is_some_and(Status::is_open) {
+                return Ok(status);
+            }
+            match held_here {
+                Some(let_go) => drop(let_go.run_until_cancelled(clock.sleep(left)).await),
+                None => clock.sleep(pause.min(left)).await,
+            }
+            pause = (2 * pause).min(ASK_MOST);
+        }
+    }
+
+    async fn read(&self, key: &DedupKey) -> Result<Option<Status>, StoreError> {
+        let record = self.shared.call(self.shared.store.get(key)).await?;
+        let is_left =
+            |record: &Record| matches!(record.phase, Phase::Released { .. }) && !record.is_accepted();
+        Ok(record.filter(|record| !is_left(record)).map(Status::of))
+    }
+
+    /// A note leaves with the outcome, so the record says the rest.
+    async fn noted(&self, key: &DedupKey, noting: Noting) -> Result<Option<Status>, StoreError> {
+        match self.shared.call(self.shared.queue()?.note(entry_id(key), noting)).await? {
+            Some(progress) => Ok(Some(Status::open(progress))),
+            None => self.read(key).await,
+        }
+    }
+}

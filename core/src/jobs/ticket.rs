@@ -1,0 +1,55 @@
+//! What goes through the flow with a job: its key, and the entry that leaves with its outcome.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::Shared;
+use crate::error::StoreError;
+use crate::message::delivery::Delivery;
+use crate::message::identify::Identity;
+use crate::store::queue::{EntryId, Noting, Place, QueueName};
+
+/// So often a handler that waits for it looks whether it is to be cancelled.
+const ASK_EVERY: Duration = Duration::from_millis(500);
+
+pub(crate) struct Ticket {
+    pub(super) shared: Arc<Shared>,
+    pub(crate) identity: Identity,
+    pub(super) id: EntryId,
+    pub(super) place: Place,
+    /// Of its outcome. Until that its key does not expire.
+    pub(crate) retention: Duration,
+}
+
+impl fmt::Debug for Ticket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Ticket({} at {:?})", self.id, self.place)
+    }
+}
+
+impl Ticket {
+    pub(crate) fn of(delivery: &Delivery) -> Option<&Arc<Self>> {
+        delivery.original()
+    }
+
+    pub(crate) fn entry(&self) -> (QueueName, Place) {
+        (self.shared.queue.clone(), self.place)
+    }
+
+    pub(crate) async fn progress(&self, note: Bytes) -> Result<(), StoreError> {
+        self.shared.call(self.shared.queue()?.note(self.id, Noting::Write(note))).await.map(drop)
+    }
+
+    pub(crate) async fn is_cancelled(&self) -> Result<bool, StoreError> {
+        Ok(self.shared.queue()?.note(self.id, Noting::Read).await?.is_some_and(|progress| progress.cancel))
+    }
+
+    pub(crate) async fn cancel_requested(&self) {
+        while !matches!(self.shared.call(self.is_cancelled()).await, Ok(true)) {
+            self.shared.clock.sleep(ASK_EVERY).await;
+        }
+    }
+}
