@@ -72,7 +72,7 @@ where
         Mode::Observe | Mode::Off => Some(tasks.enter_anyway()),
     };
     let Some(entered) = entered else {
-        return Tried::Refused(problem::unavailable("draining", "this server is being stopped"));
+        return Tried::Refused(problem::draining());
     };
     let ended = match start(Arc::clone(route), key.clone(), fingerprint, call, (asking, entered)) {
         Started::Detached(task) => task.await.map_err(|error| error.is_panic()),
@@ -85,7 +85,7 @@ where
             tracing::error!(%key, "the handler panicked");
             Tried::Refused(problem::panicked())
         }
-        Err(false) => Tried::Refused(problem::unavailable("draining", "this server is being stopped")),
+        Err(false) => Tried::Refused(problem::draining()),
     }
 }
 

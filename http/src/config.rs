@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use einmal::outbox::Outbox;
 use einmal::{
-    Clock, DedupStore, Idempotent, InvalidSetting, MAX_LEN, ModeSwitch, Policy, Scope, Settings, SystemClock,
+    Clock, DedupStore, Idempotent, InvalidSetting, MAX_LEN, ModeSwitch, Policy, PolicyBuilder, Scope,
+    Settings, SystemClock,
 };
 use futures_util::future::BoxFuture;
 use http::{HeaderName, Method, request};
 use tokio::sync::Semaphore;
 
+use crate::accept::Acceptor;
 use crate::fingerprint::Fingerprints;
 use crate::inbox::Inboxes;
 use crate::layer::IdempotencyLayer;
@@ -37,7 +39,7 @@ pub(crate) struct Config {
     pub(crate) outbox: Option<Outbox>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) tasks: Tasks,
-    retention: Duration,
+    pub(crate) retention: Duration,
     lease: Duration,
     only_process: bool,
     pub(crate) header: HeaderName,
@@ -300,6 +302,10 @@ impl IdempotencyLayerBuilder {
     /// # Errors
     /// Names the first setting that is out of its bounds, that is missing, or that does not fit the store.
     pub fn build(self) -> Result<IdempotencyLayer, InvalidSetting> {
+        Ok(IdempotencyLayer(Arc::new(self.route()?)))
+    }
+
+    pub(crate) fn route(self) -> Result<Route, InvalidSetting> {
         let config = self.0;
         let prefix =
             Scope::new(&config.prefix).ok().filter(|_| Scope::with_prefix(&config.prefix, "x").is_ok());
@@ -348,14 +354,13 @@ impl IdempotencyLayerBuilder {
             let problem = format!("is {max_response} bytes, but the store keeps at most {store_max}");
             return Err(InvalidSetting::new("max_response_body", problem));
         }
-        let policy = Policy::builder().lease(config.lease).retention(config.retention);
-        let policy = policy.max_result(max_response).only_process(config.only_process);
         let settings = Settings::new(prefix.clone())
-            .policy(policy.build()?)
+            .policy(config.policy(max_response).build()?)
             .clock(Arc::clone(&config.clock))
             .mode(config.mode.clone());
         let settings = config.outbox.clone().into_iter().fold(settings, Settings::outbox);
-        Ok(IdempotencyLayer::new(Route {
+        Ok(Route {
+            acceptor: None,
             once: Idempotent::without_handler(Arc::clone(&config.store), settings)?,
             kept_headers: config.kept_headers.clone().into(),
             max_response,
@@ -365,7 +370,14 @@ impl IdempotencyLayerBuilder {
             waiting: Semaphore::new(config.max_waiting),
             all: prefix,
             config,
-        }))
+        })
+    }
+}
+
+impl Config {
+    pub(crate) fn policy(&self, max_response: usize) -> PolicyBuilder {
+        let policy = Policy::builder().lease(self.lease).retention(self.retention);
+        policy.max_result(max_response).only_process(self.only_process)
     }
 }
 
@@ -378,6 +390,7 @@ const MOST_CLAIMS: usize = 1024;
 /// A layer's settings, checked, and what its requests share.
 pub(crate) struct Route {
     pub(crate) config: Config,
+    pub(crate) acceptor: Option<Arc<Acceptor>>,
     pub(crate) once: Idempotent<Arc<dyn DedupStore>>,
     /// The scope of all callers, where they have one. No scope behind the prefix is as short.
     pub(crate) all: Scope,

@@ -14,7 +14,12 @@ pub(crate) async fn identify(route: &Route, request: &Parts) -> Result<DedupKey,
     let config = &route.config;
     let id = key::read(request.headers.get_all(&config.header), config.max_key, config.strict)
         .map_err(|flaw| problem::key(flaw, config.header.as_str()))?;
-    let scope = match &config.scope {
+    Ok(DedupKey::new(scope(route, request).await?, id))
+}
+
+pub(crate) async fn scope(route: &Route, request: &Parts) -> Result<Scope, Problem> {
+    let config = &route.config;
+    Ok(match &config.scope {
         ScopeRule::Of(scope_of) => match scope_of(request).await {
             Ok(scope) if scope.len() > config.max_scope => {
                 return Err(problem::scope_too_long(scope.len(), config.max_scope));
@@ -24,6 +29,5 @@ pub(crate) async fn identify(route: &Route, request: &Parts) -> Result<DedupKey,
             Err(NoScope::Unauthorized) => return Err(problem::unauthorized()),
         },
         ScopeRule::Unscoped | ScopeRule::Unset => route.all.clone(),
-    };
-    Ok(DedupKey::new(scope, id))
+    })
 }

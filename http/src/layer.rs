@@ -30,10 +30,6 @@ impl IdempotencyLayer {
         IdempotencyLayerBuilder::new(Arc::clone(&store) as _, Some(Arc::new(inbox::Of(store))))
     }
 
-    pub(crate) fn new(route: Route) -> Self {
-        Self(Arc::new(route))
-    }
-
     /// This layer's settings, to be changed for other routes. Both share the store, and a
     /// [`drain`](IdempotencyLayer::drain) of one is one of both.
     pub fn to_builder(&self) -> IdempotencyLayerBuilder {

@@ -142,6 +142,7 @@
 //! `webhook::WebhookDestination` (feature `webhook-destination`) is the other side: a [relay](einmal::relay) sends messages
 //! through it as signed webhooks.
 
+mod accept;
 mod attempt;
 mod body;
 #[cfg(feature = "client")]
@@ -169,6 +170,7 @@ mod tasks;
 #[cfg(feature = "webhook")]
 pub mod webhook;
 
+pub use accept::{Accept, Accepting, BODY_NOT_KEPT, Cancelled, Operations, Progress, Respond};
 pub use body::Body;
 pub use config::IdempotencyLayerBuilder;
 pub use fingerprint::Fingerprints;

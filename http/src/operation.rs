@@ -1,7 +1,7 @@
 //! What a handler is told of the operation that it works on.
 
 use einmal::claim::{Claim, Fence};
-use einmal::{DedupKey, InvalidSetting};
+use einmal::{Context, DedupKey, InvalidSetting};
 
 /// The operation that a request stands for, in the request's extensions: with axum, `Extension<Operation>` is an
 /// argument of the handler. Not there where the layer does not ask its store: for other methods, without a key, and in
@@ -16,6 +16,10 @@ pub struct Operation {
 impl Operation {
     pub(crate) fn of(claim: &Claim) -> Self {
         Self { key: claim.key.clone(), fence: claim.fence, first: claim.fence == claim.generation }
+    }
+
+    pub(crate) fn accepted(context: &Context) -> Self {
+        Self { key: context.key().clone(), fence: context.fence(), first: context.attempt() == 1 }
     }
 
     pub(crate) fn unclaimed(key: DedupKey) -> Self {
@@ -45,7 +49,8 @@ impl Operation {
 
     /// Whether no request with this key has reached a handler before, as far as the store knows. After one that was cut
     /// off, or whose response was not kept, its effect may have happened. An embedded store forgets one that was cut off
-    /// with its process.
+    /// with its process. For an accepted request a run does not count that a shutdown cut off, unless its route
+    /// [recovers](crate::Accept::recover).
     #[must_use]
     pub const fn is_first_attempt(&self) -> bool {
         self.first

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use einmal::jobs::JobError;
 use einmal::{InvalidId, StoreError, StoreErrorKind};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
@@ -54,7 +55,7 @@ impl Problem {
     }
 
     /// Its type is `base` and the code; without a base it has none, which means that the status says it all.
-    pub(crate) fn response<B>(&self, base: Option<&str>) -> Response<Body<B>> {
+    pub(crate) fn json(&self, base: Option<&str>) -> impl Serialize {
         #[derive(Serialize)]
         struct Members<'a> {
             #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
@@ -66,19 +67,24 @@ impl Problem {
         }
         let kind = base.map(|base| format!("{base}{}", self.code));
         let (title, status, code, detail) = (self.title, self.status.as_u16(), self.code, &*self.detail);
-        let json = serde_json::to_vec(&Members { kind, title, status, code, detail }).unwrap_or_default();
+        Members { kind, title, status, code, detail }
+    }
+
+    pub(crate) fn response<B>(&self, base: Option<&str>) -> Response<Body<B>> {
+        let json = serde_json::to_vec(&self.json(base)).unwrap_or_default();
         let mut response = Response::new(Body::whole(Bytes::from(json)));
         *response.status_mut() = self.status;
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        if let Some(wait) = self.retry_after {
-            // Rounded up, and never "at once".
-            let seconds = wait.as_secs() + u64::from(wait.subsec_nanos() > 0);
-            headers.insert(RETRY_AFTER, HeaderValue::from(seconds.max(1)));
-        }
+        headers.extend(self.retry_after.map(|wait| (RETRY_AFTER, seconds(wait))));
         response
     }
+}
+
+/// For `Retry-After`: rounded up, and never "at once".
+pub(crate) fn seconds(wait: Duration) -> HeaderValue {
+    HeaderValue::from((wait.as_secs() + u64::from(wait.subsec_nanos() > 0)).max(1))
 }
 
 const MISSING: &str = "key-missing";
@@ -181,6 +187,22 @@ pub(crate) fn of_store(error: &StoreError) -> Problem {
         StoreErrorKind::Full => unavailable("full", "no new key can be taken now"),
         _ => unavailable("store-unavailable", "nothing can be remembered now"),
     }
+}
+
+pub(crate) fn of_job(error: &JobError) -> Problem {
+    match error {
+        JobError::Store(error) => of_store(error),
+        _ => Problem::new(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "body-too-long",
+            "The request is too long",
+            error.to_string(),
+        ),
+    }
+}
+
+pub(crate) fn draining() -> Problem {
+    unavailable("draining", "this server is being stopped")
 }
 
 pub(crate) fn not_committed() -> Problem {

@@ -66,8 +66,7 @@ struct Head<'a> {
 
 /// The record of a response with this body, or of one whose body is not kept.
 pub(crate) fn write(parts: &response::Parts, kept: &[HeaderName], body: Option<&Bytes>) -> Bytes {
-    let is_kept = |name: &HeaderName| body.is_some() && kept.contains(name);
-    let headers = parts.headers.iter().filter(|(name, _)| is_kept(name));
+    let headers = parts.headers.iter().filter(|(name, _)| kept.contains(name));
     let headers: Vec<_> = headers.map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
     let heads: usize = headers.iter().map(|(name, value)| name.len() + value.len() + 4).sum();
     let head = Head { status: parts.status.as_u16(), headers, whole: body.is_some() };
@@ -83,22 +82,22 @@ pub(crate) fn write(parts: &response::Parts, kept: &[HeaderName], body: Option<&
 /// The response of a record; an error, with its status if that is known, where it was not kept. So it is with a record
 /// that can't be read: its handler has run.
 pub(crate) fn read<B>(record: &Bytes) -> Result<Response<Body<B>>, Option<StatusCode>> {
-    let Some((&FORMAT, rest)) = record.split_first() else { return Err(None) };
-    let Ok((head, body)) = postcard::take_from_bytes::<Head<'_>>(rest) else { return Err(None) };
-    let status = StatusCode::from_u16(head.status).ok();
-    let (Some(status), true) = (status, head.whole) else { return Err(status) };
+    let (mut response, is_whole) = read_any(record).ok_or(None)?;
+    response.headers_mut().insert(REPLAYED, HeaderValue::from_static("true"));
+    if is_whole { Ok(response) } else { Err(Some(response.status())) }
+}
+
+/// What is kept of the response, and whether that is all of it.
+pub(crate) fn read_any<B>(record: &Bytes) -> Option<(Response<Body<B>>, bool)> {
+    let (head, body) = postcard::take_from_bytes::<Head<'_>>(record.strip_prefix(&[FORMAT])?).ok()?;
     let mut headers = HeaderMap::with_capacity(head.headers.len() + 1);
     for (name, value) in &head.headers {
-        let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_bytes(value)) else {
-            return Err(Some(status));
-        };
-        headers.append(name, value);
+        headers.append(name.parse::<HeaderName>().ok()?, HeaderValue::from_bytes(value).ok()?);
     }
-    headers.insert(REPLAYED, HeaderValue::from_static("true"));
     let mut response = Response::new(Body::whole(record.slice_ref(body)));
-    *response.status_mut() = status;
+    *response.status_mut() = StatusCode::from_u16(head.status).ok()?;
     *response.headers_mut() = headers;
-    Ok(response)
+    Some((response, head.whole))
 }
 
 #[cfg(test)]
@@ -120,7 +119,7 @@ mod tests {
         let parts = parts(&[(header::LOCATION, b"/orders/7"), (header::SET_COOKIE, b"session=1")]);
         let record = write(&parts, &KEPT, Some(&Bytes::from_static(b"made")));
         assert_eq!(&record[..], b"\x01\xc9\x01\x01\x08location\x09/orders/7\x01made");
-        assert_eq!(&write(&parts, &KEPT, None)[..], b"\x01\xc9\x01\x00\x00");
+        assert_eq!(&write(&parts, &[], None)[..], b"\x01\xc9\x01\x00\x00");
     }
 
     #[test]

@@ -14,6 +14,7 @@ use einmal::{DedupKey, Mode};
 use http::{Request, Response, request};
 use tower_service::Service;
 
+use crate::accept::accept;
 use crate::attempt::{Call, Tried, attempt_apart};
 use crate::body::{self, Body, Read};
 use crate::config::Route;
@@ -36,7 +37,8 @@ where
     B: http_body::Body<Data = Bytes> + Send + 'static,
     R: http_body::Body<Data = Bytes> + Send + 'static,
 {
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
+    let accepts = route.acceptor.as_ref().map(|acceptor| (acceptor, route.config.clock.monotonic()));
     let observes = match route.config.mode.get() {
         Mode::Enforce => false,
         Mode::Observe => true,
@@ -68,8 +70,20 @@ where
         Read::Broken => return Ok(route.refuse(&problem::body_broken())),
     };
     let fingerprint = route.config.fingerprint.of(&parts, &bytes);
+    match accepts {
+        Some((acceptor, _)) if observes => acceptor.bypass(&mut parts),
+        // 3. Store it, for a worker.
+        Some((acceptor, arrived)) => {
+            // It may hold a place in a limit of the handlers.
+            drop(inner);
+            let accepted =
+                Box::pin(accept(&route, acceptor, (key, fingerprint), (parts, bytes), arrived)).await;
+            return Ok(accepted.unwrap_or_else(|problem| route.refuse(&problem)));
+        }
+        None => {}
+    }
     let mut call = Box::new(Call { inner, parts, body: Body::whole(bytes).with_trailers(trailers) });
-    // 3. Claim it, run the handler and store its response, or learn what became of it.
+    // 3. Or claim it, run the handler and store its response, or learn what became of it.
     let (mut patience, mut conflicts) = (Patience::of(&route), 0);
     loop {
         match attempt_apart(&route, &key, fingerprint, call).await {
@@ -96,12 +110,13 @@ where
 fn pass<S, B, R>(
     route: &Route,
     inner: S,
-    parts: request::Parts,
+    mut parts: request::Parts,
     body: Body<B>,
 ) -> impl Future<Output = Result<Response<Body<R>>, S::Error>>
 where
     S: Service<Request<Body<B>>, Response = Response<R>>,
 {
+    route.acceptor.iter().for_each(|acceptor| acceptor.bypass(&mut parts));
     unclaimed(route, inner, Request::from_parts(parts, body), None)
 }
 

@@ -34,6 +34,14 @@ impl Route {
                 code: None,
             };
         }
+        self.record(parts, body).await
+    }
+
+    /// The same whatever the policy says.
+    pub(crate) async fn record<R, E>(&self, parts: response::Parts, body: R) -> Answered<R, E>
+    where
+        R: http_body::Body<Data = Bytes>,
+    {
         let (body, record) = match is_stream(&parts) {
             true => (Body::untouched(body), None),
             false => match self.read(body).await {
@@ -53,14 +61,27 @@ impl Route {
                     let problem = problem::failed("response-broken", detail);
                     return Answered {
                         response: Ok(problem.response(self.config.type_base.as_deref())),
-                        record: Some(replay::write(&parts, &self.kept_headers, None)),
+                        record: Some(self.head(&parts)),
                         code: Some(problem.code()),
                     };
                 }
             },
         };
-        let record = record.unwrap_or_else(|| replay::write(&parts, &self.kept_headers, None));
+        let record = record.unwrap_or_else(|| self.head(&parts));
         Answered { response: Ok(Response::from_parts(parts, body)), record: Some(record), code: None }
+    }
+
+    /// The record of a response whose body is not kept. Its headers are of use only to a client that never got it.
+    fn head(&self, parts: &response::Parts) -> Bytes {
+        let with_headers = self.acceptor.as_ref().map(|_| replay::write(parts, &self.kept_headers, None));
+        with_headers
+            .filter(|record| record.len() <= self.max_response)
+            .unwrap_or_else(|| replay::write(parts, &[], None))
+    }
+
+    pub(crate) fn record_of_panic(&self) -> Bytes {
+        let (parts, body) = problem::panicked().response::<()>(self.config.type_base.as_deref()).into_parts();
+        replay::write(&parts, &self.kept_headers, body.ready())
     }
 
     /// A body that panics has broken off.
@@ -77,7 +98,7 @@ impl Route {
         let problem = problem::panicked();
         let (parts, body) = problem.response(self.config.type_base.as_deref()).into_parts();
         let keeps = self.config.responses.keeps(&parts);
-        let record = keeps.then(|| replay::write(&parts, &self.kept_headers, body.ready()));
+        let record = keeps.then(|| self.record_of_panic());
         Answered { response: Ok(Response::from_parts(parts, body)), record, code: Some(problem.code()) }
     }
 }

@@ -51,8 +51,9 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let config = &self.route.config;
-        // A handler that writes in its inbox, or sends, does so in every mode.
-        let is_off = config.mode.get() == Mode::Off && config.inboxes.is_none() && config.outbox.is_none();
+        // A handler that writes in its inbox, sends or reports its progress does so in every mode.
+        let is_plain = config.inboxes.is_none() && config.outbox.is_none() && self.route.acceptor.is_none();
+        let is_off = config.mode.get() == Mode::Off && is_plain;
         if is_off || !config.methods.contains(request.method()) {
             return ResponseFuture::passed(self.inner.call(request.map(Body::untouched)));
         }

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use einmal::Clock;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// What runs now. Cloning gives another handle of the same.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tasks(TaskTracker);
+pub(crate) struct Tasks(TaskTracker, CancellationToken);
 
 impl Tasks {
     /// The right to run something that a drain waits for; `None` once it has begun.
@@ -23,9 +24,15 @@ impl Tasks {
         self.0.token()
     }
 
+    /// Ends when a drain has begun.
+    pub(crate) async fn closed(&self) {
+        self.1.cancelled().await;
+    }
+
     /// Lets nothing more in, waits for what runs, and says how much still does after `most`.
     pub(crate) async fn drain(&self, clock: &dyn Clock, most: Duration) -> usize {
         self.0.close();
+        self.1.cancel();
         tokio::select! {
             biased;
             () = self.0.wait() => 0,

@@ -1,0 +1,105 @@
+//! The address of an operation: its key's id, behind a MAC of scope and id.
+//!
+//! So it needs no record of its own, is there on every process as soon as the key is, and fits no other caller. The secret is
+//! made once and kept in the store: whoever can read it there can read the responses too.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use einmal::claim::Token;
+use einmal::{
+    Answer, DedupKey, DedupStore, Idempotent, InvalidSetting, MessageId, Policy, RunError, Scope, Settings,
+};
+use hmac::{Hmac, KeyInit, Mac};
+use http::Uri;
+use sha2::Sha256;
+use tokio::sync::OnceCell;
+
+use crate::config::Config;
+use crate::problem::{self, Problem};
+
+const MAC_LEN: usize = 16;
+/// Behind the address of the status, this is that of the result.
+pub(super) const RESULT: &str = "/result";
+
+pub(super) struct Addresses {
+    /// Without a slash at its end.
+    base: String,
+    once: Idempotent<Arc<dyn DedupStore>>,
+    of_secret: DedupKey,
+    secret: OnceCell<Hmac<Sha256>>,
+}
+
+impl Addresses {
+    pub(super) fn new(base: &str, config: &Config, queue: &str) -> Result<Self, InvalidSetting> {
+        let base = base.trim();
+        let is_place = |uri: Uri| match uri.scheme_str() {
+            Some(scheme) => ["http", "https"].contains(&scheme),
+            None => base.starts_with('/') && !base.starts_with("//"),
+        };
+        if !base.is_ascii() || base.contains(['?', '#', '{', '*', '@']) || !base.parse().is_ok_and(is_place) {
+            let problem = "must be a path as `/operations` or a URL as `https://api.example.com/operations`, without query or wildcard";
+            return Err(InvalidSetting::new("operations", problem));
+        }
+        let named = |problem: einmal::InvalidId| InvalidSetting::new("name", problem.to_string());
+        let of_secret = DedupKey::new(
+            Scope::new("einmal/addresses").map_err(named)?,
+            MessageId::new(queue).map_err(named)?,
+        );
+        let policy = Policy::builder()
+            .lease(Duration::from_secs(3))
+            .retention(Duration::from_secs(10 * 365 * 24 * 3600));
+        let settings = Settings::new(of_secret.scope().clone()).policy(policy.max_result(128).build()?);
+        let once = Idempotent::without_handler(
+            Arc::clone(&config.store),
+            settings.clock(Arc::clone(&config.clock)),
+        )?;
+        Ok(Self { base: base.trim_end_matches('/').to_owned(), once, of_secret, secret: OnceCell::new() })
+    }
+
+    /// The address of the status of `key`.
+    pub(super) async fn of(&self, key: &DedupKey) -> Result<String, Problem> {
+        let mac = self.mac(key).await?.finalize().into_bytes();
+        let name: Vec<_> = mac.iter().take(MAC_LEN).chain(key.id().as_str().as_bytes()).copied().collect();
+        Ok(format!("{}/{}", self.base, URL_SAFE_NO_PAD.encode(name)))
+    }
+
+    /// The key that the last segment of an address names, if it was made for `scope`.
+    pub(super) async fn key(&self, scope: Scope, segment: &str) -> Result<Option<DedupKey>, Problem> {
+        let name = URL_SAFE_NO_PAD.decode(segment).unwrap_or_default();
+        let Some((mac, id)) = name.split_at_checked(MAC_LEN) else { return Ok(None) };
+        let Ok(key) = MessageId::from_bytes(id).map(|id| DedupKey::new(scope, id)) else { return Ok(None) };
+        Ok(self.mac(&key).await?.verify_truncated_left(mac).is_ok().then_some(key))
+    }
+
+    async fn mac(&self, key: &DedupKey) -> Result<Hmac<Sha256>, Problem> {
+        let secret = self.secret.get_or_try_init(|| Box::pin(self.read_secret())).await?;
+        Ok(secret.clone().chain_update(key.encode()))
+    }
+
+    async fn read_secret(&self) -> Result<Hmac<Sha256>, Problem> {
+        let unavailable = || problem::unavailable("store-unavailable", "nothing can be remembered now");
+        let make = || async { Ok::<_, Infallible>(*Token::random().as_bytes()) };
+        loop {
+            match self.once.run(&self.of_secret, None, make).await {
+                Ok(Answer::Ran(secret) | Answer::Replayed(secret)) => {
+                    return Hmac::new_from_slice(&secret).map_err(|_| unavailable());
+                }
+                Ok(Answer::InProgress { .. }) => {
+                    self.once.wait_for(&self.of_secret, Duration::from_millis(50)).await
+                }
+                Err(RunError::Store(error)) => {
+                    tracing::error!(key = %self.of_secret, %error, "the store failed; the request is refused");
+                    return Err(problem::of_store(&error));
+                }
+                other => {
+                    tracing::error!(key = %self.of_secret, answer = ?other, "the secret of the operations' addresses can't be had");
+                    return Err(unavailable());
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! The service at the addresses of operations.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::{HeaderValue, Method, Request, Response, StatusCode, header, request};
+use http_body_util::Empty;
+use tower_service::Service;
+
+use super::Acceptor;
+use super::address::RESULT;
+use super::door::refused;
+use super::prefer::Prefer;
+use crate::body::Body;
+use crate::config::Route;
+use crate::identify::scope;
+use crate::problem::Problem;
+
+type Answer = Response<Body<Empty<Bytes>>>;
+
+/// Answers for the operations of an [`Accepting`](crate::Accepting). With axum: `router.nest_service("/operations", operations)`.
+///
+/// | | answer |
+/// |---|---|
+/// | `GET` of `Operation-Location` | 200 and JSON, whose `status` is `running`, `succeeded`, `failed`, `interrupted` or `canceled` |
+/// | `DELETE` of it | asks to cancel: the same, with 202 while it runs |
+/// | `GET` of `Location` | 202 while it runs, and then the stored response |
+/// | another caller's, or one that has expired | 404 |
+///
+/// A `GET` obeys `Prefer: wait`.
+#[derive(Clone)]
+pub struct Operations(Arc<Route>, Arc<Acceptor>);
+
+impl Operations {
+    pub(super) const fn new(route: Arc<Route>, acceptor: Arc<Acceptor>) -> Self {
+        Self(route, acceptor)
+    }
+
+    async fn answer(&self, request: request::Parts) -> Result<Answer, Problem> {
+        let (route, acceptor, arrived) = (&*self.0, &*self.1, self.0.config.clock.monotonic());
+        let path = request.uri.path().trim_end_matches('/');
+        let (path, of_result) = path.strip_suffix(RESULT).map_or((path, false), |path| (path, true));
+        let cancels = request.method == Method::DELETE && !of_result;
+        if !cancels && ![Method::GET, Method::HEAD].contains(&request.method) {
+            return Ok(not_allowed(route, if of_result { "GET, HEAD" } else { "GET, HEAD, DELETE" }));
+        }
+        let (scope, segment) = (scope(route, &request).await?, path.rsplit('/').next().unwrap_or_default());
+        let key = acceptor.addresses.key(scope, segment).await?.ok_or_else(not_found)?;
+        let (jobs, id, prefer) =
+            (acceptor.jobs.in_scope(key.scope().clone()), key.id().as_str(), Prefer::of(&request.headers));
+        if let Some(patience) = prefer.patience().filter(|_| !cancels) {
+            acceptor.wait(route, &key, arrived.saturating_add(patience)).await;
+        }
+        let status = if cancels { jobs.cancel(id).await } else { jobs.status(id).await };
+        let status = status.map_err(|error| refused(&key, &error))?.ok_or_else(not_found)?;
+
+        let address = acceptor.addresses.of(&key).await?;
+        let mut response = match of_result {
+            true => acceptor.result(route, &address, &status),
+            false => acceptor.status(
+                route,
+                &address,
+                &status,
+                if cancels { StatusCode::ACCEPTED } else { StatusCode::OK },
+            ),
+        };
+        // A response to a POST was not meant for a shared cache, whatever it says.
+        response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        if !cancels {
+            prefer.applied(status.is_open(), response.headers_mut());
+        }
+        Ok(response)
+    }
+}
+
+fn not_found() -> Problem {
+    let detail = "this caller has no operation at this address, or it has ended too long ago";
+    Problem::new(StatusCode::NOT_FOUND, "operation-unknown", "The operation is not known", detail)
+}
+
+fn not_allowed(route: &Route, allowed: &'static str) -> Answer {
+    let problem = Problem::new(
+        StatusCode::METHOD_NOT_ALLOWED,
+        "method-not-allowed",
+        "Another method is needed",
+        allowed,
+    );
+    let mut response = problem.response(route.config.type_base.as_deref());
+    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static(allowed));
+    response
+}
+
+impl fmt::Debug for Operations {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Operations").field(&self.1.jobs.name()).finish()
+    }
+}
+
+impl<B> Service<Request<B>> for Operations {
+    type Response = Answer;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Answer, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        let (this, (request, _)) = (self.clone(), request.into_parts());
+        Box::pin(async move {
+            let answer = this.answer(request).await;
+            Ok(answer.unwrap_or_else(|problem| problem.response(this.0.config.type_base.as_deref())))
+        })
+    }
+}

@@ -1,0 +1,153 @@
+//! What a client is told of an operation: its status, and its result.
+
+use bytes::Bytes;
+use einmal::jobs::Status;
+use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, LOCATION, RETRY_AFTER, VARY};
+use http::{HeaderName, HeaderValue, Response, StatusCode};
+use serde_json::{Map, Value, json};
+
+use super::Acceptor;
+use super::address::RESULT;
+use crate::body::Body;
+use crate::config::Route;
+use crate::problem::{self, Problem};
+use crate::replay::{self, REPLAYED};
+
+/// Says that the response of a long operation was too long to be kept: it has its status and headers, and no body.
+pub const BODY_NOT_KEPT: HeaderName = HeaderName::from_static("idempotent-body-not-kept");
+const OPERATION_LOCATION: HeaderName = HeaderName::from_static("operation-location");
+
+impl Acceptor {
+    /// The 202 of an operation whose status is at `address`.
+    pub(super) fn accepted<R>(&self, address: &str) -> Response<Body<R>> {
+        self.open(StatusCode::ACCEPTED, address, json!({ "status": "running" }))
+    }
+
+    /// Its final response; 202 while it has none.
+    pub(super) fn result<R>(&self, route: &Route, address: &str, status: &Status) -> Response<Body<R>> {
+        let mut response = match end(status) {
+            None => return self.accepted(address),
+            Some(Ok((response, true))) => response,
+            Some(Ok((mut response, false))) => {
+                let headers = response.headers_mut();
+                // An empty body is neither JSON nor compressed.
+                drop((headers.remove(CONTENT_TYPE), headers.remove(CONTENT_ENCODING)));
+                headers.insert(BODY_NOT_KEPT, HeaderValue::from_static("true"));
+                response
+            }
+            Some(Err(problem)) => problem.response(route.config.type_base.as_deref()),
+        };
+        response.headers_mut().insert(REPLAYED, HeaderValue::from_static("true"));
+        response
+    }
+
+    /// Always JSON. `while_open` is its code until the operation has ended; then that is 200.
+    pub(super) fn status<R>(
+        &self,
+        route: &Route,
+        address: &str,
+        status: &Status,
+        while_open: StatusCode,
+    ) -> Response<Body<R>> {
+        let members = match end::<()>(status) {
+            None => return self.open(while_open, address, running(status)),
+            Some(Ok((response, is_whole))) => answered(&response, is_whole),
+            Some(Err(problem)) => {
+                let error = problem.json(route.config.type_base.as_deref());
+                match status {
+                    Status::Done(_) => json!({ "status": "succeeded" }),
+                    // As the pollers spell it that know such a state.
+                    Status::Cancelled => json!({ "status": "canceled" }),
+                    Status::Interrupted => json!({ "status": "interrupted", "error": error }),
+                    _ => json!({ "status": "failed", "error": error }),
+                }
+            }
+        };
+        document(StatusCode::OK, address, members)
+    }
+
+    fn open<R>(&self, code: StatusCode, address: &str, members: Value) -> Response<Body<R>> {
+        let mut response = document(code, address, members);
+        let headers = response.headers_mut();
+        headers.insert(RETRY_AFTER, problem::seconds(self.settings.retry_after));
+        headers.insert(VARY, HeaderValue::from_static("prefer"));
+        if code == StatusCode::ACCEPTED {
+            headers.extend(HeaderValue::from_str(address).ok().map(|value| (OPERATION_LOCATION, value)));
+            headers.extend(
+                HeaderValue::try_from(format!("{address}{RESULT}")).ok().map(|value| (LOCATION, value)),
+            );
+        }
+        response
+    }
+}
+
+/// The stored response and whether it is whole, or why there is none.
+type End<R> = Result<(Response<Body<R>>, bool), Problem>;
+
+/// `None` while it runs.
+fn end<R>(status: &Status) -> Option<End<R>> {
+    Some(Err(match status {
+        Status::Done(outcome) => {
+            return Some(
+                outcome.result.bytes().and_then(replay::read_any).ok_or_else(|| problem::not_kept(None)),
+            );
+        }
+        Status::Failed(_) => {
+            problem::failed("operation-failed", "its handler gave no response; part of it may have been done")
+        }
+        Status::Interrupted => problem::failed("interrupted", "interrupted: outcome unknown"),
+        Status::Cancelled => {
+            Problem::new(StatusCode::GONE, "canceled", "The operation was canceled", "it was not carried out")
+        }
+        _ => return None,
+    }))
+}
+
+fn running(status: &Status) -> Value {
+    let mut members = Map::from_iter([("status".to_owned(), "running".into())]);
+    if let Status::Open { progress, cancel_requested, .. } = status {
+        members
+            .extend(serde_json::from_slice(progress).ok().map(|progress| ("progress".to_owned(), progress)));
+        members.extend(cancel_requested.then(|| ("cancel_requested".to_owned(), true.into())));
+    }
+    members.into()
+}
+
+fn answered(response: &Response<Body<()>>, is_whole: bool) -> Value {
+    let (code, mut headers) = (response.status(), Map::new());
+    for name in response.headers().keys() {
+        let values =
+            response.headers().get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
+        headers.insert(name.to_string(), values.collect::<Vec<_>>().join(", ").into());
+    }
+    let kind = headers
+        .get(CONTENT_TYPE.as_str())
+        .and_then(Value::as_str)
+        .and_then(|kind| kind.parse::<mime::Mime>().ok());
+    let head = json!({ "status": code.as_u16(), "headers": headers, "body_kept": is_whole });
+    if code.as_u16() < 400 {
+        return json!({ "status": "succeeded", "response": head });
+    }
+    let own = response
+        .body()
+        .ready()
+        .filter(|_| kind.is_some_and(|kind| kind.essence_str() == "application/problem+json"));
+    let error = own.and_then(|body| serde_json::from_slice(body).ok()).filter(Value::is_object).unwrap_or_else(|| {
+        json!({ "title": code.canonical_reason().unwrap_or("The request failed"), "status": code.as_u16(), "detail": "the result has the response" })
+    });
+    json!({ "status": "failed", "response": head, "error": error })
+}
+
+fn document<R>(code: StatusCode, address: &str, mut members: Value) -> Response<Body<R>> {
+    if let Some(members) = members.as_object_mut() {
+        members.extend([
+            ("operation".to_owned(), address.into()),
+            ("result".to_owned(), format!("{address}{RESULT}").into()),
+        ]);
+    }
+    let mut response = Response::new(Body::whole(Bytes::from(members.to_string())));
+    *response.status_mut() = code;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}

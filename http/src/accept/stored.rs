@@ -1,0 +1,112 @@
+//! A request as a job, and back. Headers are kept by an allow-list, so that no credential is stored by oversight.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use einmal::jobs::{Job, MAX_JOB};
+use einmal::{DedupKey, Delivery, Failure};
+use http::{Extensions, HeaderName, Request, header, request};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::error::Category;
+
+use super::Accept;
+
+/// The headers that say what a request means.
+pub(super) const HEADERS: [HeaderName; 12] = [
+    header::ACCEPT,
+    header::ACCEPT_LANGUAGE,
+    header::CONTENT_DISPOSITION,
+    header::CONTENT_ENCODING,
+    header::CONTENT_LANGUAGE,
+    header::CONTENT_TYPE,
+    header::HOST,
+    header::IF_MATCH,
+    header::IF_NONE_MATCH,
+    header::IF_UNMODIFIED_SINCE,
+    HeaderName::from_static("traceparent"),
+    HeaderName::from_static("tracestate"),
+];
+
+/// It leaves room for the rest of the request.
+pub(super) const MAX_BODY: usize = MAX_JOB - (1 << 20);
+
+/// Headers of the job that no request can have. A stored format.
+const METHOD: &str = ":method";
+const PATH: &str = ":path";
+const CALLER: &str = ":caller";
+
+type Write = dyn Fn(&request::Parts) -> Option<serde_json::Result<Vec<u8>>> + Send + Sync;
+
+/// What a route keeps of its caller, whatever its type.
+#[derive(Clone)]
+pub(super) struct Caller {
+    write: Arc<Write>,
+    read: fn(&[u8], &mut Extensions) -> serde_json::Result<()>,
+}
+
+impl Caller {
+    pub(super) fn new<T>(of: impl Fn(&request::Parts) -> Option<T> + Send + Sync + 'static) -> Self
+    where
+        T: Serialize + DeserializeOwned + Clone + Send + Sync + 'static,
+    {
+        Self {
+            write: Arc::new(move |request| of(request).map(|caller| serde_json::to_vec(&caller))),
+            read: |json, extensions| {
+                serde_json::from_slice::<T>(json).map(|caller| drop(extensions.insert(caller)))
+            },
+        }
+    }
+
+    /// For a request that is not stored: its handler finds the same.
+    pub(super) fn insert(&self, request: &mut request::Parts) {
+        if let Some(Ok(json)) = (self.write)(request) {
+            let _ = (self.read)(&json, &mut request.extensions);
+        }
+    }
+}
+
+/// An error where the caller can't be written.
+pub(super) fn job(
+    settings: &Accept,
+    key: &DedupKey,
+    request: &request::Parts,
+    body: Bytes,
+) -> Result<Job, Category> {
+    let path = request.uri.path_and_query().map_or("/", |path| path.as_str());
+    let mut job =
+        Job::new(key.id().as_str(), body).header(METHOD, request.method.as_str()).header(PATH, path);
+    for (name, value) in request.headers.iter().filter(|(name, _)| settings.headers.contains(name)) {
+        job = job.header(name.as_str(), value);
+    }
+    // HTTP/2 has it there.
+    if let Some(host) = request.uri.authority().filter(|_| !request.headers.contains_key(header::HOST)) {
+        job = job.header(header::HOST.as_str(), host.as_str().rsplit('@').next().unwrap_or_default());
+    }
+    match settings.caller.as_ref().and_then(|caller| (caller.write)(request)) {
+        Some(json) => Ok(job.header(CALLER, json.map_err(|error| error.classify())?)),
+        None => Ok(job),
+    }
+}
+
+pub(super) fn request(settings: &Accept, delivery: &Delivery) -> Result<Request<Bytes>, Failure> {
+    let (own, body) =
+        (|name| delivery.header(name).flatten().next(), delivery.payload().cloned().unwrap_or_default());
+    let no_request = || Failure::reject("it is no stored request");
+    let (method, path) = own(METHOD).zip(own(PATH)).ok_or_else(no_request)?;
+    let mut request =
+        Request::builder().method(&**method).uri(&**path).header(header::CONTENT_LENGTH, body.len());
+    for (name, value) in
+        delivery.headers().iter().filter(|(name, _)| !name.starts_with(':') && **name != *"content-length")
+    {
+        request = request.header(&**name, value.as_deref().unwrap_or_default());
+    }
+    let mut request = request.body(body).map_err(|_| no_request())?;
+    if let Some((caller, json)) = settings.caller.as_ref().zip(own(CALLER)) {
+        let unreadable = |error: serde_json::Error| {
+            Failure::park(format!("its caller can't be read as this type ({:?})", error.classify()))
+        };
+        (caller.read)(json, request.extensions_mut()).map_err(unreadable)?;
+    }
+    Ok(request)
+}
