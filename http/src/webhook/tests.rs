@@ -317,3 +317,31 @@ fn twilios_json_is_signed_by_its_hash() {
 fn digits(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
+
+#[test]
+fn each_preset_says_whether_its_sender_comes_back_and_needs_the_handlers_answer() {
+    let (url, key) = ("https://a.example/hook", "58".to_owned() + &"66".repeat(31));
+    for (provider, comes_back, reads, hours, mib) in [
+        (Provider::stripe(["a"]), true, false, 72, 1),
+        (Provider::standard_webhooks(["a"]), true, false, 76, 1),
+        (Provider::github(["a"]), false, false, 72, 25),
+        (Provider::shopify(["a"]), true, false, 4, 1),
+        (Provider::slack(["a"]), true, true, 0, 1),
+        (Provider::slack(["a"]).map(Provider::not_reading), true, false, 0, 1),
+        (Provider::twilio(["a"], url), false, true, 4, 1),
+        (Provider::square(["a"], url), true, false, 24, 1),
+        (Provider::paddle(["a"]), true, false, 72, 1),
+        (Provider::meta(["a"], "b"), true, false, 7 * 24, 3),
+        (Provider::adyen(["aa"]), true, false, 30 * 24, 1),
+        (Provider::hubspot(["a"], url), true, false, 24, 8),
+        (Provider::zoom(["a"]), true, false, 1, 1),
+        (Provider::discord([&key]), true, false, 0, 1),
+        (Provider::discord_interactions([&key]), false, true, 0, 1),
+        (Provider::event_grid(["a"]), true, false, 24, 2),
+        (Provider::pubsub_with_token(["a"]), true, false, 7 * 24, 16),
+    ] {
+        let it = provider.unwrap();
+        let said = (it.comes_back, it.reads.is_some(), it.repeats_for.as_secs() / 3600, it.max_body >> 20);
+        assert_eq!(said, (comes_back, reads, hours, mib), "{it:?}");
+    }
+}

@@ -1,5 +1,12 @@
 //! Webhooks under a real server: each event is handled once, and its sender is told the truth.
 
+mod door;
+#[cfg(feature = "webhook-fetch")]
+mod fetcher;
+#[cfg(feature = "webhook-keys")]
+mod keys;
+mod own;
+mod presets;
 mod senders;
 
 use std::net::SocketAddr;

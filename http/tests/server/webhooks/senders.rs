@@ -15,11 +15,11 @@ fn mac<M: Mac + KeyInit>(key: &str, text: &str) -> Vec<u8> {
         .to_vec()
 }
 
-fn sha256(key: &str, text: &str) -> Vec<u8> {
+pub(super) fn sha256(key: &str, text: &str) -> Vec<u8> {
     mac::<Hmac<sha2::Sha256>>(key, text)
 }
 
-fn hex(bytes: Vec<u8>) -> String {
+pub(super) fn hex(bytes: Vec<u8>) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

@@ -1,0 +1,156 @@
+//! A receiver that notes what its handler gets, and the webhooks of `vectors/`, whose README names their sources.
+
+use einmal::Timestamp;
+use serde_json::Value;
+
+use super::*;
+
+pub(super) const HOUR: Duration = Duration::from_secs(3600);
+
+#[derive(Clone, Debug)]
+pub(super) struct Hook {
+    method: &'static str,
+    query: String,
+    headers: Vec<(String, String)>,
+    pub(super) body: String,
+    /// When it arrives, in seconds since 1970.
+    at: u64,
+}
+
+impl Hook {
+    pub(super) fn of(body: impl ToString) -> Self {
+        Self { method: "POST", query: String::new(), headers: Vec::new(), body: body.to_string(), at: 1 }
+    }
+
+    /// One that its provider has published.
+    pub(super) fn published(name: &str) -> Self {
+        Self::read(include_str!("vectors/published.json"), name)
+    }
+
+    /// One that is not its provider's: the `openssl` command has signed it.
+    pub(super) fn self_made(name: &str) -> Self {
+        Self::read(include_str!("vectors/self-made.json"), name)
+    }
+
+    fn read(file: &str, name: &str) -> Self {
+        let vector = &serde_json::from_str::<Value>(file).unwrap()[name];
+        let hook = Self { at: vector["at"].as_u64().unwrap(), ..Self::of(vector["body"].as_str().unwrap()) };
+        let headers = vector["headers"].as_object().unwrap().iter();
+        headers.fold(hook, |hook, (name, value)| hook.header(name, value.as_str().unwrap()))
+    }
+
+    pub(super) fn header(mut self, name: &str, value: &str) -> Self {
+        self.headers.retain(|(other, _)| other != name);
+        self.headers.push((name.to_owned(), value.to_owned()));
+        self
+    }
+
+    pub(super) fn by(self, method: &'static str) -> Self {
+        Self { method, ..self }
+    }
+
+    pub(super) fn query(self, query: &str) -> Self {
+        Self { query: format!("?{query}"), ..self }
+    }
+
+    pub(super) fn later(self, by: Duration) -> Self {
+        Self { at: self.at + by.as_secs(), ..self }
+    }
+
+    /// With other text in its body or its headers.
+    pub(super) fn changed(&self, from: &str, to: &str) -> Self {
+        let mut other = Self { body: self.body.replace(from, to), ..self.clone() };
+        other.headers.iter_mut().for_each(|(_, value)| *value = value.replace(from, to));
+        assert!(other.body != self.body || other.headers != self.headers, "there is no {from}");
+        other
+    }
+}
+
+pub(super) struct Door {
+    pub(super) clock: ManualClock,
+    pub(super) store: TestStore,
+    pub(super) letters: Letters,
+    handled: Arc<Mutex<Vec<(String, Value)>>>,
+    server: SocketAddr,
+}
+
+impl Door {
+    pub(super) async fn new(provider: Result<Provider, einmal::InvalidSetting>) -> Self {
+        let (clock, letters, handled) = (ManualClock::new(), Letters::default(), Arc::new(Mutex::default()));
+        let (store, noted): (_, Arc<Mutex<Vec<_>>>) = (store(&clock), Arc::clone(&handled));
+        let handler = move |context: Context| {
+            let id = context.key().id().as_str().to_owned();
+            noted.lock().unwrap().push((id, serde_json::from_slice(context.payload()).unwrap_or_default()));
+            std::future::ready(Ok::<_, Failure>(Answer::bytes("result")))
+        };
+        let builder = WebhookReceiver::builder(provider.unwrap(), "door").clock(clock.shared());
+        let receiver = builder.dead_letters(letters.clone()).build(store.clone(), handler).unwrap();
+        let server = serve(Router::new().route_service("/hook", receiver)).await;
+        Self { clock, store, letters, handled, server }
+    }
+
+    pub(super) fn start(&self, hook: &Hook) -> tokio::task::JoinHandle<Reply> {
+        self.clock.set_wall(Timestamp::from_micros(hook.at * 1_000_000));
+        let request = Request::builder().method(hook.method).uri(format!("/hook{}", hook.query));
+        let request = hook.headers.iter().fold(request, |request, (name, value)| request.header(name, value));
+        send(self.server, request.header("host", "test").body(Full::new(hook.body.clone().into())).unwrap())
+    }
+
+    pub(super) async fn ask(&self, hook: &Hook) -> Reply {
+        self.start(hook).await.unwrap()
+    }
+
+    pub(super) async fn status(&self, hook: &Hook) -> u16 {
+        self.ask(hook).await.status.as_u16()
+    }
+
+    /// Sends it twice. It must be received, and so many of its events be new.
+    pub(super) async fn takes(&self, hook: &Hook, new: usize) -> Reply {
+        let before = self.ids().len();
+        let (first, again) = (self.ask(hook).await, self.ask(hook).await);
+        assert!(
+            first.status.is_success() && (first.status, &first.body) == (again.status, &again.body),
+            "{first:?}"
+        );
+        assert_eq!((self.ids().len() - before, self.letters.0.lock().unwrap().len()), (new, 0), "{hook:?}");
+        first
+    }
+
+    /// It must get a 401 that names `cause`, and leave no trace.
+    pub(super) async fn refuses(&self, hook: &Hook, cause: &str) {
+        let traces = || (self.store.faults().calls(Method::ClaimMany), self.letters.0.lock().unwrap().len());
+        let before = traces();
+        let reply = self.ask(hook).await;
+        assert!(
+            reply.status == 401 && String::from_utf8_lossy(&reply.body).contains(cause),
+            "{reply:?} {hook:?}"
+        );
+        assert_eq!(traces(), before);
+    }
+
+    /// The answer to a handshake, which needs no store.
+    pub(super) async fn greets(&self, hook: &Hook) -> Reply {
+        let before = self.store.faults().calls(Method::ClaimMany);
+        self.store.faults().down(true);
+        let reply = self.ask(hook).await;
+        self.store.faults().down(false);
+        assert!(reply.status.is_success(), "{reply:?}");
+        assert_eq!(self.store.faults().calls(Method::ClaimMany), before);
+        reply
+    }
+
+    pub(super) fn ids(&self) -> Vec<String> {
+        self.handled.lock().unwrap().iter().map(|(id, _)| id.clone()).collect()
+    }
+
+    pub(super) fn payloads(&self) -> Vec<Value> {
+        self.handled.lock().unwrap().iter().map(|(_, payload)| payload.clone()).collect()
+    }
+
+    /// The names of the headers that the dead letter of `hook` has.
+    pub(super) async fn headers_kept(&self, hook: &Hook, of: &[&'static str]) -> Vec<&'static str> {
+        assert_eq!(self.status(hook).await, 200);
+        let letter = self.letters.0.lock().unwrap().pop().unwrap();
+        of.iter().copied().filter(|name| letter.delivery.header(name).count() > 0).collect()
+    }
+}
