@@ -247,6 +247,8 @@ fn a_wrong_setting_names_its_field() {
     for (provider, field) in [
         (Provider::sendgrid(["SG.api.key"]), "public_keys"),
         (Provider::sendgrid([&SENDGRID[..120]]), "public_keys"),
+        // Of the curve P-192.
+        (Provider::sendgrid([SENDGRID.replace("AQcD", "AQED")]), "public_keys"),
         (Provider::paypal(["https://example.com/hook"], Host::default()), "webhook_ids"),
         (Provider::sns(["orders"], Host::default()), "topics"),
         (Provider::sns([format!("{TOPIC}:b24e11a2")], Host::default()), "topics"),

@@ -72,3 +72,37 @@ fn what_can_not_work_fails_at_build() {
         assert_eq!(built.unwrap_err().field(), field);
     }
 }
+
+/// As docs/webhooks.md has it.
+fn documented(token: &'static [u8]) -> Provider {
+    let check = move |webhook: &Webhook<'_>| {
+        let fits = Webhook::is_equal(token, webhook.header("acme-token")?.as_bytes());
+        if fits { Ok(()) } else { Err(Refused::Signature) }
+    };
+    let acme = Provider::custom("acme", move |webhook| {
+        check(webhook)?;
+        Ok(match webhook.member("type").as_deref() {
+            Some("ping") => Verified::Handshake(Answer::json(r#"{"pong":true}"#)),
+            _ => Verified::Event(webhook.id_at("/id")),
+        })
+    });
+    acme.secret_header("acme-token")
+        .handshake(http::Method::GET, move |webhook| {
+            check(webhook)?;
+            Ok(Answer::text(webhook.query("challenge").unwrap_or_default()))
+        })
+        .received(Answer::empty(StatusCode::NO_CONTENT))
+        .repeats_for(Duration::from_secs(14 * 24 * 3600))
+}
+
+#[tokio::test]
+async fn handshakes_come_by_get_and_in_json() {
+    let door = Door::new(Ok(documented(b"hush"))).await;
+    let (get, ping) = (Hook::of("").by("GET").query("challenge=a%20b"), Hook::of(r#"{"type":"ping"}"#));
+    for (hook, body, kind) in [(get, "a b", "text/plain"), (ping, r#"{"pong":true}"#, "application/json")] {
+        door.refuses(&hook.clone().header("acme-token", "other"), "signature").await;
+        let reply = door.greets(&hook.header("acme-token", "hush")).await;
+        assert_eq!((&reply.body[..], reply.header("content-type")), (body.as_bytes(), Some(kind)));
+    }
+    assert_eq!(door.takes(&Hook::of(r#"{"id":1}"#).header("acme-token", "hush"), 1).await.status, 204);
+}

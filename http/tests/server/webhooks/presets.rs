@@ -55,8 +55,10 @@ async fn each_event_of_meta_is_known_in_any_batch() {
         |time: u32| json!({ "id": "7", "time": time, "changes": [{ "field": "name", "value": "A" }] });
     door.takes(&of_meta(json!([renamed(1), renamed(2), { "id": "7", "changed_fields": ["name"] }])), 3).await;
 
-    assert_eq!(door.status(&of_meta(json!(7))).await, 200);
-    assert_eq!(door.letters.0.lock().unwrap().len(), 1);
+    for unreadable in [json!(7), json!(vec![json!({}); 10_001])] {
+        assert_eq!(door.status(&of_meta(unreadable)).await, 200);
+    }
+    assert_eq!(door.letters.0.lock().unwrap().len(), 2);
 }
 
 const ADYEN: &str = "44782DEF547AAA06C910C43932B1EB0C71FC68D9D0C057550C48EC2ACF6BA056";
@@ -166,7 +168,7 @@ async fn event_grid_shows_a_token_to_be_validated() {
     let asks = Hook::published("event grid validation");
     let options = Hook::of("").by("OPTIONS").header("webhook-request-origin", "eventgrid.azure.net");
     for hook in [&asks, &options, &Hook::of(r#"[{"id":"1"}]"#)] {
-        for query in ["", "token=", "token=a", "token=a&token=a+b/c="] {
+        for query in ["", "token=", "token=a", "token=a+b/c=&token=a"] {
             door.refuses(&hook.clone().query(query), "token").await;
         }
         door.refuses(&hook.clone().header("authorization", "Bearer a"), "token").await;
@@ -193,6 +195,14 @@ async fn an_id_of_event_grid_holds_within_its_topic() {
     door.takes(&hook(cloud("1")), 1).await;
     door.takes(&hook(json!([cloud("1"), cloud("2")])), 1).await;
     assert_eq!(door.ids()[..3], ["/a/1", "/b/1", "/a/b%2F1"]);
+
+    let batch = hook(json!([{}])).header("content-type", "application/cloudevents-batch+json");
+    assert_eq!(door.status(&batch).await, 200);
+    let letter = door.letters.0.lock().unwrap().pop().unwrap();
+    assert_eq!(
+        letter.delivery.header("content-type").flatten().next().unwrap(),
+        "application/cloudevents+json"
+    );
 }
 
 #[tokio::test]
