@@ -9,6 +9,7 @@
 
 mod common;
 
+mod accept;
 mod around;
 mod client;
 mod defaults;

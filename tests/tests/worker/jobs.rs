@@ -1,0 +1,432 @@
+//! Rule 18: what is accepted is durable, does not expire, and runs once.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use einmal::jobs::{Enqueued, Job, JobError, JobLetters, JobWorker, JobWorkerBuilder, Jobs, Status};
+use einmal::outbox::{Bound, Message, Outbox};
+use einmal::store::queue::{Entry, EntryId, QueueName, Which};
+use einmal::{
+    Answer, Answers, Clock, Context, DedupKey, DedupStore, Disposition, Failure, Handler, Idempotent,
+    MemoryStore, MessageId, Reply, Scope, Settled, StoreErrorKind,
+};
+use einmal_testkit::{Fault, ManualClock};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use crate::common::outbox::{Store, is_empty, run_for, run_until, store};
+use crate::common::{Doors, Journal, LEASE, Letters, SECOND, drive, gated, policy, settings, within};
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+/// A worker that runs.
+pub(crate) struct Working {
+    pub(crate) worker: Arc<JobWorker>,
+    stop: CancellationToken,
+    pub(crate) task: JoinHandle<()>,
+}
+
+impl Working {
+    pub(crate) fn of(worker: JobWorker) -> Self {
+        let (worker, stop) = (Arc::new(worker), CancellationToken::new());
+        let (running, told) = (Arc::clone(&worker), stop.clone());
+        Self { worker, stop, task: tokio::spawn(async move { _ = running.run(told).await.unwrap() }) }
+    }
+
+    pub(crate) async fn stop(self) {
+        self.stop.cancel();
+        self.task.await.unwrap();
+    }
+}
+
+struct Bench {
+    clock: ManualClock,
+    store: Store,
+    jobs: Jobs,
+    journal: Journal,
+    doors: Doors,
+}
+
+impl Bench {
+    fn new() -> Self {
+        let clock = ManualClock::new();
+        let store = store(&clock);
+        let jobs = Jobs::builder(store.clone(), "q").clock(clock.shared()).build().unwrap();
+        Self { clock, store, jobs, journal: Journal::default(), doors: Doors::default() }
+    }
+
+    fn worker(&self) -> JobWorkerBuilder {
+        self.jobs.worker().policy(policy().build().unwrap())
+    }
+
+    fn start(&self, handler: impl Handler) -> Working {
+        Working::of(self.worker().build(self.store.clone(), handler).unwrap())
+    }
+
+    fn start_gated(&self) -> Working {
+        self.start(gated(&self.journal, &self.doors))
+    }
+
+    async fn enqueue(&self, id: &'static str) -> Enqueued {
+        self.jobs.enqueue(Job::new(id, id)).await.unwrap()
+    }
+
+    async fn status(&self, id: &str) -> Option<Status> {
+        self.jobs.status(id).await.unwrap()
+    }
+
+    async fn drained(&self) {
+        run_until(&self.clock, async || is_empty(&self.store).await).await;
+    }
+}
+
+fn key(id: &str) -> DedupKey {
+    DedupKey::new(Scope::new("jobs:q").unwrap(), MessageId::new(id).unwrap())
+}
+
+#[tokio::test]
+async fn an_id_runs_once_whenever_it_comes_again_and_another_content_is_a_conflict() {
+    let bench = Bench::new();
+    bench.doors.close("a");
+    assert_eq!((bench.status("a").await, bench.enqueue("a").await), (None, Enqueued::New));
+    assert!(matches!(bench.enqueue("a").await, Enqueued::Known(Status::Open { .. })), "before the run");
+    let _working = bench.start_gated();
+    bench.journal.wait_count("run a", 1).await;
+    assert!(matches!(bench.enqueue("a").await, Enqueued::Known(Status::Open { .. })), "during it");
+    assert_eq!(bench.jobs.enqueue(Job::new("a", "other")).await.unwrap(), Enqueued::Conflict);
+    bench.doors.open("a");
+    assert!(matches!(within(bench.jobs.wait("a", DAY)).await.unwrap(), Some(Status::Done(_))));
+    assert!(is_empty(&bench.store).await, "its entry has left with the outcome");
+    assert!(matches!(bench.enqueue("a").await, Enqueued::Known(Status::Done(_))), "after it");
+
+    let other = bench.jobs.in_scope(Scope::new("tenant").unwrap());
+    assert_eq!(other.enqueue(Job::new("a", "of tenant")).await.unwrap(), Enqueued::New);
+    bench.drained().await;
+    assert_eq!(bench.journal.lines(), ["run a", "end a", "run of tenant", "end of tenant"]);
+}
+
+#[tokio::test]
+async fn rule_18_a_job_does_not_expire_before_its_outcome_and_its_retention_begins_there() {
+    let bench = Bench::new();
+    let ids = ["done", "rejected", "ignored"];
+    for id in ids {
+        bench.enqueue(id).await;
+    }
+    bench.clock.advance(400 * DAY);
+    let failing = bench.start(async |_: Context| Err::<(), _>(Failure::retry_after(200 * SECOND)));
+    run_until(&bench.clock, async || failing.worker.summary().not_yet == 3).await;
+    drive(&bench.clock, failing.stop()).await;
+    bench.clock.advance(400 * DAY);
+    assert!(
+        matches!(bench.enqueue("done").await, Enqueued::Known(Status::Open { .. })),
+        "also after a failed attempt"
+    );
+
+    let working = bench.start(async |context: Context| match (context.payload(), context.attempt()) {
+        (b"done", 2) => Ok(()),
+        (b"ignored", 2) => Err(Failure::ignore()),
+        _ => Err(Failure::reject("no")),
+    });
+    bench.drained().await;
+    drive(&bench.clock, working.stop()).await;
+    bench.clock.advance(DAY - 60 * SECOND);
+    assert!(matches!(bench.status("done").await, Some(Status::Done(_))));
+    assert!(matches!(bench.status("rejected").await, Some(Status::Failed(_))));
+    assert_eq!(bench.status("ignored").await, None);
+    bench.clock.advance(60 * SECOND);
+    for id in ids {
+        assert_eq!(bench.store.get(&key(id)).await.unwrap(), None, "{id}");
+    }
+}
+
+#[tokio::test]
+async fn a_job_waits_for_its_time() {
+    let bench = Bench::new();
+    let now = SystemTime::UNIX_EPOCH + Duration::from_micros(bench.clock.wall().as_micros());
+    let jobs = [
+        Job::new("after", "after").after(100 * SECOND),
+        Job::new("at", "at").not_before(now + 50 * SECOND),
+        Job::new("past", "past").not_before(now - DAY),
+    ];
+    bench.jobs.enqueue_all(jobs).await.unwrap();
+    let _working = bench.start_gated();
+    for (passes, ended) in [(48, 1), (5, 2), (44, 2), (6, 3)] {
+        run_for(&bench.clock, passes * SECOND).await;
+        assert_eq!(bench.journal.lines().len(), 2 * ended, "{:?}", bench.journal.lines());
+    }
+}
+
+#[tokio::test]
+async fn whatever_the_store_does_each_job_that_was_accepted_ends_once() {
+    for seed in 0..8 {
+        let bench = Bench::new();
+        bench.store.faults().seeded(seed, 0.25, &Fault::ERRORS);
+        let _working = bench.start_gated();
+        for number in 0..60 {
+            while drive(&bench.clock, bench.jobs.enqueue(Job::new(number.to_string(), number.to_string())))
+                .await
+                .is_err()
+            {}
+        }
+        bench.drained().await;
+        assert!(bench.store.faults().total() > 20);
+        assert!((0..60).all(|number| bench.journal.count(&format!("end {number}")) == 1), "seed {seed}");
+    }
+}
+
+#[tokio::test]
+async fn a_worker_that_is_stopped_hands_over_at_once_and_one_that_dies_after_its_lease() {
+    let bench = Bench::new();
+    bench.doors.close("slow");
+    let first = bench.start_gated();
+    bench.enqueue("slow").await;
+    bench.journal.wait_count("run slow", 1).await;
+    let (began, stopping) = (bench.clock.monotonic(), tokio::spawn(first.stop()));
+    bench.enqueue("next").await;
+    let second = bench.start_gated();
+    run_until(&bench.clock, async || bench.journal.count("end next") == 1).await;
+    assert!(
+        bench.clock.monotonic() < began + 3 * SECOND && !stopping.is_finished(),
+        "while the first still drains"
+    );
+    drive(&bench.clock, stopping).await.unwrap();
+    run_until(&bench.clock, async || bench.journal.count("run slow") == 2).await;
+
+    second.task.abort();
+    let (died, _third) = (bench.clock.monotonic(), bench.start_gated());
+    run_until(&bench.clock, async || bench.journal.count("run slow") == 3).await;
+    assert!(bench.clock.monotonic() >= died + LEASE / 2);
+    bench.doors.open("slow");
+    bench.drained().await;
+    assert_eq!(bench.journal.count("end slow"), 1);
+}
+
+#[tokio::test]
+async fn what_is_given_up_is_kept_and_can_be_redriven_once() {
+    let bench = Bench::new();
+    bench.jobs.enqueue(Job::new("a", "a").header("kind", "mail")).await.unwrap();
+    let failing = bench.start(async |_: Context| Err::<(), _>(Failure::retry("no\0line")));
+    bench.drained().await;
+    drive(&bench.clock, failing.stop()).await;
+    let [letter] = &bench.jobs.dead_letters(10).await.unwrap()[..] else { panic!("one letter") };
+    assert_eq!((&*letter.reason, letter.history.failures), ("attempts", 5));
+    assert_eq!((letter.history.last_error.as_deref(), &letter.key), (Some("no line"), &Some(key("a"))));
+    assert_eq!(letter.delivery.as_ref().unwrap().header("kind").flatten().next().unwrap(), "mail");
+
+    // Past its claim it would be answered as failed. It must not be lost by that.
+    let (queue, name) = (bench.store.queue().unwrap(), QueueName::new(bench.jobs.name()).unwrap());
+    let number = queue.list(&name, Which::Dead, None, 1).await.unwrap().entries[0].number;
+    assert_eq!(queue.resend(&name, vec![number]).await.unwrap(), 1);
+    let _working = bench.start_gated();
+    bench.drained().await;
+    let [letter] = &bench.jobs.dead_letters(10).await.unwrap()[..] else { panic!("it is a letter again") };
+    assert!(bench.journal.lines().is_empty());
+
+    assert!(bench.jobs.redrive(letter).await.unwrap());
+    bench.drained().await;
+    assert!(!bench.jobs.redrive(letter).await.unwrap());
+    assert_eq!((bench.journal.count("end a"), bench.jobs.dead_letters(10).await.unwrap().len()), (1, 0));
+}
+
+#[tokio::test]
+async fn a_job_stays_until_its_dead_letter_is_confirmed() {
+    let (bench, letters) = (Bench::new(), Letters::default());
+    letters.fail(3);
+    let worker = bench.worker().dead_letters(Some(JobLetters::To(Arc::new(letters.clone()))));
+    let _working = Working::of(
+        worker.build(bench.store.clone(), async |_: Context| Err::<(), _>(Failure::reject("no"))).unwrap(),
+    );
+    bench.enqueue("a").await;
+    bench.drained().await;
+    assert_eq!((letters.tried(), letters.arrived().len()), (4, 1));
+}
+
+#[tokio::test]
+async fn a_cancelled_job_never_starts_and_one_that_runs_is_told_and_decides() {
+    let bench = Bench::new();
+    for id in ["waits", "agrees", "goes on"] {
+        bench.enqueue(id).await;
+    }
+    assert!(matches!(
+        bench.jobs.cancel("waits").await.unwrap(),
+        Some(Status::Open { cancel_requested: true, .. })
+    ));
+    let journal = bench.journal.clone();
+    let _working = bench.start(move |context: Context| {
+        let journal = journal.clone();
+        async move {
+            assert_eq!(context.progress(vec![0; 1025]).await.unwrap_err().kind(), StoreErrorKind::Misuse);
+            context.progress("half").await?;
+            journal.note(context.key().id().as_str());
+            context.cancel_requested().await;
+            if context.payload() == b"agrees" { Err(Failure::cancelled()) } else { Ok(()) }
+        }
+    });
+    bench.journal.wait_len(2).await;
+    run_for(&bench.clock, 5 * SECOND).await;
+    for id in ["agrees", "goes on"] {
+        let status = bench.status(id).await;
+        assert!(
+            matches!(&status, Some(Status::Open { progress, cancel_requested: false, .. }) if progress == "half"),
+            "{status:?}"
+        );
+        bench.jobs.cancel(id).await.unwrap();
+    }
+    bench.drained().await;
+    assert_eq!(
+        [bench.status("waits").await, bench.status("agrees").await],
+        [const { Some(Status::Cancelled) }; 2]
+    );
+    assert!(matches!(bench.jobs.cancel("goes on").await.unwrap(), Some(Status::Done(_))));
+    assert_eq!((bench.journal.count("waits"), bench.jobs.dead_letters(10).await.unwrap().len()), (0, 0));
+}
+
+#[tokio::test]
+async fn a_cancelled_job_joins_no_batch() {
+    let bench = Bench::new();
+    for id in ["a", "b", "c"] {
+        bench.enqueue(id).await;
+    }
+    bench.jobs.cancel("b").await.unwrap();
+    let journal = bench.journal.clone();
+    let handler = move |batch: Vec<Context>| {
+        journal.note(batch.iter().map(|context| context.key().id().as_str()).collect::<String>());
+        std::future::ready(Ok(batch.iter().map(|_| Ok(Reply::none())).collect::<Answers>()))
+    };
+    let _working = Working::of(bench.worker().build_batch(bench.store.clone(), handler).unwrap());
+    bench.drained().await;
+    assert_eq!(
+        (bench.journal.lines(), bench.status("b").await),
+        (vec!["ac".to_owned()], Some(Status::Cancelled))
+    );
+}
+
+#[tokio::test]
+async fn a_full_queue_refuses_what_is_new_as_a_whole_and_answers_what_is_known() {
+    for (has_reserve, most) in [(false, 3), (true, 6)] {
+        let bench = Bench::new();
+        let builder =
+            Jobs::builder(bench.store.clone(), "q").clock(bench.clock.shared()).reserve(has_reserve);
+        let jobs = builder.bound(Bound { messages: 3, ..Bound::default() }).build().unwrap();
+        let job = |number: u32| Job::new(number.to_string(), "");
+        for number in 0..most {
+            assert_eq!(jobs.enqueue(job(number)).await.unwrap(), Enqueued::New);
+        }
+        let Err(JobError::Store(full)) = jobs.enqueue_all([job(0), job(most)]).await else {
+            panic!("it is full")
+        };
+        assert_eq!(
+            full.to_string(),
+            format!(
+                "the queue is full: {most} messages wait for \"jobs:q\"; run its worker, or raise its bound"
+            )
+        );
+        assert!(matches!(jobs.enqueue(job(0)).await.unwrap(), Enqueued::Known(_)));
+        assert_eq!(jobs.enqueue(Job::new("0", "other")).await.unwrap(), Enqueued::Conflict);
+
+        let _working = bench.start_gated();
+        bench.drained().await;
+        run_for(&bench.clock, SECOND).await;
+        assert_eq!(jobs.enqueue(job(most)).await.unwrap(), Enqueued::New);
+    }
+}
+
+#[tokio::test]
+async fn work_that_was_not_stored_first_is_not_taken_for_accepted() {
+    let bench = Bench::new();
+    let once = Idempotent::without_handler(bench.store.clone(), settings(&bench.clock, &Letters::default()))
+        .unwrap();
+    let work = async || {
+        assert_eq!(bench.enqueue("a").await, Enqueued::InProgress);
+        Err::<(), _>("it fails")
+    };
+    assert!(!matches!(once.run(&key("a"), None, work).await, Ok(Answer::Ran(()))));
+    assert_eq!(bench.enqueue("a").await, Enqueued::New);
+}
+
+#[tokio::test]
+async fn jobs_are_sent_with_an_outcome_also_into_their_own_full_queue() {
+    let bench = Bench::new();
+    let (jobs, journal) = (bench.jobs.clone(), bench.journal.clone());
+    let handler = move |context: Context| {
+        let (jobs, journal) = (jobs.clone(), journal.clone());
+        async move {
+            journal.note(String::from_utf8_lossy(context.payload()));
+            if context.payload() == b"first" {
+                context.send(jobs.message(Job::new(format!("of {}", context.attempt()), "sent"))?)?;
+                context.send(jobs.message(Job::new("twice", "twice"))?)?;
+                context.send(jobs.message(Job::new("twice", "twice"))?)?;
+                context.send(Message::to(jobs.name().to_owned()).payload("plain"))?;
+            }
+            if (context.payload(), context.attempt()) == (b"first", 1) {
+                Err(Failure::retry("not yet"))
+            } else {
+                Ok(())
+            }
+        }
+    };
+    let outbox = Outbox::new([""; 0]).destination(bench.jobs.name(), Bound { messages: 1, bytes: 1 });
+    let _working = Working::of(bench.worker().outbox(outbox).build(bench.store.clone(), handler).unwrap());
+    bench.enqueue("first").await;
+    bench.drained().await;
+    assert_eq!(["first", "sent", "twice", "plain"].map(|line| bench.journal.count(line)), [2, 1, 1, 1]);
+    assert!(matches!(
+        (bench.status("of 1").await, bench.status("of 2").await),
+        (None, Some(Status::Done(_)))
+    ));
+}
+
+#[tokio::test]
+async fn an_entry_that_cannot_be_read_is_kept_and_holds_up_nobody() {
+    let bench = Bench::new();
+    let (queue, id) = (QueueName::new(bench.jobs.name()).unwrap(), EntryId::from_bytes([7; 16]));
+    let entry = Entry { queue, id, order: 7, delay: Duration::ZERO, body: "\x09of a later version".into() };
+    bench.store.queue().unwrap().push(vec![entry]).await.unwrap();
+    bench.enqueue("a").await;
+    let _working = bench.start_gated();
+    bench.drained().await;
+    let letters = bench.jobs.dead_letters(10).await.unwrap();
+    assert_eq!((&*letters[0].reason, bench.jobs.redrive(&letters[0]).await.unwrap()), ("unreadable", false));
+    assert_eq!(bench.journal.count("end a"), 1);
+}
+
+#[tokio::test]
+async fn a_jobs_delivery_is_a_message_as_any_other_in_another_flow() {
+    let bench = Bench::new();
+    let inner = gated(&bench.journal, &bench.doors);
+    let inner =
+        Idempotent::new(bench.store.clone(), inner, settings(&bench.clock, &Letters::default())).unwrap();
+    let _working = bench.start(move |context: Context| {
+        let inner = inner.clone();
+        async move {
+            let disposition = inner.process(context.delivery(), context.cancelled()).await;
+            assert!(matches!(disposition, Disposition::Settle(Settled::Ran { .. })), "{disposition:?}");
+            Ok::<_, Failure>(())
+        }
+    });
+    bench.jobs.enqueue(Job::new("a", "a").header("message-id", "own")).await.unwrap();
+    assert!(matches!(drive(&bench.clock, bench.jobs.wait("a", DAY)).await.unwrap(), Some(Status::Done(_))));
+}
+
+#[tokio::test]
+async fn what_cannot_work_is_refused_by_name() {
+    let bench = Bench::new();
+    let without_queue = crate::common::inbox::Inbox::new(&bench.clock);
+    assert!(
+        Jobs::builder(without_queue, "q")
+            .build()
+            .unwrap_err()
+            .to_string()
+            .contains("needs a store with a queue")
+    );
+    assert_eq!(Jobs::builder(bench.store.clone(), "").build().unwrap_err().field(), "name");
+    let elsewhere = bench.worker().build(MemoryStore::default(), gated(&bench.journal, &bench.doors));
+    assert_eq!(elsewhere.unwrap_err().field(), "store");
+    assert!(matches!(bench.jobs.enqueue(Job::new("", "")).await, Err(JobError::Id(_))));
+    assert!(matches!(
+        bench.jobs.enqueue(Job::new("a", "").after(4000 * DAY)).await,
+        Err(JobError::Invalid(_))
+    ));
+    assert!(matches!(bench.jobs.enqueue(Job::new("a", vec![0; 32 << 20])).await, Err(JobError::Invalid(_))));
+    assert!(is_empty(&bench.store).await);
+}

@@ -1,0 +1,94 @@
+//! Jobs on the embedded stores: over a restart, in transactions, and large.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use einmal::jobs::{Job, Jobs, Status};
+use einmal::{
+    Answers, BatchTxHandler, Context, DedupKey, DedupStore, Failure, FjallConfig, FjallStore, FjallTx,
+    MessageId, Reply, Scope, SledConfig, SledStore, SledTx, TransactionalStore, TxHandler,
+};
+
+use crate::common::{policy, within};
+use crate::jobs::Working;
+
+async fn done(jobs: &Jobs, id: &str) {
+    // One that came in a transaction has no status before it runs.
+    within(async {
+        while !matches!(jobs.wait(id, Duration::MAX).await.unwrap(), Some(Status::Done(_))) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+}
+
+async fn assert_ended(store: &impl DedupStore, id: &str) {
+    let key = DedupKey::new(Scope::new("jobs:q").unwrap(), MessageId::new(id).unwrap());
+    assert!(!store.get(&key).await.unwrap().unwrap().is_accepted(), "it has the policy's retention");
+    assert!(store.queue().unwrap().look().await.unwrap().is_empty());
+}
+
+/// Books its job. The first one enqueues another, under the number of its attempt, and fails once.
+struct Book(SledStore, Jobs);
+
+#[async_trait]
+impl TxHandler<SledStore> for Book {
+    async fn handle(&self, context: Context, tx: &mut SledTx) -> Result<Reply, Failure> {
+        tx.append("books", format!("{} {}", context.key().id(), context.payload().len()))?;
+        if context.payload() == b"first" {
+            let next = self.1.entry(Job::new(format!("next-{}", context.attempt()), ""))?;
+            self.0.attach(tx, vec![next].into()).await?;
+            if context.attempt() == 1 {
+                return Err(Failure::retry("not yet"));
+            }
+        }
+        Ok(Reply::none())
+    }
+}
+
+#[tokio::test]
+async fn jobs_survive_a_restart_and_are_enqueued_in_a_transaction() {
+    let directory = tempfile::tempdir().unwrap();
+    let open = async || {
+        let store = SledStore::open(SledConfig::new(directory.path()).unwrap()).await.unwrap();
+        (Jobs::builder(store.clone(), "q").build().unwrap(), store)
+    };
+    let (jobs, store) = open().await;
+    jobs.enqueue_all([Job::new("first", "first"), Job::new("large", vec![7; 25 << 20])]).await.unwrap();
+    store.close().await.unwrap();
+
+    let (jobs, store) = open().await;
+    let worker = jobs.worker().policy(policy().build().unwrap());
+    let working = Working::of(worker.build_in_tx(store.clone(), Book(store.clone(), jobs.clone())).unwrap());
+    for id in ["first", "large", "next-2"] {
+        done(&jobs, id).await;
+    }
+    working.stop().await;
+    assert_eq!(store.view("books").unwrap().len().unwrap(), 3);
+    assert_ended(&store, "first").await;
+}
+
+struct BookAll;
+
+#[async_trait]
+impl BatchTxHandler<FjallStore> for BookAll {
+    async fn handle(&self, batch: Vec<Context>, tx: &mut FjallTx) -> Result<Answers, Failure> {
+        tx.append("batches", batch.len().to_string())?;
+        Ok(batch.iter().map(|_| Ok(Reply::none())).collect())
+    }
+}
+
+#[tokio::test]
+async fn the_jobs_of_a_batch_leave_with_its_transaction() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = FjallStore::open(FjallConfig::new(directory.path()).unwrap()).await.unwrap();
+    let jobs = Jobs::builder(store.clone(), "q").build().unwrap();
+    jobs.enqueue_all((0..50).map(|number| Job::new(number.to_string(), ""))).await.unwrap();
+    let worker = jobs.worker().policy(policy().batch(50, Duration::from_secs(60)).build().unwrap());
+    let working = Working::of(worker.build_batch_in_tx(store.clone(), BookAll).unwrap());
+    done(&jobs, "49").await;
+    assert_ended(&store, "49").await;
+    let worker = std::sync::Arc::clone(&working.worker);
+    working.stop().await;
+    assert_eq!((store.view("batches").unwrap().len().unwrap(), worker.summary().received), (1, 50));
+}
