@@ -15,7 +15,7 @@ mod run;
 mod status;
 mod stored;
 
-use einmal::jobs::{JobWorker, Jobs};
+use einmal::jobs::{JobWorker, Jobs, MAX_JOB};
 use tokio_util::sync::CancellationToken;
 
 use self::address::Addresses;
@@ -25,6 +25,9 @@ pub use self::operations::Operations;
 pub use self::progress::{Cancelled, Progress};
 pub use self::status::BODY_NOT_KEPT;
 use crate::IdempotencyLayer;
+
+/// The longest body that is stored. It leaves room for the rest of the request.
+pub(crate) const MAX_BODY: usize = MAX_JOB - (1 << 20);
 
 /// The parts of routes that accept first. Each is needed.
 #[derive(Debug)]

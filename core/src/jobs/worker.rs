@@ -107,6 +107,12 @@ impl JobWorker {
         self.ended.child_token()
     }
 
+    /// Its queue: for how a job stands, and for its dead letters.
+    #[must_use]
+    pub const fn jobs(&self) -> &Jobs {
+        &self.jobs
+    }
+
     /// How the worker is.
     #[must_use]
     pub fn health(&self) -> &HealthCell {

@@ -226,7 +226,7 @@ impl IdempotencyLayerBuilder {
                 "can't be `Run` where requests are stored first",
             ));
         }
-        InvalidSetting::unless_within("max_request_body", &config.max_request, 0..=stored::MAX_BODY)?;
+        InvalidSetting::unless_within("max_request_body", &config.max_request, 0..=super::MAX_BODY)?;
         accept.headers.push(config.header.clone());
 
         let (store, clock) = (Arc::clone(&config.store), Arc::clone(&config.clock));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use einmal::jobs::{Job, MAX_JOB};
+use einmal::jobs::Job;
 use einmal::{DedupKey, Delivery, Failure};
 use http::{Extensions, HeaderName, Request, header, request};
 use serde::Serialize;
@@ -27,9 +27,6 @@ pub(super) const HEADERS: [HeaderName; 12] = [
     HeaderName::from_static("traceparent"),
     HeaderName::from_static("tracestate"),
 ];
-
-/// It leaves room for the rest of the request.
-pub(super) const MAX_BODY: usize = MAX_JOB - (1 << 20);
 
 /// Headers of the job that no request can have. A stored format.
 const METHOD: &str = ":method";

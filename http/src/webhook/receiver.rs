@@ -3,6 +3,7 @@
 //! An event in progress is a 503, never a 200: if the first delivery then fails, a sender that was told "done" does not
 //! come again.
 
+mod accept;
 mod builder;
 
 use std::convert::Infallible;
@@ -24,6 +25,7 @@ use tokio::sync::Semaphore;
 use tower_service::Service;
 use tracing::Instrument;
 
+use self::accept::Door;
 pub use self::builder::WebhookReceiverBuilder;
 use super::answer::Answer;
 use super::cloud_events;
@@ -53,6 +55,9 @@ use crate::tasks::Tasks;
 /// | a handshake | what it asks for; nothing is claimed |
 /// | too long, broken off | 413, 400; nothing is claimed |
 ///
+/// That is the mode `wait`. In the mode [`accept`](WebhookReceiverBuilder::build_accepting) an event counts as received once it
+/// is stored, and a full queue is a 503.
+///
 /// The handler runs on a task of its own: a sender that does not wait for it cuts nothing off, and finds it done when it
 /// comes again.
 #[derive(Clone)]
@@ -65,9 +70,14 @@ struct Endpoint {
     max_body: usize,
     tasks: Tasks,
     running: Arc<Semaphore>,
-    once: Arc<Once>,
+    way: Way,
     letters: Option<Arc<dyn DeadLetters>>,
     mode: ModeSwitch,
+}
+
+enum Way {
+    Wait(Box<Once>),
+    Accept(Door),
 }
 
 /// An event, to the point where its sender can be told.
@@ -140,34 +150,53 @@ where
         }
         Err(refused) => return Err(refuse(&endpoint, refused)),
     };
-    // 3. Claim each event, run the handler and store the outcome.
-    let headers = kept(provider, &parts.headers);
-    let position = endpoint.position.clone();
-    let Some(entered) = endpoint.tasks.enter() else {
-        return Err(problem::unavailable("draining", "this server is being stopped"));
+    // 3. Have its events stored or handled, and 4. tell its sender.
+    let is_last_chance = !provider.comes_back && matches!(endpoint.way, Way::Accept(_));
+    let taken = take(Arc::clone(&endpoint), events, kept(provider, &parts.headers), is_last_chance).await;
+    if let (Err(problem), true) = (&taken, is_last_chance) {
+        accept::lost(&endpoint, problem);
+    }
+    Ok(done(provider, taken?))
+}
+
+/// On a task of its own, which a sender that leaves does not end.
+async fn take(
+    endpoint: Arc<Endpoint>,
+    events: Vec<Event>,
+    headers: Vec<Header>,
+    is_last_chance: bool,
+) -> Result<Option<Bytes>, Problem> {
+    let entered = if is_last_chance {
+        endpoint.tasks.enter_anyway()
+    } else {
+        endpoint.tasks.enter().ok_or_else(problem::draining)?
     };
     let Ok(room) = Arc::clone(&endpoint.running).try_acquire_owned() else {
         return Err(problem::unavailable("busy", "as many events are being worked on as this server takes"));
     };
-    let once = Arc::clone(&endpoint.once);
     let work = async move {
-        let (mut result, mut not_done) = (None, None);
-        for event in events {
-            match told(once(delivery(event, &position, &headers)).await) {
-                Ok(bytes) => result = bytes,
-                // What can be done later must come again, whatever else can not.
-                Err(problem) if not_done.as_ref().is_none_or(Problem::is_final) => not_done = Some(problem),
-                Err(_) => {}
-            }
+        let _until_the_end = (room, entered);
+        let events = events.into_iter().map(|event| delivery(event, &endpoint.position, &headers));
+        match &endpoint.way {
+            Way::Wait(once) => handle(once, events).await,
+            Way::Accept(door) => door.accept(&endpoint, events).await.map(|()| None),
         }
-        drop((room, entered));
-        not_done.map_or(Ok(result), Err)
     };
-    // 4. Tell its sender.
-    match tokio::spawn(work.instrument(tracing::Span::current())).await {
-        Ok(told) => Ok(done(provider, told?)),
-        Err(_) => Err(problem::unavailable("draining", "this server is being stopped")),
+    tokio::spawn(work.instrument(tracing::Span::current())).await.map_err(|_| problem::draining())?
+}
+
+/// Claims each event, runs the handler and stores the outcome. The result is that of the last.
+async fn handle(once: &Once, events: impl Iterator<Item = Delivery>) -> Result<Option<Bytes>, Problem> {
+    let (mut result, mut not_done) = (None, None);
+    for event in events {
+        match told(once(event).await) {
+            Ok(bytes) => result = bytes,
+            // What can be done later must come again, whatever else can not.
+            Err(problem) if not_done.as_ref().is_none_or(Problem::is_final) => not_done = Some(problem),
+            Err(_) => {}
+        }
     }
+    not_done.map_or(Ok(result), Err)
 }
 
 /// A handshake, or a mistake.
@@ -195,11 +224,8 @@ fn delivery(event: Event, position: &Position, headers: &[Header]) -> Delivery {
         headers.retain(|(name, _)| **name != *header::CONTENT_TYPE.as_str());
         headers.push((header::CONTENT_TYPE.as_str().into(), Some(Bytes::from_static(own.as_bytes()))));
     }
-    let json = json_in_form(&event.payload);
-    let mut delivery = Delivery::new(position.clone(), Some(event.payload)).with_headers(headers);
-    if let Some(json) = json {
-        delivery = delivery.with_json(json);
-    }
+    let delivery =
+        with_json_of_form(Delivery::new(position.clone(), Some(event.payload)).with_headers(headers));
     match event.id {
         Some(id) => delivery.with_original(EventId(id)),
         None => delivery,
@@ -207,9 +233,12 @@ fn delivery(event: Event, position: &Position, headers: &[Header]) -> Delivery {
 }
 
 /// GitHub and Slack can send their JSON as the one field of a form.
-fn json_in_form(body: &[u8]) -> Option<Bytes> {
-    let (_, json) = body.starts_with(b"payload=").then(|| form_urlencoded::parse(body).next())??;
-    Some(json.into_owned().into())
+fn with_json_of_form(delivery: Delivery) -> Delivery {
+    let form = delivery.payload().filter(|body| body.starts_with(b"payload="));
+    match form.and_then(|form| form_urlencoded::parse(form).next()).map(|(_, json)| json.into_owned()) {
+        Some(json) => delivery.with_json(json.into()),
+        None => delivery,
+    }
 }
 
 fn kept(provider: &Provider, headers: &HeaderMap) -> Vec<Header> {
@@ -222,11 +251,14 @@ async fn put_aside(endpoint: &Endpoint, whole: Delivery) -> Result<(), Problem> 
     let letters = endpoint.letters.as_ref().filter(|_| endpoint.mode.get() == Mode::Enforce);
     let letters = letters.ok_or_else(|| refuse(endpoint, Refused::Events))?;
     let reason = DeadLetterReason::BadId(Refused::Events.to_string());
-    let (scope, code) = (Arc::clone(endpoint.position.source()), reason.code());
-    let published = letters.publish(DeadLetter::of_message(whole, reason, endpoint.clock.wall())).await;
-    published.map_err(|error| stays(&Unsettled::DeadLetter(error)))?;
-    tracing::warn!(endpoint = %endpoint.position, problem = %Refused::Events, "dead letter published");
-    metrics::counter!(einmal::names::DEAD_LETTERED, "scope" => scope, "reason" => code).increment(1);
+    publish(endpoint, &**letters, DeadLetter::of_message(whole, reason, endpoint.clock.wall())).await
+}
+
+async fn publish(endpoint: &Endpoint, letters: &dyn DeadLetters, letter: DeadLetter) -> Result<(), Problem> {
+    let (scope, reason) = (Arc::clone(endpoint.position.source()), letter.reason.clone());
+    letters.publish(letter).await.map_err(|error| stays(&Unsettled::DeadLetter(error)))?;
+    tracing::warn!(endpoint = %endpoint.position, reason = reason.code(), problem = reason.detail(), "dead letter published");
+    metrics::counter!(einmal::names::DEAD_LETTERED, "scope" => scope, "reason" => reason.code()).increment(1);
     Ok(())
 }
 
@@ -254,13 +286,14 @@ fn told(disposition: Disposition) -> Result<Option<Bytes>, Problem> {
             Err(problem::failed("handler-failed", "the event was not handled; send it again")
                 .after(retry_after))
         }
-        Disposition::Later { retry_after, .. } => {
-            let wait = retry_after.clamp(Duration::from_secs(1), Duration::from_secs(30));
-            Err(problem::unavailable("in-progress", "another delivery of the event is being worked on")
-                .after(wait))
-        }
+        Disposition::Later { retry_after, .. } => Err(in_progress(retry_after)),
         Disposition::Unsettled(unsettled) => Err(stays(&unsettled)),
     }
+}
+
+fn in_progress(retry_after: Duration) -> Problem {
+    let wait = retry_after.clamp(Duration::from_secs(1), Duration::from_secs(30));
+    problem::unavailable("in-progress", "another delivery of the event is being worked on").after(wait)
 }
 
 /// Why an event stays with its sender.

@@ -1,5 +1,6 @@
 //! Webhooks under a real server: each event is handled once, and its sender is told the truth.
 
+mod accept;
 mod door;
 #[cfg(feature = "webhook-fetch")]
 mod fetcher;

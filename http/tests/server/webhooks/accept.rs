@@ -1,0 +1,255 @@
+//! The mode `accept`: a sender is answered when its events are stored, and the handler runs afterwards.
+
+use einmal::jobs::{JobWorker, Jobs};
+use einmal::outbox::Bound;
+use einmal::{DedupStore, Mode, Recovered};
+use einmal_http::webhook::{Answer as Received, Refused};
+use einmal_testkit::Fault;
+use metrics_util::debugging::{DebugValue, DebuggingRecorder};
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use super::senders::{hex, sha256};
+use super::*;
+
+/// Its body is a list of events, or a ping. It knows only 204.
+fn lists() -> Provider {
+    let lists = Provider::custom("lists", |webhook| match &**webhook.body {
+        b"ping" => Ok(Verified::Challenge("pong".to_owned())),
+        b"forged" => Err(Refused::Signature),
+        _ => webhook.events("", |event| event.id_at("/id")),
+    });
+    lists.received(Received::empty(StatusCode::NO_CONTENT))
+}
+
+fn list(ids: impl IntoIterator<Item = u32>) -> Request<Full<Bytes>> {
+    post("/hook", "none", ids.into_iter().map(|id| json!({ "id": id })).collect::<Value>().to_string())
+}
+
+fn of_github(id: &str, body: String) -> Request<Full<Bytes>> {
+    let request = Request::post("/hook")
+        .header("host", "test")
+        .header("x-github-delivery", id)
+        .header("cookie", "secret");
+    request
+        .header("x-hub-signature-256", format!("sha256={}", hex(sha256("hush", &body))))
+        .body(Full::from(body))
+        .unwrap()
+}
+
+struct Accepting {
+    clock: ManualClock,
+    store: TestStore,
+    work: Work,
+    handled: Arc<Mutex<Vec<Value>>>,
+    receiver: WebhookReceiver,
+    server: SocketAddr,
+    jobs: Jobs,
+    worker: Option<JobWorker>,
+}
+
+impl Accepting {
+    async fn new(
+        provider: Provider,
+        change: impl FnOnce(WebhookReceiverBuilder) -> WebhookReceiverBuilder,
+    ) -> Self {
+        let (clock, work, handled) =
+            (ManualClock::new(), Work::default(), Arc::<Mutex<Vec<Value>>>::default());
+        let (store, gate, seen) = (store(&clock), work.clone(), Arc::clone(&handled));
+        let handler = move |context: Context| {
+            let (work, seen) = (gate.clone(), Arc::clone(&seen));
+            async move {
+                assert_eq!(context.delivery().header("cookie").count(), 0);
+                work.run().await;
+                let event: Value = context.json()?;
+                assert!(event["panics"].is_null(), "the handler's fault");
+                if event["fails"].as_u64() >= Some(context.attempt().into()) {
+                    return Err(Failure::retry("not yet"));
+                }
+                seen.lock().unwrap().push(event);
+                Ok(())
+            }
+        };
+        let builder = change(WebhookReceiver::builder(provider, "events").clock(clock.shared()));
+        let (receiver, worker) = builder.build_accepting(store.clone(), handler).unwrap();
+        let server = serve(Router::new().route_service("/hook", receiver.clone())).await;
+        Self {
+            clock,
+            store,
+            work,
+            handled,
+            receiver,
+            server,
+            jobs: worker.jobs().clone(),
+            worker: Some(worker),
+        }
+    }
+
+    fn work(&mut self) {
+        let worker = self.worker.take().unwrap();
+        tokio::spawn(async move { worker.run(CancellationToken::new()).await });
+    }
+
+    async fn status(&self, request: Request<Full<Bytes>>) -> u16 {
+        ask(self.server, request).await.status.as_u16()
+    }
+
+    async fn waiting(&self) -> u64 {
+        self.store.inner().queue().unwrap().look().await.unwrap().iter().map(|counts| counts.waiting).sum()
+    }
+
+    /// How many events were handled when none waits any more.
+    async fn drained(&self) -> usize {
+        self.work.let_go(10_000);
+        while self.waiting().await > 0 {
+            for _ in 0..8 {
+                tokio::task::yield_now().await;
+            }
+            self.clock.advance_to_next();
+        }
+        self.handled.lock().unwrap().len()
+    }
+}
+
+#[tokio::test]
+async fn the_sender_and_its_repeats_are_answered_while_the_handler_runs() {
+    let mut bench = Accepting::new(lists(), |builder| builder).await;
+    bench.work();
+    assert_eq!(bench.status(list([1])).await, 204);
+    bench.work.wait_began(1).await;
+    assert_eq!(
+        (bench.status(list([1])).await, bench.status(post("/hook", "none", "forged")).await),
+        (204, 401)
+    );
+    assert_eq!((bench.drained().await, bench.status(list([1])).await, bench.drained().await), (1, 204, 1));
+}
+
+#[tokio::test]
+async fn the_events_of_a_body_are_stored_in_one_write_and_each_runs_once() {
+    let mut bench = Accepting::new(lists(), |builder| builder).await;
+    assert_eq!(bench.status(list(0..300)).await, 204);
+    bench.store.faults().at(Method::SettleMany, 1, Fault::ErrorBefore);
+    assert_eq!((bench.status(list(0..1000)).await, bench.waiting().await), (503, 300));
+    let writes = bench.store.faults().calls(Method::SettleMany);
+    assert_eq!((bench.status(list((0..1000).chain([999]))).await, bench.waiting().await), (204, 1000));
+    assert_eq!(bench.store.faults().calls(Method::SettleMany), writes + 1);
+    bench.work();
+    assert_eq!(bench.drained().await, 1000);
+}
+
+#[tokio::test]
+async fn a_handler_that_fails_is_tried_for_hours_and_what_cannot_run_stays_in_the_store() {
+    let mut bench =
+        Accepting::new(lists(), |builder| builder.fingerprint(FingerprintPolicy::RawPayload)).await;
+    let events = json!([{ "id": 1, "fails": 12 }, { "id": 2, "panics": true }, { "no": "id" }, { "id": 1, "other": "content" }]);
+    for body in [events.to_string(), "no list".to_owned()] {
+        assert_eq!(bench.status(post("/hook", "none", body)).await, 204);
+    }
+    bench.work();
+    assert_eq!(bench.drained().await, 1);
+    let letters = bench.jobs.dead_letters(10).await.unwrap();
+    let letters: Vec<_> = letters.iter().map(|letter| (&*letter.reason, letter.history.failures)).collect();
+    assert_eq!(letters, [("bad_id", 0), ("conflict", 0), ("bad_id", 0), ("attempts", 30)]);
+}
+
+#[tokio::test]
+async fn recover_is_asked_for_an_event_too() {
+    let mut bench =
+        Accepting::new(lists(), |builder| builder.recover(async |_| Ok(Recovered::Done(Answer::none()))))
+            .await;
+    assert_eq!(bench.status(post("/hook", "none", r#"[{"id":1,"panics":true}]"#)).await, 204);
+    bench.work();
+    assert_eq!(
+        (bench.drained().await, bench.work.effects(), bench.jobs.dead_letters(1).await.unwrap().len()),
+        (0, 1, 0)
+    );
+}
+
+#[tokio::test]
+async fn a_flood_gets_503_at_the_bound_while_repeats_and_handshakes_are_answered() {
+    let bench =
+        Accepting::new(lists(), |builder| builder.bound(Bound { messages: 3, ..Bound::default() })).await;
+    assert_eq!(bench.status(list(0..3)).await, 204);
+    let refused = ask(bench.server, list(2..4)).await;
+    assert_eq!(
+        (refused.code(), refused.header("retry-after"), bench.waiting().await),
+        ("full".to_owned(), Some("1"), 3)
+    );
+    assert_eq!(bench.status(list(0..2)).await, 204);
+    bench.store.faults().down(true);
+    assert_eq!(ask(bench.server, post("/hook", "none", "ping")).await.body, "pong");
+}
+
+#[tokio::test]
+async fn github_has_a_reserve_and_what_it_loses_is_counted() {
+    let recorder = DebuggingRecorder::new();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let mut bench = Accepting::new(Provider::github(["hush"]).unwrap(), |builder| {
+        builder.bound(Bound { messages: 2, ..Bound::default() })
+    })
+    .await;
+    assert_eq!(bench.receiver.drain(Duration::ZERO).await, 0, "it is taken also then");
+    for (id, status) in [200, 200, 200, 200, 503, 503].into_iter().enumerate() {
+        assert_eq!(
+            bench.status(of_github(&id.to_string(), format!("payload=%7B%22n%22%3A{id}%7D"))).await,
+            status
+        );
+    }
+    let seen = recorder.snapshotter().snapshot().into_vec();
+    let value = |name: &str| &seen.iter().find(|(key, ..)| key.key().name() == name).unwrap().3;
+    assert_eq!(value("einmal_http_webhooks_lost_total"), &DebugValue::Counter(2));
+    assert_eq!(value("einmal_queue_filled_ratio"), &DebugValue::Gauge(2.0.into()));
+    bench.work();
+    assert_eq!(
+        (bench.drained().await, bench.handled.lock().unwrap().contains(&json!({ "n": 3 }))),
+        (4, true),
+        "its form is read"
+    );
+}
+
+#[tokio::test]
+async fn a_body_of_the_senders_largest_size_is_stored() {
+    let bench = Accepting::new(Provider::github(["hush"]).unwrap(), |builder| builder).await;
+    assert_eq!(bench.status(of_github("1", "x".repeat(25 << 20))).await, 200);
+    assert_eq!(bench.waiting().await, 1);
+}
+
+#[tokio::test]
+async fn both_modes_know_each_others_events() {
+    let mut bench = Accepting::new(lists(), |builder| builder).await;
+    let gate = Work::default();
+    let held = gate.clone();
+    let handler = move |_: Context| {
+        let gate = held.clone();
+        async move { if gate.run().await == 1 { Ok(()) } else { Err(Failure::retry("no")) } }
+    };
+    let waits = WebhookReceiver::builder(lists(), "events")
+        .clock(bench.clock.shared())
+        .build(bench.store.clone(), handler)
+        .unwrap();
+    let waits = serve(Router::new().route_service("/hook", waits)).await;
+    for (id, ends) in [(1, 204), (2, 500)] {
+        let first = send(waits, list([id]));
+        gate.wait_began(id as usize).await;
+        assert_eq!(ask(bench.server, list([id])).await.code(), "in-progress", "it can still fail");
+        gate.let_go(1);
+        assert_eq!((first.await.unwrap().status.as_u16(), bench.status(list([id])).await), (ends, 204));
+    }
+    bench.work();
+    assert_eq!((bench.drained().await, bench.handled.lock().unwrap().clone()), (1, vec![json!({ "id": 2 })]));
+}
+
+#[test]
+fn what_cannot_be_answered_first_is_refused_at_build() {
+    let build = |builder: WebhookReceiverBuilder| {
+        builder
+            .build_accepting(store(&ManualClock::new()), async |_: Context| Ok::<_, Failure>(()))
+            .map(drop)
+            .map_err(|error| error.field())
+    };
+    let slack = || Provider::slack(["hush"]).unwrap();
+    assert_eq!(build(WebhookReceiver::builder(slack(), "e")), Err("provider"));
+    assert_eq!(build(WebhookReceiver::builder(slack().not_reading(), "e")), Ok(()));
+    assert_eq!(build(WebhookReceiver::builder(lists(), "e").mode(Mode::Observe)), Err("mode"));
+    assert_eq!(build(WebhookReceiver::builder(lists(), "e").max_body(32 << 20)), Err("max_body"));
+}
