@@ -40,6 +40,7 @@ macro_rules! pages {
 #[cfg(doctest)]
 pages! {
     readme: "../../README.md",
+    accept_first: "../../docs/accept-first.md",
     batches: "../../docs/batches.md",
     choosing_a_store: "../../docs/choosing-a-store.md",
     connecting: "../../docs/connecting.md",
@@ -49,6 +50,7 @@ pages! {
     guarantees: "../../docs/guarantees.md",
     handlers: "../../docs/handlers.md",
     http: "../../docs/http.md",
+    jobs: "../../docs/jobs.md",
     kafka: "../../docs/kafka.md",
     message_ids: "../../docs/message-ids.md",
     migrating: "../../docs/migrating.md",

@@ -84,6 +84,11 @@
 //! # }
 //! ```
 //!
+//! # Long operations
+//!
+//! A layer made by [`build_accepting`](IdempotencyLayerBuilder::build_accepting) stores each request first, and can answer
+//! 202. A worker runs the handler, and [`Operations`] tells the client what became of it.
+//!
 //! # What is bounded
 //!
 //! Bodies, handlers that run, copies that wait and claims on their way, each by a setting or by the layer. What is left to
@@ -138,6 +143,8 @@
 //! # #[cfg(not(feature = "webhook"))]
 //! # fn main() {}
 //! ```
+//!
+//! Senders that sign with a key pair need the feature `webhook-keys`; `webhook-fetch` also brings what fetches their keys.
 //!
 //! `webhook::WebhookDestination` (feature `webhook-destination`) is the other side: a [relay](einmal::relay) sends messages
 //! through it as signed webhooks.

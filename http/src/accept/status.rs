@@ -145,7 +145,7 @@ fn document<R>(code: StatusCode, address: &str, mut members: Value) -> Response<
             ("result".to_owned(), format!("{address}{RESULT}").into()),
         ]);
     }
-    let mut response = Response::new(Body::whole(Bytes::from(members.to_string())));
+    let mut response = Response::new(Body::whole(Bytes::from(format!("{members}\n"))));
     *response.status_mut() = code;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
