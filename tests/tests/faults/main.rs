@@ -8,6 +8,8 @@
     reason = "a test says what is wrong by failing"
 )]
 
+#[cfg(target_os = "linux")]
+mod accept;
 mod chaos;
 mod crash_loop;
 mod damage;

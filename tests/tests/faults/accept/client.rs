@@ -1,0 +1,113 @@
+//! A client on a bare socket: it can send half a request, and sees half an answer.
+
+use std::io;
+use std::net::SocketAddr;
+
+use einmal_tests::running::{LOOK, PATIENCE};
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+
+#[derive(Debug)]
+pub(super) struct Answer {
+    pub(super) status: u16,
+    head: String,
+    pub(super) body: String,
+}
+
+/// Those of the status and of the result.
+pub(super) type Addresses = (String, String);
+
+impl Answer {
+    pub(super) fn header(&self, name: &str) -> Option<&str> {
+        self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+    }
+
+    pub(super) fn json(&self) -> Value {
+        serde_json::from_str(&self.body).unwrap_or_else(|_| panic!("{self:?}"))
+    }
+
+    /// It must be a 202.
+    #[track_caller]
+    pub(super) fn addresses(&self) -> Addresses {
+        assert_eq!(self.status, 202, "{self:?}");
+        (self.header("operation-location").unwrap().to_owned(), self.header("location").unwrap().to_owned())
+    }
+}
+
+pub(super) fn request(method: &str, path: &str, id: &str, body: &str) -> String {
+    let length = body.len();
+    format!(
+        "{method} {path} HTTP/1.1\r\nhost: test\r\nidempotency-key: {id}\r\ncontent-length: {length}\r\n\r\n{body}"
+    )
+}
+
+/// It keeps its connection.
+pub(super) struct Client {
+    pub(super) server: SocketAddr,
+    stream: Option<BufReader<TcpStream>>,
+}
+
+impl Client {
+    pub(super) const fn new(server: SocketAddr) -> Self {
+        Self { server, stream: None }
+    }
+
+    /// `saw` gets the answer before its body is read.
+    pub(super) async fn send(&mut self, request: &str, saw: impl FnOnce(&Answer)) -> io::Result<Answer> {
+        let exchange = async {
+            let mut stream = match self.stream.take() {
+                Some(stream) => stream,
+                None => BufReader::new(TcpStream::connect(self.server).await?),
+            };
+            stream.write_all(request.as_bytes()).await?;
+            let mut head = String::new();
+            while !head.ends_with("\r\n\r\n") {
+                if stream.read_line(&mut head).await? == 0 {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+            }
+            let mut answer = Answer { status: head[9..12].parse().unwrap(), head, body: String::new() };
+            saw(&answer);
+            let mut body = vec![0; answer.header("content-length").unwrap().parse().unwrap()];
+            stream.read_exact(&mut body).await?;
+            (answer.body, self.stream) = (String::from_utf8(body).unwrap(), Some(stream));
+            Ok(answer)
+        };
+        tokio::time::timeout(PATIENCE, exchange).await.unwrap_or_else(|_| panic!("no answer to {request}"))
+    }
+
+    /// Of a server that stays.
+    pub(super) async fn ask(&mut self, method: &str, path: &str, id: &str, body: &str) -> Answer {
+        self.send(&request(method, path, id, body), |_| ()).await.unwrap()
+    }
+
+    pub(super) async fn post(&mut self, id: &str, body: &str) -> Answer {
+        self.ask("POST", "/orders", id, body).await
+    }
+
+    pub(super) async fn get(&mut self, path: &str) -> Answer {
+        self.ask("GET", path, "none", "").await
+    }
+
+    /// Asks for a status until it is as wanted, or has ended.
+    pub(super) async fn status(&mut self, address: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
+        let polls = async {
+            loop {
+                let answer = self.get(address).await;
+                assert_eq!(answer.status, 200, "{answer:?}");
+                let status = answer.json();
+                if status["status"] != "running" || is_wanted(&status) {
+                    return status;
+                }
+                tokio::time::sleep(LOOK).await;
+            }
+        };
+        tokio::time::timeout(PATIENCE, polls).await.expect("it runs for ever")
+    }
+
+    /// The word for how it ends.
+    pub(super) async fn end(&mut self, address: &str) -> String {
+        self.status(address, |_| false).await["status"].as_str().unwrap().to_owned()
+    }
+}

@@ -1,0 +1,261 @@
+//! The steps of an accepted request, and what makes one request stand still at one of them.
+//!
+//! All other requests go on, so the kill finds them anywhere.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use axum::body::{Body, to_bytes};
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
+use bytes::Bytes;
+use einmal::claim::{
+    Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Token,
+};
+use einmal::store::LocalState;
+use einmal::store::queue::{
+    AcceptAnswer, AcceptRequest, Attached, Counts, Entry, EntryId, History, Holding, Noting, Page, Place,
+    Progress, QueueName, QueueStore, Take, Takings, Verdict, Which,
+};
+use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, TransactionalStore, TxAnswer};
+use futures_util::{StreamExt, stream};
+use http::{Method, StatusCode};
+use http_body_util::BodyExt;
+use serde::{Deserialize, Serialize};
+
+/// On an answer of which only the first half comes.
+pub(super) const HALF: &str = "x-half";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Step {
+    /// The layer has read a part of the body.
+    InBody,
+    BeforeWrite,
+    /// It is stored, and the 202 has not left.
+    AfterWrite,
+    BeforeClaim,
+    /// The row is written, and not committed.
+    InHandler,
+    /// The worker has not been told of the commit.
+    AfterCommit,
+    /// Half of the answer has left.
+    InStatus,
+    InResult,
+}
+
+/// Where which key stands still, and the file that says that it does.
+#[derive(Debug)]
+pub(super) struct Halt(pub(super) Option<(Step, String)>, pub(super) PathBuf);
+
+impl Halt {
+    fn is(&self, step: Step, id: &str) -> bool {
+        self.0.as_ref().is_some_and(|(at, of)| (*at, &**of) == (step, id))
+    }
+
+    fn tell(&self) {
+        std::fs::write(&self.1, "").unwrap();
+    }
+
+    /// Never ends if it is the step of one of these keys.
+    pub(super) async fn pass(&self, step: Step, keys: &[DedupKey]) {
+        if keys.iter().any(|key| self.is(step, key.id().as_str())) {
+            self.tell();
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+/// Around the whole server, for the steps on the wire. Clients name their key in every request.
+pub(super) async fn on_the_wire(State(halt): State<Arc<Halt>>, request: Request, next: Next) -> Response {
+    let id = request.headers().get("idempotency-key").map_or("", |id| id.to_str().unwrap());
+    let step = match *request.method() {
+        Method::POST => Step::InBody,
+        _ if request.uri().path().ends_with("/result") => Step::InResult,
+        _ => Step::InStatus,
+    };
+    if !halt.is(step, id) {
+        return next.run(request).await;
+    }
+    if step == Step::InBody {
+        // Its client sends no more.
+        let tells = move |frame| {
+            halt.tell();
+            frame
+        };
+        return next.run(request.map(|body| Body::new(body.map_frame(tells)))).await;
+    }
+    let response = next.run(request).await;
+    if response.status() == StatusCode::ACCEPTED {
+        return response;
+    }
+    let (mut parts, body) = response.into_parts();
+    let body = to_bytes(body, usize::MAX).await.unwrap();
+    parts.headers.insert(http::header::CONTENT_LENGTH, body.len().into());
+    parts.headers.insert(HALF, 1.into());
+    halt.tell();
+    let half = stream::iter([std::io::Result::Ok(body.slice(..body.len() / 2))]);
+    Response::from_parts(parts, Body::from_stream(half.chain(stream::pending())))
+}
+
+/// A store, for the steps in it.
+#[derive(Debug)]
+pub(super) struct Halting<S> {
+    pub(super) store: S,
+    pub(super) halt: Arc<Halt>,
+    pub(super) syncs_starts: bool,
+}
+
+impl<S: DedupStore> Halting<S> {
+    fn below(&self) -> &dyn QueueStore {
+        self.store.queue().unwrap()
+    }
+}
+
+#[async_trait]
+impl<S: DedupStore> DedupStore for Halting<S> {
+    fn capabilities(&self) -> Capabilities {
+        self.store.capabilities()
+    }
+
+    fn local_state(&self) -> Option<&LocalState> {
+        self.store.local_state()
+    }
+
+    fn queue(&self) -> Option<&dyn QueueStore> {
+        Some(self)
+    }
+
+    async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
+        let keys = Vec::from_iter(requests.iter().map(|request| request.key.clone()));
+        self.halt.pass(Step::BeforeClaim, &keys).await;
+        self.store.claim_many(requests).await
+    }
+
+    async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
+        self.store.settle_many(requests).await
+    }
+
+    async fn sync_starts(&self) -> Result<(), StoreError> {
+        if self.syncs_starts { self.store.sync_starts().await } else { Ok(()) }
+    }
+
+    async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
+        self.store.get(key).await
+    }
+
+    async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
+        self.store.forget(key).await
+    }
+
+    async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {
+        self.store.force(key, retention).await
+    }
+
+    async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>, StoreError> {
+        self.store.expired_claims(limit).await
+    }
+
+    async fn purge_expired(&self, limit: usize) -> Result<Purged, StoreError> {
+        self.store.purge_expired(limit).await
+    }
+
+    async fn stats(&self) -> Result<Stats, StoreError> {
+        self.store.stats().await
+    }
+}
+
+#[async_trait]
+impl<S: TransactionalStore> TransactionalStore for Halting<S> {
+    type Tx = S::Tx;
+
+    async fn begin(&self, claim: &Claim) -> Result<S::Tx, StoreError> {
+        self.store.begin(claim).await
+    }
+
+    async fn commit(&self, tx: S::Tx, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {
+        let answer = self.store.commit(tx, claim, result).await?;
+        if matches!(answer, TxAnswer::Settled(SettleAnswer::Applied(_))) {
+            self.halt.pass(Step::AfterCommit, std::slice::from_ref(&claim.key)).await;
+        }
+        Ok(answer)
+    }
+
+    async fn commit_alone(&self, tx: S::Tx) -> Result<bool, StoreError> {
+        self.store.commit_alone(tx).await
+    }
+
+    async fn attach(&self, tx: &mut S::Tx, attached: Attached) -> Result<(), StoreError> {
+        self.store.attach(tx, attached).await
+    }
+}
+
+#[async_trait]
+impl<S: DedupStore> QueueStore for Halting<S> {
+    async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>, StoreError> {
+        let keys = Vec::from_iter(requests.iter().map(|request| request.key.clone()));
+        self.halt.pass(Step::BeforeWrite, &keys).await;
+        let answers = self.below().accept(requests).await?;
+        self.halt.pass(Step::AfterWrite, &keys).await;
+        Ok(answers)
+    }
+
+    async fn settle_with(
+        &self,
+        requests: Vec<(SettleRequest, Attached)>,
+    ) -> Vec<Result<SettleAnswer, StoreError>> {
+        self.below().settle_with(requests).await
+    }
+
+    async fn push(&self, entries: Vec<Entry>) -> Result<(), StoreError> {
+        self.below().push(entries).await
+    }
+
+    async fn hold(&self, by: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<Holding>, StoreError> {
+        self.below().hold(by, queues).await
+    }
+
+    async fn release(&self, by: Token, of: &QueueName, shards: Option<Vec<u32>>) -> Result<(), StoreError> {
+        self.below().release(by, of, shards).await
+    }
+
+    async fn take(&self, take: Take) -> Result<Takings, StoreError> {
+        self.below().take(take).await
+    }
+
+    async fn finish(&self, of: &QueueName, verdicts: Vec<(Place, Verdict)>) -> Result<Vec<bool>, StoreError> {
+        self.below().finish(of, verdicts).await
+    }
+
+    async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>, StoreError> {
+        self.below().note(id, noting).await
+    }
+
+    async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<(), StoreError> {
+        self.below().bury(entry, reason, history).await
+    }
+
+    async fn look(&self) -> Result<Vec<Counts>, StoreError> {
+        self.below().look().await
+    }
+
+    async fn list(
+        &self,
+        queue: &QueueName,
+        which: Which,
+        after: Option<Bytes>,
+        limit: usize,
+    ) -> Result<Page, StoreError> {
+        self.below().list(queue, which, after, limit).await
+    }
+
+    async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64, StoreError> {
+        self.below().resend(queue, numbers).await
+    }
+
+    async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64, StoreError> {
+        self.below().discard(queue, numbers).await
+    }
+}

@@ -1,0 +1,193 @@
+//! Starts and ends servers, and reads what they have done.
+
+use std::collections::HashMap;
+use std::io::{BufRead, BufReader};
+use std::net::SocketAddr;
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use einmal_postgres::{PostgresConfig, migrate};
+use einmal_services::{Service, address_or_skip};
+use einmal_tests::running::{LOOK, Progress, until};
+use einmal_tests::shared::LEASE;
+use einmal_tests::witness::lines;
+use serde::{Deserialize, Serialize};
+
+use super::client::Client;
+use super::halting::Step;
+
+/// Tells a child that it is a server, and which.
+pub(super) const PLAN: &str = "EINMAL_ACCEPTING_SERVER";
+
+/// Where a store is.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum Kept {
+    Sled(PathBuf),
+    Fjall(PathBuf),
+    Postgres { address: String, schema: String },
+}
+
+impl Kept {
+    /// A new one; `None` after the test was written down as skipped.
+    pub(super) async fn make(kind: &str, folder: &Path) -> Option<Self> {
+        match kind {
+            "sled" => return Some(Self::Sled(folder.join("store"))),
+            "fjall" => return Some(Self::Fjall(folder.join("store"))),
+            _ => assert_eq!(kind, "postgres"),
+        }
+        let address = address_or_skip(Service::Postgres, std::thread::current().name().unwrap_or("accept"))?;
+        let schema = format!("accept_{:08x}", rand::random::<u32>());
+        migrate(&PostgresConfig::builder(&address).schema(&schema).build().unwrap()).await.unwrap();
+        let ledger = format!("CREATE TABLE {schema}.ledger (line text)");
+        connect(&address).await.batch_execute(&ledger).await.unwrap();
+        Some(Self::Postgres { address, schema })
+    }
+
+    /// A schema stays when its test fails.
+    pub(super) async fn remove(self) {
+        let Self::Postgres { address, schema } = self else { return };
+        connect(&address).await.batch_execute(&format!("DROP SCHEMA {schema} CASCADE")).await.unwrap();
+    }
+}
+
+pub(super) async fn connect(address: &str) -> tokio_postgres::Client {
+    let (client, connection) = tokio_postgres::connect(address, tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client
+}
+
+/// What becomes of a run that was cut off.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) enum AfterCut {
+    RunAgain,
+    Park,
+    /// `recover` says that it is done.
+    Recover,
+}
+
+/// What a server is told.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Plan {
+    pub(super) kept: Kept,
+    /// For the files by which it and its test tell each other things.
+    pub(super) folder: PathBuf,
+    pub(super) halts: Option<(Step, String)>,
+    /// The key of which it says how it has found it.
+    pub(super) look_at: Option<String>,
+    pub(super) after_cut: AfterCut,
+    pub(super) lease: Duration,
+    pub(super) handlers: usize,
+    /// Whether it runs its worker.
+    pub(super) works: bool,
+    pub(super) syncs_starts: bool,
+}
+
+impl Plan {
+    pub(super) fn new(kept: Kept, folder: &Path) -> Self {
+        Self {
+            kept,
+            folder: folder.to_owned(),
+            halts: None,
+            look_at: None,
+            after_cut: AfterCut::RunAgain,
+            lease: LEASE,
+            handlers: 64,
+            works: true,
+            syncs_starts: true,
+        }
+    }
+
+    /// There once its step is reached.
+    pub(super) fn halted(&self) -> PathBuf {
+        self.folder.join(format!("halted-{}", self.halts.as_ref().map_or("", |(_, id)| id)))
+    }
+
+    /// There once a handler that is held may go on.
+    pub(super) fn go(&self, id: &str) -> PathBuf {
+        self.folder.join(format!("go-{id}"))
+    }
+
+    pub(super) fn let_go(&self, id: &str) {
+        std::fs::write(self.go(id), "").unwrap();
+    }
+
+    /// Key and process of each handler that has begun.
+    pub(super) fn runs(&self) -> Vec<(String, u32)> {
+        let run =
+            |line: &String| line.split_once(' ').and_then(|(id, pid)| Some((id.into(), pid.parse().ok()?)));
+        lines(&self.folder.join("runs")).unwrap().iter().filter_map(run).collect()
+    }
+
+    pub(super) async fn start(&self) -> Server {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["--exact", "accept::server::serves", "--nocapture"]);
+        command.env(PLAN, serde_json::to_string(self).unwrap()).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        let listens = move || {
+            let mut lines = BufReader::new(child.stdout.as_mut().unwrap()).lines().map_while(Result::ok);
+            let line = lines.find_map(|line| Some(line.strip_prefix("listening at ")?.to_owned()));
+            let (address, found) = line.as_deref().and_then(|line| line.split_once(' ')).expect("a server");
+            Server { address: address.parse().unwrap(), found: found.to_owned(), child }
+        };
+        tokio::task::spawn_blocking(listens).await.unwrap()
+    }
+}
+
+/// Killed when it is dropped.
+pub(super) struct Server {
+    pub(super) child: Child,
+    pub(super) address: SocketAddr,
+    /// How the key stood that it was to look at.
+    pub(super) found: String,
+}
+
+impl Server {
+    pub(super) fn client(&self) -> Client {
+        Client::new(self.address)
+    }
+
+    pub(super) fn kill(mut self) {
+        self.child.kill().unwrap();
+        assert_eq!(self.child.wait().unwrap().signal(), Some(9), "it had ended by itself");
+    }
+
+    /// In order.
+    pub(super) async fn stop(mut self) {
+        drop(self.child.stdin.take());
+        until("its end", || Ok(self.child.try_wait()?.is_some())).await.unwrap();
+        assert!(self.child.wait().unwrap().success());
+    }
+
+    pub(super) async fn read(&self, path: &str) -> String {
+        let answer = self.client().get(path).await;
+        assert_eq!(answer.status, 200, "{path}: {answer:?}");
+        answer.body
+    }
+
+    /// Without asking for any operation.
+    pub(super) async fn until_nothing_waits(&self) {
+        let mut progress = Progress::new("requests that wait", 0);
+        while !progress.is_all(self.read("/waiting").await.parse().unwrap()).unwrap() {
+            tokio::time::sleep(2 * LOOK).await;
+        }
+    }
+
+    /// The inbox by keys, of which none may be there twice.
+    pub(super) async fn rows(&self) -> HashMap<String, String> {
+        let mut rows = HashMap::new();
+        for row in self.read("/rows").await.lines() {
+            let other = rows.insert(row.split('|').next().unwrap().to_owned(), row.to_owned());
+            assert_eq!(other, None, "{row} is the second row of its key");
+        }
+        rows
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
