@@ -20,6 +20,7 @@ mod failover;
 mod fences;
 mod http;
 mod inbox;
+mod jobs;
 mod kill;
 mod language;
 mod pooler;

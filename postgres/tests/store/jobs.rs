@@ -1,0 +1,150 @@
+//! Jobs: those that a transaction stores, and what is left of one after its outcome, with every client.
+
+use std::time::Duration;
+
+use einmal::claim::Phase;
+use einmal::jobs::{Enqueued, Job, JobWorker, Jobs};
+use einmal::{DedupKey, DedupStore, MessageId, Policy, Scope, TransactionalStore};
+use tokio_util::sync::CancellationToken;
+
+use crate::common::claim;
+use crate::common::work::{Ledger, Sql};
+
+const RETENTION: Duration = Duration::from_secs(36 * 3600);
+
+/// Runs the worker until the queue is empty.
+async fn drain(store: &impl DedupStore, worker: JobWorker) {
+    let stop = CancellationToken::new();
+    let empty = async {
+        while !store.queue().unwrap().look().await.unwrap().is_empty() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        stop.cancel();
+    };
+    let both = Box::pin(async { tokio::join!(worker.run(stop.clone()), empty).0 });
+    tokio::time::timeout(Duration::from_secs(120), both).await.unwrap().unwrap();
+}
+
+async fn runs_only_what_was_committed<S: TransactionalStore<Tx: Sql> + Clone>(ledger: &Ledger, store: &S) {
+    let (jobs, held) = (Jobs::builder(store.clone(), "own").build().unwrap(), claim(store, "own").await);
+    let begin = async |id: &str| {
+        let mut tx = store.begin(&held).await.unwrap();
+        store.attach(&mut tx, vec![jobs.entry(Job::new(id, "")).unwrap()].into()).await.unwrap();
+        tx
+    };
+    drop(begin("dropped").await);
+    let mut failed = begin("failed").await;
+    failed.run("SELECT 1 / 0".to_owned()).await.unwrap_err();
+    store.commit_alone(failed).await.unwrap_err();
+    // Its id comes twice before its run, and once more after it.
+    for times in [2, 1] {
+        for _ in 0..times {
+            assert!(store.commit_alone(begin("committed").await).await.unwrap());
+        }
+        drain(store, jobs.worker().build_in_tx(store.clone(), ledger.clone()).unwrap()).await;
+        assert_eq!(ledger.commits().await, ["committed"]);
+    }
+    assert_eq!(["dropped", "failed", "committed"].map(|id| ledger.runs(id)), [0, 0, 1]);
+    assert_eq!(jobs.status("dropped").await.unwrap(), None);
+}
+
+/// A key that waits does not expire. Each way to commit an outcome must end that. Says whether jobs shared a commit.
+async fn begins_the_retention<S: TransactionalStore<Tx: Sql> + Clone>(
+    ledger: &Ledger,
+    store: &S,
+    kind: &str,
+) -> bool {
+    ledger.schema.run("DELETE FROM @.ledger").await;
+    let jobs = Jobs::builder(store.clone(), kind).build().unwrap();
+    let ids = Vec::from_iter((0..20).map(|number| format!("{kind}-{number}")));
+    let enqueue = async || jobs.enqueue_all(ids.iter().map(|id| Job::new(id, ""))).await.unwrap();
+    assert!(enqueue().await.iter().all(|answer| *answer == Enqueued::New));
+    ledger.schema.advance(10 * RETENTION).await;
+
+    let policy = Policy::builder().retention(RETENTION).batch(100, Duration::ZERO);
+    let worker =
+        jobs.worker().policy(policy.shared_tx(if kind == "shared" { 32 } else { 1 }).build().unwrap());
+    let worker = match kind {
+        "batch" => worker.build_batch_in_tx(store.clone(), ledger.clone()),
+        _ => worker.build_in_tx(store.clone(), ledger.clone()),
+    };
+    drain(store, worker.unwrap()).await;
+    let commits = ledger.commits().await;
+    assert_eq!(commits.join(" ").split(' ').count(), ids.len(), "{kind}");
+    for id in &ids {
+        let key = DedupKey::new(Scope::new(jobs.name()).unwrap(), MessageId::new(id).unwrap());
+        let record = store.get(&key).await.unwrap().unwrap();
+        let Phase::Completed(outcome) = &record.phase else { panic!("{record:?}") };
+        let kept = record.expires_at.since(outcome.at);
+        assert!(kept.abs_diff(RETENTION) < Duration::from_secs(60), "{id} is kept for {kept:?}");
+    }
+    assert!(
+        enqueue().await.iter().all(|answer| matches!(answer, Enqueued::Known(status) if !status.is_open()))
+    );
+
+    // A purge finds records by a time of their own.
+    ledger.schema.advance(RETENTION).await;
+    store.purge_expired(1000).await.unwrap();
+    let left = ledger.schema.sql("SELECT FROM @.records");
+    assert_eq!(ledger.schema.client().await.query(&left, &[]).await.unwrap().len(), 0, "{kind}");
+    commits.len() < ids.len()
+}
+
+async fn hold<S: TransactionalStore<Tx: Sql> + Clone>(ledger: &Ledger, store: S) {
+    runs_only_what_was_committed(ledger, &store).await;
+    assert!(!begins_the_retention(ledger, &store, "alone").await);
+    for kind in ["shared", "batch"] {
+        // On a busy machine the time for sharing can be over after one job.
+        let mut tries = 0..20;
+        while !begins_the_retention(ledger, &store, kind).await {
+            assert!(tries.next().is_some(), "{kind}: each job has a commit of its own");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_job_runs_if_its_transaction_commits_and_its_retention_begins_with_its_outcome() {
+    let Some(ledger) = Ledger::make().await else { return };
+    hold(&ledger, ledger.schema.store().await).await;
+}
+
+#[tokio::test]
+async fn a_job_in_a_transaction_of_ones_own_runs_only_if_that_commits() {
+    let Some(ledger) = Ledger::make().await else { return };
+    let (store, mut client) = (ledger.schema.store().await, ledger.schema.client().await);
+    let jobs = Jobs::builder(store.clone(), "own").build().unwrap();
+    for id in ["undone", "committed"] {
+        let own = client.transaction().await.unwrap();
+        store.push_in(&own, vec![jobs.entry(Job::new(id, "")).unwrap()]).await.unwrap();
+        if id == "undone" { own.rollback().await } else { own.commit().await }.unwrap();
+    }
+    // Through another handle, as in another process.
+    let other = ledger.schema.store().await;
+    let worker = Jobs::builder(other.clone(), "own").build().unwrap().worker();
+    drain(&store, worker.build_in_tx(other, ledger.clone()).unwrap()).await;
+    assert_eq!(["undone", "committed"].map(|id| ledger.runs(id)), [0, 1]);
+    assert_eq!(ledger.commits().await, ["committed"]);
+}
+
+#[cfg(feature = "sqlx-0_9")]
+#[tokio::test]
+async fn jobs_hold_with_sqlx() {
+    let Some(ledger) = Ledger::make().await else { return };
+    let pool = sqlx_0_9::PgPool::connect(ledger.schema.address()).await.unwrap();
+    let inbox = einmal_postgres::Inbox::new(ledger.schema.store().await, pool.clone()).await.unwrap();
+    hold(&ledger, inbox).await;
+    pool.close().await;
+}
+
+#[cfg(feature = "diesel-async")]
+#[tokio::test]
+async fn jobs_hold_with_diesel() {
+    use diesel_async::AsyncPgConnection;
+    use diesel_async::pooled_connection::{AsyncDieselConnectionManager, deadpool::Pool};
+    use einmal_postgres::{DieselPool, Inbox};
+
+    let Some(ledger) = Ledger::make().await else { return };
+    let manager = AsyncDieselConnectionManager::<AsyncPgConnection>::new(ledger.schema.address());
+    let pool = DieselPool::new(Pool::builder(manager).build().unwrap(), async |pool| pool.get().await);
+    hold(&ledger, Inbox::new(ledger.schema.store().await, pool).await.unwrap()).await;
+}
