@@ -26,17 +26,26 @@ pub(crate) struct Keys {
     of: u64,
     /// They begin again when all were sent, and each answer must be the stored one if this says so.
     again: Option<bool>,
+    /// How each answer must begin.
+    status: &'static [u8],
 }
+
+const CREATED: &[u8] = b"HTTP/1.1 201";
 
 impl Keys {
     /// So many, each once.
     pub(crate) const fn fresh(of: u64) -> Self {
-        Self { next: Cell::new(0), of, again: None }
+        Self { next: Cell::new(0), of, again: None, status: CREATED }
+    }
+
+    /// Each once, and answered by 202.
+    pub(crate) const fn accepted() -> Self {
+        Self { next: Cell::new(0), of: u64::MAX, again: None, status: b"HTTP/1.1 202" }
     }
 
     /// The first so many again and again.
     pub(crate) const fn known(of: u64, replayed: bool) -> Self {
-        Self { next: Cell::new(0), of, again: Some(replayed) }
+        Self { next: Cell::new(0), of, again: Some(replayed), status: CREATED }
     }
 
     fn take(&self) -> Option<u64> {
@@ -102,7 +111,7 @@ impl Client {
         let (mut times, mut sent) = (Vec::new(), now());
         while sent - began < time {
             let Some(key) = keys.take() else { break };
-            let replayed = self.ask(key).await?;
+            let replayed = self.ask(key, keys.status).await?;
             ensure!(replayed == keys.again.unwrap_or(false), "key {key}: replayed is {replayed}");
             let answered = now();
             times.push(u32::try_from((answered - sent).as_micros()).unwrap_or(u32::MAX));
@@ -112,7 +121,7 @@ impl Client {
     }
 
     /// Whether the answer was the stored one.
-    async fn ask(&mut self, key: u64) -> Result<bool> {
+    async fn ask(&mut self, key: u64, status: &[u8]) -> Result<bool> {
         let digits = id_of(key);
         for place in self.places {
             let place = self.request.get_mut(place..place + digits.len()).context("no place for the key")?;
@@ -125,7 +134,7 @@ impl Client {
             let read = self.stream.read(free).await?;
             ensure!(read > 0, "the server has closed the connection");
             len += read;
-            if let Some(replayed) = whole(self.answer.get(..len).unwrap_or_default())? {
+            if let Some(replayed) = whole(self.answer.get(..len).unwrap_or_default(), status)? {
                 return Ok(replayed);
             }
         }
@@ -145,10 +154,10 @@ pub(crate) async fn get(server: SocketAddr, path: &str) -> Result<Vec<u8>> {
 }
 
 /// `None` while it is not all there.
-fn whole(answer: &[u8]) -> Result<Option<bool>> {
+fn whole(answer: &[u8], status: &[u8]) -> Result<Option<bool>> {
     let (mut head, mut length, mut replayed) = (0, 0, false);
     for line in answer.split(|byte| *byte == b'\n') {
-        if head == 0 && !line.starts_with(b"HTTP/1.1 201") && line.len() > 12 {
+        if head == 0 && !line.starts_with(status) && line.len() > 12 {
             bail!("an answer begins with {}", String::from_utf8_lossy(line));
         }
         head += line.len() + 1;
@@ -172,9 +181,9 @@ mod tests {
     fn an_answer_is_whole_with_its_last_byte() {
         let answer = b"HTTP/1.1 201 Created\r\nidempotent-replayed: true\r\ncontent-length: 2\r\n\r\n{}";
         for len in 0..answer.len() {
-            assert_eq!(whole(&answer[..len]).unwrap(), None, "{len}");
+            assert_eq!(whole(&answer[..len], CREATED).unwrap(), None, "{len}");
         }
-        assert_eq!(whole(answer).unwrap(), Some(true));
-        assert!(whole(b"HTTP/1.1 503 Service Unavailable\r\n").is_err());
+        assert_eq!(whole(answer, CREATED).unwrap(), Some(true));
+        assert!(whole(b"HTTP/1.1 503 Service Unavailable\r\n", CREATED).is_err());
     }
 }

@@ -6,7 +6,9 @@
 //! - `fresh`: every request has a new key. `known`: every request is a repeat, whose answer is the stored one.
 //! - A cell counts only if every answer was the one that it had to be, and the handler ran once for each key. Any other is
 //!   void, and said to be.
+//! - With `--accepted` it measures another thing: a 202 beside a kept response.
 
+mod accepted;
 mod load;
 mod million;
 mod server;
@@ -53,6 +55,9 @@ struct Args {
     /// So many distinct keys go through a layer first, in a process of its own, and must leave nothing. 0: none.
     #[arg(long, default_value_t = 1_000_000)]
     million: u64,
+    /// Only the time to a 202, beside that to a kept response of the same subject, with fresh keys.
+    #[arg(long)]
+    accepted: bool,
     /// Where the stores lie. It must be on a disk.
     #[arg(long, default_value_os_t = einmal_bench::scratch())]
     dir: PathBuf,
@@ -79,26 +84,31 @@ fn main() -> Result<()> {
     let args = Args::parse();
     if let Some(subject) = args.serve {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        return runtime.block_on(server::serve(subject, &args.dir));
+        return runtime.block_on(server::serve(subject, args.accepted, &args.dir));
     }
     if args.only_million {
         return million::run(args.million);
     }
     std::fs::create_dir_all(&args.dir)?;
     println!("{}\n", Machine::look(&args.dir)?.text());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    if args.accepted {
+        return runtime.block_on(accepted::measure(&args));
+    }
     if args.million > 0 {
         let mut command = Command::new(std::env::current_exe()?);
         let status = command.arg("--only-million").args(["--million", &args.million.to_string()]).status()?;
         ensure!(status.success(), "the distinct keys left something behind: {status}");
     }
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(measure(&args))
+    runtime.block_on(measure(&args))
+}
+
+fn is_there(subject: &Subject) -> bool {
+    subject.is_built() && (*subject != Subject::Postgres || Service::Postgres.address().is_some())
 }
 
 async fn measure(args: &Args) -> Result<()> {
     let mut table = Table::default();
-    let is_there = |subject: &Subject| {
-        subject.is_built() && (*subject != Subject::Postgres || Service::Postgres.address().is_some())
-    };
     let (subjects, missing): (Vec<_>, Vec<_>) = args.subjects.iter().copied().partition(is_there);
     for round in 0..args.rounds {
         for connections in &args.connections {
@@ -139,7 +149,7 @@ async fn cell(args: &Args, subject: Subject, connections: usize, kind: Kind) -> 
         server::clean(true).await?;
     }
     let place = tempfile::tempdir_in(&args.dir)?;
-    let server = Server::start(subject, place.path())?;
+    let server = Server::start(subject, false, place.path())?;
     let mut clients = Clients::connect(server.address, connections).await?;
     let (is_bare, time) = (subject == Subject::Bare, Duration::from_secs_f64(args.seconds));
     let (keys, mut sent) = match kind {
@@ -177,9 +187,10 @@ struct Server {
 }
 
 impl Server {
-    fn start(subject: Subject, dir: &std::path::Path) -> Result<Self> {
+    fn start(subject: Subject, accepts: bool, dir: &std::path::Path) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("--serve").arg(subject.to_possible_value().context("no name")?.get_name());
+        command.args(accepts.then_some("--accepted"));
         let mut child = command.arg("--dir").arg(dir).stdout(Stdio::piped()).spawn()?;
         let mut line = String::new();
         if let Some(stdout) = child.stdout.take() {

@@ -13,10 +13,11 @@ use clap::ValueEnum;
 use einmal::{DedupStore, MemoryStore, SledConfig, SledStore};
 use einmal_bench::process::{cpu, memory};
 use einmal_bench::witness::Witness;
-use einmal_http::IdempotencyLayer;
+use einmal_http::{Accept, Accepting, IdempotencyLayer, Respond};
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
 use einmal_services::Service;
 use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
 
 /// Keys that a cell can have: none gets near to it in its time.
 const KEYS: u64 = 64 << 20;
@@ -70,23 +71,23 @@ pub(crate) struct Done {
 }
 
 /// Serves until it is killed.
-pub(crate) async fn serve(subject: Subject, dir: &Path) -> Result<()> {
+pub(crate) async fn serve(subject: Subject, accepts: bool, dir: &Path) -> Result<()> {
     let witness = Arc::new(Witness::new(KEYS)?);
     let (handling, asked) = (Arc::clone(&witness), witness);
     let pay = post(move |order: Bytes| std::future::ready(pay(&handling, &order)));
     let app = Router::new().route("/payments", pay);
     let app = match subject {
         Subject::Bare => app,
-        Subject::Memory => behind(app, MemoryStore::default())?,
-        Subject::Sled => behind(app, SledStore::open(SledConfig::new(dir.join("store"))?).await?)?,
+        Subject::Memory => behind(app, accepts, MemoryStore::default())?,
+        Subject::Sled => behind(app, accepts, SledStore::open(SledConfig::new(dir.join("store"))?).await?)?,
         #[cfg(feature = "fjall")]
         Subject::Fjall => {
             let config = einmal::FjallConfig::new(dir.join("store"))?;
-            behind(app, einmal::FjallStore::open(config).await?)?
+            behind(app, accepts, einmal::FjallStore::open(config).await?)?
         }
         #[cfg(not(feature = "fjall"))]
         Subject::Fjall => anyhow::bail!("fjall needs the feature of that name"),
-        Subject::Postgres => behind(app, PostgresStore::connect(postgres()?).await?)?,
+        Subject::Postgres => behind(app, accepts, PostgresStore::connect(postgres()?).await?)?,
     };
     let done = get(move || {
         let (handled, unique) = (asked.handled(), asked.unique());
@@ -107,8 +108,19 @@ fn pay(witness: &Witness, order: &[u8]) -> axum::response::Response {
     (StatusCode::CREATED, [(header::CONTENT_TYPE, "application/json")], receipt).into_response()
 }
 
-fn behind(app: Router, store: impl DedupStore) -> Result<Router> {
-    Ok(app.layer(IdempotencyLayer::builder(store).unscoped().build()?))
+fn behind(app: Router, accepts: bool, store: impl DedupStore) -> Result<Router> {
+    let builder = IdempotencyLayer::builder(store).unscoped();
+    if !accepts {
+        return Ok(app.layer(builder.build()?));
+    }
+    let accept = Accept::new("payments", "/operations").respond(Respond::AtOnce);
+    let Accepting { layer, operations, worker } = builder.build_accepting(accept, app.clone())?;
+    tokio::spawn(async move {
+        if let Err(error) = Box::pin(worker.run(CancellationToken::new())).await {
+            eprintln!("the worker has ended: {error}");
+        }
+    });
+    Ok(app.layer(layer).nest_service("/operations", operations))
 }
 
 const SCHEMA: &str = "einmal_bench_http";
