@@ -137,6 +137,7 @@ pub(crate) enum FailureKind {
     Reject(String),
     Park(String),
     Ignore,
+    Postpone(Duration),
 }
 
 impl Failure {
@@ -180,6 +181,14 @@ impl Failure {
     #[must_use]
     pub const fn ignore() -> Self {
         Self::of(FailureKind::Ignore)
+    }
+
+    /// For an adapter: this process can't run it, and has done nothing. It waits for `delay`, uncharged. The caller sees to it
+    /// that this ends.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn postponed(delay: Duration) -> Self {
+        Self::of(FailureKind::Postpone(delay))
     }
 
     /// The job was [asked to end](Context::cancel_requested), and leaves nothing behind. It is not tried again, and is no

@@ -86,7 +86,7 @@ pub enum JobError {
 pub enum Enqueued {
     /// It is durable, and will run.
     New,
-    /// Its id came before, and nothing was added. That job stands so, but for its progress, which was not read.
+    /// Its id came before, and nothing was added. That job stands so.
     Known(Status),
     /// Its id came before with another content. Nothing was added.
     Conflict,
@@ -138,11 +138,18 @@ impl Jobs {
     /// # Cancel safety
     /// As after a store that failed.
     pub async fn enqueue(&self, job: Job) -> Result<Enqueued, JobError> {
-        let answer = self.enqueue_all([job]).await?.pop();
-        Ok(answer.ok_or_else(crate::store::missing_answer)?)
+        let id = job.id.clone();
+        Ok(match self.enqueue_all([job]).await?.pop().ok_or_else(crate::store::missing_answer)? {
+            // It may have been cancelled.
+            Enqueued::Known(open @ Status::Open { .. }) => {
+                Enqueued::Known(self.status(&id).await?.unwrap_or(open))
+            }
+            answer => answer,
+        })
     }
 
-    /// The same for many, in one write: all that are new are stored, or none. One answer for each.
+    /// The same for many, in one write: all that are new are stored, or none. One answer for each. Of a job that
+    /// is open it does not read the progress, or whether it is cancelled.
     ///
     /// # Errors
     /// As for [`enqueue`](Self::enqueue).

@@ -52,19 +52,55 @@ pub struct Capabilities {
     pub transactional: bool,
     /// The longest result that is kept, in bytes.
     pub max_value: usize,
+    /// What was answered also survives that a replica takes its server's place. `false` where that is not known.
+    pub durable_in_failover: bool,
+    /// It counts, bounds and purges its records itself. Else its server lets them expire, and memory is their only bound.
+    pub counts_keys: bool,
+    /// No step of a wall clock ends a lease or a record early. Not so where the time is a server's.
+    pub steady_clock: bool,
 }
 
 impl Capabilities {
     /// A store that is neither durable, shared nor transactional.
     #[must_use]
     pub const fn new(name: &'static str, max_value: usize) -> Self {
-        Self { name, durable: false, shared: false, transactional: false, max_value }
+        Self {
+            name,
+            durable: false,
+            shared: false,
+            transactional: false,
+            max_value,
+            durable_in_failover: false,
+            counts_keys: true,
+            steady_clock: true,
+        }
     }
 
     /// With `durable` set.
     #[must_use]
     pub const fn durable(mut self, durable: bool) -> Self {
         self.durable = durable;
+        self
+    }
+
+    /// With `durable_in_failover` set.
+    #[must_use]
+    pub const fn durable_in_failover(mut self, durable_in_failover: bool) -> Self {
+        self.durable_in_failover = durable_in_failover;
+        self
+    }
+
+    /// With `counts_keys` set.
+    #[must_use]
+    pub const fn counts_keys(mut self, counts_keys: bool) -> Self {
+        self.counts_keys = counts_keys;
+        self
+    }
+
+    /// With `steady_clock` set.
+    #[must_use]
+    pub const fn steady_clock(mut self, steady_clock: bool) -> Self {
+        self.steady_clock = steady_clock;
         self
     }
 
@@ -171,12 +207,12 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
     /// Changes held keys.
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>>;
 
-    /// Makes each [`Started`](Verb::Started) that was answered survive a power loss, where the store does not see to that
+    /// Makes the [`Started`](Verb::Started) of these claims survive a power loss, where the store does not see to that
     /// before it answers. Called only for handlers that must know of a run that was cut off.
     ///
     /// # Errors
     /// When the store failed.
-    async fn sync_starts(&self) -> Result<(), StoreError> {
+    async fn sync_starts(&self, _claims: &[Claim]) -> Result<(), StoreError> {
         Ok(())
     }
 
@@ -348,8 +384,8 @@ impl<S: DedupStore + ?Sized> DedupStore for Arc<S> {
         (**self).settle_many(requests)
     }
 
-    async fn sync_starts(&self) -> Result<(), StoreError> {
-        (**self).sync_starts().await
+    async fn sync_starts(&self, claims: &[Claim]) -> Result<(), StoreError> {
+        (**self).sync_starts(claims).await
     }
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {

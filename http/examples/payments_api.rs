@@ -88,13 +88,13 @@ async fn main() -> Result<()> {
     let accept = Accept::new("payouts", format!("http://{ADDRESS}/operations"))
         .respond(Respond::AtOnce)
         .retries(5, Backoff::default());
-    let Accepting { layer, operations, worker } =
-        idempotency.to_builder().build_accepting(accept, payouts.clone())?;
+    let Accepting { routes, operations, worker, .. } =
+        idempotency.to_builder().build_accepting(accept, |layer| payouts.route_layer(layer))?;
     let app = Router::new()
         .route("/payments", post(pay))
         .route_layer(idempotency.clone())
         .with_state(Arc::new(AtomicU64::new(paid)))
-        .merge(payouts.route_layer(layer))
+        .merge(routes)
         .nest_service("/operations", operations);
     let listener = tokio::net::TcpListener::bind(ADDRESS).await?;
 

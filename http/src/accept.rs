@@ -23,17 +23,20 @@ pub use self::config::{Accept, Respond};
 pub(crate) use self::door::accept;
 pub use self::operations::Operations;
 pub use self::progress::{Cancelled, Progress};
+pub(crate) use self::run::Reached;
 pub use self::status::BODY_NOT_KEPT;
 use crate::IdempotencyLayer;
 
 /// The longest body that is stored. It leaves room for the rest of the request.
 pub(crate) const MAX_BODY: usize = MAX_JOB - (1 << 20);
 
-/// The parts of routes that accept first. Each is needed.
+/// Routes that accept first, and what they need.
 #[derive(Debug)]
 #[must_use]
-pub struct Accepting {
-    /// Goes around the routes.
+pub struct Accepting<S> {
+    /// With their layer, to be served. Authentication goes around them.
+    pub routes: S,
+    /// That layer, to be [drained](IdempotencyLayer::drain).
     pub layer: IdempotencyLayer,
     /// Answers at the operations' addresses. Mount it there, behind the same authentication, and not behind the layer.
     pub operations: Operations,

@@ -40,6 +40,8 @@ enum State<T> {
     /// Begun when it is first asked for: most servers have few connections to give.
     Unused,
     Begun(T),
+    /// It could not be begun.
+    Refused(StoreError),
     Over,
 }
 
@@ -53,12 +55,13 @@ impl<S: TransactionalStore> Inbox<S> {
     /// Nothing is lost.
     pub async fn tx(&self) -> Result<impl DerefMut<Target = S::Tx> + Send, StoreError> {
         let mut state = self.lock()?;
-        if matches!(*state, State::Unused) {
-            *state = State::Begun(self.0.store.begin(&self.0.claim).await?);
+        if matches!(*state, State::Unused | State::Refused(_)) {
+            let begun = self.0.store.begin(&self.0.claim).await;
+            *state = State::Begun(begun.inspect_err(|error| *state = State::Refused(error.clone()))?);
         }
         let begun = MutexGuard::try_map(state, |state| match state {
             State::Begun(tx) => Some(tx),
-            State::Unused | State::Over => None,
+            State::Unused | State::Refused(_) | State::Over => None,
         });
         begun.map_err(|_| misuse("the response is given; its transaction is over"))
     }
@@ -114,6 +117,9 @@ pub(crate) trait Inboxes: Send + Sync {
 pub(crate) trait Written: Send + Sync {
     /// What there is to commit, together with `record`. `None` when it is still being written: that would be cut in two.
     fn end(&self, record: Bytes) -> Option<Effect>;
+
+    /// What the handler has met that was the store's fault.
+    fn outage(&self) -> Option<StoreError>;
 }
 
 pub(crate) struct Of<S>(pub(crate) Arc<S>);
@@ -132,7 +138,16 @@ impl<S: TransactionalStore> Written for Inbox<S> {
         let mut state = self.lock().ok()?;
         Some(match std::mem::replace(&mut *state, State::Over) {
             State::Begun(tx) => Effect::in_tx(record, Arc::clone(&self.0.store), tx),
-            State::Unused | State::Over => record.into(),
+            State::Unused | State::Refused(_) | State::Over => record.into(),
         })
+    }
+
+    fn outage(&self) -> Option<StoreError> {
+        let error = match &*self.lock().ok()? {
+            State::Begun(tx) => self.0.store.failure_of(tx),
+            State::Refused(error) => Some(error.clone()),
+            State::Unused | State::Over => None,
+        };
+        error.filter(|error| error.is_retryable() || error.is_fatal())
     }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use einmal::claim::Claim;
 use einmal::outbox::{Outbox, Sender};
-use einmal::{Delivery, Effect, Position};
+use einmal::{Delivery, Effect, Position, StoreError};
 use http::{HeaderMap, Request};
 
 use crate::config::{IdempotencyLayerBuilder, Route};
@@ -70,6 +70,10 @@ impl Written for Sending {
         };
         self.has_ended.store(true, Ordering::Relaxed);
         Some(effect.sending(self.sender.clone()))
+    }
+
+    fn outage(&self) -> Option<StoreError> {
+        self.inbox.as_ref()?.outage()
     }
 }
 

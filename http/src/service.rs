@@ -9,6 +9,7 @@ use einmal::Mode;
 use http::{Request, Response};
 use tower_service::Service;
 
+use crate::accept::Reached;
 use crate::body::Body;
 use crate::config::Route;
 use crate::future::ResponseFuture;
@@ -54,7 +55,7 @@ where
         // A handler that writes in its inbox, sends or reports its progress does so in every mode.
         let is_plain = config.inboxes.is_none() && config.outbox.is_none() && self.route.acceptor.is_none();
         let is_off = config.mode.get() == Mode::Off && is_plain;
-        if is_off || !config.methods.contains(request.method()) {
+        if Reached::by(&request) || is_off || !config.methods.contains(request.method()) {
             return ResponseFuture::passed(self.inner.call(request.map(Body::untouched)));
         }
         // The one that is ready must be the one that is called.

@@ -277,8 +277,8 @@ impl<P: TxPool> DedupStore for Inbox<P> {
         self.store.settle_many(requests).await
     }
 
-    async fn sync_starts(&self) -> Result<(), StoreError> {
-        self.store.sync_starts().await
+    async fn sync_starts(&self, claims: &[Claim]) -> Result<(), StoreError> {
+        self.store.sync_starts(claims).await
     }
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {

@@ -177,7 +177,7 @@ impl PostgresStore {
 impl DedupStore for PostgresStore {
     fn capabilities(&self) -> Capabilities {
         let capabilities = Capabilities::new("postgres", self.inner.bounds.value);
-        capabilities.durable(true).shared(true).transactional(true)
+        capabilities.durable(true).shared(true).transactional(true).steady_clock(false)
     }
 
     fn local_state(&self) -> Option<&LocalState> {
@@ -197,7 +197,7 @@ impl DedupStore for PostgresStore {
     }
 
     /// `Started` is committed as an outcome is.
-    async fn sync_starts(&self) -> Result<(), StoreError> {
+    async fn sync_starts(&self, _claims: &[einmal::claim::Claim]) -> Result<(), StoreError> {
         Ok(())
     }
 

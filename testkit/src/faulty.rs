@@ -144,8 +144,8 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
         self.batch(Method::SettleMany, settles, requests, |requests| self.inner.settle_many(requests)).await
     }
 
-    async fn sync_starts(&self) -> Result<(), StoreError> {
-        self.inner.sync_starts().await
+    async fn sync_starts(&self, claims: &[einmal::claim::Claim]) -> Result<(), StoreError> {
+        self.inner.sync_starts(claims).await
     }
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {

@@ -15,10 +15,14 @@ mod common;
 
 use common::*;
 use einmal::claim::{ClaimAnswer, ClaimRequest, Counters, Token};
+use einmal::jobs::{Job, Jobs};
 use einmal::worker::{Lanes, Limits};
 use einmal::{Context, DedupStore, DedupStoreExt, Failure, Fingerprint, Mode};
-use einmal_testkit::{Fate, ManualClock};
+use einmal_testkit::{Fate, Fault, ManualClock};
+use einmal_tests::logs::Logs;
 use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 static ONE_BY_ONE: Mutex<()> = Mutex::const_new(());
 
@@ -219,5 +223,76 @@ async fn what_is_observed_leaves_alone_who_runs_alone_under_enforce() {
         assert_eq!(journal.count("run neighbour"), 0, "{lanes:?}");
         doors.open("poison");
         drive(&clock, journal.wait_count("end neighbour", 1)).await;
+    }
+}
+
+/// Runs the jobs of the queue `name`, until what it returns is shut down.
+fn work(
+    store: &outbox::Store,
+    clock: &ManualClock,
+    name: &str,
+    journal: &Journal,
+    doors: &Doors,
+) -> (Jobs, JoinSet<()>) {
+    let jobs = Jobs::builder(store.clone(), name).clock(clock.shared()).build().unwrap();
+    let worker =
+        jobs.worker().policy(policy().build().unwrap()).build(store.clone(), gated(journal, doors)).unwrap();
+    let mut task = JoinSet::new();
+    task.spawn(async move { _ = worker.run(CancellationToken::new()).await.unwrap() });
+    (jobs, task)
+}
+
+#[tokio::test]
+async fn long_jobs_that_were_interrupted_twice_stop_no_queue() {
+    let _one = ONE_BY_ONE.lock().await;
+    let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+    let (store, long) = (outbox::store(&clock), ["a", "b", "c"]);
+    long.iter().for_each(|id| doors.close(id));
+    for runs in 1..=3 {
+        let (jobs, mut task) = work(&store, &clock, "q", &journal, &doors);
+        jobs.enqueue_all(long.map(|id| Job::new(id, id))).await.unwrap();
+        outbox::run_until(&clock, async || journal.lines().len() > 3 * (runs - 1)).await;
+        if runs == 3 {
+            assert_eq!(journal.lines().len(), 7, "it begins alone");
+            jobs.enqueue(Job::new("new", "new")).await.unwrap();
+            outbox::run_for(&clock, 5 * SECOND).await;
+            assert_eq!(
+                (journal.count("end new"), long.map(|id| journal.count(&format!("run {id}")))),
+                (1, [3; 3])
+            );
+        }
+        outbox::run_for(&clock, SECOND).await;
+        task.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn whatever_the_store_does_each_job_that_was_accepted_ends_once() {
+    let _one = ONE_BY_ONE.lock().await;
+    for seed in 0..8 {
+        let (clock, journal) = (ManualClock::new(), Journal::default());
+        let store = outbox::store(&clock);
+        store.faults().seeded(seed, 0.25, &Fault::ERRORS);
+        let (jobs, mut task) = work(&store, &clock, "q", &journal, &Doors::default());
+        for id in (0..60).map(|number| number.to_string()) {
+            while drive(&clock, jobs.enqueue(Job::new(&id, id.clone()))).await.is_err() {}
+        }
+        outbox::run_until(&clock, async || outbox::is_empty(&store).await).await;
+        task.shutdown().await;
+        assert!(store.faults().total() > 20);
+        assert!((0..60).all(|number| journal.count(&format!("end {number}")) == 1), "seed {seed}");
+    }
+}
+
+#[tokio::test]
+async fn jobs_that_are_left_under_an_old_name_are_named_once() {
+    let (_one, logs) = (ONE_BY_ONE.lock().await, Logs::keep());
+    let clock = ManualClock::new();
+    let store = outbox::store(&clock);
+    Jobs::builder(store.clone(), "old").build().unwrap().enqueue(Job::new("a", "a")).await.unwrap();
+    let _working = work(&store, &clock, "new", &Journal::default(), &Doors::default());
+    for (passes, said) in [(50, 0), (20, 1), (200, 1)] {
+        outbox::run_for(&clock, passes * SECOND).await;
+        assert_eq!(logs.lines(&["jobs:old", "renamed"]).len(), said);
     }
 }

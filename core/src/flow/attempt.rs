@@ -11,7 +11,7 @@ use crate::claim::{Claim, Failing, SettleAnswer, Stage, Verb};
 use crate::clock::timeout;
 use crate::handler::{Context, Effect, Failure, FailureKind, Run};
 use crate::message::delivery::Delivery;
-use crate::outcome::FailReason;
+use crate::outcome::{CANCELLED, FailReason};
 use crate::stop::Stop;
 use crate::store::only;
 use crate::unwind::{Caught, caught, drop_caught, panic_text};
@@ -23,6 +23,8 @@ pub(crate) enum NotDone {
     Failed { failing: Failing, asked: Option<Duration>, error: Option<String> },
     /// The handler does not want the message.
     Ignored,
+    /// It is to wait for so long, uncharged.
+    Postponed(Duration),
     /// The operation was given up before, and its dead letter is owed.
     GivenUp(FailReason),
     /// It was stopped from outside, or could not be started. Charged to nobody.
@@ -164,10 +166,12 @@ pub(super) fn failed(flow: &Flow, claim: &Claim, failure: Failure) -> NotDone {
     drop_caught(failure.source);
     let reason = match failure.kind {
         FailureKind::Ignore => return NotDone::Ignored,
+        FailureKind::Postpone(delay) => return NotDone::Postponed(delay),
         FailureKind::Retry(delay) => {
             tracing::warn!(cause, "the handler failed");
             return retry(flow, claim, delay, error);
         }
+        FailureKind::Reject(words) if words == CANCELLED => FailReason::Rejected(words),
         FailureKind::Reject(words) => {
             tracing::warn!(cause, reason = ?words, "the handler rejected the message");
             FailReason::Rejected(words)

@@ -46,6 +46,10 @@ async fn write(
             write(Verb::Release { delay: Duration::ZERO }).await?;
             return Ok(Disposition::Settle(Settled::Ignored));
         }
+        NotDone::Postponed(delay) => {
+            write(Verb::Release { delay }).await?;
+            return Ok(Disposition::Later { why: Later::NotYet, retry_after: delay });
+        }
         NotDone::Failed { failing, error, .. } => match write(Verb::Fail(failing)).await? {
             Standing::Owed(reason) => {
                 flow.dead_letters.note_error(lease.claim(), error);

@@ -121,6 +121,7 @@ pub(super) fn not_done(flow: &Flow, lease: &Lease, not_done: NotDone) -> Disposi
             tracing::warn!(%key, position, attempt, %problem, "what the handler wrote or sent was not committed");
             Duration::ZERO
         }
+        NotDone::Postponed(delay) => delay,
         NotDone::GivenUp(_) => Duration::ZERO,
     };
     Disposition::Later { why: Later::FailedUncharged, retry_after }

@@ -3,6 +3,8 @@
 //! Only a lapse tells the next claim of a run that was cut off. So here a start is durable before its handler begins, and a
 //! claim whose effect is open is not given back, also not at a shutdown.
 
+use std::time::Duration;
+
 use tracing::Instrument;
 
 use super::attempt::{Attempt, CutOff, failed, retry, run, stopped};
@@ -16,6 +18,10 @@ use crate::outcome::FailReason;
 use crate::stop::Stop;
 use crate::unwind::{Caught, drop_caught};
 
+/// Jobs can run for hours. For as long, one that runs alone would stop every queue of its process, and so would one that
+/// waits to run alone behind it. What takes its process with it mostly does so at once.
+const JOB_HOLDS_PERMIT: Duration = Duration::from_secs(1);
+
 /// Whether [`attempt`] has anything to add to the run of `lease`.
 pub(super) fn is_needed(flow: &Flow, lease: &Lease) -> bool {
     lease.is_enforced() && (flow.recovers() || lease.held.job.is_some())
@@ -27,6 +33,30 @@ pub(super) fn was_cut_off(lease: &Lease) -> bool {
 }
 
 pub(super) async fn attempt(
+    flow: &Flow,
+    handler: &dyn Run,
+    lease: &mut Lease,
+    delivery: &Delivery,
+    stop: Stop<'_>,
+) -> Attempt {
+    let mut permit = lease.permit.take_if(|_| lease.held.job.is_some());
+    let lets_go = async {
+        if permit.is_some() {
+            flow.clock.sleep(JOB_HOLDS_PERMIT).await;
+            permit = None;
+        }
+        std::future::pending().await
+    };
+    let attempt = tokio::select! {
+        biased;
+        attempt = unless_done(flow, handler, lease, delivery, stop) => attempt,
+        never = lets_go => never,
+    };
+    lease.permit = lease.permit.take().or(permit);
+    attempt
+}
+
+async fn unless_done(
     flow: &Flow,
     handler: &dyn Run,
     lease: &mut Lease,
@@ -132,5 +162,6 @@ pub(super) async fn sync_starts(flow: &Flow, leases: &[&Lease]) -> Result<(), Un
             return Err(client.refused(refusal));
         }
     }
-    client.call(client.store.sync_starts(), limit).await.map_err(Unsettled::Store)
+    let claims: Vec<_> = leases.iter().map(|lease| lease.claim().clone()).collect();
+    client.call(client.store.sync_starts(&claims), limit).await.map_err(Unsettled::Store)
 }

@@ -176,7 +176,10 @@ mod tests {
             (QueueName::new("q").unwrap(), Job::new("k", "hi").header("h", "v").compared_by(None));
         let entry = entry(&queue, &key, &job.content(&key), Duration::ZERO).unwrap();
         assert_eq!(entry.id.to_string(), "444bfbc0-3557-84f4-8202-559d142bee30");
-        assert_eq!(entry.body, &b"\x01\0\x01\t\x07\x01\0\x01s\0\x01k\0\0\x01\neinmal:job\0\x01\x01h\x01v\0\x01\x02hi"[..]);
+        assert_eq!(
+            entry.body,
+            &b"\x01\0\x01\t\x07\x01\0\x01s\0\x01k\0\0\x01\neinmal:job\0\x01\x01h\x01v\0\x01\x02hi"[..]
+        );
         let Stored { delivery, keyed } = Stored::read(&queue, &entry.body).unwrap();
         assert_eq!(keyed, Some((key, None)));
         assert_eq!((delivery.payload().unwrap().as_ref(), delivery.header("h").count()), (&b"hi"[..], 1));

@@ -136,7 +136,8 @@ impl JobWorker {
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, WorkerError> {
         let (feed, (sender, source)) =
             (Feed::new(&self.jobs, &self.policy, self.health(), self.prepare), mpsc::channel(AT_ONCE));
-        let closing = shutdown.child_token();
+        let (closing, room) = (shutdown.child_token(), &self.jobs.shared.room);
+        room.watch();
         let working = async {
             let _ended = (closing.drop_guard_ref(), self.ended.drop_guard_ref());
             self.worker.run(source, shutdown).await
@@ -144,7 +145,10 @@ impl JobWorker {
         let feeding = async {
             match closing.run_until_cancelled(feed.run(&sender)).await {
                 Some(Err(fatal)) => self.worker.fail(fatal),
-                _ => feed.release().await,
+                _ => {
+                    room.expect_no_worker();
+                    feed.release().await;
+                }
             }
         };
         tokio::join!(working, feeding).0

@@ -1,7 +1,8 @@
 //! An outbox on its store: whether there is room, and whom to wake.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Once, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{Mutex, Notify};
@@ -17,6 +18,8 @@ const FRESH: Duration = Duration::from_secs(1);
 const FRESH_WHEN_FULL: Duration = Duration::from_millis(100);
 /// For so long a message may wait for a relay to start, before that is said.
 const NO_RELAY_AFTER: Duration = Duration::from_secs(10);
+/// The same for a queue that is not this one's, which may only be between two workers.
+const STRAY_AFTER: Duration = Duration::from_secs(60);
 const LOOK_MOST: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -27,6 +30,10 @@ pub(crate) struct Open {
     total: Level,
     /// It is the way into a queue of jobs, and speaks of those.
     of_jobs: bool,
+    /// Its worker has been told to stop.
+    is_left: AtomicBool,
+    /// Other queues that nobody holds, and since when; `None` once that has been said.
+    strays: std::sync::Mutex<BTreeMap<QueueName, Option<Duration>>>,
     watched: Once,
     clock: Arc<dyn Clock>,
     /// When the store was last looked at, and how that went. Held by who looks.
@@ -101,6 +108,8 @@ impl Open {
             clock,
             looked: Mutex::default(),
             of_jobs: false,
+            is_left: AtomicBool::new(false),
+            strays: std::sync::Mutex::default(),
             watched: Once::new(),
         })
     }
@@ -108,6 +117,10 @@ impl Open {
     pub(crate) const fn of_jobs(mut self) -> Self {
         self.of_jobs = true;
         self
+    }
+
+    pub(crate) fn expect_no_worker(&self) {
+        self.is_left.store(true, Ordering::Relaxed);
     }
 
     /// The messages and bytes that wait in `queue`, as far as is known.
@@ -194,7 +207,9 @@ impl Open {
             level.set(counts.map_or((0, 0), |of| (of.waiting, of.bytes)));
             let unattended = counts.filter(|of| !of.is_held && of.oldest >= Some(NO_RELAY_AFTER));
             let was_said = is_unattended.swap(unattended.is_some(), Ordering::Relaxed);
-            if let Some(Counts { waiting, .. }) = unattended.filter(|_| !was_said) {
+            if let Some(Counts { waiting, .. }) =
+                unattended.filter(|_| !was_said && !self.is_left.load(Ordering::Relaxed))
+            {
                 let problem = match self.of_jobs {
                     true => "accepted work waits, and no worker runs for it: call `run` of its worker",
                     false => {
@@ -203,6 +218,30 @@ impl Open {
                 };
                 tracing::warn!(destination = queue.as_str(), waiting, "{problem}");
             }
+        }
+        if self.of_jobs {
+            self.saw_strays(counts);
+        }
+    }
+
+    /// What waits under a name that a program has changed is nobody's, and nobody else would say so.
+    fn saw_strays(&self, counts: &[Counts]) {
+        let (now, mut strays) =
+            (self.clock.monotonic(), self.strays.lock().unwrap_or_else(PoisonError::into_inner));
+        let before = std::mem::take(&mut *strays);
+        for Counts { queue, waiting, .. } in counts
+            .iter()
+            .filter(|of| !of.is_held && of.oldest.is_some() && self.find(of.queue.as_str()).is_none())
+        {
+            let mut since = before.get(queue).copied().unwrap_or(Some(now));
+            if since.take_if(|since| now >= *since + STRAY_AFTER).is_some() {
+                tracing::warn!(
+                    queue = queue.as_str(),
+                    waiting,
+                    "work waits in a queue that no worker or relay runs for: if it was renamed, run one under the old name too"
+                );
+            }
+            strays.insert(queue.clone(), since);
         }
     }
 

@@ -212,7 +212,7 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
         self.handle.settle_many(requests, Vec::new()).await
     }
 
-    async fn sync_starts(&self) -> Result<(), StoreError> {
+    async fn sync_starts(&self, _claims: &[crate::claim::Claim]) -> Result<(), StoreError> {
         let shared = Arc::clone(&self.handle.shared);
         shared.check()?;
         if shared.base.durability == Durability::Flush {

@@ -99,6 +99,11 @@ pub trait TransactionalStore: DedupStore {
         false
     }
 
+    /// The error that has left `tx` of no use, if it has met one. For handlers that answer without passing it on.
+    fn failure_of(&self, _tx: &Self::Tx) -> Option<StoreError> {
+        None
+    }
+
     /// What the `error` of a handler means, if it is one of this store's client. A
     /// [retryable](StoreError::is_retryable) one is not charged to the message.
     fn handler_error(&self, _claim: &Claim, _error: &(dyn Error + 'static)) -> Option<StoreError> {

@@ -193,18 +193,22 @@ impl Accept {
 }
 
 impl IdempotencyLayerBuilder {
-    /// A layer that stores each request before anything else, and can then answer by 202. A worker gives the request to
-    /// `routes`, in this process or another, also after a restart.
+    /// Routes that store each request before anything else, and can then answer by 202. A worker runs their handlers, in this
+    /// process or another, also after a restart.
     ///
-    /// `routes` is what the layer will go around, without the layer and what is outside of it. It must know the paths as the
-    /// layer sees them.
+    /// `routes` puts the layer that it is given around the handlers. With axum: `|layer| router.route_layer(layer)`. The worker
+    /// calls what that returns with the stored request, which has no credentials: so add authentication afterwards.
     ///
     /// Every response is final and kept. What the handler wrote and sent is stored with it only if the
     /// [policy](Self::responses) would keep it.
     ///
     /// # Errors
     /// As for [`build`](Self::build). Also when the store has no queue, or the retention is below 24 h.
-    pub fn build_accepting<S, R>(self, mut accept: Accept, routes: S) -> Result<Accepting, InvalidSetting>
+    pub fn build_accepting<S, R>(
+        self,
+        mut accept: Accept,
+        routes: impl FnOnce(IdempotencyLayer) -> S,
+    ) -> Result<Accepting<S>, InvalidSetting>
     where
         S: Service<Request<Full<Bytes>>, Response = Response<R>> + Clone + Send + 'static,
         S::Future: Send,
@@ -255,13 +259,11 @@ impl IdempotencyLayerBuilder {
             worker =
                 worker.recover(move |context| recover(Arc::clone(&route), Arc::clone(&acceptor), context));
         }
-        let worker =
-            worker.build_run(store, Runner::new(Arc::clone(&route), Arc::clone(&acceptor), routes))?;
+        let layer = IdempotencyLayer(Arc::clone(&route));
+        let routes = routes(layer.clone());
+        let worker = worker
+            .build_run(store, Runner::new(Arc::clone(&route), Arc::clone(&acceptor), routes.clone()))?;
         acceptor.worker_ended.get_or_init(|| worker.ended());
-        Ok(Accepting {
-            layer: IdempotencyLayer(Arc::clone(&route)),
-            operations: Operations::new(route, acceptor),
-            worker,
-        })
+        Ok(Accepting { routes, layer, operations: Operations::new(route, acceptor), worker })
     }
 }

@@ -3,20 +3,42 @@
 use std::error::Error;
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::Claim;
 use einmal::{Context, Effect, Failure, Recovered, Reply, Run};
 use futures_util::FutureExt;
-use http::{Request, Response, response};
+use http::{Request, Response, StatusCode, response};
 use http_body_util::Full;
 use tower_service::Service;
 
 use super::{Acceptor, Cancelled, Progress, stored};
 use crate::config::Route;
 use crate::operation::Operation;
+use crate::replay;
+
+/// For so long after it was accepted, and so often, a request is tried that has no route here.
+const NO_ROUTE_FOR: Duration = Duration::from_secs(15 * 60);
+const NO_ROUTE_EVERY: Duration = Duration::from_secs(10);
+
+/// In the extensions of a stored request. The layer lets it through, and notes that. So a router's 404 is told from a handler's.
+#[derive(Clone, Default)]
+pub(crate) struct Reached(Arc<AtomicBool>);
+
+impl Reached {
+    /// Whether `request` is a stored one.
+    pub(crate) fn by<B>(request: &Request<B>) -> bool {
+        request
+            .extensions()
+            .get::<Self>()
+            .inspect(|reached| reached.0.store(true, Ordering::Relaxed))
+            .is_some()
+    }
+}
 
 pub(super) struct Runner<S> {
     route: Arc<Route>,
@@ -41,7 +63,9 @@ where
 {
     async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
         let (route, mut request) = (&*self.route, request(&self.acceptor, context)?.map(Full::new));
-        let written = route.open(claim, &mut request);
+        let (written, uri, reached) =
+            (route.open(claim, &mut request), request.uri().clone(), Reached::default());
+        request.extensions_mut().insert(reached.clone());
         let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let is_last = claim.counters.failures.saturating_add(1) >= self.acceptor.settings.attempts;
         let failed = |error: Box<dyn Error + Send + Sync>| match is_last {
@@ -60,12 +84,26 @@ where
             Err(panic) => std::panic::resume_unwind(panic),
         };
         let (parts, body) = response.into_parts();
+        if !reached.0.load(Ordering::Relaxed) {
+            return Err(no_route(route, claim, uri.path(), parts.status));
+        }
         if parts.extensions.get::<Cancelled>().is_some() {
             return Err(Failure::cancelled());
         }
         let counts = route.config.responses.keeps(&parts);
+        // A client that waited would have sent it again. Not where a second run has to be asked about.
+        if let Some(outage) = written
+            .as_ref()
+            .filter(|_| !counts && !self.acceptor.settings.recovers())
+            .and_then(|written| written.outage())
+        {
+            return Err(outage.into());
+        }
         if !counts && !is_last {
             return Err(Failure::retry(format!("it has answered {}", parts.status)));
+        }
+        if parts.status.is_server_error() {
+            tracing::warn!(key = %claim.key, status = %parts.status, "the handler's response is final; its result has the cause");
         }
         let record = record(route, parts, body).await;
         match written.filter(|_| counts) {
@@ -74,6 +112,16 @@ where
                 .ok_or_else(|| failed("it has answered and still holds its transaction".into())),
             None => Ok(record.into()),
         }
+    }
+}
+
+/// No handler has run. Another process may have the route, as during a deployment.
+fn no_route(route: &Route, claim: &Claim, path: &str, status: StatusCode) -> Failure {
+    let problem = format!("the worker's routes answered {status} before they came to the layer");
+    tracing::warn!(key = %claim.key, ?path, "{problem}: this process has no such route, or a layer outside has refused it");
+    match route.config.clock.wall().since(claim.first_at) < NO_ROUTE_FOR {
+        true => Failure::postponed(NO_ROUTE_EVERY),
+        false => Failure::park(problem),
     }
 }
 
@@ -100,5 +148,12 @@ fn request(acceptor: &Acceptor, context: Context) -> Result<Request<Bytes>, Fail
 }
 
 async fn record<R: http_body::Body<Data = Bytes>>(route: &Route, parts: response::Parts, body: R) -> Bytes {
-    route.record::<R, ()>(parts, body).await.record.unwrap_or_default()
+    let record = route.record::<R, ()>(parts, body).await.record.unwrap_or_default();
+    if replay::read_any::<()>(&record).is_some_and(|(_, is_whole)| !is_whole) {
+        tracing::warn!(
+            max = route.max_response,
+            "the response is too long or a stream: its client gets it without a body"
+        );
+    }
+    record
 }

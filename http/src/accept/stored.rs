@@ -39,6 +39,7 @@ type Write = dyn Fn(&request::Parts) -> Option<serde_json::Result<Vec<u8>>> + Se
 #[derive(Clone)]
 pub(super) struct Caller {
     write: Arc<Write>,
+    type_name: &'static str,
     read: fn(&[u8], &mut Extensions) -> serde_json::Result<()>,
 }
 
@@ -49,6 +50,7 @@ impl Caller {
     {
         Self {
             write: Arc::new(move |request| of(request).map(|caller| serde_json::to_vec(&caller))),
+            type_name: std::any::type_name::<T>(),
             read: |json, extensions| {
                 serde_json::from_slice::<T>(json).map(|caller| drop(extensions.insert(caller)))
             },
@@ -101,7 +103,11 @@ pub(super) fn request(settings: &Accept, delivery: &Delivery) -> Result<Request<
     let mut request = request.body(body).map_err(|_| no_request())?;
     if let Some((caller, json)) = settings.caller.as_ref().zip(own(CALLER)) {
         let unreadable = |error: serde_json::Error| {
-            Failure::park(format!("its caller can't be read as this type ({:?})", error.classify()))
+            Failure::park(format!(
+                "its caller can't be read as a {} ({:?})",
+                caller.type_name,
+                error.classify()
+            ))
         };
         (caller.read)(json, request.extensions_mut()).map_err(unreadable)?;
     }

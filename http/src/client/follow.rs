@@ -51,7 +51,7 @@ impl Follow<'_> {
             self.until_final(addresses, wait, &mut last, &url, extensions).await
         };
         self.within(self.limit, polls).await.flatten().unwrap_or_else(|| {
-            tracing::debug!("no final response; returning the last 202");
+            tracing::warn!("the operation has no final response; returning the last 202");
             last.into_response(url)
         })
     }
@@ -111,7 +111,7 @@ impl Follow<'_> {
                 return Found::Redirected(response);
             }
         } else if !is_passing(status) && !status.is_server_error() && status != StatusCode::REQUEST_TIMEOUT {
-            tracing::debug!(%status, "the operation's result is refused");
+            tracing::warn!(%status, "the address of the operation's result is refused");
             return Found::Refused;
         }
         Found::Away(self.asked(&response))

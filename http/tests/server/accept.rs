@@ -41,6 +41,7 @@ async fn handle(work: Work, progress: Progress, order: Bytes) -> Response {
     match &*order {
         b"panics" => panic!("the handler's fault"),
         b"fails" => (StatusCode::BAD_GATEWAY, format!("failure {effect}")).into_response(),
+        b"unknown" => StatusCode::NOT_FOUND.into_response(),
         b"problem" => {
             (StatusCode::CONFLICT, [("content-type", "application/problem+json")], r#"{"title":"taken"}"#)
                 .into_response()
@@ -126,8 +127,13 @@ impl Bench {
     }
 
     async fn serve(&self, layer: IdempotencyLayerBuilder, accept: Accept) -> Server {
-        let Accepting { layer, operations, worker } = layer.build_accepting(accept, self.routes()).unwrap();
-        let app = self.routes().layer(layer.clone()).nest_service("/operations", operations);
+        self.serve_routes(layer, accept, self.routes()).await
+    }
+
+    async fn serve_routes(&self, layer: IdempotencyLayerBuilder, accept: Accept, routes: Router) -> Server {
+        let Accepting { routes, layer, operations, worker } =
+            layer.build_accepting(accept, |layer| routes.route_layer(layer)).unwrap();
+        let app = routes.nest_service("/operations", operations);
         Server { address: serve(app).await, layer, worker: Some(worker), stop: CancellationToken::new() }
     }
 
@@ -406,7 +412,7 @@ async fn a_request_that_is_not_stored_reaches_its_handler_with_all_that_it_expec
 fn what_cannot_work_is_refused_at_build() {
     let bench = Bench::new();
     let field = |layer: IdempotencyLayerBuilder, accept| {
-        layer.build_accepting(accept, bench.routes()).unwrap_err().field()
+        layer.build_accepting(accept, |layer| bench.routes().layer(layer)).unwrap_err().field()
     };
     for name in ["Authorization", "cookie", "proxy-authorization"] {
         assert_eq!(field(bench.layer(), accept().header(name.parse().unwrap())), "header");

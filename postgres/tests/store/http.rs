@@ -1,13 +1,16 @@
 //! The inbox of a request: what its handler writes, and its response.
 
 use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::common::Schema;
 use bytes::Bytes;
-use einmal_http::{Body, IdempotencyLayer, Inbox, ResponsePolicy};
+use einmal_http::{Accept, Accepting, Body, IdempotencyLayer, Inbox, ResponsePolicy};
 use einmal_postgres::PostgresStore;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
+use tokio_util::sync::CancellationToken;
 use tower::{Layer, Service, ServiceExt, service_fn};
 
 /// Runs the statement that is its body. The path says what becomes of one that fails.
@@ -50,4 +53,33 @@ async fn a_request_and_its_rows_are_one_transaction() {
     assert_eq!(ask("/rolls-back", "k3", "a").await, (422, true));
     let rows = schema.client().await.query(&schema.sql("SELECT id FROM @.ledger"), &[]).await.unwrap();
     assert_eq!(rows.len(), 1);
+}
+
+/// Nobody would send it again: its client has had a 202, or is told by the worker's response.
+#[tokio::test]
+async fn an_accepted_request_whose_transaction_loses_its_server_runs_again() {
+    let Some(schema) = Schema::make().await else { return };
+    let runs = Arc::new(AtomicU32::new(0));
+    let counted = Arc::clone(&runs);
+    let handler = service_fn(move |request: Request<Body<Full<Bytes>>>| {
+        let (inbox, run) = (
+            request.extensions().get::<Inbox<PostgresStore>>().cloned(),
+            counted.fetch_add(1, Ordering::SeqCst),
+        );
+        async move {
+            let sql = if run == 0 { "SELECT pg_terminate_backend(pg_backend_pid())" } else { "SELECT 1 / 0" };
+            let code = inbox.unwrap().tx().await.unwrap().execute(sql, &[]).await.map_or(503, |_| 200);
+            Ok::<_, Infallible>(Response::builder().status(code).body(Full::<Bytes>::default()).unwrap())
+        }
+    });
+    let layer = IdempotencyLayer::builder_in_tx(schema.store().await).unscoped();
+    let Accepting { routes, worker, .. } =
+        layer.build_accepting(Accept::new("q", "/operations"), |layer| layer.layer(handler)).unwrap();
+    tokio::spawn(async move { worker.run(CancellationToken::new()).await });
+    let request = Request::post("/").header("idempotency-key", "k1").body(Full::default()).unwrap();
+    // The second failure is its own, and final.
+    assert_eq!(
+        (routes.oneshot(request).await.unwrap().status().as_u16(), runs.load(Ordering::SeqCst)),
+        (503, 2)
+    );
 }

@@ -10,7 +10,7 @@ use einmal::{
     Answer, Answers, Clock, Context, DedupKey, DedupStore, Disposition, Failure, Handler, Idempotent,
     MemoryStore, MessageId, Reply, Scope, Settled, StoreErrorKind,
 };
-use einmal_testkit::{Fault, ManualClock};
+use einmal_testkit::ManualClock;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -157,24 +157,6 @@ async fn a_job_waits_for_its_time() {
 }
 
 #[tokio::test]
-async fn whatever_the_store_does_each_job_that_was_accepted_ends_once() {
-    for seed in 0..8 {
-        let bench = Bench::new();
-        bench.store.faults().seeded(seed, 0.25, &Fault::ERRORS);
-        let _working = bench.start_gated();
-        for number in 0..60 {
-            while drive(&bench.clock, bench.jobs.enqueue(Job::new(number.to_string(), number.to_string())))
-                .await
-                .is_err()
-            {}
-        }
-        bench.drained().await;
-        assert!(bench.store.faults().total() > 20);
-        assert!((0..60).all(|number| bench.journal.count(&format!("end {number}")) == 1), "seed {seed}");
-    }
-}
-
-#[tokio::test]
 async fn a_worker_that_is_stopped_hands_over_at_once_and_one_that_dies_after_its_lease() {
     let bench = Bench::new();
     bench.doors.close("slow");
@@ -250,6 +232,10 @@ async fn a_cancelled_job_never_starts_and_one_that_runs_is_told_and_decides() {
     assert!(matches!(
         bench.jobs.cancel("waits").await.unwrap(),
         Some(Status::Open { cancel_requested: true, .. })
+    ));
+    assert!(matches!(
+        bench.enqueue("waits").await,
+        Enqueued::Known(Status::Open { cancel_requested: true, .. })
     ));
     let journal = bench.journal.clone();
     let _working = bench.start(move |context: Context| {

@@ -114,13 +114,14 @@ fn behind(app: Router, accepts: bool, store: impl DedupStore) -> Result<Router> 
         return Ok(app.layer(builder.build()?));
     }
     let accept = Accept::new("payments", "/operations").respond(Respond::AtOnce);
-    let Accepting { layer, operations, worker } = builder.build_accepting(accept, app.clone())?;
+    let Accepting { routes, operations, worker, .. } =
+        builder.build_accepting(accept, |layer| app.layer(layer))?;
     tokio::spawn(async move {
         if let Err(error) = Box::pin(worker.run(CancellationToken::new())).await {
             eprintln!("the worker has ended: {error}");
         }
     });
-    Ok(app.layer(layer).nest_service("/operations", operations))
+    Ok(routes.nest_service("/operations", operations))
 }
 
 const SCHEMA: &str = "einmal_bench_http";

@@ -152,10 +152,10 @@ async fn what_a_handler_wrote_and_sent_stays_only_with_a_response_that_the_polic
     };
     let routes = Router::new().route("/book", on_post(book));
     let layer = IdempotencyLayer::builder_in_tx(store.clone()).unscoped().outbox(Outbox::new(["out"]));
-    let Accepting { layer, worker, .. } =
-        layer.build_accepting(accept().respond(Respond::WhenDone), routes.clone()).unwrap();
+    let Accepting { routes, worker, .. } =
+        layer.build_accepting(accept().respond(Respond::WhenDone), |layer| routes.layer(layer)).unwrap();
     tokio::spawn(async move { worker.run(CancellationToken::new()).await });
-    let server = serve(routes.layer(layer)).await;
+    let server = serve(routes).await;
     for (order, status) in [("fails", 502), ("fine", 201), ("fails", 502), ("fine", 201)] {
         assert_eq!(ask(server, post("/book", order, order)).await.status, status);
     }
@@ -164,4 +164,33 @@ async fn what_a_handler_wrote_and_sent_stays_only_with_a_response_that_the_polic
         (store.view("books").unwrap().len().unwrap(), sent.len(), &**sent[0].payload().unwrap()),
         (1, 1, &b"fine"[..])
     );
+}
+
+#[tokio::test]
+async fn a_process_without_the_route_leaves_the_request_to_the_next_and_in_the_end_to_a_person() {
+    for is_deployed in [true, false] {
+        let bench = Bench::new();
+        let mut new = bench.serve(bench.layer(), accept()).await;
+        let mut old =
+            bench.serve_routes(bench.layer(), accept(), Router::new().route("/other", on_post(echo))).await;
+        let (jobs, accepted) =
+            (old.worker.as_ref().unwrap().jobs().clone(), new.ask(post("/reports", "k1", "unknown")).await);
+        let (working, began) = (old.work(), bench.clock.monotonic());
+        bench.drive(bench.clock.sleep(25 * SECOND)).await;
+        addresses(&new.get(addresses(&accepted).1).await);
+        if !is_deployed {
+            bench.clock.advance(15 * 60 * SECOND - (bench.clock.monotonic() - began));
+            assert_eq!(bench.drive(new.end(&accepted)).await["status"], "failed");
+            assert!(jobs.redrive(&jobs.dead_letters(1).await.unwrap()[0]).await.unwrap());
+        }
+        old.stop.cancel();
+        bench.drive(working).await.unwrap();
+        bench.work.let_go(1);
+        new.work();
+        // This one is the handler's.
+        assert_eq!(
+            (&bench.drive(new.end(&accepted)).await["response"]["status"], bench.work.effects()),
+            (&json!(404), 1)
+        );
+    }
 }

@@ -138,8 +138,8 @@ impl<S: DedupStore> DedupStore for Halting<S> {
         self.store.settle_many(requests).await
     }
 
-    async fn sync_starts(&self) -> Result<(), StoreError> {
-        if self.syncs_starts { self.store.sync_starts().await } else { Ok(()) }
+    async fn sync_starts(&self, claims: &[Claim]) -> Result<(), StoreError> {
+        if self.syncs_starts { self.store.sync_starts(claims).await } else { Ok(()) }
     }
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {

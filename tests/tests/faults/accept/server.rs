@@ -179,10 +179,9 @@ async fn serve<S: Ledger>(plan: Plan, store: S) {
     let runs = OpenOptions::new().create(true).append(true).open(plan.folder.join("runs")).unwrap();
     let app = Arc::new(App { plan, store, halt: Arc::clone(&halt), runs });
     let routes = Router::new().route("/orders", post(order::<S>)).with_state(Arc::clone(&app));
-    let Accepting { layer, operations, worker } =
-        layer.build_accepting(settings(&app.plan), routes.clone()).unwrap();
+    let Accepting { routes, operations, worker, .. } =
+        layer.build_accepting(settings(&app.plan), |layer| routes.layer(layer)).unwrap();
     let router = routes
-        .layer(layer)
         .nest_service("/operations", operations)
         .layer(middleware::from_fn_with_state(halt, on_the_wire))
         .merge(insight().with_state(Arc::clone(&app)));
