@@ -9,6 +9,7 @@ mod ports;
 pub mod postgres;
 pub mod probe;
 pub mod rabbitmq;
+pub mod redis;
 mod skip;
 mod url;
 

@@ -16,7 +16,7 @@ async fn is_full<H: Harness>(desk: &Desk<'_, H>, scope: &str, id: &str, bound: u
 /// A full store refuses new keys, goes on serving those that it has, and evicts none of them.
 pub async fn full_refuses_only_new_keys<H: Harness>(harness: &H) {
     let bounds = Bounds { max_keys: 4, ..Bounds::default() };
-    let desk = Desk::open_bounded(harness, bounds).await;
+    let Some(desk) = Desk::open_if_bounded(harness, bounds).await else { return };
     desk.done("completed", "r").await;
     let owing = desk.owe("owed").await;
     let live = desk.start("live").await;
@@ -43,7 +43,7 @@ pub async fn full_refuses_only_new_keys<H: Harness>(harness: &H) {
 /// In a batch, too, only the new keys are refused.
 pub async fn full_batch_serves_what_it_has<H: Harness>(harness: &H) {
     let bounds = Bounds { max_keys: 2, ..Bounds::default() };
-    let desk = Desk::open_bounded(harness, bounds).await;
+    let Some(desk) = Desk::open_if_bounded(harness, bounds).await else { return };
     desk.done("done", "r").await;
     let batch = ["new", "one too many", "done", "new"].map(|id| desk.request(id)).to_vec();
     let [new, refused, done, again] = desk.store.claim_many(batch).await.try_into().unwrap();
@@ -56,7 +56,7 @@ pub async fn full_batch_serves_what_it_has<H: Harness>(harness: &H) {
 /// A full scope refuses only its own new keys: it can't shut out the others.
 pub async fn full_scope_refuses_only_its_own<H: Harness>(harness: &H) {
     let bounds = Bounds { max_keys_per_scope: 2, ..Bounds::default() };
-    let desk = Desk::open_bounded(harness, bounds).await;
+    let Some(desk) = Desk::open_if_bounded(harness, bounds).await else { return };
     let claim = acquired(desk.send(desk.request_in("full", "1")).await);
     acquired(desk.send(desk.request_in("full", "2")).await);
     is_full(&desk, "full", "3", 2).await;
@@ -75,7 +75,7 @@ pub async fn full_scope_refuses_only_its_own<H: Harness>(harness: &H) {
 /// many that expired before.
 pub async fn full_scope_purges_its_own_expired<H: Harness>(harness: &H) {
     let bounds = Bounds { max_keys_per_scope: 2, ..Bounds::default() };
-    let desk = Desk::open_bounded(harness, bounds).await;
+    let Some(desk) = Desk::open_if_bounded(harness, bounds).await else { return };
     let older: Vec<String> = (0..200).map(|n| format!("older {n}")).collect();
     let older = older.iter().map(|scope| desk.request_in(scope, "1")).collect();
     let claims = desk.store.claim_many(older).await.into_iter().map(|answer| acquired(answer.unwrap()));
@@ -98,7 +98,10 @@ pub async fn full_scope_purges_its_own_expired<H: Harness>(harness: &H) {
 /// Room comes back when records are forgotten or have expired, and a refused call leaves nothing behind that
 /// would take room.
 pub async fn room_comes_back<H: Harness>(harness: &H) {
-    let desk = Desk::open_bounded(harness, Bounds { max_keys: 2, max_keys_per_scope: 2 }).await;
+    let Some(desk) = Desk::open_if_bounded(harness, Bounds { max_keys: 2, max_keys_per_scope: 2 }).await
+    else {
+        return;
+    };
     let one = desk.done("1", "r").await;
     desk.done("2", "r").await;
     is_full(&desk, "scope", "3", 2).await;
@@ -115,7 +118,10 @@ pub async fn room_comes_back<H: Harness>(harness: &H) {
 
 /// The bound is of the store: it holds after a restart, for the keys of before.
 pub async fn bounds_hold_after_a_restart<H: Harness>(harness: &H) {
-    let desk = Desk::open_bounded(harness, Bounds { max_keys: 2, max_keys_per_scope: 2 }).await;
+    let Some(desk) = Desk::open_if_bounded(harness, Bounds { max_keys: 2, max_keys_per_scope: 2 }).await
+    else {
+        return;
+    };
     desk.done("1", "r").await;
     desk.done("2", "r").await;
     let Some(desk) = desk.reopen().await else { return };

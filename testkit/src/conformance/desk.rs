@@ -49,7 +49,7 @@ impl<'h, H: Harness> Desk<'h, H> {
         Self::open_bounded(harness, Bounds::default()).await
     }
 
-    pub(super) async fn open_bounded(harness: &'h H, bounds: Bounds) -> Self {
+    async fn open_bounded(harness: &'h H, bounds: Bounds) -> Self {
         Self { harness, store: harness.open(bounds).await, rules: harness.rules() }
     }
 
@@ -159,6 +159,22 @@ impl<'h, H: Harness> Desk<'h, H> {
 
     pub(super) async fn stats(&self) -> Stats {
         self.store.stats().await.unwrap()
+    }
+
+    /// Whether counts, bounds and purges can be asked of it.
+    pub(super) fn counts_keys(&self) -> bool {
+        self.store.capabilities().counts_keys
+    }
+
+    pub(super) async fn has_keys(&self, keys: u64) {
+        if self.counts_keys() {
+            assert_eq!(self.stats().await.keys, keys);
+        }
+    }
+
+    /// `None` for a store that has no bounds of its own.
+    pub(super) async fn open_if_bounded(harness: &'h H, bounds: Bounds) -> Option<Self> {
+        Some(Self::open_bounded(harness, bounds).await).filter(Self::counts_keys)
     }
 
     pub(super) async fn advance(&self, by: Duration) {

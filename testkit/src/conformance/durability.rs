@@ -113,8 +113,8 @@ pub async fn restart_keeps_outcomes_until_they_end<H: Harness>(harness: &H) {
     assert_eq!(completed(desk.claim("m").await).result.bytes().unwrap(), "r");
     desk.advance(desk.rules.retention / 2).await;
     assert_eq!(desk.phase("m").await, "absent");
-    assert_eq!(desk.store.purge_expired(10).await.unwrap().removed, 1);
-    assert_eq!(desk.stats().await.keys, 0);
+    assert_eq!(desk.store.purge_expired(10).await.unwrap().removed, u64::from(desk.counts_keys()));
+    desk.has_keys(0).await;
 }
 
 /// What a reader sees as completed is durable: while a completion waits for its sync, it is not answered,

@@ -92,16 +92,22 @@ pub async fn scenario_29_every_record_ends<H: Harness>(harness: &H) {
     desk.bury("failed").await;
     let done = desk.done("forced", "r").await;
     desk.store.force(&done.key, desk.rules.retention).await.unwrap();
-    assert_eq!(desk.stats().await.keys, 8);
+    desk.has_keys(8).await;
     desk.outlive().await;
-    assert_eq!(desk.store.purge_expired(100).await.unwrap().removed, 8);
-    assert_eq!(desk.stats().await.keys, 0);
+    for id in ["claimed", "started", "released", "completed", "owing", "owed", "failed", "forced"] {
+        assert_eq!(desk.phase(id).await, "absent", "{id}");
+    }
+    assert_eq!(desk.store.purge_expired(100).await.unwrap().removed, if desk.counts_keys() { 8 } else { 0 });
+    desk.has_keys(0).await;
 }
 
 /// A purge takes away as many as it is told to, says whether there are more, and touches nothing that has
 /// not expired.
 pub async fn purge_is_bounded<H: Harness>(harness: &H) {
     let desk = Desk::open(harness).await;
+    if !desk.counts_keys() {
+        return;
+    }
     for n in 0..10 {
         desk.done(&format!("old {n}"), "r").await;
     }
@@ -186,6 +192,9 @@ pub async fn expired_claims_are_the_lapsed_ones<H: Harness>(harness: &H) {
 /// The gauges count: records, and where it is known claims held.
 pub async fn stats_count<H: Harness>(harness: &H) {
     let desk = Desk::open(harness).await;
+    if !desk.counts_keys() {
+        return;
+    }
     let counts = async |keys, claims| {
         let stats = desk.stats().await;
         assert_eq!((stats.keys, stats.claims.unwrap_or(claims)), (keys, claims));

@@ -17,7 +17,7 @@ const LIBRARIES: [&str; 7] =
     ["openssl-sys", "zstd-sys", "sasl2-sys", "krb5-src", "curl-sys", "ring", "aws-lc-sys"];
 
 /// Packages, each with a crate that it always has, and features.
-const BRINGS: [(&str, &str, &str, &[&str]); 11] = [
+const BRINGS: [(&str, &str, &str, &[&str]); 13] = [
     ("einmal-kafka", "rdkafka-sys", "", &[]),
     ("einmal-kafka", "rdkafka-sys", "tls", &["openssl-sys"]),
     ("einmal-kafka", "rdkafka-sys", "sasl", &["openssl-sys"]),
@@ -27,6 +27,8 @@ const BRINGS: [(&str, &str, &str, &[&str]); 11] = [
     ("einmal-amqp", "lapin", "tls", &["ring"]),
     ("einmal-http", "http", "webhook", &[]),
     ("einmal-http", "http", "webhook-keys", &["ring"]),
+    ("einmal-redis", "redis", "", &[]),
+    ("einmal-redis", "redis", "tls", &["ring"]),
     ("einmal-postgres", "tokio-postgres", "", &[]),
     ("einmal-postgres", "tokio-postgres", "tls", &["ring"]),
 ];

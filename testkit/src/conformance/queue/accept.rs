@@ -50,7 +50,8 @@ pub async fn an_accepted_key_has_one_entry<H: Harness>(harness: &H) {
     assert_eq!(known(accept(&desk, request("a")).await), "in_progress");
     desk.apply(&claim, complete("done")).await;
     assert_eq!(known(accept(&desk, request("a")).await), "completed");
-    assert_eq!((desk.counts().await.waiting, desk.stats().await.keys), (1, 1));
+    assert_eq!(desk.counts().await.waiting, 1);
+    desk.has_keys(1).await;
 }
 
 /// Also after a failed attempt. Its retention begins with its outcome, and then it is purged.
@@ -73,12 +74,16 @@ pub async fn an_accepted_key_does_not_expire<H: Harness>(harness: &H) {
     desk.apply(&claim, complete("done")).await;
     desk.outlive().await;
     while desk.store.purge_expired(100).await.unwrap().more {}
-    assert_eq!((desk.phase("a").await, desk.stats().await.keys), ("absent", 0));
+    assert_eq!(desk.phase("a").await, "absent");
+    desk.has_keys(0).await;
 }
 
 /// A key without room leaves nothing of the others.
 pub async fn keys_are_accepted_all_or_none<H: Harness>(harness: &H) {
-    let desk = Desk::open_bounded(harness, Bounds { max_keys: 2, max_keys_per_scope: 2 }).await;
+    let Some(desk) = Desk::open_if_bounded(harness, Bounds { max_keys: 2, max_keys_per_scope: 2 }).await
+    else {
+        return;
+    };
     let error = desk.queue().accept(["a", "b", "c"].map(request).into()).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Full, "{error}");
     assert_eq!((desk.phase("a").await, desk.counts().await.waiting), ("absent", 0));
@@ -127,7 +132,8 @@ pub async fn of_many_at_once_one_is_accepted<H: Harness>(harness: &H) {
     };
     let answers = join_all((0..16).map(call)).await.into_iter().flat_map(Result::unwrap);
     assert_eq!(answers.filter(|answer| matches!(answer, AcceptAnswer::Accepted(_))).count(), 2);
-    assert_eq!((desk.counts().await.waiting, desk.stats().await.keys), (2, 2));
+    assert_eq!(desk.counts().await.waiting, 2);
+    desk.has_keys(2).await;
 }
 
 /// A wish to cancel stays.

@@ -1,0 +1,188 @@
+//! Takes a call to the server that has its keys, and again where that has changed.
+//!
+//! Not the crate's own Cluster and Sentinel clients: `WAITAOF` must follow its write on one connection and hold up no claim,
+//! and they neither promise the one nor can the other.
+
+// The `map` says which server has a slot. A `link` to it has two connections, each a `lane`. A new one is `checked`.
+mod cached;
+pub(crate) mod check;
+mod connection;
+mod lane;
+mod link;
+mod map;
+pub(crate) mod stream;
+pub(crate) mod trouble;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use einmal::StoreError;
+use redis::{Cmd, FromRedisValue, Value};
+
+use self::cached::Cached;
+use self::check::{Marks, Promise};
+pub(crate) use self::lane::MOST_KEYS;
+use self::link::Link;
+use self::map::Map;
+use self::trouble::{Cause, Trouble};
+use crate::address::Place;
+use crate::config::{Placement, RedisConfig};
+use crate::keys::{Keys, slot};
+use crate::scripts::Script;
+
+/// How often a call is sent before its caller hears of it; and the wait before that, where a slot is on its way.
+const MOST_TRIES: u32 = 6;
+const BETWEEN_TRIES: Duration = Duration::from_millis(20);
+
+/// One run of a script. It has a key, and all its keys have one slot.
+#[derive(Debug)]
+pub(crate) struct Call {
+    pub(crate) script: &'static Script,
+    pub(crate) keys: Vec<Vec<u8>>,
+    pub(crate) arguments: Vec<Bytes>,
+    /// It is answered only when what it has written is as durable as the store gets.
+    pub(crate) is_durable: bool,
+}
+
+pub(crate) struct Reply {
+    /// The server's time, in microseconds.
+    pub(crate) now: u64,
+    /// What this server wrote before this time is durable.
+    pub(crate) vouched: u64,
+    pub(crate) values: Vec<Value>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Client {
+    pub(crate) config: RedisConfig,
+    pub(crate) keys: Keys,
+    pub(crate) is_cluster: bool,
+    map: Cached<Map>,
+    links: Mutex<HashMap<Place, Arc<Cached<Link>>>>,
+    marks: Marks,
+}
+
+impl Client {
+    /// Also finds what the servers promise.
+    pub(crate) async fn connect(config: RedisConfig) -> Result<(Self, Promise), StoreError> {
+        let map = Map::discover(&config, &[]).await.map_err(Trouble::into_error)?;
+        let placement =
+            config.placement.unwrap_or(if map.is_cluster() { Placement::ById } else { Placement::OneNode });
+        let (keys, is_cluster) = (Keys::new(&config.prefix, placement), map.is_cluster());
+        let client = Self {
+            config,
+            keys,
+            is_cluster,
+            map: Cached::of(map),
+            links: Mutex::default(),
+            marks: Marks::default(),
+        };
+        let promise = check::at_start(&client).await.map_err(Trouble::into_error)?;
+        Ok((client, promise))
+    }
+
+    /// Keys of one slot can be in one call.
+    pub(crate) fn slot(&self, key: &[u8]) -> u16 {
+        if self.is_cluster { slot(key) } else { 0 }
+    }
+
+    pub(crate) async fn call(&self, call: Call) -> Result<Reply, Trouble> {
+        let (slot, call) = (call.keys.first().map_or(0, |key| self.slot(key)), Arc::new(call));
+        self.send(slot, call.script.is_repeatable, |link, is_asked| {
+            link.run(Arc::clone(&call), slot, is_asked)
+        })
+        .await
+    }
+
+    /// A command that can be sent twice, for the server that has `key`.
+    pub(crate) async fn command<T: FromRedisValue>(&self, key: &str, command: &Cmd) -> Result<T, Trouble> {
+        self.send(self.slot(key.as_bytes()), true, |link, is_asked| async move {
+            link.command(command, is_asked).await
+        })
+        .await
+    }
+
+    /// The links to all servers that have keys of this store.
+    pub(crate) async fn all(&self) -> Result<Vec<Arc<Link>>, Trouble> {
+        let (map, mut links) = (self.map().await?, Vec::new());
+        let places = match self.keys.placement {
+            Placement::ById => map.primaries(),
+            Placement::OneNode => vec![map.primary(self.slot(self.keys.named("").as_bytes()))?.clone()],
+        };
+        for place in &places {
+            links.push(self.link(place, &map).await.inspect_err(|_| self.map.forget(&map))?);
+        }
+        Ok(links)
+    }
+
+    async fn send<T, F: Future<Output = Result<T, Trouble>>>(
+        &self,
+        slot: u16,
+        is_repeatable: bool,
+        send: impl Fn(Arc<Link>, bool) -> F,
+    ) -> Result<T, Trouble> {
+        let (mut asked, mut tries, mut breaks) = (None, 0, 0);
+        loop {
+            let map = self.map().await?;
+            let (is_asked, place) = match &asked {
+                Some(place) => (true, place),
+                None => (false, map.primary(slot).inspect_err(|_| self.map.forget(&map))?),
+            };
+            let (trouble, link) = match self.link(place, &map).await {
+                Ok(link) => match send(Arc::clone(&link), is_asked).await {
+                    Ok(answer) => return Ok(answer),
+                    Err(trouble) => (trouble, Some(link)),
+                },
+                Err(trouble) => (trouble, None),
+            };
+            let is_stale = matches!(trouble.cause, Cause::Broken | Cause::Silent | Cause::Replica);
+            link.iter().filter(|_| is_stale).for_each(|link| link.close());
+            if (is_stale || trouble.cause == Cause::Moved) && !trouble.is_remembered {
+                self.map.forget(&map);
+            }
+            (tries, breaks) = (tries + 1, breaks + u32::from(is_stale));
+            asked = match (&trouble.cause, &link) {
+                _ if tries == MOST_TRIES || breaks > 2 => return Err(trouble),
+                (Cause::Ask(other), _) => Some(other.clone()),
+                (Cause::NoScript, Some(link)) => link.load_scripts().await.map(|()| asked)?,
+                (Cause::Soon, _) => {
+                    tokio::time::sleep(BETWEEN_TRIES).await;
+                    None
+                }
+                // It has not run, or can run twice.
+                (Cause::Moved | Cause::Replica, _) | (Cause::Broken, None) => None,
+                (Cause::Broken, Some(_)) if is_repeatable => None,
+                _ => return Err(trouble),
+            };
+        }
+    }
+
+    async fn map(&self) -> Result<Arc<Map>, Trouble> {
+        let discover = async |last: Option<Arc<Map>>| {
+            Map::discover(&self.config, &last.map(|map| map.known()).unwrap_or_default()).await
+        };
+        let map = self.map.get(|_| true, discover).await?;
+        Ok(match map.newer(&self.config).await {
+            Some(newer) => self.map.set(newer),
+            None => map,
+        })
+    }
+
+    async fn link(&self, place: &Place, map: &Map) -> Result<Arc<Link>, Trouble> {
+        let cached = {
+            let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+            match links.get(place) {
+                Some(cached) => Arc::clone(cached),
+                None => {
+                    let primaries = map.primaries();
+                    links.retain(|other, _| primaries.contains(other));
+                    Arc::clone(links.entry(place.clone()).or_default())
+                }
+            }
+        };
+        // In a box: else the future of every call would have room for it.
+        cached.get(Link::is_open, async |_| Box::pin(Link::open(self, place, map)).await).await
+    }
+}

@@ -1,0 +1,191 @@
+//! Sends whatever waits for a connection as one pipeline, and never lingers for more.
+//!
+//! Calls of one script and slot become one run of it. A durable lane ends each pipeline with `WAITAOF`, which so follows the
+//! writes on their own connection, and serves all of them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use redis::{Cmd, Pipeline, Value, cmd};
+use tokio::sync::{mpsc, oneshot};
+
+use super::connection::Connection;
+use super::trouble::{Cause, Trouble};
+use super::{Call, Reply};
+
+/// The most keys in one run: it blocks the whole server, and Lua takes about 8,000 arguments.
+pub(crate) const MOST_KEYS: usize = 1024;
+const MOST_CALLS: usize = 1024;
+
+pub(super) struct Waiting {
+    pub(super) call: Arc<Call>,
+    pub(super) slot: u16,
+    /// Another node has sent it here, while its slot moves.
+    pub(super) is_asked: bool,
+    pub(super) answer: oneshot::Sender<Result<Reply, Trouble>>,
+}
+
+/// What has to have a write before it is answered.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Wait {
+    pub(super) disk: bool,
+    pub(super) replicas: u32,
+    pub(super) most: Duration,
+}
+
+impl Wait {
+    fn command(self) -> Option<Cmd> {
+        let mut command = match self {
+            Self { disk: true, .. } => cmd("WAITAOF").arg(1).clone(),
+            Self { replicas: 1.., .. } => cmd("WAIT"),
+            _ => return None,
+        };
+        command.arg(self.replicas).arg(self.most.as_millis().to_string());
+        Some(command)
+    }
+
+    pub(super) const fn is_none(self) -> bool {
+        !self.disk && self.replicas == 0
+    }
+
+    /// Both commands answer at their time limit too.
+    fn check(self, connection: &Connection, answer: Option<Value>) -> Result<(), Trouble> {
+        let (answer, place, most) = (answer.ok_or_else(Trouble::odd)?, &connection.place, self.most);
+        // Its writes have run, whatever this says: no cause must have them sent again as if they had not.
+        let failed = |trouble: Trouble| Trouble {
+            cause: if trouble.cause == Cause::Broken { Cause::Broken } else { Cause::Other },
+            ..trouble
+        };
+        let (disk, replicas): (u32, u32) = if self.disk {
+            connection.read(answer)
+        } else {
+            connection.read(answer).map(|replicas| (1, replicas))
+        }
+        .map_err(failed)?;
+        let problem = match (disk, replicas) {
+            (0, _) => format!(
+                "Redis at {place} has not synced a write within {most:?}: look at its disk, and at `appendfsync`"
+            ),
+            _ if replicas < self.replicas => {
+                let needs = if self.disk { "; a replica needs `appendonly yes`" } else { "" };
+                format!(
+                    "{replicas} replicas of Redis at {place} have a write after {most:?}, and {} are waited for{needs}",
+                    self.replicas
+                )
+            }
+            _ => return Ok(()),
+        };
+        Err(Trouble::unavailable(Cause::Other, problem))
+    }
+}
+
+pub(super) struct Lane {
+    pub(super) connection: Connection,
+    /// `None` for calls that are answered at once.
+    pub(super) wait: Option<Wait>,
+    pub(super) vouched: Arc<AtomicU64>,
+}
+
+impl Lane {
+    /// Ends with its link. Callers are bounded by who makes them.
+    pub(super) async fn run(self, mut calls: mpsc::UnboundedReceiver<Waiting>) {
+        let mut waiting = Vec::new();
+        while calls.recv_many(&mut waiting, MOST_CALLS).await > 0 {
+            let mut runs: Vec<(usize, Vec<Waiting>)> = Vec::new();
+            for next in waiting.drain(..).filter(|next| !next.answer.is_closed()) {
+                let keys = next.call.keys.len();
+                let goes_with = |other: &Waiting| {
+                    std::ptr::eq(other.call.script, next.call.script)
+                        && (other.slot, other.is_asked) == (next.slot, next.is_asked)
+                };
+                // Among the last few: in a Cluster most have a slot of their own.
+                let mut last = runs.iter_mut().rev().take(4).filter(|_| next.call.script.merges);
+                match last
+                    .find(|(taken, run)| taken + keys <= MOST_KEYS && run.first().is_some_and(goes_with))
+                {
+                    Some((taken, run)) => {
+                        *taken += keys;
+                        run.push(next);
+                    }
+                    None => runs.push((keys, vec![next])),
+                }
+            }
+            if !runs.is_empty() {
+                self.send(runs).await;
+            }
+        }
+    }
+
+    async fn send(&self, runs: Vec<(usize, Vec<Waiting>)>) {
+        let is_asked = |run: &[Waiting]| run.iter().any(|waiting| waiting.is_asked);
+        let mut commands = Pipeline::new();
+        for (keys, run) in &runs {
+            if is_asked(run) {
+                commands.cmd("ASKING");
+            }
+            commands.add_command(command(*keys, run));
+        }
+        let wait = self.wait.filter(|wait| !wait.is_none());
+        wait.and_then(Wait::command).into_iter().for_each(|command| _ = commands.add_command(command));
+        let mut values =
+            match self.connection.ask_all(&commands, wait.map_or(Duration::ZERO, |wait| wait.most)).await {
+                Ok(values) => values.into_iter(),
+                Err(trouble) => {
+                    // An answer that comes late must not be waited for by the next.
+                    self.connection.close();
+                    return runs.into_iter().for_each(|(_, run)| tell(run, Err(trouble.clone()), 0));
+                }
+            };
+        let durable = wait.map_or(Ok(()), |wait| wait.check(&self.connection, values.next_back()));
+        for (_, run) in runs {
+            let ran = values
+                .nth(usize::from(is_asked(&run)))
+                .ok_or_else(Trouble::odd)
+                .and_then(|value| self.read(value));
+            let ran = ran.and_then(|(now, has_written, values)| {
+                durable.clone()?;
+                if has_written && wait.is_some() {
+                    self.vouched.store(now, Ordering::Relaxed);
+                }
+                Ok((now, values))
+            });
+            tell(run, ran, self.vouched.load(Ordering::Relaxed));
+        }
+    }
+
+    /// The server's time, whether the script has written, and the rest.
+    fn read(&self, value: Value) -> Result<(u64, bool, std::vec::IntoIter<Value>), Trouble> {
+        let Value::Array(values) = self.connection.unless_error(value)? else { return Err(Trouble::odd()) };
+        let mut values = values.into_iter();
+        match (values.next(), values.next()) {
+            (Some(Value::Int(now)), Some(Value::Int(has_written))) => {
+                Ok((now.cast_unsigned(), has_written == 1, values))
+            }
+            _ => Err(Trouble::odd()),
+        }
+    }
+}
+
+fn command(keys: usize, run: &[Waiting]) -> Cmd {
+    let mut command = cmd("EVALSHA");
+    command.arg(run.first().map(|first| first.call.script.hash())).arg(keys);
+    let keys = run.iter().flat_map(|waiting| &waiting.call.keys).map(Vec::as_slice);
+    for bytes in keys.chain(run.iter().flat_map(|waiting| &waiting.call.arguments).map(AsRef::as_ref)) {
+        command.arg(bytes);
+    }
+    command
+}
+
+fn tell(run: Vec<Waiting>, mut ran: Result<(u64, std::vec::IntoIter<Value>), Trouble>, vouched: u64) {
+    for Waiting { call, answer, .. } in run {
+        let own = if call.script.merges { 2 * call.keys.len() } else { usize::MAX };
+        let reply = ran.as_mut().map(|(now, values)| Reply {
+            now: *now,
+            vouched,
+            values: values.take(own).collect(),
+        });
+        // Who does not wait any more needs no answer.
+        let _ = answer.send(reply.map_err(|trouble| trouble.clone()));
+    }
+}

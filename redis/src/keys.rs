@@ -1,0 +1,92 @@
+//! The names of a store's keys, and their slots in a Cluster.
+
+use einmal::{DedupKey, MAX_LEN, MessageId, Scope};
+
+use crate::config::Placement;
+
+const SLOTS: u16 = 16384;
+/// So many marks are spread over a Cluster, so that each of its nodes has some.
+const MARKS: usize = 64;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Keys {
+    /// `{prefix}:` puts all into one slot; `prefix:` spreads them.
+    start: String,
+    pub(crate) placement: Placement,
+}
+
+impl Keys {
+    pub(crate) fn new(prefix: &str, placement: Placement) -> Self {
+        let start =
+            if placement == Placement::OneNode { format!("{{{prefix}}}:") } else { format!("{prefix}:") };
+        Self { start, placement }
+    }
+
+    /// It says how long the scope is, so no two keys are one. All other names go on with a letter.
+    pub(crate) fn record(&self, key: &DedupKey) -> Vec<u8> {
+        let (scope, id) = (key.scope().as_str(), key.id().as_str());
+        [&self.start, &scope.len().to_string(), ":", scope, ":", id].concat().into_bytes()
+    }
+
+    /// For `SCAN`.
+    pub(crate) fn all_records(&self) -> String {
+        format!("{}[0-9]*", self.start)
+    }
+
+    pub(crate) fn of_record(&self, name: &[u8]) -> Option<DedupKey> {
+        let (len, rest) = std::str::from_utf8(name).ok()?.strip_prefix(&self.start)?.split_once(':')?;
+        let (scope, id) = rest.split_at_checked(len.parse().ok()?)?;
+        let (prefix, scope) = scope.split_at(scope.ceil_char_boundary(scope.len().saturating_sub(MAX_LEN)));
+        let scope = if prefix.is_empty() { Scope::new(scope) } else { Scope::with_prefix(prefix, scope) };
+        Some(DedupKey::new(scope.ok()?, MessageId::new(id.strip_prefix(':')?).ok()?))
+    }
+
+    /// Keys that never expire. Where one is gone, so are the records.
+    pub(crate) fn marks(&self) -> Vec<String> {
+        match self.placement {
+            Placement::OneNode => vec![self.named("mark")],
+            Placement::ById => (0..MARKS).map(|number| self.named(&format!("mark:{number}"))).collect(),
+        }
+    }
+
+    pub(crate) fn named(&self, name: &str) -> String {
+        format!("{}{name}", self.start)
+    }
+}
+
+/// By the Cluster's rule: of what is between the first braces, if anything is.
+pub(crate) fn slot(key: &[u8]) -> u16 {
+    let after_open = key.iter().position(|byte| *byte == b'{').and_then(|open| key.get(open + 1..));
+    let tag = after_open.and_then(|rest| rest.get(..rest.iter().position(|byte| *byte == b'}')?));
+    crc16::State::<crc16::XMODEM>::calculate(tag.filter(|tag| !tag.is_empty()).unwrap_or(key)) % SLOTS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The examples of the Cluster's specification.
+    #[test]
+    fn slots_are_the_clusters() {
+        assert_eq!(slot(b"123456789"), 0x31c3);
+        assert_eq!(slot(b"foo{bar}{zap}"), slot(b"bar"));
+        assert_eq!(slot(b"foo{{bar}}zap"), slot(b"{bar"));
+        assert_ne!(slot(b"foo{}{bar}"), slot(b"bar"));
+    }
+
+    #[test]
+    fn the_names_of_records_are_fixed_and_can_be_read_again() {
+        let key = DedupKey::new(Scope::new("}a:b").unwrap(), MessageId::new("{1}:ä").unwrap());
+        let long = DedupKey::new(
+            Scope::with_prefix("http:", "ä".repeat(127)).unwrap(),
+            MessageId::new("1").unwrap(),
+        );
+        for (placement, name) in
+            [(Placement::OneNode, "{p}:4:}a:b:{1}:ä"), (Placement::ById, "p:4:}a:b:{1}:ä")]
+        {
+            let keys = Keys::new("p", placement);
+            assert_eq!(keys.record(&key), name.as_bytes());
+            assert!([&key, &long].iter().all(|key| keys.of_record(&keys.record(key)).as_ref() == Some(key)));
+        }
+    }
+}

@@ -1,0 +1,166 @@
+-- The keys of a queue, which queue.rs describes, and how an entry moves through them.
+--
+-- KEYS[1] is the store's mark, beside which all of them lie. KEYS[2] never exists: so a Cluster refuses the script while their
+-- slot moves, and not one command in its middle.
+local STORE = string.sub(KEYS[1], 1, -5)
+local QUEUES, NOTES = STORE .. 'queues', STORE .. 'notes'
+local SHARDS = 16
+-- Id, ordering key, since when it is due, the length of its body, whether it has a note, its body's number; then its history.
+local ROW = '>c16c8ddBc8'
+
+-- The next of the arguments.
+local taken = 0
+local function argument()
+  taken = taken + 1
+  return ARGV[taken]
+end
+
+local function queue_of(name)
+  return STORE .. 'q:' .. #name .. ':' .. name .. ':'
+end
+
+-- Numbers are doubles with their big end first, so their bytes sort as they do.
+local function bytes_of(number)
+  return pack('>d', number)
+end
+
+local function shard_of(order)
+  return string.byte(order, 8) % SHARDS
+end
+
+local function first_of(key)
+  return call('ZRANGE', key, 0, 0)[1]
+end
+
+-- For entries and fences. It follows the clock, so that none comes again after a failover has lost it.
+local function next_number(queue)
+  local number = math.max(now, (call('HGET', queue .. 'counts', 'last') or 0) + 1)
+  call('HSET', queue .. 'counts', 'last', digits(number))
+  reply[2] = 1
+  return bytes_of(number)
+end
+
+-- Adding 0 makes 0 of -0, which is no integer to the server.
+local function count(queue, what, by)
+  if call('HINCRBY', queue .. 'counts', what, digits(by + 0)) == 0 then call('HDEL', queue .. 'counts', what) end
+end
+
+local function row_of(queue, number)
+  local value = call('HGET', queue .. 'rows', number)
+  if not value then return nil end
+  local id, order, at, len, has_note, body, rest = unpack_from(ROW, value)
+  return { id = id, order = order, at = at, len = len, has_note = has_note, body = body, history = string.sub(value, rest) }, value
+end
+
+local function put_row(queue, number, row)
+  call('HSET', queue .. 'rows', number, pack(ROW, row.id, row.order, row.at, row.len, row.has_note, row.body) .. row.history)
+end
+
+local function enlist(queue, number, row)
+  put_row(queue, number, row)
+  local due = bytes_of(row.at) .. number
+  call('ZADD', queue .. 'ages', 0, due)
+  if row.at > now then
+    call('ZADD', queue .. 'delayed:' .. shard_of(row.order), 0, due)
+  else
+    call('ZADD', queue .. 'ready:' .. shard_of(row.order), 0, number)
+  end
+end
+
+local function count_in(queue, row, sign)
+  count(queue, 'waiting', sign)
+  count(queue, 'bytes', sign * row.len)
+end
+
+-- An entry is three arguments: its queue's name; id, ordering key and delay; its body.
+local function new_row(name, head, body)
+  local queue, id, order, delay = queue_of(name), unpack_from('>c16c8d', head)
+  local number = next_number(queue)
+  call('SADD', QUEUES, name)
+  call('HSET', queue .. 'bodies', number, body)
+  return queue, number, { id = id, order = order, at = now + delay, len = #body, has_note = 0, body = number, history = '' }
+end
+
+local function push(name, head, body, has_note)
+  local queue, number, row = new_row(name, head, body)
+  if has_note then
+    row.has_note = 1
+    call('HSET', NOTES, row.id, '\0')
+  end
+  enlist(queue, number, row)
+  count_in(queue, row, 1)
+end
+
+local function put_dead(queue, number, row, reason, history)
+  row.history, row.has_note = history, 0
+  put_row(queue, number, row)
+  call('ZADD', queue .. 'dead', 0, number)
+  call('HSET', queue .. 'reasons', number, reason)
+  count(queue, 'dead:' .. reason, 1)
+  count(queue, 'dead_bytes', row.len)
+end
+
+local function aside_of(queue, order, most)
+  return call('ZRANGE', queue .. 'aside:' .. shard_of(order), '[' .. order, '(' .. order .. '\255', 'BYLEX', 'LIMIT', 0, most)
+end
+
+-- Takes an entry out of the list in which it is ready or aside. Its row, if it was in one.
+local function unlist(queue, number)
+  local row = row_of(queue, number)
+  if not row then return nil end
+  local shard = shard_of(row.order)
+  if call('ZREM', queue .. 'ready:' .. shard, number) == 0 then
+    if call('ZREM', queue .. 'aside:' .. shard, row.order .. number) == 0 then return nil end
+    if not aside_of(queue, row.order, 1)[1] then call('ZREM', queue .. 'waits:' .. shard, row.order) end
+  end
+  reply[2] = 1
+  return row
+end
+
+-- What was unlisted does not wait any more.
+local function leave(queue, number, row)
+  call('ZREM', queue .. 'ages', bytes_of(row.at) .. number)
+  if row.has_note == 1 then call('HDEL', NOTES, row.id) end
+  count_in(queue, row, -1)
+end
+
+local function delete(queue, number, row)
+  call('HDEL', queue .. 'rows', number)
+  call('HDEL', queue .. 'bodies', row.body)
+end
+
+local function done(queue, number)
+  local row = unlist(queue, number)
+  if row then
+    leave(queue, number, row)
+    delete(queue, number, row)
+  end
+end
+
+-- The holder of a shard, until when, and its fence.
+local function lease_of(queue, shard)
+  local lease = call('HGET', queue .. 'shards', shard)
+  if lease then return unpack_from('>c16dc8', lease) end
+end
+
+local function is_held(queue, shard, fence)
+  local _, _, held = lease_of(queue, shard)
+  return held == fence
+end
+
+-- Its counts, its first entry by age, and whether somebody works on it.
+local function answer_counts(queue)
+  local is_attended = 0
+  for _, lease in ipairs(call('HVALS', queue .. 'shards')) do
+    if now < unpack_from('>d', lease, 17) then is_attended = 1 end
+  end
+  answer(call('HGETALL', queue .. 'counts'))
+  answer(first_of(queue .. 'ages') or '')
+  answer(is_attended)
+end
+
+-- Also in a call that is sent again and finds nothing to do, so that what it did before is vouched for.
+local function touch_store()
+  reply[2] = 1
+  call('APPEND', KEYS[1], '')
+end

@@ -1,0 +1,2 @@
+while taken < #ARGV do push(argument(), argument(), argument()) end
+return reply

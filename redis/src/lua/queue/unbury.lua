@@ -1,0 +1,22 @@
+-- The queue, whether they are sent again; then the numbers of dead letters.
+local queue, is_resent, found = queue_of(argument()), argument() == '1', 0
+while taken < #ARGV do
+  local number = argument()
+  if call('ZREM', queue .. 'dead', number) == 1 then
+    local row = row_of(queue, number)
+    found, reply[2] = found + 1, 1
+    count(queue, 'dead:' .. call('HGET', queue .. 'reasons', number), -1)
+    count(queue, 'dead_bytes', -row.len)
+    call('HDEL', queue .. 'reasons', number)
+    if is_resent then
+      call('HDEL', queue .. 'rows', number)
+      row.at, row.history = now, ''
+      enlist(queue, next_number(queue), row)
+      count_in(queue, row, 1)
+    else
+      delete(queue, number, row)
+    end
+  end
+end
+answer(found)
+return reply

@@ -1,0 +1,141 @@
+//! Reads what the queue's scripts answer. `None` is an answer of another form.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use einmal::claim::Fence;
+use einmal::store::queue::{
+    Counts, EntryId, History, Holding, Listed, Page, Place, Progress, QueueName, Shard, ShardLease, Taken,
+    Takings,
+};
+use redis::{FromRedisValue, Value};
+
+use super::SHARDS;
+use crate::client::Reply;
+use crate::record::{array, whole};
+
+pub(super) struct Answers {
+    now: u64,
+    values: std::vec::IntoIter<Value>,
+}
+
+struct Row {
+    id: EntryId,
+    order: u64,
+    age: Duration,
+    history: History,
+}
+
+impl Answers {
+    pub(super) fn of(reply: Reply) -> Self {
+        Self { now: reply.now, values: reply.values.into_iter() }
+    }
+
+    fn next<T: FromRedisValue>(&mut self) -> Option<T> {
+        T::from_redis_value(self.values.next()?).ok()
+    }
+
+    fn bytes(&mut self) -> Option<Bytes> {
+        if let Value::BulkString(bytes) = self.values.next()? { Some(bytes.into()) } else { None }
+    }
+
+    fn is_at_end(&self) -> bool {
+        self.values.len() == 0
+    }
+
+    pub(super) fn count(&mut self) -> Option<u64> {
+        self.next()
+    }
+
+    pub(super) fn flag(&mut self) -> Option<bool> {
+        self.next()
+    }
+
+    pub(super) fn progress(mut self) -> Option<Progress> {
+        let mut note = self.bytes()?;
+        Some(Progress { cancel: note.try_get_u8().ok()? == 1, note })
+    }
+
+    fn row(&mut self) -> Option<Row> {
+        let row = self.bytes()?;
+        let row = &mut &*row;
+        let (id, order, at) = (EntryId::from_bytes(array(row)?), row.try_get_u64().ok()?, whole(row)?);
+        // Its length, whether it has a note, and where its body is.
+        array::<17>(row)?;
+        let history = if row.is_empty() { History::default() } else { postcard::from_bytes(row).ok()? };
+        Some(Row { id, order, age: Duration::from_micros(self.now.saturating_sub(at)), history })
+    }
+
+    fn counts(&mut self, queue: QueueName) -> Option<Counts> {
+        let (sums, first, is_held): (HashMap<String, u64>, _, _) =
+            (self.next()?, self.bytes()?, self.flag()?);
+        let sum = |name| sums.get(name).copied().unwrap_or_default();
+        Some(Counts {
+            queue,
+            waiting: sum("waiting"),
+            bytes: sum("bytes"),
+            oldest: whole(&mut &*first).and_then(|at| self.now.checked_sub(at)).map(Duration::from_micros),
+            dead: sums
+                .iter()
+                .filter_map(|(name, count)| Some((name.strip_prefix("dead:")?.to_owned(), *count)))
+                .collect(),
+            dead_bytes: sum("dead_bytes"),
+            is_held,
+        })
+    }
+
+    pub(super) fn all_counts(mut self) -> Option<Vec<Counts>> {
+        let mut all = Vec::new();
+        while !self.is_at_end() {
+            let queue = QueueName::new(self.next::<String>()?).ok()?;
+            all.push(self.counts(queue)?);
+        }
+        all.sort_unstable_by(|one, other| one.queue.cmp(&other.queue));
+        Some(all)
+    }
+
+    pub(super) fn holding(&mut self, queue: QueueName, left: Duration) -> Option<Holding> {
+        let lease = |value| {
+            let (number, fence, surplus): (u32, Vec<u8>, bool) =
+                FromRedisValue::from_redis_value(value).ok()?;
+            Some(ShardLease {
+                shard: Shard { number, fence: Fence::new(whole(&mut &*fence)?) },
+                left,
+                surplus,
+            })
+        };
+        let leases =
+            self.values.next()?.into_sequence().ok()?.into_iter().map(lease).collect::<Option<_>>()?;
+        Some(Holding { leases, due: self.flag()?, counts: self.counts(queue)? })
+    }
+
+    pub(super) fn takings(mut self, shards: &[Shard]) -> Option<Takings> {
+        let mut takings = Takings { more: self.flag()?, entries: Vec::new() };
+        while !self.is_at_end() {
+            let (number, Row { id, order, age, history }, body) =
+                (whole(&mut &*self.bytes()?)?, self.row()?, self.bytes()?);
+            let shard = *shards.iter().find(|shard| u64::from(shard.number) == order % u64::from(SHARDS))?;
+            takings.entries.push(Taken { place: Place { shard, number, order }, id, body, age, history });
+        }
+        Some(takings)
+    }
+
+    pub(super) fn page(mut self) -> Option<Page> {
+        let mut page = Page::default();
+        while !self.is_at_end() {
+            let (member, Row { id, age, history, .. }, body, reason) =
+                (self.bytes()?, self.row()?, self.bytes()?, self.next()?);
+            page.entries.push(Listed {
+                number: whole(&mut &member.last_chunk::<8>()?[..])?,
+                id,
+                body,
+                age,
+                history,
+                reason,
+            });
+            page.next = Some(member);
+        }
+        Some(page)
+    }
+}

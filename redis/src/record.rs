@@ -1,0 +1,161 @@
+//! A record as it is stored, and a request as a script reads it. Numbers have their big end first; times are doubles.
+//!
+//! | bytes | |
+//! |---|---|
+//! | 1 each | version, phase, flags (1 started, 2 alone), the verb that ended the last claim |
+//! | 2 each | failures, interruptions, crashes |
+//! | 8 each | the phase's time, when it expires, when it began; fence, generation, the ended claim's fence |
+//! | 16, 33 | the ended claim's token, the fingerprint |
+//! | the rest | the token of a claim that holds it; then its result or its reason, by postcard |
+
+use std::time::Duration;
+
+use bytes::{Buf, BufMut};
+use einmal::claim::{
+    ClaimRequest, Counters, Ended, EndedBy, Failing, Fence, Phase, Record, SettleRequest, Stage, Token, Verb,
+};
+use einmal::store::queue::UNTIL_OUTCOME;
+use einmal::{FailReason, Failed, Fingerprint, MAX_REASON_LEN, Outcome, StoredResult, Timestamp};
+
+const VERSION: u8 = 1;
+const PRINT_LEN: usize = 33;
+
+/// A time to come, as a script adds it to its clock.
+#[allow(clippy::cast_precision_loss, reason = "200 years are below 2^53 microseconds")]
+pub(crate) fn micros(time: Duration) -> f64 {
+    time.min(UNTIL_OUTCOME).as_micros() as f64
+}
+
+#[allow(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "scripts write whole numbers from 0"
+)]
+pub(crate) fn whole(bytes: &mut &[u8]) -> Option<u64> {
+    Some(bytes.try_get_f64().ok()? as u64)
+}
+
+pub(crate) fn array<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    let (first, rest) = bytes.split_first_chunk()?;
+    *bytes = rest;
+    Some(*first)
+}
+
+/// `None` for what is damaged, or of a later version.
+pub(crate) fn read(mut bytes: &[u8]) -> Option<Record> {
+    let bytes = &mut bytes;
+    let [VERSION, phase, flags, ended_by] = array(bytes)? else { return None };
+    let mut count = || bytes.try_get_u16().ok().map(u32::from);
+    let counters = Counters { failures: count()?, interruptions: count()?, crashes: count()? };
+    let mut time = || whole(bytes).map(Timestamp::from_micros);
+    let (at, expires_at, first_at) = (time()?, time()?, time()?);
+    let mut fence = || bytes.try_get_u64().ok().map(Fence::new);
+    let (fence, generation, ended_fence) = (fence()?, fence()?, fence()?);
+    let (ended_token, print) = (Token::from_bytes(array(bytes)?), array::<PRINT_LEN>(bytes)?);
+
+    let reason = |bytes: &[u8]| postcard::from_bytes::<FailReason>(bytes).ok();
+    let phase = match phase {
+        0 | 1 => {
+            let token = Token::from_bytes(array(bytes)?);
+            let stage = if phase == 0 { Stage::Run } else { Stage::DeadLetter(reason(bytes)?) };
+            Phase::InProgress {
+                token,
+                lease_until: at,
+                stage,
+                started: flags & 1 != 0,
+                alone: flags & 2 != 0,
+            }
+        }
+        2 => Phase::Released { not_before: at },
+        3 => Phase::Owed(reason(bytes)?),
+        4 => Phase::Completed(Outcome {
+            result: postcard::from_bytes(bytes).ok()?,
+            at,
+            attempt: counters.attempts() + 1,
+        }),
+        5 => {
+            let reason = reason(bytes)?;
+            // The attempt that ended in words was not charged.
+            Phase::Failed(Failed {
+                attempts: counters.attempts() + u32::from(reason.detail().is_some()),
+                reason,
+                at,
+            })
+        }
+        _ => return None,
+    };
+    let verbs =
+        [EndedBy::Complete, EndedBy::Retry, EndedBy::ForGood, EndedBy::DeadLettered, EndedBy::Release];
+    let ended = match ended_by.checked_sub(1) {
+        Some(verb) => {
+            Some(Ended { token: ended_token, fence: ended_fence, by: *verbs.get(usize::from(verb))? })
+        }
+        None => None,
+    };
+    let fingerprint = if let [0, ..] = print { None } else { Some(postcard::from_bytes(&print).ok()?) };
+    Some(Record { phase, fingerprint, counters, generation, fence, first_at, expires_at, ended })
+}
+
+pub(crate) fn print(fingerprint: Option<&Fingerprint>) -> [u8; PRINT_LEN] {
+    let mut bytes = [0; PRINT_LEN];
+    // It is a version and a hash, and fits.
+    let _ = fingerprint.map(|fingerprint| postcard::to_slice(fingerprint, &mut bytes));
+    bytes
+}
+
+/// How the argument of each key begins. Its first byte is set where it is the first of its call.
+pub(crate) fn argument(group: Option<u32>) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(96);
+    bytes.put_u8(0);
+    bytes.put_f64(group.map_or(0.0, |group| f64::from(group) + 1.0));
+    bytes
+}
+
+pub(crate) fn of_claim(request: &ClaimRequest) -> Vec<u8> {
+    let (mut bytes, rules) = (argument(request.group), &request.rules);
+    bytes.put_u8(request.started.into());
+    [rules.lease, rules.retention, rules.max_delay].into_iter().for_each(|time| bytes.put_f64(micros(time)));
+    [rules.max_failures, rules.max_crashes].into_iter().for_each(|limit| bytes.put_u32(limit));
+    bytes.put_slice(request.token.as_bytes());
+    bytes.put_slice(&print(request.fingerprint.as_ref()));
+    bytes
+}
+
+pub(crate) fn of_settle(SettleRequest { claim, verb, group }: &SettleRequest, max_value: usize) -> Vec<u8> {
+    let (mut bytes, rules) = (argument(*group), &claim.rules);
+    let (number, delay) = match verb {
+        Verb::Complete { .. } => (1, Duration::ZERO),
+        Verb::Fail(Failing::Retry { delay }) => (2, *delay),
+        Verb::Fail(Failing::ForGood(_)) => (3, Duration::ZERO),
+        Verb::DeadLettered => (4, Duration::ZERO),
+        Verb::Release { delay } => (5, *delay),
+        Verb::Started => (6, Duration::ZERO),
+        Verb::Renew => (7, Duration::ZERO),
+    };
+    bytes.put_u8(number);
+    [rules.lease, rules.retention, delay.min(rules.max_delay)]
+        .into_iter()
+        .for_each(|time| bytes.put_f64(micros(time)));
+    bytes.put_u32(rules.max_failures);
+    bytes.put_slice(claim.token.as_bytes());
+    [claim.fence, claim.generation].into_iter().for_each(|fence| bytes.put_u64(fence.get()));
+    // To write into memory does not fail.
+    match verb {
+        Verb::Complete { result } => {
+            postcard::to_extend(&StoredResult::within(result.clone(), max_value.min(rules.max_result)), bytes)
+                .unwrap_or_default()
+        }
+        Verb::Fail(Failing::ForGood(reason)) => postcard::to_extend(&cut(reason), bytes).unwrap_or_default(),
+        _ => bytes,
+    }
+}
+
+fn cut(reason: &FailReason) -> FailReason {
+    let cut =
+        |words: &str| words.get(..words.floor_char_boundary(MAX_REASON_LEN)).unwrap_or_default().to_owned();
+    match reason {
+        FailReason::Rejected(words) => FailReason::Rejected(cut(words)),
+        FailReason::Parked(words) => FailReason::Parked(cut(words)),
+        other => other.clone(),
+    }
+}

@@ -1,0 +1,130 @@
+//! The scripts, one for each verb. They are put together from the files in `lua`.
+
+use std::fmt;
+use std::sync::OnceLock;
+
+pub(crate) struct Script {
+    pub(crate) source: &'static str,
+    /// Its keys are records, each with one argument and two values in the answer: several calls can go as one.
+    pub(crate) merges: bool,
+    /// Run twice, it does and answers no harm.
+    pub(crate) is_repeatable: bool,
+    hash: OnceLock<String>,
+}
+
+impl Script {
+    const fn new(source: &'static str) -> Self {
+        Self { source, merges: false, is_repeatable: true, hash: OnceLock::new() }
+    }
+
+    const fn merging(mut self) -> Self {
+        self.merges = true;
+        self
+    }
+
+    const fn once(mut self) -> Self {
+        self.is_repeatable = false;
+        self
+    }
+
+    pub(crate) fn hash(&self) -> &str {
+        self.hash.get_or_init(|| redis::Script::new(self.source).get_hash().to_owned())
+    }
+}
+
+impl fmt::Debug for Script {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Script({})", self.hash())
+    }
+}
+
+/// With a first line `#!lua` the server looks at its memory before a script, and not in its middle. A full one refuses those
+/// that are `new_work`, and lets all others end. None says `no-writes`: a replica must refuse reads too.
+macro_rules! script {
+    (new_work $($file:literal)+) => { script!(@ "#!lua\nlocal IS_FULL = false\n", $($file)+) };
+    ($($file:literal)+) => { script!(@ "#!lua flags=allow-oom\nlocal IS_FULL = true\n", $($file)+) };
+    (@ $head:literal, $($file:literal)+) => {
+        Script::new(concat!($head, include_str!("lua/time.lua"), $(include_str!(concat!("lua/", $file, ".lua"))),+))
+    };
+}
+
+pub(crate) static CLAIM: Script = script!(new_work "record" "claim").merging();
+pub(crate) static CLAIM_WHEN_FULL: Script = script!("record" "claim").merging();
+pub(crate) static SETTLE: Script = script!("record" "settle" "settle_alone").merging();
+pub(crate) static GET: Script = script!("record" "get").merging();
+pub(crate) static VOUCH: Script = script!("record" "vouch").merging();
+pub(crate) static FORGET: Script = script!("record" "forget").once();
+pub(crate) static FORCE: Script = script!("record" "force").once();
+
+pub(crate) static SETTLE_WITH: Script = script!("record" "settle" "queue/lists" "queue/settle_with");
+pub(crate) static ACCEPT: Script = script!(new_work "record" "queue/lists" "queue/accept");
+pub(crate) static PUSH: Script = script!("queue/lists" "queue/push").once();
+pub(crate) static BURY: Script = script!("queue/lists" "queue/bury").once();
+pub(crate) static HOLD: Script = script!("queue/lists" "queue/hold");
+pub(crate) static RELEASE: Script = script!("queue/lists" "queue/release");
+pub(crate) static TAKE: Script = script!("queue/lists" "queue/take");
+pub(crate) static FINISH: Script = script!("queue/lists" "queue/finish");
+pub(crate) static NOTE: Script = script!("queue/lists" "queue/note");
+pub(crate) static LOOK: Script = script!("queue/lists" "queue/look");
+pub(crate) static LIST: Script = script!("queue/lists" "queue/list");
+pub(crate) static UNBURY: Script = script!("queue/lists" "queue/unbury").once();
+
+pub(crate) static MARK: Script = script!("mark");
+
+pub(crate) static ALL: [&Script; 20] = [
+    &CLAIM,
+    &CLAIM_WHEN_FULL,
+    &SETTLE,
+    &GET,
+    &VOUCH,
+    &FORGET,
+    &FORCE,
+    &SETTLE_WITH,
+    &ACCEPT,
+    &PUSH,
+    &BURY,
+    &HOLD,
+    &RELEASE,
+    &TAKE,
+    &FINISH,
+    &NOTE,
+    &LOOK,
+    &LIST,
+    &UNBURY,
+    &MARK,
+];
+
+pub(crate) const RIGHTS: &str = include_str!("lua/rights.lua");
+
+/// What the scripts run, with as many arguments as each needs.
+pub(crate) const OF_RECORDS: [&str; 6] =
+    ["time", "get key", "mget key", "set key 0", "append key 0", "del key"];
+pub(crate) const OF_QUEUES: [&str; 14] = [
+    "hget key 0",
+    "hset key 0 0",
+    "hdel key 0",
+    "hincrby key 0 0",
+    "hgetall key",
+    "hvals key",
+    "sadd key 0",
+    "smembers key",
+    "zadd key 0 0",
+    "zrem key 0",
+    "zrange key 0 0",
+    "zscore key 0",
+    "zcard key",
+    "zremrangebyscore key 0 0",
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rights_that_are_checked_are_those_that_the_scripts_need() {
+        let first_word = |text: &'static str| text.split(['\'', ' ']).next().unwrap().to_lowercase();
+        let called = ALL.iter().flat_map(|script| script.source.split("call('").skip(1)).map(first_word);
+        let checked = OF_RECORDS.into_iter().chain(OF_QUEUES).map(first_word);
+        assert_eq!(called.collect::<std::collections::BTreeSet<_>>(), checked.collect());
+    }
+}

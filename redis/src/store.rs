@@ -1,0 +1,171 @@
+//! The store's contract.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use einmal::claim::{
+    Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Verb,
+    state,
+};
+use einmal::store::LocalState;
+use einmal::store::queue::QueueStore;
+use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind};
+use futures_util::future::join_all;
+use redis::cmd;
+
+use crate::client::Client;
+use crate::client::check::{self, Promise};
+use crate::client::trouble::Trouble;
+use crate::config::{Placement, RedisConfig};
+use crate::record;
+use crate::scripts::{FORCE, FORGET, GET};
+use crate::verbs::{self, Answer, Settle};
+
+/// A store on Redis or Valkey, which any number of processes share.
+///
+/// Cloning gives another handle of the same connections: two for each server.
+#[derive(Clone, Debug)]
+pub struct RedisStore {
+    pub(crate) client: Arc<Client>,
+    promise: Promise,
+    local: LocalState,
+}
+
+impl RedisStore {
+    /// Connects, and looks whether the servers can keep what the store promises. A store that is not there is made.
+    ///
+    /// # Errors
+    /// When no server can be reached, or a right is missing. Also for a server that is too old, is a replica, evicts keys, or
+    /// keeps no log while the disk is waited for.
+    pub async fn connect(config: RedisConfig) -> Result<Self, StoreError> {
+        let (client, promise) = Box::pin(Client::connect(config)).await?;
+        Ok(Self { client: Arc::new(client), promise, local: LocalState::default() })
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl DedupStore for RedisStore {
+    fn capabilities(&self) -> Capabilities {
+        // The name is in the refusal of whoever needs a queue.
+        let name = if self.queue().is_some() { "redis" } else { "redis, without `Placement::OneNode`" };
+        let capabilities = Capabilities::new(name, self.client.config.max_value)
+            .shared(true)
+            .counts_keys(false)
+            .steady_clock(false);
+        capabilities.durable(self.promise.crash).durable_in_failover(self.promise.failover)
+    }
+
+    fn local_state(&self) -> Option<&LocalState> {
+        Some(&self.local)
+    }
+
+    fn queue(&self) -> Option<&dyn QueueStore> {
+        (self.client.keys.placement == Placement::OneNode).then_some(self)
+    }
+
+    async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Answer<ClaimAnswer>> {
+        verbs::batch(&self.client, &requests).await
+    }
+
+    async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Answer<SettleAnswer>> {
+        let settle = |request: SettleRequest| {
+            let is_durable = !matches!(request.verb, Verb::Started | Verb::Renew);
+            Settle(request, is_durable)
+        };
+        verbs::batch(&self.client, &requests.into_iter().map(settle).collect::<Vec<_>>()).await
+    }
+
+    async fn sync_starts(&self, claims: &[Claim]) -> Answer<()> {
+        let started = |claim: &Claim| {
+            Settle(SettleRequest { claim: claim.clone(), verb: Verb::Started, group: None }, true)
+        };
+        for (claim, answer) in claims
+            .iter()
+            .zip(verbs::batch(&self.client, &claims.iter().map(started).collect::<Vec<_>>()).await)
+        {
+            if let SettleAnswer::Refused(_) = answer? {
+                return Err(StoreError::new(
+                    StoreErrorKind::Unavailable,
+                    "the claim was lost before it was durable",
+                )
+                .with_key(&claim.key));
+            }
+        }
+        Ok(())
+    }
+
+    async fn get(&self, key: &DedupKey) -> Answer<Option<Record>> {
+        let mut found = verbs::one(&self.client, &GET, key, Vec::new(), false).await?;
+        found.record.take_if(|record| record.is_expired(found.now));
+        found.vouch(&self.client, key).await?;
+        Ok(found.record)
+    }
+
+    async fn forget(&self, key: &DedupKey) -> Answer<ForgetAnswer> {
+        let found = verbs::one(&self.client, &FORGET, key, Vec::new(), true).await?;
+        found.agreed(key, state::forget(found.record.as_ref(), found.now))
+    }
+
+    async fn force(&self, key: &DedupKey, retention: Duration) -> Answer<ForceAnswer> {
+        let argument = [record::argument(None), record::micros(retention).to_be_bytes().into()].concat();
+        let found = verbs::one(&self.client, &FORCE, key, argument, true).await?;
+        let answer =
+            found.agreed(key, state::force(found.record.as_ref(), found.now, found.fence(), retention))?;
+        if let ForceAnswer::Forced(generation) = answer {
+            tracing::warn!(%key, %generation, "forced to run again");
+        }
+        Ok(answer)
+    }
+
+    /// Reads through all records until it has found as many. It needs the right to `SCAN`.
+    async fn expired_claims(&self, limit: usize) -> Answer<Vec<(DedupKey, Record)>> {
+        let (client, mut lapsed) = (&*self.client, Vec::<(DedupKey, Record)>::new());
+        for link in client.all().await.map_err(Trouble::into_error)? {
+            let mut cursor = Some(0_u64);
+            while let Some(at) = cursor.filter(|_| lapsed.len() < limit) {
+                let scan = cmd("SCAN")
+                    .arg(at)
+                    .arg("MATCH")
+                    .arg(client.keys.all_records())
+                    .arg("COUNT")
+                    .arg(500)
+                    .clone();
+                let (next, names): (u64, Vec<Vec<u8>>) =
+                    link.command(&scan, false).await.map_err(Trouble::into_error)?;
+                cursor = (next != 0).then_some(next);
+                let keys: Vec<_> = names.iter().filter_map(|name| client.keys.of_record(name)).collect();
+                let all =
+                    join_all(keys.iter().map(|key| verbs::one(client, &GET, key, Vec::new(), false))).await;
+                for (key, found) in keys.into_iter().zip(all) {
+                    let found = match found {
+                        // That is told when it is claimed.
+                        Err(error) if error.kind() == StoreErrorKind::Undecodable => continue,
+                        found => found?,
+                    };
+                    let is_new = lapsed.len() < limit && !lapsed.iter().any(|(other, _)| *other == key);
+                    let record = found.record.filter(|record| {
+                        is_new && record.is_lapsed(found.now) && !record.is_expired(found.now)
+                    });
+                    lapsed.extend(record.map(|record| (key, record)));
+                }
+            }
+        }
+        Ok(lapsed)
+    }
+
+    /// The server does that. This is called every few seconds, and so looks whether the store is still there.
+    async fn purge_expired(&self, _limit: usize) -> Answer<Purged> {
+        check::still_there(&self.client).await.map(|()| Purged::default()).map_err(Trouble::into_error)
+    }
+
+    /// Its count is of all keys in the database, also those of others.
+    async fn stats(&self) -> Answer<Stats> {
+        let mut stats = Stats::default();
+        for link in self.client.all().await.map_err(Trouble::into_error)? {
+            stats.keys += link.command::<u64>(&cmd("DBSIZE"), false).await.map_err(Trouble::into_error)?;
+        }
+        Ok(stats)
+    }
+}

@@ -1,0 +1,109 @@
+//! Servers, and one whose clock a test sets.
+
+#![allow(dead_code, unreachable_pub, reason = "each test takes what it needs")]
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use einmal::claim::{ClaimRequest, Token};
+use einmal::{DedupKey, MessageId, Policy, Scope};
+use einmal_redis::{RedisConfig, RedisConfigBuilder, RedisStore};
+use einmal_services::redis::Server;
+use redis::FromRedisValue;
+use tempfile::TempDir;
+
+/// A server in a folder of its own.
+pub struct Node {
+    pub server: Server,
+    pub folder: TempDir,
+}
+
+impl Node {
+    pub fn start(program: &Path, settings: &[&str]) -> Self {
+        let mut node = Self::new(program, settings);
+        node.server.start().unwrap();
+        node
+    }
+
+    fn new(program: &Path, settings: &[&str]) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        Self { server: Server::new(program, folder.path(), settings).unwrap(), folder }
+    }
+
+    /// One whose wall clock is as `time` says, in the words of libfaketime.
+    pub fn at(program: &Path, time: &str) -> Option<Self> {
+        let Some(library) = libfaketime() else {
+            einmal_services::skip(std::thread::current().name().unwrap(), "faketime", ": install it");
+            return None;
+        };
+        let mut node = Self::new(program, &[]);
+        node.set_clock(time);
+        let command = node
+            .server
+            .command()
+            .env("LD_PRELOAD", library)
+            .env("FAKETIME_TIMESTAMP_FILE", node.folder.path().join("time"));
+        command.env("FAKETIME_NO_CACHE", "1").env("DONT_FAKE_MONOTONIC", "1").env("TZ", "UTC");
+        node.server.start().unwrap();
+        Some(node)
+    }
+
+    pub fn set_clock(&self, time: &str) {
+        let next = self.folder.path().join("next");
+        std::fs::write(&next, time).unwrap();
+        std::fs::rename(next, self.folder.path().join("time")).unwrap();
+    }
+
+    /// Tests of rules must not end at a time limit on a busy machine.
+    pub fn config(&self) -> RedisConfigBuilder {
+        RedisConfig::builder(self.server.address()).timeout(Duration::from_secs(60))
+    }
+
+    pub async fn store(&self) -> RedisStore {
+        RedisStore::connect(self.config().build().unwrap()).await.unwrap()
+    }
+
+    pub async fn run<T: FromRedisValue>(&self, command: &redis::Cmd) -> T {
+        let settings =
+            redis::AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
+        let client = redis::Client::open(self.server.address()).unwrap();
+        command
+            .query_async(&mut client.get_multiplexed_async_connection_with_config(&settings).await.unwrap())
+            .await
+            .unwrap()
+    }
+
+    /// A command whose words have no spaces.
+    pub async fn ask<T: FromRedisValue>(&self, line: &str) -> T {
+        self.run(redis::Cmd::new().arg(line.split(' ').collect::<Vec<_>>())).await
+    }
+
+    /// Microseconds.
+    pub async fn now(&self) -> u64 {
+        let (seconds, micros): (u64, u64) = self.ask("TIME").await;
+        seconds * 1_000_000 + micros
+    }
+}
+
+fn libfaketime() -> Option<PathBuf> {
+    let folders = std::fs::read_dir("/usr/lib").ok()?.flatten().map(|entry| entry.path());
+    folders
+        .chain(["/usr/lib".into()])
+        .map(|folder| folder.join("faketime/libfaketimeMT.so.1"))
+        .find(|path| path.is_file())
+}
+
+pub fn key(id: &str) -> DedupKey {
+    DedupKey::new(Scope::new("s").unwrap(), MessageId::new(id).unwrap())
+}
+
+pub fn request(id: &str) -> ClaimRequest {
+    ClaimRequest {
+        key: key(id),
+        token: Token::random(),
+        fingerprint: None,
+        rules: Policy::default().rules(),
+        started: true,
+        group: None,
+    }
+}

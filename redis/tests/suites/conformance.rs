@@ -1,0 +1,81 @@
+//! The store and its queue against the suites, on servers whose clocks are set ahead.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use einmal::DedupKey;
+use einmal_redis::RedisStore;
+use einmal_services::redis::Flavour;
+use einmal_testkit::conformance::{Bounds, Harness};
+
+use crate::common::Node;
+
+struct Ahead {
+    node: Node,
+    millis: AtomicU64,
+}
+
+impl Ahead {
+    fn of(flavour: Flavour) -> Option<Self> {
+        Some(Self { node: Node::at(&flavour.program_or_skip()?, "+0")?, millis: AtomicU64::new(0) })
+    }
+}
+
+#[async_trait::async_trait]
+impl Harness for Ahead {
+    type Store = RedisStore;
+
+    async fn open(&self, _: Bounds) -> RedisStore {
+        self.node.ask::<()>("FLUSHALL").await;
+        self.node.store().await
+    }
+
+    async fn advance(&self, by: Duration) {
+        let (before, by) = (self.node.now().await, u64::try_from(by.as_micros().div_ceil(1000)).unwrap());
+        let millis = self.millis.fetch_add(by, Ordering::SeqCst) + by;
+        self.node.set_clock(&format!("+{}.{:03}", millis / 1000, millis % 1000));
+        // Valkey looks at the wall clock only now and then.
+        while self.node.now().await < before + by * 1000 {}
+    }
+
+    async fn reopen(&self, _: RedisStore) -> Option<RedisStore> {
+        Some(self.node.store().await)
+    }
+
+    async fn another(&self, _: &RedisStore) -> Option<RedisStore> {
+        Some(self.node.store().await)
+    }
+
+    async fn damage(&self, _: &RedisStore, key: &DedupKey) -> bool {
+        let name = format!(
+            "{{einmal}}:{}:{}:{}",
+            key.scope().as_str().len(),
+            key.scope().as_str(),
+            key.id().as_str()
+        );
+        self.node.run::<()>(redis::cmd("SETRANGE").arg(name).arg(0).arg("\x09")).await;
+        true
+    }
+}
+
+macro_rules! suites {
+    ($name:ident, $flavour:expr) => {
+        mod $name {
+            use super::{Ahead, Flavour};
+
+            einmal_testkit::conformance!(if let Some(harness) = Ahead::of($flavour) {
+                harness
+            } else {
+                return;
+            });
+            einmal_testkit::queue_conformance!(if let Some(harness) = Ahead::of($flavour) {
+                harness
+            } else {
+                return;
+            });
+        }
+    };
+}
+
+suites!(on_redis, Flavour::Redis);
+suites!(on_valkey, Flavour::Valkey);

@@ -1,0 +1,94 @@
+//! The scripts against the rules of core.
+
+#[path = "../../../tests/shared/sequences.rs"]
+mod sequences;
+
+use bytes::Bytes;
+use einmal::claim::{
+    Claim, ClaimAnswer, Fence, Record, Refusal, SettleAnswer, SettleRequest, Standing, Verb,
+};
+use einmal::store::queue::{Attached, QueueStore};
+use einmal::{DedupStore, DedupStoreExt, Timestamp};
+use einmal_redis::RedisStore;
+use einmal_services::redis::Flavour;
+use sequences::{MAX_RESULT, START};
+
+use crate::common::{Node, key, request};
+
+struct Frozen(Node, RedisStore);
+
+/// `START` is 2096-10-02 07:06:40, and no sequence passes midnight.
+fn date(now: Timestamp) -> String {
+    let seconds = (now.as_micros() - START) / 1_000_000 + 7 * 3600 + 6 * 60 + 40;
+    format!("2096-10-02 {:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
+}
+
+impl sequences::Server for Frozen {
+    type Store = RedisStore;
+
+    fn store(&self) -> &RedisStore {
+        &self.1
+    }
+
+    async fn set_clock(&self, now: Timestamp) {
+        self.0.set_clock(&date(now));
+    }
+
+    fn next_fence(&self, now: Timestamp) -> Fence {
+        Fence::new(now.as_micros())
+    }
+
+    fn removed(&self, record: Record, now: Timestamp) -> Option<Record> {
+        let gone = Record {
+            phase: einmal::claim::Phase::Released { not_before: now },
+            expires_at: Timestamp::MIN,
+            ..record
+        };
+        (gone.fence >= self.next_fence(now)).then_some(gone)
+    }
+
+    /// As what has sent something does.
+    async fn complete_otherwise(&self, claim: &Claim, result: Option<Bytes>) -> SettleAnswer {
+        let request = SettleRequest { claim: claim.clone(), verb: Verb::Complete { result }, group: None };
+        self.1.settle_with(vec![(request, Attached::default())]).await.remove(0).unwrap()
+    }
+}
+
+/// Not on Valkey, whose clock can't be held still.
+#[test]
+fn every_sequence_of_calls_is_answered_as_core_answers_by_the_scripts() {
+    let frozen = Flavour::Redis
+        .program_or_skip()
+        .and_then(|program| Node::at(&program, &date(Timestamp::from_micros(START))));
+    let (Some(node), runtime) = (frozen, tokio::runtime::Runtime::new().unwrap()) else { return };
+    let store =
+        runtime.block_on(RedisStore::connect(node.config().max_value(MAX_RESULT).build().unwrap())).unwrap();
+    sequences::check(&runtime, &Frozen(node, store));
+}
+
+#[tokio::test]
+async fn fences_are_exact_beyond_what_a_double_holds_and_grow_after_forgetting() {
+    let Some(program) = Flavour::Redis.program_or_skip() else { return };
+    let node = Node::start(&program, &[]);
+    let store = node.store().await;
+    let claim = async |id| match store.claim(request(id)).await.unwrap() {
+        ClaimAnswer::Acquired(claim) => claim,
+        other => panic!("{other:?}"),
+    };
+    for (id, high) in [("a", 1_u64 << 53), ("b", (1 << 60) + u64::from(u32::MAX) - 1)] {
+        DedupStoreExt::release(&store, &claim(id).await, std::time::Duration::ZERO).await.unwrap();
+        node.run::<()>(
+            redis::cmd("SETRANGE").arg(format!("{{einmal}}:1:s:{id}")).arg(34).arg(&high.to_be_bytes()[..]),
+        )
+        .await;
+        let first = claim(id).await;
+        DedupStoreExt::release(&store, &first, std::time::Duration::ZERO).await.unwrap();
+        let second = claim(id).await;
+        assert_eq!([first.fence.get(), second.fence.get()], [high + 1, high + 2]);
+        let stale = Claim { fence: first.fence, ..second.clone() };
+        assert_eq!(store.complete(&stale, None).await.unwrap(), SettleAnswer::Refused(Refusal::TakenOver));
+        assert_eq!(store.complete(&second, None).await.unwrap(), SettleAnswer::Applied(Standing::Completed));
+        store.forget(&key(id)).await.unwrap();
+        assert_eq!((store.get(&key(id)).await.unwrap(), claim(id).await.fence.get()), (None, high + 3));
+    }
+}

@@ -1,0 +1,267 @@
+//! A server's rules against those of core, over any sequence of calls: the same answers, the same fences, the same record after
+//! each step. It holds PostgreSQL's SQL and Redis's Lua to them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use einmal::claim::{
+    Claim, ClaimAnswer, ClaimRequest, Failing, Fence, Record, Rules, SettleAnswer, Token, Verb, state,
+};
+use einmal::{
+    DedupKey, DedupStore, DedupStoreExt, FailReason, Fingerprint, MessageId, Purged, Scope, Timestamp,
+};
+use proptest::prelude::*;
+use proptest::sample::Index;
+use proptest::test_runner::TestRunner;
+use tokio::runtime::Runtime;
+
+pub(crate) const MAX_RESULT: usize = 4;
+pub(crate) const START: u64 = 4_000_000_000_000_000;
+
+#[derive(Clone, Debug)]
+enum Step {
+    Claim { content: Option<u8>, rules: u8, started: bool },
+    ClaimAgain(Index),
+    Settle { which: Index, recent: bool, verb: Verb },
+    SettleAgain(Index),
+    SettleWithAGuess { which: Index, verb: Verb },
+    Forget,
+    Force,
+    Purge,
+    Wait(u64),
+}
+
+fn seconds(n: u64) -> Duration {
+    Duration::from_secs(n)
+}
+
+/// As three versions of a program would bring them. In the last one the retention is shorter than the lease.
+pub(crate) fn rules(which: u8) -> Rules {
+    let (lease, retention, max_failures, max_crashes, max_delay) = match which {
+        0 => (30, 100, 3, 2, 20),
+        1 => (10, 200, 2, 1, 5),
+        _ => (30, 10, 3, 2, 20),
+    };
+    let [lease, retention, max_delay] = [lease, retention, max_delay].map(seconds);
+    Rules { lease, retention, max_failures, max_crashes, max_delay, max_result: usize::MAX }
+}
+
+fn verbs() -> impl Strategy<Value = Verb> {
+    let delay = prop_oneof![Just(0u64), 1..30u64].prop_map(seconds);
+    let result = prop_oneof![
+        Just(None),
+        Just(Some("")),
+        Just(Some("ok")),
+        Just(Some("other")),
+        Just(Some("too long"))
+    ];
+    let reason = prop_oneof![
+        Just(FailReason::Rejected("no".into())),
+        Just(FailReason::Parked("ä".repeat(300))),
+        Just(FailReason::Rejected(String::new()))
+    ];
+    let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
+    prop_oneof![
+        3 => Just(Verb::Started),
+        2 => Just(Verb::Renew),
+        2 => result.prop_map(move |result| Verb::Complete { result: result.map(bytes) }),
+        4 => delay.clone().prop_map(|delay| Verb::Fail(Failing::Retry { delay })),
+        1 => reason.prop_map(|reason| Verb::Fail(Failing::ForGood(reason))),
+        2 => delay.prop_map(|delay| Verb::Release { delay }),
+        2 => Just(Verb::DeadLettered),
+    ]
+}
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let content = prop_oneof![6 => Just(Some(0u8)), 1 => Just(None), 1 => Just(Some(1u8))];
+    let which_rules = prop_oneof![5 => Just(0u8), 2 => Just(1u8), 1 => Just(2u8)];
+    let claim = (content, which_rules, any::<bool>()).prop_map(|(content, rules, started)| Step::Claim {
+        content,
+        rules,
+        started,
+    });
+    let settle = (any::<Index>(), prop::bool::weighted(0.7), verbs())
+        .prop_map(|(which, recent, verb)| Step::Settle { which, recent, verb });
+    let step = prop_oneof![
+        10 => claim,
+        2 => any::<Index>().prop_map(Step::ClaimAgain),
+        12 => settle,
+        3 => any::<Index>().prop_map(Step::SettleAgain),
+        1 => (any::<Index>(), verbs()).prop_map(|(which, verb)| Step::SettleWithAGuess { which, verb }),
+        1 => Just(Step::Forget),
+        1 => Just(Step::Force),
+        1 => Just(Step::Purge),
+        8 => prop_oneof![4 => 0..12u64, 4 => Just(31u64), 1 => 90..210u64].prop_map(Step::Wait),
+    ];
+    prop::collection::vec(step, 40)
+}
+
+/// One key on both sides, and everything that its owners remember.
+struct Run<'a, S> {
+    server: &'a S,
+    key: DedupKey,
+    slot: Option<Record>,
+    now: Timestamp,
+    claims: Vec<Claim>,
+    requests: Vec<ClaimRequest>,
+    settles: Vec<(Claim, Verb)>,
+}
+
+/// A store whose clock stands still.
+pub(crate) trait Server: Sized {
+    type Store: DedupStore;
+
+    fn store(&self) -> &Self::Store;
+    async fn set_clock(&self, now: Timestamp);
+    /// The lowest fence that it would give at `now`.
+    fn next_fence(&self, now: Timestamp) -> Fence;
+    /// What it keeps of a record that is taken away.
+    fn removed(&self, record: Record, now: Timestamp) -> Option<Record>;
+
+    /// For a store that has another way to do that.
+    async fn complete_otherwise(&self, claim: &Claim, result: Option<Bytes>) -> SettleAnswer {
+        self.store().complete(claim, result).await.unwrap()
+    }
+}
+
+impl<S: Server> Run<'_, S> {
+    fn next_fence(&self) -> Fence {
+        self.server.next_fence(self.now)
+    }
+
+    fn apply(&mut self, change: state::Change) {
+        match change {
+            state::Change::Remove => {
+                self.slot = self.slot.take().and_then(|record| self.server.removed(record, self.now))
+            }
+            change => change.apply_to(&mut self.slot),
+        }
+    }
+
+    async fn claim(&mut self, request: ClaimRequest) -> Result<(), TestCaseError> {
+        let (change, expected) = state::claim(self.slot.as_ref(), &request, self.now, self.next_fence());
+        let answer = self.server.store().claim(request).await.unwrap();
+        prop_assert_eq!(&answer, &expected);
+        if let ClaimAnswer::Acquired(claim) = answer {
+            self.claims.push(claim);
+        }
+        self.apply(change);
+        Ok(())
+    }
+
+    async fn settle(&mut self, claim: Claim, verb: Verb) -> Result<(), TestCaseError> {
+        let (change, expected) = state::settle(self.slot.as_ref(), &claim, &verb, self.now, MAX_RESULT);
+        let store = self.server.store();
+        match verb {
+            // Half of the completions.
+            Verb::Complete { result } if self.requests.len().is_multiple_of(2) => {
+                prop_assert_eq!(self.server.complete_otherwise(&claim, result).await, expected);
+            }
+            verb => prop_assert_eq!(store.settle(&claim, verb).await.unwrap(), expected),
+        }
+        self.apply(change);
+        Ok(())
+    }
+
+    async fn take(&mut self, step: Step) -> Result<(), TestCaseError> {
+        let store = self.server.store();
+        let counts_keys = store.capabilities().counts_keys;
+        match step {
+            Step::Claim { content, rules: which, started } => {
+                let request = ClaimRequest {
+                    key: self.key.clone(),
+                    token: Token::random(),
+                    fingerprint: content.map(|content| Fingerprint::raw(Some(&[content]))),
+                    rules: rules(which),
+                    started,
+                    group: None,
+                };
+                self.requests.push(request.clone());
+                self.claim(request).await?;
+            }
+            Step::ClaimAgain(which) if !self.requests.is_empty() => {
+                self.claim(which.get(&self.requests).clone()).await?;
+            }
+            Step::Settle { which, recent, verb } if !self.claims.is_empty() => {
+                let from = if recent { self.claims.len().saturating_sub(2) } else { 0 };
+                let claim = which.get(&self.claims[from..]).clone();
+                self.settles.push((claim.clone(), verb.clone()));
+                self.settle(claim, verb).await?;
+            }
+            Step::SettleAgain(which) if !self.settles.is_empty() => {
+                let (claim, verb) = which.get(&self.settles).clone();
+                self.settle(claim, verb).await?;
+            }
+            Step::SettleWithAGuess { which, verb } if !self.claims.is_empty() => {
+                let claim = Claim { token: Token::from_bytes([0; 16]), ..which.get(&self.claims).clone() };
+                self.settle(claim, verb).await?;
+            }
+            Step::Forget => {
+                let (change, expected) = state::forget(self.slot.as_ref(), self.now);
+                prop_assert_eq!(store.forget(&self.key).await.unwrap(), expected);
+                self.apply(change);
+            }
+            Step::Force => {
+                let (change, expected) =
+                    state::force(self.slot.as_ref(), self.now, self.next_fence(), seconds(50));
+                prop_assert_eq!(store.force(&self.key, seconds(50)).await.unwrap(), expected);
+                self.apply(change);
+            }
+            Step::Purge => {
+                let expired =
+                    counts_keys && self.slot.as_ref().is_some_and(|record| record.is_expired(self.now));
+                let expected = Purged { removed: u64::from(expired), more: false };
+                prop_assert_eq!(store.purge_expired(10).await.unwrap(), expected);
+                if expired {
+                    self.apply(state::Change::Remove);
+                }
+            }
+            Step::Wait(time) => {
+                self.now = self.now.after(seconds(time));
+                self.server.set_clock(self.now).await;
+            }
+            _ => return Ok(()),
+        }
+        let expected = self.slot.as_ref().filter(|record| !record.is_expired(self.now));
+        let record = self.server.store().get(&self.key).await.unwrap();
+        prop_assert_eq!(record.as_ref(), expected);
+        if counts_keys {
+            prop_assert_eq!(store.stats().await.unwrap().keys, u64::from(self.slot.is_some()));
+        }
+        Ok(())
+    }
+}
+
+async fn run(server: &impl Server, steps: Vec<Step>) -> Result<(), TestCaseError> {
+    let id = MessageId::new(u128::from_be_bytes(*Token::random().as_bytes()).to_string()).unwrap();
+    let mut run = Run {
+        server,
+        key: DedupKey::new(Scope::new("s").unwrap(), id),
+        slot: None,
+        now: Timestamp::from_micros(START),
+        claims: Vec::new(),
+        requests: Vec::new(),
+        settles: Vec::new(),
+    };
+    server.set_clock(run.now).await;
+    let mut answer = Ok(());
+    for step in steps {
+        answer = run.take(step).await;
+        if answer.is_err() {
+            break;
+        }
+    }
+    // Nothing is left for the next.
+    server.set_clock(run.now.after(seconds(10_000))).await;
+    server.store().purge_expired(10).await.unwrap();
+    run.apply(state::Change::Remove);
+    answer
+}
+
+pub(crate) fn check(runtime: &Runtime, server: &impl Server) {
+    // For hours: PROPTEST_CASES.
+    let cases = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(64);
+    let config =
+        ProptestConfig { cases, max_shrink_iters: 500, failure_persistence: None, ..Default::default() };
+    TestRunner::new(config).run(&steps(), |steps| runtime.block_on(run(server, steps))).unwrap();
+}
