@@ -29,7 +29,8 @@ use crate::client::trouble::{Cause, Trouble};
 use crate::client::{Call, Client, MOST_KEYS};
 use crate::record::{self, micros};
 use crate::scripts::{
-    ACCEPT, BURY, FINISH, HOLD, LIST, LOOK, NOTE, PUSH, RELEASE, SETTLE_WITH, Script, TAKE, UNBURY,
+    ACCEPT, ACCEPT_WHEN_FULL, BURY, FINISH, HOLD, LIST, LOOK, NOTE, PUSH, RELEASE, SETTLE_WITH, Script, TAKE,
+    UNBURY,
 };
 use crate::store::RedisStore;
 use crate::verbs::{self, Answer, Item, Settle};
@@ -154,10 +155,14 @@ impl QueueStore for RedisStore {
             [head.into()].into_iter().chain(of_entry(&request.entry))
         };
         let keys = || requests.iter().map(|request| &request.key);
-        let reply = self
-            .client
-            .call(call(&self.client, &ACCEPT, keys(), requests.iter().flat_map(of_request).collect(), true))
-            .await;
+        let call =
+            |script| call(&self.client, script, keys(), requests.iter().flat_map(of_request).collect(), true);
+        let reply = match self.client.call(call(&ACCEPT)).await {
+            Err(Trouble { cause: Cause::NoMemory, .. }) => {
+                Box::pin(self.client.call(call(&ACCEPT_WHEN_FULL))).await
+            }
+            reply => reply,
+        };
         if let Err(Trouble { cause: Cause::Undecodable(at), .. }) = &reply {
             return Err(keys().nth(*at).map_or_else(|| Trouble::odd().error, verbs::undecodable));
         }

@@ -58,6 +58,7 @@ pub(crate) static FORCE: Script = script!("record" "force").once();
 
 pub(crate) static SETTLE_WITH: Script = script!("record" "settle" "queue/lists" "queue/settle_with");
 pub(crate) static ACCEPT: Script = script!(new_work "record" "queue/lists" "queue/accept");
+pub(crate) static ACCEPT_WHEN_FULL: Script = script!("record" "queue/lists" "queue/accept");
 pub(crate) static PUSH: Script = script!("queue/lists" "queue/push").once();
 pub(crate) static BURY: Script = script!("queue/lists" "queue/bury").once();
 pub(crate) static HOLD: Script = script!("queue/lists" "queue/hold");
@@ -71,7 +72,7 @@ pub(crate) static UNBURY: Script = script!("queue/lists" "queue/unbury").once();
 
 pub(crate) static MARK: Script = script!("mark");
 
-pub(crate) static ALL: [&Script; 20] = [
+pub(crate) static ALL: [&Script; 21] = [
     &CLAIM,
     &CLAIM_WHEN_FULL,
     &SETTLE,
@@ -81,6 +82,7 @@ pub(crate) static ALL: [&Script; 20] = [
     &FORCE,
     &SETTLE_WITH,
     &ACCEPT,
+    &ACCEPT_WHEN_FULL,
     &PUSH,
     &BURY,
     &HOLD,

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use einmal::claim::state::{self, Change};
 use einmal::claim::{ClaimAnswer, ClaimRequest, Fence, Phase, Record, Refusal, SettleAnswer, SettleRequest};
 use einmal::store::Groups;
+use einmal::store::queue::UNTIL_OUTCOME;
 use einmal::{DedupKey, StoreError, StoreErrorKind, Timestamp};
 use futures_util::future::join_all;
 use redis::Value;
@@ -49,7 +50,11 @@ impl Found {
         let (at, has_ended) = match &record.phase {
             Phase::Completed(outcome) => (outcome.at, true),
             Phase::Failed(failed) => (failed.at, true),
-            _ if record.is_accepted() => (record.first_at, false),
+            // It can have begun long before it was accepted. This is when it was last written.
+            _ if record.is_accepted() => {
+                let written = record.expires_at.since(Timestamp::MIN.after(UNTIL_OUTCOME));
+                (Timestamp::MIN.after(written), false)
+            }
             _ => return Ok(()),
         };
         if at.as_micros() < self.vouched {

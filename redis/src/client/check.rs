@@ -127,12 +127,16 @@ pub(super) async fn server(
                     "never syncs its log, and a power loss takes half a minute of it: set `appendfsync always`, {without}"
                 ));
             }
-            Some("everysec") => warn(
-                client,
-                format!(
-                    "Redis at {place} syncs once a second, so each outcome waits for up to two: set `appendfsync always`"
-                ),
-            ),
+            // Valkey, and Redis 7.4 without the fix of redis/redis#13793, then answer `WAITAOF` before the sync.
+            Some("everysec") => {
+                warn(
+                    client,
+                    format!(
+                        "Redis at {place} syncs once a second: each outcome waits for up to two, and some versions answer before the sync, so the store does not call itself durable; set `appendfsync always`"
+                    ),
+                );
+                crash = false;
+            }
             Some(_) => {}
             None => {
                 warn(
@@ -173,7 +177,7 @@ async fn rights(client: &Client, connection: &Connection) -> Result<(), Trouble>
     let (key, has_queue) = (client.keys.named("mark"), client.keys.placement == Placement::OneNode);
     let mut commands: Vec<_> =
         OF_RECORDS.iter().chain(OF_QUEUES.iter().filter(|_| has_queue)).copied().collect();
-    commands.extend(["evalsha 0 0", "script load 0"]);
+    commands.extend(["evalsha 0 0", "script|load 0"]);
     commands.extend(client.is_cluster.then_some("asking"));
     commands
         .extend((!client.config.wait_for_disk && client.config.wait_for_replicas > 0).then_some("wait 0 0"));
@@ -236,7 +240,9 @@ async fn make_mark(client: &Client, mark: &str) -> Result<(), Trouble> {
 pub(super) async fn at_start(client: &Client) -> Result<Promise, Trouble> {
     let (links, prefix, marks) = (client.all().await?, &client.config.prefix, client.keys.marks());
     let read = async |mark: &String| client.command::<Option<Vec<u8>>>(mark, cmd("GET").arg(mark)).await;
-    let found = try_join_all(marks.iter().map(read)).await?;
+    let mut found = try_join_all(marks.iter().map(read)).await?;
+    // A script that touches a mark which is gone leaves an empty one.
+    found.iter_mut().for_each(|held| _ = held.take_if(|held| held.is_empty()));
     let missing = found.iter().filter(|held| held.is_none()).count();
     if missing > 0 && client.config.must_exist {
         return Err(Trouble::misuse(format!(

@@ -128,6 +128,8 @@ impl Lane {
         }
         let wait = self.wait.filter(|wait| !wait.is_none());
         wait.and_then(Wait::command).into_iter().for_each(|command| _ = commands.add_command(command));
+        // Read before the scripts run, so that it is not after their time.
+        let before = Some(self.vouched.load(Ordering::Relaxed)).filter(|before| *before != u64::MAX);
         let mut values =
             match self.connection.ask_all(&commands, wait.map_or(Duration::ZERO, |wait| wait.most)).await {
                 Ok(values) => values.into_iter(),
@@ -150,6 +152,12 @@ impl Lane {
                 }
                 Ok((now, values))
             });
+            // A clock that was set back gives new writes the times of old ones.
+            if let (Ok((now, _)), Some(before)) = (&ran, before)
+                && *now < before
+            {
+                self.vouched.store(0, Ordering::Relaxed);
+            }
             tell(run, ran, self.vouched.load(Ordering::Relaxed));
         }
     }

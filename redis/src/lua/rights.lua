@@ -3,8 +3,8 @@
 local missing = {}
 for at = 2, #ARGV do
   local words = {}
-  for word in string.gmatch(ARGV[at], '%S+') do words[#words + 1] = word == 'key' and ARGV[1] or word end
+  for word in string.gmatch(ARGV[at], '[^ |]+') do words[#words + 1] = word == 'key' and ARGV[1] or word end
   local is_known, is_allowed = pcall(redis.acl_check_cmd, unpack(words))
-  if not (is_known and is_allowed) then missing[#missing + 1] = words[1] end
+  if not (is_known and is_allowed) then missing[#missing + 1] = string.match(ARGV[at], '%S+') end
 end
 return missing

@@ -23,6 +23,14 @@ local function accepted(old, print, is_redrive, failed_in)
   return new
 end
 
+-- A server without memory only tells what it knows.
+if IS_FULL then
+  for at = 3, #KEYS do
+    local value, print, is_redrive, failed_in = call('GET', KEYS[at]), unpack_from('>c33Bc8', ARGV[4 * (at - 3) + 1])
+    if accepted(value and read(value), print, is_redrive == 1, failed_in) then return redis.error_reply('OOM no room') end
+  end
+end
+
 for at = 3, #KEYS do
   local key, print, is_redrive, failed_in = KEYS[at], unpack_from('>c33Bc8', argument())
   local value, name, head, body = call('GET', key), argument(), argument(), argument()

@@ -1,0 +1,135 @@
+//! A primary is killed, and its replica is promoted by hand.
+
+use std::path::Path;
+use std::time::Duration;
+
+use einmal::claim::{ClaimAnswer, ForceAnswer, Refusal, SettleAnswer};
+use einmal::{DedupStore, DedupStoreExt, StoreErrorKind};
+use einmal_redis::{RedisConfig, RedisConfigBuilder};
+
+use crate::common::{Node, key, request};
+use crate::tools::{claim, completing, connect, finish, is_done, name, patiently, refused, until};
+
+on_both!(
+    what_the_replica_had_not_received_runs_again,
+    with_the_replica_waited_for_nothing_that_was_answered_is_lost,
+    a_primary_that_restarts_empty_empties_its_replica,
+    a_clock_that_is_behind_lowers_only_the_fences_of_lost_records,
+    durable_in_failover_needs_all_replicas,
+);
+
+struct Pair {
+    primary: Node,
+    replica: Node,
+}
+
+impl Pair {
+    async fn of(primary: Node, replica: Node) -> Self {
+        replica.follow(&primary).await;
+        Self { primary, replica }
+    }
+
+    async fn start(program: &Path, settings: &[&str]) -> Self {
+        Self::of(Node::start(program, settings), Node::start(program, settings)).await
+    }
+
+    fn config(&self) -> RedisConfigBuilder {
+        let address = format!("{},127.0.0.1:{}", self.replica.server.address(), self.primary.server.port);
+        RedisConfig::builder(address).timeout(Duration::from_secs(60))
+    }
+
+    /// From now on the replica receives nothing.
+    async fn part(&self) {
+        self.replica
+            .ask::<()>(&format!("REPLICAOF 127.0.0.1 {}", einmal_services::free_port().unwrap()))
+            .await;
+    }
+
+    async fn fail_over(&mut self) {
+        self.primary.server.kill();
+        self.replica.ask::<()>("REPLICAOF NO ONE").await;
+    }
+}
+
+async fn what_the_replica_had_not_received_runs_again(program: &Path) {
+    let mut pair = Pair::start(program, &[]).await;
+    let store = connect(pair.config()).await.unwrap();
+    finish(&store, "received").await;
+    until(async || pair.replica.has_outcome("received").await).await;
+    pair.part().await;
+    finish(&store, "behind").await;
+    pair.fail_over().await;
+    assert!(is_done(&store, "received").await);
+    finish(&store, "behind").await;
+}
+
+async fn with_the_replica_waited_for_nothing_that_was_answered_is_lost(program: &Path) {
+    for disk in [true, false] {
+        let mut pair = Pair::start(program, &[]).await;
+        let store = connect(pair.config().wait_for_disk(disk).wait_for_replicas(1)).await.unwrap();
+        finish(&store, "answered").await;
+        pair.part().await;
+        let outcome = completing(&store, &claim(&store, "behind").await);
+        assert!(pair.primary.holds_up(&outcome, 1).await);
+        pair.fail_over().await;
+        // The new primary needs a replica too.
+        let next = Node::start(program, &[]);
+        next.follow(&pair.replica).await;
+        assert_eq!(outcome.await.unwrap(), SettleAnswer::Refused(Refusal::Superseded));
+        assert!(is_done(&store, "answered").await);
+    }
+}
+
+async fn a_primary_that_restarts_empty_empties_its_replica(program: &Path) {
+    let mut pair = Pair::start(program, &["appendonly no"]).await;
+    let store = connect(pair.config().wait_for_disk(false).wait_for_replicas(1)).await.unwrap();
+    finish(&store, "a").await;
+    assert!(pair.replica.has_outcome("a").await);
+    // It would connect again by itself, but only after a second.
+    pair.part().await;
+    pair.primary.server.start().unwrap();
+    pair.replica.follow(&pair.primary).await;
+    assert!(!pair.replica.ask::<bool>(&format!("EXISTS {}", name("a"))).await);
+    let after = patiently(|| store.claim(request("a"))).await;
+    refused(after, StoreErrorKind::Poisoned, "has lost this store's data");
+}
+
+async fn a_clock_that_is_behind_lowers_only_the_fences_of_lost_records(program: &Path) {
+    let Some(replica) = Node::at(program, "-3600") else { return };
+    let mut pair = Pair::of(Node::start(program, &[]), replica).await;
+    let store = connect(pair.config()).await.unwrap();
+    let (held, kept) = (claim(&store, "held").await, finish(&store, "kept").await);
+    until(async || pair.replica.has_outcome("kept").await).await;
+    pair.part().await;
+    let lost = claim(&store, "lost").await;
+    pair.fail_over().await;
+
+    assert!(is_done(&store, "kept").await);
+    let forced = store.force(&key("kept"), Duration::from_secs(60)).await.unwrap();
+    assert!(matches!(forced, ForceAnswer::Forced(fence) if fence > kept.fence), "{forced:?}");
+    assert!(claim(&store, "lost").await.fence < lost.fence);
+    assert_eq!(store.complete(&lost, None).await.unwrap(), SettleAnswer::Refused(Refusal::Superseded));
+
+    // A lease lasts longer by as much as the clock is behind.
+    pair.replica.set_clock(&format!("{:+}", held.rules.lease.as_secs().cast_signed() + 1 - 3600));
+    assert!(matches!(store.claim(request("held")).await, Ok(ClaimAnswer::InProgress { .. })));
+}
+
+async fn durable_in_failover_needs_all_replicas(program: &Path) {
+    let primary = Node::start(program, &[]);
+    primary.store().await;
+    let promised = async |disk, replicas| {
+        let store = connect(primary.config().wait_for_disk(disk).wait_for_replicas(replicas)).await.unwrap();
+        (store.capabilities().durable, store.capabilities().durable_in_failover)
+    };
+    assert_eq!(promised(true, 0).await, (true, false));
+    assert_eq!(promised(false, 0).await, (false, false));
+    let replicas = [Node::start(program, &[]), Node::start(program, &[])];
+    replicas[0].follow(&primary).await;
+    assert_eq!(promised(true, 0).await, (true, false));
+    assert_eq!(promised(true, 1).await, (true, true));
+    assert_eq!(promised(false, 1).await, (false, true));
+    replicas[1].follow(&primary).await;
+    assert_eq!(promised(true, 1).await, (true, false));
+    assert_eq!(promised(true, 2).await, (true, true));
+}

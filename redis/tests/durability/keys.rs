@@ -1,0 +1,104 @@
+//! When keys expire, and a server that is full.
+
+use std::path::Path;
+use std::time::Duration;
+
+use einmal::StoreErrorKind::Full;
+use einmal::claim::{ClaimRequest, Failing, Rules, SettleAnswer, Standing};
+use einmal::store::queue::{AcceptAnswer, QueueStore, UNTIL_OUTCOME};
+use einmal::{DedupStore, DedupStoreExt};
+
+use crate::common::{Node, request};
+use crate::tools::{COMPLETED, acquired, claim, finish, give_back, is_done, name, refused, to_accept};
+
+on_both!(
+    a_key_expires_after_its_retention_and_never_within_its_lease,
+    a_key_does_not_expire_while_its_accepted_entry_waits,
+    a_full_server_refuses_new_keys_and_lets_running_work_end,
+    a_full_server_accepts_nothing_new_and_knows_what_it_has_accepted,
+);
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// By the server's clock, which stands still; in whole seconds, for Valkey's moves a little even so.
+async fn lives(node: &Node, id: &str) -> Option<Duration> {
+    let millis: i64 = node.ask(&format!("PTTL {}", name(id))).await;
+    assert_ne!(millis, -2, "there is no such key");
+    u64::try_from(millis).ok().map(|millis| Duration::from_secs((millis + 500) / 1000))
+}
+
+fn with(id: &str, lease: Duration, retention: Duration) -> ClaimRequest {
+    let request = request(id);
+    ClaimRequest { rules: Rules { lease, retention, ..request.rules }, ..request }
+}
+
+async fn a_key_expires_after_its_retention_and_never_within_its_lease(program: &Path) {
+    let Some(node) = Node::at(program, "2030-01-01 00:00:00") else { return };
+    let store = node.store().await;
+    let long = acquired(store.claim(with("long", HOUR, 5 * HOUR)).await);
+    let short = acquired(store.claim(with("short", 3 * HOUR, HOUR)).await);
+    assert_eq!((lives(&node, "long").await, lives(&node, "short").await), (Some(5 * HOUR), Some(3 * HOUR)));
+
+    node.set_clock("2030-01-01 00:10:00");
+    store.renew(&short).await.unwrap();
+    store.complete(&long, None).await.unwrap();
+    assert_eq!((lives(&node, "long").await, lives(&node, "short").await), (Some(5 * HOUR), Some(3 * HOUR)));
+
+    // Neither a repeat nor the same call again lets it live longer, or for ever.
+    node.set_clock("2030-01-01 01:10:00");
+    assert!(is_done(&node.store().await, "long").await);
+    assert_eq!(store.complete(&long, None).await.unwrap(), COMPLETED);
+    store.complete(&short, None).await.unwrap();
+    assert_eq!((lives(&node, "long").await, lives(&node, "short").await), (Some(4 * HOUR), Some(HOUR)));
+}
+
+async fn a_key_does_not_expire_while_its_accepted_entry_waits(program: &Path) {
+    let Some(node) = Node::at(program, "2030-01-01 00:00:00") else { return };
+    let store = node.store().await;
+    give_back(&store, "old").await;
+    store.accept(vec![to_accept("new"), to_accept("old")]).await.unwrap();
+    assert_eq!((lives(&node, "new").await, lives(&node, "old").await), (None, None));
+
+    // As its worker claims and settles it.
+    let attempt = async || acquired(store.claim(with("new", HOUR, UNTIL_OUTCOME)).await);
+    node.set_clock("2030-01-01 00:01:00");
+    store.fail(&attempt().await, Failing::Retry { delay: Duration::ZERO }).await.unwrap();
+    assert_eq!(lives(&node, "new").await, None);
+    node.set_clock("2030-01-01 00:02:00");
+    let mut last = attempt().await;
+    assert_eq!(lives(&node, "new").await, None);
+    last.rules.retention = 5 * HOUR;
+    store.complete(&last, None).await.unwrap();
+    assert_eq!(lives(&node, "new").await, Some(5 * HOUR));
+}
+
+async fn a_full_server_refuses_new_keys_and_lets_running_work_end(program: &Path) {
+    let node = Node::start(program, &[]);
+    let store = node.store().await;
+    finish(&store, "done").await;
+    give_back(&store, "waits").await;
+    let running = claim(&store, "runs").await;
+    node.ask::<()>("CONFIG SET maxmemory 1").await;
+
+    let mut answers = store.claim_many(vec![request("new"), request("waits")]).await;
+    refused(answers.remove(0), Full, "`maxmemory`");
+    assert_eq!(store.complete(&acquired(answers.remove(0)), None).await.unwrap(), COMPLETED);
+    assert_eq!(store.renew(&running).await.unwrap(), SettleAnswer::Applied(Standing::Held));
+    assert_eq!(store.complete(&running, Some(vec![7; 10_000].into())).await.unwrap(), COMPLETED);
+    // Also for a process that starts now.
+    assert!(is_done(&node.store().await, "done").await);
+
+    node.ask::<()>("CONFIG SET maxmemory 0").await;
+    finish(&store, "new").await;
+}
+
+async fn a_full_server_accepts_nothing_new_and_knows_what_it_has_accepted(program: &Path) {
+    let node = Node::start(program, &[]);
+    let store = node.store().await;
+    store.accept(vec![to_accept("known")]).await.unwrap();
+    node.ask::<()>("CONFIG SET maxmemory 1").await;
+    refused(store.accept(vec![to_accept("known"), to_accept("new")]).await, Full, "`maxmemory`");
+    assert!(!node.ask::<bool>(&format!("EXISTS {}", name("new"))).await);
+    let again = store.accept(vec![to_accept("known")]).await.unwrap();
+    assert!(matches!(again[..], [AcceptAnswer::Known(_)]), "{again:?}");
+}

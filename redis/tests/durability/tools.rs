@@ -1,0 +1,148 @@
+//! What most tests here do.
+
+use std::fmt::Debug;
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use einmal::claim::{Claim, ClaimAnswer, Fence, SettleAnswer, Standing};
+use einmal::store::queue::{AcceptRequest, Entry, EntryId, QueueName};
+use einmal::{DedupStoreExt, StoreError, StoreErrorKind};
+use einmal_redis::{RedisConfigBuilder, RedisStore};
+use einmal_services::redis::Flavour;
+use tokio::task::JoinHandle;
+
+use crate::common::{Node, key, request};
+
+pub(crate) const COMPLETED: SettleAnswer = SettleAnswer::Applied(Standing::Completed);
+
+/// A server whose syncs a test can stop. The store can't read that, as with a hosted one.
+pub(crate) const STALLS: &str = "rename-command CONFIG hidden";
+
+/// On one thread, so the store does nothing while a test starts a server.
+pub(crate) fn run(flavour: Flavour, test: impl AsyncFnOnce(&Path)) {
+    let Some(program) = flavour.program_or_skip() else { return };
+    crate::log::listen();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let test = async { tokio::time::timeout(Duration::from_secs(50), Box::pin(test(&program))).await };
+    assert!(runtime.block_on(test).is_ok(), "what the test waits for has not happened");
+}
+
+pub(crate) async fn until(mut holds: impl AsyncFnMut() -> bool) {
+    while !holds().await {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// Asks again as long as the store says that it is away.
+pub(crate) async fn patiently<T, F: Future<Output = Result<T, StoreError>>>(
+    call: impl Fn() -> F,
+) -> Result<T, StoreError> {
+    loop {
+        match call().await {
+            Err(error) if error.kind() == StoreErrorKind::Unavailable => {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            answer => return answer,
+        }
+    }
+}
+
+pub(crate) async fn connect(config: RedisConfigBuilder) -> Result<RedisStore, StoreError> {
+    RedisStore::connect(config.build().unwrap()).await
+}
+
+#[track_caller]
+pub(crate) fn refused<T: Debug>(answer: Result<T, StoreError>, kind: StoreErrorKind, words: &str) {
+    let error = answer.unwrap_err();
+    assert!(
+        error.kind() == kind && error.to_string().contains(words),
+        "not {kind:?} with {words:?}: {error:?}"
+    );
+}
+
+#[track_caller]
+pub(crate) fn acquired(answer: Result<ClaimAnswer, StoreError>) -> Claim {
+    match answer {
+        Ok(ClaimAnswer::Acquired(claim)) => claim,
+        other => panic!("not acquired: {other:?}"),
+    }
+}
+
+pub(crate) async fn claim(store: &RedisStore, id: &str) -> Claim {
+    acquired(store.claim(request(id)).await)
+}
+
+/// Claims and completes.
+pub(crate) async fn finish(store: &RedisStore, id: &str) -> Claim {
+    let claim = claim(store, id).await;
+    assert_eq!(store.complete(&claim, None).await.unwrap(), COMPLETED);
+    claim
+}
+
+/// Claims and releases.
+pub(crate) async fn give_back(store: &RedisStore, id: &str) {
+    store.release(&claim(store, id).await, Duration::ZERO).await.unwrap();
+}
+
+/// Completes in a task of its own, with the same call until there is an answer.
+pub(crate) fn completing(store: &RedisStore, claim: &Claim) -> JoinHandle<SettleAnswer> {
+    let (store, claim) = (store.clone(), claim.clone());
+    tokio::spawn(async move { patiently(|| store.complete(&claim, None)).await.unwrap() })
+}
+
+/// Whether a repeat is known as one.
+pub(crate) async fn is_done(store: &RedisStore, id: &str) -> bool {
+    let request = request(id);
+    matches!(patiently(|| store.claim(request.clone())).await.unwrap(), ClaimAnswer::Completed(_))
+}
+
+pub(crate) fn to_accept(id: &str) -> AcceptRequest {
+    let entry = Entry {
+        queue: QueueName::new("q").unwrap(),
+        id: EntryId::named(&key(id), Fence::new(0), "entry"),
+        order: 0,
+        delay: Duration::ZERO,
+        body: Bytes::from_static(b"body"),
+    };
+    AcceptRequest { key: key(id), fingerprint: None, failed_in: None, entry }
+}
+
+/// The server's key of a record.
+pub(crate) fn name(id: &str) -> String {
+    format!("{{einmal}}:1:s:{id}")
+}
+
+impl Node {
+    /// A line of `INFO`.
+    pub(crate) async fn info(&self, field: &str) -> String {
+        let info: String = self.ask("INFO").await;
+        let value = info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        value.unwrap_or_default().to_owned()
+    }
+
+    /// It needs [`STALLS`].
+    pub(crate) async fn stall(&self) {
+        self.ask::<()>("hidden SET appendfsync no").await;
+    }
+
+    pub(crate) async fn sync_again(&self) {
+        self.ask::<()>("hidden SET appendfsync always").await;
+    }
+
+    /// Whether `call` comes to wait in the server, as the last of so many. Else it has ended.
+    pub(crate) async fn holds_up<T>(&self, call: &JoinHandle<T>, waiting: u32) -> bool {
+        until(async || call.is_finished() || self.info("blocked_clients").await == waiting.to_string()).await;
+        !call.is_finished()
+    }
+
+    /// Whether the server has an outcome, synced or not.
+    pub(crate) async fn has_outcome(&self, id: &str) -> bool {
+        self.ask::<Vec<u8>>(&format!("GETRANGE {} 1 1", name(id))).await == [4]
+    }
+
+    pub(crate) async fn follow(&self, primary: &Self) {
+        self.ask::<()>(&format!("REPLICAOF 127.0.0.1 {}", primary.server.port)).await;
+        until(async || self.info("master_link_status").await == "up").await;
+    }
+}
