@@ -25,6 +25,8 @@ pub(crate) struct Address {
     pub(crate) is_tls: bool,
     pub(crate) user: Option<String>,
     pub(crate) password: Option<String>,
+    /// The login had no colon, and was taken for a password.
+    is_one_word: bool,
     pub(crate) places: Vec<Place>,
     pub(crate) database: u32,
     /// Its name at the Sentinels.
@@ -82,6 +84,7 @@ impl Address {
 
         // At the last one: so a password may have any character.
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        address.is_one_word = !login.contains(':');
         let (user, password) = login.split_once(':').unwrap_or(("", login));
         [address.user, address.password] =
             [user, password].map(|part| (!part.is_empty()).then(|| decoded(part)));
@@ -101,14 +104,25 @@ impl Address {
                 Err(_) => return wrong("must have a database's number behind its hosts, or nothing"),
             }
         }
+        if fragment == "insecure" {
+            address.parameter("insecure=true")?;
+        }
         address.primary = address.primary.or((!fragment.is_empty()).then(|| decoded(fragment)));
         query.split('&').filter(|pair| !pair.is_empty()).try_for_each(|pair| address.parameter(pair))?;
         Ok(address)
     }
 
+    /// Where the password is given beside it, `name@host` names a user.
+    pub(crate) fn without_password(&mut self) {
+        let password = self.password.take();
+        if self.is_one_word {
+            self.user = password;
+        }
+    }
+
     fn parameter(&mut self, pair: &str) -> Result<(), InvalidSetting> {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        match (&*name.to_ascii_lowercase().replace('_', ""), &*value.to_ascii_lowercase()) {
+        match (&*name.to_ascii_lowercase().replace('_', ""), &*value.to_ascii_lowercase().replace('_', "")) {
             ("db" | "database", _) => {
                 self.database = value.parse().or_else(|_| wrong("must have a number as its `db`"))?
             }
@@ -189,6 +203,7 @@ mod tests {
             ("redis://h/hush", "database's number"),
             ("redis://h?hush=1", "not known"),
             ("rediss://h?ssl_cert_reqs=CERT_NONE", "certificate"),
+            ("rediss://h/#insecure", "certificate"),
         ];
         for (text, said) in cases {
             let error = Address::read(text).unwrap_err().to_string();

@@ -62,6 +62,7 @@ pub(crate) struct Client {
     map: Cached<Map>,
     links: Mutex<HashMap<Place, Arc<Cached<Link>>>>,
     marks: Marks,
+    has_started: bool,
 }
 
 impl Client {
@@ -71,15 +72,17 @@ impl Client {
         let placement =
             config.placement.unwrap_or(if map.is_cluster() { Placement::ById } else { Placement::OneNode });
         let (keys, is_cluster) = (Keys::new(&config.prefix, placement), map.is_cluster());
-        let client = Self {
+        let mut client = Self {
             config,
             keys,
             is_cluster,
             map: Cached::of(map),
             links: Mutex::default(),
             marks: Marks::default(),
+            has_started: false,
         };
         let promise = check::at_start(&client).await.map_err(Trouble::into_error)?;
+        client.has_started = true;
         Ok((client, promise))
     }
 
@@ -123,11 +126,12 @@ impl Client {
         is_repeatable: bool,
         send: impl Fn(Arc<Link>, bool) -> F,
     ) -> Result<T, Trouble> {
-        let (mut asked, mut tries, mut breaks) = (None, 0, 0);
+        // Where a node has sent it, and whether for this once.
+        let (mut sent_on, mut tries, mut breaks) = (None, 0, 0);
         loop {
             let map = self.map().await?;
-            let (is_asked, place) = match &asked {
-                Some(place) => (true, place),
+            let (is_asked, place) = match &sent_on {
+                Some((place, is_asked)) => (*is_asked, place),
                 None => (false, map.primary(slot).inspect_err(|_| self.map.forget(&map))?),
             };
             let (trouble, link) = match self.link(place, &map).await {
@@ -143,10 +147,12 @@ impl Client {
                 self.map.forget(&map);
             }
             (tries, breaks) = (tries + 1, breaks + u32::from(is_stale));
-            asked = match (&trouble.cause, &link) {
+            sent_on = match (&trouble.cause, &link) {
                 _ if tries == MOST_TRIES || breaks > 2 => return Err(trouble),
-                (Cause::Ask(other), _) => Some(other.clone()),
-                (Cause::NoScript, Some(link)) => link.load_scripts().await.map(|()| asked)?,
+                (Cause::Ask(other), _) => Some((other.clone(), true)),
+                // The node that tells of all slots may not know it yet.
+                (Cause::Moved, Some(_)) => trouble.moved_to.map(|other| (*other, false)),
+                (Cause::NoScript, Some(link)) => link.load_scripts().await.map(|()| sent_on)?,
                 (Cause::Soon, _) => {
                     tokio::time::sleep(BETWEEN_TRIES).await;
                     None
@@ -160,14 +166,29 @@ impl Client {
     }
 
     async fn map(&self) -> Result<Arc<Map>, Trouble> {
+        let map = self.last_map().await?;
+        let Some(mut turn) = map.turn_to_ask().await else { return Ok(Arc::clone(&map)) };
+        // Who had the turn before may have found a newer one.
+        let last = self.last_map().await?;
+        if !Arc::ptr_eq(&last, &map) {
+            return Ok(last);
+        }
+        Ok(Box::pin(map.newer(&self.config, &mut turn)).await.map_or(last, |newer| self.map.set(newer)))
+    }
+
+    async fn last_map(&self) -> Result<Arc<Map>, Trouble> {
         let discover = async |last: Option<Arc<Map>>| {
             Map::discover(&self.config, &last.map(|map| map.known()).unwrap_or_default()).await
         };
-        let map = self.map.get(|_| true, discover).await?;
-        Ok(match map.newer(&self.config).await {
-            Some(newer) => self.map.set(newer),
-            None => map,
-        })
+        self.map.get(|_| true, discover).await.map_err(|trouble| self.passing(trouble))
+    }
+
+    /// A login that has worked is refused while its password is being changed.
+    fn passing(&self, trouble: Trouble) -> Trouble {
+        match trouble.cause {
+            Cause::Login if self.has_started => Trouble::unavailable(Cause::Login, trouble.error.to_string()),
+            _ => trouble,
+        }
     }
 
     async fn link(&self, place: &Place, map: &Map) -> Result<Arc<Link>, Trouble> {
@@ -183,6 +204,7 @@ impl Client {
             }
         };
         // In a box: else the future of every call would have room for it.
-        cached.get(Link::is_open, async |_| Box::pin(Link::open(self, place, map)).await).await
+        let link = cached.get(Link::is_open, async |_| Box::pin(Link::open(self, place, map)).await).await;
+        link.map_err(|trouble| self.passing(trouble))
     }
 }

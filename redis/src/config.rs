@@ -74,7 +74,7 @@ impl RedisConfig {
 }
 
 impl RedisConfigBuilder {
-    /// In place of the address's. It is asked for at each new connection.
+    /// In place of the address's; `redis://name@host` then names a user. It is asked for at each new connection.
     pub fn password(mut self, password: impl Into<Password>) -> Self {
         self.config.password = Some(password.into());
         self
@@ -145,6 +145,9 @@ impl RedisConfigBuilder {
     pub fn build(self) -> Result<RedisConfig, InvalidSetting> {
         let Self { mut config, address, tls } = self;
         config.address = address?;
+        if config.password.is_some() {
+            config.address.without_password();
+        }
         [&config.password, &config.sentinel_password].into_iter().flatten().try_for_each(Password::check)?;
         let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
         if !(1..=64).contains(&config.prefix.len()) || !config.prefix.chars().all(is_plain) {

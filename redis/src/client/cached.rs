@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::trouble::Trouble;
+use super::trouble::{Cause, Trouble};
 
 /// For so long a failure is the answer.
 const REMEMBERED: Duration = Duration::from_millis(100);
@@ -69,7 +69,9 @@ impl<T> Cached<T> {
         }
         let last = self.lock().0.clone();
         let made = Box::pin(make(last)).await;
-        *failed = made.as_ref().err().map(|trouble| (Instant::now(), trouble.clone()));
+        // A slot that has moved says nothing against the server.
+        let lasting = made.as_ref().err().filter(|trouble| trouble.cause != Cause::Moved);
+        *failed = lasting.map(|trouble| (Instant::now(), trouble.clone()));
         Ok(self.set(made?))
     }
 }

@@ -1,6 +1,8 @@
 //! One connection, logged in.
 
 use std::collections::HashMap;
+use std::io;
+use std::io::ErrorKind::{ConnectionReset, InvalidData, UnexpectedEof};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,8 +51,19 @@ impl Connection {
             "a server with TLS needs `rediss://`"
         };
         let connect = async {
-            let unreachable = |error| {
-                Trouble::unavailable(Cause::Broken, format!("Redis at {place} can't be reached ({error})"))
+            let unreachable = |error: io::Error| {
+                let advice = match (error.kind(), error.to_string()) {
+                    (_, said) if said.contains("not valid for name") => String::new(),
+                    (_, said) if said.contains("peer certificate") => {
+                        "; name who vouches for it by `tls`".to_owned()
+                    }
+                    (InvalidData | UnexpectedEof | ConnectionReset, _) => format!("; {hint}"),
+                    _ => String::new(),
+                };
+                Trouble::unavailable(
+                    Cause::Broken,
+                    format!("Redis at {place} can't be reached ({error}){advice}"),
+                )
             };
             let stream = config.connector.connect(place).await.map_err(unreachable)?;
             let (info, settings) =
@@ -116,8 +129,9 @@ impl Connection {
             }
             Err(Trouble { cause: Cause::Denied, .. }) => Ok(Hello::default()),
             Err(trouble) if !has_login && trouble.error.to_string().contains("NOAUTH") => {
-                Err(Trouble::misuse(format!(
-                    "Redis at {} needs a password: write it as `redis://:password@host`",
+                Err(Trouble::login(format!(
+                    "Redis at {} needs a password: write it as `redis://:password@host`; Sentinels with one of their own \
+                     need the right `sentinel_password`",
                     self.place
                 )))
             }
@@ -126,9 +140,11 @@ impl Connection {
         match (hello, refused) {
             (Ok(hello), _) if hello.mode == "sentinel" => Ok(hello),
             (_, Some(trouble @ Trouble { cause: Cause::Broken | Cause::Silent, .. })) => Err(trouble),
+            // That is said in place of any answer.
+            (_, Some(trouble)) if trouble.error.to_string().contains("max number of clients") => Err(trouble),
             (_, Some(trouble)) => {
                 let advice = "in an address write `%` as %25; Sentinels with another password need `sentinel_password`";
-                Err(Trouble::misuse(format!(
+                Err(Trouble::login(format!(
                     "the login is refused: {}; {advice}",
                     trouble.error.to_string().trim_end_matches("; try again")
                 )))

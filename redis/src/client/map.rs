@@ -8,16 +8,39 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use redis::{FromRedisValue, Value, cmd};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::connection::Connection;
 use super::trouble::{Cause, Trouble};
 use crate::address::Place;
 use crate::config::RedisConfig;
 
-/// A primary that Sentinels have replaced takes writes for several seconds more, and loses them. So they are asked this often,
-/// and are waited for no longer.
+/// A primary that Sentinels have replaced takes writes for several seconds more, and loses them. So they are asked this often.
 const ASK_EVERY: Duration = Duration::from_millis(500);
+/// No call goes by what they said so long ago.
+const TOO_OLD: Duration = Duration::from_secs(1);
+/// Those that were silent the last time are waited for no longer.
+const LEAST_PATIENCE: Duration = Duration::from_millis(250);
+
+/// The last question to the Sentinels.
+#[derive(Debug)]
+pub(super) struct Asked {
+    at: Mutex<Instant>,
+    /// Held by who asks.
+    was_silent: tokio::sync::Mutex<bool>,
+}
+
+type Turn<'a> = tokio::sync::MutexGuard<'a, bool>;
+
+impl Asked {
+    fn now() -> Self {
+        Self { at: Mutex::new(Instant::now()), was_silent: tokio::sync::Mutex::default() }
+    }
+
+    fn age(&self) -> Duration {
+        self.at.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
+    }
+}
 
 #[derive(Debug)]
 pub(super) enum Map {
@@ -26,7 +49,7 @@ pub(super) enum Map {
         primary: Place,
         name: String,
         sentinel: Connection,
-        asked_at: Mutex<Instant>,
+        asked: Asked,
     },
     /// The ranges are in their order. `nodes` has the replicas too.
     Cluster {
@@ -62,12 +85,7 @@ impl Map {
             ("sentinel", _) => {
                 let name = name_of_primary(config, &connection).await?;
                 let primary = primary_of(&connection, &name).await?;
-                Ok(Self::Watched {
-                    primary,
-                    name,
-                    sentinel: connection,
-                    asked_at: Mutex::new(Instant::now()),
-                })
+                Ok(Self::Watched { primary, name, sentinel: connection, asked: Asked::now() })
             }
             _ if config.address.primary.is_some() => {
                 Err(Trouble::misuse(format!("the address names a primary, and {place} is no Sentinel")))
@@ -110,26 +128,41 @@ impl Map {
         rand::seq::IndexedRandom::sample(nodes.as_slice(), &mut rand::rng(), 4).cloned().collect()
     }
 
-    /// What Sentinels say now, where that may differ. Without any of them it stays as it is.
-    pub(super) async fn newer(&self, config: &RedisConfig) -> Option<Self> {
-        let Self::Watched { primary, name, sentinel, asked_at } = self else { return None };
-        {
-            let mut asked_at = asked_at.lock().unwrap_or_else(PoisonError::into_inner);
-            *asked_at = (asked_at.elapsed() >= ASK_EVERY).then(Instant::now)?;
+    /// Where it is time to ask the Sentinels. One caller does, and the others go on; but after a pause all wait for it.
+    pub(super) async fn turn_to_ask(&self) -> Option<Turn<'_>> {
+        let Self::Watched { asked, .. } = self else { return None };
+        let age = asked.age();
+        match age {
+            _ if age < ASK_EVERY => None,
+            _ if age < TOO_OLD => asked.was_silent.try_lock().ok(),
+            _ => Some(asked.was_silent.lock().await),
         }
-        Box::pin(async {
-            match tokio::time::timeout(ASK_EVERY / 2, primary_of(sentinel, name)).await {
-                Ok(Ok(said)) if said == *primary => None,
-                Ok(Ok(primary)) => Some(Self::Watched {
-                    primary,
-                    name: name.clone(),
-                    sentinel: sentinel.clone(),
-                    asked_at: Mutex::new(Instant::now()),
-                }),
-                _ => tokio::time::timeout(ASK_EVERY / 2, Self::discover(config, &[])).await.ok()?.ok(),
-            }
-        })
-        .await
+    }
+
+    /// What Sentinels say now, where that may differ. Without any of them it stays as it is.
+    pub(super) async fn newer(&self, config: &RedisConfig, was_silent: &mut bool) -> Option<Self> {
+        let Self::Watched { primary, name, sentinel, asked } = self else { return None };
+        if asked.age() < ASK_EVERY {
+            return None;
+        }
+        let patience = if *was_silent { LEAST_PATIENCE } else { LEAST_PATIENCE.max(config.timeout / 5) };
+        // So it stays if this caller gives up.
+        *was_silent = true;
+        let newer = match timeout(patience, primary_of(sentinel, name)).await {
+            Ok(Ok(said)) => Ok((said != *primary).then(|| Self::Watched {
+                primary: said,
+                name: name.clone(),
+                sentinel: sentinel.clone(),
+                asked: Asked::now(),
+            })),
+            _ => timeout(patience, Self::discover(config, &[])).await.map(Result::ok),
+        };
+        *was_silent = newer.is_err();
+        let newer = newer.ok().flatten();
+        if newer.is_none() {
+            *asked.at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        }
+        newer
     }
 }
 

@@ -19,6 +19,8 @@ pub(crate) enum Cause {
     /// Its slot is on its way to another node.
     Soon,
     NoMemory,
+    /// The password is wrong, or missing.
+    Login,
     /// The user may not, or the server has no such command.
     Denied,
     /// The key of this number can't be read.
@@ -32,11 +34,13 @@ pub(crate) struct Trouble {
     pub(crate) error: StoreError,
     /// It is that of an earlier call.
     pub(crate) is_remembered: bool,
+    /// Who has the slot now.
+    pub(crate) moved_to: Option<Box<Place>>,
 }
 
 impl Trouble {
     pub(crate) fn new(cause: Cause, kind: StoreErrorKind, message: impl Into<String>) -> Self {
-        Self { cause, error: StoreError::new(kind, message), is_remembered: false }
+        Self { cause, error: StoreError::new(kind, message), is_remembered: false, moved_to: None }
     }
 
     pub(crate) fn unavailable(cause: Cause, message: impl Into<String>) -> Self {
@@ -46,6 +50,10 @@ impl Trouble {
     /// What no waiting mends.
     pub(crate) fn misuse(message: impl Into<String>) -> Self {
         Self::new(Cause::Other, StoreErrorKind::Misuse, message)
+    }
+
+    pub(crate) fn login(message: String) -> Self {
+        Self::new(Cause::Login, StoreErrorKind::Misuse, message)
     }
 
     pub(crate) fn odd() -> Self {
@@ -98,15 +106,16 @@ impl Trouble {
             "NOAUTH" | "WRONGPASS" | "CROSSSLOT" | "WRONGTYPE" => (StoreErrorKind::Misuse, Cause::Other),
             _ => (StoreErrorKind::Unavailable, Cause::Other),
         };
-        Self::new(cause, kind, format!("Redis at {place} said: {code} {words}"))
+        let moved_to = named(place, words).filter(|_| code == "MOVED").map(Box::new);
+        Self { moved_to, ..Self::new(cause, kind, format!("Redis at {place} said: {code} {words}")) }
     }
 }
 
-/// The server in `slot host:port`. Without a host it is on that of the one which said so.
+/// The server in `slot host:port`. Without a known host it is on that of the one which said so.
 fn named(place: &Place, words: &str) -> Option<Place> {
     let (host, port) = words.split_once(' ')?.1.trim().rsplit_once(':')?;
     Some(Place {
-        host: if host.is_empty() { place.host.clone() } else { host.to_owned() },
+        host: if host.is_empty() || host == "?" { place.host.clone() } else { host.to_owned() },
         port: port.parse().ok()?,
     })
 }

@@ -1,0 +1,214 @@
+//! Where keys lie in a Cluster, and what happens while that changes.
+
+use std::time::Duration;
+
+use einmal::claim::{Claim, Token};
+use einmal::store::queue::{Attached, Entry, EntryId, QueueName};
+use einmal::{DedupStore, DedupStoreExt};
+use einmal_redis::{Placement, RedisStore};
+
+use crate::common::{key, request};
+use crate::nodes::Cluster;
+use crate::steps::{
+    all_completed, are_done, claim, completions, config, ids, on_both, open, records, refusal, until,
+    until_said, work,
+};
+
+fn entry() -> Entry {
+    let (queue, id) = (QueueName::new("q").unwrap(), EntryId::from_bytes(*Token::random().as_bytes()));
+    Entry { queue, id, order: 1, delay: Duration::ZERO, body: "sent".into() }
+}
+
+async fn waiting(store: &RedisStore) -> u64 {
+    store.queue().unwrap().look().await.unwrap().iter().map(|counts| counts.waiting).sum()
+}
+
+/// Completes `claims` as one group, which goes slot by slot. `change` happens while it is held up at the node `gate`.
+async fn complete_across(
+    (cluster, gate): (&Cluster, usize),
+    store: &RedisStore,
+    claims: &[Claim],
+    change: impl Future<Output = ()>,
+) {
+    cluster[gate].ask::<()>("CLIENT PAUSE 600000 WRITE").await;
+    let meanwhile = async {
+        until_said(&cluster[gate], "INFO clients", "blocked_clients:1").await;
+        change.await;
+        cluster[gate].ask::<()>("CLIENT UNPAUSE").await;
+    };
+    all_completed(tokio::join!(store.settle_many(completions(claims, Some(0))), meanwhile).0);
+}
+
+#[test]
+fn records_spread_by_default_and_such_a_store_has_no_queue() {
+    on_both(async |program| {
+        let cluster = Cluster::start(program, 3, false, &[]).await;
+        let (store, all) = (cluster[0].store().await, ids("m", 300));
+        work(&store, &all).await;
+        are_done(&cluster[2].store().await, &all).await;
+        let mut keys = 0;
+        for at in 0..3 {
+            assert!((70..130).contains(&records(&cluster[at]).await));
+            assert_eq!(cluster.said(at, "MOVED").await, 0, "each call goes straight to its node");
+            keys += cluster[at].ask::<u64>("DBSIZE").await;
+        }
+        assert_eq!(store.stats().await.unwrap().keys, keys);
+
+        // Braces in an id choose its slot.
+        let odd = ["{a}1", "{a}2", "{}", "}{", "{b"];
+        work(&store, &odd).await;
+        are_done(&store, &odd).await;
+
+        let said = einmal::relay::Relay::builder(store).build().unwrap_err().to_string();
+        assert!(said.contains("queue") && said.contains("`Placement::OneNode`"), "{said}");
+        let other = cluster[0].config().placement(Placement::OneNode);
+        assert!(!refusal(other, "was made with `Placement::ById`").await.is_retryable());
+        open(cluster[0].config().prefix("one").placement(Placement::OneNode)).await;
+        refusal(cluster[0].config().prefix("one"), "was made with `Placement::OneNode`").await;
+        refusal(config(format!("{}/1", cluster[0].server.address())), "a Cluster has only 0").await;
+    });
+}
+
+#[test]
+fn a_store_on_one_node_has_a_queue_and_keeps_it_when_its_slot_moves() {
+    on_both(async |program| {
+        let cluster = Cluster::start(program, 2, false, &[]).await;
+        let (store, done) = (open(cluster[0].config().placement(Placement::OneNode)).await, ids("m", 20));
+        let (queue, slot) = (store.queue().unwrap(), cluster.slot("{einmal}").await);
+        let (from, to) = (cluster.owner(slot), 1 - cluster.owner(slot));
+        let sending = |request| (request, Attached { entries: [entry()].into(), done: None });
+        let requests = completions(&claim(&store, &done).await, None);
+        all_completed(queue.settle_with(requests.into_iter().map(sending).collect()).await);
+        assert_eq!((waiting(&store).await, records(&cluster[from]).await), (20, 20));
+        assert_eq!(cluster[to].ask::<u64>("DBSIZE").await, 0);
+
+        // Wherever its keys are by then, single ones are served and the queue is not.
+        cluster.begin_move(slot, from, to).await;
+        for (most, id) in [(0, "none moved"), (10, "some moved"), (10_000, "all moved")] {
+            cluster.move_keys(slot, from, to, most).await;
+            work(&store, &[id]).await;
+            for id in &done {
+                are_done(&store, &[id]).await;
+            }
+            assert!(queue.push(vec![entry()]).await.unwrap_err().is_retryable(), "{id}");
+        }
+        cluster.end_move(slot, from, to).await;
+        queue.push(vec![entry()]).await.unwrap();
+        assert_eq!((waiting(&store).await, records(&cluster[to]).await), (21, 23));
+        are_done(&store, &done).await;
+    });
+}
+
+#[test]
+fn slots_move_in_the_middle_of_a_batch() {
+    on_both(async |program| {
+        let cluster = Cluster::start(program, 3, false, &[]).await;
+        let (store, mut all) = (cluster[0].store().await, cluster.ids_on(0, "m", 4).await);
+        all.insert(1, cluster.ids_on(2, "gate", 1).await.remove(0));
+        let mut slots = Vec::new();
+        for id in &all {
+            slots.push(cluster.slot(id).await);
+        }
+        let [before, _, left, asked, moved] = slots[..] else { panic!("five slots") };
+        let change = async {
+            for slot in [before, left, asked, moved] {
+                cluster.begin_move(slot, 0, 1).await;
+            }
+            cluster.move_keys(asked, 0, 1, 100).await;
+            cluster.end_move(before, 0, 1).await;
+            cluster.end_move(moved, 0, 1).await;
+        };
+        complete_across((&cluster, 2), &store, &claim(&store, &all).await, change).await;
+        assert!(cluster.said(0, "ASK").await > 0 && cluster.said(0, "MOVED").await > 0);
+        are_done(&store, &all).await;
+
+        cluster.end_move(left, 0, 1).await;
+        cluster.end_move(asked, 0, 1).await;
+        assert_eq!((records(&cluster[0]).await, records(&cluster[1]).await), (0, 4));
+        until("calls go straight to the new node", async || {
+            let before = cluster.said(0, "MOVED").await;
+            are_done(&store, &all).await;
+            cluster.said(0, "MOVED").await == before
+        })
+        .await;
+    });
+}
+
+#[test]
+fn a_moved_slot_is_found_though_the_node_that_is_asked_is_behind() {
+    on_both(async |program| {
+        let cluster = Cluster::start(program, 2, false, &["user default on nopass ~* +@all -cluster|slots"]);
+        let cluster = cluster.await;
+        // It alone tells of slots, and for ever says that the first node has all of them.
+        let announce = format!("cluster-announce-port {}", cluster[0].server.port);
+        let behind = Cluster::start(program, 1, false, &[&announce]).await;
+        let (store, all) = (behind[0].store().await, cluster.ids_on(1, "m", 3).await);
+        work(&store, &all).await;
+        assert_eq!(records(&cluster[1]).await, 3);
+    });
+}
+
+#[test]
+fn a_planned_failover_in_the_middle_of_a_batch_is_not_noticed() {
+    on_both(async |program| {
+        let cluster = Cluster::start(program, 2, true, &[]).await;
+        let (store, mut all) = (cluster[0].store().await, cluster.ids_on(0, "m", 6).await);
+        all.insert(3, cluster.ids_on(1, "gate", 1).await.remove(0));
+        let change = async {
+            // It is given up after five seconds.
+            let fail_over = async {
+                while !cluster[2].ask::<String>("INFO replication").await.contains("role:master") {
+                    let _ =
+                        crate::steps::attempt::<()>(&cluster[2].server.address(), "CLUSTER FAILOVER").await;
+                    let done = until_said(&cluster[2], "INFO replication", "role:master");
+                    let _ = tokio::time::timeout(Duration::from_secs(10), done).await;
+                }
+            };
+            tokio::time::timeout(Duration::from_secs(90), fail_over).await.unwrap();
+            cluster.until_primary(2).await;
+        };
+        complete_across((&cluster, 1), &store, &claim(&store, &all).await, change).await;
+        are_done(&store, &all).await;
+        assert_eq!(records(&cluster[2]).await, 6);
+    });
+}
+
+#[test]
+fn a_primary_dies_in_the_middle_of_a_batch_and_nothing_answered_is_lost() {
+    on_both(async |program| {
+        let mut cluster = Cluster::start(program, 2, true, &[]).await;
+        let store = open(cluster[0].config().wait_for_replicas(1)).await;
+        assert!(store.capabilities().durable_in_failover);
+        let (dying, living) = (cluster.ids_on(0, "a", 11).await, cluster.ids_on(1, "b", 5).await);
+        let all = [&dying[1..], &living[..]].concat();
+        let claims = claim(&store, &all).await;
+        all_completed(store.settle_many(completions(&claims[..5], None)).await);
+
+        // From now on the replica hears nothing.
+        cluster[2].ask::<()>("CONFIG SET masterauth wrong").await;
+        cluster[2].ask::<()>("CLIENT KILL TYPE master").await;
+        let kill = async {
+            let name = format!("GET einmal:1:s:{}", all[5]);
+            let has_result = async || cluster[0].ask::<Vec<u8>>(&name).await.ends_with(all[5].as_bytes());
+            until("the primary has an outcome", has_result).await;
+            cluster.nodes[0].server.kill();
+        };
+        let (mut answers, ()) = tokio::join!(store.settle_many(completions(&claims[5..], None)), kill);
+        all_completed(answers.split_off(5));
+        assert!(answers.iter().all(|answer| answer.as_ref().is_err_and(|error| error.is_retryable())));
+
+        // The only node of the address is gone.
+        cluster[2].ask::<()>("CLUSTER FAILOVER TAKEOVER").await;
+        cluster.until_primary(2).await;
+        until("the new primary is found", async || store.get(&key(&dying[0])).await.is_ok()).await;
+        store.claim(request(&dying[0])).await.unwrap();
+        assert_eq!(records(&cluster[2]).await, 11);
+
+        // Outcomes need a replica again.
+        cluster.nodes[0].server.start().unwrap();
+        until_said(&cluster[0], "INFO replication", "master_link_status:up").await;
+        are_done(&store, &[&all[..5], &living[..]].concat()).await;
+        all_completed(store.settle_many(completions(&claims[5..10], None)).await);
+        are_done(&store, &all).await;
+    });
+}

@@ -1,0 +1,178 @@
+//! Addresses and logins as people write them. Every secret here has `hush` in it.
+
+use std::fmt::{self, Write};
+use std::sync::Mutex;
+
+use einmal::{DedupStore, DedupStoreExt, Password};
+use einmal_services::free_port;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use tracing::field::Field;
+use tracing::span::{Attributes, Id, Record};
+use tracing::{Event, Metadata};
+
+use crate::common::{Node, key, request};
+use crate::steps::{are_done, attempt, config, on_both, open, records, refusal, until, until_said, work};
+
+/// All that this program logs, at any level.
+static LOG: Mutex<String> = Mutex::new(String::new());
+
+struct Log;
+
+fn note(field: &Field, value: &dyn fmt::Debug) {
+    writeln!(LOG.lock().unwrap(), "{field}={value:?}").unwrap();
+}
+
+impl tracing::Subscriber for Log {
+    fn enabled(&self, _: &Metadata<'_>) -> bool {
+        true
+    }
+
+    fn new_span(&self, span: &Attributes<'_>) -> Id {
+        span.record(&mut note);
+        Id::from_u64(1)
+    }
+
+    fn record(&self, _: &Id, values: &Record<'_>) {
+        values.record(&mut note);
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        event.record(&mut note);
+    }
+
+    fn record_follows_from(&self, _: &Id, _: &Id) {}
+    fn enter(&self, _: &Id) {}
+    fn exit(&self, _: &Id) {}
+}
+
+#[test]
+fn a_password_may_have_any_character_and_is_never_shown() {
+    const PASSWORD: &str = "hush@:/?#&=+, ;[ä]%";
+    tracing::subscriber::set_global_default(Log).unwrap();
+    // Other tests have begun.
+    tracing::callsite::rebuild_interest_cache();
+    on_both(async |program| {
+        let node = Node::start(program, &[&format!("requirepass \"{PASSWORD}\"")]);
+        let (port, escaped) = (node.server.port, utf8_percent_encode(PASSWORD, NON_ALPHANUMERIC));
+        let at = |login: &str| config(format!("redis://{login}127.0.0.1:{port}"));
+        work(&open(at(&format!(":{PASSWORD}@")).prefix("p")).await, &["m"]).await;
+        for config in [
+            at(&format!(":{escaped}@")),
+            at(&format!("{escaped}@")),
+            at(&format!("default:{PASSWORD}@")),
+            at("").password(PASSWORD),
+            at(":hush-old@").password(PASSWORD),
+        ] {
+            let store = open(config.clone().prefix("p")).await;
+            are_done(&store, &["m"]).await;
+            let shown = format!("{config:?} {store:#?}");
+            assert!(shown.contains(&port.to_string()) && !shown.contains("hush"), "{shown}");
+        }
+        for (login, words) in [
+            ("", "needs a password"),
+            (":hush@", "the login is refused"),
+            ("hush:hush@", "the login is refused"),
+        ] {
+            assert!(!refusal(at(login), words).await.is_retryable());
+        }
+    });
+    let log = LOG.lock().unwrap().clone();
+    let has_run = einmal_services::redis::Flavour::ALL.iter().any(|flavour| flavour.program().is_some());
+    assert!(log.contains("a new one is made") == has_run && !log.contains("hush"), "{log}");
+}
+
+#[test]
+fn a_user_has_its_password_in_the_address_or_beside_it() {
+    on_both(async |program| {
+        let node = Node::start(program, &["user default off", "user a@b on >hush ~{einmal}:* +@all"]);
+        let at = |login: &str| config(format!("redis://{login}@127.0.0.1:{}", node.server.port));
+        work(&open(at("a%40b:hush")).await, &["m"]).await;
+        for config in [at("a@b:hush"), at("a%40b:").password("hush"), at("a%40b").password("hush")] {
+            are_done(&open(config).await, &["m"]).await;
+        }
+        refusal(at(":hush"), "the login is refused").await;
+    });
+}
+
+#[test]
+fn a_server_without_a_password_or_without_auth_does_not_repeat_one() {
+    on_both(async |program| {
+        for settings in ["", "rename-command AUTH \"\""] {
+            let node = Node::start(program, &[settings]);
+            refusal(node.config().password("hush"), "the login is refused").await;
+        }
+    });
+}
+
+#[test]
+fn a_password_can_change_while_the_store_runs() {
+    on_both(async |program| {
+        let node = Node::start(program, &["user app on >hush-1 ~* +@all"]);
+        let file = node.folder.path().join("secret");
+        std::fs::write(&file, "hush-1\n").unwrap();
+        let config =
+            config(format!("redis://app:@127.0.0.1:{}", node.server.port)).password(Password::file(&file));
+        let store = open(config.clone()).await;
+        work(&store, &["m"]).await;
+
+        node.ask::<()>("ACL SETUSER app resetpass >hush-2").await;
+        node.ask::<()>("CLIENT KILL USER app").await;
+        let between = store.claim(request("n")).await.unwrap_err();
+        assert!(between.is_retryable() && between.to_string().contains("login is refused"), "{between}");
+        assert!(!refusal(config, "login is refused").await.is_retryable(), "at the start it is wrong");
+        std::fs::write(&file, "hush-2\n").unwrap();
+        until("the new one is used", async || store.get(&key("n")).await.is_ok()).await;
+        are_done(&store, &["m"]).await;
+    });
+}
+
+#[test]
+fn a_server_with_too_many_clients_has_not_refused_the_login() {
+    on_both(async |program| {
+        let node = Node::start(program, &["requirepass hush", "maxclients 1"]);
+        let address = format!("redis://:hush@127.0.0.1:{}", node.server.port);
+        let client = redis::Client::open(&*address).unwrap();
+        let only = std::cell::OnceCell::new();
+        until("the only connection", async || client.get_connection().is_ok_and(|it| only.set(it).is_ok()))
+            .await;
+        let error = refusal(config(&address), "Redis at").await;
+        assert!(error.is_retryable() && !error.to_string().contains("login"), "{error}");
+    });
+}
+
+#[test]
+fn a_database_is_kept_across_connections() {
+    on_both(async |program| {
+        let node = Node::start(program, &[]);
+        let address = node.server.address();
+        let store = open(config(format!("{address}/5"))).await;
+        work(&store, &["first"]).await;
+        node.ask::<()>("CLIENT KILL TYPE normal").await;
+        work(&store, &["second"]).await;
+        assert_eq!(attempt::<u64>(&format!("{address}/5"), "DBSIZE").await, Ok(3));
+        assert_eq!(node.ask::<u64>("DBSIZE").await, 0);
+        are_done(&open(config(format!("{address}?db=5"))).await, &["first", "second"]).await;
+        assert!(!refusal(config(format!("{address}/16")), "does not have the database").await.is_retryable());
+    });
+}
+
+#[test]
+fn of_several_hosts_the_primary_is_taken_also_when_they_change_places() {
+    on_both(async |program| {
+        let one = Node::start(program, &[]);
+        let two = Node::start(program, &[&format!("replicaof 127.0.0.1 {}", one.server.port)]);
+        let (dead, silent) = (free_port().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let ports = [dead, silent.local_addr().unwrap().port(), two.server.port, one.server.port];
+        let store = open(config(ports.map(|port| format!("127.0.0.1:{port}")).join(","))).await;
+        work(&store, &["before"]).await;
+        refusal(two.config(), "is a replica").await;
+        assert!(refusal(config(format!("127.0.0.1:{dead}")), "can't be reached").await.is_retryable());
+
+        until_said(&one, "INFO replication", "state=online").await;
+        one.ask::<()>("FAILOVER").await;
+        until_said(&one, "INFO replication", "master_failover_state:no-failover").await;
+        work(&store, &["after"]).await;
+        are_done(&store, &["before"]).await;
+        assert_eq!(records(&two).await, 2);
+    });
+}

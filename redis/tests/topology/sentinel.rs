@@ -1,0 +1,144 @@
+//! Sentinels that fail over only when they are told to.
+
+use std::path::Path;
+use std::time::Duration;
+
+use einmal_redis::RedisStore;
+use einmal_services::free_port;
+use einmal_services::redis::Server;
+use futures_util::future::join_all;
+
+use crate::common::Node;
+use crate::steps::{
+    are_done, attempt, config, ids, on_both, open, records, refusal, until, until_said, work,
+};
+
+fn watching(name: &str, primary: &Node) -> String {
+    let port = primary.server.port;
+    format!("sentinel monitor {name} 127.0.0.1 {port} 1\nsentinel down-after-milliseconds {name} 600000")
+}
+
+async fn pair(program: &Path) -> (Node, Node) {
+    let primary = Node::start(program, &[]);
+    let replica = Node::start(program, &[&format!("replicaof 127.0.0.1 {}", primary.server.port)]);
+    until_said(&replica, "INFO replication", "master_link_status:up").await;
+    (primary, replica)
+}
+
+async fn until_known(sentinel: &Server) {
+    let replicas = async || attempt::<Vec<redis::Value>>(&sentinel.address(), "SENTINEL REPLICAS mine").await;
+    until("the replica is known", async || !replicas().await.unwrap().is_empty()).await;
+}
+
+async fn work_before(store: &RedisStore, replica: &Node) {
+    work(store, &["before"]).await;
+    let record = async || replica.ask::<Vec<u8>>("GET {einmal}:1:s:before").await;
+    until("the replica has it", async || record().await.ends_with(b"before")).await;
+}
+
+/// Then many calls come at once, and each of them is the next.
+async fn fail_over_while_idle(sentinel: &Server, store: &RedisStore, replica: &Node) {
+    // What a store calls idle: no call for a second.
+    let (idle, address) = (tokio::time::sleep(Duration::from_secs(1)), sentinel.address());
+    until("a failover begins", async || attempt::<()>(&address, "SENTINEL FAILOVER mine").await.is_ok())
+        .await;
+    let primary = async || attempt::<(String, u16)>(&address, "SENTINEL GET-MASTER-ADDR-BY-NAME mine").await;
+    until("the replica is named", async || primary().await.unwrap().1 == replica.server.port).await;
+    idle.await;
+
+    let all = ids("after", 8);
+    join_all(all.chunks(1).map(|id| work(store, id))).await;
+    assert_eq!(records(replica).await, 9);
+    are_done(store, &[all, vec!["before".to_owned()]].concat()).await;
+}
+
+#[test]
+fn the_next_call_reaches_the_new_primary_when_the_old_one_is_dead() {
+    on_both(async |program| {
+        let (mut primary, replica) = pair(program).await;
+        let sentinel = Node::start(program, &[&watching("mine", &primary)]);
+        let store = sentinel.store().await;
+        work_before(&store, &replica).await;
+        until_known(&sentinel.server).await;
+        primary.server.kill();
+        fail_over_while_idle(&sentinel.server, &store, &replica).await;
+    });
+}
+
+/// The old one would take writes for some seconds more, and lose them.
+#[test]
+fn the_next_call_reaches_the_new_primary_though_the_old_one_answers() {
+    on_both(async |program| {
+        let (primary, replica) = pair(program).await;
+        let sentinel = Node::start(program, &[&watching("mine", &primary)]);
+        let store = sentinel.store().await;
+        work_before(&store, &replica).await;
+        fail_over_while_idle(&sentinel.server, &store, &replica).await;
+    });
+}
+
+#[test]
+fn work_goes_on_without_a_sentinel_and_another_tells_of_the_failover() {
+    on_both(async |program| {
+        let (primary, replica) = pair(program).await;
+        let (watch, folder) = (watching("mine", &primary), tempfile::tempdir().unwrap());
+        let mut first = Server::new(program, folder.path(), &[&watch]).unwrap();
+        let mut second = Node::start(program, &[&watch]);
+        let address =
+            format!("redis+sentinel://127.0.0.1:{},127.0.0.1:{}/mine", first.port, second.server.port);
+        let store = open(config(address)).await;
+        second.server.kill();
+        // Long enough for the store to ask again.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        work_before(&store, &replica).await;
+        first.start().unwrap();
+        fail_over_while_idle(&first, &store, &replica).await;
+    });
+}
+
+#[test]
+fn the_name_of_the_primary_is_needed_where_there_are_two() {
+    on_both(async |program| {
+        let [one, two] = [(); 2].map(|()| Node::start(program, &[]));
+        let sentinel = Node::start(program, &[&watching("one", &one), &watching("Two", &two)]);
+        let address = sentinel.server.address();
+        refusal(config(&address), "`?master=`").await;
+        let dead = free_port().unwrap();
+        let unknown = config(format!("{address},127.0.0.1:{dead}?master=hush"));
+        assert!(!refusal(unknown, "watches no primary of the name").await.is_retryable());
+        refusal(config(format!("{}?master=one", one.server.address())), "is no Sentinel").await;
+
+        work(&open(config(format!("{address}/3?master=Two"))).await, &["m"]).await;
+        assert!(two.ask::<String>("INFO keyspace").await.contains("db3:keys=2"));
+    });
+}
+
+#[test]
+fn sentinels_have_no_password_or_the_same_or_their_own() {
+    on_both(async |program| {
+        let (locked, free) = (Node::start(program, &["requirepass hush-1"]), Node::start(program, &[]));
+        let start = |primary, more| Node::start(program, &[&watching("mine", primary), more]);
+        let with_login =
+            |sentinel: &Node| config(format!("redis://:hush-1@127.0.0.1:{}", sentinel.server.port));
+        for (id, setting) in [("none", ""), ("same", "requirepass hush-1")] {
+            work(&open(with_login(&start(&locked, setting))).await, &[id]).await;
+        }
+
+        let sentinel = start(&locked, "requirepass hush-2");
+        let store = open(with_login(&sentinel).sentinel_password("hush-2")).await;
+        are_done(&store, &["none", "same"]).await;
+        assert!(!format!("{store:?}").contains("hush"));
+        refusal(with_login(&sentinel), "`sentinel_password`").await;
+        refusal(with_login(&sentinel).sentinel_password("hush-3"), "`sentinel_password`").await;
+        refusal(
+            sentinel.config().sentinel_password("hush-2"),
+            &format!("{} needs a password", locked.server.port),
+        )
+        .await;
+
+        let sentinel = start(&free, "requirepass hush-2");
+        work(&open(sentinel.config().sentinel_password("hush-2")).await, &["m"]).await;
+        refusal(sentinel.config(), "`sentinel_password`").await;
+        refusal(sentinel.config().sentinel_password("hush-3"), "`sentinel_password`").await;
+    });
+}

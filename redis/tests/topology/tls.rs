@@ -1,0 +1,134 @@
+//! Encrypted connections.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use einmal::Tls;
+use einmal_services::free_port;
+use tempfile::TempDir;
+
+use crate::common::Node;
+use crate::steps::{are_done, config, ids, on_both, open, records, refusal, work};
+
+/// A root, and what it has signed for 127.0.0.1.
+struct Authority(TempDir);
+
+impl Authority {
+    fn new() -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let settings = "[req]\ndistinguished_name = d\n[d]\n[root]\nbasicConstraints = critical, CA:TRUE\n\
+                        [leaf]\nsubjectAltName = IP:127.0.0.1\nbasicConstraints = CA:FALSE\n";
+        std::fs::write(folder.path().join("conf"), settings).unwrap();
+        let new = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -config conf";
+        for line in [
+            format!("req -x509 {new} -subj /CN=root -extensions root -days 2 -keyout root.key -out root.pem"),
+            format!("req {new} -subj /CN=leaf -keyout leaf.key -out leaf.csr"),
+            "x509 -req -in leaf.csr -CA root.pem -CAkey root.key -set_serial 2 -days 2 -extfile conf \
+             -extensions leaf -out leaf.pem"
+                .to_owned(),
+        ] {
+            let made = Command::new("openssl").args(line.split(' ')).current_dir(&folder).output().unwrap();
+            assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        }
+        Self(folder)
+    }
+
+    fn text(&self, name: &str) -> String {
+        std::fs::read_to_string(self.0.path().join(name)).unwrap()
+    }
+
+    fn trusted(&self) -> Tls {
+        Tls::default().trust(self.text("root.pem"))
+    }
+
+    /// A server, and the port at which it has TLS.
+    fn server(&self, program: &Path, more: &str) -> (Node, u16) {
+        let (port, file) = (free_port().unwrap(), |name| self.0.path().join(name));
+        let settings = format!(
+            "tls-port {port}\ntls-cert-file {:?}\ntls-key-file {:?}\ntls-ca-cert-file {:?}",
+            file("leaf.pem"),
+            file("leaf.key"),
+            file("root.pem")
+        );
+        (Node::start(program, &[&settings, more]), port)
+    }
+}
+
+#[test]
+fn a_server_is_trusted_by_its_root_and_its_name() {
+    let (ours, theirs) = (Authority::new(), Authority::new());
+    on_both(async |program| {
+        let (_node, port) = ours.server(program, "tls-auth-clients no\nrequirepass hush");
+        let at = |host| config(format!("rediss://:hush@{host}:{port}"));
+        let (store, all) = (open(at("127.0.0.1").tls(ours.trusted())).await, ids("m", 2000));
+        work(&store, &all).await;
+        are_done(&store, &all).await;
+        refusal(at("127.0.0.1").tls(theirs.trusted()), "name who vouches for it by `tls`").await;
+        refusal(at("localhost").tls(ours.trusted()), "not valid for name").await;
+    });
+}
+
+#[test]
+fn the_wrong_scheme_is_named() {
+    let ours = Authority::new();
+    on_both(async |program| {
+        let (node, port) = ours.server(program, "tls-auth-clients no");
+        refusal(config(format!("redis://:hush@127.0.0.1:{port}")), "needs `rediss://`").await;
+        // It waits for the end of a line, unless the handshake happens to have one.
+        let plain =
+            config(format!("rediss://127.0.0.1:{}", node.server.port)).timeout(Duration::from_millis(300));
+        refusal(plain.tls(ours.trusted()), "needs `redis://`").await;
+        let said = node.config().tls(ours.trusted()).build().unwrap_err().to_string();
+        assert!(said.contains("`rediss://`"), "{said}");
+    });
+}
+
+#[tokio::test]
+async fn a_handshake_that_is_answered_in_plain_names_the_scheme() {
+    use tokio::io::AsyncWriteExt;
+
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let config =
+        config(format!("rediss://{}", listener.local_addr().unwrap())).tls(Authority::new().trusted());
+    let answer = async {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        stream.write_all(b"-ERR unknown command\r\n").await.unwrap();
+        stream
+    };
+    tokio::join!(refusal(config, "needs `redis://`"), answer);
+}
+
+#[test]
+fn a_client_shows_its_certificate() {
+    let (ours, theirs) = (Authority::new(), Authority::new());
+    on_both(async |program| {
+        let (_node, port) = ours.server(program, "tls-auth-clients yes");
+        let bare = config(format!("rediss://127.0.0.1:{port}")).tls(ours.trusted());
+        let showing = |certificate: &Authority, key: &Authority| {
+            bare.clone().tls(ours.trusted().identity(certificate.text("leaf.pem"), key.text("leaf.key")))
+        };
+        let store = open(showing(&ours, &ours)).await;
+        work(&store, &["m"]).await;
+        let shown = format!("{store:?} {:?}", showing(&ours, &ours));
+        assert!(!shown.contains(ours.text("leaf.key").lines().nth(1).unwrap()), "{shown}");
+
+        refusal(bare.clone(), "a client's certificate").await;
+        refusal(showing(&theirs, &theirs), "a client's certificate").await;
+        let said = showing(&ours, &theirs).build().unwrap_err().to_string();
+        assert!(said.contains("don't belong together"), "{said}");
+    });
+}
+
+#[test]
+fn sentinels_and_their_primary_are_both_reached_with_tls() {
+    let ours = Authority::new();
+    on_both(async |program| {
+        let (primary, port) = ours.server(program, "tls-auth-clients no");
+        let watch =
+            format!("sentinel monitor mine 127.0.0.1 {port} 1\ntls-replication yes\ntls-auth-clients no");
+        let (_sentinel, port) = ours.server(program, &watch);
+        work(&open(config(format!("rediss://127.0.0.1:{port}")).tls(ours.trusted())).await, &["m"]).await;
+        assert_eq!(records(&primary).await, 1);
+    });
+}
