@@ -20,6 +20,8 @@ pub(crate) enum Task {
     Upkeep(Told),
     /// The store on PostgreSQL beside `pgbench`, and while it purges.
     Postgres(Told),
+    /// The store on Redis beside the bare client.
+    Redis(Told),
     /// From Kafka into the inbox on PostgreSQL, beside loops written by hand.
     Inbox(Told),
     /// The relay into Kafka from fjall and PostgreSQL, and what it costs a handler to send.
@@ -55,6 +57,11 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         }
         Task::Store(told) => ("store", told, SUBJECTS.as_slice()),
         Task::Upkeep(told) => ("upkeep", told, SUBJECTS.as_slice()),
+        Task::Redis(told) => {
+            crate::test::fetch_redis_servers()?;
+            // The same build as that of the layer's benchmark.
+            ("redis", told, ["--features", "fjall,http"].as_slice())
+        }
         Task::Postgres(told) => ("postgres", told, POSTGRES.as_slice()),
         Task::Http(told) => ("http", told, &["--features", "fjall,http"][..]),
     };

@@ -26,7 +26,7 @@ const STEPS: &[Step] = &[
     ("the adapters' features", features::run),
     ("rust-version", rust_version::run),
     ("licences, sources, advisories", deny::run),
-    ("core and PostgreSQL without features", core_alone),
+    ("core, PostgreSQL and Redis without features", core_alone),
     ("core with fjall alone", fjall_alone),
     ("lints", lints),
     ("lints of the benchmarks", bench::lints),
@@ -56,7 +56,8 @@ fn format(root: &Path) -> Result<()> {
 
 /// Without a database or TLS nothing may be left unused, so lints and not the build alone.
 fn core_alone(root: &Path) -> Result<()> {
-    let thin = ["clippy", "-p", "einmal", "-p", "einmal-postgres", "--no-default-features"];
+    let thin =
+        ["clippy", "-p", "einmal", "-p", "einmal-postgres", "-p", "einmal-redis", "--no-default-features"];
     run_command(cargo(root).args(thin).args(["--", "-D", "warnings"]))
 }
 

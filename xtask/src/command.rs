@@ -29,6 +29,14 @@ pub(crate) fn outside_xtask(program: &Path, root: &Path) -> Command {
     command
 }
 
+/// What installs a package of conda-forge into `folder`; `None` without micromamba.
+pub(crate) fn conda_forge(package: &str, folder: &Path) -> Option<Command> {
+    let mut command = Command::new(einmal_services::which("micromamba")?);
+    command.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge"]);
+    command.arg("--prefix").arg(folder).arg(package);
+    Some(command)
+}
+
 /// Runs it with our own output, and fails when it fails.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     let line = show(command);

@@ -12,10 +12,11 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use einmal_services::postgres::{BIN, Cluster, Programs};
+use einmal_services::redis::Flavour;
 use einmal_services::{Exempt, Service};
 
 use crate::bench;
-use crate::command::{cargo, run as run_command, timed};
+use crate::command::{cargo, conda_forge, run as run_command, timed};
 use crate::services::{From, Session, interrupt, required};
 use runner::Runner;
 
@@ -53,6 +54,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let mut session = Session::begin(root, needed, From::Any)?;
     interrupt::check()?;
     session.report().print();
+    fetch_redis_servers()?;
 
     let addresses = session.report().addresses();
     let mut tests = Ok(());
@@ -83,6 +85,14 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
         bail!("skipped tests: {counted}; none may be skipped here");
     }
     Ok(())
+}
+
+/// Each test starts its own. Without micromamba they are skipped, and say so.
+pub(crate) fn fetch_redis_servers() -> Result<()> {
+    let missing = Flavour::ALL.into_iter().filter(|flavour| flavour.program().is_none());
+    missing
+        .filter_map(|flavour| conda_forge(flavour.names().2, &flavour.folder()))
+        .try_for_each(|mut install| run_command(&mut install))
 }
 
 impl Args {

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use einmal_services::which;
 
-use crate::command::{cargo, run};
+use crate::command::{cargo, conda_forge, run};
 
 const NEXTEST: &str = "cargo-nextest";
 
@@ -20,16 +20,7 @@ impl Runner {
         let folder = root.join("target").join(NEXTEST);
         let fetched = || Some(folder.join("bin").join(NEXTEST)).filter(|program| program.is_file());
         let fetch = || {
-            let mut micromamba = Command::new(which("micromamba")?);
-            micromamba.args([
-                "create",
-                "--yes",
-                "--quiet",
-                "--override-channels",
-                "--channel",
-                "conda-forge",
-            ]);
-            run(micromamba.arg("--prefix").arg(&folder).arg(NEXTEST)).ok()?;
+            run(&mut conda_forge(NEXTEST, &folder)?).ok()?;
             fetched()
         };
         let Some(program) = which(NEXTEST).or_else(fetched).or_else(fetch) else {

@@ -2,14 +2,14 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpStream};
-use std::process::{Child, Command};
+use std::process::Child;
 use std::thread::sleep;
 
 use anyhow::{Context, Result, bail, ensure};
 use einmal_services::rabbitmq::{Node, Release};
 
 use super::super::interrupt;
-use super::{POLL, POLLS, Place, Started, free_port, tail, which};
+use super::{POLL, POLLS, Place, Started, free_port, tail};
 
 const PACKAGE: &str = "rabbitmq-server=4.2";
 
@@ -20,14 +20,11 @@ pub(super) fn missing() -> Vec<&'static str> {
 /// Debian has no RabbitMQ 4, and conda-forge has. Without it the tests that need it are skipped, or fail where services
 /// are required.
 fn fetch_four(place: &Place<'_>) {
-    let Some(micromamba) = which("micromamba").filter(|_| place.fetch && !Release::Four.is_here()) else {
-        return;
-    };
-    eprintln!("fetching {PACKAGE} with micromamba");
     let folder = Release::folder_of_four();
-    let mut command = Command::new(micromamba);
-    command.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge"]);
-    if let Err(error) = place.run(command.arg("--prefix").arg(&folder).arg(PACKAGE)) {
+    let install = crate::command::conda_forge(PACKAGE, &folder);
+    let Some(mut install) = install.filter(|_| place.fetch && !Release::Four.is_here()) else { return };
+    eprintln!("fetching {PACKAGE} with micromamba");
+    if let Err(error) = place.run(&mut install) {
         eprintln!("no {PACKAGE}: {error:#}{}", tail(&place.log));
         // Half of it would be taken for the whole.
         let _ = fs::remove_dir_all(folder);
