@@ -9,6 +9,8 @@ pub mod machine;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 pub mod process;
+#[cfg(feature = "http")]
+pub mod redis;
 pub mod witness;
 
 use std::path::PathBuf;

@@ -184,6 +184,7 @@ async fn cell(args: &Args, subject: Subject, connections: usize, kind: Kind) -> 
 struct Server {
     child: Child,
     address: SocketAddr,
+    _redis: Option<einmal_services::redis::Server>,
 }
 
 impl Server {
@@ -191,13 +192,15 @@ impl Server {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("--serve").arg(subject.to_possible_value().context("no name")?.get_name());
         command.args(accepts.then_some("--accepted"));
+        let redis = subject.is_on_redis().then(|| einmal_bench::redis::start(dir)).transpose()?;
+        command.envs(redis.iter().map(|redis| (server::REDIS, redis.address())));
         let mut child = command.arg("--dir").arg(dir).stdout(Stdio::piped()).spawn()?;
         let mut line = String::new();
         if let Some(stdout) = child.stdout.take() {
             BufReader::new(stdout).read_line(&mut line)?;
         }
         match line.trim().parse() {
-            Ok(address) => Ok(Self { child, address }),
+            Ok(address) => Ok(Self { child, address, _redis: redis }),
             Err(_) => {
                 child.kill()?;
                 Err(anyhow::anyhow!("the server did not start: {}", child.wait()?))

@@ -1,26 +1,32 @@
 //! The server of one cell, in a process of its own: the handler bare, or behind the layer.
 
+use std::env::var;
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use axum::Router;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use bytes::Bytes;
 use clap::ValueEnum;
 use einmal::{DedupStore, MemoryStore, SledConfig, SledStore};
 use einmal_bench::process::{cpu, memory};
+use einmal_bench::redis::ByHand;
 use einmal_bench::witness::Witness;
 use einmal_http::{Accept, Accepting, IdempotencyLayer, Respond};
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
+use einmal_redis::{RedisConfig, RedisStore};
 use einmal_services::Service;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 /// Keys that a cell can have: none gets near to it in its time.
 const KEYS: u64 = 64 << 20;
+
+/// Names the cell's own Redis to its server.
+pub(crate) const REDIS: &str = "EINMAL_BENCH_REDIS";
 
 /// What answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -35,6 +41,10 @@ pub(crate) enum Subject {
     Fjall,
     /// On PostgreSQL.
     Postgres,
+    /// On Redis.
+    Redis,
+    /// The handler between `SET NX` and `SET` of the bare client. It keeps no fingerprint, and has only fresh keys.
+    RedisByHand,
 }
 
 impl Subject {
@@ -45,7 +55,13 @@ impl Subject {
             Self::Sled => "behind the layer, sled, durable against power loss",
             Self::Fjall => "behind the layer, fjall, durable against power loss",
             Self::Postgres => "behind the layer, PostgreSQL",
+            Self::Redis => "behind the layer, Redis; ÷ the next",
+            Self::RedisByHand => "between two writes to Redis by hand",
         }
+    }
+
+    pub(crate) const fn is_on_redis(self) -> bool {
+        matches!(self, Self::Redis | Self::RedisByHand)
     }
 
     pub(crate) const fn is_built(self) -> bool {
@@ -88,6 +104,16 @@ pub(crate) async fn serve(subject: Subject, accepts: bool, dir: &Path) -> Result
         #[cfg(not(feature = "fjall"))]
         Subject::Fjall => anyhow::bail!("fjall needs the feature of that name"),
         Subject::Postgres => behind(app, accepts, PostgresStore::connect(postgres()?).await?)?,
+        Subject::Redis => behind(app, accepts, RedisStore::connect(RedisConfig::new(var(REDIS)?)?).await?)?,
+        Subject::RedisByHand => {
+            let (redis, witness) = (ByHand::connect(&var(REDIS)?).await?, Arc::clone(&asked));
+            let pay = move |headers: HeaderMap, order: Bytes| async move {
+                pay_by_hand(&redis, &witness, &headers, &order)
+                    .await
+                    .map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+            };
+            Router::new().route("/payments", post(pay))
+        }
     };
     let done = get(move || {
         let (handled, unique) = (asked.handled(), asked.unique());
@@ -106,6 +132,20 @@ fn pay(witness: &Witness, order: &[u8]) -> axum::response::Response {
     witness.handle(payment.payment.as_bytes(), order);
     let receipt = serde_json::to_vec(&payment).unwrap_or_default();
     (StatusCode::CREATED, [(header::CONTENT_TYPE, "application/json")], receipt).into_response()
+}
+
+async fn pay_by_hand(
+    redis: &ByHand,
+    witness: &Witness,
+    headers: &HeaderMap,
+    order: &[u8],
+) -> Result<axum::response::Response> {
+    let key = headers.get("idempotency-key").context("no key")?.to_str()?;
+    anyhow::ensure!(redis.claim(key).await?, "a repeat");
+    let (head, body) = pay(witness, order).into_parts();
+    let body = axum::body::to_bytes(body, usize::MAX).await?;
+    redis.complete(key, &body).await?;
+    Ok((head, body).into_response())
 }
 
 fn behind(app: Router, accepts: bool, store: impl DedupStore) -> Result<Router> {

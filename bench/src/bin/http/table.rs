@@ -33,10 +33,11 @@ impl Table {
         Spread::of(self.0.get(&what)?.values().flatten().map(of))
     }
 
-    /// To the handler bare, each round by itself.
+    /// To the handler bare, or on Redis with the bare client; each round by itself.
     fn ratio(&self, (connections, kind, subject): What) -> Option<Spread> {
+        let bare = if subject == Subject::Redis { Subject::RedisByHand } else { Subject::Bare };
         let (these, bare) =
-            (self.0.get(&(connections, kind, subject))?, self.0.get(&(connections, kind, Subject::Bare))?);
+            (self.0.get(&(connections, kind, subject))?, self.0.get(&(connections, kind, bare))?);
         let ratio = |(round, line): (&usize, &Option<Line>)| {
             Some(line.as_ref()?.per_second / bare.get(round)?.as_ref()?.per_second)
         };
