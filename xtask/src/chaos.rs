@@ -24,6 +24,14 @@ pub(crate) enum Task {
     },
     /// Workers that share the inbox on a PostgreSQL of their own.
     Postgres(Run),
+    /// Workers that share a Redis of their own, which is killed and failed over.
+    Redis {
+        /// What they consume from.
+        #[arg(long, value_enum, default_value_t)]
+        broker: Broker,
+        #[command(flatten)]
+        run: Run,
+    },
     /// Three workers that each send the next message, over Kafka, RabbitMQ, PostgreSQL and fjall.
     Chain {
         /// Messages that go in.
@@ -59,6 +67,15 @@ pub(crate) enum Queue {
     Classic,
 }
 
+#[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
+pub(crate) enum Broker {
+    /// Kafka.
+    #[default]
+    Kafka,
+    /// RabbitMQ, with a quorum queue.
+    Amqp,
+}
+
 #[derive(clap::Args)]
 pub(crate) struct Run {
     /// How long faults are made. It ends when all that was sent is settled.
@@ -80,6 +97,14 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         Task::Postgres(run) => {
             let mut session = Session::begin(root, &[Service::Kafka, Service::Postgres], From::Any)?;
             run_command(chaos(root, "postgres", run)?.envs(session.report().addresses())).and(session.end())
+        }
+        Task::Redis { broker, run } => {
+            let (service, on) = match broker {
+                Broker::Kafka => (Service::Kafka, "redis-kafka"),
+                Broker::Amqp => (Service::RabbitMq, "redis-amqp"),
+            };
+            let mut session = Session::begin(root, &[service], From::Any)?;
+            run_command(chaos(root, on, run)?.envs(session.report().addresses())).and(session.end())
         }
         Task::Chain { inputs, seed } => {
             install(root, &[Service::Kafka, Service::RabbitMq, Service::Postgres])?;

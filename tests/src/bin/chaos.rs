@@ -1,4 +1,4 @@
-//! `cargo xtask chaos kafka`, `amqp`, `postgres` and `chain`: faults at random against a worker on a real broker, and a count at the end.
+//! `cargo xtask chaos kafka`, `amqp`, `postgres`, `redis` and `chain`: faults at random against a worker on a real broker, and a count at the end.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -7,13 +7,15 @@ use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
 use einmal_amqp::Queues;
 use einmal_services::Service;
+use einmal_services::redis::Flavour;
 use einmal_tests::chaos::amqp::RabbitMq;
 use einmal_tests::chaos::kafka::Kafka;
 use einmal_tests::chaos::run::{Settings, run};
-use einmal_tests::chaos::{chain, inbox};
+use einmal_tests::chaos::{chain, inbox, redis};
 use tracing_subscriber::EnvFilter;
 
 const NONE: &str = "no broker of its own can be had: it needs `cargo xtask services up --from programs`";
+const NO_REDIS: &str = "no Redis: set EINMAL_REDIS_SERVER, or run `cargo xtask test` with micromamba";
 
 /// Which broker.
 #[derive(Clone, Copy, ValueEnum)]
@@ -26,6 +28,10 @@ enum On {
     Classic,
     /// The inbox on PostgreSQL, fed by the Kafka of `EINMAL_KAFKA_BROKERS`.
     Postgres,
+    /// The store on Redis, fed by the Kafka of `EINMAL_KAFKA_BROKERS`.
+    RedisKafka,
+    /// The same, fed by the RabbitMQ of `EINMAL_AMQP_URL`.
+    RedisAmqp,
     /// Three workers that send on, over Kafka, RabbitMQ, PostgreSQL and fjall.
     Chain,
 }
@@ -67,6 +73,12 @@ async fn main() -> Result<ExitCode> {
             let settings = Settings { worker: settings.worker.with_file_name("inbox-worker"), ..settings };
             let report =
                 inbox::run(settings, Service::Kafka.address().context(NONE)?).await?.context(NONE)?;
+            return tell(&report, report.ok);
+        }
+        On::RedisKafka | On::RedisAmqp => {
+            let broker = if matches!(args.on, On::RedisKafka) { Service::Kafka } else { Service::RabbitMq };
+            let program = Flavour::Redis.program().context(NO_REDIS)?;
+            let report = redis::run(settings, &program, broker.address().context(NONE)?).await?;
             return tell(&report, report.ok);
         }
         On::Chain => {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use einmal_amqp::Queues;
+use einmal_services::redis::Flavour;
 use einmal_services::{Service, address_or_skip, skip};
 use einmal_tests::chaos::amqp::RabbitMq;
 use einmal_tests::chaos::broker::Broker;
@@ -67,4 +68,26 @@ async fn a_chain_of_three_workers_has_each_effect_once_and_in_order_under_each_f
         Some(report) => assert!(report.ok, "{report:#?}"),
         None => skip(test, Service::Kafka, NONE_OF_ITS_OWN),
     }
+}
+
+async fn each_fault_of_redis(broker: Service, test: &str) {
+    let Some(broker) = address_or_skip(broker, test) else { return };
+    let Some(program) = Flavour::Redis.program_or_skip() else { return };
+    // Its workers are tasks, and need no program.
+    let settings = Settings { time: Duration::ZERO, seed: 7, rate: 100, worker: "".into() };
+    let report = einmal_tests::chaos::redis::run(settings, &program, broker).await.unwrap();
+    println!("{report:#?}");
+    assert!(report.ok, "see above");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_fault_of_redis_on_kafka_loses_nothing_and_runs_nothing_settled_again() {
+    let test = "each_fault_of_redis_on_kafka_loses_nothing_and_runs_nothing_settled_again";
+    each_fault_of_redis(Service::Kafka, test).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_fault_of_redis_on_rabbitmq_loses_nothing_and_runs_nothing_settled_again() {
+    let test = "each_fault_of_redis_on_rabbitmq_loses_nothing_and_runs_nothing_settled_again";
+    each_fault_of_redis(Service::RabbitMq, test).await;
 }

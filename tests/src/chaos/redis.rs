@@ -1,0 +1,273 @@
+//! Two workers share a store on a Redis with a replica and a Sentinel. It is killed, failed over and stopped, and they
+//! are dropped.
+//!
+//! A handler that a fault has cut off from its outcome may run again. None may start once a delivery of its id is settled.
+
+use std::collections::{BTreeMap, HashSet};
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use einmal::worker::{Lanes, Worker, WorkerConfig};
+use einmal::{Clock, Context, Failure, Idempotent, Policy, Scope, SystemClock};
+use einmal_amqp::{AmqpConfig, AmqpConsumer, Queues};
+use einmal_kafka::KafkaConsumer;
+use einmal_redis::{RedisConfig, RedisStore};
+use einmal_services::redis::Server;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedMutRandom, IndexedRandom};
+use rand::{RngExt, SeedableRng};
+use rustix::process::{Pid, Signal, kill_process};
+use serde::Serialize;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::kafka::{PARTITIONS, produce};
+use super::producer::Producer;
+use super::run::Settings;
+use crate::amqp::Queue;
+use crate::kafka::Topic;
+use crate::log_broker::{Watched, id_of};
+use crate::points::Killer;
+use crate::running::{LOOK, PATIENCE, Progress, until};
+use crate::witness::{Lines, Place, Tail};
+
+/// A call of the store may take a third of it, and has to wait for two disks on a busy machine.
+const LEASE: Duration = Duration::from_secs(6);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum Fault {
+    KillPrimary,
+    FailOver,
+    /// Sometimes for longer than a call may take.
+    StopPrimary,
+    DropWorker,
+}
+
+/// Each comes once, and then they are drawn.
+const FAULTS: [Fault; 4] = [Fault::KillPrimary, Fault::FailOver, Fault::StopPrimary, Fault::DropWorker];
+
+/// What came of it.
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    /// Whether all is as it must be.
+    pub ok: bool,
+    seed: u64,
+    produced: usize,
+    distinct: usize,
+    /// Ids that were settled before a handler had come to its end.
+    lost: usize,
+    started_after_settled: usize,
+    /// Further runs to the end, of ids that were not settled yet.
+    doubled_before_settled: usize,
+    faults: BTreeMap<Fault, usize>,
+}
+
+/// Reads the one file in which starts, ends and settled deliveries stand in their order.
+#[derive(Default)]
+struct Seen {
+    report: Report,
+    ended: HashSet<String>,
+    settled_ids: HashSet<String>,
+    settled: HashSet<usize>,
+}
+
+impl Seen {
+    fn read(&mut self, log: &mut Tail) -> Result<()> {
+        for line in log.more()? {
+            match line.split_once(' ').context("a line of one word")? {
+                ("start", id) => {
+                    self.report.started_after_settled += usize::from(self.settled_ids.contains(id))
+                }
+                ("end", id) if self.settled_ids.contains(id) => {}
+                ("end", id) => {
+                    self.report.doubled_before_settled += usize::from(!self.ended.insert(id.into()))
+                }
+                (number, _) => {
+                    let id = id_of(number.parse()?);
+                    self.report.lost += usize::from(!self.ended.contains(&id) & self.settled_ids.insert(id));
+                    self.settled.insert(number.parse()?);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+enum Feed {
+    Kafka(Topic),
+    Amqp(Queue),
+}
+
+async fn work(feed: Arc<Feed>, config: RedisConfig, place: Place) -> Result<()> {
+    let store = loop {
+        match RedisStore::connect(config.clone()).await {
+            Err(error) if error.is_retryable() => sleep(5 * LOOK).await,
+            other => break other?,
+        }
+    };
+    let log = Arc::new(Lines::append_to(&place.settled())?);
+    let handler = move |context: Context| {
+        let log = Arc::clone(&log);
+        async move {
+            log.push(&format!("start {}", context.key().id().as_str()))?;
+            // Long enough that each fault meets some.
+            sleep(Duration::from_millis(100)).await;
+            log.push(&format!("end {}", context.key().id().as_str())).map_err(Failure::from)
+        }
+    };
+    // No fault is a reason to give a message up.
+    let policy = Policy::builder().lease(LEASE).max_failures(1000).max_crashes(1000).build()?;
+    let settings = einmal::Settings::new(Scope::new("chaos")?).policy(policy);
+    let idempotent = Idempotent::new(store, handler, settings)?;
+    let worker = Worker::new(&idempotent, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() })?;
+    let (health, nobody, never) =
+        (worker.health().clone(), Arc::new(Killer::new(None, 0)), CancellationToken::new());
+    match &*feed {
+        Feed::Kafka(topic) => {
+            let (source, _member) = KafkaConsumer::start(&topic.config(topic.member()).build()?, health)?;
+            worker.run(Watched::new(source, &place, nobody)?, never).await?
+        }
+        Feed::Amqp(queue) => {
+            let config = AmqpConfig::builder(&queue.address, &queue.name).build()?;
+            let (source, _member) = AmqpConsumer::start(&config, health);
+            worker.run(Watched::new(source, &place, nobody)?, never).await?
+        }
+    };
+    bail!("its source has ended")
+}
+
+fn ask(server: &Server, command: &str) -> Result<String> {
+    let (mut stream, mut answer) = (TcpStream::connect(("127.0.0.1", server.port))?, String::new());
+    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.write_all(format!("{command}\r\n").as_bytes())?;
+    stream.shutdown(std::net::Shutdown::Write)?;
+    stream.read_to_string(&mut answer)?;
+    Ok(answer)
+}
+
+/// Makes faults for the time that is asked for, sends all once more, and counts. `program` is Redis's, and `broker` the
+/// address of a Kafka or, with `amqp://`, of a RabbitMQ.
+///
+/// # Errors
+/// When something fails that none of the faults explains, or a message is never settled.
+pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<Report> {
+    let folder = tempfile::tempdir()?;
+    let start = |name: &str, lines: &str| {
+        let mut server = Server::new(program, &folder.path().join(name), &[lines])?;
+        server.start().map(|()| server)
+    };
+    let follow = |primary: &Server| format!("replicaof 127.0.0.1 {}", primary.port);
+    let mut primary = start("one", "")?;
+    let mut replica = start("two", &follow(&primary))?;
+    // It fails over only when it is told to, however busy the machine is.
+    let watch = format!(
+        "sentinel monitor chaos 127.0.0.1 {} 2\nsentinel known-replica chaos 127.0.0.1 {}",
+        primary.port, replica.port
+    );
+    let sentinel = start("sentinel", &watch)?;
+    let config = RedisConfig::builder(format!("{}?master=chaos", sentinel.address()));
+    let config = config.wait_for_replicas(1).timeout(LEASE / 3).build()?;
+
+    let feed = Arc::new(if broker.starts_with("amqp") {
+        Feed::Amqp(Queue::on(broker, "chaos", Queues::quorum()).await?)
+    } else {
+        Feed::Kafka(Topic::create(broker, "chaos", PARTITIONS, &[]).await?)
+    });
+    let (fed, runtime) = (Arc::clone(&feed), tokio::runtime::Handle::current());
+    let producer = match &*feed {
+        Feed::Kafka(topic) => produce(topic, settings.rate)?,
+        Feed::Amqp(_) => Producer::start(move |pace| {
+            while let (Feed::Amqp(queue), Some(numbers)) = (&*fed, pace.next(settings.rate, LOOK)) {
+                runtime.block_on(queue.publish(numbers))?;
+            }
+            Ok(())
+        }),
+    };
+    let place = Place(folder.path().into());
+    let spawn =
+        || AbortOnDropHandle::new(tokio::spawn(work(Arc::clone(&feed), config.clone(), place.clone())));
+    let (mut workers, mut seen, mut log) = ([spawn(), spawn()], Seen::default(), Tail::of(place.settled()));
+    let mut wait = async |seen: &mut Seen,
+                          workers: &mut [AbortOnDropHandle<Result<()>>],
+                          is_there: &dyn Fn(&Seen) -> bool| {
+        let mut progress = Progress::new("settled messages", usize::MAX);
+        while !is_there(seen) {
+            if let Some(worker) = workers.iter_mut().find(|worker| worker.is_finished()) {
+                return worker.await?.context("a worker ended by itself");
+            }
+            sleep(LOOK).await;
+            seen.read(&mut log)?;
+            progress.is_all(seen.settled.len()).with_context(|| format!("{:?}", seen.report))?;
+        }
+        Ok(())
+    };
+
+    let mut random = StdRng::seed_from_u64(settings.seed);
+    let (end, mut first) = (SystemClock.monotonic() + settings.time, FAULTS.iter());
+    while let Some(&fault) =
+        first.next().or_else(|| FAULTS.choose(&mut random).filter(|_| SystemClock.monotonic() < end))
+    {
+        // The outcome of a new id shows that the replica has caught up, too.
+        let sent = producer.sent();
+        let is_new = |number| id_of(number) == format!("m{number}");
+        let works = |seen: &Seen| {
+            (sent..producer.sent()).any(|number| seen.settled.contains(&number) && is_new(number))
+        };
+        wait(&mut seen, &mut workers, &works).await?;
+        sleep(Duration::from_millis(random.random_range(0..1_000))).await;
+        *seen.report.faults.entry(fault).or_default() += 1;
+        match fault {
+            Fault::KillPrimary => primary.start()?,
+            Fault::FailOver => {
+                primary.kill();
+                until("the failover", || {
+                    // Refused while one is under way, and when no replica is left.
+                    ask(&sentinel, "SENTINEL FAILOVER chaos")?;
+                    let told = ask(&sentinel, "SENTINEL MASTER chaos")?;
+                    Ok(told.lines().skip_while(|line| *line != "port").nth(2)
+                        == Some(&replica.port.to_string()))
+                })
+                .await?;
+                std::mem::swap(&mut primary, &mut replica);
+                replica.start()?;
+                // The Sentinel would say so too, ten seconds later.
+                ensure!(
+                    ask(&replica, &follow(&primary))?.starts_with("+OK"),
+                    "the old primary does not follow"
+                );
+            }
+            Fault::StopPrimary => {
+                let pid =
+                    primary.pid().and_then(|pid| Pid::from_raw(pid.cast_signed())).context("no primary")?;
+                kill_process(pid, Signal::STOP)?;
+                sleep(Duration::from_millis(random.random_range(200..4_000))).await;
+                kill_process(pid, Signal::CONT)?;
+            }
+            Fault::DropWorker => {
+                let worker = workers.choose_mut(&mut random).context("no worker")?;
+                ensure!(!worker.is_finished(), "a worker ended by itself");
+                *worker = spawn();
+            }
+        }
+    }
+
+    let produced = tokio::task::spawn_blocking(move || producer.finish()).await??;
+    let is_all = |seen: &Seen| seen.settled.len() == produced;
+    wait(&mut seen, &mut workers, &is_all).await?;
+    // All once more, for workers that remember nothing: an outcome that Redis has forgotten runs again.
+    workers = [spawn(), spawn()];
+    seen.settled.clear();
+    match &*feed {
+        Feed::Kafka(topic) => topic.produce(0..produced)?,
+        Feed::Amqp(queue) => queue.publish(0..produced).await?,
+    }
+    wait(&mut seen, &mut workers, &is_all).await?;
+    let ok = seen.report.lost == 0 && seen.report.started_after_settled == 0;
+    Ok(Report { ok, seed: settings.seed, produced, distinct: seen.settled_ids.len(), ..seen.report })
+}
