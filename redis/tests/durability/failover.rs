@@ -111,7 +111,7 @@ async fn a_clock_that_is_behind_lowers_only_the_fences_of_lost_records(program: 
     assert_eq!(store.complete(&lost, None).await.unwrap(), SettleAnswer::Refused(Refusal::Superseded));
 
     // A lease lasts longer by as much as the clock is behind.
-    pair.replica.set_clock(&format!("{:+}", held.rules.lease.as_secs().cast_signed() + 1 - 3600));
+    pair.replica.move_clock(&format!("{:+}", held.rules.lease.as_secs().cast_signed() + 1 - 3600)).await;
     assert!(matches!(store.claim(request("held")).await, Ok(ClaimAnswer::InProgress { .. })));
 }
 

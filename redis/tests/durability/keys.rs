@@ -39,13 +39,13 @@ async fn a_key_expires_after_its_retention_and_never_within_its_lease(program: &
     let short = acquired(store.claim(with("short", 3 * HOUR, HOUR)).await);
     assert_eq!((lives(&node, "long").await, lives(&node, "short").await), (Some(5 * HOUR), Some(3 * HOUR)));
 
-    node.set_clock("2030-01-01 00:10:00");
+    node.move_clock("2030-01-01 00:10:00").await;
     store.renew(&short).await.unwrap();
     store.complete(&long, None).await.unwrap();
     assert_eq!((lives(&node, "long").await, lives(&node, "short").await), (Some(5 * HOUR), Some(3 * HOUR)));
 
     // Neither a repeat nor the same call again lets it live longer, or for ever.
-    node.set_clock("2030-01-01 01:10:00");
+    node.move_clock("2030-01-01 01:10:00").await;
     assert!(is_done(&node.store().await, "long").await);
     assert_eq!(store.complete(&long, None).await.unwrap(), COMPLETED);
     store.complete(&short, None).await.unwrap();
@@ -61,10 +61,10 @@ async fn a_key_does_not_expire_while_its_accepted_entry_waits(program: &Path) {
 
     // As its worker claims and settles it.
     let attempt = async || acquired(store.claim(with("new", HOUR, UNTIL_OUTCOME)).await);
-    node.set_clock("2030-01-01 00:01:00");
+    node.move_clock("2030-01-01 00:01:00").await;
     store.fail(&attempt().await, Failing::Retry { delay: Duration::ZERO }).await.unwrap();
     assert_eq!(lives(&node, "new").await, None);
-    node.set_clock("2030-01-01 00:02:00");
+    node.move_clock("2030-01-01 00:02:00").await;
     let mut last = attempt().await;
     assert_eq!(lives(&node, "new").await, None);
     last.rules.retention = 5 * HOUR;

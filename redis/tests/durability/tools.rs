@@ -141,6 +141,13 @@ impl Node {
         self.ask::<Vec<u8>>(&format!("GETRANGE {} 1 1", name(id))).await == [4]
     }
 
+    /// By more than 5 s. Valkey reads the wall clock only now and then.
+    pub(crate) async fn move_clock(&self, time: &str) {
+        let before = self.now().await;
+        self.set_clock(time);
+        until(async || self.now().await.abs_diff(before) > 5_000_000).await;
+    }
+
     pub(crate) async fn follow(&self, primary: &Self) {
         self.ask::<()>(&format!("REPLICAOF 127.0.0.1 {}", primary.server.port)).await;
         until(async || self.info("master_link_status").await == "up").await;

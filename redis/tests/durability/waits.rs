@@ -104,7 +104,7 @@ async fn a_copy_waits_though_the_clock_was_set_back(program: &Path) {
     let Some(node) = Node::at(program, "+0") else { return };
     let (writer, copy) = (node.store().await, node.store().await);
     finish(&copy, "before").await;
-    node.set_clock("-3600");
+    node.move_clock("-3600").await;
     node.ask::<()>("CONFIG SET appendfsync no").await;
     let outcome = completing(&writer, &claim(&writer, "a").await);
     assert!(node.holds_up(&outcome, 1).await);
