@@ -103,6 +103,7 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
                 Broker::Kafka => (Service::Kafka, "redis-kafka"),
                 Broker::Amqp => (Service::RabbitMq, "redis-amqp"),
             };
+            crate::test::fetch_redis_servers()?;
             let mut session = Session::begin(root, &[service], From::Any)?;
             run_command(chaos(root, on, run)?.envs(session.report().addresses())).and(session.end())
         }

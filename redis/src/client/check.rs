@@ -179,8 +179,7 @@ async fn rights(client: &Client, connection: &Connection) -> Result<(), Trouble>
         OF_RECORDS.iter().chain(OF_QUEUES.iter().filter(|_| has_queue)).copied().collect();
     commands.extend(["evalsha 0 0", "script|load 0"]);
     commands.extend(client.is_cluster.then_some("asking"));
-    commands
-        .extend((!client.config.wait_for_disk && client.config.wait_for_replicas > 0).then_some("wait 0 0"));
+    commands.extend((client.config.wait_for_replicas > 0).then_some("wait 0 0"));
     let missing: Vec<String> = connection.ask(cmd("EVAL").arg(RIGHTS).arg(0).arg(&key).arg(commands)).await?;
     if missing.is_empty() {
         return Ok(());

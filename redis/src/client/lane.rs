@@ -1,7 +1,7 @@
 //! Sends whatever waits for a connection as one pipeline, and never lingers for more.
 //!
-//! Calls of one script and slot become one run of it. A durable lane ends each pipeline with `WAITAOF`, which so follows the
-//! writes on their own connection, and serves all of them.
+//! Calls of one script and slot become one run of it. A durable lane sends `WAITAOF` after each pipeline. That so
+//! follows the writes on their own connection, and serves all of them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,49 +35,51 @@ pub(super) struct Wait {
 }
 
 impl Wait {
-    fn command(self) -> Option<Cmd> {
-        let mut command = match self {
-            Self { disk: true, .. } => cmd("WAITAOF").arg(1).clone(),
-            Self { replicas: 1.., .. } => cmd("WAIT"),
-            _ => return None,
-        };
-        command.arg(self.replicas).arg(self.most.as_millis().to_string());
-        Some(command)
-    }
-
     pub(super) const fn is_none(self) -> bool {
         !self.disk && self.replicas == 0
     }
 
-    /// Both commands answer at their time limit too.
-    fn check(self, connection: &Connection, answer: Option<Value>) -> Result<(), Trouble> {
-        let (answer, place, most) = (answer.ok_or_else(Trouble::odd)?, &connection.place, self.most);
-        // Its writes have run, whatever this says: no cause must have them sent again as if they had not.
-        let failed = |trouble: Trouble| Trouble {
-            cause: if trouble.cause == Cause::Broken { Cause::Broken } else { Cause::Other },
-            ..trouble
+    /// Waits for what `connection` has written and had answered. Both commands answer at their time limit too.
+    ///
+    /// Each step is a round trip of its own, so that it finds its work done. In one pipeline with the writes, `WAITAOF` sleeps
+    /// until Redis 7.2's next tick (100 ms). Without `WAIT` before it, a replica answers before its sync, and then only a
+    /// second later.
+    async fn on(self, connection: &Connection) -> Result<(), Trouble> {
+        let Self { disk, replicas: needed, most } = self;
+        let (place, millis) = (&connection.place, most.as_millis().to_string());
+        let ask = async |command: &Cmd| {
+            let mut commands = Pipeline::new();
+            let answer = connection.ask_all(commands.add_command(command.clone()), most).await;
+            answer.inspect_err(|_| connection.close())?.pop().ok_or_else(Trouble::odd)
         };
-        let (disk, replicas): (u32, u32) = if self.disk {
-            connection.read(answer)
-        } else {
-            connection.read(answer).map(|replicas| (1, replicas))
+        let (mut synced, mut replicas) = (1, needed);
+        if needed > 0 {
+            replicas = connection.read(ask(cmd("WAIT").arg(needed).arg(&millis)).await?)?;
         }
-        .map_err(failed)?;
-        let problem = match (disk, replicas) {
-            (0, _) => format!(
+        if disk && replicas >= needed {
+            (synced, replicas) =
+                connection.read(ask(cmd("WAITAOF").arg(1).arg(needed).arg(&millis)).await?)?;
+        }
+        let problem = match synced {
+            0_u32 => format!(
                 "Redis at {place} has not synced a write within {most:?}: look at its disk, and at `appendfsync`"
             ),
-            _ if replicas < self.replicas => {
-                let needs = if self.disk { "; a replica needs `appendonly yes`" } else { "" };
+            _ if replicas < needed => {
+                let needs = if disk { "; a replica needs `appendonly yes`" } else { "" };
                 format!(
-                    "{replicas} replicas of Redis at {place} have a write after {most:?}, and {} are waited for{needs}",
-                    self.replicas
+                    "{replicas} replicas of Redis at {place} have a write after {most:?}, and {needed} are waited for{needs}"
                 )
             }
             _ => return Ok(()),
         };
         Err(Trouble::unavailable(Cause::Other, problem))
     }
+}
+
+/// For trouble after the writes have run: no cause must have them sent again as if they had not.
+fn after_writes(trouble: Trouble) -> Trouble {
+    let is_lost = matches!(trouble.cause, Cause::Broken | Cause::Silent);
+    Trouble { cause: if is_lost { trouble.cause } else { Cause::Other }, ..trouble }
 }
 
 pub(super) struct Lane {
@@ -127,19 +129,20 @@ impl Lane {
             commands.add_command(command(*keys, run));
         }
         let wait = self.wait.filter(|wait| !wait.is_none());
-        wait.and_then(Wait::command).into_iter().for_each(|command| _ = commands.add_command(command));
         // Read before the scripts run, so that it is not after their time.
         let before = Some(self.vouched.load(Ordering::Relaxed)).filter(|before| *before != u64::MAX);
-        let mut values =
-            match self.connection.ask_all(&commands, wait.map_or(Duration::ZERO, |wait| wait.most)).await {
-                Ok(values) => values.into_iter(),
-                Err(trouble) => {
-                    // An answer that comes late must not be waited for by the next.
-                    self.connection.close();
-                    return runs.into_iter().for_each(|(_, run)| tell(run, Err(trouble.clone()), 0));
-                }
-            };
-        let durable = wait.map_or(Ok(()), |wait| wait.check(&self.connection, values.next_back()));
+        let mut values = match self.connection.ask_all(&commands, Duration::ZERO).await {
+            Ok(values) => values.into_iter(),
+            Err(trouble) => {
+                // An answer that comes late must not be waited for by the next.
+                self.connection.close();
+                return runs.into_iter().for_each(|(_, run)| tell(run, Err(trouble.clone()), 0));
+            }
+        };
+        let durable = match wait {
+            Some(wait) => wait.on(&self.connection).await.map_err(after_writes),
+            None => Ok(()),
+        };
         for (_, run) in runs {
             let ran = values
                 .nth(usize::from(is_asked(&run)))
