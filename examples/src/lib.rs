@@ -57,6 +57,7 @@ pages! {
     performance: "../../docs/performance.md",
     postgresql: "../../docs/postgresql.md",
     rabbitmq: "../../docs/rabbitmq.md",
+    redis_page: "../../docs/redis.md",
     rolling_out: "../../docs/rolling-out.md",
     running: "../../docs/running.md",
     sending: "../../docs/sending.md",

@@ -3,12 +3,15 @@
 //! `/payments` answers when it is done. `/payouts` takes longer, and answers 202 at once.
 //!
 //! What was paid is in `payments-api.sled`, once, also after Ctrl-C, `kill -9` and a restart.
+//!
+//! With `-- redis://localhost 8081` the keys are in Redis, and any number of servers share them, each on its port.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -16,13 +19,12 @@ use axum::routing::post;
 use axum::{Extension, Router};
 use einmal::{Backoff, SledConfig, SledStore};
 use einmal_http::{
-    Accept, Accepting, Cancelled, DoNotKeep, IdempotencyLayer, Inbox, NoScope, Operation, Progress, Respond,
-    ResponsePolicy,
+    Accept, Accepting, Cancelled, DoNotKeep, IdempotencyLayer, IdempotencyLayerBuilder, Inbox, NoScope,
+    Operation, Progress, Respond, ResponsePolicy,
 };
+use einmal_redis::{RedisConfig, RedisStore};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
-
-const ADDRESS: &str = "127.0.0.1:8080";
 
 /// In place of authentication: the caller is who they say.
 const CALLER: &str = "x-caller";
@@ -34,7 +36,7 @@ const BOOKS: &str = "payments";
 async fn pay(
     State(paid): State<Arc<AtomicU64>>,
     Extension(operation): Extension<Operation>,
-    Extension(inbox): Extension<Inbox<SledStore>>,
+    inbox: Option<Extension<Inbox<SledStore>>>,
     order: String,
 ) -> Result<(StatusCode, [(header::HeaderName, String); 1], String), (Extension<DoNotKeep>, StatusCode)> {
     // Not an answer for ever: the next request with the key tries again.
@@ -45,7 +47,7 @@ async fn pay(
     // Our own books: this line and the response are kept together, or neither is.
     let number = paid.fetch_add(1, Ordering::Relaxed) + 1;
     let line = format!("{number} {key} {order}");
-    inbox.tx().await.map_err(|_| failed())?.append(BOOKS, line).map_err(|_| failed())?;
+    book(inbox, BOOKS, &line).await.map_err(|_| failed())?;
     println!("paid {order:?} as number {number} under {key}");
     Ok((StatusCode::CREATED, [(header::LOCATION, format!("/payments/{key}"))], format!("payment {number}\n")))
 }
@@ -53,7 +55,7 @@ async fn pay(
 /// What takes longer than a client waits. It runs after the 202, and again after a restart if that cut it off.
 async fn pay_out(
     Extension(progress): Extension<Progress>,
-    Extension(inbox): Extension<Inbox<SledStore>>,
+    inbox: Option<Extension<Inbox<SledStore>>>,
     order: String,
 ) -> Response {
     for checked in 0..5 {
@@ -64,18 +66,42 @@ async fn pay_out(
             () = progress.cancel_requested() => return Extension(Cancelled).into_response(),
         }
     }
-    if inbox.tx().await.and_then(|mut tx| tx.append("payouts", order.as_bytes())).is_err() {
+    if book(inbox, "payouts", &order).await.is_err() {
         return (Extension(DoNotKeep), StatusCode::SERVICE_UNAVAILABLE).into_response();
     }
     println!("paid out {order:?}");
     (StatusCode::CREATED, format!("paid out {order}\n")).into_response()
 }
 
+/// Redis has no transactions for a handler: there the printed line is all the books.
+async fn book(inbox: Option<Extension<Inbox<SledStore>>>, tree: &str, line: &str) -> Result<()> {
+    if let Some(inbox) = inbox {
+        inbox.tx().await?.append(tree, line.as_bytes())?;
+    }
+    Ok(())
+}
+
 #[tokio::main]
 async fn main() -> Result<()> {
+    let mut args = std::env::args().skip(1);
+    let redis = args.next();
+    let port =
+        args.next().map_or(Ok(8080), |port| port.parse()).context("a port follows the address of Redis")?;
+    if let Some(address) = redis {
+        let store = RedisStore::connect(RedisConfig::new(address)?).await?;
+        return serve(IdempotencyLayer::builder(store), port, 0).await;
+    }
     let store = SledStore::open(SledConfig::new("payments-api.sled")?).await?;
     let paid = store.view(BOOKS)?.len()? as u64;
-    let idempotency = IdempotencyLayer::builder_in_tx(store.clone())
+    println!("# {paid} payments are in the books.");
+    serve(IdempotencyLayer::builder_in_tx(store.clone()), port, paid).await?;
+    Ok(store.close().await?)
+}
+
+async fn serve(on_store: IdempotencyLayerBuilder, port: u16, paid: u64) -> Result<()> {
+    let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await?;
+    let address = listener.local_addr()?;
+    let idempotency = on_store
         .scope(|request| {
             let caller =
                 request.headers.get(CALLER).and_then(|caller| caller.to_str().ok()).map(str::to_owned);
@@ -85,7 +111,7 @@ async fn main() -> Result<()> {
         .responses(ResponsePolicy::Everything)
         .build()?;
     let payouts = Router::new().route("/payouts", post(pay_out));
-    let accept = Accept::new("payouts", format!("http://{ADDRESS}/operations"))
+    let accept = Accept::new("payouts", format!("http://{address}/operations"))
         .respond(Respond::AtOnce)
         .retries(5, Backoff::default());
     let Accepting { routes, operations, worker, .. } =
@@ -96,10 +122,7 @@ async fn main() -> Result<()> {
         .with_state(Arc::new(AtomicU64::new(paid)))
         .merge(routes)
         .nest_service("/operations", operations);
-    let listener = tokio::net::TcpListener::bind(ADDRESS).await?;
-
-    println!("# {paid} payments are in the books.");
-    print_commands();
+    print_commands(address);
 
     let stop = CancellationToken::new();
     let ctrl_c = stop.clone();
@@ -113,14 +136,13 @@ async fn main() -> Result<()> {
     // The server has waited for its connections. Handlers whose clients have left are still there.
     let left = idempotency.drain(Duration::from_secs(30)).await;
     println!("{left} handlers were cut off");
-    store.close().await?;
     Ok(())
 }
 
-fn print_commands() {
+fn print_commands(server: SocketAddr) {
     let caller = format!("-H '{CALLER}: alice'");
     let post = |path: &str, key: &str, order: &str| {
-        format!("http://{ADDRESS}/{path} {caller} -H 'idempotency-key: {key}' -d '{order}'")
+        format!("http://{server}/{path} {caller} -H 'idempotency-key: {key}' -d '{order}'")
     };
     let curl = |key, order| format!("curl -i {}", post("payments", key, order));
     let (first, two, cut_off) = (curl("a", "100 EUR"), curl("b", "100 EUR"), curl("c", "5 EUR"));

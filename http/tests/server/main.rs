@@ -23,6 +23,7 @@ mod load;
 mod modes;
 mod options;
 mod plain;
+mod redis;
 mod responses;
 mod sending;
 #[cfg(feature = "webhook")]
