@@ -9,7 +9,7 @@ pub mod machine;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 pub mod process;
-#[cfg(feature = "http")]
+#[cfg(feature = "redis")]
 pub mod redis;
 pub mod witness;
 

@@ -22,7 +22,7 @@ use einmal_http::{
     Accept, Accepting, Cancelled, DoNotKeep, IdempotencyLayer, IdempotencyLayerBuilder, Inbox, NoScope,
     Operation, Progress, Respond, ResponsePolicy,
 };
-use einmal_redis::{RedisConfig, RedisStore};
+use einmal_redis::{Placement, RedisConfig, RedisStore};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
@@ -83,12 +83,15 @@ async fn book(inbox: Option<Extension<Inbox<SledStore>>>, tree: &str, line: &str
 
 #[tokio::main]
 async fn main() -> Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let mut args = std::env::args().skip(1);
     let redis = args.next();
     let port =
         args.next().map_or(Ok(8080), |port| port.parse()).context("a port follows the address of Redis")?;
     if let Some(address) = redis {
-        let store = RedisStore::connect(RedisConfig::new(address)?).await?;
+        // In a Cluster, the queue of payouts needs that.
+        let config = RedisConfig::builder(address).placement(Placement::OneNode).build()?;
+        let store = RedisStore::connect(config).await?;
         return serve(IdempotencyLayer::builder(store), port, 0).await;
     }
     let store = SledStore::open(SledConfig::new("payments-api.sled")?).await?;

@@ -75,9 +75,14 @@ impl Address {
         {
             return wrong("must begin with `redis://`, or with `rediss://` for TLS");
         }
+        if [",redis://", ",rediss://"].iter().any(|next| rest.replace(' ', "").contains(next)) {
+            return wrong(
+                "is several addresses: write them as one, `redis://user:password@host1:port,host2:port`",
+            );
+        }
         if rest.to_ascii_lowercase().replace(' ', "").contains("password=") {
             return wrong(
-                "has `password=`: write it as `rediss://:password@host:port`, or set the password beside the address",
+                "has `password=`: write it as `redis://:password@host:port` (`rediss://` for TLS), or set the password beside the address",
             );
         }
         let mut address = Self { is_tls: ["rediss", "valkeys"].contains(&scheme), ..Self::default() };
@@ -197,6 +202,7 @@ mod tests {
             ("redis-cli -h h -a hush", "command line"),
             ("unix:///run/redis.sock", "Unix socket"),
             ("h:6380,password=hush,ssl=True", "has `password=`"),
+            ("redis://:hush@a:1, redis://:hush@b:2", "several addresses"),
             ("redis://app:hush", "must have a port"),
             ("redis://h:99999", "must have a port"),
             ("redis://::1", "brackets"),

@@ -126,6 +126,7 @@ impl Client {
         is_repeatable: bool,
         send: impl Fn(Arc<Link>, bool) -> F,
     ) -> Result<T, Trouble> {
+        self.marks.lost.get().cloned().map_or(Ok(()), Err)?;
         // Where a node has sent it, and whether for this once.
         let (mut sent_on, mut tries, mut breaks) = (None, 0, 0);
         loop {

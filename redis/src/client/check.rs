@@ -3,7 +3,7 @@
 //! What is read to be wrong is refused. What can't be read is a warning, and no claim to durability.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use einmal::StoreErrorKind;
 use einmal::claim::Token;
@@ -30,6 +30,8 @@ pub(crate) struct Promise {
 pub(super) struct Marks {
     /// What each held when this process last saw it.
     seen: Mutex<HashMap<String, Vec<u8>>>,
+    /// Once one was found gone, no call is made any more.
+    pub(super) lost: OnceLock<Trouble>,
     /// Each warning is given once.
     said: Mutex<HashSet<String>>,
 }
@@ -170,6 +172,15 @@ pub(super) async fn server(
         }
     }
     let replicas = told("connected_slaves").and_then(|count| count.parse::<u32>().ok());
+    if let Some(all) = replicas.filter(|all| *all < wait.replicas) {
+        let needed = wait.replicas;
+        warn(
+            client,
+            format!(
+                "Redis at {place} has {all} replicas, and {needed} are waited for: no outcome is answered until they are there"
+            ),
+        );
+    }
     Ok((Promise { crash, failover: replicas.is_some_and(|all| wait.replicas >= all.max(1)) }, wait))
 }
 
@@ -186,7 +197,7 @@ async fn rights(client: &Client, connection: &Connection) -> Result<(), Trouble>
     }
     let (place, keys) = (&connection.place, client.keys.named("*"));
     Err(Trouble::misuse(format!(
-        "at {place} the user may not run {}: it needs these commands, on the keys `~{keys}`",
+        "at {place} the user needs the keys `~{keys}`, and on them may not run {}: add these rights",
         missing.join(", ")
     )))
 }
@@ -206,11 +217,13 @@ fn compare(client: &Client, mark: &str, held: &[u8], found: Option<Vec<u8>>) -> 
         lock(&client.marks.seen).remove(mark);
         return Ok(());
     }
-    Err(Trouble::new(
-        Cause::Other,
-        StoreErrorKind::Poisoned,
-        format!("{problem} (the key {mark} is gone): restore it, or go on without it"),
-    ))
+    let message =
+        format!("{problem} (the key {mark} is gone): restore it, or else the next start makes a new store");
+    Err(client
+        .marks
+        .lost
+        .get_or_init(|| Trouble::new(Cause::Other, StoreErrorKind::Poisoned, message))
+        .clone())
 }
 
 /// Also finds a server that was emptied while its connections stayed. It looks at one mark each time.

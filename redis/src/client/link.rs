@@ -32,7 +32,7 @@ impl Link {
             if client.config.address.database > 0 {
                 let wrong = |trouble: Trouble| match trouble.cause {
                     Cause::Other => Trouble::misuse(format!(
-                        "Redis at {place} does not have the database of the address; a Cluster has only 0"
+                        "Redis at {place} does not have the database of the address: by default it has 0 to 15, in a Cluster only 0"
                     )),
                     _ => trouble,
                 };

@@ -68,6 +68,19 @@ impl Map {
         );
         while let Some(answer) = answers.next().await {
             match answer {
+                Ok(Self::One(primary)) => {
+                    // Processes would choose differently, and each run what the other has done.
+                    let mut others = answers.filter_map(|answer| std::future::ready(answer.ok()));
+                    return match timeout(LEAST_PATIENCE, others.next()).await {
+                        Ok(Some(Self::One(other))) => Err(Trouble::unavailable(
+                            Cause::Other,
+                            format!(
+                                "{primary} and {other} are both primaries, and no Cluster: name only one, or make the other its replica"
+                            ),
+                        )),
+                        _ => Ok(Self::One(primary)),
+                    };
+                }
                 Ok(map) => return Ok(map),
                 Err(trouble) if worst.as_ref().is_none_or(|worst: &Trouble| worst.error.is_retryable()) => {
                     worst = Some(trouble)

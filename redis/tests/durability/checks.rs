@@ -135,6 +135,7 @@ async fn a_server_that_is_emptied_is_noticed(program: &Path) {
     store.purge_expired(1).await.unwrap();
     node.ask::<()>("FLUSHALL").await;
     refused(store.purge_expired(1).await, Poisoned, LOST);
+    refused(store.claim(request("a")).await, Poisoned, LOST);
 }
 
 async fn without_any_wait_an_empty_server_is_logged(program: &Path) {

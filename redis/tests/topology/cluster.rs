@@ -65,7 +65,7 @@ fn records_spread_by_default_and_such_a_store_has_no_queue() {
         assert!(!refusal(other, "was made with `Placement::ById`").await.is_retryable());
         open(cluster[0].config().prefix("one").placement(Placement::OneNode)).await;
         refusal(cluster[0].config().prefix("one"), "was made with `Placement::OneNode`").await;
-        refusal(config(format!("{}/1", cluster[0].server.address())), "a Cluster has only 0").await;
+        refusal(config(format!("{}/1", cluster[0].server.address())), "in a Cluster only 0").await;
     });
 }
 

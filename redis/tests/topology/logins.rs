@@ -174,5 +174,9 @@ fn of_several_hosts_the_primary_is_taken_also_when_they_change_places() {
         work(&store, &["after"]).await;
         are_done(&store, &["before"]).await;
         assert_eq!(records(&two).await, 2);
+
+        one.ask::<()>("REPLICAOF NO ONE").await;
+        let both = config(format!("127.0.0.1:{},127.0.0.1:{}", one.server.port, two.server.port));
+        refusal(both, "are both primaries").await;
     });
 }

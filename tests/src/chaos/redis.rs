@@ -101,7 +101,7 @@ impl Seen {
 
 enum Feed {
     Kafka(Topic),
-    Amqp(Queue),
+    Amqp(Box<Queue>),
 }
 
 async fn work(feed: Arc<Feed>, config: RedisConfig, place: Place) -> Result<()> {
@@ -175,7 +175,7 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
     let config = config.wait_for_replicas(1).timeout(LEASE / 3).build()?;
 
     let feed = Arc::new(if broker.starts_with("amqp") {
-        Feed::Amqp(Queue::on(broker, "chaos", Queues::quorum()).await?)
+        Feed::Amqp(Box::new(Queue::on(broker, "chaos", Queues::quorum()).await?))
     } else {
         Feed::Kafka(Topic::create(broker, "chaos", PARTITIONS, &[]).await?)
     });
