@@ -87,6 +87,7 @@ mutants! {
     serves_the_expired: ServesTheExpired fails exactly [
         expired_history_is_forgotten, expired_is_absent_at_once, fence_grows_after_expiry,
         restart_keeps_outcomes_until_they_end, retention_counts_from_the_settle,
+        scenario_29_every_record_ends,
         unfinished_records_end_after_their_last_touch,
     ];
     purges_without_limit: PurgesWithoutLimit fails exactly [purge_is_bounded];
