@@ -126,7 +126,9 @@ impl FailReason {
         Self::Parked(INTERRUPTED.to_owned())
     }
 
-    pub(crate) fn cut(self) -> Self {
+    /// As a store keeps it: with at most [`MAX_REASON_LEN`] bytes of its words.
+    #[must_use]
+    pub fn cut(self) -> Self {
         match self {
             Self::Rejected(words) => Self::Rejected(cut(words)),
             Self::Parked(words) => Self::Parked(cut(words)),

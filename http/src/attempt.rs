@@ -24,13 +24,13 @@ use tower_service::Service;
 use tracing::Instrument;
 
 use crate::body::Body;
-use crate::config::Route;
 use crate::operation::Operation;
 use crate::options::{Execution, OnAbandon, OnStoreError};
 use crate::problem::{self, Problem};
 use crate::replay;
 use crate::request::unclaimed;
 use crate::response::Answered;
+use crate::route::Route;
 
 /// The handler, and what it is called with. Boxed, for it is moved from future to future.
 pub(crate) struct Call<S, B> {

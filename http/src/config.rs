@@ -1,25 +1,21 @@
-//! What the layer is told, checked when it is built.
+//! What the layer is told.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::outbox::Outbox;
-use einmal::{
-    Clock, DedupStore, Idempotent, InvalidSetting, MAX_LEN, ModeSwitch, Policy, PolicyBuilder, Scope,
-    Settings, SystemClock,
-};
+use einmal::{Clock, DedupStore, InvalidSetting, MAX_LEN, ModeSwitch, SystemClock};
 use futures_util::future::BoxFuture;
 use http::{HeaderName, Method, request};
-use tokio::sync::Semaphore;
 
-use crate::accept::Acceptor;
 use crate::fingerprint::Fingerprints;
 use crate::inbox::Inboxes;
 use crate::layer::IdempotencyLayer;
 use crate::options::{Execution, InFlight, MissingKey, NoScope, OnStoreError};
-use crate::replay::{KEPT, NEVER};
+use crate::replay::KEPT;
 use crate::responses::ResponsePolicy;
+use crate::route::Route;
 use crate::tasks::Tasks;
 
 type ScopeOf = dyn Fn(&request::Parts) -> BoxFuture<'static, Result<String, NoScope>> + Send + Sync;
@@ -40,8 +36,8 @@ pub(crate) struct Config {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) tasks: Tasks,
     pub(crate) retention: Duration,
-    lease: Duration,
-    only_process: bool,
+    pub(crate) lease: Duration,
+    pub(crate) only_process: bool,
     pub(crate) header: HeaderName,
     pub(crate) strict: bool,
     pub(crate) prefix: String,
@@ -54,13 +50,13 @@ pub(crate) struct Config {
     pub(crate) fingerprint: Fingerprints,
     pub(crate) in_flight: InFlight,
     pub(crate) responses: ResponsePolicy,
-    kept_headers: Vec<HeaderName>,
+    pub(crate) kept_headers: Vec<HeaderName>,
     pub(crate) max_request: usize,
-    max_response: Option<usize>,
+    pub(crate) max_response: Option<usize>,
     pub(crate) response_time: Duration,
     pub(crate) execution: Execution,
-    max_running: usize,
-    max_waiting: usize,
+    pub(crate) max_running: usize,
+    pub(crate) max_waiting: usize,
     pub(crate) on_store_error: OnStoreError,
     pub(crate) type_base: Option<String>,
 }
@@ -302,104 +298,6 @@ impl IdempotencyLayerBuilder {
     /// # Errors
     /// Names the first setting that is out of its bounds, that is missing, or that does not fit the store.
     pub fn build(self) -> Result<IdempotencyLayer, InvalidSetting> {
-        Ok(IdempotencyLayer(Arc::new(self.route()?)))
+        Ok(IdempotencyLayer(Arc::new(Route::new(self.0)?)))
     }
-
-    pub(crate) fn route(self) -> Result<Route, InvalidSetting> {
-        let config = self.0;
-        let prefix =
-            Scope::new(&config.prefix).ok().filter(|_| Scope::with_prefix(&config.prefix, "x").is_ok());
-        // Without such an end, `v1` with the scope `12` would be `v11` with the scope `2`.
-        let ends = config.prefix.find(':') == config.prefix.len().checked_sub(1);
-        let Some(prefix) = prefix.filter(|_| ends) else {
-            return Err(InvalidSetting::new(
-                "key_prefix",
-                "must have 1 to 32 bytes, no control character, and one colon, at its end",
-            ));
-        };
-        InvalidSetting::unless_within("max_key_length", &config.max_key, 1..=MAX_LEN)?;
-        InvalidSetting::unless_within("max_scope_length", &config.max_scope, 1..=MAX_LEN)?;
-        InvalidSetting::unless_within("max_running", &config.max_running, 1..=Semaphore::MAX_PERMITS)?;
-        InvalidSetting::unless_within("max_waiting", &config.max_waiting, 0..=Semaphore::MAX_PERMITS)?;
-        if matches!(config.scope, ScopeRule::Unset) {
-            let problem = "must be set: it says whose key it is; `unscoped()` is for an API with one caller";
-            return Err(InvalidSetting::new("scope", problem));
-        }
-        if config.inboxes.is_some() && config.on_store_error == OnStoreError::Run {
-            let problem = "can't be `Run` where handlers write in the store that fails";
-            return Err(InvalidSetting::new("on_store_error", problem));
-        }
-        if let Some(safe) =
-            config.methods.iter().find(|method| method.is_safe() || *method == Method::CONNECT)
-        {
-            return Err(InvalidSetting::new("methods", format!("can't have {safe}: it changes nothing")));
-        }
-        if let Some(never) = config.kept_headers.iter().find(|name| NEVER.contains(name)) {
-            return Err(InvalidSetting::new(
-                "replay_header",
-                format!("can't be `{never}`: it is for one response"),
-            ));
-        }
-        let store_max = config.store.capabilities().max_value;
-        let max_response = config.max_response.unwrap_or_else(|| {
-            if store_max < MAX_RESPONSE {
-                tracing::warn!(
-                    "responses longer than {store_max} bytes are not kept: their repeats get 410. Raise the store's \
-                     max_value to {MAX_RESPONSE}, or set max_response_body if that is enough"
-                );
-            }
-            store_max.min(MAX_RESPONSE)
-        });
-        if max_response > store_max {
-            let problem = format!("is {max_response} bytes, but the store keeps at most {store_max}");
-            return Err(InvalidSetting::new("max_response_body", problem));
-        }
-        let settings = Settings::new(prefix.clone())
-            .policy(config.policy(max_response).build()?)
-            .clock(Arc::clone(&config.clock))
-            .mode(config.mode.clone());
-        let settings = config.outbox.clone().into_iter().fold(settings, Settings::outbox);
-        Ok(Route {
-            acceptor: None,
-            once: Idempotent::without_handler(Arc::clone(&config.store), settings)?,
-            kept_headers: config.kept_headers.clone().into(),
-            max_response,
-            label: prefix.to_string().into(),
-            asking: Semaphore::new(MOST_CLAIMS),
-            running: Semaphore::new(config.max_running),
-            waiting: Semaphore::new(config.max_waiting),
-            all: prefix,
-            config,
-        })
-    }
-}
-
-impl Config {
-    pub(crate) fn policy(&self, max_response: usize) -> PolicyBuilder {
-        let policy = Policy::builder().lease(self.lease).retention(self.retention);
-        policy.max_result(max_response).only_process(self.only_process)
-    }
-}
-
-/// The longest response that is kept, unless it is set or the store keeps less.
-const MAX_RESPONSE: usize = 256 * 1024;
-
-/// So many claims are on their way at once; further requests wait. A store that answers has a handful.
-const MOST_CLAIMS: usize = 1024;
-
-/// A layer's settings, checked, and what its requests share.
-pub(crate) struct Route {
-    pub(crate) config: Config,
-    pub(crate) acceptor: Option<Arc<Acceptor>>,
-    pub(crate) once: Idempotent<Arc<dyn DedupStore>>,
-    /// The scope of all callers, where they have one. No scope behind the prefix is as short.
-    pub(crate) all: Scope,
-    /// The same, in the metrics.
-    pub(crate) label: Arc<str>,
-    pub(crate) kept_headers: Arc<[HeaderName]>,
-    pub(crate) max_response: usize,
-    /// Places for claims that are on their way to the store.
-    pub(crate) asking: Semaphore,
-    pub(crate) running: Semaphore,
-    pub(crate) waiting: Semaphore,
 }

@@ -5,10 +5,11 @@
 use einmal::{DedupKey, Scope};
 use http::request::Parts;
 
-use crate::config::{Route, ScopeRule};
+use crate::config::ScopeRule;
 use crate::key;
 use crate::options::NoScope;
 use crate::problem::{self, Problem};
+use crate::route::Route;
 
 pub(crate) async fn identify(route: &Route, request: &Parts) -> Result<DedupKey, Problem> {
     let config = &route.config;

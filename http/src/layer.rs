@@ -7,8 +7,9 @@ use std::time::Duration;
 use einmal::{DedupStore, Observed, TransactionalStore};
 use tower_layer::Layer;
 
-use crate::config::{IdempotencyLayerBuilder, Route};
+use crate::config::IdempotencyLayerBuilder;
 use crate::inbox;
+use crate::route::Route;
 use crate::service::IdempotencyService;
 
 /// Gives the endpoints behind it the semantics of `Idempotency-Key`: the first request with a key runs its handler, and

@@ -171,9 +171,11 @@ mod response;
 mod responses;
 #[cfg(any(feature = "client", feature = "webhook-destination"))]
 mod retry_after;
+mod route;
 mod sending;
 mod service;
 mod tasks;
+mod time_limit;
 #[cfg(feature = "webhook")]
 pub mod webhook;
 

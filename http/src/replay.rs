@@ -33,6 +33,10 @@ pub(crate) const KEPT: [HeaderName; 12] = [
     header::VARY,
 ];
 
+/// Headers of a request that let its sender in. They are never stored.
+pub(crate) const CREDENTIALS: [HeaderName; 3] =
+    [header::AUTHORIZATION, header::COOKIE, header::PROXY_AUTHORIZATION];
+
 /// What no replay may carry: credentials of one moment, and what belongs to one connection.
 pub(crate) const NEVER: [HeaderName; 14] = [
     header::SET_COOKIE,

@@ -17,12 +17,12 @@ use tower_service::Service;
 use crate::accept::accept;
 use crate::attempt::{Call, Tried, attempt_apart};
 use crate::body::{self, Body, Read};
-use crate::config::Route;
 use crate::identify::identify;
 use crate::names;
 use crate::operation::Operation;
 use crate::options::{InFlight, MissingKey};
 use crate::problem::{self, Problem};
+use crate::route::Route;
 
 /// Answers a request: by its handler, by the stored response, or with the reason why not.
 pub(crate) async fn answer<S, B, R>(

@@ -7,9 +7,9 @@ use futures_util::FutureExt;
 use http::{HeaderValue, Response, header, response};
 
 use crate::body::{self, Body, Read};
-use crate::config::Route;
 use crate::problem;
 use crate::replay;
+use crate::route::Route;
 
 /// A response, and what answers its repeats; `None` frees the key.
 pub(crate) struct Answered<R, E> {

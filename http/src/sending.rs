@@ -10,8 +10,9 @@ use einmal::outbox::{Outbox, Sender};
 use einmal::{Delivery, Effect, Position, StoreError};
 use http::{HeaderMap, Request};
 
-use crate::config::{IdempotencyLayerBuilder, Route};
+use crate::config::IdempotencyLayerBuilder;
 use crate::inbox::Written;
+use crate::route::Route;
 
 impl IdempotencyLayerBuilder {
     /// Lets handlers send: a [`Sender`] is in the extensions of each request whose method needs a key. With axum,

@@ -11,9 +11,9 @@ use tower_service::Service;
 
 use crate::accept::Reached;
 use crate::body::Body;
-use crate::config::Route;
 use crate::future::ResponseFuture;
 use crate::request::answer;
+use crate::route::Route;
 
 /// A service whose handlers run once for each key. Made by [`IdempotencyLayer`](crate::IdempotencyLayer).
 #[derive(Clone)]

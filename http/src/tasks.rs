@@ -7,6 +7,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+use crate::time_limit::within;
+
 /// What runs now. Cloning gives another handle of the same.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tasks(TaskTracker, CancellationToken);
@@ -33,10 +35,6 @@ impl Tasks {
     pub(crate) async fn drain(&self, clock: &dyn Clock, most: Duration) -> usize {
         self.0.close();
         self.1.cancel();
-        tokio::select! {
-            biased;
-            () = self.0.wait() => 0,
-            () = clock.sleep(most) => self.0.len(),
-        }
+        within(clock, most, self.0.wait()).await.map_or_else(|| self.0.len(), |()| 0)
     }
 }

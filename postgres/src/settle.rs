@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use einmal::claim::{Failing, Refusal, SettleAnswer, SettleRequest, Standing, Verb};
 use einmal::store::Groups;
-use einmal::{DedupKey, FailReason, MAX_REASON_LEN, StoreError, StoredResult};
+use einmal::{DedupKey, StoreError, StoredResult};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -74,7 +74,7 @@ fn columns(request: &SettleRequest, max_value: usize) -> (i16, Duration, Option<
             (2, zero, bytes, length_only)
         }
         Verb::Fail(Failing::Retry { delay }) => (3, *delay, None, false),
-        Verb::Fail(Failing::ForGood(reason)) => (4, zero, reason_bytes(&cut(reason)), false),
+        Verb::Fail(Failing::ForGood(reason)) => (4, zero, reason_bytes(&reason.clone().cut()), false),
         Verb::DeadLettered => (5, zero, None, false),
         Verb::Release { delay } => (6, *delay, None, false),
     }
@@ -86,18 +86,6 @@ pub(crate) fn kept(result: &Option<Bytes>, most: usize) -> (Option<Vec<u8>>, boo
         StoredResult::None => (None, false),
         StoredResult::Kept(bytes) => (Some(bytes.into()), false),
         StoredResult::NotKept { len } => (Some(len.to_be_bytes().to_vec()), true),
-    }
-}
-
-fn cut(reason: &FailReason) -> FailReason {
-    let cut = |words: &str| {
-        let end = (0..=MAX_REASON_LEN.min(words.len())).rev().find(|at| words.is_char_boundary(*at));
-        words.get(..end.unwrap_or_default()).unwrap_or_default().to_owned()
-    };
-    match reason {
-        FailReason::Rejected(words) => FailReason::Rejected(cut(words)),
-        FailReason::Parked(words) => FailReason::Parked(cut(words)),
-        other => other.clone(),
     }
 }
 

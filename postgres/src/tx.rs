@@ -242,11 +242,11 @@ impl TransactionalStore for PostgresStore {
         }
     }
 
-    /// Sent, and not waited for. If it fails, so does all that follows, the way back to it included: each has its own name.
     fn failure_of(&self, tx: &PostgresTx) -> Option<StoreError> {
         tx.failed.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Sent, and not waited for. If it fails, so does all that follows, the way back to it included: each has its own name.
     async fn savepoint(&self, tx: &mut PostgresTx, number: usize) -> Result<(), StoreError> {
         tx.after_attached(async { Ok(()) }).await.map_err(|trouble| tx.error(trouble))?;
         tx.attached.clear();

@@ -15,7 +15,7 @@ use einmal::claim::{
     ClaimRequest, Counters, Ended, EndedBy, Failing, Fence, Phase, Record, SettleRequest, Stage, Token, Verb,
 };
 use einmal::store::queue::UNTIL_OUTCOME;
-use einmal::{FailReason, Failed, Fingerprint, MAX_REASON_LEN, Outcome, StoredResult, Timestamp};
+use einmal::{FailReason, Failed, Fingerprint, Outcome, StoredResult, Timestamp};
 
 const VERSION: u8 = 1;
 const PRINT_LEN: usize = 33;
@@ -145,17 +145,9 @@ pub(crate) fn of_settle(SettleRequest { claim, verb, group }: &SettleRequest, ma
             postcard::to_extend(&StoredResult::within(result.clone(), max_value.min(rules.max_result)), bytes)
                 .unwrap_or_default()
         }
-        Verb::Fail(Failing::ForGood(reason)) => postcard::to_extend(&cut(reason), bytes).unwrap_or_default(),
+        Verb::Fail(Failing::ForGood(reason)) => {
+            postcard::to_extend(&reason.clone().cut(), bytes).unwrap_or_default()
+        }
         _ => bytes,
-    }
-}
-
-fn cut(reason: &FailReason) -> FailReason {
-    let cut =
-        |words: &str| words.get(..words.floor_char_boundary(MAX_REASON_LEN)).unwrap_or_default().to_owned();
-    match reason {
-        FailReason::Rejected(words) => FailReason::Rejected(cut(words)),
-        FailReason::Parked(words) => FailReason::Parked(cut(words)),
-        other => other.clone(),
     }
 }

@@ -10,7 +10,7 @@ use einmal::outbox::Bound;
 use einmal::worker::{Limits, WorkerConfig};
 use einmal::{Backoff, Failure, InvalidSetting, OnUnknown, Recovered};
 use futures_util::future::BoxFuture;
-use http::{HeaderName, Request, Response, header, request};
+use http::{HeaderName, Request, Response, request};
 use http_body_util::Full;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -20,6 +20,8 @@ use super::address::Addresses;
 use super::run::{Runner, recover};
 use super::stored::{self, Caller};
 use super::{Accepting, Acceptor, Operations};
+use crate::replay::CREDENTIALS;
+use crate::route::Route;
 use crate::{IdempotencyLayer, IdempotencyLayerBuilder};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -181,8 +183,7 @@ impl Accept {
     fn check(&self) -> Result<(), InvalidSetting> {
         InvalidSetting::unless_within("retry_after", &self.retry_after, Duration::from_secs(1)..=HOUR)?;
         InvalidSetting::unless_within("retries", &self.attempts, 1..=1000)?;
-        let never = [header::AUTHORIZATION, header::COOKIE, header::PROXY_AUTHORIZATION];
-        match self.headers.iter().find(|name| never.contains(name)) {
+        match self.headers.iter().find(|name| CREDENTIALS.contains(name)) {
             Some(name) => Err(InvalidSetting::new(
                 "header",
                 format!("can't be `{name}`: credentials are not stored; use `caller`"),
@@ -216,7 +217,7 @@ impl IdempotencyLayerBuilder {
         R: http_body::Body<Data = Bytes> + Send + 'static,
     {
         accept.check()?;
-        let mut route = self.route()?;
+        let mut route = Route::new(self.0)?;
         let config = &route.config;
         if config.retention < 24 * HOUR {
             return Err(InvalidSetting::new(

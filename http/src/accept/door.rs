@@ -10,9 +10,9 @@ use http::{Response, request};
 use super::prefer::Prefer;
 use super::{Acceptor, Respond, stored};
 use crate::body::Body;
-use crate::config::Route;
 use crate::problem::{self, Problem};
 use crate::replay::REPLAYED;
+use crate::route::Route;
 
 /// Stores the request unless its key is known, and answers with how its operation stands. `arrived` is when it came.
 pub(crate) async fn accept<R>(

@@ -16,9 +16,9 @@ use super::address::RESULT;
 use super::door::refused;
 use super::prefer::Prefer;
 use crate::body::Body;
-use crate::config::Route;
 use crate::identify::scope;
 use crate::problem::Problem;
+use crate::route::Route;
 
 type Answer = Response<Body<Empty<Bytes>>>;
 

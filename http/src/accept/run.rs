@@ -17,9 +17,9 @@ use http_body_util::Full;
 use tower_service::Service;
 
 use super::{Acceptor, Cancelled, Progress, stored};
-use crate::config::Route;
 use crate::operation::Operation;
 use crate::replay;
+use crate::route::Route;
 
 /// For so long after it was accepted, and so often, a request is tried that has no route here.
 const NO_ROUTE_FOR: Duration = Duration::from_secs(15 * 60);

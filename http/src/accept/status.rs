@@ -9,9 +9,9 @@ use serde_json::{Map, Value, json};
 use super::Acceptor;
 use super::address::RESULT;
 use crate::body::Body;
-use crate::config::Route;
 use crate::problem::{self, Problem};
 use crate::replay::{self, REPLAYED};
+use crate::route::Route;
 
 /// Says that the response of a long operation was too long to be kept: it has its status and headers, and no body.
 pub const BODY_NOT_KEPT: HeaderName = HeaderName::from_static("idempotent-body-not-kept");

@@ -11,6 +11,7 @@ use serde::Deserialize;
 use super::accepted::{Accepted, Addresses, coming_from, small};
 use super::answer::{is_lasting, is_passing, is_replayed};
 use super::poll::Poll;
+use crate::time_limit::within;
 
 /// The shortest wait before a poll, whatever the server and the back-off say.
 const MIN_WAIT: Duration = Duration::from_secs(1);
@@ -50,7 +51,7 @@ impl Follow<'_> {
             self.read(&mut last, body).await;
             self.until_final(addresses, wait, &mut last, &url, extensions).await
         };
-        self.within(self.limit, polls).await.flatten().unwrap_or_else(|| {
+        within(self.clock, self.limit, polls).await.flatten().unwrap_or_else(|| {
             tracing::warn!("the operation has no final response; returning the last 202");
             last.into_response(url)
         })
@@ -71,7 +72,7 @@ impl Follow<'_> {
                 return None;
             }
             self.clock.sleep(wait).await;
-            let found = self.within(MAX_SILENCE, self.ask(&addresses, extensions)).await;
+            let found = within(self.clock, MAX_SILENCE, self.ask(&addresses, extensions)).await;
             match found.unwrap_or(Found::Away(Duration::ZERO)) {
                 Found::Running(response, named) => {
                     (addresses, wait, failures) = (named, self.asked(&response), 0);
@@ -132,20 +133,10 @@ impl Follow<'_> {
     }
 
     async fn read(&self, accepted: &mut Accepted, body: Body) {
-        self.within(MAX_SILENCE, accepted.read(body)).await;
+        within(self.clock, MAX_SILENCE, accepted.read(body)).await;
     }
 
     fn asked(&self, response: &Response) -> Duration {
         crate::retry_after::read(response.headers(), self.clock).unwrap_or_default()
-    }
-
-    /// `None` when `future` has not ended within `limit`.
-    async fn within<F: Future>(&self, limit: Duration, future: F) -> Option<F::Output> {
-        let end = self.clock.sleep(limit);
-        tokio::select! {
-            biased;
-            output = future => Some(output),
-            () = end => None,
-        }
     }
 }

@@ -1,12 +1,11 @@
 //! CloudEvents over HTTP: who may send them, the handshake before it, and batches.
 
-use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use subtle::ConstantTimeEq;
 
+use super::answer::Answer;
 use super::providers::{DAY, Provider};
 use super::verify::{Refused, Verified, Webhook};
-use crate::body::Body;
 
 impl Provider {
     /// [CloudEvents](https://cloudevents.io) in binary or structured mode, or in batches: source and id are the id. The
@@ -60,16 +59,13 @@ fn verified(webhook: &Webhook<'_>) -> Result<Verified, Refused> {
     Ok(Verified::Events(events))
 }
 
-const ORIGIN: HeaderName = HeaderName::from_static("webhook-request-origin");
+pub(super) const ORIGIN: &str = "webhook-request-origin";
 
 /// Agrees to get events from who asks whether it may send them. A token is needed all the same.
-pub(super) fn handshake<B>(headers: &HeaderMap) -> Option<Response<Body<B>>> {
-    let origin = headers.get(ORIGIN)?;
-    let mut response = Response::new(Body::whole(Bytes::new()));
-    *response.status_mut() = StatusCode::NO_CONTENT;
-    let answer = response.headers_mut();
-    answer.insert(header::ALLOW, HeaderValue::from_static("POST"));
-    answer.insert("webhook-allowed-origin", origin.clone());
-    answer.insert("webhook-allowed-rate", HeaderValue::from_static("*"));
-    Some(response)
+pub(super) fn handshake(headers: &HeaderMap, status: StatusCode) -> Option<Answer> {
+    let agreed = Answer::empty(status)
+        .header(header::ALLOW, HeaderValue::from_static("POST"))
+        .header(HeaderName::from_static("webhook-allowed-origin"), headers.get(ORIGIN)?.clone())
+        .header(HeaderName::from_static("webhook-allowed-rate"), HeaderValue::from_static("*"));
+    Some(agreed)
 }

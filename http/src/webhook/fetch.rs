@@ -12,7 +12,8 @@ use bytes::Bytes;
 use einmal::Clock;
 
 use super::providers::{DAY, HOUR};
-use super::verify::{Refused, within};
+use super::verify::Refused;
+use crate::time_limit::within;
 
 const MAX_LEN: usize = 64 * 1024;
 const TIME_LIMIT: Duration = Duration::from_secs(4);

@@ -38,7 +38,8 @@ use http::{Method, StatusCode};
 
 use self::ids::hash;
 use super::answer::Answer;
-use super::verify::{Keys, Refused, Verified, Webhook, base64, hex, within};
+use super::verify::{Keys, Refused, Verified, Webhook, base64, hex};
+use crate::time_limit::within;
 
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);

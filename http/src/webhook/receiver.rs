@@ -208,7 +208,8 @@ fn without_post<B>(endpoint: &Endpoint, parts: &Parts) -> Result<Response<Body<B
         return answer.map(|answer| answer.response()).map_err(|refused| refuse(endpoint, refused));
     }
     let asks = provider.cloud_events && parts.method == Method::OPTIONS;
-    Ok(asks.then(|| cloud_events::handshake(&parts.headers)).flatten().unwrap_or_else(|| {
+    let agreed = cloud_events::handshake(&parts.headers, StatusCode::NO_CONTENT).filter(|_| asks);
+    Ok(agreed.map(|answer| answer.response()).unwrap_or_else(|| {
         let detail = "webhooks are taken by POST";
         let problem =
             Problem::new(StatusCode::METHOD_NOT_ALLOWED, "not-post", "Another method is needed", detail);

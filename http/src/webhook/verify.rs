@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use ed25519_dalek::{Signature, VerifyingKey};
-use einmal::{Clock, Timestamp};
+use einmal::Timestamp;
 use hmac::{Hmac, KeyInit, Mac};
 use http::{HeaderMap, Uri};
 use sha1::Sha1;
@@ -202,19 +202,6 @@ fn mac<M: Mac + KeyInit>(secret: &[u8], parts: &[&[u8]]) -> Option<M> {
     let mut mac = <M as KeyInit>::new_from_slice(secret).ok()?;
     parts.iter().for_each(|part| mac.update(part));
     Some(mac)
-}
-
-/// `None` when `future` takes longer than `limit`.
-pub(super) async fn within<T>(
-    clock: &dyn Clock,
-    limit: Duration,
-    future: impl Future<Output = T>,
-) -> Option<T> {
-    tokio::select! {
-        biased;
-        output = future => Some(output),
-        () = async { clock.sleep(limit).await } => None,
-    }
 }
 
 /// What is no base64 is no signature either.

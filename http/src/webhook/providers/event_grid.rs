@@ -1,11 +1,12 @@
 //! Azure Event Grid, in its own schema and as CloudEvents. It signs nothing.
 
 use einmal::InvalidSetting;
-use http::{HeaderValue, Method, StatusCode, header};
+use http::{Method, StatusCode};
 use serde_json::json;
 
 use super::token::{TOKEN, Tokens};
 use super::{DAY, Provider, ids};
+use crate::webhook::cloud_events::{ORIGIN, handshake};
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
 impl Provider {
@@ -26,7 +27,7 @@ impl Provider {
         });
         let grid = grid.handshake(Method::OPTIONS, move |webhook| {
             same.shown_by(webhook)?;
-            agree(webhook)
+            handshake(webhook.headers, StatusCode::OK).ok_or(Refused::Header(ORIGIN))
         });
         // An event has up to 1 MB, and is not sent again after a 413.
         Ok(Self { max_body: 2 << 20, ..grid }.repeats_for(DAY).secret_query(TOKEN))
@@ -55,14 +56,4 @@ fn id(event: &Webhook<'_>) -> Option<String> {
     let event = event.json()?;
     let text = |name: &str| event.get(name)?.as_str();
     ids::within(text("source").or_else(|| text("topic")).unwrap_or_default(), text("id")?)
-}
-
-/// The handshake of CloudEvents.
-fn agree(webhook: &Webhook<'_>) -> Result<Answer, Refused> {
-    const ORIGIN: &str = "webhook-request-origin";
-    let origin = webhook.headers.get(ORIGIN).ok_or(Refused::Header(ORIGIN))?;
-    Ok(Answer::empty(StatusCode::OK)
-        .header(header::ALLOW, HeaderValue::from_static("POST"))
-        .header(header::HeaderName::from_static("webhook-allowed-origin"), origin.clone())
-        .header(header::HeaderName::from_static("webhook-allowed-rate"), HeaderValue::from_static("*")))
 }

@@ -6,10 +6,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use einmal::{Clock, InvalidSetting};
 use futures_util::future::BoxFuture;
-use http::{HeaderName, HeaderValue, Method, header};
+use http::{HeaderName, HeaderValue, Method};
 use memchr::memmem;
 
 use super::{Awaited, Check, DAY, Provider};
+use crate::replay::CREDENTIALS;
 use crate::webhook::events::warn_of_one_id;
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
@@ -131,7 +132,7 @@ impl Provider {
     /// Whether a header may go on to handlers and into dead letters.
     pub(in crate::webhook) fn keeps(&self, name: &HeaderName, value: &HeaderValue) -> bool {
         let is_copied = |query: &String| memmem::find(value.as_bytes(), query.as_bytes()).is_some();
-        !(SECRET.contains(name)
+        !(CREDENTIALS.contains(name)
             || self.secret_headers.iter().any(|secret| secret.eq_ignore_ascii_case(name.as_str()))
             || self.secret_queries.iter().any(is_copied))
     }
@@ -151,9 +152,6 @@ impl Provider {
         Ok(())
     }
 }
-
-/// Who is let in by these must not go on into dead letters.
-const SECRET: [HeaderName; 3] = [header::AUTHORIZATION, header::COOKIE, header::PROXY_AUTHORIZATION];
 
 struct Own<F>(F);
 

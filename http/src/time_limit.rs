@@ -1,0 +1,18 @@
+//! A time limit by the clock that a test can set.
+
+use std::time::Duration;
+
+use einmal::Clock;
+
+/// `None` when `future` takes longer than `limit`.
+pub(crate) async fn within<T>(
+    clock: &dyn Clock,
+    limit: Duration,
+    future: impl Future<Output = T>,
+) -> Option<T> {
+    tokio::select! {
+        biased;
+        output = future => Some(output),
+        () = async { clock.sleep(limit).await } => None,
+    }
+}
