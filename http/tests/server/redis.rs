@@ -1,12 +1,15 @@
 //! Two servers that share one Redis.
 
-use einmal_http::IdempotencyLayer;
+use axum::Router;
+use einmal_http::{Accept, Accepting, IdempotencyLayer, Respond};
 use einmal_redis::{RedisConfig, RedisStore};
 use einmal_services::redis::{Flavour, Server};
 use futures_util::future::select;
-use http::StatusCode;
+use http::{Request, StatusCode};
+use http_body_util::Full;
+use tokio_util::sync::CancellationToken;
 
-use crate::common::{Work, ask, post, send, serve_payments};
+use crate::common::{Work, ask, post, send, serve, serve_payments};
 
 #[tokio::test]
 async fn one_key_sent_to_two_servers_at_once_runs_once() {
@@ -36,5 +39,46 @@ async fn one_key_sent_to_two_servers_at_once_runs_once() {
             }
         }
         assert_eq!(*work.began.borrow(), 10);
+    }
+}
+
+#[tokio::test]
+async fn what_one_server_accepts_another_runs_and_both_have_its_result() {
+    for program in Flavour::ALL.into_iter().filter_map(Flavour::program_or_skip) {
+        let folder = tempfile::tempdir().unwrap();
+        let mut redis = Server::new(&program, folder.path(), &[]).unwrap();
+        redis.start().unwrap();
+        let (work, address) = (Work::default(), redis.address());
+        let server = async || {
+            let (store, work) =
+                (RedisStore::connect(RedisConfig::new(&address).unwrap()).await.unwrap(), work.clone());
+            let pay =
+                Router::new().route("/pay", axum::routing::post(async move || work.run().await.to_string()));
+            let accept = Accept::new("pay", "/operations").respond(Respond::AtOnce);
+            let built = IdempotencyLayer::builder(store)
+                .unscoped()
+                .build_accepting(accept, |layer| pay.route_layer(layer));
+            let Accepting { routes, operations, worker, .. } = built.unwrap();
+            (serve(routes.nest_service("/operations", operations)).await, worker)
+        };
+        let (one, _idle) = server().await;
+        let accepted = ask(one, post("/pay", "k", "5 EUR")).await;
+        assert_eq!(accepted.status, StatusCode::ACCEPTED);
+
+        // The 202 has promised that it survives this.
+        redis.start().unwrap();
+        let (other, worker) = server().await;
+        work.let_go(1);
+        let results = async {
+            for server in [other, one] {
+                let get = Request::get(accepted.header("location").unwrap()).header("prefer", "wait=600");
+                let result = ask(server, get.body(Full::default()).unwrap()).await;
+                assert_eq!((result.status, &*result.body), (StatusCode::OK, &b"1"[..]));
+            }
+        };
+        tokio::select! {
+            () = results => assert_eq!(*work.began.borrow(), 1),
+            ended = worker.run(CancellationToken::new()) => panic!("{ended:?}"),
+        }
     }
 }

@@ -16,6 +16,7 @@ on_both!(
     a_primary_that_restarts_empty_empties_its_replica,
     a_clock_that_is_behind_lowers_only_the_fences_of_lost_records,
     durable_in_failover_needs_all_replicas,
+    a_replica_is_asked_for_the_write_and_then_for_its_sync,
 );
 
 struct Pair {
@@ -132,4 +133,14 @@ async fn durable_in_failover_needs_all_replicas(program: &Path) {
     replicas[1].follow(&primary).await;
     assert_eq!(promised(true, 1).await, (true, false));
     assert_eq!(promised(true, 2).await, (true, true));
+}
+
+/// Asked for both at once, it tells of its sync only a second later.
+async fn a_replica_is_asked_for_the_write_and_then_for_its_sync(program: &Path) {
+    let pair = Pair::start(program, &[]).await;
+    let store = connect(pair.config().wait_for_replicas(1)).await.unwrap();
+    pair.primary.ask::<()>("CONFIG RESETSTAT").await;
+    finish(&store, "a").await;
+    let calls: String = pair.primary.ask("INFO commandstats").await;
+    assert!(calls.contains("cmdstat_wait:calls=1,") && calls.contains("cmdstat_waitaof:calls=1,"), "{calls}");
 }

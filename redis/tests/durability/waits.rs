@@ -7,6 +7,7 @@ use einmal::claim::{SettleAnswer, Standing};
 use einmal::store::queue::QueueStore;
 use einmal::{DedupStore, DedupStoreExt};
 use einmal_redis::RedisStore;
+use einmal_services::redis::Flavour;
 use tokio::task::JoinHandle;
 
 use crate::common::{Node, key};
@@ -151,4 +152,21 @@ async fn a_slow_sync_delays_no_claim_and_no_renewal(program: &Path) {
     let other = claim(&store, "b").await;
     assert_eq!(store.renew(&other).await.unwrap(), SettleAnswer::Applied(Standing::Held));
     assert!(node.holds_up(&outcome, 1).await);
+}
+
+/// Else Redis 7.2 lets it sleep until its next tick.
+#[tokio::test]
+async fn the_wait_is_not_sent_before_its_writes_are_answered() {
+    let Some(program) = Flavour::Redis.program_or_skip() else { return };
+    let node = Node::start(&program, &[]);
+    let store = node.store().await;
+    let claim = claim(&store, "a").await;
+    node.ask::<()>("CLIENT PAUSE 600000 WRITE").await;
+    let outcome = completing(&store, &claim);
+    until(async || node.info("blocked_clients").await == "1").await;
+    let clients: String = node.ask("CLIENT LIST").await;
+    let paused = clients.lines().find(|client| client.contains(" flags=b ")).unwrap();
+    assert!(paused.contains(" qbuf=0 "), "{paused}");
+    node.ask::<()>("CLIENT UNPAUSE").await;
+    assert_eq!(outcome.await.unwrap(), COMPLETED);
 }
