@@ -10,9 +10,11 @@ pub(crate) async fn within<T>(
     limit: Duration,
     future: impl Future<Output = T>,
 ) -> Option<T> {
+    // Before `future` is polled: what that takes counts too.
+    let end = clock.sleep(limit);
     tokio::select! {
         biased;
         output = future => Some(output),
-        () = async { clock.sleep(limit).await } => None,
+        () = end => None,
     }
 }
