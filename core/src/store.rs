@@ -14,6 +14,7 @@ pub mod fjall;
 pub(crate) mod local;
 pub mod memory;
 pub mod queue;
+mod records;
 #[cfg(feature = "sled")]
 pub mod sled;
 mod time;
@@ -31,6 +32,7 @@ use crate::claim::{
     Claim, ClaimAnswer, ClaimRequest, Failing, ForceAnswer, ForgetAnswer, Record, SettleAnswer,
     SettleRequest, Verb,
 };
+use crate::clock::{Clock, SystemClock, Timestamp};
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 
@@ -38,6 +40,7 @@ pub use batch::Groups;
 pub use capabilities::Capabilities;
 pub use local::LocalState;
 use queue::QueueStore;
+pub use records::{RecordPage, RecordQuery, State};
 pub use time::{StoreTime, TimeMark};
 
 /// What a store holds. Counted, not scanned, so that it can be asked often.
@@ -143,6 +146,24 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// When the store can't be read, or this record can't be decoded.
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError>;
+
+    /// A page of records, for people and tools. A record that stays as it is while all pages are read MUST be on one of them.
+    /// One that can't be decoded is left out.
+    ///
+    /// # Errors
+    /// When the store can't be read. By default always: it can't list.
+    async fn list_records(&self, _query: RecordQuery) -> Result<RecordPage, StoreError> {
+        let message = format!("this store ({}) can't list its records", self.capabilities().name);
+        Err(StoreError::new(StoreErrorKind::Misuse, message))
+    }
+
+    /// The time by which it judges records. By default this machine's.
+    ///
+    /// # Errors
+    /// When the store can't be asked.
+    async fn store_time(&self) -> Result<Timestamp, StoreError> {
+        Ok(SystemClock.wall())
+    }
 
     /// Takes the record of `key` away, so that the next delivery is a new operation. Refused on a live
     /// claim and on a dead letter that is still owed.
@@ -311,6 +332,14 @@ impl<S: DedupStore + ?Sized> DedupStore for Arc<S> {
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
         (**self).get(key).await
+    }
+
+    async fn list_records(&self, query: RecordQuery) -> Result<RecordPage, StoreError> {
+        (**self).list_records(query).await
+    }
+
+    async fn store_time(&self) -> Result<Timestamp, StoreError> {
+        (**self).store_time().await
     }
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {

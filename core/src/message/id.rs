@@ -4,6 +4,7 @@
 //! are printed escaped everywhere.
 
 mod map;
+mod text;
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -117,8 +118,8 @@ impl Scope {
     }
 
     /// A scope as a store has written it, its prefix included; `None` when it can't be one.
-    #[cfg(any(feature = "sled", feature = "fjall"))]
-    pub(crate) fn stored(scope: &str) -> Option<Self> {
+    #[must_use]
+    pub fn stored(scope: &str) -> Option<Self> {
         check("scope", scope, MAX_LEN + MAX_PREFIX_LEN).ok()?;
         Some(Self(scope.into()))
     }
