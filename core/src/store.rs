@@ -11,6 +11,7 @@ mod counts;
 pub mod embedded;
 #[cfg(feature = "fjall")]
 pub mod fjall;
+mod listing;
 pub(crate) mod local;
 pub mod memory;
 pub mod queue;
@@ -147,8 +148,9 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
     /// When the store can't be read, or this record can't be decoded.
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError>;
 
-    /// A page of records, for people and tools. A record that stays as it is while all pages are read MUST be on one of them.
-    /// One that can't be decoded is left out.
+    /// A page of records, for people and tools. A record that stays as it is while all pages are read MUST be on one of them;
+    /// any record can be on more than one. One that can't be decoded is left out. In place of a long result there can be
+    /// [`NotKept`](crate::StoredResult::NotKept) with its length, though it is kept: [`get`](DedupStore::get) has it.
     ///
     /// # Errors
     /// When the store can't be read. By default always: it can't list.

@@ -60,6 +60,7 @@ pub mod isolation;
 mod list;
 pub mod operator;
 pub mod queue;
+pub mod records;
 pub mod release;
 pub mod renew;
 mod run;

@@ -10,9 +10,9 @@ use async_trait::async_trait;
 use einmal::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Verb,
 };
-use einmal::store::LocalState;
 use einmal::store::queue::QueueStore;
-use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind};
+use einmal::store::{LocalState, RecordPage, RecordQuery};
+use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, Timestamp};
 
 pub use plan::{Fault, Faults, Method};
 
@@ -150,6 +150,14 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
         self.single(Method::Get, self.inner.get(key)).await
+    }
+
+    async fn list_records(&self, query: RecordQuery) -> Result<RecordPage, StoreError> {
+        self.single(Method::Get, self.inner.list_records(query)).await
+    }
+
+    async fn store_time(&self) -> Result<Timestamp, StoreError> {
+        self.single(Method::Get, self.inner.store_time()).await
     }
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {

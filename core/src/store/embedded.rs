@@ -23,6 +23,7 @@ mod parts;
 mod purge;
 mod queue;
 pub(crate) mod record;
+mod records;
 mod shared;
 mod space;
 mod table;
@@ -235,6 +236,14 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
             None => shared.read(key)?.map(|(record, _)| record),
         };
         Ok(record.filter(|record| !record.is_expired(now)))
+    }
+
+    async fn list_records(&self, query: super::RecordQuery) -> Result<super::RecordPage, StoreError> {
+        records::list(&self.handle.shared, query).await
+    }
+
+    async fn store_time(&self) -> Result<crate::Timestamp, StoreError> {
+        self.handle.shared.check().map(|()| self.handle.shared.time.now())
     }
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {

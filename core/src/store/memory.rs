@@ -1,6 +1,7 @@
 //! The executable reference: every rule of the contract, nothing kept.
 
 mod queue;
+mod records;
 #[cfg(test)]
 mod tests;
 
@@ -16,7 +17,7 @@ use async_trait::async_trait;
 use super::counts::{Counts, make_room};
 use super::queue::QueueStore;
 use super::time::StoreTime;
-use super::{Capabilities, DedupStore, Groups, LocalState, Purged, Stats};
+use super::{Capabilities, DedupStore, Groups, LocalState, Purged, RecordPage, RecordQuery, Stats};
 use crate::claim::{
     ClaimAnswer, ClaimRequest, Fence, ForceAnswer, ForgetAnswer, Phase, Record, Refusal, SettleAnswer,
     SettleRequest, state,
@@ -331,6 +332,14 @@ impl DedupStore for MemoryStore {
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
         let now = self.time.now();
         Ok(self.keys.lock(key).record(key).filter(|record| !record.is_expired(now)).cloned())
+    }
+
+    async fn list_records(&self, query: RecordQuery) -> Result<RecordPage, StoreError> {
+        self.page(&query)
+    }
+
+    async fn store_time(&self) -> Result<Timestamp, StoreError> {
+        Ok(self.time.now())
     }
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {

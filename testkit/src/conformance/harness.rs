@@ -53,6 +53,11 @@ pub trait Harness: Send + Sync + 'static {
         }
     }
 
+    /// Whether the store must [list its records](DedupStore::list_records). If not, it may answer that it can't.
+    fn lists(&self) -> bool {
+        false
+    }
+
     /// Sets the wall clock of the store's host by so many seconds, without time passing. `false` when it
     /// can't be done.
     async fn step_wall(&self, seconds: i64) -> bool {

@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 
 /// A method of [`DedupStore`](einmal::DedupStore). Calls of its queue count as `SettleMany` where they change entries, and
-/// else as `Get`.
+/// else as `Get`, as do `list_records` and `store_time`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[allow(missing_docs, reason = "each is the method of its name")]
 pub enum Method {

@@ -38,6 +38,10 @@ impl<S: DedupStore> Harness for Memory<S> {
         self.clock.advance(by);
     }
 
+    fn lists(&self) -> bool {
+        true
+    }
+
     async fn step_wall(&self, seconds: i64) -> bool {
         self.clock.step_wall(seconds);
         true

@@ -62,6 +62,10 @@ impl<E: Engine> Harness for Embedded<E> {
         self.clock.advance(by);
     }
 
+    fn lists(&self) -> bool {
+        true
+    }
+
     async fn step_wall(&self, seconds: i64) -> bool {
         self.clock.step_wall(seconds);
         true

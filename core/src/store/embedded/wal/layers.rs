@@ -55,10 +55,15 @@ impl Layer {
         let others = others.take_while(|(key, _)| key.starts_with(prefix)).take(limit);
         let mut page: Batch = others.map(|(key, value)| (key.clone(), value.clone())).collect();
         if prefix.is_empty() || record::is_record(prefix) {
-            // No store asks for this; who looks into one does.
-            let records =
-                self.records.iter().map(|(key, value)| (disk.place(key).into_owned(), value.clone()));
-            page.extend(records.filter(|(key, _)| key.starts_with(prefix) && key.as_slice() > after));
+            // Only who looks into a store asks for this. The writer waits meanwhile, so no more is copied than the page.
+            let records = self.records.iter().map(|(key, value)| (disk.place(key), value));
+            let mut records: Vec<_> =
+                records.filter(|(key, _)| key.starts_with(prefix) && **key > *after).collect();
+            if records.len() > limit {
+                records.select_nth_unstable_by(limit, |(one, _), (other, _)| one.cmp(other));
+                records.truncate(limit);
+            }
+            page.extend(records.into_iter().map(|(key, value)| (key.into_owned(), value.clone())));
         }
         while page.len() > limit {
             page.pop_last();
