@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 1. claim a batch; one message is a batch of one | `claim`, if there is `room` to send |
 //! | 2. without a claim: the stored outcome answers, or the message waits | `answer` |
-//! | 2. with one: run the handler | `attempt`; `batch` for many at once; `recover` around it |
+//! | 2. with one: run the handler | `attempt`; `batch` for many at once; `recover` around it; `late` for what is too old |
 //! | 3. say what is to be stored | `completion`, or `failure` and `dead_letters` |
 //! | 4. store it, with whatever else is done | `writer` |
 //!
@@ -23,6 +23,7 @@ mod dead_letters;
 pub(crate) mod disposition;
 mod failure;
 mod isolation;
+mod late;
 mod lease;
 mod observe;
 mod path;

@@ -23,7 +23,7 @@ pub(crate) use context::Held;
 pub(crate) use effect::Commit;
 pub use effect::Effect;
 pub(crate) use recover::Recover;
-pub use recover::{OnUnknown, Recovered};
+pub use recover::{OnLate, OnUnknown, Recovered};
 pub(crate) use run::{Batch, Effects};
 pub use run::{InTx, Run};
 

@@ -117,7 +117,7 @@ pub use flow::Observed;
 pub use flow::disposition::{Disposition, Later, Settled, Unsettled};
 pub use handler::{
     Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx, Context, Effect, Failure, Handler, InTx,
-    OnUnknown, Recovered, Reply, Run, TxHandler,
+    OnLate, OnUnknown, Recovered, Reply, Run, TxHandler,
 };
 pub use idempotent::{Answer, Idempotent, RunError};
 pub use message::delivery::{Delivery, Header, Position};

@@ -27,6 +27,8 @@ pub const TAKEN_OVER: &str = "einmal_lease_taken_over_total";
 pub const LEASE_LOST: &str = "einmal_lease_lost_total";
 /// Counter: copies whose longest wait was over.
 pub const WAIT_TIMED_OUT: &str = "einmal_wait_timed_out_total";
+/// Counter: messages that were older than the retention, whatever [`OnLate`](crate::OnLate) made of them.
+pub const LATE: &str = "einmal_late_total";
 /// Counter: dead letters published, by label `reason`.
 pub const DEAD_LETTERED: &str = "einmal_dead_lettered_total";
 /// Counter: dead letters that were not confirmed.

@@ -13,6 +13,7 @@ pub const MAX_REASON_LEN: usize = 512;
 /// Records have no reasons of their own for these, so that older workers can read them. A stored format.
 pub(crate) const CANCELLED: &str = "cancelled on request";
 const INTERRUPTED: &str = "interrupted: outcome unknown";
+const LATE: &str = "late: older than the retention";
 
 /// An operation that was done: the handler ran to its end and said so.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,6 +125,10 @@ impl FailReason {
 
     pub(crate) fn interrupted() -> Self {
         Self::Parked(INTERRUPTED.to_owned())
+    }
+
+    pub(crate) fn late() -> Self {
+        Self::Parked(LATE.to_owned())
     }
 
     /// As a store keeps it: with at most [`MAX_REASON_LEN`] bytes of its words.

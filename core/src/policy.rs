@@ -6,7 +6,7 @@ use rand::RngExt;
 
 use crate::claim::Rules;
 use crate::error::{InvalidSetting, within};
-use crate::handler::OnUnknown;
+use crate::handler::{OnLate, OnUnknown};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -61,6 +61,7 @@ pub struct Policy {
     only_process: bool,
     fail_fast: Option<(u32, Duration)>,
     on_unknown: OnUnknown,
+    on_late: OnLate,
 }
 
 /// Whether the user chose a value. Policies with the same values are equal, whoever chose them.
@@ -95,6 +96,7 @@ impl Default for Policy {
             only_process: false,
             fail_fast: None,
             on_unknown: OnUnknown::default(),
+            on_late: OnLate::default(),
         }
     }
 }
@@ -167,6 +169,12 @@ impl Policy {
     #[must_use]
     pub const fn on_unknown(&self) -> OnUnknown {
         self.on_unknown
+    }
+
+    /// What is done with a message that is older than the retention.
+    #[must_use]
+    pub const fn on_late(&self) -> OnLate {
+        self.on_late
     }
 
     /// Whether no other process uses the store.
@@ -273,6 +281,13 @@ impl PolicyBuilder {
     /// there is none. By default the handler runs again. To forbid that costs what `recover` costs.
     pub const fn on_unknown(mut self, on_unknown: OnUnknown) -> Self {
         self.0.on_unknown = on_unknown;
+        self
+    }
+
+    /// What is done with a message that was [sent](crate::Delivery::sent_at) more than the retention ago, and that no stored
+    /// outcome answers. By default the handler runs. Jobs and redrives are never late.
+    pub const fn on_late(mut self, on_late: OnLate) -> Self {
+        self.0.on_late = on_late;
         self
     }
 

@@ -6,7 +6,7 @@ use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
 use crate::flow::{Client, Flow, Leases, Observer, Publisher, Spans};
-use crate::handler::{Context, Failure, OnUnknown, Recover, Recovered};
+use crate::handler::{Context, Failure, OnLate, OnUnknown, Recover, Recovered};
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::FingerprintPolicy;
 use crate::message::id::Scope;
@@ -179,6 +179,9 @@ impl Settings {
         if max > store_max {
             let problem = format!("is {max} bytes, but the store keeps at most {store_max}");
             return Err(InvalidSetting::new("max_result", problem));
+        }
+        if self.policy.on_late() == OnLate::Recover && self.recover.is_none() {
+            return Err(InvalidSetting::new("on_late", "is `Recover`, but there is no `recover` function"));
         }
         let Some(scope) = self.scope else {
             return Err(InvalidSetting::new("scope", "must be set: it says who must not repeat the work"));

@@ -6,10 +6,10 @@ use tracing::Instrument;
 
 use super::batch::Part;
 use super::disposition::Unsettled;
-use super::{Flow, Lease, RunPermit, recover};
+use super::{Flow, Lease, RunPermit, late, recover};
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Verb};
 use crate::clock::timeout;
-use crate::handler::{Context, Effect, Failure, FailureKind, Run};
+use crate::handler::{Context, Effect, Failure, FailureKind, OnLate, Run};
 use crate::message::delivery::Delivery;
 use crate::outcome::{CANCELLED, FailReason};
 use crate::stop::Stop;
@@ -48,6 +48,10 @@ pub(super) async fn attempt(
     }
     if let Some(stopped) = is_stopped(lease, stop) {
         return Err(stopped);
+    }
+    if late::at_turn(flow, lease, delivery) == Some(OnLate::DeadLetter) {
+        lease.permit = None;
+        return Err(recover::given_up(FailReason::late()));
     }
     if lease.permit.is_none() {
         lease.permit = Some(tokio::select! {

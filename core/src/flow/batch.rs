@@ -13,10 +13,10 @@ use super::attempt::{CutOff, failed, is_stopped, stopped, unless_stopped};
 use super::claim::{Claimed, Unclaimed};
 use super::completion::{attach, commit_many};
 use super::disposition::Unsettled;
-use super::{Completion, Flow, Lease, NotDone, Order, RunPermit, recover};
+use super::{Completion, Flow, Lease, NotDone, Order, RunPermit, late, recover};
 use crate::clock::timeout;
 use crate::error::StoreErrorKind;
-use crate::handler::{Batch, Commit, Context, Effects, Failure, Reply, Run};
+use crate::handler::{Batch, Commit, Context, Effects, Failure, OnLate, Reply, Run};
 use crate::message::delivery::Delivery;
 use crate::stop::Stop;
 use crate::unwind::{Caught, caught, drop_caught, panic_text};
@@ -67,6 +67,9 @@ pub(crate) async fn run(flow: &Flow, handler: &dyn Run, mut members: Vec<Member<
     // Who waits for its turn must hold no permit: one that runs alone would wait for it, and all others behind that one.
     let leases = members.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
     let mut permit = leases.fold(None, |permit, lease| lease.permit.take().or(permit));
+    if flow.policy.on_late() != OnLate::Run {
+        single_out_late(flow, &mut members);
+    }
     if members.iter().any(|member| member.claimed.as_ref().is_ok_and(|lease| recover::is_needed(flow, lease)))
     {
         Box::pin(prepare(flow, &mut members)).await;
@@ -101,6 +104,15 @@ pub(crate) async fn run(flow: &Flow, handler: &dyn Run, mut members: Vec<Member<
                     Part::Open
                 });
             }
+        }
+    }
+}
+
+/// What is late goes alone, and meets the policy on its path.
+fn single_out_late(flow: &Flow, members: &mut [Member<'_>]) {
+    for member in members.iter_mut().filter(|member| is_open(member.claimed)) {
+        if member.claimed.as_ref().is_ok_and(|lease| late::verdict(flow, lease, member.delivery).is_some()) {
+            member.set(Part::Single);
         }
     }
 }
@@ -171,6 +183,7 @@ async fn run_handler(
     for member in batch {
         let Ok(lease) = member.claimed else { continue };
         lease.start();
+        late::at_turn(flow, lease, member.delivery);
         contexts.push(lease.context(flow, member.delivery));
         spans.push(flow.spans.attempt(lease.claim(), member.delivery));
         span.follows_from(spans.last().and_then(Span::id));

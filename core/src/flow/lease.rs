@@ -42,6 +42,8 @@ pub(crate) struct Lease {
     pub(super) is_effect_open: bool,
     /// Its release is the end of its job.
     pub(super) is_ignored: bool,
+    /// Its message was found late before, by a run under this same claim.
+    pub(super) is_seen_late: bool,
     gives_back: bool,
 }
 
@@ -67,6 +69,7 @@ impl Lease {
             must_announce: mode == Mode::Enforce,
             is_effect_open: false,
             is_ignored: false,
+            is_seen_late: false,
             gives_back: true,
         }
     }
@@ -96,6 +99,7 @@ impl Lease {
             must_announce: false,
             is_effect_open: false,
             is_ignored: false,
+            is_seen_late: false,
             gives_back: false,
         }
     }

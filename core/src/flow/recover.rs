@@ -1,4 +1,5 @@
-//! Around a run, where that is asked for: what became of one that was cut off, and whether a job is still wanted.
+//! Around a run, where that is asked for: what became of one that was cut off or of a late message, and whether a job is
+//! still wanted.
 //!
 //! Only a lapse tells the next claim of a run that was cut off. So here a start is durable before its handler begins, and a
 //! claim whose effect is open is not given back, also not at a shutdown.
@@ -9,10 +10,10 @@ use tracing::Instrument;
 
 use super::attempt::{Attempt, CutOff, failed, retry, run, stopped};
 use super::disposition::Unsettled;
-use super::{Flow, Lease, NotDone};
+use super::{Flow, Lease, NotDone, late};
 use crate::claim::{Failing, SettleAnswer, Verb};
 use crate::clock::timeout;
-use crate::handler::{Context, OnUnknown, Recovered, Reply, Run};
+use crate::handler::{Context, OnLate, OnUnknown, Recovered, Reply, Run};
 use crate::message::delivery::Delivery;
 use crate::outcome::FailReason;
 use crate::stop::Stop;
@@ -64,11 +65,11 @@ async fn unless_done(
     stop: Stop<'_>,
 ) -> Attempt {
     let parks = flow.policy.on_unknown() == OnUnknown::Park;
-    let before =
-        if was_cut_off(lease) { ask(flow, lease, delivery, stop).await? } else { Recovered::NotDone };
+    let asks = was_cut_off(lease) || late::verdict(flow, lease, delivery) == Some(OnLate::Recover);
+    let before = if asks { ask(flow, lease, delivery, stop).await? } else { Recovered::NotDone };
     let is_unknown = match before {
         Recovered::Done((reply, context)) => return Ok((reply.into(), context)),
-        Recovered::Unknown if parks => return Err(given_up(FailReason::interrupted())),
+        Recovered::Unknown if parks => return Err(given_up(doubt(lease))),
         Recovered::Unknown => true,
         Recovered::NotDone => false,
     };
@@ -91,7 +92,12 @@ async fn unless_done(
     }
 }
 
-const fn given_up(reason: FailReason) -> NotDone {
+/// Why `recover` was asked, as the reason of a dead letter.
+fn doubt(lease: &Lease) -> FailReason {
+    if was_cut_off(lease) { FailReason::interrupted() } else { FailReason::late() }
+}
+
+pub(super) const fn given_up(reason: FailReason) -> NotDone {
     NotDone::Failed { failing: Failing::ForGood(reason), asked: None, error: None }
 }
 
@@ -114,7 +120,8 @@ async fn ask(
     let _in_span = span.enter();
     let not_done = match answer {
         Some(Ok(Ok(recovered))) => {
-            tracing::info!(?recovered, "a run was cut off, and `recover` has answered");
+            let why = if was_cut_off(lease) { "a run was cut off" } else { "the message is late" };
+            tracing::info!(?recovered, "{why}, and `recover` has answered");
             if matches!(recovered, Recovered::Done(_)) {
                 std::mem::forget(cut_off);
             }
@@ -133,10 +140,12 @@ async fn ask(
         NotDone::Failed { failing: Failing::Retry { .. }, error, .. }
             if claim.counters.failures + 1 >= claim.rules.max_failures =>
         {
-            NotDone::Failed { failing: Failing::ForGood(FailReason::interrupted()), asked: None, error }
+            NotDone::Failed { failing: Failing::ForGood(doubt(lease)), asked: None, error }
         }
         // The store has not counted this interruption, and only a lapse brings the question back.
-        NotDone::Failed { failing: Failing::Retry { .. }, .. } if !claim.interrupted => {
+        NotDone::Failed { failing: Failing::Retry { .. }, .. }
+            if lease.is_effect_open && !claim.interrupted =>
+        {
             NotDone::Stopped(Unsettled::OutcomeUnknown(None))
         }
         other => other,

@@ -1,4 +1,4 @@
-//! What became of a run that was cut off.
+//! What became of a run that was cut off, or that is too long ago to be remembered.
 
 use std::fmt;
 use std::sync::Arc;
@@ -35,8 +35,22 @@ pub enum OnUnknown {
     /// The handler runs again. The default.
     #[default]
     RunAgain,
-    /// It becomes a dead letter with the reason `parked` and the words "interrupted: outcome unknown".
+    /// It becomes a dead letter with the reason `parked` and the words "interrupted: outcome unknown", or those of a
+    /// [late](OnLate::DeadLetter) message.
     Park,
+}
+
+/// What is done with a late message: one that was sent more than the retention before its first claim. It may have been
+/// handled before, and its outcome forgotten.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OnLate {
+    /// The handler runs. The default.
+    #[default]
+    Run,
+    /// It becomes a dead letter with the reason `parked` and the words "late: older than the retention".
+    DeadLetter,
+    /// [`recover`](crate::Settings::recover) is asked before each attempt. There must be one.
+    Recover,
 }
 
 type Ask = dyn Fn(Context) -> BoxFuture<'static, Result<Recovered, Failure>> + Send + Sync;

@@ -27,6 +27,7 @@ mod jobs;
 mod jobs_stores;
 mod lane_runs;
 mod lanes;
+mod late;
 mod leases;
 mod modes;
 mod observe;

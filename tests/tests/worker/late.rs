@@ -1,0 +1,291 @@
+//! Messages that are older than the retention.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use einmal::jobs::{Job, Jobs};
+use einmal::worker::{Lanes, Worker};
+use einmal::{
+    Answers, Clock, Context, Delivery, Disposition, Failure, Idempotent, Mode, OnLate, OnUnknown,
+    PolicyBuilder, Recovered, Reply, Settings, Timestamp, names,
+};
+use einmal_testkit::{Fate, ManualClock};
+use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
+use tokio_util::sync::CancellationToken;
+
+use crate::common::inbox::{Commit, Inbox, Writes};
+use crate::common::outbox::{self, is_empty, run_until};
+use crate::common::{
+    Doors, Journal, Letters, SECOND, assert_adds_up, config, delivery, drive, gated, policy, run, settings,
+};
+use crate::jobs::Working;
+
+const RETENTION: Duration = Duration::from_secs(3600);
+const OLD: Duration = Duration::from_secs(7200);
+const PARKED: &str = "late: older than the retention";
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Way {
+    Process,
+    Single(Lanes),
+    Batch(Lanes),
+    SharedTx(Lanes),
+}
+
+const WAYS: [Way; 8] = [
+    Way::Process,
+    Way::Single(Lanes::Partition),
+    Way::Single(Lanes::Key),
+    Way::Single(Lanes::None),
+    Way::Batch(Lanes::Partition),
+    Way::Batch(Lanes::None),
+    Way::SharedTx(Lanes::Partition),
+    Way::SharedTx(Lanes::None),
+];
+
+struct Bench {
+    clock: ManualClock,
+    store: Inbox,
+    letters: Letters,
+    journal: Journal,
+    policy: PolicyBuilder,
+    mode: Mode,
+}
+
+/// What came of some messages.
+#[derive(Debug, Default, PartialEq)]
+struct Seen {
+    ran: String,
+    asked: String,
+    parked: String,
+    counted: u64,
+}
+
+fn seen(ran: &str, asked: &str, parked: &str, counted: u64) -> Seen {
+    Seen { ran: ran.into(), asked: asked.into(), parked: parked.into(), counted }
+}
+
+fn id(context: &Context) -> String {
+    context.key().id().as_str().to_owned()
+}
+
+fn sorted(mut ids: Vec<String>) -> String {
+    ids.sort();
+    ids.join(" ")
+}
+
+fn counted(metrics: &Snapshotter) -> u64 {
+    let count = |(key, _, _, value): (metrics_util::CompositeKey, _, _, _)| match value {
+        DebugValue::Counter(count) if key.key().name() == names::LATE => count,
+        _ => 0,
+    };
+    metrics.snapshot().into_vec().into_iter().map(count).sum()
+}
+
+impl Bench {
+    fn new(on_late: OnLate) -> Self {
+        let (clock, letters, journal) = (ManualClock::new(), Letters::default(), Journal::default());
+        let policy = policy().retention(RETENTION).max_failures(3).batch(8, SECOND).on_late(on_late);
+        Self { store: Inbox::new(&clock), clock, letters, journal, policy, mode: Mode::Enforce }
+    }
+
+    fn ago(&self, age: Duration) -> u64 {
+        self.clock.wall().as_micros() - age.as_micros() as u64
+    }
+
+    /// All are old, but for those whose id begins with `new`.
+    fn messages(&self, ids: &str) -> Vec<Delivery> {
+        let age = |id: &str| if id.starts_with("new") { SECOND } else { OLD };
+        (0..).zip(ids.split(' ')).map(|(offset, id)| sent(offset, id, self.ago(age(id)))).collect()
+    }
+
+    /// Its `recover` answers what the id says.
+    fn settings(&self, shared_tx: usize) -> Settings {
+        let (journal, policy) = (self.journal.clone(), self.policy.shared_tx(shared_tx).build().unwrap());
+        settings(&self.clock, &self.letters).policy(policy).mode(self.mode).recover(move |context| {
+            journal.note(format!("ask {}", id(&context)));
+            std::future::ready(match id(&context).as_str() {
+                "done" => Ok(Recovered::Done(Reply::none())),
+                "unknown" => Ok(Recovered::Unknown),
+                "away" => Err(Failure::retry("the bank is away")),
+                _ => Ok(Recovered::NotDone),
+            })
+        })
+    }
+
+    async fn handle(&self, way: Way, messages: Vec<Delivery>) -> Seen {
+        let recorder = DebuggingRecorder::new();
+        let (metrics, _local) = (recorder.snapshotter(), metrics::set_default_local_recorder(&recorder));
+        let (store, journal) = (self.store.clone(), self.journal.clone());
+        let work = move |context: &Context| {
+            journal.note(format!("run {}", id(context)));
+            let fails = id(context).starts_with("retry") && context.attempt() == 1;
+            if fails { Err(Failure::retry_after(10 * SECOND)) } else { Ok(Reply::none()) }
+        };
+        let worker = match way {
+            Way::Process | Way::Single(_) => {
+                let one = move |context: Context| std::future::ready(work(&context));
+                let idempotent = Idempotent::new(store, one, self.settings(1)).unwrap();
+                if let Way::Single(lanes) = way {
+                    Some(Worker::new(&idempotent, config(lanes)))
+                } else {
+                    let cancel = CancellationToken::new();
+                    for message in &messages {
+                        while !matches!(idempotent.process(message, &cancel).await, Disposition::Settle(_)) {
+                            self.clock.advance(10 * SECOND);
+                        }
+                    }
+                    None
+                }
+            }
+            Way::Batch(lanes) => {
+                let many = move |batch: Vec<Context>| {
+                    std::future::ready(Ok::<Answers, Failure>(batch.iter().map(&work).collect()))
+                };
+                Some(Worker::new(&Idempotent::batch(store, many, self.settings(1)).unwrap(), config(lanes)))
+            }
+            Way::SharedTx(lanes) => {
+                let writes = Writes { journal: self.journal.clone(), doors: Doors::default() };
+                Some(Worker::new(&Idempotent::in_tx(store, writes, self.settings(8)).unwrap(), config(lanes)))
+            }
+        };
+        if let Some(worker) = worker {
+            let mut running = run(worker.unwrap());
+            messages.into_iter().for_each(|message| drop(running.hand.push(message)));
+            let fates = drive(&self.clock, running.hand.wait_all()).await;
+            assert!(fates.iter().all(|fate| *fate == Fate::Settled), "{way:?}: {fates:?}");
+            assert_adds_up(running.worker.summary());
+            running.kill().await;
+        }
+        let noted = |what| {
+            sorted(
+                self.journal
+                    .lines()
+                    .iter()
+                    .filter_map(|line| Some(line.strip_prefix(what)?.into()))
+                    .collect(),
+            )
+        };
+        let parked = self.letters.arrived().into_iter().map(|letter| {
+            assert_eq!((letter.reason.code(), letter.reason.detail()), ("parked", Some(PARKED)));
+            letter.key.unwrap().id().as_str().to_owned()
+        });
+        seen(&noted("run "), &noted("ask "), &sorted(parked.collect()), counted(&metrics))
+    }
+}
+
+fn sent(offset: i64, id: &str, micros: u64) -> Delivery {
+    delivery(offset, id).with_sent_at(Some(Timestamp::from_micros(micros)))
+}
+
+#[tokio::test]
+async fn the_policy_decides_on_every_path() {
+    let cases = [
+        (OnLate::default(), OnUnknown::Park, seen("done new1 new2 new3 new4 old unknown", "", "", 3)),
+        (OnLate::DeadLetter, OnUnknown::RunAgain, seen("new1 new2 new3 new4", "", "done old unknown", 3)),
+        (
+            OnLate::Recover,
+            OnUnknown::RunAgain,
+            seen("new1 new2 new3 new4 old unknown", "done old unknown", "", 3),
+        ),
+        (OnLate::Recover, OnUnknown::Park, seen("new1 new2 new3 new4 old", "done old unknown", "unknown", 3)),
+    ];
+    for (on_late, on_unknown, expected) in cases {
+        for way in WAYS {
+            let mut bench = Bench::new(on_late);
+            bench.policy = bench.policy.on_unknown(on_unknown);
+            let messages = bench.messages("done new1 new2 old new3 new4 unknown");
+            assert_eq!(bench.handle(way, messages).await, expected, "{on_late:?}, {on_unknown:?}, {way:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn it_is_counted_once_however_often_it_runs() {
+    for way in WAYS {
+        let bench = Bench::new(OnLate::Run);
+        // A transaction runs again under the same claim.
+        bench.store.plan(&[Commit::Conflict, Commit::Conflict]);
+        let seen = bench.handle(way, bench.messages("a b retry")).await;
+        assert!(seen.ran.ends_with("retry retry") && seen.counted == 3, "{way:?}: {seen:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_recover_that_fails_costs_attempts_and_the_handler_never_runs() {
+    for way in WAYS {
+        let bench = Bench::new(OnLate::Recover);
+        let seen_now = bench.handle(way, bench.messages("away")).await;
+        assert_eq!(seen_now, seen("", "away away away", "away", 1), "{way:?}");
+    }
+}
+
+#[tokio::test]
+async fn what_was_in_time_at_its_first_claim_stays_so_and_an_outcome_answers_its_repeat() {
+    let bench = Bench::new(OnLate::DeadLetter);
+    // Its second attempt and its repeat come 10 s later.
+    let message = sent(0, "retry", bench.ago(RETENTION));
+    let seen_now = bench.handle(Way::Process, vec![message.clone(), message]).await;
+    assert_eq!(seen_now, seen("retry retry", "", "", 0));
+}
+
+#[tokio::test]
+async fn a_repeat_whose_outcome_has_expired_does_not_run_again() {
+    let bench = Bench::new(OnLate::DeadLetter);
+    let messages = bench.messages("new");
+    bench.handle(Way::Process, messages.clone()).await;
+    bench.clock.advance(RETENTION);
+    assert_eq!(bench.handle(Way::Process, messages).await, seen("new", "", "new", 1));
+}
+
+#[tokio::test]
+async fn times_that_are_none_are_not_late_and_milliseconds_are_understood() {
+    let bench = Bench::new(OnLate::DeadLetter);
+    let now = bench.ago(Duration::ZERO);
+    let messages = vec![
+        delivery(0, "none"),
+        sent(1, "zero", 0),
+        sent(2, "seconds-for-millis", now / 1000),
+        sent(3, "ahead", now + 1_000_000),
+        sent(4, "max", u64::MAX),
+        sent(5, "millis-new", now * 1000),
+        sent(6, "millis-old", bench.ago(OLD) * 1000),
+        sent(7, "just-late", bench.ago(RETENTION) - 1),
+    ];
+    let expected = seen("ahead max millis-new none seconds-for-millis zero", "", "just-late millis-old", 2);
+    assert_eq!(bench.handle(Way::Process, messages).await, expected);
+}
+
+#[tokio::test]
+async fn observe_and_off_obey_nothing() {
+    for mode in [Mode::Observe, Mode::Off] {
+        for (on_late, way) in
+            WAYS.into_iter().flat_map(|way| [(OnLate::DeadLetter, way), (OnLate::Recover, way)])
+        {
+            let bench = Bench { mode, ..Bench::new(on_late) };
+            let seen_now = bench.handle(way, bench.messages("done old")).await;
+            assert_eq!(seen_now, seen("done old", "", "", 0), "{mode:?}, {on_late:?}, {way:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_job_is_never_late() {
+    let Bench { clock, journal, policy, .. } = Bench::new(OnLate::DeadLetter);
+    let store = outbox::store(&clock);
+    let jobs = Jobs::builder(store.clone(), "q").clock(clock.shared()).build().unwrap();
+    jobs.enqueue(Job::new("a", Bytes::from("a"))).await.unwrap();
+    clock.advance(OLD);
+    let worker = jobs.worker().policy(policy.build().unwrap());
+    let _working = Working::of(worker.build(store.clone(), gated(&journal, &Doors::default())).unwrap());
+    run_until(&clock, async || is_empty(&store).await).await;
+    assert_eq!(journal.lines(), ["run a", "end a"]);
+}
+
+#[tokio::test]
+async fn recover_needs_its_function() {
+    let Bench { clock, store, letters, policy, .. } = Bench::new(OnLate::Recover);
+    let settings = settings(&clock, &letters).policy(policy.build().unwrap());
+    let error = Idempotent::without_handler(store, settings).err().unwrap();
+    assert_eq!(error.to_string(), "on_late is `Recover`, but there is no `recover` function");
+}
