@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test says what is wrong by failing")]
 
+#[path = "docs/dashboards.rs"]
+mod dashboards;
+
 use std::path::{Path, PathBuf};
 
 fn root() -> &'static Path {
@@ -46,7 +49,7 @@ fn leads_somewhere(page: &Path, link: &str) -> bool {
 #[test]
 fn every_link_leads_somewhere() {
     let (mut links, mut broken) = (0, Vec::new());
-    for page in ["", "docs", "bench"].into_iter().flat_map(pages) {
+    for page in ["", "docs", "bench", "dashboards"].into_iter().flat_map(pages) {
         let text = read(&page);
         let found = prose(&text).flat_map(|line| line.split("](").skip(1));
         for link in found.filter_map(|rest| rest.split(')').next()).filter(|link| !link.contains("://")) {

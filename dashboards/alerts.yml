@@ -1,0 +1,73 @@
+# A counter appears with its first count, which `increase` does not see. So the rules for what must not happen even once
+# also look for a series that is new.
+groups:
+  - name: einmal
+    rules:
+      - alert: EinmalStandsStill
+        expr: >-
+          einmal_in_flight > 0 unless on (instance, scope)
+          rate(einmal_answered_total{answer!~"unsettled|in_progress|not_yet"}[5m]) > 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.scope }} on {{ $labels.instance }} holds messages and finishes none. Read the reasons in its health, then look at what its handler calls."
+
+      - alert: EinmalStoreFails
+        expr: sum by (scope, kind) (rate(einmal_store_errors_total[2m])) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The store of {{ $labels.scope }} fails ({{ $labels.kind }}), and messages wait. If it is full, raise its bound; else mend what the worker's log names. Don't empty it: repeats would run again."
+
+      - alert: EinmalManyDeadLetters
+        expr: >-
+          sum by (scope) (rate(einmal_dead_lettered_total[5m]))
+          > 0.05 * sum by (scope) (rate(einmal_received_total[5m]))
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.scope }} gives up more than 5% of its messages. Find the reason with `einmal dead-letters`, mend it, then `einmal redrive`."
+
+      - alert: EinmalDeadLettersNotConfirmed
+        expr: sum by (scope) (rate(einmal_dead_letter_errors_total[5m])) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.scope }} can't publish dead letters, and will stop taking messages. Check that their topic or queue exists, and that the worker may write to it."
+
+      - alert: EinmalQueueIsStuck
+        expr: max by (destination) (einmal_queue_oldest_seconds) > 900
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "A message for {{ $labels.destination }} has waited for over 15 minutes. Check that its relay or worker runs, and that the destination takes messages."
+
+      - alert: EinmalQueueFills
+        expr: max by (destination) (einmal_queue_filled_ratio) > 0.5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.destination }} is over half full; when it is full, new work is refused. Add workers, or raise its bound."
+
+      - alert: EinmalWebhooksLost
+        expr: >-
+          increase(einmal_http_webhooks_lost_total[15m]) > 0
+          or (einmal_http_webhooks_lost_total unless last_over_time(einmal_http_webhooks_lost_total[1d] offset 15m))
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.scope }} refused webhooks ({{ $labels.answer }}) whose sender does not try again. Mend the cause, then redeliver them at the sender."
+
+      - alert: EinmalKafkaOffsetReset
+        expr: >-
+          increase(einmal_kafka_offset_resets_total[15m]) > 0
+          or (einmal_kafka_offset_resets_total unless last_over_time(einmal_kafka_offset_resets_total[1d] offset 15m))
+        labels: {severity: critical}
+        annotations:
+          summary: "Kafka no longer had the offset of {{ $labels.instance }}: records may have been deleted unread. Find the partition in its log, and have the producer send them again."
+
+      - alert: EinmalRabbitMqNotConsuming
+        expr: max by (queue) (einmal_amqp_consuming) == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "No worker consumes {{ $labels.queue }}. Read the reasons in a worker's health; check the broker, the queue and the user's rights."

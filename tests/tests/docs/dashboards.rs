@@ -1,0 +1,215 @@
+//! The dashboard and the alerts ask only for what the crates export. That is read from their code: a query for a name that
+//! nobody exports is no error to Prometheus, it just never answers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use serde_json::Value;
+
+use super::{read, root};
+
+/// Each series, with its labels.
+type Exported = BTreeMap<String, BTreeSet<String>>;
+
+/// Where the values of a label are written: metric, label, file, and the texts between which they stand.
+const VALUES: [[&str; 5]; 2] = [
+    ["einmal_answered_total", "answer", "core/src/worker/summary.rs", "const ALL", "];"],
+    ["einmal_amqp_acks_total", "result", "amqp/src/client/channel.rs", "names::ACKS", "\n    }"],
+];
+
+fn is_word(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_'
+}
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c| !is_word(c)).filter(|word| !word.is_empty())
+}
+
+fn between<'a>(text: &'a str, from: &'a str, to: &'a str) -> impl Iterator<Item = &'a str> {
+    text.split(from).skip(1).filter_map(move |rest| rest.split(to).next())
+}
+
+fn quoted(text: &str) -> impl Iterator<Item = &str> {
+    text.split('"').skip(1).step_by(2)
+}
+
+fn sources(path: &Path) -> Vec<String> {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flat_map(|entry| sources(&entry.unwrap().path())).collect(),
+        Err(_) => vec![read(path)],
+    }
+}
+
+/// The labels that `source` gives to the metric of this constant.
+fn labels(source: &str, constant: &str) -> Vec<String> {
+    let (name, mut labels) = (format!("names::{constant}"), Vec::new());
+    for (at, _) in source.match_indices(&name) {
+        let (before, after) = (&source[..at], &source[at + name.len()..]);
+        let Some(callee) = before.strip_suffix('(').filter(|_| !after.starts_with(is_word)) else { continue };
+        let call = match callee.rsplit(char::is_whitespace).next().unwrap() {
+            callee if callee.ends_with("Metric::new") => {
+                labels.push("scope".to_owned());
+                after.lines().next()
+            }
+            callee if callee.ends_with('!') => after.split(';').next(),
+            closure => {
+                source.split_once(&format!("let {closure} = |")).and_then(|(_, its)| its.lines().next())
+            }
+        };
+        // Each text that is followed by a value.
+        let parts: Vec<_> = call.unwrap_or_default().split('"').skip(1).collect();
+        labels.extend(parts.chunks(2).filter_map(|pair| match pair {
+            [label, next] if next.starts_with(" =>") || next.starts_with(", ") && !next.ends_with(", ") => {
+                Some((*label).to_owned())
+            }
+            _ => None,
+        }));
+    }
+    labels
+}
+
+fn exported() -> Exported {
+    let mut exported = Exported::new();
+    for folder in ["core", "kafka", "amqp", "http"].map(|name| root().join(name).join("src")) {
+        let (names, sources) = (read(&folder.join("names.rs")), sources(&folder));
+        for item in names.split_inclusive("\";") {
+            let Some((docs, definition)) = item.split_once("pub const ") else { continue };
+            let (constant, name) = (words(definition).next().unwrap(), quoted(definition).next().unwrap());
+            let mut all: BTreeSet<_> = sources.iter().flat_map(|source| labels(source, constant)).collect();
+            // Prometheus adds these.
+            all.extend(["instance", "job"].map(String::from));
+            if docs.contains("/// Histogram") {
+                exported.extend(["sum", "count"].map(|part| (format!("{name}_{part}"), all.clone())));
+                all.insert("le".to_owned());
+                exported.insert(format!("{name}_bucket"), all);
+            } else {
+                exported.insert(name.to_owned(), all);
+            }
+        }
+    }
+    exported
+}
+
+fn has_value(metric: &str, label: &str, value: &str) -> bool {
+    let mut places = VALUES.into_iter().filter(|[of, by, ..]| (*of, *by) == (metric, label));
+    places.any(|[_, _, file, from, to]| {
+        between(&read(&root().join(file)), from, to)
+            .flat_map(quoted)
+            .any(|known| known == value && known != label)
+    })
+}
+
+/// What is wrong with a query, whose answer is shown by the labels `shown`.
+fn faults(exported: &Exported, query: &str, shown: &[&str]) -> Vec<String> {
+    let (mut faults, mut metrics, mut grouped) = (Vec::new(), Vec::new(), Vec::new());
+    let mut rest = query;
+    while let Some(at) = rest.find(is_word) {
+        let (word, after) = rest[at..].split_at(rest[at..].find(|c| !is_word(c)).unwrap_or(rest.len() - at));
+        let is_variable = rest[..at].ends_with('$');
+        rest = after.trim_start();
+        if ["by", "on"].contains(&word) {
+            let (list, after) = rest.split_once(')').unwrap();
+            grouped.extend(words(list));
+            rest = after;
+        } else if !(is_variable
+            || rest.starts_with('(')
+            || word.starts_with(char::is_numeric)
+            || ["and", "or", "unless", "offset", "sum", "min", "max"].contains(&word))
+        {
+            let (selector, after) =
+                rest.strip_prefix('{').map_or(("", rest), |all| all.split_once('}').unwrap());
+            rest = after;
+            let mut asked = Vec::new();
+            for matcher in selector.split_terminator(',') {
+                let (label, values) = (words(matcher).next().unwrap(), quoted(matcher).next().unwrap());
+                let is_known = |value: &&str| *value == format!("${label}") || has_value(word, label, value);
+                let unknown = values.split('|').filter(|value| !is_known(value));
+                faults.extend(unknown.map(|value| format!("{word} has no {label} {value:?} (see VALUES)")));
+                asked.push(label);
+            }
+            metrics.push((word, asked));
+        }
+    }
+    for (metric, asked) in &metrics {
+        let Some(labels) = exported.get(*metric) else {
+            faults.push(format!("there is no {metric}"));
+            continue;
+        };
+        let unknown = asked.iter().chain(&grouped).chain(shown).filter(|label| !labels.contains(**label));
+        faults.extend(unknown.map(|label| format!("{metric} has no label {label}")));
+    }
+    let is_summed = words(query).any(|word| ["sum", "min", "max"].contains(&word));
+    let lost = shown.iter().filter(|label| is_summed && !grouped.contains(label));
+    faults.extend(lost.map(|label| format!("{label} is not left of {query}")));
+    faults.extend(metrics.is_empty().then(|| format!("no metric is in {query:?}")));
+    faults
+}
+
+fn of_dashboard(exported: &Exported, text: &str) -> Vec<String> {
+    let dashboard: Value = serde_json::from_str(text).unwrap();
+    let at = |value: &Value, path| value.pointer(path).and_then(Value::as_str).unwrap().to_owned();
+    let panels = dashboard.get("panels").and_then(Value::as_array).unwrap();
+    let targets: Vec<_> =
+        panels.iter().filter_map(|panel| panel.get("targets")?.as_array()).flatten().collect();
+    assert_eq!(targets.len(), text.matches("\"expr\"").count(), "some queries were not found");
+    let mut all = Vec::new();
+    for target in targets {
+        let legend = at(target, "/legendFormat");
+        all.extend(faults(exported, &at(target, "/expr"), &between(&legend, "{{", "}}").collect::<Vec<_>>()));
+    }
+    let scopes = at(&dashboard, "/templating/list/1/query");
+    for metric in quoted(&scopes).flat_map(words) {
+        all.extend(faults(exported, metric, &[words(&scopes).last().unwrap()]));
+    }
+    all
+}
+
+fn of_alerts(exported: &Exported, text: &str) -> Vec<String> {
+    let of_rule = |rule: &str| {
+        let mut lines = rule.split_once("expr:").unwrap().1.lines();
+        let first = lines.next().into_iter();
+        let query: String = first.chain(lines.take_while(|line| line.starts_with("          "))).collect();
+        assert!(rule.contains("summary:"), "{rule}");
+        faults(exported, &query, &between(rule, "$labels.", " ").collect::<Vec<_>>())
+    };
+    text.split("- alert:").skip(1).flat_map(of_rule).collect()
+}
+
+fn files() -> [String; 2] {
+    ["grafana.json", "alerts.yml"].map(|name| read(&root().join("dashboards").join(name)))
+}
+
+#[test]
+fn dashboard_and_alerts_ask_for_what_is_exported() {
+    let (exported, [dashboard, alerts]) = (exported(), files());
+    let faults = [of_dashboard(&exported, &dashboard), of_alerts(&exported, &alerts)].concat();
+    assert!(faults.is_empty(), "{faults:#?}");
+}
+
+#[test]
+fn what_is_misspelt_in_them_is_found() {
+    let (exported, [dashboard, alerts]) = (exported(), files());
+    for (right, wrong) in [
+        ("einmal_late_total", "einmal_late"),
+        ("einmal_waiting", "enimal_waiting"),
+        ("einmal_handler_seconds_sum", "einmal_handler_seconds"),
+        ("|einmal_http_requests_total", "|einmal_http_request_total"),
+        ("{scope=~", "{scopes=~"),
+        ("$scope", "$scopes"),
+        ("einmal_live_keys", r#"einmal_live_keys{scope=~\"$scope\"}"#),
+        ("blame", "kind"),
+        ("{{refusal}}", "{{reason}}"),
+        ("by (would)", "by (scope)"),
+        (r#"\"lost\""#, r#"\"error\""#),
+    ] {
+        assert!(!of_dashboard(&exported, &dashboard.replace(right, wrong)).is_empty(), "{wrong}");
+    }
+    for (right, wrong) in [
+        ("_lost_total[1d]", "_lost[1d]"),
+        ("on (instance, scope)", "on (instance, queue)"),
+        ("|not_yet", "|not_now"),
+        ("$labels.answer", "$labels.reason"),
+    ] {
+        assert!(!of_alerts(&exported, &alerts.replace(right, wrong)).is_empty(), "{wrong}");
+    }
+}
