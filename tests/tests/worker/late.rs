@@ -129,9 +129,10 @@ impl Bench {
                 if let Way::Single(lanes) = way {
                     Some(Worker::new(&idempotent, config(lanes)))
                 } else {
-                    let cancel = CancellationToken::new();
+                    let (cancel, mut waits) = (CancellationToken::new(), 0..10);
                     for message in &messages {
                         while !matches!(idempotent.process(message, &cancel).await, Disposition::Settle(_)) {
+                            assert!(waits.next().is_some(), "it is never settled");
                             self.clock.advance(10 * SECOND);
                         }
                     }
