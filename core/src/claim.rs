@@ -112,7 +112,7 @@ pub enum Stage {
 }
 
 /// Asks for a key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimRequest {
     /// Which operation.
     pub key: DedupKey,
@@ -130,7 +130,7 @@ pub struct ClaimRequest {
 }
 
 /// A held key. Needed for every settle of it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     /// Which operation.
     pub key: DedupKey,
@@ -163,7 +163,7 @@ impl Claim {
 }
 
 /// Answers a [`ClaimRequest`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClaimAnswer {
     /// The key is yours until the lease ends.
     Acquired(Claim),
@@ -190,7 +190,7 @@ pub enum ClaimAnswer {
 }
 
 /// Asks for a change of a held key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettleRequest {
     /// The claim that is held.
     pub claim: Claim,
@@ -201,7 +201,7 @@ pub struct SettleRequest {
 }
 
 /// What the owner of a claim can do with it.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verb {
     /// The handler is about to run: from here on a lapse is an interruption.
     Started,
@@ -224,7 +224,7 @@ pub enum Verb {
 }
 
 /// How an attempt failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Failing {
     /// It may be tried again. Charged; at the limit the operation is given up.
     Retry {
@@ -251,7 +251,7 @@ impl fmt::Debug for Verb {
 }
 
 /// Answers a [`SettleRequest`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SettleAnswer {
     /// It holds, now or because the same call was applied before.
     Applied(Standing),
@@ -260,7 +260,7 @@ pub enum SettleAnswer {
 }
 
 /// How a key stands after an applied settle.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Standing {
     /// Still held, until a lease from now.
     Held,
@@ -282,7 +282,7 @@ pub enum Standing {
 }
 
 /// Why a settle changed nothing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Refusal {
     /// The record is gone (forgotten, expired) or belongs to a later generation.
     Superseded,
@@ -306,7 +306,7 @@ impl fmt::Display for Refusal {
 }
 
 /// Answers a request to forget a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ForgetAnswer {
     /// There is no record any more: the next delivery is a new operation.
     Forgotten,
@@ -319,7 +319,7 @@ pub enum ForgetAnswer {
 }
 
 /// Answers a request to run an operation again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ForceAnswer {
     /// The next claim runs it, as this generation, with its counters at zero.
     Forced(Fence),

@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use crate::claim::{
     Claim, ClaimAnswer, ClaimRequest, Failing, ForceAnswer, ForgetAnswer, Record, SettleAnswer,
@@ -45,7 +46,7 @@ pub use records::{RecordPage, RecordQuery, State};
 pub use time::{StoreTime, TimeMark};
 
 /// What a store holds. Counted, not scanned, so that it can be asked often.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Stats {
     /// Records, expired ones that no purge has met included.

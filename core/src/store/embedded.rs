@@ -3,8 +3,8 @@
 //! The parts, in reading order: `record` (what is on the disk), `table` (what is in memory), `shared` (what
 //! happens to one key, under its lock), `handle` (a call from its decision to its durable end), `writer` (the
 //! one thread that writes), `wal` (where to: a log in front of the database), `space` (what the files take),
-//! `journal` (which handlers ran when the process died), `purge`, `tx` and `view` (the inbox), `queue` and `accept`, `open`, `config`. What
-//! a database must do is `disk` and `engine`; `store/sled` and `store/fjall` do it.
+//! `journal` (which handlers ran when the process died), `purge`, `tx` and `view` (the inbox), `queue` and `accept`, `open`, `config`,
+//! `socket` (how tools reach an open store). What a database must do is `disk` and `engine`; `store/sled` and `store/fjall` do it.
 //!
 //! The rule that shapes it: a write that returned is not durable before a sync. So nobody hears of an outcome,
 //! and no reader sees it, before the files are synced; until then the key is kept in memory and answers
@@ -25,6 +25,8 @@ mod queue;
 pub(crate) mod record;
 mod records;
 mod shared;
+#[cfg(unix)]
+mod socket;
 mod space;
 mod table;
 #[cfg(test)]
@@ -57,6 +59,8 @@ pub(crate) use self::config::Base;
 pub use self::config::{Durability, EmbeddedConfig, EmbeddedConfigBuilder, WritePoint};
 pub use self::engine::Engine;
 pub use self::offline::{Exported, Imported, Incomplete, Reset, Verified};
+#[cfg(unix)]
+pub use self::socket::SocketStore;
 pub use self::tx::EmbeddedTx;
 pub use self::view::EmbeddedView;
 
@@ -129,8 +133,19 @@ impl<E: Engine> EmbeddedStore<E> {
         let (jobs, queue) = mpsc::channel(QUEUE);
         let thread = thread("einmal-writer", move || writer.run(queue))?;
         let thread = Mutex::new(Some(thread));
-        let handle = Handle { shared, jobs, thread, purging: Mutex::default(), local: LocalState::default() };
-        Ok(Self { handle: Arc::new(handle), engine: PhantomData })
+        let handle = Handle {
+            #[cfg(unix)]
+            socket: std::sync::OnceLock::new(),
+            shared,
+            jobs,
+            thread,
+            purging: Mutex::default(),
+            local: LocalState::default(),
+        };
+        let store = Self { handle: Arc::new(handle), engine: PhantomData };
+        #[cfg(unix)]
+        socket::Listening::begin(&store);
+        Ok(store)
     }
 
     /// Writes what is waiting and gives the directory back, so that it can be opened again at once. Every
@@ -140,6 +155,10 @@ impl<E: Engine> EmbeddedStore<E> {
     /// [`Poisoned`](StoreErrorKind::Poisoned) when a write had failed.
     pub async fn close(&self) -> Result<(), StoreError> {
         let mut thread = self.handle.thread.lock().await;
+        #[cfg(unix)]
+        if let Some(socket) = self.handle.socket.get() {
+            socket.stop();
+        }
         if thread.is_some() {
             let (done, ended) = oneshot::channel();
             if self.handle.jobs.send(Job::Close { done }).await.is_ok() {

@@ -71,6 +71,8 @@ pub struct Base {
     pub(crate) max_keys_per_scope: usize,
     pub(crate) max_bytes: u64,
     pub(crate) max_value: usize,
+    #[cfg_attr(not(unix), allow(dead_code, reason = "only Unix has the socket"))]
+    pub(crate) socket: bool,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) probe: Probe,
 }
@@ -104,6 +106,7 @@ impl<E: Engine> EmbeddedConfig<E> {
                     max_keys_per_scope: 1_000_000,
                     max_bytes: 16 << 30,
                     max_value: MAX_VALUE,
+                    socket: true,
                     clock: Arc::new(SystemClock),
                     probe: Probe::default(),
                 },
@@ -182,6 +185,13 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
     /// is done and not run again; its repeats get no result.
     pub const fn max_value(mut self, bytes: usize) -> Self {
         self.config.base.max_value = bytes;
+        self
+    }
+
+    /// Whether the open store listens on `einmal.sock` in its directory, so that the program `einmal` can look into it and
+    /// change it meanwhile: on unless set, and only on Unix. Only the user of this process, and root, can connect.
+    pub const fn socket(mut self, on: bool) -> Self {
+        self.config.base.socket = on;
         self
     }
 

@@ -20,6 +20,9 @@ use crate::store::{Groups, LocalState, Purged};
 const MAX_PURGE: usize = 4096;
 
 pub(super) struct Handle {
+    /// Dropped first, while the database is still locked.
+    #[cfg(unix)]
+    pub(super) socket: std::sync::OnceLock<super::socket::Listening>,
     // Dropped in this order: the writer's share is then the last, and the database is closed on its thread.
     pub(super) shared: Arc<Shared>,
     pub(super) jobs: mpsc::Sender<Job>,

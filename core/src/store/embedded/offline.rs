@@ -13,13 +13,12 @@ mod stream;
 mod verify;
 mod walk;
 
-use std::fs;
 use std::sync::Arc;
 
 use super::config::EmbeddedConfig;
 use super::disk::Database;
 use super::engine::Engine;
-use super::open::{BEING_MADE, UNFINISHED, open_database};
+use super::open::{BEING_MADE, UNFINISHED, names, open_database};
 use super::wal;
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
@@ -35,7 +34,7 @@ fn open<E: Engine>(
     config: &EmbeddedConfig<E>,
 ) -> Result<(Arc<dyn Database>, Option<StoreError>), StoreError> {
     let base = &config.base;
-    if !fs::read_dir(&base.path).is_ok_and(|mut entries| entries.next().is_some()) {
+    if !names(&base.path).is_ok_and(|names| !names.is_empty()) {
         return Err(base.error(StoreErrorKind::Misuse, "there is none, or its directory can't be read"));
     }
     let marked = [BEING_MADE, UNFINISHED].iter().any(|mark| base.path.join(mark).exists());

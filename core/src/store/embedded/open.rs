@@ -1,6 +1,7 @@
 //! Opening: what is there is ours and whole, or the store is not opened. No data is ever deleted.
 
 use std::collections::HashMap;
+use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::Path;
@@ -33,6 +34,10 @@ pub(crate) const BEING_MADE: &str = "einmal.creating";
 
 /// There while a store is filled by an import or made by a reset: one that was cut off is not opened.
 pub(super) const UNFINISHED: &str = "einmal.unfinished";
+
+/// Where an open store listens, and the directory in which that socket is made.
+pub(super) const SOCKET: &str = "einmal.sock";
+pub(super) const SOCKET_BEING_MADE: &str = "einmal.sock.d";
 
 /// How often, and how long apart, a lock is tried: another handle of this process may just be closing.
 const LOCK_TRIES: u32 = 40;
@@ -163,12 +168,19 @@ fn lock_making(base: &Base) -> Result<Option<File>, StoreError> {
     Err(base.error(StoreErrorKind::Locked, "is being made elsewhere"))
 }
 
+/// What is in a store's directory, but for its socket: a kill leaves that behind, and it holds nothing.
+pub(super) fn names(path: &Path) -> io::Result<Vec<OsString>> {
+    let mut names =
+        fs::read_dir(path)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+    names.retain(|name| name != SOCKET && name != SOCKET_BEING_MADE);
+    Ok(names)
+}
+
 /// `Some(true)` when the store is to be made in it, `None` when something
 /// else is there.
 fn prepare<E: Engine>(path: &Path) -> io::Result<Option<bool>> {
     let mut others = false;
-    for entry in fs::read_dir(path)? {
-        let name = entry?.file_name();
+    for name in names(path)? {
         // The last one is what a new volume has at its root.
         others |= name != BEING_MADE && name != journal::FILE_NAME && name != "lost+found";
     }

@@ -21,7 +21,7 @@ pub const UNTIL_OUTCOME: Duration = Duration::from_secs(200 * 365 * 24 * 3600);
 pub const MAX_NOTE: usize = 1024;
 
 /// Asks for a key to be accepted.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptRequest {
     /// Which operation.
     pub key: DedupKey,
@@ -34,7 +34,7 @@ pub struct AcceptRequest {
 }
 
 /// Answers an [`AcceptRequest`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AcceptAnswer {
     /// Key and entry are stored, and this is the operation's generation.
     Accepted(Fence),
@@ -97,7 +97,7 @@ pub fn accept(
 }
 
 /// What is done with the note of an accepted entry.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Noting {
     /// Nothing.
     Read,

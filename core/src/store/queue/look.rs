@@ -5,12 +5,13 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::{EntryId, History, QueueName};
 use crate::names;
 
 /// Of one queue.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
     /// Which.
     pub queue: QueueName,
@@ -61,7 +62,7 @@ impl Counts {
 }
 
 /// What is listed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Which {
     /// Entries that are ready, aside or delayed.
     Waiting,
@@ -70,7 +71,7 @@ pub enum Which {
 }
 
 /// A part of a list.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
     /// There can be fewer than the limit, or none, before the end.
     pub entries: Vec<Listed>,
@@ -79,7 +80,7 @@ pub struct Page {
 }
 
 /// An entry or a dead letter in a list.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listed {
     /// By this a dead letter is resent or discarded. It is the number that it had in its queue.
     pub number: u64,

@@ -11,7 +11,7 @@ use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::disk::{Batch, Database, changes};
 use crate::store::embedded::engine::Engine;
 use crate::store::embedded::journal::Journal;
-use crate::store::embedded::open::{BEING_MADE, UNFINISHED, finish, open_database, sync_directory};
+use crate::store::embedded::open::{BEING_MADE, UNFINISHED, finish, names, open_database, sync_directory};
 use crate::store::embedded::record::{self, State};
 
 pub(super) struct Making<'a, E: Engine> {
@@ -28,8 +28,7 @@ impl<'a, E: Engine> Making<'a, E> {
         let path = &config.base.path;
         let prepared = || -> io::Result<bool> {
             fs::create_dir_all(path)?;
-            for entry in fs::read_dir(path)? {
-                let name = entry?.file_name();
+            for name in names(path)? {
                 if !may_be_there(&name.to_string_lossy()) {
                     return Ok(false);
                 }

@@ -10,7 +10,7 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::store::StoreTime;
 use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::engine::Engine;
-use crate::store::embedded::open::{Found, open_database, read_state, sync_directory};
+use crate::store::embedded::open::{Found, names, open_database, read_state, sync_directory};
 use crate::store::embedded::record::State;
 use crate::store::embedded::{EmbeddedStore, journal, wal};
 
@@ -79,8 +79,7 @@ fn move_aside(path: &Path) -> io::Result<PathBuf> {
     let number = (1..=u32::MAX).find(free).ok_or_else(|| io::Error::other("no name is left"))?;
     let old = path.join(format!("{OLD}{number}"));
     fs::create_dir(&old)?;
-    for entry in fs::read_dir(path)? {
-        let name = entry?.file_name();
+    for name in names(path)? {
         if !is_kept(&name.to_string_lossy()) {
             fs::rename(path.join(&name), old.join(&name))?;
         }
