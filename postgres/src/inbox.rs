@@ -17,8 +17,8 @@ use bytes::Bytes;
 use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
-use einmal::store::LocalState;
 use einmal::store::queue::{Attached, QueueStore};
+use einmal::store::{LocalState, RecordPage, RecordQuery};
 use einmal::{
     Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, TransactionalStore,
     TxAnswer,
@@ -283,6 +283,14 @@ impl<P: TxPool> DedupStore for Inbox<P> {
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
         self.store.get(key).await
+    }
+
+    async fn list_records(&self, query: RecordQuery) -> Result<RecordPage, StoreError> {
+        self.store.list_records(query).await
+    }
+
+    async fn store_time(&self) -> Result<einmal::Timestamp, StoreError> {
+        self.store.store_time().await
     }
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {

@@ -85,6 +85,7 @@ mod doubt;
 mod error;
 mod gather;
 mod inbox;
+mod list;
 mod pool;
 mod queue;
 mod record;

@@ -7,8 +7,8 @@ use async_trait::async_trait;
 use einmal::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
-use einmal::store::LocalState;
 use einmal::store::queue::QueueStore;
+use einmal::store::{LocalState, RecordPage, RecordQuery};
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, Timestamp};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -24,7 +24,7 @@ use crate::queue::settle::Sending;
 use crate::queue::{self, PoolCheck};
 use crate::record::{COLUMNS, RECORD, fence, micros, record, time};
 use crate::room::Room;
-use crate::schema;
+use crate::{list, schema};
 
 /// A store on PostgreSQL, which any number of processes share.
 ///
@@ -49,6 +49,7 @@ pub(crate) struct Inner {
     settles: Gather<SettleRequest>,
     pub(crate) sends: Gather<Sending>,
     pub(crate) queue: queue::Statements,
+    pub(crate) lists: list::Statements,
     pub(crate) room: Room,
     pub(crate) doubts: Doubts,
     local: LocalState,
@@ -141,6 +142,7 @@ impl PostgresStore {
             settles: Gather::new(calls),
             sends: Gather::new(calls),
             queue: queue::Statements::new(&config.names),
+            lists: list::Statements::new(&config.names),
             room: Room::new(&config.names),
             doubts: Doubts::default(),
             local: LocalState::default(),
@@ -163,7 +165,7 @@ impl PostgresStore {
         Ok(Some((record(row).ok_or_else(|| undecodable(key))?, time(row.try_get(17).map_err(|_| odd())?))))
     }
 
-    async fn rows(&self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, StoreError> {
+    pub(crate) async fn rows(&self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, StoreError> {
         self.inner.connections.query(sql, params).await.map_err(|trouble| trouble.error)
     }
 
@@ -203,6 +205,14 @@ impl DedupStore for PostgresStore {
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
         Ok(self.read(key).await?.and_then(|(record, now)| (!record.is_expired(now)).then_some(record)))
+    }
+
+    async fn list_records(&self, query: RecordQuery) -> Result<RecordPage, StoreError> {
+        self.page(&query).await
+    }
+
+    async fn store_time(&self) -> Result<Timestamp, StoreError> {
+        Ok(time(self.row(&self.inner.lists.now, &[]).await?.try_get(0).map_err(|_| odd())?))
     }
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {

@@ -23,6 +23,7 @@ mod inbox;
 mod jobs;
 mod kill;
 mod language;
+mod lists;
 mod pooler;
 mod purge;
 mod queue;

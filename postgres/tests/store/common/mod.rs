@@ -205,6 +205,10 @@ impl Harness for Server {
         self.last().0.advance(by).await;
     }
 
+    fn lists(&self) -> bool {
+        true
+    }
+
     async fn reopen(&self, store: PostgresStore) -> Option<PostgresStore> {
         // The server ends what it has begun, also when the process is gone: the cases look at several keys, one after
         // the other, and must not see it half done.

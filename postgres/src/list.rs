@@ -1,0 +1,155 @@
+//! Lists of records, along the primary key. No index knows states, so a call looks at a stretch of keys and no further.
+
+use einmal::claim::Record;
+use einmal::store::{RecordPage, RecordQuery, State};
+use einmal::{DedupKey, MessageId, Scope, StoreError};
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use crate::config::Names;
+use crate::pool::Param;
+use crate::record::{COLUMNS, RECORD, TOO_LONG, record, time};
+use crate::store::{PostgresStore, odd};
+
+/// How many rows a call looks at. Each can be a read of the disk.
+const STRETCH: i64 = 5000;
+/// In how many scopes a call looks for an id.
+const SCOPES: usize = 500;
+/// Of a longer result only the length is fetched.
+const LONG: usize = 1024;
+
+/// The columns behind those of a record.
+const KEY: usize = 17;
+const NOW: usize = 18;
+const IS_LAST: usize = 19;
+
+#[derive(Debug)]
+pub(crate) struct Statements {
+    stretch: String,
+    scopes: String,
+    of_keys: String,
+    pub(crate) now: String,
+}
+
+impl Statements {
+    pub(crate) fn new(names: &Names) -> Self {
+        let if_long = format!("CASE WHEN t.state = 4 AND octet_length(t.data) > {LONG} THEN");
+        // In this order: the condition names `t.data` too.
+        let columns = COLUMNS
+            .replace("t.data", &format!("{if_long} int8send(octet_length(t.data)) ELSE t.data END"))
+            .replace("t.flags", &format!("{if_long} t.flags | {TOO_LONG}::smallint ELSE t.flags END"));
+        let now = "(SELECT now FROM clock)";
+        let select = format!(
+            "WITH clock AS MATERIALIZED (SELECT @@now() AS now) SELECT {columns}, {RECORD}, t.key, {now}"
+        );
+        let scope_after = |key: &str| {
+            format!(
+                "(SELECT substr(r.key, 1, 3 + get_byte(r.key, 1) * 256 + get_byte(r.key, 2)) \
+                 FROM @@records r WHERE r.key > {key} ORDER BY r.key LIMIT 1)"
+            )
+        };
+        Self {
+            // The stretch has one bound and a fixed length: with a second bound, or a parameter, the planner expects few
+            // rows and may sort them all. Its last row is always sent, to say where the next begins.
+            stretch: names.write_into(&format!(
+                "{select}, t.number = {STRETCH} FROM (\
+                     SELECT r.*, row_number() OVER (ORDER BY r.key ROWS UNBOUNDED PRECEDING) AS number \
+                     FROM @@records r WHERE r.key > $1 ORDER BY r.key LIMIT {STRETCH}\
+                 ) t WHERE t.number = {STRETCH} OR (\
+                     substr(t.key, 1, octet_length($2)) = $2 AND t.state = ANY($3) \
+                     AND (t.state <> 0 OR $4 IS NULL OR (t.until > {now}) = $4) \
+                     AND (t.expires_at > {now} OR t.state <= 1 AND t.until > {now})\
+                 ) ORDER BY t.key LIMIT $5"
+            )),
+            // One step in the index for each scope. No id's length begins with 255.
+            scopes: names.write_into(&format!(
+                "WITH RECURSIVE s (start) AS (SELECT {} UNION ALL SELECT {} FROM s WHERE s.start IS NOT NULL) \
+                 SELECT start FROM s WHERE start IS NOT NULL LIMIT $2",
+                scope_after("$1"),
+                scope_after("s.start || decode('ff', 'hex')"),
+            )),
+            of_keys: names.write_into(&format!("{select} FROM @@records t WHERE t.key = ANY($1)")),
+            now: names.write_into("SELECT @@now()"),
+        }
+    }
+}
+
+/// What all keys of a scope begin with; of all scopes, nothing.
+fn start_of(scope: Option<&Scope>) -> Vec<u8> {
+    scope.map(|scope| [&[1], counted(scope.as_str()).as_slice()].concat()).unwrap_or_default()
+}
+
+/// A part of an [encoded key](DedupKey::encode).
+fn counted(part: &str) -> Vec<u8> {
+    [&u16::try_from(part.len()).unwrap_or(u16::MAX).to_be_bytes(), part.as_bytes()].concat()
+}
+
+/// The table's states, and whether a claim to run must be live.
+const fn in_table(state: Option<State>) -> (&'static [i16], Option<bool>) {
+    match state {
+        None => (&[0, 1, 2, 3, 4, 5], None),
+        Some(State::InProgress) => (&[0], Some(true)),
+        Some(State::Interrupted) => (&[0], Some(false)),
+        Some(State::Released) => (&[2], None),
+        Some(State::Owed) => (&[1, 3], None),
+        Some(State::Completed) => (&[4], None),
+        Some(State::Failed) => (&[5], None),
+    }
+}
+
+fn asked_for(query: &RecordQuery, rows: &[Row]) -> Vec<(DedupKey, Record)> {
+    let listed = |row: &Row| {
+        let (key, record) = (DedupKey::decode(row.try_get(KEY).ok()?)?, record(row)?);
+        query.matches(&key, &record, time(row.try_get(NOW).ok()?)).then_some((key, record))
+    };
+    rows.iter().filter_map(listed).collect()
+}
+
+impl PostgresStore {
+    pub(crate) async fn page(&self, query: &RecordQuery) -> Result<RecordPage, StoreError> {
+        match &query.id {
+            Some(id) => self.page_of_id(query, id).await,
+            None => self.page_of_stretch(query).await,
+        }
+    }
+
+    async fn page_of_stretch(&self, query: &RecordQuery) -> Result<RecordPage, StoreError> {
+        let start = start_of(query.scope.as_ref());
+        let after = query.after.as_deref().unwrap_or(&start);
+        let (states, is_live) = in_table(query.state);
+        let limit = i64::try_from(query.limit).unwrap_or(STRETCH).clamp(1, STRETCH);
+        let params: [Param<'_>; 5] = [
+            (&after, Type::BYTEA),
+            (&start, Type::BYTEA),
+            (&states, Type::INT2_ARRAY),
+            (&is_live, Type::BOOL),
+            (&limit, Type::INT8),
+        ];
+        let rows = self.rows(&self.inner.lists.stretch, &params).await?;
+        let mut next = None;
+        if let Some(last) = rows.last() {
+            let key: &[u8] = last.try_get(KEY).map_err(|_| odd())?;
+            let is_cut = last.try_get(IS_LAST).map_err(|_| odd())? || i64::try_from(rows.len()) == Ok(limit);
+            next = (is_cut && key.starts_with(&start)).then(|| key.to_vec().into());
+        }
+        Ok(RecordPage { records: asked_for(query, &rows), next })
+    }
+
+    /// An id is looked up in each scope, however many records that has.
+    async fn page_of_id(&self, query: &RecordQuery, id: &MessageId) -> Result<RecordPage, StoreError> {
+        let (mut starts, mut next) = (vec![start_of(query.scope.as_ref())], None);
+        if query.scope.is_none() {
+            let (after, most) = (query.after.as_deref().unwrap_or_default(), query.limit.clamp(1, SCOPES));
+            let limit = i64::try_from(most).unwrap_or(1);
+            let rows =
+                self.rows(&self.inner.lists.scopes, &[(&after, Type::BYTEA), (&limit, Type::INT8)]).await?;
+            starts = rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>().map_err(|_| odd())?;
+            let last = starts.last().filter(|_| starts.len() == most);
+            next = last.map(|start| [start.as_slice(), &[u8::MAX]].concat().into());
+        }
+        let id = counted(id.as_str());
+        let keys: Vec<_> = starts.iter().map(|start| [start.as_slice(), &id].concat()).collect();
+        let rows = self.rows(&self.inner.lists.of_keys, &[(&keys, Type::BYTEA_ARRAY)]).await?;
+        Ok(RecordPage { records: asked_for(query, &rows), next })
+    }
+}
