@@ -1,5 +1,6 @@
 //! The names of a store's keys, and their slots in a Cluster.
 
+use einmal::store::RecordQuery;
 use einmal::{DedupKey, MAX_LEN, MessageId, Scope};
 
 use crate::config::Placement;
@@ -31,6 +32,21 @@ impl Keys {
     /// For `SCAN`.
     pub(crate) fn all_records(&self) -> String {
         format!("{}[0-9]*", self.start)
+    }
+
+    /// The same for those of a scope or an id. It can fit others too.
+    pub(crate) fn records_like(&self, query: &RecordQuery) -> String {
+        // The backslash first, or it would double those before the others.
+        let plain = |text: &str| {
+            ['\\', '*', '?', '[']
+                .iter()
+                .fold(text.to_owned(), |text, sign| text.replace(*sign, &format!("\\{sign}")))
+        };
+        match (query.scope.as_ref().map(Scope::as_str), &query.id) {
+            (Some(scope), _) => format!("{}{}:{}:*", self.start, scope.len(), plain(scope)),
+            (None, Some(id)) => format!("{}:{}", self.all_records(), plain(id.as_str())),
+            (None, None) => self.all_records(),
+        }
     }
 
     pub(crate) fn of_record(&self, name: &[u8]) -> Option<DedupKey> {

@@ -26,6 +26,7 @@ mod address;
 mod client;
 mod config;
 mod keys;
+mod list;
 mod queue;
 mod record;
 mod scripts;

@@ -8,9 +8,9 @@ use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Verb,
     state,
 };
-use einmal::store::LocalState;
 use einmal::store::queue::QueueStore;
-use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind};
+use einmal::store::{LocalState, RecordPage, RecordQuery};
+use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, Timestamp};
 use futures_util::future::join_all;
 use redis::cmd;
 
@@ -18,9 +18,9 @@ use crate::client::Client;
 use crate::client::check::{self, Promise};
 use crate::client::trouble::Trouble;
 use crate::config::{Placement, RedisConfig};
-use crate::record;
 use crate::scripts::{FORCE, FORGET, GET};
 use crate::verbs::{self, Answer, Settle};
+use crate::{list, record};
 
 /// A store on Redis or Valkey, which any number of processes share.
 ///
@@ -101,6 +101,16 @@ impl DedupStore for RedisStore {
         found.record.take_if(|record| record.is_expired(found.now));
         found.vouch(&self.client, key).await?;
         Ok(found.record)
+    }
+
+    /// It needs the right to `SCAN`, unless scope and id are both given. Records can be missed whose slot moves, or whose
+    /// server starts again, between two pages.
+    async fn list_records(&self, query: RecordQuery) -> Answer<RecordPage> {
+        list::page(&self.client, &query).await
+    }
+
+    async fn store_time(&self) -> Answer<Timestamp> {
+        list::time(&self.client).await
     }
 
     async fn forget(&self, key: &DedupKey) -> Answer<ForgetAnswer> {

@@ -18,6 +18,7 @@ use crate::scripts;
 
 #[derive(Debug)]
 pub(crate) struct Link {
+    pub(crate) place: Place,
     /// The quick one, and the durable one.
     connections: [Connection; 2],
     lanes: [mpsc::UnboundedSender<Waiting>; 2],
@@ -54,7 +55,8 @@ impl Link {
             );
             sender
         });
-        let link = Self { connections: [quick, durable], lanes, promise, is_closed: AtomicBool::new(false) };
+        let (place, is_closed) = (place.clone(), AtomicBool::new(false));
+        let link = Self { place, connections: [quick, durable], lanes, promise, is_closed };
         link.load_scripts().await?;
         Ok(link)
     }

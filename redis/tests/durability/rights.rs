@@ -59,7 +59,10 @@ async fn the_rights_that_are_needed_are_enough(program: &Path) {
     assert_eq!(store.finish(&queue, vec![(place, Verdict::Done)]).await.unwrap(), [true]);
     store.look().await.unwrap();
 
-    // Only these two need more.
+    store.store_time().await.unwrap();
+
+    // Only these need more.
+    refused(store.list_records(einmal::store::RecordQuery::default()).await, Misuse, "scan");
     refused(store.stats().await, Misuse, "dbsize");
     refused(store.expired_claims(1).await, Misuse, "scan");
 

@@ -38,6 +38,10 @@ impl Harness for Ahead {
         while self.node.now().await < before + by * 1000 {}
     }
 
+    fn lists(&self) -> bool {
+        true
+    }
+
     async fn reopen(&self, _: RedisStore) -> Option<RedisStore> {
         Some(self.node.store().await)
     }

@@ -1,8 +1,10 @@
 //! Where keys lie in a Cluster, and what happens while that changes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use einmal::claim::{Claim, Token};
+use einmal::store::RecordQuery;
 use einmal::store::queue::{Attached, Entry, EntryId, QueueName};
 use einmal::{DedupStore, DedupStoreExt};
 use einmal_redis::{Placement, RedisStore};
@@ -53,6 +55,18 @@ fn records_spread_by_default_and_such_a_store_has_no_queue() {
             keys += cluster[at].ask::<u64>("DBSIZE").await;
         }
         assert_eq!(store.stats().await.unwrap().keys, keys);
+
+        // A list goes through all primaries, by whichever handle it is continued.
+        let (other, mut listed) = (cluster[1].store().await, BTreeSet::new());
+        let mut query = RecordQuery { limit: 40, ..RecordQuery::default() };
+        for store in [&store, &other].into_iter().cycle() {
+            let page = store.list_records(query.clone()).await.unwrap();
+            listed.extend(page.records.into_iter().map(|(key, _)| key));
+            let Some(next) = page.next else { break };
+            query.after = Some(next);
+        }
+        assert_eq!(listed, all.iter().map(|id| key(id)).collect());
+        store.store_time().await.unwrap();
 
         // Braces in an id choose its slot.
         let odd = ["{a}1", "{a}2", "{}", "}{", "{b"];
