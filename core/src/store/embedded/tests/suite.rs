@@ -5,9 +5,12 @@ mod expiry;
 pub(crate) mod files;
 mod inbox;
 mod keys;
+mod lists;
 mod offline;
 mod results;
 mod settings;
+#[cfg(unix)]
+mod socket;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};

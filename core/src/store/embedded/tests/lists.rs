@@ -1,0 +1,59 @@
+//! Lists put together what the table, the log and the database have.
+
+use super::*;
+use crate::store::{RecordQuery, State};
+
+/// The ids in order, and how many calls it took.
+async fn list(store: &Store, state: Option<State>) -> (Vec<usize>, usize) {
+    let (mut query, mut ids, mut calls) =
+        (RecordQuery { state, limit: 3000, ..Default::default() }, vec![], 0);
+    while calls == 0 || query.after.is_some() {
+        let page = store.list_records(query.clone()).await.unwrap();
+        ids.extend(page.records.iter().map(|(key, _)| key.id().as_str().parse::<usize>().unwrap()));
+        (query.after, calls) = (page.next, calls + 1);
+    }
+    ids.sort_unstable();
+    (ids, calls)
+}
+
+async fn complete_all(store: &Store, ids: std::ops::Range<usize>) {
+    let mut settles = Vec::new();
+    for id in ids {
+        let claim = acquire(store, &key(id)).await;
+        settles.push(SettleRequest { claim, verb: Verb::Complete { result: None }, group: None });
+    }
+    assert!(store.settle_many(settles).await.iter().all(|answer| applied(answer.as_ref().unwrap())));
+}
+
+#[tokio::test]
+async fn each_record_is_listed_once_wherever_it_is_and_a_call_looks_at_a_part() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path()).await;
+    complete_all(&store, 0..2500).await;
+    store.close().await.unwrap();
+    let store = open(dir.path()).await;
+    complete_all(&store, 2500..5000).await;
+    store.forget(&key(0)).await.unwrap();
+    store.force(&key(1), HOUR).await.unwrap();
+    acquire(&store, &key(5000)).await;
+    assert_eq!(list(&store, None).await.0, (1..=5000).collect::<Vec<_>>());
+    assert_eq!(list(&store, Some(State::Released)).await, (vec![1], 2));
+    assert_eq!(list(&store, Some(State::InProgress)).await, (vec![5000], 1));
+}
+
+#[tokio::test]
+async fn no_outcome_is_listed_before_its_sync() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, hand) = open_held(dir.path(), |config| config);
+    // The disk has an older record of one, and none of the other.
+    store.release(&acquire(&store, &key(0)).await, Duration::ZERO).await.unwrap();
+    let (before, writer) = (hand.applies(), store.clone());
+    hand.hold();
+    let completing = tokio::spawn(async move { complete_all(&writer, 0..2).await });
+    until(|| hand.applies() > before).await;
+    let (completed, all) = (list(&store, Some(State::Completed)).await.0, list(&store, None).await.0);
+    hand.release();
+    completing.await.unwrap();
+    assert_eq!((completed, all), (vec![], vec![0, 1]));
+    assert_eq!(list(&store, Some(State::Completed)).await.0, [0, 1]);
+}
