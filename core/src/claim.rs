@@ -24,10 +24,17 @@ pub use record::{Counters, Ended, EndedBy, Phase, Record};
 pub struct Token([u8; 16]);
 
 impl Token {
-    /// A token that no other claim has: 128 random bits.
+    /// A token that no other claim has: 96 random bits, and 32 that are the same in all of this process.
     #[must_use]
     pub fn random() -> Self {
-        Self(rand::random())
+        static PROCESS: std::sync::LazyLock<u32> = std::sync::LazyLock::new(rand::random);
+        Self((rand::random::<u128>() << 32 | u128::from(*PROCESS)).to_be_bytes())
+    }
+
+    /// Names the process that made it, for operators.
+    pub(crate) fn process(&self) -> String {
+        let [.., a, b, c, d] = self.0;
+        format!("{:08x}", u32::from_be_bytes([a, b, c, d]))
     }
 
     /// A token of chosen bytes, for tests that must be repeatable.

@@ -94,9 +94,7 @@ impl DeadLetter {
         reason: FailReason,
         at: Timestamp,
     ) -> Self {
-        let hash = Sha256::new().chain_update(b"operation\0").chain_update(key.encode());
-        let id = hex(&hash.chain_update(generation.get().to_be_bytes()).finalize());
-        let reason = DeadLetterReason::Failed(reason);
+        let (id, reason) = (operation_id(&key, generation), DeadLetterReason::Failed(reason));
         Self {
             id,
             delivery,
@@ -113,21 +111,19 @@ impl DeadLetter {
     /// bytes where that is not stable.
     #[must_use]
     pub fn of_message(delivery: Delivery, reason: DeadLetterReason, at: Timestamp) -> Self {
-        let position = delivery.position();
-        let hash = Sha256::new().chain_update(b"message\0").chain_update(position.to_string());
-        let hash = match (position.offset(), delivery.payload()) {
-            (None, payload) => hash
-                .chain_update([0, u8::from(payload.is_some())])
-                .chain_update(payload.map(AsRef::as_ref).unwrap_or_default()),
-            (Some(_), _) => hash,
-        };
-        let id = hex(&hash.finalize());
+        let id = message_id(&delivery);
         Self { id, delivery, key: None, reason, last_error: None, attempts: 0, first_at: None, last_at: at }
     }
 
     /// All headers of Einmal's own begin so. Those that an earlier letter left in a message that was sent again are
     /// not for the next one.
     pub const HEADER_PREFIX: &'static str = "einmal-";
+
+    /// A header of a message that was [given back](crate::operator): how often that was done.
+    pub const REDRIVES: &'static str = "einmal-redrives";
+
+    /// Another: why it had failed.
+    pub const FAILED_BEFORE: &'static str = "einmal-failed-before";
 
     /// What is known of the letter, for a broker's headers beside those of the message: `einmal-letter-id` (equal
     /// when a letter is published twice), `einmal-reason`, `einmal-detail`, `einmal-last-error`, `einmal-scope`,
@@ -156,6 +152,11 @@ impl DeadLetter {
         all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
     }
 
+    /// The handler's words, or else its last error.
+    pub(crate) fn words(&self) -> Option<&str> {
+        self.reason.detail().or(self.last_error.as_deref())
+    }
+
     /// With the key that the message names.
     #[must_use]
     pub fn naming(mut self, key: Option<DedupKey>) -> Self {
@@ -170,6 +171,23 @@ impl DeadLetter {
         self.first_at = Some(first_at);
         self
     }
+}
+
+pub(crate) fn operation_id(key: &DedupKey, generation: Fence) -> String {
+    let hash = Sha256::new().chain_update(b"operation\0").chain_update(key.encode());
+    hex(&hash.chain_update(generation.get().to_be_bytes()).finalize())
+}
+
+pub(crate) fn message_id(delivery: &Delivery) -> String {
+    let position = delivery.position();
+    let hash = Sha256::new().chain_update(b"message\0").chain_update(position.to_string());
+    let hash = match (position.offset(), delivery.payload()) {
+        (None, payload) => hash
+            .chain_update([0, u8::from(payload.is_some())])
+            .chain_update(payload.map(AsRef::as_ref).unwrap_or_default()),
+        (Some(_), _) => hash,
+    };
+    hex(&hash.finalize())
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {

@@ -46,7 +46,7 @@ pub(crate) use answer::repeat;
 pub(crate) use attempt::NotDone;
 pub(crate) use client::Client;
 pub(crate) use completion::Completion;
-pub(crate) use dead_letters::Publisher;
+pub(crate) use dead_letters::{Originals, Publisher};
 pub(crate) use isolation::RunPermit;
 pub(crate) use lease::{Lease, Leases};
 pub use observe::Observed;
@@ -62,6 +62,8 @@ pub(crate) struct Flow {
     pub(crate) mode: ModeSwitch,
     pub(crate) retry_rejected: bool,
     pub(crate) identifier: Identifier,
+    /// All its deliveries come from the store.
+    pub(crate) of_jobs: bool,
     pub(crate) recover: Option<Recover>,
     pub(crate) client: Client,
     pub(crate) leases: Arc<Leases>,

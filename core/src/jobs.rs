@@ -26,9 +26,10 @@
 //! ```
 
 // A `job` is stored here. The `source` of a `worker` takes it, and gives the flow a `ticket` with it. What is given up
-// becomes one of the `letters`.
+// becomes one of the `letters`, in the form of a `letter`.
 mod builder;
 mod job;
+mod letter;
 mod letters;
 mod source;
 mod status;
@@ -51,7 +52,10 @@ use crate::store::queue::{self, AcceptAnswer, AcceptRequest, Entry, QueueName, Q
 
 pub use builder::JobsBuilder;
 pub use job::{Job, MAX_JOB};
+pub(crate) use job::{Stored, entry_id};
+pub(crate) use letter::{About, Kept, history};
 pub use letters::DeadJob;
+pub(crate) use source::{AT_ONCE, Feed, JobAck};
 pub use status::Status;
 pub(crate) use ticket::Ticket;
 pub use worker::{JobLetters, JobWorker, JobWorkerBuilder};

@@ -91,6 +91,9 @@ pub mod relay;
 // Work that is stored first comes by this.
 pub mod jobs;
 
+// What was given up comes back by this.
+pub mod operator;
+
 // What users write and set.
 pub mod connect;
 mod dead_letter;
@@ -120,7 +123,7 @@ pub use handler::{
     OnLate, OnUnknown, Recovered, Reply, Run, TxHandler,
 };
 pub use idempotent::{Answer, Idempotent, RunError};
-pub use message::delivery::{Delivery, Header, Position};
+pub use message::delivery::{Delivery, Header, KeptOriginal, Position};
 pub use message::fingerprint::{CustomFingerprint, Fingerprint, FingerprintPolicy};
 pub use message::id::{DedupKey, InvalidId, MAX_LEN, MAX_PREFIX_LEN, MessageId, Scope};
 pub use message::identify::{

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
-use crate::flow::{Client, Flow, Leases, Observer, Publisher, Spans};
+use crate::flow::{Client, Flow, Leases, Observer, Originals, Publisher, Spans};
 use crate::handler::{Context, Failure, OnLate, OnUnknown, Recover, Recovered};
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::FingerprintPolicy;
@@ -14,10 +14,12 @@ use crate::message::identify::{Identifier, Identify, Tombstones};
 use crate::metric::Metric;
 use crate::mode::{Mode, ModeSwitch};
 use crate::names;
+use crate::operator::tables::of_consumer;
 use crate::outbox::{Open, Outbox};
 use crate::policy::Policy;
 use crate::store::DedupStore;
 use crate::store::local::User;
+use crate::store::queue::QueueName;
 
 /// What an idempotent handler is told besides its store and its work.
 #[derive(Clone, Debug)]
@@ -33,7 +35,10 @@ pub struct Settings {
     outbox: Option<Outbox>,
     recover: Option<Recover>,
     retry_rejected: bool,
-    of_jobs: bool,
+    keeps_letters: bool,
+    originals: Originals,
+    /// The queue of its jobs.
+    of_jobs: Option<QueueName>,
     spans: Spans,
     mode: ModeSwitch,
 }
@@ -52,7 +57,9 @@ impl Default for Settings {
             outbox: None,
             recover: None,
             retry_rejected: false,
-            of_jobs: false,
+            keeps_letters: false,
+            originals: Originals::default(),
+            of_jobs: None,
             spans: Spans::default(),
             mode: ModeSwitch::default(),
         }
@@ -102,6 +109,24 @@ impl Settings {
         self
     }
 
+    /// Keeps each dead letter in the store too, with its payload, where [operators](crate::operator) find it. Without
+    /// another [destination](Self::dead_letters), only there. The store must have a queue.
+    pub const fn keep_letters(mut self) -> Self {
+        self.keeps_letters = true;
+        self
+    }
+
+    /// For an adapter whose deliveries have an [original](Delivery::original): `keep` makes a
+    /// [`KeptOriginal`](crate::KeptOriginal) of it for a letter in the store, and `restore` undoes that at a redrive.
+    pub const fn originals(
+        mut self,
+        keep: fn(Delivery) -> Delivery,
+        restore: fn(Delivery) -> Delivery,
+    ) -> Self {
+        self.originals = Originals { keep, restore };
+        self
+    }
+
     /// Where the handler may [send](crate::Context::send) to. The store must have a queue.
     pub fn outbox(mut self, outbox: Outbox) -> Self {
         self.outbox = Some(outbox);
@@ -125,9 +150,9 @@ impl Settings {
     }
 
     /// For the worker of the jobs in `queue`. If they send more of them, it must not stop because that is full.
-    pub(crate) fn of_jobs(mut self, queue: &str) -> Self {
-        self.outbox = self.outbox.map(|outbox| outbox.without_bound_of(queue));
-        self.of_jobs = true;
+    pub(crate) fn of_jobs(mut self, queue: &QueueName) -> Self {
+        self.outbox = self.outbox.map(|outbox| outbox.without_bound_of(queue.as_str()));
+        self.of_jobs = Some(queue.clone());
         self
     }
 
@@ -190,25 +215,30 @@ impl Settings {
         if mode != Mode::Enforce {
             tracing::warn!(%scope, %mode, "in this mode repeats are run");
         }
+        if self.keeps_letters {
+            crate::store::queue_of(&*store, "keep_letters")?;
+        }
+        let (of_jobs, queue) = (self.of_jobs.is_some(), self.of_jobs.unwrap_or_else(|| of_consumer(&scope)));
         let scope_label: Arc<str> = scope.to_string().into();
         let (clock, lease) = (Arc::clone(&self.clock), self.policy.rules().lease);
         let open = |outbox| Open::new(outbox, Arc::clone(&store), Arc::clone(&clock)).map(Arc::new);
         let outbox = self.outbox.map(open).transpose()?;
         let store = User::new(store, self.policy.only_process(), Arc::clone(&clock), self.mode.clone());
         let client = Client { store, clock, lease, scope_label: Arc::clone(&scope_label) };
-        let Self { identify, fingerprint, tombstones, of_jobs, .. } = self;
+        let Self { identify, fingerprint, tombstones, .. } = self;
         let recovers = self.recover.is_some() || self.policy.on_unknown() == OnUnknown::Park;
         Ok(Flow {
             clock: self.clock,
             policy: self.policy,
             mode: self.mode,
             retry_rejected: self.retry_rejected,
-            identifier: Identifier { scope, identify, fingerprint, tombstones, of_jobs },
+            identifier: Identifier { scope, identify, fingerprint, tombstones, queue },
+            of_jobs,
             recover: self.recover,
             leases: Leases::new(client.clone(), recovers),
             client,
             observer: Observer::new(&scope_label),
-            dead_letters: Publisher::new(self.dead_letters),
+            dead_letters: Publisher::new(self.dead_letters, self.keeps_letters, self.originals),
             outbox,
             spans: self.spans,
             runs: Metric::new(names::RUNS, &scope_label),

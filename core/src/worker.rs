@@ -4,7 +4,7 @@
 //! its delivery is durable.
 
 // A delivery comes by `intake` as an `item`. A `lane` or `unordered` gives it to the flow. It is settled in the `pipeline`, or
-// has to `wait`.
+// has to `wait`. `operators` brings dead letters back.
 mod budget;
 mod builder;
 mod health;
@@ -14,6 +14,7 @@ mod item;
 mod lane;
 mod lanes;
 mod member;
+mod operators;
 mod pipeline;
 mod queues;
 pub mod quota;
@@ -27,7 +28,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
@@ -42,6 +43,7 @@ use crate::stop::Signal;
 use crate::store::DedupStore;
 use crate::store::local::User;
 use budget::Budget;
+use operators::Operators;
 use summary::Counters;
 use tasks::Tasks;
 
@@ -234,15 +236,18 @@ impl Worker {
         shutdown: CancellationToken,
     ) -> Result<Summary, WorkerError> {
         let (shared, tasks) = (&self.shared, Tasks::new());
+        let (operators, (give_back, redriven)) =
+            (Operators::new(shared), mpsc::channel(crate::jobs::AT_ONCE));
         tokio::select! {
             biased;
             () = shutdown.cancelled() => shared.closing.raise(),
             () = tasks.panicked() => shared.closing.raise(),
             () = shared.closing.raised() => {}
             () = housekeeping::keep_house(shared) => {}
-            () = intake::take_in(shared, &mut source, self.config.lanes, tasks.spawner()) => {}
+            () = operators.serve(give_back) => {}
+            () = intake::take_in(shared, &mut source, redriven, self.config.lanes, tasks.spawner()) => {}
         }
-        let panicked = self.drain(&tasks, &shutdown).await;
+        let (panicked, ()) = tokio::join!(self.drain(&tasks, &shutdown), Box::pin(operators.leave()));
         if timeout(&*shared.flow.clock, GIVE_BACK, tasks.shutdown()).await.is_none() {
             tracing::error!("a handler blocks its thread and can't be stopped");
         }

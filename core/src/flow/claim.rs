@@ -80,6 +80,29 @@ pub(crate) async fn many(
     order: Order,
     permit: Option<(RunPermit, usize)>,
 ) -> Vec<Claimed> {
+    // What a redrive has given back runs only under `Enforce`. It waits, if the mode was switched on its way.
+    let waits = |subject: &Subject<'_>| mode != Mode::Enforce && subject.job(flow).is_some();
+    let others: Option<Vec<_>> = subjects
+        .iter()
+        .any(waits)
+        .then(|| subjects.iter().filter(|subject| !waits(subject)).copied().collect());
+    let claims = ask(flow, mode, others.as_deref().unwrap_or(subjects), order, permit).await;
+    if others.is_none() {
+        return claims;
+    }
+    let mut claims = claims.into_iter();
+    let claimed = |subject| (!waits(subject)).then(|| claims.next()).flatten();
+    let later = || Err(Unclaimed::Wait(Later::NotYet, Duration::from_secs(1)));
+    subjects.iter().map(claimed).map(|claimed| claimed.unwrap_or_else(later)).collect()
+}
+
+async fn ask(
+    flow: &Flow,
+    mode: Mode,
+    subjects: &[Subject<'_>],
+    order: Order,
+    permit: Option<(RunPermit, usize)>,
+) -> Vec<Claimed> {
     let keyless = subjects.iter().position(|subject| order == Order::Strict && subject.key().is_none());
     let subjects = keyless.and_then(|last| subjects.get(..=last)).unwrap_or(subjects);
     if let Some(outbox) = &flow.outbox

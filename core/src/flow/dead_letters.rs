@@ -10,6 +10,7 @@ use super::writer::{Until, write_one};
 use super::{Flow, Lease};
 use crate::claim::{Claim, Fence, Verb};
 use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters};
+use crate::jobs::{Kept, history};
 use crate::message::Message;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
@@ -20,16 +21,35 @@ use crate::unwind::{Caught, drop_caught};
 /// So many last errors are kept. Then all are forgotten: most are of letters that other processes have published.
 const MOST_ERRORS: usize = 4096;
 
+/// See [`Settings::originals`](crate::Settings::originals).
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Originals {
+    pub(crate) keep: fn(Delivery) -> Delivery,
+    pub(crate) restore: fn(Delivery) -> Delivery,
+}
+
+impl Default for Originals {
+    fn default() -> Self {
+        Self { keep: std::convert::identity, restore: std::convert::identity }
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Publisher {
     destination: Option<Arc<dyn DeadLetters>>,
+    keeps_letters: bool,
+    pub(crate) originals: Originals,
     /// What the handlers failed of whose letters are not confirmed yet. No record has a place for it.
     last_errors: Mutex<HashMap<(DedupKey, Fence), String>>,
 }
 
 impl Publisher {
-    pub(crate) fn new(destination: Option<Arc<dyn DeadLetters>>) -> Self {
-        Self { destination, last_errors: Mutex::default() }
+    pub(crate) fn new(
+        destination: Option<Arc<dyn DeadLetters>>,
+        keeps_letters: bool,
+        originals: Originals,
+    ) -> Self {
+        Self { destination, keeps_letters, originals, last_errors: Mutex::default() }
     }
 
     fn last_errors(&self) -> MutexGuard<'_, HashMap<(DedupKey, Fence), String>> {
@@ -100,11 +120,32 @@ pub(super) async fn of_message(flow: &Flow, message: &Message, reason: DeadLette
     }
 }
 
+/// What was given back from the store goes there again, and nowhere else. Of two places the broker comes first: it is away
+/// more often, and each new try would store the letter once more.
+async fn publish(flow: &Flow, mut letter: DeadLetter) -> Result<(), DeadLetterError> {
+    let Flow { dead_letters: publisher, identifier, client, .. } = flow;
+    let is_redriven = !flow.of_jobs && identifier.job(&letter.delivery).is_some();
+    if !is_redriven && (!publisher.keeps_letters || flow.of_jobs && publisher.destination.is_some()) {
+        return publisher.publish(letter).await;
+    }
+    if !is_redriven && publisher.destination.is_some() {
+        publisher.publish(letter.clone()).await?;
+    }
+    letter.delivery = (publisher.originals.keep)(letter.delivery);
+    let entry = Kept::of(&letter, &identifier.scope).entry(&identifier.queue);
+    let entry = entry.ok_or_else(|| DeadLetterError::new("it can't be encoded for the store"))?;
+    let (reason, history) = (letter.reason.code().to_owned(), history(letter.attempts, letter.words()));
+    let bury =
+        async { client.store.queue().ok_or_else(crate::store::no_queue)?.bury(entry, reason, history).await };
+    let buried = client.call(bury, client.longest_call()).await;
+    buried.map_err(|error| DeadLetterError::new(error.to_string()).with_source(error))
+}
+
 async fn send(flow: &Flow, letter: DeadLetter) -> Result<(), Unsettled> {
     let span = flow.spans.dead_letter(&flow.identifier.scope, letter.key.as_ref(), &letter);
     let (key, position) = (letter.key.as_ref().map(ToString::to_string), letter.delivery.position().clone());
     let (reason, attempts, scope) = (letter.reason.code(), letter.attempts, flow.client.scope_label.clone());
-    let sent = flow.dead_letters.publish(letter).instrument(span.clone()).await;
+    let sent = publish(flow, letter).instrument(span.clone()).await;
     let _in_span = span.enter();
     if let Err(error) = sent {
         tracing::error!(key, %position, attempts, reason, %error, "dead letter not confirmed");

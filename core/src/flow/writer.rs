@@ -180,7 +180,7 @@ fn send<'a, 'e, E: Entry + 'e>(
     back_off: Duration,
 ) -> Call<'a> {
     let group = |lease: &Lease| order.group().filter(|_| lease.is_enforced());
-    let can_attach = flow.outbox.is_some() || flow.identifier.of_jobs;
+    let can_attach = flow.outbox.is_some() || entries.clone().any(|entry| entry.lease().held.job.is_some());
     let mut attached = if can_attach { entries.clone().map(E::attached).collect() } else { Vec::new() };
     if attached.iter().all(Option::is_none) {
         attached.clear();

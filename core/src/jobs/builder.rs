@@ -37,6 +37,16 @@ impl Jobs {
             clock: Arc::new(SystemClock),
         }
     }
+
+    /// The queue by which letters come back to the worker of `flow`.
+    pub(crate) fn of_worker(flow: &crate::flow::Flow) -> Option<Self> {
+        let (store, queue, clock) =
+            (&flow.client.store, flow.identifier.queue.clone(), Arc::clone(&flow.clock));
+        let room = Open::new(Outbox::new([queue.as_str()]), store.inner(), Arc::clone(&clock)).ok()?;
+        let (store, room, is_alarmed) = (Arc::clone(store), Arc::new(room), AtomicBool::new(false));
+        let shared = Shared { store, queue, clock, bound: Bound::default(), room, is_alarmed };
+        Some(Self { shared: Arc::new(shared), scope: flow.identifier.scope.clone() })
+    }
 }
 
 impl JobsBuilder {

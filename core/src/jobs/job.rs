@@ -8,6 +8,7 @@ use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::JobError;
+use super::letter::{self, About, Kept};
 use crate::claim::Fence;
 use crate::clock::Clock;
 use crate::message::delivery::{Delivery, Position};
@@ -122,7 +123,7 @@ impl fmt::Debug for Job {
 }
 
 /// By this its progress is found. A key has one accepted entry at a time, so the generation is left out.
-pub(super) fn entry_id(key: &DedupKey) -> EntryId {
+pub(crate) fn entry_id(key: &DedupKey) -> EntryId {
     EntryId::named(key, Fence::default(), KEYED)
 }
 
@@ -138,15 +139,36 @@ pub(super) fn entry(
 }
 
 /// An entry as it is read again.
-pub(super) struct Stored {
-    pub(super) delivery: Delivery,
+pub(crate) struct Stored {
+    pub(crate) delivery: Delivery,
     /// `None` for a plain message that was sent to this queue.
     pub(super) keyed: Option<(DedupKey, Option<Fingerprint>)>,
+    /// Of what is, or was, a dead letter.
+    about: Option<About>,
 }
 
 impl Stored {
-    pub(super) fn read(queue: &QueueName, body: &[u8]) -> Option<Self> {
-        let Content { address, key, headers, content_type, payload, .. } = Content::decode(body)?;
+    /// As a letter that goes back through a claim; `None` for a plain message.
+    pub(crate) fn into_kept(self) -> Option<Kept> {
+        let about = self.about.or_else(|| {
+            let (key, _) = self.keyed?;
+            let (scope, names) = (key.scope().clone(), Some(key.id().clone()));
+            Some(About { id: None, scope, names, is_operation: true, first_at: None, last_at: None })
+        })?;
+        Some(Kept { about, delivery: self.delivery })
+    }
+
+    pub(crate) fn read(queue: &QueueName, body: &[u8]) -> Option<Self> {
+        let content = Content::decode(body)?;
+        if content.address.as_deref() == Some(letter::ADDRESS) {
+            let kept = Kept::read(content)?;
+            return Some(Self {
+                keyed: Some((kept.key()?, None)),
+                delivery: kept.delivery,
+                about: Some(kept.about),
+            });
+        }
+        let Content { address, key, headers, content_type, payload, .. } = content;
         let keyed = match key.filter(|_| address.as_deref() == Some(KEYED)) {
             Some(keyed) => {
                 let (key, fingerprint): (&[u8], _) = postcard::from_bytes(&keyed).ok()?;
@@ -159,7 +181,7 @@ impl Stored {
             headers.into_iter().chain(content_type).map(|(name, value)| (name.as_ref().into(), Some(value)));
         let delivery =
             Delivery::new(Position::in_queue(queue.label()), payload).with_headers(headers.collect());
-        Some(Self { delivery, keyed })
+        Some(Self { delivery, keyed, about: None })
     }
 }
 
@@ -180,7 +202,7 @@ mod tests {
             entry.body,
             &b"\x01\0\x01\t\x07\x01\0\x01s\0\x01k\0\0\x01\neinmal:job\0\x01\x01h\x01v\0\x01\x02hi"[..]
         );
-        let Stored { delivery, keyed } = Stored::read(&queue, &entry.body).unwrap();
+        let Stored { delivery, keyed, .. } = Stored::read(&queue, &entry.body).unwrap();
         assert_eq!(keyed, Some((key, None)));
         assert_eq!((delivery.payload().unwrap().as_ref(), delivery.header("h").count()), (&b"hi"[..], 1));
     }

@@ -6,12 +6,11 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::job::{self, Job, Stored};
-use super::{JobError, Jobs};
+use super::{JobError, Jobs, Kept, history};
 use crate::claim::Phase;
-use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters};
+use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetters};
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
-use crate::outcome::cut;
 use crate::store::queue::{AcceptAnswer, AcceptRequest, History, Listed, Which};
 
 /// A job that was given up.
@@ -22,7 +21,7 @@ pub struct DeadJob {
     pub key: Option<DedupKey>,
     /// Its payload and headers, if the entry can be read.
     pub delivery: Option<Delivery>,
-    /// The [code](DeadLetterReason::code) of its reason.
+    /// The [code](crate::DeadLetterReason::code) of its reason.
     pub reason: String,
     /// Its attempts, and the words of the last.
     pub history: History,
@@ -34,13 +33,14 @@ pub struct DeadJob {
 impl DeadLetters for Jobs {
     async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
         let failed = |error: JobError| DeadLetterError::new(error.to_string()).with_source(error);
-        let own = letter.key.clone().filter(|_| matches!(letter.reason, DeadLetterReason::Failed(_)));
-        let key = own.map_or_else(|| self.key(&letter.id), Ok).map_err(|error| failed(error.into()))?;
-        let content = Job::of_delivery("", &letter.delivery).compared_by(None).content(&key);
-        let entry = job::entry(&self.shared.queue, &key, &content, Duration::ZERO).map_err(failed)?;
-        let words = letter.reason.detail().map(str::to_owned).or(letter.last_error);
-        let last_error = words.map(|words| cut(words.replace('\0', " ")));
-        let history = History { failures: letter.attempts, postponed: 0, last_error };
+        let mut kept = Kept::of(&letter, &self.scope);
+        if !kept.about.is_operation && kept.about.scope != self.scope {
+            // It would run under its own id, and in this queue's scope.
+            (kept.about.scope, kept.about.names) = (self.scope.clone(), None);
+        }
+        let entry =
+            kept.entry(&self.shared.queue).ok_or_else(|| failed(JobError::Invalid("it can't be encoded")))?;
+        let history = history(letter.attempts, letter.words());
         let bury = async { self.shared.queue()?.bury(entry, letter.reason.code().to_owned(), history).await };
         self.shared.call(bury).await.map_err(|error| failed(error.into()))
     }

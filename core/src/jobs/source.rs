@@ -26,7 +26,7 @@ use crate::store::queue::{History, Place, Shard, Take, Taken, Verdict};
 use crate::worker::{Ack, Assignment, HealthCell, Incoming};
 
 /// The most that is taken at once.
-pub(super) const AT_ONCE: usize = 256;
+pub(crate) const AT_ONCE: usize = 256;
 const BYTES_AT_ONCE: usize = 4 << 20;
 /// So often leases are kept. That also finds what has become due.
 const HOLD_EVERY: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-pub(super) struct Feed<'a> {
+pub(crate) struct Feed<'a> {
     jobs: &'a Jobs,
     policy: &'a Policy,
     health: &'a HealthCell,
@@ -55,35 +55,24 @@ pub(super) struct Feed<'a> {
 }
 
 impl<'a> Feed<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         jobs: &'a Jobs,
         policy: &'a Policy,
         health: &'a HealthCell,
         prepare: fn(Delivery) -> Delivery,
+        holder: Token,
     ) -> Self {
         let Shared { store, queue, .. } = &*jobs.shared;
         let arrivals = store.local_state().map(|local| local.arrivals(queue)).unwrap_or_default();
-        let (holder, shards, in_hand) = (Token::random(), Mutex::default(), Arc::default());
+        let (shards, in_hand) = (Mutex::default(), Arc::default());
         Self { jobs, policy, health, prepare, holder, shards, in_hand, arrivals }
     }
 
     /// Ends when the worker has, or with the error of a store that has failed for good.
-    pub(super) async fn run(&self, worker: &mpsc::Sender<Incoming<JobAck>>) -> Result<(), StoreError> {
+    pub(crate) async fn run(&self, worker: &mpsc::Sender<Incoming<JobAck>>) -> Result<(), StoreError> {
         tokio::select! {
             ended = self.keep_leases() => ended,
             ended = self.take(worker) => ended,
-        }
-    }
-
-    /// Leaves the queue to the next worker.
-    pub(super) async fn release(&self) {
-        let shared = &*self.jobs.shared;
-        let release = async { shared.queue()?.release(self.holder, &shared.queue, None).await };
-        if !matches!(timeout(&*shared.clock, RELEASE_MOST, release).await, Some(Ok(()))) {
-            tracing::warn!(
-                queue = self.jobs.name(),
-                "the queue could not be released; the next worker waits for its lease to end"
-            );
         }
     }
 
@@ -159,7 +148,7 @@ impl<'a> Feed<'a> {
         let shared = Arc::clone(&self.jobs.shared);
         lock(&self.in_hand.0).insert(place.number);
         let ack = JobAck { shared: Arc::clone(&shared), in_hand: Arc::clone(&self.in_hand), place, history };
-        let Some(Stored { delivery, keyed }) = Stored::read(&shared.queue, &body) else {
+        let Some(Stored { delivery, keyed, .. }) = Stored::read(&shared.queue, &body) else {
             tracing::error!(queue = self.jobs.name(), %id, "an entry can't be read; it becomes a dead letter");
             ack.bury(DeadLetterReason::Unreadable.code());
             return None;
@@ -172,7 +161,7 @@ impl<'a> Feed<'a> {
             (Identity { key, fingerprint, content: None }, self.policy.rules().retention);
         let ticket = Arc::new(Ticket { shared, identity, id, place, retention });
         Some(Incoming {
-            delivery: (self.prepare)(delivery).with_original(ticket),
+            delivery: (self.prepare)(delivery).with_ticket(ticket),
             assignment: Assignment::default(),
             ack,
         })
@@ -184,8 +173,22 @@ impl<'a> Feed<'a> {
     }
 }
 
+impl Jobs {
+    /// Leaves the queue to the next worker.
+    pub(crate) async fn release(&self, holder: Token) {
+        let shared = &*self.shared;
+        let release = async { shared.queue()?.release(holder, &shared.queue, None).await };
+        if !matches!(timeout(&*shared.clock, RELEASE_MOST, release).await, Some(Ok(()))) {
+            tracing::warn!(
+                queue = self.name(),
+                "the queue could not be released; the next worker waits for its lease to end"
+            );
+        }
+    }
+}
+
 /// Dropped, its entry is taken again if it is still there.
-pub(super) struct JobAck {
+pub(crate) struct JobAck {
     shared: Arc<Shared>,
     in_hand: Arc<InHand>,
     place: Place,

@@ -8,7 +8,6 @@ use bytes::Bytes;
 
 use super::Shared;
 use crate::error::StoreError;
-use crate::message::delivery::Delivery;
 use crate::message::identify::Identity;
 use crate::store::queue::{EntryId, Noting, Place, QueueName};
 
@@ -31,8 +30,9 @@ impl fmt::Debug for Ticket {
 }
 
 impl Ticket {
-    pub(crate) fn of(delivery: &Delivery) -> Option<&Arc<Self>> {
-        delivery.original()
+    /// Whether it is for the worker of `queue`. Its handler can give the delivery to another flow.
+    pub(crate) fn is_of(&self, queue: &QueueName) -> bool {
+        self.shared.queue == *queue
     }
 
     pub(crate) fn entry(&self) -> (QueueName, Place) {

@@ -7,6 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Jobs;
 use super::source::{AT_ONCE, Feed};
+use crate::claim::Token;
 use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
 use crate::message::delivery::Delivery;
@@ -69,8 +70,11 @@ impl Adapter for Jobs {
         chosen: Chosen<JobLetters>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<JobWorker, InvalidSetting> {
-        let settings =
-            chosen.settings.clock(Arc::clone(&self.shared.clock)).mode(Mode::Enforce).of_jobs(self.name());
+        let settings = chosen
+            .settings
+            .clock(Arc::clone(&self.shared.clock))
+            .mode(Mode::Enforce)
+            .of_jobs(&self.shared.queue);
         let settings = match chosen.letters {
             Some(JobLetters::Store) => settings.dead_letters(self.clone()),
             Some(JobLetters::To(letters)) => settings.dead_letters(letters),
@@ -134,8 +138,8 @@ impl JobWorker {
     /// # Cancel safety
     /// Nothing is lost when it is dropped. The next worker waits for its leases to end.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, WorkerError> {
-        let (feed, (sender, source)) =
-            (Feed::new(&self.jobs, &self.policy, self.health(), self.prepare), mpsc::channel(AT_ONCE));
+        let (holder, (sender, source)) = (Token::random(), mpsc::channel(AT_ONCE));
+        let feed = Feed::new(&self.jobs, &self.policy, self.health(), self.prepare, holder);
         let (closing, room) = (shutdown.child_token(), &self.jobs.shared.room);
         room.watch();
         let working = async {
@@ -147,7 +151,7 @@ impl JobWorker {
                 Some(Err(fatal)) => self.worker.fail(fatal),
                 _ => {
                     room.expect_no_worker();
-                    feed.release().await;
+                    self.jobs.release(holder).await;
                 }
             }
         };

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::clock::Timestamp;
+use crate::jobs::Ticket;
 use crate::message::trace_context;
 
 /// Where a delivery stands in its source. Enough to find it again, and to name a dead letter by.
@@ -83,6 +84,18 @@ struct Parts {
     attempt_hint: Option<u32>,
     sent_at: Option<Timestamp>,
     original: Option<Arc<dyn Any + Send + Sync>>,
+    ticket: Option<Arc<Ticket>>,
+}
+
+/// For an adapter: an [original](Delivery::original) as a dead letter in the store keeps it. See
+/// [`Settings::originals`](crate::Settings::originals).
+#[derive(Clone)]
+pub struct KeptOriginal(pub Bytes);
+
+impl fmt::Debug for KeptOriginal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "KeptOriginal({} bytes)", self.0.len())
+    }
 }
 
 impl Delivery {
@@ -103,6 +116,7 @@ impl Delivery {
             attempt_hint,
             sent_at,
             original,
+            ticket: None,
         }))
     }
 
@@ -140,6 +154,19 @@ impl Delivery {
     #[must_use]
     pub fn with_json(self, json: Bytes) -> Self {
         self.change(|parts| parts.json = Some(json))
+    }
+
+    pub(crate) fn with_position(self, position: Position) -> Self {
+        self.change(|parts| parts.position = position)
+    }
+
+    pub(crate) fn with_ticket(self, ticket: Arc<Ticket>) -> Self {
+        self.change(|parts| parts.ticket = Some(ticket))
+    }
+
+    /// Of one that comes from the store's queue.
+    pub(crate) fn ticket(&self) -> Option<&Arc<Ticket>> {
+        self.0.ticket.as_ref()
     }
 
     pub(crate) fn with_payload(self, payload: Option<Bytes>) -> Self {

@@ -10,6 +10,7 @@ use tokio::sync::{Mutex, Notify};
 use super::{Bound, Outbox};
 use crate::clock::{Clock, timeout};
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind, no_answer, within};
+use crate::operator::tables::is_own;
 use crate::store::DedupStore;
 use crate::store::queue::{Counts, Entry, QueueName};
 
@@ -198,6 +199,7 @@ impl Open {
     }
 
     fn saw(&self, counts: &[Counts]) {
+        let counts: &[_] = &counts.iter().filter(|of| !is_own(&of.queue)).cloned().collect::<Vec<_>>();
         let with_dead = |(messages, bytes): (u64, u64), of: &Counts| {
             (messages + of.waiting + of.dead_letters(), bytes + of.bytes + of.dead_bytes)
         };

@@ -130,6 +130,13 @@ impl<A: Adapter> WorkerBuilder<A> {
         self
     }
 
+    /// Keeps each dead letter in the store too, with its payload, where [operators](crate::operator) find it. With
+    /// `dead_letters(None)`, only there.
+    pub fn keep_letters(mut self) -> Self {
+        self.chosen.settings = self.chosen.settings.keep_letters();
+        self
+    }
+
     /// Where the handler may [send](crate::Context::send) to. A [`Relay`](crate::relay::Relay) delivers it.
     pub fn outbox(mut self, outbox: Outbox) -> Self {
         self.chosen.settings = self.chosen.settings.outbox(outbox);

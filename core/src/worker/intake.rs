@@ -3,26 +3,44 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt;
+use tokio::sync::mpsc;
 
 use super::item::Item;
 use super::queues::Queues;
 use super::quota::Amount;
-use super::source::Source;
+use super::source::{Incoming, Source};
 use super::tasks::Spawner;
 use super::unordered::Unordered;
 use super::{Lanes, Shared, lane};
+use crate::jobs::JobAck;
 
 /// The most that are taken in at once.
 const AT_ONCE: usize = 64;
 
 /// Ends with the source. Nothing is lost when it is dropped.
-pub(super) async fn take_in<S: Source>(shared: &Arc<Shared>, source: &mut S, lanes: Lanes, tasks: Spawner) {
+///
+/// What is `redriven` comes first, for its redrive bounds it. It keeps no order: in a lane it would hold up the broker's messages.
+pub(super) async fn take_in<S: Source>(
+    shared: &Arc<Shared>,
+    source: &mut S,
+    mut redriven: mpsc::Receiver<Incoming<JobAck>>,
+    lanes: Lanes,
+    tasks: Spawner,
+) {
+    let beside = Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None);
     let (queues, unordered) =
         (Arc::new(Queues::new()), Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None));
     let (mut arrived, mut ordered) = (Vec::new(), Vec::new());
     loop {
         shared.budget.wait_for_room().await;
-        let mut next = Some(source.next().await);
+        let mut next = tokio::select! {
+            biased;
+            Some(incoming) = redriven.recv() => {
+                beside.receive(Item::receive(shared, &mut vec![incoming]));
+                continue;
+            }
+            next = source.next() => Some(next),
+        };
         let mut room = shared.budget.room();
         // And what is there already. The bound on bytes is passed by at most one, whose size nobody knows before.
         while let Some(Some(incoming)) = next {

@@ -7,6 +7,7 @@ use crate::message::delivery::Delivery;
 use crate::message::fingerprint::{Fingerprint, FingerprintPolicy};
 use crate::message::id::{DedupKey, Scope};
 use crate::message::identify::{IdSource, Identify, MissingIdPolicy, NoId, NotNow, Tombstones};
+use crate::store::queue::QueueName;
 
 /// Which operation a delivery belongs to, and with what content.
 ///
@@ -30,8 +31,8 @@ pub(crate) struct Identifier {
     pub(crate) identify: Identify,
     pub(crate) fingerprint: FingerprintPolicy,
     pub(crate) tombstones: Tombstones,
-    /// Its deliveries come from the store, and have their identity with them.
-    pub(crate) of_jobs: bool,
+    /// The store's queue of its jobs or redriven letters, which have their identity with them.
+    pub(crate) queue: QueueName,
 }
 
 impl Identifier {
@@ -63,7 +64,7 @@ impl Identifier {
 
     /// A job's delivery that its handler gives to another flow is a message as any other there.
     pub(crate) fn job<'a>(&self, delivery: &'a Delivery) -> Option<&'a Arc<Ticket>> {
-        self.of_jobs.then(|| Ticket::of(delivery))?
+        delivery.ticket().filter(|ticket| ticket.is_of(&self.queue))
     }
 
     /// Whether an answer can have to be waited for.

@@ -49,6 +49,11 @@ impl User {
         user
     }
 
+    /// The store itself.
+    pub(crate) fn inner(&self) -> Arc<dyn DedupStore> {
+        Arc::clone(&self.store)
+    }
+
     /// Whether a key stays its holder's, however long the store is away.
     pub(crate) const fn is_exclusive(&self) -> bool {
         self.is_exclusive

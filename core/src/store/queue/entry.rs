@@ -32,6 +32,11 @@ impl QueueName {
         }
     }
 
+    /// Of parts that were checked before.
+    pub(crate) fn checked(name: String) -> Self {
+        Self(name.into())
+    }
+
     /// The name.
     #[must_use]
     pub fn as_str(&self) -> &str {

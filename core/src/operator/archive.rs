@@ -1,0 +1,132 @@
+//! Letters that nobody has to look at any more. Each is stored in its new place before it leaves the old one: a crash can
+//! double it, and never lose it.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::tables::{ARCHIVE, table, unwritable};
+use super::{Actor, Letter, Operator, Result, Selection, all};
+use crate::clock::Timestamp;
+use crate::error::{InvalidSetting, StoreError};
+use crate::jobs::Kept;
+use crate::outbox::Content;
+use crate::store::queue::{Entry, Listed, MAX_BYTES, QueueName, Which};
+
+/// So many are moved at a time.
+const BATCH: usize = 256;
+
+/// A row of the archive. A stored format.
+#[derive(Serialize, Deserialize)]
+struct Archived {
+    queue: String,
+    at: Timestamp,
+    body: Bytes,
+}
+
+fn unpack(row: &Listed) -> Option<(QueueName, Timestamp, Bytes)> {
+    let Archived { queue, at, body } = postcard::from_bytes(&row.body).ok()?;
+    Some((QueueName::new(queue).ok()?, at, body))
+}
+
+/// `at` is for a row that can't be read.
+pub(super) fn letter(row: &Listed, at: Timestamp) -> (Letter, Option<Kept>) {
+    let (queue, at, body) = unpack(row).unwrap_or_else(|| (table(ARCHIVE), at, Bytes::new()));
+    let (letter, kept) = Letter::read(&queue, &Listed { body, ..row.clone() }, at);
+    (Letter { is_archived: true, ..letter }, kept)
+}
+
+impl Operator {
+    /// Moves letters into the archive, and says how many there still were. Their keys stay failed.
+    ///
+    /// # Errors
+    /// When the store failed, or the selection is of the archive.
+    pub async fn archive(&self, selection: &Selection, actor: &Actor) -> Result<u64> {
+        self.begin("archive", selection, false, actor).await?;
+        Ok(self
+            .move_all(selection, |queue, row| {
+                let archived =
+                    Archived { queue: queue.to_string(), at: self.ago(row.age), body: row.body.clone() };
+                Some((table(ARCHIVE), postcard::to_allocvec(&archived).ok()?.into()))
+            })
+            .await?)
+    }
+
+    /// Moves letters of the archive back, and says how many there still were.
+    ///
+    /// # Errors
+    /// When the store failed, or the selection is not of the archive.
+    pub async fn unarchive(&self, selection: &Selection, actor: &Actor) -> Result<u64> {
+        self.begin("unarchive", selection, true, actor).await?;
+        Ok(self.move_all(selection, |_, row| unpack(row).map(|(queue, _, body)| (queue, body))).await?)
+    }
+
+    /// Removes letters of the archive for good, and says how many there still were.
+    ///
+    /// # Errors
+    /// When the store failed, or the selection is not of the archive.
+    pub async fn delete(&self, selection: &Selection, actor: &Actor) -> Result<u64> {
+        self.begin("delete", selection, true, actor).await?;
+        let mut removed = 0;
+        for (queue, part) in &selection.parts {
+            let numbers: Vec<_> = part.letters.iter().map(|(number, _)| *number).collect();
+            self.remove(queue, &part.copies).await?;
+            removed += self.remove(queue, &numbers).await?;
+        }
+        Ok(removed)
+    }
+
+    /// Refuses letters from the wrong place, and writes the audit log.
+    pub(super) async fn begin(
+        &self,
+        action: &str,
+        selection: &Selection,
+        of_archive: bool,
+        actor: &Actor,
+    ) -> Result<()> {
+        if selection.is_archived != of_archive {
+            let place = if of_archive { "in" } else { "outside" };
+            return Err(InvalidSetting::new(
+                "selection",
+                format!("must be of letters {place} the archive to {action} them"),
+            )
+            .into());
+        }
+        let (what, key) = selection.words();
+        if selection.is_empty() { Ok(()) } else { self.record(actor, action, what, key).await }
+    }
+
+    async fn move_all(
+        &self,
+        selection: &Selection,
+        to: impl Fn(&QueueName, &Listed) -> Option<(QueueName, Bytes)> + Sync,
+    ) -> Result<u64, StoreError> {
+        let mut moved = 0;
+        for (from, part) in &selection.parts {
+            let (mut rows, mut left) = (self.rows(from.clone(), Which::Dead), part.letters.iter().peekable());
+            while left.peek().is_some() {
+                let (mut numbers, mut burials, mut bytes) = (Vec::new(), Vec::new(), 0);
+                while let Some((number, _)) = left.next_if(|_| numbers.len() < BATCH && bytes < MAX_BYTES) {
+                    let Some(row) = rows.seek(*number).await? else { continue };
+                    let (queue, body) = to(from, &row).ok_or_else(unwritable)?;
+                    let key = Content::decode(&body).and_then(|content| content.ordering_key);
+                    let order = xxh3_64(key.as_deref().unwrap_or(row.id.as_bytes()));
+                    bytes += body.len();
+                    numbers.push(row.number);
+                    let entry = Entry { queue, id: row.id, order, delay: Duration::ZERO, body };
+                    burials.push(self.call(self.queue()?.bury(
+                        entry,
+                        row.reason.unwrap_or_default(),
+                        row.history,
+                    )));
+                }
+                all(burials).await?;
+                moved += self.remove(from, &numbers).await?;
+            }
+            self.remove(from, &part.copies).await?;
+        }
+        Ok(moved)
+    }
+}

@@ -1,0 +1,149 @@
+//! How far a redrive is, and how fast it may go on. Letters are named by their places in its plan.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{RedriveCounts, RedriveOptions, deltas, sums};
+
+/// So many letters are under way at most, and so many are looked at in one round. With more, a note could not name them.
+pub(super) const WINDOW: usize = 128;
+
+/// The first steps: so many runs, at so many a second. Each has all its outcomes before the next begins.
+const RAMP: [(u32, u32); 2] = [(3, 1), (20, 10)];
+/// After these, outcomes are judged by the hundred.
+const STEP: u32 = 100;
+
+/// A stored format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Progress {
+    /// The first letter that is not looked at.
+    pub(super) next: u32,
+    /// Those before this that are open are known to be accepted.
+    pub(super) accepted: u32,
+    /// Given back, or about to be. In rising order.
+    pub(super) open: Vec<u32>,
+    /// Counted, and perhaps not removed yet.
+    pub(super) ended: Vec<u32>,
+    pub(super) done: u32,
+    pub(super) answered: u32,
+    pub(super) failed: u32,
+    pub(super) refused: u32,
+    pub(super) gone: u32,
+    failed_in_step: u32,
+    pub(super) is_halted: bool,
+}
+
+impl Progress {
+    pub(super) fn read(note: &[u8]) -> Option<Self> {
+        let read: Self = if note.is_empty() { Self::default() } else { postcard::from_bytes(note).ok()? };
+        let places = |deltas: &[u32]| sums(deltas).map(|sum| u32::try_from(sum).ok()).collect::<Option<_>>();
+        Some(Self { open: places(&read.open)?, ended: places(&read.ended)?, ..read })
+    }
+
+    pub(super) fn note(&self) -> Option<Bytes> {
+        let mut ended = self.ended.clone();
+        ended.sort_unstable();
+        let short = Self { open: deltas(&self.open), ended: deltas(&ended), ..*self };
+        postcard::to_allocvec(&short).ok().map(Bytes::from)
+    }
+
+    pub(super) fn counts(&self, total: usize) -> RedriveCounts {
+        let Self { done, answered, failed, refused, gone, .. } = *self;
+        let left = count(total).saturating_sub(self.next);
+        RedriveCounts { done, answered, failed, refused, gone, under_way: count(self.open.len()), left }
+    }
+
+    /// The step that the next outcome belongs to: its size, the outcomes that it lacks, and its rate if it is of the ramp.
+    fn step(&self) -> (u32, u32, Option<u32>) {
+        let mut outcomes = self.done + self.failed;
+        for (size, rate) in RAMP {
+            if outcomes < size {
+                return (size, size - outcomes, Some(rate));
+            }
+            outcomes -= size;
+        }
+        (STEP, STEP - outcomes % STEP, None)
+    }
+
+    /// How many more runs may begin before the next outcome, and how many a second.
+    pub(super) fn allowed(&self, options: &RedriveOptions) -> (usize, u32) {
+        let (most, rate) = match self.step() {
+            _ if self.is_halted => (0, 1),
+            (_, lacking, Some(rate)) => (lacking as usize, rate),
+            _ => (WINDOW, options.rate),
+        };
+        (most.saturating_sub(self.open.len()), rate.min(options.rate))
+    }
+
+    pub(super) fn outcome(&mut self, has_failed: bool, options: &RedriveOptions) {
+        let (size, lacking, _) = self.step();
+        *(if has_failed { &mut self.failed } else { &mut self.done }) += 1;
+        self.failed_in_step += u32::from(has_failed);
+        self.is_halted |= self.failed_in_step > (size * u32::from(options.max_failed)).div_ceil(100);
+        if lacking == 1 {
+            self.failed_in_step = 0;
+        }
+    }
+}
+
+fn count(len: usize) -> u32 {
+    u32::try_from(len).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::operator::MAX_SELECTION;
+    use crate::store::queue::MAX_NOTE;
+
+    fn after(outcomes: impl IntoIterator<Item = bool>) -> Progress {
+        let mut progress = Progress::default();
+        outcomes.into_iter().for_each(|has_failed| progress.outcome(has_failed, &RedriveOptions::default()));
+        progress
+    }
+
+    #[test]
+    fn each_step_of_the_ramp_waits_for_its_outcomes() {
+        let allowed = |done, open| {
+            Progress { open: vec![0; open], ..after(vec![false; done]) }.allowed(&RedriveOptions::default())
+        };
+        assert_eq!([allowed(0, 0), allowed(1, 1), allowed(2, 1)], [(3, 1), (1, 1), (0, 1)]);
+        assert_eq!([allowed(3, 0), allowed(22, 1)], [(20, 10), (0, 10)]);
+        assert_eq!([allowed(23, 0), allowed(5000, 100)], [(WINDOW, 100), (WINDOW - 100, 100)]);
+    }
+
+    #[test]
+    fn it_halts_when_too_many_of_a_step_fail() {
+        let halts = |done, failed| after([vec![false; done], vec![true; failed]].concat()).is_halted;
+        assert_eq!([halts(0, 1), halts(0, 2)], [false, true]);
+        assert_eq!([halts(3, 4), halts(3, 5)], [false, true]);
+        assert_eq!([halts(1023, 20), halts(1023, 21)], [false, true]);
+        assert!(!after((0..10_000).map(|at| at % 10 == 0)).is_halted, "a tenth that fails is borne");
+    }
+
+    #[test]
+    fn the_longest_progress_fits_a_note() {
+        let most = count(MAX_SELECTION);
+        // As many steps of three bytes as there is room for, and then such of two.
+        let sparse: Vec<u32> =
+            (1..=count(WINDOW)).map(|at| at.min(60) * 16_384 + at.saturating_sub(60) * 128).collect();
+        let ended = sparse.iter().copied().chain(most - count(WINDOW)..most).collect();
+        let (done, answered, failed, refused, gone) = (most, most, most, most, most);
+        let progress = Progress {
+            next: most,
+            accepted: most,
+            open: sparse,
+            ended,
+            done,
+            answered,
+            failed,
+            refused,
+            gone,
+            failed_in_step: 100,
+            is_halted: true,
+        };
+        let note = progress.note().unwrap();
+        assert!(note.len() <= MAX_NOTE, "{}", note.len());
+        assert_eq!(Progress::read(&note), Some(progress));
+    }
+}
