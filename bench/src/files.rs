@@ -27,7 +27,7 @@ pub fn copy(from: &Path, to: &Path) -> Result<()> {
         let to = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
             copy(&entry.path(), &to)?;
-        } else {
+        } else if entry.path().is_file() {
             // What is measured must not wait for it.
             fs::copy(entry.path(), &to)?;
             fs::File::open(&to)?.sync_all()?;

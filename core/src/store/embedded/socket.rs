@@ -6,6 +6,8 @@
 mod client;
 mod file;
 mod server;
+#[cfg(test)]
+mod tests;
 mod wire;
 
 pub use client::SocketStore;

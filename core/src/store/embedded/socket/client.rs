@@ -32,7 +32,7 @@ use crate::store::{Capabilities, DedupStore, Purged, RecordPage, RecordQuery, St
 type Result<T> = std::result::Result<T, StoreError>;
 
 /// The most calls under way. The worker syncs those together that come together.
-pub(super) const MAX_CALLS: usize = 32;
+const MAX_CALLS: usize = 32;
 /// For a call, with its wait for a turn.
 const TIME_LIMIT: Duration = Duration::from_secs(30);
 

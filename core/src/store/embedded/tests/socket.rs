@@ -1,0 +1,173 @@
+//! An open store, reached through its socket. What has nothing to do with the database is in `socket/tests.rs`.
+
+use std::fs;
+use std::os::unix::net::UnixListener;
+
+use futures_util::future::join_all;
+
+use super::*;
+use crate::claim::{Fence, ForceAnswer, ForgetAnswer};
+use crate::store::RecordQuery;
+use crate::store::embedded::engine::Sealed;
+use crate::store::embedded::{Incomplete, SocketStore};
+use crate::store::queue::{
+    self, AcceptAnswer, AcceptRequest, EntryId, History, Noting, QueueName, QueueStore, Which,
+};
+
+async fn connect(path: &Path) -> SocketStore {
+    SocketStore::connect(path).await.unwrap().unwrap()
+}
+
+fn entry(name: &str) -> queue::Entry {
+    let (queue, id) = (QueueName::new("mail").unwrap(), EntryId::named(&key(name), Fence::new(1), name));
+    queue::Entry { queue, id, order: 7, delay: Duration::ZERO, body: vec![b'x'; 1 << 20].into() }
+}
+
+/// What a kill leaves, at its worst.
+fn leave_stale(path: &Path) {
+    fs::create_dir(path.join("einmal.sock.d")).unwrap();
+    for name in ["einmal.sock", "einmal.sock.d/s"] {
+        UnixListener::bind(path.join(name)).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn keys_are_read_and_changed_through_the_socket() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_at(dir.path(), &Hands::new()).await;
+    let client = connect(dir.path()).await;
+    assert_eq!(client.capabilities(), store.capabilities().transactional(false));
+    assert_eq!(client.store_time().await.unwrap(), store.store_time().await.unwrap());
+
+    let ClaimAnswer::Acquired(claim) = client.claim(request(&key(1))).await.unwrap() else { panic!() };
+    assert_eq!(client.forget(&key(1)).await.unwrap(), ForgetAnswer::RefusedLive);
+    assert!(applied(&client.complete(&claim, Some("ok".into())).await.unwrap()));
+    assert!(is_completed(&store, &key(1)).await);
+    let record = store.get(&key(1)).await.unwrap().unwrap();
+    assert_eq!(client.get(&key(1)).await.unwrap(), Some(record.clone()));
+    let page = client.list_records(RecordQuery { limit: 10, ..RecordQuery::default() }).await.unwrap();
+    assert_eq!(page.records, [(key(1), record)]);
+    assert_eq!(client.stats().await.unwrap().keys, 1);
+    assert!(matches!(client.force(&key(1), HOUR).await.unwrap(), ForceAnswer::Forced(_)));
+    assert_eq!(client.forget(&key(1)).await.unwrap(), ForgetAnswer::Forgotten);
+    assert_eq!(store.get(&key(1)).await.unwrap(), None);
+
+    let refused = client.purge_expired(1).await.unwrap_err();
+    assert_eq!(refused.kind(), StoreErrorKind::Misuse);
+    assert!(refused.to_string().contains("`purge_expired` is for the worker"), "{refused}");
+}
+
+#[tokio::test]
+async fn the_queue_is_read_and_changed_through_the_socket() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_at(dir.path(), &Hands::new()).await;
+    let (client, name) = (connect(dir.path()).await, entry("job").queue);
+    let job = AcceptRequest { key: key(1), fingerprint: None, failed_in: None, entry: entry("job") };
+    let answers = client.accept(vec![job.clone(), job]).await.unwrap();
+    assert!(matches!(answers[..], [AcceptAnswer::Accepted(_), AcceptAnswer::Known(_)]), "{answers:?}");
+    assert!(client.note(entry("job").id, Noting::Cancel).await.unwrap().unwrap().cancel);
+    for letter in ["a", "b"] {
+        client.bury(entry(letter), "rejected".into(), History::default()).await.unwrap();
+    }
+    assert_eq!(client.look().await.unwrap(), store.look().await.unwrap());
+    let first = client.list(&name, Which::Dead, None, 1).await.unwrap();
+    assert_eq!(first, store.list(&name, Which::Dead, None, 1).await.unwrap());
+    let second = client.list(&name, Which::Dead, first.next, 1).await.unwrap();
+    assert_eq!(client.resend(&name, vec![first.entries[0].number]).await.unwrap(), 1);
+    assert_eq!(client.discard(&name, vec![second.entries[0].number]).await.unwrap(), 1);
+    let counts = store.look().await.unwrap().remove(0);
+    assert_eq!((counts.waiting, counts.dead_letters()), (2, 0));
+    assert_eq!(client.push(vec![entry("c")]).await.unwrap_err().kind(), StoreErrorKind::Misuse);
+
+    // A page's place is read on the writer's thread, where an error would poison the store.
+    for (which, place) in
+        [Which::Dead, Which::Waiting].into_iter().flat_map(|which| [(which, ""), (which, "rubbish")])
+    {
+        let _ = client.list(&name, which, Some(place.into()), usize::MAX).await;
+    }
+    complete(&store, 2).await;
+}
+
+#[tokio::test]
+async fn errors_keep_their_kind_and_text_and_their_item() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, hand) = open_held(dir.path(), |config| config.max_keys(1));
+    let client = connect(dir.path()).await;
+    let said = |error: StoreError| (error.kind(), error.to_string());
+    let mut answers = client.claim_many(vec![request(&key(1)), request(&key(2))]).await;
+    assert_eq!(said(answers.remove(1).unwrap_err()), said(store.claim(request(&key(2))).await.unwrap_err()));
+    let ClaimAnswer::Acquired(claim) = answers.remove(0).unwrap() else { panic!() };
+    hand.fail_sync.store(true, Ordering::SeqCst);
+    assert_eq!(client.complete(&claim, None).await.unwrap_err().kind(), StoreErrorKind::Poisoned);
+    assert_eq!(said(client.stats().await.unwrap_err()), said(store.stats().await.unwrap_err()));
+}
+
+#[tokio::test]
+async fn calls_at_once_are_synced_together() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, hand) = open_held(dir.path(), |config| config);
+    let client = connect(dir.path()).await;
+    let claims = join_all((0..40).map(async |id| acquire(&store, &key(id)).await)).await;
+    hand.hold();
+    let completed = join_all(claims.iter().map(|claim| client.complete(claim, None)));
+    let gather = async {
+        // Each call that has reached the store holds it.
+        until(|| Arc::strong_count(&store.handle) == 1 + 32).await;
+        hand.release();
+    };
+    let (answers, ()) = tokio::join!(completed, gather);
+    assert!(answers.iter().all(|answer| applied(answer.as_ref().unwrap())));
+    assert!(hand.syncs() < 20, "{}", hand.syncs());
+}
+
+#[tokio::test]
+async fn a_client_keeps_no_store_open_and_finds_the_next_worker() {
+    let dir = tempfile::tempdir().unwrap();
+    assert!(SocketStore::connect(&dir.path().join("none")).await.unwrap().is_none());
+    let mut store = open(dir.path()).await;
+    let client = connect(dir.path()).await;
+    complete(&store, 1).await;
+    for (closes, asks_meanwhile) in [(true, true), (true, false), (false, true)] {
+        join_all((0..4).map(async |_| client.stats().await.unwrap())).await;
+        if closes {
+            store.close().await.unwrap();
+            // One try: opening would wait for the lock.
+            drop(Database::open(&Config::new(dir.path()).unwrap().base).unwrap());
+        } else {
+            drop(store);
+        }
+        assert!(!dir.path().join("einmal.sock").exists());
+        assert!(SocketStore::connect(dir.path()).await.unwrap().is_none());
+        if asks_meanwhile {
+            assert_eq!(client.stats().await.unwrap_err().kind(), StoreErrorKind::Unavailable);
+        }
+        // The handle that was closed is dropped after this, and must leave the new socket alone.
+        store = open(dir.path()).await;
+        assert!(client.get(&key(1)).await.unwrap().is_some());
+    }
+}
+
+#[tokio::test]
+async fn a_stale_socket_is_no_part_of_a_store() {
+    let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let config = Config::new(dir.path()).unwrap();
+    leave_stale(dir.path());
+    assert_eq!(Store::verify(&config).unwrap_err().kind(), StoreErrorKind::Misuse);
+    let store = open(dir.path()).await;
+    complete(&store, 1).await;
+    store.close().await.unwrap();
+
+    leave_stale(dir.path());
+    assert!(SocketStore::connect(dir.path()).await.unwrap().is_none());
+    assert_eq!(Store::verify(&config).unwrap().found, 0);
+    let mut exported = Vec::new();
+    Store::export(&config, &mut exported).unwrap();
+    leave_stale(copy.path());
+    let imported = Store::import(&Config::new(copy.path()).unwrap(), &*exported, Incomplete::Refuse);
+    assert_eq!(imported.unwrap().records, 1);
+    assert!(!Store::reset(&config).unwrap().old.join("einmal.sock").exists());
+
+    let _store = open(dir.path()).await;
+    assert_eq!(connect(dir.path()).await.stats().await.unwrap().keys, 0);
+    assert!(!dir.path().join("einmal.sock.d").exists());
+}
