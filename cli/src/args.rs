@@ -1,5 +1,6 @@
 //! What can be asked for.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -7,18 +8,52 @@ use anyhow::{Context, Result};
 use clap::{Parser, Subcommand, ValueEnum};
 use einmal::{DedupKey, MessageId, Scope};
 
-/// Looks into an embedded store of Einmal's, and takes care of it. Stop the worker first: only one process at a
-/// time can have a store open.
+use crate::exit::{self, Exit};
+use crate::output::remark;
+use crate::store::may_hold_password;
+use crate::text::safe_within;
+
+/// Shows what stands in a store of Einmal's, and puts dead letters back, while workers run.
 ///
-/// It ends with 0 when it did what was asked, with 1 when the answer is bad news, and with 2 when it failed.
-#[derive(Debug, Parser)]
-#[command(name = "einmal", version)]
+/// Commands that take a directory as their argument need that embedded store for themselves: stop its worker first.
+#[derive(Parser)]
+#[command(name = "einmal", version, after_help = exit::HELP)]
 pub(crate) struct Args {
-    /// The store's database. Unless given, the one that is in the directory; sled for a new store.
-    #[arg(long, global = true, value_enum)]
-    engine: Option<EngineArg>,
+    #[command(flatten)]
+    pub(crate) global: Global,
     #[command(subcommand)]
     pub(crate) command: Command,
+}
+
+// Not `Debug`: the address holds a password. EINMAL_STORE is read by `store`, for clap would show it in the help.
+#[derive(clap::Args)]
+#[command(next_help_heading = "Store and output")]
+pub(crate) struct Global {
+    /// postgres://…, redis://…, rediss://… or an embedded store's directory. Unless given, EINMAL_STORE.
+    #[arg(long, global = true, value_name = "ADDRESS")]
+    pub(crate) store: Option<OsString>,
+    /// A file that holds the address, which keeps its password out of the list of processes.
+    #[arg(long, global = true, value_name = "PATH")]
+    pub(crate) store_file: Option<PathBuf>,
+    /// PostgreSQL: the store's schema, if it is not einmal.
+    #[arg(long, global = true, value_name = "NAME")]
+    pub(crate) schema: Option<String>,
+    /// Redis: what the store's keys begin with, if not with einmal. PostgreSQL: what its tables begin with.
+    #[arg(long, global = true, value_name = "TEXT")]
+    pub(crate) prefix: Option<String>,
+    /// An embedded store's database. Unless given, the one that is in the directory; sled for a new store.
+    #[arg(long, global = true, value_enum)]
+    engine: Option<EngineArg>,
+    /// For scripts: JSON on standard output, and nothing else. Times are microseconds since 1970.
+    #[arg(long, global = true)]
+    pub(crate) json: bool,
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Command {
+    // More subcommands go here, each with its arm in `run` of main.rs.
+    #[command(flatten)]
+    Alone(Alone),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -28,8 +63,9 @@ pub(crate) enum EngineArg {
     Fjall,
 }
 
+/// Those that need an embedded store for themselves.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum Alone {
     /// Reads every entry, and says what is there and what is wrong.
     Verify {
         /// The store's directory.
@@ -110,8 +146,31 @@ fn hours(text: &str) -> Result<Duration, String> {
 }
 
 impl Args {
-    pub(crate) fn engine(&self) -> EngineArg {
-        self.engine.unwrap_or_else(|| found(self.command.directory()))
+    /// As `parse`, but an argument in the wrong place is not repeated where it can hold a password.
+    pub(crate) fn read() -> Result<Self, Exit> {
+        Self::try_parse().map_err(|error| {
+            if !error.use_stderr() {
+                drop(error.print());
+                return Exit::Done;
+            }
+            let mut said = error.render().to_string();
+            for argument in std::env::args_os().skip(1) {
+                let argument = argument.to_string_lossy();
+                let value = argument.strip_prefix("--").and_then(|option| option.split_once('='));
+                let value = value.map_or(&*argument, |(_, value)| value);
+                if may_hold_password(value) {
+                    said = said.replace(value, "(an address)");
+                }
+            }
+            said.lines().for_each(|line| remark!("{}", safe_within(line.as_bytes(), 1_000)));
+            Exit::Failed
+        })
+    }
+}
+
+impl Global {
+    pub(crate) fn engine(&self, directory: &Path) -> EngineArg {
+        self.engine.unwrap_or_else(|| found(directory))
     }
 }
 
@@ -125,7 +184,7 @@ fn found(directory: &Path) -> EngineArg {
     EngineArg::Sled
 }
 
-impl Command {
+impl Alone {
     pub(crate) fn directory(&self) -> &Path {
         match self {
             Self::Verify { directory }

@@ -1,58 +1,47 @@
-//! `einmal`: looks into an embedded store that no worker has open, and takes care of it.
+//! `einmal`: shows what stands in a store, puts dead letters back, and takes care of embedded stores.
+
+#![allow(dead_code, unused_imports, reason = "until the commands are linked")]
 
 mod args;
+mod ask;
 mod care;
+mod exit;
 mod keys;
 mod output;
+mod released;
+mod store;
+mod text;
 mod whole;
 
-use std::ffi::OsStr;
-use std::fs;
-use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
-use clap::Parser;
-use einmal::store::embedded::Engine;
-use einmal::store::sled::Sled;
+use anyhow::{Context, Result};
 
-use crate::args::{Args, Command, EngineArg};
+use crate::args::{Args, Command, Global};
+use crate::exit::Exit;
 use crate::output::remark;
 
 fn main() -> ExitCode {
-    let args = Args::parse();
-    let done = match args.engine() {
-        EngineArg::Sled => run::<Sled>(&args),
-        #[cfg(feature = "fjall")]
-        EngineArg::Fjall => run::<einmal::store::fjall::Fjall>(&args),
+    let Args { global, command } = match Args::read() {
+        Ok(args) => args,
+        Err(exit) => return exit.into(),
     };
-    done.unwrap_or_else(|error| {
-        remark!("einmal: {error:#}");
-        ExitCode::from(2)
-    })
+    let failed = |error: &anyhow::Error| remark!("einmal: {}", text::error(error));
+    if let Command::Alone(command) = &command {
+        return released::run(&global, command).inspect_err(failed).unwrap_or(Exit::Failed.into());
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("no runtime");
+    let done = runtime.and_then(|runtime| {
+        let done = runtime.block_on(Box::pin(run(&global, command)));
+        // A call that a worker does not answer must not hold up the end.
+        runtime.shutdown_background();
+        done
+    });
+    done.inspect_err(failed).unwrap_or_else(|error| Exit::of(&error)).into()
 }
 
-fn run<E: Engine>(args: &Args) -> Result<ExitCode> {
-    let directory = args.command.directory();
-    if !matches!(args.command, Command::Import { .. }) && !has_store(directory) {
-        bail!("there is no store in {}", directory.display());
+async fn run(global: &Global, command: Command) -> Result<Exit> {
+    match command {
+        Command::Alone(_) => Ok(Exit::Failed),
     }
-    match &args.command {
-        Command::Verify { .. } => care::verify::<E>(directory),
-        Command::Export { to, .. } => care::export::<E>(directory, to),
-        Command::Import { from, accept_incomplete, .. } => {
-            care::import::<E>(directory, from, *accept_incomplete)
-        }
-        Command::Reset { .. } => care::reset::<E>(directory),
-        Command::Stats { .. } => keys::stats::<E>(directory),
-        Command::Show { key, .. } => keys::show::<E>(directory, key),
-        Command::Forget { key, .. } => keys::forget::<E>(directory, key),
-        Command::Force { key, retention, .. } => keys::force::<E>(directory, key, *retention),
-    }
-}
-
-/// Whether anything of a store is there, damaged or not: a mistyped path is no damage, and nothing is made there.
-fn has_store(directory: &Path) -> bool {
-    let is_ours = |name: &OsStr| name == "db" || name.to_string_lossy().starts_with("einmal.");
-    fs::read_dir(directory).is_ok_and(|entries| entries.flatten().any(|entry| is_ours(&entry.file_name())))
 }

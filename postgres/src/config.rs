@@ -95,6 +95,15 @@ impl PostgresConfig {
     }
 }
 
+/// Which store it is, for people: without the login.
+impl fmt::Display for PostgresConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Names { schema, prefix } = &self.names;
+        let before = if prefix.is_empty() { "" } else { ", prefix " };
+        write!(f, "{} (schema {schema}{before}{prefix})", address::show(&self.server))
+    }
+}
+
 impl fmt::Debug for PostgresConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PostgresConfig")

@@ -1,5 +1,6 @@
 //! What a store is told, checked when it is built.
 
+use std::fmt;
 use std::time::Duration;
 
 use einmal::{InvalidSetting, Password, Tls};
@@ -32,6 +33,13 @@ pub struct RedisConfig {
     pub(crate) must_exist: bool,
     pub(crate) timeout: Duration,
     pub(crate) max_value: usize,
+}
+
+/// Which store it is, for people: without the login.
+impl fmt::Display for RedisConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} (prefix {})", self.address, self.prefix)
+    }
 }
 
 /// Builds a [`RedisConfig`].

@@ -1,0 +1,173 @@
+//! Which store is meant. No error repeats an address: any part of it can be a password.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use anyhow::{Context, Result, bail};
+use einmal::connect::unquoted;
+
+use crate::args::Global;
+
+/// A file that is longer holds something else.
+const LONGEST_FILE: u64 = 64 * 1024;
+
+pub(super) enum Address {
+    Directory(PathBuf),
+    #[cfg(feature = "postgres")]
+    Postgres(String),
+    #[cfg(feature = "redis")]
+    Redis(String),
+}
+
+/// Whether an argument is better not repeated.
+pub(crate) fn may_hold_password(text: &str) -> bool {
+    let text = text.to_lowercase();
+    text.contains("://")
+        || text.split_once(':').is_some_and(|(_, rest)| rest.contains('@'))
+        || text.contains('=') && (text.contains("password") || text.contains("pwd"))
+}
+
+impl Address {
+    /// Read once: a pipe can't be read again, and the store must stay the one that was asked about.
+    pub(super) fn of(global: &Global) -> Result<&'static Self> {
+        static FOUND: OnceLock<Address> = OnceLock::new();
+        if let Some(found) = FOUND.get() {
+            return Ok(found);
+        }
+        let address = Self::read(&given(global)?)?;
+        Ok(FOUND.get_or_init(|| address))
+    }
+
+    fn read(given: &OsStr) -> Result<Self> {
+        let Some(text) = given.to_str().filter(|_| !Path::new(given).is_dir()).map(unquoted) else {
+            return Ok(Self::Directory(given.into()));
+        };
+        let is_path = text.starts_with(['/', '.']) && !may_hold_password(text) || Path::new(text).is_dir();
+        let has_port =
+            text.rsplit_once(':').is_some_and(|(_, rest)| rest.starts_with(|c: char| c.is_ascii_digit()));
+        match text.split_once("://").map(|(start, _)| start.to_lowercase()) {
+            _ if text.is_empty() => bail!("the store's address is empty"),
+            Some(start) if start.contains("postgres") => Self::postgres(text),
+            Some(start) if start.contains("redis") || start.contains("valkey") => Self::redis(text),
+            Some(start) if !start.contains('=') => {
+                bail!(
+                    "the store's address must begin with postgres://, redis:// or rediss://, or be a directory"
+                )
+            }
+            _ if is_path => Ok(Self::Directory(text.into())),
+            _ if text.split_once('=').is_some_and(|(name, _)| !name.contains([':', '@'])) => {
+                Self::postgres(text)
+            }
+            _ if has_port || may_hold_password(text) => Self::redis(text),
+            _ => Ok(Self::Directory(text.into())),
+        }
+    }
+
+    fn postgres(_text: &str) -> Result<Self> {
+        #[cfg(feature = "postgres")]
+        return Ok(Self::Postgres(_text.to_owned()));
+        #[cfg(not(feature = "postgres"))]
+        bail!("this program was built without its feature `postgres`")
+    }
+
+    fn redis(_text: &str) -> Result<Self> {
+        #[cfg(feature = "redis")]
+        return Ok(Self::Redis(_text.to_owned()));
+        #[cfg(not(feature = "redis"))]
+        bail!("this program was built without its feature `redis`")
+    }
+}
+
+fn given(global: &Global) -> Result<OsString> {
+    match (&global.store, &global.store_file) {
+        (Some(_), Some(_)) => bail!("give --store or --store-file, not both"),
+        (Some(store), None) => Ok(store.clone()),
+        (None, Some(path)) if !path.exists() && may_hold_password(&path.to_string_lossy()) => {
+            bail!("--store-file takes a file's name; an address goes behind --store")
+        }
+        (None, Some(path)) => {
+            let mut bytes = Vec::new();
+            let read = File::open(path).and_then(|file| file.take(LONGEST_FILE).read_to_end(&mut bytes));
+            let line = read.map_err(Into::into).and_then(|_| line_of(&bytes));
+            Ok(line.with_context(|| format!("{} can't be read", path.display()))?.into())
+        }
+        (None, None) => std::env::var_os("EINMAL_STORE")
+            .filter(|store| !store.is_empty())
+            .context("which store? Name it by --store, --store-file or EINMAL_STORE"),
+    }
+}
+
+/// The address in a file, as editors and shells save one.
+fn line_of(bytes: &[u8]) -> Result<String> {
+    use encoding_rs::{UTF_8, UTF_16BE, UTF_16LE};
+    // A byte order mark overrides this.
+    let encoding = match bytes {
+        [0, ..] => UTF_16BE,
+        [_, 0, ..] => UTF_16LE,
+        _ => UTF_8,
+    };
+    let (text, _, is_broken) = encoding.decode(bytes);
+    if is_broken {
+        bail!("it is neither UTF-8 nor UTF-16");
+    }
+    let lines = text.split(['\r', '\n']).map(unquoted);
+    let mut lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+    match (lines.next(), lines.next()) {
+        (Some(line), None) => {
+            let assigned = line.strip_prefix("export ").unwrap_or(line).strip_prefix("EINMAL_STORE=");
+            Ok(assigned.map_or(line, unquoted).to_owned())
+        }
+        (None, _) => bail!("it holds no address"),
+        _ => bail!("it must hold one line, the store's address"),
+    }
+}
+
+#[cfg(all(test, feature = "postgres", feature = "redis"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_spelling_finds_its_kind_of_store() {
+        let kind = |text: &str| match Address::read(text.as_ref()) {
+            Ok(Address::Directory(_)) => "directory",
+            Ok(Address::Postgres(_)) => "postgres",
+            Ok(Address::Redis(_)) => "redis",
+            Err(_) => "none",
+        };
+        for (expected, texts) in [
+            (
+                "postgres",
+                &[
+                    "'postgres://db'",
+                    "jdbc:postgresql://db",
+                    "POSTGRESQL+asyncpg://db",
+                    "host=db password=a://b",
+                ][..],
+            ),
+            (
+                "redis",
+                &["valkeys://db", "redis+sentinel://a,b/main", "db:6379/2", ":pw@db", "db:6379,password=x"],
+            ),
+            ("directory", &["payments.sled", "/data/a=b", "./at:12", r"C:\data"]),
+            ("none", &["mysql://db", " "]),
+        ] {
+            texts.iter().for_each(|text| assert_eq!(kind(text), expected, "{text}"));
+        }
+    }
+
+    #[test]
+    fn files_are_read_as_people_save_them() {
+        for text in
+            ["a b", "\u{feff}a b\r\n", "\n \"a b\" \n\n", "# prod\ra b\r", "export EINMAL_STORE='a b'\n"]
+        {
+            let wide = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
+            for bytes in [text.as_bytes().to_vec(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)] {
+                assert_eq!(line_of(&bytes).unwrap(), "a b", "{bytes:?}");
+            }
+        }
+        [&b"\n"[..], b"a\nb", b"a\xe4"].iter().for_each(|bytes| assert!(line_of(bytes).is_err()));
+    }
+}

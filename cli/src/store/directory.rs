@@ -1,0 +1,78 @@
+//! An embedded store: through its worker, or directly where none runs.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::path::Path;
+use std::pin::Pin;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use einmal::StoreError;
+use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
+
+use super::{Stay, Store};
+use crate::args::EngineArg;
+use crate::exit::Exit;
+use crate::output::remark;
+use crate::text::safe;
+
+pub(super) type Closing = Pin<Box<dyn Future<Output = Result<(), StoreError>> + Send>>;
+
+const PAUSE: Duration = Duration::from_millis(200);
+/// A worker that starts has the files before it listens, and another command has them for a moment.
+const TRIES: u32 = 10;
+
+/// Whether anything of a store is there, damaged or not: a mistyped path is no damage, and nothing is made there.
+pub(crate) fn has_store(directory: &Path) -> bool {
+    let is_ours = |name: &OsStr| name == "db" || name.to_string_lossy().starts_with("einmal.");
+    fs::read_dir(directory).is_ok_and(|entries| entries.flatten().any(|entry| is_ours(&entry.file_name())))
+}
+
+pub(super) async fn open(path: &Path, engine: EngineArg, stay: Stay) -> Result<Store> {
+    let name = std::path::absolute(path)?.display().to_string();
+    match fs::metadata(path.join("einmal.started")) {
+        Ok(_) => {}
+        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
+            bail!("this user has no right to {name}: run as the user that the worker runs as")
+        }
+        Err(_) if path.is_file() => {
+            bail!("{name} is a file; one that holds an address goes behind --store-file")
+        }
+        Err(_) => bail!("there is no store in {name}"),
+    }
+    let mut tries = 0_u32;
+    loop {
+        #[cfg(unix)]
+        if let Some(store) = einmal::store::embedded::SocketStore::connect(path).await? {
+            return Ok(Store::new(store, &name));
+        }
+        if stay == Stay::Briefly {
+            let opened = match engine {
+                EngineArg::Sled => directly::<einmal::store::sled::Sled>(path, &name).await,
+                #[cfg(feature = "fjall")]
+                EngineArg::Fjall => directly::<einmal::store::fjall::Fjall>(path, &name).await,
+            };
+            match opened {
+                Err(error) if tries < TRIES && Exit::of(&error) == Exit::Away => {}
+                opened => return opened,
+            }
+        } else if cfg!(not(unix)) {
+            bail!("only on Unix can a store in a directory be reached beside its worker");
+        } else if tries == 0 {
+            remark!("Waiting for a worker to open {}.", safe(&name));
+        }
+        tries = tries.saturating_add(1);
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+async fn directly<E: Engine>(path: &Path, name: &str) -> Result<Store> {
+    // The worker's bounds are not known here, and are not stored. A store beyond the usual ones must take an audit entry.
+    const KEYS: usize = 1_000_000_000;
+    let config =
+        EmbeddedConfig::<E>::builder(path).max_keys(KEYS).max_keys_per_scope(KEYS).max_bytes(16 << 40);
+    // With a socket, others would take this command for a worker.
+    let store = EmbeddedStore::open(config.socket(false).build()?).await?;
+    let opened = Store::new(store.clone(), name);
+    Ok(Store { held: Some(Box::pin(async move { store.close().await })), ..opened })
+}

@@ -1,0 +1,22 @@
+//! A store on PostgreSQL. Connecting changes nothing there.
+
+use anyhow::{Context, Result};
+use einmal_postgres::{PostgresConfig, PostgresStore};
+
+use super::Store;
+use crate::args::Global;
+
+pub(super) async fn open(address: &str, global: &Global) -> Result<Store> {
+    // Each process brings its own bound. The workers' is not known here, and can be above the usual one.
+    let mut config = PostgresConfig::builder(address).max_keys(1_000_000_000_000);
+    if let Some(schema) = &global.schema {
+        config = config.schema(schema);
+    }
+    if let Some(prefix) = &global.prefix {
+        config = config.prefix(prefix);
+    }
+    let config = config.build()?;
+    let name = config.to_string();
+    let store = PostgresStore::connect(config).await.with_context(|| format!("{name} can't be opened"))?;
+    Ok(Store::new(store, &name))
+}

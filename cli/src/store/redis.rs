@@ -1,0 +1,34 @@
+//! A store on Redis. How its workers have set it up is found out by trying.
+
+use anyhow::{Context, Result, bail};
+use einmal_redis::{Placement, RedisConfig, RedisStore};
+
+use super::Store;
+use crate::args::Global;
+
+pub(super) async fn open(address: &str, global: &Global) -> Result<Store> {
+    if global.schema.is_some() {
+        bail!("--schema is for PostgreSQL; a store on Redis has a --prefix");
+    }
+    let mut config = RedisConfig::builder(address).must_exist(true);
+    if let Some(prefix) = &global.prefix {
+        config = config.prefix(prefix);
+    }
+    let (mut placement, mut waits) = (Placement::OneNode, true);
+    loop {
+        let config = config.clone().placement(placement).wait_for_disk(waits).build()?;
+        let name = config.to_string();
+        // Its errors name the setting that is in the way.
+        match RedisStore::connect(config).await {
+            Ok(store) => return Ok(Store::new(store, &name)),
+            Err(error) if waits && error.to_string().contains("`wait_for_disk(false)`") => waits = false,
+            Err(error) if error.to_string().contains("`must_exist`") => match placement {
+                Placement::OneNode => placement = Placement::ById,
+                Placement::ById => {
+                    bail!("there is no store at {name}: check the database's number and --prefix")
+                }
+            },
+            Err(error) => return Err(error).with_context(|| format!("{name} can't be opened")),
+        }
+    }
+}
