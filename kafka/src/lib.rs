@@ -34,6 +34,9 @@
 //! # Sending
 //! [`KafkaDestination`] is a topic that a [relay](einmal::relay) delivers to.
 //!
+//! # Putting dead letters back
+//! [`collect_letters`] copies those of a topic into the store, from where [operators](einmal::operator) redrive them.
+//!
 //! # What holds
 //! - A committed offset never lies past an unsettled message and never goes back while a partition is
 //!   assigned; holes in the log don't stop it.
@@ -62,6 +65,7 @@
 //! is one process's alone does not follow a partition to another: there the message runs once more.
 
 mod client;
+mod collect;
 mod config;
 mod dead_letter;
 mod destination;
@@ -75,6 +79,7 @@ mod source;
 mod worker;
 
 pub use client::consumer::KafkaConsumer;
+pub use collect::{CollectError, Copied, collect_letters};
 pub use config::{KafkaConfig, KafkaConfigBuilder, tidy};
 pub use dead_letter::{DeadLetterTopic, KafkaDeadLetters};
 pub use destination::{KafkaDestination, KafkaDestinationBuilder};

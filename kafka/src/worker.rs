@@ -94,7 +94,8 @@ impl KafkaWorker {
 }
 
 /// Builds a [`KafkaWorker`]. Its scope is the consumer group, unless you set another; and the topics of its dead
-/// letters are not consumed when a pattern finds them. Without any, what is given up stops its partition's offset.
+/// letters are not consumed when a pattern finds them. Without any, what is given up stops its partition's offset,
+/// unless the store [keeps it](WorkerBuilder::keep_letters).
 pub type KafkaWorkerBuilder = WorkerBuilder<KafkaConfig>;
 
 impl Adapter for KafkaConfig {
