@@ -2,13 +2,14 @@
 //!
 //! `consumer` serves one `channel` after the other. Beside it stand `prefetch`, `delivery_limit`, `watch`, and `lost` (why a
 //! channel ended). `replies` and `returns` go out by the `publisher`. `queues` are declared, or are as `expected`. What the
-//! client finds `unreadable` is fetched over the `wire`.
+//! client finds `unreadable` is fetched over the `wire`, and so are the letters that a `drain` takes.
 
 pub(crate) mod channel;
 mod close;
 pub(crate) mod connection;
 pub(crate) mod consumer;
 pub(crate) mod delivery_limit;
+pub(crate) mod drain;
 pub(crate) mod expected;
 pub(crate) mod lost;
 pub(crate) mod prefetch;

@@ -8,8 +8,8 @@ use einmal::{DeadLetter, DeadLetterError, DeadLetters, InvalidSetting};
 
 use crate::client::connection::Broker;
 use crate::client::publisher::Publisher;
-use crate::config::AmqpConfig;
-use crate::message::again;
+use crate::config::{AmqpConfig, OrderKey};
+use crate::message::{ORDER_HEADER, again};
 
 /// The queue that dead letters of a queue go to. Make it yourself, or have it
 /// [declared](crate::AmqpConfigBuilder::declare).
@@ -54,10 +54,12 @@ impl DeadLetterQueue {
 /// A letter's payload is that of its message, byte for byte, and so are its properties and headers, but for
 /// `expiration`, `user_id`, and the headers `CC` and `BCC`, which would end it, forbid it, or send it elsewhere.
 /// Einmal's own headers are those of [`DeadLetter::headers`], and `einmal-exchange` and `einmal-routing-key` say how the
-/// message was published at first. Those that an earlier dead letter left in a message that was sent again are replaced.
+/// message was published at first; `einmal-order-header` names an [`OrderKey::Header`]. Those that an earlier dead letter
+/// left in a message that was sent again are replaced.
 pub struct AmqpDeadLetters {
     publisher: Arc<Publisher>,
     queue: DeadLetterQueue,
+    order_key: OrderKey,
 }
 
 impl AmqpDeadLetters {
@@ -67,11 +69,11 @@ impl AmqpDeadLetters {
     /// When letters would go to the queue that is consumed, or to none.
     pub fn new(config: &AmqpConfig, queue: DeadLetterQueue) -> Result<Self, InvalidSetting> {
         queue.check(config.queue())?;
-        Ok(Self::over(Arc::new(Publisher::new(Broker::new(config))), queue))
+        Ok(Self::over(Arc::new(Publisher::new(Broker::new(config))), config, queue))
     }
 
-    pub(crate) const fn over(publisher: Arc<Publisher>, queue: DeadLetterQueue) -> Self {
-        Self { publisher, queue }
+    pub(crate) fn over(publisher: Arc<Publisher>, config: &AmqpConfig, queue: DeadLetterQueue) -> Self {
+        Self { publisher, queue, order_key: config.order_key.clone() }
     }
 }
 
@@ -81,7 +83,11 @@ impl DeadLetters for AmqpDeadLetters {
         let delivery = &letter.delivery;
         let to = self.queue.of(delivery.position().source());
         let payload = delivery.payload().map(AsRef::as_ref).unwrap_or_default();
-        let published = self.publisher.publish(&to, again(delivery, letter.headers()), payload).await;
+        let mut headers = letter.headers();
+        if let OrderKey::Header(name) = &self.order_key {
+            headers.push((ORDER_HEADER, name.clone()));
+        }
+        let published = self.publisher.publish(&to, again(delivery, headers), payload).await;
         published
             .map_err(|error| DeadLetterError::new(format!("to the queue {to:?}: {error}")).with_source(error))
     }

@@ -28,6 +28,9 @@
 //! # Sending
 //! [`AmqpDestination`] is an exchange or a queue that a [relay](einmal::relay) delivers to.
 //!
+//! # Putting dead letters back
+//! [`AmqpCollector`] moves those of a queue into the store, from where [operators](einmal::operator) redrive them.
+//!
 //! # What holds
 //! - A message is acknowledged on the channel that delivered it, after it is settled, once. All that is settled before
 //!   the first unsettled one goes in one acknowledgement.
@@ -59,6 +62,7 @@
 
 mod acks;
 mod client;
+mod collect;
 mod config;
 mod dead_letter;
 mod destination;
@@ -70,6 +74,7 @@ mod worker;
 
 pub use client::consumer::AmqpConsumer;
 pub use client::queues::{Delays, Queues};
+pub use collect::{AmqpCollector, CollectError, Moved};
 pub use config::{AmqpConfig, AmqpConfigBuilder, OrderKey};
 pub use dead_letter::{AmqpDeadLetters, DeadLetterQueue};
 pub use destination::{AmqpDestination, AmqpDestinationBuilder};

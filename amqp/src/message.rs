@@ -1,5 +1,7 @@
 //! A message of the broker as Einmal's delivery, and back.
 
+pub(crate) mod kept;
+pub(crate) mod letter;
 pub(crate) mod properties;
 
 use std::sync::Arc;
@@ -15,6 +17,8 @@ use crate::config::{OrderKey, short};
 /// Where a message came from at first, in headers of one that was published again.
 pub(crate) const EXCHANGE: &str = "einmal-exchange";
 pub(crate) const ROUTING_KEY: &str = "einmal-routing-key";
+/// In a dead letter: the name of the header that orders its message, where it is not the routing key.
+pub(crate) const ORDER_HEADER: &str = "einmal-order-header";
 
 /// `delivery_mode` of a message that survives a restart of the broker.
 pub(crate) const PERSISTENT: u8 = 2;
@@ -75,6 +79,10 @@ pub(crate) fn take(queue: Arc<str>, order_key: &OrderKey, native: &mut Native) -
         redelivered: native.redelivered,
         properties,
     };
+    delivery(queue, order_key, message, payload)
+}
+
+fn delivery(queue: Arc<str>, order_key: &OrderKey, message: AmqpMessage, payload: Bytes) -> Delivery {
     let headers = headers(&message.properties);
     let key = match order_key {
         OrderKey::RoutingKey => Some(Bytes::copy_from_slice(message.routing_key.as_bytes())),

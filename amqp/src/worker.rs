@@ -17,6 +17,7 @@ use crate::client::publisher::Publisher;
 use crate::config::AmqpConfig;
 use crate::dead_letter::{AmqpDeadLetters, DeadLetterQueue};
 use crate::error::AmqpError;
+use crate::message::kept::{keep, restore};
 
 /// Why an [`AmqpWorker`] stopped by itself.
 #[derive(Debug, thiserror::Error)]
@@ -107,9 +108,10 @@ impl Adapter for AmqpConfig {
         let (expected, in_order) = (Some(Expected::of(&policy)), how.lanes != Lanes::None);
         if let Some(queue) = &letters {
             queue.check(self.queue())?;
-            settings = settings.dead_letters(AmqpDeadLetters::over(Arc::clone(&publisher), queue.clone()));
+            settings =
+                settings.dead_letters(AmqpDeadLetters::over(Arc::clone(&publisher), &self, queue.clone()));
         }
-        let worker = Arc::new(worker(settings)?);
+        let worker = Arc::new(worker(settings.originals(keep, restore))?);
         Ok(AmqpWorker { config: self, worker, publisher, letters, expected, in_order })
     }
 }

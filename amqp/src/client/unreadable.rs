@@ -48,13 +48,13 @@ pub(crate) fn is_cause_of(error: &lapin::Error) -> bool {
     }
 }
 
-/// A message that the client can't read. Its properties are as they came, and so are exchange and routing key, which
-/// need not be text either.
-struct Unreadable {
-    exchange: Vec<u8>,
-    routing_key: Vec<u8>,
-    properties: Vec<u8>,
-    body: Vec<u8>,
+/// A message that the client may not be able to read. Its properties are as they came, and so are exchange and routing
+/// key, which need not be text either.
+pub(crate) struct Raw {
+    pub(crate) exchange: Vec<u8>,
+    pub(crate) routing_key: Vec<u8>,
+    pub(crate) properties: Vec<u8>,
+    pub(crate) body: Vec<u8>,
 }
 
 /// Looks for such messages among the next of the queue, and puts them aside. How many there were; the rest goes back
@@ -78,16 +78,7 @@ pub(crate) async fn put_aside(
     let mut source = Wire::open(broker, "unreadable messages", config.address.first.query.frame_max).await?;
     let window = config.limits.prefetch.saturating_add(MORE);
     source.ask(AMQPClass::Basic(OfBasic::Qos(Qos { prefetch_count: window, global: false }))).await?;
-    let consume = Consume {
-        queue: short(&config.queue),
-        consumer_tag: short("einmal-unreadable"),
-        no_local: false,
-        no_ack: false,
-        exclusive: false,
-        nowait: false,
-        arguments: FieldTable::default(),
-    };
-    source.ask(AMQPClass::Basic(OfBasic::Consume(consume))).await?;
+    source.ask(consume(&config.queue, "einmal-unreadable")).await?;
 
     let (mut found, mut publisher) = (0, None);
     for _ in 0..window {
@@ -96,7 +87,7 @@ pub(crate) async fn put_aside(
             None | Some(Err(_) | Ok(Err(Trouble::Silence(_)))) => break,
             Some(Ok(frame)) => frame?,
         };
-        let (tag, message) = receive(&mut source, &first).await?;
+        let (tag, message) = receive(&mut source, &first, false).await?;
         let Some(message) = message else { continue };
         let publisher = match &mut publisher {
             Some(publisher) => publisher,
@@ -128,8 +119,24 @@ pub(crate) async fn put_aside(
     Ok(found)
 }
 
-/// The rest of a message that begins with this frame: its tag, and all of it if it can't be read.
-async fn receive(source: &mut Wire, first: &Frame) -> Result<(u64, Option<Unreadable>), Trouble> {
+pub(crate) fn consume(queue: &str, consumer: &str) -> AMQPClass {
+    AMQPClass::Basic(OfBasic::Consume(Consume {
+        queue: short(queue),
+        consumer_tag: short(consumer),
+        no_local: false,
+        no_ack: false,
+        exclusive: false,
+        nowait: false,
+        arguments: FieldTable::default(),
+    }))
+}
+
+/// The rest of a message that begins with this frame: its tag, and all of it if it can't be read, or `any` is wanted.
+pub(crate) async fn receive(
+    source: &mut Wire,
+    first: &Frame,
+    any: bool,
+) -> Result<(u64, Option<Raw>), Trouble> {
     let odd = || Trouble::Odd("the broker sent something else than a message".to_owned());
     let (tag, exchange, routing_key) = delivered(first).ok_or_else(odd)?;
     let header = source.next().await?;
@@ -139,8 +146,10 @@ async fn receive(source: &mut Wire, first: &Frame) -> Result<(u64, Option<Unread
     if !header.is_of(constants::FRAME_HEADER) || size > MOST {
         return Err(odd());
     }
-    let is_readable =
-        [first, &header].into_iter().all(|frame| frame.len() <= source.frame_max() && frame.read().is_some());
+    let is_wanted = any
+        || ![first, &header]
+            .into_iter()
+            .all(|frame| frame.len() <= source.frame_max() && frame.read().is_some());
     let (mut left, mut body) = (size, Vec::new());
     while left > 0 {
         let frame = source.next().await?;
@@ -149,17 +158,17 @@ async fn receive(source: &mut Wire, first: &Frame) -> Result<(u64, Option<Unread
             .checked_sub(some.len() as u64)
             .filter(|_| frame.is_of(constants::FRAME_BODY))
             .ok_or_else(odd)?;
-        if !is_readable {
+        if is_wanted {
             body.extend(some);
         }
     }
-    let message = || Unreadable {
+    let message = || Raw {
         exchange: exchange.to_vec(),
         routing_key: routing_key.to_vec(),
         properties: reader.0.to_vec(),
         body,
     };
-    Ok((tag, (!is_readable).then(message)))
+    Ok((tag, is_wanted.then(message)))
 }
 
 /// Tag, exchange and routing key of a delivery.
@@ -187,13 +196,8 @@ async fn publisher_of(broker: &Broker) -> Result<Wire, Trouble> {
 }
 
 /// Publishes a message as it is, beside Einmal's headers, and waits until that is confirmed.
-async fn publish(
-    wire: &mut Wire,
-    to: &str,
-    queue: &Arc<str>,
-    message: &Unreadable,
-) -> Result<(), NotPublished> {
-    let Unreadable { exchange, routing_key, properties, body } = message;
+async fn publish(wire: &mut Wire, to: &str, queue: &Arc<str>, message: &Raw) -> Result<(), NotPublished> {
+    let Raw { exchange, routing_key, properties, body } = message;
     let odd = || Trouble::Odd("its properties are not built as such".to_owned());
     let properties = Properties::split(properties).ok_or_else(odd)?.stable();
     // The letter's id is made of all that is the same when the message comes again.

@@ -2,7 +2,10 @@
 //!
 //! The broker has checked how they are built, and not what the texts in them hold.
 
+use amq_protocol::protocol::basic::parse_properties;
+use amq_protocol::types::parsing::parse_field_table;
 use einmal::DeadLetter;
+use lapin::BasicProperties;
 
 use crate::message::PERSISTENT;
 
@@ -124,6 +127,29 @@ impl Properties {
         self
     }
 
+    /// Those of a letter's message: without the headers that Einmal has added.
+    pub(crate) fn without_ours(mut self) -> Self {
+        self.keep_headers(|name| !name.starts_with(DeadLetter::HEADER_PREFIX.as_bytes()));
+        self.0[HEADERS].take_if(|table| table.is_empty());
+        self
+    }
+
+    /// As the client has them, without each property and header that it can't read.
+    pub(crate) fn readable(mut self) -> BasicProperties {
+        let is_table = |fields: &&[u8]| parse_field_table(&*[&length(fields), *fields].concat()).is_ok();
+        for (value, kind) in self.0.iter_mut().zip(KINDS) {
+            *value = value.take().and_then(|bytes| match kind {
+                Kind::Short => std::str::from_utf8(&bytes).is_ok().then_some(bytes),
+                Kind::Table => {
+                    let all = headers(&bytes)?.into_iter().map(|(_, all)| all);
+                    Some(all.filter(is_table).flatten().copied().collect())
+                }
+                Kind::Octet | Kind::Long => Some(bytes),
+            });
+        }
+        parse_properties(&*self.join()).map(|(_, properties)| properties).unwrap_or_default()
+    }
+
     /// Leaves headers out by their names. A table with a value of an unknown type stays as it is.
     fn keep_headers(&mut self, keep: impl Fn(&[u8]) -> bool) {
         if let Some(table) = &mut self.0[HEADERS]
@@ -139,7 +165,7 @@ impl Properties {
     }
 }
 
-fn length(bytes: &[u8]) -> [u8; 4] {
+pub(crate) fn length(bytes: &[u8]) -> [u8; 4] {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes()
 }
 

@@ -1,0 +1,119 @@
+//! A message of a queue of dead letters, as the store is given it: Einmal's own letter, or one that the broker gave up.
+
+use einmal::{Delivery, Scope};
+use lapin::BasicProperties;
+use lapin::types::{AMQPValue, FieldTable};
+
+use crate::client::unreadable::Raw;
+use crate::config::OrderKey;
+use crate::dead_letter::DeadLetterQueue;
+use crate::message::kept::kept;
+use crate::message::properties::Properties;
+use crate::message::{AmqpMessage, EXCHANGE, ORDER_HEADER, ROUTING_KEY, delivery};
+
+/// The letter, and the scope of the queue that it came from. `order_key` is for one that does not say what orders it.
+pub(crate) fn read(raw: Raw, lies_in: &str, order_key: &OrderKey) -> (Delivery, Option<Scope>) {
+    let split = Properties::split(&raw.properties).map(|properties| properties.stable());
+    let properties = split.clone().map(Properties::readable).unwrap_or_default();
+    let (header, death) = (|name| text(field(properties.headers().as_ref(), name)), last_death(&properties));
+    // Not the first death, if there is another: that can be the end of a delay.
+    let named = [header("einmal-queue"), text(field(death, "queue")), header("x-first-death-queue")];
+    let by_name = lies_in.strip_suffix(&DeadLetterQueue::default().of("")).map(str::to_owned);
+    let sources = named.into_iter().chain([by_name, Some(lies_in.to_owned())]).flatten();
+    let scope = sources.into_iter().find_map(|queue| Scope::new(queue).ok());
+
+    let first_key = field(death, "routing-keys").and_then(|keys| keys.as_array()?.as_slice().first());
+    let lossy = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    let order_key = header(ORDER_HEADER).map_or_else(|| order_key.clone(), OrderKey::Header);
+    let message = AmqpMessage {
+        exchange: header(EXCHANGE).or(text(field(death, "exchange"))).unwrap_or_else(|| lossy(&raw.exchange)),
+        routing_key: header(ROUTING_KEY).or(text(first_key)).unwrap_or_else(|| lossy(&raw.routing_key)),
+        redelivered: false,
+        properties,
+    };
+    let original = kept(&message, &split.map_or(raw.properties, |split| split.without_ours().join()));
+    let source = scope.as_ref().map_or(lies_in, Scope::as_str);
+    (delivery(source.into(), &order_key, message, raw.body.into()).with_original(original), scope)
+}
+
+fn field<'a>(table: Option<&'a FieldTable>, name: &str) -> Option<&'a AMQPValue> {
+    table?.inner().get(name)
+}
+
+fn text(value: Option<&AMQPValue>) -> Option<String> {
+    Some(String::from_utf8_lossy(value?.as_long_string()?.as_bytes()).into_owned())
+}
+
+/// The broker puts the latest first.
+fn last_death(properties: &BasicProperties) -> Option<&FieldTable> {
+    field(properties.headers().as_ref(), "x-death")?.as_array()?.as_slice().first()?.as_field_table()
+}
+
+#[cfg(test)]
+mod tests {
+    use amq_protocol::protocol::basic::gen_properties;
+    use einmal::KeptOriginal;
+
+    use super::*;
+    use crate::message::kept::restore;
+
+    fn table(fields: &[(&str, AMQPValue)]) -> FieldTable {
+        let mut table = FieldTable::default();
+        fields.iter().for_each(|(name, value)| drop(table.insert((*name).into(), value.clone())));
+        table
+    }
+
+    fn long(text: &str) -> AMQPValue {
+        AMQPValue::LongString(text.into())
+    }
+
+    fn raw(headers: &[(&str, AMQPValue)]) -> Raw {
+        let properties = BasicProperties::default().with_headers(table(headers)).with_message_id("m#".into());
+        let properties = gen_properties(&properties)(Vec::new().into()).unwrap().into_inner().0;
+        Raw { exchange: Vec::new(), routing_key: b"letters".to_vec(), properties, body: b"hi".to_vec() }
+    }
+
+    fn scope(headers: &[(&str, AMQPValue)], lies_in: &str) -> String {
+        read(raw(headers), lies_in, &OrderKey::default()).1.unwrap().as_str().to_owned()
+    }
+
+    #[test]
+    fn each_letter_has_a_scope_and_one_of_the_broker_says_how_it_was_published() {
+        let death = |queue| {
+            let keys = AMQPValue::FieldArray(vec![long("eu")].into());
+            AMQPValue::FieldTable(table(&[
+                ("queue", long(queue)),
+                ("exchange", long("shop")),
+                ("routing-keys", keys),
+            ]))
+        };
+        let all = [
+            ("einmal-queue", long("own")),
+            ("x-death", AMQPValue::FieldArray(vec![death("last"), death("first")].into())),
+            ("x-first-death-queue", long("first")),
+        ];
+        let scopes = [0, 1, 2, 3].map(|from| scope(&all[from..], "named.dead-letter"));
+        assert_eq!(scopes, ["own", "last", "first", "named"]);
+        assert_eq!([scope(&[], "letters"), scope(&[], ".dead-letter")], ["letters", ".dead-letter"]);
+
+        let back = restore(read(raw(&all[1..]), "letters", &OrderKey::default()).0);
+        let message = back.original::<AmqpMessage>().unwrap();
+        assert_eq!((&*message.exchange, &*message.routing_key), ("shop", "eu"));
+        assert_eq!(back.key().unwrap(), "eu");
+    }
+
+    #[test]
+    fn what_the_client_cannot_read_is_kept_and_hides_nothing_else() {
+        let mut raw = raw(&[("einmal-reason", long("unreadable")), ("a#", long("1")), ("b", long("2"))]);
+        raw.properties.iter_mut().filter(|byte| **byte == b'#').for_each(|byte| *byte = 0xff);
+        let (letter, _) = read(raw, "letters", &OrderKey::default());
+        let names: Vec<_> = letter.headers().iter().map(|(name, _)| &**name).collect();
+        assert_eq!(names, ["b", "einmal-reason"]);
+        assert!(letter.original::<KeptOriginal>().unwrap().0.ends_with(b"m\xff"));
+        let back = restore(letter);
+        assert_eq!(
+            back.original::<AmqpMessage>().unwrap().properties.headers(),
+            &Some(table(&[("b", long("2"))]))
+        );
+    }
+}
