@@ -1,0 +1,174 @@
+//! Redrive, archive, unarchive and delete. They act on the letters that the question was about, or not at all.
+
+use einmal::operator::{Filter, Preview, RedriveOptions, Selection};
+use maud::{Markup, html};
+
+use super::{Question, done};
+use crate::filter;
+use crate::params::Params;
+use crate::problem::Problem;
+use crate::text::{count, number, short};
+use crate::visit::{Answer, Visit};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Move {
+    Redrive,
+    Archive,
+    Unarchive,
+    Delete,
+}
+
+impl Move {
+    /// In a link, and on a button.
+    const fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Redrive => ("redrive", "Redrive"),
+            Self::Archive => ("archive", "Archive"),
+            Self::Unarchive => ("unarchive", "Unarchive"),
+            Self::Delete => ("delete", "Delete"),
+        }
+    }
+
+    /// What can be done with the letters of a filter.
+    fn offered(params: &Params) -> [Self; 2] {
+        if params.get("archived").is_some() {
+            [Self::Unarchive, Self::Delete]
+        } else {
+            [Self::Redrive, Self::Archive]
+        }
+    }
+
+    pub(crate) fn button(self, params: &Params, which: &str) -> Markup {
+        let (name, verb) = self.names();
+        let link = params.clone().with("action", name).link("move");
+        html! { a.button.primary[self == Self::Redrive] id=(name) href=(link) { (verb) (which) "…" } }
+    }
+}
+
+pub(crate) fn buttons(params: &Params, which: &str) -> Markup {
+    html! { @for action in Move::offered(params) { (action.button(params, which)) } }
+}
+
+struct Asked {
+    action: Move,
+    filter: Filter,
+    params: Params,
+    options: RedriveOptions,
+    selection: Selection,
+}
+
+impl Asked {
+    async fn read(visit: &Visit) -> Result<Self, Problem> {
+        let (filter, params) = filter::fixed(visit)?;
+        let is_meant = |action: &Move| Some(action.names().0) == visit.query.get("action");
+        let action = Move::offered(&params).into_iter().find(is_meant);
+        let action = action.ok_or_else(|| Problem::invalid("There is no such action for these letters."))?;
+        let usual = RedriveOptions::default();
+        let options = RedriveOptions {
+            rate: visit.form.number("rate")?.unwrap_or(usual.rate),
+            max_failed: visit.form.number("max_failed")?.unwrap_or(usual.max_failed),
+            as_id: visit.id("as_id")?,
+        };
+        let selection = visit.operator().select(&filter).await?;
+        if selection.is_empty() {
+            return Err(Problem::missing("No letter matches any more. Nothing was done."));
+        }
+        Ok(Self { action, filter, params, options, selection })
+    }
+
+    async fn question(self, visit: &Visit) -> Answer {
+        let Self { action, filter, params, options, selection } = self;
+        let effect = match action {
+            Move::Redrive => redrive_effect(&visit.operator().preview(&selection, &options).await?, &options),
+            Move::Archive => {
+                html! { p { "They leave the list of dead letters, and their keys stay failed. You can take them out of the archive again." } }
+            }
+            Move::Unarchive => html! { p { "They go back among the dead letters. Nothing runs." } },
+            Move::Delete => {
+                html! { p.notice.bad { "They are removed for good, with their payloads. This can't be undone." } }
+            }
+        };
+        let ((name, verb), as_id) = (action.names(), visit.query.get("as_id").unwrap_or_default());
+        let question = Question {
+            title: format!("{verb} {}", count(selection.len() as u64, "letter")),
+            effect: html! { (filter::words(&filter)) (effect) },
+            fields: html! { @if action == Move::Redrive { (redrive_fields(&options)) } },
+            target: params.with("action", name).with("as_id", as_id).link("move"),
+            digest: selection.digest(),
+            cancel: filter::params(&visit.query).link("letters"),
+            is_harmful: action == Move::Delete,
+        };
+        Ok(question.page(visit))
+    }
+}
+
+pub(crate) async fn ask(visit: Visit) -> Answer {
+    visit.actor()?;
+    Asked::read(&visit).await?.question(&visit).await
+}
+
+pub(crate) async fn act(visit: Visit) -> Answer {
+    let (actor, asked) = (visit.actor()?, Asked::read(&visit).await?);
+    if visit.form.get("digest") != Some(&asked.selection.digest()) {
+        return asked.question(&visit).await;
+    }
+    // In a task of its own: a browser that gives up must not end it half way.
+    let operator = visit.operator().clone();
+    let work = tokio::spawn(async move {
+        let Asked { action, params, options, selection, .. } = asked;
+        let moved = match action {
+            Move::Archive => operator.archive(&selection, &actor).await?,
+            Move::Unarchive => operator.unarchive(&selection, &actor).await?,
+            Move::Delete => operator.delete(&selection, &actor).await?,
+            Move::Redrive => {
+                let started = operator.redrive(&selection, &options, &actor).await?;
+                let planned = (selection.len() as u64).saturating_sub(started.resent + started.left);
+                let counts = Params::of("n", planned.to_string()).with("resent", started.resent.to_string());
+                return Ok(done("overview", counts.with("left", started.left.to_string()), "redrive"));
+            }
+        };
+        Ok(done("letters", params.only(&["archived"]).with("n", moved.to_string()), action.names().0))
+    });
+    let cut_short =
+        |_| Problem::new(axum::http::StatusCode::INTERNAL_SERVER_ERROR, "Cut short", "The work did not end.");
+    work.await.map_err(cut_short)?
+}
+
+fn redrive_effect(preview: &Preview, options: &RedriveOptions) -> Markup {
+    let all = [
+        ("run", preview.run, "will run again."),
+        (
+            "new",
+            preview.run_as_new,
+            "will run as new: no key is known, so nobody can tell whether they were done meanwhile.",
+        ),
+        ("answered", preview.answered, "were done meanwhile. They will be removed, and not run."),
+        ("resent", preview.resent, "will be sent to their destination again, all at once."),
+        ("refused", preview.refused, "will stay: they were given back or forced before."),
+        ("needs-id", preview.needs_id, "will stay: they have no id. Open one to give it an id."),
+        ("unreadable", preview.unreadable, "will stay: they can't be read."),
+        ("gone", preview.gone, "have just been taken away."),
+    ];
+    html! {
+        @if let Some(id) = &options.as_id { p { "Under the id " strong.id { (short(id.as_str())) } } }
+        dl.preview {
+            @for (name, letters, words) in all {
+                @if letters > 0 || name == "run" { dt data-count=(name) { (number(letters)) } dd { (words) } }
+            }
+        }
+        p.notice.warn { "Order is not kept: a letter runs after the messages that followed it, and beside new ones." }
+        p.quiet { "Workers carry it out. It begins with 1 a second, then 10, and speeds up only while letters succeed." }
+    }
+}
+
+fn redrive_fields(options: &RedriveOptions) -> Markup {
+    html! {
+        .fields {
+            label { "Runs a second, at most" input type="number" name="rate" min="1" max="10000" value=(options.rate) required; }
+            label {
+                "Halt above this % failed"
+                input type="number" name="max_failed" min="0" max="100" value=(options.max_failed) required;
+            }
+        }
+    }
+}

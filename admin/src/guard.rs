@@ -1,0 +1,95 @@
+//! What every request passes, and what every answer carries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, StatusCode};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+
+use crate::access::Access;
+use crate::admin::Site;
+use crate::layout::Frame;
+use crate::params::Params;
+use crate::problem::Problem;
+use crate::visit::Visit;
+use crate::{login, origin};
+
+/// A form holds a reason, and a few short fields.
+const BODY_MOST: usize = 16 * 1024;
+const BODY_WITHIN: Duration = Duration::from_secs(10);
+
+const HEADERS: [(&str, &str); 7] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+         form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+    ),
+    ("x-frame-options", "DENY"),
+    ("x-content-type-options", "nosniff"),
+    ("cache-control", "no-store"),
+    // With `no-referrer`, browsers send `Origin: null` with a form.
+    ("referrer-policy", "same-origin"),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+];
+
+/// Around all routes: the right host, and no change from another site.
+pub(crate) async fn outer(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
+    let (head, body) = request.into_parts();
+    // These refusals go to strangers, and so do not name the store.
+    let mut response = if !site.hosts.answer(&head) {
+        let words =
+            "This page is not served to that host or peer. Name the host: `--host`, or `Admin::host`.\n";
+        (StatusCode::FORBIDDEN, words).into_response()
+    } else if !head.method.is_safe() && !origin::is_same_origin(&head) {
+        let words = "This request does not come from the page itself. Nothing was changed.\n";
+        (StatusCode::FORBIDDEN, words).into_response()
+    } else {
+        next.run(Request::from_parts(head, body)).await
+    };
+    for (name, value) in HEADERS {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+/// Around all that tells of the store. Only here a [`Visit`] is made, and no page can be had without one.
+pub(crate) async fn inner(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
+    let (mut head, body) = request.into_parts();
+    let Some(access) = access(&site, &head) else {
+        return match site.tokens {
+            Some(_) => login::ask(&site, &head),
+            None => Problem::forbidden("You have no access to this page.").page(&Frame::outside(&site)),
+        };
+    };
+    let form = match form(body).await {
+        Ok(form) => form,
+        Err(problem) => return problem.page(&Frame::inside(&site, &access)),
+    };
+    let query = Params::parse(head.uri.query().unwrap_or_default().as_bytes());
+    head.extensions.insert(Visit { site: site.clone(), access: access.clone(), query, form });
+    let mut response = next.run(Request::from_parts(head, Body::empty())).await;
+    match response.extensions_mut().remove::<Problem>() {
+        Some(problem) => problem.page(&Frame::inside(&site, &access)),
+        None => response,
+    }
+}
+
+fn access(site: &Site, request: &Parts) -> Option<Access> {
+    match &site.tokens {
+        Some(tokens) => login::access(site, tokens, request),
+        None => request.extensions.get().cloned(),
+    }
+}
+
+pub(crate) async fn form(body: Body) -> Result<Params, Problem> {
+    match tokio::time::timeout(BODY_WITHIN, to_bytes(body, BODY_MOST)).await {
+        Ok(Ok(bytes)) => Ok(Params::parse(&bytes)),
+        Ok(Err(_)) => Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "Too long", "The form is too long.")),
+        Err(_) => Err(Problem::new(StatusCode::REQUEST_TIMEOUT, "Too slow", "The form did not arrive.")),
+    }
+}

@@ -1,0 +1,84 @@
+//! What is around every page.
+
+use axum::response::{Html, IntoResponse, Response};
+use maud::{DOCTYPE, Markup, html};
+
+use crate::access::{Access, Role};
+use crate::admin::Site;
+use crate::text::{plain, short};
+
+const TABS: [(&str, &str); 4] =
+    [("overview", "Overview"), ("letters", "Dead letters"), ("keys", "Keys"), ("audit", "Audit log")];
+
+pub(crate) struct Frame<'a> {
+    site: &'a Site,
+    access: Option<&'a Access>,
+}
+
+impl<'a> Frame<'a> {
+    /// For somebody who was not let in.
+    pub(crate) const fn outside(site: &'a Site) -> Self {
+        Self { site, access: None }
+    }
+
+    pub(crate) const fn inside(site: &'a Site, access: &'a Access) -> Self {
+        Self { site, access: Some(access) }
+    }
+
+    pub(crate) fn page(&self, title: &str, tab: &str, body: &Markup) -> Response {
+        let page = html! {
+            (DOCTYPE)
+            html lang="en" {
+                head {
+                    meta charset="utf-8";
+                    meta name="viewport" content="width=device-width, initial-scale=1";
+                    meta name="color-scheme" content="light dark";
+                    title { (title) " · " (plain(&self.site.name)) " · Einmal" }
+                    link rel="icon" href="icon.svg";
+                    link rel="stylesheet" href="style.css";
+                    script src="live.js" defer {}
+                }
+                body {
+                    a.skip href="#main" { "Skip to the content" }
+                    header { (self.top()) @if self.access.is_some() { (navigation(tab)) } }
+                    main #main tabindex="-1" { (body) }
+                }
+            }
+        };
+        Html(page.into_string()).into_response()
+    }
+
+    fn top(&self) -> Markup {
+        html! {
+            .top {
+                span.brand { img src="icon.svg" alt="" width="22" height="22"; "Einmal" }
+                span #store { (short(&self.site.name)) }
+                @if let Some(access) = self.access {
+                    .who {
+                        @if access.role == Role::ReadOnly { span.badge { "read-only" } }
+                        span.name { (short(&access.who)) }
+                        @if self.site.tokens.is_some() {
+                            form method="post" action="logout" { button.link { "Log out" } }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn navigation(tab: &str) -> Markup {
+    html! {
+        .bar {
+            nav aria-label="Pages" {
+                @for (path, name) in TABS {
+                    a href=(path) aria-current=[(path == tab).then_some("page")] { (name) }
+                }
+            }
+            form role="search" action="search" {
+                input type="search" name="id" placeholder="Message id" aria-label="Message id" required;
+                button { "Find" }
+            }
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! The log-in form, and the cookie that it sets.
+
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::http::header::{AUTHORIZATION, COOKIE, ORIGIN, SET_COOKIE, WWW_AUTHENTICATE};
+use axum::http::request::Parts;
+use axum::response::{IntoResponse, Redirect, Response};
+use maud::html;
+use sha2::{Digest, Sha256};
+
+use crate::access::Access;
+use crate::admin::Site;
+use crate::layout::Frame;
+use crate::tokens::{SESSION_LASTS, Tokens};
+use crate::{guard, origin};
+
+const NAME_MOST: usize = 64;
+
+pub(crate) fn access(site: &Site, tokens: &Tokens, request: &Parts) -> Option<Access> {
+    let values =
+        |name| request.headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
+    let bearer = values(AUTHORIZATION).find_map(|value| {
+        let (_, token) = value.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))?;
+        tokens.of_bearer(token.trim())
+    });
+    let (start, now) = (format!("{}=", cookie_name(site, request)), site.operator.now());
+    let of_cookie = |cookie: &str| tokens.of_session(&site.name, cookie.trim().strip_prefix(&start)?, now);
+    bearer.or_else(|| values(COOKIE).find_map(|cookies| cookies.split(';').find_map(of_cookie)))
+}
+
+/// The form, in place of the page that was asked for. It leads back there.
+pub(crate) fn ask(site: &Site, request: &Parts) -> Response {
+    let wanted = request.uri.path_and_query().filter(|_| request.method.is_safe());
+    form(site, wanted.map_or("", |wanted| wanted.as_str().trim_start_matches('/')), false)
+}
+
+fn form(site: &Site, next: &str, was_wrong: bool) -> Response {
+    let body = html! {
+        form.card.narrow method="post" action="login" {
+            h1 { "Log in" }
+            @if was_wrong { p.notice.bad role="alert" { "That is not a token of this page." } }
+            input type="hidden" name="next" value=(next);
+            label { "Token" input type="password" name="token" required autofocus autocomplete="current-password"; }
+            label {
+                span { "Your name " small { "for the audit log" } }
+                input name="who" maxlength=(NAME_MOST) autocomplete="name";
+            }
+            p.buttons { button.primary { "Log in" } }
+        }
+    };
+    let page = Frame::outside(site).page("Log in", "", &body);
+    (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, "Bearer")], page).into_response()
+}
+
+pub(crate) async fn log_in(State(site): State<Arc<Site>>, request: Request) -> Response {
+    let (head, body) = request.into_parts();
+    let Some(tokens) = &site.tokens else { return StatusCode::NOT_FOUND.into_response() };
+    let fields = match guard::form(body).await {
+        Ok(fields) => fields,
+        Err(problem) => return problem.page(&Frame::outside(&site)),
+    };
+    let field = |name| fields.get(name).unwrap_or_default().trim();
+    let next = Some(field("next")).filter(|next| is_own_page(next)).unwrap_or("overview");
+    let who: String = field("who").chars().take(NAME_MOST).collect();
+    match tokens.find(field("token")).and_then(|token| token.session(&site.name, &who, site.operator.now())) {
+        Some(session) => with_cookie(&site, &head, &session, SESSION_LASTS.as_secs(), next),
+        None => {
+            tracing::warn!("a log-in to the operators' page was refused");
+            form(&site, next, true)
+        }
+    }
+}
+
+pub(crate) async fn log_out(State(site): State<Arc<Site>>, request: Request) -> Response {
+    with_cookie(&site, &request.into_parts().0, "", 0, "overview")
+}
+
+fn is_own_page(link: &str) -> bool {
+    let page = link.split('?').next().unwrap_or_default();
+    !page.is_empty()
+        && page.bytes().all(|byte| byte.is_ascii_lowercase())
+        && link.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+/// Without a `Path`, a browser keeps the cookie to where the page is mounted.
+fn with_cookie(site: &Site, request: &Parts, value: &str, seconds: u64, next: &str) -> Response {
+    let is_https = request.headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"));
+    let (name, secure) = (cookie_name(site, request), if is_https { "; Secure" } else { "" });
+    let cookie = format!("{name}={value}; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}");
+    ([(SET_COOKIE, cookie)], Redirect::to(next)).into_response()
+}
+
+/// Pages of two stores on one machine must not log each other out.
+fn cookie_name(site: &Site, request: &Parts) -> String {
+    let hash = Sha256::digest([&site.name, origin::host(request).unwrap_or_default()].join("\0"));
+    hash.iter().take(4).fold("einmal-admin-".to_owned(), |name, byte| format!("{name}{byte:02x}"))
+}

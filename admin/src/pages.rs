@@ -1,0 +1,10 @@
+//! Pages that look.
+
+pub(crate) mod audit;
+pub(crate) mod keys;
+pub(crate) mod letter;
+pub(crate) mod letters;
+pub(crate) mod message;
+pub(crate) mod overview;
+pub(crate) mod redrives;
+pub(crate) mod search;

@@ -1,0 +1,57 @@
+//! All that is known of one message.
+
+use einmal::operator::Key;
+use maud::{Markup, html};
+
+use super::{audit, keys, letters};
+use crate::actions::decide;
+use crate::parts::{cell, facts};
+use crate::text::{count, long, number, short, when_exactly};
+use crate::visit::{Answer, Visit};
+
+pub(crate) async fn show(visit: Visit) -> Answer {
+    let key = visit.key()?;
+    let (history, now) = (visit.operator().history(&key).await?, visit.operator().now());
+    let body = html! {
+        h1 { "Message " span.id { (short(key.id().as_str())) } }
+        section.card #key {
+            .heading {
+                h2 { "How it stands" }
+                @if let (Some(key), true) = (&history.key, visit.may_act()) { p.buttons { (decide::buttons(key)) } }
+            }
+            @match &history.key {
+                Some(key) => (standing(key)),
+                None => p.empty {
+                    "Nothing is known of it in the scope " (short(key.scope().as_str()))
+                    ". It never came, was forgotten, or its retention has ended."
+                },
+            }
+        }
+        section.card { h2 { "Its dead letters" } (letters::list(&history.letters, now)) }
+        section.card { h2 { "What operators did with it alone" } (audit::list(&history.audit, now)) }
+    };
+    Ok(visit.page("Message", "keys", &body))
+}
+
+pub(crate) fn standing(key: &Key) -> Markup {
+    let time = |at: Option<_>| at.map(|at| when_exactly(at, key.now));
+    let if_any = |times: u32| (times > 0).then(|| cell(number(times)));
+    facts([
+        ("Id", Some(html! { span.id { (short(key.key.id().as_str())) } })),
+        ("Scope", Some(short(key.key.scope().as_str()))),
+        ("State", Some(keys::state(key.state))),
+        ("Reason", key.reason.map(cell)),
+        ("Error", key.detail.as_ref().map(long)),
+        ("Owner", key.owner.as_ref().map(short)),
+        ("Lease ends", time(key.lease_until)),
+        ("May run again", time(key.not_before)),
+        ("Failures", if_any(key.counters.failures)),
+        ("Interruptions", if_any(key.counters.interruptions)),
+        ("Crashes", if_any(key.counters.crashes)),
+        ("Result", key.result_bytes.map(|bytes| cell(count(bytes, "byte")))),
+        ("Begun", time(Some(key.first_at))),
+        ("Ended", time(key.ended_at)),
+        ("Forgotten", time(key.expires_at)),
+        ("Generation", Some(cell(&key.generation))),
+    ])
+}

@@ -1,0 +1,70 @@
+//! Redrives, with what has come of their letters.
+
+use einmal::operator::{Redrive, RedriveState};
+use maud::{Markup, html};
+
+use crate::params::Params;
+use crate::parts::badge;
+use crate::text::{count, number, short, when};
+use crate::visit::Visit;
+
+/// So many that have ended are shown.
+const ENDED_MOST: usize = 3;
+
+pub(crate) fn list(visit: &Visit, redrives: &[Redrive]) -> Markup {
+    let (ended, open): (Vec<_>, Vec<_>) = redrives.iter().partition(|redrive| redrive.state.has_ended());
+    html! {
+        @for redrive in open.into_iter().chain(ended.into_iter().take(ENDED_MOST)) {
+            (one(visit, redrive, visit.may_act()))
+        }
+    }
+}
+
+pub(crate) fn one(visit: &Visit, redrive: &Redrive, offers_stop: bool) -> Markup {
+    let (tone, state, note) = match redrive.state {
+        RedriveState::Waiting => {
+            ("warn", "waiting", "It waits for a worker of its scope, or for an earlier redrive.")
+        }
+        RedriveState::Running => ("busy", "running", ""),
+        RedriveState::Stopping => ("warn", "stopping", "No worker has seen the stop yet."),
+        RedriveState::Done => ("good", "done", ""),
+        RedriveState::Halted => ("bad", "halted", "It stopped by itself: too many failed again."),
+        _ => ("", "stopped", ""),
+    };
+    let (counts, total) = (redrive.counts, redrive.total as u64);
+    let ended = total.saturating_sub(u64::from(counts.left) + u64::from(counts.under_way));
+    let all = [
+        ("done", "Ran", counts.done),
+        ("answered", "Done meanwhile", counts.answered),
+        ("failed", "Failed again", counts.failed),
+        ("refused", "Refused", counts.refused),
+        ("gone", "Gone", counts.gone),
+        ("under-way", "Under way", counts.under_way),
+        ("left", "Left", counts.left),
+    ];
+    let can_stop = matches!(redrive.state, RedriveState::Waiting | RedriveState::Running);
+    html! {
+        article.redrive id={ "redrive-" (redrive.id) } {
+            .heading {
+                h3 { (count(total, "letter")) " of " (short(&redrive.queue)) " " (badge(tone, state)) }
+                @if offers_stop && can_stop {
+                    a.button href=(Params::of("redrive", &redrive.id).link("stop")) { "Stop…" }
+                }
+            }
+            progress max=(total) value=(ended) aria-label="Letters that have come to an end" {}
+            dl.counts {
+                @for (name, words, letters) in all {
+                    div.quiet[letters == 0].bad[name == "failed" && letters > 0] {
+                        dt { (words) } dd data-count=(name) { (number(letters)) }
+                    }
+                }
+            }
+            @if !note.is_empty() { p { (note) } }
+            p.quiet {
+                span.id { (redrive.id) } " · " (when(redrive.at, visit.operator().now()))
+                " by " (short(&redrive.actor.who))
+                @if !redrive.actor.why.is_empty() { ": " (short(&redrive.actor.why)) }
+            }
+        }
+    }
+}

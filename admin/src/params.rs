@@ -1,0 +1,54 @@
+//! The fields of a query or a form, and links made of them.
+
+use std::str::FromStr;
+
+use einmal::DedupKey;
+
+use crate::problem::Problem;
+
+/// An empty field is one that was not given. No `Debug`: a log-in's has the token.
+#[derive(Clone, Default)]
+pub(crate) struct Params(Vec<(String, String)>);
+
+impl Params {
+    pub(crate) fn parse(encoded: &[u8]) -> Self {
+        Self(form_urlencoded::parse(encoded).into_owned().filter(|(_, value)| !value.is_empty()).collect())
+    }
+
+    pub(crate) fn of(name: &str, value: impl Into<String>) -> Self {
+        Self::default().with(name, value)
+    }
+
+    pub(crate) fn of_key(key: &DedupKey) -> Self {
+        Self::of("scope", key.scope().as_str()).with("id", key.id().as_str())
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| &**value)
+    }
+
+    pub(crate) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, Problem> {
+        let parse = |text: &str| {
+            text.trim()
+                .parse()
+                .map_err(|_| Problem::invalid(format!("{name} must be a whole number within its bounds")))
+        };
+        self.get(name).map(parse).transpose()
+    }
+
+    /// An empty value takes the field away.
+    pub(crate) fn with(mut self, name: &str, value: impl Into<String>) -> Self {
+        self.0.retain(|(known, _)| known != name);
+        self.0.extend(Some((name.to_owned(), value.into())).filter(|(_, value)| !value.is_empty()));
+        self
+    }
+
+    pub(crate) fn only(&self, names: &[&str]) -> Self {
+        Self(names.iter().filter_map(|name| Some(((*name).to_owned(), self.get(name)?.to_owned()))).collect())
+    }
+
+    pub(crate) fn link(&self, page: &str) -> String {
+        let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(&self.0).finish();
+        if query.is_empty() { page.to_owned() } else { format!("{page}?{query}") }
+    }
+}

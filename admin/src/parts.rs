@@ -1,0 +1,57 @@
+//! Pieces that several pages are made of.
+
+use einmal::DedupKey;
+use maud::{Markup, html};
+
+use crate::params::Params;
+use crate::text::short;
+
+/// A heading that begins with `#` is over numbers. On a phone each row becomes a block, and each cell says its heading.
+pub(crate) fn table<const N: usize>(
+    headings: [&str; N],
+    rows: impl IntoIterator<Item = [Markup; N]>,
+    if_empty: &str,
+) -> Markup {
+    let columns =
+        headings.map(|name| (name.trim_start_matches('#'), name.starts_with('#').then_some("number")));
+    let rows: Vec<_> = rows.into_iter().collect();
+    html! {
+        @if rows.is_empty() { p.empty { (if_empty) } } @else {
+            table {
+                thead { tr { @for (name, class) in columns { th scope="col" class=[class] { (name) } } } }
+                tbody {
+                    @for row in rows {
+                        tr {
+                            @for ((name, class), cell) in columns.into_iter().zip(row) {
+                                td data-label=(name) class=[class] { @if !cell.0.is_empty() { div { (cell) } } }
+                            }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Names and values. What has no value is left out.
+pub(crate) fn facts<'a>(facts: impl IntoIterator<Item = (&'a str, Option<Markup>)>) -> Markup {
+    html! { dl.facts { @for (name, value) in facts { @if let Some(value) = value { dt { (name) } dd { (value) } } } } }
+}
+
+pub(crate) fn cell(text: impl maud::Render) -> Markup {
+    text.render()
+}
+
+/// `tone` is `good`, `warn`, `bad`, `busy` or empty.
+pub(crate) fn badge(tone: &str, words: &str) -> Markup {
+    html! { span class={ "badge " (tone) } { (words) } }
+}
+
+pub(crate) fn message_link(key: &DedupKey) -> Markup {
+    html! { a.id href=(Params::of_key(key).link("message")) { (short(key.id().as_str())) } }
+}
+
+/// A text field that shows what the query has.
+pub(crate) fn field(query: &Params, name: &str, label: &str, example: &str) -> Markup {
+    html! { label { (label) input name=(name) value=[query.get(name)] placeholder=(example) autocapitalize="off"; } }
+}

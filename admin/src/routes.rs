@@ -1,0 +1,54 @@
+//! The paths. They lie side by side and all links are relative, so the page works under any path, and behind a proxy that
+//! changes it.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::OriginalUri;
+use axum::http::header::CONTENT_TYPE;
+use axum::middleware::from_fn_with_state;
+use axum::response::Redirect;
+use axum::routing::{MethodRouter, get, post};
+
+use crate::actions::{decide, letters, stop};
+use crate::admin::Site;
+use crate::{guard, login, pages};
+
+pub(crate) fn router(site: Site) -> Router {
+    let site = Arc::new(site);
+    Router::new()
+        .route("/overview", get(pages::overview::show))
+        .route("/letters", get(pages::letters::show))
+        .route("/letter", get(pages::letter::show))
+        .route("/keys", get(pages::keys::show))
+        .route("/search", get(pages::search::show))
+        .route("/message", get(pages::message::show))
+        .route("/audit", get(pages::audit::show))
+        .route("/look", post(pages::letter::look))
+        // A GET asks, and only a POST acts.
+        .route("/move", get(letters::ask).post(letters::act))
+        .route("/decide", get(decide::ask).post(decide::act))
+        .route("/stop", get(stop::ask).post(stop::act))
+        .route_layer(from_fn_with_state(site.clone(), guard::inner))
+        // These need no log-in.
+        .route("/", get(to_overview))
+        .route("/login", get(async || Redirect::to("overview")).post(login::log_in))
+        .route("/logout", post(login::log_out))
+        .route("/style.css", asset("text/css; charset=utf-8", include_str!("../assets/style.css")))
+        .route("/live.js", asset("text/javascript; charset=utf-8", include_str!("../assets/live.js")))
+        .route("/icon.svg", asset("image/svg+xml", include_str!("../assets/icon.svg")))
+        .route_layer(from_fn_with_state(site.clone(), guard::outer))
+        .with_state(site)
+}
+
+fn asset(kind: &'static str, content: &'static str) -> MethodRouter<Arc<Site>> {
+    get(async move || ([(CONTENT_TYPE, kind)], content))
+}
+
+/// From `/admin` a relative link must repeat `admin`, and from `/admin/` it must not.
+async fn to_overview(OriginalUri(uri): OriginalUri) -> Redirect {
+    match uri.path().rsplit('/').next().unwrap_or_default() {
+        "" => Redirect::to("overview"),
+        last => Redirect::to(&format!("./{last}/overview")),
+    }
+}

@@ -1,0 +1,138 @@
+//! Users' text, numbers and times, as people read them.
+//!
+//! maud escapes markup. Here, what would be invisible or turn the text around is spelled out, and long text is cut.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use einmal::Timestamp;
+use maud::{Markup, html};
+
+/// For tables and headings. A whole id fits.
+pub(crate) fn short(text: impl AsRef<[u8]>) -> Markup {
+    shown(text.as_ref(), 300, false)
+}
+
+pub(crate) fn long(text: impl AsRef<[u8]>) -> Markup {
+    shown(text.as_ref(), 2_000, false)
+}
+
+/// A payload, with its lines.
+pub(crate) fn block(text: impl AsRef<[u8]>) -> Markup {
+    html! { pre tabindex="0" { (shown(text.as_ref(), 64 * 1024, true)) } }
+}
+
+/// Where there can be no markup.
+pub(crate) fn plain(text: &str) -> String {
+    text.chars().take(300).map(|c| spelled(c).unwrap_or_else(|| c.into())).collect()
+}
+
+fn shown(bytes: &[u8], most: usize, has_lines: bool) -> Markup {
+    let units = bytes
+        .utf8_chunks()
+        .flat_map(|chunk| chunk.valid().chars().map(Ok).chain(chunk.invalid().iter().map(Err)));
+    // Runs of text, and of what is spelled out.
+    let (mut runs, mut left) = (Vec::<(bool, String)>::new(), bytes.len());
+    for unit in units.take(most) {
+        left -= unit.map_or(1, char::len_utf8);
+        let (is_spelled, text) = match unit {
+            Ok(c @ ('\n' | '\t')) if has_lines => (false, c.into()),
+            Ok(c) => spelled(c).map_or_else(|| (false, c.into()), |spelled| (true, spelled)),
+            Err(byte) => (true, format!("\\x{byte:02x}")),
+        };
+        match runs.last_mut() {
+            Some((was_spelled, run)) if *was_spelled == is_spelled => run.push_str(&text),
+            _ => runs.push((is_spelled, text)),
+        }
+    }
+    html! {
+        bdi dir="ltr" { @for (is_spelled, run) in runs { @if is_spelled { span.spelled { (run) } } @else { (run) } } }
+        @if left > 0 { span.quiet { "… (" (count(left as u64, "more byte")) ")" } }
+    }
+}
+
+fn spelled(c: char) -> Option<String> {
+    let is_unseen = matches!(
+        c,
+        '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{115f}' | '\u{1160}' | '\u{180e}' | '\u{200b}'..='\u{200f}'
+            | '\u{2060}'..='\u{206f}' | '\u{202a}'..='\u{202e}' | '\u{3164}' | '\u{feff}' | '\u{ffa0}'
+            | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}'
+    );
+    (c.is_control() || is_unseen || (c.is_whitespace() && c != ' ')).then(|| c.escape_default().to_string())
+}
+
+/// `12,345`.
+pub(crate) fn number(number: impl Into<u64>) -> String {
+    match number.into() {
+        small @ ..1000 => small.to_string(),
+        large => format!("{},{:03}", self::number(large / 1000), large % 1000),
+    }
+}
+
+/// `1 letter`, `2 letters`.
+pub(crate) fn count(count: u64, noun: &str) -> String {
+    format!("{} {noun}{}", number(count), if count == 1 { "" } else { "s" })
+}
+
+pub(crate) fn span(span: Duration) -> String {
+    match span.as_secs() {
+        seconds @ ..120 => format!("{seconds}\u{a0}s"),
+        seconds @ ..7200 => format!("{}\u{a0}min", seconds / 60),
+        seconds @ ..172_800 => format!("{}\u{a0}h", seconds / 3600),
+        seconds => format!("{}\u{a0}days", seconds / 86_400),
+    }
+}
+
+pub(crate) fn seconds(seconds: Option<f64>) -> String {
+    seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).map_or_else(|| "–".to_owned(), span)
+}
+
+/// RFC 3339, to the microsecond. A letter's header can name any time, and that form ends with the year 9999.
+pub(crate) fn exact(at: Timestamp) -> String {
+    let micros = at.as_micros().min(253_402_300_799_999_999);
+    humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(micros)).to_string()
+}
+
+/// `2026-01-31 03:00:00 UTC`.
+pub(crate) fn date(at: Timestamp) -> String {
+    format!("{} UTC", exact(at).split('.').next().unwrap_or_default().replace('T', " "))
+}
+
+/// As an age.
+pub(crate) fn when(at: Timestamp, now: Timestamp) -> Markup {
+    let words =
+        if at > now { format!("in {}", span(at.since(now))) } else { format!("{} ago", span(now.since(at))) };
+    html! { time datetime=(exact(at)) title=(date(at)) { (words) } }
+}
+
+/// As an age and a date: a phone and a keyboard show no tooltip.
+pub(crate) fn when_exactly(at: Timestamp, now: Timestamp) -> Markup {
+    html! { (when(at, now)) " " span.quiet { (date(at)) } }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn markup_is_escaped_and_the_unseen_is_spelled_out() {
+        let shown = short(b"<b>\r\x1b\xff\xe2\x80\xae\xc3\xa4").into_string();
+        assert_eq!(
+            shown,
+            r#"<bdi dir="ltr">&lt;b&gt;<span class="spelled">\r\u{1b}\xff\u{202e}</span>ä</bdi>"#
+        );
+        assert_eq!(plain("a\u{2066}\n"), r"a\u{2066}\n");
+        assert!(block("a\nb").into_string().contains("a\nb"));
+    }
+
+    #[test]
+    fn long_text_is_cut_between_characters() {
+        assert!(short("ä".repeat(1000)).into_string().contains("(1,400 more bytes)"));
+    }
+
+    #[test]
+    fn any_number_and_time_can_be_shown() {
+        assert_eq!([0u64, 999, 1000, 1_002_003].map(number), ["0", "999", "1,000", "1,002,003"]);
+        assert_eq!(date(Timestamp::from_micros(u64::MAX)), "9999-12-31 23:59:59 UTC");
+        assert_eq!(seconds(Some(f64::NAN)), "–");
+    }
+}

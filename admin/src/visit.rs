@@ -1,0 +1,79 @@
+//! A request of somebody who was let in.
+
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::response::Response;
+use einmal::operator::{Actor, Operator};
+use einmal::{DedupKey, MessageId, Scope};
+use maud::{Markup, html};
+
+use crate::access::{Access, Role};
+use crate::admin::Site;
+use crate::layout::Frame;
+use crate::params::Params;
+use crate::problem::Problem;
+
+pub(crate) type Answer = Result<Response, Problem>;
+
+#[derive(Clone)]
+pub(crate) struct Visit {
+    pub(crate) site: Arc<Site>,
+    pub(crate) access: Access,
+    pub(crate) query: Params,
+    pub(crate) form: Params,
+}
+
+impl<S: Sync> FromRequestParts<S> for Visit {
+    type Rejection = StatusCode;
+
+    async fn from_request_parts(request: &mut Parts, _: &S) -> Result<Self, StatusCode> {
+        request.extensions.remove().ok_or(StatusCode::FORBIDDEN)
+    }
+}
+
+impl Visit {
+    pub(crate) fn operator(&self) -> &Operator {
+        &self.site.operator
+    }
+
+    pub(crate) fn may_act(&self) -> bool {
+        self.access.role == Role::Operate
+    }
+
+    /// Every change needs one, so the role is checked here.
+    pub(crate) fn actor(&self) -> Result<Actor, Problem> {
+        if !self.may_act() {
+            return Err(Problem::forbidden("You may look, but not change anything."));
+        }
+        Ok(Actor::new(&self.access.who, self.form.get("why").unwrap_or_default().trim()))
+    }
+
+    pub(crate) fn needs_payloads(&self) -> Result<(), Problem> {
+        let refusal = || Problem::forbidden("You may not see payloads or the values of headers.");
+        self.access.payloads.then_some(()).ok_or_else(refusal)
+    }
+
+    pub(crate) fn scope(&self) -> Result<Option<Scope>, Problem> {
+        let read = |scope| Scope::stored(scope).ok_or_else(|| Problem::invalid("That can't be a scope."));
+        self.query.get("scope").map(read).transpose()
+    }
+
+    pub(crate) fn id(&self, field: &str) -> Result<Option<MessageId>, Problem> {
+        self.query.get(field).map(MessageId::new).transpose().map_err(Problem::invalid)
+    }
+
+    pub(crate) fn key(&self) -> Result<DedupKey, Problem> {
+        let both = self.scope()?.zip(self.id("id")?);
+        both.map(|(scope, id)| DedupKey::new(scope, id))
+            .ok_or_else(|| Problem::invalid("A scope and an id are needed."))
+    }
+
+    /// `tab` is the path of the tab that it belongs to.
+    pub(crate) fn page(&self, title: &str, tab: &str, body: &Markup) -> Response {
+        let body = html! { (crate::actions::notice(&self.query)) (body) };
+        Frame::inside(&self.site, &self.access).page(title, tab, &body)
+    }
+}
