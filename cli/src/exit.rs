@@ -8,7 +8,7 @@ use einmal::{StoreError, StoreErrorKind};
 pub(crate) const HELP: &str = "\
 Exit codes:
   0    done
-  1    nothing was found, it was refused, or the answer is bad news
+  1    nothing was found to show or to change, it was refused, or the answer is bad news (an empty list is 0)
   2    it failed, or was called in a wrong way
   3    partly done: letters stay or failed again, or a redrive was stopped or has halted
   4    the store can't be reached now (2 for commands that take the directory as an argument)
@@ -24,6 +24,18 @@ pub(crate) enum Exit {
     Left = 130,
 }
 
+/// What was asked for can't be in any store.
+#[derive(Debug)]
+pub(crate) struct NotThere(pub(crate) String);
+
+impl std::fmt::Display for NotThere {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for NotThere {}
+
 impl Exit {
     pub(crate) fn of(error: &anyhow::Error) -> Self {
         let kind = error.chain().find_map(|cause| match cause.downcast_ref() {
@@ -32,6 +44,7 @@ impl Exit {
         });
         match kind {
             Some(StoreErrorKind::Unavailable | StoreErrorKind::Locked | StoreErrorKind::Closed) => Self::Away,
+            _ if error.is::<NotThere>() => Self::No,
             _ => Self::Failed,
         }
     }

@@ -1,0 +1,137 @@
+//! Which letters are meant, and ids and times as they are typed.
+
+use std::ffi::{OsStr, OsString};
+
+use anyhow::{Context, Result, bail};
+use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime};
+use einmal::operator::Filter;
+use einmal::{Clock, MessageId, Scope, SystemClock, Timestamp};
+
+use crate::exit::NotThere;
+
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Which letters (all, unless given)")]
+pub(crate) struct FilterArgs {
+    /// Of this scope: by default a consumer's group or queue.
+    #[arg(long, allow_hyphen_values = true)]
+    scope: Option<String>,
+    /// With this reason, as dead-letters shows it: attempts, rejected, bad_id, …
+    #[arg(long)]
+    reason: Option<String>,
+    /// Whose error holds this text, in any letter case.
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true, value_parser = not_empty)]
+    error: Option<String>,
+    /// Of this group of dead-letters.
+    #[arg(long, value_name = "ID")]
+    group: Option<String>,
+    /// With this message id. Repeat it for several.
+    #[arg(long, allow_hyphen_values = true)]
+    id: Vec<OsString>,
+    /// Whose own id, as dead-letters --list shows it, begins so.
+    #[arg(long, value_name = "ID", value_parser = not_empty)]
+    letter: Option<String>,
+    /// With this header. Repeat it for those that have all of several.
+    #[arg(long, value_name = "NAME[=VALUE]")]
+    header: Vec<OsString>,
+    /// Given up then or later: an age (2h), a time (2026-03-01T03:00:00+01:00) or a date. Local unless it has an offset.
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| time(text, NaiveTime::MIN))]
+    since: Option<Timestamp>,
+    /// Given up then or earlier. A date counts to its end.
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| time(text, END_OF_DAY))]
+    until: Option<Timestamp>,
+    /// Only the first so many.
+    #[arg(long, value_name = "N")]
+    limit: Option<std::num::NonZeroUsize>,
+}
+
+const END_OF_DAY: NaiveTime = NaiveTime::from_hms_micro_opt(23, 59, 59, 999_999).unwrap();
+
+/// A script's variable that was not set must not select all.
+fn not_empty(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() { Err("it is empty, and would match all") } else { Ok(text.to_owned()) }
+}
+
+impl FilterArgs {
+    pub(crate) fn filter(&self, archived: bool) -> Result<Filter> {
+        if self.since.zip(self.until).is_some_and(|(since, until)| since > until) {
+            bail!("--since is later than --until");
+        }
+        Ok(Filter {
+            scope: self.scope.clone(),
+            reason: self.reason.clone(),
+            error: self.error.clone(),
+            group: self.group.clone(),
+            ids: self.id.iter().map(|text| Ok(id(text)?.as_str().to_owned())).collect::<Result<_>>()?,
+            letter: self.letter.clone(),
+            headers: self.header.iter().map(|text| header(text)).collect::<Result<_>>()?,
+            since: self.since,
+            until: self.until,
+            limit: self.limit.map(Into::into),
+            archived,
+        })
+    }
+}
+
+pub(crate) fn id(text: &OsStr) -> Result<MessageId> {
+    MessageId::from_bytes(text.as_encoded_bytes()).map_err(|problem| {
+        NotThere(format!(
+            "no record can have this id: {problem}. A message with it is a dead letter with the reason bad_id: find it by \
+             `einmal dead-letters --list --header NAME=ID`"
+        ))
+        .into()
+    })
+}
+
+pub(crate) fn scope(text: &OsStr) -> Result<Scope> {
+    text.to_str()
+        .and_then(Scope::stored)
+        .context("the scope can't be one: it is empty, too long, or no plain text")
+}
+
+fn header(text: &OsStr) -> Result<(String, Option<Vec<u8>>)> {
+    let mut parts = text.as_encoded_bytes().splitn(2, |byte| *byte == b'=');
+    let name = parts.next().and_then(|name| str::from_utf8(name).ok()).filter(|name| !name.is_empty());
+    Ok((name.context("--header needs a name, in UTF-8")?.to_owned(), parts.next().map(<[u8]>::to_vec)))
+}
+
+/// A date is taken at `of_day`.
+fn time(text: &str, of_day: NaiveTime) -> Result<Timestamp, &'static str> {
+    let text = text.trim();
+    if let Ok(age) = humantime::parse_duration(text.strip_suffix(" ago").unwrap_or(text)) {
+        let age = u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
+        return Ok(Timestamp::from_micros(SystemClock.wall().as_micros().saturating_sub(age)));
+    }
+    let text = text.to_uppercase().replacen('T', " ", 1);
+    let at = ["%F %T%.f", "%F %R"].iter().find_map(|form| {
+        if let Ok(at) = DateTime::parse_from_str(&text, &format!("{form}%#z")) {
+            return Some(at.timestamp_micros());
+        }
+        let local = NaiveDateTime::parse_from_str(&text, form);
+        let local =
+            local.or_else(|_| NaiveDate::parse_from_str(&text, "%F").map(|date| date.and_time(of_day)));
+        Some(local.ok()?.and_local_timezone(Local).earliest()?.timestamp_micros())
+    });
+    // Also what is read as the year 1 or 26, from a date in another order.
+    let at = at.and_then(|at| u64::try_from(at).ok());
+    at.map(Timestamp::from_micros)
+        .ok_or("write an age as 2h, a date as 2026-03-01, or a time as 2026-03-01T03:00:00+01:00")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_read_as_they_are_typed() {
+        let seconds = |text| time(text, NaiveTime::MIN).map(|at| at.as_micros() / 1_000_000);
+        for text in ["1970-01-02T00:00:00Z", "1970-01-02t01:00:00.5+01:00", "1970-01-01 18:30-0530"] {
+            assert_eq!(seconds(text), Ok(86_400), "{text}");
+        }
+        assert_eq!(seconds("2026-01-05"), seconds("2026-01-05 00:00"));
+        assert!(time("2026-01-05", END_OF_DAY) > time("2026-01-05 23:59:59", END_OF_DAY));
+        assert!((seconds("1h ago").unwrap() - seconds("2h").unwrap()).abs_diff(3_600) < 5);
+        ["", "2", "01-03-26", "2026-02-30"]
+            .into_iter()
+            .for_each(|text| assert!(seconds(text).is_err(), "{text}"));
+    }
+}

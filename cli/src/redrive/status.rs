@@ -1,0 +1,141 @@
+//! `redrive status` and `redrive stop`.
+
+use anyhow::Result;
+use einmal::Timestamp;
+use einmal::operator::{Redrive, RedriveState};
+
+use super::follow::{follow, verdict};
+use crate::args::Global;
+use crate::ask::Consent;
+use crate::exit::Exit;
+use crate::output::{json, remark};
+use crate::store::Store;
+use crate::table::Table;
+use crate::text::{safe, when};
+
+const fn word(state: RedriveState) -> &'static str {
+    match state {
+        RedriveState::Waiting => "waiting",
+        RedriveState::Stopping => "stopping",
+        RedriveState::Done => "done",
+        RedriveState::Stopped => "stopped",
+        RedriveState::Halted => "halted",
+        _ => "running",
+    }
+}
+
+/// Of a broker's worker, without what the store's queue has before it.
+pub(super) fn scope(redrive: &Redrive) -> &str {
+    redrive.queue.strip_prefix("consumer:").unwrap_or(&redrive.queue)
+}
+
+pub(crate) fn table(redrives: &[Redrive], now: Timestamp) -> Table<13> {
+    let cells = |redrive: &Redrive| {
+        let (counts, actor) = (redrive.counts, &redrive.actor);
+        // What is nothing in all rows then has no column.
+        let rare = |count: u32| if count > 0 { count.to_string() } else { String::new() };
+        [
+            redrive.id.clone(),
+            scope(redrive).to_owned(),
+            word(redrive.state).to_owned(),
+            redrive.total.to_string(),
+            counts.done.to_string(),
+            rare(counts.answered),
+            rare(counts.failed),
+            rare(counts.refused),
+            rare(counts.gone),
+            rare(counts.under_way),
+            rare(counts.left),
+            when(redrive.at, now),
+            if actor.why.is_empty() { actor.who.clone() } else { format!("{}: {}", actor.who, actor.why) },
+        ]
+    };
+    let heads = [
+        "REDRIVE",
+        "SCOPE",
+        "STATE",
+        "TOTAL",
+        "RAN",
+        "ANSWERED",
+        "FAILED",
+        "REFUSED",
+        "GONE",
+        "UNDER WAY",
+        "LEFT",
+        "BEGUN",
+        "BY",
+    ];
+    Table::new(heads, redrives.iter().map(cells))
+}
+
+async fn find(store: &Store, id: Option<&str>) -> Result<Vec<Redrive>> {
+    let mut redrives = store.operator.redrives().await?;
+    redrives.retain(|redrive| id.is_none_or(|id| id == redrive.id));
+    match id {
+        _ if !redrives.is_empty() => {}
+        Some(id) => remark!("There is no redrive \"{}\" in {}.", safe(id), store.name),
+        None => remark!("There is no redrive in {}.", store.name),
+    }
+    Ok(redrives)
+}
+
+fn print(global: &Global, store: &Store, redrives: &[Redrive]) -> Result<()> {
+    Ok(if global.json { json(&redrives) } else { table(redrives, store.operator.now()).print() }?)
+}
+
+pub(super) async fn status(
+    global: &Global,
+    store: &mut Store,
+    id: Option<&str>,
+    waits: bool,
+) -> Result<Exit> {
+    let mut redrives = find(store, id).await?;
+    let open = redrives.iter().filter(|redrive| !redrive.state.has_ended());
+    let open: Vec<_> = open.map(|redrive| redrive.id.clone()).collect();
+    let exit = match redrives.first() {
+        None => Exit::No,
+        Some(_) if !waits => Exit::Done,
+        // It may have ended just before: a script must learn the same then.
+        Some(newest) if open.is_empty() => verdict(std::slice::from_ref(newest)),
+        Some(_) => {
+            redrives.retain(|redrive| open.contains(&redrive.id));
+            follow(global, store, &open, &mut redrives).await?
+        }
+    };
+    print(global, store, &redrives).map(|()| exit)
+}
+
+pub(super) async fn stop(
+    global: &Global,
+    store: &mut Store,
+    id: Option<&str>,
+    consent: &Consent,
+) -> Result<Exit> {
+    let found = find(store, id).await?;
+    let open: Vec<_> = found.iter().filter(|redrive| !redrive.state.has_ended()).collect();
+    if open.is_empty() {
+        if !found.is_empty() {
+            remark!("There is nothing to stop in {}: it has ended.", store.name);
+        }
+        return print(global, store, &[]).map(|()| Exit::No);
+    }
+    remark!("Store: {}", store.name);
+    for redrive in &open {
+        remark!(
+            "About to stop redrive {} of \"{}\", with {} left.",
+            redrive.id,
+            safe(scope(redrive)),
+            redrive.counts.left
+        );
+    }
+    remark!("What is under way still runs. The others stay dead letters.");
+    if !store.ask(global, consent, "Go on?").await? {
+        return Ok(Exit::No);
+    }
+    for redrive in &open {
+        store.operator.stop_redrive(redrive, &consent.by.actor()).await?;
+    }
+    let mut now = store.operator.redrives().await?;
+    now.retain(|redrive| open.iter().any(|stopped| stopped.id == redrive.id));
+    print(global, store, &now).map(|()| Exit::Done)
+}

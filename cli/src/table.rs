@@ -1,0 +1,115 @@
+//! Tables and colours, for people. Each cell is escaped here, so that no caller can forget it.
+
+use std::io::{self, IsTerminal};
+
+use console::{Color, Term, measure_text_width, pad_str, style, truncate_str};
+
+use crate::text::safe;
+
+/// The last column is cut to fit, but not below this.
+const NARROWEST: usize = 24;
+
+/// Whether `stream` is a terminal that obeys escape codes.
+pub(crate) fn is_smart(stream: &impl IsTerminal) -> bool {
+    stream.is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
+}
+
+fn has_colour() -> bool {
+    is_smart(&io::stdout()) && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+}
+
+/// A word that tells how something stands has a colour.
+fn colour_of(word: &str) -> Option<Color> {
+    match word {
+        "completed" | "done" | "ready" => Some(Color::Green),
+        "in progress" | "running" => Some(Color::Cyan),
+        "released" | "waiting" | "stopping" | "stopped" | "interrupted" => Some(Color::Yellow),
+        "failed" | "owed" | "halted" => Some(Color::Red),
+        _ => None,
+    }
+}
+
+pub(crate) struct Table<const N: usize> {
+    heads: [&'static str; N],
+    rows: Vec<[String; N]>,
+}
+
+impl<const N: usize> Table<N> {
+    pub(crate) fn new(heads: [&'static str; N], rows: impl IntoIterator<Item = [String; N]>) -> Self {
+        Self { heads, rows: rows.into_iter().map(|row| row.map(safe)).collect() }
+    }
+
+    /// For standard output. A pipe gets all, a row a line.
+    pub(crate) fn lines(&self) -> Vec<String> {
+        let width = Term::stdout().size_checked().map(|(_, columns)| columns.into());
+        self.within(width.unwrap_or(usize::MAX), has_colour())
+    }
+
+    pub(crate) fn print(&self) -> io::Result<()> {
+        self.lines().iter().try_for_each(|line| crate::output::line(io::stdout(), format_args!("{line}")))
+    }
+
+    fn within(&self, width: usize, has_colour: bool) -> Vec<String> {
+        // A column that is empty in all rows is left out.
+        let mut widths = [0; N];
+        for row in &self.rows {
+            for ((most, cell), head) in
+                widths.iter_mut().zip(row).zip(self.heads).filter(|((_, cell), _)| !cell.is_empty())
+            {
+                *most = measure_text_width(cell).max(head.len()).max(*most);
+            }
+        }
+        let before: usize =
+            widths.iter().rev().skip(1).filter(|width| **width > 0).map(|width| width + 2).sum();
+        let (room, last) = (width.saturating_sub(before), widths.last().copied().unwrap_or_default());
+        if before.saturating_sub(2) > width || room < last.min(NARROWEST) {
+            return self.stacked();
+        }
+        let line = |cells: &[String; N], is_head: bool| {
+            let mut line = String::new();
+            for (at, ((cell, width), head)) in cells.iter().zip(widths).zip(self.heads).enumerate() {
+                let cell = match at + 1 == N {
+                    _ if width == 0 => continue,
+                    true if measure_text_width(cell) > room => truncate_str(cell, room, "…"),
+                    true => cell.into(),
+                    false => pad_str(cell, width + 2, console::Alignment::Left, None),
+                };
+                let styled = style(&cell).force_styling(has_colour);
+                let styled = match colour_of(cell.trim_end()).filter(|_| head == "STATE") {
+                    _ if is_head => styled.bold(),
+                    Some(colour) => styled.fg(colour),
+                    None => styled,
+                };
+                line.push_str(&styled.to_string());
+            }
+            line.trim_end().to_owned()
+        };
+        let head = self.rows.first().map(|_| line(&self.heads.map(str::to_owned), true));
+        head.into_iter().chain(self.rows.iter().map(|row| line(row, false))).collect()
+    }
+
+    /// Where the columns don't fit. An id that was cut would be of no use.
+    fn stacked(&self) -> Vec<String> {
+        let block = |row: &[String; N]| {
+            let cells = self.heads.iter().zip(row).filter(|(_, cell)| !cell.is_empty());
+            cells.map(|(head, cell)| format!("{}: {cell}", head.to_lowercase())).collect::<Vec<_>>()
+        };
+        self.rows.iter().map(block).collect::<Vec<_>>().join(&String::new())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_table_fits_its_terminal() {
+        let table =
+            Table::new(["ID", "NONE", "ERROR"], [["日本\r".to_owned(), String::new(), "e".repeat(40)]]);
+        assert_eq!(
+            table.within(33, false),
+            ["ID      ERROR".to_owned(), format!("日本\\r  {}…", "e".repeat(24))]
+        );
+        assert_eq!(table.within(20, false), ["id: 日本\\r".to_owned(), format!("error: {}", "e".repeat(40))]);
+    }
+}
