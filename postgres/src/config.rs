@@ -27,6 +27,7 @@ pub struct PostgresConfig {
     pub(crate) timeout: Duration,
     pub(crate) durable_claims: bool,
     pub(crate) pooler: bool,
+    pub(crate) allow_read_only: bool,
     pub(crate) tls: Tls,
     /// The certificate may be for another name than the host's.
     pub(crate) any_name: bool,
@@ -82,6 +83,7 @@ impl PostgresConfig {
             timeout: SECOND * 10,
             durable_claims: true,
             pooler: false,
+            allow_read_only: false,
             tls: Tls::default(),
         }
     }
@@ -132,6 +134,7 @@ pub struct PostgresConfigBuilder {
     timeout: Duration,
     durable_claims: bool,
     pooler: bool,
+    allow_read_only: bool,
     tls: Tls,
 }
 
@@ -233,6 +236,13 @@ impl PostgresConfigBuilder {
         self
     }
 
+    /// For operators' tools: a role that may only read can look at the queue. Unless set it is refused there, so that a
+    /// worker learns of a missing right at its start.
+    pub const fn allow_read_only(mut self, allow: bool) -> Self {
+        self.allow_read_only = allow;
+        self
+    }
+
     /// What an encrypted connection is trusted by. One is made where the address asks for it, as by `sslmode=require`.
     pub fn tls(mut self, tls: Tls) -> Self {
         self.tls = tls;
@@ -290,6 +300,7 @@ impl PostgresConfigBuilder {
             timeout: self.timeout,
             durable_claims: self.durable_claims,
             pooler,
+            allow_read_only: self.allow_read_only,
             tls,
             any_name,
             password: self.password,

@@ -35,6 +35,13 @@ use crate::store::{PostgresStore, odd};
 
 type Result<T> = std::result::Result<T, StoreError>;
 
+/// `queue_look` without its check of rights.
+const LOOK_READ_ONLY: &str =
+    "SELECT s.waiting, s.bytes, s.oldest, s.reasons, s.letters, s.dead_bytes, n.queue,
+        EXISTS (SELECT FROM @@queue_holders h WHERE h.queue = n.queue AND h.until > @@now())
+    FROM (SELECT DISTINCT c.queue FROM @@queue_counts c) n, @@queue_state(n.queue, '{}') s
+    WHERE s.waiting > 0 OR cardinality(s.reasons) > 0";
+
 /// The statements, with their names put in.
 #[derive(Debug)]
 pub(crate) struct Statements {
@@ -49,12 +56,14 @@ pub(crate) struct Statements {
     note: String,
     bury: String,
     look: String,
+    /// Only where a role that can't write may look.
+    look_read_only: Option<String>,
     list: String,
     unbury: String,
 }
 
 impl Statements {
-    pub(crate) fn new(names: &Names) -> Self {
+    pub(crate) fn new(names: &Names, allow_read_only: bool) -> Self {
         let call = |function: &str, params: usize| {
             names.write_into(&format!("SELECT * FROM @@queue_{function}({})", places(1, params)))
         };
@@ -70,6 +79,7 @@ impl Statements {
             note: call("note", 3),
             bury: call("bury", 8),
             look: call("look", 1),
+            look_read_only: allow_read_only.then(|| names.write_into(LOOK_READ_ONLY)),
             list: call("list", 4),
             unbury: call("unbury", 3),
         }
@@ -279,7 +289,17 @@ impl QueueStore for PostgresStore {
     }
 
     async fn look(&self) -> Result<Vec<Counts>> {
-        let rows = self.ask(&self.inner.queue.look, &[(&QUEUE_VERSION, Type::INT4)]).await?;
+        let Statements { look, look_read_only, .. } = &self.inner.queue;
+        let is_denied = |trouble: &Trouble| {
+            trouble.said.as_ref().and_then(|said| said.code()).is_some_and(|state| state.code() == "42501")
+        };
+        let rows =
+            match (self.inner.connections.query(look, &[(&QUEUE_VERSION, Type::INT4)]).await, look_read_only)
+            {
+                // The version is checked before the rights are.
+                (Err(trouble), Some(look)) if is_denied(&trouble) => self.ask(look, &[]).await?,
+                (rows, _) => rows.map_err(|trouble| explained(trouble).error)?,
+            };
         if let Some(check) =
             self.pool_check.as_ref().filter(|check| !check.has_passed.load(Ordering::Relaxed))
         {

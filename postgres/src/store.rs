@@ -141,7 +141,7 @@ impl PostgresStore {
             claims: Gather::new(calls),
             settles: Gather::new(calls),
             sends: Gather::new(calls),
-            queue: queue::Statements::new(&config.names),
+            queue: queue::Statements::new(&config.names, config.allow_read_only),
             lists: list::Statements::new(&config.names),
             room: Room::new(&config.names),
             doubts: Doubts::default(),

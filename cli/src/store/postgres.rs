@@ -8,7 +8,7 @@ use crate::args::Global;
 
 pub(super) async fn open(address: &str, global: &Global) -> Result<Store> {
     // Each process brings its own bound. The workers' is not known here, and can be above the usual one.
-    let mut config = PostgresConfig::builder(address).max_keys(1_000_000_000_000);
+    let mut config = PostgresConfig::builder(address).max_keys(1_000_000_000_000).allow_read_only(true);
     if let Some(schema) = &global.schema {
         config = config.schema(schema);
     }
