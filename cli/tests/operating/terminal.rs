@@ -1,0 +1,177 @@
+//! Each command, as people and scripts call it, beside a worker that runs in this process.
+
+mod deciding;
+mod showing;
+mod stores;
+
+use std::process::{Command, Output, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use einmal::worker::{Lanes, Worker, WorkerConfig};
+use einmal::{
+    Context, DedupStore, Delivery, Failure, Idempotent, Position, Scope, Settings, SledConfig, SledStore,
+};
+use einmal_testkit::{Fate, Hand, hand_source};
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use crate::harness::until;
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_einmal");
+
+/// A worker of the scope `orders`, whose handler has a bug until it is fixed.
+struct Desk {
+    address: String,
+    is_fixed: Arc<AtomicBool>,
+    /// The ids that were done.
+    effects: Arc<Mutex<Vec<String>>>,
+    worker: Option<(Hand, CancellationToken, JoinHandle<()>)>,
+    sled: Option<SledStore>,
+    offset: i64,
+    runtime: Runtime,
+    folder: TempDir,
+}
+
+impl Desk {
+    fn empty() -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        Self {
+            address: folder.path().join("store").to_str().unwrap().to_owned(),
+            is_fixed: Arc::default(),
+            effects: Arc::default(),
+            worker: None,
+            sled: None,
+            offset: 0,
+            runtime: Runtime::new().unwrap(),
+            folder,
+        }
+    }
+
+    /// On an embedded store, with a letter for each of `ids`.
+    fn with(ids: &[&str]) -> Self {
+        let mut desk = Self::empty();
+        desk.start();
+        ids.iter().for_each(|id| desk.deliver(id));
+        desk
+    }
+
+    fn start(&mut self) {
+        let store = self.runtime.block_on(SledStore::open(SledConfig::new(&self.address).unwrap())).unwrap();
+        self.sled = Some(store.clone());
+        self.start_on(store);
+    }
+
+    fn start_on(&mut self, store: impl DedupStore) {
+        let (is_fixed, effects) = (Arc::clone(&self.is_fixed), Arc::clone(&self.effects));
+        let handler = move |context: Context| {
+            let (is_fixed, effects) = (Arc::clone(&is_fixed), Arc::clone(&effects));
+            async move {
+                let id = context.key().id().as_str();
+                while id == "slow" && !is_fixed.load(Ordering::SeqCst) {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+                match id {
+                    "later" => Err(Failure::retry_after(Duration::from_secs(200))),
+                    _ if is_fixed.load(Ordering::SeqCst) => {
+                        effects.lock().unwrap().push(id.to_owned());
+                        Ok(())
+                    }
+                    "evil" => Err(Failure::reject("<script>\r\x1b[2J\u{9b}\u{202e}")),
+                    _ => Err(Failure::reject(format!("no rate for {id}"))),
+                }
+            }
+        };
+        let _entered = self.runtime.enter();
+        let settings = Settings::new(Scope::new("orders").unwrap()).keep_letters();
+        let config = WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() };
+        let worker = Worker::new(&Idempotent::new(store, handler, settings).unwrap(), config).unwrap();
+        let ((hand, source), stop) = (hand_source(), CancellationToken::new());
+        let stopped = stop.clone();
+        let task = self.runtime.spawn(async move { drop(worker.run(source, stopped).await) });
+        self.worker = Some((hand, stop, task));
+    }
+
+    fn stop(&mut self) {
+        let (_hand, stop, task) = self.worker.take().unwrap();
+        stop.cancel();
+        self.runtime.block_on(task).unwrap();
+        self.runtime.block_on(self.sled.take().unwrap().close()).unwrap();
+    }
+
+    fn fix(&self) {
+        self.is_fixed.store(true, Ordering::SeqCst);
+    }
+
+    fn push(&mut self, id: impl AsRef<[u8]>) -> einmal_testkit::Handle {
+        self.offset += 1;
+        let delivery = Delivery::new(Position::in_log("orders", 0, self.offset), Some("PAYLOAD\x1b".into()));
+        let header = ("message-id".into(), Some(Bytes::copy_from_slice(id.as_ref())));
+        self.worker.as_mut().unwrap().0.push(delivery.with_headers(vec![header]))
+    }
+
+    fn deliver(&mut self, id: impl AsRef<[u8]>) {
+        let handle = self.push(id);
+        assert_eq!(self.runtime.block_on(handle.wait()), Fate::Settled);
+    }
+
+    fn effects(&self) -> Vec<String> {
+        let mut effects = self.effects.lock().unwrap().clone();
+        effects.sort();
+        effects
+    }
+
+    /// With the words of `line` as its arguments.
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(PROGRAM);
+        command.env("EINMAL_STORE", &self.address).args(line.split_whitespace()).stdin(Stdio::null());
+        command
+    }
+
+    #[track_caller]
+    fn ends(&self, code: i32, line: &str) -> String {
+        ends(code, &mut self.command(line))
+    }
+
+    #[track_caller]
+    fn json(&self, code: i32, line: &str) -> Value {
+        let output = run(code, self.command(line).arg("--json"));
+        serde_json::from_slice(&output.stdout).unwrap()
+    }
+
+    fn until_listed(&self, state: &str) {
+        until(state, || self.json(0, &format!("list {state}")) != Value::Array(Vec::new()));
+    }
+}
+
+#[track_caller]
+fn run(code: i32, command: &mut Command) -> Output {
+    let output = command.output().unwrap();
+    let said = said(&output);
+    assert_eq!(output.status.code(), Some(code), "{said}");
+    assert!(!said.contains(['\r', '\x1b', '\u{9b}', '\u{202e}']), "{said:?}");
+    assert!(!said.contains("hunter2"), "{said}");
+    output
+}
+
+fn said(output: &Output) -> String {
+    String::from_utf8([&output.stdout[..], &output.stderr].concat()).unwrap()
+}
+
+/// What it says, having ended with `code`: never a password, or what a terminal obeys.
+#[track_caller]
+fn ends(code: i32, command: &mut Command) -> String {
+    said(&run(code, command))
+}
+
+#[track_caller]
+fn has(said: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(said.contains(part), "{part:?} is not in:\n{said}");
+    }
+}
