@@ -31,6 +31,7 @@ mod late;
 mod leases;
 mod modes;
 mod observe;
+mod operators;
 mod outage;
 mod recover;
 mod relay;

@@ -1,0 +1,168 @@
+//! What operators do beside a running worker. The same from a terminal, on real stores: `cli/tests/operating`.
+
+mod deciding;
+mod looking;
+mod redrive;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use einmal::operator::{Actor, Filter, Letter, Operator, Redrive, RedriveCounts, RedriveOptions, Selection};
+use einmal::worker::Lanes;
+use einmal::{Context, DedupStore, Delivery, Failure, MemoryConfig, MemoryStore, Settings};
+use einmal_testkit::{Fate, FaultyStore, ManualClock};
+
+use crate::common::*;
+
+fn ada() -> Actor {
+    Actor::new("ada", "the bug is fixed")
+}
+
+fn ids(count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("m-{number}")).collect()
+}
+
+/// Done, answered, failed, refused, gone, under way, left.
+const fn counts(redrive: &Redrive) -> [u32; 7] {
+    let RedriveCounts { done, answered, failed, refused, gone, under_way, left, .. } = redrive.counts;
+    [done, answered, failed, refused, gone, under_way, left]
+}
+
+/// A worker that keeps its letters in the store, and whose handler has a bug until it is fixed.
+struct Night {
+    clock: ManualClock,
+    store: FaultyStore<MemoryStore>,
+    /// Not failed by the store's faults.
+    operator: Operator,
+    broker: Letters,
+    /// The ids whose handler has come to its end.
+    effects: Journal,
+    seen: Arc<std::sync::Mutex<Vec<Delivery>>>,
+    doors: Doors,
+    is_fixed: Arc<AtomicBool>,
+    settings: Settings,
+    running: Option<Running>,
+    offset: i64,
+}
+
+impl Night {
+    fn new() -> Self {
+        Self::with(|settings| settings)
+    }
+
+    fn with(change: impl FnOnce(Settings) -> Settings) -> Self {
+        let (clock, broker) = (ManualClock::new(), Letters::default());
+        let store = FaultyStore::new(MemoryStore::new(MemoryConfig::default(), clock.shared()));
+        let mut night = Self {
+            operator: Operator::new(store.inner().clone()).with_clock(clock.shared()),
+            settings: change(settings(&clock, &broker).keep_letters()),
+            effects: Journal::default(),
+            seen: Arc::default(),
+            doors: Doors::default(),
+            is_fixed: Arc::default(),
+            running: None,
+            offset: 0,
+            clock,
+            store,
+            broker,
+        };
+        night.start();
+        night
+    }
+
+    fn start(&mut self) {
+        let (effects, seen, doors) = (self.effects.clone(), Arc::clone(&self.seen), self.doors.clone());
+        let is_fixed = Arc::clone(&self.is_fixed);
+        let handler = move |context: Context| {
+            let (effects, doors, is_fixed) =
+                (effects.clone(), doors.clone(), is_fixed.load(Ordering::SeqCst));
+            seen.lock().unwrap().push(context.delivery().clone());
+            async move {
+                let id = context.key().id().as_str();
+                doors.pass(id).await;
+                match id {
+                    "later" if !is_fixed => Err(Failure::retry_after(200 * SECOND)),
+                    _ if !is_fixed => Err(Failure::reject(format!("no rate for {id}"))),
+                    "unwanted" => Err(Failure::ignore()),
+                    _ => {
+                        effects.note(id);
+                        Ok(())
+                    }
+                }
+            }
+        };
+        self.running =
+            Some(start(self.store.clone(), handler, self.settings.clone(), config(Lanes::Partition)));
+    }
+
+    fn running(&mut self) -> &mut Running {
+        self.running.as_mut().unwrap()
+    }
+
+    async fn kill(&mut self) {
+        self.running.take().unwrap().kill().await;
+    }
+
+    fn fix(&self, is_fixed: bool) {
+        self.is_fixed.store(is_fixed, Ordering::SeqCst);
+    }
+
+    async fn push(&mut self, delivery: Delivery) {
+        let handle = self.running().hand.push(delivery);
+        assert_eq!(drive(&self.clock, handle.wait()).await, Fate::Settled);
+    }
+
+    async fn deliver(&mut self, ids: impl IntoIterator<Item = impl AsRef<str>>) {
+        for id in ids {
+            self.offset += 1;
+            self.push(delivery(self.offset, id.as_ref())).await;
+        }
+    }
+
+    /// As by hand, without a redrive.
+    async fn force_and_deliver(&mut self, id: &str) {
+        self.store.inner().force(&key(id), 3600 * SECOND).await.unwrap();
+        self.deliver([id]).await;
+    }
+
+    async fn letters(&self) -> Vec<Letter> {
+        self.operator.letters(&Filter::default(), usize::MAX).await.unwrap()
+    }
+
+    async fn all(&self) -> Selection {
+        self.operator.select(&Filter::default()).await.unwrap()
+    }
+
+    async fn begin(&self, selection: &Selection, options: RedriveOptions) -> String {
+        self.operator.redrive(selection, &options, &ada()).await.unwrap().redrives.remove(0)
+    }
+
+    async fn status(&self, id: &str) -> Redrive {
+        self.operator.redrives().await.unwrap().into_iter().find(|redrive| redrive.id == id).unwrap()
+    }
+
+    async fn ended(&self, id: &str) -> Redrive {
+        let ended = async {
+            loop {
+                let redrive = self.status(id).await;
+                assert_eq!(counts(&redrive).iter().sum::<u32>() as usize, redrive.total, "{redrive:?}");
+                if redrive.state.has_ended() {
+                    return redrive;
+                }
+                einmal::Clock::sleep(&self.clock, SECOND).await;
+            }
+        };
+        drive(&self.clock, ended).await
+    }
+
+    async fn redrive_all(&self) -> Redrive {
+        self.ended(&self.begin(&self.all().await, RedriveOptions::default()).await).await
+    }
+
+    fn assert_once(&self, ids: &[String]) {
+        let (mut effects, mut ids) = (self.effects.lines(), ids.to_vec());
+        effects.sort();
+        ids.sort();
+        assert_eq!(effects, ids);
+    }
+}

@@ -1,0 +1,69 @@
+//! Groups, filters, and what workers report.
+
+use einmal::Clock;
+use einmal::store::{RecordQuery, State};
+use einmal_testkit::Method;
+
+use super::*;
+
+#[tokio::test]
+async fn letters_whose_errors_differ_in_numbers_are_one_group() {
+    let mut night = Night::new();
+    night.deliver(ids(5)).await;
+    pass(&night.clock, 60 * SECOND).await;
+    let since = night.clock.wall();
+    night.deliver(["6f1c2a9e-aaaa-4bbb-8ccc-0123456789ab", "tea"]).await;
+    night.deliver(('a'..='m').map(String::from)).await;
+
+    let groups = night.operator.groups(&Filter::default()).await.unwrap();
+    let shown: Vec<_> = groups.iter().take(2).map(|group| (group.count, group.error.as_deref())).collect();
+    assert_eq!((shown, groups.len()), (vec![(6, Some("no rate for #")), (5, None)], 11));
+    assert_eq!(groups[0].last_at.since(groups[0].first_at), 60 * SECOND);
+
+    let text = |text: &str| Some(text.to_owned());
+    let all = Filter::default;
+    for (filter, count) in [
+        (Filter { group: groups[0].id.clone(), ..all() }, 6),
+        (Filter { since: Some(since), ..all() }, 15),
+        (Filter { until: Some(groups[0].first_at), ..all() }, 5),
+        (Filter { error: text("FOR TEA"), ..all() }, 1),
+        (Filter { ids: vec!["a".into(), "m-1".into()], ..all() }, 2),
+        (Filter { letter: text(&groups[0].example.id[..12]), ..all() }, 1),
+        (Filter { headers: vec![("Message-Id".into(), Some(b"tea".into()))], ..all() }, 1),
+        (Filter { headers: vec![("tenant".into(), None)], ..all() }, 0),
+        (Filter { scope: text(SCOPE), reason: text("rejected"), limit: Some(7), ..all() }, 7),
+        (Filter { scope: text("mail"), ..all() }, 0),
+        (Filter { reason: text("attempts"), ..all() }, 0),
+    ] {
+        assert_eq!(night.operator.select(&filter).await.unwrap().len(), count, "{filter:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_worker_writes_only_while_somebody_watches() {
+    let mut night = Night::new();
+    let (faults, queue) = (night.store.faults(), night.store.inner().clone());
+    pass(&night.clock, 10 * SECOND).await;
+    assert_eq!(faults.calls(Method::SettleMany), 0);
+
+    night.doors.close("a");
+    night.running().hand.push(delivery(0, "a"));
+    let [report] = &drive(&night.clock, night.operator.workers()).await.unwrap()[..] else { panic!() };
+    assert_eq!((report.scope.as_str(), report.in_flight, report.pid), (SCOPE, 1, std::process::id()));
+    let query = RecordQuery { state: Some(State::InProgress), limit: 10, ..RecordQuery::default() };
+    assert_eq!(night.operator.keys(query).await.unwrap().keys[0].owner.as_ref(), Some(&report.process));
+
+    night.doors.open("a");
+    pass(&night.clock, 40 * SECOND).await;
+    let writes = faults.calls(Method::SettleMany);
+    pass(&night.clock, 10 * SECOND).await;
+    assert_eq!(faults.calls(Method::SettleMany), writes);
+    assert_eq!(
+        queue.queue().unwrap().look().await.unwrap().len(),
+        1,
+        "but for its letter it has left nothing"
+    );
+
+    night.kill().await;
+    assert_eq!(drive(&night.clock, night.operator.workers()).await.unwrap(), []);
+}
