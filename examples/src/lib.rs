@@ -54,6 +54,7 @@ pages! {
     kafka: "../../docs/kafka.md",
     message_ids: "../../docs/message-ids.md",
     migrating: "../../docs/migrating.md",
+    operating: "../../docs/operating.md",
     performance: "../../docs/performance.md",
     postgresql: "../../docs/postgresql.md",
     rabbitmq: "../../docs/rabbitmq.md",

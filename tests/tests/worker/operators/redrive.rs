@@ -125,7 +125,7 @@ async fn it_goes_no_faster_than_its_ramp_and_can_be_stopped() {
 
 /// The store fails at each call of a redrive in turn, before it is applied or after, and then the process dies too.
 #[tokio::test]
-async fn rule_20_wherever_a_redrive_is_cut_off_each_letter_runs_once_and_is_counted_once() {
+async fn a_redrive_that_is_cut_off_runs_each_letter_once() {
     for (method, fault) in [Method::SettleMany, Method::Get]
         .into_iter()
         .flat_map(|method| [(method, Fault::HangBefore), (method, Fault::ReplyLost)])
