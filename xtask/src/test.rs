@@ -41,11 +41,11 @@ pub(crate) struct Args {
 const NEEDED: &[Service] = &[Service::Kafka, Service::RabbitMq, Service::Postgres];
 
 /// What the clients can be given beyond the default, of which some is built in C.
-pub(crate) const SECURE: &str = "einmal-tests/secure,einmal-tests/clients,einmal-postgres/tls";
+pub(crate) const SECURE: &str =
+    "einmal-tests/secure,einmal-tests/clients,einmal-postgres/tls,einmal-cli/kafka";
 
 /// The same without what changes librdkafka: so both builds share the other crates.
-const WITHOUT_C: &str =
-    "einmal-tests/amqp-tls,einmal-tests/clients,einmal-postgres/tls,einmal-kafka/schema-registry";
+const WITHOUT_C: &str = "einmal-tests/amqp-tls,einmal-tests/clients,einmal-postgres/tls,einmal-kafka/schema-registry,einmal-cli/kafka";
 
 pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let skips = skip_file(root);

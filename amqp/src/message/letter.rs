@@ -59,7 +59,9 @@ mod tests {
 
     fn table(fields: &[(&str, AMQPValue)]) -> FieldTable {
         let mut table = FieldTable::default();
-        fields.iter().for_each(|(name, value)| drop(table.insert((*name).into(), value.clone())));
+        for (name, value) in fields {
+            table.insert((*name).into(), value.clone());
+        }
         table
     }
 

@@ -1,0 +1,231 @@
+//! What the tests of both brokers share: a store that the program reaches, a handler with a bug, and the way to "all done".
+
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::process::{Command, Output, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime};
+
+use einmal::operator::{Actor, Filter, Letter, LetterKind, Operator, RedriveOptions};
+use einmal::worker::Summary;
+use einmal::{
+    Context, DedupKey, DedupStore, Delivery, Failure, MessageId, Scope, SledConfig, SledStore, Timestamp,
+};
+use futures_util::StreamExt;
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::task::JoinSet;
+
+use crate::harness::{id, until};
+
+static WARNINGS: Mutex<Vec<u8>> = Mutex::new(Vec::new());
+
+struct Warnings;
+
+impl Write for Warnings {
+    fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
+        WARNINGS.lock().unwrap().write(line)
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A handler that rejects all until it is fixed, and keeps the deliveries of its effects.
+#[derive(Clone, Default)]
+pub(super) struct Shop {
+    is_fixed: Arc<AtomicBool>,
+    effects: Arc<Mutex<BTreeMap<String, Vec<Delivery>>>>,
+}
+
+impl Shop {
+    pub(super) fn fix(&self) {
+        self.is_fixed.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn handler(&self) -> impl Fn(Context) -> std::future::Ready<Result<(), Failure>> + use<> {
+        let shop = self.clone();
+        move |context| {
+            if !shop.is_fixed.load(Ordering::SeqCst) {
+                return std::future::ready(Err(Failure::reject("no tax rate")));
+            }
+            let id = context.key().id().as_str().to_owned();
+            shop.effects.lock().unwrap().entry(id).or_default().push(context.delivery().clone());
+            std::future::ready(Ok(()))
+        }
+    }
+
+    pub(super) fn effects(&self) -> usize {
+        self.effects.lock().unwrap().values().map(Vec::len).sum()
+    }
+
+    /// The delivery of the one effect of this message.
+    pub(super) fn once(&self, number: usize) -> Delivery {
+        let effects = self.effects.lock().unwrap();
+        let [delivery] = &effects[&id(number)][..] else { panic!("{number} had several effects") };
+        delivery.clone()
+    }
+}
+
+pub(super) struct Site {
+    /// Unique: for a topic, a queue, and the scope.
+    pub(super) name: String,
+    pub(super) store: SledStore,
+    pub(super) operator: Operator,
+    pub(super) shop: Shop,
+    /// They end before the store's files go.
+    pub(super) workers: Mutex<JoinSet<Summary>>,
+    folder: TempDir,
+}
+
+/// How many letters the large tests have.
+pub(super) fn many() -> usize {
+    std::env::var("EINMAL_TEST_LETTERS").map_or(2_000, |count| count.parse().unwrap())
+}
+
+impl Site {
+    pub(super) async fn new() -> Self {
+        let warnings = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_ansi(false);
+        let _ = warnings.with_writer(|| Warnings).try_init();
+        let folder = tempfile::tempdir().unwrap();
+        let store = SledStore::open(SledConfig::new(folder.path()).unwrap()).await.unwrap();
+        let name = format!("collect-{:x}", SystemTime::UNIX_EPOCH.elapsed().unwrap().as_nanos());
+        Self {
+            name,
+            operator: Operator::new(store.clone()),
+            store,
+            shop: Shop::default(),
+            workers: Mutex::default(),
+            folder,
+        }
+    }
+
+    pub(super) fn dead_letters(&self) -> String {
+        format!("{}.dead-letter", self.name)
+    }
+
+    pub(super) fn einmal(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_einmal"));
+        command.env("EINMAL_STORE", self.folder.path()).args(arguments).arg("--json").stdin(Stdio::null());
+        command
+    }
+
+    pub(super) fn answer(&self, arguments: &[&str], code: i32) -> Value {
+        let output = self.einmal(arguments).output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
+    }
+
+    pub(super) async fn letters(&self) -> Vec<Letter> {
+        self.operator.letters(&Filter::default(), usize::MAX).await.unwrap()
+    }
+
+    /// For who blocks.
+    fn wait<T>(future: impl Future<Output = T>) -> T {
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(future))
+    }
+
+    pub(super) fn until_stored(&self, count: u64) {
+        let queues = || Self::wait(self.operator.overview()).unwrap().queues;
+        until("letters are stored", || {
+            queues().iter().flat_map(|queue| queue.dead_letters.values()).sum::<u64>() >= count
+        });
+    }
+
+    /// Gives all letters back, and waits for their outcomes.
+    pub(super) async fn redrive(&self) {
+        let all = self.operator.select(&Filter::default()).await.unwrap();
+        self.operator.redrive(&all, &RedriveOptions::default(), &Actor::new("ada", "")).await.unwrap();
+        let redrives = || Self::wait(self.operator.redrives()).unwrap();
+        until("the redrive ends", || redrives().iter().all(|redrive| redrive.state.has_ended()));
+    }
+
+    /// The even ones of `count` failed messages run when they come again.
+    pub(super) async fn force_half(&self, count: usize) {
+        let force = async |number| {
+            let key = DedupKey::new(Scope::new(&self.name).unwrap(), MessageId::new(id(number)).unwrap());
+            self.store.force(&key, Duration::from_secs(3600)).await.unwrap();
+        };
+        futures_util::stream::iter((0..count).step_by(2)).for_each_concurrent(64, force).await;
+    }
+
+    /// Starts `collect`, and kills it when it has stored a tenth of `count`.
+    pub(super) fn kill_on_the_way(&self, collect: &[&str], count: usize) {
+        let mut command = self.einmal(collect).stdout(Stdio::null()).spawn().unwrap();
+        self.until_stored(count as u64 / 10);
+        command.kill().unwrap();
+        command.wait().unwrap();
+    }
+
+    /// From `count` letters in the store, of which half are done, to each effect once.
+    pub(super) async fn redrive_from_the_terminal(&self, count: usize, began: Instant) {
+        assert_eq!(self.letters().await.len(), count, "letters were lost");
+        eprintln!("{count} letters are collected after {:?}", began.elapsed());
+        let output = self.einmal(&["redrive", "--yes", "--rate", "5000"]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let counts = self.operator.redrives().await.unwrap()[0].counts;
+        assert_eq!([counts.done, counts.answered].map(|count| count as usize), [count / 2; 2], "{counts:?}");
+        (0..count).for_each(|number| drop(self.shop.once(number)));
+        assert!(self.letters().await.is_empty());
+        let audit = self.operator.audit(10).await.unwrap();
+        assert!(audit.iter().any(|entry| entry.action == "collect"), "{audit:?}");
+        eprintln!("all is done after {:?}", began.elapsed());
+    }
+
+    /// The headers that 85aafa9 gave a letter on each broker.
+    pub(super) fn headers_of_the_release(&self) -> Vec<(&'static str, String)> {
+        let all = [
+            ("einmal-letter-id", &*"5f".repeat(32)),
+            ("einmal-reason", "rejected"),
+            ("einmal-detail", "no tax rate"),
+            ("einmal-scope", &self.name),
+            ("einmal-id", &id(0)),
+            ("einmal-attempts", "3"),
+            ("einmal-sent-at", "1000000"),
+            ("einmal-first-at", "2000000"),
+            ("einmal-last-at", "3000000"),
+        ];
+        all.map(|(name, value)| (name, value.to_owned())).into()
+    }
+
+    /// The one letter says what those headers do, and runs. Its delivery.
+    pub(super) async fn runs_that_of_the_release(&self) -> Delivery {
+        let [letter] = &self.letters().await[..] else { panic!("not one letter") };
+        assert_eq!((letter.kind, &letter.id), (LetterKind::Operation, &"5f".repeat(32)));
+        assert_eq!((&*letter.reason, letter.error.as_deref()), ("rejected", Some("no tax rate")));
+        let at = |seconds: u64| Timestamp::from_micros(seconds * 1_000_000);
+        assert_eq!((letter.attempts, letter.first_at, letter.at), (3, Some(at(2)), at(3)));
+        self.shop.fix();
+        self.redrive().await;
+        let delivery = self.shop.once(0);
+        assert_eq!((delivery.sent_at(), &**delivery.position().source()), (Some(at(1)), &*self.name));
+        delivery
+    }
+
+    /// Nothing was said of this site's letters but that they were published.
+    pub(super) fn assert_no_false_warning(&self) {
+        let log = String::from_utf8_lossy(&WARNINGS.lock().unwrap()).into_owned();
+        let (published, others): (Vec<_>, Vec<_>) = log
+            .lines()
+            .filter(|line| line.contains(&self.name) && line.contains("dead letter"))
+            .partition(|line| line.contains("dead letter published"));
+        // That a letter near the topic's limit would not fit is true.
+        let is_true = |line: &&str| line.contains("max.message.bytes");
+        assert!(!published.is_empty() && others.iter().all(is_true), "{others:?}");
+    }
+}
+
+/// Without those that a redrive adds.
+pub(super) fn own_headers(delivery: &Delivery) -> Vec<einmal::Header> {
+    let added = [einmal::DeadLetter::REDRIVES, einmal::DeadLetter::FAILED_BEFORE];
+    delivery.headers().iter().filter(|(name, _)| !added.contains(&&**name)).cloned().collect()
+}
+
+/// It has failed so, in these words, and shows no password.
+pub(super) fn assert_fails(output: &Output, code: i32, words: &str) {
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(code) && output.stdout.is_empty(), "{output:?}");
+    assert!(said.contains(words) && !said.contains("hunter2"), "{said}");
+}
