@@ -55,7 +55,7 @@ if (live) {
   pause.hidden = false;
   pause.addEventListener("click", () => {
     isPaused = !isPaused;
-    pause.textContent = isPaused ? "Resume" : "Pause";
+    pause.textContent = isPaused ? "Resume updates" : "Pause updates";
   });
   loop();
 }

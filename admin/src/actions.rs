@@ -34,7 +34,9 @@ impl Question {
         let body = html! {
             form.card.narrow method="post" action=(self.target) {
                 @if is_again {
-                    p.notice.warn role="alert" { "Nothing was done: things have changed since you were asked. This is how they stand now." }
+                    p.notice.warn role="alert" {
+                        "Nothing was done: things have changed since you were asked. This is how they stand now."
+                    }
                 }
                 h1 { (self.title) "?" }
                 p.where { "In the store " strong { (short(&visit.site.name)) } }

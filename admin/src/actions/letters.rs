@@ -81,7 +81,7 @@ impl Asked {
         let effect = match action {
             Move::Redrive => redrive_effect(&visit.operator().preview(&selection, &options).await?, &options),
             Move::Archive => {
-                html! { p { "They leave the list of dead letters, and their keys stay failed. You can take them out of the archive again." } }
+                html! { p { "They are put out of sight, and their keys stay failed. This can be undone." } }
             }
             Move::Unarchive => html! { p { "They go back among the dead letters. Nothing runs." } },
             Move::Delete => {
@@ -164,7 +164,10 @@ fn redrive_effect(preview: &Preview, options: &RedriveOptions) -> Markup {
 fn redrive_fields(options: &RedriveOptions) -> Markup {
     html! {
         .fields {
-            label { "Runs a second, at most" input type="number" name="rate" min="1" max="10000" value=(options.rate) required; }
+            label {
+                "Runs a second, at most"
+                input type="number" name="rate" min="1" max="10000" value=(options.rate) required;
+            }
             label {
                 "Halt above this % failed"
                 input type="number" name="max_failed" min="0" max="100" value=(options.max_failed) required;

@@ -21,6 +21,7 @@ pub(crate) async fn show(visit: Visit) -> Answer {
     let is_narrowed = filter != Filter { archived: filter.archived, ..Filter::default() };
     let letters =
         if is_narrowed { visit.operator().letters(&filter, LETTERS_MOST).await? } else { Vec::new() };
+    let which = if total == 1 { String::new() } else { format!(" all {}", number(total)) };
     let title = if filter.archived { "Archive" } else { "Dead letters" };
     let body = html! {
         .heading {
@@ -36,11 +37,13 @@ pub(crate) async fn show(visit: Visit) -> Answer {
             .heading {
                 h2 { "By reason" }
                 @if total > 0 && visit.may_act() {
-                    p.buttons { (buttons(&params, &if total == 1 { String::new() } else { format!(" all {}", number(total)) })) }
+                    p.buttons { (buttons(&params, &which)) }
                 }
             }
             (self::groups(&groups, &params, now))
-            @if groups.len() > GROUPS_MOST { p.quiet { "These are the largest of " (count(groups.len() as u64, "group")) "." } }
+            @if groups.len() > GROUPS_MOST {
+                p.quiet { "These are the largest of " (count(groups.len() as u64, "group")) "." }
+            }
         }
         @if !letters.is_empty() {
             section.card #letters {
@@ -74,11 +77,7 @@ fn groups(groups: &[Group], params: &Params, now: Timestamp) -> Markup {
             link_to(&group.example),
         ]
     });
-    table(
-        ["Reason and error", "Scope", "#Letters", "First", "Last", "Example"],
-        rows,
-        "There are no such letters.",
-    )
+    table(["Reason", "Scope", "#Letters", "First", "Last", "Example"], rows, "There are no such letters.")
 }
 
 pub(crate) fn list(letters: &[Letter], now: Timestamp) -> Markup {
@@ -91,11 +90,7 @@ pub(crate) fn list(letters: &[Letter], now: Timestamp) -> Markup {
             when(letter.at, now),
         ]
     });
-    table(
-        ["Letter", "Reason and error", "#Attempts", "#Redrives", "Given up"],
-        rows,
-        "It has none in the store.",
-    )
+    table(["Letter", "Reason", "#Attempts", "#Redrives", "Given up"], rows, "It has none in the store.")
 }
 
 fn link_to(letter: &Letter) -> Markup {

@@ -26,7 +26,7 @@ pub(crate) async fn show(visit: Visit) -> Answer {
     let body = html! {
         .heading {
             h1 { "Overview" }
-            p.buttons { span #stale role="status" {} button #pause hidden { "Pause" } }
+            p.buttons { span #stale role="status" {} button #pause hidden { "Pause updates" } }
         }
         #live {
             (figures(&overview, reports))

@@ -1,0 +1,222 @@
+//! Who is refused, and that nothing changes by them.
+
+use std::net::SocketAddr;
+
+use axum::Extension;
+use axum::extract::ConnectInfo;
+use axum::http::request::Builder;
+use einmal_admin::{Access, Admin, Role};
+
+use crate::world::{NAME, READER, SECRET, TOKEN, World, as_reader, bare, get, post, send, with};
+
+const PAGES: [&str; 7] = [
+    "/overview",
+    "/letters",
+    "/letter?letter=a",
+    "/keys",
+    "/search?id=x",
+    "/message?scope=orders&id=a",
+    "/audit",
+];
+
+/// Each action gets an answer that would do, but for `spoil`.
+async fn each_action_is_refused(status: u16, spoil: impl Fn(Builder) -> Builder) {
+    let world = World::new().await;
+    let (router, before) = (world.router(), world.state().await);
+    for question in world.questions().await {
+        let (path, body) = send(&router, get(&question), "").await.yes();
+        assert_eq!(send(&router, spoil(post(&path)), &body).await.status, status, "{path}");
+    }
+    assert_eq!(world.state().await, before);
+}
+
+#[tokio::test]
+async fn another_site_changes_nothing() {
+    let own = "http://localhost:7411";
+    let foreign =
+        ["", "null", "http://other.example", "http://localhost:7412", "http://localhost:7411.other.example"];
+    for (site, origin) in
+        foreign.map(|origin| ("", origin)).into_iter().chain([("cross-site", own), ("same-site", own)])
+    {
+        each_action_is_refused(403, |request| with(with(request, "sec-fetch-site", site), "origin", origin))
+            .await;
+    }
+    let (router, body) = (World::new().await.router(), format!("token={TOKEN}"));
+    assert_eq!(send(&router, bare("POST", "/login"), &body).await.status, 403);
+    assert_eq!(send(&router, bare("POST", "/login").header("origin", own), &body).await.status, 303);
+}
+
+#[tokio::test]
+async fn a_get_changes_nothing() {
+    let world = World::new().await;
+    let router = world.admin().show_payloads_to(Role::Operate).router().unwrap();
+    let before = world.state().await;
+    for question in world.questions().await {
+        let (path, body) = send(&router, get(&question), "").await.yes();
+        for method in ["GET", "HEAD"] {
+            send(&router, post(&format!("{path}&{body}")).method(method), &body).await;
+        }
+    }
+    for path in ["/look?letter=a", "/logout"] {
+        assert_eq!(send(&router, get(path), "").await.status, 405);
+    }
+    assert_eq!(world.state().await, before);
+}
+
+#[tokio::test]
+async fn a_reader_looks_and_changes_nothing() {
+    each_action_is_refused(403, as_reader).await;
+    let router = World::new().await.router();
+    for path in PAGES {
+        let page = send(&router, as_reader(get(path)), "").await;
+        assert!(page.status == 200 && page.text.contains(NAME), "{path}: {}", page.text);
+        assert!(["move?", "decide?", "stop?"].iter().all(|link| !page.text.contains(link)), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn without_the_token_there_is_only_the_log_in() {
+    let router = World::new().await.router();
+    for given in ["", "Bearer ", "Bearer the-token-that-may-ac", TOKEN] {
+        each_action_is_refused(401, |request| with(request, "authorization", given)).await;
+        for path in PAGES {
+            assert_eq!(
+                send(&router, with(get(path), "authorization", given), "").await.status,
+                401,
+                "{path}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_loopback_and_named_hosts_are_answered() {
+    each_action_is_refused(403, |request| with(request, "host", "other.example:7411")).await;
+    let world = World::new().await;
+    let (closed, named) = (world.router(), world.admin().host("Ops.example").router().unwrap());
+    let (near, far) = ("[::ffff:127.0.0.1]:1", "192.0.2.1:1");
+    for (host, peer, statuses) in [
+        ("localhost", near, [200, 200]),
+        ("127.0.0.1:1", near, [200, 200]),
+        ("[::1]:1", near, [200, 200]),
+        ("localhost", far, [403, 403]),
+        ("ops.example:443", far, [403, 200]),
+        ("other.example", near, [403, 403]),
+        ("localhost.other.example", near, [403, 403]),
+        ("other.example@localhost", near, [403, 403]),
+        ("", near, [403, 403]),
+    ] {
+        for (router, status) in [&closed, &named].into_iter().zip(statuses) {
+            let request =
+                with(get("/audit"), "host", host).extension(ConnectInfo(peer.parse::<SocketAddr>().unwrap()));
+            let page = send(router, request, "").await;
+            assert_eq!(
+                (page.status, page.text.contains(NAME)),
+                (status, status == 200),
+                "{host} from {peer}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_log_in_sets_a_cookie_that_is_not_the_token() {
+    let router = World::new().await.router();
+    let log_in = async |body: String| {
+        send(&router, bare("POST", "/login").header("origin", "https://localhost:7411"), &body).await
+    };
+    let wrong = log_in("token=the-token-that-is-wrong".to_owned()).await;
+    assert_eq!((wrong.status, wrong.header("set-cookie")), (401, ""));
+    assert_eq!(log_in(format!("token={TOKEN}&next=//other.example")).await.header("location"), "overview");
+
+    let right = log_in(format!("token={READER}&who=ada&next=letters%3Freason%3Dx")).await;
+    assert_eq!(right.header("location"), "letters?reason=x");
+    let (cookie, attributes) = right.header("set-cookie").split_once(';').unwrap();
+    assert!(attributes.ends_with("HttpOnly; SameSite=Strict; Secure") && !cookie.contains(READER));
+    let with_cookie =
+        async |path, cookie: String| send(&router, bare("GET", path).header("cookie", cookie), "").await;
+    assert!(with_cookie("/audit", format!("a=b; {cookie}")).await.text.contains("ada (read-only token)"));
+    assert_eq!(with_cookie("/move?action=redrive", cookie.to_owned()).await.status, 403);
+    assert_eq!(with_cookie("/audit", cookie.replacen('=', "=1", 1)).await.status, 401);
+    assert!(send(&router, post("/logout"), "").await.header("set-cookie").contains("=; Max-Age=0"));
+}
+
+#[tokio::test]
+async fn behind_a_middleware_only_its_word_counts() {
+    let world = World::new().await;
+    let router = Admin::new(world.operator.clone(), NAME).behind_middleware().router().unwrap();
+    assert_eq!(send(&router, get("/audit"), "").await.status, 403);
+
+    let access = Access { who: "ada".to_owned(), role: Role::ReadOnly, payloads: true };
+    assert_eq!(send(&world.router(), bare("GET", "/audit").extension(access.clone()), "").await.status, 401);
+    let router = router.layer(Extension(access));
+    assert!(send(&router, post("/look?letter=a"), "").await.text.contains(SECRET));
+    assert_eq!(send(&router, post("/move?action=archive"), "").await.status, 403);
+    assert_eq!(world.operator.audit(1).await.unwrap().pop().unwrap().actor.who, "ada");
+}
+
+#[tokio::test]
+async fn payloads_need_their_right_and_each_look_is_written_down() {
+    let world = World::new().await;
+    let (router, before) =
+        (world.admin().show_payloads_to(Role::Operate).router().unwrap(), world.state().await);
+    let by_value = format!("/letters?header=card&value={SECRET}");
+    for request in [post("/look?letter=a"), get(&by_value), get("/move?action=archive&header=card&value=x")] {
+        assert_eq!(send(&world.router(), request, "").await.status, 403);
+    }
+    assert_eq!(send(&router, as_reader(post("/look?letter=a")), "").await.status, 403);
+    for path in PAGES.into_iter().chain(["/letters?header=card"]) {
+        assert!(!send(&router, get(path), "").await.text.contains(SECRET), "{path}");
+    }
+    assert_eq!(world.state().await, before);
+
+    assert!(send(&router, get(&by_value), "").await.text.contains(r#"id="total">2<"#));
+    assert_eq!(send(&router, post("/look?letter=a"), "").await.text.matches(SECRET).count(), 2);
+    let entry = world.operator.audit(1).await.unwrap().pop().unwrap();
+    assert_eq!((&*entry.action, entry.key), ("look", Some(crate::world::key("a"))));
+}
+
+#[tokio::test]
+async fn a_long_form_is_refused() {
+    let (router, body) = (World::new().await.router(), "x".repeat(20_000));
+    for path in ["/login", "/move?action=archive"] {
+        assert_eq!(send(&router, post(path), &body).await.status, 413);
+    }
+}
+
+#[tokio::test]
+async fn every_answer_forbids_frames_inline_script_and_caches() {
+    let router = World::new().await.router();
+    for request in
+        [get("/audit"), get("/live.js"), get("/move"), bare("GET", "/audit"), bare("POST", "/move")]
+    {
+        let reply = send(&router, request, "").await;
+        let policy = reply.header("content-security-policy");
+        assert!(policy.contains("default-src 'none'") && policy.contains("frame-ancestors 'none'"));
+        assert!(!policy.contains("unsafe"));
+        assert_eq!(
+            [reply.header("x-content-type-options"), reply.header("cache-control")],
+            ["nosniff", "no-store"]
+        );
+    }
+}
+
+#[tokio::test]
+async fn it_is_not_built_open_and_tells_no_token() {
+    let world = World::new().await;
+    let new = |name| Admin::new(world.operator.clone(), name);
+    for (admin, field) in [
+        (new(NAME), "token"),
+        (new(NAME).token("too-short"), "token"),
+        (new(NAME).token(TOKEN).read_only_token(TOKEN), "token"),
+        (new(NAME).token(TOKEN).behind_middleware(), "token"),
+        (new(NAME).behind_middleware().show_payloads_to(Role::Operate), "show_payloads_to"),
+        (new(NAME).token(TOKEN).host("https://ops.example/"), "host"),
+        (new(NAME).token(TOKEN).host("*"), "host"),
+        (new(" ").token(TOKEN), "name"),
+    ] {
+        let (shown, error) = (format!("{admin:?}"), admin.router().unwrap_err());
+        assert_eq!(error.field(), field, "{shown}");
+        assert!([TOKEN, "too-short"].iter().all(|token| !format!("{shown}{error:?}").contains(token)));
+    }
+}

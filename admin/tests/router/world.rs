@@ -1,0 +1,165 @@
+//! A store with letters, and requests to its page.
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::http::request::Builder;
+use axum::http::{HeaderMap, Request};
+use einmal::claim::{ClaimAnswer, ClaimRequest, Token};
+use einmal::operator::{Actor, Filter, Operator, Reading, RedriveOptions};
+use einmal::{DedupKey, DedupStoreExt, Delivery, MemoryStore, MessageId, Policy, Position, Scope};
+use einmal_admin::Admin;
+use einmal_testkit::{Faults, FaultyStore};
+use tower::ServiceExt;
+
+pub(crate) const NAME: &str = "orders-in-production";
+pub(crate) const TOKEN: &str = "the-token-that-may-act";
+pub(crate) const READER: &str = "the-token-that-may-look";
+pub(crate) const SECRET: &str = "hush-hush";
+
+pub(crate) struct World {
+    store: MemoryStore,
+    pub(crate) operator: Operator,
+    pub(crate) faults: Faults,
+}
+
+pub(crate) fn key(id: &str) -> DedupKey {
+    DedupKey::new(Scope::new("orders").unwrap(), MessageId::new(id).unwrap())
+}
+
+impl World {
+    /// With the letters `a` and `b`, the archived letter `old`, the done key `done`, and a redrive that waits.
+    pub(crate) async fn new() -> Self {
+        let store = MemoryStore::default();
+        let faulty = FaultyStore::new(store.clone());
+        let world = Self { store, faults: faulty.faults(), operator: Operator::new(faulty) };
+        let (operator, actor) = (&world.operator, Actor::new("test", ""));
+        world.bury("old", "parked", &[]).await;
+        operator.archive(&operator.select(&Filter::default()).await.unwrap(), &actor).await.unwrap();
+        world.bury("a", "attempts", &[]).await;
+        let first = operator.select(&Filter::default()).await.unwrap();
+        operator.redrive(&first, &RedriveOptions::default(), &actor).await.unwrap();
+        world.bury("b", "attempts", &[]).await;
+        world.complete("done").await;
+        world
+    }
+
+    pub(crate) async fn bury(&self, id: &str, reason: &str, more: &[(&str, &str)]) {
+        let ours = [
+            ("einmal-scope", "orders"),
+            ("einmal-id", id),
+            ("einmal-letter-id", id),
+            ("einmal-reason", reason),
+        ];
+        let headers = ours.iter().chain(&[("card", SECRET), ("einmal-last-at", "1000000")]).chain(more);
+        let headers = headers.map(|(name, value)| ((*name).into(), Some(value.to_string().into())));
+        let letter = Delivery::new(Position::in_queue("dead"), Some(format!("payload {SECRET}").into()));
+        self.operator.collect(&[letter.with_headers(headers.collect())], None, Reading::Moves).await.unwrap();
+    }
+
+    pub(crate) async fn claim(&self, id: &str) -> ClaimAnswer {
+        let (token, rules) = (Token::random(), Policy::default().rules());
+        let request =
+            ClaimRequest { key: key(id), token, fingerprint: None, rules, started: true, group: None };
+        self.store.claim(request).await.unwrap()
+    }
+
+    pub(crate) async fn complete(&self, id: &str) {
+        let ClaimAnswer::Acquired(claim) = self.claim(id).await else { panic!("{id} is taken") };
+        let _ = self.store.complete(&claim, None).await.unwrap();
+    }
+
+    pub(crate) fn admin(&self) -> Admin {
+        Admin::new(self.operator.clone(), NAME).token(TOKEN).read_only_token(READER)
+    }
+
+    pub(crate) fn router(&self) -> Router {
+        self.admin().router().unwrap()
+    }
+
+    pub(crate) async fn ids(&self, archived: bool) -> Vec<String> {
+        let letters = self.operator.letters(&Filter { archived, ..Filter::default() }, 100).await.unwrap();
+        letters.into_iter().map(|letter| letter.id).collect()
+    }
+
+    /// All that a button can change.
+    pub(crate) async fn state(&self) -> String {
+        let done = self.operator.key(&key("done")).await.unwrap().map(|key| (key.state, key.generation));
+        let (audit, redrives) =
+            (self.operator.audit(100).await.unwrap(), self.operator.redrives().await.unwrap());
+        format!("{:?}", (self.ids(false).await, self.ids(true).await, done, audit, redrives))
+    }
+
+    /// The question of each action.
+    pub(crate) async fn questions(&self) -> Vec<String> {
+        let moves = ["redrive", "archive", "unarchive&archived=1", "delete&archived=1"];
+        let decisions = ["forget", "force", "fail", "release"];
+        let stop =
+            self.operator.redrives().await.unwrap().pop().map(|one| format!("/stop?redrive={}", one.id));
+        let decisions = decisions.map(|action| format!("/decide?scope=orders&id=done&action={action}"));
+        moves
+            .map(|action| format!("/move?action={action}"))
+            .into_iter()
+            .chain(decisions)
+            .chain(stop)
+            .collect()
+    }
+}
+
+/// With nothing but its host.
+pub(crate) fn bare(method: &str, path: &str) -> Builder {
+    Request::builder().method(method).uri(path).header("host", "localhost:7411")
+}
+
+pub(crate) fn get(path: &str) -> Builder {
+    with(bare("GET", path), "authorization", &format!("Bearer {TOKEN}"))
+}
+
+pub(crate) fn post(path: &str) -> Builder {
+    get(path).method("POST").header("sec-fetch-site", "same-origin")
+}
+
+pub(crate) fn as_reader(request: Builder) -> Builder {
+    with(request, "authorization", &format!("Bearer {READER}"))
+}
+
+/// In place of what it had. An empty value takes the header away.
+pub(crate) fn with(mut request: Builder, name: &'static str, value: &str) -> Builder {
+    request.headers_mut().unwrap().remove(name);
+    if value.is_empty() { request } else { request.header(name, value) }
+}
+
+pub(crate) struct Reply {
+    pub(crate) status: u16,
+    pub(crate) headers: HeaderMap,
+    pub(crate) text: String,
+}
+
+pub(crate) async fn send(router: &Router, request: Builder, body: &str) -> Reply {
+    let response = router.clone().oneshot(request.body(Body::from(body.to_owned())).unwrap()).await.unwrap();
+    let (head, body) = response.into_parts();
+    let text = String::from_utf8(to_bytes(body, usize::MAX).await.unwrap().into()).unwrap();
+    Reply { status: head.status.as_u16(), headers: head.headers, text }
+}
+
+impl Reply {
+    pub(crate) fn header(&self, name: &str) -> &str {
+        self.headers.get(name).map_or("", |value| value.to_str().unwrap())
+    }
+
+    /// Path and body of the answer yes to this question.
+    pub(crate) fn yes(&self) -> (String, String) {
+        let after = |start: &str| {
+            let (_, rest) =
+                self.text.split_once(start).unwrap_or_else(|| panic!("no question: {}", self.text));
+            rest.split('"').next().unwrap().replace("&amp;", "&")
+        };
+        let (path, digest) = (after(r#"narrow" method="post" action=""#), after(r#"name="digest" value=""#));
+        (format!("/{path}"), format!("digest={digest}&why=it+is+fixed"))
+    }
+}
+
+/// Has the question at `path` asked, and says yes.
+pub(crate) async fn confirm(router: &Router, path: &str, more: &str) -> Reply {
+    let (path, body) = send(router, get(path), "").await.yes();
+    send(router, post(&path), &format!("{body}{more}")).await
+}
