@@ -1,0 +1,198 @@
+//! A headless Chromium of the test's own, driven by WebDriver.
+
+use std::net::{Ipv4Addr, TcpStream};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use einmal_services::{free_port, skip, which};
+use fantoccini::actions::{InputSource, KeyAction, KeyActions};
+use fantoccini::key::Key;
+use fantoccini::wd::WebDriverCompatibleCommand;
+use fantoccini::{Client, ClientBuilder, Locator};
+use hyper_util::client::legacy::connect::HttpConnector;
+use rustix::process::{Pid, Signal, geteuid, kill_process_group};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::harness::until;
+
+/// With these it asks nobody outside for anything.
+const FLAGS: [&str; 11] = [
+    "--headless",
+    "--hide-scrollbars",
+    "--disable-gpu",
+    "--disable-quic",
+    "--no-first-run",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+    "--disable-dev-shm-usage",
+    "--no-proxy-server",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+];
+
+pub(super) struct Browser {
+    client: Client,
+    _driver: Driver,
+}
+
+/// It leads a process group, and so the browser ends with it.
+struct Driver {
+    process: Child,
+    folder: TempDir,
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        let _ = kill_process_group(Pid::from_child(&self.process), Signal::KILL);
+        let _ = self.process.wait();
+    }
+}
+
+impl Browser {
+    /// `None`, and the test is skipped, where there is none.
+    pub(super) async fn start(test: &str) -> Option<Self> {
+        let Some((chromium, driver)) = which("chromium").zip(which("chromedriver")) else {
+            skip(test, "chromium", ": install chromium and chromium-driver");
+            return None;
+        };
+        let (port, folder) = (free_port().unwrap(), tempfile::tempdir().unwrap());
+        let mut command = Command::new(driver);
+        command.arg(format!("--port={port}")).process_group(0).stdout(Stdio::null());
+        command.envs(["HOME", "TMPDIR"].map(|name| (name, folder.path())));
+        let driver = Driver { process: command.spawn().unwrap(), folder };
+        until("the driver listens", || TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok());
+
+        let mut flags = FLAGS.map(str::to_owned).to_vec();
+        flags.push(format!("--user-data-dir={}", driver.folder.path().join("profile").display()));
+        // As root it does not start with its sandbox.
+        flags.extend(geteuid().is_root().then(|| "--no-sandbox".to_owned()));
+        let options = ("goog:chromeOptions".to_owned(), json!({ "binary": chromium, "args": flags }));
+        let mut builder = ClientBuilder::new(HttpConnector::new());
+        builder.capabilities([options].into_iter().collect());
+        let client = builder.connect(&format!("http://127.0.0.1:{port}")).await.unwrap();
+        let browser = Self { client, _driver: driver };
+        browser.screen(1280, 800).await;
+        Some(browser)
+    }
+
+    pub(super) async fn open(&self, url: &str) {
+        self.client.goto(url).await.unwrap();
+    }
+
+    pub(super) async fn log_in(&self, url: &str, token: &str) {
+        self.open(url).await;
+        self.fill("[name=token]", token).await;
+        self.fill("[name=who]", "ada").await;
+        self.click("main button").await;
+        self.has(".who").await;
+    }
+
+    /// The value of an expression in the page.
+    pub(super) async fn ask(&self, expression: &str) -> Value {
+        self.client.execute(&format!("return {expression}"), Vec::new()).await.unwrap()
+    }
+
+    pub(super) async fn waits(&self, what: &str, condition: &str) {
+        let (began, script) =
+            (Instant::now(), format!("return document.readyState == 'complete' && {condition}"));
+        // It fails while one page makes way for the next.
+        while !self.client.execute(&script, Vec::new()).await.is_ok_and(|holds| holds == true) {
+            if began.elapsed() > Duration::from_secs(180) {
+                panic!("it never came to this: {what}\n{}", self.ask("document.body.innerText").await);
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    pub(super) async fn has(&self, selector: &str) {
+        self.waits(selector, &format!("!!document.querySelector({})", json!(selector))).await;
+    }
+
+    /// Waits until the first element of `selector` has just this text.
+    pub(super) async fn sees(&self, selector: &str, text: &str) {
+        let condition =
+            format!("document.querySelector({})?.textContent === {}", json!(selector), json!(text));
+        self.waits(&condition, &condition).await;
+    }
+
+    pub(super) async fn click(&self, selector: &str) {
+        self.has(selector).await;
+        self.client.find(Locator::Css(selector)).await.unwrap().click().await.unwrap();
+    }
+
+    pub(super) async fn fill(&self, selector: &str, text: &str) {
+        self.has(selector).await;
+        let field = self.client.find(Locator::Css(selector)).await.unwrap();
+        field.clear().await.unwrap();
+        field.send_keys(text).await.unwrap();
+    }
+
+    /// Types, wherever the focus is.
+    pub(super) async fn press(&self, keys: &str) {
+        let strokes = keys.chars().flat_map(|value| [KeyAction::Down { value }, KeyAction::Up { value }]);
+        let actions = strokes.fold(KeyActions::new("keys".to_owned()), KeyActions::then);
+        self.client.perform_actions(actions).await.unwrap();
+    }
+
+    pub(super) async fn tab_to(&self, selector: &str) {
+        self.has(selector).await;
+        for _ in 0..40 {
+            if self.ask(&format!("document.activeElement.matches({})", json!(selector))).await == true {
+                return;
+            }
+            self.press(&Key::Tab.to_string()).await;
+        }
+        panic!("the keyboard does not reach {selector}");
+    }
+
+    pub(super) async fn without_script(&self) {
+        self.emulate("setScriptExecutionDisabled", json!({ "value": true })).await;
+    }
+
+    /// Wide and narrow, light and dark. No page is wider than its screen.
+    pub(super) async fn pictures(&self, name: &str) {
+        let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("screenshots");
+        std::fs::create_dir_all(&folder).unwrap();
+        for (screen, width) in [("phone", 390), ("desktop", 1280)] {
+            self.screen(width, 600).await;
+            let size = self
+                .ask("[document.documentElement.scrollWidth, document.documentElement.scrollHeight]")
+                .await;
+            self.screen(width, size[1].as_u64().unwrap().min(1800)).await;
+            for scheme in ["dark", "light"] {
+                let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
+                self.emulate("setEmulatedMedia", features).await;
+                let picture = self.client.screenshot().await.unwrap();
+                std::fs::write(folder.join(format!("{name}-{screen}-{scheme}.png")), picture).unwrap();
+            }
+            assert!(size[0].as_u64().unwrap() <= width, "{name} is too wide for a {screen}");
+        }
+    }
+
+    async fn screen(&self, width: u64, height: u64) {
+        let metrics = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        self.emulate("setDeviceMetricsOverride", metrics).await;
+    }
+
+    async fn emulate(&self, what: &str, params: Value) {
+        let command = DevTools(json!({ "cmd": format!("Emulation.{what}"), "params": params }));
+        self.client.issue_cmd(command).await.unwrap();
+    }
+}
+
+/// What WebDriver has no word for.
+#[derive(Debug)]
+struct DevTools(Value);
+
+impl WebDriverCompatibleCommand for DevTools {
+    fn endpoint(&self, base: &url::Url, session: Option<&str>) -> Result<url::Url, url::ParseError> {
+        base.join(&format!("session/{}/goog/cdp/execute", session.unwrap()))
+    }
+
+    fn method_and_body(&self, _: &url::Url) -> (http::Method, Option<String>) {
+        (http::Method::POST, Some(self.0.to_string()))
+    }
+}
