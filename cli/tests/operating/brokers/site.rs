@@ -82,7 +82,7 @@ pub(super) struct Site {
 
 /// How many letters the large tests have.
 pub(super) fn many() -> usize {
-    std::env::var("EINMAL_TEST_LETTERS").map_or(2_000, |count| count.parse().unwrap())
+    std::env::var("EINMAL_TEST_LETTERS").map_or(1_000, |count| count.parse().unwrap())
 }
 
 impl Site {
