@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 use clap::{Parser, Subcommand, ValueEnum};
 use einmal::{DedupKey, MessageId, Scope};
 
+use crate::decide::{DecideArgs, EitherArgs, MoveArgs};
 use crate::exit::{self, Exit};
 use crate::output::remark;
 use crate::store::may_hold_password;
@@ -51,7 +52,57 @@ pub(crate) struct Global {
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
+    /// How much the store holds, and what its workers do.
+    Stats {
+        /// In place of --store: an embedded store that no worker has open. Only its size is told.
+        directory: Option<PathBuf>,
+    },
+    /// The same, anew each second. With --json, a line a second.
+    Watch,
+    /// All that is known of one message: its state, its dead letters, and what operators did with it.
+    Get(crate::look::GetArgs),
+    /// The message ids that are in one state.
+    List(crate::look::ListArgs),
+    /// Dead letters, grouped by scope, reason and error.
+    DeadLetters(crate::letters::LettersArgs),
+    /// Gives dead letters back to their workers. What was done meanwhile does not run again.
+    #[command(after_help = exit::HELP)]
+    Redrive(Box<crate::redrive::RedriveArgs>),
+    /// Moves dead letters out of sight, into the archive.
+    Archive(MoveArgs),
+    /// Moves letters back from the archive.
+    Unarchive(MoveArgs),
+    /// Removes letters from the archive for good.
+    Delete(MoveArgs),
+    /// Takes the record of one message id away: its next delivery is a new operation.
+    #[command(
+        override_usage = "einmal forget [OPTIONS] <SCOPE> <ID>\n       einmal forget <DIRECTORY> <SCOPE> <ID>"
+    )]
+    Forget(EitherArgs),
+    /// Has one message id run again when it is next delivered, as a new generation.
+    #[command(
+        override_usage = "einmal force [OPTIONS] <SCOPE> <ID>\n       einmal force <DIRECTORY> <SCOPE> <ID>"
+    )]
+    Force {
+        /// How long the next delivery is waited for, in hours.
+        #[arg(long, value_name = "HOURS", default_value = "24", value_parser = hours)]
+        retention: Duration,
+        #[command(flatten)]
+        either: EitherArgs,
+    },
+    /// Gives one message id up: its next delivery does not run, and becomes a dead letter.
+    Fail(DecideArgs),
+    /// Ends the back-off or the lapsed claim of one message id: its next delivery runs at once.
+    Release(DecideArgs),
+    /// Who changed what, when and why; the newest first.
+    Audit(crate::look::AuditArgs),
     // More subcommands go here, each with its arm in `run` of main.rs.
+    /// Brings dead letters that only a broker has into the store, from where they are redriven.
+    #[command(subcommand)]
+    Collect(crate::collect::Broker),
+    /// Serves the page for operators: what these commands do, in a browser.
+    #[cfg(feature = "serve")]
+    Serve(crate::serve::Serve),
     #[command(flatten)]
     Alone(Alone),
 }
@@ -99,11 +150,6 @@ pub(crate) enum Alone {
         #[arg(long, required = true)]
         forget_all_outcomes: bool,
     },
-    /// How much the store holds.
-    Stats {
-        /// The store's directory.
-        directory: PathBuf,
-    },
     /// What is known of one message id. Never its payload; of its result, the length.
     Show {
         /// The store's directory.
@@ -111,33 +157,36 @@ pub(crate) enum Alone {
         #[command(flatten)]
         key: KeyArgs,
     },
-    /// Takes the record of one message id away: its next delivery is a new operation.
-    Forget {
-        /// The store's directory.
-        directory: PathBuf,
-        #[command(flatten)]
-        key: KeyArgs,
-    },
-    /// Has one message id run again when it is next delivered, as a new generation.
-    Force {
-        /// The store's directory.
-        directory: PathBuf,
-        #[command(flatten)]
-        key: KeyArgs,
-        /// How long the next delivery is waited for, in hours.
-        #[arg(long, value_name = "HOURS", default_value = "24", value_parser = hours)]
-        retention: Duration,
-    },
+    // These three share their names with commands for all stores: see `Command::alone`.
+    #[command(skip)]
+    Stats { directory: PathBuf },
+    #[command(skip)]
+    Forget { directory: PathBuf, key: KeyArgs },
+    #[command(skip)]
+    Force { directory: PathBuf, key: KeyArgs, retention: Duration },
+}
+
+impl Command {
+    /// The same, or what it means with a directory as its argument.
+    pub(crate) fn alone(self) -> Result<Self> {
+        let alone = match &self {
+            Self::Stats { directory } => directory.clone().map(|directory| Alone::Stats { directory }),
+            Self::Forget(either) => either.alone(None)?,
+            Self::Force { either, retention } => either.alone(Some(*retention))?,
+            _ => None,
+        };
+        Ok(alone.map_or(self, Self::Alone))
+    }
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct KeyArgs {
     /// The scope: by default a consumer's group or queue.
     #[arg(allow_hyphen_values = true)]
-    scope: String,
+    pub(crate) scope: String,
     /// The message id.
     #[arg(allow_hyphen_values = true)]
-    id: String,
+    pub(crate) id: String,
 }
 
 fn hours(text: &str) -> Result<Duration, String> {

@@ -3,9 +3,10 @@
 //! The lists say both what each case is for and what it is not: a case that fails for one more breach has
 //! come to test two things, one that fails for none tests nothing.
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use einmal_testkit::conformance::{cases, failing};
-use einmal_testkit::mutants::{Breach, DiskHarness};
+use einmal_testkit::conformance::{Bounds, Harness, cases, failing};
+use einmal_testkit::mutants::{Breach, Disk, DiskHarness};
 
 fn all() -> BTreeSet<&'static str> {
     cases::<DiskHarness>().iter().map(|case| case.name).collect()
@@ -61,6 +62,9 @@ mutants! {
         token_and_fence_are_both_compared,
     ];
     marks_before_the_handler: MarksBeforeTheHandler fails all_but [
+        // The pretended disk can't list.
+        records_are_listed_by_state, pages_have_every_record, lists_are_of_their_scope_and_id,
+        long_and_damaged_records_do_not_end_a_list, lists_go_by_the_stores_time,
         absent_key_is_acquired, settle_of_nothing_is_superseded, two_processes_share_one_claim,
         group_is_durable_as_a_prefix,
     ];
@@ -212,10 +216,44 @@ fn every_breach_is_listed_and_fails_something() {
     assert!(LISTED.iter().all(|breach| !expected(*breach).is_empty()));
 }
 
+const OF_LISTS: [&str; 5] = [
+    "records_are_listed_by_state",
+    "pages_have_every_record",
+    "lists_are_of_their_scope_and_id",
+    "long_and_damaged_records_do_not_end_a_list",
+    "lists_go_by_the_stores_time",
+];
+
+/// Says that the pretended disk lists.
+struct Boasts(DiskHarness);
+
+#[async_trait::async_trait]
+impl Harness for Boasts {
+    type Store = Disk;
+
+    async fn open(&self, bounds: Bounds) -> Disk {
+        self.0.open(bounds).await
+    }
+
+    async fn advance(&self, by: Duration) {
+        self.0.advance(by).await;
+    }
+
+    fn lists(&self) -> bool {
+        true
+    }
+}
+
+#[test]
+fn a_store_that_must_list_and_can_not_fails_the_cases_of_lists() {
+    let failed = failing(|| Boasts(DiskHarness::new(Breach::None)));
+    assert!(OF_LISTS.iter().all(|case| failed[case].contains("can't list")), "{failed:#?}");
+}
+
 /// Which cases no breach fails; each with the reason why.
 #[test]
 fn every_case_fails_for_some_breach() {
-    let held: BTreeSet<&str> = LISTED.iter().flat_map(|breach| expected(*breach)).collect();
+    let held: BTreeSet<&str> = LISTED.iter().flat_map(|breach| expected(*breach)).chain(OF_LISTS).collect();
     let idle: Vec<_> = all().difference(&held).copied().collect();
     let reasons = [
         // What it asks for is what every other case begins with.
