@@ -67,7 +67,9 @@ async fn run(global: &Global, command: Command) -> Result<Exit> {
         Command::Unarchive(args) => decide::letters(global, &args, Move::Unarchive).await,
         Command::Delete(args) => decide::letters(global, &args, Move::Delete).await,
         Command::Forget(either) => decide::key(global, &either.args, Decision::Forget).await,
-        Command::Force { either, retention } => decide::key(global, &either.args, Decision::Force(retention)).await,
+        Command::Force { either, retention } => {
+            decide::key(global, &either.args, Decision::Force(retention)).await
+        }
         Command::Fail(args) => decide::key(global, &args, Decision::Fail).await,
         Command::Release(args) => decide::key(global, &args, Decision::Release).await,
         // `main` has run it, with a runtime of its own.

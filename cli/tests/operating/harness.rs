@@ -40,6 +40,11 @@ pub(crate) fn until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
+/// How many letters the large tests have.
+pub(crate) fn many() -> usize {
+    std::env::var("EINMAL_TEST_LETTERS").map_or(1_000, |count| count.parse().unwrap())
+}
+
 /// The id of the letter `number`. The even ones are done meanwhile.
 pub(crate) fn id(number: usize) -> String {
     format!("order-{number}")

@@ -8,29 +8,32 @@ use fantoccini::key::Key;
 
 use self::browser::Browser;
 use self::server::{Server, TOKEN};
-use crate::harness::{Kind, Scene, until};
+use crate::harness::{Kind, Scene, many, until};
 
-const LETTERS: usize = 10_000;
+/// As the page writes it.
+fn shown(count: usize) -> String {
+    if count < 1000 { count.to_string() } else { format!("{},{:03}", shown(count / 1000), count % 1000) }
+}
 
 #[tokio::test]
 async fn a_redrive_by_clicks_while_workers_are_killed() {
     let Some(browser) = Browser::start("page::redrive").await else { return };
-    let (mut scene, half) = (Scene::new(Kind::Sled).unwrap(), LETTERS / 2);
-    scene.make_letters(LETTERS);
+    let (mut scene, half) = (Scene::new(Kind::Sled).unwrap(), many() / 2);
+    scene.make_letters(many());
     scene.start_worker();
     let server = Server::start(&scene, &[], Some(TOKEN));
     browser.log_in(&server.url, TOKEN).await;
-    browser.sees("#dead", "10,000").await;
+    browser.sees("#dead", &shown(many())).await;
     browser.sees("#workers .badge", "ready").await;
 
     browser.click("#reasons a").await;
     browser.sees("#groups tbody a", "rejected: no tax rate for #").await;
     browser.pictures("letters").await;
     browser.click("#redrive").await;
-    browser.sees("h1", "Redrive 10,000 letters?").await;
-    browser.sees("[data-count=run]", "5,000").await;
-    browser.sees("[data-count=answered]", "5,000").await;
-    browser.fill("[name=rate]", "1000").await;
+    browser.sees("h1", &format!("Redrive {} letters?", shown(many()))).await;
+    browser.sees("[data-count=run]", &shown(half)).await;
+    browser.sees("[data-count=answered]", &shown(half)).await;
+    browser.fill("[name=rate]", &(many() / 10).to_string()).await;
     browser.fill("[name=why]", "the tax table is back").await;
     browser.pictures("question").await;
     assert_eq!(scene.runs(), half, "a question runs nothing");
@@ -48,8 +51,8 @@ async fn a_redrive_by_clicks_while_workers_are_killed() {
     browser.pictures("overview").await;
     browser.sees(".redrive .badge", "done").await;
     for name in ["done", "answered", "failed", "refused", "gone", "under-way", "left"] {
-        let count = if matches!(name, "done" | "answered") { "5,000" } else { "0" };
-        browser.sees(&format!("[data-count={name}]"), count).await;
+        let count = if matches!(name, "done" | "answered") { half } else { 0 };
+        browser.sees(&format!("[data-count={name}]"), &shown(count)).await;
     }
     browser.sees("#dead", "0").await;
 
@@ -57,7 +60,7 @@ async fn a_redrive_by_clicks_while_workers_are_killed() {
     browser.click("nav [href=letters]").await;
     browser.sees("h1", "The store does not answer").await;
     browser.pictures("away").await;
-    scene.assert_each_once(LETTERS);
+    scene.assert_each_once(many());
 }
 
 #[tokio::test]

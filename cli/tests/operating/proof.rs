@@ -1,13 +1,11 @@
-//! From 10,000 dead letters to all done and none twice: half are done meanwhile, and the command, the workers and the server
+//! From many dead letters to all done and none twice: half are done meanwhile, and the command, the workers and the server
 //! are killed on the way.
 
 use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Kind, Scene, until};
-
-const LETTERS: usize = 10_000;
+use crate::harness::{Kind, Scene, many, until};
 
 fn answer(scene: &Scene, arguments: &[&str]) -> Value {
     let output = scene.einmal(arguments).arg("--json").output().unwrap();
@@ -17,18 +15,18 @@ fn answer(scene: &Scene, arguments: &[&str]) -> Value {
 fn redrive(kind: Kind) {
     let Some(mut scene) = Scene::new(kind) else { return };
     let workers = if matches!(kind, Kind::Sled | Kind::Fjall) { 1 } else { 2 };
-    let half = LETTERS / 2;
-    scene.make_letters(LETTERS);
+    let (letters, half, rate) = (many(), many() / 2, (many() / 10).to_string());
+    scene.make_letters(letters);
     (0..workers).for_each(|_| scene.start_worker());
 
     let groups = answer(&scene, &["dead-letters"]);
-    assert_eq!((groups.as_array().unwrap().len(), &groups[0]["count"]), (1, &json!(LETTERS)), "{groups}");
+    assert_eq!((groups.as_array().unwrap().len(), &groups[0]["count"]), (1, &json!(letters)), "{groups}");
     assert_eq!(groups[0]["error"], "no tax rate for #");
     let preview = answer(&scene, &["redrive", "--dry-run"]);
     assert_eq!([&preview["run"], &preview["answered"], &preview["refused"]], [half, half, 0], "{preview}");
     assert_eq!(scene.runs(), half, "a dry run runs nothing");
 
-    let arguments = ["redrive", "--group", groups[0]["id"].as_str().unwrap(), "--rate", "1000", "--yes"];
+    let arguments = ["redrive", "--group", groups[0]["id"].as_str().unwrap(), "--rate", &rate, "--yes"];
     let mut command = scene.einmal(&arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     until("the first letters run", || scene.runs() > half + 10);
     command.kill().unwrap();
@@ -44,10 +42,10 @@ fn redrive(kind: Kind) {
 
     let status = &answer(&scene, &["redrive", "status", "--wait"])[0];
     let counts = ["total", "done", "answered", "failed", "refused", "gone", "left"].map(|name| &status[name]);
-    assert_eq!(counts, [LETTERS, half, half, 0, 0, 0, 0], "{status}");
+    assert_eq!(counts, [letters, half, half, 0, 0, 0, 0], "{status}");
     assert_eq!(status["state"], "done");
     assert_eq!(answer(&scene, &["dead-letters"]), json!([]));
-    scene.assert_each_once(LETTERS);
+    scene.assert_each_once(letters);
 }
 
 #[test]

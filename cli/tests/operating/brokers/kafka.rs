@@ -14,7 +14,8 @@ use futures_util::future::join_all;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::site::{Shop, Site, assert_fails, many, own_headers};
+use super::site::{Shop, Site, assert_fails, own_headers};
+use crate::harness::many;
 use crate::harness::{id, until};
 
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -18,7 +18,8 @@ use futures_util::StreamExt;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::site::{Site, assert_fails, many, own_headers};
+use super::site::{Site, assert_fails, own_headers};
+use crate::harness::many;
 use crate::harness::{id, until};
 
 struct Rabbit {

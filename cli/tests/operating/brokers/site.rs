@@ -80,11 +80,6 @@ pub(super) struct Site {
     folder: TempDir,
 }
 
-/// How many letters the large tests have.
-pub(super) fn many() -> usize {
-    std::env::var("EINMAL_TEST_LETTERS").map_or(1_000, |count| count.parse().unwrap())
-}
-
 impl Site {
     pub(super) async fn new() -> Self {
         let warnings = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_ansi(false);

@@ -63,6 +63,7 @@ async fn embedded<E: Engine>(address: &str, folder: &Path, task: &str, book: Boo
 }
 
 async fn postgres(address: &str, folder: &Path, task: &str, book: Book) {
+    einmal_postgres::migrate(&PostgresConfig::new(address).unwrap()).await.unwrap();
     let (client, connection) = tokio_postgres::connect(address, tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
     client.batch_execute("CREATE TABLE IF NOT EXISTS effects (id text)").await.unwrap();
