@@ -50,6 +50,7 @@ pub enum CollectError {
 pub struct AmqpCollector {
     config: AmqpConfig,
     count: u32,
+    consumers: u32,
 }
 
 impl AmqpCollector {
@@ -65,12 +66,12 @@ impl AmqpCollector {
             let (queue, passive) = (short(config.queue()), QueueDeclareOptions::default().passive());
             let queue = broker.answer(channel.queue_declare(queue, passive, FieldTable::default())).await?;
             broker.answer(channel.close(200, "done".into())).await?;
-            Ok(queue.message_count())
+            Ok((queue.message_count(), queue.consumer_count()))
         };
         let counted = counted.await;
         broker.close(connection).await;
         match counted {
-            Ok(count) => Ok(Self { config, count }),
+            Ok((count, consumers)) => Ok(Self { config, count, consumers }),
             Err(trouble) if is_not_found(&trouble) => Err(CollectError::NoQueue(config.queue().to_owned())),
             Err(trouble) => Err(failed(trouble)),
         }
@@ -80,6 +81,12 @@ impl AmqpCollector {
     #[must_use]
     pub const fn count(&self) -> u32 {
         self.count
+    }
+
+    /// How many consumers it had. A queue that has any is more likely one of live messages.
+    #[must_use]
+    pub const fn consumers(&self) -> u32 {
+        self.consumers
     }
 
     /// The broker, without its password.

@@ -23,7 +23,9 @@ use einmal::Scope;
 use crate::args::Global;
 use crate::ask::{ActorArgs, Consent};
 use crate::exit::Exit;
-use crate::store::may_hold_password;
+use crate::output::remark;
+use crate::store::{Store, may_hold_password};
+use crate::text::letters;
 
 // Not `Debug`, and the environment is not read by clap, which would show it in the help: passwords.
 #[derive(clap::Subcommand)]
@@ -67,6 +69,9 @@ pub(crate) struct RabbitmqArgs {
     /// The header by which the worker keeps order, for letters that don't say so.
     #[arg(long, value_name = "NAME")]
     order_header: Option<String>,
+    /// Take the messages though the queue has consumers, or its name does not look like that of dead letters.
+    #[arg(long)]
+    any_queue: bool,
     #[command(flatten)]
     consent: Consent,
 }
@@ -77,7 +82,7 @@ pub(crate) async fn run(global: &Global, broker: Broker) -> Result<Exit> {
         Broker::Kafka(args) => Box::pin(kafka::run(global, args)).await,
         #[cfg(not(feature = "kafka"))]
         Broker::Kafka(_) => bail!(
-            "this program was built without Kafka's client, which needs a C compiler: `cargo install einmal-cli --features \
+            "this program was built without Kafka's client, which needs a C compiler: `cargo install --path cli --features \
              kafka`, or `--features kafka-tls` for TLS, SASL and zstd"
         ),
         #[cfg(feature = "rabbitmq")]
@@ -85,6 +90,15 @@ pub(crate) async fn run(global: &Global, broker: Broker) -> Result<Exit> {
         #[cfg(not(feature = "rabbitmq"))]
         Broker::Rabbitmq(_) => bail!("this program was built without its feature `rabbitmq`"),
     }
+}
+
+/// A worker that keeps its letters in the store has them there already.
+async fn remove_copies(store: &Store) -> Result<()> {
+    let copies = store.operator.remove_copies().await?;
+    if copies > 0 {
+        remark!("The store had {} already, and keeps each once.", letters(copies));
+    }
+    Ok(())
 }
 
 fn scope(given: Option<&str>) -> Result<Option<Scope>> {

@@ -1,7 +1,7 @@
 //! `dead-letters`: by group, or one by one.
 
 use anyhow::{Result, bail};
-use einmal::operator::{Filter, Group, Letter};
+use einmal::operator::{Filter, Group, Letter, Queue};
 use einmal::{Delivery, Timestamp};
 use serde::Serialize;
 
@@ -57,7 +57,19 @@ pub(crate) async fn say_none(store: &Store, filter: &Filter) -> Result<()> {
              `einmal collect` brings in those that only a topic or queue has."
         ),
         (false, archived, 0) => remark!("There are no dead letters in {name}. Its archive has {archived}."),
-        (false, _, all) => remark!("No letter matches. There are {all} in {name}."),
+        (false, archived, all) => {
+            let of_queue = |queue: &Queue| {
+                let reasons = queue.dead_letters.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
+                format!("{} ({reasons})", queue.name.strip_prefix("consumer:").unwrap_or(&queue.name))
+            };
+            let queues = overview.queues.iter().filter(|queue| !queue.dead_letters.is_empty());
+            let queues = safe(queues.map(of_queue).collect::<Vec<_>>().join(", "));
+            remark!("No letter matches. There are {all} in {name}, of {queues}.");
+            if archived > 0 {
+                remark!("Its archive has {archived} more: see `dead-letters --archived`.");
+            }
+            remark!("`einmal collect` brings in those that only a topic or queue has.");
+        }
     }
     Ok(())
 }

@@ -115,7 +115,7 @@ async fn redrive(
         }
         error => error.into(),
     })?;
-    let Preview { run, run_as_new, answered, resent, .. } = answer.preview;
+    let Preview { run, run_as_new, answered, resent, foreign, .. } = answer.preview;
     let preview = format!(
         "Store: {}\n{} selected:\n{}",
         store.name,
@@ -127,15 +127,21 @@ async fn redrive(
         (true, false) => say!("{preview}"),
         (false, _) => remark!("{preview}"),
     }
+    for open in store.operator.redrives().await?.iter().filter(|redrive| !redrive.state.has_ended()) {
+        let (id, scope, who) = (&open.id, text::safe(status::scope(open)), text::safe(&open.actor.who));
+        remark!(
+            "Redrive {id} of \"{scope}\", by {who}, is open. Letters that it has too will be counted as gone."
+        );
+    }
     if args.dry_run {
         remark!("A dry run: nothing was changed.");
         return Ok(Exit::Done);
     }
-    if run + run_as_new + answered + resent == 0 {
+    if run + run_as_new + foreign + answered + resent == 0 {
         remark!("None of them can be given back. Nothing was changed.");
         return Ok(Exit::No);
     }
-    if run + run_as_new > 0 {
+    if run + run_as_new + foreign > 0 {
         remark!(
             "It begins slowly, goes up to {} a second, and halts when more than {} % fail again.",
             args.rate,
@@ -166,7 +172,8 @@ async fn redrive(
 }
 
 fn explain(preview: &Preview) -> String {
-    let Preview { run, run_as_new, answered, refused, needs_id, unreadable, resent, gone, .. } = *preview;
+    let Preview { run, run_as_new, answered, refused, foreign, needs_id, unreadable, resent, gone, .. } =
+        *preview;
     let meanings = [
         (run, "will run"),
         (
@@ -174,7 +181,14 @@ fn explain(preview: &Preview) -> String {
             "will run as new: their records are gone, so nobody can tell whether they were done meanwhile",
         ),
         (answered, "were done meanwhile: they are removed, and do not run"),
-        (refused, "are refused and stay: they were given back or forced before, or their id is taken"),
+        (
+            refused,
+            "are refused and stay: they were given back or forced before, or their id is taken (see `einmal get`; `forget` frees an id)",
+        ),
+        (
+            foreign,
+            "were given up by the broker or another program: their worker looks for their ids, and runs those that are not done",
+        ),
         (needs_id, "have no id of their own and stay: give one back by --letter and --as"),
         (unreadable, "can't be read and stay"),
         (resent, "were given up by a relay: they are sent again, all at once"),
@@ -182,7 +196,7 @@ fn explain(preview: &Preview) -> String {
     ];
     let shown = meanings.iter().enumerate().filter(|(at, (count, _))| *at == 0 || *count > 0);
     let mut lines: Vec<_> = shown.map(|(_, (count, meaning))| format!("{count:>7} {meaning}")).collect();
-    if run + run_as_new + resent > 0 {
+    if run + run_as_new + foreign + resent > 0 {
         lines.push(
             "A letter comes after the messages that followed it, also after those with its key.".to_owned(),
         );

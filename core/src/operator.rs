@@ -20,12 +20,13 @@
 //! Ids, reasons and headers in what it answers are users' text. Whoever shows them must escape them.
 
 // `overview`, `workers`, `keys` and `letters` look. A `selection` of letters goes to `redrive` or `archive`. `collect` brings
-// letters from a broker, and `audit` says who did what. What has to be remembered for all that is in `tables`.
+// letters from a broker, and `audit` says who did what. What has to be remembered for all that is in `tables` and `marks`.
 mod archive;
 mod audit;
 mod collect;
 mod keys;
 mod letters;
+mod marks;
 mod overview;
 pub(crate) mod redrive;
 mod selection;

@@ -143,6 +143,11 @@ fn redrive_effect(preview: &Preview, options: &RedriveOptions) -> Markup {
             "will run as new: no key is known, so nobody can tell whether they were done meanwhile.",
         ),
         ("answered", preview.answered, "were done meanwhile. They will be removed, and not run."),
+        (
+            "foreign",
+            preview.foreign,
+            "were given up by the broker. Their worker looks for their ids, and runs those that are not done.",
+        ),
         ("resent", preview.resent, "will be sent to their destination again, all at once."),
         ("refused", preview.refused, "will stay: they were given back or forced before."),
         ("needs-id", preview.needs_id, "will stay: they have no id. Open one to give it an id."),

@@ -36,7 +36,7 @@ async fn find(visit: &Visit) -> Result<Letter, Problem> {
 fn page(visit: &Visit, letter: &Letter, is_open: bool) -> axum::response::Response {
     let (params, now) = (filter::of_letter(letter), visit.operator().now());
     let title = if letter.is_archived { "Archived letter" } else { "Dead letter" };
-    let needs_id = letter.kind == LetterKind::NeedsId && !letter.is_archived;
+    let needs_id = matches!(letter.kind, LetterKind::NeedsId | LetterKind::Foreign) && !letter.is_archived;
     let body = html! {
         .heading {
             h1 { (title) }

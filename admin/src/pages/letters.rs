@@ -77,7 +77,11 @@ fn groups(groups: &[Group], params: &Params, now: Timestamp) -> Markup {
             link_to(&group.example),
         ]
     });
-    table(["Reason", "Scope", "#Letters", "First", "Last", "Example"], rows, "There are no such letters.")
+    table(
+        ["Reason", "Scope", "#Letters", "First", "Last", "Example"],
+        rows,
+        "The store has no such letters. The command einmal collect brings in those that only a broker has.",
+    )
 }
 
 pub(crate) fn list(letters: &[Letter], now: Timestamp) -> Markup {

@@ -93,7 +93,11 @@ fn reasons(overview: &Overview) -> Markup {
         let link = html! { a href=(Params::of("reason", reason).link("letters")) { (short(reason)) } };
         [link, html! { span.quiet { (meaning(reason)) } }, cell(number(letters))]
     });
-    table(["Reason", "Meaning", "#Letters"], rows, "There are no dead letters in the store.")
+    table(
+        ["Reason", "Meaning", "#Letters"],
+        rows,
+        "There are no dead letters in the store. The command einmal collect brings in those that only a broker has.",
+    )
 }
 
 fn meaning(reason: &str) -> &'static str {

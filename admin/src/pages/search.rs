@@ -36,6 +36,9 @@ pub(crate) async fn show(visit: Visit) -> Answer {
     }
     let if_empty = match more {
         Some(_) => "None so far. With a scope it is found at once.",
+        None if visit.query.get("id").is_some_and(|id| id.trim() != id) => {
+            "No key has this id, which begins or ends with a space."
+        }
         None => "No key has this id. It never came, or its retention has ended.",
     };
     let body = html! {

@@ -41,7 +41,7 @@ async fn a_redrive_is_begun_and_stopped() {
     let find =
         async || world.operator.redrives().await.unwrap().into_iter().find(|one| one.total == 2).unwrap();
     confirm(&router, &format!("/stop?redrive={}", find().await.id), "").await;
-    assert_eq!(find().await.state, RedriveState::Stopping);
+    assert_eq!(find().await.state, RedriveState::Stopped);
 }
 
 #[tokio::test]

@@ -27,6 +27,7 @@ pub(super) async fn run(global: &Global, args: KafkaArgs) -> Result<Exit> {
                 Err(CollectError::Store(error)) => return Err(error.into()),
                 copied => copied?,
             };
+        super::remove_copies(store).await?;
         if global.json {
             output::json(&json!({ "stored": stored, "known": known, "without_scope": without_scope }))?;
         } else {
@@ -60,7 +61,7 @@ fn config(args: &KafkaArgs) -> Result<KafkaConfig> {
     client.remove("metadata.broker.list").set(HOSTS, hosts);
     KafkaConfig::builder(client).topics([&args.topic]).build().map_err(|error| {
         if error.to_string().contains("of einmal-kafka") {
-            remark!("For TLS, SASL and zstd: cargo install einmal-cli --features kafka-tls");
+            remark!("For TLS, SASL and zstd: cargo install --path cli --features kafka-tls");
         }
         error.into()
     })

@@ -2,12 +2,12 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use einmal::operator::OperatorError;
 use einmal_amqp::{AmqpCollector, AmqpConfig, CollectError, Moved, OrderKey};
 use serde_json::json;
 
-use super::{RabbitmqArgs, check_name, from_environment, scope};
+use super::{RabbitmqArgs, check_name, from_environment, remove_copies, scope};
 use crate::args::Global;
 use crate::exit::Exit;
 use crate::output::{self, remark, say};
@@ -15,7 +15,7 @@ use crate::store;
 use crate::text::{letters, safe};
 
 pub(super) async fn run(global: &Global, args: RabbitmqArgs) -> Result<Exit> {
-    let RabbitmqArgs { url, queue, scope: given, order_header, consent } = args;
+    let RabbitmqArgs { url, queue, scope: given, order_header, any_queue, consent } = args;
     check_name(&queue, "queue")?;
     let url = url.or_else(|| from_environment("EINMAL_AMQP_URL"));
     let url = url.context("which broker? Name it before the queue, or in EINMAL_AMQP_URL")?;
@@ -26,6 +26,16 @@ pub(super) async fn run(global: &Global, args: RabbitmqArgs) -> Result<Exit> {
         let collector = AmqpCollector::open(config).await?;
         if collector.count() == 0 {
             return tell(global, Moved::default());
+        }
+        if !any_queue && (collector.consumers() > 0 || !is_named_as_letters(&queue)) {
+            let why = if collector.consumers() > 0 { "has consumers" } else { "is not named as dead letters are" };
+            bail!("the queue {queue} {why}, and may hold live messages: name the one of its letters, or give --any-queue");
+        }
+        let is_known = !store.is_held() && store.operator.workers().await?.iter().any(|worker| {
+            scope.as_ref().map_or_else(|| queue.starts_with(worker.scope.as_str()), |scope| *scope == worker.scope)
+        });
+        if !is_known {
+            remark!("No worker of this queue is seen on this store. Is it the right one? Letters can't be moved back.");
         }
         let what = format!("{} from the queue {queue} at {}", letters(collector.count()), collector.broker());
         remark!("This moves {} into {}.", safe(&what), store.name);
@@ -38,10 +48,18 @@ pub(super) async fn run(global: &Global, args: RabbitmqArgs) -> Result<Exit> {
         match collector.collect(&store.operator, scope.as_ref(), |error| say_once(&said, error)).await {
             // The exit code is found by its type.
             Err(CollectError::Store(error)) => Err(error.into()),
-            moved => tell(global, moved?),
+            Err(error) => Err(error.into()),
+            Ok(moved) => {
+                remove_copies(store).await?;
+                tell(global, moved)
+            }
         }
     })
     .await
+}
+
+fn is_named_as_letters(queue: &str) -> bool {
+    ["dead", "dlq", "dlx", "error", "fail", "park"].iter().any(|word| queue.to_lowercase().contains(word))
 }
 
 fn say_once(said: &Mutex<String>, error: &OperatorError) {

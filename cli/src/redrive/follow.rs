@@ -61,6 +61,11 @@ async fn until_ended(
         let now = SystemClock.monotonic();
         match store.operator.redrives().await.map_err(anyhow::Error::from) {
             Ok(mut all) => {
+                let running: Vec<_> = all
+                    .iter()
+                    .filter(|of| of.state == RedriveState::Running)
+                    .map(|of| (of.queue.clone(), of.id.clone()))
+                    .collect();
                 all.retain(|redrive| ids.contains(&redrive.id));
                 if all.len() < ids.len() {
                     bail!("the redrive is no longer in the store: see `einmal redrive status`");
@@ -71,10 +76,15 @@ async fn until_ended(
                     return Ok(());
                 }
                 match open.find(|redrive| redrive.state != RedriveState::Running) {
-                    Some(waiting) if now.saturating_sub(moved) > SEEN_WITHIN => line.note(format!(
-                        "Waiting for a worker of \"{}\" that keeps its letters in the store, or for an earlier redrive.",
-                        safe(scope(waiting))
-                    )),
+                    Some(waiting) if now.saturating_sub(moved) > SEEN_WITHIN => {
+                        line.note(match running.iter().find(|(queue, _)| *queue == waiting.queue) {
+                            Some((_, earlier)) => format!("Waiting for the end of redrive {earlier}."),
+                            None => format!(
+                                "Waiting for a worker of \"{}\" on this store, in the mode Enforce.",
+                                safe(scope(waiting))
+                            ),
+                        });
+                    }
                     Some(_) => {}
                     None => (moved, line.noted) = (now, String::new()),
                 }
@@ -103,11 +113,12 @@ fn progress(redrives: &[Redrive]) -> String {
     let total: u64 = redrives.iter().map(|redrive| redrive.total as u64).sum();
     let ended = total.saturating_sub(sum(|counts| counts.left + counts.under_way));
     format!(
-        "{ended} of {total}: {} ran, {} were done meanwhile, {} failed again, {} refused",
+        "{ended} of {total}: {} ran, {} were done meanwhile, {} failed again, {} refused, {} were gone",
         sum(|counts| counts.done),
         sum(|counts| counts.answered),
         sum(|counts| counts.failed),
         sum(|counts| counts.refused),
+        sum(|counts| counts.gone),
     )
 }
 

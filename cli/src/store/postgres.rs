@@ -1,6 +1,6 @@
 //! A store on PostgreSQL. Connecting changes nothing there.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use einmal_postgres::{PostgresConfig, PostgresStore};
 
 use super::Store;
@@ -17,6 +17,12 @@ pub(super) async fn open(address: &str, global: &Global) -> Result<Store> {
     }
     let config = config.build()?;
     let name = config.to_string();
-    let store = PostgresStore::connect(config).await.with_context(|| format!("{name} can't be opened"))?;
+    let store = match PostgresStore::connect(config).await {
+        // An operator must not be told to make one.
+        Err(error) if error.to_string().contains("has no tables of Einmal") => {
+            bail!("there is no store at {name}: check the database, --schema and --prefix")
+        }
+        store => store.with_context(|| format!("{name} can't be opened"))?,
+    };
     Ok(Store::new(store, &name))
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::job::entry_id;
 use crate::claim::Fence;
@@ -64,6 +64,20 @@ impl Kept {
             last_at: Some(letter.last_at),
         };
         Self { about, delivery: letter.delivery.clone() }
+    }
+
+    /// The same in each copy of this letter. In a queue, messages without an operation that have the same bytes have one
+    /// [`DeadLetter::id`], and are told apart by when they were given up.
+    pub(crate) fn id(&self) -> Option<String> {
+        let About { id, names, is_operation, last_at, .. } = &self.about;
+        let id = id.clone()?;
+        Some(match last_at.filter(|_| !is_operation && self.delivery.position().offset().is_none()) {
+            Some(at) => {
+                let named = names.as_ref().map_or("", MessageId::as_str);
+                format!("{:032x}", xxh3_128(format!("{id} {} {named}", at.as_micros()).as_bytes()))
+            }
+            None => id,
+        })
     }
 
     pub(crate) fn named(&self) -> Option<DedupKey> {

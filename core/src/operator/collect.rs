@@ -1,28 +1,21 @@
 //! Letters that only a broker has are brought into the store. From there on they are as any other.
 
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::str::FromStr;
-use std::time::Duration;
 
+use super::marks::{COPIED, mark};
 use super::tables::{of_consumer, unwritable};
-use super::{Operator, Result, all};
-use crate::claim::{ClaimAnswer, ClaimRequest, Rules, Token};
+use super::{Filter, Operator, Result, all};
 use crate::clock::Timestamp;
-use crate::dead_letter::DeadLetter;
-use crate::error::{StoreError, StoreErrorKind};
+use crate::dead_letter::{DeadLetter, hex, message_id};
+use crate::error::StoreError;
 use crate::jobs::{About, Kept, history};
 use crate::message::delivery::{Delivery, Position};
-use crate::message::id::{DedupKey, MessageId, Scope};
-use crate::policy::Policy;
-use crate::store::DedupStoreExt;
+use crate::message::id::{MessageId, Scope};
 
-/// The scope of the ids of letters that were copied. A stored format.
-const COPIED: &str = "einmal:collected";
-/// Longer than a topic is likely to keep them.
-const REMEMBERED: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// A claim that a killed command has left is waited for.
-const LEASE: Duration = Duration::from_secs(10);
 /// The reason of a message that another program, or the broker, has put among the letters.
-const FOREIGN: &str = "foreign";
+pub(super) const FOREIGN: &str = "foreign";
 
 /// What reading does to a broker's letters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,36 +69,26 @@ impl Operator {
             return store.await.map(|()| Collected::Stored);
         }
 
-        // The letter of a message without an operation has the same id in each group that has failed at it.
-        let name = format!("{}\0{}", kept.about.scope.as_str(), kept.about.id.unwrap_or_default());
-        let id = MessageId::new(format!("{:032x}", xxhash_rust::xxh3::xxh3_128(name.as_bytes())));
-        let key =
-            Scope::new(COPIED).and_then(|scope| Ok(DedupKey::new(scope, id?))).map_err(|_| unwritable())?;
-        let rules = Rules { lease: LEASE, retention: REMEMBERED, ..Policy::default().rules() };
-        let request = ClaimRequest {
-            key,
-            token: Token::random(),
-            fingerprint: None,
-            rules,
-            started: false,
-            group: None,
-        };
-        loop {
-            match self.call(self.store.claim(request.clone())).await? {
-                ClaimAnswer::Acquired(claim) => {
-                    store.await?;
-                    return self.call(self.store.complete(&claim, None)).await.map(|_| Collected::Stored);
-                }
-                ClaimAnswer::Completed(_) => return Ok(Collected::Known),
-                ClaimAnswer::InProgress { .. } => self.clock.sleep(Duration::from_millis(100)).await,
-                _ => {
-                    return Err(StoreError::new(
-                        StoreErrorKind::Misuse,
-                        format!("the scope {COPIED} is used otherwise"),
-                    ));
-                }
-            }
+        let is_new = self.once(mark(COPIED, &kept)?, store).await?;
+        Ok(if is_new { Collected::Stored } else { Collected::Known })
+    }
+
+    /// Removes letters that the store has twice, as when a worker has kept what is collected too. Says how many.
+    ///
+    /// # Errors
+    /// When the store failed.
+    pub async fn remove_copies(&self) -> Result<u64> {
+        let mut copies = BTreeMap::<_, Vec<_>>::new();
+        self.walk(&Filter::default(), |found| {
+            copies.entry(found.table.clone()).or_default().extend(found.is_copy.then_some(found.number));
+            ControlFlow::Continue(())
+        })
+        .await?;
+        let mut removed = 0;
+        for (queue, numbers) in copies {
+            removed += self.remove(&queue, &numbers).await?;
         }
+        Ok(removed)
     }
 }
 
@@ -127,11 +110,19 @@ fn read(letter: &Delivery, scope: Option<&Scope>) -> Option<(Kept, String)> {
     let reason = text(letter, "einmal-reason").filter(is_code).unwrap_or(FOREIGN);
     let names = text(letter, "einmal-id").and_then(|id| MessageId::new(id).ok());
     let id = text(letter, "einmal-letter-id").filter(|id| MessageId::new(id).is_ok());
+    // In a queue, two with the same bytes are two.
+    let of_foreign = || {
+        if letter.position().offset().is_some() {
+            message_id(letter)
+        } else {
+            hex(&rand::random::<[u8; 32]>())
+        }
+    };
     let about = About {
         is_operation: id.is_some()
             && names.is_some()
             && ["attempts", "crash_loop", "rejected", "parked"].contains(&reason),
-        id: Some(id.map_or_else(|| crate::dead_letter::message_id(letter), str::to_owned)),
+        id: Some(id.map_or_else(of_foreign, str::to_owned)),
         scope: of_header("einmal-scope").or(scope.cloned()).or_else(|| of_header("einmal-queue"))?,
         names,
         first_at: time("einmal-first-at"),

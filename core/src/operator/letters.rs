@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 use serde::Serialize;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
+use super::collect::FOREIGN;
 use super::tables::{ARCHIVE, is_own, table};
 use super::{Filter, Operator, Result, archive};
 use crate::clock::Timestamp;
@@ -30,6 +31,8 @@ pub enum LetterKind {
     Operation,
     /// It had no usable id, or another message's: only under an id that the operator gives.
     NeedsId,
+    /// The broker or another program gave it up: under the id that its worker finds in it, or that the operator gives.
+    Foreign,
     /// A handler sent it, and a relay gave it up: to its destination, under its id.
     Sent,
     /// Not at all.
@@ -105,9 +108,10 @@ impl Letter {
         let before =
             delivery.as_ref().and_then(|delivery| delivery.header(DeadLetter::FAILED_BEFORE).last()?);
         let letter = Self {
-            id: about.and_then(|about| about.id.clone()).unwrap_or_else(|| listed.id.to_string()),
+            id: kept.as_ref().and_then(Kept::id).unwrap_or_else(|| listed.id.to_string()),
             kind: match (about, &delivery) {
                 (Some(about), _) if about.is_operation => LetterKind::Operation,
+                (Some(_), _) if listed.reason.as_deref() == Some(FOREIGN) => LetterKind::Foreign,
                 (Some(_), _) => LetterKind::NeedsId,
                 (None, Some(_)) => LetterKind::Sent,
                 (None, None) => LetterKind::Unreadable,
@@ -186,8 +190,7 @@ impl Operator {
                 } else if !filter.matches(&letter) {
                     continue;
                 }
-                let has_id =
-                    kept.as_ref().is_some_and(|kept| kept.about.is_operation && kept.about.id.is_some());
+                let has_id = kept.as_ref().is_some_and(|kept| kept.about.id.is_some());
                 let is_copy =
                     has_id && !seen.insert(xxh3_128([&*letter.queue, &letter.id].concat().as_bytes()));
                 left -= usize::from(!is_copy);

@@ -40,14 +40,15 @@ impl Default for RedriveOptions {
 }
 
 impl RedriveOptions {
-    /// The kind of letter that goes through a claim.
-    fn check(&self, selection: &Selection) -> Result<LetterKind, InvalidSetting> {
+    /// The kinds of letters that go through a claim.
+    fn check(&self, selection: &Selection) -> Result<[LetterKind; 2], InvalidSetting> {
         within("rate", &self.rate, 1..=10_000)?;
         within("max_failed", &self.max_failed, 0..=100)?;
-        let needs_id = selection.parts.values().any(|part| !part.of_kind(LetterKind::NeedsId).is_empty());
+        let without_id = [LetterKind::NeedsId, LetterKind::Foreign];
+        let needs_id = selection.parts.values().any(|part| !part.of_kind(&without_id).is_empty());
         match self.as_id {
-            None => Ok(LetterKind::Operation),
-            Some(_) if selection.len() <= 1 && needs_id => Ok(LetterKind::NeedsId),
+            None => Ok([LetterKind::Operation, LetterKind::Foreign]),
+            Some(_) if selection.len() <= 1 && needs_id => Ok(without_id),
             Some(_) => {
                 Err(InvalidSetting::new("as_id", "is for exactly one letter, which has no id of its own"))
             }
@@ -87,7 +88,7 @@ pub enum RedriveState {
     Waiting,
     /// A worker is at it.
     Running,
-    /// It was asked to stop, and no worker has seen that yet.
+    /// It was asked to stop, and its worker has not seen that yet.
     Stopping,
     /// Each letter has come to an end.
     Done,
@@ -183,11 +184,11 @@ impl Operator {
         options: &RedriveOptions,
         actor: &Actor,
     ) -> Result<Started> {
-        let kind = options.check(selection)?;
+        let kinds = options.check(selection)?;
         self.begin("redrive", selection, false, actor).await?;
         let mut started = Started::default();
         for (queue, part) in &selection.parts {
-            let (claimed, sent) = (part.of_kind(kind), part.of_kind(LetterKind::Sent));
+            let (claimed, sent) = (part.of_kind(&kinds), part.of_kind(&[LetterKind::Sent]));
             started.left += (part.letters.len() - claimed.len() - sent.len()) as u64;
             self.remove(queue, &part.copies).await?;
             for numbers in sent.chunks(512) {
@@ -230,7 +231,14 @@ impl Operator {
                     (false, true) => RedriveState::Running,
                     (false, false) => RedriveState::Waiting,
                 };
-                all.extend(read(&row, state, |total| Some(Progress::read(&noted.note)?.counts(total))));
+                let mut redrive = read(&row, state, |total| Some(Progress::read(&noted.note)?.counts(total)));
+                // The next worker has only to tidy up.
+                if let Some(idle) =
+                    redrive.as_mut().filter(|of| noted.cancel && !counts.is_held && of.counts.under_way == 0)
+                {
+                    idle.state = RedriveState::Stopped;
+                }
+                all.extend(redrive);
             }
             for row in self.rows(counts.queue, Which::Dead).all().await? {
                 let state = match row.reason.as_deref() {

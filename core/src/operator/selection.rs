@@ -100,8 +100,8 @@ pub(super) struct Part {
 }
 
 impl Part {
-    pub(super) fn of_kind(&self, wanted: LetterKind) -> Vec<u64> {
-        self.letters.iter().filter(|(_, kind)| *kind == wanted).map(|(number, _)| *number).collect()
+    pub(super) fn of_kind(&self, wanted: &[LetterKind]) -> Vec<u64> {
+        self.letters.iter().filter(|(_, kind)| wanted.contains(kind)).map(|(number, _)| *number).collect()
     }
 }
 

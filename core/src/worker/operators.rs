@@ -131,11 +131,11 @@ impl<'a> Operators<'a> {
     }
 
     async fn redrive(&self) {
-        let (mut asked, queue) = (self.asked.subscribe(), &self.shared.flow.identifier.queue);
+        let (mut asked, identifier) = (self.asked.subscribe(), &self.shared.flow.identifier);
         // Each look sends, so this tries once a second.
         while asked.changed().await.is_ok() {
             if asked.borrow_and_update().has_redrive
-                && let Err(error) = self.operator.carry_out(queue, self.holder).await
+                && let Err(error) = self.operator.carry_out(identifier, self.holder).await
             {
                 tracing::warn!(%error, "the store failed; a redrive waits for it");
             }

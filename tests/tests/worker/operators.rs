@@ -1,5 +1,6 @@
 //! What operators do beside a running worker. The same from a terminal, on real stores: `cli/tests/operating`.
 
+mod collecting;
 mod deciding;
 mod looking;
 mod redrive;

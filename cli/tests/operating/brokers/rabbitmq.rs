@@ -195,6 +195,10 @@ async fn a_letter_of_the_release_runs_and_what_is_refused_takes_nothing() {
     let headers = table(all.iter().map(|(name, value)| (*name, text(value))));
     rabbit.send("", &queue, properties(0).with_headers(headers)).await;
 
+    let live = format!("{}.live", site.name);
+    rabbit.declare(&live, QueueDeclareOptions::durable(), table([])).await;
+    rabbit.send("", &live, properties(1)).await;
+    fails(&[&live, "--yes"], "--any-queue");
     fails(&[&queue], "--yes");
     let wrong = format!("amqp://nobody:hunter2@{}", rabbit.url.rsplit('@').next().unwrap());
     fails(&[&wrong, &queue, "--yes"], "check user, password");

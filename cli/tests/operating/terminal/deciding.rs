@@ -61,7 +61,7 @@ fn a_redrive_waits_for_a_worker_and_outlives_its_command() {
     let id = desk.json(0, "redrive --id a-2 --yes --detach")["redrives"][0]["id"].take();
     let id = id.as_str().unwrap();
     desk.ends(2, "redrive --dry-run stop --yes");
-    assert_eq!(desk.json(0, &format!("redrive stop {id} --yes"))[0]["state"], "stopping");
+    assert_eq!(desk.json(0, &format!("redrive stop {id} --yes"))[0]["state"], "stopped");
     let (mut follower, _lines) = waiting("redrive status --wait");
     desk.start();
     assert_eq!(follower.wait().unwrap().code(), Some(3));

@@ -118,6 +118,7 @@ mod tests {
         assert_eq!([halts(0, 1), halts(0, 2)], [false, true]);
         assert_eq!([halts(3, 4), halts(3, 5)], [false, true]);
         assert_eq!([halts(1023, 20), halts(1023, 21)], [false, true]);
+        assert_eq!(after([true, true]).allowed(&RedriveOptions::default()).0, 0, "and begins nothing more");
         assert!(!after((0..10_000).map(|at| at % 10 == 0)).is_halted, "a tenth that fails is borne");
     }
 

@@ -6,18 +6,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::judge::{Candidate, Verdict};
+use super::judge::{Candidate, Candidates, Verdict};
 use super::progress::{Progress, WINDOW};
 use super::{Plan, key_of, short, sums};
 use crate::claim::{Phase, Record, Token};
 use crate::error::StoreError;
 use crate::jobs::entry_id;
 use crate::message::id::DedupKey;
+use crate::message::identify::Identifier;
 use crate::operator::Operator;
-use crate::operator::tables::{Rows, redrives_of, unwritable};
-use crate::store::queue::{
-    self, AcceptAnswer, History, MAX_BYTES, Noting, QueueName, Shard, Take, Taken, Which,
-};
+use crate::operator::tables::{redrives_of, unwritable};
+use crate::store::queue::{self, AcceptAnswer, History, MAX_BYTES, Noting, QueueName, Shard, Take, Taken};
 
 // Why a redrive has ended. A stored format.
 pub(super) const DONE: &str = "done";
@@ -31,8 +30,9 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_m
 const KEPT: u64 = 10;
 
 impl Operator {
-    /// Carries out the redrives of the letters in `queue`, one after the other. Ends when there is none for this `holder`.
-    pub(crate) async fn carry_out(&self, queue: &QueueName, holder: Token) -> Result<(), StoreError> {
+    /// Carries out the redrives of the worker that has this `identifier`, one after the other. Ends when there is none for this `holder`.
+    pub(crate) async fn carry_out(&self, identifier: &Identifier, holder: Token) -> Result<(), StoreError> {
+        let queue = &identifier.queue;
         let plans = redrives_of(queue);
         loop {
             let shards = self.hold(&plans, holder).await?;
@@ -40,7 +40,9 @@ impl Operator {
             let Some(taken) = self.call(self.queue()?.take(take)).await?.entries.pop() else {
                 return self.leave(queue, holder).await;
             };
-            let Some((reason, counts)) = self.run(&plans, &taken, holder).await? else { return Ok(()) };
+            let Some((reason, counts)) = self.run(&plans, &taken, identifier, holder).await? else {
+                return Ok(());
+            };
             tracing::info!(
                 redrive = short(taken.id),
                 queue = queue.as_str(),
@@ -72,6 +74,7 @@ impl Operator {
         &self,
         plans: &QueueName,
         taken: &Taken,
+        identifier: &Identifier,
         holder: Token,
     ) -> Result<Option<(&'static str, Option<String>)>, StoreError> {
         let noted = self.call(self.queue()?.note(taken.id, Noting::Read)).await?.unwrap_or_default();
@@ -80,13 +83,15 @@ impl Operator {
             tracing::error!(redrive = short(taken.id), "a redrive can't be read; its letters stay");
             return Ok(Some((STOPPED, None)));
         };
-        let (rows, numbers) = (self.rows(queue.clone(), Which::Dead), sums(&plan.numbers).collect());
+        let (letters, numbers) =
+            (Candidates::new(self, &queue, &plan.options, Some(identifier)), sums(&plan.numbers).collect());
         let mut run = Run {
             operator: self,
             queue,
             plan,
             numbers,
-            rows,
+            letters,
+            mark: None,
             progress,
             keys: BTreeMap::new(),
             new: Vec::new(),
@@ -141,7 +146,9 @@ struct Run<'a> {
     queue: QueueName,
     plan: Plan,
     numbers: Vec<u64>,
-    rows: Rows<'a>,
+    letters: Candidates<'a>,
+    /// Of the one letter that is given an id.
+    mark: Option<DedupKey>,
     progress: Progress,
     /// Of the letters that are open and accepted.
     keys: BTreeMap<u32, DedupKey>,
@@ -154,7 +161,9 @@ struct Run<'a> {
 impl Run<'_> {
     async fn letter(&mut self, place: u32) -> Result<Option<Candidate>, StoreError> {
         let Some(&number) = self.numbers.get(place as usize) else { return Ok(None) };
-        Candidate::read(&mut self.rows, &self.queue, number, self.plan.options.as_id.as_ref()).await
+        let letter = self.letters.read(number).await?;
+        self.mark = letter.as_ref().and_then(Candidate::mark);
+        Ok(letter)
     }
 
     /// Goes on where the note ends.
@@ -267,6 +276,9 @@ impl Run<'_> {
                 .local_state()
                 .iter()
                 .for_each(|local| local.arrivals(&self.queue).notify_one());
+        }
+        if let Some(mark) = self.mark.take().filter(|_| self.progress.refused == 0) {
+            self.operator.once(mark, async { Ok(()) }).await?;
         }
         self.progress.accepted = self.progress.next;
         Ok(())
