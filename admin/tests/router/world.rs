@@ -52,7 +52,7 @@ impl World {
         ];
         let headers = ours.iter().chain(&[("card", SECRET), ("einmal-last-at", "1000000")]).chain(more);
         let headers = headers.map(|(name, value)| ((*name).into(), Some(value.to_string().into())));
-        let letter = Delivery::new(Position::in_queue("dead"), Some(format!("payload {SECRET}").into()));
+        let letter = Delivery::new(Position::in_log("dead", 0, 0), Some(format!("payload {SECRET}").into()));
         self.operator.collect(&[letter.with_headers(headers.collect())], None, Reading::Moves).await.unwrap();
     }
 

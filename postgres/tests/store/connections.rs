@@ -162,13 +162,19 @@ async fn a_commit_without_an_answer_is_told_by_the_record() {
 async fn a_store_outlives_a_runtime() {
     let Some(schema) = Schema::make().await else { return };
     let store = schema.store().await;
-    for n in 0..4 {
+    // A thread that has to wait for its core can find the answer there at its first look.
+    let mut left_under_way = 0;
+    for n in 0.. {
         let store = store.clone();
         let asked = move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async { store.claim(request(&n.to_string())).now_or_never().is_none() })
         };
-        assert!(tokio::task::spawn_blocking(asked).await.unwrap(), "it was answered at once");
+        left_under_way += usize::from(tokio::task::spawn_blocking(asked).await.unwrap());
+        if left_under_way == 4 {
+            break;
+        }
+        assert!(n < 100, "they are answered at once");
     }
     let claim = tokio::time::timeout(Duration::from_secs(30), store.claim(request("other")));
     assert!(matches!(claim.await.unwrap().unwrap(), ClaimAnswer::Acquired(_)));

@@ -64,7 +64,8 @@ fn a_redrive_waits_for_a_worker_and_outlives_its_command() {
     assert_eq!(desk.json(0, &format!("redrive stop {id} --yes"))[0]["state"], "stopped");
     let (mut follower, _lines) = waiting("redrive status --wait");
     desk.start();
-    assert_eq!(follower.wait().unwrap().code(), Some(3));
+    assert_eq!(follower.wait().unwrap().code(), Some(0));
+    desk.ends(3, &format!("redrive status {id} --wait"));
     assert_eq!(desk.effects(), ["a-1"]);
     desk.ends(1, "redrive stop --yes");
     desk.ends(1, "redrive status nothing");
