@@ -79,19 +79,19 @@ fn docker(root: &Path) -> Result<()> {
     run_command(cargo(root).args(docker).args(["--", "-D", "warnings"]))
 }
 
-/// With the examples the dependencies have the features that they had in the lints, and are not checked again.
+/// With the examples and the command, the dependencies have the features that they had in the lints, and are not checked again.
 fn docs(root: &Path) -> Result<()> {
     let all = [
         "doc",
         "--no-deps",
         "--workspace",
+        "--exclude=einmal-bench-smoke",
         "--lib",
-        "--bins",
         "--examples",
         "--features",
         SECURE,
-        "--exclude=einmal-bench-smoke",
     ];
-    // The program's pages would replace those of the library of its name.
-    run_command(cargo(root).env("RUSTDOCFLAGS", "-D warnings").args(all).args(["--exclude", "einmal-cli"]))
+    // Every program but `docker-services`, which needs a feature, and `einmal`, whose pages would replace the library's.
+    let programs = ["--bin=[!de]*", "--bin=einmal?*"];
+    run_command(cargo(root).env("RUSTDOCFLAGS", "-D warnings").args(all).args(programs))
 }
