@@ -95,3 +95,17 @@ async fn a_foreign_letter_gets_no_id_that_is_made_of_where_it_lies() {
     collect_foreign(&night, &[letter.with_headers(vec![header("message-id", "a")])]).await;
     assert_eq!(counts(&night.redrive_all().await), [0, 0, 0, 1, 0, 0, 0]);
 }
+
+/// By this a letter of the first release is known to be the one that its key stands failed by.
+#[test]
+fn the_id_of_a_letter_is_made_as_in_the_first_release() {
+    let (generation, at) = (einmal::claim::Fence::new(7), einmal::Timestamp::MIN);
+    let letter = einmal::DeadLetter::of_operation(
+        delivery(0, "a"),
+        key("a"),
+        generation,
+        einmal::FailReason::Attempts,
+        at,
+    );
+    assert_eq!(letter.id, "d0e5d83f49ac06b61360bd9d2daddc7af92b72447fd642e9f67581c655a3d47b");
+}
