@@ -1,7 +1,9 @@
 //! Decisions of single keys, the archive, and the audit log.
 
 use einmal::operator::{Decided, Decision};
+use einmal::outbox::{Bound, Outbox};
 use einmal::store::State;
+use einmal::{Idempotent, StoreErrorKind};
 
 use super::*;
 
@@ -109,6 +111,20 @@ async fn archived_letters_come_back_as_they_were_and_only_those_can_be_deleted()
         audit,
         ["redrive 290 letters", "delete 10 letters", "unarchive 290 letters", "archive 300 letters"]
     );
+}
+
+#[tokio::test]
+async fn letters_fill_an_outbox_and_the_archive_and_the_audit_log_do_not() {
+    let mut night = Night::new();
+    night.deliver(["a"]).await;
+    let outbox = Outbox::new(["mail"]).total(Bound { messages: 1, ..Bound::default() });
+    let sender =
+        Idempotent::without_handler(night.store.clone(), night.settings.clone().outbox(outbox)).unwrap();
+    assert_eq!(sender.check_outbox().await.unwrap_err().kind(), StoreErrorKind::Full);
+
+    night.operator.archive(&night.all().await, &ada()).await.unwrap();
+    pass(&night.clock, SECOND).await;
+    sender.check_outbox().await.unwrap();
 }
 
 #[tokio::test]
