@@ -96,7 +96,6 @@ pub(crate) enum Command {
     Release(DecideArgs),
     /// Who changed what, when and why; the newest first.
     Audit(crate::look::AuditArgs),
-    // More subcommands go here, each with its arm in `run` of main.rs.
     /// Brings dead letters that only a broker has into the store, from where they are redriven.
     #[command(subcommand)]
     Collect(crate::collect::Broker),
