@@ -15,7 +15,7 @@ use einmal_tests::failing_disk::{Fault, Patient};
 use einmal_tests::power::acks::{self, Acks};
 use einmal_tests::power::cell;
 use einmal_tests::power::read_back::{Found, read_back};
-use einmal_tests::power::subject::{Embedded, Subject, key, request};
+use einmal_tests::power::subject::{Embedded, Subject, key, request, result_of};
 use einmal_tests::power::writer::load;
 use einmal_tests::trial::{Trial, wait, wait_while};
 use einmal_tests::witness::{Lines, Tail, lines};
@@ -40,9 +40,6 @@ async fn struck<S: Embedded>(patient: &Patient, acks: &Path) -> (S, Vec<StoreErr
     const WORK: u64 = 500;
     let store = S::open_in(&patient.path().join("store"), Durability::Fsync).await.unwrap();
     let written = Arc::new(Lines::append_to(acks).unwrap());
-    // Not started, it leaves no note.
-    let held = ClaimRequest { started: false, ..request("held", None).unwrap() };
-    let ClaimAnswer::Acquired(held) = store.claim(held).await.unwrap() else { panic!("not acquired") };
     let mut load = load(&store, &Acks::new(), &written);
     until("work", || count(acks) > WORK).await;
     patient.strike().unwrap();
@@ -50,10 +47,24 @@ async fn struck<S: Embedded>(patient: &Patient, acks: &Path) -> (S, Vec<StoreErr
     while let Some(ended) = load.join_next().await {
         errors.push(ended.unwrap().unwrap_err().downcast::<StoreError>().unwrap());
     }
-    // All of them can have failed in their claims. This one has only its outcome left to store.
-    errors.push(store.complete(&held, None).await.unwrap_err());
+    // All of them can have failed in their claims, with room left in the log.
+    errors.push(fill_the_log(&store, acks, &written).await.unwrap_err());
     assert!(errors.last().is_some_and(|error| error.kind() == StoreErrorKind::Poisoned), "{errors:?}");
     (store, errors)
+}
+
+/// Goes on for one task, with claims that are not started and so leave no note.
+async fn fill_the_log<S: Embedded>(store: &S, acks: &Path, written: &Lines) -> Result<(), StoreError> {
+    const TASK: &str = "s0";
+    let next = acks::read(acks).unwrap().get(TASK).copied().unwrap_or_default();
+    for number in next..next + 200_000 {
+        let id = format!("{TASK}-{number}");
+        let request = ClaimRequest { started: false, ..request(&id, None).unwrap() };
+        let ClaimAnswer::Acquired(claim) = store.claim(request).await? else { panic!("not acquired") };
+        store.complete(&claim, Some(result_of(&id))).await?;
+        written.push(&acks::line(TASK, number)).unwrap();
+    }
+    Ok(())
 }
 
 /// Every call is refused for good, and says why.

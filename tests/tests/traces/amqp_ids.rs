@@ -127,8 +127,13 @@ async fn scenario_43_ids_are_found_where_producers_write_them_and_their_traces_g
     assert_eq!((summary.ran_ok, summary.duplicate, summary.conflict), (6, 2, 0), "{summary:?}");
     assert_eq!(summary.rejected_before_claim, 2, "{summary:?}");
 
-    // Each span is a child of the one that its own message was sent in.
-    let of = |name| spans(name, &queue.name).iter().map(place).collect::<Vec<_>>();
+    // Each span is a child of the one that its own message was sent in. A copy whose outcome is still on its way can be
+    // answered after a later repeat.
+    let of = |name| {
+        let mut places: Vec<_> = spans(name, &queue.name).iter().map(place).collect();
+        places.sort();
+        places
+    };
     let sent_in = |numbers: &[usize]| {
         numbers.iter().map(|number| (TRACE.to_owned(), parent(*number))).collect::<Vec<_>>()
     };
