@@ -35,6 +35,8 @@ use crate::scripts::Script;
 /// How often a call is sent before its caller hears of it; and the wait before that, where a slot is on its way.
 const MOST_TRIES: u32 = 6;
 const BETWEEN_TRIES: Duration = Duration::from_millis(20);
+/// All tries of a call, with their connecting, wait less often than this for the `timeout`.
+const WAITS: u32 = 100;
 
 /// One run of a script. It has a key, and all its keys have one slot.
 #[derive(Debug)]
@@ -91,19 +93,23 @@ impl Client {
         if self.is_cluster { slot(key) } else { 0 }
     }
 
-    pub(crate) async fn call(&self, call: Call) -> Result<Reply, Trouble> {
-        let (slot, call) = (call.keys.first().map_or(0, |key| self.slot(key)), Arc::new(call));
-        self.send(slot, call.script.is_repeatable, |link, is_asked| {
-            link.run(Arc::clone(&call), slot, is_asked)
-        })
-        .await
+    pub(crate) async fn call(&self, mut call: Call) -> Result<Reply, Trouble> {
+        let slot = call.keys.first().map_or(0, |key| self.slot(key));
+        if call.script.has_receipt {
+            let kept_for = (self.config.timeout * WAITS).max(Duration::from_secs(60));
+            call.keys.extend(self.keys.receipts().find(|receipt| self.slot(receipt) == slot));
+            call.arguments.push(kept_for.as_millis().to_string().into());
+        }
+        let call = Arc::new(call);
+        self.send(slot, |link, is_asked| link.run(Arc::clone(&call), slot, is_asked)).await
     }
 
     /// A command that can be sent twice, for the server that has `key`.
     pub(crate) async fn command<T: FromRedisValue>(&self, key: &str, command: &Cmd) -> Result<T, Trouble> {
-        self.send(self.slot(key.as_bytes()), true, |link, is_asked| async move {
-            link.command(command, is_asked).await
-        })
+        self.send(
+            self.slot(key.as_bytes()),
+            |link, is_asked| async move { link.command(command, is_asked).await },
+        )
         .await
     }
 
@@ -123,7 +129,6 @@ impl Client {
     async fn send<T, F: Future<Output = Result<T, Trouble>>>(
         &self,
         slot: u16,
-        is_repeatable: bool,
         send: impl Fn(Arc<Link>, bool) -> F,
     ) -> Result<T, Trouble> {
         self.marks.lost.get().cloned().map_or(Ok(()), Err)?;
@@ -159,8 +164,7 @@ impl Client {
                     None
                 }
                 // It has not run, or can run twice.
-                (Cause::Moved | Cause::Replica, _) | (Cause::Broken, None) => None,
-                (Cause::Broken, Some(_)) if is_repeatable => None,
+                (Cause::Moved | Cause::Replica | Cause::Broken, _) => None,
                 _ => return Err(trouble),
             };
         }

@@ -65,6 +65,11 @@ impl Keys {
         }
     }
 
+    /// Names for the receipt of one call. Where keys are spread, one in 16,384 has the call's slot.
+    pub(crate) fn receipts(&self) -> impl Iterator<Item = Vec<u8>> {
+        std::iter::repeat_with(|| self.named(&format!("receipt:{:x}", rand::random::<u128>())).into_bytes())
+    }
+
     pub(crate) fn named(&self, name: &str) -> String {
         format!("{}{name}", self.start)
     }

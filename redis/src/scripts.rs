@@ -7,14 +7,14 @@ pub(crate) struct Script {
     pub(crate) source: &'static str,
     /// Its keys are records, each with one argument and two values in the answer: several calls can go as one.
     pub(crate) merges: bool,
-    /// Run twice, it does and answers no harm.
-    pub(crate) is_repeatable: bool,
+    /// It can't tell from the data whether it has run before, and keeps a receipt for that.
+    pub(crate) has_receipt: bool,
     hash: OnceLock<String>,
 }
 
 impl Script {
     const fn new(source: &'static str) -> Self {
-        Self { source, merges: false, is_repeatable: true, hash: OnceLock::new() }
+        Self { source, merges: false, has_receipt: false, hash: OnceLock::new() }
     }
 
     const fn merging(mut self) -> Self {
@@ -22,8 +22,8 @@ impl Script {
         self
     }
 
-    const fn once(mut self) -> Self {
-        self.is_repeatable = false;
+    const fn with_receipt(mut self) -> Self {
+        self.has_receipt = true;
         self
     }
 
@@ -41,11 +41,14 @@ impl fmt::Debug for Script {
 /// With a first line `#!lua` the server looks at its memory before a script, and not in its middle. A full one refuses those
 /// that are `new_work`, and lets all others end. None says `no-writes`: a replica must refuse reads too.
 macro_rules! script {
-    (new_work $($file:literal)+) => { script!(@ "#!lua\nlocal IS_FULL = false\n", $($file)+) };
-    ($($file:literal)+) => { script!(@ "#!lua flags=allow-oom\nlocal IS_FULL = true\n", $($file)+) };
-    (@ $head:literal, $($file:literal)+) => {
-        Script::new(concat!($head, include_str!("lua/time.lua"), $(include_str!(concat!("lua/", $file, ".lua"))),+))
+    (new_work $($file:literal)+) => { Script::new(concat!("#!lua\nlocal IS_FULL = false\n", script!(@ "time" $($file)+))) };
+    (once $shared:literal $verb:literal) => {
+        Script::new(concat!(script!(@), script!(@ $shared), "local function verb()\n", script!(@ $verb), "end\n", script!(@ "once")))
+            .with_receipt()
     };
+    ($($file:literal)+) => { Script::new(concat!(script!(@), script!(@ $($file)+))) };
+    (@) => { concat!("#!lua flags=allow-oom\nlocal IS_FULL = true\n", script!(@ "time")) };
+    (@ $($file:literal)+) => { concat!($(include_str!(concat!("lua/", $file, ".lua"))),+) };
 }
 
 pub(crate) static CLAIM: Script = script!(new_work "record" "claim").merging();
@@ -53,14 +56,14 @@ pub(crate) static CLAIM_WHEN_FULL: Script = script!("record" "claim").merging();
 pub(crate) static SETTLE: Script = script!("record" "settle" "settle_alone").merging();
 pub(crate) static GET: Script = script!("record" "get").merging();
 pub(crate) static VOUCH: Script = script!("record" "vouch").merging();
-pub(crate) static FORGET: Script = script!("record" "forget").once();
-pub(crate) static FORCE: Script = script!("record" "force").once();
+pub(crate) static FORGET: Script = script!(once "record" "forget");
+pub(crate) static FORCE: Script = script!(once "record" "force");
 
 pub(crate) static SETTLE_WITH: Script = script!("record" "settle" "queue/lists" "queue/settle_with");
 pub(crate) static ACCEPT: Script = script!(new_work "record" "queue/lists" "queue/accept");
 pub(crate) static ACCEPT_WHEN_FULL: Script = script!("record" "queue/lists" "queue/accept");
-pub(crate) static PUSH: Script = script!("queue/lists" "queue/push").once();
-pub(crate) static BURY: Script = script!("queue/lists" "queue/bury").once();
+pub(crate) static PUSH: Script = script!(once "queue/lists" "queue/push");
+pub(crate) static BURY: Script = script!(once "queue/lists" "queue/bury");
 pub(crate) static HOLD: Script = script!("queue/lists" "queue/hold");
 pub(crate) static RELEASE: Script = script!("queue/lists" "queue/release");
 pub(crate) static TAKE: Script = script!("queue/lists" "queue/take");
@@ -68,7 +71,7 @@ pub(crate) static FINISH: Script = script!("queue/lists" "queue/finish");
 pub(crate) static NOTE: Script = script!("queue/lists" "queue/note");
 pub(crate) static LOOK: Script = script!("queue/lists" "queue/look");
 pub(crate) static LIST: Script = script!("queue/lists" "queue/list");
-pub(crate) static UNBURY: Script = script!("queue/lists" "queue/unbury").once();
+pub(crate) static UNBURY: Script = script!(once "queue/lists" "queue/unbury");
 
 pub(crate) static MARK: Script = script!("mark");
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use einmal::claim::{Claim, Token};
+use einmal::claim::{Claim, ForgetAnswer, Token};
 use einmal::store::RecordQuery;
 use einmal::store::queue::{Attached, Entry, EntryId, QueueName};
 use einmal::{DedupStore, DedupStoreExt};
@@ -72,6 +72,9 @@ fn records_spread_by_default_and_such_a_store_has_no_queue() {
         let odd = ["{a}1", "{a}2", "{}", "}{", "{b"];
         work(&store, &odd).await;
         are_done(&store, &odd).await;
+        for id in odd {
+            assert_eq!(store.forget(&key(id)).await.unwrap(), ForgetAnswer::Forgotten, "a receipt fits {id}");
+        }
 
         let said = einmal::relay::Relay::builder(store).build().unwrap_err().to_string();
         assert!(said.contains("queue") && said.contains("`Placement::OneNode`"), "{said}");
