@@ -5,6 +5,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use einmal::Timestamp;
+use einmal::operator::is_unseen;
 use maud::{Markup, html};
 
 /// For tables and headings. A whole id fits.
@@ -51,13 +52,7 @@ fn shown(bytes: &[u8], most: usize, has_lines: bool) -> Markup {
 }
 
 fn spelled(c: char) -> Option<String> {
-    let is_unseen = matches!(
-        c,
-        '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{115f}' | '\u{1160}' | '\u{180e}' | '\u{200b}'..='\u{200f}'
-            | '\u{2060}'..='\u{206f}' | '\u{202a}'..='\u{202e}' | '\u{3164}' | '\u{feff}' | '\u{ffa0}'
-            | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}'
-    );
-    (c.is_control() || is_unseen || (c.is_whitespace() && c != ' ')).then(|| c.escape_default().to_string())
+    is_unseen(c).then(|| c.escape_default().to_string())
 }
 
 /// `12,345`.

@@ -3,9 +3,8 @@
 use std::fmt::Arguments;
 use std::io::{ErrorKind, Result, Write};
 
+use einmal::operator::is_unseen;
 use serde::Serialize;
-
-use crate::text::is_unsafe;
 
 /// What is done stays done, and the exit code says so, whoever listens.
 pub(crate) fn line(mut to: impl Write, line: Arguments<'_>) -> Result<()> {
@@ -22,7 +21,11 @@ pub(crate) fn json(value: &impl Serialize) -> Result<()> {
 pub(crate) fn to_json(value: &impl Serialize) -> Result<String> {
     let mut escaped = String::new();
     for c in serde_json::to_string(value)?.chars() {
-        if is_unsafe(c) { escaped.push_str(&format!("\\u{:04x}", u32::from(c))) } else { escaped.push(c) }
+        if is_unseen(c) {
+            escaped.extend(c.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")));
+        } else {
+            escaped.push(c);
+        }
     }
     Ok(escaped)
 }
@@ -38,3 +41,16 @@ macro_rules! remark {
 }
 
 pub(crate) use {remark, say};
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_cannot_be_seen_is_escaped_and_stays_the_same_json() {
+        let text = "ä \u{3164}\u{a0}\u{e0041}";
+        let json = to_json(&text).unwrap();
+        assert_eq!(json, r#""ä \u3164\u00a0\udb40\udc41""#);
+        assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);
+    }
+}

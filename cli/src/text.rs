@@ -2,17 +2,13 @@
 
 use std::time::Duration;
 
+use einmal::operator::is_unseen;
+
 /// The most bytes that are shown of one text. An id has up to 255 bytes, and must stay whole.
 const LONGEST: usize = 600;
 
-/// What a terminal obeys, what turns the line around, and what can't be seen.
-pub(crate) fn is_unsafe(c: char) -> bool {
-    c.is_control()
-        || matches!(c, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
-}
-
 fn push(to: &mut String, c: char) {
-    if is_unsafe(c) { to.extend(c.escape_default()) } else { to.push(c) }
+    if is_unseen(c) { to.extend(c.escape_default()) } else { to.push(c) }
 }
 
 /// On one line, and cut when it is long.

@@ -17,7 +17,8 @@
 //! # }
 //! ```
 //!
-//! Ids, reasons and headers in what it answers are users' text. Whoever shows them must escape them.
+//! Ids, reasons and headers in what it answers are users' text. Whoever shows them must escape them, and spell out what
+//! [can't be seen](is_unseen).
 
 // `overview`, `workers`, `keys` and `letters` look. A `selection` of letters goes to `redrive` or `archive`. `collect` brings
 // letters from a broker, and `audit` says who did what. What has to be remembered for all that is in `tables` and `marks`.
@@ -31,6 +32,7 @@ mod overview;
 pub(crate) mod redrive;
 mod selection;
 pub(crate) mod tables;
+mod text;
 pub(crate) mod workers;
 
 use std::fmt;
@@ -49,6 +51,7 @@ pub use letters::{Group, Letter, LetterKind};
 pub use overview::{Overview, Queue};
 pub use redrive::{Preview, Redrive, RedriveCounts, RedriveOptions, RedriveState, Started};
 pub use selection::{Filter, MAX_SELECTION, Selection};
+pub use text::is_unseen;
 pub use workers::Report;
 
 /// The longest that the store is waited for.
