@@ -36,13 +36,13 @@ pub struct Idempotent<S, H = ()> {
     store: Arc<S>,
     pub(crate) handler: Arc<H>,
     /// Places, by their bytes, of outcomes that are stored with nobody waiting for it.
-    late: Arc<Semaphore>,
+    background: Arc<Semaphore>,
 }
 
 impl<S, H> Clone for Idempotent<S, H> {
     fn clone(&self) -> Self {
         let (flow, store) = (Arc::clone(&self.flow), Arc::clone(&self.store));
-        Self { flow, store, handler: Arc::clone(&self.handler), late: Arc::clone(&self.late) }
+        Self { flow, store, handler: Arc::clone(&self.handler), background: Arc::clone(&self.background) }
     }
 }
 
@@ -113,7 +113,12 @@ fn check_commits_many(store: &impl TransactionalStore, field: &'static str) -> R
 impl<S: DedupStore, H> Idempotent<S, H> {
     pub(crate) fn of(store: Arc<S>, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
         let flow = Arc::new(settings.flow(Arc::<S>::clone(&store))?);
-        Ok(Self { flow, store, handler: Arc::new(handler), late: Arc::new(Semaphore::new(run::LATE_MOST)) })
+        Ok(Self {
+            flow,
+            store,
+            handler: Arc::new(handler),
+            background: Arc::new(Semaphore::new(run::BACKGROUND_MOST)),
+        })
     }
 
     /// The store.

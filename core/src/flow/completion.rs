@@ -32,7 +32,7 @@ impl Completion {
         lease.is_effect_open = true;
         let (result, max) = (effect.reply.0, lease.claim().rules.max_result);
         if let Some(len) = result.as_ref().map(Bytes::len).filter(|len| *len > max && lease.is_claimed()) {
-            let (key, position, attempt) = lease.names();
+            let (key, position, attempt) = lease.log_fields();
             tracing::error!(%key, position, attempt, len, max, "the result is too long and is not kept for repeats");
         }
         let sent =

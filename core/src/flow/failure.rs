@@ -67,7 +67,7 @@ async fn write(
 pub(super) fn of_commit(flow: &Flow, lease: &Lease, unsettled: Unsettled) -> NotDone {
     match unsettled {
         Unsettled::OutcomeUnknown(Some(error)) if error.kind() == StoreErrorKind::Misuse => {
-            let (key, position, attempt) = lease.names();
+            let (key, position, attempt) = lease.log_fields();
             tracing::warn!(%key, position, attempt, %error, "the handler's transaction was refused");
             retry(flow, lease.claim(), None, Some(error.to_string()))
         }

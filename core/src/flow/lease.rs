@@ -175,14 +175,14 @@ impl Lease {
             .filter(|_| self.is_ignored || matches!(verb, Verb::Complete { .. } | Verb::DeadLettered))
     }
 
-    fn is_given_back(&self) -> bool {
+    fn may_be_given_back(&self) -> bool {
         let is_kept =
             |leases: &Leases| leases.keeps_open_effects && self.is_effect_open && self.is_enforced();
         self.renewed.as_ref().is_some_and(|(leases, _)| !is_kept(leases))
     }
 
     /// Key, position and attempt, for a line of the log.
-    pub(super) fn names(&self) -> (&DedupKey, Option<impl tracing::Value>, u32) {
+    pub(super) fn log_fields(&self) -> (&DedupKey, Option<impl tracing::Value>, u32) {
         (&self.claim().key, self.held.position.as_ref().map(tracing::field::display), self.claim().attempt())
     }
 
@@ -194,13 +194,13 @@ impl Lease {
     /// Gives claims back uncharged, and tries that once. Should it fail, they lapse.
     pub(crate) async fn give_back_all(mut all: Vec<Self>) {
         all.iter_mut().for_each(|lease| (lease.gives_back, lease.is_ignored) = (false, false));
-        all.retain(Self::is_given_back);
+        all.retain(Self::may_be_given_back);
         let Some((leases, _)) = all.first().and_then(|first| first.renewed.as_ref()) else { return };
         let requests =
             all.iter().map(|lease| lease.request(Verb::Release { delay: Duration::ZERO }, None)).collect();
         let answers = leases.client.write(requests, GIVE_BACK_MOST).await;
         for (lease, answer) in all.iter().zip(answers) {
-            let (key, position, attempt) = lease.names();
+            let (key, position, attempt) = lease.log_fields();
             match answer {
                 Ok(SettleAnswer::Applied(_)) => {}
                 Ok(SettleAnswer::Refused(refusal)) => drop(leases.client.refused(refusal)),

@@ -117,7 +117,7 @@ pub(super) fn not_done(flow: &Flow, lease: &Lease, not_done: NotDone) -> Disposi
             asked.unwrap_or_default().min(flow.policy.rules().max_delay)
         }
         NotDone::Stopped(problem) => {
-            let (key, position, attempt) = lease.names();
+            let (key, position, attempt) = lease.log_fields();
             tracing::warn!(%key, position, attempt, %problem, "what the handler wrote or sent was not committed");
             Duration::ZERO
         }

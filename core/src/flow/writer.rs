@@ -148,7 +148,7 @@ impl<'a, E: Entry> Writer<'a, E> {
                     Some(Err(not_known(&entry, None)))
                 }
                 Some(Err(error)) if held_up.is_none() => {
-                    let (key, position, attempt) = entry.lease().names();
+                    let (key, position, attempt) = entry.lease().log_fields();
                     tracing::warn!(%key, position, attempt, %error, verb = ?entry.verb(), "the store failed; sending it again");
                     held_up = Some(error);
                     None
@@ -180,11 +180,8 @@ fn send<'a, 'e, E: Entry + 'e>(
     back_off: Duration,
 ) -> Call<'a> {
     let group = |lease: &Lease| order.group().filter(|_| lease.is_enforced());
-    let can_attach = flow.outbox.is_some() || entries.clone().any(|entry| entry.lease().held.job.is_some());
-    let mut attached = if can_attach { entries.clone().map(E::attached).collect() } else { Vec::new() };
-    if attached.iter().all(Option::is_none) {
-        attached.clear();
-    }
+    let any_attached = entries.clone().any(|entry| entry.attached().is_some());
+    let attached = if any_attached { entries.clone().map(E::attached).collect() } else { Vec::new() };
     let requests = entries.map(|entry| entry.lease().request(entry.verb(), group(entry.lease()))).collect();
     Box::pin(async move {
         if !back_off.is_zero() {

@@ -209,9 +209,9 @@ impl<S: DedupStore, H> Idempotent<S, H> {
 
 const ASK_AGAIN: Duration = Duration::from_millis(250);
 /// What the outcomes may take, in bytes, that wait for the store without a caller.
-pub(crate) const LATE_MOST: usize = 64 * 1024 * 1024;
+pub(crate) const BACKGROUND_MOST: usize = 64 * 1024 * 1024;
 /// What one takes beside its result, in bytes, roughly.
-const LATE_OVERHEAD: u32 = 4096;
+const BACKGROUND_OVERHEAD: u32 = 4096;
 
 impl<S: DedupStore, H> Idempotent<S, H> {
     /// `keep` makes of what the work returns the caller's value and what is stored.
@@ -297,7 +297,9 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         let has_sent = completion.has_sent();
         match &why_not {
             None => drop(completion.finish(flow)),
-            Some(RunError::Unsettled(Unsettled::OutcomeUnknown(None))) => self.complete_late(completion),
+            Some(RunError::Unsettled(Unsettled::OutcomeUnknown(None))) => {
+                self.complete_in_background(completion)
+            }
             Some(RunError::Unsettled(why) | RunError::NotCommitted(why)) if !why.leaves_claim() => {}
             // Refused where the outcome is stored after all, which the next call then tells.
             Some(_) => completion.lease.give_back().await,
@@ -311,10 +313,10 @@ impl<S: DedupStore, H> Idempotent<S, H> {
 
     /// Goes on storing the outcome of a caller who has waited long enough, so that its next try finds it. Where too much
     /// waits already, the claim is left to end by itself.
-    fn complete_late(&self, mut completion: Completion) {
+    fn complete_in_background(&self, mut completion: Completion) {
         let (key, attempt) = (completion.lease.claim().key.clone(), completion.lease.claim().attempt());
-        let size = u32::try_from(completion.size()).unwrap_or(u32::MAX).saturating_add(LATE_OVERHEAD);
-        let Ok(place) = Arc::clone(&self.late).try_acquire_many_owned(size) else {
+        let size = u32::try_from(completion.size()).unwrap_or(u32::MAX).saturating_add(BACKGROUND_OVERHEAD);
+        let Ok(place) = Arc::clone(&self.background).try_acquire_many_owned(size) else {
             return tracing::error!(%key, attempt, "too many outcomes wait for the store; this one is given up");
         };
         let flow = Arc::clone(&self.flow);
