@@ -171,8 +171,9 @@ impl<'a> Frame<'a> {
 
     /// All that are whole anywhere in `bytes`, under either mark.
     pub(super) fn anywhere(bytes: &'a [u8], marks: [Option<Mark>; 2]) -> impl Iterator<Item = Self> {
+        let [one, other] = marks.map(|mark| mark.map_or(0, |[first, ..]| first));
         let at = move |at: usize| marks.iter().flatten().find_map(|mark| Self::at(bytes.get(at..)?, *mark));
-        (0..bytes.len()).filter_map(at)
+        memchr::memchr2_iter(one, other, bytes).filter_map(at)
     }
 
     /// Adds its entries to `batch`; `None` when they are no entries.
