@@ -144,7 +144,7 @@ pub(crate) struct Stored {
     /// `None` for a plain message that was sent to this queue.
     pub(super) keyed: Option<(DedupKey, Option<Fingerprint>)>,
     /// Of what is, or was, a dead letter.
-    about: Option<About>,
+    pub(super) about: Option<About>,
 }
 
 impl Stored {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::job::{self, Job, Stored};
 use super::{JobError, Jobs, Kept, history};
 use crate::claim::Phase;
-use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetters};
+use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetters, operation_id};
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::store::queue::{AcceptAnswer, AcceptRequest, History, Listed, Which};
@@ -26,6 +26,8 @@ pub struct DeadJob {
     /// Its attempts, and the words of the last.
     pub history: History,
     number: u64,
+    /// [`DeadLetter::id`], which says in which generation its key has failed.
+    id: Option<String>,
 }
 
 /// So any worker can keep its dead letters in the store.
@@ -54,14 +56,16 @@ impl Jobs {
     pub async fn dead_letters(&self, limit: usize) -> Result<Vec<DeadJob>, JobError> {
         let (shared, mut after) = (&*self.shared, None::<Bytes>);
         let dead = |Listed { number, body, history, reason, .. }| {
-            let (delivery, keyed) =
-                Stored::read(&shared.queue, &body).map(|job| (job.delivery, job.keyed)).unzip();
+            let job = Stored::read(&shared.queue, &body);
+            let id = job.as_ref().and_then(|job| job.about.as_ref()?.id.clone());
+            let (delivery, keyed) = job.map(|job| (job.delivery, job.keyed)).unzip();
             DeadJob {
                 key: keyed.flatten().map(|(key, _)| key),
                 delivery,
                 reason: reason.unwrap_or_default(),
                 history,
                 number,
+                id,
             }
         };
         loop {
@@ -74,7 +78,7 @@ impl Jobs {
     }
 
     /// Has a dead letter run again, with all its attempts, and then removes the letter. `false`, and nothing changes, when
-    /// its key is done or open by now, or it can't be read.
+    /// its key is done, open or has failed anew by now, or it can't be read.
     ///
     /// # Errors
     /// See [`dead_letters`](Self::dead_letters). Also while the queue is full.
@@ -85,9 +89,12 @@ impl Jobs {
             .call(shared.store.get(key))
             .await?
             .filter(|record| matches!(record.phase, Phase::Failed(_)));
+        let failed_in = failed.map(|record| record.generation);
+        if failed_in.zip(letter.id.as_ref()).is_some_and(|(now, id)| *id != operation_id(key, now)) {
+            return Ok(false);
+        }
         let content = Job::of_delivery("", delivery).compared_by(None).content(key);
         let entry = job::entry(&shared.queue, key, &content, Duration::ZERO)?;
-        let failed_in = failed.map(|record| record.generation);
         let answers = shared
             .accept(vec![AcceptRequest { key: key.clone(), fingerprint: None, failed_in, entry }])
             .await?;

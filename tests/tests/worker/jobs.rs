@@ -213,6 +213,20 @@ async fn what_is_given_up_is_kept_and_can_be_redriven_once() {
 }
 
 #[tokio::test]
+async fn a_letter_that_was_redriven_does_not_reopen_the_next_failure() {
+    let bench = Bench::new();
+    let _working = bench.start(async |_: Context| Err::<(), _>(Failure::reject("no")));
+    bench.enqueue("a").await;
+    bench.drained().await;
+    let first = bench.jobs.dead_letters(10).await.unwrap().remove(0);
+    assert!(bench.jobs.redrive(&first).await.unwrap());
+    bench.drained().await;
+    assert!(!bench.jobs.redrive(&first).await.unwrap());
+    let [second] = &bench.jobs.dead_letters(10).await.unwrap()[..] else { panic!("one letter") };
+    assert!(bench.jobs.redrive(second).await.unwrap());
+}
+
+#[tokio::test]
 async fn a_job_stays_until_its_dead_letter_is_confirmed() {
     let (bench, letters) = (Bench::new(), Letters::default());
     letters.fail(3);
