@@ -73,7 +73,7 @@ async fn cell(args: &Args, subject: Subject, connections: usize, accepts: bool) 
     let place = tempfile::tempdir_in(&args.dir)?;
     let server = Server::start(subject, accepts, place.path())?;
     let mut clients = Clients::connect(server.address, connections).await?;
-    let keys = if accepts { Keys::accepted() } else { Keys::fresh(u64::MAX) };
+    let keys = if accepts { Keys::accepted() } else { Keys::fresh(u64::MAX) }.at(args.rate);
     let warm_up = clients.run(&keys, WARM_UP).await?;
     let told = clients.run(&keys, Duration::from_secs_f64(args.seconds)).await?;
 

@@ -28,6 +28,8 @@ pub(crate) struct Keys {
     again: Option<bool>,
     /// How each answer must begin.
     status: &'static [u8],
+    /// So many a second, where clients don't send as soon as they have an answer.
+    rate: Option<u32>,
 }
 
 const CREATED: &[u8] = b"HTTP/1.1 201";
@@ -35,17 +37,22 @@ const CREATED: &[u8] = b"HTTP/1.1 201";
 impl Keys {
     /// So many, each once.
     pub(crate) const fn fresh(of: u64) -> Self {
-        Self { next: Cell::new(0), of, again: None, status: CREATED }
+        Self { next: Cell::new(0), of, again: None, status: CREATED, rate: None }
     }
 
     /// Each once, and answered by 202.
     pub(crate) const fn accepted() -> Self {
-        Self { next: Cell::new(0), of: u64::MAX, again: None, status: b"HTTP/1.1 202" }
+        Self { next: Cell::new(0), of: u64::MAX, again: None, status: b"HTTP/1.1 202", rate: None }
     }
 
     /// The first so many again and again.
     pub(crate) const fn known(of: u64, replayed: bool) -> Self {
-        Self { next: Cell::new(0), of, again: Some(replayed), status: CREATED }
+        Self { next: Cell::new(0), of, again: Some(replayed), status: CREATED, rate: None }
+    }
+
+    pub(crate) const fn at(mut self, rate: Option<u32>) -> Self {
+        self.rate = rate;
+        self
     }
 
     fn take(&self) -> Option<u64> {
@@ -70,9 +77,10 @@ impl Clients {
 
     /// Sends requests for so long, or until there is no key left. Each that was begun is finished.
     pub(crate) async fn run(&mut self, keys: &Keys, time: Duration) -> Result<Told> {
-        let began = now();
+        let (began, first) = (now(), keys.next.get());
         // All at once on this thread: what one of them waits for, the others use.
-        let times = try_join_all(self.0.iter_mut().map(|client| client.run(keys, began, time))).await?;
+        let times =
+            try_join_all(self.0.iter_mut().map(|client| client.run(keys, (began, first), time))).await?;
         let seconds = began.elapsed().as_secs_f64();
         let mut times: Vec<u32> = times.into_iter().flatten().collect();
         times.sort_unstable();
@@ -107,10 +115,15 @@ impl Client {
     }
 
     /// The time of each request, in microseconds.
-    async fn run(&mut self, keys: &Keys, began: Instant, time: Duration) -> Result<Vec<u32>> {
+    async fn run(&mut self, keys: &Keys, (began, first): (Instant, u64), time: Duration) -> Result<Vec<u32>> {
         let (mut times, mut sent) = (Vec::new(), now());
         while sent - began < time {
             let Some(key) = keys.take() else { break };
+            if let Some(rate) = keys.rate {
+                let due = began + Duration::from_secs(key - first) / rate;
+                tokio::time::sleep_until(due.into()).await;
+                sent = now();
+            }
             let replayed = self.ask(key, keys.status).await?;
             ensure!(replayed == keys.again.unwrap_or(false), "key {key}: replayed is {replayed}");
             let answered = now();

@@ -58,6 +58,9 @@ struct Args {
     /// Only the time to a 202, beside that to a kept response of the same subject, with fresh keys.
     #[arg(long)]
     accepted: bool,
+    /// With `--accepted`: so many requests a second for both answers, and not as many as can be.
+    #[arg(long, requires = "accepted", value_parser = clap::value_parser!(u32).range(1..))]
+    rate: Option<u32>,
     /// Where the stores lie. It must be on a disk.
     #[arg(long, default_value_os_t = einmal_bench::scratch())]
     dir: PathBuf,
