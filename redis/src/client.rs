@@ -35,8 +35,8 @@ use crate::scripts::Script;
 /// How often a call is sent before its caller hears of it; and the wait before that, where a slot is on its way.
 const MOST_TRIES: u32 = 6;
 const BETWEEN_TRIES: Duration = Duration::from_millis(20);
-/// All tries of a call, with their connecting, wait less often than this for the `timeout`.
-const WAITS: u32 = 100;
+/// A receipt is kept for so many times the `timeout`. It must outlast all tries of its call, with their connecting.
+const RECEIPT_TIMEOUTS: u32 = 100;
 
 /// One run of a script. It has a key, and all its keys have one slot.
 #[derive(Debug)]
@@ -96,7 +96,7 @@ impl Client {
     pub(crate) async fn call(&self, mut call: Call) -> Result<Reply, Trouble> {
         let slot = call.keys.first().map_or(0, |key| self.slot(key));
         if call.script.has_receipt {
-            let kept_for = (self.config.timeout * WAITS).max(Duration::from_secs(60));
+            let kept_for = (self.config.timeout * RECEIPT_TIMEOUTS).max(Duration::from_secs(60));
             call.keys.extend(self.keys.receipts().find(|receipt| self.slot(receipt) == slot));
             call.arguments.push(kept_for.as_millis().to_string().into());
         }
