@@ -14,6 +14,8 @@ fn a_dry_run_writes_nothing_and_its_numbers_come_true() {
     desk.fix();
     desk.ends(0, "force orders a-2 --yes");
     desk.deliver("a-2");
+    // The writer notes a batch after its answer, and before it takes the next call.
+    desk.ends(0, "dead-letters");
     // Its head counts the batches that were written.
     let log = || std::fs::read(format!("{}/einmal.started", desk.address)).unwrap();
     let before = log();
