@@ -93,7 +93,7 @@ pub(crate) fn read<B>(record: &Bytes) -> Result<Response<Body<B>>, Option<Status
 
 /// What is kept of the response, and whether that is all of it.
 pub(crate) fn read_any<B>(record: &Bytes) -> Option<(Response<Body<B>>, bool)> {
-    let (head, body) = postcard::take_from_bytes::<Head<'_>>(record.strip_prefix(&[FORMAT])?).ok()?;
+    let (head, body) = split(record)?;
     let mut headers = HeaderMap::with_capacity(head.headers.len() + 1);
     for (name, value) in &head.headers {
         headers.append(name.parse::<HeaderName>().ok()?, HeaderValue::from_bytes(value).ok()?);
@@ -102,6 +102,15 @@ pub(crate) fn read_any<B>(record: &Bytes) -> Option<(Response<Body<B>>, bool)> {
     *response.status_mut() = StatusCode::from_u16(head.status).ok()?;
     *response.headers_mut() = headers;
     Some((response, head.whole))
+}
+
+/// Whether it is the record of a response whose body is not kept.
+pub(crate) fn lacks_body(record: &[u8]) -> bool {
+    split(record).is_some_and(|(head, _)| !head.whole)
+}
+
+fn split(record: &[u8]) -> Option<(Head<'_>, &[u8])> {
+    postcard::take_from_bytes(record.strip_prefix(&[FORMAT])?).ok()
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ impl Ticket {
     }
 
     pub(crate) async fn is_cancelled(&self) -> Result<bool, StoreError> {
-        Ok(self.shared.queue()?.note(self.id, Noting::Read).await?.is_some_and(|progress| progress.cancel))
+        self.shared.queue()?.is_cancelled(self.id).await
     }
 
     pub(crate) async fn cancel_requested(&self) {

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Once, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::Notify;
 
 use super::{Bound, Outbox};
 use crate::clock::{Clock, timeout};
@@ -34,12 +34,16 @@ pub(crate) struct Open {
     /// Its worker has been told to stop.
     is_left: AtomicBool,
     /// Other queues that nobody holds, and since when; `None` once that has been said.
-    strays: std::sync::Mutex<BTreeMap<QueueName, Option<Duration>>>,
+    strays: Mutex<BTreeMap<QueueName, Option<Duration>>>,
     watched: Once,
     clock: Arc<dyn Clock>,
-    /// When the store was last looked at, and how that went. Held by who looks.
-    looked: Mutex<Option<(Duration, Result<(), StoreError>)>>,
+    looked: Mutex<Option<Looked>>,
+    /// Held by who looks, and by nobody else: a line that has formed at a fair lock would never end under load.
+    looking: tokio::sync::Mutex<()>,
 }
+
+/// When the store was last looked at, and how that went.
+type Looked = (Duration, Result<(), StoreError>);
 
 #[derive(Debug)]
 struct Declared {
@@ -108,9 +112,10 @@ impl Open {
             destinations,
             clock,
             looked: Mutex::default(),
+            looking: tokio::sync::Mutex::default(),
             of_jobs: false,
             is_left: AtomicBool::new(false),
-            strays: std::sync::Mutex::default(),
+            strays: Mutex::default(),
             watched: Once::new(),
         })
     }
@@ -178,24 +183,31 @@ impl Open {
     }
 
     async fn look(&self) -> Result<(), StoreError> {
-        let mut looked = self.looked.lock().await;
-        let is_good = matches!(*looked, Some((_, Ok(())))) && self.full().is_none();
-        let fresh = if is_good { FRESH } else { FRESH_WHEN_FULL };
-        if looked.as_ref().is_none_or(|(at, _)| self.clock.monotonic() >= *at + fresh) {
-            let counts = timeout(
-                &*self.clock,
-                LOOK_MOST,
-                self.store.queue().ok_or_else(crate::store::no_queue)?.look(),
-            )
-            .await;
-            let seen = counts.unwrap_or_else(|| Err(no_answer(LOOK_MOST))).map(|counts| self.saw(&counts));
-            *looked = Some((self.clock.monotonic(), seen));
+        if self.is_stale() {
+            let _only = self.looking.lock().await;
+            if self.is_stale() {
+                let queue = self.store.queue().ok_or_else(crate::store::no_queue)?;
+                let counts = timeout(&*self.clock, LOOK_MOST, queue.look()).await;
+                let seen = counts.unwrap_or_else(|| Err(no_answer(LOOK_MOST))).map(|counts| self.saw(&counts));
+                *self.looked() = Some((self.clock.monotonic(), seen));
+            }
         }
-        match &*looked {
+        match &*self.looked() {
             // A store that is away is met by the claim.
             Some((_, Err(error))) if !error.is_retryable() => Err(error.clone()),
             _ => self.full().map_or(Ok(()), Err),
         }
+    }
+
+    fn looked(&self) -> MutexGuard<'_, Option<Looked>> {
+        self.looked.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_stale(&self) -> bool {
+        self.looked().as_ref().is_none_or(|(at, seen)| {
+            let fresh = if seen.is_ok() && self.full().is_none() { FRESH } else { FRESH_WHEN_FULL };
+            self.clock.monotonic() >= *at + fresh
+        })
     }
 
     fn saw(&self, counts: &[Counts]) {

@@ -124,6 +124,14 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     /// [`Misuse`](crate::StoreErrorKind::Misuse) for a note of more than [`MAX_NOTE`] bytes.
     async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>, StoreError>;
 
+    /// Whether somebody has asked to cancel an accepted entry. It is asked before each job, and MAY answer ahead of the disk.
+    ///
+    /// # Errors
+    /// When the store failed.
+    async fn is_cancelled(&self, id: EntryId) -> Result<bool, StoreError> {
+        Ok(self.note(id, Noting::Read).await?.is_some_and(|progress| progress.cancel))
+    }
+
     /// Stores as a dead letter what has not been in the queue, such as a broker's message.
     ///
     /// # Errors

@@ -149,7 +149,7 @@ fn request(acceptor: &Acceptor, context: Context) -> Result<Request<Bytes>, Fail
 
 async fn record<R: http_body::Body<Data = Bytes>>(route: &Route, parts: response::Parts, body: R) -> Bytes {
     let record = route.record::<R, ()>(parts, body).await.record.unwrap_or_default();
-    if replay::read_any::<()>(&record).is_some_and(|(_, is_whole)| !is_whole) {
+    if replay::lacks_body(&record) {
         tracing::warn!(
             max = route.max_response,
             "the response is too long or a stream: its client gets it without a body"

@@ -1,9 +1,9 @@
 //! What a client is told of an operation: its status, and its result.
 
-use bytes::Bytes;
 use einmal::jobs::Status;
 use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, LOCATION, RETRY_AFTER, VARY};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use super::Acceptor;
@@ -20,7 +20,11 @@ const OPERATION_LOCATION: HeaderName = HeaderName::from_static("operation-locati
 impl Acceptor {
     /// The 202 of an operation whose status is at `address`.
     pub(super) fn accepted<R>(&self, address: &str) -> Response<Body<R>> {
-        self.open(StatusCode::ACCEPTED, address, json!({ "status": "running" }))
+        #[derive(Serialize)]
+        struct Running {
+            status: &'static str,
+        }
+        self.open(StatusCode::ACCEPTED, address, Running { status: "running" })
     }
 
     /// Its final response; 202 while it has none.
@@ -66,7 +70,7 @@ impl Acceptor {
         document(StatusCode::OK, address, members)
     }
 
-    fn open<R>(&self, code: StatusCode, address: &str, members: Value) -> Response<Body<R>> {
+    fn open<R>(&self, code: StatusCode, address: &str, members: impl Serialize) -> Response<Body<R>> {
         let mut response = document(code, address, members);
         let headers = response.headers_mut();
         headers.insert(RETRY_AFTER, problem::seconds(self.settings.retry_after));
@@ -74,7 +78,7 @@ impl Acceptor {
         if code == StatusCode::ACCEPTED {
             headers.extend(HeaderValue::from_str(address).ok().map(|value| (OPERATION_LOCATION, value)));
             headers.extend(
-                HeaderValue::try_from(format!("{address}{RESULT}")).ok().map(|value| (LOCATION, value)),
+                HeaderValue::try_from([address, RESULT].concat()).ok().map(|value| (LOCATION, value)),
             );
         }
         response
@@ -138,14 +142,19 @@ fn answered(response: &Response<Body<()>>, is_whole: bool) -> Value {
     json!({ "status": "failed", "response": head, "error": error })
 }
 
-fn document<R>(code: StatusCode, address: &str, mut members: Value) -> Response<Body<R>> {
-    if let Some(members) = members.as_object_mut() {
-        members.extend([
-            ("operation".to_owned(), address.into()),
-            ("result".to_owned(), format!("{address}{RESULT}").into()),
-        ]);
+fn document<R>(code: StatusCode, address: &str, members: impl Serialize) -> Response<Body<R>> {
+    #[derive(Serialize)]
+    struct Document<'a, M> {
+        operation: &'a str,
+        result: String,
+        #[serde(flatten)]
+        members: M,
     }
-    let mut response = Response::new(Body::whole(Bytes::from(format!("{members}\n"))));
+    let document = Document { operation: address, result: [address, RESULT].concat(), members };
+    // It is written into memory, and its keys are text.
+    let mut json = serde_json::to_vec(&document).unwrap_or_default();
+    json.push(b'\n');
+    let mut response = Response::new(Body::whole(json.into()));
     *response.status_mut() = code;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

@@ -1,4 +1,4 @@
-//! The queue of the embedded store. Every call runs on the writer's thread, within a batch, and is answered when that is
+//! The queue of the embedded store. A call runs on the writer's thread, within a batch, and is answered when that is
 //! durable: so nothing is taken that a crash could undo. A batch that changes nothing is not synced.
 
 use std::fmt;
@@ -166,6 +166,14 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
     async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
         ordered::check(&noting)?;
         self.access(0, move |access| access.note(id, noting)).await
+    }
+
+    /// Not on the writer's thread, where it would wait for the sync of others' writes.
+    async fn is_cancelled(&self, id: EntryId) -> Result<bool> {
+        let shared = &self.handle.shared;
+        shared.check()?;
+        let progress = shared.on_disk(|disk| ordered::progress(&Drafted(disk, &mut Batch::new()), id))?;
+        Ok(progress.is_some_and(|progress| progress.cancel))
     }
 
     async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<()> {

@@ -80,6 +80,11 @@ pub(crate) fn check(noting: &Noting) -> Result<()> {
     }
 }
 
+/// What is noted of an accepted entry.
+pub(crate) fn progress(rows: &dyn Rows, id: EntryId) -> Result<Option<Progress>> {
+    rows.get(&layout::note_key(id))?.map(|found| layout::decode(&found)).transpose()
+}
+
 impl Access<'_> {
     fn lists(&mut self, queue: &QueueName) -> (&mut Lists, &mut dyn Rows) {
         (self.queues.lists.entry(queue.clone()).or_insert_with(|| Lists::new(queue)), self.rows)
@@ -161,15 +166,13 @@ impl Access<'_> {
     }
 
     pub(crate) fn note(&mut self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
-        let key = layout::note_key(id);
-        let Some(found) = self.rows.get(&key)? else { return Ok(None) };
-        let mut progress: Progress = layout::decode(&found)?;
+        let Some(mut progress) = progress(self.rows, id)? else { return Ok(None) };
         match noting {
             Noting::Read => return Ok(Some(progress)),
             Noting::Write(note) => progress.note = note,
             Noting::Cancel => progress.cancel = true,
         }
-        self.rows.set(key, Some(layout::encode(&progress, &[])?));
+        self.rows.set(layout::note_key(id), Some(layout::encode(&progress, &[])?));
         Ok(Some(progress))
     }
 

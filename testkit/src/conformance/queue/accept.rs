@@ -146,7 +146,11 @@ pub async fn notes_live_as_long_as_their_entry<H: Harness>(harness: &H) {
     let note = Bytes::from(vec![0; MAX_NOTE]);
     assert_eq!(desk.queue().note(plain.id, Noting::Cancel).await.unwrap(), None);
     assert_eq!(desk.queue().note(a, Noting::Read).await.unwrap(), Some(Progress::default()));
+    assert!(!desk.queue().is_cancelled(a).await.unwrap());
     desk.queue().note(a, Noting::Cancel).await.unwrap();
+    for (id, is_cancelled) in [(a, true), (b, false), (plain.id, false)] {
+        assert_eq!(desk.queue().is_cancelled(id).await.unwrap(), is_cancelled);
+    }
     let progress = Some(Progress { note: note.clone(), cancel: true });
     assert_eq!(desk.queue().note(a, Noting::Write(note)).await.unwrap(), progress);
     let too_long = desk.queue().note(a, Noting::Write(vec![0; MAX_NOTE + 1].into())).await;

@@ -99,6 +99,13 @@ pub(super) struct Row<B = Bytes> {
     short: B,
 }
 
+/// All that it takes to remove an entry whose body is in its row.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Short {
+    pub(super) len: u64,
+    pub(super) note: Option<EntryId>,
+}
+
 /// Makes the keys of one queue.
 #[derive(Debug)]
 pub(super) struct Keys(Vec<u8>);
@@ -173,9 +180,8 @@ impl<B: AsRef<[u8]>> Row<B> {
 }
 
 impl Row {
-    /// Whether no other row belongs to it.
-    pub(super) const fn is_single(&self) -> bool {
-        self.parts.is_none() && !self.has_note
+    pub(super) fn as_short(&self) -> Option<Short> {
+        self.parts.is_none().then(|| Short { len: self.len, note: self.has_note.then_some(self.id) })
     }
 
     pub(super) fn get(rows: &dyn Rows, key: &[u8]) -> Result<Option<Self>> {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::Result;
 use super::aside::{Aside, Wait};
-use super::layout::{self, ASIDE, DEAD, DELAYED, Keys, READY, Row, Rows, State};
+use super::layout::{self, ASIDE, DEAD, DELAYED, Keys, READY, Row, Rows, Short, State};
 use crate::clock::Timestamp;
 use crate::store::queue::{Entry, History, Place, QueueName, Verdict};
 
@@ -19,9 +19,9 @@ pub(super) struct Lists {
     keys: Keys,
     state: State,
     is_saved: bool,
-    /// Ready entries that were given out. All others come behind `seen`. With its length, if an entry is a single row: it is
-    /// then removed without a read, which costs a third of the relay's rate behind a large backlog.
-    given: BTreeMap<u64, Option<u64>>,
+    /// Ready entries that were given out. All others come behind `seen`. One with a short body is removed without a
+    /// read, which costs a third of the relay's rate behind a large backlog.
+    given: BTreeMap<u64, Option<Short>>,
     seen: u64,
     /// Time and number of the first that is delayed.
     next_due: Option<[u64; 2]>,
@@ -157,9 +157,10 @@ impl Lists {
         now: Timestamp,
     ) -> Result<()> {
         let Place { number, order, .. } = place;
-        if let (Verdict::Done, Some(&Some(len))) = (&verdict, self.given.get(&number)) {
+        if let (Verdict::Done, Some(&Some(Short { len, note }))) = (&verdict, self.given.get(&number)) {
             self.remove_ready(rows, number);
             self.count_off(len);
+            note.into_iter().for_each(|id| rows.set(layout::note_key(id), None));
             return Ok(());
         }
         let aside = self.aside.get(order).map(|_| self.keys.key(ASIDE, &[order, number]));

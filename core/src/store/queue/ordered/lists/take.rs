@@ -103,20 +103,30 @@ impl Lists {
             if unseen == 0 || taking.is_full(if moved < AT_ONCE { taking.take.limit } else { 0 }) {
                 return Ok(());
             }
-            let page =
-                self.scan(rows, READY, &[], self.seen.max(self.state.gone), unseen.min(room).min(AT_ONCE))?;
+            let page = self.next_ready(rows, unseen, room.min(AT_ONCE))?;
             page.first().ok_or_else(layout::undecodable)?;
             for (number, row) in page {
                 if taking.is_full(taking.take.limit) {
                     return Ok(());
                 }
                 self.seen = number;
-                self.given.insert(number, row.is_single().then_some(row.len));
+                self.given.insert(number, row.as_short());
                 if !taking.skips(number) {
                     moved += usize::from(self.give_or_put_aside(rows, taking, number, row)?);
                 }
             }
         }
+    }
+
+    /// The first of the `unseen` ready entries.
+    fn next_ready(&self, rows: &dyn Rows, unseen: usize, limit: usize) -> Result<Vec<(u64, Row)>> {
+        let after = self.seen.max(self.state.gone);
+        if unseen > limit || after + unseen as u64 != self.state.last {
+            return self.scan(rows, READY, &[], after, unseen.min(limit));
+        }
+        // The taker keeps up, so they are still in memory. A scan would look into each of the database's tables too.
+        let get = |number| Row::get(rows, &self.keys.key(READY, &[number]))?.ok_or_else(layout::undecodable);
+        (after + 1..=self.state.last).map(|number| Ok((number, get(number)?))).collect()
     }
 
     /// Whether it went aside.
