@@ -7,6 +7,7 @@
 // has to `wait`. `operators` brings dead letters back.
 mod budget;
 mod builder;
+mod erased;
 mod health;
 mod housekeeping;
 mod intake;
@@ -28,10 +29,12 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
+use self::erased::AnySource;
 use crate::clock::timeout;
 use crate::error::{InvalidSetting, StoreError, within};
 use crate::flow::Flow;
@@ -235,6 +238,23 @@ impl Worker {
         mut source: S,
         shutdown: CancellationToken,
     ) -> Result<Summary, WorkerError> {
+        self.run_boxed(&mut source, shutdown).await
+    }
+
+    /// An `async fn` is compiled where it is awaited.
+    fn run_boxed<'a>(
+        &'a self,
+        source: &'a mut dyn AnySource,
+        shutdown: CancellationToken,
+    ) -> BoxFuture<'a, Result<Summary, WorkerError>> {
+        Box::pin(self.work(source, shutdown))
+    }
+
+    async fn work(
+        &self,
+        source: &mut dyn AnySource,
+        shutdown: CancellationToken,
+    ) -> Result<Summary, WorkerError> {
         let (shared, tasks) = (&self.shared, Tasks::new());
         let (operators, (give_back, redriven)) =
             (Operators::new(shared), mpsc::channel(crate::jobs::AT_ONCE));
@@ -245,7 +265,7 @@ impl Worker {
             () = shared.closing.raised() => {}
             () = housekeeping::keep_house(shared) => {}
             () = operators.serve(give_back) => {}
-            () = intake::take_in(shared, &mut source, redriven, self.config.lanes, tasks.spawner()) => {}
+            () = intake::take_in(shared, source, redriven, self.config.lanes, tasks.spawner()) => {}
         }
         let (panicked, ()) = tokio::join!(self.drain(&tasks, &shutdown), Box::pin(operators.leave()));
         if timeout(&*shared.flow.clock, GIVE_BACK, tasks.shutdown()).await.is_none() {

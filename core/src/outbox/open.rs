@@ -188,7 +188,8 @@ impl Open {
             if self.is_stale() {
                 let queue = self.store.queue().ok_or_else(crate::store::no_queue)?;
                 let counts = timeout(&*self.clock, LOOK_MOST, queue.look()).await;
-                let seen = counts.unwrap_or_else(|| Err(no_answer(LOOK_MOST))).map(|counts| self.saw(&counts));
+                let seen =
+                    counts.unwrap_or_else(|| Err(no_answer(LOOK_MOST))).map(|counts| self.saw(&counts));
                 *self.looked() = Some((self.clock.monotonic(), seen));
             }
         }
@@ -279,5 +280,22 @@ impl Open {
             ))
         });
         Some(StoreError::new(StoreErrorKind::Full, message?).without_advice())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::{MemoryStore, SystemClock};
+
+    #[tokio::test]
+    async fn nobody_stands_in_line_while_the_counts_are_fresh() {
+        let open = Open::new(Outbox::new(["mail"]), Arc::new(MemoryStore::default()), Arc::new(SystemClock))
+            .unwrap();
+        *open.looked() = Some((SystemClock.monotonic() + Duration::from_secs(3600), Ok(())));
+        let _held = open.looking.lock().await;
+        assert!(matches!(open.look().now_or_never(), Some(Ok(()))));
     }
 }

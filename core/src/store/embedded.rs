@@ -112,7 +112,7 @@ impl<E: Engine> EmbeddedStore<E> {
         let path = config.path().to_owned();
         let (sender, opened) = oneshot::channel();
         let opening = move || {
-            let _ = sender.send(open::open(config, |disk| disk).and_then(Self::start));
+            let _ = sender.send(E::open_store(config));
         };
         thread("einmal-open", opening)?;
         opened.await.unwrap_or_else(|_| Err(panicked::<E>(&path)))
@@ -124,8 +124,13 @@ impl<E: Engine> EmbeddedStore<E> {
     /// As there.
     pub fn open_blocking(config: EmbeddedConfig<E>) -> Result<Self, StoreError> {
         let path = config.path().to_owned();
-        let opening = move || open::open(config, |disk| disk).and_then(Self::start);
+        let opening = move || E::open_store(config);
         thread("einmal-open", opening)?.join().unwrap_or_else(|_| Err(panicked::<E>(&path)))
+    }
+
+    /// On this thread.
+    pub(super) fn open_here(config: EmbeddedConfig<E>) -> Result<Self, StoreError> {
+        open::open(config, |disk| disk).and_then(Self::start)
     }
 
     fn start(writer: Writer) -> Result<Self, StoreError> {

@@ -58,4 +58,8 @@ impl Sealed for Fjall {
     fn open(base: &Base) -> Result<Arc<dyn Database>, StoreError> {
         Ok(Arc::new(open::open(base)?))
     }
+
+    fn open_store(config: FjallConfig) -> Result<FjallStore, StoreError> {
+        EmbeddedStore::open_here(config)
+    }
 }

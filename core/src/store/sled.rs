@@ -60,4 +60,8 @@ impl Sealed for Sled {
     fn open(base: &Base) -> Result<Arc<dyn Database>, StoreError> {
         Ok(Arc::new(open::open(base)?))
     }
+
+    fn open_store(config: SledConfig) -> Result<SledStore, StoreError> {
+        EmbeddedStore::open_here(config)
+    }
 }

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use futures_util::FutureExt;
 use tokio::sync::mpsc;
 
+use super::erased::{AnySource, erase};
 use super::item::Item;
 use super::queues::Queues;
 use super::quota::Amount;
-use super::source::{Incoming, Source};
+use super::source::Incoming;
 use super::tasks::Spawner;
 use super::unordered::Unordered;
 use super::{Lanes, Shared, lane};
@@ -20,9 +20,9 @@ const AT_ONCE: usize = 64;
 /// Ends with the source. Nothing is lost when it is dropped.
 ///
 /// What is `redriven` comes first, for its redrive bounds it. It keeps no order: in a lane it would hold up the broker's messages.
-pub(super) async fn take_in<S: Source>(
+pub(super) async fn take_in(
     shared: &Arc<Shared>,
-    source: &mut S,
+    source: &mut dyn AnySource,
     mut redriven: mpsc::Receiver<Incoming<JobAck>>,
     lanes: Lanes,
     tasks: Spawner,
@@ -36,7 +36,7 @@ pub(super) async fn take_in<S: Source>(
         let mut next = tokio::select! {
             biased;
             Some(incoming) = redriven.recv() => {
-                beside.receive(Item::receive(shared, &mut vec![incoming]));
+                beside.receive(Item::receive(shared, &mut vec![erase(incoming)]));
                 continue;
             }
             next = source.next() => Some(next),
@@ -46,14 +46,10 @@ pub(super) async fn take_in<S: Source>(
         while let Some(Some(incoming)) = next {
             room = room - Amount::of_one(incoming.delivery.size());
             arrived.push(incoming);
-            next = if room.is_used_up() || arrived.len() == AT_ONCE {
-                None
-            } else {
-                source.next().now_or_never()
-            };
+            next = if room.is_used_up() || arrived.len() == AT_ONCE { None } else { source.try_next() };
         }
         let (is_full, has_ended) = (arrived.len() == AT_ONCE, matches!(next, Some(None)));
-        let sort = |item: Item<S::Ack>| {
+        let sort = |item: Item| {
             let Some(lane) = lanes.of(&item.message.delivery) else { return Some(item) };
             ordered.push((lane, item));
             None

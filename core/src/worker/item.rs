@@ -6,7 +6,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::Shared;
-use super::source::{Ack, Assignment, Incoming};
+use super::erased::{AnyAck, Arrived};
+use super::source::{Assignment, Incoming};
 use super::summary::Final;
 use super::wait::Waited;
 use crate::flow;
@@ -18,19 +19,19 @@ use crate::stop::Stop;
 use crate::unwind::caught_at;
 
 /// A message, the right to settle it, and its place in the budget. Dropped without an answer it counts as unsettled.
-pub(super) struct Item<A: Ack> {
+pub(super) struct Item {
     pub(super) message: Message,
     pub(super) waited: Option<Box<Waited>>,
     assignment: Assignment,
-    ack: Option<A>,
+    ack: Option<Box<dyn AnyAck>>,
     shared: Arc<Shared>,
     received_at: Duration,
     pub(super) place: usize,
 }
 
-impl<A: Ack> Item<A> {
+impl Item {
     /// Takes in what has arrived.
-    pub(super) fn receive(shared: &Arc<Shared>, arrived: &mut Vec<Incoming<A>>) -> Vec<Self> {
+    pub(super) fn receive(shared: &Arc<Shared>, arrived: &mut Vec<Arrived>) -> Vec<Self> {
         let received_at = shared.flow.clock.monotonic();
         let places = shared.budget.take(received_at, arrived.iter().map(|incoming| &incoming.delivery));
         shared.counters.received(arrived.len() as u64);
@@ -99,7 +100,7 @@ impl<A: Ack> Item<A> {
         self.waited = None;
         let Some(ack) = self.ack.take_if(|_| !self.assignment.lost.is_cancelled()) else { return };
         // An ack that is lost means another delivery, which the outcome answers.
-        let _ = caught_at(self.message.delivery.position(), || ack.settle_as(settled));
+        let _ = caught_at(self.message.delivery.position(), || ack.settle(settled));
         let Shared { flow, counters, .. } = &*self.shared;
         counters.settle_seconds.record(flow.clock.monotonic().saturating_sub(self.received_at));
         counters.answered(Final::of(settled));
@@ -110,10 +111,7 @@ impl<A: Ack> Item<A> {
         let Some(ack) = self.ack.as_mut().filter(|_| !self.assignment.closing.is_cancelled()) else {
             return false;
         };
-        let returned = match why {
-            Later::Failed => ack.return_failed(delay).await,
-            _ => ack.return_later(delay).await,
-        };
+        let returned = ack.give_back(why, delay).await;
         if returned {
             self.ack = None;
             self.shared.counters.answered(if why == Later::InProgress {
@@ -126,7 +124,7 @@ impl<A: Ack> Item<A> {
     }
 }
 
-impl<A: Ack> Drop for Item<A> {
+impl Drop for Item {
     fn drop(&mut self) {
         if self.ack.is_some() {
             self.shared.counters.answered(Final::Unsettled);

@@ -21,7 +21,6 @@ use super::item::Item;
 use super::lanes::LaneId;
 use super::pipeline::{Done, Pipeline};
 use super::queues::Queues;
-use super::source::Ack;
 use super::wait::{copy_here, settle_or_wait};
 use crate::claim::Failing;
 use crate::clock::timeout;
@@ -32,7 +31,7 @@ use crate::message::delivery::Position;
 use crate::mode::Mode;
 
 /// Processes a lane until nothing waits for it.
-pub(super) async fn process<A: Ack>(shared: Arc<Shared>, queues: Arc<Queues<LaneId, Item<A>>>, id: LaneId) {
+pub(super) async fn process(shared: Arc<Shared>, queues: Arc<Queues<LaneId, Item>>, id: LaneId) {
     let depth = shared.batch(Mode::Enforce).map_or(shared.flow.policy.pipeline(), |(most, _)| most);
     let arrived = queues.arrived(&id);
     let mut lane = Lane {
@@ -67,20 +66,20 @@ pub(super) async fn process<A: Ack>(shared: Arc<Shared>, queues: Arc<Queues<Lane
 }
 
 /// Its methods return why the window's head must wait. They end early when the pipeline is broken.
-struct Lane<'a, A: Ack> {
+struct Lane<'a> {
     shared: &'a Shared,
     /// Taken from the lane's queue and not answered, in order.
-    window: VecDeque<Item<A>>,
+    window: VecDeque<Item>,
     /// The most that are claimed at once, and the most outcomes on their way.
     depth: usize,
     batch_size: BatchSize,
-    pipeline: Pipeline<'a, A>,
+    pipeline: Pipeline<'a>,
     /// Of what is in the pipeline.
     mode: Mode,
     streak: Streak,
 }
 
-impl<A: Ack> Lane<'_, A> {
+impl Lane<'_> {
     /// Claims a batch from the window's head, and runs it.
     async fn advance(&mut self) -> Option<Disposition> {
         let Shared { flow, slots, .. } = self.shared;
@@ -248,16 +247,16 @@ impl<A: Ack> Lane<'_, A> {
 }
 
 /// The messages around the head, at `position`.
-struct Neighbours<'a, 'b, A: Ack> {
+struct Neighbours<'a, 'b> {
     shared: &'a Shared,
-    pipeline: &'a mut Pipeline<'b, A>,
+    pipeline: &'a mut Pipeline<'b>,
     streak: &'a mut Streak,
     mode: Mode,
     position: &'a Position,
     later: &'a mut [Claimed],
 }
 
-impl<A: Ack> Caller for Neighbours<'_, '_, A> {
+impl Caller for Neighbours<'_, '_> {
     async fn cancelled(&mut self) {
         self.pipeline.broken().await;
     }

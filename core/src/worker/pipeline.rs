@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock};
 use super::Shared;
 use super::budget::{Cause, Hold};
 use super::item::Item;
-use super::source::Ack;
 use crate::claim::{Refusal, Verb};
 use crate::flow::disposition::Unsettled;
 use crate::flow::writer::{Entry, Until, Writer};
@@ -14,21 +13,21 @@ use crate::message::id::DedupKey;
 use crate::outcome::Outcome;
 use crate::store::queue::Attached;
 
-pub(super) struct Done<A: Ack> {
+pub(super) struct Done {
     completion: Completion,
     /// `None` for one that is only observed, and settled already.
-    item: Option<Item<A>>,
+    item: Option<Item>,
     /// Repeats of it in its lane, and where they find its outcome.
-    copies: Vec<(Item<A>, Arc<OnceLock<Outcome>>)>,
+    copies: Vec<(Item, Arc<OnceLock<Outcome>>)>,
 }
 
-impl<A: Ack> Done<A> {
-    pub(super) const fn new(completion: Completion, item: Option<Item<A>>) -> Self {
+impl Done {
+    pub(super) const fn new(completion: Completion, item: Option<Item>) -> Self {
         Self { completion, item, copies: Vec::new() }
     }
 }
 
-impl<A: Ack> Entry for Done<A> {
+impl Entry for Done {
     fn lease(&self) -> &Lease {
         &self.completion.lease
     }
@@ -47,25 +46,25 @@ impl<A: Ack> Entry for Done<A> {
 }
 
 /// Whatever stores here can be dropped half-way, and goes on where it was.
-pub(super) struct Pipeline<'a, A: Ack> {
+pub(super) struct Pipeline<'a> {
     shared: &'a Shared,
-    writer: Writer<'a, Done<A>>,
+    writer: Writer<'a, Done>,
     /// Refused or not known, in their order.
-    failed: Vec<(Done<A>, Unsettled)>,
+    failed: Vec<(Done, Unsettled)>,
     held_up: Option<Hold>,
 }
 
-impl<'a, A: Ack> Pipeline<'a, A> {
+impl<'a> Pipeline<'a> {
     pub(super) fn new(shared: &'a Shared, order: Order) -> Self {
         Self { shared, writer: Writer::new(&shared.flow, order), failed: Vec::new(), held_up: None }
     }
 
-    pub(super) fn push(&mut self, done: Done<A>) {
+    pub(super) fn push(&mut self, done: Done) {
         self.writer.push(done);
     }
 
     /// `copy` is settled with its original. It comes back if that is not here.
-    pub(super) fn push_copy(&mut self, copy: Item<A>, outcome: Arc<OnceLock<Outcome>>) -> Option<Item<A>> {
+    pub(super) fn push_copy(&mut self, copy: Item, outcome: Arc<OnceLock<Outcome>>) -> Option<Item> {
         let Some(original) = copy.message.key().and_then(|key| self.writer.entry_of(key)) else {
             return Some(copy);
         };
@@ -89,7 +88,7 @@ impl<'a, A: Ack> Pipeline<'a, A> {
     /// One call of the store.
     pub(super) async fn step(&mut self) {
         let mut freeing = None;
-        let ended = |done: Done<A>, result| match result {
+        let ended = |done: Done, result| match result {
             Ok(_) => {
                 freeing.get_or_insert_with(|| self.shared.budget.freeing());
                 let settled = done.completion.finish(&self.shared.flow);
@@ -134,7 +133,7 @@ impl<'a, A: Ack> Pipeline<'a, A> {
 
     /// Takes out what has failed, and gives its claims back. That is refused where an outcome is stored after all, which
     /// the next claim then tells.
-    pub(super) async fn take_failed(&mut self) -> Vec<(Item<A>, Unsettled)> {
+    pub(super) async fn take_failed(&mut self) -> Vec<(Item, Unsettled)> {
         let (mut leases, mut items) = (Vec::new(), Vec::new());
         for (Done { completion, item, copies }, why) in self.failed.drain(..) {
             leases.extend(why.leaves_claim().then_some(completion.lease));

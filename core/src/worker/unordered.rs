@@ -15,7 +15,6 @@ use super::Shared;
 use super::item::Item;
 use super::pipeline::{Done, Pipeline};
 use super::queues::Queues;
-use super::source::Ack;
 use super::tasks::Spawner;
 use super::wait::{copy_here, settle_or_wait};
 use crate::clock::timeout;
@@ -34,32 +33,32 @@ const SLOTS_WAIT: Duration = Duration::from_millis(4);
 /// After so long a task leaves its thread to the others, before it runs the next handler.
 const TIME_SLICE: Duration = Duration::from_micros(500);
 
-pub(super) struct Unordered<A: Ack> {
+pub(super) struct Unordered {
     shared: Arc<Shared>,
     tasks: Spawner,
     /// Waiting for a slot. Each is identified, or cheap to identify.
-    ready: Queues<usize, Item<A>>,
+    ready: Queues<usize, Item>,
     /// Lanes wait for the same slots. Then each message has a queue of its own: all in one would get one turn between them.
     among_lanes: bool,
     /// Waiting for the writer.
-    done: Queues<(), Done<A>>,
+    done: Queues<(), Done>,
 }
 
-impl<A: Ack> Unordered<A> {
+impl Unordered {
     pub(super) fn new(shared: Arc<Shared>, tasks: Spawner, among_lanes: bool) -> Arc<Self> {
         let among_lanes = among_lanes && shared.batch(Mode::Enforce).is_none();
         Arc::new(Self { shared, tasks, among_lanes, ready: Queues::new(), done: Queues::new() })
     }
 
-    pub(super) fn receive(self: &Arc<Self>, mut items: Vec<Item<A>>) {
+    pub(super) fn receive(self: &Arc<Self>, mut items: Vec<Item>) {
         let identifier = &self.shared.flow.identifier;
-        let takes_time = |item: &mut Item<A>| !identifier.is_cheap(&item.message.delivery);
+        let takes_time = |item: &mut Item| !identifier.is_cheap(&item.message.delivery);
         items.extract_if(.., takes_time).for_each(|item| self.prepare(item, None));
         self.enqueue(items);
     }
 
     /// On a task of its own `item` waits, if it must, and is identified. Then it is ready.
-    fn prepare(self: &Arc<Self>, mut item: Item<A>, mut waits: Option<Disposition>) {
+    fn prepare(self: &Arc<Self>, mut item: Item, mut waits: Option<Disposition>) {
         let (this, mut copy) = (Arc::clone(self), copy_here(&self.shared, &item.message));
         self.tasks.spawn(async move {
             loop {
@@ -79,8 +78,8 @@ impl<A: Ack> Unordered<A> {
         });
     }
 
-    fn enqueue(self: &Arc<Self>, items: impl IntoIterator<Item = Item<A>>) {
-        let queued = |item: Item<A>| (if self.among_lanes { item.place } else { 0 }, item);
+    fn enqueue(self: &Arc<Self>, items: impl IntoIterator<Item = Item>) {
+        let queued = |item: Item| (if self.among_lanes { item.place } else { 0 }, item);
         for queue in self.ready.push(items.into_iter().map(queued)) {
             self.tasks.spawn(Arc::clone(self).dispatch(queue));
         }
@@ -115,7 +114,7 @@ impl<A: Ack> Unordered<A> {
     }
 
     /// Waits until a batch handler's batch is full, or its time is over.
-    async fn fill(&self, queue: usize, ready: &mut VecDeque<Item<A>>) {
+    async fn fill(&self, queue: usize, ready: &mut VecDeque<Item>) {
         while self.shared.batch(Mode::Enforce).is_some() {
             self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));
             let (have, Some(first)) = (ready.len(), ready.front_mut()) else { return };
@@ -135,7 +134,7 @@ impl<A: Ack> Unordered<A> {
     async fn slot(
         &self,
         queue: usize,
-        ready: &mut VecDeque<Item<A>>,
+        ready: &mut VecDeque<Item>,
         sweep_at: &mut Duration,
     ) -> Option<(OwnedSemaphorePermit, RunPermit)> {
         let Shared { flow, slots, .. } = &*self.shared;
@@ -159,7 +158,7 @@ impl<A: Ack> Unordered<A> {
         }
     }
 
-    async fn claim(&self, items: &mut Vec<Item<A>>, permit: RunPermit) -> Vec<Claimed> {
+    async fn claim(&self, items: &mut Vec<Item>, permit: RunPermit) -> Vec<Claimed> {
         let flow = &self.shared.flow;
         items.retain(|item| !item.is_closing());
         for item in &mut *items {
@@ -172,7 +171,7 @@ impl<A: Ack> Unordered<A> {
     /// Gives them to a batch handler, or to a shared transaction.
     async fn run_as_one(
         self: Arc<Self>,
-        mut items: Vec<Item<A>>,
+        mut items: Vec<Item>,
         _slot: OwnedSemaphorePermit,
         permit: RunPermit,
     ) {
@@ -210,7 +209,7 @@ impl<A: Ack> Unordered<A> {
 
     async fn run_side_by_side(
         self: Arc<Self>,
-        mut items: Vec<Item<A>>,
+        mut items: Vec<Item>,
         slots: OwnedSemaphorePermit,
         permit: RunPermit,
     ) {
@@ -219,7 +218,7 @@ impl<A: Ack> Unordered<A> {
     }
 
     /// Runs messages of `batch` until none is left to start.
-    async fn run(self: Arc<Self>, batch: Arc<Batch<A>>) {
+    async fn run(self: Arc<Self>, batch: Arc<Batch>) {
         (0..batch.join()).for_each(|_| self.help(Arc::clone(&batch)));
         let clock = &self.shared.flow.clock;
         let (mut since, mut woke_another) = (clock.monotonic(), false);
@@ -238,16 +237,16 @@ impl<A: Ack> Unordered<A> {
         }
     }
 
-    fn help(self: &Arc<Self>, batch: Arc<Batch<A>>) {
+    fn help(self: &Arc<Self>, batch: Arc<Batch>) {
         self.tasks.spawn(Arc::clone(self).run(batch));
     }
 
     /// Whether it may have woken another task.
     async fn handle(
         self: &Arc<Self>,
-        mut item: Item<A>,
+        mut item: Item,
         mut claimed: Claimed,
-        mut slot: Option<Slot<'_, A>>,
+        mut slot: Option<Slot<'_>>,
     ) -> bool {
         let Shared { flow, handler, .. } = &*self.shared;
         if let (Err(Unclaimed::Behind), Some(_)) = (&claimed, &slot) {
@@ -261,7 +260,7 @@ impl<A: Ack> Unordered<A> {
         self.end(item, handled)
     }
 
-    fn end(self: &Arc<Self>, item: Item<A>, handled: Handled) -> bool {
+    fn end(self: &Arc<Self>, item: Item, handled: Handled) -> bool {
         match handled {
             Handled::Done(completion) => {
                 if self.done.push([((), Done::new(completion, Some(item)))]).is_empty() {

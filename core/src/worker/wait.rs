@@ -8,7 +8,6 @@ use tokio_util::sync::CancellationToken;
 use super::Shared;
 use super::budget::{Cause, Hold};
 use super::item::Item;
-use super::source::Ack;
 use crate::claim::Stage;
 use crate::flow::Order;
 use crate::flow::disposition::{Disposition, Later, Unsettled};
@@ -38,13 +37,13 @@ pub(super) fn copy_here(shared: &Shared, message: &Message) -> Option<Cancellati
 }
 
 /// Settles `item`, or waits as `disposition` says. It comes back if it is to be processed again.
-pub(super) async fn settle_or_wait<A: Ack>(
+pub(super) async fn settle_or_wait(
     shared: &Shared,
-    mut item: Item<A>,
+    mut item: Item,
     disposition: Disposition,
     copy_here: Option<CancellationToken>,
     order: Order,
-) -> Option<Item<A>> {
+) -> Option<Item> {
     let (flow, mut waited) = (&shared.flow, item.waited.take().unwrap_or_default());
     let is_copy = matches!(disposition, Disposition::Later { why: Later::InProgress, .. });
     let pause = match disposition {

@@ -4,11 +4,12 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::config::Base;
+use super::EmbeddedStore;
+use super::config::{Base, EmbeddedConfig};
 use super::disk::Database;
 use crate::error::StoreError;
 
-/// A database that an [`EmbeddedStore`](super::EmbeddedStore) keeps its entries in.
+/// A database that an [`EmbeddedStore`] keeps its entries in.
 ///
 /// Sealed: what such a database must do is written for those who read Einmal, and may change.
 pub trait Engine: Sealed {}
@@ -32,4 +33,7 @@ pub trait Sealed: Clone + Copy + fmt::Debug + Send + Sync + 'static {
     /// Opens the database, or makes it. One try: [`Locked`](crate::StoreErrorKind::Locked) when somebody else
     /// has it open.
     fn open(base: &Base) -> Result<Arc<dyn Database>, StoreError>;
+
+    /// Calls `EmbeddedStore::open_here`. By that an unoptimised program finds the store compiled, and does not do it again.
+    fn open_store(config: EmbeddedConfig<Self>) -> Result<EmbeddedStore<Self>, StoreError>;
 }

@@ -12,12 +12,11 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::flow::claim::Claimed;
 use crate::flow::{Caller, NotDone};
 use crate::worker::item::Item;
-use crate::worker::source::Ack;
 
-pub(super) struct Batch<A: Ack>(Mutex<State<A>>);
+pub(super) struct Batch(Mutex<State>);
 
-struct State<A: Ack> {
-    left: Zip<IntoIter<Item<A>>, IntoIter<Claimed>>,
+struct State {
+    left: Zip<IntoIter<Item>, IntoIter<Claimed>>,
     /// Tasks that are started and have not joined yet.
     coming: usize,
     slots: OwnedSemaphorePermit,
@@ -25,7 +24,7 @@ struct State<A: Ack> {
     running: usize,
 }
 
-impl<A: Ack> State<A> {
+impl State {
     /// Only once all have started. Freed one by one, each would become a batch of its own. Whether any were.
     fn free_slots(&mut self) -> bool {
         let unused = self.slots.num_permits().saturating_sub(self.running);
@@ -33,12 +32,12 @@ impl<A: Ack> State<A> {
     }
 }
 
-impl<A: Ack> Batch<A> {
-    pub(super) fn new(items: Vec<Item<A>>, claims: Vec<Claimed>, slots: OwnedSemaphorePermit) -> Self {
+impl Batch {
+    pub(super) fn new(items: Vec<Item>, claims: Vec<Claimed>, slots: OwnedSemaphorePermit) -> Self {
         Self(Mutex::new(State { left: items.into_iter().zip(claims), coming: 1, slots, running: 0 }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, State<A>> {
+    fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -54,7 +53,7 @@ impl<A: Ack> Batch<A> {
         helpers
     }
 
-    pub(super) fn next(&self) -> Option<(Item<A>, Claimed, Slot<'_, A>)> {
+    pub(super) fn next(&self) -> Option<(Item, Claimed, Slot<'_>)> {
         let mut state = self.lock();
         let (item, claimed) = state.left.next()?;
         state.running += 1;
@@ -67,13 +66,13 @@ impl<A: Ack> Batch<A> {
 }
 
 /// The slot of one handler.
-pub(super) struct Slot<'a, A: Ack> {
-    batch: &'a Batch<A>,
+pub(super) struct Slot<'a> {
+    batch: &'a Batch,
     /// Other slots were freed as it was taken.
     pub(super) freed_others: bool,
 }
 
-impl<A: Ack> Drop for Slot<'_, A> {
+impl Drop for Slot<'_> {
     fn drop(&mut self) {
         let mut state = self.batch.lock();
         state.running -= 1;
@@ -81,7 +80,7 @@ impl<A: Ack> Drop for Slot<'_, A> {
     }
 }
 
-impl<A: Ack> Caller for Option<Slot<'_, A>> {
+impl Caller for Option<Slot<'_>> {
     /// A slot is for running: it is free again while the outcome is on its way to the disk.
     async fn before_write(&mut self, _: Option<&mut NotDone>) -> bool {
         *self = None;

@@ -180,3 +180,24 @@ async fn more_settles_than_a_batch_takes_are_several() {
     assert!(hand.applies() >= 2);
     assert_eq!(entries(&store, b'r').len(), 5000);
 }
+
+#[tokio::test]
+async fn a_job_learns_that_it_is_cancelled_without_waiting_for_the_sync_of_others() {
+    use crate::jobs::{Job, Jobs, entry_id};
+    use crate::store::queue::QueueStore;
+
+    let dir = tempfile::tempdir().unwrap();
+    let (store, hand) = open_held(dir.path(), |config| config);
+    let jobs = Jobs::builder(store.clone(), "orders").build().unwrap().in_scope(key(0).scope().clone());
+    jobs.enqueue_all([Job::new("0", ""), Job::new("1", "")]).await.unwrap();
+    jobs.cancel("1").await.unwrap();
+    let before = hand.applies();
+    hand.hold();
+    let other = tokio::spawn(async move { jobs.enqueue(Job::new("2", "")).await });
+    until(|| hand.applies() > before).await;
+    let at_once = |id| futures_util::FutureExt::now_or_never(store.is_cancelled(entry_id(&key(id))));
+    let answers = [0, 1].map(|id| at_once(id).and_then(Result::ok));
+    hand.release();
+    other.await.unwrap().unwrap();
+    assert_eq!(answers, [Some(false), Some(true)]);
+}
