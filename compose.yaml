@@ -74,6 +74,7 @@ services:
 
   redis:
     image: redis:8.0
+    command: ["redis-server", "--appendonly", "yes", "--appendfsync", "always"]
     ports:
       - "127.0.0.1:6379:6379"
     healthcheck:

@@ -86,6 +86,9 @@ fn request(label: &str, service: Service, port: u16) -> Result<ContainerRequest<
     for (name, value) in environment(service, port) {
         request = request.with_env_var(name, value);
     }
+    if service == Service::Redis {
+        request = request.with_cmd(["redis-server", "--appendonly", "yes", "--appendfsync", "always"]);
+    }
     Ok(request)
 }
 

@@ -1,25 +1,34 @@
-//! Redis, as the package has it.
+//! Redis: conda-forge's where it can be had, else the system's. Debian 12's is too old for Einmal's store.
 
 use std::process::Command;
 
 use anyhow::{Context, Result};
 use einmal_services::Service;
+use einmal_services::redis::Flavour;
 
 use super::{Place, Started, free_port, which};
+use crate::command::conda_forge;
 
 pub(super) fn missing() -> Vec<&'static str> {
-    if which("redis-server").is_some() { Vec::new() } else { vec!["redis-server"] }
+    let found = Flavour::Redis.program().or_else(|| which("micromamba")).or_else(|| which("redis-server"));
+    if found.is_some() { Vec::new() } else { vec!["redis-server"] }
 }
 
 pub(super) fn start(place: &Place<'_>) -> Result<Started> {
-    let program = which("redis-server").context("no redis-server here")?;
+    let install = conda_forge(Flavour::Redis.names().2, &Flavour::Redis.folder());
+    if let Some(mut install) = install.filter(|_| place.fetch && Flavour::Redis.program().is_none()) {
+        place.run(&mut install)?;
+    }
+    let program =
+        Flavour::Redis.program().or_else(|| which("redis-server")).context("no redis-server here")?;
     let port = free_port()?;
     let mut command = Command::new(program);
     command
         .args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--daemonize", "no"])
-        // What it was told is on disk within a second, as a store for Einmal wants it.
-        .args(["--appendonly", "yes", "--save", "", "--dir"])
-        .arg(&place.dir);
+        .args(["--appendonly", "yes", "--appendfsync", "always", "--save", "", "--dir"])
+        .arg(&place.dir)
+        // That is meant for rustc's allocator.
+        .env_remove("MALLOC_CONF");
     let child = place.spawn(&mut command)?;
     let address = Service::Redis.address_at("127.0.0.1", port);
     Ok(Started { address, children: vec![("redis-server", child)], version: None })
