@@ -10,7 +10,6 @@ use std::io::{Error, ErrorKind, Result};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-use crate::url::host_and_port;
 use crate::{Service, Url};
 
 /// Long enough for a broker that is busy with its start.
@@ -56,8 +55,8 @@ fn connect(host: &str, port: u16) -> Result<TcpStream> {
 }
 
 fn place(text: &str, default_port: u16) -> Result<(String, u16)> {
-    let (host, port) = host_and_port(text.trim()).ok_or_else(|| invalid("not host:port"))?;
-    Ok((host, port.unwrap_or(default_port)))
+    let url = Url::parse(&format!("tcp://{}", text.trim())).ok_or_else(|| invalid("not host:port"))?;
+    Ok((url.host, url.port.unwrap_or(default_port)))
 }
 
 fn invalid(what: &str) -> Error {

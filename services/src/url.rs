@@ -1,4 +1,6 @@
-//! As much of a URL as the addresses of services need.
+//! The addresses of services, in the parts that a client needs.
+
+use percent_encoding::percent_decode_str;
 
 /// The parts of an address like `amqp://user:password@host:5672/vhost`.
 #[derive(Clone, PartialEq, Eq)]
@@ -13,7 +15,7 @@ pub struct Url {
     pub host: String,
     /// When it is given.
     pub port: Option<u16>,
-    /// Behind the first slash, decoded; `None` when there is no slash.
+    /// Behind the first slash, decoded; `None` when nothing is there.
     pub path: Option<String>,
 }
 
@@ -28,51 +30,22 @@ impl Url {
     /// Reads an address; `None` when it is none.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let (scheme, rest) = text.trim().split_once("://")?;
-        let rest = rest.split(['?', '#']).next()?;
-        let (authority, path) = match rest.split_once('/') {
-            Some((authority, path)) => (authority, Some(decode(path))),
-            None => (rest, None),
-        };
-        let (login, place) = match authority.rsplit_once('@') {
-            Some((login, place)) => (Some(login), place),
-            None => (None, authority),
-        };
-        let (user, password) = match login.map(|login| login.split_once(':').unwrap_or((login, ""))) {
-            Some((user, password)) => (not_empty(user), not_empty(password)),
-            None => (None, None),
-        };
-        let (host, port) = host_and_port(place)?;
-        Some(Self { scheme: scheme.to_owned(), user, password, host, port, path })
+        // Not by `url`, whose tables of Unicode would double the build of `cargo xtask`.
+        let uri: http::Uri = text.trim().parse().ok()?;
+        let (authority, host) = (uri.authority()?.as_str(), uri.host().filter(|host| !host.is_empty())?);
+        let login = authority.rsplit_once('@').map_or("", |(login, _)| login);
+        let (user, password) = login.split_once(':').unwrap_or((login, ""));
+        let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
+        let not_empty = |text: &str| (!text.is_empty()).then(|| decode(text));
+        Some(Self {
+            scheme: uri.scheme_str()?.to_owned(),
+            user: not_empty(user),
+            password: not_empty(password),
+            host: host.trim_matches(['[', ']']).to_owned(),
+            port: if authority.ends_with(host) { None } else { Some(uri.port_u16()?) },
+            path: uri.path().strip_prefix('/').and_then(not_empty),
+        })
     }
-}
-
-/// `host:port`, `host`, `[::1]:port` or `[::1]`.
-pub(crate) fn host_and_port(place: &str) -> Option<(String, Option<u16>)> {
-    let (host, port) = match place.strip_prefix('[') {
-        Some(rest) => {
-            let (host, port) = rest.split_once(']')?;
-            (host, port.strip_prefix(':'))
-        }
-        None => match place.rsplit_once(':') {
-            Some((host, port)) => (host, Some(port)),
-            None => (place, None),
-        },
-    };
-    if host.is_empty() {
-        return None;
-    }
-    let port = port.map(str::parse).transpose().ok()?;
-    Some((host.to_owned(), port))
-}
-
-fn not_empty(text: &str) -> Option<String> {
-    (!text.is_empty()).then(|| decode(text))
-}
-
-/// `%2f` is a slash. What is no such code stays as it is.
-fn decode(text: &str) -> String {
-    percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 /// The address for people: without a password, and without the parameters that might hold one.
@@ -113,7 +86,7 @@ mod tests {
         assert_eq!((url.host.as_str(), url.port), ("localhost", None));
         let url = Url::parse("redis://:secret@localhost:1/").unwrap();
         assert_eq!((url.user, url.password.as_deref()), (None, Some("secret")));
-        assert_eq!(url.path.as_deref(), Some(""));
+        assert_eq!(url.path, None);
     }
 
     #[test]
@@ -121,12 +94,6 @@ mod tests {
         for text in ["", "localhost:1", "redis://", "redis://:1", "redis://h:notaport", "amqp://[::1"] {
             assert_eq!(Url::parse(text), None, "{text}");
         }
-    }
-
-    #[test]
-    fn odd_codes_stay() {
-        assert_eq!(decode("100%"), "100%");
-        assert_eq!(decode("%zz%2"), "%zz%2");
     }
 
     #[test]

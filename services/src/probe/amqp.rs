@@ -60,7 +60,7 @@ impl Connection {
         tune.extend([0, 0]);
         connection.say(0, TUNE_OK, &tune)?;
 
-        let host = url.path.as_deref().filter(|path| !path.is_empty()).unwrap_or("/");
+        let host = url.path.as_deref().unwrap_or("/");
         let mut open = short(host);
         open.extend([0, 0]);
         connection.call(0, OPEN, &open, OPEN_OK)?;

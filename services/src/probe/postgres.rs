@@ -14,7 +14,7 @@ const PROTOCOL: i32 = 196_608;
 pub(super) fn ask(url: &Url) -> Result<String> {
     let mut stream = connect(&url.host, url.port.unwrap_or(5432))?;
     let user = url.user.as_deref().unwrap_or("postgres");
-    let database = url.path.as_deref().filter(|path| !path.is_empty()).unwrap_or(user);
+    let database = url.path.as_deref().unwrap_or(user);
     match log_in(&mut stream, user, database, url.password.as_deref()) {
         // It hashes the password, or wants TLS. That is a client's work.
         Err(error) if error.kind() == ErrorKind::Unsupported => return psql(url, user, database),

@@ -54,7 +54,7 @@ impl Pooler {
         }
         let process = command.arg(&file).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let user = url.user.unwrap_or_default();
-        let database = url.path.filter(|path| !path.is_empty()).unwrap_or_else(|| user.clone());
+        let database = url.path.unwrap_or_else(|| user.clone());
         let address = format!("postgres://{user}@127.0.0.1:{port}/{database}");
         while tokio::net::TcpStream::connect(("127.0.0.1", port)).await.is_err() {
             tokio::time::sleep(Duration::from_millis(10)).await;
