@@ -1,5 +1,6 @@
 //! A producer whose records all replicas confirm, for dead letters and for the relay.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use einmal::{InvalidSetting, Password};
@@ -60,12 +61,12 @@ pub(crate) struct Renewable<C: ClientContext + 'static> {
     context: C,
     kept: Mutex<(Generation, Option<FutureProducer<C>>)>,
     /// Held by who makes one. When that last failed, and why.
-    making: tokio::sync::Mutex<Option<(Instant, String)>>,
+    making: AssertUnwindSafe<tokio::sync::Mutex<Option<(Instant, String)>>>,
 }
 
 impl<C: ClientContext + Clone + 'static> Renewable<C> {
     pub(crate) fn new(config: ClientConfig, password: Option<Password>, context: C) -> Self {
-        Self { config, password, context, kept: Mutex::default(), making: tokio::sync::Mutex::default() }
+        Self { config, password, context, kept: Mutex::default(), making: AssertUnwindSafe::default() }
     }
 
     /// With its first producer, unless a password has to be asked for.

@@ -42,7 +42,7 @@ pub fn kafka() {
     has!(DeadLetterTopic: Clone, Debug, Default, PartialEq, Eq, Send, Sync, Unpin);
 
     let _: fn(&ClientConfig, DeadLetterTopic) -> Result<KafkaDeadLetters, KafkaError> = KafkaDeadLetters::new;
-    has!(KafkaDeadLetters: Debug, Send, Sync, Unpin, DeadLetters);
+    has!(KafkaDeadLetters: Debug, Send, Sync, Unpin, std::panic::RefUnwindSafe, DeadLetters);
 
     let _: fn(&KafkaError) -> KafkaErrorKind = KafkaError::kind;
     let _: fn(&KafkaError) -> bool = KafkaError::is_retryable;
