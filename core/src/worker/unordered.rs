@@ -20,7 +20,7 @@ use super::wait::{copy_here, settle_or_wait};
 use crate::clock::timeout;
 use crate::flow::claim::{self, Claimed, Subject, Unclaimed};
 use crate::flow::disposition::Disposition;
-use crate::flow::{self, Handled, Order, RunPermit};
+use crate::flow::{self, Completion, Handled, Order, RunPermit};
 use crate::mode::Mode;
 
 /// The most in one call.
@@ -109,6 +109,10 @@ impl Unordered {
                 slots.merge(more);
             }
             let items = ready.drain(..slots.num_permits().min(ready.len())).collect();
+            // The last needs no task of its own. Each would add to the time of a message that comes alone.
+            if ready.is_empty() && self.ready.end(&queue) {
+                return self.run_side_by_side(items, slots, permit).await;
+            }
             self.tasks.spawn(Arc::clone(&self).run_side_by_side(items, slots, permit));
         }
     }
@@ -180,7 +184,7 @@ impl Unordered {
         let mut left: Vec<_> = items.into_iter().zip(claims).collect();
         loop {
             // What takes no time waits for no handler.
-            for (item, mut claimed) in std::mem::take(&mut left) {
+            for (mut item, mut claimed) in std::mem::take(&mut left) {
                 if let Some(completion) = flow::batch::take_done(&mut claimed) {
                     self.end(item, Handled::Done(completion));
                 } else if let Err(
@@ -190,7 +194,8 @@ impl Unordered {
                     | Unclaimed::Committed(_),
                 ) = claimed
                 {
-                    self.handle(item, claimed, None).await;
+                    let handled = self.handle(&mut item, claimed, None).await;
+                    self.end(item, handled);
                 } else {
                     left.push((item, claimed));
                 }
@@ -202,8 +207,9 @@ impl Unordered {
             }
             flow::batch::run(flow, &**handler, members, Order::Any).await;
         }
-        for (item, claimed) in left {
-            self.handle(item, claimed, None).await;
+        for (mut item, claimed) in left {
+            let handled = self.handle(&mut item, claimed, None).await;
+            self.end(item, handled);
         }
     }
 
@@ -222,14 +228,23 @@ impl Unordered {
         (0..batch.join()).for_each(|_| self.help(Arc::clone(&batch)));
         let clock = &self.shared.flow.clock;
         let (mut since, mut woke_another) = (clock.monotonic(), false);
-        while let Some((item, claimed, slot)) = batch.next() {
+        while let Some((mut item, claimed, slot)) = batch.next() {
             woke_another |= slot.freed_others;
             if claimed.is_ok() && std::mem::take(&mut woke_another) {
                 // Tokio keeps the task that a thread woke last for that thread, also while a handler blocks it. This one takes
                 // the place of the writer, the dispatcher or the intake, which all others depend on.
                 tokio::spawn(async {});
             }
-            woke_another |= self.handle(item, claimed, Some(slot)).await;
+            match self.handle(&mut item, claimed, Some(slot)).await {
+                // This task has nothing else to do, and can be the writer's.
+                Handled::Done(completion) if batch.is_empty() => {
+                    if self.needs_writer(item, completion) {
+                        self.store().await;
+                    }
+                    return;
+                }
+                handled => woke_another |= self.end(item, handled),
+            }
             if clock.monotonic().saturating_sub(since) > TIME_SLICE && !batch.is_empty() {
                 tokio::task::yield_now().await;
                 since = clock.monotonic();
@@ -241,13 +256,7 @@ impl Unordered {
         self.tasks.spawn(Arc::clone(self).run(batch));
     }
 
-    /// Whether it may have woken another task.
-    async fn handle(
-        self: &Arc<Self>,
-        mut item: Item,
-        mut claimed: Claimed,
-        mut slot: Option<Slot<'_>>,
-    ) -> bool {
+    async fn handle(&self, item: &mut Item, mut claimed: Claimed, mut slot: Option<Slot<'_>>) -> Handled {
         let Shared { flow, handler, .. } = &*self.shared;
         if let (Err(Unclaimed::Behind), Some(_)) = (&claimed, &slot) {
             // A copy of it was on its way, in this batch or another.
@@ -256,14 +265,14 @@ impl Unordered {
         }
         item.claimed(&claimed);
         let stop = item.stop();
-        let handled = flow::handle(flow, &**handler, &item.message, claimed, stop, &mut slot).await;
-        self.end(item, handled)
+        flow::handle(flow, &**handler, &item.message, claimed, stop, &mut slot).await
     }
 
+    /// Whether it may have woken another task.
     fn end(self: &Arc<Self>, item: Item, handled: Handled) -> bool {
         match handled {
             Handled::Done(completion) => {
-                if self.done.push([((), Done::new(completion, Some(item)))]).is_empty() {
+                if !self.needs_writer(item, completion) {
                     return false;
                 }
                 self.tasks.spawn(Arc::clone(self).store());
@@ -272,6 +281,11 @@ impl Unordered {
             Handled::Decided(waits) => self.prepare(item, Some(waits)),
         }
         true
+    }
+
+    /// Leaves it for the writer. Whether none runs.
+    fn needs_writer(&self, item: Item, completion: Completion) -> bool {
+        !self.done.push([((), Done::new(completion, Some(item)))]).is_empty()
     }
 
     /// Stores and settles until nothing is left.
