@@ -171,7 +171,7 @@ impl Jobs {
         let requests = jobs.into_iter().map(request).collect::<Result<Vec<_>, _>>()?;
         let enqueued = |answer| match answer {
             AcceptAnswer::Accepted(_) => Enqueued::New,
-            AcceptAnswer::Known(record) => match (record.is_accepted(), Status::of(*record)) {
+            AcceptAnswer::Known(record) => match (record.is_accepted(), Status::of(record.phase)) {
                 (false, Status::Open { .. }) => Enqueued::InProgress,
                 (_, status) => Enqueued::Known(status),
             },

@@ -33,6 +33,7 @@ const SECRET: &[u8] = b"a secret of 24 bytes or more";
 
 #[tokio::main]
 async fn main() -> Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     match std::env::args().nth(1).as_deref() {
         Some("send") => send().await,
         _ => receive().await,

@@ -40,11 +40,12 @@ pub enum Status {
 }
 
 impl Status {
-    pub(super) fn of(record: Record) -> Self {
-        match record.phase {
+    pub(super) fn of(phase: Phase) -> Self {
+        match phase {
             Phase::Completed(outcome) => Self::Done(outcome),
             Phase::Failed(failed) if failed.reason == FailReason::cancelled() => Self::Cancelled,
             Phase::Failed(failed) if failed.reason == FailReason::interrupted() => Self::Interrupted,
+            Phase::Failed(Failed { reason: FailReason::CrashLoop, .. }) => Self::Interrupted,
             Phase::Failed(failed) => Self::Failed(failed),
             _ => Self::open(Progress::default()),
         }
@@ -94,7 +95,7 @@ impl Jobs {
         Ok(self.noted(&self.key(id)?, Noting::Cancel).await?)
     }
 
-    /// Waits until the job has ended, for `most` at the longest, and says how it stands, without its progress.
+    /// Waits until the job has ended, for `most` at the longest, and says how it stands.
     ///
     /// # Errors
     /// See [`status`](Self::status).
@@ -105,8 +106,11 @@ impl Jobs {
             // Before the read: it may end in between.
             let held_here = self.shared.store.released(&key);
             let (status, left) = (self.read(&key).await?, until.saturating_sub(clock.monotonic()));
-            if left.is_zero() || !status.as_ref().is_some_and(Status::is_open) {
+            if !status.as_ref().is_some_and(Status::is_open) {
                 return Ok(status);
+            }
+            if left.is_zero() {
+                return self.status(id).await;
             }
             match held_here {
                 Some(let_go) => drop(let_go.run_until_cancelled(clock.sleep(left)).await),
@@ -120,7 +124,7 @@ impl Jobs {
         let record = self.shared.call(self.shared.store.get(key)).await?;
         let is_left =
             |record: &Record| matches!(record.phase, Phase::Released { .. }) && !record.is_accepted();
-        Ok(record.filter(|record| !is_left(record)).map(Status::of))
+        Ok(record.filter(|record| !is_left(record)).map(|record| Status::of(record.phase)))
     }
 
     /// A note leaves with the outcome, so the record says the rest.
@@ -129,5 +133,19 @@ impl Jobs {
             Some(progress) => Ok(Some(Status::open(progress))),
             None => self.read(key).await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::Timestamp;
+
+    /// Who reads "failed" may pay again under a new id.
+    #[test]
+    fn a_job_that_was_only_ever_cut_off_has_not_failed() {
+        let of = |reason| Status::of(Phase::Failed(Failed { reason, at: Timestamp::MIN, attempts: 7 }));
+        assert_eq!(of(FailReason::CrashLoop), Status::Interrupted);
+        assert!(matches!(of(FailReason::Attempts), Status::Failed(_)));
     }
 }

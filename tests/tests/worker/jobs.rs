@@ -253,6 +253,7 @@ async fn a_cancelled_job_never_starts_and_one_that_runs_is_told_and_decides() {
         bench.enqueue("waits").await,
         Enqueued::Known(Status::Open { cancel_requested: true, .. })
     ));
+    assert_eq!(bench.jobs.wait("waits", Duration::ZERO).await.unwrap(), bench.status("waits").await);
     let journal = bench.journal.clone();
     let _working = bench.start(move |context: Context| {
         let journal = journal.clone();
