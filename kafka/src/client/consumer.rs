@@ -99,6 +99,10 @@ impl KafkaConsumer {
         });
         let topics: Vec<&str> = config.topics.iter().map(String::as_str).collect();
         consumer.subscribe(&topics).map_err(setup("the Kafka client could not subscribe"))?;
+        tracing::info!(
+            ?topics,
+            "waiting for partitions; after a member was killed that takes its session.timeout.ms, by default 45 s"
+        );
 
         let consumer = Arc::new(consumer);
         let (ended_tx, ended) = oneshot::channel();
