@@ -30,7 +30,7 @@ impl Url {
     /// Reads an address; `None` when it is none.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        // Not by `url`, whose tables of Unicode would double the build of `cargo xtask`.
+        // Not by `url`, whose tables of Unicode would lengthen the first build of `cargo xtask`.
         let uri: http::Uri = text.trim().parse().ok()?;
         let (authority, host) = (uri.authority()?.as_str(), uri.host().filter(|host| !host.is_empty())?);
         let login = authority.rsplit_once('@').map_or("", |(login, _)| login);
@@ -93,6 +93,14 @@ mod tests {
     fn refuses_what_is_no_address() {
         for text in ["", "localhost:1", "redis://", "redis://:1", "redis://h:notaport", "amqp://[::1"] {
             assert_eq!(Url::parse(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn odd_codes_stay() {
+        for password in ["100%", "%zz%2", "se@cret", "a!$&*=+"] {
+            let url = Url::parse(&format!("redis://u:{password}@h:1")).unwrap();
+            assert_eq!((url.password.as_deref(), url.host.as_str()), (Some(password), "h"));
         }
     }
 
