@@ -5,6 +5,7 @@
 
 // The `map` says which server has a slot. A `link` to it has two connections, each a `lane`. A new one is `checked`.
 mod cached;
+mod call;
 pub(crate) mod check;
 mod connection;
 mod lane;
@@ -13,15 +14,16 @@ mod map;
 pub(crate) mod stream;
 pub(crate) mod trouble;
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use einmal::StoreError;
-use redis::{Cmd, FromRedisValue, Value};
+use redis::{Cmd, FromRedisValue};
 
 use self::cached::Cached;
+pub(crate) use self::call::{Call, Reply};
 use self::check::{Marks, Promise};
 pub(crate) use self::lane::MOST_KEYS;
 use self::link::Link;
@@ -30,7 +32,6 @@ use self::trouble::{Cause, Trouble};
 use crate::address::Place;
 use crate::config::{Placement, RedisConfig};
 use crate::keys::{Keys, slot};
-use crate::scripts::Script;
 
 /// How often a call is sent before its caller hears of it; and the wait before that, where a slot is on its way.
 const MOST_TRIES: u32 = 6;
@@ -38,31 +39,15 @@ const BETWEEN_TRIES: Duration = Duration::from_millis(20);
 /// A receipt is kept for so many times the `timeout`. It must outlast all tries of its call, with their connecting.
 const RECEIPT_TIMEOUTS: u32 = 100;
 
-/// One run of a script. It has a key, and all its keys have one slot.
-#[derive(Debug)]
-pub(crate) struct Call {
-    pub(crate) script: &'static Script,
-    pub(crate) keys: Vec<Vec<u8>>,
-    pub(crate) arguments: Vec<Bytes>,
-    /// It is answered only when what it has written is as durable as the store gets.
-    pub(crate) is_durable: bool,
-}
-
-pub(crate) struct Reply {
-    /// The server's time, in microseconds.
-    pub(crate) now: u64,
-    /// What this server wrote before this time is durable.
-    pub(crate) vouched: u64,
-    pub(crate) values: Vec<Value>,
-}
-
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) config: RedisConfig,
     pub(crate) keys: Keys,
     pub(crate) is_cluster: bool,
+    /// How many calls in a row have claimed only keys that were done.
+    pub(crate) repeats: AtomicU32,
     map: Cached<Map>,
-    links: Mutex<HashMap<Place, Arc<Cached<Link>>>>,
+    links: Mutex<BTreeMap<Place, Arc<Cached<Link>>>>,
     marks: Marks,
     has_started: bool,
 }
@@ -78,6 +63,7 @@ impl Client {
             config,
             keys,
             is_cluster,
+            repeats: AtomicU32::new(0),
             map: Cached::of(map),
             links: Mutex::default(),
             marks: Marks::default(),
@@ -94,11 +80,11 @@ impl Client {
     }
 
     pub(crate) async fn call(&self, mut call: Call) -> Result<Reply, Trouble> {
-        let slot = call.keys.first().map_or(0, |key| self.slot(key));
+        let slot = call.keys().next().map_or(0, |key| self.slot(key));
         if call.script.has_receipt {
             let kept_for = (self.config.timeout * RECEIPT_TIMEOUTS).max(Duration::from_secs(60));
-            call.keys.extend(self.keys.receipts().find(|receipt| self.slot(receipt) == slot));
-            call.arguments.push(kept_for.as_millis().to_string().into());
+            call.key(self.keys.receipts().find(|receipt| self.slot(receipt) == slot).unwrap_or_default());
+            call.argument(kept_for.as_millis().to_string());
         }
         let call = Arc::new(call);
         self.send(slot, |link, is_asked| link.run(Arc::clone(&call), slot, is_asked)).await
@@ -132,20 +118,51 @@ impl Client {
         send: impl Fn(Arc<Link>, bool) -> F,
     ) -> Result<T, Trouble> {
         self.marks.lost.get().cloned().map_or(Ok(()), Err)?;
+        let mut first = None;
+        if let Some((map, link)) = self.known_way(slot) {
+            match send(Arc::clone(&link), false).await {
+                Ok(answer) => return Ok(answer),
+                Err(trouble) => first = Some((map, trouble, Some(link))),
+            }
+        }
+        // In a box: else the future of every call would have room for it.
+        Box::pin(self.send_anew(slot, send, first)).await
+    }
+
+    /// As a rule nobody has to be asked, and no connection made.
+    fn known_way(&self, slot: u16) -> Option<(Arc<Map>, Arc<Link>)> {
+        let map = self.map.good(Map::is_fresh)?;
+        let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let link = links.get(map.primary(slot).ok()?)?.good(Link::is_open)?;
+        Some((map, link))
+    }
+
+    /// `first` is the try that has failed already, if any.
+    async fn send_anew<T, F: Future<Output = Result<T, Trouble>>>(
+        &self,
+        slot: u16,
+        send: impl Fn(Arc<Link>, bool) -> F,
+        mut first: Option<(Arc<Map>, Trouble, Option<Arc<Link>>)>,
+    ) -> Result<T, Trouble> {
         // Where a node has sent it, and whether for this once.
         let (mut sent_on, mut tries, mut breaks) = (None, 0, 0);
         loop {
-            let map = self.map().await?;
-            let (is_asked, place) = match &sent_on {
-                Some((place, is_asked)) => (*is_asked, place),
-                None => (false, map.primary(slot).inspect_err(|_| self.map.forget(&map))?),
-            };
-            let (trouble, link) = match self.link(place, &map).await {
-                Ok(link) => match send(Arc::clone(&link), is_asked).await {
-                    Ok(answer) => return Ok(answer),
-                    Err(trouble) => (trouble, Some(link)),
-                },
-                Err(trouble) => (trouble, None),
+            let (map, trouble, link) = match first.take() {
+                Some(failed) => failed,
+                None => {
+                    let map = self.map().await?;
+                    let (is_asked, place) = match &sent_on {
+                        Some((place, is_asked)) => (*is_asked, place),
+                        None => (false, map.primary(slot).inspect_err(|_| self.map.forget(&map))?),
+                    };
+                    match self.link(place, &map).await {
+                        Ok(link) => match send(Arc::clone(&link), is_asked).await {
+                            Ok(answer) => return Ok(answer),
+                            Err(trouble) => (map, trouble, Some(link)),
+                        },
+                        Err(trouble) => (map, trouble, None),
+                    }
+                }
             };
             let is_stale = matches!(trouble.cause, Cause::Broken | Cause::Silent | Cause::Replica);
             link.iter().filter(|_| is_stale).for_each(|link| link.close());
@@ -208,8 +225,7 @@ impl Client {
                 }
             }
         };
-        // In a box: else the future of every call would have room for it.
-        let link = cached.get(Link::is_open, async |_| Box::pin(Link::open(self, place, map)).await).await;
+        let link = cached.get(Link::is_open, async |_| Link::open(self, place, map).await).await;
         link.map_err(|trouble| self.passing(trouble))
     }
 }

@@ -24,9 +24,17 @@ impl Keys {
     }
 
     /// It says how long the scope is, so no two keys are one. All other names go on with a letter.
-    pub(crate) fn record(&self, key: &DedupKey) -> Vec<u8> {
+    pub(crate) fn put_record(&self, key: &DedupKey, name: &mut Vec<u8>) {
         let (scope, id) = (key.scope().as_str(), key.id().as_str());
-        [&self.start, &scope.len().to_string(), ":", scope, ":", id].concat().into_bytes()
+        for part in [&self.start, itoa::Buffer::new().format(scope.len()), ":", scope, ":", id] {
+            name.extend_from_slice(part.as_bytes());
+        }
+    }
+
+    pub(crate) fn record(&self, key: &DedupKey) -> Vec<u8> {
+        let mut name = Vec::new();
+        self.put_record(key, &mut name);
+        name
     }
 
     /// For `SCAN`.

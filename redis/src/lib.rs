@@ -23,6 +23,7 @@
 // Begin at `store`. A verb is one of the `scripts`, whose arguments and answers `record` and `queue` write and read. The
 // `client` takes it to its server.
 mod address;
+mod claim;
 mod client;
 mod config;
 mod keys;

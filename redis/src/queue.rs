@@ -27,13 +27,13 @@ use einmal::{DedupKey, StoreError, StoreErrorKind};
 use self::answers::Answers;
 use crate::client::trouble::{Cause, Trouble};
 use crate::client::{Call, Client, MOST_KEYS};
-use crate::record::{self, micros};
+use crate::record::{self, Caller, micros};
 use crate::scripts::{
     ACCEPT, ACCEPT_WHEN_FULL, BURY, FINISH, HOLD, LIST, LOOK, NOTE, PUSH, RELEASE, SETTLE_WITH, Script, TAKE,
     UNBURY,
 };
 use crate::store::RedisStore;
-use crate::verbs::{self, Answer, Item, Settle};
+use crate::verbs::{self, Answer, Item, Said, Settle};
 
 const SHARDS: u32 = 16;
 
@@ -44,13 +44,11 @@ fn call<'a>(
     arguments: Vec<Bytes>,
     is_durable: bool,
 ) -> Call {
-    let own = ["mark", "never"].map(|name| client.keys.named(name).into_bytes());
-    Call {
-        script,
-        keys: own.into_iter().chain(records.into_iter().map(|key| client.keys.record(key))).collect(),
-        arguments,
-        is_durable,
-    }
+    let mut call = Call::new(script, is_durable);
+    ["mark", "never"].into_iter().for_each(|name| call.key(client.keys.named(name)));
+    records.into_iter().for_each(|key| call.put_key(|name| client.keys.put_record(key, name)));
+    arguments.into_iter().for_each(|argument| call.argument(argument));
+    call
 }
 
 fn text(text: impl ToString) -> Bytes {
@@ -94,9 +92,12 @@ impl Item for (SettleRequest, Attached) {
     }
 
     async fn send(client: &Client, items: &[&Self]) -> Vec<Answer<SettleAnswer>> {
-        let mut arguments = verbs::arguments(
-            items.iter().map(|(request, _)| record::of_settle(request, client.config.max_value)),
-        );
+        let (caller, mut arguments) = (Caller::new(), Vec::new());
+        for (request, _) in items {
+            let mut argument = Vec::new();
+            record::put_settle(request, caller, client.config.max_value, &mut argument);
+            arguments.push(argument.into());
+        }
         for (_, Attached { entries, done }) in items {
             arguments.extend(
                 done.as_ref().map_or_else(Default::default, |(queue, place)| {
@@ -166,11 +167,11 @@ impl QueueStore for RedisStore {
         if let Err(Trouble { cause: Cause::Undecodable(at), .. }) = &reply {
             return Err(keys().nth(*at).map_or_else(|| Trouble::odd().error, verbs::undecodable));
         }
-        let answer = |(request, found): (&AcceptRequest, Answer<Option<verbs::Found>>)| {
-            let found = found?.ok_or_else(|| Trouble::odd().error)?;
+        let answer = |(request, found): (&AcceptRequest, Answer<Said>)| {
+            let found = found?.found()?;
             found.agreed(&request.key, accept(found.record.as_ref(), request, found.now, found.fence()))
         };
-        requests.iter().zip(verbs::found(reply, keys())).map(answer).collect()
+        requests.iter().zip(verbs::said(reply, keys())).map(answer).collect()
     }
 
     async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Answer<Vec<Holding>> {

@@ -8,11 +8,13 @@
 //! | 16, 33 | the ended claim's token, the fingerprint |
 //! | the rest | the token of a claim that holds it; then its result or its reason, by postcard |
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut};
 use einmal::claim::{
-    ClaimRequest, Counters, Ended, EndedBy, Failing, Fence, Phase, Record, SettleRequest, Stage, Token, Verb,
+    Claim, ClaimRequest, Counters, Ended, EndedBy, Failing, Fence, Phase, Record, SettleRequest, Stage,
+    Token, Verb,
 };
 use einmal::store::queue::UNTIL_OUTCOME;
 use einmal::{FailReason, Failed, Fingerprint, Outcome, StoredResult, Timestamp};
@@ -103,26 +105,43 @@ pub(crate) fn print(fingerprint: Option<&Fingerprint>) -> [u8; PRINT_LEN] {
     bytes
 }
 
-/// How the argument of each key begins. Its first byte is set where it is the first of its call.
-pub(crate) fn argument(group: Option<u32>) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(96);
-    bytes.put_u8(0);
-    bytes.put_f64(group.map_or(0.0, |group| f64::from(group) + 1.0));
-    bytes
+/// Tells the groups of one call from those of others in the same run.
+#[derive(Clone, Copy)]
+pub(crate) struct Caller(u32);
+
+impl Caller {
+    pub(crate) fn new() -> Self {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        Self(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+
+    fn put(self, group: Option<u32>, bytes: &mut Vec<u8>) {
+        match group {
+            Some(group) => {
+                bytes.put_u8(1);
+                [self.0, group].into_iter().for_each(|number| bytes.put_u32(number));
+            }
+            None => bytes.put_slice(&NO_GROUP),
+        }
+    }
 }
 
-pub(crate) fn of_claim(request: &ClaimRequest) -> Vec<u8> {
-    let (mut bytes, rules) = (argument(request.group), &request.rules);
+/// How the argument of a key begins that is in no group.
+pub(crate) const NO_GROUP: [u8; 9] = [0; 9];
+
+pub(crate) fn put_claim(request: &ClaimRequest, caller: Caller, bytes: &mut Vec<u8>) {
+    let rules = &request.rules;
+    caller.put(request.group, bytes);
     bytes.put_u8(request.started.into());
     [rules.lease, rules.retention, rules.max_delay].into_iter().for_each(|time| bytes.put_f64(micros(time)));
     [rules.max_failures, rules.max_crashes].into_iter().for_each(|limit| bytes.put_u32(limit));
-    bytes.put_slice(request.token.as_bytes());
     bytes.put_slice(&print(request.fingerprint.as_ref()));
-    bytes
+    bytes.put_slice(request.token.as_bytes());
 }
 
-pub(crate) fn of_settle(SettleRequest { claim, verb, group }: &SettleRequest, max_value: usize) -> Vec<u8> {
-    let (mut bytes, rules) = (argument(*group), &claim.rules);
+pub(crate) fn put_settle(request: &SettleRequest, caller: Caller, max_value: usize, bytes: &mut Vec<u8>) {
+    let SettleRequest { claim: claim @ Claim { rules, .. }, verb, group } = request;
+    caller.put(*group, bytes);
     let (number, delay) = match verb {
         Verb::Complete { .. } => (1, Duration::ZERO),
         Verb::Fail(Failing::Retry { delay }) => (2, *delay),
@@ -133,21 +152,17 @@ pub(crate) fn of_settle(SettleRequest { claim, verb, group }: &SettleRequest, ma
         Verb::Renew => (7, Duration::ZERO),
     };
     bytes.put_u8(number);
-    [rules.lease, rules.retention, delay.min(rules.max_delay)]
-        .into_iter()
-        .for_each(|time| bytes.put_f64(micros(time)));
-    bytes.put_u32(rules.max_failures);
-    bytes.put_slice(claim.token.as_bytes());
+    bytes.put_f64(micros(rules.retention));
     [claim.fence, claim.generation].into_iter().for_each(|fence| bytes.put_u64(fence.get()));
+    bytes.put_slice(claim.token.as_bytes());
+    [rules.lease, delay.min(rules.max_delay)].into_iter().for_each(|time| bytes.put_f64(micros(time)));
+    bytes.put_u32(rules.max_failures);
     // To write into memory does not fail.
-    match verb {
+    let _ = match verb {
         Verb::Complete { result } => {
-            postcard::to_extend(&StoredResult::within(result.clone(), max_value.min(rules.max_result)), bytes)
-                .unwrap_or_default()
+            postcard::to_io(&StoredResult::within(result.clone(), max_value.min(rules.max_result)), bytes)
         }
-        Verb::Fail(Failing::ForGood(reason)) => {
-            postcard::to_extend(&reason.clone().cut(), bytes).unwrap_or_default()
-        }
-        _ => bytes,
-    }
+        Verb::Fail(Failing::ForGood(reason)) => postcard::to_io(&reason.clone().cut(), bytes),
+        _ => return,
+    };
 }

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 pub(crate) struct Script {
     pub(crate) source: &'static str,
-    /// Its keys are records, each with one argument and two values in the answer: several calls can go as one.
+    /// Its keys are records, each with one argument and one value in the answer: several calls can go as one.
     pub(crate) merges: bool,
     /// It can't tell from the data whether it has run before, and keeps a receipt for that.
     pub(crate) has_receipt: bool,
@@ -55,6 +55,8 @@ pub(crate) static CLAIM: Script = script!(new_work "record" "claim").merging();
 pub(crate) static CLAIM_WHEN_FULL: Script = script!("record" "claim").merging();
 pub(crate) static SETTLE: Script = script!("record" "settle" "settle_alone").merging();
 pub(crate) static GET: Script = script!("record" "get").merging();
+/// Tells the time for a plain `MGET` of its keys, and is refused by a replica, as that is not.
+pub(crate) static READ: Script = script!("read").merging();
 pub(crate) static VOUCH: Script = script!("record" "vouch").merging();
 pub(crate) static FORGET: Script = script!(once "record" "forget");
 pub(crate) static FORCE: Script = script!(once "record" "force");
@@ -75,11 +77,12 @@ pub(crate) static UNBURY: Script = script!(once "queue/lists" "queue/unbury");
 
 pub(crate) static MARK: Script = script!("mark");
 
-pub(crate) static ALL: [&Script; 21] = [
+pub(crate) static ALL: [&Script; 22] = [
     &CLAIM,
     &CLAIM_WHEN_FULL,
     &SETTLE,
     &GET,
+    &READ,
     &VOUCH,
     &FORGET,
     &FORCE,

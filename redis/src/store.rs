@@ -119,7 +119,7 @@ impl DedupStore for RedisStore {
     }
 
     async fn force(&self, key: &DedupKey, retention: Duration) -> Answer<ForceAnswer> {
-        let argument = [record::argument(None), record::micros(retention).to_be_bytes().into()].concat();
+        let argument = [&record::NO_GROUP[..], &record::micros(retention).to_be_bytes()].concat();
         let found = verbs::one(&self.client, &FORCE, key, argument, true).await?;
         let answer =
             found.agreed(key, state::force(found.record.as_ref(), found.now, found.fence(), retention))?;

@@ -1,20 +1,19 @@
-//! Claims and settles: as few calls as their slots and groups allow, and what core makes of the answers.
+//! Calls for records: as few calls as their slots and groups allow, and what core makes of the answers.
 
 use std::collections::{BTreeMap, HashMap};
 
-use bytes::Bytes;
 use einmal::claim::state::{self, Change};
-use einmal::claim::{ClaimAnswer, ClaimRequest, Fence, Phase, Record, Refusal, SettleAnswer, SettleRequest};
+use einmal::claim::{Fence, Phase, Record, Refusal, SettleAnswer, SettleRequest, Standing};
 use einmal::store::Groups;
 use einmal::store::queue::UNTIL_OUTCOME;
 use einmal::{DedupKey, StoreError, StoreErrorKind, Timestamp};
 use futures_util::future::join_all;
 use redis::Value;
 
-use crate::client::trouble::{Cause, Trouble};
+use crate::client::trouble::Trouble;
 use crate::client::{Call, Client, MOST_KEYS, Reply};
-use crate::record;
-use crate::scripts::{CLAIM, CLAIM_WHEN_FULL, SETTLE, Script, VOUCH};
+use crate::record::{self, Caller};
+use crate::scripts::{SETTLE, Script, VOUCH};
 
 pub(crate) type Answer<T> = Result<T, StoreError>;
 
@@ -44,9 +43,9 @@ impl Found {
         }
     }
 
-    /// Nobody is told of an outcome, or that work is accepted, before that is durable.
-    pub(crate) async fn vouch(&self, client: &Client, key: &DedupKey) -> Answer<()> {
-        let Some(record) = &self.record else { return Ok(()) };
+    /// Whether it has ended, and its generation, if it is something that the server has not vouched for yet.
+    fn young(&self) -> Option<(bool, Fence)> {
+        let record = self.record.as_ref()?;
         let (at, has_ended) = match &record.phase {
             Phase::Completed(outcome) => (outcome.at, true),
             Phase::Failed(failed) => (failed.at, true),
@@ -55,15 +54,20 @@ impl Found {
                 let written = record.expires_at.since(Timestamp::MIN.after(UNTIL_OUTCOME));
                 (Timestamp::MIN.after(written), false)
             }
-            _ => return Ok(()),
+            _ => return None,
         };
-        if at.as_micros() < self.vouched {
-            return Ok(());
-        }
-        let mut argument = record::argument(None);
-        argument.push(has_ended.into());
-        argument.extend(record.generation.get().to_be_bytes());
-        match Box::pin(one(client, &VOUCH, key, argument, true)).await?.is_written {
+        (at.as_micros() >= self.vouched).then_some((has_ended, record.generation))
+    }
+
+    pub(crate) fn is_young(&self) -> bool {
+        self.young().is_some()
+    }
+
+    /// Nobody is told of an outcome, or that work is accepted, before that is durable.
+    pub(crate) async fn vouch(&self, client: &Client, key: &DedupKey) -> Answer<()> {
+        let Some((has_ended, generation)) = self.young() else { return Ok(()) };
+        let argument = [&record::NO_GROUP[..], &[has_ended.into()], &generation.get().to_be_bytes()].concat();
+        match one(client, &VOUCH, key, argument, true).await?.is_written {
             true => Ok(()),
             false => {
                 Err(StoreError::new(StoreErrorKind::Unavailable, "the record was lost before it was durable")
@@ -73,35 +77,47 @@ impl Found {
     }
 }
 
-/// One for each of `keys`; `None` where it is behind another of its group.
-pub(crate) fn found<'a>(
+/// What a script says of a key.
+pub(crate) enum Said {
+    Found(Found),
+    /// Another of its group.
+    Behind,
+    CompletedAsAsked,
+}
+
+impl Said {
+    /// For a script that says nothing else.
+    pub(crate) fn found(self) -> Answer<Found> {
+        if let Self::Found(found) = self { Ok(found) } else { Err(Trouble::odd().error) }
+    }
+}
+
+/// One for each of `keys`, as `found` of `record.lua` writes it, or `MGET`.
+pub(crate) fn said<'a>(
     reply: Result<Reply, Trouble>,
     keys: impl Iterator<Item = &'a DedupKey>,
-) -> Vec<Answer<Option<Found>>> {
-    let Reply { now, vouched, values } = match reply {
-        Ok(reply) => reply,
-        Err(trouble) => return keys.map(|_| Err(trouble.error.clone())).collect(),
-    };
-    let mut values = values.into_iter();
-    let of_key = |key| {
-        let (Some(Value::Int(status)), Some(value)) = (values.next(), values.next()) else {
-            return Err(Trouble::odd().error);
+) -> impl Iterator<Item = Answer<Said>> {
+    let mut reply = reply.map(|Reply { now, vouched, values }| (now, vouched, values.into_iter()));
+    keys.map(move |key| {
+        let (now, vouched, values) = reply.as_mut().map_err(|trouble| trouble.error.clone())?;
+        let read = |value: &Value| match value {
+            Value::BulkString(bytes) => record::read(bytes).map(Some).ok_or_else(|| undecodable(key)),
+            _ => Err(Trouble::odd().error),
         };
-        let record = match (status, value) {
-            (2, _) => return Ok(None),
-            (4, _) => {
-                return Err(StoreError::new(
-                    StoreErrorKind::Full,
-                    "Redis has reached its `maxmemory`, and takes no new key",
-                )
-                .with_key(key));
+        let (record, is_written) = match &values.next().ok_or_else(|| Trouble::odd().error)? {
+            Value::Nil | Value::Int(0) => (None, false),
+            Value::Int(1) => (None, true),
+            Value::Int(2) => return Ok(Said::Behind),
+            Value::Int(3) => {
+                let problem = "Redis has reached its `maxmemory`, and takes no new key";
+                return Err(StoreError::new(StoreErrorKind::Full, problem).with_key(key));
             }
-            (_, Value::BulkString(bytes)) => Some(record::read(&bytes).ok_or_else(|| undecodable(key))?),
-            _ => None,
+            Value::Int(4) => return Ok(Said::CompletedAsAsked),
+            Value::Array(replaced) => (read(replaced.first().unwrap_or(&Value::Nil))?, true),
+            kept => (read(kept)?, false),
         };
-        Ok(Some(Found { record, is_written: status == 1, now: Timestamp::from_micros(now), vouched }))
-    };
-    keys.map(of_key).collect()
+        Ok(Said::Found(Found { record, is_written, now: Timestamp::from_micros(*now), vouched: *vouched }))
+    })
 }
 
 pub(crate) fn undecodable(key: &DedupKey) -> StoreError {
@@ -115,13 +131,10 @@ pub(crate) async fn one(
     argument: Vec<u8>,
     is_durable: bool,
 ) -> Answer<Found> {
-    let call =
-        Call { script, keys: vec![client.keys.record(key)], arguments: vec![argument.into()], is_durable };
-    found(client.call(call).await, [key].into_iter())
-        .pop()
-        .transpose()?
-        .flatten()
-        .ok_or_else(|| Trouble::odd().error)
+    let mut call = Call::new(script, is_durable);
+    call.put_key(|name| client.keys.put_record(key, name));
+    call.argument(argument);
+    said(client.call(call).await, [key].into_iter()).next().ok_or_else(|| Trouble::odd().error)??.found()
 }
 
 /// What is asked of a key.
@@ -138,9 +151,14 @@ pub(crate) trait Item: Send + Sync {
 
 /// Sends all at once that can go. What follows another of its group or key, and can't be in the same call, waits for its answer.
 pub(crate) async fn batch<T: Item>(client: &Client, items: &[T]) -> Vec<Answer<T::Answer>> {
-    if let [only] = items {
-        return T::send(client, &[only]).await;
+    match items {
+        [only] => T::send(client, &[only]).await,
+        // In a box: else the future of a key that comes alone would have room for it.
+        _ => Box::pin(several(client, items)).await,
     }
+}
+
+async fn several<T: Item>(client: &Client, items: &[T]) -> Vec<Answer<T::Answer>> {
     let slot = |item: &T| if client.is_cluster { client.slot(&client.keys.record(item.key())) } else { 0 };
     let (mut left, mut groups): (Vec<_>, _) =
         (items.iter().enumerate().map(|(at, item)| (at, slot(item), item)).collect(), Groups::default());
@@ -177,57 +195,6 @@ pub(crate) async fn batch<T: Item>(client: &Client, items: &[T]) -> Vec<Answer<T
     answers
 }
 
-/// The arguments of one call, whose first says so.
-pub(crate) fn arguments(each: impl Iterator<Item = Vec<u8>>) -> Vec<Bytes> {
-    let marked = |(at, mut bytes): (usize, Vec<u8>)| {
-        bytes.iter_mut().take(1).for_each(|first| *first = u8::from(at == 0));
-        bytes.into()
-    };
-    each.enumerate().map(marked).collect()
-}
-
-impl Item for ClaimRequest {
-    type Answer = ClaimAnswer;
-    const BEHIND: ClaimAnswer = ClaimAnswer::Behind;
-
-    fn key(&self) -> &DedupKey {
-        &self.key
-    }
-
-    fn group(&self) -> Option<u32> {
-        self.group
-    }
-
-    fn saw(groups: &mut Groups, group: Option<u32>, answer: &Answer<ClaimAnswer>) {
-        groups.saw_claim(group, answer);
-    }
-
-    async fn send(client: &Client, items: &[&Self]) -> Vec<Answer<ClaimAnswer>> {
-        let call = |script| Call {
-            script,
-            keys: items.iter().map(|item| client.keys.record(&item.key)).collect(),
-            arguments: arguments(items.iter().map(|item| record::of_claim(item))),
-            is_durable: false,
-        };
-        let reply = match client.call(call(&CLAIM)).await {
-            Err(Trouble { cause: Cause::NoMemory, .. }) => {
-                Box::pin(client.call(call(&CLAIM_WHEN_FULL))).await
-            }
-            reply => reply,
-        };
-        let answer = async |(item, found): (&&Self, Answer<Option<Found>>)| {
-            let Some(found) = found? else { return Ok(ClaimAnswer::Behind) };
-            let answer = found
-                .agreed(&item.key, state::claim(found.record.as_ref(), item, found.now, found.fence()))?;
-            if matches!(answer, ClaimAnswer::Completed(_) | ClaimAnswer::Failed(_)) {
-                found.vouch(client, &item.key).await?;
-            }
-            Ok(answer)
-        };
-        join_all(items.iter().zip(found(reply, items.iter().map(|item| &item.key))).map(answer)).await
-    }
-}
-
 /// A settle, and whether it waits for the disk.
 pub(crate) struct Settle(pub(crate) SettleRequest, pub(crate) bool);
 
@@ -248,14 +215,11 @@ impl Item for Settle {
     }
 
     async fn send(client: &Client, items: &[&Self]) -> Vec<Answer<SettleAnswer>> {
-        let call = Call {
-            script: &SETTLE,
-            keys: items.iter().map(|item| client.keys.record(item.key())).collect(),
-            arguments: arguments(
-                items.iter().map(|item| record::of_settle(&item.0, client.config.max_value)),
-            ),
-            is_durable: items.iter().any(|item| item.1),
-        };
+        let (mut call, caller) = (Call::new(&SETTLE, items.iter().any(|item| item.1)), Caller::new());
+        for item in items {
+            call.put_key(|name| client.keys.put_record(item.key(), name));
+            call.put_argument(|bytes| record::put_settle(&item.0, caller, client.config.max_value, bytes));
+        }
         settled(client, client.call(call).await, items.iter().map(|item| &item.0))
     }
 }
@@ -265,13 +229,13 @@ pub(crate) fn settled<'a>(
     reply: Result<Reply, Trouble>,
     requests: impl Iterator<Item = &'a SettleRequest> + Clone,
 ) -> Vec<Answer<SettleAnswer>> {
-    let answer =
-        |(SettleRequest { claim, verb, .. }, found): (&SettleRequest, Answer<Option<Found>>)| match found? {
-            Some(found) => found.agreed(
-                &claim.key,
-                state::settle(found.record.as_ref(), claim, verb, found.now, client.config.max_value),
-            ),
-            None => Ok(Settle::BEHIND),
-        };
-    requests.clone().zip(found(reply, requests.map(|request| &request.claim.key))).map(answer).collect()
+    let answer = |(SettleRequest { claim, verb, .. }, said): (&SettleRequest, Answer<Said>)| match said? {
+        Said::Found(found) => found.agreed(
+            &claim.key,
+            state::settle(found.record.as_ref(), claim, verb, found.now, client.config.max_value),
+        ),
+        Said::Behind => Ok(Settle::BEHIND),
+        Said::CompletedAsAsked => Ok(SettleAnswer::Applied(Standing::Completed)),
+    };
+    requests.clone().zip(said(reply, requests.map(|request| &request.claim.key))).map(answer).collect()
 }

@@ -46,21 +46,23 @@ impl<T> Cached<T> {
         *is_good &= !last.as_ref().is_some_and(|last| Arc::ptr_eq(last, value));
     }
 
+    /// Without waiting, if there is one.
+    pub(super) fn good(&self, is_usable: impl Fn(&T) -> bool) -> Option<Arc<T>> {
+        let (last, is_good) = &*self.lock();
+        last.as_ref().filter(|last| *is_good && is_usable(last)).cloned()
+    }
+
     /// `make` is given the last one.
     pub(super) async fn get<F: Future<Output = Result<T, Trouble>>>(
         &self,
         is_usable: impl Fn(&T) -> bool,
         make: impl FnOnce(Option<Arc<T>>) -> F,
     ) -> Result<Arc<T>, Trouble> {
-        let good = || {
-            let (last, is_good) = &*self.lock();
-            last.as_ref().filter(|last| *is_good && is_usable(last)).cloned()
-        };
-        if let Some(value) = good() {
+        if let Some(value) = self.good(&is_usable) {
             return Ok(value);
         }
         let mut failed = self.failed.lock().await;
-        match (good(), &*failed) {
+        match (self.good(&is_usable), &*failed) {
             (Some(value), _) => return Ok(value),
             (None, Some((at, trouble))) if at.elapsed() < REMEMBERED => {
                 return Err(Trouble { is_remembered: true, ..trouble.clone() });

@@ -239,9 +239,10 @@ pub(crate) async fn still_there(client: &Client) -> Result<(), Trouble> {
 
 /// It has to last as long as the first record does.
 async fn make_mark(client: &Client, mark: &str) -> Result<(), Trouble> {
-    let arguments = vec![Token::random().as_bytes().to_vec().into()];
-    let reply =
-        client.call(Call { script: &MARK, keys: vec![mark.into()], arguments, is_durable: true }).await?;
+    let mut call = Call::new(&MARK, true);
+    call.key(mark);
+    call.argument(Token::random().as_bytes());
+    let reply = client.call(call).await?;
     let Some(redis::Value::BulkString(held)) = reply.values.into_iter().next() else {
         return Err(Trouble::odd());
     };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use redis::{Cmd, Pipeline, Value, cmd};
+use redis::{Cmd, Pipeline, RedisWrite, Value, cmd};
 use tokio::sync::{mpsc, oneshot};
 
 use super::connection::Connection;
@@ -94,39 +94,21 @@ impl Lane {
     pub(super) async fn run(self, mut calls: mpsc::UnboundedReceiver<Waiting>) {
         let mut waiting = Vec::new();
         while calls.recv_many(&mut waiting, MOST_CALLS).await > 0 {
-            let mut runs: Vec<(usize, Vec<Waiting>)> = Vec::new();
-            for next in waiting.drain(..).filter(|next| !next.answer.is_closed()) {
-                let keys = next.call.keys.len();
-                let goes_with = |other: &Waiting| {
-                    std::ptr::eq(other.call.script, next.call.script)
-                        && (other.slot, other.is_asked) == (next.slot, next.is_asked)
-                };
-                // Among the last few: in a Cluster most have a slot of their own.
-                let mut last = runs.iter_mut().rev().take(4).filter(|_| next.call.script.merges);
-                match last
-                    .find(|(taken, run)| taken + keys <= MOST_KEYS && run.first().is_some_and(goes_with))
-                {
-                    Some((taken, run)) => {
-                        *taken += keys;
-                        run.push(next);
-                    }
-                    None => runs.push((keys, vec![next])),
-                }
-            }
+            let runs = runs(waiting.drain(..).filter(|next| !next.answer.is_closed()));
             if !runs.is_empty() {
                 self.send(runs).await;
             }
         }
     }
 
-    async fn send(&self, runs: Vec<(usize, Vec<Waiting>)>) {
+    async fn send(&self, runs: Vec<Run>) {
         let is_asked = |run: &[Waiting]| run.iter().any(|waiting| waiting.is_asked);
         let mut commands = Pipeline::new();
         for (keys, run) in &runs {
             if is_asked(run) {
                 commands.cmd("ASKING");
             }
-            commands.add_command(command(*keys, run));
+            add(&mut commands, *keys, run);
         }
         let wait = self.wait.filter(|wait| !wait.is_none());
         // Read before the scripts run, so that it is not after their time.
@@ -148,6 +130,13 @@ impl Lane {
                 .nth(usize::from(is_asked(&run)))
                 .ok_or_else(Trouble::odd)
                 .and_then(|value| self.read(value));
+            let ran = match is_read(&run) {
+                true => {
+                    let records = self.records(values.next());
+                    ran.and_then(|(now, ..)| Ok((now, false, records?)))
+                }
+                false => ran,
+            };
             let ran = ran.and_then(|(now, has_written, values)| {
                 durable.clone()?;
                 if has_written && wait.is_some() {
@@ -176,21 +165,64 @@ impl Lane {
             _ => Err(Trouble::odd()),
         }
     }
+
+    /// The answer to an `MGET`.
+    fn records(&self, value: Option<Value>) -> Result<std::vec::IntoIter<Value>, Trouble> {
+        match self.connection.unless_error(value.ok_or_else(Trouble::odd)?)? {
+            Value::Array(records) => Ok(records.into_iter()),
+            _ => Err(Trouble::odd()),
+        }
+    }
 }
 
-fn command(keys: usize, run: &[Waiting]) -> Cmd {
-    let mut command = cmd("EVALSHA");
-    command.arg(run.first().map(|first| first.call.script.hash())).arg(keys);
-    let keys = run.iter().flat_map(|waiting| &waiting.call.keys).map(Vec::as_slice);
-    for bytes in keys.chain(run.iter().flat_map(|waiting| &waiting.call.arguments).map(AsRef::as_ref)) {
-        command.arg(bytes);
+/// Calls that go as one, and how many keys they have.
+type Run = (usize, Vec<Waiting>);
+
+fn runs(waiting: impl Iterator<Item = Waiting>) -> Vec<Run> {
+    let mut runs: Vec<Run> = Vec::new();
+    for next in waiting {
+        let keys = next.call.key_count;
+        let goes_with = |other: &Waiting| {
+            std::ptr::eq(other.call.script, next.call.script)
+                && (other.slot, other.is_asked) == (next.slot, next.is_asked)
+        };
+        // Among the last few: in a Cluster most have a slot of their own.
+        let mut last = runs.iter_mut().rev().take(4).filter(|_| next.call.script.merges);
+        match last.find(|(taken, run)| taken + keys <= MOST_KEYS && run.first().is_some_and(goes_with)) {
+            Some((taken, run)) => {
+                *taken += keys;
+                run.push(next);
+            }
+            None => runs.push((keys, vec![next])),
+        }
     }
-    command
+    runs
+}
+
+fn is_read(run: &[Waiting]) -> bool {
+    run.first().is_some_and(|first| first.call.is_read())
+}
+
+fn add(commands: &mut Pipeline, keys: usize, run: &[Waiting]) {
+    let calls = || run.iter().map(|waiting| &*waiting.call);
+    let hash = calls().next().map(|first| first.script.hash());
+    let mut command = Cmd::with_capacity(3 + 2 * keys, 64 + calls().map(Call::bytes).sum::<usize>());
+    if is_read(run) {
+        commands.cmd("EVALSHA").arg(hash).arg(0);
+        command.arg("MGET");
+    } else {
+        command.arg("EVALSHA").arg(hash).arg(keys);
+    }
+    calls()
+        .flat_map(Call::keys)
+        .chain(calls().flat_map(Call::arguments))
+        .for_each(|part| command.write_arg(part));
+    commands.add_command(command);
 }
 
 fn tell(run: Vec<Waiting>, mut ran: Result<(u64, std::vec::IntoIter<Value>), Trouble>, vouched: u64) {
     for Waiting { call, answer, .. } in run {
-        let own = if call.script.merges { 2 * call.keys.len() } else { usize::MAX };
+        let own = if call.script.merges { call.key_count } else { usize::MAX };
         let reply = ran.as_mut().map(|(now, values)| Reply {
             now: *now,
             vouched,

@@ -141,6 +141,10 @@ impl Map {
         rand::seq::IndexedRandom::sample(nodes.as_slice(), &mut rand::rng(), 4).cloned().collect()
     }
 
+    pub(super) fn is_fresh(&self) -> bool {
+        !matches!(self, Self::Watched { asked, .. } if asked.age() >= ASK_EVERY)
+    }
+
     /// Where it is time to ask the Sentinels. One caller does, and the others go on; but after a pause all wait for it.
     pub(super) async fn turn_to_ask(&self) -> Option<Turn<'_>> {
         let Self::Watched { asked, .. } = self else { return None };

@@ -1,7 +1,7 @@
 -- `state::force`.
-each_record(1, function() return 0 end, function(key, value, at)
+each_record(1, function(key, value, argument)
   local record = value and read(value)
   if not record or is_expired(record) or is_live(record) then return KEPT end
-  return WRITTEN, write(key, fresh(fence_after(record), record.print, now + unpack_from('>d', ARGV[at], 10)))
+  return WRITTEN, write(key, fresh(fence_after(record), record.print, now + unpack_from('>d', argument, 10)))
 end)
 return reply

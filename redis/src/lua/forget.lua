@@ -1,5 +1,5 @@
 -- `state::forget`.
-each_record(1, function() return 0 end, function(key, value)
+each_record(1, function(key, value)
   local record = value and read(value)
   if not record then return KEPT end
   if not is_expired(record) and (is_live(record) or record.phase == PUBLISHES or record.phase == OWED) then return KEPT end

@@ -1,2 +1,2 @@
-each_record(1, function() return 0 end, function() return KEPT end)
+each_record(1, function() return KEPT end)
 return reply

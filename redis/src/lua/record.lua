@@ -3,15 +3,16 @@
 local HEAD, HEAD_LEN, VERSION = '>BBBBHHHdddc8c8c8c16c33', 107, 1
 local RUNS, PUBLISHES, RELEASED, OWED, COMPLETED, FAILED = 0, 1, 2, 3, 4, 5
 local STARTED, ALONE = 1, 2
-local KEPT, WRITTEN, BEHIND, UNDECODABLE, FULL = 0, 1, 2, 3, 4
+local KEPT, WRITTEN, BEHIND, FULL, COMPLETED_AS_ASKED = 0, 1, 2, 3, 4
 local NO_FENCE, NO_TOKEN = '\0\0\0\0\0\0\0\0', '\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0'
 -- Reasons, as postcard writes them.
 local ATTEMPTS, CRASH_LOOP = '\0', '\1'
 local UNTIL_OUTCOME = 200 * 365 * 24 * 3600 * 1000000
 local HALF = 4294967296
+local byte, sub = string.byte, string.sub
 
 local function is_readable(value)
-  local version, phase = string.byte(value, 1, 2)
+  local version, phase = byte(value, 1, 2)
   return version == VERSION and #value >= HEAD_LEN and phase <= FAILED
 end
 
@@ -23,8 +24,8 @@ local function read(value)
     phase = phase, flags = flags, ended_by = ended_by, failures = failures, interruptions = interruptions, crashes = crashes,
     till = till, expires = expires, first = first, fence = fence, generation = generation, ended_fence = ended_fence,
     ended_token = ended_token, print = print,
-    token = is_held and string.sub(value, HEAD_LEN + 1, HEAD_LEN + 16) or '',
-    tail = string.sub(value, HEAD_LEN + (is_held and 17 or 1)),
+    token = is_held and sub(value, HEAD_LEN + 1, HEAD_LEN + 16) or '',
+    tail = sub(value, HEAD_LEN + (is_held and 17 or 1)),
   }
 end
 
@@ -36,12 +37,16 @@ local function is_expired(record)
   return record.expires <= now and not is_live(record)
 end
 
+-- The keys of a run expire together as a rule, and to print a number costs as much as a `SET`.
+local last_expires, last_millis
+
 local function set(key, value, expires)
   reply[2] = 1
   if expires - now > UNTIL_OUTCOME / 2 then
     call('SET', key, value)
   else
-    call('SET', key, value, 'PXAT', digits(math.ceil(expires / 1000)))
+    if expires ~= last_expires then last_expires, last_millis = expires, digits(math.ceil(expires / 1000)) end
+    call('SET', key, value, 'PXAT', last_millis)
   end
   return value
 end
@@ -84,12 +89,12 @@ end
 
 -- The first byte of a fingerprint is its version; 0 is none.
 local function conflicts(kept, brought)
-  local version = string.byte(kept)
-  return version ~= 0 and version == string.byte(brought) and kept ~= brought
+  local version = byte(kept)
+  return version ~= 0 and version == byte(brought) and kept ~= brought
 end
 
 local function either(kept, brought)
-  return string.byte(kept) ~= 0 and kept or brought
+  return byte(kept) ~= 0 and kept or brought
 end
 
 local function one_more(count)
@@ -103,30 +108,29 @@ local function charge_interruption(record)
   end
 end
 
--- Calls `decide(key, value, at)` for each key from `KEYS[first]` on. That returns a status, the value if it has written one,
--- and whether its group goes on. `group_of(at)` is 0 where there is no group.
-local function each_record(first, group_of, decide)
-  local values, written, stopped = call('MGET', unpack(KEYS, first)), {}, {}
-  for at = 1, #values do
-    local key, group = KEYS[first + at - 1], group_of(at)
-    local value, status, new, goes_on = written[key] or values[at], BEHIND, nil, false
-    if not stopped[group] then
-      if value and not is_readable(value) then
-        status = UNDECODABLE
-      else
-        status, new, goes_on = decide(key, value, at)
-      end
-    end
-    if new then written[key] = new end
-    if group ~= 0 and not goes_on then stopped[group] = true end
-    reply[replied + 1], reply[replied + 2], replied = status, value, replied + 2
-  end
+-- What is said of a key: the record that was there, in a table if it was replaced; without one, the status.
+local function found(status, value)
+  if not value or status > WRITTEN then return status end
+  return status == KEPT and value or { value }
 end
 
--- The argument of a key begins with a byte that is 1 where another caller's keys begin, and its caller's number of its group.
-local caller = 0
-local function group_in(argument)
-  local is_first, group = unpack_from('>Bd', argument)
-  caller = caller + is_first
-  return group == 0 and 0 or caller * 2 * HALF + group
+-- Calls `decide(key, value, argument, at)` for each key from `KEYS[first]` on. That returns a status, the value if it has written
+-- one, and whether its group goes on. An argument begins with 1 and the name of its group, if it has one.
+local function each_record(first, decide)
+  local values, written, stopped = call('MGET', unpack(KEYS, first)), {}, nil
+  for at = 1, #values do
+    local key, argument = KEYS[first + at - 1], ARGV[at]
+    local value, status, new, goes_on = written[key] or values[at], KEPT, nil, false
+    if stopped and stopped[sub(argument, 1, 9)] then
+      status = BEHIND
+    elseif not value or is_readable(value) then
+      status, new, goes_on = decide(key, value, argument, at)
+    end
+    if new then written[key] = new end
+    if not goes_on and byte(argument) == 1 then
+      stopped = stopped or {}
+      stopped[sub(argument, 1, 9)] = true
+    end
+    reply[replied + at] = found(status, value)
+  end
 end

@@ -1,2 +1,2 @@
-each_record(1, function(at) return group_in(ARGV[at]) end, settle)
+each_record(1, settle)
 return reply

@@ -1,6 +1,6 @@
 -- Has a record that was read vouched for, if it is still there: of this generation, and with an outcome if it had one.
-each_record(1, function() return 0 end, function(key, value, at)
-  local has_ended, generation = unpack_from('>Bc8', ARGV[at], 10)
+each_record(1, function(key, value, argument)
+  local has_ended, generation = unpack_from('>Bc8', argument, 10)
   local record = value and read(value)
   if not record or record.generation ~= generation or (has_ended == 1 and record.phase < COMPLETED) then return KEPT end
   touch(key)

@@ -37,6 +37,7 @@ mod keys;
 mod log;
 mod loss;
 mod proxy;
+mod repeats;
 mod rights;
 mod tools;
 mod waits;

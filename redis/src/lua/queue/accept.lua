@@ -41,7 +41,6 @@ for at = 3, #KEYS do
   else
     touch(key)
   end
-  answer(record and WRITTEN or KEPT)
-  answer(value)
+  answer(found(record and WRITTEN or KEPT, value))
 end
 return reply

@@ -6,9 +6,9 @@ for at = 1, #KEYS - 2 do
   taken = taken + 3 + 3 * ARGV[taken + 3]
 end
 
-each_record(3, function(at) return group_in(ARGV[at]) end, function(key, value, at)
-  local status, new, goes_on = settle(key, value, at)
-  if status == WRITTEN then
+each_record(3, function(key, value, asked, at)
+  local status, new, goes_on = settle(key, value, asked)
+  if new then
     taken = attached[at]
     local name, number = argument(), argument()
     for _ = 1, tonumber(argument()) do push(argument(), argument(), argument()) end
