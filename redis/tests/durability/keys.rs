@@ -4,15 +4,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use einmal::StoreErrorKind::Full;
-use einmal::claim::{ClaimRequest, Failing, Rules, SettleAnswer, Standing};
+use einmal::claim::{ClaimRequest, Failing, Refusal, Rules, SettleAnswer, SettleRequest, Standing, Verb};
 use einmal::store::queue::{AcceptAnswer, QueueStore, UNTIL_OUTCOME};
 use einmal::{DedupStore, DedupStoreExt};
 
-use crate::common::{Node, request};
+use crate::common::{Node, key, request};
 use crate::tools::{COMPLETED, acquired, claim, finish, give_back, is_done, name, refused, to_accept};
 
 on_both!(
     a_key_expires_after_its_retention_and_never_within_its_lease,
+    keys_of_one_call_keep_their_own_rules,
+    a_record_that_has_expired_is_not_completed_while_its_key_is_still_there,
     a_key_does_not_expire_while_its_accepted_entry_waits,
     a_full_server_refuses_new_keys_and_lets_running_work_end,
     a_full_server_accepts_nothing_new_and_knows_what_it_has_accepted,
@@ -50,6 +52,30 @@ async fn a_key_expires_after_its_retention_and_never_within_its_lease(program: &
     assert_eq!(store.complete(&long, None).await.unwrap(), COMPLETED);
     store.complete(&short, None).await.unwrap();
     assert_eq!((lives(&node, "long").await, lives(&node, "short").await), (Some(4 * HOUR), Some(HOUR)));
+}
+
+async fn keys_of_one_call_keep_their_own_rules(program: &Path) {
+    let Some(node) = Node::at(program, "2030-01-01 00:00:00") else { return };
+    let store = node.store().await;
+    let both = async || (lives(&node, "long").await, lives(&node, "short").await);
+    let claims = store.claim_many(vec![with("long", HOUR, 5 * HOUR), with("short", 3 * HOUR, HOUR)]).await;
+    assert_eq!(both().await, (Some(5 * HOUR), Some(3 * HOUR)));
+
+    let complete = |claim| SettleRequest { claim, verb: Verb::Complete { result: None }, group: None };
+    store.settle_many(claims.into_iter().map(acquired).map(complete).collect()).await;
+    assert_eq!(both().await, (Some(5 * HOUR), Some(HOUR)));
+    let short = store.get(&key("short")).await.unwrap().unwrap();
+    assert!(short.expires_at.since(short.first_at) < 2 * HOUR);
+}
+
+/// A key outlives its record by up to a millisecond.
+async fn a_record_that_has_expired_is_not_completed_while_its_key_is_still_there(program: &Path) {
+    let node = Node::start(program, &[]);
+    let store = node.store().await;
+    let claim = claim(&store, "a").await;
+    // The ends of its lease and of its retention.
+    node.run::<()>(redis::cmd("SETRANGE").arg(name("a")).arg(10).arg(&[0_u8; 16][..])).await;
+    assert_eq!(store.complete(&claim, None).await.unwrap(), SettleAnswer::Refused(Refusal::Superseded));
 }
 
 async fn a_key_does_not_expire_while_its_accepted_entry_waits(program: &Path) {

@@ -39,7 +39,10 @@ async fn reads_by_scripts(node: &Node, store: &RedisStore) -> usize {
 async fn what_is_no_repeat_is_still_claimed_or_refused(program: &Path) {
     let node = Node::start(program, &[]);
     let store = node.store().await;
-    let with = |body: &str| ClaimRequest { fingerprint: Some(Fingerprint::raw(Some(body.as_bytes()))), ..request("printed") };
+    let with = |body: &str| ClaimRequest {
+        fingerprint: Some(Fingerprint::raw(Some(body.as_bytes()))),
+        ..request("printed")
+    };
     store.complete(&acquired(store.claim(with("one")).await), None).await.unwrap();
     claim(&store, "held").await;
 
