@@ -14,20 +14,26 @@ use rdkafka::message::Headers;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::{BOOK, BOOK_MANY, Measured, PARTITIONS, Run};
+use crate::{BOOK, BOOK_MANY, Kind, Measured, PARTITIONS, Run, floor};
 
 const SEE: &str = "INSERT INTO public.seen VALUES ($1) ON CONFLICT DO NOTHING";
 const SEE_MANY: &str =
     "INSERT INTO public.seen SELECT unnest($1::text[]) ON CONFLICT DO NOTHING RETURNING id";
 
-struct Record {
-    id: String,
-    payload: Vec<u8>,
+pub(crate) struct Record {
+    pub(crate) id: String,
+    pub(crate) payload: Vec<u8>,
     offset: i64,
 }
 
-/// With at most `most` messages a transaction.
-pub(crate) async fn run(run: &Run<'_>, most: usize) -> Result<Measured> {
+#[derive(Clone, Copy)]
+pub(crate) enum Loop {
+    /// With at most so many messages a transaction.
+    Plain(usize),
+    Floor(Kind),
+}
+
+pub(crate) async fn run(run: &Run<'_>, kind: Loop) -> Result<Measured> {
     let mut member = run.member.clone();
     member.set("enable.auto.offset.store", "false").set("auto.commit.interval.ms", "100");
     let consumer: Arc<StreamConsumer> = Arc::new(member.create()?);
@@ -39,11 +45,16 @@ pub(crate) async fn run(run: &Run<'_>, most: usize) -> Result<Measured> {
         partitions.push(sender);
         let (consumer, answered, topic) =
             (Arc::clone(&consumer), Arc::clone(&answered), run.topic.to_owned());
-        tasks.spawn(book(run.server.client().await?, records, most, move |done| {
+        let done = move |done: &[Record]| {
             consumer.store_offset(&topic, partition, done.last().context("no record")?.offset)?;
             answered.fetch_add(done.len() as u64, Ordering::Relaxed);
             Ok(())
-        }));
+        };
+        let client = run.server.client().await?;
+        match kind {
+            Loop::Plain(most) => tasks.spawn(book(client, records, most, done)),
+            Loop::Floor(kind) => tasks.spawn(floor::book(client, records, kind, done)),
+        };
     }
     tasks.spawn(async move {
         loop {

@@ -5,6 +5,7 @@
 //! answered. A cell whose table does not have each id once ends the run.
 
 mod by_hand;
+mod floor;
 mod ours;
 
 use std::path::PathBuf;
@@ -18,9 +19,10 @@ use einmal_bench::{Spread, kafka, now, process, rate};
 use einmal_services::Service;
 use rdkafka::ClientConfig;
 
-use ours::Kind;
+use by_hand::Loop;
 
 const PARTITIONS: i32 = 6;
+const SHARED: usize = 32;
 const BATCH: usize = 100;
 const BOOK: &str = "INSERT INTO public.booked VALUES ($1, $2)";
 const BOOK_MANY: &str = "INSERT INTO public.booked SELECT * FROM unnest($1::text[], $2::bytea[])";
@@ -46,20 +48,34 @@ struct Args {
 enum Cell {
     /// by hand, a transaction a message
     Hand,
+    /// the floor of a transaction a message
+    Floor,
     /// Einmal, ordered
     Ordered,
     /// Einmal, unordered
     Unordered,
+    /// the floor of shared transactions
+    SharedFloor,
     /// Einmal, `shared_tx(32)`, ordered
     SharedOrdered,
     /// Einmal, `shared_tx(32)`, unordered
     SharedUnordered,
     /// by hand, 100 messages a transaction
     HandBatch,
+    /// the floor of batches
+    BatchFloor,
     /// Einmal, batches of 100, ordered
     BatchOrdered,
     /// Einmal, batches of 100, unordered
     BatchUnordered,
+}
+
+/// How handlers get their messages.
+#[derive(Clone, Copy)]
+enum Kind {
+    Single,
+    Shared,
+    Batch,
 }
 
 /// Messages a second, and µs of CPU a message.
@@ -136,13 +152,17 @@ async fn table(args: &Args, server: &Server, brokers: &str, topic: &str) -> Resu
 impl Run<'_> {
     async fn cell(&self, cell: Cell) -> Result<Measured> {
         let client = self.server.client().await?;
-        let tables = "DROP SCHEMA IF EXISTS einmal CASCADE; DROP TABLE IF EXISTS public.booked, public.seen;
-            CREATE TABLE public.booked (id text, payload bytea); CREATE TABLE public.seen (id text PRIMARY KEY)";
+        let tables = "DROP SCHEMA IF EXISTS einmal CASCADE; DROP TABLE IF EXISTS public.booked, public.seen, public.claimed;
+            CREATE TABLE public.booked (id text, payload bytea); CREATE TABLE public.seen (id text PRIMARY KEY);
+            CREATE TABLE public.claimed (id text PRIMARY KEY, done bool NOT NULL DEFAULT false) WITH (fillfactor = 50)";
         client.batch_execute(tables).await?;
         client.batch_execute("CHECKPOINT").await?;
         let measured = match cell {
-            Cell::Hand => by_hand::run(self, 1).await,
-            Cell::HandBatch => by_hand::run(self, BATCH).await,
+            Cell::Hand => by_hand::run(self, Loop::Plain(1)).await,
+            Cell::HandBatch => by_hand::run(self, Loop::Plain(BATCH)).await,
+            Cell::Floor => by_hand::run(self, Loop::Floor(Kind::Single)).await,
+            Cell::SharedFloor => by_hand::run(self, Loop::Floor(Kind::Shared)).await,
+            Cell::BatchFloor => by_hand::run(self, Loop::Floor(Kind::Batch)).await,
             Cell::Ordered => ours::run(self, Kind::Single, Lanes::Partition).await,
             Cell::Unordered => ours::run(self, Kind::Single, Lanes::None).await,
             Cell::SharedOrdered => ours::run(self, Kind::Shared, Lanes::Partition).await,

@@ -8,13 +8,7 @@ use einmal_kafka::{KafkaConfig, KafkaWorker};
 use einmal_postgres::{PostgresStore, PostgresTx};
 use tokio_util::sync::CancellationToken;
 
-use crate::{BOOK, BOOK_MANY, Measured, Run};
-
-pub(crate) enum Kind {
-    Single,
-    Shared,
-    Batch,
-}
+use crate::{BOOK, BOOK_MANY, Kind, Measured, Run, SHARED};
 
 struct Book;
 
@@ -44,7 +38,7 @@ pub(crate) async fn run(run: &Run<'_>, kind: Kind, lanes: Lanes) -> Result<Measu
         .dead_letters(None);
     let worker = match kind {
         Kind::Single => builder.build_in_tx(store, Book)?,
-        Kind::Shared => builder.policy(Policy::builder().shared_tx(32).build()?).build_in_tx(store, Book)?,
+        Kind::Shared => builder.policy(Policy::builder().shared_tx(SHARED).build()?).build_in_tx(store, Book)?,
         Kind::Batch => builder.build_batch_in_tx(store, Book)?,
     };
     let shutdown = CancellationToken::new();
