@@ -13,7 +13,8 @@ use tokio::sync::mpsc;
 use crate::by_hand::Record;
 use crate::{BATCH, BOOK, BOOK_MANY, Kind, SHARED};
 
-const CLAIM: &str = "INSERT INTO public.claimed SELECT unnest($1::text[]) FROM set_config('synchronous_commit', 'off', true)
+const CLAIM: &str =
+    "INSERT INTO public.claimed SELECT unnest($1::text[]) FROM set_config('synchronous_commit', 'off', true)
     ON CONFLICT DO NOTHING RETURNING id, ctid::text";
 const COMPLETE: &str = "UPDATE public.claimed SET done = true WHERE ctid = ANY ($1::text[]::tid[])";
 
@@ -34,14 +35,16 @@ pub(crate) async fn book(
     let mut batch = Vec::new();
     while records.recv_many(&mut batch, BATCH).await > 0 {
         let ids: Vec<_> = batch.iter().map(|record| &record.id).collect();
-        let (rows, ()) = try_join(async { client.query(&claim, &[&ids]).await }, client.batch_execute("BEGIN")).await?;
+        let (rows, ()) =
+            try_join(async { client.query(&claim, &[&ids]).await }, client.batch_execute("BEGIN")).await?;
         let mut places: HashMap<&str, &str> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
         let new: Vec<_> =
             batch.iter().filter_map(|record| Some((record, places.remove(record.id.as_str())?))).collect();
         for (at, part) in (1..).zip(new.chunks(in_one)) {
             let (records, places): (Vec<_>, Vec<_>) = part.iter().copied().unzip();
             if let Kind::Batch = kind {
-                let (ids, payloads): (Vec<_>, Vec<_>) = records.iter().map(|it| (&it.id, &it.payload)).unzip();
+                let (ids, payloads): (Vec<_>, Vec<_>) =
+                    records.iter().map(|it| (&it.id, &it.payload)).unzip();
                 client.execute(&book_many, &[&ids, &payloads]).await?;
             } else {
                 for Record { id, payload, .. } in records {
@@ -53,7 +56,8 @@ pub(crate) async fn book(
                 }
             }
             let commit = if at * in_one < new.len() { "COMMIT AND CHAIN" } else { "COMMIT" };
-            try_join(async { client.execute(&complete, &[&places]).await }, client.batch_execute(commit)).await?;
+            try_join(async { client.execute(&complete, &[&places]).await }, client.batch_execute(commit))
+                .await?;
         }
         if new.is_empty() {
             client.batch_execute("COMMIT").await?;

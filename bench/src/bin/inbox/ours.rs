@@ -38,7 +38,9 @@ pub(crate) async fn run(run: &Run<'_>, kind: Kind, lanes: Lanes) -> Result<Measu
         .dead_letters(None);
     let worker = match kind {
         Kind::Single => builder.build_in_tx(store, Book)?,
-        Kind::Shared => builder.policy(Policy::builder().shared_tx(SHARED).build()?).build_in_tx(store, Book)?,
+        Kind::Shared => {
+            builder.policy(Policy::builder().shared_tx(SHARED).build()?).build_in_tx(store, Book)?
+        }
         Kind::Batch => builder.build_batch_in_tx(store, Book)?,
     };
     let shutdown = CancellationToken::new();
