@@ -86,6 +86,10 @@ async fn main() -> Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let mut args = std::env::args().skip(1);
     let redis = args.next();
+    anyhow::ensure!(
+        !redis.as_ref().is_some_and(|first| first.starts_with('-')),
+        "usage: payments_api [redis://host [port]]"
+    );
     let port =
         args.next().map_or(Ok(8080), |port| port.parse()).context("a port follows the address of Redis")?;
     if let Some(address) = redis {

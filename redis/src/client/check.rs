@@ -217,8 +217,9 @@ fn compare(client: &Client, mark: &str, held: &[u8], found: Option<Vec<u8>>) -> 
         lock(&client.marks.seen).remove(mark);
         return Ok(());
     }
-    let message =
-        format!("{problem} (the key {mark} is gone): restore it, or else the next start makes a new store");
+    let message = format!(
+        "{problem} (the key {mark} is gone): restore it; a start without `must_exist` makes a new store"
+    );
     Err(client
         .marks
         .lost

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::io;
 use std::io::ErrorKind::{ConnectionReset, InvalidData, UnexpectedEof};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use einmal::Password;
@@ -45,10 +46,12 @@ pub(super) struct Hello {
 
 impl Connection {
     pub(super) async fn open(config: &RedisConfig, place: &Place) -> Result<(Self, Hello), Trouble> {
-        let hint = if config.address.is_tls {
-            "a server without TLS needs `redis://`"
-        } else {
-            "a server with TLS needs `rediss://`"
+        // Once a server of this address has answered, its scheme is not the cause.
+        let has_worked = config.connector.has_worked.load(Ordering::Relaxed);
+        let hint = match config.address.is_tls {
+            _ if has_worked => "",
+            true => "; a server without TLS needs `redis://`",
+            false => "; a server with TLS needs `rediss://`",
         };
         let connect = async {
             let unreachable = |error: io::Error| {
@@ -57,7 +60,7 @@ impl Connection {
                     (_, said) if said.contains("peer certificate") => {
                         "; name who vouches for it by `tls`".to_owned()
                     }
-                    (InvalidData | UnexpectedEof | ConnectionReset, _) => format!("; {hint}"),
+                    (InvalidData | UnexpectedEof | ConnectionReset, _) => hint.to_owned(),
                     _ => String::new(),
                 };
                 Trouble::unavailable(
@@ -78,17 +81,19 @@ impl Connection {
         let silent = || {
             Trouble::unavailable(
                 Cause::Silent,
-                format!("Redis at {place} can't be reached within {:?}; {hint}", config.timeout),
+                format!("Redis at {place} can't be reached within {:?}{hint}", config.timeout),
             )
         };
         let (inner, driver) = tokio::time::timeout(config.timeout, connect).await.map_err(|_| silent())??;
         let this = Self { place: place.clone(), inner, driver: Arc::new(driver), timeout: config.timeout };
         match this.log_in(config).await {
-            Ok(hello) => Ok((this, hello)),
+            Ok(hello) => {
+                config.connector.has_worked.store(true, Ordering::Relaxed);
+                Ok((this, hello))
+            }
             Err(Trouble { cause: cause @ (Cause::Broken | Cause::Silent), error, .. }) => {
-                let message = format!(
-                    "Redis at {place} did not answer the first command; {hint}, and may need a client's certificate"
-                );
+                let more = if has_worked { "" } else { ", and may need a client's certificate" };
+                let message = format!("Redis at {place} did not answer the first command{hint}{more}");
                 let trouble = Trouble::unavailable(cause, message);
                 Err(Trouble { error: trouble.error.with_source(error), ..trouble })
             }

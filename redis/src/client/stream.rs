@@ -1,6 +1,8 @@
 //! The bytes to a server, encrypted where the address asks for it.
 
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use einmal::{InvalidSetting, Tls};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -14,6 +16,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 #[derive(Clone, Default)]
 pub(crate) struct Connector {
+    pub(super) has_worked: Arc<AtomicBool>,
     #[cfg(feature = "tls")]
     tls: Option<tokio_rustls::TlsConnector>,
 }
@@ -45,7 +48,6 @@ impl Connector {
     pub(crate) fn encrypted(tls: &Tls) -> Result<Self, InvalidSetting> {
         use rustls::pki_types::pem::PemObject;
         use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-        use std::sync::Arc;
 
         let wrong = |problem| InvalidSetting::new("tls", problem);
         let certificates = |pem: &str| {
@@ -77,6 +79,6 @@ impl Connector {
             }
             None => client.with_no_client_auth(),
         };
-        Ok(Self { tls: Some(Arc::new(client).into()) })
+        Ok(Self { has_worked: Arc::default(), tls: Some(Arc::new(client).into()) })
     }
 }

@@ -1,6 +1,7 @@
 //! Servers that are refused, at the start and at a new connection.
 
 use std::path::Path;
+use std::time::Duration;
 
 use einmal::StoreErrorKind::{Misuse, Poisoned, Unavailable};
 use einmal::store::queue::QueueStore;
@@ -14,6 +15,7 @@ on_both!(
     a_policy_that_evicts_is_refused_at_the_start,
     bad_settings_are_refused_at_a_new_connection_until_they_are_mended,
     a_replica_is_refused,
+    a_server_that_hangs_is_not_taken_for_one_with_tls,
     no_log_and_no_sync_are_refused_unless_the_disk_is_not_waited_for,
     slow_settings_and_hidden_ones_are_warned_of,
     must_exist_refuses_a_store_that_is_not_there,
@@ -56,6 +58,21 @@ async fn bad_settings_are_refused_at_a_new_connection_until_they_are_mended(prog
         node.ask::<()>(&format!("CONFIG SET {setting} {good}")).await;
         assert!(is_done(&store, "a").await);
     }
+}
+
+async fn a_server_that_hangs_is_not_taken_for_one_with_tls(program: &Path) {
+    let node = Node::start(program, &[]);
+    let config = node.config().timeout(Duration::from_millis(200));
+    let store = patiently(|| connect(config.clone())).await.unwrap();
+    node.ask::<()>("CLIENT PAUSE 600000 ALL").await;
+    // The first fails on the connection that it had.
+    let said = loop {
+        let said = store.claim(request("a")).await.unwrap_err().to_string();
+        if said.contains("the first command") {
+            break said;
+        }
+    };
+    assert!(!said.contains("TLS") && !said.contains("certificate"), "{said}");
 }
 
 async fn a_replica_is_refused(program: &Path) {
