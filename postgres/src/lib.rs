@@ -73,6 +73,7 @@
 //! | `sqlx-0_8`, `sqlx-0_9` | an [`Inbox`] on a `sqlx::PgPool` of that version |
 //! | `diesel-async` | an [`Inbox`] on a pool of diesel-async 0.10 |
 
+mod abandon;
 mod address;
 mod alone;
 mod batch;

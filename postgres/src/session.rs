@@ -4,13 +4,15 @@
 
 use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Instant;
 
 use deadpool::managed::{self, Metrics, RecycleError, RecycleResult};
 use deadpool_postgres::ClientWrapper;
 use einmal::Password;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Config, Error, Socket};
 
@@ -42,6 +44,10 @@ pub(crate) struct Session {
     pub(crate) ahead: Option<Ahead>,
     /// Of its last handler's transaction, in milliseconds.
     pub(crate) time_limit: Option<u128>,
+    /// How many statements of its handler can be under way.
+    pub(crate) unanswered: AtomicUsize,
+    /// Asks the server to stop the one that runs.
+    pub(crate) cancel: Box<dyn Fn() -> BoxFuture<'static, Result<(), Error>> + Send + Sync>,
 }
 
 impl Manager {
@@ -61,7 +67,7 @@ impl Manager {
                     );
                 }
                 let refused = |error| of_connecting(error, login.has_worked.load(Ordering::Relaxed));
-                let (client, mut connection) = server.connect(tls).await.map_err(refused)?;
+                let (client, mut connection) = server.connect(tls.clone()).await.map_err(refused)?;
                 login.has_worked.store(true, Ordering::Relaxed);
                 let ended = Arc::new(OnceLock::new());
                 let noted = Arc::clone(&ended);
@@ -71,7 +77,13 @@ impl Manager {
                         let _ = noted.set(error);
                     }
                 });
-                Ok(Session { client: ClientWrapper::new(client, task), ended, ahead: None, time_limit: None })
+                let token = client.cancel_token();
+                let cancel = Box::new(move || {
+                    let (token, tls) = (token.clone(), tls.clone());
+                    async move { token.cancel_query(tls).await }.boxed()
+                });
+                let (client, unanswered) = (ClientWrapper::new(client, task), AtomicUsize::new(0));
+                Ok(Session { client, ended, ahead: None, time_limit: None, unanswered, cancel })
             })
         };
         Self { connect: Box::new(connect), outdated: Mutex::new(None) }

@@ -10,6 +10,7 @@
 //! either's is charged when it comes again on a new connection.
 
 use std::fmt;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
@@ -22,12 +23,12 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Row};
 
+use crate::abandon::{Lent, lend};
 use crate::begin::{Ahead, COMMIT_AND_BEGIN, begin};
 use crate::commit::{self, NOT_HELD, Statement};
 use crate::error::{Blame, Cause, Trouble, blame, of_handler};
 use crate::queue::attach::Attach;
 use crate::queue::explained;
-use crate::session::Object;
 use crate::store::{Inner, PostgresStore};
 
 /// The handler's side of a transaction.
@@ -46,7 +47,7 @@ use crate::store::{Inner, PostgresStore};
 /// as after an internal error of the server, the handler runs once more on a new connection, and is charged from then on.
 /// An error leaves the transaction of no use, unless it is rolled back to a savepoint.
 pub struct PostgresTx {
-    client: Object,
+    client: Lent,
     store: Arc<Inner>,
     key: DedupKey,
     token: Token,
@@ -108,6 +109,8 @@ impl PostgresTx {
     /// [`store_error`](PostgresTx::store_error), or a deadlock is a failure of the message.
     #[must_use]
     pub fn client(&self) -> &Client {
+        // Nobody knows when what it is used for has ended.
+        self.client.unanswered.fetch_add(1, Ordering::Relaxed);
         &self.client
     }
 
@@ -141,7 +144,15 @@ impl PostgresTx {
         &self,
         call: impl Future<Output = Result<T, tokio_postgres::Error>>,
     ) -> Result<T, StoreError> {
-        call.await.map_err(|error| self.store_error(&error))
+        self.client.unanswered.fetch_add(1, Ordering::Relaxed);
+        let answer = call.await;
+        self.client.unanswered.fetch_sub(1, Ordering::Relaxed);
+        answer.map_err(|error| self.store_error(&error))
+    }
+
+    /// A commit is never cancelled: one that waits for a standby would be seen before the standby has it.
+    fn commits(&self) {
+        self.client.unanswered.store(0, Ordering::Relaxed);
     }
 
     async fn run(&self, sql: &str) -> Result<(), Trouble> {
@@ -181,7 +192,7 @@ impl TransactionalStore for PostgresStore {
     async fn begin(&self, claim: &Claim) -> Result<PostgresTx, StoreError> {
         let store = Arc::clone(&self.inner);
         let again = store.doubts.has(&claim.key);
-        let client = begin(&store, claim, again).await.map_err(|trouble| trouble.error)?;
+        let client = lend(begin(&store, claim, again).await.map_err(|trouble| trouble.error)?);
         let (key, token, failed) = (claim.key.clone(), claim.token, Mutex::default());
         Ok(PostgresTx { client, store, key, token, again, failed, attached: Vec::new(), ended: false })
     }
@@ -202,6 +213,7 @@ impl TransactionalStore for PostgresStore {
     }
 
     async fn commit_alone(&self, tx: PostgresTx) -> Result<bool, StoreError> {
+        tx.commits();
         // The server takes a COMMIT after a statement that failed, and rolls back: this asks for an error.
         let committed = if tx.attached.is_empty() {
             tx.run("SELECT").await.map_err(|trouble| tx.error(trouble))?;
@@ -232,6 +244,7 @@ impl TransactionalStore for PostgresStore {
                 "the transaction was begun in another store",
             ));
         }
+        tx.commits();
         let ahead = Ahead::after(store, &requests);
         let commit = if ahead.is_some() { COMMIT_AND_BEGIN } else { "COMMIT" };
         let statement = Statement::of(store, requests);

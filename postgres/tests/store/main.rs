@@ -10,6 +10,7 @@
 #[allow(dead_code, reason = "other tests use the rest")]
 mod common;
 
+mod abandoned;
 mod batches;
 mod blame;
 mod bounds;

@@ -1,0 +1,76 @@
+//! A transaction that is dropped in the middle of a statement, as by `max_run`.
+
+use std::time::Duration;
+
+use einmal::claim::ClaimAnswer;
+use einmal::{DedupStoreExt, TransactionalStore};
+use einmal_postgres::tokio_postgres::Client;
+use einmal_postgres::{PostgresStore, PostgresTx};
+
+use crate::common::{Schema, request};
+
+/// One whose statements no time limit ends.
+async fn begin(store: &PostgresStore, id: &str) -> (PostgresTx, einmal::claim::Claim) {
+    let mut request = request(id);
+    request.rules.lease = Duration::from_secs(3600);
+    let ClaimAnswer::Acquired(claim) = store.claim(request).await.unwrap() else { panic!("not acquired") };
+    (store.begin(&claim).await.unwrap(), claim)
+}
+
+/// Has written 1, and not committed it.
+async fn blocker(schema: &Schema) -> Client {
+    schema.run("CREATE TABLE @.numbers (n integer UNIQUE DEFERRABLE)").await;
+    let blocker = schema.client().await;
+    blocker.batch_execute(&schema.sql("BEGIN; INSERT INTO @.numbers VALUES (1)")).await.unwrap();
+    blocker
+}
+
+async fn blocks_somebody(blocker: &Client) -> bool {
+    let sql = "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+    !blocker.query(sql, &[]).await.unwrap().is_empty()
+}
+
+async fn drop_when_blocked<T>(blocker: &Client, call: impl Future<Output = T>) {
+    tokio::select! {
+        _ = call => panic!("it was not blocked"),
+        () = async { while !blocks_somebody(blocker).await {} } => {}
+    }
+}
+
+/// Drops a transaction that has written 2 and waits for 1. Returns when another has written 2.
+async fn abandon(store: &PostgresStore, schema: &Schema, blocker: &Client, by_client: bool) {
+    let insert = |rows: &str| schema.sql(&format!("INSERT INTO @.numbers VALUES {rows}"));
+    let ((tx, _), both) = (begin(store, &format!("stuck {by_client}")).await, insert("(2), (1)"));
+    match by_client {
+        true => drop_when_blocked(blocker, tx.client().batch_execute(&both)).await,
+        false => drop_when_blocked(blocker, tx.execute(&both, &[])).await,
+    }
+    drop(tx);
+    let (tx, _) = begin(store, &format!("innocent {by_client}")).await;
+    tx.execute("SET LOCAL lock_timeout = '20s'", &[]).await.unwrap();
+    tx.execute(&insert("(2)"), &[]).await.unwrap();
+}
+
+#[tokio::test]
+async fn its_statement_is_stopped_and_holds_up_nobody() {
+    let Some(schema) = Schema::make().await else { return };
+    let (store, blocker) = (schema.store().await, blocker(&schema).await);
+    for by_client in [false, true] {
+        abandon(&store, &schema, &blocker, by_client).await;
+    }
+}
+
+#[tokio::test]
+async fn its_commit_is_not_stopped() {
+    let Some(schema) = Schema::make().await else { return };
+    let (store, blocker) = (schema.store().await, blocker(&schema).await);
+    let (tx, claim) = begin(&store, "commits").await;
+    let late = schema.sql("SET CONSTRAINTS ALL DEFERRED; INSERT INTO @.numbers VALUES (1)");
+    tx.client().batch_execute(&late).await.unwrap();
+    drop_when_blocked(&blocker, store.commit(tx, &claim, None)).await;
+
+    // By the time that a later one is stopped, this one would have been. It is on another store, and so connection.
+    let other = Schema::make().await.unwrap();
+    abandon(&other.store().await, &other, &self::blocker(&other).await, false).await;
+    assert!(blocks_somebody(&blocker).await);
+}
