@@ -37,7 +37,7 @@ local function is_expired(record)
   return record.expires <= now and not is_live(record)
 end
 
--- The keys of a run expire together as a rule, and to print a number costs as much as a `SET`.
+-- The keys of a run expire together as a rule, so their time is printed once.
 local last_expires, last_millis
 
 local function set(key, value, expires)

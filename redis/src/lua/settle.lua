@@ -21,6 +21,7 @@ local function complete(key, value, argument)
   local counters, _, expires, first, held_fences = unpack_from('>c6ddc8c16', value, 5)
   if held_fences ~= fences or sub(value, HEAD_LEN + 1) ~= token or expires <= now then return nil end
   if retention ~= last_retention then last_retention, times = retention, pack('>dd', now, now + retention) end
+  -- The result follows 20 bytes that only other verbs need.
   local print, result = sub(value, 75, HEAD_LEN), sub(argument, rest + 20)
   return set(key, COMPLETED_HEAD .. counters .. times .. first .. fences .. sub(fences, 1, 8) .. token .. print .. result,
     now + retention)
