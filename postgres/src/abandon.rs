@@ -19,20 +19,26 @@ const CANCEL_WITHIN: Duration = Duration::from_secs(10);
 /// A connection while a handler has it.
 pub(crate) type Lent = ScopeGuard<Object, fn(Object)>;
 
-pub(crate) fn lend(client: Object) -> Lent {
-    scopeguard::guard(client, |client| {
-        if client.unanswered.swap(0, Ordering::Relaxed) > 0
-            && let Ok(runtime) = Handle::try_current()
-        {
-            runtime.spawn(cancel_if_busy(client));
-        }
-    })
+/// Only a server that `is_direct` is asked to cancel. The client hangs up before such a request is passed on: PgBouncer 1.18
+/// then drops it, or the connections of others.
+pub(crate) fn lend(client: Object, is_direct: bool) -> Lent {
+    scopeguard::guard(client, if is_direct { give_back::<true> } else { give_back::<false> })
 }
 
-async fn cancel_if_busy(client: Object) {
+fn give_back<const CANCELS: bool>(client: Object) {
+    if client.unanswered.swap(0, Ordering::Relaxed) > 0
+        && let Ok(runtime) = Handle::try_current()
+    {
+        runtime.spawn(close_if_busy(client, CANCELS));
+    }
+}
+
+async fn close_if_busy(client: Object, cancels: bool) {
     if timeout(PATIENCE, client.batch_execute("")).await.is_err() {
         // It is not used again: a request to cancel can come late, and hit the next statement.
         let session = Object::take(client);
-        let _ = timeout(CANCEL_WITHIN, (session.cancel)()).await;
+        if cancels {
+            let _ = timeout(CANCEL_WITHIN, (session.cancel)()).await;
+        }
     }
 }

@@ -192,7 +192,8 @@ impl TransactionalStore for PostgresStore {
     async fn begin(&self, claim: &Claim) -> Result<PostgresTx, StoreError> {
         let store = Arc::clone(&self.inner);
         let again = store.doubts.has(&claim.key);
-        let client = lend(begin(&store, claim, again).await.map_err(|trouble| trouble.error)?);
+        let client = begin(&store, claim, again).await.map_err(|trouble| trouble.error)?;
+        let client = lend(client, store.keeps_sessions());
         let (key, token, failed) = (claim.key.clone(), claim.token, Mutex::default());
         Ok(PostgresTx { client, store, key, token, again, failed, attached: Vec::new(), ended: false })
     }

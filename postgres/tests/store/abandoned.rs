@@ -7,6 +7,7 @@ use einmal::{DedupStoreExt, TransactionalStore};
 use einmal_postgres::tokio_postgres::Client;
 use einmal_postgres::{PostgresStore, PostgresTx};
 
+use crate::common::pooler::Pooler;
 use crate::common::{Schema, request};
 
 /// One whose statements no time limit ends.
@@ -51,12 +52,34 @@ async fn abandon(store: &PostgresStore, schema: &Schema, blocker: &Client, by_cl
     tx.execute(&insert("(2)"), &[]).await.unwrap();
 }
 
+pub(crate) async fn holds_up_nobody(store: &PostgresStore, schema: &Schema) {
+    let blocker = blocker(schema).await;
+    for by_client in [false, true] {
+        abandon(store, schema, &blocker, by_client).await;
+    }
+}
+
 #[tokio::test]
 async fn its_statement_is_stopped_and_holds_up_nobody() {
     let Some(schema) = Schema::make().await else { return };
-    let (store, blocker) = (schema.store().await, blocker(&schema).await);
-    for by_client in [false, true] {
-        abandon(&store, &schema, &blocker, by_client).await;
+    holds_up_nobody(&schema.store().await, &schema).await;
+}
+
+/// Several times, for a request to cancel would not harm the pooler each time.
+#[tokio::test]
+async fn behind_a_pooler_only_its_connection_is_given_up() {
+    let test = "behind_a_pooler_only_its_connection_is_given_up";
+    let Some(pooler) = Pooler::start(test, "").await else { return };
+    for _ in 0..6 {
+        let Some(schema) = Schema::make().await else { return };
+        let config = schema.config_at(&pooler.address).pooler(true).tx_connections(1).build().unwrap();
+        let (store, blocker) = (PostgresStore::connect(config).await.unwrap(), blocker(&schema).await);
+        let (tx, _) = begin(&store, "stuck").await;
+        drop_when_blocked(&blocker, tx.execute(&schema.sql("INSERT INTO @.numbers VALUES (1)"), &[])).await;
+        drop(tx);
+        let (tx, claim) = begin(&store, "next").await;
+        store.commit(tx, &claim, None).await.unwrap();
+        assert!(blocks_somebody(&blocker).await);
     }
 }
 

@@ -107,3 +107,16 @@ async fn the_address_of_a_hosted_database_works_and_its_password_can_change() {
     fs::write(&secret, "new\n").unwrap();
     assert_eq!(write().await.unwrap(), 1);
 }
+
+/// The request to cancel has a connection of its own.
+#[tokio::test]
+async fn an_abandoned_statement_is_stopped_over_tls() {
+    let Some((dir, server)) = own::cluster("an_abandoned_statement_is_stopped_over_tls") else { return };
+    let (pem, key) = certificate(&dir, "server");
+    Programs::find().unwrap().give(key.as_ref()).unwrap();
+    server.start(&["ssl=on", &format!("ssl_cert_file={pem}"), &format!("ssl_key_file={key}")]).unwrap();
+    let schema = Schema::at(server.address()).await;
+    let config = schema.config_at(&format!("{}?sslmode=verify-ca&sslrootcert={pem}", server.address()));
+    let store = PostgresStore::connect(config.build().unwrap()).await.unwrap();
+    crate::abandoned::holds_up_nobody(&store, &schema).await;
+}
