@@ -153,6 +153,7 @@ impl Serving {
         arguments.insert(PRIORITY.into(), AMQPValue::LongInt(0));
         let consumer = channel.basic_consume(short(queue), "".into(), options, arguments);
         let mut consumer = self.broker.answer(consumer).await?;
+        tracing::info!(queue = &**queue, "consuming the queue");
         self.health.clear(CONSUMER);
         metrics::gauge!(names::CONSUMING, "queue" => Arc::clone(queue)).set(1);
 
