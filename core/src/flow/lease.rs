@@ -1,6 +1,7 @@
 //! A held claim is a guard. It is renewed while it lives. Dropped before its handler has started, it is given back in the
 //! background; dropped after that, it lapses.
 
+mod give_back;
 mod renew;
 
 use std::sync::{Arc, OnceLock};
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use super::Flow;
 use super::batch::Part;
 use super::isolation::RunPermit;
-use crate::claim::{Claim, Counters, Fence, SettleAnswer, SettleRequest, Stage, Token, Verb};
+use crate::claim::{Claim, Counters, Fence, SettleRequest, Stage, Token, Verb};
 use crate::handler::{Context, Held};
 use crate::jobs::Ticket;
 use crate::message::delivery::{Delivery, Position};
@@ -22,8 +23,6 @@ use crate::stop::Signal;
 use crate::store::queue::{Attached, Entry};
 
 pub(crate) use renew::Leases;
-
-const GIVE_BACK_MOST: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct Lease {
@@ -175,40 +174,9 @@ impl Lease {
             .filter(|_| self.is_ignored || matches!(verb, Verb::Complete { .. } | Verb::DeadLettered))
     }
 
-    fn may_be_given_back(&self) -> bool {
-        let is_kept =
-            |leases: &Leases| leases.keeps_open_effects && self.is_effect_open && self.is_enforced();
-        self.renewed.as_ref().is_some_and(|(leases, _)| !is_kept(leases))
-    }
-
     /// Key, position and attempt, for a line of the log.
     pub(super) fn log_fields(&self) -> (&DedupKey, Option<impl tracing::Value>, u32) {
         (&self.claim().key, self.held.position.as_ref().map(tracing::field::display), self.claim().attempt())
-    }
-
-    pub(crate) async fn give_back(self) {
-        // In a box, as all that is rare: else the future of every message would have room for it.
-        Box::pin(Self::give_back_all(vec![self])).await;
-    }
-
-    /// Gives claims back uncharged, and tries that once. Should it fail, they lapse.
-    pub(crate) async fn give_back_all(mut all: Vec<Self>) {
-        all.iter_mut().for_each(|lease| (lease.gives_back, lease.is_ignored) = (false, false));
-        all.retain(Self::may_be_given_back);
-        let Some((leases, _)) = all.first().and_then(|first| first.renewed.as_ref()) else { return };
-        let requests =
-            all.iter().map(|lease| lease.request(Verb::Release { delay: Duration::ZERO }, None)).collect();
-        let answers = leases.client.write(requests, GIVE_BACK_MOST).await;
-        for (lease, answer) in all.iter().zip(answers) {
-            let (key, position, attempt) = lease.log_fields();
-            match answer {
-                Ok(SettleAnswer::Applied(_)) => {}
-                Ok(SettleAnswer::Refused(refusal)) => drop(leases.client.refused(refusal)),
-                Err(problem) => {
-                    tracing::warn!(%key, position, attempt, %problem, "a claim could not be given back")
-                }
-            }
-        }
     }
 }
 
