@@ -3,6 +3,7 @@
 mod batch;
 mod context;
 mod effect;
+mod max_run;
 mod recover;
 mod run;
 
@@ -22,6 +23,7 @@ pub use context::Context;
 pub(crate) use context::Held;
 pub(crate) use effect::Commit;
 pub use effect::Effect;
+pub use max_run::MaxRun;
 pub(crate) use recover::Recover;
 pub use recover::{OnLate, OnUnknown, Recovered};
 pub(crate) use run::{Batch, Effects};

@@ -5,6 +5,8 @@
 //!
 //! A `BEGIN` is always answered before its handler starts. Had it failed unseen, the handler's writes would commit by themselves.
 
+use std::time::Duration;
+
 use einmal::claim::{Claim, SettleRequest, Token, Verb};
 use scopeguard::ScopeGuard;
 use tokio::time::Instant;
@@ -16,9 +18,23 @@ use crate::store::Inner;
 /// PostgreSQL's longest time-out.
 const MOST_MILLIS: u128 = i32::MAX as u128;
 
-/// In milliseconds. What stands still for longer than its lease may have lost its claim, and must not lock others out.
-pub(crate) fn time_limit(claim: &Claim) -> u128 {
-    claim.rules.lease.as_millis().clamp(1, MOST_MILLIS)
+/// The statement that stores the outcome has the handler's limit too.
+const LEAST_RUN: Duration = Duration::from_secs(1);
+
+/// When the server ends what must not lock others out any longer, in milliseconds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TimeLimits {
+    /// What stands still for longer than its lease may have lost its claim.
+    pub(crate) idle: u128,
+    /// Nobody waits for it after `max_run` either, and not each client can cancel it.
+    pub(crate) statement: u128,
+}
+
+impl TimeLimits {
+    pub(crate) fn of(claim: &Claim, max_run: Duration) -> Self {
+        let idle = claim.rules.lease.as_millis().clamp(1, MOST_MILLIS);
+        Self { idle, statement: idle.min(max_run.max(LEAST_RUN).as_millis()) }
+    }
 }
 
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE";
@@ -45,21 +61,27 @@ impl Ahead {
 }
 
 /// A connection in a transaction for `claim`; one that nobody has used if it must be `new`.
-pub(crate) async fn begin(store: &Inner, claim: &Claim, new: bool) -> Result<Object, Trouble> {
-    let (connections, asked_at, limit) = (&store.connections, Instant::now(), time_limit(claim));
+pub(crate) async fn begin(
+    store: &Inner,
+    claim: &Claim,
+    limits: TimeLimits,
+    new: bool,
+) -> Result<Object, Trouble> {
+    let (connections, asked_at) = (&store.connections, Instant::now());
     let mut client = if new { connections.new_for_handler().await } else { connections.for_handler().await }?;
-    let has_limit = client.time_limit.replace(limit) == Some(limit);
+    let has_limits = client.time_limits.replace(limits) == Some(limits);
     let end = match client.ahead.take() {
-        Some(ahead) if has_limit && ahead.fits(claim, asked_at) => return Ok(client),
+        Some(ahead) if has_limits && ahead.fits(claim, asked_at) => return Ok(client),
         Some(_) => "ROLLBACK; ",
         None => "",
     };
     let set = |of| {
+        let TimeLimits { idle, statement } = limits;
         format!(
-            "SET {of} idle_in_transaction_session_timeout = {limit}; SET {of} statement_timeout = {limit}"
+            "SET {of} idle_in_transaction_session_timeout = {idle}; SET {of} statement_timeout = {statement}"
         )
     };
-    let sql = match (store.keeps_sessions(), has_limit) {
+    let sql = match (store.keeps_sessions(), has_limits) {
         (true, true) => format!("{end}{BEGIN}"),
         (true, false) => format!("{end}BEGIN; {}; {COMMIT_AND_BEGIN}", set("SESSION")),
         (false, _) => format!("{BEGIN}; {}", set("LOCAL")),

@@ -24,7 +24,7 @@ use einmal::{
     TxAnswer,
 };
 
-use crate::begin::time_limit;
+use crate::begin::TimeLimits;
 use crate::commit;
 use crate::error::{Blame, blame_of_state, is_contended};
 use crate::queue::attach::Attach;
@@ -34,7 +34,7 @@ use crate::store::{PostgresStore, odd};
 
 pub use pool::{ClientError, TxPool};
 
-const LIMITS: &str = "SELECT set_config('idle_in_transaction_session_timeout', $1, true), set_config('statement_timeout', $1, true),
+const LIMITS: &str = "SELECT set_config('idle_in_transaction_session_timeout', $1, true), set_config('statement_timeout', $2, true),
     set_config('einmal.tx', 'open', true)";
 
 /// Fails where the transaction has ended behind the handler's back: sqlx rolls all of it back when a nested `begin` fails or
@@ -79,7 +79,7 @@ impl<P: TxPool> Inbox<P> {
     /// Looks whether `pool` can store outcomes in `store`.
     ///
     /// # Errors
-    /// When the pool leads to another database, its role lacks a right, its isolation is not `READ COMMITTED`, or
+    /// When the pool leads to another database, its role lacks a right, it is read-only or not `READ COMMITTED`, or
     /// the store has only one connection of its own.
     pub async fn new(store: PostgresStore, pool: P) -> Result<Self, StoreError> {
         let wrong = |problem: &str| Err(StoreError::new(StoreErrorKind::Misuse, problem));
@@ -92,7 +92,7 @@ impl<P: TxPool> Inbox<P> {
             store,
             pool: Arc::new(pool),
         };
-        let (mut tx, same) = inbox.begin_with(format!("SELECT 1 WHERE {DATABASE} = $1"), database).await?;
+        let (mut tx, same) = inbox.begin_with(format!("SELECT 1 WHERE {DATABASE} = $1"), [database]).await?;
         if same != 1 {
             return wrong(
                 "the pool leads to another database than the store: effects and outcomes must be in one",
@@ -103,6 +103,11 @@ impl<P: TxPool> Inbox<P> {
             return wrong(
                 "the pool's isolation must be READ COMMITTED: else no handler that outlives a renewal of its lease could commit",
             );
+        }
+        if let Ok(0) =
+            P::execute(&mut tx, "SELECT 1 WHERE current_setting('transaction_read_only') = 'off'", &[]).await
+        {
+            return wrong("the pool's transactions are read-only: look at its default_transaction_read_only");
         }
         let write = inbox.store.inner.names.write_into("UPDATE @@records SET state = state WHERE false");
         if let Err(error) = P::execute(&mut tx, &write, &[]).await {
@@ -121,7 +126,7 @@ impl<P: TxPool> Inbox<P> {
 
     /// Whether the pool's role can use the queue.
     async fn check_queue(self) -> Result<(), StoreError> {
-        let (mut tx, _) = self.begin_with("SELECT $1".to_owned(), String::new()).await?;
+        let (mut tx, _) = self.begin_with("SELECT".to_owned(), []).await?;
         let check =
             self.store.inner.names.write_into(&format!("SELECT 1 FROM @@queue_check({QUEUE_VERSION})"));
         self.of_queue(&mut tx, &check, &[]).await.map(drop)
@@ -139,12 +144,16 @@ impl<P: TxPool> Inbox<P> {
     }
 
     /// Begins with a statement. Whatever fails here, no message is to blame.
-    async fn begin_with(&self, sql: String, param: String) -> Result<(P::Tx, u64), StoreError> {
+    async fn begin_with<const N: usize>(
+        &self,
+        sql: String,
+        params: [String; N],
+    ) -> Result<(P::Tx, u64), StoreError> {
         let (pool, timeout) = (Arc::clone(&self.pool), self.store.inner.connections.timeout);
         // On a task of its own: cut off in their `BEGIN`, clients put a connection back with its transaction open.
         let begun = tokio::spawn(async move {
             let mut tx = pool.begin().await?;
-            P::execute(&mut tx, &sql, &[param]).await.map(|rows| (tx, rows))
+            P::execute(&mut tx, &sql, &params).await.map(|rows| (tx, rows))
         });
         let why = match tokio::time::timeout(timeout, begun).await {
             Ok(Ok(Ok(begun))) => return Ok(begun),
@@ -201,7 +210,12 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     type Tx = P::Tx;
 
     async fn begin(&self, claim: &Claim) -> Result<P::Tx, StoreError> {
-        Ok(self.begin_with(LIMITS.to_owned(), time_limit(claim).to_string()).await?.0)
+        self.begin_for(claim, Duration::MAX).await
+    }
+
+    async fn begin_for(&self, claim: &Claim, max_run: Duration) -> Result<P::Tx, StoreError> {
+        let TimeLimits { idle, statement } = TimeLimits::of(claim, max_run);
+        Ok(self.begin_with(LIMITS.to_owned(), [idle.to_string(), statement.to_string()]).await?.0)
     }
 
     async fn commit(&self, tx: P::Tx, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {

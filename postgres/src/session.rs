@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Config, Error, Socket};
 
-use crate::begin::Ahead;
+use crate::begin::{Ahead, TimeLimits};
 use crate::error::{Trouble, of_connecting};
 
 /// A connection of a pool.
@@ -42,8 +42,8 @@ pub(crate) struct Session {
     client: ClientWrapper,
     ended: Arc<OnceLock<Error>>,
     pub(crate) ahead: Option<Ahead>,
-    /// Of its last handler's transaction, in milliseconds.
-    pub(crate) time_limit: Option<u128>,
+    /// Of its last handler's transaction.
+    pub(crate) time_limits: Option<TimeLimits>,
     /// How many statements of its handler can be under way.
     pub(crate) unanswered: AtomicUsize,
     /// Asks the server to stop the one that runs.
@@ -83,7 +83,7 @@ impl Manager {
                     async move { token.cancel_query(tls).await }.boxed()
                 });
                 let (client, unanswered) = (ClientWrapper::new(client, task), AtomicUsize::new(0));
-                Ok(Session { client, ended, ahead: None, time_limit: None, unanswered, cancel })
+                Ok(Session { client, ended, ahead: None, time_limits: None, unanswered, cancel })
             })
         };
         Self { connect: Box::new(connect), outdated: Mutex::new(None) }

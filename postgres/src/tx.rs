@@ -12,6 +12,7 @@
 use std::fmt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -24,7 +25,7 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Row};
 
 use crate::abandon::{Lent, lend};
-use crate::begin::{Ahead, COMMIT_AND_BEGIN, begin};
+use crate::begin::{Ahead, COMMIT_AND_BEGIN, TimeLimits, begin};
 use crate::commit::{self, NOT_HELD, Statement};
 use crate::error::{Blame, Cause, Trouble, blame, of_handler};
 use crate::queue::attach::Attach;
@@ -190,9 +191,15 @@ impl TransactionalStore for PostgresStore {
     type Tx = PostgresTx;
 
     async fn begin(&self, claim: &Claim) -> Result<PostgresTx, StoreError> {
+        self.begin_for(claim, Duration::MAX).await
+    }
+
+    async fn begin_for(&self, claim: &Claim, max_run: Duration) -> Result<PostgresTx, StoreError> {
         let store = Arc::clone(&self.inner);
         let again = store.doubts.has(&claim.key);
-        let client = begin(&store, claim, again).await.map_err(|trouble| trouble.error)?;
+        let client = begin(&store, claim, TimeLimits::of(claim, max_run), again)
+            .await
+            .map_err(|trouble| trouble.error)?;
         let client = lend(client, store.keeps_sessions());
         let (key, token, failed) = (claim.key.clone(), claim.token, Mutex::default());
         Ok(PostgresTx { client, store, key, token, again, failed, attached: Vec::new(), ended: false })

@@ -8,8 +8,7 @@ use super::batch::Part;
 use super::disposition::Unsettled;
 use super::{Flow, Lease, RunPermit, late, recover};
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Verb};
-use crate::clock::timeout;
-use crate::handler::{Context, Effect, Failure, FailureKind, OnLate, Run};
+use crate::handler::{Context, Effect, Failure, FailureKind, MaxRun, OnLate, Run};
 use crate::message::delivery::Delivery;
 use crate::outcome::{CANCELLED, FailReason};
 use crate::stop::Stop;
@@ -96,12 +95,13 @@ pub(super) async fn run(
     let context = lease.context(flow, delivery);
     let cut_off = CutOff(std::slice::from_ref(&context));
     let span = flow.spans.attempt(claim, delivery);
-    let run = Caught::new(handler.run(context.clone(), claim)).instrument(span.clone());
-    flow.runs.add(1);
     let began = flow.clock.monotonic();
+    let limit = MaxRun::new(&*flow.clock, max_run, began);
+    let run = Caught::new(handler.run(context.clone(), claim, &limit)).instrument(span.clone());
+    flow.runs.add(1);
     let ended = tokio::select! {
         biased;
-        ended = timeout(&*flow.clock, max_run, run) => ended,
+        ended = limit.of(run) => ended,
         stopped = stopped(lease, stop) => return Err(stopped),
     };
     flow.handler_seconds.record(flow.clock.monotonic().saturating_sub(began));

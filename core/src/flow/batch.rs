@@ -14,9 +14,8 @@ use super::claim::{Claimed, Unclaimed};
 use super::completion::{attach, commit_many};
 use super::disposition::Unsettled;
 use super::{Completion, Flow, Lease, NotDone, Order, RunPermit, late, recover};
-use crate::clock::timeout;
 use crate::error::StoreErrorKind;
-use crate::handler::{Batch, Commit, Context, Effects, Failure, OnLate, Reply, Run};
+use crate::handler::{Batch, Commit, Context, Effects, Failure, MaxRun, OnLate, Reply, Run};
 use crate::message::delivery::Delivery;
 use crate::stop::Stop;
 use crate::unwind::{Caught, caught, drop_caught, panic_text};
@@ -196,10 +195,10 @@ async fn run_handler(
             Some(permit) => permit,
             None => RunPermit::among_others().await,
         };
-        let batch =
-            Batch { first, contexts: &contexts, spans: &spans, in_order: order == Order::Strict, clock };
-        let began = clock.monotonic();
-        let ended = timeout(clock, max_run, Caught::new(handler.run_batch(batch)).instrument(span)).await;
+        let (began, in_order) = (clock.monotonic(), order == Order::Strict);
+        let max_run = &MaxRun::new(clock, max_run, began);
+        let batch = Batch { first, contexts: &contexts, spans: &spans, in_order, clock, max_run };
+        let ended = max_run.of(Caught::new(handler.run_batch(batch)).instrument(span)).await;
         flow.handler_seconds.record(clock.monotonic().saturating_sub(began));
         let ran = if let Some(Ok(Ok(effects))) = &ended { effects.answers.len() } else { contexts.len() };
         flow.runs.add(ran as u64);

@@ -104,8 +104,9 @@ pub enum Unsettled {
     /// The store refused the outcome: another claim was made meanwhile, or the key was forgotten.
     #[error("the outcome was refused: {0}")]
     Refused(Refusal),
-    /// The effect is done, and it is not known whether its outcome was stored.
-    #[error("the effect is done, but it is not known whether its outcome was stored")]
+    /// The handler is done, and it is not known whether its outcome was stored. What it wrote in the outcome's
+    /// transaction shares that fate; any other effect has happened.
+    #[error("the handler is done, but it is not known whether its outcome was stored")]
     OutcomeUnknown(#[source] Option<StoreError>),
     /// The dead letter was not confirmed.
     #[error(transparent)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::{Batch, Context, Effect, Effects, Failure, InTx, Reply, Run};
+use super::{Batch, Context, Effect, Effects, Failure, InTx, MaxRun, Reply, Run};
 use crate::claim::Claim;
 use crate::policy::Policy;
 use crate::store::transactional::TransactionalStore;
@@ -61,7 +61,7 @@ pub struct Batched<H>(pub(crate) H);
 
 #[async_trait]
 impl<H: BatchHandler> Run for Batched<H> {
-    async fn run(&self, context: Context, _: &Claim) -> Result<Effect, Failure> {
+    async fn run(&self, context: Context, _: &Claim, _: &MaxRun<'_>) -> Result<Effect, Failure> {
         Ok(only(self.0.handle(vec![context]).await?)?.into())
     }
 
@@ -80,8 +80,8 @@ pub struct BatchedInTx<S, H>(pub(crate) InTx<S, H>);
 
 #[async_trait]
 impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
-    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
-        let mut tx = self.0.store.begin(claim).await?;
+    async fn run(&self, context: Context, claim: &Claim, max_run: &MaxRun<'_>) -> Result<Effect, Failure> {
+        let mut tx = max_run.begin(&*self.0.store, claim).await?;
         let reply = self.0.handler.handle(vec![context], &mut tx).await.and_then(only);
         Ok(Effect::in_tx(
             reply.map_err(|failure| self.0.failure(claim, failure))?,

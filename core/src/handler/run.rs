@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use tracing::{Instrument, Span};
 
 use super::effect::{Commit, Pending};
-use super::{Answers, Context, Effect, Failure, Handler, TxHandler};
+use super::{Answers, Context, Effect, Failure, Handler, MaxRun, TxHandler};
 use crate::claim::Claim;
 use crate::clock::Clock;
 use crate::policy::Policy;
@@ -21,7 +21,7 @@ const SHARED_FOR: Duration = Duration::from_millis(100);
 pub trait Run: Send + Sync + 'static {
     /// Runs the handler once.
     #[doc(hidden)]
-    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure>;
+    async fn run(&self, context: Context, claim: &Claim, max_run: &MaxRun<'_>) -> Result<Effect, Failure>;
 
     /// How many messages it takes at once, and how long they are waited for; `None` when it takes one.
     #[doc(hidden)]
@@ -50,6 +50,7 @@ pub struct Batch<'a> {
     pub(crate) spans: &'a [Span],
     pub(crate) in_order: bool,
     pub(crate) clock: &'a dyn Clock,
+    pub(crate) max_run: &'a MaxRun<'a>,
 }
 
 /// What the run of a batch leaves.
@@ -70,7 +71,7 @@ impl Effects {
 
 #[async_trait]
 impl<H: Handler> Run for H {
-    async fn run(&self, context: Context, _: &Claim) -> Result<Effect, Failure> {
+    async fn run(&self, context: Context, _: &Claim, _: &MaxRun<'_>) -> Result<Effect, Failure> {
         Ok(self.handle(context).await?.into())
     }
 }
@@ -85,7 +86,7 @@ pub struct InTx<S, H> {
 impl<S: TransactionalStore, H> InTx<S, H> {
     /// Halves would fare no better where this fails, so each message gets the error.
     pub(super) async fn begin(&self, batch: &Batch<'_>) -> Result<S::Tx, Effects> {
-        let begun = self.store.begin(batch.first).await;
+        let begun = batch.max_run.begin(&*self.store, batch.first).await;
         begun
             .map_err(|error| Effects::new(batch.contexts.iter().map(|_| Err(error.clone().into())).collect()))
     }
@@ -108,8 +109,8 @@ impl<S: TransactionalStore, H> InTx<S, H> {
 
 #[async_trait]
 impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
-    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
-        let mut tx = self.store.begin(claim).await?;
+    async fn run(&self, context: Context, claim: &Claim, max_run: &MaxRun<'_>) -> Result<Effect, Failure> {
+        let mut tx = max_run.begin(&*self.store, claim).await?;
         let reply =
             self.handler.handle(context, &mut tx).await.map_err(|failure| self.failure(claim, failure))?;
         Ok(Effect::in_tx(reply, Arc::clone(&self.store), tx))

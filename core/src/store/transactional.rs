@@ -1,6 +1,7 @@
 //! Stores that take a handler's own writes into the outcome's transaction: the inbox.
 
 use std::error::Error;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -31,6 +32,14 @@ pub trait TransactionalStore: DedupStore {
     /// # Errors
     /// When the store failed. Nothing was written.
     async fn begin(&self, claim: &Claim) -> Result<Self::Tx, StoreError>;
+
+    /// The same for a handler that is cancelled after `max_run`. A server can then stop what that handler leaves running.
+    ///
+    /// # Errors
+    /// As for [`begin`](Self::begin).
+    async fn begin_for(&self, claim: &Claim, _max_run: Duration) -> Result<Self::Tx, StoreError> {
+        self.begin(claim).await
+    }
 
     /// Makes the handler's writes and the outcome of `claim` durable: both, or neither.
     ///

@@ -8,6 +8,7 @@ use einmal_postgres::tokio_postgres::Client;
 use einmal_postgres::{PostgresStore, PostgresTx};
 
 use crate::common::pooler::Pooler;
+use crate::common::work::Sql;
 use crate::common::{Schema, request};
 
 /// One whose statements no time limit ends.
@@ -57,6 +58,16 @@ pub(crate) async fn holds_up_nobody(store: &PostgresStore, schema: &Schema) {
     for by_client in [false, true] {
         abandon(store, schema, &blocker, by_client).await;
     }
+}
+
+/// Nobody cancels the statement here, as nobody can with another client or behind a pooler.
+pub(crate) async fn ends_at_max_run<S: TransactionalStore<Tx: Sql>>(store: &S) {
+    let mut request = request("abandoned");
+    request.rules.lease = Duration::from_secs(3600);
+    let ClaimAnswer::Acquired(claim) = store.claim(request).await.unwrap() else { panic!("not acquired") };
+    let mut tx = store.begin_for(&claim, Duration::from_millis(1)).await.unwrap();
+    let failure = tx.run("SELECT pg_sleep(20)".to_owned()).await.unwrap_err();
+    assert!(format!("{failure:?}").contains("statement timeout"), "{failure:?}");
 }
 
 #[tokio::test]

@@ -16,6 +16,7 @@ pub(crate) async fn holds<S: TransactionalStore<Tx: Sql> + Clone>(ledger: &Ledge
     work(&once, Lanes::None, "a ignores b").await;
     assert_eq!((ledger.commits().await, ledger.runs("a")), (vec!["held".to_owned(), "a b".to_owned()], 1));
     crate::queue::writes::are_stored_with_the_commit_only(&ledger.schema, &store).await;
+    crate::abandoned::ends_at_max_run(&store).await;
     ledger.books_each_once(store).await;
 }
 
@@ -111,6 +112,7 @@ macro_rules! with_sqlx {
                         2,
                         "READ COMMITTED",
                     ),
+                    (options.clone().options([("default_transaction_read_only", "on")]), 2, "are read-only"),
                     (options, 1, "store_connections must be at least 2"),
                 ] {
                     let config = schema.config().store_connections(connections).build().unwrap();

@@ -10,6 +10,7 @@ use einmal::worker::{Lanes, Worker};
 use einmal::{Answer, DedupStore, DedupStoreExt, Effect, Idempotent, Mode, Reply, RunError};
 use einmal::{StoreErrorKind, TransactionalStore, TxAnswer};
 use einmal_testkit::{Fate, Fault, ManualClock, Method};
+use futures_util::FutureExt;
 
 struct Bench {
     clock: ManualClock,
@@ -321,5 +322,57 @@ async fn what_work_wrote_is_stored_with_its_result_or_neither() {
                 assert_eq!((run().await, bench.inbox.rows()["a"]), ("replayed", 1), "{case}");
             }
         }
+    }
+}
+
+/// Alone and in a shared transaction. The handler then has its whole time, and no more.
+#[tokio::test]
+async fn the_wait_for_a_transaction_does_not_count_against_max_run() {
+    for shared_tx in [1, 2] {
+        let Bench { clock, inbox, journal, doors } = Bench::new();
+        inbox.doors.close("begin");
+        doors.close("a");
+        let policy = policy().max_run(4 * SECOND).shared_tx(shared_tx).build().unwrap();
+        let settings = settings(&clock, &Letters::default()).policy(policy);
+        let once = Idempotent::in_tx(inbox.clone(), Writes { journal: journal.clone(), doors }, settings);
+        let mut running = run(Worker::new(&once.unwrap(), config(Lanes::Partition)).unwrap());
+        let _handles = [(0, "a"), (1, "b")].map(|(offset, id)| running.hand.push(delivery(offset, id)));
+        pass(&clock, 7 * SECOND).await;
+        inbox.doors.open("begin");
+        pass(&clock, 3 * SECOND).await;
+        assert_eq!((inbox.max_runs.lines(), journal.count("run a")), (vec!["4s".to_owned()], 1));
+        pass(&clock, 2 * SECOND).await;
+        assert_eq!(journal.count("run a"), 2);
+    }
+}
+
+#[tokio::test]
+async fn a_transaction_that_never_begins_is_asked_for_again_uncharged() {
+    let bench = Bench::new();
+    bench.inbox.doors.close("begin");
+    let mut running = bench.start(Lanes::None);
+    let handle = running.hand.push(delivery(0, "a"));
+    drive(&bench.clock, bench.inbox.max_runs.wait_len(2)).await;
+    bench.inbox.doors.open("begin");
+    assert_eq!(drive(&bench.clock, handle.wait()).await, Fate::Settled);
+    bench.assert_uncharged("a").await;
+}
+
+#[tokio::test]
+async fn a_short_outage_costs_neither_a_lease_nor_an_attempt() {
+    for lanes in LANES {
+        let bench = Bench::new();
+        bench.doors.close("a");
+        let mut running = bench.start(lanes);
+        let handle = running.hand.push(delivery(0, "a"));
+        bench.journal.wait_len(1).await;
+        bench.inbox.plan(&[Commit::ErrorBefore]);
+        bench.inbox.dedup.faults().settles_down(true);
+        bench.doors.open("a");
+        pass(&bench.clock, 8 * SECOND).await;
+        bench.inbox.dedup.faults().settles_down(false);
+        pass(&bench.clock, 3 * SECOND).await;
+        assert_eq!(handle.wait().now_or_never(), Some(Fate::Settled), "{lanes:?}");
+        bench.assert_uncharged("a").await;
     }
 }

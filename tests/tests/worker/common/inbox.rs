@@ -36,11 +36,21 @@ pub struct Inbox {
     pub table: Arc<Mutex<BTreeMap<String, u32>>>,
     pub plan: Arc<Mutex<VecDeque<Commit>>>,
     pub begins: Arc<Mutex<VecDeque<StoreErrorKind>>>,
+    /// A transaction begins at the door "begin". Its `max_run` is noted.
+    pub doors: Doors,
+    pub max_runs: Journal,
 }
 
 impl Inbox {
     pub fn new(clock: &ManualClock) -> Self {
-        Self { dedup: store(clock), table: Arc::default(), plan: Arc::default(), begins: Arc::default() }
+        Self {
+            dedup: store(clock),
+            table: Arc::default(),
+            plan: Arc::default(),
+            begins: Arc::default(),
+            doors: Doors::default(),
+            max_runs: Journal::default(),
+        }
     }
 
     pub fn plan(&self, commits: &[Commit]) {
@@ -65,6 +75,12 @@ impl TransactionalStore for Inbox {
             Some(kind) => Err(down(kind)),
             None => Ok(Vec::new()),
         }
+    }
+
+    async fn begin_for(&self, claim: &Claim, max_run: Duration) -> Result<Self::Tx, StoreError> {
+        self.max_runs.note(format!("{max_run:?}"));
+        self.doors.pass("begin").await;
+        self.begin(claim).await
     }
 
     async fn commit(

@@ -1,0 +1,59 @@
+//! The time limit of one run.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crate::claim::Claim;
+use crate::clock::{Clock, timeout};
+use crate::error::{StoreError, no_answer};
+use crate::store::transactional::TransactionalStore;
+
+/// Counts from when a run has its transaction: the wait for a connection is not its message's fault.
+#[derive(Debug)]
+pub struct MaxRun<'a> {
+    clock: &'a dyn Clock,
+    limit: Duration,
+    /// `None` while a transaction is waited for.
+    from: Mutex<Option<Duration>>,
+}
+
+impl<'a> MaxRun<'a> {
+    pub(crate) const fn new(clock: &'a dyn Clock, limit: Duration, from: Duration) -> Self {
+        Self { clock, limit, from: Mutex::new(Some(from)) }
+    }
+
+    /// `None` when the time is over before `run` ends.
+    pub(crate) async fn of<F: Future>(&self, run: F) -> Option<F::Output> {
+        tokio::select! {
+            biased;
+            output = run => Some(output),
+            () = self.over() => None,
+        }
+    }
+
+    pub(super) async fn begin<S: TransactionalStore>(
+        &self,
+        store: &S,
+        claim: &Claim,
+    ) -> Result<S::Tx, StoreError> {
+        *self.from() = None;
+        let patience = self.limit.max(claim.rules.lease);
+        let begun = timeout(self.clock, patience, store.begin_for(claim, self.limit)).await;
+        *self.from() = Some(self.clock.monotonic());
+        begun.unwrap_or_else(|| Err(no_answer(patience)))
+    }
+
+    async fn over(&self) {
+        loop {
+            let used = self.from().map_or(Duration::ZERO, |from| self.clock.monotonic().saturating_sub(from));
+            if used >= self.limit {
+                return;
+            }
+            self.clock.sleep(self.limit - used).await;
+        }
+    }
+
+    fn from(&self) -> MutexGuard<'_, Option<Duration>> {
+        self.from.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
