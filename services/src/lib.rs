@@ -3,6 +3,7 @@
 //! `cargo xtask services` finds or starts them, and a test learns their address from the environment. It uses
 //! no client library on purpose: a fault of the client under test must not hide in the check.
 
+mod folder;
 pub mod images;
 mod path;
 mod ports;
@@ -16,6 +17,7 @@ mod url;
 use std::fmt;
 use std::str::FromStr;
 
+pub use folder::{place_of_servers, server_folder};
 pub use path::which;
 pub use ports::free_port;
 pub use skip::{Exempt, address_or_skip, skip};

@@ -67,7 +67,7 @@ impl OwnBroker {
         if !release.is_here() {
             return Ok(None);
         }
-        let directory = tempfile::tempdir()?;
+        let directory = einmal_services::server_folder()?;
         let ports = [free_port()?, free_port()?, free_port()?];
         let [port, distribution, epmd_port] = ports;
         let node = Node { release, dir: directory.path(), port, distribution, epmd: epmd_port };

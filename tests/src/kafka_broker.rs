@@ -65,7 +65,7 @@ impl OwnBroker {
 
     async fn start_as(secure: Option<&Secure>, more_lines: &[&str]) -> Result<Option<Self>> {
         let Some(classpath) = classpath() else { return Ok(None) };
-        let directory = tempfile::tempdir()?;
+        let directory = einmal_services::server_folder()?;
         let (port, controller) = (free_port()?, free_port()?);
         let proxy = Proxy::start(format!("127.0.0.1:{port}")).await?;
         let more = secure.map(Secure::listeners).unwrap_or_default();

@@ -50,6 +50,9 @@ pub(crate) struct Up {
     /// Install nothing, and fetch nothing with Maven either.
     #[arg(long)]
     no_install: bool,
+    /// Keep the data of programs in memory, where there is room: quicker for tests, wrong for benchmarks.
+    #[arg(long)]
+    in_memory: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -68,6 +71,7 @@ struct Wanted<'a> {
     services: &'a [Service],
     from: From,
     install: bool,
+    in_memory: bool,
     /// The task that will stop them.
     owner: Option<Process>,
 }
@@ -77,7 +81,8 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
     match task {
         Task::Up(up) => {
             let services = chosen(&up.only);
-            let wanted = Wanted { services: &services, from: up.from, install: !up.no_install, owner: None };
+            let Up { from, no_install, in_memory, .. } = *up;
+            let wanted = Wanted { services: &services, from, install: !no_install, in_memory, owner: None };
             let report = bring_up(root, &wanted)?;
             interrupt::check()?;
             report.print();
@@ -312,6 +317,9 @@ fn start_programs(
     }
     interrupt::check()?;
 
+    if wanted.in_memory && !services.is_empty() {
+        state.dir_in(&einmal_services::place_of_servers())?;
+    }
     for service in &services {
         state.set(*service, Entry::new(Host::Programs, wanted.owner.clone()))?;
     }

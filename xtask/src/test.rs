@@ -17,7 +17,7 @@ use einmal_services::{Exempt, Service};
 
 use crate::bench;
 use crate::command::{cargo, conda_forge, run as run_command, timed};
-use crate::services::{From, Session, interrupt, required};
+use crate::services::{Session, interrupt, required};
 use runner::Runner;
 
 #[derive(clap::Args, Default)]
@@ -47,11 +47,14 @@ pub(crate) const SECURE: &str =
 /// The same without what changes librdkafka: so both builds share the other crates.
 const WITHOUT_C: &str = "einmal-tests/amqp-tls,einmal-tests/clients,einmal-postgres/tls,einmal-kafka/schema-registry,einmal-cli/kafka";
 
+/// Cargo builds nothing anew for it, so other commands share the build.
+const WRAPPER: &str = "RUSTC_WRAPPER";
+
 pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let skips = skip_file(root);
     reset(&skips)?;
     let needed = if args.services { &Service::ALL } else { NEEDED };
-    let mut session = Session::begin(root, needed, From::Any)?;
+    let mut session = Session::for_tests(root, needed)?;
     interrupt::check()?;
     session.report().print();
     fetch_redis_servers()?;
@@ -128,13 +131,17 @@ fn parts(root: &Path, args: &Args) -> Vec<(&'static str, Command)> {
             of_workspace(&["--test", "features", "--features", WITHOUT_C]),
         ));
     }
-    parts.push(("tests", of_workspace(args.features())));
+    let mut tests = of_workspace(args.features());
+    if !args.release && std::env::var_os(WRAPPER).is_none() {
+        tests.env(WRAPPER, root.join("xtask/rustc.sh"));
+    }
+    parts.push(("tests", tests));
     parts
 }
 
 /// The store's tests once more, with the programs in `bin`. conda-forge's have no translations.
 fn on_other_postgres(root: &Path, args: &Args, bin: &Path) -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let folder = einmal_services::server_folder()?;
     let server = Cluster::make_with(
         Programs::at(bin.to_owned()).context("there is no user `postgres`")?,
         folder.path(),

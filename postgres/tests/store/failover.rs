@@ -12,7 +12,6 @@ use einmal::{
 };
 use einmal_postgres::{PostgresConfig, PostgresStore, PostgresTx, migrate};
 use futures_util::future::join_all;
-use tempfile::TempDir;
 use tokio_postgres::{Client, NoTls};
 use tokio_util::sync::CancellationToken;
 
@@ -56,7 +55,7 @@ async fn after_a_failover_the_work_goes_on_and_nothing_that_was_answered_is_lost
     primary.start(&[]).unwrap();
     let client = connect(&primary.address()).await;
     client.batch_execute("CREATE TABLE ledger (id text)").await.unwrap();
-    let dir = TempDir::new().unwrap();
+    let dir = einmal_services::server_folder().unwrap();
     let standby = primary.standby(dir.path()).unwrap();
     standby.start(&[]).unwrap();
     client.batch_execute("ALTER SYSTEM SET synchronous_standby_names = '*'").await.unwrap();

@@ -26,7 +26,7 @@ impl Node {
     }
 
     fn new(program: &Path, settings: &[&str]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let folder = einmal_services::server_folder().unwrap();
         Self { server: Server::new(program, folder.path(), settings).unwrap(), folder }
     }
 

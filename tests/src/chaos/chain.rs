@@ -162,7 +162,7 @@ async fn cut(proxy: &Proxy, lasts: Duration) {
 /// # Errors
 /// When something fails that none of the faults explains.
 pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Report>> {
-    let (folder, fjall) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let (folder, fjall) = (einmal_services::server_folder()?, tempfile::tempdir()?);
     let Some(server) = Cluster::make(folder.path())? else { return Ok(None) };
     let (Some(mut kafka), Some(mut rabbitmq)) =
         tokio::try_join!(kafka_broker::OwnBroker::start(), amqp_broker::OwnBroker::start())?

@@ -100,7 +100,7 @@ pub(super) async fn number(server: &Cluster, sql: &str) -> Result<i64> {
 /// # Errors
 /// When something fails that none of the faults explains.
 pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> {
-    let folder = tempfile::tempdir()?;
+    let folder = einmal_services::server_folder()?;
     let Some(server) = Cluster::make(folder.path())? else { return Ok(None) };
     // Outcomes must be durable all the same.
     let start = || server.start(&["synchronous_commit=off"]);

@@ -157,7 +157,7 @@ fn ask(server: &Server, command: &str) -> Result<String> {
 /// # Errors
 /// When something fails that none of the faults explains, or a message is never settled.
 pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<Report> {
-    let folder = tempfile::tempdir()?;
+    let folder = einmal_services::server_folder()?;
     let start = |name: &str, lines: &str| {
         let mut server = Server::new(program, &folder.path().join(name), &[lines])?;
         server.start().map(|()| server)

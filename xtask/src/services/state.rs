@@ -104,10 +104,15 @@ impl State {
 
     /// The folder for data, made when there is none.
     pub(super) fn dir(&mut self) -> Result<PathBuf> {
+        self.dir_in(&std::env::temp_dir())
+    }
+
+    /// The same, made in `place`.
+    pub(super) fn dir_in(&mut self, place: &Path) -> Result<PathBuf> {
         if let Some(dir) = self.dir.as_ref().filter(|dir| dir.is_dir()) {
             return Ok(dir.clone());
         }
-        let dir = tempfile::Builder::new().prefix("einmal-services-").tempdir()?.keep();
+        let dir = tempfile::Builder::new().prefix("einmal-services-").tempdir_in(place)?.keep();
         // A database may run as another user, who must get through.
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o711))?;
         self.dir = Some(dir.clone());

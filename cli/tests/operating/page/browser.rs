@@ -58,7 +58,7 @@ impl Browser {
             skip(test, "chromium", ": install chromium and chromium-driver");
             return None;
         };
-        let (port, folder) = (free_port().unwrap(), tempfile::tempdir().unwrap());
+        let (port, folder) = (free_port().unwrap(), einmal_services::server_folder().unwrap());
         let mut command = Command::new(driver);
         command.arg(format!("--port={port}")).process_group(0).stdout(Stdio::null());
         command.envs(["HOME", "TMPDIR"].map(|name| (name, folder.path())));

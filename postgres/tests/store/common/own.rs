@@ -8,7 +8,7 @@ use tempfile::TempDir;
 /// The cluster comes last: so it is dropped, and with that ended, before its folder is gone.
 pub(crate) fn cluster(test: &str) -> Option<(TempDir, Cluster)> {
     address_or_skip(Service::Postgres, test)?;
-    let dir = TempDir::new().unwrap();
+    let dir = einmal_services::server_folder().unwrap();
     let cluster = Cluster::make(dir.path()).unwrap();
     if cluster.is_none() {
         skip(test, Service::Postgres, ": of a test's own: install its programs");
