@@ -15,6 +15,9 @@ use crate::bench;
 use crate::command::{cargo, run as run_command, timed};
 use crate::test::SECURE;
 
+/// No test builds it: there may be no Docker here.
+const DOCKER: &str = "--features=einmal-services/docker";
+
 type Step = (&'static str, fn(&Path) -> Result<()>);
 
 /// Quick ones first. They all run: one failure must not hide the next.
@@ -30,7 +33,6 @@ const STEPS: &[Step] = &[
     ("core with fjall alone", fjall_alone),
     ("lints", lints),
     ("lints of the benchmarks", bench::lints),
-    ("services in Docker", docker),
     ("the edge, for aarch64", edge::run),
     ("docs", docs),
 ];
@@ -69,14 +71,8 @@ fn fjall_alone(root: &Path) -> Result<()> {
 
 /// With all that the clients can be given. So are the docs and the tests in CI: they share one build of librdkafka.
 fn lints(root: &Path) -> Result<()> {
-    let all = ["clippy", "--workspace", "--all-targets", "--features", SECURE];
+    let all = ["clippy", "--workspace", "--all-targets", "--features", SECURE, DOCKER];
     run_command(cargo(root).args(all).args(["--", "-D", "warnings"]))
-}
-
-/// No other step builds it: it is a feature, and there may be no Docker here.
-fn docker(root: &Path) -> Result<()> {
-    let docker = ["clippy", "-p", "einmal-services", "--all-features", "--all-targets"];
-    run_command(cargo(root).args(docker).args(["--", "-D", "warnings"]))
 }
 
 /// With the examples and the command, the dependencies have the features that they had in the lints, and are not checked again.
@@ -90,8 +86,9 @@ fn docs(root: &Path) -> Result<()> {
         "--examples",
         "--features",
         SECURE,
+        DOCKER,
     ];
-    // Every program but `docker-services`, which needs a feature, and `einmal`, whose pages would replace the library's.
-    let programs = ["--bin=[!de]*", "--bin=einmal?*"];
+    // Every program but `einmal`, whose pages would replace the library's.
+    let programs = ["--bin=[!e]*", "--bin=einmal?*"];
     run_command(cargo(root).env("RUSTDOCFLAGS", "-D warnings").args(all).args(programs))
 }
