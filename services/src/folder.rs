@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 const MEMORY: &str = "/dev/shm";
-/// More than all tests need at once. A container has 64 MiB there.
-const ROOM: u64 = 6 << 30;
+/// All tests together take about 1 GiB. A container has 64 MiB there.
+const ROOM: u64 = 4 << 30;
 
 /// In memory, where there is room. A server's syncs then cost no CPU, and a kill takes no more from it than on a disk.
 /// Not for Einmal's own files, or for benchmarks.

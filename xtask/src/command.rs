@@ -2,6 +2,8 @@
 
 use std::env;
 use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Seek};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -39,8 +41,12 @@ pub(crate) fn conda_forge(package: &str, folder: &Path) -> Option<Command> {
 
 /// Runs it with our own output, and fails when it fails.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
+    eprintln!("    {}", show(command));
+    run_unnamed(command)
+}
+
+fn run_unnamed(command: &mut Command) -> Result<()> {
     let line = show(command);
-    eprintln!("    {line}");
     let mut child = command.spawn().with_context(|| format!("could not start `{line}`"))?;
     let status = loop {
         if let Some(status) = child.try_wait()? {
@@ -57,6 +63,36 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
         bail!("`{line}` failed: {status}");
     }
     Ok(())
+}
+
+/// A program that has run beside another, and whose output is yet to be shown.
+pub(crate) struct Held {
+    line: String,
+    took: Duration,
+    /// Its output, and how it ended.
+    ran: Result<(File, Result<()>)>,
+}
+
+impl Held {
+    #[expect(clippy::disallowed_methods, reason = "it is people who want to know how long it took")]
+    pub(crate) fn run(mut command: Command) -> Self {
+        let (line, began) = (show(&command), Instant::now());
+        let mut run = || {
+            let output = tempfile::tempfile()?;
+            let ended = run_unnamed(command.stdout(output.try_clone()?).stderr(output.try_clone()?));
+            Ok((output, ended))
+        };
+        Self { line, ran: run(), took: began.elapsed() }
+    }
+
+    /// Fails if it has failed.
+    pub(crate) fn show(self, name: &str) -> Result<()> {
+        eprintln!("==> {name}: {} s, beside the others\n    {}", self.took.as_secs(), self.line);
+        let (mut output, ended) = self.ran?;
+        output.rewind()?;
+        io::copy(&mut output, &mut io::stdout())?;
+        ended
+    }
 }
 
 /// Runs it and hands back what it wrote to standard output.
@@ -88,4 +124,15 @@ fn show(command: &Command) -> String {
         .map(|word| word.to_string_lossy())
         .collect::<Vec<_>>()
         .join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_that_is_held_is_still_one() {
+        assert!(Held::run(Command::new("true")).show("good").is_ok());
+        assert!(Held::run(Command::new("false")).show("bad").is_err());
+    }
 }

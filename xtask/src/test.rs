@@ -9,6 +9,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::thread;
 
 use anyhow::{Context, Result, bail};
 use einmal_services::postgres::{BIN, Cluster, Programs};
@@ -16,7 +17,7 @@ use einmal_services::redis::Flavour;
 use einmal_services::{Exempt, Service};
 
 use crate::bench;
-use crate::command::{cargo, conda_forge, run as run_command, timed};
+use crate::command::{Held, cargo, conda_forge, run as run_command, timed};
 use crate::services::{Session, interrupt, required};
 use runner::Runner;
 
@@ -59,25 +60,43 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     session.report().print();
     fetch_redis_servers()?;
 
-    let addresses = session.report().addresses();
+    let (addresses, runner) = (session.report().addresses(), Runner::find(root));
+    let told = |mut command: Command| {
+        command.env("EINMAL_SKIPPED_TESTS", &skips).envs(addresses.iter().copied());
+        args.add_to(command)
+    };
+    let of_workspace = |words: &[&str]| {
+        let mut command = runner.command(root);
+        command.arg("--workspace").args(words);
+        told(command)
+    };
+    timed("build", || run_command(&mut build(root, args)))?;
     let mut tests = Ok(());
-    for (name, mut part) in parts(root, args) {
-        interrupt::check()?;
-        part.env("EINMAL_SKIPPED_TESTS", &skips).envs(addresses.iter().copied());
-        tests = tests.and(timed(name, || run_command(&mut part)));
+    if args.benches {
+        tests = timed("tests of the benchmarks", || run_command(&mut told(bench::tests(root))));
     }
+    interrupt::check()?;
+
+    // These are mostly compiling, on one core. Beside the others they fill the time in which those wait.
+    let without_c = args.is_secure().then(|| of_workspace(&["--test", "features", "--features", WITHOUT_C]));
+    let (main, beside) = thread::scope(|scope| {
+        let beside = scope.spawn(|| (Held::run(doc_tests(root, args)), without_c.map(Held::run)));
+        (timed("tests", || run_command(&mut of_workspace(args.features()))), beside.join())
+    });
+    let (doc_tests, without_c) = beside.ok().context("the thread of the doc tests panicked")?;
+    tests = tests.and(main);
+    if let Some(held) = without_c {
+        tests = tests.and(held.show("tests of librdkafka without TLS, SASL and zstd"));
+    }
+    interrupt::check()?;
     if let Some(bin) = std::env::var_os("EINMAL_POSTGRES_18").filter(|_| args.filter.is_empty()) {
         tests = tests.and(timed("tests on PostgreSQL 18", || on_other_postgres(root, args, bin.as_ref())));
     }
     // Before the doc tests: the last lines of a good run are cargo's own summary.
-    let reported = read_skips(&skips)?;
-    session.report().print();
-    report(&reported);
-    let doc_tests = match (&tests, interrupt::check()) {
-        (_, Ok(())) => run_command(&mut doc_tests(root, args)),
-        (_, interrupted) => interrupted,
-    };
     let skipped = read_skips(&skips)?;
+    session.report().print();
+    report(&skipped);
+    let doc_tests = doc_tests.show("doc tests");
     let judged = session.report().judge(&Exempt::from_env());
     let ended = session.end();
 
@@ -113,30 +132,15 @@ impl Args {
     }
 }
 
-/// Each is a build of its own.
-fn parts(root: &Path, args: &Args) -> Vec<(&'static str, Command)> {
-    let runner = Runner::find(root);
-    let of_workspace = |words: &[&str]| {
-        let mut command = runner.command(root);
-        command.arg("--workspace").args(words);
-        args.add_to(command)
-    };
-    let mut parts = Vec::new();
-    if args.benches {
-        parts.push(("tests of the benchmarks", args.add_to(bench::tests(root))));
+fn build(root: &Path, args: &Args) -> Command {
+    let mut command = cargo(root);
+    command.args(["test", "--workspace", "--no-run"]).args(args.features());
+    if args.release {
+        command.arg("--release");
+    } else if std::env::var_os(WRAPPER).is_none() {
+        command.env(WRAPPER, root.join("xtask/rustc.sh"));
     }
-    if args.is_secure() {
-        parts.push((
-            "tests of librdkafka without TLS, SASL and zstd",
-            of_workspace(&["--test", "features", "--features", WITHOUT_C]),
-        ));
-    }
-    let mut tests = of_workspace(args.features());
-    if !args.release && std::env::var_os(WRAPPER).is_none() {
-        tests.env(WRAPPER, root.join("xtask/rustc.sh"));
-    }
-    parts.push(("tests", tests));
-    parts
+    command
 }
 
 /// The store's tests once more, with the programs in `bin`. conda-forge's have no translations.
