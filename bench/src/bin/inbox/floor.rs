@@ -1,7 +1,8 @@
 //! The least that a loop does which commits a claim before its handler starts, and an outcome with its effect.
 //!
-//! A record is an id and a flag, and is found again by its place. Claims go a hundred at once and wait for no sync. All that needs
-//! no answer is pipelined. It is not correct with a second worker or after a crash.
+//! It writes the store's own table, whose format is fixed, and finds a record again by its place. It checks no owner, and reads no
+//! repeat's outcome. Claims go a hundred at once and wait for no sync. All that needs no answer is pipelined. It is not correct with
+//! a second worker or after a crash.
 
 use std::collections::HashMap;
 
@@ -13,10 +14,14 @@ use tokio::sync::mpsc;
 use crate::by_hand::Record;
 use crate::{BATCH, BOOK, BOOK_MANY, Kind, SHARED};
 
-const CLAIM: &str =
-    "INSERT INTO public.claimed SELECT unnest($1::text[]) FROM set_config('synchronous_commit', 'off', true)
-    ON CONFLICT DO NOTHING RETURNING id, ctid::text";
-const COMPLETE: &str = "UPDATE public.claimed SET done = true WHERE ctid = ANY ($1::text[]::tid[])";
+const CLAIM: &str = "INSERT INTO einmal.records SELECT
+        at, at, at, at + 86400000000, at + 86400000000, at, NULL, 0, 0, 0, 0, 0, 0, NULL, unnest($1::bytea[]), $2, NULL, $3, NULL
+    FROM (SELECT einmal.now(), set_config('synchronous_commit', 'off', true) OFFSET 0) now (at)
+    ON CONFLICT DO NOTHING RETURNING key, ctid::text";
+const COMPLETE: &str = "UPDATE einmal.records SET state = 4, ended_fence = fence, ended_by = 2, ended_token = token, token = NULL
+    WHERE ctid = ANY ($1::text[]::tid[])";
+const TOKEN: &[u8] = &[0; 16];
+const FINGERPRINT: &[u8] = &[0; 33];
 
 pub(crate) async fn book(
     client: Client,
@@ -34,12 +39,15 @@ pub(crate) async fn book(
     };
     let mut batch = Vec::new();
     while records.recv_many(&mut batch, BATCH).await > 0 {
-        let ids: Vec<_> = batch.iter().map(|record| &record.id).collect();
-        let (rows, ()) =
-            try_join(async { client.query(&claim, &[&ids]).await }, client.batch_execute("BEGIN")).await?;
-        let mut places: HashMap<&str, &str> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
+        let ids: Vec<_> = batch.iter().map(|record| record.id.as_bytes()).collect();
+        let (rows, ()) = try_join(
+            async { client.query(&claim, &[&ids, &TOKEN, &FINGERPRINT]).await },
+            client.batch_execute("BEGIN"),
+        )
+        .await?;
+        let mut places: HashMap<&[u8], &str> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
         let new: Vec<_> =
-            batch.iter().filter_map(|record| Some((record, places.remove(record.id.as_str())?))).collect();
+            batch.iter().filter_map(|record| Some((record, places.remove(record.id.as_bytes())?))).collect();
         for (at, part) in (1..).zip(new.chunks(in_one)) {
             let (records, places): (Vec<_>, Vec<_>) = part.iter().copied().unzip();
             if let Kind::Batch = kind {

@@ -152,10 +152,11 @@ async fn table(args: &Args, server: &Server, brokers: &str, topic: &str) -> Resu
 impl Run<'_> {
     async fn cell(&self, cell: Cell) -> Result<Measured> {
         let client = self.server.client().await?;
-        let tables = "DROP SCHEMA IF EXISTS einmal CASCADE; DROP TABLE IF EXISTS public.booked, public.seen, public.claimed;
-            CREATE TABLE public.booked (id text, payload bytea); CREATE TABLE public.seen (id text PRIMARY KEY);
-            CREATE TABLE public.claimed (id text PRIMARY KEY, done bool NOT NULL DEFAULT false) WITH (fillfactor = 50)";
+        let tables = "DROP SCHEMA IF EXISTS einmal CASCADE; DROP TABLE IF EXISTS public.booked, public.seen;
+            CREATE TABLE public.booked (id text, payload bytea); CREATE TABLE public.seen (id text PRIMARY KEY)";
         client.batch_execute(tables).await?;
+        // For its tables, which the floors write too.
+        self.server.store(false).await?;
         client.batch_execute("CHECKPOINT").await?;
         let measured = match cell {
             Cell::Hand => by_hand::run(self, Loop::Plain(1)).await,
