@@ -28,12 +28,16 @@ pub(crate) struct TimeLimits {
     pub(crate) idle: u128,
     /// Nobody waits for it after `max_run` either, and not each client can cancel it.
     pub(crate) statement: u128,
+    /// Before either of them: those are charged, and a lock that another holds is not this message's fault. A
+    /// `lock_timeout` of the user's stays.
+    pub(crate) lock: u128,
 }
 
 impl TimeLimits {
     pub(crate) fn of(claim: &Claim, max_run: Duration) -> Self {
         let idle = claim.rules.lease.as_millis().clamp(1, MOST_MILLIS);
-        Self { idle, statement: idle.min(max_run.max(LEAST_RUN).as_millis()) }
+        let run = max_run.max(LEAST_RUN).as_millis();
+        Self { idle, statement: idle.min(run), lock: (idle - idle / 10).min(run / 2) }
     }
 }
 
@@ -75,16 +79,17 @@ pub(crate) async fn begin(
         Some(_) => "ROLLBACK; ",
         None => "",
     };
-    let set = |of| {
-        let TimeLimits { idle, statement } = limits;
+    let set = |is_local: bool| {
+        let (TimeLimits { idle, statement, lock }, of) = (limits, if is_local { "LOCAL" } else { "SESSION" });
         format!(
-            "SET {of} idle_in_transaction_session_timeout = {idle}; SET {of} statement_timeout = {statement}"
+            "SET {of} idle_in_transaction_session_timeout = {idle}; SET {of} statement_timeout = {statement};
+            SELECT set_config('lock_timeout', '{lock}', {is_local}) WHERE current_setting('lock_timeout') = '0'"
         )
     };
     let sql = match (store.keeps_sessions(), has_limits) {
         (true, true) => format!("{end}{BEGIN}"),
-        (true, false) => format!("{end}BEGIN; {}; {COMMIT_AND_BEGIN}", set("SESSION")),
-        (false, _) => format!("{BEGIN}; {}", set("LOCAL")),
+        (true, false) => format!("{end}BEGIN; RESET lock_timeout; {}; {COMMIT_AND_BEGIN}", set(false)),
+        (false, _) => format!("{BEGIN}; {}", set(true)),
     };
     // As to a server that takes no writes since a failover, or where nobody waits for its answer any more: the next
     // one must not get it.

@@ -34,8 +34,13 @@ use crate::store::{PostgresStore, odd};
 
 pub use pool::{ClientError, TxPool};
 
+/// No row where the transaction takes no writes, as on a primary that has become a standby.
 const LIMITS: &str = "SELECT set_config('idle_in_transaction_session_timeout', $1, true), set_config('statement_timeout', $2, true),
-    set_config('einmal.tx', 'open', true)";
+    CASE current_setting('lock_timeout') WHEN '0' THEN set_config('lock_timeout', $3, true) END,
+    set_config('einmal.tx', 'open', true)
+WHERE current_setting('transaction_read_only') = 'off'";
+const READ_ONLY: &str =
+    "the pool's transactions are read-only: look at its server, and its default_transaction_read_only";
 
 /// Fails where the transaction has ended behind the handler's back: sqlx rolls all of it back when a nested `begin` fails or
 /// is cancelled. The outcome would be committed without its effect.
@@ -107,7 +112,7 @@ impl<P: TxPool> Inbox<P> {
         if let Ok(0) =
             P::execute(&mut tx, "SELECT 1 WHERE current_setting('transaction_read_only') = 'off'", &[]).await
         {
-            return wrong("the pool's transactions are read-only: look at its default_transaction_read_only");
+            return wrong(READ_ONLY);
         }
         let write = inbox.store.inner.names.write_into("UPDATE @@records SET state = state WHERE false");
         if let Err(error) = P::execute(&mut tx, &write, &[]).await {
@@ -214,8 +219,14 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     async fn begin_for(&self, claim: &Claim, max_run: Duration) -> Result<P::Tx, StoreError> {
-        let TimeLimits { idle, statement } = TimeLimits::of(claim, max_run);
-        Ok(self.begin_with(LIMITS.to_owned(), [idle.to_string(), statement.to_string()]).await?.0)
+        let TimeLimits { idle, statement, lock } = TimeLimits::of(claim, max_run);
+        match self
+            .begin_with(LIMITS.to_owned(), [idle, statement, lock].map(|millis| millis.to_string()))
+            .await?
+        {
+            (_, 0) => Err(StoreError::new(StoreErrorKind::Unavailable, READ_ONLY)),
+            (tx, _) => Ok(tx),
+        }
     }
 
     async fn commit(&self, tx: P::Tx, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {

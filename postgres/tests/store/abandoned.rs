@@ -70,6 +70,23 @@ pub(crate) async fn ends_at_max_run<S: TransactionalStore<Tx: Sql>>(store: &S) {
     assert!(format!("{failure:?}").contains("statement timeout"), "{failure:?}");
 }
 
+/// Whoever waits for its locks meanwhile gives up before its own time is over, which is not charged.
+pub(crate) async fn is_waited_for_uncharged<S: TransactionalStore<Tx: Sql>>(store: &S, schema: &Schema) {
+    let (_blocker, claim) = (blocker(schema).await, crate::common::claim(store, "waits").await);
+    let mut tx = store.begin_for(&claim, Duration::from_secs(4)).await.unwrap();
+    let failure = tx.run(schema.sql("INSERT INTO @.numbers VALUES (1)")).await.unwrap_err();
+    assert!(format!("{failure:?}").contains("lock timeout"), "{failure:?}");
+}
+
+#[tokio::test]
+async fn a_lock_timeout_of_the_user_stays() {
+    let Some(schema) = Schema::make().await else { return };
+    let sign = if schema.address().contains('?') { '&' } else { '?' };
+    let config = schema.config_at(&format!("{}{sign}options=-c%20lock_timeout%3D7s", schema.address()));
+    let (tx, _) = begin(&PostgresStore::connect(config.build().unwrap()).await.unwrap(), "m").await;
+    assert_eq!(tx.query("SHOW lock_timeout", &[]).await.unwrap()[0].get::<_, &str>(0), "7s");
+}
+
 #[tokio::test]
 async fn its_statement_is_stopped_and_holds_up_nobody() {
     let Some(schema) = Schema::make().await else { return };

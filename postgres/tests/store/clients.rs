@@ -17,6 +17,7 @@ pub(crate) async fn holds<S: TransactionalStore<Tx: Sql> + Clone>(ledger: &Ledge
     assert_eq!((ledger.commits().await, ledger.runs("a")), (vec!["held".to_owned(), "a b".to_owned()], 1));
     crate::queue::writes::are_stored_with_the_commit_only(&ledger.schema, &store).await;
     crate::abandoned::ends_at_max_run(&store).await;
+    crate::abandoned::is_waited_for_uncharged(&store, &ledger.schema).await;
     ledger.books_each_once(store).await;
 }
 
@@ -98,6 +99,19 @@ macro_rules! with_sqlx {
                 let committed = inbox.commit(tx, &held, None).await;
                 pool.close().await;
                 assert!(!committed.unwrap_err().is_retryable());
+            }
+
+            #[tokio::test]
+            async fn a_pool_that_turns_read_only_charges_nobody() {
+                let Some(Ledger { schema, .. }) = Ledger::make().await else { return };
+                let one = $sqlx::postgres::PgPoolOptions::new().max_connections(1);
+                let pool = one.connect(schema.address()).await.unwrap();
+                let inbox = Inbox::new(schema.store().await, pool.clone()).await.unwrap();
+                $sqlx::query("SET default_transaction_read_only = on").execute(&pool).await.unwrap();
+                let begun = inbox.begin(&claim(&inbox, "m").await).await.map(drop);
+                pool.close().await;
+                let error = begun.unwrap_err();
+                assert!(error.is_retryable() && error.to_string().contains("read-only"), "{error}");
             }
 
             #[tokio::test]
