@@ -28,14 +28,13 @@ fn left_alone(trial: &Trial) {
 
 /// Killed at `point` a few times in a row, and then left alone.
 fn killed_at(store: &'static str, point: Point, lanes: &'static str) {
-    // At most 1,024 messages are in flight, so that many batches are needed for this many.
-    let trial = trial(store, 4_000, lanes, "inbox");
+    // At most 1,024 messages are in flight, so that many batches are needed for 4,000. A move takes a file of the log: up to
+    // 192 KiB and a batch, or 2,400 messages. The three runs fill eight files at most before the last kill.
+    let moves = matches!(point, Point::BeforeMoving | Point::AfterMoving);
+    let trial = trial(store, if moves { 20_000 } else { 4_000 }, lanes, "inbox");
     let mut cut_off = 0;
     // The more waits, the fewer and the larger are the batches. The first is written when the store is opened.
-    let batches = matches!(
-        point,
-        Point::BeforeFlush | Point::AfterFlush | Point::AfterSync | Point::BeforeMoving | Point::AfterMoving
-    );
+    let batches = moves || matches!(point, Point::BeforeFlush | Point::AfterFlush | Point::AfterSync);
     for nth in if batches { [1, 2, 3] } else { [1, 7, 40] } {
         let mut child = trial.spawn(Some((point, nth))).unwrap();
         let ended = child.wait().unwrap();
