@@ -1,11 +1,15 @@
 //! A Redis of a cell's own, and what people write by hand against it.
 
+mod floor;
+
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use einmal_services::redis::{Flavour, Server};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, cmd};
+
+pub use floor::Floor;
 
 /// One with `appendfsync always`, which does not rewrite its log in mid-measurement.
 ///

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use clap::Parser;
 use einmal::claim::{ClaimAnswer, ClaimRequest, SettleAnswer, Token};
 use einmal::{DedupKey, DedupStoreExt, MessageId, Policy, Scope};
-use einmal_bench::redis::ByHand;
+use einmal_bench::redis::{ByHand, Floor};
 use einmal_bench::{Spread, now, rate};
 use einmal_redis::{RedisConfig, RedisStore};
 
@@ -32,9 +32,17 @@ struct Args {
 const RESULT: Bytes = Bytes::from_static(&[b'r'; 32]);
 const ID_BYTES: usize = 36;
 
+#[derive(Clone, Copy)]
+enum Kind {
+    Bare,
+    Floor,
+    Store,
+}
+
 #[derive(Clone)]
 enum Subject {
     Bare(ByHand),
+    Floor(Floor),
     Store(RedisStore, Scope),
 }
 
@@ -49,6 +57,8 @@ impl Subject {
                 redis.complete(&id, &RESULT).await?;
                 Ok(is_new)
             }
+            Self::Floor(floor) if is_repeat => Ok(!floor.has(id).await?),
+            Self::Floor(floor) => floor.handle(id, &RESULT).await,
             Self::Store(store, scope) => {
                 let (key, rules) =
                     (DedupKey::new(scope.clone(), MessageId::new(id)?), Policy::default().rules());
@@ -95,17 +105,17 @@ impl Subject {
 }
 
 /// New keys a second, repeats a second, bytes a key.
-async fn cell(args: &Args, is_bare: bool) -> Result<[f64; 3]> {
+async fn cell(args: &Args, kind: Kind) -> Result<[f64; 3]> {
     let folder = tempfile::tempdir_in(einmal_bench::scratch())?;
     let server = einmal_bench::redis::start(folder.path())?;
     let by_hand = ByHand::connect(&server.address()).await?;
-    let subject = if is_bare {
-        Subject::Bare(by_hand.clone())
-    } else {
-        Subject::Store(
+    let subject = match kind {
+        Kind::Bare => Subject::Bare(by_hand.clone()),
+        Kind::Floor => Subject::Floor(Floor::connect(&server.address()).await?),
+        Kind::Store => Subject::Store(
             RedisStore::connect(RedisConfig::new(server.address())?).await?,
             Scope::new("payments")?,
-        )
+        ),
     };
     let empty = by_hand.used_memory().await?;
     let (keys, new) = subject.run(args, None).await?;
@@ -119,22 +129,29 @@ fn main() -> Result<()> {
     println!("{}\n", einmal_bench::machine::Machine::look(&einmal_bench::scratch())?.text());
     // One core is the server's.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (mut bare, mut store) = (Vec::new(), Vec::new());
+    let (mut bare, mut floor, mut store) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..args.rounds {
-        for is_bare in [round % 2 == 0, round % 2 == 1] {
-            if is_bare { &mut bare } else { &mut store }.push(runtime.block_on(cell(&args, is_bare))?);
+        let mut turns = [(Kind::Bare, &mut bare), (Kind::Floor, &mut floor), (Kind::Store, &mut store)];
+        turns.rotate_left(round % 3);
+        for (kind, cells) in turns {
+            cells.push(runtime.block_on(cell(&args, kind))?);
         }
     }
-    println!("| | bare client | store | store ÷ bare |\n|---|---|---|---|");
+    println!("| | bare client | store | store ÷ bare | floor ÷ bare |\n|---|---|---|---|---|");
     let bytes = format!("bytes a key, id of {ID_BYTES} and result of {}", RESULT.len());
     for (at, name) in ["new keys a second", "repeats a second", &bytes].into_iter().enumerate() {
         let of =
             |cells: &[[f64; 3]]| cells.iter().filter_map(|cell| cell.get(at).copied()).collect::<Vec<_>>();
-        let (bare, store) = (of(&bare), of(&store));
-        let ratios = store.iter().zip(&bare).map(|(store, bare)| store / bare).collect();
+        let ratios = |cells| of(cells).iter().zip(of(&bare)).map(|(own, bare)| own / bare).collect();
         let shown =
             |values: Vec<f64>, digits| Spread::of(values).map(|it| it.text(digits)).context("no rounds");
-        println!("| {name} | {} | {} | {} |", shown(bare, 0)?, shown(store, 0)?, shown(ratios, 2)?);
+        let columns = [
+            shown(of(&bare), 0)?,
+            shown(of(&store), 0)?,
+            shown(ratios(&store), 2)?,
+            shown(ratios(&floor), 2)?,
+        ];
+        println!("| {name} | {} |", columns.join(" | "));
     }
     Ok(())
 }
