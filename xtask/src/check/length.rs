@@ -51,9 +51,10 @@ fn judge(lines: usize) -> Length {
 
 /// Walks the folders, and does not ask git: an exported tree is checked as well.
 fn rust_files(root: &Path) -> Result<Vec<PathBuf>> {
-    // Cargo marks its target folder, whatever its name.
+    // Cargo marks its target folder, whatever its name; but not where a tool was installed into it first.
     let is_ours = |entry: &DirEntry| {
-        !entry.file_name().to_string_lossy().starts_with('.') && !entry.path().join("CACHEDIR.TAG").exists()
+        let name = entry.file_name().to_string_lossy();
+        !name.starts_with('.') && name != "target" && !entry.path().join("CACHEDIR.TAG").exists()
     };
     let entries = WalkDir::new(root).min_depth(1).sort_by_file_name().into_iter().filter_entry(is_ours);
     let mut files = entries.map(|entry| Ok(entry?.into_path())).collect::<Result<Vec<_>>>()?;
@@ -77,7 +78,7 @@ mod tests {
     #[test]
     fn finds_sources_and_leaves_built_files_alone() {
         let root = tempfile::tempdir().unwrap();
-        for name in ["core/src/lib.rs", "out/made.rs", ".hidden/a.rs", "core/notes.md"] {
+        for name in ["core/src/lib.rs", "out/made.rs", "target/made.rs", ".hidden/a.rs", "core/notes.md"] {
             let path = root.path().join(name);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, "\n").unwrap();
