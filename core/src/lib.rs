@@ -118,8 +118,6 @@ pub use dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters
 pub use error::{InvalidSetting, StoreError, StoreErrorKind};
 pub use flow::Observed;
 pub use flow::disposition::{Disposition, Later, Settled, Unsettled};
-#[doc(hidden)]
-pub use handler::MaxRun;
 pub use handler::{
     Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx, Context, Effect, Failure, Handler, InTx,
     OnLate, OnUnknown, Recovered, Reply, Run, TxHandler,

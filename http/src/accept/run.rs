@@ -10,7 +10,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::Claim;
-use einmal::{Context, Effect, Failure, MaxRun, Recovered, Reply, Run};
+use einmal::{Context, Effect, Failure, Recovered, Reply, Run};
 use futures_util::FutureExt;
 use http::{Request, Response, StatusCode, response};
 use http_body_util::Full;
@@ -61,7 +61,7 @@ where
     S::Error: Into<Box<dyn Error + Send + Sync>> + Send,
     R: http_body::Body<Data = Bytes> + Send + 'static,
 {
-    async fn run(&self, context: Context, claim: &Claim, _: &MaxRun<'_>) -> Result<Effect, Failure> {
+    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
         let (route, mut request) = (&*self.route, request(&self.acceptor, context)?.map(Full::new));
         let (written, uri, reached) =
             (route.open(claim, &mut request), request.uri().clone(), Reached::default());

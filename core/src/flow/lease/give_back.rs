@@ -1,4 +1,4 @@
-//! A claim that is of no more use is given back uncharged. One that is not lapses, and holds up its key until then.
+//! A claim that is of no more use is given back uncharged. Otherwise it would hold up its key until it lapses.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
