@@ -23,7 +23,7 @@ pub use context::Context;
 pub(crate) use context::Held;
 pub(crate) use effect::Commit;
 pub use effect::Effect;
-pub use max_run::MaxRun;
+pub(crate) use max_run::MaxRun;
 pub(crate) use recover::Recover;
 pub use recover::{OnLate, OnUnknown, Recovered};
 pub(crate) use run::{Batch, Effects};

@@ -97,7 +97,7 @@ pub(super) async fn run(
     let span = flow.spans.attempt(claim, delivery);
     let began = flow.clock.monotonic();
     let limit = MaxRun::new(&*flow.clock, max_run, began);
-    let run = Caught::new(handler.run(context.clone(), claim, &limit)).instrument(span.clone());
+    let run = Caught::new(handler.run_within(context.clone(), claim, &limit)).instrument(span.clone());
     flow.runs.add(1);
     let ended = tokio::select! {
         biased;

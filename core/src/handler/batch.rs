@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
+use super::run::Running;
 use super::{Batch, Context, Effect, Effects, Failure, InTx, MaxRun, Reply, Run};
 use crate::claim::Claim;
 use crate::policy::Policy;
@@ -61,7 +62,7 @@ pub struct Batched<H>(pub(crate) H);
 
 #[async_trait]
 impl<H: BatchHandler> Run for Batched<H> {
-    async fn run(&self, context: Context, _: &Claim, _: &MaxRun<'_>) -> Result<Effect, Failure> {
+    async fn run(&self, context: Context, _: &Claim) -> Result<Effect, Failure> {
         Ok(only(self.0.handle(vec![context]).await?)?.into())
     }
 
@@ -80,14 +81,20 @@ pub struct BatchedInTx<S, H>(pub(crate) InTx<S, H>);
 
 #[async_trait]
 impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
-    async fn run(&self, context: Context, claim: &Claim, max_run: &MaxRun<'_>) -> Result<Effect, Failure> {
-        let mut tx = max_run.begin(&*self.0.store, claim).await?;
-        let reply = self.0.handler.handle(vec![context], &mut tx).await.and_then(only);
-        Ok(Effect::in_tx(
-            reply.map_err(|failure| self.0.failure(claim, failure))?,
-            Arc::clone(&self.0.store),
-            tx,
-        ))
+    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
+        self.run_within(context, claim, &MaxRun::none()).await
+    }
+
+    fn run_within<'a>(&'a self, context: Context, claim: &'a Claim, max_run: &'a MaxRun<'a>) -> Running<'a> {
+        Box::pin(async move {
+            let mut tx = max_run.begin(&*self.0.store, claim).await?;
+            let reply = self.0.handler.handle(vec![context], &mut tx).await.and_then(only);
+            Ok(Effect::in_tx(
+                reply.map_err(|failure| self.0.failure(claim, failure))?,
+                Arc::clone(&self.0.store),
+                tx,
+            ))
+        })
     }
 
     fn batch(&self, policy: &Policy) -> Option<(usize, Duration)> {

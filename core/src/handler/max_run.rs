@@ -4,7 +4,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::claim::Claim;
-use crate::clock::{Clock, timeout};
+use crate::clock::{Clock, SystemClock, timeout};
 use crate::error::{StoreError, no_answer};
 use crate::store::transactional::TransactionalStore;
 
@@ -20,6 +20,10 @@ pub struct MaxRun<'a> {
 impl<'a> MaxRun<'a> {
     pub(crate) const fn new(clock: &'a dyn Clock, limit: Duration, from: Duration) -> Self {
         Self { clock, limit, from: Mutex::new(Some(from)) }
+    }
+
+    pub(super) const fn none() -> Self {
+        Self::new(&SystemClock, Duration::MAX, Duration::ZERO)
     }
 
     /// `None` when the time is over before `run` ends.

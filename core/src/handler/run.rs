@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use tracing::{Instrument, Span};
 
 use super::effect::{Commit, Pending};
@@ -16,12 +17,20 @@ use crate::store::transactional::TransactionalStore;
 /// After so long a shared transaction takes no further handler: it holds the locks of all of them.
 const SHARED_FOR: Duration = Duration::from_millis(100);
 
+pub(super) type Running<'a> = BoxFuture<'a, Result<Effect, Failure>>;
+
 /// A handler as Einmal runs it: with or without a transaction of its store.
 #[async_trait]
 pub trait Run: Send + Sync + 'static {
     /// Runs the handler once.
     #[doc(hidden)]
-    async fn run(&self, context: Context, claim: &Claim, max_run: &MaxRun<'_>) -> Result<Effect, Failure>;
+    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure>;
+
+    /// The same, for a handler whose time begins with its transaction. The first release has `run` as it is.
+    #[doc(hidden)]
+    fn run_within<'a>(&'a self, context: Context, claim: &'a Claim, _: &'a MaxRun<'a>) -> Running<'a> {
+        self.run(context, claim)
+    }
 
     /// How many messages it takes at once, and how long they are waited for; `None` when it takes one.
     #[doc(hidden)]
@@ -71,7 +80,7 @@ impl Effects {
 
 #[async_trait]
 impl<H: Handler> Run for H {
-    async fn run(&self, context: Context, _: &Claim, _: &MaxRun<'_>) -> Result<Effect, Failure> {
+    async fn run(&self, context: Context, _: &Claim) -> Result<Effect, Failure> {
         Ok(self.handle(context).await?.into())
     }
 }
@@ -109,11 +118,20 @@ impl<S: TransactionalStore, H> InTx<S, H> {
 
 #[async_trait]
 impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
-    async fn run(&self, context: Context, claim: &Claim, max_run: &MaxRun<'_>) -> Result<Effect, Failure> {
-        let mut tx = max_run.begin(&*self.store, claim).await?;
-        let reply =
-            self.handler.handle(context, &mut tx).await.map_err(|failure| self.failure(claim, failure))?;
-        Ok(Effect::in_tx(reply, Arc::clone(&self.store), tx))
+    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
+        self.run_within(context, claim, &MaxRun::none()).await
+    }
+
+    fn run_within<'a>(&'a self, context: Context, claim: &'a Claim, max_run: &'a MaxRun<'a>) -> Running<'a> {
+        Box::pin(async move {
+            let mut tx = max_run.begin(&*self.store, claim).await?;
+            let reply = self
+                .handler
+                .handle(context, &mut tx)
+                .await
+                .map_err(|failure| self.failure(claim, failure))?;
+            Ok(Effect::in_tx(reply, Arc::clone(&self.store), tx))
+        })
     }
 
     fn batch(&self, policy: &Policy) -> Option<(usize, Duration)> {

@@ -382,3 +382,22 @@ pub fn core() {
     assert_eq!(names::BYTES_ON_DISK, "einmal_bytes_on_disk");
     assert_eq!(names::PURGED, "einmal_purged_total");
 }
+
+/// The method is hidden from the docs, but can be implemented.
+struct OwnRun;
+
+#[async_trait::async_trait]
+impl Run for OwnRun {
+    async fn run(
+        &self,
+        _: einmal::Context,
+        _: &einmal::claim::Claim,
+    ) -> Result<einmal::Effect, einmal::Failure> {
+        Ok(Reply::none().into())
+    }
+}
+
+#[test]
+fn a_run_of_ones_own_is_a_handler() {
+    has!(OwnRun: Run);
+}
