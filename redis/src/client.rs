@@ -3,7 +3,7 @@
 //! Not the crate's own Cluster and Sentinel clients: `WAITAOF` must follow its write on one connection and hold up no claim,
 //! and they neither promise the one nor can the other.
 
-// The `map` says which server has a slot. A `link` to it has two connections, each a `lane`. A new one is `checked`.
+// The `map` says which server has a slot. A `link` to it has two connections, each a `lane` for `run`s. A new one is `checked`.
 mod cached;
 mod call;
 pub(crate) mod check;
@@ -11,6 +11,7 @@ mod connection;
 mod lane;
 mod link;
 mod map;
+mod run;
 pub(crate) mod stream;
 pub(crate) mod trouble;
 
@@ -25,9 +26,9 @@ use redis::{Cmd, FromRedisValue};
 use self::cached::Cached;
 pub(crate) use self::call::{Call, Reply};
 use self::check::{Marks, Promise};
-pub(crate) use self::lane::MOST_KEYS;
 use self::link::Link;
 use self::map::Map;
+pub(crate) use self::run::MOST_KEYS;
 use self::trouble::{Cause, Trouble};
 use crate::address::Place;
 use crate::config::{Placement, RedisConfig};

@@ -1,12 +1,22 @@
 //! A record as it is stored, and a request as a script reads it. Numbers have their big end first; times are doubles.
 //!
-//! | bytes | |
+//! | bytes | the long form |
 //! |---|---|
-//! | 1 each | version, phase, flags (1 started, 2 alone), the verb that ended the last claim |
+//! | 1 each | the form (1), phase, flags (1 started, 2 alone), the verb that ended the last claim |
 //! | 2 each | failures, interruptions, crashes |
 //! | 8 each | the phase's time, when it expires, when it began; fence, generation, the ended claim's fence |
 //! | 16, 33 | the ended claim's token, the fingerprint |
 //! | the rest | the token of a claim that holds it; then its result or its reason, by postcard |
+//!
+//! Most keys are claimed once, and completed by that claim. They have nothing to count, and their fence is also their
+//! generation and the time when they began.
+//!
+//! | bytes | the short form |
+//! |---|---|
+//! | 1 each | the form (2), phase, flags (1 started, 4 with a fingerprint) |
+//! | 8 each | the phase's time, when it expires, the fence |
+//! | 16 | the claim's token |
+//! | the rest | its result; last the fingerprint, if it has one |
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -19,7 +29,11 @@ use einmal::claim::{
 use einmal::store::queue::UNTIL_OUTCOME;
 use einmal::{FailReason, Failed, Fingerprint, Outcome, StoredResult, Timestamp};
 
-const VERSION: u8 = 1;
+const LONG: u8 = 1;
+const SHORT: u8 = 2;
+const STARTED: u8 = 1;
+const ALONE: u8 = 2;
+const HAS_PRINT: u8 = 4;
 const PRINT_LEN: usize = 33;
 
 /// A time to come, as a script adds it to its clock.
@@ -43,10 +57,40 @@ pub(crate) fn array<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     Some(*first)
 }
 
-/// `None` for what is damaged, or of a later version.
-pub(crate) fn read(mut bytes: &[u8]) -> Option<Record> {
-    let bytes = &mut bytes;
-    let [VERSION, phase, flags, ended_by] = array(bytes)? else { return None };
+/// `None` for what is damaged, or of a later form.
+pub(crate) fn read(bytes: &[u8]) -> Option<Record> {
+    match bytes.split_first()? {
+        (&SHORT, mut rest) => read_short(&mut rest),
+        (&LONG, mut rest) => read_long(&mut rest),
+        _ => None,
+    }
+}
+
+fn read_short(bytes: &mut &[u8]) -> Option<Record> {
+    let [phase, flags] = array(bytes)?;
+    let (at, expires_at) = (Timestamp::from_micros(whole(bytes)?), Timestamp::from_micros(whole(bytes)?));
+    let (fence, token) = (Fence::new(bytes.try_get_u64().ok()?), Token::from_bytes(array(bytes)?));
+    let fingerprint = match flags & HAS_PRINT {
+        0 => None,
+        _ => Some(postcard::from_bytes(bytes.split_off(bytes.len().checked_sub(PRINT_LEN)?..)?).ok()?),
+    };
+    let (phase, ended) = match phase {
+        0 => {
+            let started = flags & STARTED != 0;
+            (Phase::InProgress { token, lease_until: at, stage: Stage::Run, started, alone: false }, None)
+        }
+        4 => (
+            Phase::Completed(Outcome { result: postcard::from_bytes(bytes).ok()?, at, attempt: 1 }),
+            Some(Ended { token, fence, by: EndedBy::Complete }),
+        ),
+        _ => return None,
+    };
+    let (counters, first_at) = (Counters::default(), Timestamp::from_micros(fence.get()));
+    Some(Record { phase, fingerprint, counters, generation: fence, fence, first_at, expires_at, ended })
+}
+
+fn read_long(bytes: &mut &[u8]) -> Option<Record> {
+    let [phase, flags, ended_by] = array(bytes)?;
     let mut count = || bytes.try_get_u16().ok().map(u32::from);
     let counters = Counters { failures: count()?, interruptions: count()?, crashes: count()? };
     let mut time = || whole(bytes).map(Timestamp::from_micros);
@@ -64,8 +108,8 @@ pub(crate) fn read(mut bytes: &[u8]) -> Option<Record> {
                 token,
                 lease_until: at,
                 stage,
-                started: flags & 1 != 0,
-                alone: flags & 2 != 0,
+                started: flags & STARTED != 0,
+                alone: flags & ALONE != 0,
             }
         }
         2 => Phase::Released { not_before: at },
@@ -129,14 +173,21 @@ impl Caller {
 /// How the argument of a key begins that is in no group.
 pub(crate) const NO_GROUP: [u8; 9] = [0; 9];
 
+/// All but token and fingerprint.
+pub(crate) const CLAIM_TERMS: usize = 42;
+/// All before the fence.
+pub(crate) const SETTLE_TERMS: usize = 47;
+
 pub(crate) fn put_claim(request: &ClaimRequest, caller: Caller, bytes: &mut Vec<u8>) {
     let rules = &request.rules;
     caller.put(request.group, bytes);
-    bytes.put_u8(request.started.into());
+    bytes.put_u8(u8::from(request.started) * STARTED + u8::from(request.fingerprint.is_some()) * HAS_PRINT);
     [rules.lease, rules.retention, rules.max_delay].into_iter().for_each(|time| bytes.put_f64(micros(time)));
     [rules.max_failures, rules.max_crashes].into_iter().for_each(|limit| bytes.put_u32(limit));
-    bytes.put_slice(&print(request.fingerprint.as_ref()));
     bytes.put_slice(request.token.as_bytes());
+    if request.fingerprint.is_some() {
+        bytes.put_slice(&print(request.fingerprint.as_ref()));
+    }
 }
 
 pub(crate) fn put_settle(request: &SettleRequest, caller: Caller, max_value: usize, bytes: &mut Vec<u8>) {
@@ -151,12 +202,16 @@ pub(crate) fn put_settle(request: &SettleRequest, caller: Caller, max_value: usi
         Verb::Started => (6, Duration::ZERO),
         Verb::Renew => (7, Duration::ZERO),
     };
-    bytes.put_u8(number);
-    bytes.put_f64(micros(rules.retention));
-    [claim.fence, claim.generation].into_iter().for_each(|fence| bytes.put_u64(fence.get()));
-    bytes.put_slice(claim.token.as_bytes());
-    [rules.lease, delay.min(rules.max_delay)].into_iter().for_each(|time| bytes.put_f64(micros(time)));
+    // The generation of a first claim is its fence, and is left out: so all first claims have the same terms.
+    let is_first = claim.generation == claim.fence;
+    bytes.put_slice(&[number, is_first.into()]);
+    [rules.retention, rules.lease, delay.min(rules.max_delay)]
+        .into_iter()
+        .for_each(|time| bytes.put_f64(micros(time)));
     bytes.put_u32(rules.max_failures);
+    bytes.put_u64(if is_first { 0 } else { claim.generation.get() });
+    bytes.put_u64(claim.fence.get());
+    bytes.put_slice(claim.token.as_bytes());
     // To write into memory does not fail.
     let _ = match verb {
         Verb::Complete { result } => {

@@ -3,10 +3,14 @@
 use std::fmt;
 use std::sync::OnceLock;
 
+use crate::record::{CLAIM_TERMS, SETTLE_TERMS};
+
 pub(crate) struct Script {
     pub(crate) source: &'static str,
     /// Its keys are records, each with one argument and one value in the answer: several calls can go as one.
     pub(crate) merges: bool,
+    /// So many bytes of an argument are its terms, which are sent once for neighbours that share them.
+    pub(crate) terms: Option<usize>,
     /// It can't tell from the data whether it has run before, and keeps a receipt for that.
     pub(crate) has_receipt: bool,
     hash: OnceLock<String>,
@@ -14,11 +18,16 @@ pub(crate) struct Script {
 
 impl Script {
     const fn new(source: &'static str) -> Self {
-        Self { source, merges: false, has_receipt: false, hash: OnceLock::new() }
+        Self { source, merges: false, terms: None, has_receipt: false, hash: OnceLock::new() }
     }
 
     const fn merging(mut self) -> Self {
         self.merges = true;
+        self
+    }
+
+    const fn with_terms(mut self, len: usize) -> Self {
+        self.terms = Some(len);
         self
     }
 
@@ -41,31 +50,37 @@ impl fmt::Debug for Script {
 /// With a first line `#!lua` the server looks at its memory before a script, and not in its middle. A full one refuses those
 /// that are `new_work`, and lets all others end. None says `no-writes`: a replica must refuse reads too.
 macro_rules! script {
-    (new_work $($file:literal)+) => { Script::new(concat!("#!lua\nlocal IS_FULL = false\n", script!(@ "time" $($file)+))) };
-    (once $shared:literal $verb:literal) => {
-        Script::new(concat!(script!(@), script!(@ $shared), "local function verb()\n", script!(@ $verb), "end\n", script!(@ "once")))
+    (new_work $($rest:tt)+) => { Script::new(concat!("#!lua\nlocal IS_FULL = false\n", script!(@ "time"), script!(@ $($rest)+))) };
+    (once $($shared:literal)+, $verb:literal) => {
+        Script::new(concat!(script!(@), script!(@ $($shared)+), "local function verb()\n", script!(@ $verb), "end\n", script!(@ "once")))
             .with_receipt()
     };
-    ($($file:literal)+) => { Script::new(concat!(script!(@), script!(@ $($file)+))) };
     (@) => { concat!("#!lua flags=allow-oom\nlocal IS_FULL = true\n", script!(@ "time")) };
+    (@ $usual:literal or $verb:literal) => {
+        concat!(
+            script!(@ "forms"), "local function rules()\n", script!(@ "record" $verb),
+            "return function(...) return one_record(", $verb, ", ...) end\nend\n", script!(@ "stretches" $usual)
+        )
+    };
     (@ $($file:literal)+) => { concat!($(include_str!(concat!("lua/", $file, ".lua"))),+) };
+    ($($rest:tt)+) => { Script::new(concat!(script!(@), script!(@ $($rest)+))) };
 }
 
-pub(crate) static CLAIM: Script = script!(new_work "record" "claim").merging();
-pub(crate) static CLAIM_WHEN_FULL: Script = script!("record" "claim").merging();
-pub(crate) static SETTLE: Script = script!("record" "settle" "settle_alone").merging();
-pub(crate) static GET: Script = script!("record" "get").merging();
+pub(crate) static CLAIM: Script = script!(new_work "claim_new" or "claim").merging().with_terms(CLAIM_TERMS);
+pub(crate) static CLAIM_WHEN_FULL: Script = script!("claim_new" or "claim").merging().with_terms(CLAIM_TERMS);
+pub(crate) static SETTLE: Script = script!("complete_first" or "settle").merging().with_terms(SETTLE_TERMS);
+pub(crate) static GET: Script = script!("forms" "record" "get").merging();
 /// Tells the time for a plain `MGET` of its keys, and is refused by a replica, as that is not.
 pub(crate) static READ: Script = script!("read").merging();
-pub(crate) static VOUCH: Script = script!("record" "vouch").merging();
-pub(crate) static FORGET: Script = script!(once "record" "forget");
-pub(crate) static FORCE: Script = script!(once "record" "force");
+pub(crate) static VOUCH: Script = script!("forms" "record" "vouch").merging();
+pub(crate) static FORGET: Script = script!(once "forms" "record", "forget");
+pub(crate) static FORCE: Script = script!(once "forms" "record", "force");
 
-pub(crate) static SETTLE_WITH: Script = script!("record" "settle" "queue/lists" "queue/settle_with");
-pub(crate) static ACCEPT: Script = script!(new_work "record" "queue/lists" "queue/accept");
-pub(crate) static ACCEPT_WHEN_FULL: Script = script!("record" "queue/lists" "queue/accept");
-pub(crate) static PUSH: Script = script!(once "queue/lists" "queue/push");
-pub(crate) static BURY: Script = script!(once "queue/lists" "queue/bury");
+pub(crate) static SETTLE_WITH: Script = script!("forms" "record" "settle" "queue/lists" "queue/settle_with");
+pub(crate) static ACCEPT: Script = script!(new_work "forms" "record" "queue/lists" "queue/accept");
+pub(crate) static ACCEPT_WHEN_FULL: Script = script!("forms" "record" "queue/lists" "queue/accept");
+pub(crate) static PUSH: Script = script!(once "queue/lists", "queue/push");
+pub(crate) static BURY: Script = script!(once "queue/lists", "queue/bury");
 pub(crate) static HOLD: Script = script!("queue/lists" "queue/hold");
 pub(crate) static RELEASE: Script = script!("queue/lists" "queue/release");
 pub(crate) static TAKE: Script = script!("queue/lists" "queue/take");
@@ -73,7 +88,7 @@ pub(crate) static FINISH: Script = script!("queue/lists" "queue/finish");
 pub(crate) static NOTE: Script = script!("queue/lists" "queue/note");
 pub(crate) static LOOK: Script = script!("queue/lists" "queue/look");
 pub(crate) static LIST: Script = script!("queue/lists" "queue/list");
-pub(crate) static UNBURY: Script = script!(once "queue/lists" "queue/unbury");
+pub(crate) static UNBURY: Script = script!(once "queue/lists", "queue/unbury");
 
 pub(crate) static MARK: Script = script!("mark");
 

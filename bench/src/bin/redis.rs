@@ -58,7 +58,7 @@ impl Subject {
                 Ok(is_new)
             }
             Self::Floor(floor) if is_repeat => Ok(!floor.has(id).await?),
-            Self::Floor(floor) => floor.handle(id, &RESULT).await,
+            Self::Floor(floor) => Ok(floor.claim(id.clone()).await? && floor.complete(id, &RESULT).await?),
             Self::Store(store, scope) => {
                 let (key, rules) =
                     (DedupKey::new(scope.clone(), MessageId::new(id)?), Policy::default().rules());

@@ -47,10 +47,14 @@ impl Floor {
         })
     }
 
-    /// Claims and completes; whether the key was new.
-    pub async fn handle(&self, id: String, result: &[u8]) -> Result<bool> {
-        Ok(ask(&self.claims, id.clone(), TOKEN.to_vec()).await?
-            && ask(&self.outcomes, id, [TOKEN, result].concat()).await?)
+    /// Whether the key was new.
+    pub async fn claim(&self, id: String) -> Result<bool> {
+        ask(&self.claims, id, TOKEN.to_vec()).await
+    }
+
+    /// Whether the key was claimed.
+    pub async fn complete(&self, id: String, result: &[u8]) -> Result<bool> {
+        ask(&self.outcomes, id, [TOKEN, result].concat()).await
     }
 
     /// Whether the key is there.

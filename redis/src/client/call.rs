@@ -2,7 +2,7 @@
 
 use redis::Value;
 
-use crate::scripts::{READ, Script};
+use crate::scripts::Script;
 
 /// Enough for a claim, or a completion with a short result.
 const USUAL_BYTES: usize = 256;
@@ -64,10 +64,6 @@ impl Call {
 
     pub(super) fn arguments(&self) -> impl Iterator<Item = &[u8]> {
         self.parts().filter_map(|(is_key, part)| (!is_key).then_some(part))
-    }
-
-    pub(super) fn is_read(&self) -> bool {
-        std::ptr::eq(self.script, &READ)
     }
 
     pub(super) const fn bytes(&self) -> usize {

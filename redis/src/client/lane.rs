@@ -1,30 +1,22 @@
 //! Sends whatever waits for a connection as one pipeline, and never lingers for more.
 //!
-//! Calls of one script and slot become one run of it. A durable lane sends `WAITAOF` after each pipeline. That so
-//! follows the writes on their own connection, and serves all of them.
+//! A durable lane sends `WAITAOF` after each pipeline. That so follows the writes on their own connection, and serves all of them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use redis::{Cmd, Pipeline, RedisWrite, Value, cmd};
-use tokio::sync::{mpsc, oneshot};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use redis::{Cmd, Pipeline, Value, cmd};
+use tokio::sync::mpsc;
 
 use super::connection::Connection;
+use super::run::{Run, Waiting};
 use super::trouble::{Cause, Trouble};
-use super::{Call, Reply};
 
-/// The most keys in one run: it blocks the whole server, and Lua takes about 8,000 arguments.
-pub(crate) const MOST_KEYS: usize = 1024;
 const MOST_CALLS: usize = 1024;
-
-pub(super) struct Waiting {
-    pub(super) call: Arc<Call>,
-    pub(super) slot: u16,
-    /// Another node has sent it here, while its slot moves.
-    pub(super) is_asked: bool,
-    pub(super) answer: oneshot::Sender<Result<Reply, Trouble>>,
-}
+/// So many pipelines of the quick lane are under way at once. What comes meanwhile goes together in the next.
+const MOST_QUICK: usize = 3;
 
 /// What has to have a write before it is answered.
 #[derive(Clone, Copy, Debug)]
@@ -93,23 +85,30 @@ impl Lane {
     /// Ends with its link. Callers are bounded by who makes them.
     pub(super) async fn run(self, mut calls: mpsc::UnboundedReceiver<Waiting>) {
         let mut waiting = Vec::new();
-        while calls.recv_many(&mut waiting, MOST_CALLS).await > 0 {
-            let runs = runs(waiting.drain(..).filter(|next| !next.answer.is_closed()));
-            if !runs.is_empty() {
-                self.send(runs).await;
+        let mut sent = FuturesUnordered::new();
+        // One by one where `WAITAOF` follows: it would also wait for the writes of the next.
+        let most = if self.wait.is_some() { 1 } else { MOST_QUICK };
+        loop {
+            tokio::select! {
+                biased;
+                Some(()) = sent.next() => {}
+                count = calls.recv_many(&mut waiting, MOST_CALLS), if sent.len() < most => {
+                    if count == 0 {
+                        break;
+                    }
+                    let runs = Run::all(waiting.drain(..).filter(|next| !next.answer.is_closed()));
+                    if !runs.is_empty() {
+                        sent.push(self.send(runs));
+                    }
+                }
             }
         }
+        while sent.next().await.is_some() {}
     }
 
     async fn send(&self, runs: Vec<Run>) {
-        let is_asked = |run: &[Waiting]| run.iter().any(|waiting| waiting.is_asked);
         let mut commands = Pipeline::new();
-        for (keys, run) in &runs {
-            if is_asked(run) {
-                commands.cmd("ASKING");
-            }
-            add(&mut commands, *keys, run);
-        }
+        runs.iter().for_each(|run| run.add_to(&mut commands));
         let wait = self.wait.filter(|wait| !wait.is_none());
         // Read before the scripts run, so that it is not after their time.
         let before = Some(self.vouched.load(Ordering::Relaxed)).filter(|before| *before != u64::MAX);
@@ -118,19 +117,22 @@ impl Lane {
             Err(trouble) => {
                 // An answer that comes late must not be waited for by the next.
                 self.connection.close();
-                return runs.into_iter().for_each(|(_, run)| tell(run, Err(trouble.clone()), 0));
+                for run in runs {
+                    run.tell(Err(trouble.clone()), 0).await;
+                }
+                return;
             }
         };
         let durable = match wait {
             Some(wait) => wait.on(&self.connection).await.map_err(after_writes),
             None => Ok(()),
         };
-        for (_, run) in runs {
+        for run in runs {
             let ran = values
-                .nth(usize::from(is_asked(&run)))
+                .nth(usize::from(run.is_asked))
                 .ok_or_else(Trouble::odd)
                 .and_then(|value| self.read(value));
-            let ran = match is_read(&run) {
+            let ran = match run.is_read() {
                 true => {
                     let records = self.records(values.next());
                     ran.and_then(|(now, ..)| Ok((now, false, records?)))
@@ -150,7 +152,7 @@ impl Lane {
             {
                 self.vouched.store(0, Ordering::Relaxed);
             }
-            tell(run, ran, self.vouched.load(Ordering::Relaxed));
+            run.tell(ran, self.vouched.load(Ordering::Relaxed)).await;
         }
     }
 
@@ -172,63 +174,5 @@ impl Lane {
             Value::Array(records) => Ok(records.into_iter()),
             _ => Err(Trouble::odd()),
         }
-    }
-}
-
-/// Calls that go as one, and how many keys they have.
-type Run = (usize, Vec<Waiting>);
-
-fn runs(waiting: impl Iterator<Item = Waiting>) -> Vec<Run> {
-    let mut runs: Vec<Run> = Vec::new();
-    for next in waiting {
-        let keys = next.call.key_count;
-        let goes_with = |other: &Waiting| {
-            std::ptr::eq(other.call.script, next.call.script)
-                && (other.slot, other.is_asked) == (next.slot, next.is_asked)
-        };
-        // Among the last few: in a Cluster most have a slot of their own.
-        let mut last = runs.iter_mut().rev().take(4).filter(|_| next.call.script.merges);
-        match last.find(|(taken, run)| taken + keys <= MOST_KEYS && run.first().is_some_and(goes_with)) {
-            Some((taken, run)) => {
-                *taken += keys;
-                run.push(next);
-            }
-            None => runs.push((keys, vec![next])),
-        }
-    }
-    runs
-}
-
-fn is_read(run: &[Waiting]) -> bool {
-    run.first().is_some_and(|first| first.call.is_read())
-}
-
-fn add(commands: &mut Pipeline, keys: usize, run: &[Waiting]) {
-    let calls = || run.iter().map(|waiting| &*waiting.call);
-    let hash = calls().next().map(|first| first.script.hash());
-    let mut command = Cmd::with_capacity(3 + 2 * keys, 64 + calls().map(Call::bytes).sum::<usize>());
-    if is_read(run) {
-        commands.cmd("EVALSHA").arg(hash).arg(0);
-        command.arg("MGET");
-    } else {
-        command.arg("EVALSHA").arg(hash).arg(keys);
-    }
-    calls()
-        .flat_map(Call::keys)
-        .chain(calls().flat_map(Call::arguments))
-        .for_each(|part| command.write_arg(part));
-    commands.add_command(command);
-}
-
-fn tell(run: Vec<Waiting>, mut ran: Result<(u64, std::vec::IntoIter<Value>), Trouble>, vouched: u64) {
-    for Waiting { call, answer, .. } in run {
-        let own = if call.script.merges { call.key_count } else { usize::MAX };
-        let reply = ran.as_mut().map(|(now, values)| Reply {
-            now: *now,
-            vouched,
-            values: values.take(own).collect(),
-        });
-        // Who does not wait any more needs no answer.
-        let _ = answer.send(reply.map_err(|trouble| trouble.clone()));
     }
 }

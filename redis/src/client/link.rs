@@ -9,8 +9,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::check::{self, Promise};
 use super::connection::Connection;
-use super::lane::{Lane, Waiting};
+use super::lane::Lane;
 use super::map::Map;
+use super::run::Waiting;
 use super::trouble::{Cause, Trouble};
 use super::{Call, Client, Reply};
 use crate::address::Place;

@@ -1,29 +1,17 @@
--- A new record up to its fingerprint, and when it expires. The new keys of a run differ only behind that as a rule.
-local last_rules, last_fence, new_head, new_expires
-
-local function start(key, argument, fence)
-  local rules = sub(argument, 10, 26)
-  if rules ~= last_rules or fence ~= last_fence then
-    local started, lease, retention = unpack_from('>Bdd', rules)
-    last_rules, last_fence, new_expires = rules, fence, now + math.max(retention, lease)
-    new_head = pack('>BBBBHHHdddc8c8c8c16', VERSION, RUNS, started, 0, 0, 0, 0, now + lease, new_expires, now, fence, fence,
-      NO_FENCE, NO_TOKEN)
-  end
-  return set(key, new_head .. sub(argument, 43), new_expires)
-end
-
 -- `state::claim`. With IS_FULL the server has no memory left, and only keys that it has are claimed.
 local function claim(key, value, argument)
   -- A repeat, which is read no further.
-  if value and byte(value, 2) >= COMPLETED and now < unpack_from('>d', value, 19) then return KEPT, nil, true end
+  local form, phase = byte(value or '', 1, 2)
+  if value and phase >= COMPLETED and now < unpack_from('>d', value, form == SHORT and 12 or 19) then return KEPT, nil, true end
 
-  local record = value and read(value)
+  local flags, lease, retention, max_delay, max_failures, max_crashes, token, rest = unpack_from('>BdddI4I4c16', argument, 10)
+  local record, started, print = value and read(value), flags % HAS_PRINT, flags >= HAS_PRINT and sub(argument, rest) or NO_PRINT
+  local till, expires = now + lease, now + math.max(retention, lease)
   if not record or is_expired(record) then
     if IS_FULL then return FULL end
-    return WRITTEN, start(key, argument, fence_after(record)), true
+    record = fresh(fence_after(record), print, expires)
+    record.phase, record.flags, record.token = RUNS, started, token
   end
-  local started, lease, retention, max_delay, max_failures, max_crashes, print, token = unpack_from('>BdddI4I4c33c16', argument, 10)
-  local till, expires = now + lease, now + math.max(retention, lease)
   if conflicts(record.print, print) then return KEPT, nil, true end
 
   if record.token ~= token then
@@ -40,6 +28,3 @@ local function claim(key, value, argument)
   record.print, record.till, record.expires = either(record.print, print), till, expires
   return WRITTEN, write(key, record), record.phase == RUNS
 end
-
-each_record(1, claim)
-return reply

@@ -1,31 +1,41 @@
--- A record, as record.rs describes it. The verbs decide how it changes, by the rules of core's `claim::state`. They answer
--- with the record before that, and the client has core say what that means.
-local HEAD, HEAD_LEN, VERSION = '>BBBBHHHdddc8c8c8c16c33', 107, 1
-local RUNS, PUBLISHES, RELEASED, OWED, COMPLETED, FAILED = 0, 1, 2, 3, 4, 5
-local STARTED, ALONE = 1, 2
-local KEPT, WRITTEN, BEHIND, FULL, COMPLETED_AS_ASKED = 0, 1, 2, 3, 4
-local NO_FENCE, NO_TOKEN = '\0\0\0\0\0\0\0\0', '\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0'
+-- The verbs decide how a record changes, by the rules of core's `claim::state`. They answer with the record before that, and
+-- the client has core say what that means.
+local NO_FENCE, NO_TOKEN = string.rep('\0', 8), string.rep('\0', 16)
+local NO_PRINT = string.rep('\0', PRINT_LEN)
 -- Reasons, as postcard writes them.
 local ATTEMPTS, CRASH_LOOP = '\0', '\1'
-local UNTIL_OUTCOME = 200 * 365 * 24 * 3600 * 1000000
-local HALF = 4294967296
-local byte, sub = string.byte, string.sub
 
 local function is_readable(value)
-  local version, phase = byte(value, 1, 2)
-  return version == VERSION and #value >= HEAD_LEN and phase <= FAILED
+  local form, phase, flags = byte(value, 1, 3)
+  if form == LONG then return #value >= LONG_LEN and phase <= FAILED end
+  return form == SHORT and #value >= SHORT_LEN and (phase == RUNS or phase == COMPLETED)
+    and (flags < HAS_PRINT or #value >= SHORT_LEN + PRINT_LEN)
+end
+
+local function read_short(value)
+  local _, phase, flags, till, expires, fence, token = unpack_from(SHORT_HEAD .. 'c8c16', value)
+  local high, low = unpack_from('>I4I4', fence)
+  local record = {
+    phase = phase, flags = flags % HAS_PRINT, ended_by = 0, failures = 0, interruptions = 0, crashes = 0, till = till,
+    expires = expires, first = high * HALF + low, fence = fence, generation = fence, ended_fence = NO_FENCE,
+    ended_token = NO_TOKEN, print = NO_PRINT, token = token, tail = sub(value, SHORT_LEN + 1),
+  }
+  if flags >= HAS_PRINT then record.tail, record.print = sub(record.tail, 1, -PRINT_LEN - 1), sub(value, -PRINT_LEN) end
+  if phase == COMPLETED then record.ended_by, record.ended_fence, record.ended_token, record.token = COMPLETE, fence, token, '' end
+  return record
 end
 
 local function read(value)
+  if byte(value) == SHORT then return read_short(value) end
   local _, phase, flags, ended_by, failures, interruptions, crashes, till, expires, first, fence, generation, ended_fence,
-    ended_token, print = unpack_from(HEAD, value)
+    ended_token, print = unpack_from(LONG_HEAD, value)
   local is_held = phase <= PUBLISHES
   return {
     phase = phase, flags = flags, ended_by = ended_by, failures = failures, interruptions = interruptions, crashes = crashes,
     till = till, expires = expires, first = first, fence = fence, generation = generation, ended_fence = ended_fence,
     ended_token = ended_token, print = print,
-    token = is_held and sub(value, HEAD_LEN + 1, HEAD_LEN + 16) or '',
-    tail = sub(value, HEAD_LEN + (is_held and 17 or 1)),
+    token = is_held and sub(value, LONG_LEN + 1, LONG_LEN + 16) or '',
+    tail = sub(value, LONG_LEN + (is_held and 17 or 1)),
   }
 end
 
@@ -37,22 +47,21 @@ local function is_expired(record)
   return record.expires <= now and not is_live(record)
 end
 
--- The keys of a run expire together as a rule, so their time is printed once.
-local last_expires, last_millis
-
 local function set(key, value, expires)
   reply[2] = 1
-  if expires - now > UNTIL_OUTCOME / 2 then
-    call('SET', key, value)
-  else
-    if expires ~= last_expires then last_expires, last_millis = expires, digits(math.ceil(expires / 1000)) end
-    call('SET', key, value, 'PXAT', last_millis)
-  end
+  local millis = millis_of(expires)
+  if millis then call('SET', key, value, 'PXAT', millis) else call('SET', key, value) end
   return value
 end
 
 local function encode(r)
-  return pack(HEAD, VERSION, r.phase, r.flags, r.ended_by, r.failures, r.interruptions, r.crashes, r.till, r.expires, r.first,
+  -- All that is counted, or has ended before, is followed by a claim with another fence.
+  if (r.phase == RUNS or r.phase == COMPLETED) and r.fence == r.generation and r.fence == fence_at(r.first) then
+    local print = r.print ~= NO_PRINT and r.print
+    return pack(SHORT_HEAD, SHORT, r.phase, r.flags + (print and HAS_PRINT or 0), r.till, r.expires) .. r.fence
+      .. (r.phase == RUNS and r.token or r.ended_token) .. r.tail .. (print or '')
+  end
+  return pack(LONG_HEAD, LONG, r.phase, r.flags, r.ended_by, r.failures, r.interruptions, r.crashes, r.till, r.expires, r.first,
     r.fence, r.generation, r.ended_fence, r.ended_token, r.print) .. (r.phase <= PUBLISHES and r.token or '') .. r.tail
 end
 
@@ -66,14 +75,11 @@ local function touch(key)
   call('APPEND', key, '')
 end
 
--- A fence stays in two halves: it can be beyond what a double holds.
-local NOW_HIGH, NOW_LOW = math.floor(now / HALF), now % HALF
-local NOW_FENCE = pack('>I4I4', NOW_HIGH, NOW_LOW)
-
 local function fence_after(record)
   if not record then return NOW_FENCE end
   local high, low = unpack_from('>I4I4', record.fence)
-  if high < NOW_HIGH or (high == NOW_HIGH and low < NOW_LOW) then return NOW_FENCE end
+  -- Rounded only where it is far beyond the time.
+  if high * HALF + low < now then return NOW_FENCE end
   if low < HALF - 1 then return pack('>I4I4', high, low + 1) end
   return high < HALF - 1 and pack('>I4I4', high + 1, 0) or record.fence
 end
@@ -114,23 +120,27 @@ local function found(status, value)
   return status == KEPT and value or { value }
 end
 
--- Calls `decide(key, value, argument, at)` for each key from `KEYS[first]` on. That returns a status, the value if it has written
--- one, and whether its group goes on. An argument begins with 1 and the name of its group, if it has one.
+-- `decide(key, value, argument, at)` returns a status, the value if it has written one, and whether its group goes on.
+local function one_record(decide, key, value, argument, at)
+  local status, new, goes_on = KEPT, nil, false
+  if is_behind(argument) then
+    status = BEHIND
+  elseif not value or is_readable(value) then
+    status, new, goes_on = decide(key, value, argument, at)
+  end
+  if not goes_on and byte(argument) == 1 then
+    stopped = stopped or {}
+    stopped[sub(argument, 1, 9)] = true
+  end
+  reply[replied + at] = found(status, value)
+  return new
+end
+
+-- For each key from `KEYS[first]` on.
 local function each_record(first, decide)
-  local values, written, stopped = call('MGET', unpack(KEYS, first)), {}, nil
+  local values, written = call('MGET', unpack(KEYS, first)), {}
   for at = 1, #values do
-    local key, argument = KEYS[first + at - 1], ARGV[at]
-    local value, status, new, goes_on = written[key] or values[at], KEPT, nil, false
-    if stopped and stopped[sub(argument, 1, 9)] then
-      status = BEHIND
-    elseif not value or is_readable(value) then
-      status, new, goes_on = decide(key, value, argument, at)
-    end
-    if new then written[key] = new end
-    if not goes_on and byte(argument) == 1 then
-      stopped = stopped or {}
-      stopped[sub(argument, 1, 9)] = true
-    end
-    reply[replied + at] = found(status, value)
+    local key = KEYS[first + at - 1]
+    written[key] = one_record(decide, key, written[key] or values[at], ARGV[at], at) or written[key]
   end
 end

@@ -1,6 +1,3 @@
--- `state::settle`. A verb's number is also what its record says that it was ended by.
-local COMPLETE, RETRY, FOR_GOOD, DEAD_LETTERED, RELEASE, START, RENEW = 1, 2, 3, 4, 5, 6, 7
-
 local function was_applied(record, verb, tail)
   local phase = record.phase
   if record.ended_by ~= verb then return false end
@@ -11,27 +8,11 @@ local function was_applied(record, verb, tail)
   return phase == PUBLISHES and (verb == RETRY or verb == FOR_GOOD) and record.ended_fence == record.fence
 end
 
-local COMPLETED_HEAD = pack('BBBB', VERSION, COMPLETED, 0, COMPLETE)
-local last_retention, times
-
--- As a rule an owner completes its run. That is put together from pieces of the record, which is not read.
-local function complete(key, value, argument)
-  local verb, retention, fences, token, rest = unpack_from('>Bdc16c16', argument, 10)
-  if verb ~= COMPLETE or byte(value, 2) ~= RUNS then return nil end
-  local counters, _, expires, first, held_fences = unpack_from('>c6ddc8c16', value, 5)
-  if held_fences ~= fences or sub(value, HEAD_LEN + 1) ~= token or expires <= now then return nil end
-  if retention ~= last_retention then last_retention, times = retention, pack('>dd', now, now + retention) end
-  -- The result follows 20 bytes that only other verbs need.
-  local print, result = sub(value, 75, HEAD_LEN), sub(argument, rest + 20)
-  return set(key, COMPLETED_HEAD .. counters .. times .. first .. fences .. sub(fences, 1, 8) .. token .. print .. result,
-    now + retention)
-end
-
+-- `state::settle`.
 local function settle(key, value, argument)
-  local completed = value and complete(key, value, argument)
-  if completed then return COMPLETED_AS_ASKED, completed, true end
-
-  local verb, retention, fence, generation, token, lease, delay, max_failures, rest = unpack_from('>Bdc8c8c16ddI4', argument, 10)
+  local verb, is_first, retention, lease, delay, max_failures, generation, fence, token, rest =
+    unpack_from('>BBdddI4c8c8c16', argument, 10)
+  if is_first == 1 then generation = fence end
   local record, tail = value and read(value), sub(argument, rest)
   if not record or is_expired(record) or record.generation ~= generation then return KEPT end
   if record.ended_token == token and record.ended_fence == fence and was_applied(record, verb, tail) then

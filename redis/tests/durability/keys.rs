@@ -73,8 +73,8 @@ async fn a_record_that_has_expired_is_not_completed_while_its_key_is_still_there
     let node = Node::start(program, &[]);
     let store = node.store().await;
     let claim = claim(&store, "a").await;
-    // The ends of its lease and of its retention.
-    node.run::<()>(redis::cmd("SETRANGE").arg(name("a")).arg(10).arg(&[0_u8; 16][..])).await;
+    // The ends of its lease and of its retention, in the short form.
+    node.run::<()>(redis::cmd("SETRANGE").arg(name("a")).arg(3).arg(&[0_u8; 16][..])).await;
     assert_eq!(store.complete(&claim, None).await.unwrap(), SettleAnswer::Refused(Refusal::Superseded));
 }
 

@@ -33,6 +33,7 @@ mod again;
 mod checks;
 mod disk;
 mod failover;
+mod first;
 mod keys;
 mod log;
 mod loss;

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use clap::ValueEnum;
 use einmal::{DedupStore, MemoryStore, SledConfig, SledStore};
 use einmal_bench::process::{cpu, memory};
-use einmal_bench::redis::ByHand;
+use einmal_bench::redis::{ByHand, Floor};
 use einmal_bench::witness::Witness;
 use einmal_http::{Accept, Accepting, IdempotencyLayer, Respond};
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
@@ -45,6 +45,8 @@ pub(crate) enum Subject {
     Redis,
     /// The handler between `SET NX` and `SET` of the bare client. It keeps no fingerprint, and has only fresh keys.
     RedisByHand,
+    /// The same between the smallest scripts, with `WAITAOF`: the most that a layer on the store could reach.
+    RedisFloor,
 }
 
 impl Subject {
@@ -55,13 +57,14 @@ impl Subject {
             Self::Sled => "behind the layer, sled, durable against power loss",
             Self::Fjall => "behind the layer, fjall, durable against power loss",
             Self::Postgres => "behind the layer, PostgreSQL",
-            Self::Redis => "behind the layer, Redis; ÷ the next",
+            Self::Redis => "behind the layer, Redis; ÷ by hand",
             Self::RedisByHand => "between two writes to Redis by hand",
+            Self::RedisFloor => "between the smallest scripts; ÷ by hand",
         }
     }
 
     pub(crate) const fn is_on_redis(self) -> bool {
-        matches!(self, Self::Redis | Self::RedisByHand)
+        matches!(self, Self::Redis | Self::RedisByHand | Self::RedisFloor)
     }
 
     pub(crate) const fn is_built(self) -> bool {
@@ -105,8 +108,12 @@ pub(crate) async fn serve(subject: Subject, accepts: bool, dir: &Path) -> Result
         Subject::Fjall => anyhow::bail!("fjall needs the feature of that name"),
         Subject::Postgres => behind(app, accepts, PostgresStore::connect(postgres()?).await?)?,
         Subject::Redis => behind(app, accepts, RedisStore::connect(RedisConfig::new(var(REDIS)?)?).await?)?,
-        Subject::RedisByHand => {
-            let (redis, witness) = (ByHand::connect(&var(REDIS)?).await?, Arc::clone(&asked));
+        Subject::RedisByHand | Subject::RedisFloor => {
+            let redis = match subject {
+                Subject::RedisFloor => Writes::Floor(Floor::connect(&var(REDIS)?).await?),
+                _ => Writes::Bare(ByHand::connect(&var(REDIS)?).await?),
+            };
+            let witness = Arc::clone(&asked);
             let pay = move |headers: HeaderMap, order: Bytes| async move {
                 pay_by_hand(&redis, &witness, &headers, &order)
                     .await
@@ -134,17 +141,30 @@ fn pay(witness: &Witness, order: &[u8]) -> axum::response::Response {
     (StatusCode::CREATED, [(header::CONTENT_TYPE, "application/json")], receipt).into_response()
 }
 
+#[derive(Clone)]
+enum Writes {
+    Bare(ByHand),
+    Floor(Floor),
+}
+
 async fn pay_by_hand(
-    redis: &ByHand,
+    redis: &Writes,
     witness: &Witness,
     headers: &HeaderMap,
     order: &[u8],
 ) -> Result<axum::response::Response> {
     let key = headers.get("idempotency-key").context("no key")?.to_str()?;
-    anyhow::ensure!(redis.claim(key).await?, "a repeat");
+    let is_new = match redis {
+        Writes::Bare(redis) => redis.claim(key).await?,
+        Writes::Floor(floor) => floor.claim(key.to_owned()).await?,
+    };
+    anyhow::ensure!(is_new, "a repeat");
     let (head, body) = pay(witness, order).into_parts();
     let body = axum::body::to_bytes(body, usize::MAX).await?;
-    redis.complete(key, &body).await?;
+    match redis {
+        Writes::Bare(redis) => redis.complete(key, &body).await?,
+        Writes::Floor(floor) => anyhow::ensure!(floor.complete(key.to_owned(), &body).await?, "no claim"),
+    }
     Ok((head, body).into_response())
 }
 

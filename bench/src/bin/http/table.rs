@@ -35,7 +35,7 @@ impl Table {
 
     /// To the handler bare, or on Redis with the bare client; each round by itself.
     fn ratio(&self, (connections, kind, subject): What) -> Option<Spread> {
-        let bare = if subject == Subject::Redis { Subject::RedisByHand } else { Subject::Bare };
+        let bare = if subject.is_on_redis() { Subject::RedisByHand } else { Subject::Bare };
         let (these, bare) =
             (self.0.get(&(connections, kind, subject))?, self.0.get(&(connections, kind, bare))?);
         let ratio = |(round, line): (&usize, &Option<Line>)| {

@@ -1,2 +1,0 @@
-each_record(1, settle)
-return reply
