@@ -16,6 +16,7 @@ on_both!(
     only_the_owner_completes,
     what_follows_in_the_same_run_sees_the_completion,
     nothing_is_completed_behind_a_refusal_of_its_group,
+    no_new_key_is_claimed_behind_one_of_its_group_that_is_held,
 );
 
 fn completion(claim: &Claim, result: &'static str) -> SettleRequest {
@@ -85,4 +86,13 @@ async fn nothing_is_completed_behind_a_refusal_of_its_group(program: &Path) {
     let answers = store.settle_many(in_order.into()).await;
     assert_eq!(answers[1].as_ref().unwrap(), &SettleAnswer::Refused(Refusal::Behind));
     assert!(!is_done(&store, "b").await);
+}
+
+async fn no_new_key_is_claimed_behind_one_of_its_group_that_is_held(program: &Path) {
+    let node = Node::start(program, &[]);
+    let store = node.store().await;
+    claim(&store, "held").await;
+    let in_order = ["held", "new"].map(|id| ClaimRequest { group: Some(0), ..request(id) });
+    assert!(matches!(store.claim_many(in_order.into()).await[1], Ok(ClaimAnswer::Behind)));
+    assert_eq!(store.get(&key("new")).await.unwrap(), None);
 }
