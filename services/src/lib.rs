@@ -23,6 +23,10 @@ pub use ports::free_port;
 pub use skip::{Exempt, address_or_skip, skip};
 pub use url::{Url, shown};
 
+/// For a Kafka of tests. None lives long enough to be worth Java's second compiler, and each would verify the same classes.
+pub const BRIEF_JAVA: [&str; 3] =
+    ["-XX:TieredStopAtLevel=1", "-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote"];
+
 /// A service that tests may need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Service {

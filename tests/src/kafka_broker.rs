@@ -140,16 +140,9 @@ impl OwnBroker {
     fn java(&self, class: &str) -> Result<Command> {
         let log = File::options().create(true).append(true).open(self.directory.path().join("log"))?;
         let mut command = Command::new("java");
-        // It lives for too short a time to be worth the best code.
-        command.args([
-            "-Xms64m",
-            "-Xmx256m",
-            "-XX:+UseSerialGC",
-            "-XX:-UsePerfData",
-            "-XX:TieredStopAtLevel=1",
-            "-XX:+UnlockDiagnosticVMOptions",
-            "-XX:-BytecodeVerificationRemote",
-        ]);
+        command
+            .args(["-Xms64m", "-Xmx256m", "-XX:+UseSerialGC", "-XX:-UsePerfData"])
+            .args(einmal_services::BRIEF_JAVA);
         command.args(["-cp", &self.classpath, class]).current_dir(self.directory.path());
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         Ok(command)

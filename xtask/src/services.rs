@@ -50,7 +50,7 @@ pub(crate) struct Up {
     /// Install nothing, and fetch nothing with Maven either.
     #[arg(long)]
     no_install: bool,
-    /// Keep the data of programs in memory, where there is room: quicker for tests, wrong for benchmarks.
+    /// Keep the data of programs in memory, where there is room, and let Java optimise little: quicker for tests, wrong for benchmarks.
     #[arg(long)]
     in_memory: bool,
 }
@@ -328,7 +328,7 @@ fn start_programs(
         let start = |service| {
             scope.spawn({
                 let state = &state;
-                move || programs::start(root, state, service, wanted.install)
+                move || programs::start(root, state, service, wanted)
             })
         };
         let running: Vec<_> = services.iter().map(|service| (*service, start(*service))).collect();

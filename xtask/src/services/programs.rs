@@ -33,6 +33,7 @@ struct Place<'a> {
     log: PathBuf,
     /// Whether what is missing may be fetched.
     fetch: bool,
+    is_for_tests: bool,
 }
 
 /// A service whose processes run, but may not answer yet.
@@ -55,13 +56,18 @@ pub(super) fn missing(root: &Path, service: Service) -> Vec<&'static str> {
 
 /// Starts a service and waits until it answers; the version is what it says of itself. What runs is written down
 /// in the state as soon as it runs.
-pub(super) fn start(root: &Path, state: &Mutex<State>, service: Service, fetch: bool) -> Result<()> {
+pub(super) fn start(
+    root: &Path,
+    state: &Mutex<State>,
+    service: Service,
+    wanted: &super::Wanted<'_>,
+) -> Result<()> {
     let lock = || state.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = lock().dir()?.join(service.name());
     fs::create_dir(&dir).with_context(|| dir.display().to_string())?;
     let log = folder(root).join("logs").join(format!("{service}.log"));
     File::create(&log).with_context(|| log.display().to_string())?;
-    let place = Place { root, dir, log, fetch };
+    let place = Place { root, dir, log, fetch: wanted.install, is_for_tests: wanted.in_memory };
 
     let mut started = match service {
         Service::Kafka => kafka::start(&place),

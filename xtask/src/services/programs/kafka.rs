@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
-use einmal_services::Service;
 use einmal_services::images::{KAFKA_SETTINGS, KAFKA_VERSION};
+use einmal_services::{BRIEF_JAVA, Service};
 
 use super::super::state::folder;
 use super::{Place, Started, free_port, which};
@@ -112,6 +112,7 @@ pub(super) fn start(place: &Place<'_>) -> Result<Started> {
             .args(["-Xms64m", "-Xmx512m", "-XX:+UseSerialGC", "-Djava.awt.headless=true"])
             // It would leave a file in the folder that all share.
             .arg("-XX:-UsePerfData")
+            .args(if place.is_for_tests { &BRIEF_JAVA[..] } else { &[] })
             .arg(format!("-Dlog4j2.configurationFile={}", logging.display()))
             .args(["-cp", &classpath, class]);
         command
