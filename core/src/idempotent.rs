@@ -142,7 +142,8 @@ impl<S: DedupStore, H: Run> Idempotent<S, H> {
     ///
     /// # Cancel safety
     /// Dropping the future stops the handler; its key can be claimed again when the lease has ended, and
-    /// the next attempt is told that one was interrupted. Cancelling `cancel` is the better way.
+    /// the next attempt is told that one was interrupted. That holds also for a handler that is done, until its outcome is
+    /// stored. Cancelling `cancel` is the better way.
     pub async fn process(&self, delivery: &Delivery, cancel: &CancellationToken) -> Disposition {
         let (flow, mode, stop) = (&*self.flow, self.flow.mode.get(), Stop(cancel, None));
         let mut message = Message::new(delivery.clone());

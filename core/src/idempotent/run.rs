@@ -97,7 +97,8 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     /// See [`RunError`]. After a failing store the same call may be made again.
     ///
     /// # Cancel safety
-    /// Dropping the future drops the work; the key can be claimed again when the lease has ended.
+    /// Dropping the future drops the work; the key can be claimed again when the lease has ended. But the outcome of work
+    /// that has returned is still stored, unless it is in a transaction.
     pub async fn run<T, E, F, Fut>(
         &self,
         key: &DedupKey,
@@ -289,7 +290,11 @@ impl<S: DedupStore, H> Idempotent<S, H> {
             },
             false => match completion.send_alone(flow).await {
                 Ok(()) if completion.needs_write(flow) => {
-                    completion.write(flow, Until::lease_ends(flow)).await.err().map(RunError::Unsettled)
+                    // A caller who goes away now must not take the outcome along.
+                    let mut done = scopeguard::guard(completion, |done| self.complete_in_background(done));
+                    let written = done.write(flow, Until::lease_ends(flow)).await;
+                    completion = scopeguard::ScopeGuard::into_inner(done);
+                    written.err().map(RunError::Unsettled)
                 }
                 sent => sent.err().map(RunError::NotCommitted),
             },
@@ -311,16 +316,18 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         }
     }
 
-    /// Goes on storing the outcome of a caller who has waited long enough, so that its next try finds it. Where too much
-    /// waits already, the claim is left to end by itself.
+    /// Goes on storing the outcome of a caller who has gone or has waited long enough, so that its next try finds it.
+    /// Where too much waits already, the claim is left to end by itself.
     fn complete_in_background(&self, mut completion: Completion) {
         let (key, attempt) = (completion.lease.claim().key.clone(), completion.lease.claim().attempt());
         let size = u32::try_from(completion.size()).unwrap_or(u32::MAX).saturating_add(BACKGROUND_OVERHEAD);
         let Ok(place) = Arc::clone(&self.background).try_acquire_many_owned(size) else {
             return tracing::error!(%key, attempt, "too many outcomes wait for the store; this one is given up");
         };
+        // A future can be dropped outside its runtime.
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let flow = Arc::clone(&self.flow);
-        tokio::spawn(async move {
+        runtime.spawn(async move {
             let _place = place;
             match completion.write(&flow, Until::Stored).await.map(|()| completion.finish(&flow)) {
                 Ok(_) => tracing::info!(%key, attempt, "the outcome is stored after all"),

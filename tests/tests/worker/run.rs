@@ -169,6 +169,18 @@ async fn callers_who_go_away_condemn_nothing() {
 }
 
 #[tokio::test]
+async fn a_caller_who_goes_away_after_the_work_leaves_its_outcome() {
+    let bench = Bench::new();
+    bench.store.faults().at(Method::SettleMany, 1, Fault::HangBefore);
+    tokio::select! {
+        answer = bench.run(Ok(json!(7))) => panic!("{answer:?}"),
+        () = async { bench.store.faults().wait_hanging(1).await } => {}
+    }
+    pass(&bench.clock, 2 * LEASE).await;
+    assert_eq!((bench.run(Ok(json!(8))).await.unwrap(), bench.runs()), (Answer::Replayed(json!(7)), 1));
+}
+
+#[tokio::test]
 async fn a_failing_store_is_told_before_the_work_runs_and_never_doubles_it() {
     for fault in Fault::ALL {
         // One answer that is lost is asked for again, and finds its own claim.
