@@ -93,7 +93,8 @@ impl Connection {
             }
             Err(Trouble { cause: cause @ (Cause::Broken | Cause::Silent), error, .. }) => {
                 let more = if has_worked { "" } else { ", and may need a client's certificate" };
-                let message = format!("Redis at {place} did not answer the first command{hint}{more}");
+                let message =
+                    format!("Redis at {place} takes a connection, and does not answer on it{hint}{more}");
                 let trouble = Trouble::unavailable(cause, message);
                 Err(Trouble { error: trouble.error.with_source(error), ..trouble })
             }

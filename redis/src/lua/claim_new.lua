@@ -6,11 +6,15 @@ each_stretch(function(first, last, terms)
   local keys, arguments, in_short = KEYS, ARGV, millis and not IS_FULL and not is_behind(terms)
   for at = first, last do
     local key, value = keys[at], nil
-    if in_short then value = call('SET', key, head .. arguments[at], 'NX', 'GET', 'PXAT', millis) else value = call('GET', key) end
+    if in_short then
+      value = try_call('SET', key, head .. arguments[at], 'NX', 'GET', 'PXAT', millis)
+    else
+      value = try_call('GET', key)
+    end
     if in_short and not value then
       reply[2], reply[replied + at] = 1, WRITTEN
     else
-      in_full(key, value, terms .. arguments[at], at)
+      in_full(key, as_value(value), terms .. arguments[at], at)
       in_short = in_short and not is_behind(terms)
     end
   end

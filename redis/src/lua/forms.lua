@@ -8,7 +8,7 @@ local COMPLETE, RETRY, FOR_GOOD, DEAD_LETTERED, RELEASE, START, RENEW = 1, 2, 3,
 local KEPT, WRITTEN, BEHIND, FULL, COMPLETED_AS_ASKED = 0, 1, 2, 3, 4
 local UNTIL_OUTCOME = 200 * 365 * 24 * 3600 * 1000000
 local HALF = 4294967296
-local byte, sub = string.byte, string.sub
+local byte, sub, try_call = string.byte, string.sub, redis.pcall
 
 -- A fence stays in two halves: it can be beyond what a double holds.
 local function fence_at(time)
@@ -26,6 +26,13 @@ local function millis_of(expires)
     last_expires, last_millis = expires, expires - now <= UNTIL_OUTCOME / 2 and digits(math.ceil(expires / 1000))
   end
   return last_millis
+end
+
+-- For a command that answers with a key's value. Another's key of another type is a record that can't be read, and fails no other.
+local function as_value(answer)
+  if type(answer) ~= 'table' then return answer end
+  if sub(answer.err, 1, 9) ~= 'WRONGTYPE' then error(answer) end
+  return ''
 end
 
 -- Groups that don't go on. An argument begins with 1 and the name of its group, if it has one.

@@ -68,7 +68,7 @@ async fn a_server_that_hangs_is_not_taken_for_one_with_tls(program: &Path) {
     // The first fails on the connection that it had.
     let said = loop {
         let said = store.claim(request("a")).await.unwrap_err().to_string();
-        if said.contains("the first command") {
+        if said.contains("does not answer on it") {
             break said;
         }
     };

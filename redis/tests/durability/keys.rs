@@ -1,9 +1,9 @@
-//! When keys expire, and a server that is full.
+//! When keys expire, keys of others, and a server that is full.
 
 use std::path::Path;
 use std::time::Duration;
 
-use einmal::StoreErrorKind::Full;
+use einmal::StoreErrorKind::{Full, Undecodable};
 use einmal::claim::{ClaimRequest, Failing, Refusal, Rules, SettleAnswer, SettleRequest, Standing, Verb};
 use einmal::store::queue::{AcceptAnswer, QueueStore, UNTIL_OUTCOME};
 use einmal::{DedupStore, DedupStoreExt};
@@ -16,6 +16,8 @@ on_both!(
     keys_of_one_call_keep_their_own_rules,
     a_record_that_has_expired_is_not_completed_while_its_key_is_still_there,
     a_key_does_not_expire_while_its_accepted_entry_waits,
+    a_key_of_another_type_fails_alone_and_stays,
+    a_right_that_is_taken_away_is_named,
     a_full_server_refuses_new_keys_and_lets_running_work_end,
     a_full_server_accepts_nothing_new_and_knows_what_it_has_accepted,
 );
@@ -96,6 +98,28 @@ async fn a_key_does_not_expire_while_its_accepted_entry_waits(program: &Path) {
     last.rules.retention = 5 * HOUR;
     store.complete(&last, None).await.unwrap();
     assert_eq!(lives(&node, "new").await, Some(5 * HOUR));
+}
+
+async fn a_key_of_another_type_fails_alone_and_stays(program: &Path) {
+    let node = Node::start(program, &[]);
+    let store = node.store().await;
+    node.ask::<()>(&format!("HSET {} a b", name("hash"))).await;
+    for (retention, other) in [(HOUR, "a"), (UNTIL_OUTCOME, "b")] {
+        let mut answers = store.claim_many(["hash", other].map(|id| with(id, HOUR, retention)).into()).await;
+        refused(answers.remove(0), Undecodable, "s/hash");
+        acquired(answers.remove(0));
+    }
+    refused(store.accept(vec![to_accept("hash")]).await, Undecodable, "s/hash");
+    assert_eq!(node.ask::<String>(&format!("HGET {} a", name("hash"))).await, "b");
+}
+
+/// A script's other errors are not taken for an unreadable record.
+async fn a_right_that_is_taken_away_is_named(program: &Path) {
+    let node = Node::start(program, &[]);
+    let store = node.store().await;
+    node.ask::<()>("ACL SETUSER default -set").await;
+    let error = store.claim(request("a")).await.unwrap_err();
+    assert!(error.kind() != Undecodable && error.to_string().contains("'set'"), "{error:?}");
 }
 
 async fn a_full_server_refuses_new_keys_and_lets_running_work_end(program: &Path) {

@@ -1,6 +1,6 @@
 -- `queue::accept`. For each key: its fingerprint and the generation of a redrive, and its entry.
 for at = 3, #KEYS do
-  local value = call('GET', KEYS[at])
+  local value = as_value(try_call('GET', KEYS[at]))
   if value and not is_readable(value) then return redis.error_reply('UNDECODABLE ' .. (at - 3)) end
 end
 
