@@ -45,7 +45,7 @@ pub(crate) enum Subject {
     Redis,
     /// The handler between `SET NX` and `SET` of the bare client. It keeps no fingerprint, and has only fresh keys.
     RedisByHand,
-    /// The same between the smallest scripts, with `WAITAOF`: the most that a layer on the store could reach.
+    /// The same between the smallest scripts, with `WAITAOF` and the store's two connections.
     RedisFloor,
 }
 
