@@ -9,13 +9,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::claim::{ClaimAnswer, ClaimRequest};
 use einmal::{DedupStoreExt, Durability, FjallStore, SledStore, StoreError, StoreErrorKind};
 use einmal_tests::failing_disk::{Fault, Patient};
 use einmal_tests::power::acks::{self, Acks};
 use einmal_tests::power::cell;
 use einmal_tests::power::read_back::{Found, read_back};
-use einmal_tests::power::subject::{Embedded, Subject, key, request, result_of};
+use einmal_tests::power::subject::{Embedded, Subject, key, request};
 use einmal_tests::power::writer::load;
 use einmal_tests::trial::{Trial, wait, wait_while};
 use einmal_tests::witness::{Lines, Tail, lines};
@@ -47,24 +46,7 @@ async fn struck<S: Embedded>(patient: &Patient, acks: &Path) -> (S, Vec<StoreErr
     while let Some(ended) = load.join_next().await {
         errors.push(ended.unwrap().unwrap_err().downcast::<StoreError>().unwrap());
     }
-    // All of them can have failed in their claims, with room left in the log.
-    errors.push(fill_the_log(&store, acks, &written).await.unwrap_err());
-    assert!(errors.last().is_some_and(|error| error.kind() == StoreErrorKind::Poisoned), "{errors:?}");
     (store, errors)
-}
-
-/// Goes on for one task, with claims that are not started and so leave no note.
-async fn fill_the_log<S: Embedded>(store: &S, acks: &Path, written: &Lines) -> Result<(), StoreError> {
-    const TASK: &str = "s0";
-    let next = acks::read(acks).unwrap().get(TASK).copied().unwrap_or_default();
-    for number in next..next + 200_000 {
-        let id = format!("{TASK}-{number}");
-        let request = ClaimRequest { started: false, ..request(&id, None).unwrap() };
-        let ClaimAnswer::Acquired(claim) = store.claim(request).await? else { panic!("not acquired") };
-        store.complete(&claim, Some(result_of(&id))).await?;
-        written.push(&acks::line(TASK, number)).unwrap();
-    }
-    Ok(())
 }
 
 /// Every call is refused for good, and says why.
@@ -109,14 +91,25 @@ fn a_store_on<S: Embedded>(fault: Fault, test: &str) {
         let (store, errors) = struck::<S>(&patient, &acks).await;
         println!("{fault:?}, after {} operations: {}", count(&acks), errors.first().unwrap());
         for error in &errors {
-            // A start that can't be noted is an error of its claim; the store may still be well then.
-            let known = [StoreErrorKind::Poisoned, StoreErrorKind::Unavailable].contains(&error.kind());
-            assert!(known && fault.is_named_by(&error.to_string()), "{error}");
+            assert_eq!(error.kind(), StoreErrorKind::Poisoned, "{error}");
+            assert!(fault.is_named_by(&error.to_string()), "{error}");
         }
         is_poisoned(&store, fault).await;
         drop(store);
         patient.mend().unwrap();
         is_whole::<S>(&patient, &acks).await;
+    });
+}
+
+/// The first write is then the note of a handler's start, and none to the log follows that could fail in its place.
+fn an_idle_store_on(fault: Fault, test: &str) {
+    let Some(cell) = cell::enter(test) else { return };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let patient = Patient::make(fault, cell.path()).unwrap();
+        let store = SledStore::open_in(&patient.path().join("store"), Durability::Fsync).await.unwrap();
+        patient.strike().unwrap();
+        is_poisoned(&store, fault).await;
     });
 }
 
@@ -145,7 +138,10 @@ fn a_worker_on(fault: Fault, lanes: &'static str, test: &str) {
         ended = worker.try_wait()?;
         Ok(ended.is_some())
     };
-    wait("the worker's end", end).unwrap();
+    let came = wait("the worker's end", end);
+    // One that goes on must not outlive the test.
+    worker.kill().unwrap();
+    came.unwrap();
     let ended = ended.unwrap();
     let said = lines(&log).unwrap();
     assert!(!ended.success(), "{ended}: it came to the end");
@@ -179,6 +175,8 @@ failing! {
     fjalls_store_on_a_disk_of_io_errors: a_store_on::<FjallStore>(Fault::Broken);
     a_store_on_a_disk_that_becomes_read_only: a_store_on::<SledStore>(Fault::ReadOnly);
     fjalls_store_on_a_disk_that_becomes_read_only: a_store_on::<FjallStore>(Fault::ReadOnly);
+    an_idle_store_on_a_full_disk: an_idle_store_on(Fault::Full);
+    an_idle_store_on_a_disk_that_becomes_read_only: an_idle_store_on(Fault::ReadOnly);
     a_worker_on_a_full_disk: a_worker_on(Fault::Full, "partition");
     a_worker_on_a_full_tmpfs: a_worker_on(Fault::FullMemory, "none");
     a_worker_on_a_disk_of_io_errors: a_worker_on(Fault::Broken, "partition");

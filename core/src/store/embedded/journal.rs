@@ -138,16 +138,11 @@ impl Journal {
             None => self.take(),
         };
         let bytes = slot_bytes(key, record)?;
-        match write_at(&self.file, &bytes, offset(number)) {
-            Ok(()) => Ok(Slot(number)),
-            Err(error) => {
-                if slot.is_none() {
-                    self.free().slots.push(number);
-                }
-                let message = format!("the start of a handler could not be noted ({error})");
-                Err(StoreError::new(StoreErrorKind::Unavailable, message).with_key(key).with_source(error))
-            }
-        }
+        write_at(&self.file, &bytes, offset(number)).map_err(|error| {
+            let message = "the start of a handler could not be noted";
+            StoreError::new(StoreErrorKind::Unavailable, message).with_source(error)
+        })?;
+        Ok(Slot(number))
     }
 
     /// The claims in `slots` have ended, and that is durable.

@@ -192,7 +192,8 @@ impl Shared {
         Ok(Step::Done(answer))
     }
 
-    /// Takes a claim's new record into the table, and notes the handler's start.
+    /// Takes a claim's new record into the table, and notes the handler's start. A note that fails poisons the store:
+    /// without handlers no other write would follow and fail, and a worker would wait for ever.
     fn hold(
         &self,
         shard: &mut Shard,
@@ -203,7 +204,8 @@ impl Shared {
         let old = shard.get_mut(key);
         let started = matches!(record.phase, Phase::InProgress { started: true, .. });
         let old_slot = old.as_ref().and_then(|entry| entry.slot.as_ref());
-        let noted = if started { Some(self.journal.note(old_slot, key, &record)?) } else { None };
+        let noted = started.then(|| self.journal.note(old_slot, key, &record)).transpose();
+        let noted = noted.map_err(|error| self.poison(error).with_key(key))?;
         match old {
             Some(entry) => {
                 entry.record = record;
