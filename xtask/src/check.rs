@@ -8,11 +8,12 @@ mod length;
 mod rust_version;
 
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Result, bail};
 
 use crate::bench;
-use crate::command::{cargo, run as run_command, timed};
+use crate::command::{capture, cargo, run as run_command, timed};
 use crate::test::SECURE;
 
 /// No test builds it: there may be no Docker here.
@@ -90,5 +91,13 @@ fn docs(root: &Path) -> Result<()> {
     ];
     // Every program but `einmal`, whose pages would replace the library's.
     let programs = ["--bin=[!e]*", "--bin=einmal?*"];
-    run_command(cargo(root).env("RUSTDOCFLAGS", "-D warnings").args(all).args(programs))
+    run_command(as_linted(cargo(root))?.env("RUSTDOCFLAGS", "-D warnings").args(all).args(programs))
+}
+
+/// Tells cargo what `cargo clippy -- -D warnings` does, so that our own crates are not checked again either.
+fn as_linted(mut cargo: Command) -> Result<Command> {
+    let sysroot = capture(Command::new("rustc").args(["--print", "sysroot"]))?;
+    cargo.env("RUSTC_WORKSPACE_WRAPPER", Path::new(sysroot.trim()).join("bin/clippy-driver"));
+    cargo.env("CLIPPY_ARGS", "-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__");
+    Ok(cargo)
 }
