@@ -107,10 +107,10 @@ async fn keep_tidy(keeper: Keeper) {
         clock.sleep(EVERY).await;
         let error = keeper.tidy(&*clock).await.err();
         let before = std::mem::replace(&mut keeper.0.0.upkeep.lock().failed, error.clone());
-        // Once for each time that the store is away. Who closed it knows.
+        // Once for each time that the store is away, and often the first word of it. Who closed it knows.
         if let Some(error) = error.filter(|error| before.is_none() && error.kind() != StoreErrorKind::Closed)
         {
-            tracing::warn!(%error, "expired records could not be purged");
+            tracing::warn!(%error, "expired records could not be purged: the store is away or fails");
         }
     }
 }
