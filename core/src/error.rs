@@ -21,7 +21,7 @@ pub enum StoreErrorKind {
     Full,
     /// The record of this one key can't be read. Other keys are not affected, and the record stays.
     Undecodable,
-    /// An earlier write failed, so that nothing the store says can be trusted to be durable. Only a restart
+    /// An earlier write or read failed, so that nothing the store says can be trusted to be durable. Only a restart
     /// of the process helps.
     Poisoned,
     /// Another process, or another handle, has the store's files open.

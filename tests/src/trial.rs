@@ -1,6 +1,6 @@
 //! A worker process, and what is known of it from outside.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -252,9 +252,20 @@ impl Trial {
         let starts = self.place.read_starts()?;
         let claims: HashSet<(&str, u64)> = starts.iter().map(|s| (s.id.as_str(), s.fence)).collect();
         let most = ids.len() + cut_off;
-        ensure!(claims.len() == most, "{} runs, of which deaths explain {most}", claims.len());
+        let runs = claims.len();
+        ensure!(runs == most, "{runs} runs, of which deaths explain {most}: {:?}", repeated(&starts));
         self.no_settled_message_is_in(&starts)
     }
+}
+
+/// The ids that ran more than once, with the process and the fence of each run.
+fn repeated(starts: &[Start]) -> BTreeMap<&str, Vec<(u32, u64)>> {
+    let mut runs = BTreeMap::<_, Vec<_>>::new();
+    for Start { id, pid, fence } in starts {
+        runs.entry(id.as_str()).or_default().push((*pid, *fence));
+    }
+    runs.retain(|_, runs| runs.len() > 1);
+    runs
 }
 
 /// Waits for a condition while a worker lives; kills it when it never comes.

@@ -9,7 +9,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::{DedupStoreExt, Durability, FjallStore, SledStore, StoreError, StoreErrorKind};
+use einmal::claim::ClaimAnswer;
+use einmal::{DedupStore, DedupStoreExt, Durability, FjallStore, SledStore, StoreError, StoreErrorKind};
 use einmal_tests::failing_disk::{Fault, Patient};
 use einmal_tests::power::acks::{self, Acks};
 use einmal_tests::power::cell;
@@ -113,6 +114,22 @@ fn an_idle_store_on(fault: Fault, test: &str) {
     });
 }
 
+/// What a sync has failed to write is not written by the next one, which can succeed all the same.
+fn a_start_that_is_synced_on(fault: Fault, test: &str) {
+    let Some(cell) = cell::enter(test) else { return };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let patient = Patient::make(fault, cell.path()).unwrap();
+        let store = SledStore::open_in(&patient.path().join("store"), Durability::Fsync).await.unwrap();
+        let answer = store.claim(request("started", None).unwrap()).await.unwrap();
+        let ClaimAnswer::Acquired(claim) = answer else { panic!("{answer:?}") };
+        patient.strike().unwrap();
+        let error = store.sync_starts(&[claim]).await.unwrap_err();
+        assert_eq!(error.kind(), StoreErrorKind::Poisoned, "{error}");
+        is_poisoned(&store, fault).await;
+    });
+}
+
 /// A worker process on such a disk ends by itself, and says why. The next one, on a disk that works again, comes to
 /// the end with every message done once.
 fn a_worker_on(fault: Fault, lanes: &'static str, test: &str) {
@@ -128,7 +145,7 @@ fn a_worker_on(fault: Fault, lanes: &'static str, test: &str) {
     fs::write(trial.place.pause(), "2").unwrap();
 
     let log = cell.path().join("log");
-    let telling = Some(("einmal=error", File::create(&log).unwrap()));
+    let telling = Some(("einmal=warn", File::create(&log).unwrap()));
     let mut worker = trial.spawn_telling(None, telling).unwrap();
     let mut settled = Tail::of(trial.place.settled());
     wait_while(&mut worker, "work", || Ok(settled.count()? > WORK)).unwrap();
@@ -144,6 +161,7 @@ fn a_worker_on(fault: Fault, lanes: &'static str, test: &str) {
     came.unwrap();
     let ended = ended.unwrap();
     let said = lines(&log).unwrap();
+    println!("{}", said.join("\n"));
     assert!(!ended.success(), "{ended}: it came to the end");
     assert_eq!(ended.code(), Some(1), "{ended}: {said:?}");
     let names = |line: &String| line.contains("the store is poisoned") && fault.is_named_by(line);
@@ -177,6 +195,7 @@ failing! {
     fjalls_store_on_a_disk_that_becomes_read_only: a_store_on::<FjallStore>(Fault::ReadOnly);
     an_idle_store_on_a_full_disk: an_idle_store_on(Fault::Full);
     an_idle_store_on_a_disk_that_becomes_read_only: an_idle_store_on(Fault::ReadOnly);
+    a_start_that_is_synced_on_a_disk_that_becomes_read_only: a_start_that_is_synced_on(Fault::ReadOnly);
     a_worker_on_a_full_disk: a_worker_on(Fault::Full, "partition");
     a_worker_on_a_full_tmpfs: a_worker_on(Fault::FullMemory, "none");
     a_worker_on_a_disk_of_io_errors: a_worker_on(Fault::Broken, "partition");

@@ -78,7 +78,7 @@ pub use self::view::EmbeddedView;
 ///
 /// # Errors
 ///
-/// The first write that fails poisons the store for good: this call and every later one is answered with
+/// The first read, write or sync that fails poisons the store for good: this call and every later one is answered with
 /// [`StoreErrorKind::Poisoned`] and the reason. A record that can't be decoded is that key's error alone and
 /// is left as it is.
 ///
@@ -243,11 +243,10 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
         if shared.base.durability == Durability::Flush {
             return Ok(());
         }
-        let synced = tokio::task::spawn_blocking(move || shared.journal.sync()).await;
-        synced.map_err(std::io::Error::other).flatten().map_err(|error| {
-            let message = format!("the start of a handler could not be synced ({error})");
-            StoreError::new(crate::StoreErrorKind::Unavailable, message).with_source(error)
-        })
+        tokio::task::spawn_blocking(move || shared.sync_starts()).await.map_err(|error| {
+            let message = "the start of a handler could not be synced";
+            StoreError::new(StoreErrorKind::Unavailable, message).with_source(error)
+        })?
     }
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {

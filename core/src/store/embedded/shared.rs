@@ -219,6 +219,14 @@ impl Shared {
         Ok(())
     }
 
+    /// Blocks. A sync that fails poisons the store: the next one can succeed without writing what this one has lost.
+    pub(super) fn sync_starts(&self) -> Result<(), StoreError> {
+        self.journal.sync().map_err(|error| {
+            let message = "the start of a handler could not be synced";
+            self.poison(StoreError::new(StoreErrorKind::Unavailable, message).with_source(error))
+        })
+    }
+
     pub(super) fn settle(
         &self,
         claim: &Claim,

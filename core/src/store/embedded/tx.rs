@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::EmbeddedStore;
-use super::disk::{Batch, Disk};
+use super::disk::Batch;
 use super::engine::Engine;
 use super::record;
 use super::shared::{Shared, Step};
@@ -158,9 +158,8 @@ impl Effects {
     /// Adds the writes to the batch if what was read is still so, in the batch's own eyes. In any other case
     /// the batch stays as it was.
     pub(super) fn stage(self, writer: &Writer, draft: &mut Draft) -> Result<Verdict, StoreError> {
-        let disk = &*writer.disk;
         for (key, seen) in &self.reads {
-            if current(disk, &draft.batch, key)?.as_deref() != seen.as_deref() {
+            if current(writer, &draft.batch, key)?.as_deref() != seen.as_deref() {
                 return Ok(Verdict::Conflict);
             }
         }
@@ -174,13 +173,13 @@ impl Effects {
                 .copied();
             let mut number = match last {
                 Some(last) => last,
-                None => stored_number(disk, &tree)?,
+                None => stored_number(writer, &tree)?,
             };
             let key = loop {
                 number = number.checked_add(1).ok_or_else(|| exhausted(&tree))?;
                 let key = record::user_key(&tree, &number.to_be_bytes());
                 // A `put` may have used this key.
-                let taken = writes.contains_key(&key) || current(disk, &draft.batch, &key)?.is_some();
+                let taken = writes.contains_key(&key) || current(writer, &draft.batch, &key)?.is_some();
                 if !taken {
                     break key;
                 }
@@ -197,15 +196,15 @@ impl Effects {
     }
 }
 
-fn current(disk: &dyn Disk, batch: &Batch, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+fn current(writer: &Writer, batch: &Batch, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
     match batch.get(key) {
         Some(value) => Ok(value.clone()),
-        None => Ok(disk.get(key)?.map(Into::into)),
+        None => Ok(writer.get(key)?.map(Into::into)),
     }
 }
 
-fn stored_number(disk: &dyn Disk, tree: &str) -> Result<u64, StoreError> {
-    let Some(bytes) = disk.get(&record::appended_key(tree))? else { return Ok(0) };
+fn stored_number(writer: &Writer, tree: &str) -> Result<u64, StoreError> {
+    let Some(bytes) = writer.get(&record::appended_key(tree))? else { return Ok(0) };
     record::decode(&bytes).ok_or_else(|| {
         let message = format!("the last number of the tree {tree:?} can't be decoded");
         StoreError::new(StoreErrorKind::Undecodable, message)

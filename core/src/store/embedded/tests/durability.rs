@@ -1,6 +1,8 @@
 //! Nothing is answered, and nothing is seen, before it is durable; and a failure is never an Ok.
 
 use super::*;
+use crate::jobs::{Job, Jobs, entry_id};
+use crate::store::queue::QueueStore;
 use crate::store::transactional::TransactionalStore;
 
 #[tokio::test]
@@ -69,17 +71,44 @@ async fn a_reader_does_not_find_an_unsynced_outcome_on_the_disk() {
     assert_eq!(hand.applies(), 1, "one batch, one write");
 }
 
-/// sled keeps an error of its own threads for good: who is told to try again would try for ever.
+/// sled keeps an error of its own threads for good: who is told to try again would try for ever, and run handlers
+/// whose outcomes can't be stored.
 #[tokio::test]
-async fn a_failed_read_poisons_for_good() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, hand) = open_held(dir.path(), |config| config);
-    complete(&store, "before").await;
-    hand.fail_reads.store(true, Ordering::SeqCst);
-    let error = store.claim(request(&key("before"))).await.unwrap_err();
-    assert_eq!(error.kind(), StoreErrorKind::Poisoned, "{error}");
-    hand.fail_reads.store(false, Ordering::SeqCst);
-    assert!(store.claim(request(&key("before"))).await.unwrap_err().is_fatal());
+async fn a_failed_read_poisons_for_good_whichever_call_meets_it() {
+    const COMMITS: [&str; 3] = ["commit of a read", "commit of a first append", "commit of a later append"];
+    const OTHERS: [&str; 9] = ["claim", "get", "forget", "force", "purge", "read", "view", "scan", "queue"];
+    for call in COMMITS.into_iter().chain(OTHERS) {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, hand) = open_held(dir.path(), |config| config);
+        let (before, view) = (acquire(&store, &key("before")).await, store.view("log").unwrap());
+        let mut tx = store.begin(&before).await.unwrap();
+        tx.append("log", "first").unwrap();
+        store.commit(tx, &before, None).await.unwrap();
+        let claim = acquire(&store, &key("1")).await;
+        let mut tx = store.begin(&claim).await.unwrap();
+        match call {
+            "commit of a read" => drop(tx.get("stock", b"apples").unwrap()),
+            "commit of a first append" => tx.append("other", "first").unwrap(),
+            _ => tx.append("log", "later").unwrap(),
+        }
+
+        hand.fail_reads.store(true, Ordering::SeqCst);
+        let error = match call {
+            "claim" => store.claim(request(&before.key)).await.err(),
+            "get" => store.get(&before.key).await.err(),
+            "forget" => store.forget(&before.key).await.err(),
+            "force" => store.force(&before.key, HOUR).await.err(),
+            "purge" => store.purge_expired(1).await.err(),
+            "read" => tx.get("stock", b"apples").err(),
+            "view" => view.get(b"apples").err(),
+            "scan" => view.scan(None, 1).err(),
+            "queue" => store.is_cancelled(entry_id(&claim.key)).await.err(),
+            _ => store.commit(tx, &claim, None).await.err(),
+        };
+        assert_eq!(error.map(|error| error.kind()), Some(StoreErrorKind::Poisoned), "{call}");
+        hand.fail_reads.store(false, Ordering::SeqCst);
+        assert!(store.claim(request(&before.key)).await.unwrap_err().is_fatal(), "{call}");
+    }
 }
 
 #[tokio::test]
@@ -183,9 +212,6 @@ async fn more_settles_than_a_batch_takes_are_several() {
 
 #[tokio::test]
 async fn a_job_learns_that_it_is_cancelled_without_waiting_for_the_sync_of_others() {
-    use crate::jobs::{Job, Jobs, entry_id};
-    use crate::store::queue::QueueStore;
-
     let dir = tempfile::tempdir().unwrap();
     let (store, hand) = open_held(dir.path(), |config| config);
     let jobs = Jobs::builder(store.clone(), "orders").build().unwrap().in_scope(key(0).scope().clone());

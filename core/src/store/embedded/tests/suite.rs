@@ -93,6 +93,10 @@ impl Hand {
         self.let_go.notify_all();
     }
 
+    fn read(&self) -> Result<(), StoreError> {
+        if self.fail_reads.load(Ordering::SeqCst) { Err(broken()) } else { Ok(()) }
+    }
+
     fn syncs(&self) -> usize {
         self.syncs.load(Ordering::SeqCst)
     }
@@ -115,9 +119,7 @@ fn broken() -> StoreError {
 
 impl Disk for Held {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        if self.hand.fail_reads.load(Ordering::SeqCst) {
-            return Err(broken());
-        }
+        self.hand.read()?;
         let found = self.disk.get(key);
         if self.hand.slow_reads.load(Ordering::SeqCst) {
             std::thread::sleep(Duration::from_millis(20));
@@ -125,6 +127,7 @@ impl Disk for Held {
         found
     }
     fn scan(&self, prefix: &[u8], after: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError> {
+        self.hand.read()?;
         self.disk.scan(prefix, after, limit)
     }
     fn size(&self) -> Option<u64> {
