@@ -167,6 +167,7 @@ fn a_worker_on(fault: Fault, lanes: &'static str, test: &str) {
     let names = |line: &String| line.contains("the store is poisoned") && fault.is_named_by(line);
     assert!(said.iter().any(names), "{said:?}");
     assert!(said.iter().any(|line| line.starts_with("Error: the worker stopped")), "{said:?}");
+    assert!(!said.iter().any(|line| line.contains("could not be given back")), "these bury the cause");
 
     patient.mend().unwrap();
     let cut_off = trial.after(worker.id()).unwrap();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::{Lease, Leases};
 use crate::claim::{SettleAnswer, SettleRequest, Verb};
 use crate::clock::Clock;
+use crate::error::StoreErrorKind;
 
 /// So long the store is waited for, and so long after a failure it is asked again.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -29,6 +30,8 @@ impl Lease {
             match answer {
                 Ok(SettleAnswer::Applied(_)) => {}
                 Ok(SettleAnswer::Refused(refusal)) => drop(client.refused(refusal)),
+                // A line for each claim would bury the one that says why the worker stops.
+                Err(problem) if problem.kind() == StoreErrorKind::Poisoned => {}
                 Err(problem) => {
                     tracing::warn!(%key, position, attempt, %problem, "a claim could not be given back");
                     owed.extend(problem.is_retryable().then(|| release(lease)));
