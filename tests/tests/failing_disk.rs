@@ -166,7 +166,8 @@ fn a_worker_on(fault: Fault, lanes: &'static str, test: &str) {
     assert_eq!(ended.code(), Some(1), "{ended}: {said:?}");
     let names = |line: &String| line.contains("the store is poisoned") && fault.is_named_by(line);
     assert!(said.iter().any(names), "{said:?}");
-    assert!(said.iter().any(|line| line.starts_with("Error: the worker stopped")), "{said:?}");
+    let stopped = |line: &String| line.starts_with("Error: the worker stopped") && fault.is_named_by(line);
+    assert!(said.iter().any(stopped), "{said:?}");
     assert!(!said.iter().any(|line| line.contains("could not be given back")), "these bury the cause");
 
     patient.mend().unwrap();

@@ -106,7 +106,7 @@ pub enum Unsettled {
     Refused(Refusal),
     /// The handler is done, and it is not known whether its outcome was stored. What it wrote in the outcome's
     /// transaction shares that fate; any other effect has happened.
-    #[error("the handler is done, but it is not known whether its outcome was stored")]
+    #[error("the handler is done, but it is not known whether its outcome was stored{}", cause(.0.as_ref()))]
     OutcomeUnknown(#[source] Option<StoreError>),
     /// The dead letter was not confirmed.
     #[error(transparent)]
@@ -120,6 +120,11 @@ pub enum Unsettled {
     /// Its message id is [looked up](crate::IdSource::lookup), and there is no answer now. Nothing was claimed.
     #[error("the look-up of the message id has no answer now: {0}")]
     NoIdNow(NotNow),
+}
+
+/// A log line and a worker's health show an error without its source.
+fn cause(error: Option<&StoreError>) -> String {
+    error.map(|error| format!(": {error}")).unwrap_or_default()
 }
 
 impl Unsettled {

@@ -265,11 +265,13 @@ async fn a_store_that_failed_for_good_ends_the_worker() {
         }
         let worker = std::sync::Arc::clone(&running.worker);
         let error = drive(&clock, running.ended()).await.unwrap_err();
-        assert!(
-            matches!(&error, WorkerError::Fatal(Unsettled::Store(_) | Unsettled::OutcomeUnknown(Some(_)))),
-            "{when}: {error:?}"
-        );
-        assert!(!worker.health().read().live);
+        let WorkerError::Fatal(Unsettled::Store(cause) | Unsettled::OutcomeUnknown(Some(cause))) = &error
+        else {
+            panic!("{when}: {error:?}")
+        };
+        let (health, cause) = (worker.health().read(), cause.to_string());
+        assert!(error.to_string().contains(&cause), "{when}: {error}");
+        assert!(!health.live && format!("{:?}", health.reasons).contains(&cause), "{when}: {health:?}");
         let summary = worker.summary();
         assert_eq!((summary.ran_ok, summary.in_flight), (0, 0), "{when}");
         assert_adds_up(summary);

@@ -56,6 +56,8 @@ pub(super) fn open<E: Engine>(
             base.error(StoreErrorKind::Unavailable, &format!("{what} ({error})")).with_source(error)
         }
     };
+    let failed =
+        |what: &str, e: StoreError| base.error(e.kind(), &format!("{what}: {}", e.message())).with_source(e);
     if base.path.join(UNFINISHED).exists() {
         let what = "an import or a reset was cut off here: empty the directory and begin it again";
         return Err(base.error(StoreErrorKind::Corrupt, what));
@@ -71,7 +73,7 @@ pub(super) fn open<E: Engine>(
     let disk = open_database::<E>(&base)?;
     wal::recover(&base.path, &*disk).map_err(|e| base.error(e.kind(), e.message()).with_source(e))?;
 
-    let found = read_state(&*disk).map_err(|e| base.error(e.kind(), "can't be read").with_source(e))?;
+    let found = read_state(&*disk).map_err(|e| failed("can't be read", e))?;
     let mut state = match found {
         Found::Ours(state) => state,
         Found::Nothing if being_made => State::default(),
@@ -107,7 +109,7 @@ pub(super) fn open<E: Engine>(
     ]);
     // Fences must not come back.
     disk.fill(changes(&first), record::STATE_KEY)
-        .map_err(|e| base.error(e.kind(), "its first batch can't be written").with_source(e))?;
+        .map_err(|e| failed("its first batch can't be written", e))?;
     journal
         .note_batch(state.batch)
         .and_then(|()| journal.note_epoch(state.epoch))

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use super::*;
+use crate::store::embedded::config::Base;
+use crate::store::embedded::disk;
+use crate::store::embedded::engine::Sealed;
 
 pub(crate) async fn fill(path: &Path, keys: std::ops::Range<usize>) {
     let store = open(path).await;
@@ -192,4 +195,52 @@ async fn files_that_are_deleted_under_a_store_poison_it() {
     assert_eq!(error.kind(), StoreErrorKind::Poisoned);
     assert!(error.to_string().contains("deleted while it was open"), "{error}");
     assert_eq!(store.claim(request(&key("after"))).await.unwrap_err().kind(), StoreErrorKind::Poisoned);
+}
+
+/// An empty database on a full disk.
+#[derive(Clone, Copy, Debug)]
+struct NoRoom<const READS: bool>;
+
+impl<const READS: bool> Disk for NoRoom<READS> {
+    fn get(&self, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Ok(None)
+    }
+    fn scan(&self, _: &[u8], _: &[u8], _: usize) -> Result<Vec<Entry>, StoreError> {
+        if READS { Ok(Vec::new()) } else { Err(broken()) }
+    }
+    fn size(&self) -> Option<u64> {
+        None
+    }
+}
+
+impl<const READS: bool> disk::Database for NoRoom<READS> {
+    fn fill(&self, _: Vec<disk::Change<'_>>, _: &[u8]) -> Result<(), StoreError> {
+        Err(broken())
+    }
+}
+
+impl<const READS: bool> Sealed for NoRoom<READS> {
+    const NAME: &'static str = "no room";
+    const LOG_BYTES: u64 = Database::LOG_BYTES;
+
+    fn is_there(_: &Path) -> bool {
+        true
+    }
+    fn open(_: &Base) -> Result<Arc<dyn disk::Database>, StoreError> {
+        Ok(Arc::new(Self))
+    }
+    fn open_store(config: EmbeddedConfig<Self>) -> Result<EmbeddedStore<Self>, StoreError> {
+        EmbeddedStore::open_here(config)
+    }
+}
+
+#[test]
+fn an_opening_that_the_disk_fails_says_how() {
+    fn said<E: Sealed>() -> String {
+        let dir = tempfile::tempdir().unwrap();
+        E::open_store(EmbeddedConfig::new(dir.path()).unwrap()).unwrap_err().to_string()
+    }
+    for said in [said::<NoRoom<false>>(), said::<NoRoom<true>>()] {
+        assert!(said.ends_with(": no space left; try again"), "{said}");
+    }
 }
