@@ -119,6 +119,7 @@ impl Writer {
             jobs.into_iter().for_each(|job| refuse(job, &error));
             return self.shared.unknown();
         }
+        let before = self.state.batch;
         let attempt = catch_unwind(AssertUnwindSafe(|| self.write(jobs)));
         let (result, waiting) = attempt.unwrap_or_else(|_| {
             let panicked = StoreError::new(StoreErrorKind::Corrupt, "the writer panicked");
@@ -131,7 +132,9 @@ impl Writer {
                 }
                 // Nobody waits for this: beside their records on the disk these notes say nothing.
                 self.shared.journal.clear(ended);
-                if let Err(error) = self.shared.journal.note_batch(self.state.batch) {
+                if self.state.batch != before
+                    && let Err(error) = self.shared.journal.note_batch(self.state.batch)
+                {
                     // The batch is durable. Only the check at the next opening knows less.
                     tracing::warn!(%error, "the last batch's number could not be noted");
                 }

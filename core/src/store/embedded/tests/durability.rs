@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::jobs::{Job, Jobs, entry_id};
+use crate::store::embedded::journal;
 use crate::store::queue::QueueStore;
 use crate::store::transactional::TransactionalStore;
 
@@ -226,4 +227,15 @@ async fn a_job_learns_that_it_is_cancelled_without_waiting_for_the_sync_of_other
     hand.release();
     other.await.unwrap().unwrap();
     assert_eq!(answers, [Some(false), Some(true)]);
+}
+
+/// An idle worker asks its queues every second: that must not wear a flash disk.
+#[tokio::test]
+async fn a_call_that_changes_nothing_writes_no_note() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, notes) = (open(dir.path()).await, dir.path().join(journal::FILE_NAME));
+    std::fs::write(&notes, "").unwrap();
+    store.look().await.unwrap();
+    store.close().await.unwrap();
+    assert_eq!(std::fs::read(&notes).unwrap(), b"");
 }
