@@ -78,7 +78,7 @@ pub use self::view::EmbeddedView;
 ///
 /// # Errors
 ///
-/// The first read, write or sync that fails poisons the store for good: this call and every later one is answered with
+/// The first call that the disk fails poisons the store for good: it and every later one is answered with
 /// [`StoreErrorKind::Poisoned`] and the reason. A record that can't be decoded is that key's error alone and
 /// is left as it is.
 ///
