@@ -158,8 +158,9 @@ impl Effects {
     /// Adds the writes to the batch if what was read is still so, in the batch's own eyes. In any other case
     /// the batch stays as it was.
     pub(super) fn stage(self, writer: &Writer, draft: &mut Draft) -> Result<Verdict, StoreError> {
+        let shared = &*writer.shared;
         for (key, seen) in &self.reads {
-            if current(writer, &draft.batch, key)?.as_deref() != seen.as_deref() {
+            if current(shared, &draft.batch, key)?.as_deref() != seen.as_deref() {
                 return Ok(Verdict::Conflict);
             }
         }
@@ -173,13 +174,13 @@ impl Effects {
                 .copied();
             let mut number = match last {
                 Some(last) => last,
-                None => stored_number(writer, &tree)?,
+                None => stored_number(shared, &tree)?,
             };
             let key = loop {
                 number = number.checked_add(1).ok_or_else(|| exhausted(&tree))?;
                 let key = record::user_key(&tree, &number.to_be_bytes());
                 // A `put` may have used this key.
-                let taken = writes.contains_key(&key) || current(writer, &draft.batch, &key)?.is_some();
+                let taken = writes.contains_key(&key) || current(shared, &draft.batch, &key)?.is_some();
                 if !taken {
                     break key;
                 }
@@ -196,15 +197,15 @@ impl Effects {
     }
 }
 
-fn current(writer: &Writer, batch: &Batch, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+fn current(shared: &Shared, batch: &Batch, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
     match batch.get(key) {
         Some(value) => Ok(value.clone()),
-        None => Ok(writer.get(key)?.map(Into::into)),
+        None => Ok(shared.on_disk(|disk| disk.get(key))?.map(Into::into)),
     }
 }
 
-fn stored_number(writer: &Writer, tree: &str) -> Result<u64, StoreError> {
-    let Some(bytes) = writer.get(&record::appended_key(tree))? else { return Ok(0) };
+fn stored_number(shared: &Shared, tree: &str) -> Result<u64, StoreError> {
+    let Some(bytes) = shared.on_disk(|disk| disk.get(&record::appended_key(tree)))? else { return Ok(0) };
     record::decode(&bytes).ok_or_else(|| {
         let message = format!("the last number of the tree {tree:?} can't be decoded");
         StoreError::new(StoreErrorKind::Undecodable, message)

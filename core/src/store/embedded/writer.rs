@@ -10,7 +10,6 @@ use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
 use super::disk::{Batch, Log};
@@ -203,11 +202,6 @@ impl Writer {
             ended
         };
         (written.map(show), waiting)
-    }
-
-    /// A read that fails poisons the store, as [any other](Shared::on_disk) does.
-    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.disk.get(key).map_err(|error| self.shared.poison(error))
     }
 
     fn in_queues(&mut self, draft: &mut Draft, call: impl FnOnce(&mut Access<'_>) -> Result<(), StoreError>) {
