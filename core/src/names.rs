@@ -45,6 +45,9 @@ pub const TX_CONFLICTS: &str = "einmal_tx_conflicts_total";
 pub const OBSERVED: &str = "einmal_observed_total";
 /// Gauge: the mode of a worker: 0 `Off`, 1 `Observe`, 2 `Enforce`.
 pub const MODE: &str = "einmal_mode";
+/// Gauge: 1 while a health issue is reported, and 0 afterwards. Its labels are `component` (a worker's scope, `relay` or
+/// `store`), `issue` and `severity` (`degraded`, `not_ready` or `fatal`).
+pub const HEALTH_ISSUE: &str = "einmal_health_issue";
 /// Gauge: records in the store.
 pub const LIVE_KEYS: &str = "einmal_live_keys";
 /// Gauge: bytes on disk.

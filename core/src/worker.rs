@@ -51,6 +51,7 @@ use summary::Counters;
 use tasks::Tasks;
 
 pub use builder::{Adapter, Chosen, WorkerBuilder};
+pub(crate) use health::HealthGauges;
 pub use health::{Health, HealthCell};
 pub use lanes::Lanes;
 pub use member::Member;
@@ -178,6 +179,7 @@ impl Worker {
         within("drain", &config.drain, Duration::ZERO..=Duration::from_secs(3600))?;
         within("stalled_after", &config.stalled_after, Duration::from_secs(1)..=Duration::MAX)?;
         let (flow, health) = (Arc::clone(&idempotent.flow), HealthCell::default());
+        health.include(flow.client.store.health());
         let shared = Shared {
             handler: Arc::<H>::clone(&idempotent.handler),
             budget: Arc::new(Budget::new(limits, health.clone())),

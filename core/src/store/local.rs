@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 
 use crate::message::id::Scope;
 use crate::store::queue::QueueName;
+use crate::worker::HealthCell;
 use held::Keys;
 use upkeep::Upkeep;
 pub(crate) use user::User;
@@ -31,12 +32,20 @@ pub struct LocalState(Arc<State>);
 struct State {
     keys: Keys,
     upkeep: Upkeep,
+    health: HealthCell,
     /// Scopes that are the names of consumers, and which kind of consumer had each first.
     named: Mutex<HashMap<Scope, &'static str>>,
     arrivals: Mutex<HashMap<QueueName, Arc<Notify>>>,
 }
 
 impl LocalState {
+    /// Where the store reports its own health issues, such as a server setting that breaks a guarantee. They appear in
+    /// the health of every worker and relay that uses the store.
+    #[must_use]
+    pub fn health(&self) -> &HealthCell {
+        &self.0.health
+    }
+
     /// By this, who stores entries wakes who takes them.
     pub(crate) fn arrivals(&self, queue: &QueueName) -> Arc<Notify> {
         let mut arrivals = self.0.arrivals.lock().unwrap_or_else(PoisonError::into_inner);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::Shared;
+use super::{HealthGauges, Shared};
 use crate::flow::disposition::Unsettled;
 use crate::mode::Mode;
 use crate::names;
@@ -12,6 +12,7 @@ const EVERY: Duration = Duration::from_secs(1);
 
 /// Goes on until it is dropped.
 pub(super) async fn keep_house(shared: &Shared) {
+    let mut gauges = HealthGauges::new(&shared.health, shared.flow.client.scope_label.clone());
     loop {
         // Also where no message comes.
         shared.flow.client.store.keep_tidy();
@@ -28,6 +29,7 @@ pub(super) async fn keep_house(shared: &Shared) {
             shared.fail(Unsettled::Store(error));
         }
         look_for_stalls(shared);
+        gauges.update();
     }
 }
 

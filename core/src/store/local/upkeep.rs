@@ -9,6 +9,7 @@ use crate::clock::{Clock, timeout};
 use crate::error::{StoreError, StoreErrorKind, no_answer};
 use crate::mode::Mode;
 use crate::names;
+use crate::worker::HealthGauges;
 
 const EVERY: Duration = Duration::from_secs(1);
 const BETWEEN_BATCHES: Duration = Duration::from_millis(20);
@@ -103,6 +104,7 @@ impl Keeper {
 }
 
 async fn keep_tidy(keeper: Keeper) {
+    let mut gauges = HealthGauges::new(keeper.0.health(), "store");
     while let Some(clock) = keeper.user().map(|user| Arc::clone(&user.clock)) {
         clock.sleep(EVERY).await;
         let error = keeper.tidy(&*clock).await.err();
@@ -112,5 +114,6 @@ async fn keep_tidy(keeper: Keeper) {
         {
             tracing::warn!(%error, "expired records could not be purged: the store is away or fails");
         }
+        gauges.update();
     }
 }

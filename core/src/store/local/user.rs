@@ -13,6 +13,7 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::{DedupKey, Scope};
 use crate::mode::ModeSwitch;
 use crate::store::{DedupStore, missing_answer};
+use crate::worker::HealthCell;
 
 /// A user of a store. Claims go through it, and are told what this process knows; all else is the store's.
 #[derive(Debug)]
@@ -52,6 +53,10 @@ impl User {
     /// The store itself.
     pub(crate) fn inner(&self) -> Arc<dyn DedupStore> {
         Arc::clone(&self.store)
+    }
+
+    pub(crate) fn health(&self) -> &HealthCell {
+        self.local.health()
     }
 
     /// Whether a key stays its holder's, however long the store is away.
