@@ -13,6 +13,7 @@ use sha2::{Digest, Sha256};
 
 use crate::claim::Fence;
 use crate::clock::Timestamp;
+use crate::error::ErrorChain;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::outcome::FailReason;
@@ -73,7 +74,7 @@ pub struct DeadLetter {
     pub key: Option<DedupKey>,
     /// Why.
     pub reason: DeadLetterReason,
-    /// The error of its handler's last attempt, cut to [`MAX_REASON_LEN`](crate::MAX_REASON_LEN) bytes. Only the process
+    /// The error of its handler's last attempt with its causes, [shortened](ErrorChain::shortened) if necessary. Only the process
     /// that ran that attempt knows it.
     pub last_error: Option<String>,
     /// The attempts that the operation was given.
@@ -152,9 +153,11 @@ impl DeadLetter {
         all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
     }
 
-    /// The handler's words, or else its last error.
-    pub(crate) fn words(&self) -> Option<&str> {
-        self.reason.detail().or(self.last_error.as_deref())
+    /// The handler's reason, followed by its last error.
+    pub(crate) fn words(&self) -> Option<String> {
+        let mut parts = self.reason.detail().into_iter().chain(self.last_error.as_deref());
+        let first = ErrorChain::from_display(parts.next()?);
+        Some(parts.map(str::to_owned).fold(first, ErrorChain::then).shortened())
     }
 
     /// With the key that the message names.
@@ -229,10 +232,12 @@ impl DeadLetterError {
         self.without_destination.as_deref()
     }
 
-    /// With its cause.
+    /// With its cause, whose text and [whole chain](ErrorChain) become part of this error's text.
     #[must_use]
     pub fn with_source(mut self, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        self.source = Some(source.into().into());
+        let source = source.into();
+        self.message = ErrorChain::from_display(&self.message).caused_by(&*source).to_string();
+        self.source = Some(source.into());
         self
     }
 }

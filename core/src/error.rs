@@ -1,5 +1,7 @@
 //! Errors of stores and of settings.
 
+mod chain;
+
 use std::error::Error;
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -9,6 +11,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::message::id::{DedupKey, Scope};
+
+pub use chain::ErrorChain;
 
 /// What kind of thing went wrong in a store, by what the caller can do about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

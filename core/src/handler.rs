@@ -15,8 +15,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::error::StoreError;
+use crate::error::{ErrorChain, StoreError};
 use crate::store::transactional::TransactionalStore;
+use crate::unwind::caught;
 
 pub use batch::{Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx};
 pub use context::Context;
@@ -126,7 +127,8 @@ impl fmt::Debug for Reply {
 /// Why a handler is not done, and what is to happen.
 ///
 /// Every error converts into one that is tried again, so that `?` works; it is deliberately no `Error`
-/// itself. Its text goes into logs: keep payloads and secrets out of your errors.
+/// itself. Its text goes into logs and dead letters, with [all its causes](ErrorChain): keep payloads and secrets out of
+/// your errors.
 #[derive(Debug)]
 pub struct Failure {
     pub(crate) kind: FailureKind,
@@ -151,6 +153,12 @@ impl Failure {
     pub(crate) fn of_store(&self) -> Option<&StoreError> {
         let error = self.source.as_ref()?.downcast_ref::<StoreError>();
         error.filter(|error| error.is_retryable() || error.is_fatal())
+    }
+
+    /// Its error with all causes; `None` if it has no error, or if the error's `Display` panics.
+    pub(crate) fn chain(&self) -> Option<ErrorChain> {
+        let source = self.source.as_deref()?;
+        caught(|| ErrorChain::new(source))
     }
 
     /// To be tried again after the policy's back-off. Charged: at the policy's limit the operation is given

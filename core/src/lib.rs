@@ -115,7 +115,7 @@ mod unwind;
 pub use clock::{Clock, SystemClock, Timestamp};
 pub use connect::{Password, Tls};
 pub use dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters};
-pub use error::{InvalidSetting, StoreError, StoreErrorKind};
+pub use error::{ErrorChain, InvalidSetting, StoreError, StoreErrorKind};
 pub use flow::Observed;
 pub use flow::disposition::{Disposition, Later, Settled, Unsettled};
 pub use handler::{

@@ -1,5 +1,7 @@
 //! A password that can change while the program runs.
 
+use std::any::Any;
+use std::error::Error;
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
@@ -9,7 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::trimmed;
-use crate::error::InvalidSetting;
+use crate::error::{ErrorChain, InvalidSetting};
 
 /// A password, or where the current one is. A text converts into one, without the white space around it.
 ///
@@ -40,7 +42,8 @@ impl Password {
     }
 
     /// What `function` answers at each login, without a line break at its end: for a vault, or a cloud's tokens. Its
-    /// errors go into logs.
+    /// errors go into logs: an `anyhow::Error`, `io::Error` or `Box<dyn Error + Send + Sync>` with its causes. Map an error
+    /// of another type to an [`ErrorChain`] to have its causes logged too.
     #[must_use]
     pub fn from_fn<F, Fut, E>(function: F) -> Self
     where
@@ -50,7 +53,13 @@ impl Password {
     {
         let function: Function = Box::new(move || {
             let answer = function();
-            async { answer.await.map_err(|error| NoPassword(error.to_string())) }.boxed()
+            async {
+                let result = answer.await;
+                let known = known_error::<Fut>(&result).map(ErrorChain::new);
+                let chain = |error| known.unwrap_or_else(|| ErrorChain::from_display(&error));
+                result.map_err(|error| NoPassword(chain(error).to_string()))
+            }
+            .boxed()
         });
         Self(Kind::Function(Arc::new(AssertUnwindSafe(function))))
     }
@@ -79,6 +88,18 @@ impl Password {
         };
         problem.map_or(Ok(()), |problem| Err(InvalidSetting::new("password", problem)))
     }
+}
+
+/// `from_fn` only requires `Display` of an error, so `source()` is available only for types that are known here.
+fn known_error<Fut: Future + 'static>(result: &Fut::Output) -> Option<&(dyn Error + 'static)> {
+    let result: &dyn Any = result;
+    if let Some(Err(boxed)) = result.downcast_ref::<Result<String, Box<dyn Error + Send + Sync>>>() {
+        return Some(&**boxed);
+    }
+    if let Some(Err(boxed)) = result.downcast_ref::<Result<String, Box<dyn Error>>>() {
+        return Some(&**boxed);
+    }
+    Some(result.downcast_ref::<std::io::Result<String>>()?.as_ref().err()?)
 }
 
 fn read(path: &Path) -> Result<String, NoPassword> {

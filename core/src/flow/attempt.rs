@@ -8,12 +8,13 @@ use super::batch::Part;
 use super::disposition::Unsettled;
 use super::{Flow, Lease, RunPermit, late, recover};
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Verb};
+use crate::error::ErrorChain;
 use crate::handler::{Context, Effect, Failure, FailureKind, MaxRun, OnLate, Run};
 use crate::message::delivery::Delivery;
 use crate::outcome::{CANCELLED, FailReason};
 use crate::stop::Stop;
 use crate::store::only;
-use crate::unwind::{Caught, caught, drop_caught, panic_text};
+use crate::unwind::{Caught, drop_caught, panic_text};
 
 /// Why an attempt leaves no completion.
 #[derive(Debug)]
@@ -165,8 +166,9 @@ pub(super) fn failed(flow: &Flow, claim: &Claim, failure: Failure) -> NotDone {
         flow.client.count(error);
         return NotDone::Stopped(Unsettled::Store(error.clone()));
     }
-    let error = failure.source.as_ref().and_then(|source| caught(|| source.to_string()));
-    let cause = error.as_deref().unwrap_or("not given");
+    let chain = failure.chain();
+    let error = chain.as_ref().map(ErrorChain::shortened);
+    let cause = chain.map_or_else(|| "not given".to_owned(), |chain| chain.to_string());
     drop_caught(failure.source);
     let reason = match failure.kind {
         FailureKind::Ignore => return NotDone::Ignored,
@@ -186,7 +188,10 @@ pub(super) fn failed(flow: &Flow, claim: &Claim, failure: Failure) -> NotDone {
         }
     };
     match flow.retry_rejected {
-        true => retry(flow, claim, None, Some(reason.to_string())),
+        true => {
+            let chain = error.into_iter().fold(ErrorChain::from_display(&reason), ErrorChain::then);
+            retry(flow, claim, None, Some(chain.shortened()))
+        }
         false => NotDone::Failed { failing: Failing::ForGood(reason), asked: None, error },
     }
 }

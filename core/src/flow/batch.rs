@@ -18,7 +18,7 @@ use crate::error::StoreErrorKind;
 use crate::handler::{Batch, Commit, Context, Effects, Failure, MaxRun, OnLate, Reply, Run};
 use crate::message::delivery::Delivery;
 use crate::stop::Stop;
-use crate::unwind::{Caught, caught, drop_caught, panic_text};
+use crate::unwind::{Caught, drop_caught, panic_text};
 
 /// The part of a claim in batches.
 #[derive(Debug, Default)]
@@ -225,7 +225,7 @@ async fn run_handler(
 }
 
 fn cause(failure: Failure) -> String {
-    let cause = failure.source.as_ref().and_then(|source| caught(|| source.to_string()));
+    let cause = failure.chain().map(|chain| chain.to_string());
     drop_caught(failure.source);
     cause.unwrap_or_else(|| format!("{:?}", failure.kind))
 }

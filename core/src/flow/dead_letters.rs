@@ -10,13 +10,14 @@ use super::writer::{Until, write_one};
 use super::{Flow, Lease};
 use crate::claim::{Claim, Fence, Verb};
 use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters};
+use crate::error::ErrorChain;
 use crate::jobs::{Kept, history};
 use crate::message::Message;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::names;
-use crate::outcome::{FailReason, cut};
-use crate::unwind::{Caught, drop_caught};
+use crate::outcome::FailReason;
+use crate::unwind::{Caught, drop_caught, panic_text};
 
 /// So many last errors are kept. Then all are forgotten: most are of letters that other processes have published.
 const MOST_ERRORS: usize = 4096;
@@ -61,8 +62,8 @@ impl Publisher {
         if errors.len() >= MOST_ERRORS {
             errors.clear();
         }
-        // A copy, which takes no more room than is left of it.
-        errors.extend(error.map(|error| ((claim.key.clone(), claim.generation), cut(error).as_str().into())));
+        let error = error.map(|error| ErrorChain::from_display(&error).shortened());
+        errors.extend(error.map(|error| ((claim.key.clone(), claim.generation), error)));
     }
 
     async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
@@ -70,8 +71,9 @@ impl Publisher {
             return Err(DeadLetterError::no_destination(letter.reason));
         };
         Caught::new(destination.publish(letter)).await.unwrap_or_else(|panic| {
+            let error = DeadLetterError::new(format!("its destination panicked: {}", panic_text(&*panic)));
             drop_caught(panic);
-            Err(DeadLetterError::new("its destination panicked"))
+            Err(error)
         })
     }
 }
@@ -134,7 +136,8 @@ async fn publish(flow: &Flow, mut letter: DeadLetter) -> Result<(), DeadLetterEr
     letter.delivery = (publisher.originals.keep)(letter.delivery);
     let entry = Kept::of(&letter, &identifier.scope).entry(&identifier.queue);
     let entry = entry.ok_or_else(|| DeadLetterError::new("it can't be encoded for the store"))?;
-    let (reason, history) = (letter.reason.code().to_owned(), history(letter.attempts, letter.words()));
+    let (reason, history) =
+        (letter.reason.code().to_owned(), history(letter.attempts, letter.words().as_deref()));
     let bury =
         async { client.store.queue().ok_or_else(crate::store::no_queue)?.bury(entry, reason, history).await };
     let buried = client.call(bury, client.longest_call()).await;

@@ -17,7 +17,7 @@ use crate::handler::{Context, OnLate, OnUnknown, Recovered, Reply, Run};
 use crate::message::delivery::Delivery;
 use crate::outcome::FailReason;
 use crate::stop::Stop;
-use crate::unwind::{Caught, drop_caught};
+use crate::unwind::{Caught, drop_caught, panic_text};
 
 /// Jobs can run for hours. For as long, one that runs alone would stop every queue of its process, and so would one that
 /// waits to run alone behind it. What takes its process with it mostly does so at once.
@@ -129,11 +129,13 @@ async fn ask(
         }
         Some(Ok(Err(failure))) => failed(flow, claim, failure),
         other => {
-            let problem =
-                if other.is_some() { "`recover` panicked" } else { "`recover` ran for longer than max_run" };
+            let problem = match &other {
+                Some(Err(panic)) => format!("`recover` panicked: {}", panic_text(&**panic)),
+                _ => "`recover` ran for longer than max_run".to_owned(),
+            };
             drop_caught(other);
             tracing::error!("{problem}");
-            retry(flow, claim, None, Some(problem.to_owned()))
+            retry(flow, claim, None, Some(problem))
         }
     };
     Err(match not_done {

@@ -42,7 +42,7 @@ impl DeadLetters for Jobs {
         }
         let entry =
             kept.entry(&self.shared.queue).ok_or_else(|| failed(JobError::Invalid("it can't be encoded")))?;
-        let history = history(letter.attempts, letter.words());
+        let history = history(letter.attempts, letter.words().as_deref());
         let bury = async { self.shared.queue()?.bury(entry, letter.reason.code().to_owned(), history).await };
         self.shared.call(bury).await.map_err(|error| failed(error.into()))
     }

@@ -96,6 +96,8 @@ impl DeliveryPolicy {
 }
 
 /// Why a message is not delivered, by who is to blame. The words go into logs and dead letters: keep payloads and secrets out.
+///
+/// An `anyhow` error is recorded with its causes. Pass any other error as [`ErrorChain::new(&error)`](crate::ErrorChain).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
 pub struct Undelivered {
@@ -120,8 +122,8 @@ pub enum Blame {
 
 impl Undelivered {
     fn new(blame: Blame, why: impl fmt::Display) -> Self {
-        let why = why.to_string().replace(char::is_control, " ");
-        Self { blame, why: crate::outcome::cut(why), retry_after: None }
+        let why = crate::ErrorChain::from_display(&why).shortened().replace(char::is_control, " ");
+        Self { blame, why, retry_after: None }
     }
 
     /// The destination takes nothing now. It is paused, and no message is charged.

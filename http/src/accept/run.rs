@@ -69,7 +69,7 @@ where
         let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let is_last = claim.counters.failures.saturating_add(1) >= self.acceptor.settings.attempts;
         let failed = |error: Box<dyn Error + Send + Sync>| match is_last {
-            true => Failure::reject(error.to_string()),
+            true => Failure::reject(einmal::ErrorChain::new(&*error).shortened()),
             false => Failure::retry(error),
         };
         poll_fn(|context| routes.poll_ready(context)).await.map_err(|error| failed(error.into()))?;

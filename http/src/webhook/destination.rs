@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use einmal::ErrorChain;
 use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Undelivered};
 use einmal::{Backoff, Clock};
 use http::StatusCode;
@@ -150,7 +151,10 @@ impl WebhookDestination {
         let found = self.until(deadline, endpoints.find(name)).await;
         let endpoint = found
             .unwrap_or_else(|| Err("no answer in time".into()))
-            .map_err(|error| Undelivered::postponed(format!("its endpoint can't be looked up: {error}")))?
+            .map_err(|error| {
+                let chain = ErrorChain::from_display("its endpoint can't be looked up").caused_by(&*error);
+                Undelivered::postponed(chain.shortened())
+            })?
             .ok_or_else(|| Undelivered::rejected("its endpoint does not exist, or not any more"))?;
         if let Some(gone) = place.gone(&endpoint.url) {
             if gone == Gone::Untold {
@@ -184,6 +188,7 @@ impl WebhookDestination {
         {
             Ok(()) => place.told(),
             Err(error) => {
+                let error = ErrorChain::new(&*error);
                 tracing::warn!(%error, "`Endpoints::gone` has failed; it is told again with the endpoint's next message");
             }
         }

@@ -110,6 +110,7 @@ impl<T: Send + Sync> Published<T> {
                 Ok(document)
             }
             Err(problem) => {
+                let problem = einmal::ErrorChain::new(&*problem);
                 tracing::warn!(url, %problem, "a webhook's key can't be fetched");
                 push(&mut failed, (url.to_owned(), clock.monotonic()));
                 or_stale

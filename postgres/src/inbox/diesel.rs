@@ -28,7 +28,12 @@ impl DieselPool {
         E: fmt::Display,
     {
         let boxed = |connection: C| -> Connection { Box::new(connection) };
-        Self(Box::new(move || get(pool.clone()).map_ok(boxed).map_err(|error| error.to_string()).boxed()))
+        Self(Box::new(move || {
+            get(pool.clone())
+                .map_ok(boxed)
+                .map_err(|error| einmal::ErrorChain::from_display(&error).to_string())
+                .boxed()
+        }))
     }
 }
 

@@ -21,7 +21,7 @@ async fn as_told(context: Context) -> Result<(), Failure> {
 
 #[tokio::test]
 async fn a_dead_letter_has_its_handlers_last_error() {
-    let cut = "ä".repeat(MAX_REASON_LEN / 2);
+    let cut = format!("{} … {}", "ä".repeat(126), "ä".repeat(127));
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, letters) = (ManualClock::new(), Letters::default());
         let settings = settings(&clock, &letters).policy(policy().max_run(SECOND).build().unwrap());

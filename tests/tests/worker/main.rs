@@ -19,6 +19,7 @@ mod bounds;
 mod claims;
 mod copies;
 mod dead_letters;
+mod error_chains;
 mod failures;
 mod faults;
 mod ids;

@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use serde_json::Value;
 
 use super::{Flaw, source};
+use crate::error::ErrorChain;
 use crate::message::delivery::Delivery;
 use crate::message::id::MessageId;
 use crate::unwind::{Caught, caught_at, drop_caught, panic_text};
@@ -32,7 +33,7 @@ impl NotNow {
 
 impl<E: Error + Send + Sync + 'static> From<E> for NotNow {
     fn from(error: E) -> Self {
-        Self(error.to_string())
+        Self(ErrorChain::new(&error).to_string())
     }
 }
 
@@ -69,7 +70,9 @@ pub(super) async fn decode(function: &Decode, pointer: &str, delivery: &Delivery
     }
     match ask(&**function, delivery).await {
         Some(Ok(value)) => Ok(source::member(&value, pointer)),
-        Some(Err(Undecoded::Unreadable(why))) => Ok(Err(Flaw::Unreadable(crate::outcome::cut(why)))),
+        Some(Err(Undecoded::Unreadable(why))) => {
+            Ok(Err(Flaw::Unreadable(ErrorChain::from_display(&why).shortened())))
+        }
         Some(Err(Undecoded::NotNow(not_now))) => Err(not_now),
         None => Ok(Err(Flaw::Panicked)),
     }

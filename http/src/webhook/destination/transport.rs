@@ -47,9 +47,7 @@ pub(super) enum NoAnswer {
 
 impl NoAnswer {
     fn of(error: impl Error) -> Self {
-        Self::Unreachable(
-            error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}")),
-        )
+        Self::Unreachable(einmal::ErrorChain::new(&error).to_string())
     }
 }
 
@@ -105,7 +103,9 @@ impl Transport {
             return Err(NoAnswer::Unreachable(format!("its host has answered {}", response.status())));
         }
         let body = beside(&mut connection.io, Limited::new(response.into_body(), max_len).collect()).await;
-        Ok(body.map_err(|error| NoAnswer::Unreachable(error.to_string()))?.to_bytes())
+        Ok(body
+            .map_err(|error| NoAnswer::Unreachable(einmal::ErrorChain::new(&*error).to_string()))?
+            .to_bytes())
     }
 
     async fn finish(

@@ -1,0 +1,102 @@
+//! Turns an error and its `source()` chain into text. Every user error that reaches a log, a health issue or a dead letter
+//! goes through here.
+
+use std::error::Error;
+use std::fmt;
+
+use crate::outcome::MAX_REASON_LEN;
+
+/// A `source()` chain can be cyclic.
+const MAX_DEPTH: usize = 256;
+const SEPARATOR: &str = ": ";
+const GAP: &str = " … ";
+
+/// The text of an error with all its causes, outermost first: `charging the card: connection refused`.
+///
+/// A cause that an outer error already prints is not repeated. Einmal applies this to every error that it is given as an
+/// [`Error`]. Use it yourself where a function only asks for `Display`, such as
+/// [`Undelivered::failed`](crate::relay::Undelivered::failed) or [`Failure::reject`](crate::Failure::reject).
+///
+/// ```
+/// #[derive(Debug, thiserror::Error)]
+/// #[error("charging the card")]
+/// struct Charge(#[source] std::io::Error);
+///
+/// let error = Charge(std::io::ErrorKind::ConnectionRefused.into());
+/// assert_eq!(einmal::ErrorChain::new(&error).to_string(), "charging the card: connection refused");
+/// ```
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct ErrorChain {
+    /// Everything before the root cause.
+    context: String,
+    root: String,
+}
+
+impl ErrorChain {
+    /// The text of `error` and its causes.
+    pub fn new(error: &(dyn Error + '_)) -> Self {
+        Self::default().caused_by(error)
+    }
+
+    /// For an error of which only `Display` is known. `anyhow` and `eyre` print their causes in the alternate form.
+    pub fn from_display(error: &(impl fmt::Display + ?Sized)) -> Self {
+        Self { context: String::new(), root: format!("{error:#}") }
+    }
+
+    /// Appends `error` and its causes.
+    pub fn caused_by(self, error: &(dyn Error + '_)) -> Self {
+        let causes = std::iter::successors(error.source(), |&cause| cause.source()).take(MAX_DEPTH);
+        causes.fold(self.then(error.to_string()), |chain, cause| chain.then(cause.to_string()))
+    }
+
+    /// The text in at most [`MAX_REASON_LEN`] bytes, as a store or a dead letter retains it. A longer text loses its middle,
+    /// so that both the outermost context and the root cause remain.
+    #[must_use]
+    pub fn shortened(&self) -> String {
+        if self.context.is_empty() {
+            return without_middle(&self.root, MAX_REASON_LEN);
+        }
+        let available = MAX_REASON_LEN - SEPARATOR.len();
+        let root = without_middle(&self.root, available - self.context.len().min(available / 3));
+        format!("{}{SEPARATOR}{root}", without_middle(&self.context, available - root.len()))
+    }
+
+    pub(crate) fn then(mut self, cause: String) -> Self {
+        let text = cause.trim();
+        if text.is_empty() || has_phrase(&self.root, text) || has_phrase(&self.context, text) {
+            return self;
+        }
+        if !self.context.is_empty() {
+            self.context.push_str(SEPARATOR);
+        }
+        self.context.push_str(&std::mem::replace(&mut self.root, cause));
+        self
+    }
+}
+
+impl fmt::Display for ErrorChain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let separator = if self.context.is_empty() { "" } else { SEPARATOR };
+        write!(f, "{}{separator}{}", self.context, self.root)
+    }
+}
+
+/// Whether `text` contains `phrase` as whole words. The cause "404" is not yet printed by "order 14045".
+fn has_phrase(text: &str, phrase: &str) -> bool {
+    text.match_indices(phrase).any(|(at, _)| {
+        let before = text.get(..at).unwrap_or_default();
+        let after = text.get(at + phrase.len()..).unwrap_or_default();
+        !before.ends_with(char::is_alphanumeric) && !after.starts_with(char::is_alphanumeric)
+    })
+}
+
+fn without_middle(text: &str, max_len: usize) -> String {
+    if text.len() <= max_len {
+        return text.to_owned();
+    }
+    let available = max_len.saturating_sub(GAP.len());
+    let head = text.get(..text.floor_char_boundary(available / 2)).unwrap_or_default();
+    let tail = text.get(text.ceil_char_boundary(text.len() - (available - head.len()))..).unwrap_or_default();
+    format!("{head}{GAP}{tail}")
+}

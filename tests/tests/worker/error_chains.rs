@@ -1,0 +1,132 @@
+//! A user's error is recorded with all its causes, wherever it becomes text.
+
+use std::error::Error;
+use std::{fmt, io};
+
+use crate::common::seen::Traced;
+use crate::common::*;
+use einmal::relay::Undelivered;
+use einmal::store::queue::{QueueName, Which};
+use einmal::worker::{Lanes, Worker};
+use einmal::{
+    Answers, BatchHandler, Context, DeadLetterError, DedupStore, ErrorChain, Failure, Idempotent,
+    MAX_REASON_LEN, MemoryStore, NotNow, Password,
+};
+use einmal_testkit::{Fate, ManualClock};
+
+const CHAIN: &str = "charging the card: connection refused";
+
+fn refused() -> io::Error {
+    io::ErrorKind::ConnectionRefused.into()
+}
+
+fn charging() -> anyhow::Error {
+    anyhow::Error::new(refused()).context("charging the card")
+}
+
+/// An error that prints this text, and has a cause.
+#[derive(Debug)]
+struct Wrapping(&'static str, io::Error);
+
+impl fmt::Display for Wrapping {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0)
+    }
+}
+
+impl Error for Wrapping {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(&self.1)
+    }
+}
+
+fn wrapping() -> Wrapping {
+    Wrapping("charging the card", refused())
+}
+
+async fn failing(context: Context) -> Result<(), Failure> {
+    Err(match context.payload() {
+        b"anyhow" => Failure::retry(charging()),
+        b"question mark" => wrapping().into(),
+        b"prints its cause" => Wrapping(CHAIN, refused()).into(),
+        b"long" => Failure::retry(charging().context("ä".repeat(2000)).context("order 7")),
+        _ => Failure::reject("declined").because(charging()),
+    })
+}
+
+fn has_logged_chain(traced: &Traced, message: &str) -> bool {
+    let events = traced.events.lock().unwrap();
+    let mut matching = events.iter().filter(|event| event["message"].contains(message));
+    matching.any(|event| event.values().any(|value| value.contains(CHAIN)))
+}
+
+#[tokio::test]
+async fn handler_error_reaches_log_and_dead_letter_with_each_cause_once() {
+    let (traced, clock, letters) = (Traced::listen(), ManualClock::new(), Letters::default());
+    let mut running = start(store(&clock), failing, settings(&clock, &letters), config(Lanes::None));
+    for id in ["anyhow", "question mark", "prints its cause", "rejected", "long"] {
+        assert_eq!(drive(&clock, running.hand.push(delivery(0, id)).wait()).await, Fate::Settled);
+        let error = letters.arrived().pop().unwrap().last_error.unwrap();
+        if id == "long" {
+            assert!(error.starts_with("order 7: ää") && error.ends_with(CHAIN), "{error}");
+            assert!(error.len() <= MAX_REASON_LEN);
+        } else {
+            assert_eq!(error, CHAIN, "{id}");
+        }
+    }
+    assert!(has_logged_chain(&traced, "the handler failed"));
+}
+
+#[tokio::test]
+async fn stored_dead_letter_of_a_rejection_has_the_reason_and_the_causes() {
+    let (clock, store) = (ManualClock::new(), MemoryStore::default());
+    let settings = settings(&clock, &Letters::default()).keep_letters();
+    let mut running = start(store.clone(), failing, settings, config(Lanes::None));
+    drive(&clock, running.hand.push(delivery(0, "rejected")).wait()).await;
+    let queue = QueueName::new(format!("consumer:{SCOPE}")).unwrap();
+    let page = store.queue().unwrap().list(&queue, Which::Dead, None, 10).await.unwrap();
+    assert_eq!(page.entries[0].history.last_error, Some(format!("declined: {CHAIN}")));
+}
+
+#[tokio::test]
+async fn error_of_a_whole_batch_is_logged_with_its_causes() {
+    struct Failing;
+    #[async_trait::async_trait]
+    impl BatchHandler for Failing {
+        async fn handle(&self, _: Vec<Context>) -> Result<Answers, Failure> {
+            Err(Failure::retry(charging()))
+        }
+    }
+    let (traced, clock, letters) = (Traced::listen(), ManualClock::new(), Letters::default());
+    let idempotent = Idempotent::batch(store(&clock), Failing, settings(&clock, &letters)).unwrap();
+    let mut running = run(Worker::new(&idempotent, config(Lanes::Partition)).unwrap());
+    let [_, _, last] = [(0, "a"), (1, "b"), (2, "c")].map(|(at, id)| running.hand.push(delivery(at, id)));
+    drive(&clock, last.wait()).await;
+    assert!(has_logged_chain(&traced, "batch"));
+    assert!(letters.arrived().iter().all(|letter| letter.last_error.as_deref() == Some(CHAIN)));
+}
+
+#[tokio::test]
+async fn errors_of_look_ups_destinations_publishers_and_passwords_show_their_causes() {
+    assert_eq!(NotNow::from(wrapping()).to_string(), CHAIN);
+    assert_eq!(Undelivered::failed(charging()).to_string(), CHAIN);
+    assert_eq!(Undelivered::down(ErrorChain::new(&wrapping())).to_string(), CHAIN);
+    let long = Undelivered::failed(charging().context("x".repeat(2000))).to_string();
+    assert!(long.ends_with(CHAIN) && long.len() <= MAX_REASON_LEN, "{long}");
+    let unpublished = DeadLetterError::new("to S3").with_source(charging()).to_string();
+    assert!(unpublished.contains(&format!("to S3: {CHAIN};")), "{unpublished}");
+    for password in [
+        Password::from_fn(|| async { Err(charging()) }),
+        Password::from_fn(|| async { Err(Box::<dyn Error + Send + Sync>::from(wrapping())) }),
+        Password::from_fn(|| async { Err(io::Error::other(wrapping())) }),
+    ] {
+        let error = password.get().await.unwrap_err().to_string();
+        assert!(error.ends_with(CHAIN), "{error}");
+    }
+}
+
+#[test]
+fn cause_that_is_only_part_of_a_word_in_its_context_is_recorded() {
+    let error = Wrapping("order 14045", io::Error::other("404"));
+    assert_eq!(ErrorChain::new(&error).to_string(), "order 14045: 404");
+}
