@@ -78,6 +78,16 @@ fn meaning(state: &str) -> Meaning {
 
 /// What an error of the store's own calls means.
 pub(crate) fn trouble(error: tokio_postgres::Error) -> Trouble {
+    if error.as_db_error().and_then(|db| db.routine()) == Some("CheckCmdReplicaIdentity") {
+        let message = format!(
+            "{}; call `einmal_postgres::migrate` as the owner of the tables, or run the SQL of `additive_migrations`",
+            words(&error)
+        );
+        return Trouble {
+            said: Some(error),
+            ..Trouble::new(StoreErrorKind::Unavailable, Cause::Refused, message)
+        };
+    }
     let (kind, cause) = match error.as_db_error().map(|db| meaning(db.code().code())) {
         Some(Meaning::Contended) => (StoreErrorKind::Unavailable, Cause::Contended),
         Some(Meaning::TooLong) => (StoreErrorKind::Unavailable, Cause::Refused),

@@ -1,5 +1,7 @@
 //! Tables and functions: how they get there, and what is said when they are not.
 
+pub(crate) mod additive;
+
 use einmal::store::queue::MAX_RUN;
 use einmal::{StoreError, StoreErrorKind};
 use tokio_postgres::IsolationLevel;
@@ -12,6 +14,10 @@ use crate::pool::Connections;
 /// The oldest server whose words are all understood, as in `server_version_num`.
 const OLDEST_SERVER: i32 = 140_000;
 
+/// A step may have a large table to go through, and each process waits for the one that is migrating already.
+const MIGRATION_LOCK: &str =
+    "SET LOCAL statement_timeout = 0; SELECT pg_advisory_xact_lock(hashtext('einmal migrations'))";
+
 /// One step of the schema.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -22,7 +28,7 @@ pub struct Migration {
     pub sql: String,
 }
 
-/// A released one is never changed: the next is added behind it, and ends with the new version for `meta`.
+/// These never change, and released workers refuse any other version. Put new changes into [`additive`].
 const MIGRATIONS: &[&[&str]] = &[&[
     include_str!("sql/1_tables.sql"),
     include_str!("sql/2_claim.sql"),
@@ -73,11 +79,12 @@ pub fn queue_migrations(config: &PostgresConfig) -> Vec<Migration> {
 /// `max_keys` has the records counted by scope. All other calls of the store wait for that.
 ///
 /// A role that may not create in a schema that is otherwise up to date leaves the queue as it is, with a warning: a program
-/// that sends nothing needs none.
+/// that sends nothing needs none. The [additive steps](crate::additive_migrations) come last. They are also skipped with a
+/// warning if the role doesn't own the tables, or if another session keeps a table locked.
 ///
 /// # Errors
 /// When the server can't be reached or does not allow it, or when records are to be counted and a `VACUUM` is at their
-/// table for more than three seconds. Nothing was changed.
+/// table for more than three seconds. No step is ever applied in part.
 pub async fn migrate(config: &PostgresConfig) -> Result<(), StoreError> {
     steps(config).await.map_err(|trouble| trouble.error)
 }
@@ -89,9 +96,7 @@ async fn steps(config: &PostgresConfig) -> Result<(), Trouble> {
     let transaction = client.build_transaction().isolation_level(IsolationLevel::ReadCommitted);
     let transaction = transaction.start().await.map_err(trouble)?;
     let run = async |sql: &str| transaction.batch_execute(sql).await.map_err(trouble);
-    // A step may have a large table to go through, and each waits for who is at it already.
-    run("SET LOCAL statement_timeout = 0; SELECT pg_advisory_xact_lock(hashtext('einmal migrations'))")
-        .await?;
+    run(MIGRATION_LOCK).await?;
     let schema = &config.names.schema;
     // Asked first: whoever may not make schemas may still fill one.
     let there = transaction
@@ -132,7 +137,8 @@ async fn steps(config: &PostgresConfig) -> Result<(), Trouble> {
     if config.bounds.of_scopes() {
         run(&config.names.write_into("SELECT @@recount(true) FROM @@meta m WHERE NOT m.by_scope")).await?;
     }
-    transaction.commit().await.map_err(trouble)
+    transaction.commit().await.map_err(trouble)?;
+    additive::apply(&mut client, &config.names).await
 }
 
 /// Says in one sentence what is missing.
@@ -177,5 +183,5 @@ pub(crate) async fn probe(connections: &Connections, config: &PostgresConfig) ->
             ));
         }
     }
-    Ok(())
+    additive::log_pending(connections, names).await
 }

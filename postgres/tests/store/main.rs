@@ -11,6 +11,7 @@
 mod common;
 
 mod abandoned;
+mod additive;
 mod batches;
 mod blame;
 mod bounds;

@@ -1,5 +1,6 @@
 //! A store in a schema of its own, whose time is in the test's hands.
 
+pub(crate) mod database;
 pub(crate) mod own;
 pub(crate) mod pooler;
 pub(crate) mod proxy;
@@ -130,7 +131,7 @@ pub(crate) async fn refused(config: PostgresConfig) -> String {
     error.to_string()
 }
 
-async fn connect(address: &str) -> Client {
+pub(crate) async fn connect(address: &str) -> Client {
     let (client, connection) = tokio_postgres::connect(address, NoTls).await.unwrap();
     tokio::spawn(connection);
     client

@@ -1,0 +1,151 @@
+//! Additive schema steps: changes that leave `meta.version` and `queue_meta.version` alone.
+//!
+//! Released workers refuse any version but their own, even while they run, so the versions never change. A step must keep
+//! every released statement working, and the store must work without it, because an administrator may apply it later.
+//!
+//! A step is recorded as a marker function, `step_<name>()`, and not as a row. Every role can find a function in the
+//! catalog without a new privilege. The marker also travels with the schema: logical replication copies rows but no DDL,
+//! so a row would claim a step on a subscriber that lacks it, and a new table would stop an existing subscription.
+
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, Row};
+
+use super::MIGRATION_LOCK;
+use crate::config::{Names, PostgresConfig};
+use crate::error::{Trouble, is_contended, trouble};
+use crate::pool::Connections;
+
+/// An optional schema change that workers of earlier releases tolerate. See [`additive_migrations`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AdditiveMigration {
+    /// A stable name. Once the step is applied, the schema has a function `step_<name>()`.
+    pub name: &'static str,
+    /// One statement. It does nothing if the step is already applied, or if it concerns a queue that doesn't exist.
+    pub sql: String,
+}
+
+struct Step {
+    /// At most 26 bytes, so that the marker's name fits into 63 bytes with the longest prefix.
+    name: &'static str,
+    /// The step applies only where this table exists.
+    requires: &'static str,
+    /// PL/pgSQL statements, each with its semicolon.
+    sql: &'static str,
+}
+
+/// Append new steps at the end, and never change a released one.
+const STEPS: &[Step] = &[
+    // A publication makes PostgreSQL refuse updates of a table that has neither a primary key nor a replica identity.
+    Step { name: "replica_identity", requires: "meta", sql: "ALTER TABLE @@meta REPLICA IDENTITY FULL;" },
+    Step {
+        name: "queue_replica_identity",
+        requires: "queue_meta",
+        sql: "ALTER TABLE @@queue_meta REPLICA IDENTITY FULL;",
+    },
+];
+
+/// Workers queue up behind a step that waits for a lock, so the first wait is shorter than their own lock timeout.
+const LOCK_TIMEOUTS: [&str; 3] = ["50ms", "250ms", "1s"];
+
+impl Step {
+    /// An SQL condition.
+    fn is_pending(&self) -> String {
+        let Self { name, requires, .. } = self;
+        format!("to_regclass('@@{requires}') IS NOT NULL AND to_regprocedure('@@step_{name}()') IS NULL")
+    }
+
+    fn statement(&self, names: &Names) -> String {
+        let (Self { name, sql, .. }, is_pending) = (self, self.is_pending());
+        names.write_into(&format!(
+            "DO $step$ BEGIN IF {is_pending} THEN\n{sql}\n\
+             CREATE FUNCTION @@step_{name}() RETURNS boolean LANGUAGE sql IMMUTABLE AS 'SELECT true';\n\
+             END IF; END $step$;"
+        ))
+    }
+}
+
+/// The additive steps, for a database whose tables are managed by its administrators. Run them in order, as the owner of
+/// the tables, after [`migrations`](crate::migrations) and [`queue_migrations`](crate::queue_migrations).
+///
+/// They change neither schema version, so workers of earlier releases keep running. Running a step again is harmless,
+/// and the store works without them.
+#[must_use]
+pub fn additive_migrations(config: &PostgresConfig) -> Vec<AdditiveMigration> {
+    STEPS
+        .iter()
+        .map(|step| AdditiveMigration { name: step.name, sql: step.statement(&config.names) })
+        .collect()
+}
+
+/// The steps that apply to this schema and have not been applied.
+async fn pending(connections: &Connections, names: &Names) -> Result<Vec<&'static Step>, Trouble> {
+    let conditions: Vec<_> = STEPS.iter().map(Step::is_pending).collect();
+    let rows =
+        connections.query(&names.write_into(&format!("SELECT {}", conditions.join(", "))), &[]).await?;
+    let is_pending = |index: usize| rows.first().is_some_and(|row: &Row| row.try_get(index).unwrap_or(false));
+    Ok(STEPS.iter().enumerate().filter(|(index, _)| is_pending(*index)).map(|(_, step)| step).collect())
+}
+
+/// Logs the steps that an administrator has yet to apply.
+pub(super) async fn log_pending(connections: &Connections, names: &Names) -> Result<(), Trouble> {
+    let steps: Vec<_> = pending(connections, names).await?.iter().map(|step| step.name).collect();
+    if !steps.is_empty() {
+        tracing::info!(
+            schema = names.schema,
+            ?steps,
+            "optional schema steps are not applied: call `migrate` as the owner of the tables, or run the SQL of \
+             `additive_migrations`"
+        );
+    }
+    Ok(())
+}
+
+/// Applies each pending step in its own transaction. It stops with a warning at a step that this role may not apply, or
+/// whose table stays locked, because later steps may build on that step.
+pub(super) async fn apply(client: &mut Client, names: &Names) -> Result<(), Trouble> {
+    for step in STEPS {
+        let mut lock_timeouts = LOCK_TIMEOUTS.into_iter().peekable();
+        while let Some(lock_timeout) = lock_timeouts.next() {
+            let Err(error) = apply_one(client, names, step, lock_timeout).await else { break };
+            let remedy = match error.code() {
+                Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
+                    "have the owner of the tables run the SQL of `additive_migrations`"
+                }
+                Some(state) if is_contended(state.code()) && lock_timeouts.peek().is_some() => continue,
+                Some(state) if is_contended(state.code()) => "the next call of `migrate` tries again",
+                _ => return Err(trouble(error)),
+            };
+            tracing::warn!(
+                schema = names.schema,
+                step = step.name,
+                error = %trouble(error).error,
+                "an optional schema step was not applied, and the store works without it: {remedy}"
+            );
+            return Ok(());
+        }
+    }
+    Ok(())
+}
+
+async fn apply_one(
+    client: &mut Client,
+    names: &Names,
+    step: &Step,
+    lock_timeout: &str,
+) -> Result<(), tokio_postgres::Error> {
+    let is_pending = names.write_into(&format!("SELECT WHERE {}", step.is_pending()));
+    if client.query_typed(&is_pending, &[]).await?.is_empty() {
+        return Ok(());
+    }
+    let transaction = client.transaction().await?;
+    transaction.batch_execute(MIGRATION_LOCK).await?;
+    transaction
+        .query_typed("SELECT set_config('lock_timeout', $1, true)", &[(&lock_timeout, Type::TEXT)])
+        .await?;
+    transaction.batch_execute(&step.statement(names)).await?;
+    transaction.commit().await?;
+    tracing::info!(schema = names.schema, step = step.name, "an additive schema step was applied");
+    Ok(())
+}
