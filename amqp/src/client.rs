@@ -12,6 +12,7 @@ pub(crate) mod delivery_limit;
 pub(crate) mod drain;
 pub(crate) mod expected;
 pub(crate) mod lost;
+mod origin;
 pub(crate) mod prefetch;
 pub(crate) mod publisher;
 pub(crate) mod queues;

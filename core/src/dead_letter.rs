@@ -120,6 +120,8 @@ impl DeadLetter {
     /// not for the next one.
     pub const HEADER_PREFIX: &'static str = "einmal-";
 
+    pub(crate) const ID_HEADER: &'static str = "einmal-letter-id";
+
     /// A header of a message that was [given back](crate::operator): how often that was done.
     pub const REDRIVES: &'static str = "einmal-redrives";
 
@@ -136,7 +138,7 @@ impl DeadLetter {
         let micros = |at: Timestamp| at.as_micros().to_string();
         let source = if position.offset().is_some() { "einmal-topic" } else { "einmal-queue" };
         let all = [
-            ("einmal-letter-id", Some(self.id.clone())),
+            (Self::ID_HEADER, Some(self.id.clone())),
             ("einmal-reason", Some(self.reason.code().to_owned())),
             ("einmal-detail", self.reason.detail().map(str::to_owned)),
             ("einmal-last-error", self.last_error.clone()),

@@ -37,7 +37,7 @@ mod ticket;
 mod worker;
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -46,6 +46,9 @@ use crate::clock::{Clock, timeout};
 use crate::error::{StoreError, StoreErrorKind, no_answer};
 use crate::message::id::{DedupKey, InvalidId, MessageId, Scope};
 use crate::names;
+use crate::message::delivery::Position;
+use crate::message::origin::Origin;
+use crate::origins::{Arrival, Tracker};
 use crate::outbox::{Bound, Message, Open};
 use crate::store::local::User;
 use crate::store::queue::{self, AcceptAnswer, AcceptRequest, Entry, QueueName, QueueStore};
@@ -113,6 +116,8 @@ struct Shared {
     /// Knows whether there is room, and wakes the worker.
     room: Arc<Open>,
     is_alarmed: AtomicBool,
+    /// With the position that names this queue as an origin.
+    origins: Option<(Tracker, Position)>,
 }
 
 impl fmt::Debug for Jobs {
@@ -190,6 +195,7 @@ impl Jobs {
     /// When its id can't be used.
     pub fn message(&self, job: Job) -> Result<Message, JobError> {
         let (key, delay) = (self.key(&job.id)?, job.delay(&*self.shared.clock)?);
+        self.observe_origin(&job);
         Ok(Message::of(self.name().to_owned(), job.content(&key), delay))
     }
 
@@ -206,9 +212,22 @@ impl Jobs {
         Ok(DedupKey::new(self.scope.clone(), MessageId::new(id)?))
     }
 
+    /// Duplicates are dropped here and never reach a worker, so this is where two origins of a scope meet.
+    fn observe_origin(&self, job: &Job) {
+        static JOB_QUEUE: LazyLock<Origin> = LazyLock::new(|| {
+            Origin::new("job queue", None::<String>).separated_by("give each its own scope")
+        });
+        let Some((origins, position)) = &self.shared.origins else { return };
+        // A webhook receiver is the same origin whether it accepts its events first or handles them directly.
+        let own = job.origin.as_ref().filter(|origin| origin.0.separated_by.is_some());
+        let origin = Some(own.unwrap_or(&JOB_QUEUE));
+        origins.observe(&Arrival { scope: &self.scope, position, origin, id_has_source: false });
+    }
+
     fn request(&self, job: Job) -> Result<AcceptRequest, JobError> {
         let (key, delay, fingerprint) =
             (self.key(&job.id)?, job.delay(&*self.shared.clock)?, job.fingerprint());
+        self.observe_origin(&job);
         let entry = job::entry(&self.shared.queue, &key, &job.content(&key), delay)?;
         Ok(AcceptRequest { key, fingerprint, failed_in: None, entry })
     }

@@ -108,6 +108,7 @@ mod clock;
 mod error;
 mod metric;
 pub mod names;
+mod origins;
 mod outcome;
 mod stop;
 mod unwind;
@@ -129,6 +130,7 @@ pub use message::id::{DedupKey, InvalidId, MAX_LEN, MAX_PREFIX_LEN, MessageId, S
 pub use message::identify::{
     CustomId, Decode, IdSource, Identify, LookupId, MissingIdPolicy, NoId, NotNow, Tombstones, Undecoded,
 };
+pub use message::origin::Origin;
 pub use mode::{Mode, ModeSwitch};
 pub use outcome::{FailReason, Failed, MAX_REASON_LEN, Outcome, StoredResult};
 pub use policy::{Backoff, Policy, PolicyBuilder};

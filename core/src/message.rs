@@ -5,6 +5,7 @@ pub(crate) mod delivery;
 pub(crate) mod fingerprint;
 pub(crate) mod id;
 pub(crate) mod identify;
+pub(crate) mod origin;
 pub(crate) mod payload;
 mod trace_context;
 
@@ -22,17 +23,23 @@ pub(crate) struct Message {
     /// Set once. `None` while a look-up has no answer.
     identified: Option<Identified>,
     observed: AtomicBool,
+    /// False for a stored dead letter, whose position says nothing about what feeds the scope.
+    is_delivered: bool,
 }
 
 impl Message {
     pub(crate) const fn new(delivery: Delivery) -> Self {
-        Self { delivery, identified: None, observed: AtomicBool::new(false) }
+        Self { delivery, identified: None, observed: AtomicBool::new(false), is_delivered: true }
+    }
+
+    pub(crate) const fn from_dead_letter(delivery: Delivery) -> Self {
+        Self { delivery, identified: None, observed: AtomicBool::new(false), is_delivered: false }
     }
 
     /// Finds out what it is, unless that is known.
     pub(crate) async fn identify(&mut self, identifier: &Identifier) -> Result<(), NotNow> {
         if self.identified.is_none() {
-            self.identified = Some(identifier.ask(&self.delivery).await?);
+            self.identified = Some(identifier.ask(&self.delivery, self.is_delivered).await?);
         }
         Ok(())
     }

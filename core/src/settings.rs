@@ -15,6 +15,7 @@ use crate::metric::Metric;
 use crate::mode::{Mode, ModeSwitch};
 use crate::names;
 use crate::operator::tables::of_consumer;
+use crate::origins::Tracker;
 use crate::outbox::{Open, Outbox};
 use crate::policy::Policy;
 use crate::store::DedupStore;
@@ -226,13 +227,16 @@ impl Settings {
         let store = User::new(store, self.policy.only_process(), Arc::clone(&clock), self.mode.clone());
         let client = Client { store, clock, lease, scope_label: Arc::clone(&scope_label) };
         let Self { identify, fingerprint, tombstones, .. } = self;
+        let (retention, is_shared) = (self.policy.rules().retention, identify.is_shared_across_origins());
+        let origins =
+            Tracker::new(Arc::clone(&client.store), Arc::clone(&self.clock), self.mode.clone(), retention, is_shared);
         let recovers = self.recover.is_some() || self.policy.on_unknown() == OnUnknown::Park;
         Ok(Flow {
             clock: self.clock,
             policy: self.policy,
             mode: self.mode,
             retry_rejected: self.retry_rejected,
-            identifier: Identifier { scope, identify, fingerprint, tombstones, queue },
+            identifier: Identifier { scope, identify, fingerprint, tombstones, queue, origins },
             of_jobs,
             recover: self.recover,
             leases: Leases::new(client.clone(), recovers),

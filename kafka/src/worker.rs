@@ -107,10 +107,6 @@ impl Adapter for KafkaConfig {
         self.group()
     }
 
-    fn reads_several(&self) -> bool {
-        self.topics().len() > 1 || self.topics().iter().any(|topic| topic.starts_with('^'))
-    }
-
     fn join(
         mut self,
         chosen: Chosen<DeadLetterTopic>,

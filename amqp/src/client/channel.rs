@@ -56,6 +56,7 @@ pub(crate) struct Serving {
     pub(crate) delivery_limit: Mutex<Option<DeliveryLimit>>,
     /// Whether the queue has a single active consumer, if that is known.
     pub(crate) single_active: OnceLock<bool>,
+    pub(crate) origin: OnceLock<einmal::Origin>,
     pub(crate) intake: Arc<Intake>,
     pub(crate) means: Arc<Means>,
     pub(crate) replies: TaskTracker,
@@ -102,6 +103,9 @@ impl Serving {
         };
         if let Err(ended) = self.check_delays().await {
             return ended;
+        }
+        if self.origin.get().is_none() {
+            let _ = self.origin.set(super::origin::origin(&self.broker, &self.config).await);
         }
         if let Some(queues) = &self.config.queues {
             match queues.declare(&self.broker, &connection, &self.config, self.letters.as_ref()).await {
@@ -241,6 +245,7 @@ impl Serving {
             return Err(Lost::Misnumbered);
         }
         let delivery = message::take(Arc::clone(&self.config.queue), &self.config.order_key, &mut native);
+        let delivery = self.origin.get().cloned().into_iter().fold(delivery, Delivery::with_origin);
         out.acks.delivered(native.acker);
         match out.delivery_limit.left(&delivery) {
             Left::None => self.renew(tag, delivery, out),

@@ -135,6 +135,7 @@ impl AmqpConsumer {
             in_order,
             delivery_limit: Mutex::new(None),
             single_active: OnceLock::new(),
+            origin: OnceLock::new(),
             intake: Arc::clone(&intake),
             means: Arc::new(means),
             replies,

@@ -55,12 +55,14 @@ impl Frame {
 impl Wire {
     /// What the broker says of itself before anybody has logged in.
     pub(crate) async fn version(broker: &Broker) -> Result<String, Trouble> {
+        Self::server_property(broker, "version").await?.ok_or_else(|| odd("its version"))
+    }
+
+    pub(crate) async fn server_property(broker: &Broker, name: &str) -> Result<Option<String>, Trouble> {
         let (_, start, _) = Self::begin(broker).await?;
-        match start.server_properties.inner().get("version") {
-            Some(AMQPValue::LongString(version)) => {
-                Ok(String::from_utf8_lossy(version.as_bytes()).into_owned())
-            }
-            _ => Err(odd("its version")),
+        match start.server_properties.inner().get(name) {
+            Some(AMQPValue::LongString(text)) => Ok(Some(String::from_utf8_lossy(text.as_bytes()).into_owned())),
+            _ => Ok(None),
         }
     }
 

@@ -12,7 +12,7 @@ pub(crate) struct Address {
     pub(crate) first: AMQPUri,
     others: Vec<AMQPUri>,
     /// `amqp://app:4711/x@broker` names a virtual host `x@broker`, or has the password `4711/x`.
-    is_ambiguous: bool,
+    pub(crate) is_ambiguous: bool,
     query: String,
 }
 

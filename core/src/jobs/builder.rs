@@ -8,6 +8,9 @@ use crate::clock::{Clock, SystemClock};
 use crate::error::{InvalidSetting, within};
 use crate::message::id::{MAX_LEN, Scope};
 use crate::mode::ModeSwitch;
+use crate::message::delivery::Position;
+use crate::origins::Tracker;
+use crate::policy::Policy;
 use crate::outbox::{Bound, Open, Outbox};
 use crate::store::DedupStore;
 use crate::store::local::User;
@@ -22,6 +25,8 @@ pub struct JobsBuilder {
     name: String,
     bound: Bound,
     has_reserve: bool,
+    is_shared_across_origins: bool,
+    tracks_origins: bool,
     clock: Arc<dyn Clock>,
 }
 
@@ -34,6 +39,8 @@ impl Jobs {
             name: name.into(),
             bound: Bound::default(),
             has_reserve: false,
+            is_shared_across_origins: false,
+            tracks_origins: true,
             clock: Arc::new(SystemClock),
         }
     }
@@ -44,7 +51,7 @@ impl Jobs {
             (&flow.client.store, flow.identifier.queue.clone(), Arc::clone(&flow.clock));
         let room = Open::new(Outbox::new([queue.as_str()]), store.inner(), Arc::clone(&clock)).ok()?;
         let (store, room, is_alarmed) = (Arc::clone(store), Arc::new(room), AtomicBool::new(false));
-        let shared = Shared { store, queue, clock, bound: Bound::default(), room, is_alarmed };
+        let shared = Shared { store, queue, clock, bound: Bound::default(), room, is_alarmed, origins: None };
         Some(Self { shared: Arc::new(shared), scope: flow.identifier.scope.clone() })
     }
 }
@@ -69,6 +76,20 @@ impl JobsBuilder {
         self
     }
 
+    /// Declares that an ID means the same operation here and in every other queue or worker that uses
+    /// [its scope](Jobs::in_scope): see [`Identify::shared_across_origins`](crate::Identify::shared_across_origins).
+    pub const fn shared_across_origins(mut self) -> Self {
+        self.is_shared_across_origins = true;
+        self
+    }
+
+    /// For the HTTP layer, which has a scope for each caller, and shares it among all routes by design.
+    #[doc(hidden)]
+    pub const fn without_origin_tracking(mut self) -> Self {
+        self.tracks_origins = false;
+        self
+    }
+
     /// Where time comes from.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
@@ -80,7 +101,7 @@ impl JobsBuilder {
     /// # Errors
     /// When the store has no queue, or name or bound can't be used.
     pub fn build(self) -> Result<Jobs, InvalidSetting> {
-        let Self { store, prefix, name, bound, has_reserve, clock } = self;
+        let Self { store, prefix, name, bound, has_reserve, clock, is_shared_across_origins, tracks_origins } = self;
         crate::store::queue_of(&*store, "work that is accepted first")?;
         within("bound.messages", &bound.messages, 1..=u64::MAX)?;
         within("bound.bytes", &bound.bytes, 1..=u64::MAX)?;
@@ -100,8 +121,14 @@ impl JobsBuilder {
         outbox = if has_reserve { outbox.total(Bound::NONE) } else { outbox.total_at_least(times(2)) };
         let room = Arc::new(Open::new(outbox, Arc::clone(&store), Arc::clone(&clock))?.of_jobs());
         let store = User::new(store, false, Arc::clone(&clock), ModeSwitch::default());
+        let origins = tracks_origins.then(|| {
+            // The retention is a setting of the queue's worker, which may run in another process.
+            let (mode, retention) = (ModeSwitch::default(), Policy::default().rules().retention);
+            let tracker = Tracker::new(Arc::clone(&store), Arc::clone(&clock), mode, retention, is_shared_across_origins);
+            (tracker, Position::in_queue(queue.as_str()))
+        });
         Ok(Jobs {
-            shared: Arc::new(Shared { store, queue, clock, bound, room, is_alarmed: AtomicBool::new(false) }),
+            shared: Arc::new(Shared { store, queue, clock, bound, room, is_alarmed: AtomicBool::new(false), origins }),
             scope,
         })
     }

@@ -13,6 +13,7 @@ use crate::claim::Fence;
 use crate::clock::Clock;
 use crate::message::delivery::{Delivery, Position};
 use crate::message::fingerprint::Fingerprint;
+use crate::message::origin::Origin;
 use crate::message::id::DedupKey;
 use crate::outbox::{Content, MAX_DELAY};
 use crate::store::queue::{Entry, EntryId, QueueName};
@@ -33,6 +34,8 @@ pub struct Job {
     start: Start,
     /// Where it is not that of the payload.
     fingerprint: Option<Option<Fingerprint>>,
+    /// Of the delivery that it was made of. It is not stored.
+    pub(super) origin: Option<Origin>,
 }
 
 #[derive(Clone, Copy)]
@@ -45,7 +48,7 @@ impl Job {
     /// `id` names the work: 1 to 255 bytes without control characters. The same id again is the same job.
     pub fn new(id: impl Into<String>, payload: impl Into<Bytes>) -> Self {
         let (id, payload) = (id.into(), Some(payload.into()));
-        Self { id, payload, headers: Vec::new(), start: Start::After(Duration::ZERO), fingerprint: None }
+        Self { id, payload, headers: Vec::new(), start: Start::After(Duration::ZERO), fingerprint: None, origin: None }
     }
 
     /// With `value` as JSON.
@@ -61,7 +64,8 @@ impl Job {
         let headers = delivery.headers().iter();
         let headers =
             headers.map(|(name, value)| (name.as_ref().to_owned(), value.clone().unwrap_or_default()));
-        Self { payload: delivery.payload().cloned(), headers: headers.collect(), ..Self::new(id, "") }
+        let origin = delivery.origin().cloned();
+        Self { payload: delivery.payload().cloned(), headers: headers.collect(), origin, ..Self::new(id, "") }
     }
 
     /// With one more header, which its handler finds in the [delivery](crate::Context::delivery).

@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use crate::clock::Timestamp;
 use crate::jobs::Ticket;
+use crate::message::origin::Origin;
 use crate::message::trace_context;
 
 /// Where a delivery stands in its source. Enough to find it again, and to name a dead letter by.
@@ -81,6 +82,7 @@ struct Parts {
     key: Option<Bytes>,
     headers: Vec<Header>,
     position: Position,
+    origin: Option<Origin>,
     attempt_hint: Option<u32>,
     sent_at: Option<Timestamp>,
     original: Option<Arc<dyn Any + Send + Sync>>,
@@ -113,6 +115,7 @@ impl Delivery {
             key,
             headers,
             position,
+            origin: None,
             attempt_hint,
             sent_at,
             original,
@@ -130,6 +133,17 @@ impl Delivery {
     #[must_use]
     pub fn with_headers(self, headers: Vec<Header>) -> Self {
         self.change(|parts| parts.headers = headers)
+    }
+
+    /// With the system that it comes from, such as its cluster.
+    #[must_use]
+    pub fn with_origin(mut self, origin: Origin) -> Self {
+        Arc::make_mut(&mut self.0).origin = Some(origin);
+        self
+    }
+
+    pub(crate) fn origin(&self) -> Option<&Origin> {
+        self.0.origin.as_ref()
     }
 
     /// With the broker's count of attempts, from 1. A hint for people: Einmal counts for itself.

@@ -63,6 +63,7 @@ pub struct Identify {
     last: Option<IdSource>,
     missing: MissingIdPolicy,
     per_topic: bool,
+    shared_across_origins: bool,
     normalized: bool,
 }
 
@@ -100,6 +101,7 @@ impl Identify {
             last: None,
             missing: MissingIdPolicy::default(),
             per_topic: false,
+            shared_across_origins: false,
             normalized: false,
         }
     }
@@ -122,6 +124,16 @@ impl Identify {
         self
     }
 
+    /// Declares that an ID means the same operation in every topic, queue and cluster that feeds the scope, as UUIDs do.
+    ///
+    /// Without it, Einmal warns when it sees two such [origins](crate::Origin) in one scope. It changes no key. To separate
+    /// the origins instead, see [`per_topic`](Self::per_topic).
+    #[must_use]
+    pub const fn shared_across_origins(mut self) -> Self {
+        self.shared_across_origins = true;
+        self
+    }
+
     /// Makes one id of its spellings: quotes and white space around it are taken off, and a GUID in braces, in
     /// capitals or without dashes is written in small letters with dashes.
     ///
@@ -133,12 +145,8 @@ impl Identify {
         self
     }
 
-    /// Whether its ids can be of the kind that is counted in each topic, and are not kept apart.
-    pub(crate) fn mixes_topics(&self) -> bool {
-        let is_counted = |source: &IdSource| {
-            matches!(source, IdSource::JsonPointer(_) | IdSource::RecordKey) || source.is_function()
-        };
-        !self.per_topic && self.sources.iter().any(is_counted)
+    pub(crate) const fn is_shared_across_origins(&self) -> bool {
+        self.shared_across_origins
     }
 
     pub(crate) const fn is_per_topic(&self) -> bool {

@@ -18,6 +18,7 @@ use crate::store::queue::{Counts, Entry, EntryId, History, Listed, QueueName, Wh
 const OWN: &str = "einmal:";
 pub(super) const ARCHIVE: &str = "einmal:archive";
 pub(super) const AUDIT: &str = "einmal:audit";
+pub(crate) const ORIGINS: &str = "einmal:origins";
 pub(super) const REDRIVES: &str = "einmal:redrives:";
 pub(super) const REPORTS: &str = "einmal:reports";
 pub(super) const WATCHERS: &str = "einmal:watchers";
@@ -40,7 +41,7 @@ pub(crate) fn redrives_of(queue: &QueueName) -> QueueName {
     named(REDRIVES, queue.as_str())
 }
 
-pub(super) fn table(name: &str) -> QueueName {
+pub(crate) fn table(name: &str) -> QueueName {
     named(name, "")
 }
 
@@ -68,7 +69,7 @@ pub(super) fn unwritable() -> StoreError {
 }
 
 /// Reads a list page by page.
-pub(super) struct Rows<'a> {
+pub(crate) struct Rows<'a> {
     operator: &'a Operator,
     queue: QueueName,
     which: Which,
@@ -100,7 +101,7 @@ impl Rows<'_> {
         Ok(None)
     }
 
-    pub(super) async fn all(mut self) -> Result<Vec<Listed>, StoreError> {
+    pub(crate) async fn all(mut self) -> Result<Vec<Listed>, StoreError> {
         let mut all = Vec::new();
         while let Some(row) = self.next().await? {
             all.push(row);
@@ -117,17 +118,17 @@ impl Operator {
         }
     }
 
-    pub(super) fn rows(&self, queue: QueueName, which: Which) -> Rows<'_> {
+    pub(crate) fn rows(&self, queue: QueueName, which: Which) -> Rows<'_> {
         Rows { operator: self, queue, which, read: VecDeque::new(), after: self.has_queue().then_some(None) }
     }
 
-    pub(super) async fn append(&self, name: &str, value: &(impl Serialize + Sync)) -> Result<(), StoreError> {
+    pub(crate) async fn append(&self, name: &str, value: &(impl Serialize + Sync)) -> Result<(), StoreError> {
         let row = row(table(name), serde_json::to_vec(value).map_err(|_| unwritable())?.into());
         self.call(self.queue()?.bury(row, "row".to_owned(), History::default())).await
     }
 
     /// How many of them there were.
-    pub(super) async fn remove(&self, queue: &QueueName, numbers: &[u64]) -> Result<u64, StoreError> {
+    pub(crate) async fn remove(&self, queue: &QueueName, numbers: &[u64]) -> Result<u64, StoreError> {
         let mut removed = 0;
         for numbers in numbers.chunks(PAGE) {
             removed += self.call(self.queue()?.discard(queue, numbers.to_vec())).await?;

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
-use crate::message::id::Scope;
+use crate::origins::Registry;
 use crate::store::queue::QueueName;
 use crate::worker::HealthCell;
 use held::Keys;
@@ -33,8 +33,7 @@ struct State {
     keys: Keys,
     upkeep: Upkeep,
     health: HealthCell,
-    /// Scopes that are the names of consumers, and which kind of consumer had each first.
-    named: Mutex<HashMap<Scope, &'static str>>,
+    origins: Registry,
     arrivals: Mutex<HashMap<QueueName, Arc<Notify>>>,
 }
 
@@ -44,6 +43,10 @@ impl LocalState {
     #[must_use]
     pub fn health(&self) -> &HealthCell {
         &self.0.health
+    }
+
+    pub(crate) fn origins(&self) -> &Registry {
+        &self.0.origins
     }
 
     /// By this, who stores entries wakes who takes them.

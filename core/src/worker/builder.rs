@@ -1,7 +1,5 @@
 //! What every adapter's worker is built of: an adapter adds its broker.
 
-use std::any::type_name;
-
 use crate::error::InvalidSetting;
 use crate::handler::{BatchHandler, BatchTxHandler, Context, Failure, Handler, Recovered, Run, TxHandler};
 use crate::idempotent::Idempotent;
@@ -30,7 +28,8 @@ pub trait Adapter: Sized {
     /// Who must not repeat the work unless another scope is set: the consumer group, or the queue.
     fn scope(&self) -> &str;
 
-    /// Whether its messages can come from more than one topic or queue.
+    /// Whether its messages can come from more than one topic or queue. Nothing depends on this any more: the worker
+    /// observes the [origins](crate::Origin) of its deliveries.
     fn reads_several(&self) -> bool {
         false
     }
@@ -222,8 +221,7 @@ impl<A: Adapter> WorkerBuilder<A> {
         idempotent: impl FnOnce(Settings) -> Result<Idempotent<S, H>, InvalidSetting>,
     ) -> Result<A::Worker, A::Error> {
         let Self { adapter, scope, mut chosen } = self;
-        let (is_named, reads_several, has_broker) =
-            (scope.is_none(), adapter.reads_several(), adapter.has_broker());
+        let has_broker = adapter.has_broker();
         let scope = match scope {
             Some(scope) => scope,
             None => Scope::new(adapter.scope()).map_err(|error| {
@@ -241,22 +239,6 @@ impl<A: Adapter> WorkerBuilder<A> {
                 tracing::warn!(
                     "the store is this process's alone, and does not follow a message that is delivered to another \
                      one: there it can run once more. Run one worker process, or take a shared store"
-                );
-            }
-            let flow = &idempotent.flow;
-            let (scope, identify) = (&flow.identifier.scope, &flow.identifier.identify);
-            if reads_several && identify.mixes_topics() {
-                tracing::warn!(
-                    %scope,
-                    "several topics are read, and ids are taken from payloads or record keys: where each topic counts \
-                     its own, order 1 is taken for a repeat of customer 1. `Identify::per_topic` keeps them apart"
-                );
-            }
-            if is_named && !identify.is_per_topic() && flow.client.store.shares_name(scope, type_name::<A>()) {
-                tracing::warn!(
-                    %scope,
-                    "a queue and a group of this name use one store: a message of the one is taken for a repeat of the \
-                     other's with the same id. Set a `scope`, or `Identify::per_topic`"
                 );
             }
             Worker::new(&idempotent, config)

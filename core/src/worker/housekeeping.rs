@@ -29,6 +29,7 @@ pub(super) async fn keep_house(shared: &Shared) {
             shared.fail(Unsettled::Store(error));
         }
         look_for_stalls(shared);
+        shared.flow.identifier.origins.update_health(&shared.health);
         gauges.update();
     }
 }

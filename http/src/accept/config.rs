@@ -236,7 +236,7 @@ impl IdempotencyLayerBuilder {
 
         let (store, clock) = (Arc::clone(&config.store), Arc::clone(&config.clock));
         let jobs = Jobs::builder(Arc::clone(&store), &accept.name).prefix(&config.prefix);
-        let jobs = jobs.bound(accept.bound).clock(clock).build()?;
+        let jobs = jobs.bound(accept.bound).clock(clock).without_origin_tracking().build()?;
         let attempts =
             (accept.attempts + if accept.recover.is_some() { RECOVER_ATTEMPTS } else { 0 }).min(1000);
         let policy = config.policy(route.max_response).max_failures(attempts).backoff(accept.backoff);

@@ -5,6 +5,7 @@
 
 mod accept;
 mod builder;
+mod origin;
 
 use std::convert::Infallible;
 use std::fmt;
@@ -16,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use einmal::{
     Clock, DeadLetter, DeadLetterReason, DeadLetters, Delivery, Disposition, Header, Later, Mode, ModeSwitch,
-    Position, Settled, Unsettled,
+    Origin, Position, Settled, Unsettled,
 };
 use futures_util::future::BoxFuture;
 use http::request::Parts;
@@ -152,7 +153,8 @@ where
     };
     // 3. Have its events stored or handled, and 4. tell its sender.
     let is_last_chance = !provider.comes_back && matches!(endpoint.way, Way::Accept(_));
-    let taken = take(Arc::clone(&endpoint), events, kept(provider, &parts.headers), is_last_chance).await;
+    let (headers, origin) = (kept(provider, &parts.headers), origin::from_path(parts.uri.path()));
+    let taken = take(Arc::clone(&endpoint), events, headers, origin, is_last_chance).await;
     if let (Err(problem), true) = (&taken, is_last_chance) {
         accept::lost(&endpoint, problem);
     }
@@ -164,6 +166,7 @@ async fn take(
     endpoint: Arc<Endpoint>,
     events: Vec<Event>,
     headers: Vec<Header>,
+    origin: Origin,
     is_last_chance: bool,
 ) -> Result<Option<Bytes>, Problem> {
     let entered = if is_last_chance {
@@ -176,7 +179,7 @@ async fn take(
     };
     let work = async move {
         let _until_the_end = (room, entered);
-        let events = events.into_iter().map(|event| delivery(event, &endpoint.position, &headers));
+        let events = events.into_iter().map(|event| delivery(event, &endpoint.position, &headers).with_origin(origin.clone()));
         match &endpoint.way {
             Way::Wait(once) => handle(once, events).await,
             Way::Accept(door) => door.accept(&endpoint, events).await.map(|()| None),

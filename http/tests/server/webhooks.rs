@@ -6,6 +6,7 @@ mod door;
 mod fetcher;
 #[cfg(feature = "webhook-keys")]
 mod keys;
+mod origins;
 mod own;
 mod presets;
 mod senders;

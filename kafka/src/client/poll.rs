@@ -4,8 +4,10 @@
 //! here but the next command, and that for a short time: the client's events wake the thread as commands, and
 //! what is settled is looked for.
 
+use std::cell::OnceCell;
 use std::time::Duration;
 
+use einmal::Origin;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 use rdkafka::message::{BorrowedMessage, Message};
@@ -33,6 +35,8 @@ pub(crate) struct Poller<'a> {
     is_static: bool,
     chores_at: Duration,
     checks_at: Duration,
+    /// Known once a message has arrived. The cluster's ID does not depend on the bootstrap list.
+    origin: OnceCell<Origin>,
 }
 
 /// What one poll gave.
@@ -46,7 +50,7 @@ enum Polled {
 impl<'a> Poller<'a> {
     pub(crate) fn new(consumer: &'a BaseConsumer<Context>, is_static: bool) -> Self {
         let at = Duration::ZERO;
-        Self { consumer, is_static, chores_at: at, checks_at: at }
+        Self { consumer, is_static, chores_at: at, checks_at: at, origin: OnceCell::new() }
     }
 
     /// Runs until it is told to close, or until the client fails for good.
@@ -173,6 +177,8 @@ impl<'a> Poller<'a> {
     }
 
     fn receive(&self, message: &BorrowedMessage<'_>) -> Polled {
+        let cluster = || self.consumer.client().fetch_cluster_id(Duration::ZERO).map(|id| format!("cluster {id}"));
+        let origin = self.origin.get_or_init(|| Origin::new("Kafka topic", cluster())).clone();
         let mut state = self.consumer.context().state();
         let (name, number) = (message.topic(), message.partition());
         // The client can give out a message of a partition that it has just given up. Nobody may work on it.
@@ -185,7 +191,7 @@ impl<'a> Poller<'a> {
             return Polled::Something;
         }
         state.client.works();
-        state.ledger.receive(name, detach(topic, message), now());
+        state.ledger.receive(name, detach(topic, message).with_origin(origin), now());
         match state.ledger.get(name, number) {
             Some(one) if one.is_paused() => Polled::Something,
             Some(one) if one.is_full(state.limits.max_span) || !state.ledger.has_room_for(one) => {

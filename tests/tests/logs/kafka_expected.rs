@@ -189,33 +189,3 @@ async fn messages_that_are_passed_over_or_read_again_are_warned_of() {
     let all = warned("");
     assert_eq!(all.len(), 3, "{all:?}");
 }
-
-#[tokio::test]
-async fn ids_that_two_topics_or_a_queue_and_a_group_can_share_are_warned_of() {
-    let (logs, store, cluster) = (Logs::keep(), MemoryStore::default(), MockCluster::new(1).unwrap());
-    let warnings = |name: &str| logs.lines(&["WARN", "Identify::per_topic", name]).len();
-    let in_payload = || Identify::new([IdSource::json_pointer("/id")]);
-    for (group, topics, identify, wanted) in [
-        ("group-of-two", &["orders", "customers"][..], in_payload(), 1),
-        ("group-of-a-pattern", &["^shop"], Identify::new([IdSource::RecordKey]), 1),
-        ("group-of-one", &["orders"], in_payload(), 0),
-        ("group-of-one", &["orders"], in_payload(), 0),
-        ("group-apart", &["orders", "customers"], in_payload().per_topic(), 0),
-        ("group-by-headers", &["orders", "customers"], Identify::default(), 0),
-    ] {
-        let mut client = ClientConfig::new();
-        client.set("bootstrap.servers", cluster.bootstrap_servers()).set("group.id", group);
-        let config = KafkaConfig::builder(client).topics(topics.iter().copied()).build().unwrap();
-        KafkaWorker::builder(config)
-            .identify(identify)
-            .build(store.clone(), Runs::default().counter())
-            .unwrap();
-        assert_eq!(warnings(group), wanted, "{group}");
-    }
-    for (queue, wanted) in [("queue-of-its-own", 0), ("group-of-one", 1)] {
-        // It is not run, and so connects to nothing.
-        let config = AmqpConfig::builder("amqp://broker.invalid", queue).build().unwrap();
-        AmqpWorker::builder(config).build(store.clone(), Runs::default().counter()).unwrap();
-        assert_eq!(warnings(queue), wanted, "{queue}");
-    }
-}

@@ -33,6 +33,7 @@ mod leases;
 mod modes;
 mod observe;
 mod operators;
+mod origins;
 mod outage;
 mod recover;
 mod relay;

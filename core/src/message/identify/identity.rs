@@ -7,6 +7,7 @@ use crate::message::delivery::Delivery;
 use crate::message::fingerprint::{Fingerprint, FingerprintPolicy};
 use crate::message::id::{DedupKey, Scope};
 use crate::message::identify::{IdSource, Identify, MissingIdPolicy, NoId, NotNow, Tombstones};
+use crate::origins::Tracker;
 use crate::store::queue::QueueName;
 
 /// Which operation a delivery belongs to, and with what content.
@@ -33,11 +34,12 @@ pub(crate) struct Identifier {
     pub(crate) tombstones: Tombstones,
     /// The store's queue of its jobs or redriven letters, which have their identity with them.
     pub(crate) queue: QueueName,
+    pub(crate) origins: Tracker,
 }
 
 impl Identifier {
     /// Asks what `delivery` is. Only a [`Message`](crate::message::Message) does.
-    pub(in crate::message) async fn ask(&self, delivery: &Delivery) -> Result<Identified, NotNow> {
+    pub(in crate::message) async fn ask(&self, delivery: &Delivery, is_delivered: bool) -> Result<Identified, NotNow> {
         if let Some(job) = self.job(delivery) {
             return Ok(Ok(job.identity.clone()));
         }
@@ -49,6 +51,9 @@ impl Identifier {
         };
         let found = self.identify.find(delivery, missing).await?;
         Ok(found.map(|found| {
+            if is_delivered {
+                self.origins.observe_delivery(&self.scope, delivery, found.is_position || self.identify.per_topic);
+            }
             let key = DedupKey::new(self.scope.clone(), found.id);
             let is_own = matches!(self.fingerprint, FingerprintPolicy::Custom(_));
             let read = found.unwrapped.as_ref().filter(|_| !is_own).unwrap_or(delivery);

@@ -118,7 +118,7 @@ async fn identify(identifier: Option<&Identifier>, letter: &Kept) -> Result<Opti
     else {
         return Ok(None);
     };
-    let mut message = Message::new(letter.delivery.clone());
+    let mut message = Message::from_dead_letter(letter.delivery.clone());
     message.identify(identifier).await.map_err(|not_now| {
         StoreError::new(
             StoreErrorKind::Unavailable,

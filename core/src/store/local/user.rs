@@ -1,7 +1,7 @@
 //! The store as one handler, worker or layer calls it.
 
 use std::ops::Deref;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
@@ -10,7 +10,7 @@ use super::held::Taken;
 use crate::claim::{ClaimAnswer, ClaimRequest};
 use crate::clock::Clock;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::message::id::{DedupKey, Scope};
+use crate::message::id::DedupKey;
 use crate::mode::ModeSwitch;
 use crate::store::{DedupStore, missing_answer};
 use crate::worker::HealthCell;
@@ -136,10 +136,8 @@ impl User {
         self.local.0.upkeep.begin(&self.local);
     }
 
-    /// Notes that a consumer of this `kind` has `scope` by its name. Whether one of another kind has it too.
-    pub(crate) fn shares_name(&self, scope: &Scope, kind: &'static str) -> bool {
-        let mut named = self.local.0.named.lock().unwrap_or_else(PoisonError::into_inner);
-        *named.entry(scope.clone()).or_insert(kind) != kind
+    pub(crate) const fn local(&self) -> &LocalState {
+        &self.local
     }
 
     /// Why expired records can't be taken away, if that failed the last time.

@@ -39,6 +39,7 @@ impl WebhookReceiver {
             worker: WorkerConfig::default(),
             clock,
             max_running: 1024,
+            is_shared_across_origins: false,
         }
     }
 }
@@ -85,6 +86,7 @@ pub struct WebhookReceiverBuilder {
     clock: Arc<dyn Clock>,
     max_body: usize,
     max_running: usize,
+    is_shared_across_origins: bool,
 }
 
 impl WebhookReceiverBuilder {
@@ -158,6 +160,15 @@ impl WebhookReceiverBuilder {
     /// The most webhooks that are worked on at once, default 1,024. Beyond it they are answered by 503.
     pub const fn max_running(mut self, webhooks: usize) -> Self {
         self.max_running = webhooks;
+        self
+    }
+
+    /// Declares that an event ID means the same event on every path by which webhooks reach this endpoint.
+    ///
+    /// Without it, Einmal warns when verified webhooks for one endpoint name arrive on two paths: they may come from two
+    /// senders that number their events independently.
+    pub const fn shared_across_origins(mut self) -> Self {
+        self.is_shared_across_origins = true;
         self
     }
 
@@ -266,6 +277,7 @@ impl WebhookReceiverBuilder {
         InvalidSetting::unless_within("max_body", &self.max_body, 0..=crate::accept::MAX_BODY)?;
         let policy = self.policy_or(default_accepting_policy(store.capabilities().max_value));
         let jobs = Jobs::builder(store, &self.endpoint).prefix(self.prefix()).clock(Arc::clone(&self.clock));
+        let jobs = if self.is_shared_across_origins { jobs.shared_across_origins() } else { jobs };
         let jobs = jobs.bound(self.bound).reserve(!self.provider.comes_back).build()?;
         let letters = Arc::clone(self.letters.get_or_insert_with(|| Arc::new(jobs.clone())));
         let worker = jobs.worker().policy(policy).worker(self.worker).fingerprint(self.fingerprint.clone());
@@ -295,12 +307,13 @@ impl WebhookReceiverBuilder {
     }
 
     fn identify(&self) -> Identify {
-        Identify::new([match self.provider.cloud_events {
+        let identify = Identify::new([match self.provider.cloud_events {
             true => IdSource::cloud_events(),
             false => {
                 IdSource::custom(|delivery| delivery.original::<EventId>().map(|EventId(id)| id.clone()))
             }
-        }])
+        }]);
+        if self.is_shared_across_origins { identify.shared_across_origins() } else { identify }
     }
 
     fn policy_or(&self, default: Policy) -> Policy {

@@ -1,0 +1,105 @@
+//! One origin that feeds one scope, and the warning about several of them.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::Arrival;
+
+/// A warning names no more origins than this.
+const MAX_NAMED: usize = 4;
+
+/// One origin that feeds one scope. Its JSON is a stored format.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(super) struct Feed {
+    scope: String,
+    /// The name of the topic or queue.
+    source: String,
+    is_log: bool,
+    id_has_source: bool,
+    /// Of its [`Origin`](crate::Origin), if it has one.
+    kind: Option<String>,
+    locations: Vec<String>,
+    separated_by: Option<String>,
+    /// For how long its keys can be in the store after it was recorded.
+    pub(super) lifetime: Duration,
+}
+
+/// Feeds can have equal keys only if they have the same key space.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(super) struct KeySpace {
+    scope: String,
+    source: Option<(bool, String)>,
+}
+
+impl Feed {
+    pub(super) fn new(arrival: &Arrival<'_>, lifetime: Duration) -> Self {
+        let origin = arrival.origin.map(|origin| &*origin.0);
+        Self {
+            scope: arrival.scope.as_str().to_owned(),
+            source: arrival.position.source().as_ref().to_owned(),
+            is_log: arrival.position.offset().is_some(),
+            id_has_source: arrival.id_has_source,
+            kind: origin.map(|origin| origin.kind.clone()),
+            locations: origin.map(|origin| origin.locations.clone()).unwrap_or_default(),
+            separated_by: origin.and_then(|origin| origin.separated_by).map(str::to_owned),
+            lifetime,
+        }
+    }
+
+    pub(super) fn key_space(&self) -> KeySpace {
+        KeySpace { scope: self.scope.clone(), source: self.id_has_source.then(|| (self.is_log, self.source.clone())) }
+    }
+
+    /// The warning, if one of `others` in its key space has another origin.
+    pub(super) fn describe_mix<'a>(&'a self, others: impl Iterator<Item = &'a Self>) -> Option<String> {
+        let mut named = vec![self];
+        for other in others {
+            if named.len() <= MAX_NAMED && named.iter().all(|feed| feed.differs_from(other)) {
+                named.push(other);
+            }
+        }
+        if named.len() == 1 {
+            return None;
+        }
+        let more = if named.len() > MAX_NAMED { " and others" } else { "" };
+        let has_namesake = |feed: &&Self| named.iter().filter(|other| feed.has_source_of(other)).count() > 1;
+        let advice = match &self.separated_by {
+            Some(advice) => advice,
+            None if named.iter().any(has_namesake) => "give each its own `scope`",
+            None => "set `Identify::per_topic`, or give each its own `scope`",
+        };
+        let setting =
+            if self.separated_by.is_some() { "shared_across_origins" } else { "Identify::shared_across_origins" };
+        let mut names: Vec<_> = named.iter().take(MAX_NAMED).map(ToString::to_string).collect();
+        names.sort_unstable();
+        Some(format!(
+            "the scope {:?} is fed from different origins: {}{more}. A message from one of them does not run if another \
+             has used its ID. To separate them, {advice}. If an ID means the same operation in all of them, set `{setting}`",
+            self.scope,
+            names.join(" and "),
+        ))
+    }
+
+    fn has_source_of(&self, other: &Self) -> bool {
+        self.source == other.source && self.is_log == other.is_log
+    }
+
+    /// What is unknown on either side is no difference.
+    fn differs_from(&self, other: &Self) -> bool {
+        let kinds_differ = self.kind.as_ref().zip(other.kind.as_ref()).is_some_and(|(own, other)| own != other);
+        let is_elsewhere = !self.locations.is_empty()
+            && !other.locations.is_empty()
+            && !self.locations.iter().any(|location| other.locations.contains(location));
+        !self.has_source_of(other) || kinds_differ || is_elsewhere
+    }
+}
+
+impl fmt::Display for Feed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = self.kind.as_deref().unwrap_or(if self.is_log { "topic" } else { "queue" });
+        write!(f, "the {kind} {:?}", self.source)?;
+        self.locations.first().map_or(Ok(()), |location| write!(f, " ({})", location.replace(char::is_control, " ")))
+    }
+}
