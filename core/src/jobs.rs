@@ -37,17 +37,17 @@ mod ticket;
 mod worker;
 
 use std::fmt;
-use std::sync::{Arc, LazyLock};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use crate::claim::Fence;
 use crate::clock::{Clock, timeout};
 use crate::error::{StoreError, StoreErrorKind, no_answer};
-use crate::message::id::{DedupKey, InvalidId, MessageId, Scope};
-use crate::names;
 use crate::message::delivery::Position;
+use crate::message::id::{DedupKey, InvalidId, MessageId, Scope};
 use crate::message::origin::Origin;
+use crate::names;
 use crate::origins::{Arrival, Tracker};
 use crate::outbox::{Bound, Message, Open};
 use crate::store::local::User;

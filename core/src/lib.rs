@@ -113,6 +113,13 @@ mod outcome;
 mod stop;
 mod unwind;
 
+/// For adapters: how Einmal reads a payload as JSON.
+#[doc(hidden)]
+pub mod json {
+    pub use crate::message::fingerprint::Canonicalizer;
+    pub use crate::message::payload::{has_mark, hidden_json, read, without_mark};
+}
+
 pub use clock::{Clock, SystemClock, Timestamp};
 pub use connect::{Password, Tls};
 pub use dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters};

@@ -83,7 +83,8 @@ impl Tracker {
 
     /// Observes a delivery from a broker.
     pub(crate) fn observe_delivery(&self, scope: &Scope, delivery: &Delivery, id_has_source: bool) {
-        let arrival = Arrival { scope, position: delivery.position(), origin: delivery.origin(), id_has_source };
+        let arrival =
+            Arrival { scope, position: delivery.position(), origin: delivery.origin(), id_has_source };
         // A dead letter that is consumed from its dead-letter queue is the same message as before.
         if self.is_new(&arrival) && delivery.header(DeadLetter::ID_HEADER).next().is_none() {
             self.record(&arrival);
@@ -98,7 +99,8 @@ impl Tracker {
 
     /// Reports mixed origins as degraded, until the keys of the other origins have expired.
     pub(crate) fn update_health(&self, health: &HealthCell) {
-        let (now, state) = (self.clock.monotonic(), self.state.read().unwrap_or_else(PoisonError::into_inner));
+        let (now, state) =
+            (self.clock.monotonic(), self.state.read().unwrap_or_else(PoisonError::into_inner));
         let live = state.feeds.iter().filter(|(_, expires)| !self.is_shared && now < **expires);
         match self.store.local().origins().describe_mix(live.map(|(feed, _)| &**feed), now) {
             // The registry has logged it.

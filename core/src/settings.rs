@@ -228,15 +228,30 @@ impl Settings {
         let client = Client { store, clock, lease, scope_label: Arc::clone(&scope_label) };
         let Self { identify, fingerprint, tombstones, .. } = self;
         let (retention, is_shared) = (self.policy.rules().retention, identify.is_shared_across_origins());
-        let origins =
-            Tracker::new(Arc::clone(&client.store), Arc::clone(&self.clock), self.mode.clone(), retention, is_shared);
+        let origins = Tracker::new(
+            Arc::clone(&client.store),
+            Arc::clone(&self.clock),
+            self.mode.clone(),
+            retention,
+            is_shared,
+        );
         let recovers = self.recover.is_some() || self.policy.on_unknown() == OnUnknown::Park;
+        let (clock, warn_from) = (Arc::clone(&self.clock), 0.into());
         Ok(Flow {
             clock: self.clock,
             policy: self.policy,
             mode: self.mode,
             retry_rejected: self.retry_rejected,
-            identifier: Identifier { scope, identify, fingerprint, tombstones, queue, origins },
+            identifier: Identifier {
+                scope,
+                identify,
+                fingerprint,
+                tombstones,
+                queue,
+                origins,
+                clock,
+                warn_from,
+            },
             of_jobs,
             recover: self.recover,
             leases: Leases::new(client.clone(), recovers),

@@ -1,6 +1,7 @@
 //! What must be equal in a true repeat of a request.
 
 use einmal::Fingerprint;
+use einmal::json::Canonicalizer;
 use http::request;
 use sha2::{Digest, Sha256};
 
@@ -59,7 +60,7 @@ impl Fingerprints {
     }
 
     /// A body that is JSON is compared in its canonical form (RFC 8785): white space, the order of members and the
-    /// spelling of numbers don't matter. See [`Fingerprint::canonical_json`] for what it says of large integers.
+    /// spelling of numbers don't matter. Large numbers keep all their digits, as in [`Fingerprint::canonical_json`].
     pub const fn canonical_json(mut self) -> Self {
         self.body = BodyPart::Json;
         self
@@ -72,6 +73,10 @@ impl Fingerprints {
     }
 
     pub(crate) fn of(self, request: &request::Parts, body: &[u8]) -> Fingerprint {
+        Fingerprint::from_json(|json| self.compute(request, body, json))
+    }
+
+    fn compute(self, request: &request::Parts, body: &[u8], json: &Canonicalizer) -> Fingerprint {
         let mut hash = Sha256::new();
         let mut part = |bytes: &[u8]| {
             // Each behind its length, so that no two requests are one.
@@ -100,7 +105,7 @@ impl Fingerprints {
                 }
             }
             (BodyPart::Bytes, None) => part(body),
-            (BodyPart::Json, None) => match canonical(body) {
+            (BodyPart::Json, None) => match json.canonical(body) {
                 Some(canonical) => part(&canonical),
                 None => part(body),
             },
@@ -127,11 +132,6 @@ fn sorted(query: &str) -> Vec<&str> {
 fn delimiter(request: &request::Parts) -> Option<String> {
     let kind: mime::Mime = request.headers.get(http::header::CONTENT_TYPE)?.to_str().ok()?.parse().ok()?;
     Some(format!("--{}", kind.get_param(mime::BOUNDARY).filter(|_| kind.type_() == mime::MULTIPART)?))
-}
-
-fn canonical(body: &[u8]) -> Option<Vec<u8>> {
-    let value: serde_json::Value = serde_json::from_slice(body).ok()?;
-    serde_json_canonicalizer::to_vec(&value).ok()
 }
 
 #[cfg(test)]

@@ -85,7 +85,7 @@ impl SchemaRegistry {
             return Err(Undecoded::Unreadable("it has no prefix of a schema registry".to_owned()));
         };
         let decoded = match self.type_of(id).await? {
-            SchemaType::Json => Ok(serde_json::from_slice(content).ok()),
+            SchemaType::Json => Ok(einmal::json::read(content).ok()),
             SchemaType::Avro => Box::pin(avro.decode(payload)).await.map(|read| read.value.try_into().ok()),
             SchemaType::Protobuf => Box::pin(protobuf.decode_with_context(payload)).await.map(|read| {
                 let options =

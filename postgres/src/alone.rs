@@ -37,10 +37,10 @@ const MUCH: u64 = 500_000;
 /// So many of the last keys of a bound are given out by `claim`, to one transaction at a time.
 const LAST: u64 = 10_000;
 
-/// An outcome, as `claim` would answer it.
+/// An outcome, as `claim` would answer it. Versions of fingerprints that differ by these bits may be comparable.
 const DONE: &str = "FROM @@records t
     WHERE t.key = $1 AND t.state IN (4, 5) AND t.expires_at > @@now()
-        AND (t.print <> $2 AND get_byte(t.print, 0) = get_byte($2, 0)) IS NOT TRUE";
+        AND (t.print <> $2 AND (get_byte(t.print, 0) # get_byte($2, 0)) IN (0, 32, 160)) IS NOT TRUE";
 
 /// Inserts what is not there, while it is known that there is room. Only a row that was inserted is returned.
 ///

@@ -16,7 +16,7 @@ use crate::store::{Inner, NOT_WAITED_FOR};
 
 /// The records that are there, and whether they can answer. `OFFSET` keeps it a look into the index for each key.
 const READ: &str = "SELECT i.place,
-    t.expires_at > @@now() AND (t.print <> i.print AND get_byte(t.print, 0) = get_byte(i.print, 0)) IS NOT TRUE, @COLUMNS
+    t.expires_at > @@now() AND (t.print <> i.print AND (get_byte(t.print, 0) # get_byte(i.print, 0)) IN (0, 32, 160)) IS NOT TRUE, @COLUMNS
 FROM unnest($1, $2) WITH ORDINALITY i (key, print, place), LATERAL (SELECT * FROM @@records r WHERE r.key = i.key OFFSET 0) t";
 
 /// As `NEW` of a key that comes alone. Returns their fence and how many were inserted. Where they are in order (`$8`) and another

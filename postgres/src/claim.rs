@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use einmal::claim::{Claim, ClaimAnswer, ClaimRequest};
 use einmal::store::Groups;
-use einmal::{DedupKey, StoreError};
+use einmal::{DedupKey, Fingerprint, StoreError};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -146,10 +146,20 @@ fn answer(store: &Inner, item: &ClaimRequest, row: &Row) -> Result<ClaimAnswer, 
     }
     match code {
         4 => return Ok(ClaimAnswer::Conflict),
+        2 | 3 if conflicts(item.fingerprint, row) => return Ok(ClaimAnswer::Conflict),
         6 => return Ok(ClaimAnswer::Behind),
         _ => {}
     }
     decided(item, code, row).ok_or_else(|| undecodable(key))
+}
+
+/// The schema's functions compare only fingerprints of one version: see [`Fingerprint::conflicts_with`].
+pub(crate) fn conflicts(brought: Option<Fingerprint>, row: &Row) -> bool {
+    let stored = row
+        .try_get::<_, &[u8]>("print")
+        .ok()
+        .and_then(|bytes| postcard::from_bytes::<Fingerprint>(bytes).ok());
+    stored.zip(brought).is_some_and(|(stored, brought)| stored.conflicts_with(&brought))
 }
 
 fn decided(item: &ClaimRequest, code: i16, row: &Row) -> Option<ClaimAnswer> {

@@ -85,12 +85,16 @@ impl Statements {
             let params: Vec<String> = (1..=params).map(|n| format!("${n}")).collect();
             names.write_into(&format!("SELECT * FROM @@{function}({})", params.join(", ")))
         };
+        // With the stored fingerprint of an outcome, for the versions that the function does not compare.
+        let print = ", (SELECT t.print FROM @@records t WHERE c.answer IN (2, 3) AND t.key = $1[c.ordinality]) AS print FROM";
+        let claim =
+            format!("{} WITH ORDINALITY c", call("claim", 14).replacen(" FROM", &names.write_into(print), 1));
         Self {
             claim: if durable_claims {
-                call("claim", 14)
+                claim
             } else {
                 // Behind the function, which has it on.
-                call("claim", 14).replace("SELECT *", &format!("SELECT *{NOT_WAITED_FOR}"))
+                claim.replace("SELECT *", &format!("SELECT *{NOT_WAITED_FOR}"))
             },
             settle: call("settle", 12),
 commits: Commits::new(names),

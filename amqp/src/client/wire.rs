@@ -61,7 +61,9 @@ impl Wire {
     pub(crate) async fn server_property(broker: &Broker, name: &str) -> Result<Option<String>, Trouble> {
         let (_, start, _) = Self::begin(broker).await?;
         match start.server_properties.inner().get(name) {
-            Some(AMQPValue::LongString(text)) => Ok(Some(String::from_utf8_lossy(text.as_bytes()).into_owned())),
+            Some(AMQPValue::LongString(text)) => {
+                Ok(Some(String::from_utf8_lossy(text.as_bytes()).into_owned()))
+            }
             _ => Ok(None),
         }
     }

@@ -6,12 +6,12 @@ use std::sync::atomic::AtomicBool;
 use super::{Jobs, Shared};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{InvalidSetting, within};
+use crate::message::delivery::Position;
 use crate::message::id::{MAX_LEN, Scope};
 use crate::mode::ModeSwitch;
-use crate::message::delivery::Position;
 use crate::origins::Tracker;
-use crate::policy::Policy;
 use crate::outbox::{Bound, Open, Outbox};
+use crate::policy::Policy;
 use crate::store::DedupStore;
 use crate::store::local::User;
 use crate::store::queue::QueueName;
@@ -101,7 +101,8 @@ impl JobsBuilder {
     /// # Errors
     /// When the store has no queue, or name or bound can't be used.
     pub fn build(self) -> Result<Jobs, InvalidSetting> {
-        let Self { store, prefix, name, bound, has_reserve, clock, is_shared_across_origins, tracks_origins } = self;
+        let Self { store, prefix, name, bound, has_reserve, clock, is_shared_across_origins, tracks_origins } =
+            self;
         crate::store::queue_of(&*store, "work that is accepted first")?;
         within("bound.messages", &bound.messages, 1..=u64::MAX)?;
         within("bound.bytes", &bound.bytes, 1..=u64::MAX)?;
@@ -124,11 +125,25 @@ impl JobsBuilder {
         let origins = tracks_origins.then(|| {
             // The retention is a setting of the queue's worker, which may run in another process.
             let (mode, retention) = (ModeSwitch::default(), Policy::default().rules().retention);
-            let tracker = Tracker::new(Arc::clone(&store), Arc::clone(&clock), mode, retention, is_shared_across_origins);
+            let tracker = Tracker::new(
+                Arc::clone(&store),
+                Arc::clone(&clock),
+                mode,
+                retention,
+                is_shared_across_origins,
+            );
             (tracker, Position::in_queue(queue.as_str()))
         });
         Ok(Jobs {
-            shared: Arc::new(Shared { store, queue, clock, bound, room, is_alarmed: AtomicBool::new(false), origins }),
+            shared: Arc::new(Shared {
+                store,
+                queue,
+                clock,
+                bound,
+                room,
+                is_alarmed: AtomicBool::new(false),
+                origins,
+            }),
             scope,
         })
     }

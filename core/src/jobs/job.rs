@@ -13,8 +13,8 @@ use crate::claim::Fence;
 use crate::clock::Clock;
 use crate::message::delivery::{Delivery, Position};
 use crate::message::fingerprint::Fingerprint;
-use crate::message::origin::Origin;
 use crate::message::id::DedupKey;
+use crate::message::origin::Origin;
 use crate::outbox::{Content, MAX_DELAY};
 use crate::store::queue::{Entry, EntryId, QueueName};
 
@@ -48,7 +48,14 @@ impl Job {
     /// `id` names the work: 1 to 255 bytes without control characters. The same id again is the same job.
     pub fn new(id: impl Into<String>, payload: impl Into<Bytes>) -> Self {
         let (id, payload) = (id.into(), Some(payload.into()));
-        Self { id, payload, headers: Vec::new(), start: Start::After(Duration::ZERO), fingerprint: None, origin: None }
+        Self {
+            id,
+            payload,
+            headers: Vec::new(),
+            start: Start::After(Duration::ZERO),
+            fingerprint: None,
+            origin: None,
+        }
     }
 
     /// With `value` as JSON.

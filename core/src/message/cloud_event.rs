@@ -13,6 +13,7 @@ use serde::Deserialize;
 pub(crate) use self::data::fingerprint;
 use crate::message::delivery::Delivery;
 use crate::message::identify::Flaw;
+use crate::message::payload;
 
 /// How the name of an attribute's header begins, and how its value is written.
 const PREFIXES: [(&str, Spelling); 4] = [
@@ -67,7 +68,7 @@ pub(crate) fn identity(delivery: &Delivery) -> Result<Option<Identity<'_>>, Flaw
         None => return Ok(None),
         Some(Mode::Binary(event)) => (event.source, event.id),
         Some(Mode::Structured(payload)) => {
-            let head: Head = serde_json::from_slice(payload).map_err(|_| {
+            let head: Head = payload::read_as_released(payload).map_err(|_| {
                 Flaw::Malformed("it is no JSON object with one `id` and one `source`, both texts")
             })?;
             (head.source.map(Cow::Owned), head.id.map(Cow::Owned))
@@ -88,7 +89,7 @@ pub(crate) fn is_structured(delivery: &Delivery) -> bool {
 /// Whether its payload is an event, and no header says that it is one.
 pub(crate) fn is_undeclared(delivery: &Delivery) -> bool {
     let is_event = |payload: &Bytes| {
-        serde_json::from_slice(payload)
+        payload::read_as_released(payload)
             .is_ok_and(|event: serde_json::Value| event.get("specversion").is_some())
     };
     matches!(mode(delivery), Ok(None)) && delivery.payload().is_some_and(is_event)

@@ -3,6 +3,8 @@
 //! An id that comes back with another content is not a repeat: answering it with the old outcome would
 //! lose the new content in silence. A record therefore keeps a hash of the content it was claimed with.
 
+mod canonical;
+
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -12,17 +14,21 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 
+pub use self::canonical::Canonicalizer;
+use self::canonical::Exact;
+use crate::clock::Timestamp;
 use crate::error::InvalidSetting;
 use crate::message::cloud_event;
 use crate::message::delivery::Delivery;
 use crate::message::identify::is_envelope;
-use crate::message::payload::without_mark;
+use crate::message::payload;
 use crate::unwind::caught_at;
 
 /// A SHA-256 of what must be equal in a true repeat, with the version of the rule that chose it.
 ///
 /// Fingerprints of different versions are not compared: after a change of the rule the records of the
-/// old one still answer, without the check, until their retention ends.
+/// old one still answer, without the check, until their retention ends. The one exception is described at
+/// [`conflicts_with`](Fingerprint::conflicts_with).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fingerprint {
     version: u8,
@@ -38,6 +44,8 @@ impl Fingerprint {
     const CLOUD_EVENT: u8 = 3;
     /// Version of [`FingerprintPolicy::Message`], for an envelope.
     const ENVELOPE: u8 = 4;
+    /// Added to the version in [`Fingerprint::from_json`]. It stands alone for [`Fingerprint::FIRST_CUSTOM_VERSION`].
+    const EXACT: u8 = 32;
     /// Added to the version of its content in [`Fingerprint::of_record`].
     const RECORD: u8 = 64;
     /// Versions from here on are the user's: see [`Fingerprint::custom`].
@@ -53,14 +61,46 @@ impl Fingerprint {
     /// spelling of numbers don't matter; without the members that `leave_out` points at (JSON pointers,
     /// RFC 6901), such as a time of sending.
     ///
-    /// RFC 8785 sees numbers as IEEE 754 doubles: two integers beyond 2^53 that differ only in their last
-    /// digits are one. Carry such numbers as strings.
+    /// Unlike in RFC 8785, a number that a double can't hold is compared with all its digits: an integer from 2^53 on, or
+    /// a decimal with more digits than a double has. A payload with such a number has a version of its own.
     ///
     /// A payload that is not JSON is hashed as it is: the same garbage again is a repeat, other garbage a
     /// conflict.
     #[must_use]
     pub fn canonical_json(payload: Option<&[u8]>, leave_out: &[String]) -> Self {
-        let canonical = payload.and_then(|bytes| canonicalize(bytes, leave_out));
+        Self::from_json(|json| Self::canonicalized(payload, leave_out, json))
+    }
+
+    /// For adapters: the fingerprint that `compute` makes of canonical JSON, with exact numbers where that matters.
+    ///
+    /// If `compute` depends on a number that a double can't hold, the result has another version. The first half of its
+    /// digest is that of the fingerprint with rounded numbers, which the releases stored, and the second half is exact.
+    /// `compute` must return a built-in version, or the first custom one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn from_json(compute: impl Fn(&Canonicalizer) -> Self) -> Self {
+        let json = Canonicalizer::default();
+        let rounded = compute(&json);
+        // The number may be in a member that is left out.
+        if !json.has_seen_wide() || compute(&Canonicalizer::new(Exact::Wide)) == rounded {
+            return rounded;
+        }
+        let (mut digest, exact) = (rounded.digest, compute(&Canonicalizer::new(Exact::All)));
+        digest.iter_mut().zip(exact.digest).skip(HALF).for_each(|(byte, exact)| *byte = exact);
+        Self { version: rounded.version & !Self::FIRST_CUSTOM_VERSION | Self::EXACT, digest }
+    }
+
+    /// The version that it would have with rounded numbers.
+    const fn rounded_version(self) -> u8 {
+        match self.version {
+            Self::EXACT => Self::FIRST_CUSTOM_VERSION,
+            version @ ..Self::FIRST_CUSTOM_VERSION => version & !Self::EXACT,
+            version => version,
+        }
+    }
+
+    fn canonicalized(payload: Option<&[u8]>, leave_out: &[String], json: &Canonicalizer) -> Self {
+        let canonical = payload.and_then(|bytes| canonicalize(bytes, leave_out, json));
         let digest = match canonical {
             Some(bytes) => Sha256::new().chain_update([2]).chain_update(bytes).finalize().into(),
             None => tagged(payload),
@@ -78,13 +118,12 @@ impl Fingerprint {
     }
 
     /// Of a record that is named by its position: a topic that is made anew has others there, with equal `content`
-    /// perhaps, but of another time. `None` where it has no time.
-    pub(crate) fn of_record(content: Option<Self>, record: &Delivery) -> Option<Self> {
+    /// perhaps, but of another time.
+    fn of_record(content: Option<Self>, record: &Delivery, sent_at: Timestamp) -> Self {
         let Self { version, digest } = content.unwrap_or(Self { version: 0, digest: [0; 32] });
-        let hash =
-            Sha256::new().chain_update(digest).chain_update(record.sent_at()?.as_micros().to_be_bytes());
+        let hash = Sha256::new().chain_update(digest).chain_update(sent_at.as_micros().to_be_bytes());
         let hash = hash.chain_update(record.key().map(AsRef::as_ref).unwrap_or_default());
-        Some(Self { version: Self::RECORD | version, digest: hash.finalize().into() })
+        Self { version: Self::RECORD | version, digest: hash.finalize().into() }
     }
 
     /// Of the type and the message in an envelope of MassTransit, as they are written.
@@ -97,7 +136,7 @@ impl Fingerprint {
             message: &'a RawValue,
         }
         let payload = delivery.payload().filter(|_| is_envelope(delivery))?;
-        let digest = match serde_json::from_slice(without_mark(payload)) {
+        let digest = match payload::read(payload) {
             Ok(Envelope { types, message }) => Sha256::digest(format!("[{types},{message}]")).into(),
             Err(_) => tagged(Some(payload)),
         };
@@ -115,11 +154,21 @@ impl Fingerprint {
     }
 
     /// Whether the two are of one version and differ.
+    ///
+    /// A payload with a number that a double can't hold has a version of its own. It conflicts with a fingerprint of the
+    /// ordinary version of its rule if the two differ even with rounded numbers.
     #[must_use]
     pub fn conflicts_with(&self, other: &Self) -> bool {
-        self.version == other.version && self.digest != other.digest
+        if self.version == other.version {
+            return self.digest != other.digest;
+        }
+        self.rounded_version() == other.rounded_version()
+            && self.digest.get(..HALF) != other.digest.get(..HALF)
     }
 }
+
+/// Of a digest, in bytes.
+const HALF: usize = 16;
 
 /// A hash cut from the secret content could be tried against guesses: it is not printed.
 impl fmt::Debug for Fingerprint {
@@ -133,8 +182,8 @@ fn tagged(payload: Option<&[u8]>) -> [u8; 32] {
     hash.chain_update(payload.unwrap_or_default()).finalize().into()
 }
 
-fn canonicalize(payload: &[u8], leave_out: &[String]) -> Option<Vec<u8>> {
-    let mut value: Value = serde_json::from_slice(payload).ok()?;
+fn canonicalize(payload: &[u8], leave_out: &[String], json: &Canonicalizer) -> Option<Vec<u8>> {
+    let mut value: Value = json.read(payload)?;
     for pointer in leave_out {
         remove(&mut value, pointer);
     }
@@ -247,11 +296,9 @@ impl FingerprintPolicy {
         let payload = delivery.payload().map(AsRef::as_ref);
         match self {
             Self::RawPayload => Some(Fingerprint::raw(payload)),
-            Self::CanonicalJson { leave_out } => Some(Fingerprint::canonical_json(payload, leave_out)),
-            Self::CloudEvent => Some(match cloud_event::fingerprint(delivery) {
-                Some(digest) => Fingerprint { version: Fingerprint::CLOUD_EVENT, digest },
-                None => Fingerprint::raw(payload),
-            }),
+            Self::CanonicalJson { .. } | Self::CloudEvent => {
+                Some(Fingerprint::from_json(|json| self.of_json(delivery, json)))
+            }
             Self::Unchecked => None,
             Self::Message => Fingerprint::of_envelope(delivery).or_else(|| Some(Fingerprint::raw(payload))),
             Self::Custom(CustomFingerprint { version, content }) => {
@@ -261,69 +308,29 @@ impl FingerprintPolicy {
             }
         }
     }
+
+    /// The fingerprint of a record whose position is its ID, given that of its `content`. `None` if it has no timestamp.
+    pub(crate) fn of_record(&self, content: Option<Fingerprint>, record: &Delivery) -> Option<Fingerprint> {
+        let sent_at = record.sent_at()?;
+        let of_record = |content| Fingerprint::of_record(content, record, sent_at);
+        Some(match content.is_some_and(|content| content.rounded_version() != content.version) {
+            true => Fingerprint::from_json(|json| of_record(Some(self.of_json(record, json)))),
+            false => of_record(content),
+        })
+    }
+
+    /// For the two policies that read JSON.
+    fn of_json(&self, delivery: &Delivery, json: &Canonicalizer) -> Fingerprint {
+        let payload = delivery.payload().map(AsRef::as_ref);
+        if let Self::CanonicalJson { leave_out } = self {
+            return Fingerprint::canonicalized(payload, leave_out, json);
+        }
+        match cloud_event::fingerprint(delivery, json) {
+            Some(digest) => Fingerprint { version: Fingerprint::CLOUD_EVENT, digest },
+            None => Fingerprint::raw(payload),
+        }
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn json(text: &str, leave_out: &[&str]) -> Fingerprint {
-        let leave_out: Vec<String> = leave_out.iter().map(ToString::to_string).collect();
-        Fingerprint::canonical_json(Some(text.as_bytes()), &leave_out)
-    }
-
-    #[test]
-    fn a_tombstone_is_not_an_empty_payload() {
-        assert!(Fingerprint::raw(None).conflicts_with(&Fingerprint::raw(Some(b""))));
-        assert!(!Fingerprint::raw(Some(b"x")).conflicts_with(&Fingerprint::raw(Some(b"x"))));
-    }
-
-    #[test]
-    fn versions_are_not_compared_with_each_other() {
-        assert!(!Fingerprint::raw(Some(b"1")).conflicts_with(&json("2", &[])));
-        assert!(Fingerprint::custom(128, b"1").conflicts_with(&Fingerprint::custom(1, b"2")));
-    }
-
-    #[test]
-    fn scenario_35_spelling_does_not_matter() {
-        assert_eq!(json(r#"{"b":1.0,"a":"x"}"#, &[]), json("{ \"a\" : \"\\u0078\", \"b\": 1e0 }", &[]));
-        assert!(json(r#"{"a":1}"#, &[]).conflicts_with(&json(r#"{"a":2}"#, &[])));
-    }
-
-    #[test]
-    fn members_are_left_out_on_request() {
-        let (one, two) = (r#"{"id":7,"m":{"sent/at":1,"x":2}}"#, r#"{"id":7,"m":{"sent/at":9,"x":2}}"#);
-        assert_ne!(json(one, &[]), json(two, &[]));
-        assert_eq!(json(one, &["/m/sent~1at"]), json(two, &["/m/sent~1at"]));
-        assert_eq!(json("[1,2]", &["/0"]), json("[9,2]", &["/0"]));
-        assert_ne!(json("[1,2]", &["/0"]), json("[2]", &["/0"]));
-        assert_eq!(json(one, &["nonsense", "/no/such"]), json(one, &[]));
-    }
-
-    #[test]
-    fn garbage_is_compared_as_it_is() {
-        assert_eq!(json("{no", &[]), json("{no", &[]));
-        assert!(json("{no", &[]).conflicts_with(&json("{yes", &[])));
-        assert!(json("{no", &[]).conflicts_with(&json("1", &[])));
-    }
-
-    /// The published vectors of RFC 8785; where they come from is said beside them.
-    #[test]
-    fn the_vectors_of_rfc_8785_come_out_as_published() {
-        let vectors = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/data/jcs");
-        let mut compared = 0;
-        for entry in std::fs::read_dir(vectors.join("input")).unwrap() {
-            let input = entry.unwrap().path();
-            let published = std::fs::read(vectors.join("output").join(input.file_name().unwrap())).unwrap();
-            let canonical = canonicalize(&std::fs::read(&input).unwrap(), &[]).unwrap();
-            assert_eq!(canonical, published.trim_ascii_end(), "{}", input.display());
-            compared += 1;
-        }
-        assert!(compared >= 4, "only {compared} vectors were found");
-    }
-
-    #[test]
-    fn debug_shows_no_digest() {
-        assert_eq!(format!("{:?}", Fingerprint::raw(Some(b"secret"))), "Fingerprint(v1)");
-    }
-}
+mod tests;

@@ -5,6 +5,7 @@ mod identity;
 mod lookup;
 mod no_id;
 mod qualify;
+mod reading;
 mod search;
 mod source;
 mod spelling;
@@ -65,6 +66,7 @@ pub struct Identify {
     per_topic: bool,
     shared_across_origins: bool,
     normalized: bool,
+    strict_json: bool,
 }
 
 /// The places where producers put an id without being asked to, and nothing else:
@@ -103,6 +105,7 @@ impl Identify {
             per_topic: false,
             shared_across_origins: false,
             normalized: false,
+            strict_json: false,
         }
     }
 
@@ -142,6 +145,17 @@ impl Identify {
     #[must_use]
     pub const fn normalized(mut self) -> Self {
         self.normalized = true;
+        self
+    }
+
+    /// Never passes over a payload that might hold the ID. JSON behind a byte order mark is read wherever JSON is, and a
+    /// message whose payload can't be read has no ID, instead of the ID from the next source.
+    ///
+    /// Without it, such a message keeps the ID that earlier releases gave it, and a warning is logged. With it, a message
+    /// that was handled under that ID runs again if it is delivered again. Set it in new programs.
+    #[must_use]
+    pub const fn strict_json(mut self) -> Self {
+        self.strict_json = true;
         self
     }
 

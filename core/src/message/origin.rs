@@ -34,7 +34,8 @@ impl Origin {
     #[must_use]
     pub fn new(kind: impl Into<String>, locations: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let (kind, locations) = (kind.into(), locations.into_iter().map(Into::into).collect::<Vec<String>>());
-        let hash = locations.iter().chain([&kind]).fold(0, |seed, text| xxh3_64_with_seed(text.as_bytes(), seed));
+        let hash =
+            locations.iter().chain([&kind]).fold(0, |seed, text| xxh3_64_with_seed(text.as_bytes(), seed));
         Self(Arc::new(Parts { kind, locations, separated_by: None, hash }))
     }
 

@@ -1,17 +1,39 @@
-//! A payload as JSON, or what it is instead. Nothing here repeats its content.
+//! The one place where a payload is read as JSON, or is found to be something else. No error repeats its content.
 
+use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
 use serde_json::error::Category;
 
 /// Without the byte order mark that .NET and Windows put before UTF-8.
-pub(crate) fn without_mark(payload: &[u8]) -> &[u8] {
+#[must_use]
+pub fn without_mark(payload: &[u8]) -> &[u8] {
     payload.strip_prefix(b"\xef\xbb\xbf").unwrap_or(payload)
+}
+
+/// Whether it begins with that mark.
+#[must_use]
+pub fn has_mark(payload: &[u8]) -> bool {
+    without_mark(payload).len() < payload.len()
+}
+
+/// Reads a payload, which may begin with a byte order mark.
+///
+/// # Errors
+/// When it is not JSON of this type. The error's text can repeat the content.
+pub fn read<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> serde_json::Result<T> {
+    read_as_released(without_mark(payload))
+}
+
+/// Fails at a byte order mark. Only for the IDs and fingerprints that the releases computed in this way.
+pub(crate) fn read_as_released<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> serde_json::Result<T> {
+    serde_json::from_slice(payload)
 }
 
 /// The error ends the sentence "the payload can't be read: ".
 pub(crate) fn json<T: DeserializeOwned>(payload: Option<&[u8]>) -> Result<T, String> {
     let payload = without_mark(payload.ok_or("there is none (a tombstone): see `Tombstones`")?);
-    serde_json::from_slice(payload).map_err(|error| match encoding(payload) {
+    read_as_released(payload).map_err(|error| match encoding(payload) {
         Some(encoding) => format!("it {encoding}"),
         None if payload.trim_ascii().is_empty() => "it is empty".to_owned(),
         None => format!("{}, at line {} column {}", fault(payload, &error), error.line(), error.column()),
@@ -19,7 +41,8 @@ pub(crate) fn json<T: DeserializeOwned>(payload: Option<&[u8]>) -> Result<T, Str
 }
 
 /// The same error, where the payload is known to be wrapped or broken JSON, and not just something else.
-pub(crate) fn hidden_json(payload: Option<&[u8]>) -> Option<String> {
+#[must_use]
+pub fn hidden_json(payload: Option<&[u8]>) -> Option<String> {
     let is_meant =
         |bytes| encoding(bytes).is_some() || without_mark(bytes).trim_ascii_start().starts_with(b"{");
     payload.is_none_or(is_meant).then(|| json::<IgnoredAny>(payload).err())?
@@ -27,6 +50,10 @@ pub(crate) fn hidden_json(payload: Option<&[u8]>) -> Option<String> {
 
 /// Of what a serializer has been through twice.
 pub(crate) const TWICE: &str = "it is a JSON string that holds JSON: its producer encodes it twice";
+
+pub(crate) fn is_encoded_twice(value: &Value) -> bool {
+    value.as_str().is_some_and(|text| text.starts_with('{'))
+}
 
 fn encoding(payload: &[u8]) -> Option<&'static str> {
     Some(match payload {

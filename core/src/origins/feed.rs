@@ -49,7 +49,10 @@ impl Feed {
     }
 
     pub(super) fn key_space(&self) -> KeySpace {
-        KeySpace { scope: self.scope.clone(), source: self.id_has_source.then(|| (self.is_log, self.source.clone())) }
+        KeySpace {
+            scope: self.scope.clone(),
+            source: self.id_has_source.then(|| (self.is_log, self.source.clone())),
+        }
     }
 
     /// The warning, if one of `others` in its key space has another origin.
@@ -70,8 +73,11 @@ impl Feed {
             None if named.iter().any(has_namesake) => "give each its own `scope`",
             None => "set `Identify::per_topic`, or give each its own `scope`",
         };
-        let setting =
-            if self.separated_by.is_some() { "shared_across_origins" } else { "Identify::shared_across_origins" };
+        let setting = if self.separated_by.is_some() {
+            "shared_across_origins"
+        } else {
+            "Identify::shared_across_origins"
+        };
         let mut names: Vec<_> = named.iter().take(MAX_NAMED).map(ToString::to_string).collect();
         names.sort_unstable();
         Some(format!(
@@ -88,7 +94,8 @@ impl Feed {
 
     /// What is unknown on either side is no difference.
     fn differs_from(&self, other: &Self) -> bool {
-        let kinds_differ = self.kind.as_ref().zip(other.kind.as_ref()).is_some_and(|(own, other)| own != other);
+        let kinds_differ =
+            self.kind.as_ref().zip(other.kind.as_ref()).is_some_and(|(own, other)| own != other);
         let is_elsewhere = !self.locations.is_empty()
             && !other.locations.is_empty()
             && !self.locations.iter().any(|location| other.locations.contains(location));
@@ -100,6 +107,8 @@ impl fmt::Display for Feed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = self.kind.as_deref().unwrap_or(if self.is_log { "topic" } else { "queue" });
         write!(f, "the {kind} {:?}", self.source)?;
-        self.locations.first().map_or(Ok(()), |location| write!(f, " ({})", location.replace(char::is_control, " ")))
+        self.locations
+            .first()
+            .map_or(Ok(()), |location| write!(f, " ({})", location.replace(char::is_control, " ")))
     }
 }

@@ -87,7 +87,11 @@ impl Registry {
     }
 
     /// The warning about `feeds`, if one of them shares its key space with another origin.
-    pub(super) fn describe_mix<'a>(&self, feeds: impl Iterator<Item = &'a Feed>, now: Duration) -> Option<String> {
+    pub(super) fn describe_mix<'a>(
+        &self,
+        feeds: impl Iterator<Item = &'a Feed>,
+        now: Duration,
+    ) -> Option<String> {
         let state = self.lock();
         feeds.filter_map(|feed| feed.describe_mix(live(state.key_spaces.get(&feed.key_space())?, now))).min()
     }
@@ -95,7 +99,8 @@ impl Registry {
     /// `None` ends the exchange.
     pub(super) fn next_exchange(&self) -> Option<Exchange> {
         let mut state = self.lock();
-        let next = Exchange { write: state.unwritten.drain().collect(), read: std::mem::take(&mut state.must_read) };
+        let next =
+            Exchange { write: state.unwritten.drain().collect(), read: std::mem::take(&mut state.must_read) };
         state.is_exchanging = next.read || !next.write.is_empty();
         state.is_exchanging.then_some(next)
     }

@@ -39,7 +39,8 @@ pub(super) fn exchange_in_background(store: &Arc<User>, clock: &Arc<dyn Clock>) 
 /// `None` when the store is no longer used. The task must not keep an embedded store open while it waits.
 async fn exchange_all(local: &LocalState, store: &Weak<User>, clock: &Arc<dyn Clock>) -> Option<()> {
     while let Some(mut next) = local.origins().next_exchange() {
-        let Some(operator) = store.upgrade().map(|store| Operator::of(store.inner(), Arc::clone(clock))) else {
+        let Some(operator) = store.upgrade().map(|store| Operator::of(store.inner(), Arc::clone(clock)))
+        else {
             local.origins().put_back(next);
             return None;
         };
@@ -62,7 +63,10 @@ async fn exchange_all(local: &LocalState, store: &Weak<User>, clock: &Arc<dyn Cl
 }
 
 /// Returns the stored feeds with their remaining lifetimes, if they were to be read.
-async fn exchange(operator: &Operator, next: &mut Exchange) -> Result<Option<Vec<(Feed, Duration)>>, StoreError> {
+async fn exchange(
+    operator: &Operator,
+    next: &mut Exchange,
+) -> Result<Option<Vec<(Feed, Duration)>>, StoreError> {
     while let Some(feed) = next.write.last() {
         operator.append(ORIGINS, &**feed).await?;
         next.write.pop();
@@ -75,7 +79,9 @@ async fn exchange(operator: &Operator, next: &mut Exchange) -> Result<Option<Vec
     for row in operator.rows(table(ORIGINS), Which::Dead).all().await? {
         let Ok(feed) = serde_json::from_slice::<Feed>(&row.body) else { continue };
         match feed.lifetime.checked_sub(row.age) {
-            Some(remaining) => obsolete.extend(newest.insert(feed, (row.number, remaining)).map(|(older, _)| older)),
+            Some(remaining) => {
+                obsolete.extend(newest.insert(feed, (row.number, remaining)).map(|(older, _)| older))
+            }
             None => obsolete.push(row.number),
         }
     }

@@ -136,7 +136,7 @@ fn answered(response: &Response<Body<()>>, is_whole: bool) -> Value {
         .body()
         .ready()
         .filter(|_| kind.is_some_and(|kind| kind.essence_str() == "application/problem+json"));
-    let error = own.and_then(|body| serde_json::from_slice(body).ok()).filter(Value::is_object).unwrap_or_else(|| {
+    let error = own.and_then(|body| einmal::json::read(body).ok()).filter(Value::is_object).unwrap_or_else(|| {
         json!({ "title": code.canonical_reason().unwrap_or("The request failed"), "status": code.as_u16(), "detail": "the result has the response" })
     });
     json!({ "status": "failed", "response": head, "error": error })

@@ -128,8 +128,7 @@ impl Follow<'_> {
             return false;
         };
         let body = small(response.into()).await.unwrap_or_default();
-        serde_json::from_slice(&body)
-            .is_ok_and(|Status { status }| status == "succeeded" || status == "failed")
+        einmal::json::read(&body).is_ok_and(|Status { status }| status == "succeeded" || status == "failed")
     }
 
     async fn read(&self, accepted: &mut Accepted, body: Body) {

@@ -67,7 +67,7 @@ impl Webhook<'_> {
     pub(super) fn each(&self, at: &str) -> Result<Vec<Event>, Refused> {
         // As they are written: numbers keep their digits.
         let events =
-            array(self.unmarked(), at).filter(|events| events.len() <= MOST_EVENTS).ok_or(Refused::Events)?;
+            array(self.body, at).filter(|events| events.len() <= MOST_EVENTS).ok_or(Refused::Events)?;
         let event = |event: &RawValue| Event::new(None, self.body.slice_ref(event.get().as_bytes()));
         Ok(events.into_iter().map(event).collect())
     }
@@ -98,7 +98,7 @@ fn is_of_one_among_several(id: &str, body: &[u8]) -> bool {
     }
     let is_list =
         |value: &Value| value.as_array().is_some_and(|events| !events.iter().all(|event| has(event, id)));
-    match serde_json::from_slice(body) {
+    match einmal::json::read(body) {
         Ok(Value::Object(members)) => {
             matches!(members.values().filter(|member| has(member, id)).collect::<Vec<_>>()[..], [one] if is_list(one))
         }
@@ -111,7 +111,7 @@ fn is_of_one_among_several(id: &str, body: &[u8]) -> bool {
 pub(super) const MOST_EVENTS: usize = 10_000;
 
 fn array<'a>(body: &'a [u8], at: &str) -> Option<Vec<&'a RawValue>> {
-    let mut value: &RawValue = serde_json::from_slice(body).ok()?;
+    let mut value: &RawValue = einmal::json::read(body).ok()?;
     for name in at.strip_prefix('/').unwrap_or(at).split('/').filter(|_| !at.is_empty()) {
         let mut members: HashMap<String, &RawValue> = serde_json::from_str(value.get()).ok()?;
         value = members.remove(&name.replace("~1", "/").replace("~0", "~"))?;

@@ -10,6 +10,7 @@ mod discord;
 mod event_grid;
 mod hubspot;
 mod ids;
+mod json;
 mod meta;
 mod own;
 #[cfg(feature = "webhook-keys")]
@@ -27,8 +28,11 @@ mod zoom;
 #[cfg(feature = "webhook-destination")]
 pub(super) use standard::signing_keys;
 
+pub(super) use json::hides_member;
+
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -84,6 +88,8 @@ pub struct Provider {
     pub(crate) comes_back: bool,
     pub(crate) max_body: usize,
     body_as_id: bool,
+    strict_json: bool,
+    warned_in_minute: Arc<AtomicU64>,
     /// The type of the body that it reads in an answer; `None` when it needs nothing of the handler's.
     pub(crate) reads: Option<&'static str>,
     pub(super) cloud_events: bool,
@@ -222,6 +228,8 @@ impl Provider {
             comes_back: true,
             max_body: 1 << 20,
             body_as_id: false,
+            strict_json: false,
+            warned_in_minute: Arc::default(),
             reads: None,
             cloud_events: false,
             handshakes: Vec::new(),
@@ -278,7 +286,7 @@ impl Provider {
         if fits { Ok(()) } else { Err(Refused::Signature) }
     }
 
-    pub(super) async fn verify(&self, webhook: &Webhook<'_>, clock: &dyn Clock) -> Result<Verified, Refused> {
+    async fn check_once(&self, webhook: &Webhook<'_>, clock: &dyn Clock) -> Result<Verified, Refused> {
         let mut verified = match &self.check {
             Check::AtOnce(check) => check(self, webhook)?,
             Check::Awaited(check) => within(clock, CHECK_LIMIT, check.check(self, webhook, clock))
@@ -287,7 +295,7 @@ impl Provider {
         };
         if self.body_as_id {
             match &mut verified {
-                Verified::Event(id @ None) => *id = Some(hash(webhook.body)),
+                Verified::Event(id @ None) if self.may_hash_body(webhook) => *id = Some(hash(webhook.body)),
                 Verified::Events(events) => {
                     let without = events.iter_mut().filter(|event| event.id.is_none());
                     without.for_each(|event| event.id = Some(hash(&event.payload)));

@@ -179,7 +179,9 @@ async fn take(
     };
     let work = async move {
         let _until_the_end = (room, entered);
-        let events = events.into_iter().map(|event| delivery(event, &endpoint.position, &headers).with_origin(origin.clone()));
+        let events = events
+            .into_iter()
+            .map(|event| delivery(event, &endpoint.position, &headers).with_origin(origin.clone()));
         match &endpoint.way {
             Way::Wait(once) => handle(once, events).await,
             Way::Accept(door) => door.accept(&endpoint, events).await.map(|()| None),

@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use ed25519_dalek::{Signature, VerifyingKey};
-use einmal::Timestamp;
+use einmal::{Timestamp, json};
 use hmac::{Hmac, KeyInit, Mac};
 use http::{HeaderMap, Uri};
 use sha1::Sha1;
@@ -16,6 +16,7 @@ use subtle::ConstantTimeEq;
 
 use super::answer::Answer;
 use super::events::Event;
+use super::providers::hides_member;
 
 /// A webhook as it came: what a [`Provider`](crate::webhook::Provider) looks at.
 pub struct Webhook<'a> {
@@ -131,8 +132,8 @@ impl Webhook<'_> {
     /// A member of a body that is a JSON object, if that is text. [`id_at`](Self::id_at) finds more.
     #[must_use]
     pub fn member(&self, name: &str) -> Option<String> {
-        let value: serde_json::Value = serde_json::from_slice(self.body).ok()?;
-        value.get(name)?.as_str().map(str::to_owned)
+        let text = self.json()?.get(name)?.as_str()?.to_owned();
+        (!json::has_mark(self.body) || !hides_member()).then_some(text)
     }
 
     /// The text or whole number that `pointer` names in a JSON body (RFC 6901), as `/data/id`.
@@ -144,12 +145,7 @@ impl Webhook<'_> {
     }
 
     pub(super) fn json(&self) -> Option<serde_json::Value> {
-        serde_json::from_slice(self.unmarked()).ok()
-    }
-
-    /// The body without a byte order mark.
-    pub(super) fn unmarked(&self) -> &[u8] {
-        self.body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(self.body)
+        json::read(self.body).ok()
     }
 
     /// Checks the time at which it was signed, in seconds since 1970. A retry is signed anew.

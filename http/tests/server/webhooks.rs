@@ -6,7 +6,6 @@ mod door;
 mod fetcher;
 #[cfg(feature = "webhook-keys")]
 mod keys;
-mod origins;
 mod own;
 mod presets;
 mod senders;

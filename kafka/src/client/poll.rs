@@ -177,7 +177,8 @@ impl<'a> Poller<'a> {
     }
 
     fn receive(&self, message: &BorrowedMessage<'_>) -> Polled {
-        let cluster = || self.consumer.client().fetch_cluster_id(Duration::ZERO).map(|id| format!("cluster {id}"));
+        let cluster =
+            || self.consumer.client().fetch_cluster_id(Duration::ZERO).map(|id| format!("cluster {id}"));
         let origin = self.origin.get_or_init(|| Origin::new("Kafka topic", cluster())).clone();
         let mut state = self.consumer.context().state();
         let (name, number) = (message.topic(), message.partition());

@@ -55,7 +55,7 @@ pub(super) async fn accept(
         let rows = store.connections.query(&store.queue.accept, &params).await;
         let rows = rows.map_err(|trouble| explained(trouble).error)?;
         let Some(refused @ (key, code, _)) = rows.iter().find_map(|row| refusal(requests, row)) else {
-            let answers = requests.iter().zip(&rows).map(|(request, row)| answer(&request.key, row));
+            let answers = requests.iter().zip(&rows).map(|(request, row)| answer(request, row));
             return if rows.len() == requests.len() { answers.collect() } else { Err(odd()) };
         };
         if !store.room.make(store, [refused], requests.len()).await.map_err(|trouble| trouble.error)? {
@@ -71,9 +71,13 @@ fn refusal<'a>(requests: &'a [AcceptRequest], row: &Row) -> Option<(&'a DedupKey
     Some((&requests.get(place)?.key, code, row.try_get(NOW).ok()?))
 }
 
-fn answer(key: &DedupKey, row: &Row) -> Result<AcceptAnswer, StoreError> {
+fn answer(
+    AcceptRequest { key, fingerprint, .. }: &AcceptRequest,
+    row: &Row,
+) -> Result<AcceptAnswer, StoreError> {
     match row.try_get::<_, i16>(ANSWER) {
         Ok(0) => Ok(AcceptAnswer::Accepted(fence(row.try_get("generation").map_err(|_| odd())?))),
+        Ok(1) if crate::claim::conflicts(*fingerprint, row) => Ok(AcceptAnswer::Conflict),
         Ok(1) => Ok(AcceptAnswer::Known(Box::new(record(row).ok_or_else(|| undecodable(key))?))),
         Ok(4) => Ok(AcceptAnswer::Conflict),
         _ => Err(odd()),

@@ -93,10 +93,14 @@ local function fresh(fence, print, expires)
   }
 end
 
--- The first byte of a fingerprint is its version; 0 is none.
+-- `Fingerprint::conflicts_with`. The first byte of a fingerprint is its version; 0 is none.
 local function conflicts(kept, brought)
-  local version = byte(kept)
-  return version ~= 0 and version == byte(brought) and kept ~= brought
+  local one, other = byte(kept), byte(brought)
+  if one == other then return one ~= 0 and kept ~= brought end
+  local function rounded(version)
+    return version == 32 and 128 or version < 128 and version % 64 >= 32 and version - 32 or version
+  end
+  return rounded(one) == rounded(other) and string.sub(kept, 2, 17) ~= string.sub(brought, 2, 17)
 end
 
 local function either(kept, brought)

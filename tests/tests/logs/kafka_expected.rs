@@ -3,13 +3,11 @@
 
 use std::time::Duration;
 
-use einmal::{Context, Failure, IdSource, Identify, MemoryStore, Policy};
-use einmal_amqp::{AmqpConfig, AmqpWorker};
+use einmal::{Context, Failure, MemoryStore, Policy};
 use einmal_kafka::{KafkaConfig, KafkaWorker};
 use einmal_tests::kafka::{Topic, options, until};
 use einmal_tests::kafka_worker::Running;
 use einmal_tests::logs::Logs;
-use einmal_tests::running::Runs;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::mocking::MockCluster;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};

@@ -14,3 +14,4 @@ mod amqp_secure;
 mod kafka_expected;
 #[cfg(feature = "secure")]
 mod kafka_secure;
+mod origins;

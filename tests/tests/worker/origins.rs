@@ -8,8 +8,8 @@ use einmal::jobs::{Job, Jobs};
 use einmal::store::queue::{QueueName, Which};
 use einmal::worker::Lanes;
 use einmal::{
-    Context, DedupStore, Delivery, Failure, IdSource, Idempotent, Identify, MemoryStore, Mode, Origin, Position,
-    Scope, Settings, SledConfig, SledStore,
+    Context, DedupStore, Delivery, Failure, IdSource, Idempotent, Identify, MemoryStore, Mode, Origin,
+    Position, Scope, Settings, SledConfig, SledStore,
 };
 use einmal_testkit::ManualClock;
 use tokio_util::sync::CancellationToken;
@@ -31,9 +31,7 @@ fn on_cluster(delivery: Delivery, locations: &[&str]) -> Delivery {
 }
 
 fn warnings(traced: &Traced) -> Vec<String> {
-    let events = traced.events.lock().unwrap();
-    let messages = events.iter().map(|event| event["message"].clone());
-    messages.filter(|message| message.contains("different origins")).collect()
+    traced.messages("different origins")
 }
 
 fn with(identify: Identify) -> Settings {
@@ -58,7 +56,9 @@ async fn two_topics_of_one_worker_degrade_it_until_the_keys_of_one_have_expired(
     pass(&clock, 2 * SECOND).await;
     let (health, logged) = (running.worker.health().read(), warnings(&traced));
     assert!(health.is_degraded() && health.reasons == logged, "{health:?} {logged:?}");
-    for part in ["topic \"orders\"", "topic \"customers\"", "Identify::per_topic", "Identify::shared_across_origins"] {
+    for part in
+        ["topic \"orders\"", "topic \"customers\"", "Identify::per_topic", "Identify::shared_across_origins"]
+    {
         assert!(logged.len() == 1 && logged[0].contains(part), "{logged:?}");
     }
     for seconds in [49, 49, 49] {
@@ -80,8 +80,20 @@ async fn two_handlers_on_one_store_warn_exactly_if_their_keys_can_collide() {
     let cases = [
         ("two topics", plain(), topic("a"), topic("b"), Some("set `Identify::per_topic`")),
         ("a topic and a queue", plain(), topic("a"), at(Position::in_queue("a")), Some("the queue \"a\"")),
-        ("two clusters", plain(), on(&["east"]), on(&["west"]), Some("(east) and the Kafka topic \"a\" (west)")),
-        ("two clusters, per topic", per_topic(), on(&["east"]), on(&["west"]), Some("them, give each its own `scope`")),
+        (
+            "two clusters",
+            plain(),
+            on(&["east"]),
+            on(&["west"]),
+            Some("(east) and the Kafka topic \"a\" (west)"),
+        ),
+        (
+            "two clusters, per topic",
+            per_topic(),
+            on(&["east"]),
+            on(&["west"]),
+            Some("them, give each its own `scope`"),
+        ),
         ("two clusters, by position", by_position(), on(&["east"]), on(&["west"]), Some("(west)")),
         ("two kinds of broker", plain(), on(&["east"]), other_kind, Some("Pulsar")),
         ("two partitions", plain(), topic("a"), at(Position::in_log("a", 1, 9)), None),

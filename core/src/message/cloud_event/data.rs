@@ -6,6 +6,7 @@ use sha2::{Digest, Sha256};
 
 use super::{Mode, media_type, mode};
 use crate::message::delivery::Delivery;
+use crate::message::fingerprint::Canonicalizer;
 
 enum Data {
     Nothing,
@@ -14,18 +15,20 @@ enum Data {
 }
 
 /// A digest of the type and the data of the event that `delivery` is; `None` when it is none that can be read.
-pub(crate) fn fingerprint(delivery: &Delivery) -> Option<[u8; 32]> {
+pub(crate) fn fingerprint(delivery: &Delivery, json: &Canonicalizer) -> Option<[u8; 32]> {
     let (kind, data) = match mode(delivery).ok()?? {
         Mode::Binary(event) => {
             let content_type = delivery.header("content-type").flatten().next();
             let data = match delivery.payload() {
                 // An empty payload is how a binding without a null says that there is no data.
-                Some(payload) if !payload.is_empty() => of_bytes(payload, content_type.map(AsRef::as_ref)),
+                Some(payload) if !payload.is_empty() => {
+                    of_bytes(payload, content_type.map(AsRef::as_ref), json)
+                }
                 _ => Data::Nothing,
             };
             (event.kind.map(String::from), data)
         }
-        Mode::Structured(payload) => structured(payload)?,
+        Mode::Structured(payload) => structured(payload, json)?,
     };
     let kind = kind.unwrap_or_default();
     let len = u64::try_from(kind.len()).unwrap_or(u64::MAX).to_be_bytes();
@@ -38,7 +41,7 @@ pub(crate) fn fingerprint(delivery: &Delivery) -> Option<[u8; 32]> {
     Some(hash.finalize().into())
 }
 
-fn structured(payload: &[u8]) -> Option<(Option<String>, Data)> {
+fn structured(payload: &[u8], json: &Canonicalizer) -> Option<(Option<String>, Data)> {
     #[derive(Deserialize)]
     struct Event {
         r#type: Option<String>,
@@ -46,11 +49,11 @@ fn structured(payload: &[u8]) -> Option<(Option<String>, Data)> {
         data: Option<Value>,
         data_base64: Option<String>,
     }
-    let event: Event = serde_json::from_slice(payload).ok()?;
+    let event: Event = json.read(payload)?;
     let content_type = event.datacontenttype.as_deref().map(str::as_bytes);
     let data = match (event.data, event.data_base64) {
         (None, None) => Data::Nothing,
-        (None, Some(text)) => of_bytes(&base64(&text)?, content_type),
+        (None, Some(text)) => of_bytes(&base64(&text)?, content_type, json),
         (Some(Value::String(text)), None) if !is_json(content_type) => Data::Bytes(text.into_bytes()),
         (Some(value), None) => Data::Json(serde_json_canonicalizer::to_vec(&value).ok()?),
         // The format forbids both.
@@ -59,13 +62,9 @@ fn structured(payload: &[u8]) -> Option<(Option<String>, Data)> {
     Some((event.r#type, data))
 }
 
-fn of_bytes(bytes: &[u8], content_type: Option<&[u8]>) -> Data {
-    let canonical = || {
-        let value: Value = serde_json::from_slice(bytes).ok()?;
-        serde_json_canonicalizer::to_vec(&value).ok()
-    };
-    let json = if is_json(content_type) { canonical() } else { None };
-    json.map_or_else(|| Data::Bytes(bytes.to_vec()), Data::Json)
+fn of_bytes(bytes: &[u8], content_type: Option<&[u8]>, json: &Canonicalizer) -> Data {
+    let canonical = if is_json(content_type) { json.canonical(bytes) } else { None };
+    canonical.map_or_else(|| Data::Bytes(bytes.to_vec()), Data::Json)
 }
 
 /// JSON is what data without a content type is.
@@ -110,7 +109,7 @@ mod tests {
             headers.iter().map(|(name, value)| ((*name).into(), Some(Bytes::from_static(value.as_bytes()))));
         let delivery =
             Delivery::new(Position::in_queue("q"), payload.map(|text| Bytes::from_static(text.as_bytes())));
-        fingerprint(&delivery.with_headers(headers.collect::<Vec<Header>>()))
+        fingerprint(&delivery.with_headers(headers.collect::<Vec<Header>>()), &Canonicalizer::default())
     }
 
     fn whole(payload: &'static str) -> Option<[u8; 32]> {

@@ -1,12 +1,15 @@
 //! What a delivery is: found once, before it is claimed, and from then on with it.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::clock::Clock;
 use crate::jobs::Ticket;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::{Fingerprint, FingerprintPolicy};
 use crate::message::id::{DedupKey, Scope};
 use crate::message::identify::{IdSource, Identify, MissingIdPolicy, NoId, NotNow, Tombstones};
+use crate::message::payload;
 use crate::origins::Tracker;
 use crate::store::queue::QueueName;
 
@@ -35,11 +38,18 @@ pub(crate) struct Identifier {
     /// The store's queue of its jobs or redriven letters, which have their identity with them.
     pub(crate) queue: QueueName,
     pub(crate) origins: Tracker,
+    pub(crate) clock: Arc<dyn Clock>,
+    /// When the next warning about an overlooked payload may be logged, in seconds of the monotonic clock.
+    pub(crate) warn_from: AtomicU64,
 }
 
 impl Identifier {
     /// Asks what `delivery` is. Only a [`Message`](crate::message::Message) does.
-    pub(in crate::message) async fn ask(&self, delivery: &Delivery, is_delivered: bool) -> Result<Identified, NotNow> {
+    pub(in crate::message) async fn ask(
+        &self,
+        delivery: &Delivery,
+        is_delivered: bool,
+    ) -> Result<Identified, NotNow> {
         if let Some(job) = self.job(delivery) {
             return Ok(Ok(job.identity.clone()));
         }
@@ -52,19 +62,54 @@ impl Identifier {
         let found = self.identify.find(delivery, missing).await?;
         Ok(found.map(|found| {
             if is_delivered {
-                self.origins.observe_delivery(&self.scope, delivery, found.is_position || self.identify.per_topic);
+                self.origins.observe_delivery(
+                    &self.scope,
+                    delivery,
+                    found.is_position || self.identify.per_topic,
+                );
             }
             let key = DedupKey::new(self.scope.clone(), found.id);
+            if let Some(problem) = &found.overlooked {
+                self.warn_of_overlooked_payload(&key, delivery, problem);
+            }
             let is_own = matches!(self.fingerprint, FingerprintPolicy::Custom(_));
-            let read = found.unwrapped.as_ref().filter(|_| !is_own).unwrap_or(delivery);
+            let unwrapped = found.unwrapped.or_else(|| self.without_mark_if_strict(delivery));
+            let read = unwrapped.as_ref().filter(|_| !is_own).unwrap_or(delivery);
             let content = self.fingerprint.of(read);
             let older = content.is_some_and(Fingerprint::is_of_envelope);
             let older = older.then(|| FingerprintPolicy::RawPayload.of(read)).flatten();
-            match found.is_position.then(|| Fingerprint::of_record(content, delivery)).flatten() {
+            match found.is_position.then(|| self.fingerprint.of_record(content, read)).flatten() {
                 None => Identity { key, fingerprint: content, content: older },
                 fingerprint => Identity { key, fingerprint, content: older.or(content) },
             }
         }))
+    }
+
+    /// For the fingerprints that read JSON. Those of bytes include the mark.
+    fn without_mark_if_strict(&self, delivery: &Delivery) -> Option<Delivery> {
+        let reads_json = matches!(
+            self.fingerprint,
+            FingerprintPolicy::CanonicalJson { .. } | FingerprintPolicy::CloudEvent
+        );
+        let bytes = delivery
+            .payload()
+            .filter(|bytes| self.identify.strict_json && reads_json && payload::has_mark(bytes))?;
+        Some(delivery.clone().with_payload(Some(bytes.slice_ref(payload::without_mark(bytes)))))
+    }
+
+    /// At most once a minute.
+    fn warn_of_overlooked_payload(&self, key: &DedupKey, delivery: &Delivery, problem: &str) {
+        let now = self.clock.monotonic().as_secs();
+        let next = |from| (now >= from).then_some(now + 60);
+        if self.warn_from.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok() {
+            tracing::warn!(
+                %key,
+                position = %delivery.position(),
+                "a message's ID was determined without its payload, because {problem}. The same message in plain UTF-8 JSON \
+                 can have another ID, so a duplicate can run or a retry can be dropped. Fix the producer, or set \
+                 `Identify::strict_json`"
+            );
+        }
     }
 
     /// A job's delivery that its handler gives to another flow is a message as any other there.

@@ -4,6 +4,7 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::IdSource;
+use super::reading::Reading;
 use super::text::is_envelope;
 use crate::dead_letter::hex;
 use crate::message::delivery::Delivery;
@@ -15,13 +16,14 @@ pub(super) fn by_retry(
     id: MessageId,
     source: &IdSource,
     delivery: &Delivery,
+    reading: &mut Reading,
 ) -> Result<MessageId, InvalidId> {
     let count = match source {
-        IdSource::MassTransit => mass_transit(delivery),
+        IdSource::MassTransit => mass_transit(delivery, reading),
         IdSource::Header(name) | IdSource::DebeziumOutbox(name) => {
             // On RabbitMQ MassTransit's id is the property too, which is looked at first.
             let is_property = name.eq_ignore_ascii_case("message-id");
-            celery(&id, delivery).or_else(|| is_property.then(|| mass_transit(delivery))?)
+            celery(&id, delivery).or_else(|| is_property.then(|| mass_transit(delivery, reading))?)
         }
         _ => None,
     };
@@ -53,19 +55,21 @@ fn celery(id: &MessageId, delivery: &Delivery) -> Option<u64> {
 }
 
 /// None where it has given the message a new id for that, and keeps the old one beside it.
-fn mass_transit(delivery: &Delivery) -> Option<u64> {
+fn mass_transit(delivery: &Delivery, reading: &mut Reading) -> Option<u64> {
     #[derive(serde::Deserialize)]
     struct Envelope {
+        #[serde(default)]
         headers: Value,
     }
-    let payload = delivery.payload().filter(|_| is_envelope(delivery));
-    let envelope = payload.and_then(|payload| serde_json::from_slice::<Envelope>(payload).ok());
-    let read = |name| {
-        let inside = || Some(envelope.as_ref()?.headers.get(name)?.to_string());
-        header(delivery, name).map(str::to_owned).or_else(inside)
+    let count = |inside: &Value| {
+        let read =
+            |name| header(delivery, name).map(str::to_owned).or_else(|| Some(inside.get(name)?.to_string()));
+        let count = read("MT-Redelivery-Count").filter(|_| read("MT-OriginalMessageId").is_none())?;
+        count.trim_matches('"').parse().ok().filter(|count| *count != 0)
     };
-    let count = read("MT-Redelivery-Count").filter(|_| read("MT-OriginalMessageId").is_none())?;
-    count.trim_matches('"').parse().ok()
+    let by_headers = count(&Value::Null);
+    let differing = |envelope: Envelope| Some(count(&envelope.headers)).filter(|count| *count != by_headers);
+    is_envelope(delivery).then(|| reading.find(delivery, differing)).flatten().unwrap_or(by_headers)
 }
 
 fn header<'a>(delivery: &'a Delivery, name: &'a str) -> Option<&'a str> {

@@ -13,6 +13,7 @@
 
 use serde_json::Value;
 
+use super::reading::Reading;
 use super::source::{at_position, look};
 use super::{
     Flaw, IdSource, Identify, MissingIdPolicy, NoId, NotNow, is_envelope, lookup, qualify, spelling,
@@ -26,6 +27,10 @@ pub(super) struct Found {
     pub(super) is_position: bool,
     /// What the second look found it in.
     pub(super) unwrapped: Option<Delivery>,
+    /// Why the payload, which might have given it another ID, was passed over.
+    pub(super) overlooked: Option<String>,
+    /// Its source has read the payload after all.
+    is_from_payload: bool,
 }
 
 impl Identify {
@@ -33,6 +38,24 @@ impl Identify {
         &self,
         original: &Delivery,
         missing: MissingIdPolicy,
+    ) -> Result<Result<Found, NoId>, NotNow> {
+        let mut reading = Reading::new(self.strict_json);
+        Ok(self.search(original, missing, &mut reading).await?.and_then(|mut found| {
+            found.overlooked = found.overlooked.or(reading.overlooked.filter(|_| !found.is_from_payload));
+            match found.overlooked {
+                Some(problem) if self.strict_json => {
+                    Err(NoId::Unreadable { looked_in: self.looked_in(), problem })
+                }
+                _ => Ok(found),
+            }
+        }))
+    }
+
+    async fn search(
+        &self,
+        original: &Delivery,
+        missing: MissingIdPolicy,
+        reading: &mut Reading,
     ) -> Result<Result<Found, NoId>, NotNow> {
         let respelled = self.normalized.then(|| spelling::respelled(original));
         let delivery = respelled.as_ref().unwrap_or(original);
@@ -42,10 +65,15 @@ impl Identify {
                 IdSource::Lookup(function) => lookup::look_up(function, original).await?,
                 IdSource::Decoded(pointer, function) => lookup::decode(function, pointer, original).await?,
                 IdSource::Custom(_) => look(source, original, false),
+                IdSource::JsonPointer(pointer) => reading.at_pointer(delivery, pointer),
                 source => look(source, delivery, self.normalized),
             };
             match self.found(looked, source, delivery) {
-                Ok(Some(found)) => return Ok(Ok(found)),
+                Ok(Some(found)) => {
+                    // As after a second look, so that the strict mode leaves this fingerprint as it is.
+                    let unwrapped = reading.has_unwrapped.then(|| spelling::unwrapped(delivery));
+                    return Ok(Ok(Found { unwrapped, ..found }));
+                }
                 Ok(None) => continue,
                 Err(flaw) => flawed = Some((source, flaw)),
             }
@@ -56,7 +84,13 @@ impl Identify {
             && missing == MissingIdPolicy::Position
             && let Some(Ok(id)) = at_position(delivery)
         {
-            return Ok(Ok(Found { id, is_position: true, unwrapped: None }));
+            return Ok(Ok(Found {
+                id,
+                is_position: true,
+                unwrapped: None,
+                overlooked: None,
+                is_from_payload: false,
+            }));
         }
         Ok(self.look_again(delivery, flawed))
     }
@@ -87,9 +121,15 @@ impl Identify {
         let Some(id) = looked? else { return Ok(None) };
         let is_position = matches!(source, IdSource::Position);
         let id = if self.normalized { MessageId::new(spelling::normal(id.as_str()))? } else { id };
-        let id = qualify::by_retry(id, source, delivery)?;
+        let mut reading = Reading::new(self.strict_json);
+        let id = qualify::by_retry(id, source, delivery, &mut reading)?;
         let id = if self.per_topic && !is_position { qualify::by_topic(&id, delivery)? } else { id };
-        Ok(Some(Found { id, is_position, unwrapped: None }))
+        let is_from_payload = matches!(source, IdSource::JsonPointer(_) | IdSource::Decoded(..));
+        Ok(Some(Found { id, is_position, unwrapped: None, overlooked: reading.overlooked, is_from_payload }))
+    }
+
+    fn looked_in(&self) -> String {
+        format!("{:?}", self.sources.iter().chain(&self.last).collect::<Vec<_>>())
     }
 
     fn why_missing(&self, delivery: &Delivery) -> NoId {
@@ -99,7 +139,7 @@ impl Identify {
             None
         } else if bytes.is_none() || has(|source| matches!(source, IdSource::JsonPointer(_))) {
             match payload::json::<Value>(bytes) {
-                Ok(Value::String(text)) if text.starts_with('{') => Some(payload::TWICE.to_owned()),
+                Ok(value) if payload::is_encoded_twice(&value) => Some(payload::TWICE.to_owned()),
                 read => read.err(),
             }
         } else if has(|source| matches!(source, IdSource::CloudEvents | IdSource::Custom(_))) {
@@ -107,7 +147,7 @@ impl Identify {
         } else {
             None
         };
-        let looked_in = format!("{:?}", self.sources.iter().chain(&self.last).collect::<Vec<_>>());
+        let looked_in = self.looked_in();
         match problem {
             Some(problem) => NoId::Unreadable { looked_in, problem },
             None => NoId::Missing { looked_in },

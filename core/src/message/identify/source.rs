@@ -7,9 +7,9 @@ use futures_util::FutureExt;
 use serde_json::Value;
 
 use super::{Decode, Flaw, LookupId, NotNow, Undecoded, event_id, spelling, text};
-use crate::message::cloud_event;
 use crate::message::delivery::Delivery;
 use crate::message::id::MessageId;
+use crate::message::{cloud_event, payload};
 use crate::unwind::caught_at;
 
 /// A place to look for a message's id.
@@ -211,7 +211,7 @@ fn of_bytes(bytes: Option<&[u8]>) -> Result<Option<MessageId>, Flaw> {
 
 fn in_json(delivery: &Delivery, pointer: &str) -> Result<Option<MessageId>, Flaw> {
     let payload = delivery.payload().map(AsRef::as_ref).unwrap_or_default();
-    serde_json::from_slice(payload).map_or(Ok(None), |value| member(&value, pointer))
+    payload::read_as_released(payload).map_or(Ok(None), |value| member(&value, pointer))
 }
 
 pub(super) fn member(value: &Value, pointer: &str) -> Result<Option<MessageId>, Flaw> {

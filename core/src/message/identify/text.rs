@@ -8,6 +8,7 @@ use super::Flaw;
 use crate::message::cloud_event::media_type;
 use crate::message::delivery::Delivery;
 use crate::message::id::{InvalidId, MessageId};
+use crate::message::payload;
 
 /// The id in the header of Debezium's outbox router: text, a JSON string, or the value within its schema, as
 /// the header converters of Kafka Connect write it.
@@ -36,7 +37,7 @@ pub(super) fn mass_transit(delivery: &Delivery) -> Result<Option<MessageId>, Fla
         return Ok(None);
     }
     let payload = delivery.payload().ok_or(Flaw::Malformed("the envelope is missing"))?;
-    let envelope: Envelope = serde_json::from_slice(payload)
+    let envelope: Envelope = payload::read_as_released(payload)
         .map_err(|_| Flaw::Malformed("the envelope is no JSON object with one `messageId`, a text"))?;
     let id = envelope.message_id.ok_or(Flaw::Malformed("the envelope has no `messageId`"))?;
     Ok(Some(MessageId::new(id)?))

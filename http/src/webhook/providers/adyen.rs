@@ -48,7 +48,7 @@ fn check(provider: &Provider, webhook: &Webhook<'_>) -> Result<Verified, Refused
         return Err(Refused::Signature);
     }
     for event in &mut events {
-        let element: Value = serde_json::from_slice(&event.payload).map_err(|_| Refused::Signature)?;
+        let element: Value = einmal::json::read(&event.payload).map_err(|_| Refused::Signature)?;
         let field = |at: &str| match element.pointer(&format!("/NotificationRequestItem{at}")) {
             Some(Value::String(text)) => text.clone(),
             None | Some(Value::Null) => String::new(),

@@ -54,7 +54,7 @@ fn message(webhook: &Webhook<'_>) -> Verified {
         let subscription = webhook.header("x-goog-pubsub-subscription-name").unwrap_or_default();
         return Verified::Event(ids::within(subscription, id));
     }
-    let wrapped = serde_json::from_slice::<Wrapped>(webhook.unmarked()).ok();
+    let wrapped = einmal::json::read::<Wrapped>(webhook.body).ok();
     Verified::Event(
         wrapped.and_then(|it| ids::within(&it.subscription, &it.message.id.or(it.message.message_id)?)),
     )

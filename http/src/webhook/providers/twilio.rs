@@ -54,7 +54,7 @@ impl Provider {
             let token = webhook.header("i-twilio-idempotency-token").ok().map(str::to_owned);
             match token.or_else(of_message) {
                 // Event Streams can send several at once.
-                None if webhook.unmarked().starts_with(b"[") => {
+                None if einmal::json::without_mark(webhook.body).starts_with(b"[") => {
                     webhook.events("", |event| event.member("id"))
                 }
                 id => Ok(Verified::Event(id)),

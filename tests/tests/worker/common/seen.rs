@@ -95,6 +95,13 @@ impl Traced {
         })
     }
 
+    /// The messages of the events that contain `part`.
+    pub fn messages(&self, part: &str) -> Vec<String> {
+        let events = self.events.lock().unwrap();
+        let messages = events.iter().filter_map(|event| event.get("message").cloned());
+        messages.filter(|message| message.contains(part)).collect()
+    }
+
     pub fn spans(&self, name: &str) -> Vec<Fields> {
         let spans = self.spans.lock().unwrap();
         spans.iter().filter(|(span, _)| *span == name).map(|(_, fields)| fields.clone()).collect()

@@ -1,0 +1,69 @@
+//! Payloads that the first look for an ID can't read.
+//!
+//! The releases passed over such a payload, and took the ID from the next source. That ID is in users' stores, so it stays
+//! unless [`Identify::strict_json`](super::Identify::strict_json) is set. What was overlooked is noted for a warning.
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::{Flaw, source};
+use crate::message::delivery::Delivery;
+use crate::message::id::MessageId;
+use crate::message::payload;
+
+const WRAPPED: &str = "its JSON is behind a byte order mark or inside a form";
+
+pub(super) struct Reading {
+    is_strict: bool,
+    /// Why the payload was passed over. It ends the sentence "the payload can't be read: ".
+    pub(super) overlooked: Option<String>,
+    /// The strict mode has found something that the first look of the releases did not.
+    pub(super) has_unwrapped: bool,
+}
+
+impl Reading {
+    pub(super) const fn new(is_strict: bool) -> Self {
+        Self { is_strict, overlooked: None, has_unwrapped: false }
+    }
+
+    /// What `pick` finds in the payload. A message without a payload has nothing to overlook.
+    pub(super) fn find<T: DeserializeOwned, R>(
+        &mut self,
+        delivery: &Delivery,
+        pick: impl Fn(T) -> Option<R>,
+    ) -> Option<R> {
+        let bytes = delivery.payload().filter(|bytes| !bytes.trim_ascii().is_empty())?;
+        if let Ok(value) = payload::read_as_released(bytes) {
+            return pick(value);
+        }
+        match payload::json(delivery.json().map(AsRef::as_ref)).map(pick) {
+            Ok(None) => {}
+            Ok(found) if self.is_strict => {
+                self.has_unwrapped = true;
+                return found;
+            }
+            Ok(Some(_)) => self.overlooked = Some(WRAPPED.to_owned()),
+            Err(problem) => self.overlooked = Some(problem),
+        }
+        None
+    }
+
+    pub(super) fn at_pointer(
+        &mut self,
+        delivery: &Delivery,
+        pointer: &str,
+    ) -> Result<Option<MessageId>, Flaw> {
+        let pick = |value: Value| {
+            let is_encoded_twice = || payload::is_encoded_twice(&value);
+            let twice = || is_encoded_twice().then(|| Err(Flaw::Unreadable(payload::TWICE.to_owned())));
+            source::member(&value, pointer).transpose().or_else(twice)
+        };
+        match self.find(delivery, pick) {
+            Some(Err(Flaw::Unreadable(problem))) => {
+                self.overlooked = Some(problem);
+                Ok(None)
+            }
+            found => found.transpose(),
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! A payload that an ID source can't read keeps the ID that the releases gave it, with a warning, unless the strict mode is set.
+
+use crate::common::seen::Traced;
+use crate::common::*;
+use bytes::Bytes;
+use einmal::{
+    Context, Delivery, Disposition, Failure, FingerprintPolicy, IdSource, Idempotent, Identify,
+    MissingIdPolicy, Position, Settled,
+};
+use einmal_testkit::ManualClock;
+use tokio_util::sync::CancellationToken;
+
+const WARNING: &str = "Identify::strict_json";
+const PLAIN: &str = r#"{"id":"a"}"#;
+
+fn marked(json: &str) -> Vec<u8> {
+    format!("\u{feff}{json}").into()
+}
+
+fn utf16(json: &str) -> Vec<u8> {
+    format!("\u{feff}{json}").encode_utf16().flat_map(u16::to_le_bytes).collect()
+}
+
+fn record(payload: impl Into<Bytes>) -> Delivery {
+    Delivery::new(Position::in_log("t", 0, 7), Some(payload.into())).with_key(Some("key".into()))
+}
+
+fn envelope(payload: Vec<u8>) -> Delivery {
+    let content_type = header("content-type", "application/vnd.masstransit+json");
+    record(payload).with_headers(vec![header("MessageId", "a"), content_type])
+}
+
+fn pointer_or_key() -> Identify {
+    Identify::new([IdSource::json_pointer("/id"), IdSource::RecordKey])
+}
+
+async fn reply_id(context: Context) -> Result<Bytes, Failure> {
+    Ok(context.key().id().as_str().to_owned().into())
+}
+
+/// The ID under which each ran, or why it did not.
+async fn results(identify: Identify, fingerprint: FingerprintPolicy, deliveries: &[Delivery]) -> Vec<String> {
+    let clock = ManualClock::new();
+    let settings = settings(&clock, &Letters::default()).identify(identify).fingerprint(fingerprint);
+    let idempotent = Idempotent::new(store(&clock), reply_id, settings).unwrap();
+    let mut results = Vec::new();
+    for delivery in deliveries {
+        results.push(match idempotent.process(delivery, &CancellationToken::new()).await {
+            Disposition::Settle(Settled::Ran { result }) => {
+                String::from_utf8(result.unwrap().to_vec()).unwrap()
+            }
+            Disposition::Settle(Settled::Duplicate(_)) => "duplicate".to_owned(),
+            Disposition::Settle(Settled::DeadLettered { reason, .. }) => reason.code().to_owned(),
+            other => panic!("{other:?}"),
+        });
+    }
+    results
+}
+
+#[tokio::test]
+async fn overlooked_payload_keeps_its_id_with_a_warning_and_is_read_or_refused_in_strict_mode() {
+    let pointer = || Identify::new([IdSource::json_pointer("/id")]);
+    let redelivered = r#"{"messageId":"a","headers":{"MT-Redelivery-Count":2}}"#;
+    let decoded = IdSource::decoded("/id", |_| async { Ok(serde_json::json!({"id": "unpacked"})) });
+    let pointer_or_decoded = Identify::new([IdSource::json_pointer("/id"), decoded]);
+    let cases = [
+        (pointer_or_key(), record(marked(PLAIN)), "key", Some("byte order mark"), "a"),
+        (pointer_or_key(), record("payload=x").with_json(PLAIN.into()), "key", Some("form"), "a"),
+        (pointer_or_key(), record(utf16(PLAIN)), "key", Some("UTF-16"), "bad_id"),
+        (pointer_or_key(), record(r#"{"id":"a","x":NaN}"#), "key", Some("NaN"), "bad_id"),
+        (pointer_or_key(), record(r#"{"id":"a""#), "key", Some("breaks off"), "bad_id"),
+        (pointer_or_key(), record(format!("{PLAIN:?}")), "key", Some("twice"), "bad_id"),
+        (
+            pointer().or(MissingIdPolicy::Position),
+            record(marked(PLAIN)),
+            "t[0]@7",
+            Some("byte order mark"),
+            "a",
+        ),
+        (Identify::default(), envelope(marked(redelivered)), "a", Some("byte order mark"), "a#retry-2"),
+        (Identify::default(), envelope(utf16(redelivered)), "a", Some("UTF-16"), "bad_id"),
+        (Identify::default(), envelope(redelivered.into()), "a#retry-2", None, "a#retry-2"),
+        (Identify::default(), envelope(marked(r#"{"headers":{}}"#)), "a", None, "a"),
+        (pointer(), record(marked(PLAIN)), "a", None, "a"),
+        (pointer_or_key(), record(PLAIN), "a", None, "a"),
+        (pointer_or_key(), record(marked("{}")), "key", None, "key"),
+        (pointer_or_key(), record(""), "key", None, "key"),
+        (pointer_or_decoded, record(&b"\x1f\x8b"[..]), "unpacked", None, "unpacked"),
+    ];
+    for (case, (identify, delivery, released, warning, strict)) in cases.into_iter().enumerate() {
+        let (traced, twice) = (Traced::listen(), [delivery.clone(), delivery]);
+        assert_eq!(
+            results(identify.clone(), FingerprintPolicy::Message, &twice).await,
+            [released, "duplicate"],
+            "{case}"
+        );
+        assert_eq!(
+            results(identify.strict_json(), FingerprintPolicy::Message, &twice).await[0],
+            strict,
+            "{case}"
+        );
+        let logged = traced.messages(WARNING);
+        assert_eq!(logged.len(), usize::from(warning.is_some()), "{case}: {logged:?}");
+        assert!(warning.is_none_or(|part| logged[0].contains(part)), "{case}: {logged:?}");
+    }
+}
+
+#[tokio::test]
+async fn strict_mode_takes_json_with_and_without_a_byte_order_mark_for_the_same_content() {
+    let canonical = || FingerprintPolicy::CanonicalJson { leave_out: Vec::new() };
+    let (both, by_key) = ([record(PLAIN), record(marked(PLAIN))], || Identify::new([IdSource::RecordKey]));
+    assert_eq!(
+        results(pointer_or_key().strict_json(), FingerprintPolicy::Message, &both).await,
+        ["a", "duplicate"]
+    );
+    assert_eq!(results(by_key().strict_json(), canonical(), &both).await, ["key", "duplicate"]);
+    assert_eq!(results(by_key(), canonical(), &both).await, ["key", "conflict"], "as in the releases");
+}

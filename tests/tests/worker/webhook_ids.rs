@@ -1,0 +1,91 @@
+//! The IDs of webhooks: behind a byte order mark, and from two senders.
+
+use crate::common::seen::Traced;
+use crate::common::*;
+use bytes::Bytes;
+use einmal::{Context, Failure, Handler, MemoryStore};
+use einmal_http::webhook::{Provider, Verified, WebhookReceiver};
+use http::{Request, StatusCode};
+use http_body_util::Full;
+use tower::ServiceExt;
+
+const MARKED: &[u8] = b"\xef\xbb\xbf{\"id\":\"a\"}";
+
+fn noting_ids(journal: &Journal) -> impl Handler + use<> {
+    let journal = journal.clone();
+    move |context: Context| {
+        journal.note(context.key().id().as_str());
+        async { Ok::<_, Failure>(()) }
+    }
+}
+
+fn by_member() -> Provider {
+    Provider::custom("acme", |webhook| Ok(Verified::Event(webhook.member("id"))))
+}
+
+async fn post(receiver: &WebhookReceiver, path: &str, body: &'static [u8]) -> StatusCode {
+    let request = Request::post(path).body(Full::new(Bytes::from_static(body))).unwrap();
+    receiver.clone().oneshot(request).await.unwrap().status()
+}
+
+#[tokio::test]
+async fn member_reads_behind_a_byte_order_mark_unless_that_changes_a_released_id() {
+    let with_fallback = || {
+        Provider::custom("acme", |webhook| {
+            Ok(Verified::Event(webhook.member("id").or(Some("fallback".into()))))
+        })
+    };
+    let utf16: &[u8] = b"\xff\xfe{\0}\0";
+    for (case, provider, body, id_len, warnings) in [
+        ("no fallback", by_member(), MARKED, Some(1), 0),
+        ("a fallback", with_fallback(), MARKED, Some("fallback".len()), 1),
+        ("a fallback, strict", with_fallback().strict_json(), MARKED, Some(1), 0),
+        ("the hash", by_member().or_body_as_id(), MARKED, Some(64), 1),
+        ("the hash, strict", by_member().or_body_as_id().strict_json(), MARKED, Some(1), 0),
+        ("the hash of UTF-16", by_member().or_body_as_id(), utf16, Some(64), 1),
+        ("the hash of UTF-16, strict", by_member().or_body_as_id().strict_json(), utf16, None, 0),
+        ("the hash of a form", by_member().or_body_as_id().strict_json(), b"text=hi", Some(64), 0),
+    ] {
+        let (traced, journal, clock) =
+            (Traced::listen(), Journal::default(), einmal_testkit::ManualClock::new());
+        let builder = WebhookReceiver::builder(provider, "orders").clock(clock.shared());
+        let receiver = builder.build(MemoryStore::default(), noting_ids(&journal)).unwrap();
+        for _ in 0..2 {
+            assert_eq!(post(&receiver, "/", body).await.is_success(), id_len.is_some(), "{case}");
+        }
+        assert_eq!(
+            journal.lines().iter().map(String::len).collect::<Vec<_>>(),
+            Vec::from_iter(id_len),
+            "{case}"
+        );
+        assert_eq!(traced.messages("Provider::strict_json").len(), warnings, "{case}");
+    }
+}
+
+#[tokio::test]
+async fn two_senders_of_one_endpoint_name_are_reported_without_their_tokens() {
+    const WITH_TOKEN: &str = "/hooks/0123456789abcdef0123";
+    for (second_path, is_joined, warnings) in
+        [(WITH_TOKEN, false, 1), (WITH_TOKEN, true, 0), ("/hooks/eu/?x=1", false, 0)]
+    {
+        let (traced, store, journal) = (Traced::listen(), MemoryStore::default(), Journal::default());
+        let builder = || {
+            let builder = WebhookReceiver::builder(by_member(), "orders");
+            if is_joined { builder.shared_across_origins() } else { builder }
+        };
+        let waiting = builder().build(store.clone(), noting_ids(&journal)).unwrap();
+        let (accepting, _worker) = builder().build_accepting(store, noting_ids(&journal)).unwrap();
+        assert!(post(&waiting, "/hooks/eu", br#"{"id":"1"}"#).await.is_success());
+        assert!(post(&accepting, second_path, br#"{"id":"1"}"#).await.is_success());
+        let logged = traced.messages("different origins");
+        assert_eq!(logged.len(), warnings, "{second_path}: {logged:?}");
+        for warning in logged {
+            assert!(
+                ["(path /hooks/eu)", "(path /hooks/…", "endpoint name"]
+                    .iter()
+                    .all(|part| warning.contains(part))
+            );
+            assert!(!warning.contains("0123456789"), "{warning}");
+        }
+    }
+}
