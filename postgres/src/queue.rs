@@ -311,7 +311,7 @@ impl QueueStore for PostgresStore {
         };
         let mut all = rows.iter().map(counts).collect::<Option<Vec<_>>>().ok_or_else(odd)?;
         all.sort_unstable_by(|one, other| one.queue.cmp(&other.queue));
-        Ok(all)
+        Ok(Counts::without_origins(all))
     }
 
     async fn list(

@@ -250,7 +250,7 @@ impl QueueStore for RedisStore {
     }
 
     async fn look(&self) -> Answer<Vec<Counts>> {
-        self.ask(&LOOK, Vec::new(), false, Answers::all_counts).await
+        self.ask(&LOOK, Vec::new(), false, Answers::all_counts).await.map(Counts::without_origins)
     }
 
     async fn list(

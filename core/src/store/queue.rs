@@ -138,7 +138,8 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     /// When the store failed.
     async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<(), StoreError>;
 
-    /// The counts of each queue that has entries or dead letters, by name. Cheap enough to be asked each second.
+    /// The counts of each queue that has entries or dead letters, by name. Cheap enough to be asked each second. It SHOULD
+    /// leave out [Einmal's record of origins](Counts::without_origins).
     ///
     /// # Errors
     /// When the store failed.

@@ -63,6 +63,7 @@ async fn assert_reported_across_processes<S: DedupStore>(test: &str, connect: im
         &["Kafka topic", &topic.name, "(cluster ", "RabbitMQ queue", &queue.name],
     )
     .await;
+    assert_eq!(connect().await.queue().unwrap().look().await.unwrap(), [], "the origins are not listed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -181,7 +181,7 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
     }
 
     async fn look(&self) -> Result<Vec<Counts>> {
-        self.access(0, |access| access.look()).await
+        self.access(0, |access| access.look()).await.map(Counts::without_origins)
     }
 
     async fn list(

@@ -116,7 +116,7 @@ impl QueueStore for MemoryStore {
     }
 
     async fn look(&self) -> Result<Vec<Counts>> {
-        self.access(|access| access.look())
+        self.access(|access| access.look()).map(Counts::without_origins)
     }
 
     async fn list(

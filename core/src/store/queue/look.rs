@@ -44,6 +44,14 @@ impl Counts {
         }
     }
 
+    /// Leaves out `einmal:origins`, as [`look`](super::QueueStore::look) should. Every worker writes to that queue, and a
+    /// program that waits until no queue is listed would wait for ever.
+    #[must_use]
+    pub fn without_origins(mut all: Vec<Self>) -> Vec<Self> {
+        all.retain(|counts| counts.queue.as_str() != crate::operator::tables::ORIGINS);
+        all
+    }
+
     /// Sets the gauges.
     #[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
     pub(crate) fn show(&self) {
