@@ -1,4 +1,4 @@
-//! What a release promised to its users, held on every later change: programs written against it, and stores that it
+//! What the releases promised to their users, checked on every later change: programs written against them, and stores that they
 //! made. See README.md.
 #![allow(
     missing_docs,
@@ -24,5 +24,7 @@ mod surface;
 mod ids;
 #[path = "make/src/noting.rs"]
 mod noting;
+#[path = "make/src/service.rs"]
+mod service;
 #[path = "make/src/use_it.rs"]
 mod use_it;

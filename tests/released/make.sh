@@ -1,24 +1,37 @@
 #!/bin/sh
-# Makes `data` anew. From a checkout of the release whose data they are to be, with an empty database:
-#   sh tests/released/make.sh postgres://postgres@localhost/empty
-# The folders `make` and this file are copied into the checkout before, if it has none. Needs psql's pg_dump.
+# Writes data/<version> with the code of a release, for example:
+#   sh tests/released/make.sh 0.1.1 af13a74
+# It starts a PostgreSQL and a Redis of its own. `cargo xtask setup` installs both.
 set -eu
-cd "$(dirname "$0")"
-cp ../../Cargo.lock make/Cargo.lock
-cargo build --manifest-path make/Cargo.toml --target-dir ../../target/make
-make=$PWD/../../target/make/debug/make-released-data
-made=$(mktemp -d)
-mkdir -p data "$made/sled" "$made/fjall" "$made/postgres"
+version=${1:?usage: make.sh VERSION COMMIT} commit=${2:?usage: make.sh VERSION COMMIT}
+cd "$(dirname "$0")/../.."
+export EINMAL_REDIS_SERVER="${EINMAL_REDIS_SERVER:-$PWD/target/redis-server/bin/redis-server}"
 
-"$make" ids data/ids.txt
-"$make" sled "$made/sled"
-"$make" fjall "$made/fjall"
-# From a copy: to look at a store is to open its database.
-cp -r "$made/sled/store" "$made/copy"
-"$make" export "$made/copy" "$made/sled/export"
-"$make" postgres "$1" "$made/postgres"
-pg_dump --inserts --no-owner --no-privileges "$1" | grep -v '^\\' > "$made/postgres/dump.sql"
-for store in sled fjall postgres; do
-    tar -C "$made/$store" -czf "data/$store.tar.gz" .
+# Today's generator is built inside the release's sources, with the release's dependencies.
+checkout=$PWD/target/released/$commit
+mkdir -p "$checkout"
+git archive "$commit" | tar -x -C "$checkout" --exclude=tests/released
+mkdir -p "$checkout/tests/released"
+cp -R tests/released/make "$checkout/tests/released/"
+cp "$checkout/Cargo.lock" "$checkout/tests/released/make/"
+cargo build --manifest-path "$checkout/tests/released/make/Cargo.toml" --target-dir "$checkout/target"
+make=$checkout/target/debug/make-released-data
+
+made=$(mktemp -d)
+trap 'rm -r "$made"' EXIT
+for store in sled fjall postgres redis; do
+    mkdir "$made/$store"
+    "$make" "$store" "$made/$store"
 done
-rm -r "$made" make/Cargo.lock
+# Exporting opens the database, so it works on a copy.
+cp -R "$made/sled/store" "$made/copy"
+"$make" export "$made/copy" "$made/sled/export"
+
+data=tests/released/data/$version
+mkdir -p "$data"
+for store in sled fjall postgres redis; do
+    # A killed process leaves the operators' socket behind, which can't be archived.
+    find "$made/$store" -type s -delete
+    tar -C "$made/$store" -czf "$data/$store.tar.gz" .
+done
+"$make" ids "$data/ids.txt"

@@ -6,6 +6,7 @@ use einmal::claim::{
 };
 use einmal::{DedupKey, DedupStore, DedupStoreExt, Fingerprint, Policy, StoredResult};
 
+use super::Made;
 use crate::noting::CENTURY;
 use crate::use_it::use_it;
 
@@ -18,14 +19,13 @@ pub enum Holders {
     AreElsewhere,
 }
 
-pub async fn ask_all<S: DedupStore + Clone>(
-    store: &S,
-    made: &[(DedupKey, Option<Record>)],
-    holders: Holders,
-) {
-    let expected: Vec<_> = made.iter().map(|(key, record)| (key, after(record.clone(), holders))).collect();
+pub async fn ask_all<S: DedupStore + Clone>(store: &S, made: &Made, holders: Holders) {
+    let expected: Vec<_> =
+        made.records.iter().map(|(key, record)| (key, after(record.clone(), holders))).collect();
     let there = expected.iter().filter(|(_, record)| record.is_some()).count();
-    assert_eq!(store.stats().await.unwrap().keys, there as u64);
+    if store.capabilities().counts_keys {
+        assert_eq!(store.stats().await.unwrap().keys, there as u64 + made.other_keys());
+    }
     for (key, record) in &expected {
         assert_eq!(&without_lease(store.get(key).await.unwrap()), record, "{key}");
     }
@@ -79,7 +79,9 @@ async fn ask<S: DedupStore>(store: &S, key: &DedupKey, record: &Record, highest:
     }
     // As if the answer to the last call of the release had been lost: it is sent again.
     if let Some((ended, result)) = again(record) {
-        let rules = Policy::default().rules();
+        let mut rules = Policy::default().rules();
+        // As in the claims that made the data.
+        rules.max_result = 10_000;
         let held = held(key, record, ended.token, ended.fence, rules);
         let (answer, standing) = match result {
             Some(result) => (store.complete(&held, result).await, Standing::Completed),

@@ -7,35 +7,50 @@ use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 use einmal::store::{fjall::Fjall, sled::Sled};
 use einmal::{DedupKey, Incomplete, MessageId, Scope, TransactionalStore};
 
-use super::Made;
 use super::answers::{Holders, acquire, ask_all};
+use super::{Made, Release, unfinished};
 
 #[tokio::test]
 async fn a_sled_store_opens_and_gives_every_answer() {
-    opens::<Sled>("sled").await;
+    opens::<Sled>(Release::V0_1_0, "sled").await;
 }
 
 #[tokio::test]
 async fn a_fjall_store_opens_and_gives_every_answer() {
-    opens::<Fjall>("fjall").await;
+    opens::<Fjall>(Release::V0_1_0, "fjall").await;
 }
 
 #[tokio::test]
 async fn an_export_becomes_a_store_that_gives_every_answer() {
-    imports::<Sled>().await;
-    imports::<Fjall>().await;
+    imports::<Sled>(Release::V0_1_0).await;
+    imports::<Fjall>(Release::V0_1_0).await;
 }
 
-async fn opens<E: Engine>(name: &str) {
-    let made = Made::unpack(name);
+#[tokio::test]
+async fn sled_store_of_0_1_1_opens_and_its_work_is_finished() {
+    opens::<Sled>(Release::V0_1_1, "sled").await;
+}
+
+#[tokio::test]
+async fn fjall_store_of_0_1_1_opens_and_its_work_is_finished() {
+    opens::<Fjall>(Release::V0_1_1, "fjall").await;
+}
+
+#[tokio::test]
+async fn export_of_0_1_1_is_imported_and_its_work_is_finished() {
+    tokio::join!(Box::pin(imports::<Sled>(Release::V0_1_1)), Box::pin(imports::<Fjall>(Release::V0_1_1)));
+}
+
+async fn opens<E: Engine>(release: Release, name: &str) {
+    let made = Made::unpack(release, name);
     let config = EmbeddedConfig::<E>::new(made.path("store")).unwrap();
     let verified = EmbeddedStore::verify(&config).unwrap();
     assert_eq!(verified.findings, [""; 0]);
     gives_every_answer::<E>(&made, &made.path("store")).await;
 }
 
-async fn imports<E: Engine>() {
-    let made = Made::unpack("sled");
+async fn imports<E: Engine>(release: Release) {
+    let made = Made::unpack(release, "sled");
     let config = EmbeddedConfig::<E>::new(made.path("imported")).unwrap();
     let export = File::open(made.path("export")).unwrap();
     let imported = EmbeddedStore::import(&config, export, Incomplete::Refuse).unwrap();
@@ -46,7 +61,7 @@ async fn imports<E: Engine>() {
 async fn gives_every_answer<E: Engine>(made: &Made, path: &Path) {
     let open = async || EmbeddedStore::<E>::open(EmbeddedConfig::new(path).unwrap()).await.unwrap();
     let store = open().await;
-    ask_all(&store, &made.records, Holders::AreGone).await;
+    ask_all(&store, made, Holders::AreGone).await;
 
     // The user's own trees: what is in them, and the number that comes next.
     let (stock, ledger) = (store.view("Lager").unwrap(), store.view("ledger").unwrap());
@@ -59,6 +74,9 @@ async fn gives_every_answer<E: Engine>(made: &Made, path: &Path) {
     let entries = [(1u64, "sold"), (2, "sold again"), (3, "sold today")];
     let entries = entries.map(|(number, text)| (number.to_be_bytes().to_vec().into(), text.into()));
     assert_eq!(ledger.scan(None, 9).unwrap(), entries);
+    if made.release != Release::V0_1_0 {
+        unfinished::finish(&store, made).await;
+    }
     store.close().await.unwrap();
     open().await.close().await.unwrap();
 }

@@ -1,23 +1,23 @@
-//! A schema of the release, in a database of the test's own on the server that tests have.
+//! Schemas of the releases, each in a database of the test's own on the server that tests have.
 
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate, migrations};
 use einmal_services::{Service, address_or_skip};
 use tokio_postgres::{Client, NoTls};
 
 use super::answers::{Holders, ask_all};
-use super::{Made, data};
+use super::{Made, Release, unfinished};
 
 #[tokio::test]
 async fn a_schema_is_migrated_and_gives_every_answer() {
     let Some(server) = Server::find("a_schema_is_migrated_and_gives_every_answer").await else { return };
-    let (made, database) = (Made::unpack("postgres"), server.database("released").await);
+    let (made, database) = (Made::unpack(Release::V0_1_0, "postgres"), server.database("released").await);
     let dump = std::fs::read_to_string(made.path("dump.sql")).unwrap();
     connect(&database).await.batch_execute(&dump).await.unwrap();
 
     let config = PostgresConfig::new(&database).unwrap();
     migrate(&config).await.unwrap();
     let store = PostgresStore::connect(config.clone()).await.unwrap();
-    ask_all(&store, &made.records, Holders::AreElsewhere).await;
+    ask_all(&store, &made, Holders::AreElsewhere).await;
     drop(store);
 
     // The user's own table.
@@ -26,23 +26,75 @@ async fn a_schema_is_migrated_and_gives_every_answer() {
     assert_eq!((row.get(0), row.get(1)), ("Äpfel", 7));
 
     // Workers are replaced one after the other: those of the release go on with what they have prepared.
-    for statement in std::fs::read_to_string(data().join("statements.sql")).unwrap().split(";\n") {
+    for statement in
+        std::fs::read_to_string(Release::V0_1_0.data().join("statements.sql")).unwrap().split(";\n")
+    {
         client.prepare(statement).await.unwrap_or_else(|error| panic!("{error:?}: {statement}"));
     }
 
     // No released step was changed: who comes from the release has what a new schema has.
+    assert_same_as_new_schema(&server, &client).await;
+    let version: i32 = client.query_one("SELECT version FROM einmal.meta", &[]).await.unwrap().get(0);
+    assert_eq!(Some(version), migrations(&config).last().map(|step| step.version));
+    drop(client);
+    server.drop_all().await;
+}
+
+/// An administrator has not applied today's schema steps yet.
+#[tokio::test]
+async fn postgres_dump_of_0_1_1_works_without_migrating_and_its_work_is_finished() {
+    let Some(server) = Server::find("postgres_dump_of_0_1_1_works_without_migrating").await else { return };
+    let (made, database) = server.restore_0_1_1().await;
+    finish(&made, &database).await;
+    server.drop_all().await;
+}
+
+#[tokio::test]
+async fn postgres_dump_of_0_1_1_is_migrated_without_disturbing_its_workers_and_its_work_is_finished() {
+    let Some(server) = Server::find("postgres_dump_of_0_1_1_is_migrated").await else { return };
+    let (made, database) = server.restore_0_1_1().await;
+    let client = connect(&database).await;
+    let before = seen_by_released_workers(&client, &made).await;
+    migrate(&PostgresConfig::new(&database).unwrap()).await.unwrap();
+    for (after, before) in seen_by_released_workers(&client, &made).await.iter().zip(&before) {
+        assert_eq!(after, before);
+    }
+    assert_same_as_new_schema(&server, &client).await;
+    finish(&made, &database).await;
+    server.drop_all().await;
+}
+
+async fn finish(made: &Made, database: &str) {
+    let store = PostgresStore::connect(PostgresConfig::new(database).unwrap()).await.unwrap();
+    ask_all(&store, made, Holders::AreElsewhere).await;
+    unfinished::finish(&store, made).await;
+}
+
+/// Both version numbers, which a released worker refuses to see changed, and the types of each of its statements.
+async fn seen_by_released_workers(client: &Client, made: &Made) -> Vec<String> {
+    let versions = "SELECT concat_ws(' ', m.version, q.version) FROM einmal.meta m, einmal.queue_meta q";
+    let mut seen = vec![client.query_one(versions, &[]).await.unwrap().get(0)];
+    for sql in made.read("statements.sql").split(";\n") {
+        // The log lacks the types of parameters. The few statements that need them must fail in the same way.
+        let prepared = client.prepare(sql).await.map_err(|error| error.code().cloned());
+        let types = prepared.map(|prepared| {
+            let columns: Vec<_> = prepared.columns().iter().map(|of| (of.name(), of.type_())).collect();
+            format!("{:?} {columns:?}", prepared.params())
+        });
+        seen.push(format!("{sql}: {types:?}"));
+    }
+    seen
+}
+
+async fn assert_same_as_new_schema(server: &Server, migrated: &Client) {
     let new = server.database("new").await;
     migrate(&PostgresConfig::new(&new).unwrap()).await.unwrap();
-    let (ours, theirs) = (definitions(&client).await, definitions(&connect(&new).await).await);
+    let (ours, theirs) = (definitions(migrated).await, definitions(&connect(&new).await).await);
     assert!(ours.len() > 20, "{ours:#?}");
     for (ours, theirs) in ours.iter().zip(&theirs) {
         assert_eq!(ours, theirs);
     }
     assert_eq!(ours.len(), theirs.len());
-    let version: i32 = client.query_one("SELECT version FROM einmal.meta", &[]).await.unwrap().get(0);
-    assert_eq!(Some(version), migrations(&config).last().map(|step| step.version));
-    drop(client);
-    server.drop_all().await;
 }
 
 /// Tables, indexes and functions, as the server would write them.
@@ -75,10 +127,19 @@ impl Server {
         format!("{server}/{name}")
     }
 
+    async fn restore_0_1_1(&self) -> (Made, String) {
+        let (made, database) = (Made::unpack(Release::V0_1_1, "postgres"), self.database("released").await);
+        connect(&database).await.batch_execute(&made.read("dump.sql")).await.unwrap();
+        (made, database)
+    }
+
     async fn drop_all(self) {
         let client = connect(&self.address).await;
         for name in ["released", "new"] {
-            client.batch_execute(&format!("DROP DATABASE {}_{name} WITH (FORCE)", self.name)).await.unwrap();
+            client
+                .batch_execute(&format!("DROP DATABASE IF EXISTS {}_{name} WITH (FORCE)", self.name))
+                .await
+                .unwrap();
         }
     }
 }

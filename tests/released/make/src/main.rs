@@ -2,7 +2,10 @@
 
 mod ids;
 mod noting;
+mod servers;
+mod service;
 mod states;
+mod unfinished;
 mod use_it;
 
 use std::path::Path;
@@ -14,6 +17,7 @@ use einmal::{
     DedupKey, DedupStore, DedupStoreExt, MessageId, Policy, Scope, SledStore, TransactionalStore,
 };
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
+use einmal_redis::{RedisConfig, RedisStore};
 
 use crate::noting::Noting;
 
@@ -25,7 +29,8 @@ async fn main() -> Result<()> {
         ["ids", file] => std::fs::write(file, ids::found().await?)?,
         ["sled", directory] => embedded::<einmal::store::sled::Sled>(Path::new(directory)).await?,
         ["fjall", directory] => embedded::<einmal::store::fjall::Fjall>(Path::new(directory)).await?,
-        ["postgres", address, directory] => postgres(address, Path::new(directory)).await?,
+        ["postgres", directory] => postgres(Path::new(directory)).await?,
+        ["redis", directory] => redis(Path::new(directory)).await?,
         ["export", from, to] => {
             let to = std::fs::File::create(to)?;
             SledStore::export(&EmbeddedConfig::new(from)?, to).map(drop)?;
@@ -41,6 +46,7 @@ async fn embedded<E: Engine>(directory: &Path) -> Result<()> {
     let config = || EmbeddedConfig::<E>::builder(directory.join("store")).log_bytes(64 << 10).cache_bytes(1 << 20).build();
     let store = Noting::new(EmbeddedStore::<E>::open(config()?).await?);
     states::fill(&store, "orders").await?;
+    unfinished::outbox(&store.store).await?;
     let mut keys = store.take();
     store.store.close().await?;
 
@@ -53,6 +59,7 @@ async fn embedded<E: Engine>(directory: &Path) -> Result<()> {
     })
     .await?;
     use_all(&store).await?;
+    unfinished::leave(&store.store, directory).await?;
     keys.extend(store.take());
     write(&store, keys, directory).await?;
     // For what is moved meanwhile.
@@ -61,15 +68,17 @@ async fn embedded<E: Engine>(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-async fn postgres(address: &str, directory: &Path) -> Result<()> {
-    let config = PostgresConfig::new(address)?;
+async fn postgres(directory: &Path) -> Result<()> {
+    let folder = einmal_services::server_folder()?;
+    let server = servers::start_postgres(folder.path())?;
+    let config = PostgresConfig::new(server.address())?;
     migrate(&config).await?;
     let store = Noting::new(PostgresStore::connect(config).await?);
     states::fill(&store, "orders").await?;
     states::fill(&store, "Größe/注文 🛒").await?;
     in_tx(&store, async |tx: &mut einmal_postgres::PostgresTx| {
-        tx.execute("CREATE TABLE lager (was text PRIMARY KEY, menge integer NOT NULL)", &[]).await?;
-        tx.execute("INSERT INTO lager VALUES ('Äpfel', 7)", &[]).await.map(drop).map_err(Into::into)
+        tx.execute("CREATE TABLE public.lager (was text PRIMARY KEY, menge integer NOT NULL)", &[]).await?;
+        tx.execute("INSERT INTO public.lager VALUES ('Äpfel', 7)", &[]).await.map(drop).map_err(Into::into)
     })
     .await?;
     use_all(&store).await?;
@@ -80,8 +89,23 @@ async fn postgres(address: &str, directory: &Path) -> Result<()> {
     store.expired_claims(1).await?;
     store.purge_expired(1).await?;
     store.stats().await?;
-    let keys = store.take();
-    write(&store, keys, directory).await
+    unfinished::outbox(&store.store).await?;
+    unfinished::leave(&store.store, directory).await?;
+    write(&store, store.take(), directory).await?;
+    servers::dump_postgres(&server, folder.path(), directory)
+}
+
+async fn redis(directory: &Path) -> Result<()> {
+    let folder = einmal_services::server_folder()?;
+    let server = servers::start_redis(folder.path())?;
+    let store = Noting::new(RedisStore::connect(RedisConfig::new(server.address())?).await?);
+    states::fill(&store, "orders").await?;
+    states::fill(&store, "Größe/注文 🛒").await?;
+    use_all(&store).await?;
+    unfinished::outbox(&store.store).await?;
+    unfinished::leave(&store.store, directory).await?;
+    write(&store, store.take(), directory).await?;
+    servers::dump_redis(&server, directory)
 }
 
 async fn use_all<S: DedupStore + Clone>(store: &S) -> Result<()> {
@@ -109,20 +133,23 @@ async fn in_tx<S: TransactionalStore>(store: &S, write: impl AsyncFnOnce(&mut S:
 }
 
 /// The records as they are read now: one line each, scope, id and record. An embedded store forgets a claim whose handler
-/// has not started when it is closed.
+/// has not started when it is closed. `other-keys.txt` counts the keys of the unfinished work.
 async fn write<S: DedupStore>(
     store: &S,
     keys: Vec<(DedupKey, Option<einmal::Fingerprint>)>,
     directory: &Path,
 ) -> Result<()> {
     let (mut lines, mut seen) = (String::new(), std::collections::HashSet::new());
+    let mut other_keys = store.stats().await?.keys;
     for (key, _) in keys {
         if seen.insert(key.clone()) {
             let record = store.get(&key).await?;
+            other_keys = other_keys.saturating_sub(u64::from(record.is_some()));
             lines += &serde_json::to_string(&(key.scope().as_str(), key.id().as_str(), record))?;
             lines.push('\n');
         }
     }
     std::fs::write(directory.join("records.jsonl"), lines)?;
+    std::fs::write(directory.join("other-keys.txt"), other_keys.to_string())?;
     Ok(())
 }

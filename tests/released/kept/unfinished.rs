@@ -1,0 +1,204 @@
+//! Today's workers and relay finish the work that the release left in a store's queues.
+
+use async_trait::async_trait;
+use einmal::jobs::{Job, Jobs, Status};
+use einmal::operator::{Actor, Filter, Operator, RedriveOptions, RedriveState};
+use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Relay, Undelivered};
+use einmal::{Context, DedupStore, Disposition, Failure, Handler, Settled};
+use einmal_http::webhook::{Provider, WebhookReceiver};
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use http::Request;
+use http_body_util::{BodyExt, Full};
+use tokio_util::sync::CancellationToken;
+use tower::ServiceExt;
+
+use super::Made;
+use crate::service::{self, Effects, until};
+
+pub async fn finish<S: DedupStore + Clone>(store: &S, made: &Made) {
+    let left = made.read("queues.txt");
+    let found = service::inspect(store).await.unwrap();
+    assert_eq!(Vec::from_iter(found.lines()), Vec::from_iter(left.lines()));
+
+    let parts = [
+        outbox(store, &left).boxed_local(),
+        jobs(store).boxed_local(),
+        interrupted_job(store).boxed_local(),
+        request(store, made).boxed_local(),
+        webhook(store).boxed_local(),
+        dead_letters(store).boxed_local(),
+    ];
+    join_all(parts).await;
+
+    // Only what is delayed for years remains, and new audit entries follow the old ones.
+    let operator = Operator::new(store.clone());
+    let overview = operator.overview().await.unwrap();
+    let queues: Vec<_> =
+        overview.queues.iter().map(|of| (&*of.name, of.waiting, of.dead_letters.len())).collect();
+    assert_eq!((queues, overview.archived), (vec![("invoices", 1, 0), ("jobs:reminders", 1, 0)], 0));
+    let audit: Vec<_> =
+        operator.audit(100).await.unwrap().into_iter().rev().map(|entry| entry.actor.who).collect();
+    assert_eq!(audit, ["ada", "grace", "ada", "today", "today", "today"]);
+}
+
+/// Runs a worker or a relay until `steps` are done, and then shuts it down.
+async fn while_running<T, E: std::fmt::Debug>(
+    run: impl AsyncFnOnce(CancellationToken) -> Result<T, E>,
+    steps: impl Future<Output = anyhow::Result<()>>,
+) {
+    let stop = CancellationToken::new();
+    let steps = async {
+        steps.await.unwrap();
+        stop.cancel();
+    };
+    tokio::join!(async { drop(run(stop.clone()).await.unwrap()) }, steps);
+}
+
+fn recording(effects: &Effects) -> impl Handler + use<> {
+    let effects = effects.clone();
+    move |context: Context| {
+        let (id, payload) = (context.key().id().as_str(), String::from_utf8_lossy(context.payload()));
+        effects.add(format!("{id}: {payload}{}", if context.interrupted() { ", again" } else { "" }));
+        async { Ok::<_, Failure>(()) }
+    }
+}
+
+fn sorted(mut lines: Vec<String>) -> Vec<String> {
+    lines.sort();
+    lines
+}
+
+fn today() -> Actor {
+    Actor::new("today", "after the upgrade")
+}
+
+async fn until_waiting<S: DedupStore + Clone>(store: &S, queue: &str, count: u64) -> anyhow::Result<()> {
+    let operator = Operator::new(store.clone());
+    until(&format!("{count} entries wait in {queue}"), async || {
+        let queues = operator.overview().await?.queues;
+        Ok(queues.iter().find(|of| of.name == queue).map_or(0, |of| of.waiting) == count)
+    })
+    .await
+}
+
+#[async_trait]
+impl Destination for Effects {
+    /// The messages get older with every day that passes after the release.
+    fn policy(&self) -> DeliveryPolicy {
+        DeliveryPolicy { max_age: service::TEN_YEARS, stalled_after: None, ..DeliveryPolicy::default() }
+    }
+
+    async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
+        self.add(service::describe_message(message));
+        Ok(())
+    }
+}
+
+/// Each message arrives once, with the ID and the content that the release stored, in the order of its key.
+async fn outbox<S: DedupStore + Clone>(store: &S, left: &str) {
+    let (delivered, operator) = (Effects::default(), Operator::new(store.clone()));
+    let relay = Relay::builder(store.clone()).destination("invoices", delivered.clone()).build().unwrap();
+    while_running(async |stop| relay.run(stop).await, async {
+        let dead = operator.select(&Filter { scope: Some("invoices".into()), ..Filter::default() }).await?;
+        assert_eq!(operator.redrive(&dead, &RedriveOptions::default(), &today()).await?.resent, 1);
+        until_waiting(store, "invoices", 1).await
+    })
+    .await;
+
+    let stored =
+        left.lines().filter_map(|line| Some(line.strip_prefix("message ")?.rsplit_once(" after ")?.0));
+    let due: Vec<_> = stored.filter(|message| !message.starts_with("delayed for years")).collect();
+    assert_eq!(sorted(delivered.all()), due);
+    for key in ["blocked", "waiting"] {
+        let all = delivered.all();
+        let order: Vec<_> = all.iter().filter_map(|message| message.strip_prefix(key)?.get(1..2)).collect();
+        assert_eq!(order, ["1", "2", "3"], "{key}");
+    }
+}
+
+async fn jobs<S: DedupStore + Clone>(store: &S) {
+    let (effects, jobs) = (Effects::default(), Jobs::builder(store.clone(), "reminders").build().unwrap());
+    for id in ["done", "waiting"] {
+        let again = jobs.enqueue(Job::new(id, format!("Mahnung {id}"))).await.unwrap();
+        assert!(matches!(again, einmal::jobs::Enqueued::Known(_)), "{id}: {again:?}");
+    }
+    let [letter] = &jobs.dead_letters(10).await.unwrap()[..] else { panic!("not one dead letter") };
+    assert!(jobs.redrive(letter).await.unwrap());
+    let worker = jobs.worker().build(store.clone(), recording(&effects)).unwrap();
+    while_running(async |stop| worker.run(stop).await, until_waiting(store, jobs.name(), 1)).await;
+
+    assert_eq!(
+        sorted(effects.all()),
+        ["delayed", "rejected", "waiting"].map(|id| format!("{id}: Mahnung {id}"))
+    );
+    assert_eq!(jobs.status("cancelled").await.unwrap(), Some(Status::Cancelled));
+    assert!(jobs.status("delayed for years").await.unwrap().unwrap().is_open());
+    let Some(Status::Done(outcome)) = jobs.status("done").await.unwrap() else { panic!("not done") };
+    assert_eq!(outcome.result.bytes().unwrap(), "\"sent\"");
+}
+
+async fn interrupted_job<S: DedupStore + Clone>(store: &S) {
+    let (effects, jobs) = (Effects::default(), Jobs::builder(store.clone(), "reports").build().unwrap());
+    let Some(Status::Open { progress, .. }) = jobs.status("running").await.unwrap() else {
+        panic!("not open")
+    };
+    assert_eq!(progress, "page 3 of 9");
+    let worker = jobs.worker().build(store.clone(), recording(&effects)).unwrap();
+    while_running(async |stop| worker.run(stop).await, until_waiting(store, jobs.name(), 0)).await;
+    assert_eq!(effects.all(), ["running: Bericht, again"]);
+}
+
+/// The address in the release's 202 and a duplicate of the request both lead to the response.
+async fn request<S: DedupStore + Clone>(store: &S, made: &Made) {
+    let effects = Effects::default();
+    let exports = service::exports(store.clone(), &effects).unwrap();
+    let worker = &exports.worker;
+    while_running(async |stop| worker.run(stop).await, until_waiting(store, worker.jobs().name(), 0)).await;
+
+    let poll = Request::get(made.read("location.txt")).body(Full::<bytes::Bytes>::default()).unwrap();
+    let polled = exports.operations.clone().oneshot(poll).await.unwrap();
+    assert_eq!(polled.into_body().collect().await.unwrap().to_bytes(), "exported");
+    let duplicate = service::request_export(&exports.routes).await.unwrap();
+    assert_eq!(duplicate.into_body().collect().await.unwrap().to_bytes(), "exported");
+    assert_eq!(effects.all(), [r#"POST /exports?year=2026 Some("text/csv") Some("ada") b"a;b""#]);
+}
+
+async fn webhook<S: DedupStore + Clone>(store: &S) {
+    let effects = Effects::default();
+    let builder = WebhookReceiver::builder(Provider::cloud_events_from_anyone(), "pushes");
+    let (_, worker) = builder.build_accepting(store.clone(), recording(&effects)).unwrap();
+    while_running(async |stop| worker.run(stop).await, until_waiting(store, worker.jobs().name(), 0)).await;
+    assert!(matches!(&effects.all()[..], [effect] if effect.ends_with(": [43]")), "{effects:?}");
+}
+
+/// The release's redrive goes on where it stopped. The other dead letters are redriven today.
+async fn dead_letters<S: DedupStore + Clone>(store: &S) {
+    let (effects, operator) = (Effects::default(), Operator::new(store.clone()));
+    let archived = operator.select(&Filter { archived: true, ..Filter::default() }).await.unwrap();
+    assert_eq!(operator.unarchive(&archived, &today()).await.unwrap(), 1);
+    let filter = Filter { ids: vec!["archived".into(), "untouched".into()], ..Filter::default() };
+    operator
+        .redrive(&operator.select(&filter).await.unwrap(), &RedriveOptions::default(), &today())
+        .await
+        .unwrap();
+
+    let worker = service::payments_worker(store.clone(), recording(&effects)).unwrap();
+    let ended = until("both redrives have ended", async || {
+        Ok(operator.redrives().await?.iter().all(|redrive| redrive.state.has_ended()))
+    });
+    while_running(async |stop| service::run_idle(worker, stop).await, ended).await;
+
+    let redrives = operator.redrives().await.unwrap();
+    let ends: Vec<_> = redrives.iter().map(|of| (&*of.actor.who, of.state, of.counts.done)).collect();
+    assert_eq!(ends, [("today", RedriveState::Done, 2), ("ada", RedriveState::Done, 5)]);
+    // The broker's duplicates of them run no handler.
+    let consumer = service::payments(store.clone(), recording(&effects)).unwrap();
+    for id in ["p-1", "p-3", "archived"] {
+        let disposition =
+            consumer.process(&service::delivery("payments", 99, id), &CancellationToken::new()).await;
+        assert!(matches!(disposition, Disposition::Settle(Settled::Duplicate(_))), "{id}: {disposition:?}");
+    }
+    let ran = [("archived", ""), ("p-3", ", again"), ("p-4", ""), ("p-5", ""), ("untouched", "")];
+    assert_eq!(sorted(effects.all()), ran.map(|(id, again)| format!("{id}: Betrag für {id}{again}")));
+}

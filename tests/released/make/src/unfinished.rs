@@ -1,0 +1,196 @@
+//! Leaves every kind of unfinished work in a store's queues.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use async_trait::async_trait;
+use bytes::Bytes;
+use einmal::jobs::{Job, Jobs, Status};
+use einmal::operator::{Actor, Decision, Filter, Operator, RedriveOptions};
+use einmal::outbox::{Message, Outbox, Sender};
+use einmal::relay::{Destination, Outgoing, Relay, Undelivered};
+use einmal::store::queue::{QueueName, Which};
+use einmal::{Context, DedupKey, DedupStore, Failure, Idempotent, MessageId, Reply, Scope, Settings};
+use einmal_http::webhook::{Provider, WebhookReceiver};
+use http::Request;
+use http_body_util::Full;
+use tokio_util::sync::CancellationToken;
+use tower::ServiceExt;
+
+use crate::service::{self, Effects, TEN_YEARS, policy, until};
+
+/// Long enough to be pending when the data is written, and over when a test runs.
+const SOON: Duration = Duration::from_secs(30);
+
+/// Workers that are in the middle of a handler keep running, so that the data is what a killed process leaves.
+pub async fn leave<S: DedupStore + Clone>(store: &S, directory: &Path) -> Result<()> {
+    jobs(store).await?;
+    interrupted_job(store).await?;
+    accepted(store, directory).await?;
+    dead_letters(store).await?;
+    Ok(std::fs::write(directory.join("queues.txt"), service::inspect(store).await?)?)
+}
+
+struct Refusing;
+
+#[async_trait]
+impl Destination for Refusing {
+    async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
+        match message.payload().map(AsRef::as_ref) {
+            Some(b"delivered") => Ok(()),
+            Some(b"rejected") => Err(Undelivered::rejected("no such customer")),
+            _ => Err(Undelivered::failed("the customer is locked").retry_after(SOON)),
+        }
+    }
+}
+
+/// Waiting, delayed, blocked and dead-lettered outbox messages.
+pub async fn outbox<S: DedupStore + Clone>(store: &S) -> Result<()> {
+    let message = |payload: &'static str| Message::to("invoices").payload(payload);
+    let blocked = |payload| message(payload).in_order_of("locked");
+    send(
+        store,
+        "o-1",
+        vec![message("delivered"), message("rejected"), blocked("blocked 1"), blocked("blocked 2")],
+    )
+    .await?;
+
+    let relay = Relay::builder(store.clone()).destination("invoices", Refusing).build()?;
+    let (stop, name) = (CancellationToken::new(), QueueName::new("invoices")?);
+    let queue = store.queue().context("the store has no queue")?;
+    let attempted = async {
+        let _stop = stop.clone().drop_guard();
+        until("the relay has attempted every key", async || {
+            let waiting = queue.list(&name, Which::Waiting, None, 10).await?.entries;
+            Ok(waiting.len() == 2 && waiting.iter().any(|entry| entry.history.failures == 1))
+        })
+        .await
+    };
+    tokio::try_join!(attempted, async { Ok(relay.run(stop.clone()).await?) })?;
+
+    let ordered = |payload| message(payload).in_order_of("Müller");
+    let messages = vec![
+        blocked("blocked 3"),
+        ordered("waiting 1").named("invoice").content_type("text/plain").header("tenant", "Bäckerei"),
+        ordered("waiting 2").cloud_event("/orders", "paid").attribute("subject", "o-2"),
+        ordered("waiting 3").key("record key").partition(2).address("eu.invoices"),
+        Message::to("invoices").key("gone").tombstone(),
+        message("delayed").after(SOON),
+        message("delayed for years").after(TEN_YEARS),
+    ];
+    send(store, "o-2", messages).await
+}
+
+async fn send<S: DedupStore + Clone>(store: &S, id: &str, messages: Vec<Message>) -> Result<()> {
+    let scope = Scope::new("shop")?;
+    let settings = Settings::new(scope.clone()).policy(policy()?).outbox(Outbox::new(["invoices"]));
+    let once = Idempotent::without_handler(store.clone(), settings)?;
+    let work =
+        async |sender: Sender| messages.into_iter().try_for_each(|message| sender.send(message).map(drop));
+    once.run_sending(&DedupKey::new(scope, MessageId::new(id)?), None, work).await.map(drop)?;
+    Ok(())
+}
+
+/// Finished, dead-lettered, waiting, delayed and cancelled jobs.
+async fn jobs<S: DedupStore + Clone>(store: &S) -> Result<()> {
+    let jobs = Jobs::builder(store.clone(), "reminders").build()?;
+    let job = |id: &'static str| Job::new(id, format!("Mahnung {id}"));
+    let remind = |context: Context| async move {
+        match context.key().id().as_str() {
+            "rejected" => Err(Failure::reject("no address")),
+            _ => Reply::json("sent"),
+        }
+    };
+    jobs.enqueue_all([job("done"), job("rejected")]).await?;
+    let worker = jobs.worker().policy(policy()?).build(store.clone(), remind)?;
+    let stop = CancellationToken::new();
+    let ended = async {
+        let _stop = stop.clone().drop_guard();
+        until("both jobs have ended", async || {
+            let statuses = (jobs.status("done").await?, jobs.status("rejected").await?);
+            Ok(matches!(statuses, (Some(Status::Done(_)), Some(Status::Failed(_)))))
+        })
+        .await
+    };
+    tokio::try_join!(ended, async { Ok(worker.run(stop.clone()).await?) })?;
+
+    let delayed = [job("delayed").after(SOON), job("delayed for years").after(TEN_YEARS)];
+    jobs.enqueue_all([job("waiting"), job("cancelled")].into_iter().chain(delayed)).await?;
+    jobs.cancel("cancelled").await?;
+    Ok(())
+}
+
+/// A job whose handler is running, and has reported progress.
+async fn interrupted_job<S: DedupStore + Clone>(store: &S) -> Result<()> {
+    let jobs = Jobs::builder(store.clone(), "reports").build()?;
+    jobs.enqueue(Job::new("running", "Bericht")).await?;
+    let report = |context: Context| async move {
+        context.progress("page 3 of 9").await?;
+        std::future::pending::<Result<(), Failure>>().await
+    };
+    let worker = jobs.worker().policy(policy()?).build(store.clone(), report)?;
+    tokio::spawn(async move { worker.run(CancellationToken::new()).await });
+    until("the job has reported progress", async || {
+        Ok(matches!(jobs.status("running").await?, Some(Status::Open { progress, .. }) if !progress.is_empty()))
+    })
+    .await
+}
+
+/// A request and a webhook that are accepted, and that no worker has taken.
+async fn accepted<S: DedupStore + Clone>(store: &S, directory: &Path) -> Result<()> {
+    let response =
+        service::request_export(&service::exports(store.clone(), &Effects::default())?.routes).await?;
+    ensure!(response.status() == 202, "the request was not accepted: {response:?}");
+    let location = response.headers().get("location").context("the 202 has no location")?;
+    std::fs::write(directory.join("location.txt"), location)?;
+
+    let builder = WebhookReceiver::builder(Provider::cloud_events_from_anyone(), "pushes");
+    let (receiver, _worker) =
+        builder.build_accepting(store.clone(), |_: Context| async { Ok::<_, Failure>(()) })?;
+    let request = Request::post("/pushes").header("ce-id", "43").header("ce-source", "/orders");
+    let request = request.header("ce-specversion", "1.0").header("ce-type", "pushed");
+    let response = receiver.oneshot(request.body(Full::new(Bytes::from_static(b"[43]")))?).await?;
+    ensure!(response.status().is_success(), "the webhook was not accepted: {}", response.status());
+    Ok(())
+}
+
+/// Dead letters of a consumer: five in a half-finished redrive, one untouched and one archived. Each action is audited.
+async fn dead_letters<S: DedupStore + Clone>(store: &S) -> Result<()> {
+    let reject = |_: Context| async { Err::<(), _>(Failure::reject("kein Kurs für ₤")) };
+    let consumer = service::payments(store.clone(), reject)?;
+    let ids = ["p-1", "p-2", "p-3", "p-4", "p-5", "untouched", "archived"];
+    for (offset, id) in (0..).zip(ids) {
+        let _ = consumer.process(&service::delivery("payments", offset, id), &CancellationToken::new()).await;
+    }
+
+    let (operator, ada) = (Operator::new(store.clone()), Actor::new("ada", "the exchange rate is fixed"));
+    let filter =
+        |ids: &[&str]| Filter { ids: ids.iter().map(|id| (*id).to_owned()).collect(), ..Filter::default() };
+    operator.archive(&operator.select(&filter(&["archived"])).await?, &ada).await?;
+    let order = DedupKey::new(Scope::new("shop")?, MessageId::new("o-1")?);
+    operator.decide(&order, Decision::Forget, &Actor::new("grace", "a test order")).await?;
+    let selection = operator.select(&filter(&ids[..5])).await?;
+    operator.redrive(&selection, &RedriveOptions::default(), &ada).await?;
+
+    // A redrive waits for the outcomes of its first three messages, so it stops at the handler that never returns.
+    let hang_on_third = |context: Context| async move {
+        if context.key().id().as_str() == "p-3" {
+            std::future::pending::<()>().await;
+        }
+        Ok::<_, Failure>(())
+    };
+    tokio::spawn(service::run_idle(
+        service::payments_worker(store.clone(), hang_on_third)?,
+        CancellationToken::new(),
+    ));
+    let third = DedupKey::new(Scope::new("payments")?, MessageId::new("p-3")?);
+    until("the redrive is half finished", async || {
+        let phase = store.get(&third).await?.map(|record| record.phase);
+        let counts = operator.redrives().await?.first().map(|of| (of.counts.done, of.counts.under_way));
+        let remaining = operator.letters(&filter(&ids[..5]), 5).await?.len();
+        let started = matches!(phase, Some(einmal::claim::Phase::InProgress { started: true, .. }));
+        Ok(started && counts == Some((2, 1)) && remaining == 3)
+    })
+    .await
+}
