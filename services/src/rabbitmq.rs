@@ -14,6 +14,9 @@ const DEBIAN: &str = "/usr/lib/rabbitmq/bin";
 /// Names the folder of RabbitMQ 4 where it is not in the usual one.
 const FOUR: &str = "EINMAL_RABBITMQ_4";
 
+/// The package of RabbitMQ 4 on conda-forge.
+pub const PACKAGE_OF_FOUR: &str = "rabbitmq-server=4.2";
+
 /// Which RabbitMQ: they differ in what they do with a message that comes back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Release {

@@ -63,13 +63,13 @@ pub fn address_or_skip(service: Service, test: &str) -> Option<String> {
 /// What is missing is one word.
 ///
 /// # Panics
-/// When services are required, and neither the test nor what is missing is exempt.
+/// When services are required, as under `cargo xtask test`, and neither the test nor what is missing is exempt.
 pub fn skip(test: &str, missing: impl fmt::Display, hint: &str) {
     let line = format!("{test}: no {missing}");
     let required = env::var("EINMAL_REQUIRE_SERVICES").is_ok_and(|value| value == "1");
     assert!(!required || Exempt::from_env().line(&line), "{line}, and EINMAL_REQUIRE_SERVICES=1{hint}");
-    // libtest would call it passed.
-    eprintln!("SKIPPED {line}");
+    // libtest calls the test passed, and hides what it prints with `eprintln!`.
+    let _ = writeln!(std::io::stderr(), "SKIPPED {line}");
     let file = env::var_os("EINMAL_SKIPPED_TESTS").map_or_else(default_file, PathBuf::from);
     let appended = OpenOptions::new()
         .create(true)

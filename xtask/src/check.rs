@@ -5,6 +5,7 @@ mod edge;
 mod features;
 mod graph;
 mod length;
+mod profiles;
 mod rust_version;
 
 use std::path::Path;
@@ -12,12 +13,12 @@ use std::process::Command;
 
 use anyhow::{Result, bail};
 
-use crate::bench;
 use crate::command::{capture, cargo, run as run_command, timed};
 use crate::test::SECURE;
+use crate::{api, bench};
 
 /// No test builds it: there may be no Docker here.
-const DOCKER: &str = "--features=einmal-services/docker";
+pub(crate) const DOCKER: &str = "einmal-services/docker";
 
 type Step = (&'static str, fn(&Path) -> Result<()>);
 
@@ -28,6 +29,7 @@ const STEPS: &[Step] = &[
     ("file length", length::run),
     ("core's dependency graph", graph::run),
     ("the adapters' features", features::run),
+    ("build profiles", profiles::run),
     ("rust-version", rust_version::run),
     ("licences, sources, advisories", deny::run),
     ("core, PostgreSQL and Redis without features", core_alone),
@@ -35,6 +37,7 @@ const STEPS: &[Step] = &[
     ("lints", lints),
     ("lints of the benchmarks", bench::lints),
     ("the edge, for aarch64", edge::run),
+    ("the API of the releases", released_api),
     ("docs", docs),
 ];
 
@@ -72,26 +75,25 @@ fn fjall_alone(root: &Path) -> Result<()> {
 
 /// With all that the clients can be given. So are the docs and the tests in CI: they share one build of librdkafka.
 fn lints(root: &Path) -> Result<()> {
-    let all = ["clippy", "--workspace", "--all-targets", "--features", SECURE, DOCKER];
+    let all = ["clippy", "--workspace", "--all-targets", "--features", SECURE, "--features", DOCKER];
     run_command(cargo(root).args(all).args(["--", "-D", "warnings"]))
 }
 
 /// With the examples and the command, the dependencies have the features that they had in the lints, and are not checked again.
+pub(crate) const DOC: [&str; 6] =
+    ["doc", "--no-deps", "--workspace", "--exclude=einmal-bench-smoke", "--lib", "--examples"];
+
+fn released_api(root: &Path) -> Result<()> {
+    api::check(root, as_linted(cargo(root))?)
+}
+
 fn docs(root: &Path) -> Result<()> {
-    let all = [
-        "doc",
-        "--no-deps",
-        "--workspace",
-        "--exclude=einmal-bench-smoke",
-        "--lib",
-        "--examples",
-        "--features",
-        SECURE,
-        DOCKER,
-    ];
+    let features = ["--features", SECURE, "--features", DOCKER];
     // Every program but `einmal`, whose pages would replace the library's.
     let programs = ["--bin=[!e]*", "--bin=einmal?*"];
-    run_command(as_linted(cargo(root))?.env("RUSTDOCFLAGS", "-D warnings").args(all).args(programs))
+    run_command(
+        as_linted(cargo(root))?.env("RUSTDOCFLAGS", "-D warnings").args(DOC).args(features).args(programs),
+    )
 }
 
 /// Tells cargo what `cargo clippy -- -D warnings` does, so that our own crates are not checked again either.

@@ -106,6 +106,11 @@ pub(crate) fn capture(command: &mut Command) -> Result<String> {
     String::from_utf8(output.stdout).with_context(|| format!("`{line}` did not write UTF-8"))
 }
 
+/// Whether it can be started and ends well. Its output is discarded.
+pub(crate) fn succeeds(command: &mut Command) -> bool {
+    command.stdin(Stdio::null()).output().is_ok_and(|output| output.status.success())
+}
+
 /// Says that a step begins, and how long it took.
 #[expect(clippy::disallowed_methods, reason = "it is people who want to know how long it took")]
 pub(crate) fn timed<T>(name: &str, step: impl FnOnce() -> T) -> T {

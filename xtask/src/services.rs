@@ -20,7 +20,10 @@ use anyhow::{Context, Result, anyhow, bail};
 use clap::{Subcommand, ValueEnum};
 use einmal_services::{Exempt, Service, probe, shown};
 
+use crate::consent;
+pub(crate) use install::is_root;
 use process::Process;
+pub(crate) use programs::{has_kafka_jars, missing as missing_packages};
 pub(crate) use report::{Found, Outcome, Report, required};
 pub(crate) use session::Session;
 use state::{Entry, Host, Lock, State};
@@ -92,6 +95,20 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         Task::Status => status(root),
         Task::Down { only } => down(root, &chosen(only)),
     }
+}
+
+/// Installs Debian packages without starting their daemons. The caller has asked for [consent].
+pub(crate) fn install_packages(root: &Path, packages: &[&str]) -> Result<()> {
+    let _lock = Lock::take(root)?;
+    let mut state = State::load(root)?;
+    install::recover(&mut state)?;
+    install::install(root, &mut state, packages)
+}
+
+/// Downloads Kafka with Maven.
+pub(crate) fn fetch_kafka(root: &Path) -> Result<()> {
+    let _lock = Lock::take(root)?;
+    programs::fetch_kafka(root)
 }
 
 fn chosen(only: &[Service]) -> Vec<Service> {
@@ -301,7 +318,8 @@ fn start_programs(
     if !missing.is_empty() {
         // One service that can't be had must not cost the others: who lacks something is told apart below.
         let installed = if wanted.install {
-            install::install(root, &mut state, &missing)
+            consent::ask(&[format!("with apt-get, as root: {}", missing.join(" "))])
+                .and_then(|()| install::install(root, &mut state, &missing))
         } else {
             Err(anyhow!("not to be installed"))
         };

@@ -1,25 +1,24 @@
 //! `cargo xtask test`: every test, and no silent skip.
-//!
-//! A test that lacks what it needs (a broker, a database) returns early and appends one line,
-//! `name: reason`, to the file that `EINMAL_SKIPPED_TESTS` names.
 
-mod runner;
+pub(crate) mod runner;
+mod skips;
 
-use std::fs;
-use std::io::ErrorKind;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use einmal_services::Service;
 use einmal_services::postgres::{BIN, Cluster, Programs};
 use einmal_services::redis::Flavour;
-use einmal_services::{Exempt, Service};
 
-use crate::bench;
 use crate::command::{Held, cargo, conda_forge, run as run_command, timed};
 use crate::services::{Session, interrupt, required};
+use crate::{bench, setup};
 use runner::Runner;
+use skips::Skips;
 
 #[derive(clap::Args, Default)]
 pub(crate) struct Args {
@@ -33,6 +32,9 @@ pub(crate) struct Args {
     /// Run the benchmarks' own tests too, which are another build of nearly everything.
     #[arg(long)]
     benches: bool,
+    /// Install nothing. Tests that lack something are skipped instead of failing, and the run ends as incomplete.
+    #[arg(long)]
+    no_install: bool,
     /// Run only tests whose name holds one of these. What follows `--` goes to the test binaries.
     filter: Vec<String>,
 }
@@ -52,17 +54,24 @@ const WITHOUT_C: &str = "einmal-tests/amqp-tls,einmal-tests/clients,einmal-postg
 const WRAPPER: &str = "RUSTC_WRAPPER";
 
 pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
-    let skips = skip_file(root);
-    reset(&skips)?;
+    // Not under `target`: PostgreSQL runs as its own user, who must be able to reach its programs.
+    let scratch = tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir()?;
+    let named_postgres = std::env::var_os("EINMAL_POSTGRES_18").map(PathBuf::from);
+    let postgres_18 = scratch.path().join("postgres-18");
+    if !args.no_install {
+        let is_wanted = args.is_secure() && args.filter.is_empty() && named_postgres.is_none();
+        setup::run(root, is_wanted.then_some(&postgres_18))?;
+    }
+    let postgres_18 = named_postgres.or_else(|| Some(postgres_18.join("bin")).filter(|bin| bin.is_dir()));
+    let skips = Skips::begin(root, setup::exemptions(), required() || !args.no_install)?;
     let needed = if args.services { &Service::ALL } else { NEEDED };
-    let mut session = Session::for_tests(root, needed)?;
+    let mut session = Session::for_tests(root, needed, !args.no_install)?;
     interrupt::check()?;
     session.report().print();
-    fetch_redis_servers()?;
 
     let (addresses, runner) = (session.report().addresses(), Runner::find(root));
     let told = |mut command: Command| {
-        command.env("EINMAL_SKIPPED_TESTS", &skips).envs(addresses.iter().copied());
+        skips.tell(&mut command).envs(addresses.iter().copied());
         args.add_to(command)
     };
     let of_workspace = |words: &[&str]| {
@@ -70,7 +79,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
         command.arg("--workspace").args(words);
         told(command)
     };
-    timed("build", || run_command(&mut build(root, args)))?;
+    timed("build", || run_command(cargo_test(root, args).arg("--no-run")))?;
     let mut tests = Ok(());
     if args.benches {
         tests = timed("tests of the benchmarks", || run_command(&mut told(bench::tests(root))));
@@ -89,22 +98,20 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
         tests = tests.and(held.show("tests of librdkafka without TLS, SASL and zstd"));
     }
     interrupt::check()?;
-    if let Some(bin) = std::env::var_os("EINMAL_POSTGRES_18").filter(|_| args.filter.is_empty()) {
-        tests = tests.and(timed("tests on PostgreSQL 18", || on_other_postgres(root, args, bin.as_ref())));
+    if let Some(bin) = postgres_18.filter(|_| args.filter.is_empty()) {
+        tests = tests.and(timed("tests on PostgreSQL 18", || on_other_postgres(root, args, &skips, &bin)));
     }
     // Before the doc tests: the last lines of a good run are cargo's own summary.
-    let skipped = read_skips(&skips)?;
     session.report().print();
-    report(&skipped);
+    skips.list()?;
     let doc_tests = doc_tests.show("doc tests");
-    let judged = session.report().judge(&Exempt::from_env());
+    let judged = session.report().judge(skips.exempt());
     let ended = session.end();
 
     interrupt::check()?;
     tests.and(doc_tests).and(judged).and(ended)?;
-    let counted = not_exempt(&skipped, &Exempt::from_env());
-    if counted > 0 && required() {
-        bail!("skipped tests: {counted}; none may be skipped here");
+    if let Some(incomplete) = skips.result()? {
+        eprintln!("{incomplete}");
     }
     Ok(())
 }
@@ -132,9 +139,10 @@ impl Args {
     }
 }
 
-fn build(root: &Path, args: &Args) -> Command {
+/// `cargo test`, with the features and the optimisations of this task, so that both share one build.
+pub(crate) fn cargo_test(root: &Path, args: &Args) -> Command {
     let mut command = cargo(root);
-    command.args(["test", "--workspace", "--no-run"]).args(args.features());
+    command.args(["test", "--workspace"]).args(args.features());
     if args.release {
         command.arg("--release");
     } else if std::env::var_os(WRAPPER).is_none() {
@@ -144,7 +152,7 @@ fn build(root: &Path, args: &Args) -> Command {
 }
 
 /// The store's tests once more, with the programs in `bin`. conda-forge's have no translations.
-fn on_other_postgres(root: &Path, args: &Args, bin: &Path) -> Result<()> {
+fn on_other_postgres(root: &Path, args: &Args, skips: &Skips, bin: &Path) -> Result<()> {
     let folder = einmal_services::server_folder()?;
     let server = Cluster::make_with(
         Programs::at(bin.to_owned()).context("there is no user `postgres`")?,
@@ -153,12 +161,8 @@ fn on_other_postgres(root: &Path, args: &Args, bin: &Path) -> Result<()> {
     server.start(&["max_connections=500"])?;
     let mut command = Runner::find(root).command(root);
     command.args(["--workspace", "--test", "store"]).args(args.features());
-    command.env(Service::Postgres.variable(), server.address()).env(BIN, bin);
+    skips.tell(&mut command).env(Service::Postgres.variable(), server.address()).env(BIN, bin);
     run_command(args.add_to(command).args(["--skip", "language::"]))
-}
-
-fn not_exempt(skipped: &[String], exempt: &Exempt) -> usize {
-    skipped.iter().filter(|line| !exempt.line(line)).count()
 }
 
 fn doc_tests(root: &Path, args: &Args) -> Command {
@@ -167,91 +171,14 @@ fn doc_tests(root: &Path, args: &Args) -> Command {
     args.add_to(command)
 }
 
-/// Always under the root, so that a test finds it even when cargo builds elsewhere.
-fn skip_file(root: &Path) -> PathBuf {
-    root.join("target").join("skipped-tests.txt")
-}
-
-/// Removes what an earlier run left, and makes sure that a test can append.
-fn reset(file: &Path) -> Result<()> {
-    if let Some(folder) = file.parent() {
-        fs::create_dir_all(folder).with_context(|| folder.display().to_string())?;
-    }
-    match fs::remove_file(file) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| file.display().to_string())
-        }
-        _ => Ok(()),
-    }
-}
-
-/// No file means that no test was skipped.
-fn read_skips(file: &Path) -> Result<Vec<String>> {
-    match fs::read_to_string(file) {
-        Ok(text) => Ok(parse_skips(&text)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(error).with_context(|| file.display().to_string()),
-    }
-}
-
-/// Sorted, because tests run in any order.
-fn parse_skips(text: &str) -> Vec<String> {
-    let mut lines: Vec<_> =
-        text.lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect();
-    lines.sort();
-    lines.dedup();
-    lines
-}
-
-fn report(skipped: &[String]) {
-    if skipped.is_empty() {
-        return;
-    }
-    eprintln!("\nskipped tests: {}", skipped.len());
-    for line in skipped {
-        eprintln!("    {line}");
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn no_file_is_no_skip() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = skip_file(folder.path());
-        assert!(read_skips(&file).unwrap().is_empty());
-    }
-
-    #[test]
-    fn a_run_starts_without_the_skips_of_the_last() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = skip_file(folder.path());
-        reset(&file).unwrap();
-        fs::write(&file, "old: no broker\n").unwrap();
-        assert_eq!(read_skips(&file).unwrap(), ["old: no broker"]);
-        reset(&file).unwrap();
-        assert!(read_skips(&file).unwrap().is_empty());
-    }
-
-    #[test]
-    fn skips_are_sorted_and_named_once() {
-        let text = "b: no broker\n\n  a: no broker  \nb: no broker\n";
-        assert_eq!(parse_skips(text), ["a: no broker", "b: no broker"]);
-    }
-
-    #[test]
-    fn what_is_exempt_does_not_count() {
-        let skipped = ["a: no kafka".to_owned(), "b: no redis".to_owned()];
-        assert_eq!(not_exempt(&skipped, &Exempt::default()), 2);
-        assert_eq!(not_exempt(&skipped, &Exempt::parse("kafka")), 1);
-    }
-
-    #[test]
     fn filters_go_to_the_test_binaries() {
         let filter = vec!["one".to_owned(), "--nocapture".to_owned()];
-        let args = Args { release: true, services: true, benches: false, filter };
+        let args = Args { release: true, services: true, filter, ..Args::default() };
         let command = doc_tests(Path::new("/"), &args);
         let words: Vec<_> = command.get_args().collect();
         assert_eq!(

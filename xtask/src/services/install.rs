@@ -4,6 +4,7 @@
 //! ports and folders of their own. `policy-rc.d` is Debian's way to say so, and it is put back afterwards.
 
 use std::fs::{self, File};
+use std::io::{IsTerminal, stdin};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -26,7 +27,10 @@ pub(super) fn install(root: &Path, state: &mut State, packages: &[&str]) -> Resu
         bail!("no apt-get here to install {}", packages.join(", "));
     }
     if !is_root() && !sudo_works() {
-        bail!("not root, and no sudo without a password, to install {}", packages.join(", "));
+        bail!(
+            "not root, and sudo is missing or was refused, so these can't be installed: {}",
+            packages.join(", ")
+        );
     }
     eprintln!("installing {}", packages.join(", "));
     let log = folder(root).join("logs").join("install.log");
@@ -151,7 +155,7 @@ fn as_root(program: &str) -> Command {
     command
 }
 
-pub(super) fn is_root() -> bool {
+pub(crate) fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
@@ -159,6 +163,11 @@ fn sudo_works() -> bool {
     let quiet = |command: &mut Command| {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status()
     };
+    // The later calls can't prompt, so sudo asks for the password now and remembers it.
+    let with_password = || {
+        stdin().is_terminal() && Command::new("sudo").arg("-v").status().is_ok_and(|status| status.success())
+    };
     which("sudo").is_some()
-        && quiet(Command::new("sudo").args(["-n", "true"])).is_ok_and(|status| status.success())
+        && (quiet(Command::new("sudo").args(["-n", "true"])).is_ok_and(|status| status.success())
+            || with_password())
 }

@@ -45,13 +45,26 @@ struct Started {
 }
 
 /// The Debian packages that are missing.
-pub(super) fn missing(root: &Path, service: Service) -> Vec<&'static str> {
+pub(crate) fn missing(root: &Path, service: Service) -> Vec<&'static str> {
     match service {
         Service::Kafka => kafka::missing(root),
         Service::RabbitMq => rabbitmq::missing(),
         Service::Postgres => postgres::missing(),
         Service::Redis => redis::missing(),
     }
+}
+
+/// Whether Kafka has been downloaded. Tests start brokers of their own from these jars.
+pub(crate) fn has_kafka_jars(root: &Path) -> bool {
+    kafka::classpath(&kafka::cache(root)).is_some()
+}
+
+pub(super) fn fetch_kafka(root: &Path) -> Result<()> {
+    let log = folder(root).join("logs").join("maven.log");
+    File::create(&log).with_context(|| log.display().to_string())?;
+    let dir = tempfile::tempdir()?;
+    let place = Place { root, dir: dir.path().to_owned(), log, fetch: true, is_for_tests: true };
+    kafka::resolve(&place).map(drop).with_context(|| format!("Maven did not fetch Kafka{}", tail(&place.log)))
 }
 
 /// Starts a service and waits until it answers; the version is what it says of itself. What runs is written down

@@ -21,22 +21,26 @@ pub(crate) struct Session {
 impl Session {
     /// Nothing is looked for, started or installed when nothing is wanted.
     pub(crate) fn begin(root: &Path, services: &[Service], from: From) -> Result<Self> {
-        Self::begin_with(root, services, from, false)
+        Self::begin_with(
+            root,
+            Wanted { services, from, install: true, in_memory: false, owner: Process::own() },
+        )
     }
 
     /// The same with their data in memory.
-    pub(crate) fn for_tests(root: &Path, services: &[Service]) -> Result<Self> {
-        Self::begin_with(root, services, From::Any, true)
+    pub(crate) fn for_tests(root: &Path, services: &[Service], install: bool) -> Result<Self> {
+        Self::begin_with(
+            root,
+            Wanted { services, from: From::Any, install, in_memory: true, owner: Process::own() },
+        )
     }
 
-    fn begin_with(root: &Path, services: &[Service], from: From, in_memory: bool) -> Result<Self> {
-        let owner = Process::own();
+    fn begin_with(root: &Path, wanted: Wanted<'_>) -> Result<Self> {
         let mut session = Self { root: root.to_path_buf(), owner: None, report: Report::default() };
-        if !services.is_empty() {
+        if !wanted.services.is_empty() {
             interrupt::catch()?;
             // Before the start: a start that fails halfway is cleared away too.
-            session.owner.clone_from(&owner);
-            let wanted = Wanted { services, from, install: true, in_memory, owner };
+            session.owner.clone_from(&wanted.owner);
             session.report = bring_up(root, &wanted)?;
         }
         Ok(session)

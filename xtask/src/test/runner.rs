@@ -5,9 +5,15 @@ use std::process::Command;
 
 use einmal_services::which;
 
-use crate::command::{cargo, conda_forge, run};
+use crate::command::cargo;
 
-const NEXTEST: &str = "cargo-nextest";
+pub(crate) const NEXTEST: &str = "cargo-nextest";
+
+/// The one on the path, or the one that `cargo xtask setup` installed.
+pub(crate) fn nextest(root: &Path) -> Option<PathBuf> {
+    let installed = root.join("target").join(NEXTEST).join("bin").join(NEXTEST);
+    which(NEXTEST).or_else(|| installed.is_file().then_some(installed))
+}
 
 pub(super) enum Runner {
     Nextest(PathBuf),
@@ -17,13 +23,7 @@ pub(super) enum Runner {
 
 impl Runner {
     pub(super) fn find(root: &Path) -> Self {
-        let folder = root.join("target").join(NEXTEST);
-        let fetched = || Some(folder.join("bin").join(NEXTEST)).filter(|program| program.is_file());
-        let fetch = || {
-            run(&mut conda_forge(NEXTEST, &folder)?).ok()?;
-            fetched()
-        };
-        let Some(program) = which(NEXTEST).or_else(fetched).or_else(fetch) else {
+        let Some(program) = nextest(root) else {
             eprintln!("note: the tests end sooner with `cargo install {NEXTEST} --locked`");
             return Self::Cargo;
         };

@@ -52,19 +52,19 @@ fn release(text: &str) -> Option<u32> {
 }
 
 /// It outlives the service: only the first start asks Maven.
-fn cache(root: &Path) -> PathBuf {
+pub(super) fn cache(root: &Path) -> PathBuf {
     folder(root).join(format!("kafka-{KAFKA_VERSION}"))
 }
 
 /// The jars, when Maven named them before and all are still there.
-fn classpath(cache: &Path) -> Option<String> {
+pub(super) fn classpath(cache: &Path) -> Option<String> {
     let text = fs::read_to_string(cache.join("classpath")).ok()?;
     let text = text.trim();
     let whole = !text.is_empty() && std::env::split_paths(text).all(|jar| jar.is_file());
     whole.then(|| text.to_owned())
 }
 
-fn resolve(place: &Place<'_>) -> Result<String> {
+pub(super) fn resolve(place: &Place<'_>) -> Result<String> {
     let cache = cache(place.root);
     if let Some(found) = classpath(&cache) {
         return Ok(found);

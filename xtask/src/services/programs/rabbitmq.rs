@@ -6,12 +6,10 @@ use std::process::Child;
 use std::thread::sleep;
 
 use anyhow::{Context, Result, bail, ensure};
-use einmal_services::rabbitmq::{Node, Release};
+use einmal_services::rabbitmq::{Node, PACKAGE_OF_FOUR as PACKAGE, Release};
 
 use super::super::interrupt;
 use super::{POLL, POLLS, Place, Started, free_port, tail};
-
-const PACKAGE: &str = "rabbitmq-server=4.2";
 
 pub(super) fn missing() -> Vec<&'static str> {
     if Release::System.is_here() { Vec::new() } else { vec!["rabbitmq-server"] }

@@ -1,0 +1,133 @@
+//! `cargo xtask api`: today's public API has everything that each release had.
+//!
+//! rustdoc's JSON becomes a listing with one promise per line. The listings of the releases are in the repository, so no old
+//! commit is built, and a change is compatible when every line of them is still in today's listing.
+
+mod listing;
+mod render;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use serde::Deserialize;
+
+use crate::check::{DOC, DOCKER};
+use crate::command::{capture, cargo, run as run_command};
+use crate::test::SECURE;
+
+const LISTINGS: &str = "tests/released/api";
+/// Lines of the listings that have changed in a way that breaks no program, each below a comment that says why.
+const COMPATIBLE: &str = "tests/released/api-compatible.txt";
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Write the listing of this version instead of checking.
+    #[arg(long, value_name = "VERSION")]
+    record: Option<String>,
+    /// A checkout of the version to record. The default is this one.
+    #[arg(long, requires = "record")]
+    checkout: Option<PathBuf>,
+}
+
+#[derive(Deserialize)]
+struct Metadata {
+    packages: Vec<Package>,
+    target_directory: PathBuf,
+}
+
+#[derive(Deserialize)]
+struct Package {
+    name: String,
+    /// `None` for a package that may be published.
+    publish: Option<Vec<String>>,
+    features: serde_json::Map<String, serde_json::Value>,
+    targets: Vec<Target>,
+}
+
+#[derive(Deserialize)]
+struct Target {
+    name: String,
+    kind: Vec<String>,
+}
+
+pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
+    let Some(version) = &args.record else { return check(root, cargo(root)) };
+    let checkout = args.checkout.as_deref().unwrap_or(root);
+    let lines = generate(root, checkout, cargo(checkout))?;
+    let file = root.join(LISTINGS).join(format!("{version}.txt"));
+    let text: String = lines.into_iter().map(|line| line + "\n").collect();
+    fs::write(&file, text).with_context(|| file.display().to_string())
+}
+
+pub(crate) fn check(root: &Path, cargo: Command) -> Result<()> {
+    let read = |file: &Path| fs::read_to_string(file).with_context(|| file.display().to_string());
+    let mut today = generate(root, root, cargo)?;
+    today.extend(read(&root.join(COMPATIBLE))?.lines().map(str::to_owned));
+
+    let mut files =
+        fs::read_dir(root.join(LISTINGS))?.map(|file| Ok(file?.path())).collect::<Result<Vec<_>>>()?;
+    files.sort();
+    let mut count = 0;
+    for file in files {
+        let (version, released) = (file.file_stem().unwrap_or_default().display(), read(&file)?);
+        let broken = missing(released.lines(), &today);
+        eprintln!("    {version}: {} promises, {} broken", released.lines().count(), broken.len());
+        for line in &broken {
+            eprintln!("        was: {line}");
+            for similar in similar(line, &today) {
+                eprintln!("        now: {similar}");
+            }
+        }
+        count += broken.len();
+    }
+    ensure!(
+        count == 0,
+        "the public API differs from a release's, as listed above. Restore it, or add the old line to {COMPATIBLE} if no \
+         program can notice the change"
+    );
+    Ok(())
+}
+
+fn missing<'a>(released: impl Iterator<Item = &'a str>, today: &BTreeSet<String>) -> Vec<&'a str> {
+    released.filter(|line| !today.contains(*line)).collect()
+}
+
+/// Today's lines for the same item and the same kind of promise. A lost trait implementation has no successor.
+fn similar<'a>(line: &str, today: &'a BTreeSet<String>) -> impl Iterator<Item = &'a String> {
+    let start = |line: &str| line.split([' ', '(', '<']).take(2).collect::<Vec<_>>().join(" ");
+    let wanted = start(line);
+    today.iter().filter(move |other| !wanted.ends_with(" impl") && start(other) == wanted)
+}
+
+/// The listing of all published libraries in `checkout`, with all features.
+fn generate(root: &Path, checkout: &Path, mut doc: Command) -> Result<BTreeSet<String>> {
+    let metadata = capture(cargo(checkout).args(["metadata", "--no-deps", "--format-version=1"]))?;
+    let Metadata { packages, target_directory } = serde_json::from_str(&metadata)?;
+    let published = packages.iter().filter(|package| package.publish.is_none());
+    let libraries: Vec<_> = published
+        .filter_map(|package| Some((package, package.targets.iter().find(|target| target.kind == ["lib"])?)))
+        .collect();
+
+    // The features of `check`, so that the dependencies are checked once. An old release lacks some of them.
+    let exists = |feature: &&str| {
+        let (name, feature) = feature.split_once('/').unwrap_or_default();
+        packages.iter().any(|package| package.name == name && package.features.contains_key(feature))
+    };
+    let features: Vec<_> = SECURE.split(',').chain([DOCKER]).filter(exists).collect();
+    let names: Vec<_> = libraries.iter().map(|(package, _)| package.name.as_str()).collect();
+    doc.args(DOC).args(["--features", &features.join(",")]).env("EINMAL_API_PACKAGES", names.join(" "));
+    doc.env("RUSTDOC", root.join("xtask/rustdoc-json.sh"));
+    run_command(doc.env("RUSTDOCFLAGS", "-Zunstable-options --output-format=json"))?;
+
+    let mut lines = BTreeSet::new();
+    for (_, library) in libraries {
+        let file = target_directory.join("doc").join(format!("{}.json", library.name));
+        lines.extend(listing::from_file(&file).with_context(|| file.display().to_string())?);
+    }
+    Ok(lines)
+}

@@ -1,0 +1,109 @@
+//! Everything that the tests need beyond Rust, and where it comes from.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use einmal_services::images::KAFKA_VERSION;
+use einmal_services::rabbitmq::{PACKAGE_OF_FOUR, Release};
+use einmal_services::redis::Flavour;
+use einmal_services::{Service, which};
+
+use crate::command::succeeds;
+use crate::services::{has_kafka_jars, missing_packages};
+use crate::test::runner::{NEXTEST, nextest};
+
+/// Something that is missing.
+#[derive(Clone, Debug)]
+pub(super) struct Need {
+    /// The word with which a skipped test names it, and which exempts it in `EINMAL_ALLOW_SKIP`.
+    pub(super) name: &'static str,
+    pub(super) source: Source,
+    /// No test is skipped without it.
+    pub(super) is_optional: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Source {
+    Debian(&'static str),
+    /// A package, and the folder to install it into.
+    CondaForge(&'static str, PathBuf),
+    /// Kafka's jars.
+    Maven,
+}
+
+impl Source {
+    pub(super) fn is_available(&self) -> bool {
+        match self {
+            Self::Debian(_) => which("apt-get").is_some(),
+            Self::CondaForge(..) => which("micromamba").is_some(),
+            Self::Maven => which("mvn").or_else(|| which("apt-get")).is_some(),
+        }
+    }
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Debian(package) => write!(f, "with apt-get: {package}"),
+            Self::CondaForge(package, folder) => {
+                write!(f, "with micromamba, into {}: {package}", folder.display())
+            }
+            Self::Maven => write!(f, "with Maven, into its local repository: Kafka {KAFKA_VERSION}"),
+        }
+    }
+}
+
+/// A name, a program that the build or a test starts, and its Debian package.
+const PROGRAMS: &[(&str, &str, &str)] = &[
+    ("c++", "c++", "build-essential"),
+    ("make", "make", "build-essential"),
+    ("pkg-config", "pkg-config", "pkg-config"),
+    ("openssl", "openssl", "openssl"),
+    ("pgbouncer", "pgbouncer", "pgbouncer"),
+    ("chromium", "chromium", "chromium"),
+    ("chromium", "chromedriver", "chromium-driver"),
+    ("faketime", "faketime", "faketime"),
+    ("script", "script", "bsdutils"),
+    ("loop-devices", "mkfs.ext4", "e2fsprogs"),
+    ("loop-devices", "losetup", "mount"),
+];
+
+/// Libraries that librdkafka links, as pkg-config names them, and the Debian packages of their headers.
+const LIBRARIES: [(&str, &str); 2] = [("zlib", "zlib1g-dev"), ("openssl", "libssl-dev")];
+
+/// The servers' programs are needed even with Docker or a given address: tests that stop a server start one of their own.
+pub(super) fn missing(root: &Path, postgres_18: Option<&Path>) -> Vec<Need> {
+    let required = |name, source| Need { name, source, is_optional: false };
+    let optional = |name, source| Need { name, source, is_optional: true };
+    let mut needs = Vec::new();
+    for (name, _, package) in PROGRAMS.iter().filter(|(_, program, _)| which(program).is_none()) {
+        needs.push(required(*name, Source::Debian(package)));
+    }
+    for (library, package) in LIBRARIES {
+        if !succeeds(Command::new("pkg-config").args(["--exists", library])) {
+            needs.push(required(package, Source::Debian(package)));
+        }
+    }
+    for service in [Service::Kafka, Service::RabbitMq, Service::Postgres] {
+        let packages = missing_packages(root, service).into_iter();
+        needs.extend(packages.map(|package| required(service.name(), Source::Debian(package))));
+    }
+    if !has_kafka_jars(root) {
+        needs.push(required(Service::Kafka.name(), Source::Maven));
+    }
+    if !Release::Four.is_here() {
+        needs.push(required("rabbitmq-4", Source::CondaForge(PACKAGE_OF_FOUR, Release::folder_of_four())));
+    }
+    for flavour in Flavour::ALL.into_iter().filter(|flavour| flavour.program().is_none()) {
+        let (_, name, package) = flavour.names();
+        needs.push(required(name, Source::CondaForge(package, flavour.folder())));
+    }
+    if nextest(root).is_none() {
+        needs.push(optional(NEXTEST, Source::CondaForge(NEXTEST, root.join("target").join(NEXTEST))));
+    }
+    if let Some(folder) = postgres_18 {
+        needs.push(optional("PostgreSQL 18", Source::CondaForge("postgresql=18", folder.to_owned())));
+    }
+    needs
+}

@@ -1,0 +1,44 @@
+//! `cargo xtask simulate`: the seeded simulation, for longer than the test suite runs it, or with one seed.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::command::run as run_command;
+use crate::test;
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// How long to try seeds. The default is half a minute.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    minutes: Option<u32>,
+    /// The seed to run, as a failure printed it.
+    #[arg(long)]
+    seed: Option<u64>,
+}
+
+pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
+    run_command(&mut command(root, args))
+}
+
+/// Not nextest, which ends a test after ten minutes.
+fn command(root: &Path, args: &Args) -> Command {
+    let mut command = test::cargo_test(root, &test::Args::default());
+    command.args(["--test", "worker", "--", "simulation::", "--nocapture"]);
+    command.envs(args.minutes.map(|minutes| ("EINMAL_SIM_SECONDS", (u64::from(minutes) * 60).to_string())));
+    command.envs(args.seed.map(|seed| ("EINMAL_SIM_SEED", seed.to_string())));
+    command
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn minutes_and_seed_reach_the_simulation() {
+        let command = command(Path::new("/"), &Args { minutes: Some(60), seed: Some(7) });
+        let value = |name| command.get_envs().find(|(key, _)| *key == name)?.1?.to_str();
+        assert_eq!((value("EINMAL_SIM_SECONDS"), value("EINMAL_SIM_SEED")), (Some("3600"), Some("7")));
+    }
+}
