@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use einmal_services::{Exempt, which};
 
 use crate::command::{conda_forge, run as run_command, succeeds};
@@ -30,7 +30,7 @@ pub(crate) fn run(root: &Path, postgres_18: Option<&Path>) -> Result<()> {
     if available.is_empty() {
         return Ok(());
     }
-    consent::ask(&describe(&available)).context(WITHOUT)?;
+    consent::ask(&describe(&available)).map_err(|error| anyhow!("{error:#}. {WITHOUT}."))?;
     interrupt::catch()?;
     install(root, &available)?;
     require(&needs::missing(root, postgres_18), &exempt).context("the installation left programs missing")
