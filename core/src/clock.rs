@@ -1,6 +1,7 @@
 //! Time enters Einmal here and nowhere else, so that a test can hold it still or push it on.
 
 use std::fmt;
+use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -61,6 +62,18 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
 
     /// Ends when [`monotonic`](Clock::monotonic) has advanced by `duration`. Dropping it is safe.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
+
+    /// A random number from 0 to 1 that spreads retries and polls over time. A simulation draws it from its seed, so
+    /// that a run can be reproduced.
+    fn jitter(&self) -> f64 {
+        rand::random()
+    }
+}
+
+/// `duration` multiplied by a random factor within `factor`.
+pub(crate) fn jittered(clock: &dyn Clock, duration: Duration, factor: Range<f64>) -> Duration {
+    let factor = factor.start + (factor.end - factor.start) * clock.jitter();
+    Duration::try_from_secs_f64(duration.as_secs_f64() * factor).unwrap_or(duration)
 }
 
 /// The machine's clock, sleeping on Tokio's timer.

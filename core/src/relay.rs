@@ -47,7 +47,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
 use crate::claim::Token;
-use crate::clock::{Clock, SystemClock, timeout};
+use crate::clock::{Clock, SystemClock, jittered, timeout};
 use crate::error::{InvalidSetting, StoreError, no_answer};
 use crate::store::DedupStore;
 use crate::store::queue::{Holding, QueueName, QueueStore};
@@ -239,6 +239,7 @@ impl Relay {
             Ok(())
         };
         let ended = tokio::select! {
+            biased;
             ended = all => ended,
             error = self.keep_leases(holder, &held) => Err(RelayError::Store(error)),
         };
@@ -278,7 +279,7 @@ impl Relay {
                 route.send_replace(Some((sent_at, holding)));
             }
             // With jitter: relays that began together must not ask together.
-            shared.clock.sleep(every.mul_f64(rand::random_range(1.0..1.1))).await;
+            shared.clock.sleep(jittered(&*shared.clock, every, 1.0..1.1)).await;
         }
     }
 }

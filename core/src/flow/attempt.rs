@@ -8,6 +8,7 @@ use super::batch::Part;
 use super::disposition::Unsettled;
 use super::{Flow, Lease, RunPermit, late, recover};
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Verb};
+use crate::clock::jittered;
 use crate::error::ErrorChain;
 use crate::handler::{Context, Effect, Failure, FailureKind, MaxRun, OnLate, Run};
 use crate::message::delivery::Delivery;
@@ -198,6 +199,7 @@ pub(super) fn failed(flow: &Flow, claim: &Claim, failure: Failure) -> NotDone {
 
 pub(super) fn retry(flow: &Flow, claim: &Claim, asked: Option<Duration>, error: Option<String>) -> NotDone {
     let failures = claim.counters.failures.saturating_add(1);
-    let delay = asked.unwrap_or_else(|| flow.policy.backoff().delay(failures));
+    let delay =
+        asked.unwrap_or_else(|| jittered(&*flow.clock, flow.policy.backoff().ceiling(failures), 0.0..1.0));
     NotDone::Failed { failing: Failing::Retry { delay }, asked, error }
 }

@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
-use rand::RngExt;
-
 use super::answer::answer;
 use super::attempt::attempt;
 use super::claim::Claimed;
 use super::disposition::{Disposition, Unsettled};
 use super::{Completion, Flow, Lease, NotDone, SHORT_TIMEOUT, failure};
-use crate::clock::timeout;
+use crate::clock::{jittered, timeout};
 use crate::handler::Run;
 use crate::message::Message;
 use crate::message::identify::NotNow;
@@ -122,7 +120,7 @@ pub(crate) async fn handle(
 pub(crate) async fn after_conflict(flow: &Flow, conflicts: u32) {
     if let Some(exponent) = conflicts.checked_sub(2) {
         let ceiling = Duration::from_millis(200.min(1 << exponent.min(10)));
-        let wait = ceiling.mul_f64(rand::rng().random::<f64>());
+        let wait = jittered(&*flow.clock, ceiling, 0.0..1.0);
         flow.clock.sleep(wait).await;
     }
 }

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use rand::RngExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::error::Category;
 
 use super::Idempotent;
 use crate::claim::{Claim, Phase, Stage};
+use crate::clock::jittered;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::claim::{self, Subject, Unclaimed};
 use crate::flow::disposition::{Later, Unsettled};
@@ -189,7 +189,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     pub async fn wait_for(&self, key: &DedupKey, most: Duration) {
         let clock = &self.flow.clock;
         // With jitter: who waits together must not come back together.
-        let soon = ASK_AGAIN.mul_f64(rand::rng().random_range(0.5..1.0));
+        let soon = jittered(&**clock, ASK_AGAIN, 0.5..1.0);
         match self.flow.client.store.released(key) {
             Some(let_go) => tokio::select! {
                 () = let_go.cancelled() => {}

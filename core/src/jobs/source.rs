@@ -13,7 +13,7 @@ use tokio::sync::{Notify, mpsc};
 use super::job::Stored;
 use super::{Jobs, Shared, Ticket};
 use crate::claim::Token;
-use crate::clock::timeout;
+use crate::clock::{jittered, timeout};
 use crate::dead_letter::DeadLetterReason;
 use crate::error::StoreError;
 use crate::flow::disposition::Settled;
@@ -106,7 +106,7 @@ impl<'a> Feed<'a> {
                 }
             }
             // With jitter: workers that began together must not ask together.
-            shared.clock.sleep(HOLD_EVERY.min(lease / 8).mul_f64(rand::random_range(1.0..1.1))).await;
+            shared.clock.sleep(jittered(&*shared.clock, HOLD_EVERY.min(lease / 8), 1.0..1.1)).await;
         }
     }
 

@@ -6,7 +6,7 @@ use tracing::{Instrument, error_span};
 
 use super::window::Item;
 use super::{Blame, Outgoing, Shared, Target, Undelivered};
-use crate::clock::timeout;
+use crate::clock::{Clock, jittered, timeout};
 use crate::store::queue::{History, Taken, Verdict};
 use crate::unwind::{Caught, caught, drop_caught, panic_text};
 
@@ -41,7 +41,8 @@ pub(super) async fn deliver(shared: &Shared, target: &Target, taken: &Taken) -> 
 }
 
 /// Of a message that was not delivered, while its destination goes on.
-pub(super) fn verdict(target: &Target, item: &Item, undelivered: Undelivered, now: Duration) -> Verdict {
+pub(super) fn verdict(target: &Target, item: &Item, undelivered: Undelivered, clock: &dyn Clock) -> Verdict {
+    let now = clock.monotonic();
     let (Undelivered { blame, why, retry_after }, policy) = (undelivered, &target.policy);
     let mut history = History { last_error: Some(why), ..item.taken.history.clone() };
     let count = if matches!(blame, Blame::Failed | Blame::Rejected) {
@@ -57,7 +58,7 @@ pub(super) fn verdict(target: &Target, item: &Item, undelivered: Undelivered, no
         return bury(target, &item.taken, "attempts", history);
     }
     // At least half of it: attempts that follow each other at once would be spent for nothing.
-    let backoff = |count| policy.backoff.ceiling(count).mul_f64(rand::random_range(0.5..1.0));
+    let backoff = |count| jittered(clock, policy.backoff.ceiling(count), 0.5..1.0);
     let delay = match (blame, retry_after) {
         (Blame::Failed, _) => backoff(history.failures).max(retry_after.unwrap_or_default()),
         // Who is busy, and says until when, must not be left alone for hours.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::Undelivered;
+use crate::clock::{Clock, jittered};
 use crate::policy::Backoff;
 use crate::store::queue::QueueName;
 use crate::worker::HealthCell;
@@ -15,13 +16,14 @@ const MOST: Duration = Duration::from_secs(24 * 3600);
 pub(super) struct Pause<'a> {
     queue: &'a QueueName,
     health: &'a HealthCell,
+    clock: &'a dyn Clock,
     /// Until when, and after how many failed probes.
     paused: Option<(Duration, u32)>,
 }
 
 impl<'a> Pause<'a> {
-    pub(super) const fn new(queue: &'a QueueName, health: &'a HealthCell) -> Self {
-        Self { queue, health, paused: None }
+    pub(super) const fn new(queue: &'a QueueName, health: &'a HealthCell, clock: &'a dyn Clock) -> Self {
+        Self { queue, health, clock, paused: None }
     }
 
     pub(super) fn until(&self) -> Option<Duration> {
@@ -41,7 +43,7 @@ impl<'a> Pause<'a> {
                 }
                 self.health
                     .trouble(self.trouble(), format!("the destination {destination:?} is down: {why}"));
-                (now + BETWEEN_PROBES.ceiling(probes + 1).mul_f64(rand::random_range(0.5..1.0)), probes)
+                (now + jittered(self.clock, BETWEEN_PROBES.ceiling(probes + 1), 0.5..1.0), probes)
             }
         };
         self.paused = Some((until.max(now + why.retry_after.unwrap_or_default().min(MOST)), probes));

@@ -68,7 +68,7 @@ pub(super) async fn run(
         stands_by: false,
         window: Window::new(target.policy.at_once),
         under_way: FuturesUnordered::new(),
-        pause: Pause::new(&target.queue, &shared.health),
+        pause: Pause::new(&target.queue, &shared.health, clock),
         last_confirmed: None,
         last_down: None,
         call: None,
@@ -193,7 +193,7 @@ impl<'a> Route<'a> {
                 return self.window.again(place, now);
             }
         }
-        self.window.end(place, Some(attempt::verdict(self.target, &item, undelivered, now)));
+        self.window.end(place, Some(attempt::verdict(self.target, &item, undelivered, &*self.shared.clock)));
     }
 
     /// Whether others were confirmed late in this attempt, or since its last one. Then only a part is down, such as one

@@ -70,6 +70,7 @@ impl Item {
             return false;
         }
         tokio::select! {
+            biased;
             () = arrived.notified() => true,
             () = flow.clock.sleep(left) => true,
             () = closing.asked() => false,

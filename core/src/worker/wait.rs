@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use rand::RngExt;
 use tokio_util::sync::CancellationToken;
 
 use super::Shared;
 use super::budget::{Cause, Hold};
 use super::item::Item;
 use crate::claim::Stage;
+use crate::clock::jittered;
 use crate::flow::Order;
 use crate::flow::disposition::{Disposition, Later, Unsettled};
 use crate::message::Message;
@@ -58,11 +58,11 @@ pub(super) async fn settle_or_wait(
             let (pause, is_long) = match why {
                 Later::InProgress if copy_here.is_some() => (retry_after.max(FIRST), false),
                 Later::InProgress => (
-                    waited.pause(MOST).min(retry_after.max(FIRST)),
+                    waited.pause(shared, MOST).min(retry_after.max(FIRST)),
                     waited.for_copy >= flow.policy.max_wait(),
                 ),
                 // No back-off, and yet no spinning.
-                Later::FailedUncharged => (waited.pause(MOST).max(retry_after), false),
+                Later::FailedUncharged => (waited.pause(shared, MOST).max(retry_after), false),
                 Later::NotYet | Later::Failed => {
                     waited.rounds = 0;
                     (retry_after, retry_after > flow.policy.max_wait())
@@ -105,10 +105,10 @@ impl Waited {
     }
 
     /// Growing, with jitter: what waits together must not come back together.
-    fn pause(&mut self, most: Duration) -> Duration {
+    fn pause(&mut self, shared: &Shared, most: Duration) -> Duration {
         let ceiling = FIRST.saturating_mul(1 << self.rounds.min(10)).min(most);
         self.rounds = self.rounds.saturating_add(1);
-        ceiling.mul_f64(rand::rng().random_range(0.5..1.0))
+        jittered(&*shared.flow.clock, ceiling, 0.5..1.0)
     }
 
     fn waited_for_copy(&mut self, shared: &Shared, message: &Message, time: Duration) {
@@ -135,7 +135,7 @@ impl Waited {
             Unsettled::Store(error) => {
                 tracing::warn!(key, %position, %error, "the store failed; the message waits for it");
                 self.store = Some(hold(Cause::Store).because(format!("the store failed: {error}")));
-                return Some(self.pause(OUTAGE_MOST));
+                return Some(self.pause(shared, OUTAGE_MOST));
             }
             Unsettled::DeadLetter(error) => {
                 self.store = None;
@@ -157,6 +157,6 @@ impl Waited {
             }
         };
         self.waiting = Some(hold(Cause::Waiting));
-        Some(self.pause(most))
+        Some(self.pause(shared, most))
     }
 }
