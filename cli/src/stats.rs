@@ -91,7 +91,11 @@ impl Stats {
                 report.done.to_string(),
                 report.duplicates.to_string(),
                 report.dead_lettered.to_string(),
-                if report.troubles.is_empty() { "ready".to_owned() } else { report.troubles.join("; ") },
+                match report.troubles.join("; ") {
+                    issues if issues.is_empty() => "ready".to_owned(),
+                    issues if report.degraded => format!("degraded: {issues}"),
+                    issues => issues,
+                },
             ]
         });
         let heads = [

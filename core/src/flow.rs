@@ -6,15 +6,18 @@
 //! | 2. without a claim: the stored outcome answers, or the message waits | `answer` |
 //! | 2. with one: run the handler | `attempt`; `batch` for many at once; `recover` around it; `late` for what is too old |
 //! | 3. say what is to be stored | `completion`, or `failure` and `dead_letters` |
-//! | 4. store it, with whatever else is done | `writer` |
+//! | 4. store it, with whatever else is done | `writer`; `background` once the delivery or caller is gone |
 //!
 //! `path` takes a message from its claim to the writer. Beneath the steps lie `lease` (a held claim), `isolation` (who
-//! runs alone), `observe` (the modes that obey no answer) and `client` (calls of the store).
+//! runs alone), `observe` (the modes that obey no answer), `client` (calls of the store) and `activity` (progress, for
+//! stall detection).
 //!
 //! Here "settle" is what a broker is told. What the store is told is a "write".
 
+pub(crate) mod activity;
 mod answer;
 mod attempt;
+pub(crate) mod background;
 pub(crate) mod batch;
 pub(crate) mod claim;
 mod client;
@@ -67,6 +70,7 @@ pub(crate) struct Flow {
     pub(crate) recover: Option<Recover>,
     pub(crate) client: Client,
     pub(crate) leases: Arc<Leases>,
+    pub(crate) backlog: background::Backlog,
     pub(crate) observer: Observer,
     pub(crate) dead_letters: Publisher,
     pub(crate) outbox: Option<Arc<Open>>,

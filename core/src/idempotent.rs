@@ -5,7 +5,6 @@ mod send;
 
 use std::sync::Arc;
 
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::InvalidSetting;
@@ -35,14 +34,12 @@ pub struct Idempotent<S, H = ()> {
     pub(crate) flow: Arc<Flow>,
     store: Arc<S>,
     pub(crate) handler: Arc<H>,
-    /// Places, by their bytes, of outcomes that are stored with nobody waiting for it.
-    background: Arc<Semaphore>,
 }
 
 impl<S, H> Clone for Idempotent<S, H> {
     fn clone(&self) -> Self {
         let (flow, store) = (Arc::clone(&self.flow), Arc::clone(&self.store));
-        Self { flow, store, handler: Arc::clone(&self.handler), background: Arc::clone(&self.background) }
+        Self { flow, store, handler: Arc::clone(&self.handler) }
     }
 }
 
@@ -113,12 +110,7 @@ fn check_commits_many(store: &impl TransactionalStore, field: &'static str) -> R
 impl<S: DedupStore, H> Idempotent<S, H> {
     pub(crate) fn of(store: Arc<S>, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
         let flow = Arc::new(settings.flow(Arc::<S>::clone(&store))?);
-        Ok(Self {
-            flow,
-            store,
-            handler: Arc::new(handler),
-            background: Arc::new(Semaphore::new(run::BACKGROUND_MOST)),
-        })
+        Ok(Self { flow, store, handler: Arc::new(handler) })
     }
 
     /// The store.
@@ -137,15 +129,17 @@ impl<S: DedupStore, H> Idempotent<S, H> {
 impl<S: DedupStore, H: Run> Idempotent<S, H> {
     /// Processes one delivery to the point where its broker can be told, or not.
     ///
-    /// `cancel` stops the handler and gives its claim back, uncharged. While the store does not take the outcome of a
-    /// handler that is done, this waits for it, for as long as it takes: only `cancel` ends that, when the lease is over.
+    /// `cancel` stops a running handler and releases its claim, which does not count as an attempt.
+    ///
+    /// Once the handler has finished, this waits until the store accepts its outcome. If `cancel` is cancelled, it waits
+    /// only until the lease ends, and the outcome is then retried in the background for as long as the process lives.
     ///
     /// # Cancel safety
-    /// Dropping the future stops the handler; its key can be claimed again when the lease has ended, and
-    /// the next attempt is told that one was interrupted. That holds also for a handler that is done, until its outcome is
-    /// stored. Cancelling `cancel` is the better way.
+    /// Dropping the future stops a running handler. Its key can be claimed again when the lease has ended, and the next
+    /// attempt is told about the interruption. The outcome of a finished handler is still stored in the background, unless
+    /// it is part of a transaction, which is rolled back.
     pub async fn process(&self, delivery: &Delivery, cancel: &CancellationToken) -> Disposition {
-        let (flow, mode, stop) = (&*self.flow, self.flow.mode.get(), Stop(cancel, None));
+        let (flow, mode, stop) = (&self.flow, self.flow.mode.get(), Stop(cancel, None));
         let mut message = Message::new(delivery.clone());
         if let Err(unsettled) = flow::identify(flow, mode, &mut message, stop).await {
             return Disposition::Unsettled(unsettled);
@@ -154,19 +148,12 @@ impl<S: DedupStore, H: Run> Idempotent<S, H> {
             return Disposition::Unsettled(Unsettled::Cancelled);
         };
         let claimed = claim::one(flow, mode, Subject::Message(&message), Some(permit)).await;
-        let mut completion = match flow::handle(flow, &*self.handler, &message, claimed, stop, &mut ()).await
-        {
-            Handled::Done(completion) => completion,
-            Handled::Decided(disposition) => return disposition,
-        };
-        match completion.write(flow, Until::Stopped(stop)).await {
-            Ok(()) => Disposition::Settle(completion.finish(flow)),
-            Err(unsettled) => {
-                if unsettled.leaves_claim() {
-                    completion.lease.give_back().await;
-                }
-                Disposition::Unsettled(unsettled)
+        match flow::handle(flow, &*self.handler, &message, claimed, stop, &mut ()).await {
+            Handled::Done(completion) => {
+                let written = completion.write(flow, Until::Stopped(stop)).await;
+                written.map_or_else(Disposition::Unsettled, Disposition::Settle)
             }
+            Handled::Decided(disposition) => disposition,
         }
     }
 }

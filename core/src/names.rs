@@ -54,6 +54,8 @@ pub const LIVE_KEYS: &str = "einmal_live_keys";
 pub const BYTES_ON_DISK: &str = "einmal_bytes_on_disk";
 /// Counter: expired records taken away.
 pub const PURGED: &str = "einmal_purged_total";
+/// Counter: purges of expired records that failed.
+pub const PURGE_ERRORS: &str = "einmal_purge_errors_total";
 /// Counter: deliveries that a destination has confirmed. This and all below have the label `destination`.
 pub const RELAY_SENT: &str = "einmal_relay_sent_total";
 /// Counter: deliveries that were not confirmed, by label `blame`: `down`, `postponed`, `failed`, `rejected`.

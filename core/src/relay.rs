@@ -35,6 +35,7 @@ mod destination;
 mod pause;
 mod route;
 mod summary;
+mod watchdog;
 mod window;
 
 use std::fmt;
@@ -51,7 +52,7 @@ use crate::clock::{Clock, SystemClock, jittered, timeout};
 use crate::error::{InvalidSetting, StoreError, no_answer};
 use crate::store::DedupStore;
 use crate::store::queue::{Holding, QueueName, QueueStore};
-use crate::worker::HealthCell;
+use crate::worker::{HealthCell, HealthGauges};
 pub use destination::{Blame, DeliveryPolicy, Destination, Outgoing, Undelivered};
 use summary::Counters;
 pub use summary::Summary;
@@ -133,6 +134,7 @@ impl RelayBuilder {
             }
             targets.push(Arc::new(Target { counters: Counters::new(&queue), queue, destination, policy }));
         }
+        store.local_state().iter().for_each(|local| health.include(local.health()));
         Ok(Relay { shared: Arc::new(Shared { store, clock, health, on_span }), targets })
     }
 }
@@ -199,7 +201,8 @@ impl Relay {
         RelayBuilder { store, destinations: Vec::new(), clock, health: HealthCell::default(), on_span: None }
     }
 
-    /// It is not ready while the store or a destination is down, or a message is [too old](DeliveryPolicy::stalled_after).
+    /// The relay is not ready while its store fails or a message is [too old](DeliveryPolicy::stalled_after). An unavailable
+    /// destination only [degrades](crate::worker::Health::is_degraded) it.
     #[must_use]
     pub fn health(&self) -> &HealthCell {
         &self.shared.health
@@ -265,7 +268,13 @@ impl Relay {
         let queues: Vec<_> =
             self.targets.iter().map(|target| (target.queue.clone(), target.policy.lease())).collect();
         let every = queues.iter().map(|(_, lease)| *lease / 8).fold(HOLD_EVERY, Duration::min);
-        let trouble = format!("relay {holder:?}");
+        let label = queues.iter().map(|(queue, _)| queue.as_str()).collect::<Vec<_>>().join(", ");
+        let (trouble, mut gauges) = (format!("relay {label}"), HealthGauges::new(&shared.health, "relay"));
+        // The health can be shared with a worker that outlives this relay.
+        let _clear = scopeguard::guard((), |()| {
+            shared.health.clear(&trouble);
+            self.targets.iter().for_each(|target| target.counters.clear(&shared.health));
+        });
         loop {
             let sent_at = shared.clock.monotonic();
             let answer =
@@ -278,6 +287,7 @@ impl Relay {
                 target.counters.saw(&holding.counts, target.policy.stalled_after, &shared.health);
                 route.send_replace(Some((sent_at, holding)));
             }
+            gauges.update();
             // With jitter: relays that began together must not ask together.
             shared.clock.sleep(jittered(&*shared.clock, every, 1.0..1.1)).await;
         }

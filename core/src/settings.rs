@@ -5,6 +5,8 @@ use std::sync::Arc;
 use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
+use crate::flow::activity::Activity;
+use crate::flow::background::Backlog;
 use crate::flow::{Client, Flow, Leases, Observer, Originals, Publisher, Spans};
 use crate::handler::{Context, Failure, OnLate, OnUnknown, Recover, Recovered};
 use crate::message::delivery::Delivery;
@@ -224,8 +226,9 @@ impl Settings {
         let (clock, lease) = (Arc::clone(&self.clock), self.policy.rules().lease);
         let open = |outbox| Open::new(outbox, Arc::clone(&store), Arc::clone(&clock)).map(Arc::new);
         let outbox = self.outbox.map(open).transpose()?;
-        let store = User::new(store, self.policy.only_process(), Arc::clone(&clock), self.mode.clone());
-        let client = Client { store, clock, lease, scope_label: Arc::clone(&scope_label) };
+        let store = User::new(store, &self.policy, Arc::clone(&clock), self.mode.clone());
+        let activity = Arc::new(Activity::new(Arc::clone(&clock)));
+        let client = Client { store, clock, activity, lease, scope_label: Arc::clone(&scope_label) };
         let Self { identify, fingerprint, tombstones, .. } = self;
         let (retention, is_shared) = (self.policy.rules().retention, identify.is_shared_across_origins());
         let origins = Tracker::new(
@@ -256,6 +259,7 @@ impl Settings {
             recover: self.recover,
             leases: Leases::new(client.clone(), recovers),
             client,
+            backlog: Backlog::default(),
             observer: Observer::new(&scope_label),
             dead_letters: Publisher::new(self.dead_letters, self.keeps_letters, self.originals),
             outbox,

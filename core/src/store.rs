@@ -55,6 +55,10 @@ pub struct Stats {
     pub claims: Option<u64>,
     /// Bytes on disk; `None` where there is no disk or it can't be told.
     pub bytes_on_disk: Option<u64>,
+    /// How many more keys fit before the store or its fullest scope reaches its limit; `None` if that is not known.
+    // Not serialised, because released programs read this struct from a worker's socket.
+    #[serde(skip)]
+    pub keys_left: Option<u64>,
 }
 
 /// What one purge did.

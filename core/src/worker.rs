@@ -24,6 +24,7 @@ mod summary;
 mod tasks;
 mod unordered;
 mod wait;
+mod watchdog;
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -233,8 +234,8 @@ impl Worker {
     /// in stays unsettled.
     ///
     /// # Cancel safety
-    /// Dropping the future stops all handlers; nothing is settled that is not durable, but their claims are
-    /// not given back. Cancel `shutdown` instead.
+    /// Dropping the future stops all running handlers without releasing their claims, so cancel `shutdown` instead.
+    /// Nothing is settled that is not durable, and the outcomes of finished handlers are still stored in the background.
     pub async fn run<S: Source>(
         &self,
         mut source: S,
@@ -273,6 +274,13 @@ impl Worker {
         if timeout(&*shared.flow.clock, GIVE_BACK, tasks.shutdown()).await.is_none() {
             tracing::error!("a handler blocks its thread and can't be stopped");
         }
+        if let outcomes @ 1.. = shared.flow.backlog.len() {
+            tracing::warn!(
+                outcomes,
+                "the store has not accepted the outcomes of some finished handlers; they are retried in the background, \
+                 and the handlers run again if the process exits first"
+            );
+        }
         self.end(panicked)
     }
 
@@ -282,14 +290,26 @@ impl Worker {
         let shared = &self.shared;
         let budget = async {
             tokio::select! {
+                biased;
                 () = shutdown.cancelled() => shared.closing.raise(),
                 () = shared.closing.raised() => {}
+                // The source has ended, and its deliveries are still being processed.
+                () = housekeeping::keep_house(shared) => {}
             }
             shared.flow.clock.sleep(self.config.drain).await;
         };
+        let finished = async {
+            let panicked = tasks.join().await;
+            if panicked.is_none() {
+                // The process may exit next. Outcomes in the background get the drain budget too.
+                shared.closing.raise();
+                shared.flow.backlog.drained().await;
+            }
+            panicked
+        };
         let over = tokio::select! {
             biased;
-            panicked = tasks.join() => return panicked,
+            panicked = finished => return panicked,
             () = budget => self.summary().in_flight,
         };
         tracing::warn!(running = over, "the time to drain is over; what still runs is cancelled");

@@ -97,7 +97,11 @@ fn line(now: &Summary, rate: f64, health: &Health) -> String {
         + now.conflict
         + now.dead_lettered_without_run
         + now.rejected_before_claim;
-    let state = if health.ready { "ready".to_owned() } else { health.reasons.join("; ") };
+    let state = match health.reasons.join("; ") {
+        issues if issues.is_empty() => "ready".to_owned(),
+        issues if health.ready => format!("degraded: {issues}"),
+        issues => issues,
+    };
     // What matters most comes first: a narrow terminal cuts the end.
     format!(
         "{state} | {rate:.0}/s | received {} | handled {} | repeats {} | dead letters {dead_letters} | in flight {} \

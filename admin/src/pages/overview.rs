@@ -130,7 +130,9 @@ fn workers(workers: Option<&Result<Vec<Report>, OperatorError>>) -> Markup {
         [
             html! { (short(report.scope.as_str())) small { (short(&report.host)) ", pid " (report.pid) } },
             html! {
-                @if report.troubles.is_empty() { (badge("good", "ready")) } @else { (badge("bad", "not ready")) }
+                @if report.troubles.is_empty() { (badge("good", "ready")) }
+                @else if report.degraded { (badge("warn", "degraded")) }
+                @else { (badge("bad", "not ready")) }
                 small { "mode " (short(&report.mode)) }
                 @for trouble in &report.troubles { small { (short(trouble)) } }
             },

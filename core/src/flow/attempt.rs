@@ -62,6 +62,7 @@ pub(super) async fn attempt(
         });
     }
     lease.start();
+    let _running = flow.client.activity.progressing();
     let attempt = match recover::is_needed(flow, lease) {
         true => Box::pin(recover::attempt(flow, handler, lease, delivery, stop)).await,
         false => run(flow, handler, lease, delivery, stop).await,
@@ -98,7 +99,7 @@ pub(super) async fn run(
     let cut_off = CutOff(std::slice::from_ref(&context));
     let span = flow.spans.attempt(claim, delivery);
     let began = flow.clock.monotonic();
-    let limit = MaxRun::new(&*flow.clock, max_run, began);
+    let limit = MaxRun::new(&*flow.clock, max_run, began).reporting_to(&flow.client.activity);
     let run = Caught::new(handler.run_within(context.clone(), claim, &limit)).instrument(span.clone());
     flow.runs.add(1);
     let ended = tokio::select! {

@@ -4,6 +4,8 @@
 //! the handler had just returned. A message without company takes the path as it is. So does the last of the halves of a
 //! batch that fails as a whole, and only there is such a failure charged.
 
+use std::sync::Arc;
+
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
@@ -62,7 +64,7 @@ pub(crate) fn take_done(claimed: &mut Claimed) -> Option<Completion> {
 }
 
 /// Runs the first of `members` with as many of the others as may be, until it is no longer [open](is_open).
-pub(crate) async fn run(flow: &Flow, handler: &dyn Run, mut members: Vec<Member<'_>>, order: Order) {
+pub(crate) async fn run(flow: &Arc<Flow>, handler: &dyn Run, mut members: Vec<Member<'_>>, order: Order) {
     // Who waits for its turn must hold no permit: one that runs alone would wait for it, and all others behind that one.
     let leases = members.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
     let mut permit = leases.fold(None, |permit, lease| lease.permit.take().or(permit));
@@ -196,7 +198,8 @@ async fn run_handler(
             None => RunPermit::among_others().await,
         };
         let (began, in_order) = (clock.monotonic(), order == Order::Strict);
-        let max_run = &MaxRun::new(clock, max_run, began);
+        let max_run = &MaxRun::new(clock, max_run, began).reporting_to(&flow.client.activity);
+        let _running = flow.client.activity.progressing();
         let batch = Batch { first, contexts: &contexts, spans: &spans, in_order, clock, max_run };
         let ended = max_run.of(Caught::new(handler.run_batch(batch)).instrument(span)).await;
         flow.handler_seconds.record(clock.monotonic().saturating_sub(began));
@@ -231,7 +234,7 @@ fn cause(failure: Failure) -> String {
 }
 
 /// Leaves each answer with its claim, and commits the transaction if there is one.
-async fn keep(flow: &Flow, batch: &mut [&mut Member<'_>], ran: Ran) -> Result<(), String> {
+async fn keep(flow: &Arc<Flow>, batch: &mut [&mut Member<'_>], ran: Ran) -> Result<(), String> {
     let Ran { effects: Effects { answers, tx, is_rolled_back }, contexts, spans } = ran;
     for (((member, answer), context), span) in batch.iter_mut().zip(answers).zip(contexts).zip(spans) {
         let Ok(lease) = member.claimed else { continue };
@@ -251,6 +254,10 @@ async fn keep(flow: &Flow, batch: &mut [&mut Member<'_>], ran: Ran) -> Result<()
             }
             Err(failure) => {
                 let not_done = span.in_scope(|| failed(flow, lease.claim(), failure));
+                // In a shared transaction, the failure counts only if the other messages' writes are committed.
+                if tx.is_none() {
+                    lease.keep_rejection(flow, &not_done);
+                }
                 Part::Ran(Box::new(Err(unless_stopped(not_done, lease, member.stop))))
             }
         };

@@ -110,6 +110,11 @@ async fn ask(
     {
         return subjects.iter().map(|_| Err(Unclaimed::Error(error.clone()))).collect();
     }
+    if mode == Mode::Enforce
+        && let Err(error) = flow.backlog.check_capacity()
+    {
+        return subjects.iter().map(|_| Err(Unclaimed::Error(error.clone()))).collect();
+    }
     let permit_of =
         |at: usize| permit.as_ref().filter(|(_, starting)| at < *starting).map(|(permit, _)| permit);
 

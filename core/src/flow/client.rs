@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::activity::{Activity, STALL_AFTER, Wait, Waiting};
 use super::disposition::Unsettled;
 use crate::claim::{ClaimAnswer, ClaimRequest, Record, Refusal, SettleAnswer, SettleRequest};
 use crate::clock::{Clock, timeout};
@@ -19,6 +20,7 @@ pub(super) type Answers<T> = Vec<Result<T, StoreError>>;
 pub(crate) struct Client {
     pub(crate) store: Arc<User>,
     pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) activity: Arc<Activity>,
     pub(crate) lease: Duration,
     /// Of the metrics. Not the claims' own scopes: there can be one for each caller.
     pub(crate) scope_label: Arc<str>,
@@ -31,12 +33,12 @@ impl Client {
     }
 
     pub(super) async fn claim(&self, requests: Vec<ClaimRequest>, limit: Duration) -> Answers<ClaimAnswer> {
-        let count = requests.len();
+        let (count, _waiting) = (requests.len(), self.waiting(limit));
         self.one_each(timeout(&*self.clock, limit, self.store.claim_many(requests)).await, count, limit)
     }
 
     pub(super) async fn write(&self, requests: Vec<SettleRequest>, limit: Duration) -> Answers<SettleAnswer> {
-        let count = requests.len();
+        let (count, _waiting) = (requests.len(), self.waiting(limit));
         self.one_each(timeout(&*self.clock, limit, self.store.settle_many(requests)).await, count, limit)
     }
 
@@ -50,7 +52,7 @@ impl Client {
         if attached.is_empty() {
             return self.write(requests, limit).await;
         }
-        let count = requests.len();
+        let (count, _waiting) = (requests.len(), self.waiting(limit));
         let Some(queue) = self.store.queue() else { return vec![Err(crate::store::no_queue()); count] };
         let answers = timeout(
             &*self.clock,
@@ -72,8 +74,14 @@ impl Client {
         call: impl Future<Output = Result<T, StoreError>>,
         limit: Duration,
     ) -> Result<T, StoreError> {
+        let _waiting = self.waiting(limit);
         let answer = timeout(&*self.clock, limit, call).await;
         answer.unwrap_or_else(|| Err(no_answer(limit))).inspect_err(|error| self.count(error))
+    }
+
+    /// A call with a shorter timeout reports a stall by failing.
+    fn waiting(&self, limit: Duration) -> Option<Waiting<'_>> {
+        (limit >= STALL_AFTER).then(|| self.activity.waiting(Wait::Store))
     }
 
     /// One answer for each of `count` requests.

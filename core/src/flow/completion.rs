@@ -5,10 +5,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use scopeguard::ScopeGuard;
 
+use super::background::{self, Finished};
 use super::disposition::{Settled, Unsettled};
 use super::writer::{self, One, Until};
-use super::{Flow, Lease, RunPermit, observe};
+use super::{Flow, Lease, Order, RunPermit, observe};
 use crate::claim::{Claim, Ended, EndedBy, SettleAnswer, SettleRequest, Verb};
 use crate::error::StoreError;
 use crate::handler::{Commit, Context, Effect};
@@ -80,10 +82,22 @@ impl Completion {
         Verb::Complete { result: self.result.clone() }
     }
 
-    /// Stores it as a batch of one.
-    pub(crate) async fn write(&mut self, flow: &Flow, until: Until<'_>) -> Result<(), Unsettled> {
-        let one = One { lease: &self.lease, verb: self.verb(), sent: self.sent.as_ref(), until };
-        writer::write(flow, one).await.map(drop)
+    /// Stores it as a batch of one. If the caller stops waiting or is dropped first, it is stored in the background.
+    pub(crate) async fn write(self, flow: &Arc<Flow>, until: Until<'_>) -> Result<Settled, Unsettled> {
+        let this =
+            scopeguard::guard(self, |this| background::store(flow, Order::Any, [Finished::Completion(this)]));
+        let one = One { lease: &this.lease, verb: this.verb(), sent: this.sent.as_ref(), until };
+        match writer::write(flow, one).await {
+            Ok(_) => Ok(ScopeGuard::into_inner(this).finish(flow)),
+            Err(undecided) if undecided.is_undecided() => Err(undecided),
+            Err(refused) => {
+                let lease = ScopeGuard::into_inner(this).lease;
+                if refused.leaves_claim() {
+                    lease.give_back().await;
+                }
+                Err(refused)
+            }
+        }
     }
 
     /// Commits the handler's transaction, with the outcome if there is a claim. `false` when the handler must run again.

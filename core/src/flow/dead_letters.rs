@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tracing::Instrument;
 
+use super::activity::Wait;
 use super::disposition::{Disposition, Settled, Unsettled};
 use super::writer::{Until, write_one};
 use super::{Flow, Lease};
@@ -148,6 +149,7 @@ async fn send(flow: &Flow, letter: DeadLetter) -> Result<(), Unsettled> {
     let span = flow.spans.dead_letter(&flow.identifier.scope, letter.key.as_ref(), &letter);
     let (key, position) = (letter.key.as_ref().map(ToString::to_string), letter.delivery.position().clone());
     let (reason, attempts, scope) = (letter.reason.code(), letter.attempts, flow.client.scope_label.clone());
+    let _waiting = flow.client.activity.waiting(Wait::DeadLetter);
     let sent = publish(flow, letter).instrument(span.clone()).await;
     let _in_span = span.enter();
     if let Err(error) = sent {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::claim::Refusal;
 use crate::dead_letter::{DeadLetterError, DeadLetterReason};
-use crate::error::StoreError;
+use crate::error::{StoreError, StoreErrorKind};
 use crate::message::identify::{NoId, NotNow};
 use crate::outcome::{Failed, Outcome};
 
@@ -131,6 +131,19 @@ impl Unsettled {
     /// Whether the store can still have the claim, which must then be given back.
     pub(crate) const fn leaves_claim(&self) -> bool {
         !matches!(self, Self::Refused(Refusal::Superseded | Refusal::TakenOver))
+    }
+
+    /// Whether a write that ended this way was neither accepted nor refused by the store, so that it can be sent again.
+    ///
+    /// `Misuse` includes a revoked privilege and a changed password, which an administrator can fix.
+    pub(crate) const fn is_undecided(&self) -> bool {
+        match self {
+            Self::LeaseLost | Self::OutcomeUnknown(None) => true,
+            Self::Store(error) | Self::OutcomeUnknown(Some(error)) => {
+                matches!(error.kind(), StoreErrorKind::Misuse)
+            }
+            _ => false,
+        }
     }
 
     /// Whether processing more messages makes no sense until the process is started again.

@@ -21,7 +21,7 @@ pub(super) async fn store(
     lease.is_ignored = matches!(not_done, NotDone::Ignored);
     let disposition = match lease.is_enforced() {
         false => observe::not_done(flow, &lease, not_done),
-        true => match write(flow, &lease, delivery, not_done).await {
+        true => match write(flow, &mut lease, delivery, not_done).await {
             Ok(disposition) => return disposition,
             Err(refused) if !refused.leaves_claim() => return Disposition::Unsettled(refused),
             Err(unsettled) => Disposition::Unsettled(unsettled),
@@ -34,11 +34,17 @@ pub(super) async fn store(
 
 async fn write(
     flow: &Flow,
-    lease: &Lease,
+    lease: &mut Lease,
     delivery: &Delivery,
     not_done: NotDone,
 ) -> Result<Disposition, Unsettled> {
-    let write = |verb| write_one(flow, lease, verb, Until::lease_ends(flow));
+    let mut write = async |verb| {
+        let written = write_one(flow, lease, verb, Until::lease_ends(flow)).await;
+        if !written.as_ref().is_err_and(Unsettled::is_undecided) {
+            lease.rejection = None;
+        }
+        written
+    };
     let later = |retry_after| Ok(Disposition::Later { why: Later::Failed, retry_after });
     let (reason, ran) = match not_done {
         NotDone::Stopped(unsettled) => return Err(unsettled),

@@ -23,7 +23,7 @@ impl RunPermit {
     }
 
     /// `None` where it would have to wait.
-    pub(super) fn try_among_others() -> Option<Self> {
+    pub(crate) fn try_among_others() -> Option<Self> {
         Some(Self::AmongOthers { _guard: Arc::new(RUNNING.try_read().ok()?) })
     }
 

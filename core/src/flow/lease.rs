@@ -1,5 +1,6 @@
 //! A held claim is a guard. It is renewed while it lives. Dropped before its handler has started, it is given back in the
-//! background; dropped after that, it lapses.
+//! background; dropped after that, it lapses. If its handler has rejected the message, the rejection is stored in the
+//! background instead.
 
 mod give_back;
 mod renew;
@@ -9,16 +10,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::Flow;
+use super::background::{self, Finished};
 use super::batch::Part;
 use super::isolation::RunPermit;
-use crate::claim::{Claim, Counters, Fence, SettleRequest, Stage, Token, Verb};
+use super::{Flow, NotDone, Order};
+use crate::claim::{Claim, Counters, Failing, Fence, SettleRequest, Stage, Token, Verb};
 use crate::handler::{Context, Held};
 use crate::jobs::Ticket;
 use crate::message::delivery::{Delivery, Position};
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
-use crate::outcome::{Outcome, StoredResult};
+use crate::outcome::{FailReason, Outcome, StoredResult};
 use crate::stop::Signal;
 use crate::store::queue::{Attached, Entry};
 
@@ -43,6 +45,8 @@ pub(crate) struct Lease {
     pub(super) is_ignored: bool,
     /// Its message was found late before, by a run under this same claim.
     pub(super) is_seen_late: bool,
+    /// The handler's final rejection, until the store has accepted or refused it.
+    pub(super) rejection: Option<Box<(Arc<Flow>, FailReason)>>,
     gives_back: bool,
 }
 
@@ -69,6 +73,7 @@ impl Lease {
             is_effect_open: false,
             is_ignored: false,
             is_seen_late: false,
+            rejection: None,
             gives_back: true,
         }
     }
@@ -99,6 +104,7 @@ impl Lease {
             is_effect_open: false,
             is_ignored: false,
             is_seen_late: false,
+            rejection: None,
             gives_back: false,
         }
     }
@@ -146,6 +152,30 @@ impl Lease {
         (self.must_announce, self.gives_back) = (false, false);
     }
 
+    /// If the handler has rejected or parked the message, that decision is stored whatever happens to this lease.
+    pub(super) fn keep_rejection(&mut self, flow: &Arc<Flow>, not_done: &NotDone) {
+        if let NotDone::Failed { failing: Failing::ForGood(reason), error, .. } = not_done
+            && self.is_enforced()
+        {
+            flow.dead_letters.note_error(self.claim(), error.clone());
+            self.rejection = Some(Box::new((Arc::clone(flow), reason.clone())));
+        }
+    }
+
+    /// Moves the claim into a new lease that outlives this one.
+    fn successor(&mut self) -> Self {
+        Self {
+            held: Arc::clone(&self.held),
+            renewed: self.renewed.take(),
+            permit: None,
+            part: Part::Open,
+            for_copies: None,
+            rejection: None,
+            gives_back: false,
+            ..*self
+        }
+    }
+
     /// How long it can still be relied on; `None` when it was lost, or not renewed in time.
     pub(super) fn left(&self) -> Option<Duration> {
         let (leases, place) = self.renewed.as_ref()?;
@@ -182,21 +212,14 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let renewed = self.renewed.take();
-        if self.gives_back
+        if let Some(rejection) = self.rejection.take() {
+            let (flow, reason) = *rejection;
+            background::store(&flow, Order::Any, [Finished::Rejection(self.successor(), reason)]);
+        } else if self.gives_back
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let heir = Self {
-                held: Arc::clone(&self.held),
-                renewed,
-                permit: None,
-                part: Part::Open,
-                for_copies: None,
-                gives_back: false,
-                ..*self
-            };
-            runtime.spawn(heir.give_back());
-        } else if let Some((leases, place)) = renewed {
+            runtime.spawn(self.successor().give_back());
+        } else if let Some((leases, place)) = self.renewed.take() {
             leases.remove(place);
             leases.client.store.let_go(&self.claim().key);
         }

@@ -1,7 +1,9 @@
 //! The steps in their order, for one message of a batch.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use super::activity::Wait;
 use super::answer::answer;
 use super::attempt::attempt;
 use super::claim::Claimed;
@@ -13,6 +15,9 @@ use crate::message::Message;
 use crate::message::identify::NotNow;
 use crate::mode::Mode;
 use crate::stop::Stop;
+
+/// This many conflicts in a row are put down to ordinary contention.
+const CONTENTION_CONFLICTS: u32 = 24;
 
 /// Before the claim: finds out what `message` is. Only under `Enforce` does it have to wait for a look-up.
 pub(crate) async fn identify(
@@ -63,7 +68,7 @@ impl Caller for () {}
 
 /// After the claim: answers `message`, or runs its handler.
 pub(crate) async fn handle(
-    flow: &Flow,
+    flow: &Arc<Flow>,
     handler: &dyn Run,
     message: &Message,
     claimed: Claimed,
@@ -75,7 +80,7 @@ pub(crate) async fn handle(
         Ok(lease) => lease,
         Err(unclaimed) => return Handled::Decided(answer(flow, message, unclaimed).await),
     };
-    let mut conflicts = 0;
+    let (mut conflicts, mut in_conflict) = (0, None);
     let not_done = loop {
         let ran = tokio::select! {
             biased;
@@ -87,6 +92,7 @@ pub(crate) async fn handle(
             // Given back before anything else: there may be little time left.
             Err(stopped @ NotDone::Stopped(_)) => break stopped,
             Err(mut failure) => {
+                lease.keep_rejection(flow, &failure);
                 break if caller.before_write(Some(&mut failure)).await { failure } else { CANCELLED };
             }
         };
@@ -111,15 +117,29 @@ pub(crate) async fn handle(
         lease.is_effect_open = false;
         // What the transaction had read has changed: again, under the same claim.
         conflicts += 1;
-        after_conflict(flow, conflicts).await;
+        // One conflict is normal, and the handler can run for long after it.
+        if conflicts > 2 {
+            in_conflict.get_or_insert_with(|| flow.client.activity.waiting(Wait::Conflicts));
+        }
+        tokio::select! {
+            biased;
+            () = after_conflict(flow, conflicts) => {}
+            () = stop.asked() => {}
+        }
     };
+    drop(in_conflict);
     Handled::Decided(Box::pin(failure::store(flow, lease, &message.delivery, not_done)).await)
 }
 
-/// Waits from the second conflict on, and longer each time: those that fight for one key must not all try again at once.
+/// Backs off from the second conflict on, so that transactions that compete for one key do not all retry together.
+///
+/// Ordinary contention ends within a few short waits. Conflicts that go on have another cause, and the waits grow to 10 s.
 pub(crate) async fn after_conflict(flow: &Flow, conflicts: u32) {
     if let Some(exponent) = conflicts.checked_sub(2) {
-        let ceiling = Duration::from_millis(200.min(1 << exponent.min(10)));
+        let ceiling = Duration::from_millis(match conflicts.checked_sub(CONTENTION_CONFLICTS) {
+            None => 200.min(1 << exponent.min(10)),
+            Some(further) => 10_000.min(200 << (further / 2).min(10)),
+        });
         let wait = jittered(&*flow.clock, ceiling, 0.0..1.0);
         flow.clock.sleep(wait).await;
     }

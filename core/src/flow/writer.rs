@@ -13,7 +13,7 @@ use super::client::Answers;
 use super::disposition::Unsettled;
 use super::{Flow, Lease, Order, observe};
 use crate::claim::{Refusal, SettleAnswer, Standing, Verb};
-use crate::error::StoreError;
+use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
 use crate::stop::Stop;
@@ -30,12 +30,11 @@ pub(crate) trait Entry: Send {
     fn until(&self) -> Until<'_>;
 }
 
-/// For how long a store is waited for that does not answer.
+/// How long the caller waits for a store that fails. After that, a finished outcome moves to the [background](super::background).
 #[derive(Clone, Copy)]
 pub(crate) enum Until<'a> {
     Stored,
-    /// Until this is asked for, and the lease is over too. That alone is no reason: while nobody has taken the key over,
-    /// the store takes the outcome, and what ran during an outage does not run again after it.
+    /// Until a stop is requested and the lease has ended too.
     Stopped(Stop<'a>),
     /// Until the lease is lost; until this time where it never is.
     LeaseEnds(Option<Duration>),
@@ -44,6 +43,16 @@ pub(crate) enum Until<'a> {
 impl Until<'_> {
     pub(crate) fn lease_ends(flow: &Flow) -> Self {
         Self::LeaseEnds(flow.client.store.is_exclusive().then(|| flow.clock.monotonic() + flow.client.lease))
+    }
+
+    const fn has_caller(self) -> bool {
+        !matches!(self, Self::Stored)
+    }
+
+    /// A caller with a deadline learns of a missing privilege immediately. Others wait until it is fixed.
+    fn retries(self, error: &StoreError) -> bool {
+        error.is_retryable()
+            || (error.kind() == StoreErrorKind::Misuse && !matches!(self, Self::LeaseEnds(_)))
     }
 
     fn is_over(self, flow: &Flow, lease: &Lease) -> bool {
@@ -102,6 +111,11 @@ impl<'a, E: Entry> Writer<'a, E> {
         &self.entries
     }
 
+    pub(crate) fn take_entries(&mut self) -> VecDeque<E> {
+        self.call = None;
+        std::mem::take(&mut self.entries)
+    }
+
     pub(crate) fn entry_of(&mut self, key: &DedupKey) -> Option<&mut E> {
         self.entries.iter_mut().rfind(|entry| entry.lease().claim().key == *key)
     }
@@ -132,19 +146,26 @@ impl<'a, E: Entry> Writer<'a, E> {
         let lets_go = answers.iter().any(Result::is_err) && flow.mode.get() != Mode::Enforce;
 
         let (mut answers, mut held_up) = (answers.into_iter(), None);
-        let (mut one_waits, mut one_failed) = (false, false);
+        let (mut one_waits, mut one_failed, mut one_undecided) = (false, false, false);
         // Each is taken from the front, and what is not decided goes to the back.
         for _ in 0..before {
             let Some(entry) = entries.pop_front() else { break };
             let answer = answers.next().map(|answer| observe::written(flow, entry.lease(), answer));
             let result = match answer {
+                _ if is_strict && one_undecided => Some(Err(not_known(&entry, None))),
                 _ if is_strict && one_failed => Some(Err(Unsettled::Refused(Refusal::Behind))),
                 _ if is_strict && one_waits => None,
                 Some(Ok(SettleAnswer::Applied(standing))) => Some(Ok(standing)),
                 Some(Ok(SettleAnswer::Refused(refusal))) => Some(Err(flow.client.refused(refusal))),
-                Some(Err(error)) if !error.is_retryable() => Some(Err(not_known(&entry, Some(error)))),
+                Some(Err(error)) if !entry.until().retries(&error) => {
+                    Some(Err(not_known(&entry, Some(error))))
+                }
                 _ if entry.until().is_over(flow, entry.lease()) => Some(Err(not_known(&entry, None))),
-                _ if lets_go && entry.lease().is_enforced() && entry.lease().left().is_none() => {
+                _ if lets_go
+                    && entry.until().has_caller()
+                    && entry.lease().is_enforced()
+                    && entry.lease().left().is_none() =>
+                {
                     Some(Err(not_known(&entry, None)))
                 }
                 Some(Err(error)) if held_up.is_none() => {
@@ -157,6 +178,7 @@ impl<'a, E: Entry> Writer<'a, E> {
             };
             one_waits |= result.is_none();
             one_failed |= matches!(result, Some(Err(_)));
+            one_undecided |= matches!(&result, Some(Err(unsettled)) if unsettled.is_undecided());
             match result {
                 Some(result) => ended(entry, result),
                 None => entries.push_back(entry),

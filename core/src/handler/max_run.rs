@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::claim::Claim;
 use crate::clock::{Clock, SystemClock, timeout};
 use crate::error::{StoreError, no_answer};
+use crate::flow::activity::{Activity, Wait};
 use crate::store::transactional::TransactionalStore;
 
 /// Counts from when a run has its transaction: the wait for a connection is not its message's fault.
@@ -15,11 +16,18 @@ pub struct MaxRun<'a> {
     limit: Duration,
     /// `None` while a transaction is waited for.
     from: Mutex<Option<Duration>>,
+    activity: Option<&'a Activity>,
 }
 
 impl<'a> MaxRun<'a> {
     pub(crate) const fn new(clock: &'a dyn Clock, limit: Duration, from: Duration) -> Self {
-        Self { clock, limit, from: Mutex::new(Some(from)) }
+        Self { clock, limit, from: Mutex::new(Some(from)), activity: None }
+    }
+
+    /// A long wait for a transaction is then reported as a stall.
+    pub(crate) const fn reporting_to(mut self, activity: &'a Activity) -> Self {
+        self.activity = Some(activity);
+        self
     }
 
     pub(super) const fn none() -> Self {
@@ -41,6 +49,7 @@ impl<'a> MaxRun<'a> {
         claim: &Claim,
     ) -> Result<S::Tx, StoreError> {
         *self.from() = None;
+        let _waiting = self.activity.map(|activity| activity.waiting(Wait::Transaction));
         let patience = self.limit.max(claim.rules.lease);
         let begun = timeout(self.clock, patience, store.begin_for(claim, self.limit)).await;
         *self.from() = Some(self.clock.monotonic());

@@ -4,7 +4,6 @@
 //! decide. Nor does it count as started: a caller who goes away is no crash.
 
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -179,7 +178,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     }
 
     /// Waits before work is run again whose transaction was outrun, from the second time on and longer each time (up
-    /// to 200 ms): those that fight for one row must not all try again at once.
+    /// to 200 ms at first, and up to 10 s if the conflicts go on): those that fight for one row must not all try again at once.
     pub async fn after_conflict(&self, conflicts: u32) {
         flow::after_conflict(&self.flow, conflicts).await;
     }
@@ -209,10 +208,6 @@ impl<S: DedupStore, H> Idempotent<S, H> {
 }
 
 const ASK_AGAIN: Duration = Duration::from_millis(250);
-/// What the outcomes may take, in bytes, that wait for the store without a caller.
-pub(crate) const BACKGROUND_MOST: usize = 64 * 1024 * 1024;
-/// What one takes beside its result, in bytes, roughly.
-const BACKGROUND_OVERHEAD: u32 = 4096;
 
 impl<S: DedupStore, H> Idempotent<S, H> {
     /// `keep` makes of what the work returns the caller's value and what is stored.
@@ -281,59 +276,28 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     }
 
     async fn complete<E>(&self, mut completion: Completion) -> Result<(), RunError<E>> {
-        let flow = &*self.flow;
-        let why_not = match completion.is_in_tx() {
-            true => match Box::pin(completion.commit(flow, None)).await {
-                Ok(true) => None,
-                Ok(false) => Some(RunError::Outrun),
-                Err(unsettled) => Some(RunError::NotCommitted(unsettled)),
-            },
+        let flow = &self.flow;
+        let is_committed = match completion.is_in_tx() {
+            true => Box::pin(completion.commit(flow, None)).await,
             false => match completion.send_alone(flow).await {
                 Ok(()) if completion.needs_write(flow) => {
-                    // A caller who goes away now must not take the outcome along.
-                    let mut done = scopeguard::guard(completion, |done| self.complete_in_background(done));
-                    let written = done.write(flow, Until::lease_ends(flow)).await;
-                    completion = scopeguard::ScopeGuard::into_inner(done);
-                    written.err().map(RunError::Unsettled)
+                    // Work is not done without its outbox messages.
+                    let error =
+                        if completion.has_sent() { RunError::NotCommitted } else { RunError::Unsettled };
+                    return completion.write(flow, Until::lease_ends(flow)).await.map(drop).map_err(error);
                 }
-                sent => sent.err().map(RunError::NotCommitted),
+                sent => sent.map(|()| true),
             },
         };
-        let has_sent = completion.has_sent();
-        match &why_not {
-            None => drop(completion.finish(flow)),
-            Some(RunError::Unsettled(Unsettled::OutcomeUnknown(None))) => {
-                self.complete_in_background(completion)
-            }
-            Some(RunError::Unsettled(why) | RunError::NotCommitted(why)) if !why.leaves_claim() => {}
-            // Refused where the outcome is stored after all, which the next call then tells.
-            Some(_) => completion.lease.give_back().await,
+        if let Ok(true) = is_committed {
+            drop(completion.finish(flow));
+            return Ok(());
         }
-        match why_not {
-            // Its work is not done without its messages.
-            Some(RunError::Unsettled(why)) if has_sent => Err(RunError::NotCommitted(why)),
-            other => other.map_or(Ok(()), Err),
+        // The release is refused if the outcome was stored after all, and the next call then finds the outcome.
+        if is_committed.as_ref().err().is_none_or(Unsettled::leaves_claim) {
+            completion.lease.give_back().await;
         }
-    }
-
-    /// Goes on storing the outcome of a caller who has gone or has waited long enough, so that its next try finds it.
-    /// Where too much waits already, the claim is left to end by itself.
-    fn complete_in_background(&self, mut completion: Completion) {
-        let (key, attempt) = (completion.lease.claim().key.clone(), completion.lease.claim().attempt());
-        let size = u32::try_from(completion.size()).unwrap_or(u32::MAX).saturating_add(BACKGROUND_OVERHEAD);
-        let Ok(place) = Arc::clone(&self.background).try_acquire_many_owned(size) else {
-            return tracing::error!(%key, attempt, "too many outcomes wait for the store; this one is given up");
-        };
-        // A future can be dropped outside its runtime.
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let flow = Arc::clone(&self.flow);
-        runtime.spawn(async move {
-            let _place = place;
-            match completion.write(&flow, Until::Stored).await.map(|()| completion.finish(&flow)) {
-                Ok(_) => tracing::info!(%key, attempt, "the outcome is stored after all"),
-                Err(problem) => tracing::error!(%key, attempt, %problem, "the outcome could not be stored"),
-            }
-        });
+        Err(is_committed.map_or_else(RunError::NotCommitted, |_| RunError::Outrun))
     }
 }
 

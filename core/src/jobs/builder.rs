@@ -121,7 +121,7 @@ impl JobsBuilder {
             Outbox::new([queue.as_str()]).destination(queue.as_str(), times(1 + u64::from(has_reserve)));
         outbox = if has_reserve { outbox.total(Bound::NONE) } else { outbox.total_at_least(times(2)) };
         let room = Arc::new(Open::new(outbox, Arc::clone(&store), Arc::clone(&clock))?.of_jobs());
-        let store = User::new(store, false, Arc::clone(&clock), ModeSwitch::default());
+        let store = User::new(store, &Policy::default(), Arc::clone(&clock), ModeSwitch::default());
         let origins = tracks_origins.then(|| {
             // The retention is a setting of the queue's worker, which may run in another process.
             let (mode, retention) = (ModeSwitch::default(), Policy::default().rules().retention);

@@ -35,9 +35,17 @@ const LOOK_FIRST: Duration = Duration::from_millis(4);
 const LOOK_MOST: Duration = Duration::from_millis(250);
 const RELEASE_MOST: Duration = Duration::from_secs(2);
 
-/// The numbers of the entries that the worker has.
+/// An entry that could not be removed is taken again only after this time, and is a health issue for five times as long.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// What the feed shares with its deliveries.
 #[derive(Default)]
-struct InHand(Mutex<BTreeSet<u64>>);
+struct InHand {
+    /// The numbers of the entries that the worker has.
+    numbers: Mutex<BTreeSet<u64>>,
+    /// When an entry last could not be removed or deferred, and why.
+    finish_error: Mutex<Option<(Duration, StoreError)>>,
+}
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -70,7 +78,11 @@ impl<'a> Feed<'a> {
 
     /// Ends when the worker has, or with the error of a store that has failed for good.
     pub(crate) async fn run(&self, worker: &mpsc::Sender<Incoming<JobAck>>) -> Result<(), StoreError> {
+        let _clear = scopeguard::guard((), |()| {
+            ["hold", "take", "finish"].into_iter().for_each(|call| self.health.clear(&self.issue(call)));
+        });
         tokio::select! {
+            biased;
             ended = self.keep_leases() => ended,
             ended = self.take(worker) => ended,
         }
@@ -105,9 +117,22 @@ impl<'a> Feed<'a> {
                     )?;
                 }
             }
+            self.report_finish_error();
             // With jitter: workers that began together must not ask together.
             shared.clock.sleep(jittered(&*shared.clock, HOLD_EVERY.min(lease / 8), 1.0..1.1)).await;
         }
+    }
+
+    fn report_finish_error(&self) {
+        let (now, mut last) = (self.jobs.shared.clock.monotonic(), lock(&self.in_hand.finish_error));
+        last.take_if(|(at, _)| now >= *at + 5 * RETRY_AFTER);
+        let reason = last.as_ref().map(|(_, error)| {
+            format!(
+                "entries can't be removed from the queue {:?}, and are retried: {error}",
+                self.jobs.name()
+            )
+        });
+        self.health.set_degraded(&self.issue("finish"), reason);
     }
 
     async fn take(&self, worker: &mpsc::Sender<Incoming<JobAck>>) -> Result<(), StoreError> {
@@ -116,7 +141,7 @@ impl<'a> Feed<'a> {
         // Until the worker has taken in all of the last call.
         while let Ok(mut places) = worker.reserve_many(AT_ONCE).await {
             let (shards, skip) =
-                (lock(&self.shards).clone(), lock(&self.in_hand.0).iter().copied().collect());
+                (lock(&self.shards).clone(), lock(&self.in_hand.numbers).iter().copied().collect());
             let take =
                 Take { queue: shared.queue.clone(), shards, skip, limit: AT_ONCE, bytes: BYTES_AT_ONCE };
             let taken = if take.shards.is_empty() {
@@ -124,7 +149,11 @@ impl<'a> Feed<'a> {
             } else {
                 shared.call(shared.queue()?.take(take)).await
             };
-            let taken = self.saw("take", taken)?.unwrap_or_default();
+            let Some(taken) = self.saw("take", taken)? else {
+                // Retried even if nothing new arrives, so that the health issue clears.
+                shared.clock.sleep(LOOK_MOST).await;
+                continue;
+            };
             look_after = if taken.entries.is_empty() { (2 * look_after).min(LOOK_MOST) } else { LOOK_FIRST };
             for (incoming, place) in
                 taken.entries.into_iter().filter_map(|taken| self.incoming(taken)).zip(&mut places)
@@ -146,7 +175,7 @@ impl<'a> Feed<'a> {
 
     fn incoming(&self, Taken { place, id, body, history, .. }: Taken) -> Option<Incoming<JobAck>> {
         let shared = Arc::clone(&self.jobs.shared);
-        lock(&self.in_hand.0).insert(place.number);
+        lock(&self.in_hand.numbers).insert(place.number);
         let ack = JobAck { shared: Arc::clone(&shared), in_hand: Arc::clone(&self.in_hand), place, history };
         let Some(Stored { delivery, keyed, .. }) = Stored::read(&shared.queue, &body) else {
             tracing::error!(queue = self.jobs.name(), %id, "an entry can't be read; it becomes a dead letter");
@@ -169,7 +198,11 @@ impl<'a> Feed<'a> {
 
     /// Notes how a call went. Only a fatal error is passed on.
     fn saw<T>(&self, call: &str, answer: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
-        self.health.saw_store(&format!("{call} {}", self.jobs.name()), answer)
+        self.health.saw_store(&self.issue(call), answer)
+    }
+
+    fn issue(&self, call: &str) -> String {
+        format!("{call} {}", self.jobs.name())
     }
 }
 
@@ -200,11 +233,18 @@ impl JobAck {
     async fn finish(&self, verdict: Verdict) -> bool {
         let shared = &*self.shared;
         let finish = async { shared.queue()?.finish(&shared.queue, vec![(self.place, verdict)]).await };
-        shared.call(finish).await.is_ok()
+        let Err(error) = shared.call(finish).await else { return true };
+        *lock(&self.in_hand.finish_error) = Some((shared.clock.monotonic(), error));
+        false
     }
 
     fn end(self, verdict: Verdict) {
-        tokio::spawn(async move { self.finish(verdict).await });
+        tokio::spawn(async move {
+            if !self.finish(verdict).await {
+                // The entry is taken again when this is dropped.
+                self.shared.clock.sleep(RETRY_AFTER).await;
+            }
+        });
     }
 
     fn bury(self, reason: &str) {
@@ -240,6 +280,6 @@ impl Ack for JobAck {
 
 impl Drop for JobAck {
     fn drop(&mut self) {
-        lock(&self.in_hand.0).remove(&self.place.number);
+        lock(&self.in_hand.numbers).remove(&self.place.number);
     }
 }

@@ -44,8 +44,11 @@ pub struct Report {
     pub scope: Scope,
     /// Its [mode](crate::Mode).
     pub mode: String,
-    /// Why it is not ready; empty when it is.
+    /// Its health issues, including those that only degrade it.
     pub troubles: Vec<String>,
+    /// Whether it is ready in spite of these issues.
+    #[serde(default)]
+    pub degraded: bool,
     /// Deliveries that it has answered in about the last second.
     pub per_second: f64,
     /// Deliveries that it has taken in and not answered.
@@ -73,6 +76,7 @@ impl Report {
             scope,
             mode: String::new(),
             troubles: Vec::new(),
+            degraded: false,
             per_second: 0.0,
             in_flight: 0,
             waiting: 0,

@@ -149,6 +149,16 @@ impl Open {
         self.destinations.iter().map(|declared| &declared.queue)
     }
 
+    /// Names a destination whose messages are waiting while no relay holds its queue.
+    pub(crate) fn missing_relay(&self) -> Option<String> {
+        let declared =
+            self.destinations.iter().find(|declared| declared.is_unattended.load(Ordering::Relaxed))?;
+        Some(format!(
+            "messages for {:?} are waiting, and no relay is running for them: start a `Relay` with a destination of this name",
+            declared.queue.as_str()
+        ))
+    }
+
     /// `entries` are durable.
     pub(crate) fn stored(&self, entries: &[Entry]) {
         for entry in entries {

@@ -41,8 +41,10 @@ impl<'a> Pause<'a> {
                 if before.is_none() {
                     tracing::warn!(destination, %why, "the destination is down; its messages wait, uncharged");
                 }
-                self.health
-                    .trouble(self.trouble(), format!("the destination {destination:?} is down: {why}"));
+                self.health.degrade_quietly(
+                    self.trouble(),
+                    format!("the destination {destination:?} is down: {why}"),
+                );
                 (now + jittered(self.clock, BETWEEN_PROBES.ceiling(probes + 1), 0.5..1.0), probes)
             }
         };
@@ -66,5 +68,11 @@ impl<'a> Pause<'a> {
 
     fn trouble(&self) -> String {
         format!("destination {}", self.queue)
+    }
+}
+
+impl Drop for Pause<'_> {
+    fn drop(&mut self) {
+        self.health.clear(&self.trouble());
     }
 }

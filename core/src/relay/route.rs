@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::pause::Pause;
+use super::watchdog::Watchdog;
 use super::window::{Exchange, Item, Window};
 use super::{Blame, CALL_MOST, HOLD_EVERY, Held, LAST_CALL_MOST, Shared, Target, Undelivered, attempt};
 use crate::claim::Token;
@@ -41,6 +42,7 @@ struct Route<'a> {
     window: Window,
     under_way: FuturesUnordered<BoxFuture<'a, Delivered>>,
     pause: Pause<'a>,
+    watchdog: Watchdog<'a>,
     last_confirmed: Option<Duration>,
     /// Why it is paused, for the dead letters of that time.
     last_down: Option<String>,
@@ -59,6 +61,7 @@ pub(super) async fn run(
     shutdown: CancellationToken,
 ) -> Result<(), StoreError> {
     let (clock, trouble) = (&*shared.clock, format!("queue {}", target.queue));
+    let _clear = scopeguard::guard((), |()| shared.health.clear(&trouble));
     let arrivals = shared.store.local_state().map(|local| local.arrivals(&target.queue)).unwrap_or_default();
     let mut route = Route {
         shared: &shared,
@@ -69,6 +72,7 @@ pub(super) async fn run(
         window: Window::new(target.policy.at_once),
         under_way: FuturesUnordered::new(),
         pause: Pause::new(&target.queue, &shared.health, clock),
+        watchdog: Watchdog::new(&target.queue, &shared.health, clock.monotonic()),
         last_confirmed: None,
         last_down: None,
         call: None,
@@ -84,7 +88,7 @@ pub(super) async fn run(
         tokio::select! {
             biased;
             Some(answer) = OptionFuture::from(route.call.as_mut()) => route.answered(answer, &trouble)?,
-            Ok(()) = held.changed() => route.holds(held.borrow_and_update().as_ref(), now),
+            Ok(()) = held.changed() => route.holds(held.borrow_and_update().as_ref(), clock.monotonic()),
             Some(first) = route.under_way.next() => {
                 route.delivered(first);
                 while let Some(Some(next)) = route.under_way.next().now_or_never() {
@@ -122,6 +126,11 @@ impl<'a> Route<'a> {
         if !self.window.has_ready() && self.under_way.is_empty() {
             self.pause.idle(now);
         }
+        if !holding.due || !self.under_way.is_empty() || self.pause.until().is_some() {
+            self.watchdog.progressed(now);
+        }
+        let has_lease = self.usable(now).next().is_some();
+        self.watchdog.check(now, has_lease);
     }
 
     /// Those whose lease outlasts a delivery that begins now. A fence stops late removals, but not late deliveries.
@@ -169,12 +178,15 @@ impl<'a> Route<'a> {
             last_error: down.or_else(|| taken.history.last_error.clone()),
             ..taken.history.clone()
         };
+        self.watchdog.finished(taken.id);
         self.window.end(taken.place, Some(attempt::bury(self.target, taken, "too_old", history)));
     }
 
     fn delivered(&mut self, Delivered { item, began, answer }: Delivered) {
         let (now, place) = (self.shared.clock.monotonic(), item.taken.place);
+        self.watchdog.progressed(now);
         let Err(undelivered) = answer else {
+            self.watchdog.finished(item.taken.id);
             self.target.counters.sent(item.age(now));
             self.last_confirmed = Some(now);
             self.pause.up(began);
@@ -193,7 +205,12 @@ impl<'a> Route<'a> {
                 return self.window.again(place, now);
             }
         }
-        self.window.end(place, Some(attempt::verdict(self.target, &item, undelivered, &*self.shared.clock)));
+        let verdict = attempt::verdict(self.target, &item, undelivered, &*self.shared.clock);
+        match &verdict {
+            Verdict::Wait { delay, history } => self.watchdog.deferred(item.taken.id, history, now + *delay),
+            _ => self.watchdog.finished(item.taken.id),
+        }
+        self.window.end(place, Some(verdict));
     }
 
     /// Whether others were confirmed late in this attempt, or since its last one. Then only a part is down, such as one
@@ -261,6 +278,7 @@ impl<'a> Route<'a> {
             }
             Some(None) => None,
             Some(Some(Takings { entries, more })) => {
+                self.watchdog.progressed(now);
                 self.look_after = if more || !entries.is_empty() {
                     BETWEEN_CALLS
                 } else {

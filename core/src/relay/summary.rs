@@ -82,10 +82,18 @@ impl Counters {
         at.is_none() && at.replace(now).is_none()
     }
 
+    fn stalled_issue(&self) -> String {
+        format!("stalled {}", self.queue)
+    }
+
+    pub(super) fn clear(&self, health: &HealthCell) {
+        health.clear(&self.stalled_issue());
+    }
+
     pub(super) fn saw(&self, counts: &Counts, stalled_after: Option<Duration>, health: &HealthCell) {
         let (queue, oldest) = (&self.queue, counts.oldest.unwrap_or_default());
         counts.show();
-        let trouble = format!("stalled {queue}");
+        let trouble = self.stalled_issue();
         if stalled_after.is_some_and(|limit| oldest > limit) {
             health.trouble(
                 trouble,

@@ -3,8 +3,8 @@
 //! A chain that can't go on is stopped, and leaves only as the next call of the store begins. A call that is under way skips
 //! its entries, and can bring later ones of its key: these must not become a chain of their own.
 
-use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use crate::store::queue::{MAX_RUN, Place, Shard, Taken, Verdict};
@@ -33,7 +33,7 @@ struct Chain {
 
 pub(super) struct Window {
     size: usize,
-    chains: HashMap<u64, Chain>,
+    chains: BTreeMap<u64, Chain>,
     /// Chains whose heads wait for their turn.
     ready: VecDeque<u64>,
     verdicts: Vec<(Place, Verdict)>,
@@ -53,7 +53,7 @@ impl Window {
         let size = (2 * at_once).max(1024);
         Self {
             size,
-            chains: HashMap::new(),
+            chains: BTreeMap::new(),
             ready: VecDeque::new(),
             verdicts: Vec::new(),
             any_stopped: false,

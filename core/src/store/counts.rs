@@ -41,6 +41,17 @@ impl Counts {
         self.lock().keys
     }
 
+    /// How many more keys fit before the store or its fullest scope is full.
+    pub(crate) fn keys_left(&self) -> usize {
+        let now = self.lock();
+        let in_store = self.max_keys.saturating_sub(now.keys);
+        if self.max_keys_per_scope >= self.max_keys {
+            return in_store;
+        }
+        let fullest = now.per_scope.values().max().copied().unwrap_or_default();
+        in_store.min(self.max_keys_per_scope.saturating_sub(fullest))
+    }
+
     /// Counts a new key, if there is room for it.
     pub(crate) fn add(&self, scope: &Scope) -> Result<(), StoreError> {
         let full = |bound: &str, max: usize| {

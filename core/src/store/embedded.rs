@@ -298,6 +298,7 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
             keys: shared.counts.keys() as u64,
             claims: Some(claims as u64),
             bytes_on_disk: shared.disk()?.size(),
+            keys_left: Some(shared.counts.keys_left() as u64),
         })
     }
 }

@@ -1,8 +1,10 @@
 //! What the users of a store in one process have in common, through however many of its handles.
 //!
-//! `held` knows who holds which key here, `upkeep` takes away what has expired, and a `user` is the store as one
+//! `held` knows who holds which key here, `upkeep` takes away what has expired, `forecast` warns before the store is
+//! full, and a `user` is the store as one
 //! handler, worker or layer calls it.
 
+mod forecast;
 mod held;
 mod upkeep;
 mod user;

@@ -381,6 +381,11 @@ impl DedupStore for MemoryStore {
 
     async fn stats(&self) -> Result<Stats, StoreError> {
         let claims: usize = self.keys.parts.iter().map(|part| lock(part).claims).sum();
-        Ok(Stats { keys: self.keys.counts.keys() as u64, claims: Some(claims as u64), bytes_on_disk: None })
+        Ok(Stats {
+            keys: self.keys.counts.keys() as u64,
+            claims: Some(claims as u64),
+            bytes_on_disk: None,
+            keys_left: Some(self.keys.counts.keys_left() as u64),
+        })
     }
 }

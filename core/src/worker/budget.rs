@@ -47,6 +47,8 @@ pub(super) enum Cause {
     LookUps,
     /// In its lane one message after the other fails.
     Failures,
+    /// Its handler is run again and again without an attempt being counted.
+    Retries,
 }
 
 impl Cause {
@@ -58,7 +60,13 @@ impl Cause {
             Self::DeadLetters => Some("dead letters"),
             Self::LookUps => Some("look-ups of message ids"),
             Self::Failures => Some("failures"),
+            Self::Retries => Some("retries"),
         }
+    }
+
+    /// Whether it affects every message, so that the process can't work.
+    const fn fails_readiness(self) -> bool {
+        matches!(self, Self::Store | Self::LookUps)
     }
 }
 
@@ -68,8 +76,10 @@ pub(super) struct Hold(Arc<Budget>, Cause);
 
 impl Hold {
     pub(super) fn because(self, reason: String) -> Self {
-        if let Some(name) = self.1.trouble() {
-            self.0.health.trouble(name, reason);
+        match self.1.trouble() {
+            Some(name) if self.1.fails_readiness() => self.0.health.trouble(name, reason),
+            Some(name) => _ = self.0.health.degrade_quietly(name, reason),
+            None => {}
         }
         self
     }

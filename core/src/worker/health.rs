@@ -95,6 +95,14 @@ impl HealthCell {
         self.change(|state| state.issues.insert(name.into(), issue)).is_none()
     }
 
+    /// Calls [`degrade`](HealthCell::degrade) if there is a `reason`, and otherwise [`clear`](HealthCell::clear).
+    pub fn set_degraded(&self, name: &str, reason: Option<String>) {
+        match reason {
+            Some(reason) => self.degrade(name, reason),
+            None => self.clear(name),
+        }
+    }
+
     /// Removes an issue, because its cause is gone.
     pub fn clear(&self, name: &str) {
         self.change(|state| state.issues.remove(name));

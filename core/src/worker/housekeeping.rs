@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::watchdog::Watchdog;
 use super::{HealthGauges, Shared};
 use crate::flow::disposition::Unsettled;
 use crate::mode::Mode;
@@ -13,6 +14,7 @@ const EVERY: Duration = Duration::from_secs(1);
 /// Goes on until it is dropped.
 pub(super) async fn keep_house(shared: &Shared) {
     let mut gauges = HealthGauges::new(&shared.health, shared.flow.client.scope_label.clone());
+    let mut watchdog = Watchdog::new(shared);
     loop {
         // Also where no message comes.
         shared.flow.client.store.keep_tidy();
@@ -28,7 +30,7 @@ pub(super) async fn keep_house(shared: &Shared) {
         {
             shared.fail(Unsettled::Store(error));
         }
-        look_for_stalls(shared);
+        watchdog.check();
         shared.flow.identifier.origins.update_health(&shared.health);
         gauges.update();
     }
@@ -42,17 +44,3 @@ fn in_flight(shared: &Shared) {
     metrics::gauge!(names::IN_FLIGHT_BYTES, "scope" => scope()).set(bytes as f64);
     metrics::gauge!(names::WAITING, "scope" => scope()).set(waiting as f64);
 }
-
-/// Polling happily while one lane stands still for hours is the failure that nobody sees.
-fn look_for_stalls(shared: &Shared) {
-    let now = shared.flow.clock.monotonic();
-    match shared.budget.oldest() {
-        Some((since, position)) if now.saturating_sub(since) > shared.stalled_after => {
-            let age = now.saturating_sub(since).as_secs();
-            shared.health.trouble(STALLED, format!("{position} has been in flight for {age} s"));
-        }
-        _ => shared.health.clear(STALLED),
-    }
-}
-
-const STALLED: &str = "stalled";

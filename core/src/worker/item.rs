@@ -11,6 +11,7 @@ use super::source::{Assignment, Incoming};
 use super::summary::Final;
 use super::wait::Waited;
 use crate::flow;
+use crate::flow::activity::Wait;
 use crate::flow::batch::Member;
 use crate::flow::claim::Claimed;
 use crate::flow::disposition::{Later, Settled, Unsettled};
@@ -69,6 +70,7 @@ impl Item {
         if have >= most || left.is_zero() {
             return false;
         }
+        let _scheduled = flow.client.activity.progressing();
         tokio::select! {
             biased;
             () = arrived.notified() => true,
@@ -112,6 +114,7 @@ impl Item {
         let Some(ack) = self.ack.as_mut().filter(|_| !self.assignment.closing.is_cancelled()) else {
             return false;
         };
+        let _waiting = self.shared.flow.client.activity.waiting(Wait::Requeue);
         let returned = ack.give_back(why, delay).await;
         if returned {
             self.ack = None;

@@ -37,6 +37,7 @@ pub(super) async fn process(shared: Arc<Shared>, queues: Arc<Queues<LaneId, Item
     let mut lane = Lane {
         shared: &shared,
         window: VecDeque::new(),
+        claims: Vec::new().into_iter(),
         depth,
         batch_size: BatchSize::new(depth),
         pipeline: Pipeline::new(&shared, Order::Strict),
@@ -70,6 +71,8 @@ struct Lane<'a> {
     shared: &'a Shared,
     /// Taken from the lane's queue and not answered, in order.
     window: VecDeque<Item>,
+    /// The claims of the current batch whose messages have not had their turn yet.
+    claims: std::vec::IntoIter<Claimed>,
     /// The most that are claimed at once, and the most outcomes on their way.
     depth: usize,
     batch_size: BatchSize,
@@ -77,6 +80,15 @@ struct Lane<'a> {
     /// Of what is in the pipeline.
     mode: Mode,
     streak: Streak,
+}
+
+/// If the worker is dropped, the results of a finished batch handler are stored along with the pipeline's outcomes.
+impl Drop for Lane<'_> {
+    fn drop(&mut self) {
+        for completion in self.claims.as_mut_slice().iter_mut().filter_map(batch::take_done) {
+            self.pipeline.push(Done::new(completion, None));
+        }
+    }
 }
 
 impl Lane<'_> {
@@ -117,8 +129,10 @@ impl Lane<'_> {
         let permit = Some((permit, starting)).filter(|_| starting > 0);
         let any_ran = self.pipeline.len() > 0;
         let claims = self.pipeline.during(claim::many(flow, mode, &subjects, Order::Strict, permit)).await;
-        let (unclaimed, mut claims) = (self.window.len().saturating_sub(claims.len()), claims.into_iter());
-        let waits = self.run(&mut claims, any_ran).await;
+        let unclaimed = self.window.len().saturating_sub(claims.len());
+        self.claims = claims.into_iter();
+        let waits = self.run(any_ran).await;
+        let mut claims = std::mem::take(&mut self.claims);
         // A batch handler can have gone on behind a failure. What it has done must not run again.
         let mut at = self.window.len().saturating_sub(unclaimed + claims.len());
         for claimed in claims.as_mut_slice() {
@@ -149,15 +163,11 @@ impl Lane<'_> {
     }
 
     /// Runs one after the other, for as long as a batch may take. `any_ran`: outcomes were on their way during its claim.
-    async fn run(
-        &mut self,
-        claims: &mut std::vec::IntoIter<Claimed>,
-        mut any_ran: bool,
-    ) -> Option<Disposition> {
+    async fn run(&mut self, mut any_ran: bool) -> Option<Disposition> {
         let (flow, in_batches) = (&self.shared.flow, self.shared.batch(self.mode).is_some());
         let (began, mut done) = (flow.clock.monotonic(), 0);
         loop {
-            match claims.as_slice().first()? {
+            match self.claims.as_slice().first()? {
                 Err(Unclaimed::Behind) if done > 0 => return None,
                 // It may be a copy of what is on its way to the disk.
                 Err(Unclaimed::Wait(Later::InProgress, _)) if any_ran => break,
@@ -167,14 +177,14 @@ impl Lane<'_> {
                         self.window.push_front(copy);
                         return None;
                     }
-                    claims.next();
+                    self.claims.next();
                     done += 1;
                     continue;
                 }
                 Err(_) => {}
                 claimed if in_batches && batch::is_open(claimed) => {
                     self.pipeline.drain_to(0).await.then_some(())?;
-                    let members = self.window.iter_mut().zip(claims.as_mut_slice());
+                    let members = self.window.iter_mut().zip(self.claims.as_mut_slice());
                     let members = members.map(|(item, claimed)| item.member(claimed)).collect();
                     Box::pin(batch::run(flow, &*self.shared.handler, members, Order::Strict)).await;
                     any_ran = true;
@@ -182,7 +192,7 @@ impl Lane<'_> {
                 Ok(_) if self.pipeline.drain_to(self.depth.saturating_sub(1)).await => any_ran = true,
                 Ok(_) => return None,
             }
-            if let Some(waits) = self.run_head(claims.next()?, claims.as_mut_slice()).await {
+            if let Some(waits) = self.run_head().await {
                 return Some(waits);
             }
             done += 1;
@@ -198,20 +208,26 @@ impl Lane<'_> {
         None
     }
 
-    async fn run_head(&mut self, claimed: Claimed, later: &mut [Claimed]) -> Option<Disposition> {
-        let Self { shared, window, pipeline, streak, mode, .. } = self;
-        let head = window.front_mut()?;
+    async fn run_head(&mut self) -> Option<Disposition> {
+        let Self { shared, window, claims, pipeline, streak, mode, .. } = self;
+        let (mut claimed, head) = (claims.next()?, window.front_mut()?);
         head.claimed(&claimed);
         let (message, stop) = (&head.message, head.stop());
         let mut neighbours = Neighbours {
             shared,
-            later,
+            later: claims.as_mut_slice(),
             pipeline,
             streak,
             mode: *mode,
             position: message.delivery.position(),
         };
-        match flow::handle(&shared.flow, &*shared.handler, message, claimed, stop, &mut neighbours).await {
+        let handled = match batch::take_done(&mut claimed) {
+            Some(completion) => Handled::Done(completion),
+            None => {
+                flow::handle(&shared.flow, &*shared.handler, message, claimed, stop, &mut neighbours).await
+            }
+        };
+        match handled {
             Handled::Done(mut completion) => {
                 *streak = Streak::default();
                 let mut item = window.pop_front();

@@ -20,6 +20,7 @@ use crate::operator::{Operator, Report};
 /// After a look that failed. It may be a store whose queue its user has no right to.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 const LEAVE_MOST: Duration = Duration::from_secs(1);
+const REDRIVE: &str = "redrive";
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Asked {
@@ -119,7 +120,9 @@ impl<'a> Operators<'a> {
         let (then, before) = std::mem::replace(last, (now, answered));
         report.per_second =
             answered.saturating_sub(before) as f64 / now.saturating_sub(then).max(LOOK_EVERY).as_secs_f64();
-        (report.mode, report.troubles) = (flow.mode.get().to_string(), health.read().reasons);
+        let health = health.read();
+        (report.mode, report.degraded, report.troubles) =
+            (flow.mode.get().to_string(), health.is_degraded(), health.reasons);
         (report.in_flight, report.waiting) = (summary.in_flight, budget.gauges().2 as u64);
         report.oldest_seconds = budget.oldest().map(|(since, _)| now.saturating_sub(since).as_secs_f64());
         (report.done, report.duplicates) = (summary.ran_ok, summary.duplicate);
@@ -132,13 +135,16 @@ impl<'a> Operators<'a> {
 
     async fn redrive(&self) {
         let (mut asked, identifier) = (self.asked.subscribe(), &self.shared.flow.identifier);
+        let health = scopeguard::guard(&self.shared.health, |health| health.clear(REDRIVE));
         // Each look sends, so this tries once a second.
         while asked.changed().await.is_ok() {
-            if asked.borrow_and_update().has_redrive
-                && let Err(error) = self.operator.carry_out(identifier, self.holder).await
-            {
-                tracing::warn!(%error, "the store failed; a redrive waits for it");
-            }
+            let has_redrive = asked.borrow_and_update().has_redrive;
+            let result =
+                if has_redrive { self.operator.carry_out(identifier, self.holder).await } else { Ok(()) };
+            health.set_degraded(
+                REDRIVE,
+                result.err().map(|error| format!("a redrive is waiting for the store: {error}")),
+            );
         }
     }
 
@@ -148,9 +154,9 @@ impl<'a> Operators<'a> {
         let is_needed = |asked: &Asked| *asked != Asked::default();
         while !flow.of_jobs && asked.wait_for(is_needed).await.is_ok() {
             let Some(jobs) = self.jobs.get_or_init(|| Jobs::of_worker(flow)) else { return };
-            let health = Default::default();
+            let health = &self.shared.health;
             let feed =
-                Feed::new(jobs, &flow.policy, &health, flow.dead_letters.originals.restore, self.holder);
+                Feed::new(jobs, &flow.policy, health, flow.dead_letters.originals.restore, self.holder);
             tokio::select! {
                 // The next claim meets a store that has failed for good.
                 _ = feed.run(worker) => return,

@@ -6,6 +6,7 @@ use super::Shared;
 use super::budget::{Cause, Hold};
 use super::item::Item;
 use crate::claim::{Refusal, Verb};
+use crate::flow::background::{self, Finished};
 use crate::flow::disposition::Unsettled;
 use crate::flow::writer::{Entry, Until, Writer};
 use crate::flow::{self, Completion, Lease, Order};
@@ -45,10 +46,17 @@ impl Entry for Done {
     }
 }
 
-/// Whatever stores here can be dropped half-way, and goes on where it was.
+impl From<Done> for Finished {
+    fn from(done: Done) -> Self {
+        Self::Completion(done.completion)
+    }
+}
+
+/// Its async methods are cancel-safe. If the pipeline itself is dropped, its outcomes are stored in the background.
 pub(super) struct Pipeline<'a> {
     shared: &'a Shared,
     writer: Writer<'a, Done>,
+    order: Order,
     /// Refused or not known, in their order.
     failed: Vec<(Done, Unsettled)>,
     held_up: Option<Hold>,
@@ -56,10 +64,14 @@ pub(super) struct Pipeline<'a> {
 
 impl<'a> Pipeline<'a> {
     pub(super) fn new(shared: &'a Shared, order: Order) -> Self {
-        Self { shared, writer: Writer::new(&shared.flow, order), failed: Vec::new(), held_up: None }
+        Self { shared, writer: Writer::new(&shared.flow, order), order, failed: Vec::new(), held_up: None }
     }
 
     pub(super) fn push(&mut self, done: Done) {
+        // It must not pass the outcomes ahead of it, which are about to move to the background.
+        if self.order == Order::Strict && self.failed.last().is_some_and(|(_, why)| why.is_undecided()) {
+            return self.failed.push((done, Unsettled::OutcomeUnknown(None)));
+        }
         self.writer.push(done);
     }
 
@@ -131,16 +143,31 @@ impl<'a> Pipeline<'a> {
         }
     }
 
-    /// Takes out what has failed, and gives its claims back. That is refused where an outcome is stored after all, which
-    /// the next claim then tells.
+    /// Takes out the deliveries whose outcomes were not stored.
+    ///
+    /// An outcome that the store has neither accepted nor refused moves to the background. The claims of the others are
+    /// released. The store refuses that if it has the outcome after all, and the next claim then finds the outcome.
     pub(super) async fn take_failed(&mut self) -> Vec<(Item, Unsettled)> {
-        let (mut leases, mut items) = (Vec::new(), Vec::new());
+        let (mut undecided, mut leases, mut items) = (Vec::new(), Vec::new(), Vec::new());
         for (Done { completion, item, copies }, why) in self.failed.drain(..) {
-            leases.extend(why.leaves_claim().then_some(completion.lease));
+            if why.is_undecided() {
+                undecided.push(Finished::Completion(completion));
+            } else if why.leaves_claim() {
+                leases.push(completion.lease);
+            }
             items.extend(item.map(|item| (item, why)));
             items.extend(copies.into_iter().map(|(copy, _)| (copy, Unsettled::Refused(Refusal::Behind))));
         }
+        background::store(&self.shared.flow, self.order, undecided);
         Lease::give_back_all(leases).await;
         items
+    }
+}
+
+impl Drop for Pipeline<'_> {
+    fn drop(&mut self) {
+        let undecided = self.failed.drain(..).filter(|(_, why)| why.is_undecided()).map(|(done, _)| done);
+        let unstored = undecided.chain(self.writer.take_entries()).map(Finished::from);
+        background::store(&self.shared.flow, self.order, unstored);
     }
 }

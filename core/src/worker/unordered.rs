@@ -44,6 +44,15 @@ pub(super) struct Unordered {
     done: Queues<(), Done>,
 }
 
+/// If the worker is dropped, the outcomes that the writer has not taken yet are stored in the background.
+impl Drop for Unordered {
+    fn drop(&mut self) {
+        let mut unstored = Vec::new();
+        self.done.take(&(), usize::MAX, |done| unstored.push(done.into()));
+        flow::background::store(&self.shared.flow, Order::Any, unstored);
+    }
+}
+
 impl Unordered {
     pub(super) fn new(shared: Arc<Shared>, tasks: Spawner, among_lanes: bool) -> Arc<Self> {
         let among_lanes = among_lanes && shared.batch(Mode::Enforce).is_none();
@@ -183,11 +192,16 @@ impl Unordered {
         let claims = self.claim(&mut items, permit).await;
         let mut left: Vec<_> = items.into_iter().zip(claims).collect();
         loop {
+            // Before any await, so that no finished result is lost if this task is dropped.
+            for (item, mut claimed) in std::mem::take(&mut left) {
+                match flow::batch::take_done(&mut claimed) {
+                    Some(completion) => _ = self.end(item, Handled::Done(completion)),
+                    None => left.push((item, claimed)),
+                }
+            }
             // What takes no time waits for no handler.
-            for (mut item, mut claimed) in std::mem::take(&mut left) {
-                if let Some(completion) = flow::batch::take_done(&mut claimed) {
-                    self.end(item, Handled::Done(completion));
-                } else if let Err(
+            for (mut item, claimed) in std::mem::take(&mut left) {
+                if let Err(
                     Unclaimed::Behind
                     | Unclaimed::Wait(..)
                     | Unclaimed::Completed(_)

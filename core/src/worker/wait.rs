@@ -1,5 +1,6 @@
 //! What a delivery does that can't be answered now: it waits, holding no slot and no claim.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -18,6 +19,8 @@ const FIRST: Duration = Duration::from_millis(50);
 const MOST: Duration = Duration::from_secs(1);
 /// Where a server is away.
 const OUTAGE_MOST: Duration = Duration::from_secs(10);
+/// After this many runs in a row that did not count as attempts, a delivery is reported in the health.
+const UNCOUNTED_LIMIT: u32 = 3;
 
 /// How a delivery has waited so far. Its holds stay while it is tried again.
 #[derive(Debug, Default)]
@@ -25,6 +28,10 @@ pub(super) struct Waited {
     rounds: u32,
     for_copy: Duration,
     timed_out: bool,
+    /// Its handler was allowed to start since it last waited.
+    has_run: bool,
+    uncounted_runs: u32,
+    retries: Option<Hold>,
     store: Option<Hold>,
     dead_letter: Option<Hold>,
     look_up: Option<Hold>,
@@ -62,9 +69,16 @@ pub(super) async fn settle_or_wait(
                     waited.for_copy >= flow.policy.max_wait(),
                 ),
                 // No back-off, and yet no spinning.
-                Later::FailedUncharged => (waited.pause(shared, MOST).max(retry_after), false),
+                Later::FailedUncharged => {
+                    waited.uncounted_run(
+                        shared,
+                        &item.message,
+                        "the handler failed, and the mode is not `Enforce`",
+                    );
+                    (waited.pause(shared, MOST).max(retry_after), false)
+                }
                 Later::NotYet | Later::Failed => {
-                    waited.rounds = 0;
+                    (waited.rounds, waited.uncounted_runs, waited.retries) = (0, 0, None);
                     (retry_after, retry_after > flow.policy.max_wait())
                 }
             };
@@ -75,7 +89,9 @@ pub(super) async fn settle_or_wait(
             pause
         }
     };
-    let (began, closing) = (flow.clock.monotonic(), item.closing());
+    waited.has_run = false;
+    let (began, closing, _scheduled) =
+        (flow.clock.monotonic(), item.closing(), flow.client.activity.progressing());
     tokio::select! {
         biased;
         () = closing.asked() => return None,
@@ -100,7 +116,18 @@ impl Waited {
     pub(super) fn claimed(&mut self, stage: &Stage) {
         self.store = None;
         if *stage == Stage::Run {
-            (self.dead_letter, self.waiting) = (None, None);
+            (self.dead_letter, self.waiting, self.has_run) = (None, None, true);
+        }
+    }
+
+    /// No attempt limit ends such retries, so they are reported.
+    fn uncounted_run(&mut self, shared: &Shared, message: &Message, cause: impl Display) {
+        self.uncounted_runs = self.uncounted_runs.saturating_add(1);
+        if self.uncounted_runs >= UNCOUNTED_LIMIT {
+            let (position, runs) = (message.delivery.position(), self.uncounted_runs);
+            let reason =
+                format!("{position} has been tried {runs} times without an attempt being counted: {cause}");
+            self.retries = Some(shared.budget.hold(Cause::Retries).because(reason));
         }
     }
 
@@ -125,6 +152,9 @@ impl Waited {
     fn unsettled(&mut self, shared: &Shared, message: &Message, unsettled: Unsettled) -> Option<Duration> {
         let (key, position) = (message.key().map(tracing::field::display), message.delivery.position());
         let hold = |cause| shared.budget.hold(cause);
+        if self.has_run && !matches!(unsettled, Unsettled::DeadLetter(_) | Unsettled::Cancelled) {
+            self.uncounted_run(shared, message, &unsettled);
+        }
         let most = match unsettled {
             Unsettled::Cancelled => return None,
             fatal if fatal.is_fatal() => {
@@ -153,7 +183,7 @@ impl Waited {
                 // Most often it is the store that could not be reached: that shows with the next claim.
                 self.store = matches!(other, Unsettled::LeaseLost | Unsettled::OutcomeUnknown(_))
                     .then(|| hold(Cause::Store));
-                MOST
+                if self.uncounted_runs < UNCOUNTED_LIMIT { MOST } else { OUTAGE_MOST }
             }
         };
         self.waiting = Some(hold(Cause::Waiting));

@@ -88,11 +88,11 @@ async fn a_dead_letter_that_is_not_confirmed_is_never_settled() {
         };
         drive(&clock, tried).await;
         assert_eq!((handle.fate(), no_id.fate()), (Fate::Pending, Fate::Pending));
-        assert!(!running.worker.health().read().ready);
+        assert!(running.worker.health().read().is_degraded());
         assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
         assert_eq!(drive(&clock, no_id.wait()).await, Fate::Settled);
         assert_eq!((journal.count("bad"), letters.arrived().len()), (1, 2), "{lanes:?}");
-        assert!(running.worker.health().read().ready, "{lanes:?}");
+        assert!(running.worker.health().read().reasons.is_empty(), "{lanes:?}");
     }
 }
 
@@ -239,7 +239,7 @@ async fn with_the_policy_fail_a_message_without_an_id_ends_the_worker() {
 }
 
 #[tokio::test]
-async fn a_worker_stays_not_ready_while_a_failed_letter_is_tried_again() {
+async fn worker_stays_degraded_while_a_failed_dead_letter_is_retried() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let mut bench = crate::common::bench::Bench::new(lanes, einmal::Mode::Enforce);
         bench.letters.fail(1);
@@ -248,8 +248,8 @@ async fn a_worker_stays_not_ready_while_a_failed_letter_is_tried_again() {
         bench.letters.hang(true);
         pass(&bench.clock, 2 * SECOND).await;
         assert_eq!(
-            (bench.letters.tried(), bench.running.worker.health().read().ready),
-            (2, false),
+            (bench.letters.tried(), bench.running.worker.health().read().is_degraded()),
+            (2, true),
             "{lanes:?}"
         );
     }

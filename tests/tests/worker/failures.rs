@@ -50,7 +50,7 @@ async fn messages_that_fail_in_a_row_are_in_the_health_while_they_hold_their_lan
     let [first, second, _, good, _] =
         ["bad 1", "bad 2", "bad 3", "good", "bad 4"].map(|id| running.hand.push(delivery(7, id)));
     settle_down().await;
-    assert!(health.read().ready, "one alone");
+    assert!(health.read().reasons.is_empty(), "one alone");
     for (before, said) in [(first, "2 in a row failed"), (second, "3 in a row failed")] {
         drive(&clock, before.wait()).await;
         // What works in another partition says nothing of this one.
@@ -61,10 +61,10 @@ async fn messages_that_fail_in_a_row_are_in_the_health_while_they_hold_their_lan
     }
     drive(&clock, good.wait()).await;
     settle_down().await;
-    assert!(health.read().ready, "it counts anew");
+    assert!(health.read().reasons.is_empty(), "it counts anew");
     drive(&clock, running.hand.push(delivery(8, "bad 5")).wait()).await;
     settle_down().await;
-    assert!(health.read().ready, "nothing is held back");
+    assert!(health.read().reasons.is_empty(), "nothing is held back");
 }
 
 #[tokio::test]

@@ -135,8 +135,13 @@ async fn a_message_that_alone_finds_its_destination_down_backs_off_and_pauses_no
     for second in 0..120 {
         run_for(&clock, SECOND).await;
         send(&store, &clock, [message("other")]).await;
-        assert!(second < 15 || relay.reasons().is_empty(), "{second}: {}", relay.reasons());
+        assert!(
+            second < 15 || !relay.relay.health().has_issue("destination out"),
+            "{second}: {}",
+            relay.reasons()
+        );
     }
+    assert!(relay.reasons().contains("keeps postponing messages (1)"), "{}", relay.reasons());
     let tried = destination.tried().iter().filter(|text| *text == "poison").count();
     assert!(tried < 25, "{tried}");
 }

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use super::forecast::Forecast;
 use super::{LocalState, User};
 use crate::clock::{Clock, timeout};
 use crate::error::{StoreError, StoreErrorKind, no_answer};
@@ -20,6 +21,10 @@ const BATCH: usize = 250;
 const BATCHES: usize = 100;
 /// The longest that a store is waited for.
 const CALL_MOST: Duration = Duration::from_secs(10);
+/// A purge that has failed for this long is a health issue. A shorter failure is a store outage like any other.
+const PURGE_ISSUE_AFTER: Duration = Duration::from_secs(5);
+const PURGE: &str = "purge";
+const CAPACITY: &str = "capacity";
 
 #[derive(Default)]
 pub(super) struct Upkeep {
@@ -65,6 +70,7 @@ struct Keeper(LocalState);
 
 impl Drop for Keeper {
     fn drop(&mut self) {
+        [PURGE, CAPACITY].into_iter().for_each(|name| self.0.health().clear(name));
         self.0.0.upkeep.runs.store(false, Ordering::Relaxed);
     }
 }
@@ -76,9 +82,13 @@ impl Keeper {
         users.iter().find(|user| user.mode.get() != Mode::Off).or(users.first()).cloned()
     }
 
-    /// Purges a round, and then sets the store's gauges.
-    #[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
-    async fn tidy(&self, clock: &dyn Clock) -> Result<(), StoreError> {
+    fn longest_retention(&self) -> Duration {
+        let users: Vec<_> = self.0.0.upkeep.lock().users.iter().filter_map(Weak::upgrade).collect();
+        users.iter().map(|user| user.retention).max().unwrap_or_default()
+    }
+
+    /// Purges a round of expired records.
+    async fn purge(&self, clock: &dyn Clock) -> Result<(), StoreError> {
         // Looked for at each call: nobody is kept alive between them.
         let user = || self.user().filter(|user| user.mode.get() != Mode::Off);
         for _ in 0..BATCHES {
@@ -92,28 +102,55 @@ impl Keeper {
             }
             clock.sleep(BETWEEN_BATCHES).await;
         }
-        let Some(user) = user() else { return Ok(()) };
-        if let Some(Ok(stats)) = timeout(clock, CALL_MOST, user.stats()).await {
-            metrics::gauge!(names::LIVE_KEYS).set(stats.keys as f64);
-            if let Some(bytes) = stats.bytes_on_disk {
-                metrics::gauge!(names::BYTES_ON_DISK).set(bytes as f64);
-            }
-        }
         Ok(())
+    }
+
+    /// Sets the store's gauges, and warns if it will be full soon.
+    #[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
+    async fn measure(&self, clock: &dyn Clock, forecast: &mut Forecast) {
+        let Some(user) = self.user().filter(|user| user.mode.get() != Mode::Off) else {
+            return self.0.health().clear(CAPACITY);
+        };
+        let Some(Ok(stats)) = timeout(clock, CALL_MOST, user.stats()).await else { return };
+        metrics::gauge!(names::LIVE_KEYS).set(stats.keys as f64);
+        if let Some(bytes) = stats.bytes_on_disk {
+            metrics::gauge!(names::BYTES_ON_DISK).set(bytes as f64);
+        }
+        if let Some(keys_left) = stats.keys_left {
+            let warning = forecast.update(clock.monotonic(), keys_left, self.longest_retention());
+            self.0.health().set_degraded(CAPACITY, warning);
+        }
     }
 }
 
 async fn keep_tidy(keeper: Keeper) {
-    let mut gauges = HealthGauges::new(keeper.0.health(), "store");
+    let health = keeper.0.health();
+    let (mut gauges, mut forecast, mut failing_since) =
+        (HealthGauges::new(health, "store"), Forecast::default(), None);
     while let Some(clock) = keeper.user().map(|user| Arc::clone(&user.clock)) {
         clock.sleep(EVERY).await;
-        let error = keeper.tidy(&*clock).await.err();
-        let before = std::mem::replace(&mut keeper.0.0.upkeep.lock().failed, error.clone());
-        // Once for each time that the store is away, and often the first word of it. Who closed it knows.
-        if let Some(error) = error.filter(|error| before.is_none() && error.kind() != StoreErrorKind::Closed)
-        {
-            tracing::warn!(%error, "expired records could not be purged: the store is away or fails");
+        let error = keeper.purge(&*clock).await.err();
+        keeper.0.0.upkeep.lock().failed.clone_from(&error);
+        // The program that closed the store needs no warning about it.
+        if let Some(error) = error.filter(|error| error.kind() != StoreErrorKind::Closed) {
+            metrics::counter!(names::PURGE_ERRORS).increment(1);
+            let now = clock.monotonic();
+            let since = *failing_since.get_or_insert_with(|| {
+                // This is often the first sign of an outage.
+                tracing::warn!(%error, "expired records could not be purged: the store is away or fails");
+                now
+            });
+            if now.saturating_sub(since) >= PURGE_ISSUE_AFTER {
+                health.degrade_quietly(
+                    PURGE,
+                    format!("expired records can't be purged, so the store will fill up: {error}"),
+                );
+            }
+        } else {
+            failing_since = None;
+            health.clear(PURGE);
         }
         gauges.update();
+        keeper.measure(&*clock, &mut forecast).await;
     }
 }

@@ -2,6 +2,7 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
@@ -12,6 +13,7 @@ use crate::clock::Clock;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::mode::ModeSwitch;
+use crate::policy::Policy;
 use crate::store::{DedupStore, missing_answer};
 use crate::worker::HealthCell;
 
@@ -22,6 +24,7 @@ pub(crate) struct User {
     local: LocalState,
     /// Nobody outside of this process claims keys, and nobody in it behind its back.
     is_exclusive: bool,
+    pub(super) retention: Duration,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) mode: ModeSwitch,
 }
@@ -35,17 +38,17 @@ impl Deref for User {
 }
 
 impl User {
-    /// `only_process` says that no other process uses a store that many can share.
     pub(crate) fn new(
         store: Arc<dyn DedupStore>,
-        only_process: bool,
+        policy: &Policy,
         clock: Arc<dyn Clock>,
         mode: ModeSwitch,
     ) -> Arc<Self> {
         let known = store.local_state().cloned();
-        let is_exclusive = only_process || (known.is_some() && !store.capabilities().shared);
+        let is_exclusive = policy.only_process() || (known.is_some() && !store.capabilities().shared);
         let local = known.unwrap_or_default();
-        let user = Arc::new(Self { store, local, is_exclusive, clock, mode });
+        let user =
+            Arc::new(Self { store, local, is_exclusive, retention: policy.rules().retention, clock, mode });
         user.local.0.upkeep.join(&user);
         user
     }

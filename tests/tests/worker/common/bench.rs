@@ -81,7 +81,7 @@ impl Bench {
 pub fn numbered(
     journal: &Journal,
     doors: &Doors,
-) -> impl Fn(Context) -> BoxFuture<'static, Result<Reply, Failure>> + Send + Sync + 'static {
+) -> impl Fn(Context) -> BoxFuture<'static, Result<Reply, Failure>> + Send + Sync + use<> {
     let (journal, doors) = (journal.clone(), doors.clone());
     move |context: Context| {
         let (journal, doors) = (journal.clone(), doors.clone());

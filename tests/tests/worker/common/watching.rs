@@ -18,6 +18,8 @@ pub enum Spoil {
     Unknown,
     /// The same, but it was applied.
     UnknownApplied,
+    /// A privilege is missing; nothing was applied.
+    Denied,
     /// Refused.
     Refused(Refusal),
 }
@@ -138,8 +140,9 @@ impl<S: DedupStore> DedupStore for Watching<S> {
                 answers.truncate(at);
                 answers.push(match how {
                     Spoil::Unknown | Spoil::UnknownApplied => {
-                        Err(StoreError::new(StoreErrorKind::Misuse, "spoilt"))
+                        Err(StoreError::new(StoreErrorKind::Undecodable, "spoilt"))
                     }
+                    Spoil::Denied => Err(StoreError::new(StoreErrorKind::Misuse, "permission denied")),
                     Spoil::Refused(refusal) => Ok(SettleAnswer::Refused(refusal)),
                 });
                 if behind.iter().any(|request| request.group.is_none()) {

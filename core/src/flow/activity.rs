@@ -1,0 +1,99 @@
+//! Tracks whether a flow is making progress and what it is waiting for, so that a worker can report a stall with its cause.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use slab::Slab;
+
+use crate::clock::Clock;
+
+/// The time without progress after which a component reports a stall. With the polling interval, that is within a minute.
+pub(crate) const STALL_AFTER: Duration = Duration::from_secs(55);
+
+/// An operation that can block for longer than [`STALL_AFTER`] without failing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Wait {
+    Store,
+    Transaction,
+    Conflicts,
+    DeadLetter,
+    Requeue,
+}
+
+impl Wait {
+    pub(crate) const fn describe(self) -> &'static str {
+        match self {
+            Self::Store => "the store has not responded to a call; check its server and the network",
+            Self::Transaction => {
+                "a handler is waiting for a database transaction; check the database, and whether the pool is exhausted"
+            }
+            Self::Conflicts => {
+                "a handler is run again and again, because its transaction keeps conflicting with other writes"
+            }
+            Self::DeadLetter => {
+                "a dead letter has not been confirmed; check the dead-letter queue and its broker"
+            }
+            Self::Requeue => "the broker has not confirmed a delayed requeue",
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Activity {
+    clock: Arc<dyn Clock>,
+    /// How many handler runs and scheduled waits have started, and how many have ended.
+    started: AtomicU64,
+    ended: AtomicU64,
+    /// Each with the time at which it started.
+    waits: Mutex<Slab<(Duration, Wait)>>,
+}
+
+impl Activity {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self { clock, started: AtomicU64::new(0), ended: AtomicU64::new(0), waits: Mutex::default() }
+    }
+
+    /// Marks a running handler or a scheduled wait. Both count as progress while the guard lives.
+    pub(crate) fn progressing(&self) -> Progressing<'_> {
+        self.started.fetch_add(1, Ordering::Relaxed);
+        Progressing(self)
+    }
+
+    /// Marks an operation that is reported as stalled if the guard lives for too long.
+    pub(crate) fn waiting(&self, wait: Wait) -> Waiting<'_> {
+        let now = self.clock.monotonic();
+        Waiting(self, self.waits().insert((now, wait)))
+    }
+
+    /// A number that changes with every progress; `None` while something is progressing right now.
+    pub(crate) fn idle_mark(&self) -> Option<u64> {
+        let ended = self.ended.load(Ordering::Relaxed);
+        (self.started.load(Ordering::Relaxed) == ended).then_some(ended)
+    }
+
+    /// The oldest operation that is still waiting, and when it started.
+    pub(crate) fn oldest_wait(&self) -> Option<(Duration, Wait)> {
+        self.waits().iter().map(|(_, wait)| *wait).min()
+    }
+
+    fn waits(&self) -> MutexGuard<'_, Slab<(Duration, Wait)>> {
+        self.waits.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(crate) struct Progressing<'a>(&'a Activity);
+
+impl Drop for Progressing<'_> {
+    fn drop(&mut self) {
+        self.0.ended.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+pub(crate) struct Waiting<'a>(&'a Activity, usize);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.waits().try_remove(self.1);
+    }
+}

@@ -1,0 +1,75 @@
+//! Reports a queue whose messages are due but are not delivered, and messages that are retried without counting attempts.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::flow::activity::STALL_AFTER;
+use crate::store::queue::{EntryId, History, QueueName};
+use crate::worker::HealthCell;
+
+/// A message is reported after this many deliveries that did not count as attempts.
+const UNCOUNTED_LIMIT: u32 = 3;
+const MAX_TRACKED: usize = 1024;
+
+/// Dropping it clears its issues.
+pub(super) struct Watchdog<'a> {
+    queue: &'a QueueName,
+    health: &'a HealthCell,
+    last_progress: Duration,
+    /// Each reported message with its last error, and the time after which another relay must have taken it.
+    retried: BTreeMap<EntryId, (String, Duration)>,
+}
+
+impl<'a> Watchdog<'a> {
+    pub(super) const fn new(queue: &'a QueueName, health: &'a HealthCell, now: Duration) -> Self {
+        Self { queue, health, last_progress: now, retried: BTreeMap::new() }
+    }
+
+    /// The relay has read the queue, is delivering, is waiting as scheduled, or has nothing to do.
+    pub(super) const fn progressed(&mut self, now: Duration) {
+        self.last_progress = now;
+    }
+
+    /// The message is retried at `retry_at`.
+    pub(super) fn deferred(&mut self, id: EntryId, history: &History, retry_at: Duration) {
+        if history.postponed >= UNCOUNTED_LIMIT
+            && (self.retried.len() < MAX_TRACKED || self.retried.contains_key(&id))
+        {
+            self.retried.insert(id, (history.last_error.clone().unwrap_or_default(), retry_at + STALL_AFTER));
+        }
+    }
+
+    /// The message was confirmed or dead-lettered.
+    pub(super) fn finished(&mut self, id: EntryId) {
+        self.retried.remove(&id);
+    }
+
+    /// Call this about once a second. `has_lease` says whether a shard's lease is long enough for a delivery.
+    pub(super) fn check(&mut self, now: Duration, has_lease: bool) {
+        let (queue, idle) = (self.queue.as_str(), now.saturating_sub(self.last_progress));
+        let stall = (idle >= STALL_AFTER).then(|| {
+            let cause = match has_lease {
+                true => "the relay can't read them from the store",
+                false => "the store responds so slowly that the relay's leases are too short for a delivery; raise `time_limit`",
+            };
+            format!("no progress for {} s, although messages for {queue:?} are due: {cause}", idle.as_secs())
+        });
+        self.retried.retain(|_, (_, until)| now < *until);
+        let retries = self.retried.first_key_value().map(|(id, (error, _))| {
+            let count = self.retried.len();
+            format!("{queue:?} keeps postponing messages ({count}), such as {id}, and they block their ordering keys: {error}")
+        });
+        self.report(stall, retries);
+    }
+
+    fn report(&self, stall: Option<String>, retries: Option<String>) {
+        self.health.set_degraded(&format!("no progress {}", self.queue), stall);
+        self.health.set_degraded(&format!("retries {}", self.queue), retries);
+    }
+}
+
+impl Drop for Watchdog<'_> {
+    fn drop(&mut self) {
+        self.report(None, None);
+    }
+}

@@ -1,0 +1,98 @@
+//! Detects a worker that has work and makes no progress, and reports the best known reason in its health.
+
+use std::time::Duration;
+
+use super::Shared;
+use crate::flow::RunPermit;
+use crate::flow::activity::STALL_AFTER;
+
+const STALLED: &str = "stalled";
+const NO_PROGRESS: &str = "no progress";
+const UNSTORED_OUTCOMES: &str = "unstored outcomes";
+const NO_RELAY: &str = "no relay";
+
+/// Dropping it clears its issues.
+pub(super) struct Watchdog<'a> {
+    shared: &'a Shared,
+    /// The progress counters at the last check, if the worker had work and nothing was progressing.
+    marks: Option<(u64, u64)>,
+    last_progress: Duration,
+}
+
+impl<'a> Watchdog<'a> {
+    pub(super) fn new(shared: &'a Shared) -> Self {
+        Self { shared, marks: None, last_progress: shared.flow.clock.monotonic() }
+    }
+
+    /// Call this about once a second.
+    pub(super) fn check(&mut self) {
+        let Shared { flow, health, budget, stalled_after, .. } = self.shared;
+        let now = flow.clock.monotonic();
+        // One lane can be blocked for hours while all others make progress.
+        match budget.oldest().map(|(since, position)| (now.saturating_sub(since), position)) {
+            Some((age, position)) if age > *stalled_after => {
+                health.trouble(STALLED, format!("{position} has been in flight for {} s", age.as_secs()));
+            }
+            _ => health.clear(STALLED),
+        }
+        let no_progress = self.no_progress(now);
+        health.set_degraded(NO_PROGRESS, self.long_wait(now).or(no_progress));
+        health.set_degraded(UNSTORED_OUTCOMES, self.unstored_outcomes());
+        match flow.outbox.as_ref().and_then(|outbox| outbox.missing_relay()) {
+            Some(reason) => _ = health.degrade_quietly(NO_RELAY, reason),
+            None => health.clear(NO_RELAY),
+        }
+    }
+
+    /// A single blocked operation is reported even if other messages make progress.
+    fn long_wait(&self, now: Duration) -> Option<String> {
+        let (since, wait) = self.shared.flow.client.activity.oldest_wait()?;
+        let waited = now.saturating_sub(since);
+        (waited >= STALL_AFTER)
+            .then(|| format!("no progress for {} s: {}", waited.as_secs(), wait.describe()))
+    }
+
+    fn no_progress(&mut self, now: Duration) -> Option<String> {
+        let Shared { flow, counters, budget, health, .. } = self.shared;
+        let summary = counters.summary(Default::default());
+        let finished = summary.received - summary.in_flight - summary.unsettled;
+        let marks =
+            flow.client.activity.idle_mark().filter(|_| summary.in_flight > 0).map(|mark| (mark, finished));
+        if std::mem::replace(&mut self.marks, marks) != marks || marks.is_none() {
+            self.last_progress = now;
+        }
+        let idle = now.saturating_sub(self.last_progress);
+        // An issue that fails readiness already names the cause.
+        if idle < STALL_AFTER || !health.troubles().is_empty() {
+            return None;
+        }
+        let cause = match RunPermit::try_among_others() {
+            None => {
+                "a message that was interrupted twice is running, or waiting to run, in isolation in this process"
+            }
+            Some(_) => {
+                "the cause is unknown; check whether code in this process blocks the runtime's threads"
+            }
+        };
+        let (_, position) = budget.oldest()?;
+        let (seconds, count) = (idle.as_secs(), summary.in_flight);
+        Some(format!("no progress for {seconds} s with {count} in flight, starting at {position}: {cause}"))
+    }
+
+    fn unstored_outcomes(&self) -> Option<String> {
+        let backlog = &self.shared.flow.backlog;
+        let error = backlog.last_error()?;
+        Some(format!(
+            "the outcomes of finished handlers are not stored yet ({}), and those handlers run again if this process stops: {error}",
+            backlog.len()
+        ))
+    }
+}
+
+impl Drop for Watchdog<'_> {
+    fn drop(&mut self) {
+        [STALLED, NO_PROGRESS, UNSTORED_OUTCOMES, NO_RELAY]
+            .into_iter()
+            .for_each(|name| self.shared.health.clear(name));
+    }
+}

@@ -1,0 +1,278 @@
+//! A component that has work and makes no progress reports it within a minute, and every health issue clears by itself.
+
+use std::time::Duration;
+
+use einmal::jobs::{Job, Jobs};
+use einmal::relay::Undelivered;
+use einmal::worker::{HealthCell, Lanes, Worker};
+use einmal::{Context, Failure, Idempotent, MemoryConfig, MemoryStore, Mode};
+use einmal_testkit::{Fate, Fault, FaultyStore, ManualClock, Method};
+use metrics_util::debugging::{DebugValue, DebuggingRecorder};
+
+use crate::common::bench::Bench;
+use crate::common::inbox::{Commit, Inbox};
+use crate::common::outbox::{self, Relaying, Scripted, run_for};
+use crate::common::*;
+use crate::jobs::Working;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+#[track_caller]
+fn assert_degraded(health: &HealthCell, reason: &str) {
+    let health = health.read();
+    assert!(health.is_degraded() && health.reasons.iter().any(|text| text.contains(reason)), "{health:?}");
+}
+
+#[track_caller]
+fn assert_healthy(health: &HealthCell) {
+    assert_eq!(health.read().reasons, [""; 0]);
+}
+
+struct CountsRuns(Journal);
+
+#[async_trait::async_trait]
+impl einmal::TxHandler<Inbox> for CountsRuns {
+    async fn handle(&self, _: Context, _: &mut Vec<String>) -> Result<einmal::Reply, Failure> {
+        self.0.note("run");
+        Ok(einmal::Reply::bytes("done"))
+    }
+}
+
+fn inbox_worker(clock: &ManualClock, inbox: &Inbox, journal: &Journal) -> Running {
+    let idempotent =
+        Idempotent::in_tx(inbox.clone(), CountsRuns(journal.clone()), settings(clock, &Letters::default()));
+    run(Worker::new(&idempotent.unwrap(), config(Lanes::Partition)).unwrap())
+}
+
+#[tokio::test]
+async fn hanging_dead_letter_is_reported_while_other_lanes_make_progress() {
+    let mut bench = Bench::new(Lanes::Partition, Mode::Enforce);
+    bench.letters.hang(true);
+    bench.doors.close("slow");
+    bench.push_to(0, "rejects");
+    bench.push_to(1, "slow");
+    pass(&bench.clock, MINUTE).await;
+    assert_degraded(bench.running.worker.health(), "a dead letter has not been confirmed");
+}
+
+#[tokio::test]
+async fn running_handler_and_scheduled_wait_count_as_progress() {
+    for id in ["slow", "waits"] {
+        let mut bench = Bench::new(Lanes::Partition, Mode::Enforce);
+        bench.doors.close("slow");
+        bench.push(id);
+        bench.push("behind");
+        for _ in 0..110 {
+            pass(&bench.clock, SECOND).await;
+            assert_healthy(bench.running.worker.health());
+        }
+    }
+}
+
+#[tokio::test]
+async fn store_call_with_a_long_timeout_is_reported_before_it_fails() {
+    let (clock, journal) = (ManualClock::new(), Journal::default());
+    let store = store(&clock);
+    let settings = settings(&clock, &Letters::default()).policy(policy().lease(60 * MINUTE).build().unwrap());
+    let mut running = start(store.clone(), gated(&journal, &Doors::default()), settings, config(Lanes::None));
+    store.faults().at(Method::ClaimMany, 1, Fault::HangBefore);
+    let handle = running.hand.push(delivery(0, "a"));
+    pass(&clock, MINUTE).await;
+    assert_degraded(running.worker.health(), "the store has not responded");
+    store.faults().release();
+    pass(&clock, SECOND).await;
+    assert_eq!(handle.fate(), Fate::Settled);
+    assert_healthy(running.worker.health());
+}
+
+#[tokio::test]
+async fn wait_for_a_transaction_does_not_count_as_a_running_handler() {
+    let (clock, journal) = (ManualClock::new(), Journal::default());
+    let inbox = Inbox::new(&clock);
+    inbox.doors.close("begin");
+    let mut running = inbox_worker(&clock, &inbox, &journal);
+    running.hand.push(delivery(0, "a"));
+    pass(&clock, MINUTE).await;
+    assert_degraded(running.worker.health(), "waiting for a database transaction");
+    inbox.doors.open("begin");
+    pass(&clock, SECOND).await;
+    assert_healthy(running.worker.health());
+}
+
+#[tokio::test]
+async fn retries_that_count_no_attempt_back_off_and_are_reported() {
+    for (commit, reason) in
+        [(Commit::Conflict, "keeps conflicting"), (Commit::ErrorBefore, "without an attempt being counted")]
+    {
+        let (clock, journal) = (ManualClock::new(), Journal::default());
+        let inbox = Inbox::new(&clock);
+        inbox.plan(&[commit; 10_000]);
+        let mut running = inbox_worker(&clock, &inbox, &journal);
+        let handle = running.hand.push(delivery(0, "a"));
+        run_for(&clock, MINUTE).await;
+        assert_degraded(running.worker.health(), reason);
+        let before = journal.count("run");
+        run_for(&clock, 2 * MINUTE).await;
+        assert!(journal.count("run") - before < 60, "{commit:?}: {} runs", journal.count("run") - before);
+
+        inbox.plan.lock().unwrap().clear();
+        assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+        pass(&clock, SECOND).await;
+        assert_healthy(running.worker.health());
+    }
+}
+
+#[tokio::test]
+async fn handler_that_keeps_failing_in_observe_mode_is_reported() {
+    let mut bench = Bench::new(Lanes::None, Mode::Observe);
+    bench.push("fails");
+    pass(&bench.clock, 10 * SECOND).await;
+    assert_degraded(bench.running.worker.health(), "the mode is not `Enforce`");
+}
+
+#[tokio::test]
+async fn failing_purge_is_counted_and_reported_until_it_works_again() {
+    let recorder = DebuggingRecorder::new();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let (clock, journal) = (ManualClock::new(), Journal::default());
+    let store = outbox::store(&clock);
+    (1..=10).for_each(|nth| store.faults().at(Method::PurgeExpired, nth, Fault::ErrorBefore));
+    let running = start(
+        store,
+        gated(&journal, &Doors::default()),
+        settings(&clock, &Letters::default()),
+        config(Lanes::None),
+    );
+    let value = |name: &str| {
+        let mut metrics = recorder.snapshotter().snapshot().into_vec().into_iter();
+        metrics.find(|(key, ..)| key.key().name() == name).map(|(.., value)| value)
+    };
+    pass(&clock, 10 * SECOND).await;
+    assert_degraded(running.worker.health(), "expired records can't be purged");
+    assert_eq!(value(einmal::names::HEALTH_ISSUE), Some(DebugValue::Gauge(1.0.into())));
+    assert!(matches!(value(einmal::names::PURGE_ERRORS), Some(DebugValue::Counter(_))));
+    pass(&clock, 2 * SECOND).await;
+    assert_healthy(running.worker.health());
+    assert_eq!(value(einmal::names::HEALTH_ISSUE), Some(DebugValue::Gauge(0.0.into())));
+}
+
+#[tokio::test]
+async fn store_that_will_be_full_within_hours_warns_ahead() {
+    let (day, many) = (24 * 60 * MINUTE, 1_000_000);
+    // One new ID a second. With a retention of ten minutes, the store never holds more than 600.
+    let cases = [
+        (5000, many, day, true),
+        (many, 5000, day, true),
+        (many, many, day, false),
+        (5000, many, 10 * MINUTE, false),
+    ];
+    for (max_keys, max_keys_per_scope, retention, warns) in cases {
+        let (clock, journal) = (ManualClock::new(), Journal::default());
+        let store = MemoryStore::new(
+            MemoryConfig { max_keys, max_keys_per_scope, ..MemoryConfig::default() },
+            clock.shared(),
+        );
+        let settings =
+            settings(&clock, &Letters::default()).policy(policy().retention(retention).build().unwrap());
+        let mut running = start(store, gated(&journal, &Doors::default()), settings, config(Lanes::None));
+        for number in 0..90 {
+            running.hand.push(delivery(number, &number.to_string()));
+            pass(&clock, SECOND).await;
+        }
+        if warns {
+            assert_degraded(running.worker.health(), "the store will be full in about 8");
+            run_for(&clock, 10 * MINUTE).await;
+        }
+        assert_healthy(running.worker.health());
+    }
+}
+
+#[tokio::test]
+async fn outbox_without_a_relay_degrades_its_worker_until_a_relay_starts() {
+    let (clock, journal) = (ManualClock::new(), Journal::default());
+    let store = outbox::store(&clock);
+    outbox::send(&store, &clock, [outbox::message("a-1")]).await;
+    let running = start(
+        store.clone(),
+        gated(&journal, &Doors::default()),
+        outbox::sending(&clock),
+        config(Lanes::None),
+    );
+    pass(&clock, MINUTE).await;
+    assert_degraded(running.worker.health(), "no relay is running");
+    let _relay = Relaying::to(&store, &clock, &Scripted::new(&clock));
+    pass(&clock, 10 * SECOND).await;
+    assert_healthy(running.worker.health());
+}
+
+#[tokio::test]
+async fn relay_reports_a_message_that_is_postponed_again_and_again() {
+    let clock = ManualClock::new();
+    let (store, destination) = (outbox::store(&clock), Scripted::new(&clock));
+    destination.answers(|_| Err(Undelivered::postponed("429 Too Many Requests")));
+    outbox::send(&store, &clock, [outbox::message("a-1")]).await;
+    let relaying = Relaying::to(&store, &clock, &destination);
+    run_for(&clock, MINUTE).await;
+    assert_degraded(relaying.relay.health(), "429 Too Many Requests");
+    destination.answers(|_| Ok(()));
+    outbox::run_until(&clock, async || destination.count() == 1).await;
+    run_for(&clock, 3 * SECOND).await;
+    assert_healthy(relaying.relay.health());
+}
+
+#[tokio::test]
+async fn relay_reports_leases_that_are_too_short_for_a_delivery() {
+    let clock = ManualClock::new();
+    let (store, mut destination) = (outbox::store(&clock), Scripted::new(&clock));
+    destination.policy.time_limit = SECOND;
+    outbox::send(&store, &clock, [outbox::message("a-1")]).await;
+    // Every response takes 4 s, and a lease lasts 3 s.
+    store.faults().seeded(0, 1.0, &[Fault::ReplyLost]);
+    let relaying = Relaying::to(&store, &clock, &destination);
+    for _ in 0..15 {
+        pass(&clock, 4 * SECOND).await;
+        store.faults().release();
+    }
+    settle_down().await;
+    assert_degraded(relaying.relay.health(), "raise `time_limit`");
+    store.faults().clear();
+    run_for(&clock, 10 * SECOND).await;
+    assert_eq!(destination.count(), 1);
+    assert_healthy(relaying.relay.health());
+}
+
+/// Its health can be shared with a worker that goes on.
+#[tokio::test]
+async fn stopped_relay_leaves_no_health_issue_behind() {
+    let clock = ManualClock::new();
+    let (store, destination) = (outbox::store(&clock), Scripted::new(&clock));
+    destination.answers(|_| Err(Undelivered::down("connection refused")));
+    outbox::send(&store, &clock, [outbox::message("a-1")]).await;
+    let relaying = Relaying::to(&store, &clock, &destination);
+    run_for(&clock, 5 * SECOND).await;
+    assert_degraded(relaying.relay.health(), "connection refused");
+    store.faults().down(true);
+    run_for(&clock, 5 * SECOND).await;
+    assert!(!relaying.relay.health().read().ready);
+    relaying.shutdown.cancel();
+    drive(&clock, relaying.task).await.unwrap().unwrap();
+    assert_healthy(relaying.relay.health());
+}
+
+#[tokio::test]
+async fn idle_job_worker_is_ready_again_after_a_store_outage() {
+    let (clock, journal) = (ManualClock::new(), Journal::default());
+    let store: FaultyStore<MemoryStore> = outbox::store(&clock);
+    let jobs = Jobs::builder(store.clone(), "q").clock(clock.shared()).build().unwrap();
+    let working =
+        Working::of(jobs.worker().build(store.clone(), gated(&journal, &Doors::default())).unwrap());
+    pass(&clock, 2 * SECOND).await;
+    // The worker is woken for a job that is not due yet, and its read of the queue fails.
+    let _ = jobs.enqueue(Job::new("later", "later").after(60 * MINUTE)).await.unwrap();
+    store.faults().down(true);
+    pass(&clock, 5 * SECOND).await;
+    assert!(!working.worker.health().read().ready);
+    store.faults().down(false);
+    pass(&clock, 5 * SECOND).await;
+    assert_healthy(working.worker.health());
+}
