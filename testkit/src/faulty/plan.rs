@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// A method of [`DedupStore`](einmal::DedupStore). Calls of its queue count as `SettleMany` where they change entries, and
 /// else as `Get`, as do `list_records` and `store_time`.
@@ -52,23 +52,13 @@ impl Fault {
 ///
 /// What was planned [at](Faults::at) a call comes first, then being [down](Faults::down), whole or
 /// [in part](Faults::settles_down), then [chance](Faults::seeded).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Faults {
     plan: Arc<Mutex<Plan>>,
-    /// How many calls hang, and how often they were released. Sent by everything that changes it.
-    hanging: watch::Sender<Hanging>,
-}
-
-impl Default for Faults {
-    fn default() -> Self {
-        Self { plan: Arc::default(), hanging: watch::Sender::new(Hanging::default()) }
-    }
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-struct Hanging {
-    calls: usize,
-    releases: u64,
+    /// How many calls hang.
+    hanging: watch::Sender<usize>,
+    /// Not a `watch`, which wakes its receivers in a random order: a seeded run must be reproducible.
+    released: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
@@ -126,19 +116,19 @@ impl Faults {
 
     /// Lets every call that hangs now go on.
     pub fn release(&self) {
-        self.hanging.send_modify(|hanging| hanging.releases += 1);
+        self.released.notify_waiters();
     }
 
     /// How many calls hang now.
     #[must_use]
     pub fn hanging(&self) -> usize {
-        self.hanging.borrow().calls
+        *self.hanging.borrow()
     }
 
     /// Waits until at least `count` calls hang.
     pub async fn wait_hanging(&self, count: usize) {
         // It ends in an error only when the sender is gone, and `self` holds it.
-        let _ = self.hanging.subscribe().wait_for(|hanging| hanging.calls >= count).await;
+        let _ = self.hanging.subscribe().wait_for(|hanging| *hanging >= count).await;
     }
 
     /// How many calls of `method` there were, failed ones included.
@@ -174,20 +164,16 @@ impl Faults {
 
     /// Ends at the next release.
     pub(super) async fn hang(&self) {
-        struct Hung<'a>(&'a watch::Sender<Hanging>);
+        struct Hung<'a>(&'a watch::Sender<usize>);
         impl Drop for Hung<'_> {
             fn drop(&mut self) {
-                self.0.send_modify(|hanging| hanging.calls -= 1);
+                self.0.send_modify(|hanging| *hanging -= 1);
             }
         }
-        let mut releases = self.hanging.subscribe();
-        let mut before = 0;
-        self.hanging.send_modify(|hanging| {
-            hanging.calls += 1;
-            before = hanging.releases;
-        });
+        let released = self.released.notified();
+        self.hanging.send_modify(|hanging| *hanging += 1);
         let _hung = Hung(&self.hanging);
-        let _ = releases.wait_for(|hanging| hanging.releases > before).await;
+        released.await;
     }
 
     fn lock(&self) -> MutexGuard<'_, Plan> {

@@ -1,0 +1,243 @@
+//! A partitioned log with a consumer group. Each partition reaches its owner through a source from the test kit.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use einmal::worker::{Ack, Incoming, Lanes, Source};
+use einmal::{Delivery, Position};
+use einmal_testkit::{Fate, Hand, HandAck, Handle, hand_source};
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use crate::process::Process;
+use crate::world::{SECOND, World};
+use crate::{FAULT_PHASE, checks};
+
+pub(crate) const PARTITIONS: usize = 3;
+/// A graceful revocation waits this long for deliveries in flight.
+const REVOKE_LIMIT: Duration = Duration::from_secs(10);
+
+/// How the handler treats a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Behaviour {
+    Succeeds,
+    IsSlow,
+    FailsSometimes,
+    AlwaysFails,
+    IsRejected,
+}
+
+/// One operation. Its ID is its index in `Broker::messages`, and the log can contain it several times.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Message {
+    pub(crate) partition: usize,
+    key: usize,
+    pub(crate) behaviour: Behaviour,
+}
+
+impl Message {
+    /// Messages with the same value are processed in order.
+    pub(crate) const fn lane(&self, lanes: Lanes) -> Option<usize> {
+        match lanes {
+            Lanes::Partition => Some(self.partition),
+            Lanes::Key => Some(self.partition + PARTITIONS * self.key),
+            Lanes::None => None,
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Broker {
+    pub(crate) messages: Vec<Message>,
+    pub(crate) partitions: [Partition; PARTITIONS],
+}
+
+#[derive(Default)]
+pub(crate) struct Partition {
+    /// The message ID at each offset.
+    pub(crate) log: Vec<usize>,
+    pub(crate) settled: BTreeSet<usize>,
+    owner: Option<Owner>,
+    is_rebalancing: bool,
+}
+
+impl Partition {
+    pub(crate) fn first_unsettled(&self) -> usize {
+        (0..).find(|offset| !self.settled.contains(offset)).unwrap()
+    }
+}
+
+struct Owner {
+    process: Arc<Process>,
+    hand: Hand,
+    handles: Vec<Handle>,
+}
+
+impl Owner {
+    fn has_pending(&self) -> bool {
+        self.handles.iter().any(|handle| handle.fate() == Fate::Pending)
+    }
+}
+
+/// How a partition leaves its owner.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Revocation {
+    Graceful,
+    /// The last commits are lost, and the old owner finds out only after this time.
+    Lost(Duration),
+}
+
+pub(crate) type Inlet = mpsc::Sender<Incoming<CheckedAck>>;
+
+/// Checks the store at the moment of each acknowledgement.
+pub(crate) struct CheckedAck {
+    ack: HandAck,
+    world: Arc<World>,
+    process: Arc<Process>,
+    partition: usize,
+    offset: usize,
+}
+
+impl Ack for CheckedAck {
+    fn settle(self) {
+        let Self { ack, world, process, partition, offset } = self;
+        let id = world.broker.lock().unwrap().partitions[partition].log[offset];
+        world.log(format_args!("{process} settles m{id} at {partition}/{offset}"));
+        checks::on_settle(&world, id);
+        process.made_progress(&world);
+        world.broker.lock().unwrap().partitions[partition].settled.insert(offset);
+        ack.settle();
+    }
+}
+
+impl Broker {
+    fn deliver(&mut self, partition: usize, offset: usize) {
+        let Partition { log, owner, .. } = &mut self.partitions[partition];
+        let (id, Some(owner)) = (log[offset], owner) else { return };
+        let position = Position::in_log("topic", partition as i32, offset as i64);
+        let delivery = Delivery::new(position, Some(id.to_string().into()))
+            .with_key(Some(Bytes::from(self.messages[id].key.to_string())))
+            .with_headers(vec![("message-id".into(), Some(format!("m{id}").into()))]);
+        owner.handles.push(owner.hand.push(delivery));
+    }
+
+    /// Whether `process` owns a partition with unsettled deliveries.
+    pub(crate) fn has_work_for(&self, process: &Arc<Process>) -> bool {
+        let mut owners = self.partitions.iter().filter_map(|partition| partition.owner.as_ref());
+        owners.any(|owner| Arc::ptr_eq(&owner.process, process) && owner.has_pending())
+    }
+}
+
+/// Appends bursts of messages, a fifth of them duplicates, until the fault phase ends.
+pub(crate) async fn produce(world: &Arc<World>) {
+    while world.now() < FAULT_PHASE {
+        for _ in 0..world.pick(1..10) {
+            let mut broker = world.broker.lock().unwrap();
+            let count = broker.messages.len();
+            let id = if count > 0 && world.chance(20) {
+                world.pick(count.saturating_sub(10)..count)
+            } else {
+                let behaviour = match world.pick(0..100) {
+                    0..70 => Behaviour::Succeeds,
+                    70..78 => Behaviour::IsSlow,
+                    78..90 => Behaviour::FailsSometimes,
+                    90..94 => Behaviour::AlwaysFails,
+                    _ => Behaviour::IsRejected,
+                };
+                let message =
+                    Message { partition: world.pick(0..PARTITIONS), key: world.pick(0..2), behaviour };
+                broker.messages.push(message);
+                count
+            };
+            let partition = broker.messages[id].partition;
+            broker.partitions[partition].log.push(id);
+            let offset = broker.partitions[partition].log.len() - 1;
+            broker.deliver(partition, offset);
+        }
+        sleep(world.millis(1..25_000)).await;
+    }
+}
+
+/// Gives every partition without an owner to a running worker, starting at its committed offset.
+pub(crate) fn assign_free_partitions(world: &Arc<World>) {
+    let members: Vec<_> =
+        world.live_processes().into_iter().filter_map(|process| Some((process.inlet()?, process))).collect();
+    let mut broker = world.broker.lock().unwrap();
+    for number in 0..PARTITIONS {
+        let partition = &mut broker.partitions[number];
+        if partition.owner.is_some() || partition.is_rebalancing || members.is_empty() {
+            continue;
+        }
+        let (inlet, process) = members[world.pick(0..members.len())].clone();
+        let (committed, end, (hand, mut source)) =
+            (partition.first_unsettled(), partition.log.len(), hand_source());
+        world.log(format_args!("{process} is assigned partition {number} at offset {committed}"));
+        partition.settled.retain(|offset| *offset < committed);
+        partition.owner = Some(Owner { process: Arc::clone(&process), hand, handles: Vec::new() });
+        (committed..end).for_each(|offset| broker.deliver(number, offset));
+        let world = Arc::clone(world);
+        tokio::spawn(async move {
+            while let Some(Incoming { delivery, assignment, ack }) = source.next().await {
+                let (world, process) = (Arc::clone(&world), Arc::clone(&process));
+                let offset = delivery.position().offset().unwrap().try_into().unwrap();
+                let (ack, closing) = (
+                    CheckedAck { ack, world, process, partition: number, offset },
+                    assignment.closing.clone(),
+                );
+                closing.run_until_cancelled(inlet.send(Incoming { delivery, assignment, ack })).await;
+            }
+        });
+    }
+}
+
+pub(crate) async fn rebalance(world: &Arc<World>, number: usize, revocation: Revocation) {
+    let update =
+        |change: &dyn Fn(&mut Partition)| change(&mut world.broker.lock().unwrap().partitions[number]);
+    let Some(owner) = world.broker.lock().unwrap().partitions[number].owner.take() else { return };
+    world.log(format_args!("{} loses partition {number}: {revocation:?}", owner.process));
+    match revocation {
+        Revocation::Graceful => {
+            update(&|partition| partition.is_rebalancing = true);
+            owner.hand.close();
+            world.wait_until(REVOKE_LIMIT, || !owner.has_pending()).await;
+            owner.hand.lose();
+            sleep(world.millis(0..3000)).await;
+            update(&|partition| partition.is_rebalancing = false);
+            assign_free_partitions(world);
+        }
+        Revocation::Lost(unnoticed_for) => {
+            update(&|partition| {
+                let committed = partition.first_unsettled().saturating_sub(world.pick(0..5));
+                partition.settled.retain(|offset| *offset < committed);
+            });
+            // A consumer learns of the loss before it is assigned the same partition again.
+            let is_own = || {
+                let broker = world.broker.lock().unwrap();
+                broker.partitions[number]
+                    .owner
+                    .as_ref()
+                    .is_some_and(|new| Arc::ptr_eq(&new.process, &owner.process))
+            };
+            assign_free_partitions(world);
+            world.wait_until(unnoticed_for, is_own).await;
+            owner.hand.lose();
+        }
+    }
+    sleep(SECOND).await;
+    if owner.handles.iter().any(|handle| handle.fate() == Fate::SettledTooLate) {
+        world
+            .violation(format!("{} settled a delivery of partition {number} after losing it", owner.process));
+    }
+}
+
+/// Frees the partitions of a worker that has ended.
+pub(crate) fn leave_group(world: &Arc<World>, process: &Arc<Process>) {
+    for partition in &mut world.broker.lock().unwrap().partitions {
+        if let Some(owner) = partition.owner.take_if(|owner| Arc::ptr_eq(&owner.process, process)) {
+            owner.hand.lose();
+        }
+    }
+    assign_free_partitions(world);
+}

@@ -1,0 +1,251 @@
+//! The rules that every run must meet.
+//!
+//! Safety:
+//! - A delivery is settled only after its outcome is durable, and a failed message has reached the dead-letter queue.
+//! - A process does not run a finished handler again, unless the store has refused its outcome.
+//! - The handlers of a lane run in order, and the lane's durable outcomes are a prefix of it.
+//! - The outbox delivers the messages of completed operations only, in order, and each under one ID.
+//! - The counters add up.
+//!
+//! Liveness:
+//! - After the faults end, all work completes and all health issues clear.
+//! - A worker or relay that has work and makes no progress for a minute reports a health issue.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use einmal::claim::{Claim, Phase};
+use einmal::worker::Summary;
+use einmal::{DedupKey, DedupStore, MessageId, Scope};
+use futures_util::FutureExt;
+
+use crate::process::{Process, SCOPE};
+use crate::world::{SECOND, World};
+
+const STALL_LIMIT: Duration = Duration::from_secs(60);
+/// A relay that stands by can't deliver until the previous relay's lease has ended.
+const RELAY_LEASE: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub(crate) struct History {
+    processes: usize,
+    /// Every claim that the store granted, as the message ID and the process that received it.
+    claims: Vec<(usize, Option<usize>)>,
+    /// For each process and message, the length of `claims` when the handler last started.
+    started: BTreeMap<(usize, usize), usize>,
+    /// For each process, the runs that finished, in order.
+    finished: BTreeMap<usize, Vec<FinishedRun>>,
+    dead_letters: BTreeSet<usize>,
+    /// The outbox ID under which each message was delivered.
+    delivered: BTreeMap<usize, String>,
+    last_outbox_progress: Duration,
+}
+
+struct FinishedRun {
+    id: usize,
+    /// The index of its claim in `History::claims`.
+    claim: usize,
+    /// Earlier runs in its lane whose outcomes were not durable yet, with their claims.
+    behind: Vec<(usize, usize)>,
+}
+
+impl History {
+    pub(crate) const fn next_process(&mut self) -> usize {
+        self.processes += 1;
+        self.processes
+    }
+
+    fn is_taken_over(&self, process: usize, id: usize, claim: usize) -> bool {
+        self.claims[claim..].iter().any(|(claimed, by)| *claimed == id && *by != Some(process))
+    }
+}
+
+pub(crate) fn id_in(payload: &[u8]) -> usize {
+    std::str::from_utf8(payload).unwrap().parse().unwrap()
+}
+
+/// The durable outcome of a message.
+fn outcome(world: &World, id: usize) -> Option<Phase> {
+    let key = DedupKey::new(Scope::new(SCOPE).unwrap(), MessageId::new(format!("m{id}")).unwrap());
+    let record = tokio::task::unconstrained(world.store.get(&key)).now_or_never().unwrap().unwrap();
+    record.map(|record| record.phase).filter(|phase| matches!(phase, Phase::Completed(_) | Phase::Failed(_)))
+}
+
+fn is_completed(world: &World, id: usize) -> bool {
+    matches!(outcome(world, id), Some(Phase::Completed(_)))
+}
+
+/// The messages ahead of `id` in its lane, the nearest first.
+fn predecessors(world: &World, id: usize) -> Vec<usize> {
+    let broker = world.broker.lock().unwrap();
+    let lane = |id: usize| broker.messages[id].lane(world.scenario.lanes);
+    (0..id).rev().filter(|earlier| lane(id).is_some() && lane(*earlier) == lane(id)).collect()
+}
+
+fn outbox_backlog(world: &World) -> u64 {
+    let counts =
+        tokio::task::unconstrained(world.store.queue().unwrap().look()).now_or_never().unwrap().unwrap();
+    counts.iter().filter(|counts| counts.queue.as_str() == "out").map(|counts| counts.waiting).sum()
+}
+
+pub(crate) fn on_claim(world: &World, process: Option<&Process>, claim: &Claim) {
+    let id = id_in(&claim.key.id().as_str().as_bytes()[1..]);
+    let by = process.map_or_else(|| "a delayed request".to_owned(), Process::to_string);
+    world.log(format_args!("{by} claims m{id}: {:?}, {:?}", claim.stage, claim.counters));
+    world.history.lock().unwrap().claims.push((id, process.map(|process| process.number)));
+}
+
+/// `batch` lists the messages that the same batch has already finished.
+pub(crate) fn on_handler_start(world: &World, process: &Process, id: usize, batch: &[usize]) {
+    world.log(format_args!("{process} runs m{id}"));
+    if outcome(world, id).is_some() {
+        world.violation(format!("{process} runs m{id}, whose outcome is durable"));
+    }
+    let mut history = world.history.lock().unwrap();
+    let finished = history.finished.get(&process.number).map_or(&[][..], Vec::as_slice);
+    if let Some(run) = finished.iter().rfind(|run| run.id == id) {
+        // The store refuses an outcome after a takeover, and with it the outcomes behind it in the lane.
+        let mut claims = run.behind.iter().copied().chain([(id, run.claim)]);
+        if !claims.any(|(id, claim)| history.is_taken_over(process.number, id, claim)) {
+            world.violation(format!("{process} runs m{id} again, although it had finished it"));
+        }
+    }
+    if let Some(&previous) = predecessors(world, id).first()
+        && outcome(world, previous).is_none()
+        && !batch.contains(&previous)
+        && !finished.iter().any(|run| run.id == previous)
+    {
+        world.violation(format!("{process} runs m{id} ahead of m{previous}"));
+    }
+    let claim = history.claims.iter().rposition(|claim| *claim == (id, Some(process.number))).unwrap();
+    history.started.insert((process.number, id), claim);
+}
+
+/// The handler has succeeded or has rejected the message.
+pub(crate) fn on_handler_finish(world: &World, process: &Process, id: usize) {
+    world.log(format_args!("{process} finishes m{id}"));
+    let mut history = world.history.lock().unwrap();
+    let claim_of = |id: usize| Some((id, *history.started.get(&(process.number, id))?));
+    let pending = predecessors(world, id).into_iter().take_while(|id| outcome(world, *id).is_none());
+    let run =
+        FinishedRun { id, claim: claim_of(id).unwrap().1, behind: pending.filter_map(claim_of).collect() };
+    history.finished.entry(process.number).or_default().push(run);
+}
+
+pub(crate) fn on_dead_letter(world: &World, id: usize) {
+    world.log(format_args!("m{id} is dead-lettered"));
+    world.history.lock().unwrap().dead_letters.insert(id);
+}
+
+pub(crate) fn on_settle(world: &World, id: usize) {
+    let history = world.history.lock().unwrap();
+    let is_safe = match outcome(world, id) {
+        Some(Phase::Completed(_)) => history.finished.values().flatten().any(|run| run.id == id),
+        Some(_) => history.dead_letters.contains(&id),
+        None => false,
+    };
+    if !is_safe {
+        world.violation(format!("m{id} is settled without a durable outcome or dead letter"));
+    }
+    if let Some(previous) = predecessors(world, id).first().filter(|id| outcome(world, **id).is_none()) {
+        world.violation(format!("the outcome of m{id} is durable ahead of m{previous}"));
+    }
+}
+
+pub(crate) fn on_outbox_delivery(world: &World, id: usize, outbox_id: String) {
+    world.log(format_args!("the destination receives the message of m{id}"));
+    let mut history = world.history.lock().unwrap();
+    history.last_outbox_progress = world.now();
+    if !is_completed(world, id) {
+        world.violation(format!("the message of m{id} is delivered without its outcome"));
+    }
+    if let Some(previous) = predecessors(world, id).into_iter().find(|id| is_completed(world, *id))
+        && !history.delivered.contains_key(&previous)
+    {
+        world.violation(format!("the message of m{id} is delivered ahead of that of m{previous}"));
+    }
+    if *history.delivered.entry(id).or_insert_with(|| outbox_id.clone()) != outbox_id {
+        world.violation(format!("the message of m{id} is delivered under two IDs"));
+    }
+}
+
+/// `in_flight` is the difference between the deliveries received and their final results.
+pub(crate) fn on_worker_end(world: &World, summary: &Summary) {
+    let results = summary.ran_ok + summary.ran_failed + summary.duplicate + summary.dead_lettered_without_run;
+    if summary.received != results + summary.unsettled {
+        world.violation(format!("the counters do not add up: {summary:?}"));
+    }
+}
+
+pub(crate) fn is_complete(world: &World) -> bool {
+    let is_settled = {
+        let broker = world.broker.lock().unwrap();
+        broker.partitions.iter().all(|partition| partition.first_unsettled() == partition.log.len())
+    };
+    is_settled && outbox_backlog(world) == 0
+}
+
+pub(crate) fn describe(world: &World) -> String {
+    let unsettled: Vec<_> = {
+        let broker = world.broker.lock().unwrap();
+        broker
+            .partitions
+            .iter()
+            .map(|partition| partition.log.get(partition.first_unsettled()).copied())
+            .collect()
+    };
+    let (backlog, issues) = (outbox_backlog(world), health_issues(world));
+    format!("first unsettled messages {unsettled:?}, {backlog} in the outbox, health issues {issues:?}")
+}
+
+pub(crate) fn health_issues(world: &World) -> Vec<String> {
+    let processes = world.live_processes();
+    processes.iter().flat_map(|process| [worker_issues(process), relay_issues(process)].concat()).collect()
+}
+
+fn worker_issues(process: &Process) -> Vec<String> {
+    process.state().worker.as_ref().map_or_else(Vec::new, |worker| worker.component.health().read().reasons)
+}
+
+fn relay_issues(process: &Process) -> Vec<String> {
+    process.state().relay.as_ref().map_or_else(Vec::new, |relay| relay.component.health().read().reasons)
+}
+
+pub(crate) fn at_end(world: &World) {
+    let count = world.broker.lock().unwrap().messages.len();
+    let history = world.history.lock().unwrap();
+    let is_lost = |id: &usize| {
+        world.scenario.has_outbox && is_completed(world, *id) && !history.delivered.contains_key(id)
+    };
+    (0..count)
+        .filter(is_lost)
+        .for_each(|id| world.violation(format!("the message of m{id} was never delivered")));
+    for process in world.live_processes() {
+        on_worker_end(world, &process.state().worker.as_ref().unwrap().component.summary());
+    }
+}
+
+/// Checks every second that no stall is silent. It never returns.
+pub(crate) async fn monitor(world: &World) {
+    loop {
+        tokio::time::sleep(SECOND).await;
+        let processes = world.live_processes();
+        for process in &processes {
+            let has_work = world.broker.lock().unwrap().has_work_for(process);
+            // A stall that was reported starts again when its issue clears, because recovery takes a moment.
+            if !has_work || process.state().running_handlers > 0 || !worker_issues(process).is_empty() {
+                process.made_progress(world);
+            } else if world.now() > process.state().last_progress + STALL_LIMIT && process.inlet().is_some() {
+                world.violation(format!("the worker of {process} is stalled without a health issue"));
+            }
+        }
+        let is_explained = processes.iter().any(|process| !relay_issues(process).is_empty())
+            || processes.iter().all(|process| process.state().relay.is_none());
+        let mut history = world.history.lock().unwrap();
+        if is_explained || outbox_backlog(world) == 0 {
+            history.last_outbox_progress = world.now();
+        } else if world.now() > history.last_outbox_progress + STALL_LIMIT + RELAY_LEASE {
+            world.violation("the outbox is stalled without a health issue in any relay".to_owned());
+        }
+    }
+}

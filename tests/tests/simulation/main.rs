@@ -1,0 +1,110 @@
+//! A seeded simulation of the real worker, flow and relay on Tokio's paused clock.
+//!
+//! Several simulated processes share one store and one consumer group. Store outages, lost responses, rebalances,
+//! shutdowns, crashes, and slow or failing handlers overlap at random. `checks` lists the rules that every run must meet.
+//!
+//! `EINMAL_SIM_SEED` runs one seed and prints its trace. `EINMAL_SIM_SECONDS` sets the real time for a series of seeds,
+//! which starts at that seed or at 0.
+//!
+//! This is a test program of its own, because the lock that isolates a suspect message is shared by the whole process.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    clippy::cast_possible_truncation,
+    reason = "a test reports a fault by failing"
+)]
+
+mod broker;
+mod checks;
+mod faults;
+mod process;
+mod store;
+mod world;
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use einmal::{Clock, SystemClock};
+use world::World;
+
+/// Faults and new messages arrive during this simulated time.
+const FAULT_PHASE: Duration = Duration::from_secs(240);
+/// After the last fault has ended, all work must be complete within this simulated time.
+const RECOVERY_LIMIT: Duration = Duration::from_secs(300);
+/// After that, every health issue must clear within this simulated time.
+const HEALTH_LIMIT: Duration = Duration::from_secs(30);
+
+struct Report {
+    trace: Vec<String>,
+    violations: Vec<String>,
+}
+
+fn simulate(seed: u64) -> Report {
+    // Two runs in different threads would meet at the isolation lock.
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+    let _running = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    runtime.block_on(async {
+        let world = World::new(seed);
+        (0..world.scenario.processes).for_each(|slot| process::start(&world, slot));
+        let run = async {
+            tokio::join!(broker::produce(&world), faults::inject(&world));
+            world.log("the faults have ended");
+            if !world.wait_until(RECOVERY_LIMIT, || checks::is_complete(&world)).await {
+                return world.violation(format!("the work is not complete: {}", checks::describe(&world)));
+            }
+            if !world.wait_until(HEALTH_LIMIT, || checks::health_issues(&world).is_empty()).await {
+                world.violation(format!("health issues did not clear: {:?}", checks::health_issues(&world)));
+            }
+            checks::at_end(&world);
+        };
+        tokio::select! {
+            biased;
+            () = run => {}
+            () = checks::monitor(&world) => {}
+        }
+        let report = world.report();
+        world.release();
+        report
+    })
+}
+
+fn variable(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(text.trim().parse().unwrap_or_else(|_| panic!("{name} must be a whole number, but is {text:?}")))
+}
+
+#[test]
+fn overlapping_faults_break_no_safety_or_liveness_rule() {
+    let (first, seconds) = (variable("EINMAL_SIM_SEED"), variable("EINMAL_SIM_SECONDS"));
+    let is_single = first.is_some() && seconds.is_none();
+    let (first, deadline) =
+        (first.unwrap_or(0), SystemClock.monotonic() + Duration::from_secs(seconds.unwrap_or(30)));
+    for seed in first.. {
+        let report =
+            std::panic::catch_unwind(|| simulate(seed)).unwrap_or_else(|_| panic!("seed {seed} panicked"));
+        if is_single {
+            println!("{}", report.trace.join("\n"));
+        }
+        assert!(
+            report.violations.is_empty(),
+            "seed {seed} fails; `cargo xtask simulate --seed {seed}` prints its trace:\n{}",
+            report.violations.join("\n")
+        );
+        if is_single || SystemClock.monotonic() >= deadline {
+            return println!("seeds {first} to {seed} passed");
+        }
+    }
+}
+
+#[test]
+fn same_seed_gives_the_same_trace() {
+    for seed in 0..10 {
+        let (first, second) = (simulate(seed).trace, simulate(seed).trace);
+        assert!(first.len() > 100, "seed {seed} did almost nothing: {first:#?}");
+        assert_eq!(first.iter().zip(&second).find(|(first, second)| first != second), None, "seed {seed}");
+    }
+}

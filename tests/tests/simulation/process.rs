@@ -1,0 +1,297 @@
+//! A simulated process: a real worker and relay, with a handler, a dead-letter queue and a destination that obey the faults.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use einmal::outbox::{self, Outbox};
+use einmal::relay::{Destination, Outgoing, Relay, Undelivered};
+use einmal::store::LocalState;
+use einmal::worker::{Worker, WorkerConfig};
+use einmal::{
+    Backoff, Context, DeadLetter, DeadLetterError, DeadLetters, Failure, Idempotent, Policy, Reply, Scope,
+    Settings,
+};
+use einmal_testkit::{Faults, FaultyStore};
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::broker::{self, Behaviour, Inlet};
+use crate::checks::{self, id_in};
+use crate::store::Connection;
+use crate::world::{SECOND, SimClock, World};
+
+pub(crate) const SCOPE: &str = "simulation";
+
+pub(crate) struct Process {
+    /// Unique within a run. A restarted process gets a new number.
+    pub(crate) number: usize,
+    pub(crate) faults: Faults,
+    clock: Arc<SimClock>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+pub(crate) struct State {
+    store: Option<FaultyStore<Connection>>,
+    pub(crate) worker: Option<Running<Worker>>,
+    pub(crate) relay: Option<Running<Relay>>,
+    inlet: Option<Inlet>,
+    pub(crate) running_handlers: usize,
+    pub(crate) last_progress: Duration,
+    /// The number of faults of each kind that currently affect its connection to the store.
+    pub(crate) store_down: u32,
+    pub(crate) writes_down: u32,
+    pub(crate) lossy_network: u32,
+}
+
+pub(crate) struct Running<T> {
+    pub(crate) component: Arc<T>,
+    shutdown: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+/// How a worker or relay ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stop {
+    Graceful,
+    /// Its future is dropped.
+    Abrupt,
+}
+
+impl<T> Running<T> {
+    async fn stop(self, world: &World, stop: Stop) -> Arc<T> {
+        match stop {
+            Stop::Graceful => self.shutdown.cancel(),
+            Stop::Abrupt => self.task.abort(),
+        }
+        match tokio::time::timeout(30 * SECOND, self.task).await {
+            Ok(Err(error)) if error.is_panic() => world.violation(format!("a component failed: {error}")),
+            Ok(_) => {}
+            Err(_) => world.violation("a graceful shutdown took longer than 30 s".to_owned()),
+        }
+        self.component
+    }
+}
+
+impl fmt::Display for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "p{}", self.number)
+    }
+}
+
+pub(crate) fn start(world: &Arc<World>, slot: usize) {
+    let number = world.history.lock().unwrap().next_process();
+    let process = Arc::new_cyclic(|process| {
+        let connection =
+            Connection { world: Arc::clone(world), process: process.clone(), local: LocalState::default() };
+        let store = FaultyStore::new(connection);
+        let (faults, state) = (store.faults(), State { store: Some(store), ..State::default() });
+        Process { number, faults, clock: world.process_clock(), state: Mutex::new(state) }
+    });
+    world.log(format_args!("{process} starts"));
+    world.processes().insert(slot, Arc::clone(&process));
+    process.start_components(world);
+}
+
+impl Process {
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap()
+    }
+
+    pub(crate) fn inlet(&self) -> Option<Inlet> {
+        self.state().inlet.clone()
+    }
+
+    pub(crate) fn has_lossy_network(&self) -> bool {
+        self.state().lossy_network > 0
+    }
+
+    pub(crate) fn is_dead(&self) -> bool {
+        self.clock.is_stopped()
+    }
+
+    pub(crate) fn made_progress(&self, world: &World) {
+        self.state().last_progress = world.now();
+    }
+
+    pub(crate) fn start_components(self: &Arc<Self>, world: &Arc<World>) {
+        let store = self.state().store.clone().unwrap();
+        let app = App { world: Arc::clone(world), process: Arc::clone(self) };
+        let (component, shutdown, (inlet, source)) =
+            (Arc::new(app.worker(store.clone())), CancellationToken::new(), mpsc::channel(1));
+        let (worker, stop) = (Arc::clone(&component), shutdown.clone());
+        let task = tokio::spawn(async move {
+            worker.run(source, stop).await.unwrap();
+        });
+        self.state().worker = Some(Running { component, shutdown, task });
+        self.state().inlet = Some(inlet);
+        self.made_progress(world);
+        if world.scenario.has_outbox {
+            let builder = Relay::builder(store).clock(self.clock.clone()).destination("out", app);
+            let (component, shutdown) = (Arc::new(builder.build().unwrap()), CancellationToken::new());
+            let (relay, stop) = (Arc::clone(&component), shutdown.clone());
+            let task = tokio::spawn(async move { drop(relay.run(stop).await.unwrap()) });
+            self.state().relay = Some(Running { component, shutdown, task });
+        }
+        broker::assign_free_partitions(world);
+    }
+
+    /// Stops the worker and the relay, and checks that the worker's counters add up.
+    pub(crate) async fn stop_components(self: &Arc<Self>, world: &Arc<World>, stop: Stop) {
+        let (worker, relay, _inlet) = {
+            let mut state = self.state();
+            (state.worker.take().unwrap(), state.relay.take(), state.inlet.take())
+        };
+        let stop_relay = async {
+            if let Some(relay) = relay {
+                relay.stop(world, stop).await;
+            }
+        };
+        let (worker, ()) = tokio::join!(worker.stop(world, stop), stop_relay);
+        // Aborted tasks drop their deliveries when the runtime next polls them.
+        sleep(Duration::from_millis(1)).await;
+        checks::on_worker_end(world, &worker.summary());
+        broker::leave_group(world, self);
+    }
+
+    /// After this call, nothing that the process's remaining tasks do reaches the store.
+    pub(crate) fn die(&self) {
+        self.clock.stop();
+        self.faults.down(true);
+    }
+
+    pub(crate) fn forget_components(&self) {
+        let state = &mut *self.state();
+        (state.store, state.worker, state.relay, state.inlet) = (None, None, None, None);
+    }
+}
+
+/// The user's code in a process.
+#[derive(Clone)]
+struct App {
+    world: Arc<World>,
+    process: Arc<Process>,
+}
+
+impl fmt::Debug for App {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "App({})", self.process)
+    }
+}
+
+struct HandlerRun<'a>(&'a App);
+
+impl Drop for HandlerRun<'_> {
+    fn drop(&mut self) {
+        self.0.process.state().running_handlers -= 1;
+        self.0.process.made_progress(&self.0.world);
+    }
+}
+
+impl App {
+    fn worker(&self, store: FaultyStore<Connection>) -> Worker {
+        let scenario = self.world.scenario;
+        let policy = Policy::builder()
+            .lease(scenario.lease)
+            .pipeline(scenario.pipeline)
+            .max_failures(3)
+            .backoff(Backoff { max: 4 * SECOND, ..Backoff::default() });
+        let mut settings = Settings::new(Scope::new(SCOPE).unwrap())
+            .policy(policy.build().unwrap())
+            .clock(self.process.clock.clone())
+            .dead_letters(self.clone());
+        if scenario.has_outbox {
+            settings = settings.outbox(Outbox::new(["out"]));
+        }
+        let (app, config) = (
+            self.clone(),
+            WorkerConfig { lanes: scenario.lanes, limits: scenario.limits, ..WorkerConfig::default() },
+        );
+        if scenario.has_batch_handler {
+            let handler = move |batch| app.clone().handle_batch(batch);
+            Worker::new(&Idempotent::batch(store, handler, settings).unwrap(), config).unwrap()
+        } else {
+            let handler = move |context| {
+                let handled = app.clone().handle_batch(vec![context]);
+                async move { handled.await?.remove(0) }
+            };
+            Worker::new(&Idempotent::new(store, handler, settings).unwrap(), config).unwrap()
+        }
+    }
+
+    /// Stops at the first failure, as a batch handler must to keep a lane's order.
+    async fn handle_batch(self, batch: Vec<Context>) -> Result<einmal::Answers, Failure> {
+        let Self { world, process } = &self;
+        process.state().running_handlers += 1;
+        let (_run, mut results, mut finished) = (HandlerRun(&self), Vec::new(), Vec::new());
+        for context in &batch {
+            let id = id_in(context.payload());
+            let message = world.broker.lock().unwrap().messages[id];
+            checks::on_handler_start(world, process, id, &finished);
+            sleep(world.millis(if message.behaviour == Behaviour::IsSlow { 1000..25_000 } else { 0..300 }))
+                .await;
+            let is_down = world.outages().handlers_fail > 0;
+            let result = match message.behaviour {
+                _ if is_down => Err(Failure::retry("a dependency is unavailable")),
+                Behaviour::AlwaysFails => Err(Failure::retry("it always fails")),
+                Behaviour::FailsSometimes if world.chance(50) => Err(Failure::retry("it fails sometimes")),
+                Behaviour::IsRejected => {
+                    finished.push(id);
+                    Err(Failure::reject("it is invalid"))
+                }
+                _ => {
+                    finished.push(id);
+                    if world.scenario.has_outbox {
+                        let order = message.lane(world.scenario.lanes).unwrap_or(id).to_string();
+                        context
+                            .send(outbox::Message::to("out").in_order_of(order).payload(id.to_string()))?;
+                    }
+                    Ok(Reply::bytes("done"))
+                }
+            };
+            results.push(result);
+            if results.last().is_some_and(Result::is_err) {
+                break;
+            }
+        }
+        finished.into_iter().for_each(|id| checks::on_handler_finish(world, process, id));
+        Ok(results)
+    }
+}
+
+#[async_trait]
+impl DeadLetters for App {
+    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
+        let world = &self.world;
+        sleep(world.millis(0..50)).await;
+        while world.outages().dead_letters_hang > 0 {
+            sleep(SECOND / 4).await;
+        }
+        if world.outages().dead_letters_fail > 0 {
+            return Err(DeadLetterError::new("the dead-letter queue is unavailable"));
+        }
+        checks::on_dead_letter(world, id_in(dead_letter.delivery.payload().unwrap()));
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Destination for App {
+    async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
+        let world = &self.world;
+        sleep(world.millis(0..50)).await;
+        let outages = *world.outages();
+        if outages.destination_fails > 0 {
+            return Err(Undelivered::down("connection refused"));
+        }
+        checks::on_outbox_delivery(world, id_in(message.payload().unwrap()), message.id().to_string());
+        if outages.confirmations_lost > 0 && world.chance(50) {
+            std::future::pending::<()>().await;
+        }
+        Ok(())
+    }
+}

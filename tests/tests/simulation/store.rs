@@ -1,0 +1,130 @@
+//! One process's connection to the shared store, with network latency and with requests that arrive very late.
+
+use std::fmt;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use einmal::claim::{
+    ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
+};
+use einmal::store::LocalState;
+use einmal::store::queue::QueueStore;
+use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError};
+use tokio::time::sleep;
+
+use crate::checks;
+use crate::process::Process;
+use crate::world::World;
+
+pub(crate) const LONGEST_DELAY: Duration = Duration::from_secs(50);
+
+type Result<T> = std::result::Result<T, StoreError>;
+
+#[derive(Clone)]
+pub(crate) struct Connection {
+    pub(crate) world: Arc<World>,
+    pub(crate) process: Weak<Process>,
+    pub(crate) local: LocalState,
+}
+
+impl fmt::Debug for Connection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Connection")
+    }
+}
+
+impl Connection {
+    async fn latency(&self) {
+        sleep(self.world.millis(0..15)).await;
+    }
+
+    /// Occasionally delays `request` beyond the caller's timeout while the network is faulty. The server still applies it.
+    async fn maybe_delay(&self, request: impl Future<Output = ()> + Send + 'static) {
+        if self.process.upgrade().is_some_and(|process| process.has_lossy_network()) && self.world.chance(5) {
+            let delay = self.world.millis(0..LONGEST_DELAY.as_millis() as usize);
+            tokio::spawn(async move {
+                sleep(delay).await;
+                request.await;
+            });
+            std::future::pending().await
+        }
+    }
+}
+
+/// `process` is `None` for a request whose sender no longer waits for the response.
+async fn claim(
+    world: &World,
+    process: Option<&Process>,
+    requests: Vec<ClaimRequest>,
+) -> Vec<Result<ClaimAnswer>> {
+    let responses = world.store.claim_many(requests).await;
+    for response in responses.iter().flatten() {
+        match response {
+            ClaimAnswer::Acquired(claim) => checks::on_claim(world, process, claim),
+            // The process waits for another process or for a back-off, as it should.
+            ClaimAnswer::InProgress { .. } | ClaimAnswer::NotYet { .. } => {
+                process.iter().for_each(|process| process.made_progress(world));
+            }
+            _ => {}
+        }
+    }
+    responses
+}
+
+#[async_trait]
+impl DedupStore for Connection {
+    fn capabilities(&self) -> Capabilities {
+        self.world.store.capabilities().shared(true)
+    }
+
+    fn local_state(&self) -> Option<&LocalState> {
+        Some(&self.local)
+    }
+
+    fn queue(&self) -> Option<&dyn QueueStore> {
+        self.world.store.queue()
+    }
+
+    async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer>> {
+        let (world, delayed) = (Arc::clone(&self.world), requests.clone());
+        self.maybe_delay(async move { drop(claim(&world, None, delayed).await) }).await;
+        self.latency().await;
+        let responses = claim(&self.world, self.process.upgrade().as_deref(), requests).await;
+        self.latency().await;
+        responses
+    }
+
+    async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer>> {
+        let (world, delayed) = (Arc::clone(&self.world), requests.clone());
+        self.maybe_delay(async move { drop(world.store.settle_many(delayed).await) }).await;
+        self.latency().await;
+        let responses = self.world.store.settle_many(requests).await;
+        self.latency().await;
+        responses
+    }
+
+    async fn get(&self, key: &DedupKey) -> Result<Option<Record>> {
+        self.world.store.get(key).await
+    }
+
+    async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer> {
+        self.world.store.forget(key).await
+    }
+
+    async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer> {
+        self.world.store.force(key, retention).await
+    }
+
+    async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>> {
+        self.world.store.expired_claims(limit).await
+    }
+
+    async fn purge_expired(&self, limit: usize) -> Result<Purged> {
+        self.world.store.purge_expired(limit).await
+    }
+
+    async fn stats(&self) -> Result<Stats> {
+        self.world.store.stats().await
+    }
+}

@@ -1,0 +1,196 @@
+//! The state that all parts of one simulation share: its scenario, its time, its random numbers and its trace.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use einmal::worker::{Lanes, Limits};
+use einmal::{Clock, MemoryConfig, MemoryStore, Timestamp};
+use futures_util::future::BoxFuture;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use tokio::time::{Instant, sleep};
+
+use crate::Report;
+use crate::broker::Broker;
+use crate::checks::History;
+use crate::process::Process;
+
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
+
+/// The settings that the seed chooses.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Scenario {
+    pub(crate) processes: usize,
+    pub(crate) lanes: Lanes,
+    pub(crate) limits: Limits,
+    pub(crate) pipeline: usize,
+    pub(crate) lease: Duration,
+    pub(crate) has_batch_handler: bool,
+    pub(crate) has_outbox: bool,
+}
+
+/// The number of faults that currently affect each dependency of the processes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Outages {
+    pub(crate) handlers_fail: u32,
+    pub(crate) dead_letters_fail: u32,
+    pub(crate) dead_letters_hang: u32,
+    pub(crate) destination_fails: u32,
+    pub(crate) confirmations_lost: u32,
+}
+
+pub(crate) struct World {
+    pub(crate) scenario: Scenario,
+    /// The store's server, which no fault changes.
+    pub(crate) store: MemoryStore,
+    outages: Mutex<Outages>,
+    pub(crate) broker: Mutex<Broker>,
+    pub(crate) history: Mutex<History>,
+    /// The live process in each slot.
+    processes: Mutex<BTreeMap<usize, Arc<Process>>>,
+    clock: Arc<SimClock>,
+    trace: Mutex<Vec<String>>,
+    violations: Mutex<BTreeSet<String>>,
+}
+
+impl World {
+    pub(crate) fn new(seed: u64) -> Arc<Self> {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut one_of = |values: &[usize]| values[random.random_range(0..values.len())];
+        let scenario = Scenario {
+            processes: one_of(&[1, 2, 2, 3]),
+            lanes: [Lanes::Partition, Lanes::Key, Lanes::None][one_of(&[0, 1, 2])],
+            limits: Limits {
+                deliveries: one_of(&[8, 1024]),
+                handlers: one_of(&[2, 64]),
+                ..Limits::default()
+            },
+            pipeline: one_of(&[1, 4, 64]),
+            lease: SECOND * one_of(&[10, 30, 30]) as u32,
+            has_batch_handler: one_of(&[0, 0, 1]) == 1,
+            has_outbox: one_of(&[0, 1]) == 1,
+        };
+        let clock = Arc::new(SimClock {
+            start: Instant::now(),
+            random: Arc::new(Mutex::new(random)),
+            is_stopped: AtomicBool::new(false),
+        });
+        Arc::new(Self {
+            scenario,
+            store: MemoryStore::new(MemoryConfig::default(), clock.clone()),
+            outages: Mutex::default(),
+            broker: Mutex::default(),
+            history: Mutex::default(),
+            processes: Mutex::default(),
+            clock,
+            trace: Mutex::new(vec![format!("{scenario:?}")]),
+            violations: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn now(&self) -> Duration {
+        self.clock.monotonic()
+    }
+
+    /// A clock for one process, which stops when that process dies.
+    pub(crate) fn process_clock(&self) -> Arc<SimClock> {
+        let (start, random) = (self.clock.start, Arc::clone(&self.clock.random));
+        Arc::new(SimClock { start, random, is_stopped: AtomicBool::new(false) })
+    }
+
+    pub(crate) fn pick(&self, range: Range<usize>) -> usize {
+        self.clock.random.lock().unwrap().random_range(range)
+    }
+
+    pub(crate) fn chance(&self, percent: usize) -> bool {
+        self.pick(0..100) < percent
+    }
+
+    pub(crate) fn millis(&self, range: Range<usize>) -> Duration {
+        Duration::from_millis(self.pick(range) as u64)
+    }
+
+    pub(crate) fn outages(&self) -> MutexGuard<'_, Outages> {
+        self.outages.lock().unwrap()
+    }
+
+    pub(crate) fn processes(&self) -> MutexGuard<'_, BTreeMap<usize, Arc<Process>>> {
+        self.processes.lock().unwrap()
+    }
+
+    pub(crate) fn live_processes(&self) -> Vec<Arc<Process>> {
+        self.processes().values().cloned().collect()
+    }
+
+    /// Returns whether `condition` became true within `limit`.
+    pub(crate) async fn wait_until(&self, limit: Duration, condition: impl Fn() -> bool) -> bool {
+        let deadline = self.now() + limit;
+        while !condition() && self.now() < deadline {
+            sleep(SECOND / 4).await;
+        }
+        condition()
+    }
+
+    pub(crate) fn log(&self, event: impl Display) {
+        self.trace.lock().unwrap().push(format!("{:8.3} {event}", self.now().as_secs_f64()));
+    }
+
+    pub(crate) fn violation(&self, problem: String) {
+        self.log(format_args!("VIOLATION: {problem}"));
+        self.violations.lock().unwrap().insert(problem);
+    }
+
+    pub(crate) fn report(&self) -> Report {
+        let violations = self.violations.lock().unwrap().iter().cloned().collect();
+        Report { trace: self.trace.lock().unwrap().clone(), violations }
+    }
+
+    /// Breaks the reference cycles through the processes, so that a long series of seeds does not leak memory.
+    pub(crate) fn release(&self) {
+        let (broker, processes) = (std::mem::take(&mut *self.broker.lock().unwrap()), self.live_processes());
+        self.processes().clear();
+        processes.iter().for_each(|process| process.forget_components());
+        drop(broker);
+    }
+}
+
+/// Tokio's paused clock, with jitter from the seed.
+#[derive(Debug)]
+pub(crate) struct SimClock {
+    start: Instant,
+    random: Arc<Mutex<StdRng>>,
+    is_stopped: AtomicBool,
+}
+
+impl SimClock {
+    /// No sleep that starts after this call ever ends, which halts the background tasks of a dead process.
+    pub(crate) fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.is_stopped.load(Ordering::Relaxed)
+    }
+}
+
+impl Clock for SimClock {
+    fn wall(&self) -> Timestamp {
+        einmal_testkit::START.after(self.monotonic())
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.start.elapsed()
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        if self.is_stopped() { Box::pin(std::future::pending()) } else { Box::pin(sleep(duration)) }
+    }
+
+    fn jitter(&self) -> f64 {
+        self.random.lock().unwrap().random()
+    }
+}
