@@ -1,9 +1,10 @@
 //! The beginning of a handler's transaction.
 //!
 //! Where the next handler is about to start, or waits for a connection, its `BEGIN` goes with the `COMMIT` before it. That
-//! saves one round trip in three. Should nobody come, the open transaction holds no lock, and the server ends it after a lease.
+//! saves one round trip in three. Should nobody come, the open transaction holds no lock, and the server ends it eventually.
 //!
 //! A `BEGIN` is always answered before its handler starts. Had it failed unseen, the handler's writes would commit by themselves.
+//! So the transaction is open before the handler's first statement, but the timeouts that end it are paused until then.
 
 use std::time::Duration;
 
@@ -12,6 +13,8 @@ use scopeguard::ScopeGuard;
 use tokio::time::Instant;
 
 use crate::error::Trouble;
+use crate::pool::Connections;
+use crate::server::ServerInfo;
 use crate::session::Object;
 use crate::store::Inner;
 
@@ -31,18 +34,70 @@ pub(crate) struct TimeLimits {
     /// Before either of them: those are charged, and a lock that another holds is not this message's fault. A
     /// `lock_timeout` of the user's stays.
     pub(crate) lock: u128,
+    /// Replaces `idle` until the first statement, while the transaction holds no lock. It outlasts the handler.
+    pub(crate) paused_idle: u128,
 }
 
 impl TimeLimits {
     pub(crate) fn of(claim: &Claim, max_run: Duration) -> Self {
         let idle = claim.rules.lease.as_millis().clamp(1, MOST_MILLIS);
         let run = max_run.max(LEAST_RUN).as_millis();
-        Self { idle, statement: idle.min(run), lock: (idle - idle / 10).min(run / 2) }
+        let paused_idle = (idle + run).min(MOST_MILLIS);
+        Self { idle, statement: idle.min(run), lock: (idle - idle / 10).min(run / 2), paused_idle }
+    }
+
+    /// Keeps the stricter timeouts of the user.
+    pub(crate) fn within(self, user: &ServerInfo) -> Self {
+        let stricter = |ours: u128, users: Option<u128>| users.map_or(ours, |users| users.min(ours));
+        let before_statement_timeout = user.statement_timeout.map(|millis| millis - millis / 10);
+        Self {
+            idle: stricter(self.idle, user.idle_timeout),
+            statement: stricter(self.statement, user.statement_timeout),
+            lock: user.lock_timeout.unwrap_or_else(|| stricter(self.lock, before_statement_timeout)),
+            paused_idle: self.paused_idle,
+        }
+    }
+
+    /// The statements that set the limits for `scope`, with the timeouts that end a transaction paused.
+    fn set_paused(self, scope: &str, user: &ServerInfo) -> String {
+        let Self { statement, lock, paused_idle, .. } = self;
+        let transaction = user.transaction_timeout.map(|_| format!("; SET {scope} transaction_timeout = 0"));
+        format!(
+            "SET {scope} idle_in_transaction_session_timeout = {paused_idle}; SET {scope} statement_timeout = {statement}; \
+             SET {scope} lock_timeout = {lock}{}",
+            transaction.unwrap_or_default()
+        )
+    }
+
+    /// The statements that start the paused timeouts.
+    pub(crate) fn resume(self, user: &ServerInfo) -> String {
+        let transaction =
+            user.transaction_timeout.map(|millis| format!("; SET LOCAL transaction_timeout = {millis}"));
+        format!(
+            "SET LOCAL idle_in_transaction_session_timeout = {}{}",
+            self.idle,
+            transaction.unwrap_or_default()
+        )
     }
 }
 
-const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE";
-pub(crate) const COMMIT_AND_BEGIN: &str = "COMMIT; BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE";
+/// Never `READ WRITE`, which would override the setting that fences off an old primary.
+const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
+pub(crate) const COMMIT_AND_BEGIN: &str = "COMMIT; BEGIN ISOLATION LEVEL READ COMMITTED";
+
+/// Warns if handlers' transactions get a weaker isolation level than the user's other transactions.
+pub(crate) async fn warn_of_lower_isolation(connections: &Connections) {
+    // Handlers report it if they get no connection, and this store may have none that need one.
+    let Ok(client) = connections.for_handler().await else { return };
+    let default = Object::take(client).server.default_isolation;
+    if matches!(default.as_str(), "repeatable read" | "serializable") {
+        tracing::warn!(
+            "default_transaction_isolation is {default}, but a handler's `PostgresTx` runs at READ COMMITTED, because \
+             lease renewals update the row that its commit updates: in such handlers, lock the rows that you read and \
+             then write, with SELECT … FOR UPDATE"
+        );
+    }
+}
 
 /// A transaction that is begun ahead of its handler.
 pub(crate) struct Ahead {
@@ -73,27 +128,27 @@ pub(crate) async fn begin(
 ) -> Result<Object, Trouble> {
     let (connections, asked_at) = (&store.connections, Instant::now());
     let mut client = if new { connections.new_for_handler().await } else { connections.for_handler().await }?;
+    let limits = limits.within(&client.server);
     let has_limits = client.time_limits.replace(limits) == Some(limits);
     let end = match client.ahead.take() {
         Some(ahead) if has_limits && ahead.fits(claim, asked_at) => return Ok(client),
         Some(_) => "ROLLBACK; ",
         None => "",
     };
-    let set = |is_local: bool| {
-        let (TimeLimits { idle, statement, lock }, of) = (limits, if is_local { "LOCAL" } else { "SESSION" });
-        format!(
-            "SET {of} idle_in_transaction_session_timeout = {idle}; SET {of} statement_timeout = {statement};
-            SELECT set_config('lock_timeout', '{lock}', {is_local}) WHERE current_setting('lock_timeout') = '0'"
-        )
-    };
+    let set = |scope| limits.set_paused(scope, &client.server);
     let sql = match (store.keeps_sessions(), has_limits) {
         (true, true) => format!("{end}{BEGIN}"),
-        (true, false) => format!("{end}BEGIN; RESET lock_timeout; {}; {COMMIT_AND_BEGIN}", set(false)),
-        (false, _) => format!("{BEGIN}; {}", set(true)),
+        (true, false) => format!("{end}BEGIN; {}; {COMMIT_AND_BEGIN}", set("SESSION")),
+        (false, _) => format!("{BEGIN}; {}", set("LOCAL")),
     };
     // As to a server that takes no writes since a failover, or where nobody waits for its answer any more: the next
     // one must not get it.
     let client = scopeguard::guard(client, |client| drop(Object::take(client)));
-    connections.execute_on(&client, &sql).await?;
+    if !connections.begin_on(&client, &sql).await? {
+        connections.reconnect_all();
+        return Err(Trouble::unavailable(
+            "PostgreSQL has become read-only, as the old primary does in a switchover, so the store reconnects",
+        ));
+    }
     Ok(ScopeGuard::into_inner(client))
 }

@@ -2,15 +2,19 @@
 //!
 //! It fails where a claim is not held any more, so the `COMMIT` can follow without waiting for its answer. It fails by a
 //! cast, for plain SQL can't raise an error, and a new function would need a migration.
+//!
+//! It also fails if the server was made read-only since the transaction began. PostgreSQL would let that transaction
+//! commit, but in a switchover the new primary may never receive it.
 
 use bytes::Bytes;
 use einmal::claim::state::{self, Change};
 use einmal::claim::{Claim, Refusal, SettleAnswer, SettleRequest, Standing, Verb};
-use einmal::{StoreError, TransactionalStore, TxAnswer};
+use einmal::{StoreError, StoreErrorKind, TransactionalStore, TxAnswer};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
 use crate::config::Names;
+use crate::durability::{LEVEL, keep_level};
 use crate::pool::Param;
 use crate::record::{STARTED, TOO_LONG, limit, micros, number};
 use crate::settle::{Arguments, kept};
@@ -20,10 +24,11 @@ use crate::store::{Inner, PostgresStore};
 pub(crate) const NOT_HELD: SqlState = SqlState::INVALID_TEXT_REPRESENTATION;
 const WORDS: &str = "'einmal: the claim is not held any more, and its transaction is rolled back: '";
 
+const IS_PRIMARY: &str = "(current_setting('default_transaction_read_only') = 'off')";
+
 /// For any requests.
-const MANY: &str =
-    "SELECT (@WORDS || s.answer)::boolean FROM @@settle($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12) s
-    WHERE s.answer >= 9 OR NOT s.changed";
+const MANY: &str = "SELECT CASE WHEN s.answer >= 9 OR NOT s.changed OR NOT @IS_PRIMARY THEN (@WORDS || s.answer)::boolean END
+    FROM @@settle($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12) s";
 
 /// For one completion, and the start of the next handler, at little more than half of the function's cost.
 ///
@@ -35,9 +40,9 @@ const FEW: &str = "INSERT INTO @@records AS t VALUES @ROWS ON CONFLICT (key) DO 
     ended_fence = coalesce(excluded.ended_fence, t.ended_fence), ended_by = coalesce(excluded.ended_by, t.ended_by),
     ended_token = coalesce(excluded.ended_token, t.ended_token)
 WHERE CASE WHEN t.token = coalesce(excluded.token, excluded.ended_token) AND t.fence = excluded.fence
-        AND t.generation = excluded.generation AND t.state = 0 AND t.expires_at > @@now()
+        AND t.generation = excluded.generation AND t.state = 0 AND t.expires_at > @@now() AND @IS_PRIMARY
     THEN true ELSE (@WORDS || t.state)::boolean END
-RETURNING set_config('synchronous_commit', 'on', CASE WHEN t.first_at >= 0 THEN true ELSE (@WORDS || t.first_at)::boolean END)";
+RETURNING set_config('synchronous_commit', @LEVEL, CASE WHEN t.first_at >= 0 THEN true ELSE (@WORDS || t.first_at)::boolean END)";
 const COMPLETED: &str =
     "($1, $2, -1, @@now() + $5, 0, @@now(), $2, 0, 0, 0, $6, 4, $7, 2, $3, NULL, $4, NULL, $8)";
 const NEXT: &str = "($9, $10, -1, @@now() + $5, 0, @@now() + $13, NULL, 0, 0, 0, 0, 0, $14, NULL, $11, $12, NULL, NULL, NULL)";
@@ -52,9 +57,15 @@ pub(crate) struct Commits {
 impl Commits {
     pub(crate) fn new(names: &Names) -> Self {
         let sql = |sql: &str, rows: &[&str]| {
-            names.write_into(&sql.replace("@WORDS", WORDS).replace("@ROWS", &rows.join(", ")))
+            let sql =
+                sql.replace("@WORDS", WORDS).replace("@IS_PRIMARY", IS_PRIMARY).replace("@LEVEL", LEVEL);
+            names.write_into(&sql.replace("@ROWS", &rows.join(", ")))
         };
-        Self { many: sql(MANY, &[]), one: sql(FEW, &[COMPLETED]), one_and_next: sql(FEW, &[COMPLETED, NEXT]) }
+        Self {
+            many: keep_level(&sql(MANY, &[])),
+            one: sql(FEW, &[COMPLETED]),
+            one_and_next: sql(FEW, &[COMPLETED, NEXT]),
+        }
     }
 }
 
@@ -97,8 +108,8 @@ impl Owner {
 }
 
 impl Statement {
-    pub(crate) fn of(store: &Inner, requests: Vec<SettleRequest>) -> Self {
-        Self::of_few(store, &requests).unwrap_or_else(|| Self::Many(arguments(store, requests)))
+    pub(crate) fn of(store: &Inner, requests: &[SettleRequest]) -> Self {
+        Self::of_few(store, requests).unwrap_or_else(|| Self::Many(arguments(store, requests)))
     }
 
     fn of_few(store: &Inner, requests: &[SettleRequest]) -> Option<Self> {
@@ -145,9 +156,29 @@ impl Statement {
 }
 
 /// By their keys, as renewals lock them.
-pub(crate) fn arguments(store: &Inner, mut requests: Vec<SettleRequest>) -> Arguments {
-    requests.sort_by_cached_key(|request| request.claim.key.encode());
-    Arguments::of(store, &requests)
+pub(crate) fn arguments(store: &Inner, requests: &[SettleRequest]) -> Arguments {
+    let mut sorted: Vec<_> = requests.iter().collect();
+    sorted.sort_by_cached_key(|request| request.claim.key.encode());
+    Arguments::of(store, sorted)
+}
+
+/// Call this when a transaction has refused `requests`. It fails if the store would accept all of them, because then the
+/// transaction ran on another server than the claims, and running the handler again there would never succeed.
+pub(crate) async fn confirm_refusal(
+    store: &PostgresStore,
+    requests: &[SettleRequest],
+) -> Result<(), StoreError> {
+    for SettleRequest { claim, verb, .. } in requests {
+        let Some((record, now)) = store.read(&claim.key).await? else { return Ok(()) };
+        if let (Change::Keep, _) = state::settle(Some(&record), claim, verb, now, store.inner.bounds.value) {
+            return Ok(());
+        }
+    }
+    let Some(first) = requests.first() else { return Ok(()) };
+    store.inner.connections.reconnect_all();
+    let problem = "the handler's transaction was rolled back, because its server is read-only or lacks a claim that the \
+        store holds: it is probably no longer the primary, so the store reconnects";
+    Err(StoreError::new(StoreErrorKind::Unavailable, problem).with_key(&first.claim.key))
 }
 
 /// One commit is a batch of one. Where nothing was written, the record in `store` says why.

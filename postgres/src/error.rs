@@ -1,8 +1,9 @@
 //! What an error of the server means: to the store, and to a handler's transaction.
 
+use std::error::Error;
 use std::io;
 
-use einmal::{StoreError, StoreErrorKind};
+use einmal::{ErrorChain, StoreError, StoreErrorKind};
 
 /// A call that failed.
 #[derive(Debug)]
@@ -150,7 +151,7 @@ pub fn store_error(error: &tokio_postgres::Error) -> StoreError {
 }
 
 fn is_unreachable(error: &tokio_postgres::Error) -> bool {
-    let io = std::error::Error::source(error).and_then(|source| source.downcast_ref::<io::Error>());
+    let io = error.source().and_then(|source| source.downcast_ref::<io::Error>());
     // That kind is a value that can't be sent, as a text with a zero in it.
     error.is_closed() || io.is_some_and(|io| io.kind() != io::ErrorKind::InvalidInput)
 }
@@ -160,7 +161,7 @@ fn words(error: &tokio_postgres::Error) -> String {
     let Some(db) = error.as_db_error() else {
         let who =
             if is_unreachable(error) { "PostgreSQL can't be reached" } else { "PostgreSQL's client says" };
-        let said = chain(error);
+        let said = error_chain(error);
         let remedy = match () {
             () if said.contains("UnknownIssuer") => "; name the server's root certificate by `sslrootcert`",
             () if said.contains("not valid for name") => {
@@ -174,10 +175,18 @@ fn words(error: &tokio_postgres::Error) -> String {
     words_of_server(db.code().code(), db.message())
 }
 
+pub(crate) const IDLE_REMEDY: &str = "set a longer lease, or make slow calls before the first statement (with sqlx or \
+    a custom `TxPool`, the time before the first statement counts too)";
+
 pub(crate) fn words_of_server(state: &str, message: &str) -> String {
     let remedy = match state {
-        "25P03" => "; call others before the first statement, or have a longer lease",
-        "25P04" => "; call others before the first statement, or raise the server's transaction_timeout",
+        "25P03" => &format!(
+            "; unless a stricter idle_in_transaction_session_timeout of your own ended it, {IDLE_REMEDY}"
+        ),
+        "25P04" => {
+            "; raise the server's transaction_timeout, or make slow calls before the first statement (with sqlx or a \
+             custom `TxPool`, the time before the first statement counts too)"
+        }
         "08P01" if message.contains("startup parameter") => {
             "; behind a pooler add `pgbouncer=true` to the address"
         }
@@ -201,14 +210,8 @@ fn without_quotes(message: &str) -> String {
     }
 }
 
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut words = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        words = format!("{words}: {cause}");
-        next = cause.source();
-    }
-    words
+pub(crate) fn error_chain(error: &dyn Error) -> String {
+    ErrorChain::new(error).to_string()
 }
 
 #[cfg(test)]

@@ -1,7 +1,9 @@
 //! The inbox for handlers that write with another client, on connections of the user's own pool.
 
+mod begin;
 #[cfg(feature = "diesel-async")]
 pub(crate) mod diesel;
+mod errors;
 mod pool;
 #[cfg(any(feature = "sqlx-0_8", feature = "sqlx-0_9"))]
 mod sqlx;
@@ -24,52 +26,54 @@ use einmal::{
     TxAnswer,
 };
 
+use self::begin::{IS_WRITABLE, READ_ONLY, StaleStatements};
+use self::errors::explain;
 use crate::begin::TimeLimits;
 use crate::commit;
-use crate::error::{Blame, blame_of_state, is_contended};
+use crate::durability::keep_level;
+use crate::error::is_contended;
 use crate::queue::attach::Attach;
 use crate::queue::{PoolCheck, remedy};
 use crate::schema::QUEUE_VERSION;
-use crate::store::{PostgresStore, odd};
+use crate::store::PostgresStore;
 
 pub use pool::{ClientError, TxPool};
-
-/// No row where the transaction takes no writes, as on a primary that has become a standby.
-const LIMITS: &str = "SELECT set_config('idle_in_transaction_session_timeout', $1, true), set_config('statement_timeout', $2, true),
-    CASE current_setting('lock_timeout') WHEN '0' THEN set_config('lock_timeout', $3, true) END,
-    set_config('einmal.tx', 'open', true)
-WHERE current_setting('transaction_read_only') = 'off'";
-const READ_ONLY: &str =
-    "the pool's transactions are read-only: look at its server, and its default_transaction_read_only";
 
 /// Fails where the transaction has ended behind the handler's back: sqlx rolls all of it back when a nested `begin` fails or
 /// is cancelled. The outcome would be committed without its effect.
 const IS_OPEN: &str = "current_setting(CASE current_setting('einmal.tx', true) WHEN 'open' THEN 'einmal.tx'
     ELSE 'einmal.the_transaction_ended_in_its_handler' END) = 'open'";
 
-/// A row for each request that is applied.
+/// A row for each request that is applied, and none if the server was made read-only since the transaction began.
 const SETTLE: &str = "SELECT 1 FROM @@settle(
     $1::text::bytea[], $2::text::bytea[], $3::text::int8[], $4::text::int8[], $5::text::int2[], $6::text::int8[],
     $7::text::bytea[], $8::text::bool[], $9::text::int8[], $10::text::int8[], $11::text::int8[], $12::text::int4[]
-) s WHERE s.answer < 9 AND s.changed";
-
-/// Tells a database from all others, and from its standbys.
-const DATABASE: &str = "concat(current_database(), ' ', extract(epoch FROM pg_postmaster_start_time()))";
+) s WHERE s.answer < 9 AND s.changed
+    AND current_setting('default_transaction_read_only') IN ('off', current_setting('einmal.default_read_only', true))";
 
 /// A [`PostgresStore`] whose handlers get their transactions from a pool of yours. Claims and renewals keep the store's own
 /// connections.
 ///
 /// Handlers pass their client's errors on with `?`. They are judged, and time is limited, as in a
-/// [`PostgresTx`](crate::PostgresTx).
+/// [`PostgresTx`](crate::PostgresTx). With sqlx, the idle timeout already runs before the handler's first statement.
+///
+/// A connection that is read-only, leads to another server than the store, or keeps stale prepared statements is closed,
+/// so that the pool replaces it.
 pub struct Inbox<P> {
     store: PostgresStore,
     pool: Arc<P>,
     settle: Arc<str>,
+    stale: Arc<StaleStatements>,
 }
 
 impl<P> Clone for Inbox<P> {
     fn clone(&self) -> Self {
-        Self { store: self.store.clone(), pool: Arc::clone(&self.pool), settle: Arc::clone(&self.settle) }
+        Self {
+            store: self.store.clone(),
+            pool: Arc::clone(&self.pool),
+            settle: Arc::clone(&self.settle),
+            stale: Arc::clone(&self.stale),
+        }
     }
 }
 
@@ -91,13 +95,14 @@ impl<P: TxPool> Inbox<P> {
         if store.inner.connections.of_store() < 2 {
             return wrong("store_connections must be at least 2 beside a pool of your own");
         }
-        let database = store.row(&format!("SELECT {DATABASE}"), &[]).await?.try_get(0).map_err(|_| odd())?;
+        let server = store.inner.connections.identify_server().await.map_err(|trouble| trouble.error)?;
         let mut inbox = Self {
-            settle: store.inner.names.write_into(&format!("{SETTLE} AND {IS_OPEN}")).into(),
+            settle: keep_level(&store.inner.names.write_into(&format!("{SETTLE} AND {IS_OPEN}"))).into(),
             store,
             pool: Arc::new(pool),
+            stale: Arc::default(),
         };
-        let (mut tx, same) = inbox.begin_with(format!("SELECT 1 WHERE {DATABASE} = $1"), [database]).await?;
+        let (mut tx, same) = inbox.begin_with(begin::is_server(), vec![server]).await?;
         if same != 1 {
             return wrong(
                 "the pool leads to another database than the store: effects and outcomes must be in one",
@@ -109,14 +114,12 @@ impl<P: TxPool> Inbox<P> {
                 "the pool's isolation must be READ COMMITTED: else no handler that outlives a renewal of its lease could commit",
             );
         }
-        if let Ok(0) =
-            P::execute(&mut tx, "SELECT 1 WHERE current_setting('transaction_read_only') = 'off'", &[]).await
-        {
+        if let Ok(0) = P::execute(&mut tx, IS_WRITABLE, &[]).await {
             return wrong(READ_ONLY);
         }
         let write = inbox.store.inner.names.write_into("UPDATE @@records SET state = state WHERE false");
         if let Err(error) = P::execute(&mut tx, &write, &[]).await {
-            let (error, schema) = (P::explain(&error), &inbox.store.inner.names.schema);
+            let (error, schema) = (explain::<P>(&error), &inbox.store.inner.names.schema);
             return wrong(&format!(
                 "the pool's role needs USAGE of the schema {schema:?}, and SELECT and UPDATE of its records: {error}"
             ));
@@ -131,7 +134,7 @@ impl<P: TxPool> Inbox<P> {
 
     /// Whether the pool's role can use the queue.
     async fn check_queue(self) -> Result<(), StoreError> {
-        let (mut tx, _) = self.begin_with("SELECT".to_owned(), []).await?;
+        let (mut tx, _) = self.begin_with("SELECT".to_owned(), Vec::new()).await?;
         let check =
             self.store.inner.names.write_into(&format!("SELECT 1 FROM @@queue_check({QUEUE_VERSION})"));
         self.of_queue(&mut tx, &check, &[]).await.map(drop)
@@ -140,7 +143,7 @@ impl<P: TxPool> Inbox<P> {
     /// A statement of the queue.
     async fn of_queue(&self, tx: &mut P::Tx, sql: &str, params: &[String]) -> Result<u64, StoreError> {
         P::execute(tx, sql, params).await.map_err(|error| {
-            let error = P::explain(&error);
+            let error = explain::<P>(&error);
             match if let ClientError::Server { state, .. } = &error { remedy(state) } else { None } {
                 Some(remedy) => StoreError::new(StoreErrorKind::Misuse, format!("{error}; {remedy}")),
                 None => self.error(None, &error),
@@ -148,62 +151,27 @@ impl<P: TxPool> Inbox<P> {
         })
     }
 
-    /// Begins with a statement. Whatever fails here, no message is to blame.
-    async fn begin_with<const N: usize>(
-        &self,
-        sql: String,
-        params: [String; N],
-    ) -> Result<(P::Tx, u64), StoreError> {
-        let (pool, timeout) = (Arc::clone(&self.pool), self.store.inner.connections.timeout);
-        // On a task of its own: cut off in their `BEGIN`, clients put a connection back with its transaction open.
-        let begun = tokio::spawn(async move {
-            let mut tx = pool.begin().await?;
-            P::execute(&mut tx, &sql, &params).await.map(|rows| (tx, rows))
-        });
-        let why = match tokio::time::timeout(timeout, begun).await {
-            Ok(Ok(Ok(begun))) => return Ok(begun),
-            Ok(Ok(Err(error))) => P::explain(&error).to_string(),
-            Ok(Err(ended)) => ended.to_string(),
-            Err(_) => format!("no connection within {timeout:?}; the server is away, or the pool too small"),
-        };
-        Err(StoreError::new(StoreErrorKind::Unavailable, format!("the pool began no transaction: {why}")))
-    }
-
-    /// What can be either's fault is the message's when it comes again.
-    fn error(&self, key: Option<&DedupKey>, error: &ClientError) -> StoreError {
-        let blame = match error {
-            ClientError::Server { state, .. } => blame_of_state(state),
-            ClientError::Connection(_) => Blame::Unclear,
-            ClientError::Other(_) => Blame::Message,
-        };
-        let doubts = &self.store.inner.doubts;
-        let is_charged = match (blame, key) {
-            (Blame::Unclear, Some(key)) => !doubts.add(key),
-            _ => blame == Blame::Message,
-        };
-        StoreError::new(
-            if is_charged { StoreErrorKind::Misuse } else { StoreErrorKind::Unavailable },
-            error.to_string(),
-        )
-    }
-
-    /// Commits if `sql` gives so many `rows`.
+    /// Runs `sql`, and commits if it selects a row for each of `requests`, or one row if there are none.
     async fn commit_after(
         &self,
         mut tx: P::Tx,
-        key: Option<&DedupKey>,
+        requests: &[SettleRequest],
         sql: &str,
         params: &[String],
-        rows: usize,
     ) -> Result<bool, StoreError> {
+        let key = requests.first().map(|first| &first.claim.key);
         let committed = match P::execute(&mut tx, sql, params).await {
-            Ok(given) if given == rows as u64 => P::commit(tx).await.map(|()| true),
-            other => other.map(|_| false),
+            Ok(rows) if rows == requests.len().max(1) as u64 => P::commit(tx).await.map(|()| true),
+            Ok(_) => {
+                drop(tx);
+                return commit::confirm_refusal(&self.store, requests).await.map(|()| false);
+            }
+            Err(error) => Err(error),
         };
         if let (Ok(true), Some(key)) = (&committed, key) {
             self.store.inner.doubts.remove(key);
         }
-        committed.or_else(|error| match P::explain(&error) {
+        committed.or_else(|error| match explain::<P>(&error) {
             ClientError::Server { state, .. } if is_contended(&state) => Ok(false),
             error => Err(self.error(key, &error)),
         })
@@ -219,14 +187,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     async fn begin_for(&self, claim: &Claim, max_run: Duration) -> Result<P::Tx, StoreError> {
-        let TimeLimits { idle, statement, lock } = TimeLimits::of(claim, max_run);
-        match self
-            .begin_with(LIMITS.to_owned(), [idle, statement, lock].map(|millis| millis.to_string()))
-            .await?
-        {
-            (_, 0) => Err(StoreError::new(StoreErrorKind::Unavailable, READ_ONLY)),
-            (tx, _) => Ok(tx),
-        }
+        self.begin_for_handler(TimeLimits::of(claim, max_run), claim.counters.failures > 0).await
     }
 
     async fn commit(&self, tx: P::Tx, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {
@@ -235,7 +196,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
 
     async fn commit_alone(&self, tx: P::Tx) -> Result<bool, StoreError> {
         // The server takes a COMMIT after a statement that failed, and rolls back: this asks for an error.
-        self.commit_after(tx, None, &format!("SELECT 1 WHERE {IS_OPEN}"), &[], 1).await
+        self.commit_after(tx, &[], &format!("SELECT 1 WHERE {IS_OPEN}"), &[]).await
     }
 
     /// `tx` can also be one that you have begun on the same pool, and commit yourself.
@@ -258,14 +219,21 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     async fn commit_many(&self, tx: P::Tx, requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
-        let (count, first) = (requests.len(), requests.first().map(|first| first.claim.key.clone()));
-        let params = commit::arguments(&self.store.inner, requests).texts();
-        self.commit_after(tx, first.as_ref(), &self.settle, &params, count).await
+        if requests.is_empty() {
+            return self.commit_alone(tx).await;
+        }
+        let params = commit::arguments(&self.store.inner, &requests).texts();
+        self.commit_after(tx, &requests, &self.settle, &params).await
     }
 
     async fn savepoint(&self, tx: &mut P::Tx, number: usize) -> Result<(), StoreError> {
         let made = P::execute(tx, &format!("SAVEPOINT einmal_{number}"), &[]).await;
-        made.map(drop).map_err(|error| self.error(None, &P::explain(&error)))
+        made.map_err(|error| self.error(None, &explain::<P>(&error)))?;
+        // Only the first handler of a shared transaction starts without locks.
+        if number == 0 {
+            begin::pause_timeouts::<P>(tx);
+        }
+        Ok(())
     }
 
     async fn roll_back_to_savepoint(&self, tx: &mut P::Tx, number: usize) -> bool {
@@ -273,9 +241,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     fn handler_error(&self, claim: &Claim, error: &(dyn Error + 'static)) -> Option<StoreError> {
-        let error = std::iter::successors(Some(error), |&error| error.source())
-            .find_map(|error| error.downcast_ref())?;
-        Some(self.error(Some(&claim.key), &P::explain(error)))
+        self.classify_handler_error(&claim.key, error)
     }
 }
 

@@ -55,11 +55,11 @@
 //!
 //! # What holds
 //! - Time is the server's: no clock of a worker matters.
-//! - Outcomes are committed with `synchronous_commit = on`, whatever the server's default is, and so are claims unless
+//! - Outcomes are committed with `synchronous_commit = on`, or `remote_apply` if you have set that. So are claims, unless
 //!   [`PostgresConfigBuilder::durable_claims`] is off. A claim waits at most 100 ms for another transaction, and then
 //!   says that the key is in progress.
 //! - No handler can take the connections that claims and renewals go over.
-//! - After a failover the pool finds the server that takes writes, if the address names all of them.
+//! - After a failover or switchover the pool finds the server that takes writes, if the address names all of them.
 //! - Through PgBouncer in its mode `transaction`: see [`PostgresConfigBuilder::pooler`].
 //!
 //! # What to keep in mind
@@ -83,6 +83,7 @@ mod claim;
 mod commit;
 mod config;
 mod doubt;
+mod durability;
 mod error;
 mod gather;
 mod inbox;
@@ -92,6 +93,8 @@ mod queue;
 mod record;
 mod room;
 mod schema;
+mod sequences;
+mod server;
 mod session;
 mod settle;
 mod store;

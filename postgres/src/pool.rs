@@ -10,13 +10,17 @@ use std::time::Duration;
 
 use deadpool::Runtime;
 use deadpool::managed::{self, PoolError, QueueMode, TimeoutType};
+use einmal::worker::HealthCell;
 use futures_util::FutureExt;
 use futures_util::future::{join, try_join};
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Row, Statement};
+use tokio_postgres::{Row, SimpleQueryMessage, Statement};
 
 use crate::config::PostgresConfig;
-use crate::error::{Cause, Trouble, trouble};
+use crate::error::{Cause, Trouble, error_chain, trouble};
+use crate::sequences::{self, Sequences};
+use crate::server::{CurrentServer, IDENTITY};
 use crate::session::{Login, Manager, Object};
 
 type Pool = managed::Pool<Manager>;
@@ -27,10 +31,10 @@ pub(crate) type Param<'a> = (&'a (dyn ToSql + Sync), Type);
 /// How longer than the server a client waits for an answer: then the server is not there.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// What the statements of `alone` rely on, as the functions say it for themselves. It comes behind the address's own, for
-/// with another `synchronous_commit` an outcome would be answered that a crash can take back.
-const OF_STORE: &str = "-c synchronous_commit=on -c lock_timeout=100 -c plan_cache_mode=force_generic_plan \
-     -c enable_seqscan=off -c jit=off";
+/// The settings that the statements of `alone` rely on; the functions set theirs themselves. They override the options of
+/// the address. `einmal.store` makes a new session pin its `synchronous_commit`.
+const OF_STORE: &str = "-c einmal.store=on -c default_transaction_isolation=read\\ committed -c lock_timeout=100 \
+     -c plan_cache_mode=force_generic_plan -c enable_seqscan=off -c jit=off";
 
 #[derive(Clone)]
 pub(crate) struct Connections {
@@ -39,6 +43,9 @@ pub(crate) struct Connections {
     handlers: Pool,
     pub(crate) timeout: Duration,
     pub(crate) pooler: bool,
+    pub(crate) current_server: CurrentServer,
+    /// `None` until the schema is known to exist.
+    pub(crate) sequences: Option<Arc<Sequences>>,
 }
 
 impl std::fmt::Debug for Connections {
@@ -51,19 +58,22 @@ impl std::fmt::Debug for Connections {
 impl Connections {
     /// Connects to nothing yet.
     pub(crate) fn new(config: &PostgresConfig) -> Result<Self, Trouble> {
-        let login = Login { password: config.password.clone(), has_worked: Arc::default() };
-        let pool = |size, always: &str| {
-            let mut server = config.server.clone();
-            if !config.pooler {
-                // The address's own come last, and count.
-                let own = server.get_options().unwrap_or_default().to_owned();
-                let ours = format!("-c statement_timeout={}", config.timeout.as_millis());
-                server.options(format!(
-                    "{ours} -c default_transaction_isolation=read\\ committed {own} {always}"
-                ));
-            }
+        let current_server = CurrentServer::default();
+        let login = Login {
+            password: config.password.clone(),
+            has_worked: Arc::default(),
+            current_server: current_server.clone(),
+        };
+        // Handlers' connections get no options of ours, which would hide the user's own settings.
+        let mut of_store = config.server.clone();
+        if !config.pooler {
+            // Later options override earlier ones.
+            let own = config.server.get_options().unwrap_or_default();
+            of_store.options(format!("-c statement_timeout={} {own} {OF_STORE}", config.timeout.as_millis()));
+        }
+        let pool = |size, server| {
             let manager = crate::tls::manager(server, config, login.clone())
-                .map_err(|error| Trouble::unavailable(error.to_string()))?;
+                .map_err(|error| Trouble::unavailable(error_chain(&error)))?;
             Pool::builder(manager)
                 .max_size(size)
                 .runtime(Runtime::Tokio1)
@@ -75,15 +85,33 @@ impl Connections {
                 .map_err(|error| Trouble::unavailable(format!("no pool of connections: {error}")))
         };
         Ok(Self {
-            store: pool(config.store_connections, OF_STORE)?,
-            handlers: pool(config.tx_connections, "")?,
+            store: pool(config.store_connections, of_store)?,
+            handlers: pool(config.tx_connections, config.server.clone())?,
             timeout: config.timeout,
             pooler: config.pooler,
+            current_server,
+            sequences: None,
         })
     }
 
+    /// Checks the sequences now, and from now on whenever a connection leads to another server.
+    pub(crate) async fn watch_sequences(
+        &mut self,
+        config: &PostgresConfig,
+        health: HealthCell,
+    ) -> Result<(), Trouble> {
+        let sequences = Arc::new(Sequences::new(config, self.current_server.clone(), health));
+        drop(Arc::clone(&sequences).check(self.for_store().await?, sequences::MAX_DURATION).await?);
+        self.sequences = Some(sequences);
+        Ok(())
+    }
+
     pub(crate) async fn for_store(&self) -> Result<Object, Trouble> {
-        self.store.get().await.map_err(|error| lacking(error, "store_connections"))
+        let client = self.store.get().await.map_err(|error| lacking(error, "store_connections"))?;
+        match self.sequences.as_ref().filter(|sequences| sequences.is_check_due(&client)) {
+            Some(sequences) => Box::pin(Arc::clone(sequences).check(client, self.timeout + GRACE)).await,
+            None => Ok(client),
+        }
     }
 
     pub(crate) async fn for_handler(&self) -> Result<Object, Trouble> {
@@ -98,17 +126,34 @@ impl Connections {
         Ok(client)
     }
 
-    /// Notes an error of a handler's statement. After a change of a table the server refuses those that were prepared
-    /// before, for as long as they are kept.
+    /// Replaces the connections that are likely to meet the same error.
     pub(crate) fn saw(&self, error: &tokio_postgres::Error) {
+        if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) {
+            self.reconnect_all();
+        }
+        // After a table has changed, the server refuses statements that were prepared before.
         if error.as_db_error().and_then(|db| db.routine()) == Some("RevalidateCachedQuery") {
             self.handlers.manager().outdate();
         }
     }
 
+    /// For a server that is no longer the primary. Its connections still work, but would return outdated records.
+    pub(crate) fn reconnect_all(&self) {
+        self.store.manager().outdate();
+        self.handlers.manager().outdate();
+    }
+
+    /// Asks which server the store's connections lead to now.
+    pub(crate) async fn identify_server(&self) -> Result<String, Trouble> {
+        let rows = self.query(&format!("SELECT {IDENTITY}"), &[]).await?;
+        let identity: String = rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or_default();
+        self.current_server.set(&identity.as_str().into());
+        Ok(identity)
+    }
+
     /// Whether the store's connections have the settings of [`OF_STORE`]: a pooler may have been told to pass over them.
     pub(crate) async fn are_as_set(&self) -> Result<bool, Trouble> {
-        let sql = "SELECT current_setting('synchronous_commit') = 'on' AND current_setting('lock_timeout') = '100ms'";
+        let sql = "SELECT current_setting('einmal.store', true) = 'on' AND current_setting('lock_timeout') = '100ms'";
         let rows = self.query(sql, &[]).await?;
         Ok(rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or(false))
     }
@@ -225,13 +270,21 @@ impl Connections {
         self.within(pin!(client.batch_execute(sql))).await
     }
 
+    /// Runs statements that begin a transaction, and returns whether that transaction can write.
+    pub(crate) async fn begin_on(&self, client: &Object, sql: &str) -> Result<bool, Trouble> {
+        // Unlike a `SELECT`, this leaves the handler free to send `SET TRANSACTION`.
+        let sql = format!("{sql}; SHOW transaction_read_only");
+        let is_off = |message: &SimpleQueryMessage| matches!(message, SimpleQueryMessage::Row(row) if matches!(row.try_get(0), Ok(Some("off"))));
+        Ok(self.within(pin!(client.simple_query(&sql))).await?.iter().any(is_off))
+    }
+
     /// The call is pinned by who makes it: as it is, it would be here twice, and it is large.
     async fn within<T>(
         &self,
         call: Pin<&mut impl Future<Output = Result<T, tokio_postgres::Error>>>,
     ) -> Result<T, Trouble> {
         match tokio::time::timeout(self.timeout + GRACE, call).await {
-            Ok(answer) => answer.map_err(trouble),
+            Ok(answer) => answer.inspect_err(|error| self.saw(error)).map_err(trouble),
             Err(_) => {
                 Err(Trouble::unavailable(format!("PostgreSQL did not answer within {:?}", self.timeout)))
             }

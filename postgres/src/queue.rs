@@ -26,6 +26,7 @@ use self::attach::Attach;
 use self::settle::Sending;
 use self::verdicts::Verdicts;
 use crate::config::Names;
+use crate::durability::keep_level;
 use crate::error::{Trouble, trouble};
 use crate::gather::Gather;
 use crate::pool::Param;
@@ -67,21 +68,22 @@ impl Statements {
         let call = |function: &str, params: usize| {
             names.write_into(&format!("SELECT * FROM @@queue_{function}({})", places(1, params)))
         };
+        let write = |function: &str, params: usize| keep_level(&call(function, params));
         Self {
             attach: attach::Statements::new(names),
             settle: settle::Statements::new(names),
             accept: accept::statement(names),
-            hold: call("hold", 4) + " ORDER BY place",
-            release: call("release", 3),
-            moves: call("move", 5),
+            hold: write("hold", 4) + " ORDER BY place",
+            release: write("release", 3),
+            moves: write("move", 5),
             take: call("take", 6),
-            finish: call("finish", 10),
-            note: call("note", 3),
-            bury: call("bury", 8),
+            finish: write("finish", 10),
+            note: write("note", 3),
+            bury: write("bury", 8),
             look: call("look", 1),
             look_read_only: allow_read_only.then(|| names.write_into(LOOK_READ_ONLY)),
             list: call("list", 4),
-            unbury: call("unbury", 3),
+            unbury: write("unbury", 3),
         }
     }
 }
@@ -146,8 +148,8 @@ impl PostgresStore {
     /// Adds entries to a transaction of your own, for a program that only writes: they are stored if, and when, you commit
     /// it. They come from [`Sender::close`](einmal::outbox::Sender::close).
     ///
-    /// The transaction must be in this store's database, at any isolation. Its commit waits for the disk, whatever
-    /// `synchronous_commit` was. With sqlx or diesel, use [`attach`](einmal::TransactionalStore::attach) of an
+    /// The transaction must be in this store's database, at any isolation. Its commit waits for the disk, even if
+    /// `synchronous_commit` was off, and `remote_apply` stays. With sqlx or diesel, use [`attach`](einmal::TransactionalStore::attach) of an
     /// [`Inbox`](crate::Inbox).
     ///
     /// # Errors
@@ -300,6 +302,10 @@ impl QueueStore for PostgresStore {
                 (Err(trouble), Some(look)) if is_denied(&trouble) => self.ask(look, &[]).await?,
                 (rows, _) => rows.map_err(|trouble| explained(trouble).error)?,
             };
+        let sequences = self.inner.connections.sequences.as_ref().filter(|_| look_read_only.is_none());
+        if let Some(problem) = sequences.and_then(|sequences| sequences.queue_problem()) {
+            return Err(StoreError::new(StoreErrorKind::Misuse, problem));
+        }
         if let Some(check) =
             self.pool_check.as_ref().filter(|check| !check.has_passed.load(Ordering::Relaxed))
         {

@@ -134,11 +134,15 @@ async fn steps(config: &PostgresConfig) -> Result<(), Trouble> {
             tracing::info!(schema, table, version = step.version, "the schema was migrated");
         }
     }
-    if config.bounds.of_scopes() {
-        run(&config.names.write_into("SELECT @@recount(true) FROM @@meta m WHERE NOT m.by_scope")).await?;
-    }
     transaction.commit().await.map_err(trouble)?;
-    additive::apply(&mut client, &config.names).await
+    additive::apply(&mut client, &config.names).await?;
+    // This updates `meta`, which under a publication needs an additive step.
+    if config.bounds.of_scopes() {
+        let recount = config.names.write_into("SELECT @@recount(true) FROM @@meta m WHERE NOT m.by_scope");
+        let sql = format!("BEGIN ISOLATION LEVEL READ COMMITTED; {MIGRATION_LOCK}; {recount}; COMMIT");
+        client.batch_execute(&sql).await.map_err(trouble)?;
+    }
+    Ok(())
 }
 
 /// Says in one sentence what is missing.

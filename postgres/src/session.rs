@@ -17,7 +17,8 @@ use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Config, Error, Socket};
 
 use crate::begin::{Ahead, TimeLimits};
-use crate::error::{Trouble, of_connecting};
+use crate::error::{Trouble, error_chain, of_connecting};
+use crate::server::{CurrentServer, ServerInfo};
 
 /// A connection of a pool.
 pub(crate) type Object = managed::Object<Manager>;
@@ -29,6 +30,7 @@ pub(crate) struct Manager {
     connect: Box<dyn Fn() -> Connecting + Send + Sync>,
     /// What was made before is not used again.
     outdated: Mutex<Option<Instant>>,
+    current_server: CurrentServer,
 }
 
 /// What the pools of one store share.
@@ -36,11 +38,13 @@ pub(crate) struct Manager {
 pub(crate) struct Login {
     pub(crate) password: Option<Password>,
     pub(crate) has_worked: Arc<AtomicBool>,
+    pub(crate) current_server: CurrentServer,
 }
 
 pub(crate) struct Session {
     client: ClientWrapper,
     ended: Arc<OnceLock<Error>>,
+    pub(crate) server: ServerInfo,
     pub(crate) ahead: Option<Ahead>,
     /// Of its last handler's transaction.
     pub(crate) time_limits: Option<TimeLimits>,
@@ -58,12 +62,13 @@ impl Manager {
         T::TlsConnect: Send,
         <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
     {
+        let current_server = login.current_server.clone();
         let connect = move || -> Connecting {
             let (mut server, tls, login) = (server.clone(), tls.clone(), login.clone());
             Box::pin(async move {
                 if let Some(password) = &login.password {
                     server.password(
-                        password.get().await.map_err(|error| Trouble::unavailable(error.to_string()))?,
+                        password.get().await.map_err(|error| Trouble::unavailable(error_chain(&error)))?,
                     );
                 }
                 let refused = |error| of_connecting(error, login.has_worked.load(Ordering::Relaxed));
@@ -83,13 +88,15 @@ impl Manager {
                     async move { token.cancel_query(tls).await }.boxed()
                 });
                 let (client, unanswered) = (ClientWrapper::new(client, task), AtomicUsize::new(0));
-                Ok(Session { client, ended, ahead: None, time_limits: None, unanswered, cancel })
+                let server = ServerInfo::read(&client).await.map_err(|error| of_connecting(error, true))?;
+                login.current_server.set(&server.identity);
+                Ok(Session { client, ended, server, ahead: None, time_limits: None, unanswered, cancel })
             })
         };
-        Self { connect: Box::new(connect), outdated: Mutex::new(None) }
+        Self { connect: Box::new(connect), outdated: Mutex::new(None), current_server }
     }
 
-    /// From now on only connections are given out that are yet to be made: the others know tables as they were.
+    /// Discards every existing connection when it is next requested.
     #[expect(clippy::disallowed_methods, reason = "it is compared with the pool's own times")]
     pub(crate) fn outdate(&self) {
         *self.outdated.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
@@ -106,7 +113,9 @@ impl managed::Manager for Manager {
 
     async fn recycle(&self, session: &mut Session, metrics: &Metrics) -> RecycleResult<Trouble> {
         let outdated = *self.outdated.lock().unwrap_or_else(PoisonError::into_inner);
-        if session.is_closed() || outdated.is_some_and(|outdated| metrics.created <= outdated) {
+        let is_elsewhere = session.server.identity != self.current_server.get();
+        if session.is_closed() || is_elsewhere || outdated.is_some_and(|outdated| metrics.created <= outdated)
+        {
             return Err(RecycleError::message("it is closed or outdated"));
         }
         Ok(())

@@ -18,13 +18,14 @@ use crate::bulk::Bulk;
 use crate::commit::Commits;
 use crate::config::{Bounds, Names, PostgresConfig};
 use crate::doubt::Doubts;
+use crate::durability::keep_level;
 use crate::gather::Gather;
 use crate::pool::{Connections, Param};
 use crate::queue::settle::Sending;
 use crate::queue::{self, PoolCheck};
 use crate::record::{COLUMNS, RECORD, fence, micros, record, time};
 use crate::room::Room;
-use crate::{list, schema};
+use crate::{begin, list, schema};
 
 /// A store on PostgreSQL, which any number of processes share.
 ///
@@ -91,16 +92,16 @@ impl Statements {
             format!("{} WITH ORDINALITY c", call("claim", 14).replacen(" FROM", &names.write_into(print), 1));
         Self {
             claim: if durable_claims {
-                claim
+                keep_level(&claim)
             } else {
                 // Behind the function, which has it on.
                 claim.replace("SELECT *", &format!("SELECT *{NOT_WAITED_FOR}"))
             },
-            settle: call("settle", 12),
-commits: Commits::new(names),
+            settle: keep_level(&call("settle", 12)),
+            commits: Commits::new(names),
             get: names.write_into(&format!("SELECT {COLUMNS}, {RECORD}, @@now() FROM @@records t WHERE t.key = $1")),
-            forget: call("forget", 1),
-            force: call("force", 2),
+            forget: keep_level(&call("forget", 1)),
+            force: keep_level(&call("force", 2)),
             lapsed: names.write_into(&format!(
                 "SELECT {COLUMNS}, {RECORD}, t.key FROM @@records t, (SELECT @@now() AS now OFFSET 0) AS clock \
                  WHERE t.state <= 1 AND t.until <= clock.now AND t.expires_at > clock.now LIMIT $1"
@@ -124,14 +125,24 @@ pub(crate) fn odd() -> StoreError {
 }
 
 impl PostgresStore {
-    /// Connects, and looks whether the schema is there and of this release. It changes nothing: see
-    /// [`migrate`](crate::migrate). The queue's tables are looked for only when it is used.
+    /// Connects, and looks whether the schema is there and of this release. It doesn't change the schema: see
+    /// [`migrate`](crate::migrate). The queue's tables are required only when the queue is used. A sequence that is behind
+    /// its tables, as after a switch by logical replication, is advanced.
     ///
     /// # Errors
     /// When the server can't be reached, or the schema is missing, too old or too new.
     pub async fn connect(config: PostgresConfig) -> Result<Self, StoreError> {
-        let connections = Connections::new(&config).map_err(|trouble| trouble.error)?;
+        let mut connections = Connections::new(&config).map_err(|trouble| trouble.error)?;
         schema::probe(&connections, &config).await.map_err(|trouble| trouble.error)?;
+        let local = LocalState::default();
+        connections
+            .watch_sequences(&config, local.health().clone())
+            .await
+            .map_err(|trouble| trouble.error)?;
+        // Operators' tools run no handlers.
+        if !config.allow_read_only {
+            begin::warn_of_lower_isolation(&connections).await;
+        }
         let alone = !config.pooler && connections.are_as_set().await.map_err(|trouble| trouble.error)?;
         // Neither claims nor settles can take all connections from each other, if there are two.
         let calls = config.store_connections.div_ceil(2);
@@ -149,7 +160,7 @@ impl PostgresStore {
             lists: list::Statements::new(&config.names),
             room: Room::new(&config.names),
             doubts: Doubts::default(),
-            local: LocalState::default(),
+            local,
         };
         Ok(Self { inner: Arc::new(inner), pool_check: None })
     }

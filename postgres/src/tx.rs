@@ -10,7 +10,7 @@
 //! either's is charged when it comes again on a new connection.
 
 use std::fmt;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -40,7 +40,8 @@ use crate::store::{Inner, PostgresStore};
 ///
 /// The server ends a transaction that stands idle for longer than the lease, and a statement that runs for longer. Either
 /// is a failure of the message, for it would be so each time: whatever else takes long, do it before the first statement,
-/// or have a longer lease.
+/// or have a longer lease. Until the first statement, or the first call of [`client`](PostgresTx::client), only `max_run`
+/// applies.
 ///
 /// # Errors
 /// What these methods return can be passed on with `?`. Where other transactions or the server are to blame (a deadlock,
@@ -58,6 +59,8 @@ pub struct PostgresTx {
     failed: Mutex<Option<StoreError>>,
     /// Since the last savepoint. It is sent with the commit, which saves a round trip.
     attached: Vec<Attached>,
+    /// Whether the timeouts that end the transaction have yet to be started.
+    timeouts_paused: AtomicBool,
     ended: bool,
 }
 
@@ -110,6 +113,7 @@ impl PostgresTx {
     /// [`store_error`](PostgresTx::store_error), or a deadlock is a failure of the message.
     #[must_use]
     pub fn client(&self) -> &Client {
+        self.resume_timeouts();
         // Nobody knows when what it is used for has ended.
         self.client.unanswered.fetch_add(1, Ordering::Relaxed);
         &self.client
@@ -145,14 +149,25 @@ impl PostgresTx {
         &self,
         call: impl Future<Output = Result<T, tokio_postgres::Error>>,
     ) -> Result<T, StoreError> {
+        self.resume_timeouts();
         self.client.unanswered.fetch_add(1, Ordering::Relaxed);
         let answer = call.await;
         self.client.unanswered.fetch_sub(1, Ordering::Relaxed);
         answer.map_err(|error| self.store_error(&error))
     }
 
+    /// Call this before any statement that can take a lock. It costs no round trip, and if it fails, so does that statement.
+    fn resume_timeouts(&self) {
+        if self.timeouts_paused.swap(false, Ordering::Relaxed)
+            && let Some(limits) = self.client.time_limits
+        {
+            let _ = self.client.batch_execute(&limits.resume(&self.client.server)).now_or_never();
+        }
+    }
+
     /// A commit is never cancelled: one that waits for a standby would be seen before the standby has it.
     fn commits(&self) {
+        self.resume_timeouts();
         self.client.unanswered.store(0, Ordering::Relaxed);
     }
 
@@ -202,7 +217,17 @@ impl TransactionalStore for PostgresStore {
             .map_err(|trouble| trouble.error)?;
         let client = lend(client, store.keeps_sessions());
         let (key, token, failed) = (claim.key.clone(), claim.token, Mutex::default());
-        Ok(PostgresTx { client, store, key, token, again, failed, attached: Vec::new(), ended: false })
+        Ok(PostgresTx {
+            client,
+            store,
+            key,
+            token,
+            again,
+            failed,
+            attached: Vec::new(),
+            timeouts_paused: AtomicBool::new(true),
+            ended: false,
+        })
     }
 
     async fn commit(
@@ -255,10 +280,12 @@ impl TransactionalStore for PostgresStore {
         tx.commits();
         let ahead = Ahead::after(store, &requests);
         let commit = if ahead.is_some() { COMMIT_AND_BEGIN } else { "COMMIT" };
-        let statement = Statement::of(store, requests);
+        let statement = Statement::of(store, &requests);
         let (sql, params) = statement.parts(&store.sql.commits);
         match tx.after_attached(store.connections.execute_then(&tx.client, sql, &params, commit)).await {
-            Err(Trouble { said: Some(said), .. }) if said.code() == Some(&NOT_HELD) => Ok(false),
+            Err(Trouble { said: Some(said), .. }) if said.code() == Some(&NOT_HELD) => {
+                commit::confirm_refusal(self, &requests).await.map(|()| false)
+            }
             committed => tx.end(committed.flatten(), ahead),
         }
     }
@@ -269,6 +296,10 @@ impl TransactionalStore for PostgresStore {
 
     /// Sent, and not waited for. If it fails, so does all that follows, the way back to it included: each has its own name.
     async fn savepoint(&self, tx: &mut PostgresTx, number: usize) -> Result<(), StoreError> {
+        // Only the first handler of a shared transaction starts without locks.
+        if number > 0 {
+            tx.resume_timeouts();
+        }
         tx.after_attached(async { Ok(()) }).await.map_err(|trouble| tx.error(trouble))?;
         tx.attached.clear();
         let _ = tx.client.batch_execute(&format!("SAVEPOINT einmal_{number}")).now_or_never();
@@ -278,6 +309,8 @@ impl TransactionalStore for PostgresStore {
     async fn roll_back_to_savepoint(&self, tx: &mut PostgresTx, number: usize) -> bool {
         tx.failed = Mutex::default();
         tx.attached.clear();
+        // The rollback can undo the statement that started them.
+        tx.timeouts_paused = AtomicBool::new(true);
         tx.run(&format!("ROLLBACK TO einmal_{number}")).await.is_ok()
     }
 }

@@ -1,12 +1,16 @@
 //! diesel-async, with any of its pools.
 
+use std::cell::Cell;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 
 use async_trait::async_trait;
 use diesel::result::{DatabaseErrorKind, Error};
 use diesel::sql_types::Text;
-use diesel_async::{AnsiTransactionManager as Manager, AsyncPgConnection, RunQueryDsl, TransactionManager};
+use diesel_async::{
+    AnsiTransactionManager as Manager, AsyncPgConnection, RunQueryDsl, SimpleAsyncConnection,
+    TransactionManager,
+};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryFutureExt};
 use scopeguard::ScopeGuard;
@@ -44,7 +48,24 @@ impl fmt::Debug for DieselPool {
 }
 
 /// A connection in the transaction of an outcome. Its own `transaction` makes a savepoint.
-pub struct DieselTx(ScopeGuard<Connection, fn(Connection)>);
+pub struct DieselTx {
+    connection: ScopeGuard<Connection, fn(Connection)>,
+    before_next_use: Cell<Option<&'static str>>,
+}
+
+impl DieselTx {
+    /// The client sends a statement when its future is first polled. If that statement fails, so does the next one.
+    fn send(&self, sql: &str) {
+        let mut connection: &AsyncPgConnection = &self.connection;
+        let _ = SimpleAsyncConnection::batch_execute(&mut connection, sql).now_or_never();
+    }
+
+    fn note_use(&self) {
+        if let Some(sql) = self.before_next_use.take() {
+            self.send(sql);
+        }
+    }
+}
 
 impl fmt::Debug for DieselTx {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -56,13 +77,15 @@ impl Deref for DieselTx {
     type Target = AsyncPgConnection;
 
     fn deref(&self) -> &AsyncPgConnection {
-        &self.0
+        self.note_use();
+        &self.connection
     }
 }
 
 impl DerefMut for DieselTx {
     fn deref_mut(&mut self) -> &mut AsyncPgConnection {
-        &mut self.0
+        self.note_use();
+        &mut self.connection
     }
 }
 
@@ -81,7 +104,11 @@ impl TxPool for DieselPool {
 
     async fn begin(&self) -> Result<DieselTx, Error> {
         let none = |why| Error::DatabaseError(DatabaseErrorKind::UnableToSendCommand, Box::new(why));
-        let mut tx = DieselTx(scopeguard::guard(self.0().await.map_err(none)?, roll_back));
+        let connection = self.0().await.map_err(none)?;
+        let mut tx = DieselTx {
+            connection: scopeguard::guard(connection, roll_back),
+            before_next_use: Cell::new(None),
+        };
         Manager::begin_transaction(&mut *tx).await?;
         Ok(tx)
     }
@@ -102,8 +129,14 @@ impl TxPool for DieselPool {
             return Err(Error::AlreadyInTransaction);
         }
         Manager::commit_transaction(&mut *tx).await?;
-        drop(ScopeGuard::into_inner(tx.0));
+        drop(ScopeGuard::into_inner(tx.connection));
         Ok(())
+    }
+
+    fn pause_until_next_use(tx: &mut DieselTx, pause: &'static str, resume: &'static str) {
+        tx.note_use();
+        tx.send(pause);
+        tx.before_next_use.set(Some(resume));
     }
 
     fn explain(error: &Error) -> ClientError {

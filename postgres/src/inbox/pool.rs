@@ -27,6 +27,18 @@ pub trait TxPool: Send + Sync + 'static {
 
     /// What kind of error this is. That decides whether a message is charged with it.
     fn explain(error: &Self::Error) -> ClientError;
+
+    /// Drops the prepared statements that the connection has cached, which a schema change can make stale. By default it
+    /// does nothing, and a connection with stale statements is closed instead.
+    async fn clear_statement_cache(_tx: &mut Self::Tx) -> Result<(), Self::Error> {
+        Ok(())
+    }
+
+    /// Sends the statements `pause` now, and `resume` just before anything else next uses `tx`. Their results are not
+    /// needed. The idle timeout then starts at a handler's first statement.
+    ///
+    /// By default it sends neither, which is right for a client that can't tell when its transaction is used.
+    fn pause_until_next_use(_tx: &mut Self::Tx, _pause: &'static str, _resume: &'static str) {}
 }
 
 /// What went wrong in a client's call.

@@ -24,6 +24,10 @@ macro_rules! pool {
                 tx.commit().await
             }
 
+            async fn clear_statement_cache(tx: &mut Self::Tx) -> Result<(), Self::Error> {
+                $sqlx::Connection::clear_cached_statements(&mut **tx).await
+            }
+
             fn explain(error: &Self::Error) -> ClientError {
                 use $sqlx::Error::{Database, Io, PoolClosed, PoolTimedOut, Tls};
                 match error {

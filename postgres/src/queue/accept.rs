@@ -8,6 +8,7 @@ use tokio_postgres::types::Type;
 use super::attach::Attach;
 use super::{explained, places};
 use crate::config::Names;
+use crate::durability::keep_level;
 use crate::pool::Param;
 use crate::record::{COLUMNS, RECORD, fence, micros, number, print_bytes, record};
 use crate::room::full;
@@ -19,11 +20,11 @@ const NOW: usize = 18;
 const PLACE: usize = 19;
 
 pub(super) fn statement(names: &Names) -> String {
-    names.write_into(&format!(
+    keep_level(&names.write_into(&format!(
         "SELECT {COLUMNS}, {RECORD}, a.answer, a.clock, a.place
         FROM @@queue_accept({}) a, LATERAL (SELECT (a.kept).*) t ORDER BY a.place",
         places(1, 11)
-    ))
+    )))
 }
 
 pub(super) async fn accept(

@@ -5,6 +5,7 @@ use tokio_postgres::types::Type;
 
 use super::places;
 use crate::config::Names;
+use crate::durability::{LEVEL, keep_level};
 use crate::pool::Param;
 use crate::record::micros;
 use crate::settle::{text_array, text_of_bytes};
@@ -36,12 +37,13 @@ pub(crate) struct Statements {
 
 impl Statements {
     pub(super) fn new(names: &Names) -> Self {
-        let of_texts =
-            |before, behind| names.write_into(&OF_TEXTS.replace("@IF", before).replace("@END", behind));
+        let of_texts = |before, behind| {
+            keep_level(&names.write_into(&OF_TEXTS.replace("@IF", before).replace("@END", behind)))
+        };
         Self {
-            any: names.write_into(&format!("SELECT @@queue_attach({}, '{{t}}')", places(1, 10))),
+            any: keep_level(&names.write_into(&format!("SELECT @@queue_attach({}, '{{t}}')", places(1, 10)))),
             one: names.write_into(&format!(
-                "WITH {} RETURNING set_config('synchronous_commit', 'on', true)",
+                "WITH {} RETURNING set_config('synchronous_commit', {LEVEL}, true)",
                 one(1, "")
             )),
             of_texts: of_texts("", ""),

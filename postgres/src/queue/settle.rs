@@ -12,6 +12,7 @@ use super::{explained, places};
 use crate::alone::{self, COMPLETE};
 use crate::batch::Item;
 use crate::config::Names;
+use crate::durability::keep_level;
 use crate::error::Trouble;
 use crate::settle::{Arguments, answers};
 use crate::store::Inner;
@@ -29,8 +30,10 @@ pub(super) struct Statements {
 impl Statements {
     pub(super) fn new(names: &Names) -> Self {
         Self {
-            many: names
-                .write_into(&MANY.replace("@SETTLE", &places(1, 12)).replace("@ATTACH", &places(13, 22))),
+            many: keep_level(
+                &names
+                    .write_into(&MANY.replace("@SETTLE", &places(1, 12)).replace("@ATTACH", &places(13, 22))),
+            ),
             one: names.write_into(&format!(
                 "WITH done AS ({COMPLETE} RETURNING 1), {}",
                 attach::one(8, "FROM done")

@@ -9,7 +9,7 @@
 
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
-use tokio_postgres::{Client, Row};
+use tokio_postgres::{Client, IsolationLevel, Row};
 
 use super::MIGRATION_LOCK;
 use crate::config::{Names, PostgresConfig};
@@ -50,10 +50,14 @@ const STEPS: &[Step] = &[
 const LOCK_TIMEOUTS: [&str; 3] = ["50ms", "250ms", "1s"];
 
 impl Step {
-    /// An SQL condition.
+    /// An SQL condition. It reads `pg_proc`, because the session's cache may miss a marker that another process created
+    /// while this one waited for the migration lock.
     fn is_pending(&self) -> String {
         let Self { name, requires, .. } = self;
-        format!("to_regclass('@@{requires}') IS NOT NULL AND to_regprocedure('@@step_{name}()') IS NULL")
+        format!(
+            "EXISTS (SELECT FROM pg_class c WHERE c.oid = to_regclass('@@{requires}') AND NOT EXISTS (\
+             SELECT FROM pg_proc p WHERE p.pronamespace = c.relnamespace AND p.proname = '@+step_{name}'))"
+        )
     }
 
     fn statement(&self, names: &Names) -> String {
@@ -139,7 +143,8 @@ async fn apply_one(
     if client.query_typed(&is_pending, &[]).await?.is_empty() {
         return Ok(());
     }
-    let transaction = client.transaction().await?;
+    let transaction =
+        client.build_transaction().isolation_level(IsolationLevel::ReadCommitted).start().await?;
     transaction.batch_execute(MIGRATION_LOCK).await?;
     transaction
         .query_typed("SELECT set_config('lock_timeout', $1, true)", &[(&lock_timeout, Type::TEXT)])

@@ -39,13 +39,14 @@ async fn add_expired_record(database: &Database, store: &PostgresStore, id: &str
 #[tokio::test]
 async fn purge_under_a_publication_of_all_tables_works_after_migrate() {
     let Some(database) = released(true).await else { return };
-    let config = database.config().build().unwrap();
-    let store = PostgresStore::connect(config.clone()).await.unwrap();
+    let store = PostgresStore::connect(database.config().build().unwrap()).await.unwrap();
     database.run("CREATE PUBLICATION everything FOR ALL TABLES").await;
     add_expired_record(&database, &store, "m").await;
     let error = store.purge_expired(10).await.unwrap_err().to_string();
     assert!(error.contains("55000") && error.contains("additive_migrations"), "{error}");
 
+    // This setting makes `migrate` itself update `meta`.
+    let config = database.config().max_keys_per_scope(1_000_000).build().unwrap();
     join_all((0..4).map(|_| migrate(&config))).await.into_iter().for_each(Result::unwrap);
     assert_eq!(store.purge_expired(10).await.unwrap().removed, 1);
     let without_identity = "SELECT relname::text FROM pg_class c

@@ -108,6 +108,8 @@ macro_rules! with_sqlx {
                 let pool = one.connect(schema.address()).await.unwrap();
                 let inbox = Inbox::new(schema.store().await, pool.clone()).await.unwrap();
                 $sqlx::query("SET default_transaction_read_only = on").execute(&pool).await.unwrap();
+                let options = pool.connect_options().as_ref().clone();
+                pool.set_connect_options(options.options([("default_transaction_read_only", "on")]));
                 let begun = inbox.begin(&claim(&inbox, "m").await).await.map(drop);
                 pool.close().await;
                 let error = begun.unwrap_err();
@@ -152,10 +154,21 @@ mod with_diesel {
 
     use super::*;
 
+    diesel::table! {
+        items (name) {
+            name -> Text,
+        }
+    }
+
     #[async_trait::async_trait]
     impl Sql for DieselTx {
         async fn run(&mut self, sql: String) -> Result<(), einmal::Failure> {
             Ok(self.batch_execute(&sql).await?)
+        }
+
+        async fn select_items(&mut self) -> Result<(), einmal::Failure> {
+            let select = diesel::QueryDsl::select(items::table, items::name);
+            Ok(diesel_async::RunQueryDsl::execute(select, &mut **self).await.map(drop)?)
         }
     }
 

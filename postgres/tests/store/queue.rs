@@ -12,11 +12,13 @@ use einmal::claim::Token;
 use einmal::store::queue::{Entry, EntryId, Holding, QueueName, QueueStore, Shard, Take, Taken, Verdict};
 use einmal_postgres::PostgresStore;
 
+use crate::common::until;
+
 const LEASE: Duration = Duration::from_secs(3600);
-const HOLDER: Token = Token::from_bytes([1; 16]);
+pub(crate) const HOLDER: Token = Token::from_bytes([1; 16]);
 
 /// With all that an array's text must escape.
-fn name() -> QueueName {
+pub(crate) fn name() -> QueueName {
     QueueName::new(r#"q "1", {\ä}"#).unwrap()
 }
 
@@ -33,7 +35,7 @@ fn shards(holding: &Holding) -> Vec<Shard> {
     holding.leases.iter().map(|lease| lease.shard).collect()
 }
 
-async fn take(store: &PostgresStore) -> Vec<Taken> {
+pub(crate) async fn take(store: &PostgresStore) -> Vec<Taken> {
     let shards = shards(&hold(store, HOLDER).await);
     store
         .take(Take { queue: name(), shards, skip: Vec::new(), limit: 5000, bytes: usize::MAX })
@@ -43,17 +45,8 @@ async fn take(store: &PostgresStore) -> Vec<Taken> {
 }
 
 /// Takes and removes all that is ready. Returns the bodies.
-async fn drain(store: &PostgresStore) -> Vec<String> {
+pub(crate) async fn drain(store: &PostgresStore) -> Vec<String> {
     let taken = take(store).await;
     store.finish(&name(), taken.iter().map(|taken| (taken.place, Verdict::Done)).collect()).await.unwrap();
     taken.iter().map(|taken| String::from_utf8_lossy(&taken.body).into_owned()).collect()
-}
-
-async fn until(mut holds: impl AsyncFnMut() -> bool) {
-    let wait = async {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(120), wait).await.unwrap();
 }

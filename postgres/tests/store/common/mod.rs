@@ -1,6 +1,7 @@
 //! A store in a schema of its own, whose time is in the test's hands.
 
 pub(crate) mod database;
+pub(crate) mod drivers;
 pub(crate) mod own;
 pub(crate) mod pooler;
 pub(crate) mod proxy;
@@ -129,6 +130,21 @@ pub(crate) async fn refused(config: PostgresConfig) -> String {
     let error = PostgresStore::connect(config).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Misuse, "{error}");
     error.to_string()
+}
+
+/// Polls until `condition` holds.
+pub(crate) async fn until(mut condition: impl AsyncFnMut() -> bool) {
+    let wait = async {
+        while !condition().await {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), wait).await.unwrap();
+}
+
+/// Polls until `sql` returns a row.
+pub(crate) async fn until_row(client: &Client, sql: &str) {
+    until(async || !client.query(sql, &[]).await.unwrap().is_empty()).await;
 }
 
 pub(crate) async fn connect(address: &str) -> Client {

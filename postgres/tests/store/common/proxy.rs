@@ -1,9 +1,10 @@
 //! A network that fails at the worst moment.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 
-use einmal_services::Url;
+use einmal_services::postgres::Cluster;
+use einmal_services::{Service, Url};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -41,6 +42,36 @@ pub(crate) async fn listening(address: &str) -> (String, Arc<Mutex<Vec<u8>>>) {
         }
     };
     (between(address, pass).await, said)
+}
+
+/// An address that can be moved to another server, like a DNS name. Established connections stay where they are.
+pub(crate) struct MovableAddress {
+    pub(crate) address: String,
+    port: Arc<AtomicU16>,
+}
+
+impl MovableAddress {
+    pub(crate) async fn new(cluster: &Cluster) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = Service::Postgres.address_at("127.0.0.1", listener.local_addr().unwrap().port());
+        let port = Arc::new(AtomicU16::new(cluster.port()));
+        let target = Arc::clone(&port);
+        tokio::spawn(async move {
+            while let Ok((mut client, _)) = listener.accept().await {
+                let port = target.load(Ordering::SeqCst);
+                tokio::spawn(async move {
+                    let mut server = TcpStream::connect(("127.0.0.1", port)).await?;
+                    client.set_nodelay(true).and(server.set_nodelay(true))?;
+                    tokio::io::copy_bidirectional(&mut client, &mut server).await
+                });
+            }
+        });
+        Self { address, port }
+    }
+
+    pub(crate) fn move_to(&self, cluster: &Cluster) {
+        self.port.store(cluster.port(), Ordering::SeqCst);
+    }
 }
 
 async fn between<F: Future<Output = ()> + Send + 'static>(

@@ -19,6 +19,11 @@ use super::{Schema, request};
 #[async_trait]
 pub(crate) trait Sql: Send {
     async fn run(&mut self, sql: String) -> Result<(), Failure>;
+
+    /// Reads the table `items` with a statement that the client caches.
+    async fn select_items(&mut self) -> Result<(), Failure> {
+        self.run("SELECT * FROM items".to_owned()).await
+    }
 }
 
 #[async_trait]

@@ -111,8 +111,10 @@ async fn an_idle_relay_makes_one_query_a_turn_for_all_its_queues() {
     let count = |words| String::from_utf8_lossy(&said.lock().unwrap()).matches(words).count();
     tokio::select! {
         ended = relay.run(CancellationToken::new()) => panic!("{ended:?}"),
-        () = until(async || count("queue_hold") >= 4) => assert_eq!(count("SELECT"), count("queue_hold")),
+        () = until(async || count("queue_hold") >= 4) => {}
     }
+    // Each query ends with a Sync message. Behind a pooler, the store also checks periodically which server it reaches.
+    assert_eq!(count("S\0\0\0\x04"), count("queue_hold") + count("pg_postmaster_start_time"));
 }
 
 #[tokio::test]

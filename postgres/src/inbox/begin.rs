@@ -1,0 +1,213 @@
+//! Beginning a handler's transaction on the user's pool.
+//!
+//! The pool knows nothing of switchovers or schema changes, and would hand out the same useless connection again and
+//! again. So the statement that sets the time limits also checks the connection, and an unusable one is replaced.
+
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::time::Duration;
+
+use einmal::{StoreError, StoreErrorKind};
+use tokio::time::Instant;
+
+use super::errors::explain;
+use super::{Inbox, TxPool};
+use crate::begin::TimeLimits;
+use crate::error::error_chain;
+use crate::server::{IDENTITY, timeout_millis};
+
+pub(super) const READ_ONLY: &str = "the pool's transactions are read-only: check that its address leads to the primary, \
+    and its default_transaction_read_only";
+const OTHER_SERVER: &str = "the pool leads to another server than the store: after a switchover, both addresses must lead to the new primary";
+
+pub(super) const IS_WRITABLE: &str = "SELECT 1 WHERE current_setting('transaction_read_only') = 'off'";
+
+/// Selects no row if the connection is read-only, leads to another server than `$5`, or has a statement that was
+/// prepared more than `$6` microseconds ago. Stricter timeouts of the user's stay, as in [`TimeLimits::within`].
+static SET_LIMITS: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "SELECT set_config('idle_in_transaction_session_timeout', least(own.idle, $1::text::int8)::text, true),
+            set_config('statement_timeout', least(own.statement, $2::text::int8)::text, true),
+            CASE current_setting('lock_timeout') WHEN '0' THEN
+                set_config('lock_timeout', least(own.statement - own.statement / 10, $3::text::int8)::text, true) END,
+            set_config('einmal.paused_idle_timeout', $4, true), set_config('einmal.tx', 'open', true),
+            set_config('einmal.default_read_only', current_setting('default_transaction_read_only'), true)
+        FROM (SELECT {}, {} OFFSET 0) own (idle, statement)
+        WHERE current_setting('transaction_read_only') = 'off' AND {IDENTITY} = $5
+            AND CASE WHEN $6::text::int8 < 0 THEN true ELSE NOT EXISTS (
+                SELECT FROM pg_prepared_statements
+                WHERE NOT from_sql AND prepare_time < clock_timestamp() - $6::text::int8 * interval '1 microsecond'
+            ) END",
+        timeout_millis("idle_in_transaction_session_timeout"),
+        timeout_millis("statement_timeout"),
+    )
+});
+
+/// A transaction holds no lock before its first statement, so the timeouts that end it need not run until then.
+const PAUSE_TIMEOUTS: &str = "SELECT set_config('einmal.idle_timeout', current_setting('idle_in_transaction_session_timeout'), true),
+        set_config('einmal.transaction_timeout', coalesce(current_setting('transaction_timeout', true), '0'), true);
+    SELECT set_config('idle_in_transaction_session_timeout', current_setting('einmal.paused_idle_timeout'), true),
+        CASE WHEN current_setting('einmal.transaction_timeout') <> '0' THEN set_config('transaction_timeout', '0', true) END";
+const RESUME_TIMEOUTS: &str =
+    "SELECT set_config('idle_in_transaction_session_timeout', current_setting('einmal.idle_timeout'), true),
+    CASE WHEN current_setting('einmal.transaction_timeout') <> '0' THEN
+        set_config('transaction_timeout', current_setting('einmal.transaction_timeout'), true) END";
+
+const IS_OLDER_SESSION: &str = "SELECT 1 FROM pg_stat_activity
+    WHERE pid = pg_backend_pid() AND backend_start < clock_timestamp() - $1::text::int8 * interval '1 microsecond'";
+
+/// When a handler last met an error that a stale prepared statement can cause.
+#[derive(Debug, Default)]
+pub(super) struct StaleStatements(Mutex<Option<Instant>>);
+
+impl StaleStatements {
+    /// The check is not free. A connection that stays unused for longer only causes one more error.
+    const CHECKED_FOR: Duration = Duration::from_secs(600);
+
+    pub(super) fn report(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    /// The age from which a prepared statement may be stale.
+    fn min_age(&self) -> Option<Duration> {
+        let reported = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        reported.map(|at| at.elapsed()).filter(|age| *age < Self::CHECKED_FOR)
+    }
+}
+
+pub(super) fn pause_timeouts<P: TxPool>(tx: &mut P::Tx) {
+    P::pause_until_next_use(tx, PAUSE_TIMEOUTS, RESUME_TIMEOUTS);
+}
+
+impl<P: TxPool> Inbox<P> {
+    /// Begins a transaction with one statement, and returns its number of rows.
+    pub(super) async fn begin_with(
+        &self,
+        sql: String,
+        params: Vec<String>,
+    ) -> Result<(P::Tx, u64), StoreError> {
+        let pool = Arc::clone(&self.pool);
+        self.detached(async move {
+            let mut tx = pool.begin().await.map_err(text::<P>)?;
+            P::execute(&mut tx, &sql, &params).await.map(|rows| (tx, rows)).map_err(text::<P>)
+        })
+        .await
+    }
+
+    pub(super) async fn begin_for_handler(
+        &self,
+        limits: TimeLimits,
+        is_retry: bool,
+    ) -> Result<P::Tx, StoreError> {
+        let inbox = self.clone();
+        let mut tx =
+            self.detached(async move { inbox.find_usable_connection(limits, is_retry).await }).await?;
+        pause_timeouts::<P>(&mut tx);
+        Ok(tx)
+    }
+
+    /// Runs `begin` as a task, because a client that is cancelled during `BEGIN` returns the connection with its
+    /// transaction open. No failure here counts as an attempt.
+    async fn detached<T: Send + 'static>(
+        &self,
+        begin: impl Future<Output = Result<T, String>> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let timeout = self.store.inner.connections.timeout;
+        let reason = match tokio::time::timeout(timeout, tokio::spawn(begin)).await {
+            Ok(Ok(Ok(begun))) => return Ok(begun),
+            Ok(Ok(Err(reason))) => reason,
+            Ok(Err(ended)) => error_chain(&ended),
+            Err(_) => {
+                format!("no connection within {timeout:?}; the server is unavailable, or the pool too small")
+            }
+        };
+        Err(StoreError::new(StoreErrorKind::Unavailable, format!("the pool began no transaction: {reason}")))
+    }
+
+    async fn find_usable_connection(&self, limits: TimeLimits, is_retry: bool) -> Result<P::Tx, String> {
+        let (connections, started) = (&self.store.inner.connections, Instant::now());
+        while started.elapsed() < connections.timeout {
+            let mut tx = self.pool.begin().await.map_err(text::<P>)?;
+            // The handler may have failed on a stale statement without passing the client's error on.
+            if is_retry {
+                P::clear_statement_cache(&mut tx).await.map_err(text::<P>)?;
+            }
+            if self.set_limits(&mut tx, limits).await? {
+                return Ok(tx);
+            }
+            let wrong_server = self.wrong_server(&mut tx).await?;
+            if wrong_server.is_none() {
+                P::execute(&mut tx, "DISCARD PLANS", &[]).await.map_err(text::<P>)?;
+                P::clear_statement_cache(&mut tx).await.map_err(text::<P>)?;
+                if self.set_limits(&mut tx, limits).await? {
+                    return Ok(tx);
+                }
+            }
+            let is_old =
+                selects::<P>(&mut tx, IS_OLDER_SESSION, &[started.elapsed().as_micros().to_string()]).await?;
+            close::<P>(tx).await;
+            // Even a new connection is of no use, so another one would not help.
+            if let Some(reason) = wrong_server.filter(|_| !is_old) {
+                // It may be the store that is on the old primary.
+                if reason == OTHER_SERVER {
+                    connections.reconnect_all();
+                }
+                return Err(reason.to_owned());
+            }
+        }
+        Err("its connections are being replaced after a switchover or a schema change".to_owned())
+    }
+
+    /// Returns `false` if the connection is not usable.
+    async fn set_limits(&self, tx: &mut P::Tx, limits: TimeLimits) -> Result<bool, String> {
+        let TimeLimits { idle, statement, lock, paused_idle } = limits;
+        let mut params = Vec::from([idle, statement, lock, paused_idle].map(|millis| millis.to_string()));
+        params.push(self.store.inner.connections.current_server.get().to_string());
+        params.push(self.stale.min_age().map_or_else(|| "-1".to_owned(), |age| age.as_micros().to_string()));
+        let is_set = selects::<P>(tx, &SET_LIMITS, &params).await;
+        if is_set.is_err() {
+            // This statement can be stale too, as after a `DEALLOCATE ALL`. The first error is the one to report.
+            let _ = P::clear_statement_cache(tx).await;
+        }
+        is_set
+    }
+
+    /// Why the connection's server can't take the handler's writes, if it can't.
+    async fn wrong_server(&self, tx: &mut P::Tx) -> Result<Option<&'static str>, String> {
+        if !selects::<P>(tx, IS_WRITABLE, &[]).await? {
+            return Ok(Some(READ_ONLY));
+        }
+        let server = self
+            .store
+            .inner
+            .connections
+            .identify_server()
+            .await
+            .map_err(|trouble| error_chain(&trouble.error))?;
+        Ok((!selects::<P>(tx, &is_server(), &[server]).await?).then_some(OTHER_SERVER))
+    }
+}
+
+/// Selects a row if the connection leads to the server `$1`.
+pub(super) fn is_server() -> String {
+    format!("SELECT 1 WHERE {IDENTITY} = $1")
+}
+
+/// Makes the server end the session, so that the pool opens a new one. sqlx can't close the connection of a transaction,
+/// and behind a pooler that would leave the server's session as it is. Unlike `pg_terminate_backend`, a timeout needs no
+/// privilege.
+async fn close<P: TxPool>(mut tx: P::Tx) {
+    for _ in 0..10 {
+        if P::execute(&mut tx, "SET LOCAL idle_in_transaction_session_timeout = 1", &[]).await.is_err() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+async fn selects<P: TxPool>(tx: &mut P::Tx, sql: &str, params: &[String]) -> Result<bool, String> {
+    P::execute(tx, sql, params).await.map(|rows| rows > 0).map_err(text::<P>)
+}
+
+fn text<P: TxPool>(error: P::Error) -> String {
+    explain::<P>(&error).to_string()
+}

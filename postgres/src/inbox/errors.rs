@@ -1,0 +1,89 @@
+//! Classifying the errors of the user's client, and turning them into text.
+
+use std::error::Error;
+
+use einmal::{DedupKey, ErrorChain, StoreError, StoreErrorKind};
+
+use super::{ClientError, Inbox, TxPool};
+use crate::error::{Blame, IDLE_REMEDY, blame_of_state, error_chain};
+
+/// The SQLSTATEs of a prepared statement that is older than a table or type, or that the session has lost.
+const MAY_BE_STALE: [&str; 5] = ["0A000", "26000", "42804", "42P05", "XX000"];
+const STALE_PLAN: &str = "cached plan must not change result type";
+
+/// An error and its sources. The limit guards against a cycle.
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |&error| error.source()).take(256)
+}
+
+fn join_messages(messages: impl Iterator<Item = String>) -> String {
+    messages
+        .fold(ErrorChain::default(), |chain, message| chain.caused_by(&*Box::<dyn Error>::from(message)))
+        .to_string()
+}
+
+/// [`TxPool::explain`], with the causes of an error that is not the server's.
+pub(super) fn explain<P: TxPool>(error: &P::Error) -> ClientError {
+    let with_causes =
+        |text| join_messages([text].into_iter().chain(causes(error).skip(1).map(ToString::to_string)));
+    match P::explain(error) {
+        ClientError::Connection(text) => ClientError::Connection(with_causes(text)),
+        ClientError::Other(text) => ClientError::Other(with_causes(text)),
+        server @ ClientError::Server { .. } => server,
+    }
+}
+
+impl<P: TxPool> Inbox<P> {
+    pub(super) fn error(&self, key: Option<&DedupKey>, error: &ClientError) -> StoreError {
+        self.classify(key, error, error.to_string())
+    }
+
+    /// Returns `None` unless the client's error is in the chain. The result keeps the context that the handler added.
+    pub(super) fn classify_handler_error(
+        &self,
+        key: &DedupKey,
+        error: &(dyn Error + 'static),
+    ) -> Option<StoreError> {
+        let Some(of_client) = causes(error).find_map(<dyn Error>::downcast_ref::<P::Error>) else {
+            // A transparent wrapper, or a conversion to text, hides the client's error type.
+            let text = error_chain(error);
+            let stale = ClientError::Server { state: "0A000".to_owned(), message: STALE_PLAN.to_owned() };
+            return text.contains(STALE_PLAN).then(|| self.classify(Some(key), &stale, text));
+        };
+        let explained = explain::<P>(of_client);
+        // A context may quote the client's message, which can contain values.
+        let (raw, redacted) = (of_client.to_string(), explained.to_string());
+        let redact = |text: String| if raw.is_empty() { text } else { text.replace(&raw, &redacted) };
+        let contexts = causes(error).take_while(|cause| !cause.is::<P::Error>());
+        let text =
+            join_messages(contexts.map(|context| redact(context.to_string())).chain([redacted.clone()]));
+        Some(self.classify(Some(key), &explained, text))
+    }
+
+    /// An error that either the server or the message can cause counts as an attempt from its second time on.
+    fn classify(&self, key: Option<&DedupKey>, error: &ClientError, mut text: String) -> StoreError {
+        let blame = match error {
+            ClientError::Server { state, .. } => {
+                if MAY_BE_STALE.contains(&state.as_str()) {
+                    self.stale.report();
+                }
+                blame_of_state(state)
+            }
+            ClientError::Connection(_) => {
+                // The server's reason for closing the connection is often lost.
+                text =
+                    format!("{text}; if the transaction was idle for longer than the lease, {IDLE_REMEDY}");
+                Blame::Unclear
+            }
+            ClientError::Other(_) => Blame::Message,
+        };
+        let counts_as_attempt = match (blame, key) {
+            (Blame::Unclear, Some(key)) => !self.store.inner.doubts.add(key),
+            _ => blame == Blame::Message,
+        };
+        StoreError::new(
+            if counts_as_attempt { StoreErrorKind::Misuse } else { StoreErrorKind::Unavailable },
+            text,
+        )
+    }
+}

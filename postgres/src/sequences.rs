@@ -1,0 +1,246 @@
+//! Repair of sequences that are behind their tables.
+//!
+//! Logical replication copies rows but not sequences. After a switch, new queue entries would sort before waiting ones or
+//! collide with them, records would go uncounted, and fencing tokens could go back. So the store checks the sequences at
+//! start, and whenever it reaches another server, before it uses the connection for anything else.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use einmal::worker::HealthCell;
+use tokio::time::{Instant, timeout};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Client, SimpleQueryMessage};
+
+use crate::config::PostgresConfig;
+use crate::error::{Trouble, trouble};
+use crate::server::{CurrentServer, ServerInfo};
+use crate::session::Object;
+
+const HEALTH_ISSUE: &str = "postgres_sequences";
+
+/// The check reads all waiting entries, and sometimes counts all records.
+pub(crate) const MAX_DURATION: Duration = Duration::from_secs(600);
+/// A pooler can move to another server without closing a connection.
+const RECHECK_BEHIND_POOLER: Duration = Duration::from_secs(1);
+const RECHECK_UNREPAIRED: Duration = Duration::from_secs(5);
+
+/// Starts the implicit transaction of a query with several statements.
+const SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+    SET LOCAL statement_timeout = '5min'; SET LOCAL lock_timeout = '10s'; SET LOCAL enable_seqscan = on";
+
+struct Sequence {
+    name: &'static str,
+    tables: &'static [&'static str],
+    /// Selects the value that the sequence should have, and no row unless it is behind. `@LAST` is its current value,
+    /// which is NULL if it was never used, and `@SUSPECT` is whether another sequence was behind.
+    target: &'static str,
+    /// Keeps out whoever else sets the sequence.
+    lock: &'static str,
+}
+
+const QUEUE_NUMBERS: &str = "queue_numbers";
+
+const SEQUENCES: [Sequence; 3] = [
+    // The margin keeps `setval` from going back behind a number that another writer draws meanwhile.
+    Sequence {
+        name: QUEUE_NUMBERS,
+        tables: &["queue_ready", "queue_delayed", "queue_aside", "queue_dead"],
+        target: "SELECT t.highest + 1000000 FROM (SELECT greatest(
+                (SELECT max(number) FROM @@queue_ready), (SELECT max(number) FROM @@queue_delayed),
+                (SELECT max(number) FROM @@queue_aside), (SELECT max(number) FROM @@queue_dead)
+            ) OFFSET 0) t (highest) WHERE t.highest > coalesce(@LAST, 0)",
+        lock: "",
+    },
+    Sequence {
+        name: "barrier",
+        tables: &["meta"],
+        target: "SELECT t.highest FROM (SELECT max(fence + (by_scope::integer::bigint << 62)) FROM @@meta) t (highest)
+            WHERE t.highest > coalesce(@LAST, -1)",
+        lock: "SELECT FROM @@meta FOR UPDATE;",
+    },
+    // A large table is counted only if something suggests that the count is wrong. Writers don't wait for the count.
+    Sequence {
+        name: "made",
+        tables: &["records", "counts"],
+        target: "SELECT coalesce(@LAST, 0) + greatest(t.uncounted, 0) FROM (
+                SELECT (SELECT count(*) FROM @@records) - k.counted
+                FROM pg_class c,
+                    (SELECT coalesce(@LAST, 0) + coalesce(sum(keys), 0)::bigint FROM @@counts WHERE scope = '' OFFSET 0) k (counted)
+                WHERE c.oid = '@@records'::regclass AND (
+                    @SUSPECT OR @LAST IS NULL OR pg_relation_size(c.oid) < 64 << 20 OR c.reltuples NOT BETWEEN 0 AND k.counted * 1.1
+                ) OFFSET 0
+            ) t (uncounted) WHERE t.uncounted > 0 OR @LAST IS NULL",
+        lock: "",
+    },
+];
+
+#[derive(Debug)]
+pub(crate) struct Sequences {
+    config: PostgresConfig,
+    current_server: CurrentServer,
+    health: HealthCell,
+    /// Held while a check runs.
+    running: Arc<tokio::sync::Mutex<()>>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    checked_server: Option<Arc<str>>,
+    recheck_at: Option<Instant>,
+    /// The sequences that this role may not repair, each with an explanation.
+    unrepaired: Vec<(&'static str, String)>,
+}
+
+impl Sequences {
+    pub(crate) fn new(config: &PostgresConfig, current_server: CurrentServer, health: HealthCell) -> Self {
+        Self {
+            config: config.clone(),
+            current_server,
+            health,
+            running: Arc::default(),
+            state: Mutex::default(),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Why the queue must not be used, if its sequence could not be repaired.
+    pub(crate) fn queue_problem(&self) -> Option<String> {
+        self.state()
+            .unrepaired
+            .iter()
+            .find(|(name, _)| *name == QUEUE_NUMBERS)
+            .map(|(_, problem)| problem.clone())
+    }
+
+    pub(crate) fn is_check_due(&self, client: &Object) -> bool {
+        let state = self.state();
+        state.checked_server.as_ref() != Some(&client.server.identity)
+            || state.recheck_at.is_some_and(|at| at <= Instant::now())
+    }
+
+    /// Returns the connection once its server is checked. The check continues after `max_wait`, so that a large queue
+    /// only delays the store.
+    pub(crate) async fn check(
+        self: Arc<Self>,
+        mut client: Object,
+        max_wait: Duration,
+    ) -> Result<Object, Trouble> {
+        let timed_out = || Trouble::unavailable("PostgreSQL has not finished checking Einmal's sequences");
+        let checked = async {
+            let running = Arc::clone(&self.running).lock_owned().await;
+            if !self.is_check_due(&client) {
+                return Ok(client);
+            }
+            let task = tokio::spawn(async move {
+                let _running = running;
+                match timeout(MAX_DURATION, self.run(&mut client)).await.unwrap_or_else(|_| Err(timed_out()))
+                {
+                    Ok(()) => Ok(client),
+                    Err(trouble) => {
+                        drop(Object::take(client));
+                        Err(trouble)
+                    }
+                }
+            });
+            task.await.unwrap_or_else(|_| Err(timed_out()))
+        };
+        timeout(max_wait, checked).await.unwrap_or_else(|_| Err(timed_out()))
+    }
+
+    async fn run(&self, client: &mut Object) -> Result<(), Trouble> {
+        let PostgresConfig { pooler, timeout: limit, .. } = self.config;
+        if pooler {
+            let read = timeout(limit, ServerInfo::read(client)).await;
+            let no_response =
+                |_| Trouble::unavailable(format!("PostgreSQL did not respond within {limit:?}"));
+            client.server = read.map_err(no_response)?.map_err(trouble)?;
+            self.current_server.set(&client.server.identity);
+        }
+        let checked_server = Some(Arc::clone(&client.server.identity));
+        let is_known_good = {
+            let state = self.state();
+            state.checked_server == checked_server && state.unrepaired.is_empty()
+        };
+        let unrepaired =
+            if is_known_good { Vec::new() } else { self.repair_all(client).await.map_err(trouble)? };
+        let recheck_after = if unrepaired.is_empty() {
+            self.health.clear(HEALTH_ISSUE);
+            pooler.then_some(RECHECK_BEHIND_POOLER)
+        } else {
+            let problems: Vec<_> = unrepaired.iter().map(|(_, problem)| problem.as_str()).collect();
+            self.health.degrade(HEALTH_ISSUE, problems.join("; "));
+            Some(RECHECK_UNREPAIRED)
+        };
+        let recheck_at = recheck_after.map(|delay| Instant::now() + delay);
+        *self.state() = State { checked_server, recheck_at, unrepaired };
+        Ok(())
+    }
+
+    /// Returns the sequences that this role may not repair.
+    async fn repair_all(
+        &self,
+        client: &Client,
+    ) -> Result<Vec<(&'static str, String)>, tokio_postgres::Error> {
+        let (mut unrepaired, mut is_suspect) = (Vec::new(), false);
+        for Sequence { name, tables, target, lock } in SEQUENCES {
+            // A store that sends nothing may have no queue, or no privileges on it.
+            let mut readable =
+                format!("SELECT 1 WHERE has_sequence_privilege(to_regclass('@@{name}'), 'USAGE, SELECT')");
+            readable.extend(
+                tables
+                    .iter()
+                    .map(|table| format!(" AND has_table_privilege(to_regclass('@@{table}'), 'SELECT')")),
+            );
+            if self.last_value(client, &readable).await?.is_none() {
+                continue;
+            }
+            let target = target
+                .replace("@LAST", &format!("pg_sequence_last_value('@@{name}')"))
+                .replace("@SUSPECT", &is_suspect.to_string());
+            let Some(value) = self.last_value(client, &format!("{SETTINGS}; {target}")).await? else {
+                continue;
+            };
+            is_suspect = true;
+            // The target is read again under the lock, because another process may have repaired the sequence.
+            let repair = format!(
+                "{SETTINGS}; SELECT pg_advisory_xact_lock(hashtext('@@sequences')); {lock}
+                SELECT setval('@@{name}', target.value) FROM ({target}) target (value)"
+            );
+            let sequence = self.config.names.write_into(&format!("@@{name}"));
+            match self.last_value(client, &repair).await {
+                Ok(None) => {}
+                Ok(Some(value)) => tracing::warn!(
+                    sequence,
+                    value,
+                    "a sequence was behind its tables, as after a switch by logical replication, and was advanced"
+                ),
+                Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => unrepaired.push((
+                    name,
+                    format!(
+                        "the sequence {sequence} is behind its tables, as after a switch by logical replication, and \
+                         this role may not advance it: grant the role UPDATE on the sequence, or run \
+                         `SELECT setval('{sequence}', {value})`"
+                    ),
+                )),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(unrepaired)
+    }
+
+    /// Runs statements, and returns the first column of the last one's row.
+    async fn last_value(&self, client: &Client, sql: &str) -> Result<Option<String>, tokio_postgres::Error> {
+        let messages = client.simple_query(&self.config.names.write_into(sql)).await?;
+        Ok(match messages.as_slice() {
+            [.., SimpleQueryMessage::Row(row), SimpleQueryMessage::CommandComplete(_)] => {
+                row.try_get(0)?.map(str::to_owned)
+            }
+            _ => None,
+        })
+    }
+}

@@ -1,0 +1,78 @@
+//! Which server a connection leads to, and the user's own settings there.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio_postgres::{Client, Error};
+
+use crate::durability::LEVEL;
+
+/// An SQL expression that tells a database from all others, and from its standbys. A restart changes it too.
+pub(crate) const IDENTITY: &str = "concat(
+    (SELECT oid FROM pg_database WHERE datname = current_database()), ' ', extract(epoch FROM pg_postmaster_start_time())
+)";
+
+/// An SQL expression for a timeout setting in milliseconds. It is NULL if the timeout is off or the server lacks it.
+pub(crate) fn timeout_millis(setting: &str) -> String {
+    format!("nullif((extract(epoch FROM current_setting('{setting}', true)::interval) * 1000)::int8, 0)")
+}
+
+/// What a connection found when it was opened. The timeouts are in milliseconds.
+#[derive(Clone, Debug)]
+pub(crate) struct ServerInfo {
+    pub(crate) identity: Arc<str>,
+    pub(crate) default_isolation: String,
+    pub(crate) idle_timeout: Option<u128>,
+    pub(crate) statement_timeout: Option<u128>,
+    pub(crate) lock_timeout: Option<u128>,
+    pub(crate) transaction_timeout: Option<u128>,
+}
+
+impl ServerInfo {
+    /// On a session of the store's own, this also pins `synchronous_commit`. A startup option could do that too, but it
+    /// would hide the level of the role or database.
+    pub(crate) async fn read(client: &Client) -> Result<Self, Error> {
+        let timeouts = [
+            "idle_in_transaction_session_timeout",
+            "statement_timeout",
+            "lock_timeout",
+            "transaction_timeout",
+        ];
+        let sql = format!(
+            "SELECT {IDENTITY}, current_setting('default_transaction_isolation'), {},
+            CASE current_setting('einmal.store', true) WHEN 'on' THEN set_config('synchronous_commit', {LEVEL}, false) END",
+            timeouts.map(timeout_millis).join(", ")
+        );
+        let row = client.query_typed_one(&sql, &[]).await?;
+        let millis = |index: usize| {
+            row.try_get::<_, Option<i64>>(index)
+                .map(|millis| millis.and_then(|millis| millis.try_into().ok()))
+        };
+        Ok(Self {
+            identity: row.try_get::<_, &str>(0)?.into(),
+            default_isolation: row.try_get(1)?,
+            idle_timeout: millis(2)?,
+            statement_timeout: millis(3)?,
+            lock_timeout: millis(4)?,
+            transaction_timeout: millis(5)?,
+        })
+    }
+}
+
+/// The server that was reached last. Connections to any other are discarded, because after a switchover the old primary
+/// may keep its sessions, and claims and commits must not go to different servers.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct CurrentServer(Arc<Mutex<Arc<str>>>);
+
+impl CurrentServer {
+    fn lock(&self) -> MutexGuard<'_, Arc<str>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn get(&self) -> Arc<str> {
+        Arc::clone(&self.lock())
+    }
+
+    pub(crate) fn set(&self, identity: &Arc<str>) {
+        *self.lock() = Arc::clone(identity);
+    }
+}

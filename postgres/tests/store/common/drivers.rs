@@ -1,0 +1,107 @@
+//! Every supported client behind one trait, so that a test is written once.
+
+use einmal::TransactionalStore;
+use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
+
+use super::work::Sql;
+
+/// The number of connections that handlers have.
+pub(crate) const POOL_SIZE: usize = 4;
+
+pub(crate) trait Driver {
+    type Store: TransactionalStore<Tx: Sql> + Clone;
+    /// Whether the store can tell when a handler sends its first statement.
+    const SEES_FIRST_STATEMENT: bool = true;
+
+    async fn wrap(store: PostgresStore, address: &str) -> Self::Store;
+
+    /// Migrates the default schema and opens it.
+    async fn open(address: &str) -> Self::Store {
+        let config = PostgresConfig::builder(address).tx_connections(POOL_SIZE).build().unwrap();
+        migrate(&config).await.unwrap();
+        Self::wrap(PostgresStore::connect(config).await.unwrap(), address).await
+    }
+}
+
+pub(crate) struct TokioPostgres;
+
+impl Driver for TokioPostgres {
+    type Store = PostgresStore;
+
+    async fn wrap(store: PostgresStore, _: &str) -> PostgresStore {
+        store
+    }
+}
+
+macro_rules! sqlx_driver {
+    ($name:ident, $feature:literal, $sqlx:ident) => {
+        #[cfg(feature = $feature)]
+        pub(crate) struct $name;
+
+        #[cfg(feature = $feature)]
+        impl Driver for $name {
+            type Store = einmal_postgres::Inbox<$sqlx::PgPool>;
+            const SEES_FIRST_STATEMENT: bool = false;
+
+            async fn wrap(store: PostgresStore, address: &str) -> Self::Store {
+                let options =
+                    $sqlx::postgres::PgPoolOptions::new().max_connections(POOL_SIZE.try_into().unwrap());
+                einmal_postgres::Inbox::new(store, options.connect(address).await.unwrap()).await.unwrap()
+            }
+        }
+    };
+}
+
+sqlx_driver!(Sqlx08, "sqlx-0_8", sqlx);
+sqlx_driver!(Sqlx09, "sqlx-0_9", sqlx_0_9);
+
+#[cfg(feature = "diesel-async")]
+pub(crate) struct Diesel;
+
+#[cfg(feature = "diesel-async")]
+impl Driver for Diesel {
+    type Store = einmal_postgres::Inbox<einmal_postgres::DieselPool>;
+
+    async fn wrap(store: PostgresStore, address: &str) -> Self::Store {
+        use diesel_async::pooled_connection::{AsyncDieselConnectionManager, deadpool::Pool};
+
+        let manager = AsyncDieselConnectionManager::<diesel_async::AsyncPgConnection>::new(address);
+        let pool = Pool::builder(manager).max_size(POOL_SIZE).build().unwrap();
+        let pool = einmal_postgres::DieselPool::new(pool, async |pool| pool.get().await);
+        einmal_postgres::Inbox::new(store, pool).await.unwrap()
+    }
+}
+
+/// Turns each `async fn name<D: Driver>()` into one test per client.
+macro_rules! test_every_driver {
+    ($($name:ident),+ $(,)?) => {$(
+        mod $name {
+            use crate::common::drivers;
+
+            #[tokio::test]
+            async fn tokio_postgres() {
+                super::$name::<drivers::TokioPostgres>().await;
+            }
+
+            #[cfg(feature = "sqlx-0_8")]
+            #[tokio::test]
+            async fn sqlx_0_8() {
+                super::$name::<drivers::Sqlx08>().await;
+            }
+
+            #[cfg(feature = "sqlx-0_9")]
+            #[tokio::test]
+            async fn sqlx_0_9() {
+                super::$name::<drivers::Sqlx09>().await;
+            }
+
+            #[cfg(feature = "diesel-async")]
+            #[tokio::test]
+            async fn diesel() {
+                super::$name::<drivers::Diesel>().await;
+            }
+        }
+    )+};
+}
+
+pub(crate) use test_every_driver;
