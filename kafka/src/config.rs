@@ -12,10 +12,12 @@ use std::time::Duration;
 use einmal::connect::trimmed;
 use einmal::{InvalidSetting, Password, Tls};
 use rdkafka::ClientConfig;
+use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::types::RDKafkaType;
 
 pub use self::pasted::tidy;
 use self::shown::shown;
+use crate::client::topic_ids::DEBUG_CONTEXT;
 
 /// Settings of a consumer. Made by [`KafkaConfig::builder`].
 ///
@@ -30,6 +32,7 @@ pub struct KafkaConfig {
     pub(crate) group: String,
     pub(crate) limits: Limits,
     pub(crate) max_poll_interval: Duration,
+    pub(crate) session_timeout: Duration,
 }
 
 /// What is Einmal's own, beside the settings of the client.
@@ -100,6 +103,32 @@ impl KafkaConfig {
     /// Whether the client goes on at the end of a log that does not have the group's offset.
     pub(crate) fn resets_to_end(&self) -> bool {
         check::resets_to_end(&self.client)
+    }
+
+    /// Whether a partition without a valid offset is an error.
+    pub(crate) fn needs_offset(&self) -> bool {
+        self.client.get("auto.offset.reset").is_some_and(|reset| reset.eq_ignore_ascii_case("error"))
+    }
+
+    /// The client's settings, extended so that it logs topic IDs.
+    pub(crate) fn with_topic_id_log(&self) -> ClientConfig {
+        let contexts = self.client.get("debug").filter(|set| !set.trim().is_empty());
+        let contexts =
+            contexts.map_or_else(|| DEBUG_CONTEXT.to_owned(), |set| format!("{set},{DEBUG_CONTEXT}"));
+        let mut client = self.client.clone();
+        client.set("debug", contexts).set_log_level(RDKafkaLogLevel::Debug);
+        client
+    }
+
+    /// The settings of a client outside the group that sees the same ends of logs as the consumer.
+    pub(crate) fn for_probe(&self) -> ClientConfig {
+        let mut client = self.without_group();
+        if let Some(level) = self.client.get("isolation.level") {
+            client.set("isolation.level", level);
+        }
+        // The consumer logs the same connection errors.
+        client.remove("debug").set_log_level(RDKafkaLogLevel::Critical);
+        client
     }
 
     /// Whether the group knows this member by a name of its own, and expects it back.
@@ -267,10 +296,10 @@ impl KafkaConfigBuilder {
         check::forced(&mut client)?;
         check::defaults(&mut client);
         check::strategy(&client)?;
-        let max_poll_interval = check::intervals(&client, &limits)?;
+        let (session_timeout, max_poll_interval) = check::intervals(&client, &limits)?;
         // Last, for the checks above have better words.
         check::known(&client, RDKafkaType::RD_KAFKA_CONSUMER)?;
-        Ok(KafkaConfig { client, password, topics, group, limits, max_poll_interval })
+        Ok(KafkaConfig { client, password, topics, group, limits, max_poll_interval, session_timeout })
     }
 }
 

@@ -45,6 +45,7 @@
 //! - The client is polled at all times, on a thread of its own, however slow the handlers are. What waits is
 //!   bounded; at the bound the broker is held back and the membership kept.
 //! - A delivery that comes back unsettled is offered again, with all that followed it, in order.
+//! - A topic that is deleted and recreated is read from its new start, if the broker has topic IDs.
 //! - A message is a dead letter only when the broker has confirmed the letter.
 //!
 //! # Features

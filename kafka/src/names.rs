@@ -2,6 +2,12 @@
 
 /// Gauge: partitions that are assigned now.
 pub const ASSIGNED: &str = "einmal_kafka_assigned_partitions";
+/// Gauge: the offsets from an assigned partition's first unsettled message to the end of its log, by labels `group`,
+/// `topic` and `partition`. It is 0 when only transaction markers, aborted records or compacted gaps remain, and after
+/// the partition is revoked.
+pub const LAG: &str = "einmal_kafka_consumer_lag";
+/// Counter: replacements of the consumer's client, by label `reason`: `topic_recreated` or `join_lost`.
+pub const CLIENT_RESTARTS: &str = "einmal_kafka_client_restarts_total";
 /// Counter: commits of a partition's offset, by label `result`: `ok`, `error`, or `lost` when the group had
 /// moved on, which is no fault.
 pub const COMMITS: &str = "einmal_kafka_commits_total";

@@ -4,6 +4,7 @@
 //! in whatever order messages finish. The arithmetic counts only messages *received*: a log has holes, left
 //! by compaction and by the markers of transactions, and no message will ever come for them.
 
+pub(crate) mod lag;
 pub(crate) mod ledger;
 pub(crate) mod partition;
 

@@ -13,6 +13,7 @@ use einmal::{Delivery, Position};
 use rdkafka::error::RDKafkaErrorCode;
 use tokio::sync::Notify;
 
+use crate::client::probe;
 use crate::offsets::NextOffset;
 
 /// Which partition.
@@ -49,6 +50,12 @@ pub(crate) enum Command {
     Committed { at: Arc<TopicPartition>, epoch: Epoch, next: NextOffset, error: Option<RDKafkaErrorCode> },
     /// What the broker answered to a question: whether it did, and which of the missing topics are there.
     Told { works: bool, there: Vec<String> },
+    /// The metadata of a partition's committed offset if it has one, or an error if the lookup failed.
+    LookedUp { at: Arc<TopicPartition>, epoch: Epoch, result: Result<Option<String>, ()> },
+    /// The ID of the cluster.
+    Cluster(String),
+    /// The probe's response.
+    Probed(probe::Response),
     /// There is room, or much is settled: look for what can be handed out.
     Room,
     /// The client has something to be polled for.

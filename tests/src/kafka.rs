@@ -94,6 +94,15 @@ impl Topic {
         }
     }
 
+    /// Deletes the topic and creates an empty one with the same name.
+    ///
+    /// # Errors
+    /// When the broker refuses.
+    pub async fn recreate(&self) -> Result<()> {
+        self.admin()?.delete_topics(&[&self.name], &options()).await?;
+        self.make(&[]).await
+    }
+
     /// The topic for its dead letters, made if it is not there.
     ///
     /// # Errors

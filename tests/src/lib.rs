@@ -10,6 +10,7 @@ pub mod crash_loop;
 pub mod failing_disk;
 pub mod kafka;
 pub mod kafka_broker;
+pub mod kafka_proxy;
 pub mod kafka_rights;
 pub mod kafka_secure;
 pub mod kafka_worker;

@@ -11,6 +11,7 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::metadata::Metadata;
 
 use crate::client::context::Context;
+use crate::client::trouble::topics::{is_pattern, matches};
 use crate::source::Command;
 
 /// How long the broker may take to answer, once it has come to the question.
@@ -48,7 +49,7 @@ pub(crate) fn run(
         let mut there = Vec::new();
         for topic in missing {
             // Closing waits for this thread: whoever does not answer one question is not asked another.
-            let Some(answer) = works.then(|| ask(Some(&topic))).flatten() else {
+            let Some(answer) = works.then(|| ask((!is_pattern(&topic)).then_some(&topic))).flatten() else {
                 works = false;
                 break;
             };
@@ -67,5 +68,5 @@ pub(crate) fn run(
 }
 
 fn is_there(answer: &Metadata, topic: &str) -> bool {
-    answer.topics().iter().any(|one| one.name() == topic && one.error().is_none())
+    matches(topic, answer.topics().iter().filter(|one| one.error().is_none()).map(|one| one.name()))
 }

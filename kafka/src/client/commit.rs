@@ -1,13 +1,15 @@
-//! The thread that commits.
+//! The thread that commits offsets and looks up committed ones.
 //!
 //! It exists because the client tells nobody how an asynchronous commit ended (rdkafka 0.39 calls
 //! `commit_callback` for automatic commits only: fede1024/rust-rdkafka#856), and because a synchronous one can
 //! block for as long as the broker is away, which the thread that polls must not. One commit is under way at a
 //! time, so that an older one can't be repeated after a newer one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
+use std::time::Duration;
 
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
@@ -18,23 +20,71 @@ use crate::client::context::{Context, code};
 use crate::offsets::NextOffset;
 use crate::source::{Command, Epoch, TopicPartition};
 
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub(crate) enum Job {
+    Commit(Vec<Due>),
+    LookUp(Vec<(Arc<TopicPartition>, Epoch)>),
+}
+
 /// What to commit of one partition.
 #[derive(Clone, Debug)]
 pub(crate) struct Due {
     pub(crate) at: Arc<TopicPartition>,
     pub(crate) epoch: Epoch,
     pub(crate) next: NextOffset,
+    /// Names the topic ID that the offset belongs to.
+    pub(crate) metadata: Option<String>,
     /// Cancelled when the epoch has ended: then this must not be committed any more.
     pub(crate) ended: CancellationToken,
 }
 
 /// Commits what comes from `jobs` until nobody can send any more.
-pub(crate) fn run(consumer: &BaseConsumer<Context>, jobs: &Receiver<Vec<Due>>, results: &Sender<Command>) {
-    while let Ok(due) = jobs.recv() {
+pub(crate) fn run(consumer: &BaseConsumer<Context>, jobs: &Receiver<Job>, results: &Sender<Command>) {
+    let mut knows_cluster = false;
+    while let Ok(first) = jobs.recv() {
         // What has come in meanwhile goes with it. Of two for one partition only the later one counts.
-        let all = due.into_iter().chain(jobs.try_iter().flatten());
-        let last: BTreeMap<_, _> = all.map(|one| (one.at.clone(), one)).collect();
+        let (mut last, mut lookups) = (BTreeMap::new(), Vec::new());
+        for job in std::iter::once(first).chain(jobs.try_iter()) {
+            match job {
+                Job::Commit(due) => last.extend(due.into_iter().map(|one| (one.at.clone(), one))),
+                Job::LookUp(partitions) => lookups.extend(partitions),
+            }
+        }
         commit(consumer, last.into_values().collect(), results);
+        if lookups.is_empty() {
+            continue;
+        }
+        // A client that has partitions has the cluster's metadata.
+        if !knows_cluster && let Some(cluster) = consumer.client().fetch_cluster_id(LOOKUP_TIMEOUT) {
+            knows_cluster = results.send(Command::Cluster(cluster)).is_ok();
+        }
+        look_up(consumer, lookups, results);
+    }
+}
+
+fn look_up(
+    consumer: &BaseConsumer<Context>,
+    lookups: Vec<(Arc<TopicPartition>, Epoch)>,
+    results: &Sender<Command>,
+) {
+    let mut list = TopicPartitionList::with_capacity(lookups.len());
+    for at in lookups.iter().map(|(at, _)| at).collect::<BTreeSet<_>>() {
+        list.add_partition(&at.topic, at.partition);
+    }
+    let committed = consumer.committed_offsets(list, LOOKUP_TIMEOUT);
+    let committed =
+        committed.inspect_err(|error| tracing::debug!(%error, "committed offsets could not be read"));
+    for (at, epoch) in lookups {
+        let found = committed.as_ref().ok().and_then(|list| list.find_partition(&at.topic, at.partition));
+        let result = found.filter(|found| found.error().is_ok()).ok_or(()).map(|found| {
+            // rdkafka panics on metadata that is not UTF-8, which another client may have committed.
+            let metadata =
+                || catch_unwind(AssertUnwindSafe(|| found.metadata().to_owned())).unwrap_or_default();
+            matches!(found.offset(), Offset::Offset(_)).then(metadata)
+        });
+        let _ = results.send(Command::LookedUp { at, epoch, result });
     }
 }
 
@@ -60,8 +110,12 @@ fn commit(consumer: &BaseConsumer<Context>, mut due: Vec<Due>, results: &Sender<
 /// Only ever of a list: without one the client commits what it has itself seen.
 fn send(consumer: &BaseConsumer<Context>, due: &[Due]) -> KafkaResult<()> {
     let mut list = TopicPartitionList::with_capacity(due.len());
-    for Due { at, next, .. } in due {
-        list.add_partition_offset(&at.topic, at.partition, Offset::Offset(next.get()))?;
+    for Due { at, next, metadata, .. } in due {
+        let mut element = list.add_partition(&at.topic, at.partition);
+        element.set_offset(Offset::Offset(next.get()))?;
+        if let Some(metadata) = metadata {
+            element.set_metadata(metadata);
+        }
     }
     if list.count() == 0 { Ok(()) } else { consumer.commit(&list, CommitMode::Sync) }
 }
@@ -78,6 +132,7 @@ fn is_of_one_partition(code: Code) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
     use std::sync::mpsc::channel;
 
     use einmal::worker::HealthCell;
@@ -97,7 +152,13 @@ mod tests {
         tracker.received(4);
         tracker.done(4);
         let at = Arc::new(TopicPartition { topic: Arc::from("topic"), partition });
-        let due = Due { at, epoch: Epoch(1), next: tracker.due().unwrap(), ended: CancellationToken::new() };
+        let due = Due {
+            at,
+            epoch: Epoch(1),
+            next: tracker.due().unwrap(),
+            metadata: None,
+            ended: CancellationToken::new(),
+        };
         if ended {
             due.ended.cancel();
         }
@@ -119,15 +180,14 @@ mod tests {
         let state = State::new(
             Ledger::new(WayBack::new(commands.clone()), any, any),
             Arc::new(Queue::new(1, 1)),
-            config.limits,
+            &config,
             received,
-            committer.clone(),
             HealthCell::default(),
         );
-        let consumer: BaseConsumer<Context> = config.client.create_with_context(Context::new(state)).unwrap();
-        committer.send(vec![due(0, true), due(1, false)]).unwrap();
+        let context = Context::new(Arc::new(Mutex::new(state)), &config.client);
+        let consumer: BaseConsumer<Context> = config.client.create_with_context(context).unwrap();
+        committer.send(Job::Commit(vec![due(0, true), due(1, false)])).unwrap();
         drop(committer);
-        consumer.context().state().committer = None;
         run(&consumer, &jobs, &commands);
 
         let mut list = TopicPartitionList::new();

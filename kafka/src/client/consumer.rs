@@ -2,26 +2,23 @@
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::thread::JoinHandle;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::worker::quota::Amount;
 use einmal::worker::{HealthCell, Limits, Member};
 use futures_util::FutureExt;
-use rdkafka::consumer::{BaseConsumer, Consumer};
 use tokio::sync::oneshot;
 
-use crate::client::ask;
-use crate::client::commit;
-use crate::client::context::Context;
 use crate::client::poll::Poller;
-use crate::client::state::State;
+use crate::client::session::{Session, spawn};
+use crate::client::state::{State, lock};
 use crate::client::topics::{self, Expected};
 use crate::config::KafkaConfig;
 use crate::error::{KafkaError, KafkaErrorKind};
+use crate::names;
 use crate::offsets::ledger::Ledger;
 use crate::source::{Command, KafkaSource, Queue, WayBack};
 
@@ -70,8 +67,6 @@ impl KafkaConsumer {
         health: HealthCell,
         worker: Option<(Expected, Limits)>,
     ) -> Result<(KafkaSource, Self), KafkaError> {
-        let setup =
-            |doing: &'static str| move |error| KafkaError::of_client(KafkaErrorKind::Setup, doing, error);
         let (commands, received) = channel();
         let queue = Arc::new(Queue::new(config.limits.queue_len, config.limits.queue_bytes));
         let out = worker.as_ref().map(|(_, limits)| (limits.deliveries, limits.bytes));
@@ -80,51 +75,29 @@ impl KafkaConsumer {
         let out = Amount { messages, bytes };
         let waiting = Amount { messages: AHEAD * config.limits.queue_len, bytes: config.limits.queue_bytes };
         let ledger = Ledger::new(WayBack::new(commands.clone()), out, waiting);
-        let (committer, jobs) = channel();
-        let (asker, questions) = channel();
-        let mut state = State::new(ledger, queue.clone(), config.limits, received, committer, health.clone());
-        state.asker = Some(asker);
+        let mut state = State::new(ledger, queue.clone(), config, received, health.clone());
         let expected = worker.map(|(expected, _)| expected);
         state.topics = topics::watch(config.without_group(), expected, config.resets_to_end());
         // What a pattern finds is known once it is assigned.
         state.look_at_topics(config.topics.iter().filter(|topic| !topic.starts_with('^')));
-        let mut consumer: BaseConsumer<Context> = config
-            .client
-            .create_with_context(Context::new(state))
-            .map_err(setup("the Kafka client could not be made"))?;
-        let wake = commands.clone();
-        // Called by the client's own threads: it must not wait.
-        consumer.set_nonempty_callback(move || {
-            let _ = wake.send(Command::Poll);
-        });
-        let topics: Vec<&str> = config.topics.iter().map(String::as_str).collect();
-        consumer.subscribe(&topics).map_err(setup("the Kafka client could not subscribe"))?;
-        tracing::info!(
-            ?topics,
-            "waiting for partitions; after a member was killed that takes its session.timeout.ms, by default 45 s"
-        );
-
-        let consumer = Arc::new(consumer);
+        let state = Arc::new(Mutex::new(state));
+        // Otherwise the threads that were started would wait forever.
+        let dismiss = |_: &KafkaError| lock(&state).dismiss();
+        let session = Session::start(config, &state, &commands).inspect_err(dismiss)?;
         let (ended_tx, ended) = oneshot::channel();
         let (gone_tx, gone) = oneshot::channel();
-        let (committing, results) = (consumer.clone(), commands.clone());
-        let committer = spawn("einmal-kafka-commit", move || commit::run(&committing, &jobs, &results))?;
-        let context = consumer.context().clone();
-        let (asking, answers, patience) = (consumer.clone(), commands.clone(), ask::patience(&config.client));
-        let asker = spawn("einmal-kafka-ask", move || ask::run(&asking, &questions, patience, &answers));
-        // Else the threads there are would wait for ever.
-        let asker = asker.inspect_err(|_| context.state().dismiss())?;
-        let is_static = config.is_static();
+        let thread =
+            Thread { config: config.clone(), state: state.clone(), commands: commands.clone(), health };
         let polling = spawn("einmal-kafka", move || {
-            let _ = ended_tx.send(run(&consumer, is_static, &health));
+            let mut session = Some(session);
+            let _ = ended_tx.send(thread.run(&mut session));
             // A broker that doesn't answer can hold this up. Nothing waits for it without a bound.
-            let _ = (committer.join(), asker.join());
-            // The client leaves the group when it is dropped, and calls back meanwhile. Offsets are stored
-            // nowhere but in explicit commits, so that it can't commit what it throws away here.
-            let _ = catch_unwind(AssertUnwindSafe(move || drop(consumer)));
+            if let Some(session) = session {
+                session.close();
+            }
             let _ = gone_tx.send(());
         });
-        polling.inspect_err(|_| context.state().dismiss())?;
+        polling.inspect_err(dismiss)?;
         let source = KafkaSource { queue, commands: commands.clone() };
         Ok((source, Self { commands, ended, gone, budget: config.limits.close }))
     }
@@ -181,27 +154,44 @@ impl Drop for KafkaConsumer {
     }
 }
 
-fn run(consumer: &BaseConsumer<Context>, is_static: bool, health: &HealthCell) -> Result<(), KafkaError> {
-    let loop_of = AssertUnwindSafe(|| Poller::new(consumer, is_static).run());
-    let result = catch_unwind(loop_of).unwrap_or_else(|panic| {
-        let text = panic_text(&*panic);
-        Err(KafkaError::new(KafkaErrorKind::Panicked, format!("the Kafka thread panicked: {text}")))
-    });
-    if let Err(error) = &result {
-        tracing::error!(%error, "the Kafka consumer has ended");
-        health.fatal(error.to_string());
-    }
-    let mut state = consumer.context().state();
-    state.dismiss();
-    state.ledger.end_all();
-    state.queue.end();
-    result
+/// The thread that polls.
+struct Thread {
+    config: KafkaConfig,
+    state: Arc<Mutex<State>>,
+    commands: Sender<Command>,
+    health: HealthCell,
 }
 
-fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, KafkaError> {
-    std::thread::Builder::new().name(name.to_owned()).spawn(run).map_err(|error| {
-        KafkaError::new(KafkaErrorKind::Setup, format!("no thread for the Kafka client: {error}"))
-    })
+impl Thread {
+    /// Runs until the consumer is closed or fails. Leaves the last session for the caller to close.
+    fn run(&self, session: &mut Option<Session>) -> Result<(), KafkaError> {
+        let result = catch_unwind(AssertUnwindSafe(|| self.poll(session))).unwrap_or_else(|panic| {
+            let text = panic_text(&*panic);
+            Err(KafkaError::new(KafkaErrorKind::Panicked, format!("the Kafka thread panicked: {text}")))
+        });
+        if let Err(error) = &result {
+            tracing::error!(%error, "the Kafka consumer has ended");
+            self.health.fatal(error.to_string());
+        }
+        let mut state = lock(&self.state);
+        state.dismiss();
+        state.ledger.end_all();
+        state.queue.end();
+        result
+    }
+
+    fn poll(&self, session: &mut Option<Session>) -> Result<(), KafkaError> {
+        while let Some(current) = session.as_ref()
+            && let Some(restart) = Poller::new(&current.consumer, self.config.is_static()).run()?
+        {
+            metrics::counter!(names::CLIENT_RESTARTS, "reason" => restart.label()).increment(1);
+            session.take().map_or(Ok(()), Session::retire)?;
+            if lock(&self.state).close_by.is_none() {
+                *session = Some(Session::start(&self.config, &self.state, &self.commands)?);
+            }
+        }
+        Ok(())
+    }
 }
 
 fn panic_text(panic: &(dyn Any + Send)) -> &str {

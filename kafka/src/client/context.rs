@@ -2,28 +2,45 @@
 //!
 //! All of it runs on the thread that polls, so nothing here may poll, and waiting is bounded.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use rdkafka::TopicPartitionList;
 use rdkafka::client::ClientContext;
 use rdkafka::config::RDKafkaLogLevel as Level;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext, Rebalance};
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
+use rdkafka::{ClientConfig, TopicPartitionList};
 
 use crate::client::resets::Reset;
-use crate::client::state::{State, now};
+use crate::client::state::{State, lock, now};
+use crate::client::topic_ids;
 use crate::names;
 
 #[derive(Debug)]
 pub(crate) struct Context {
-    state: Mutex<State>,
+    state: Arc<Mutex<State>>,
     served: AtomicU64,
+    /// The client logs at debug level for its topic IDs. Only the lines that the user asked for are passed on.
+    max_level: u8,
+    /// Another client has taken over the state.
+    retired: AtomicBool,
 }
 
 impl Context {
-    pub(crate) const fn new(state: State) -> Self {
-        Self { state: Mutex::new(state), served: AtomicU64::new(0) }
+    /// `client` holds the user's settings.
+    pub(crate) fn new(state: Arc<Mutex<State>>, client: &ClientConfig) -> Self {
+        let limit = if client.get("debug").is_some() { Level::Debug } else { Level::Info };
+        let max_level = (client.log_level as u8).min(limit as u8);
+        Self { state, served: AtomicU64::new(0), max_level, retired: AtomicBool::new(false) }
+    }
+
+    /// Makes the callbacks of this client leave the state alone from now on.
+    pub(crate) fn retire(&self) {
+        self.retired.store(true, Ordering::SeqCst);
+    }
+
+    fn is_retired(&self) -> bool {
+        self.retired.load(Ordering::SeqCst)
     }
 
     /// How many lines of its log and errors the client has handed out. They stand in one queue with the messages,
@@ -34,8 +51,7 @@ impl Context {
 
     /// Never held while the client is polled, for it may call back into here.
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        // A panic ends the thread's loop; what is left then is to give everything up, which any state allows.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn revoked(&self, consumer: &BaseConsumer<Self>, list: &TopicPartitionList) {
@@ -58,8 +74,15 @@ pub(crate) fn code(error: &ClientError) -> Code {
 impl ClientContext for Context {
     fn log(&self, level: Level, facility: &str, line: &str) {
         self.served.fetch_add(1, Ordering::Relaxed);
-        log_line(level, facility, line);
-        if let Some(reset) = Reset::of(facility, line) {
+        if level as u8 <= self.max_level {
+            log_line(level, facility, line);
+        }
+        if self.is_retired() {
+            return;
+        }
+        if let Some((topic, id)) = topic_ids::parse(facility, line) {
+            self.state().observe_topic_id(topic, id);
+        } else if let Some(reset) = Reset::of(facility, line).filter(|_| !matches!(level, Level::Debug)) {
             self.state().reset(reset);
         }
     }
@@ -67,6 +90,7 @@ impl ClientContext for Context {
     fn stats_raw(&self, json: &[u8]) {
         self.served.fetch_add(1, Ordering::Relaxed);
         match serde_json::from_slice(json) {
+            Ok(_) if self.is_retired() => {}
             Ok(statistics) => self.state().look(&statistics),
             Err(error) => tracing::warn!(%error, "the Kafka client's statistics can't be read"),
         }
@@ -74,14 +98,24 @@ impl ClientContext for Context {
 
     fn error(&self, error: ClientError, reason: &str) {
         self.served.fetch_add(1, Ordering::Relaxed);
-        self.state().client.reported(code(&error), reason, now());
+        if !self.is_retired() {
+            self.state().client.reported(code(&error), reason, now());
+        }
     }
 }
 
 impl ConsumerContext for Context {
     fn pre_rebalance(&self, consumer: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         match rebalance {
-            Rebalance::Assign(_) => {}
+            _ if self.is_retired() => {}
+            // A pause outlives the assignment in which it was made, however that ended. Resume before the assignment
+            // takes effect: afterwards the call races with the client's own start of the partition, and the client
+            // silently discards whichever of the two it sees as outdated (confluentinc/librdkafka#5591).
+            Rebalance::Assign(list) => {
+                if let Err(error) = consumer.resume(&TopicPartitionList::clone(list)) {
+                    tracing::error!(%error, "partitions that may be paused could not be resumed");
+                }
+            }
             Rebalance::Revoke(list) => self.revoked(consumer, list),
             // The client gives everything up after this.
             Rebalance::Error(error) => {
@@ -91,16 +125,14 @@ impl ConsumerContext for Context {
         }
     }
 
-    fn post_rebalance(&self, consumer: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
+    fn post_rebalance(&self, _: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         // Eager groups list everything here, cooperative ones what is added: either way these are new epochs,
         // and nothing follows for the others.
-        if let Rebalance::Assign(list) = rebalance {
+        if let Rebalance::Assign(list) = rebalance
+            && !self.is_retired()
+        {
             let these = names(list);
             tracing::info!(partitions = ?these, "partitions are assigned");
-            // A pause outlives the assignment in which it was made, however that ended.
-            if let Err(error) = consumer.resume(list) {
-                tracing::error!(%error, "partitions that may be paused could not be resumed");
-            }
             self.state().assign(&these);
             metrics::counter!(names::REBALANCES, "kind" => "assigned").increment(1);
         }
@@ -110,6 +142,8 @@ impl ConsumerContext for Context {
 /// Of a client beside the consumer: its lines go where the consumer's go, and not to another logger.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Beside;
+
+impl ConsumerContext for Beside {}
 
 impl ClientContext for Beside {
     fn log(&self, level: Level, facility: &str, line: &str) {

@@ -16,7 +16,7 @@ use rdkafka::{Offset, TopicPartitionList};
 
 use crate::client::context::{Context, code};
 use crate::client::damage::{Place, whose};
-use crate::client::state::{LOOK_EVERY, now};
+use crate::client::state::{LOOK_EVERY, Restart, now};
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::message::detach;
 use crate::names;
@@ -28,6 +28,12 @@ const TICK: Duration = Duration::from_millis(100);
 const CHORES_EVERY: Duration = LOOK_EVERY;
 /// As many messages are taken from the client in a row.
 const BATCH: usize = 256;
+/// The client's own thread serves a seek, without a request to the broker.
+const SEEK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a client that is being replaced may take to give up its assignment.
+const LEAVE_WITHIN: Duration = Duration::from_secs(5);
+/// A static member sends `LeaveGroup` shortly after its revocation, and only if it is not being closed by then.
+const STATIC_LEAVE_GRACE: Duration = Duration::from_millis(500);
 
 pub(crate) struct Poller<'a> {
     consumer: &'a BaseConsumer<Context>,
@@ -53,19 +59,23 @@ impl<'a> Poller<'a> {
         Self { consumer, is_static, chores_at: at, checks_at: at, origin: OnceCell::new() }
     }
 
-    /// Runs until it is told to close, or until the client fails for good.
-    pub(crate) fn run(&mut self) -> Result<(), KafkaError> {
+    /// Runs until it is told to close, until the client fails permanently, or until the client must be replaced.
+    pub(crate) fn run(&mut self) -> Result<Option<Restart>, KafkaError> {
         let mut wait = Duration::ZERO;
         loop {
-            let close_by = {
+            let (close_by, restart) = {
                 let mut state = self.consumer.context().state();
                 state.follow(wait);
                 state.hand_out();
-                state.close_by
+                (state.close_by, state.restart.filter(|_| !state.stopping))
             };
             if let Some(close_by) = close_by {
                 self.close(close_by);
-                return Ok(());
+                return Ok(None);
+            }
+            if let Some(restart) = restart {
+                self.leave(restart);
+                return Ok(Some(restart));
             }
             let more = self.intake()?;
             self.consumer.context().state().hand_out();
@@ -73,6 +83,7 @@ impl<'a> Poller<'a> {
             let chores = now >= self.chores_at;
             if chores {
                 self.chores_at = now + CHORES_EVERY;
+                self.check_starts(now);
                 self.offer_again();
                 self.pause_and_resume();
                 self.commit();
@@ -80,15 +91,29 @@ impl<'a> Poller<'a> {
             }
             wait = match (more, chores) {
                 (true, _) => Duration::ZERO,
-                (false, true) if self.is_any_out() => LOOK_EVERY,
+                (false, true) if self.is_busy() => LOOK_EVERY,
                 (false, true) => TICK,
                 (false, false) => self.chores_at.saturating_sub(now),
             };
         }
     }
 
-    fn is_any_out(&self) -> bool {
-        self.consumer.context().state().ledger.iter().any(|partition| partition.out().messages > 0)
+    /// Whether a delivery may be settled, or a received message may become ready, without a command that reports it.
+    fn is_busy(&self) -> bool {
+        let is_busy =
+            |partition: &Partition| partition.out().messages > 0 || partition.waiting().messages > 0;
+        self.consumer.context().state().ledger.iter().any(is_busy)
+    }
+
+    fn check_starts(&self, now: Duration) {
+        let mut state = self.consumer.context().state();
+        for at in state.check_starts(now) {
+            // This fails until the client has started to fetch the partition.
+            match self.consumer.seek(&at.topic, at.partition, Offset::Beginning, SEEK_TIMEOUT) {
+                Ok(()) => state.rewound(&at),
+                Err(error) => tracing::debug!(%error, "{at} can't be rewound yet"),
+            }
+        }
     }
 
     /// Takes messages from the client while there is room for them. True when there may be more.
@@ -264,6 +289,28 @@ impl<'a> Poller<'a> {
                 KafkaErrorKind::Fatal,
                 format!("the Kafka client has failed for good ({code}): {reason}"),
             )),
+        }
+    }
+
+    /// Gives up all partitions before the client is replaced.
+    fn leave(&self, restart: Restart) {
+        {
+            let mut state = self.consumer.context().state();
+            let all = state.ledger.all();
+            state.give_up(&all, restart == Restart::JoinLost);
+        }
+        if restart == Restart::JoinLost {
+            return;
+        }
+        // A static member leaves too, because only a rebalance assigns the new topic's additional partitions.
+        self.consumer.unsubscribe();
+        let deadline = now() + LEAVE_WITHIN;
+        while self.consumer.assignment().is_ok_and(|assigned| assigned.count() > 0) && now() < deadline {
+            let _ = self.poll(CHORES_EVERY);
+        }
+        let deadline = now() + STATIC_LEAVE_GRACE;
+        while self.is_static && now() < deadline {
+            let _ = self.poll(CHORES_EVERY);
         }
     }
 

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::topics::Expected;
-use crate::client::trouble::{OURS, SECURITY};
+use crate::client::trouble::{ISSUES, SECURITY};
 use crate::{KafkaAck, KafkaConfig, KafkaConsumer, KafkaError, KafkaErrorKind, KafkaSource};
 
 const LOOK: Duration = Duration::from_secs(1);
@@ -77,11 +77,9 @@ impl Rotation {
                 _ if stop_intake.is_cancelled() => return Ok(()),
                 _ => used = next,
             }
-            health
-                .troubles()
-                .iter()
-                .filter(|name| name.starts_with(OURS))
-                .for_each(|name| health.clear(name));
+            for name in ISSUES {
+                health.clear(name);
+            }
         }
     }
 

@@ -2,26 +2,27 @@
 //! that the client runs on it while it polls.
 
 use std::collections::HashSet;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use einmal::worker::HealthCell;
 use einmal::{Clock, SystemClock};
-use rdkafka::Statistics;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
-use crate::client::ask::Question;
-use crate::client::commit::Due;
+use crate::client::ask::{self, Question};
+use crate::client::commit::{Due, Job};
+use crate::client::membership::Membership;
+use crate::client::probe;
 use crate::client::resets::Reset;
+use crate::client::topic_ids::TopicIds;
 use crate::client::topics::Told;
 use crate::client::trouble::Troubles;
-use crate::client::trouble::reading::{is_member, is_read, some_of};
-use crate::config::Limits;
+use crate::config::{KafkaConfig, Limits};
 use crate::names;
 use crate::offsets::NextOffset;
 use crate::offsets::ledger::{Ledger, These};
-use crate::offsets::partition::Partition;
+use crate::offsets::partition::Start;
 use crate::source::{Command, Epoch, Queue, TopicPartition};
 
 /// After a failed commit the next one waits so long.
@@ -39,11 +40,30 @@ const LAST_COMMIT_WITHIN: Duration = Duration::from_secs(5);
 const LAST_COMMIT_AGAIN: [Duration; 3] =
     [Duration::from_millis(50), Duration::from_millis(200), Duration::ZERO];
 
-const COMMITS: &str = "kafka commits";
+/// Why the client must be replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Restart {
+    TopicRecreated,
+    JoinLost,
+}
+
+impl Restart {
+    pub(crate) const fn label(self) -> &'static str {
+        match self {
+            Self::TopicRecreated => "topic_recreated",
+            Self::JoinLost => "join_lost",
+        }
+    }
+}
 
 pub(crate) fn now() -> Duration {
     // The broker's deadlines run in real time, whatever a test's clock says.
     SystemClock.monotonic()
+}
+
+pub(crate) fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+    // A panic ends the thread's loop; what is left then is to give everything up, which any state allows.
+    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[derive(Debug)]
@@ -53,8 +73,14 @@ pub(crate) struct State {
     pub(crate) limits: Limits,
     commands: Receiver<Command>,
     /// To the thread that commits, which ends when this is taken.
-    pub(crate) committer: Option<Sender<Vec<Due>>>,
-    health: HealthCell,
+    pub(crate) committer: Option<Sender<Job>>,
+    pub(crate) health: HealthCell,
+    pub(crate) group: Arc<str>,
+    /// A broker that takes longer to respond to a fetch counts as unresponsive.
+    pub(crate) fetch_timeout: Duration,
+    pub(crate) membership: Membership,
+    pub(crate) topic_ids: TopicIds,
+    pub(crate) restart: Option<Restart>,
     /// Nothing more is handed out.
     pub(crate) stopping: bool,
     /// When closing must have ended, once it has been asked for.
@@ -66,7 +92,11 @@ pub(crate) struct State {
     /// To the thread that asks the broker, which ends when this is taken.
     pub(crate) asker: Option<Sender<Question>>,
     /// It has not answered yet.
-    asked: bool,
+    pub(crate) asked: bool,
+    /// To the probe's thread, which ends when this is taken.
+    pub(crate) prober: Option<Sender<probe::Request>>,
+    /// The probe has not responded yet.
+    pub(crate) probing: bool,
     /// A commit was refused because the group forms anew.
     refused_meanwhile: bool,
 }
@@ -75,18 +105,22 @@ impl State {
     pub(crate) fn new(
         ledger: Ledger,
         queue: Arc<Queue>,
-        limits: Limits,
+        config: &KafkaConfig,
         commands: Receiver<Command>,
-        committer: Sender<Vec<Due>>,
         health: HealthCell,
     ) -> Self {
-        let client = Troubles::new(health.clone());
+        let client = Troubles::new(health.clone(), config.topics.clone());
         Self {
             ledger,
             queue,
-            limits,
+            limits: config.limits,
             commands,
-            committer: Some(committer),
+            committer: None,
+            group: config.group.as_str().into(),
+            fetch_timeout: ask::patience(&config.client),
+            membership: Membership::new(health.clone(), &config.group, config.session_timeout, now()),
+            topic_ids: TopicIds::new(config.needs_offset()),
+            restart: None,
             health,
             stopping: false,
             close_by: None,
@@ -94,6 +128,8 @@ impl State {
             topics: None,
             asker: None,
             asked: false,
+            prober: None,
+            probing: false,
             refused_meanwhile: false,
         }
     }
@@ -113,6 +149,9 @@ impl State {
                     }
                     there.iter().for_each(|topic| self.client.topic_is_there(topic, now()));
                 }
+                Command::LookedUp { at, epoch, result } => self.looked_up(&at, epoch, result),
+                Command::Cluster(cluster) => self.topic_ids.cluster = Some(cluster),
+                Command::Probed(response) => self.probed(response),
                 Command::Room | Command::Poll => {}
                 Command::StopIntake => self.stopping = true,
                 Command::Close(budget) => {
@@ -128,7 +167,7 @@ impl State {
 
     /// Hands out what it can.
     pub(crate) fn hand_out(&mut self) {
-        if !self.stopping {
+        if !self.stopping && self.restart.is_none() {
             self.queue.fill(|room| self.ledger.hand_out(room));
         }
     }
@@ -178,8 +217,9 @@ impl State {
 
     pub(crate) fn assign(&mut self, these: &These) {
         for (topic, number) in these {
-            self.ledger.assign(topic, *number);
+            self.ledger.assign(topic, *number, Start::Unchecked { retry_at: Duration::ZERO });
         }
+        self.membership.joined();
         self.client.assigned(these.iter().map(|(topic, _)| topic));
         self.look_at_topics(these.iter().map(|(topic, _)| topic));
         self.gauge();
@@ -244,9 +284,12 @@ impl State {
         }
     }
 
-    fn send(&mut self, due: Vec<Due>) {
+    fn send(&mut self, mut due: Vec<Due>) {
+        for one in &mut due {
+            one.metadata = self.topic_ids.metadata(&one.at.topic);
+        }
         if let Some(committer) = self.committer.as_ref().filter(|_| !due.is_empty()) {
-            let _ = committer.send(due);
+            let _ = committer.send(Job::Commit(due));
         }
     }
 
@@ -255,6 +298,7 @@ impl State {
         let lost = error.is_some_and(is_ownership_lost);
         let retry_at = now() + if lost { COMMIT_AGAIN_IF_LOST } else { COMMIT_AGAIN_AFTER };
         self.refused_meanwhile |= error == Some(Code::RebalanceInProgress);
+        self.topic_ids.accepts_metadata &= error != Some(Code::OffsetMetadataTooLarge);
         self.ledger.committed(at, epoch, next, error.is_none(), retry_at);
         let result = if error.is_none() {
             "ok"
@@ -275,44 +319,12 @@ impl State {
         }
     }
 
-    /// Brings the health up to date.
-    pub(crate) fn check_health(&mut self) {
-        let now = now();
-        self.client.expire(now);
-        let after = self.limits.commit_trouble_after;
-        // Of each on its own: the others' commits say nothing of one whose topic may not be written for.
-        let fails = |partition: &&Partition| {
-            partition.no_commit_since().is_some_and(|since| now.saturating_sub(since) >= after)
-        };
-        let mut failing: Vec<_> = self.ledger.iter().filter(fails).map(|partition| &*partition.at).collect();
-        failing.sort_unstable();
-        if failing.is_empty() {
-            self.health.clear(COMMITS);
-        } else {
-            let sentence = format!("no offset could be committed for {after:?} of {}", some_of(&failing));
-            self.health.trouble(COMMITS, sentence);
-        }
-        self.ask(now);
-    }
-
-    /// Looks at what the client's statistics show. A partition that is paused has been read, and is not now.
-    pub(crate) fn look(&mut self, statistics: &Statistics) {
-        let unread = |partition: &&Partition| !partition.is_paused() && !is_read(statistics, &partition.at);
-        let unread = self.ledger.iter().filter(unread).map(|partition| partition.at.clone()).collect();
-        let all = !self.ledger.iter().any(Partition::is_paused);
-        self.client.looked(is_member(statistics), unread, all, now());
-    }
-
-    /// The client says when the last broker is gone, and never that one is back: where no message comes, the health
-    /// would be bad for ever. For a topic that was missing it looks after minutes only, and does not say that it is
-    /// there when it is another member's.
-    fn ask(&mut self, now: Duration) {
-        let Some(asker) = self.asker.as_ref().filter(|_| !self.asked) else { return };
-        let (sign, missing) = (self.client.waits_for_a_sign(), self.client.topics_to_ask_for(now));
-        if sign || !missing.is_empty() {
-            let known = self.ledger.iter().next().map(|partition| partition.at.topic.clone());
-            self.asked = asker.send(Question { sign, known, missing }).is_ok();
-        }
+    /// Drops what is left of the current client's assignment, and ends the threads of its session.
+    pub(crate) fn end_session(&mut self) {
+        self.ledger.end_all();
+        self.queue.take_back(|_| true);
+        self.gauge();
+        (self.committer, self.asker, self.prober, self.restart) = (None, None, None, None);
     }
 
     /// Has the threads beside the one that polls end.
@@ -320,6 +332,7 @@ impl State {
         self.committer = None;
         self.topics = None;
         self.asker = None;
+        self.prober = None;
     }
 }
 

@@ -1,28 +1,33 @@
 //! What the client says is wrong, and for how long the health says so: until there is a sign that it is over.
 
 pub(crate) mod reading;
-mod topics;
+pub(crate) mod topics;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::worker::HealthCell;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
-use self::reading::Reading;
-use self::topics::Topics;
+use self::reading::{READING, Reading, Unread};
+use self::topics::{TOPICS, Topics};
+use crate::client::membership::GROUP;
 use crate::names;
-use crate::source::TopicPartition;
 
 /// What the client would say again and again is over when it has not been heard of for so long.
 const TROUBLE_FOR: Duration = Duration::from_secs(60);
 
-/// The name of each trouble of a consumer begins so.
-pub(crate) const OURS: &str = "kafka ";
 const CLIENT: &str = "kafka client";
 pub(crate) const SECURITY: &str = "kafka security";
 const UNREADABLE: &str = "kafka unreadable messages";
+pub(crate) const COMMITS: &str = "kafka commits";
+/// The names of all health issues of a consumer.
+pub(crate) const ISSUES: [&str; 7] = [CLIENT, SECURITY, UNREADABLE, COMMITS, READING, TOPICS, GROUP];
+
+/// Reports an issue that fails readiness only if the consumer can't work at all.
+pub(crate) fn report(health: &HealthCell, name: &str, reason: String, can_work: bool) {
+    if can_work { health.degrade(name, reason) } else { health.trouble(name, reason) }
+}
 
 /// Whether broker and client do not accept each other. With TLS 1.3 a broker refuses the client's certificate after the
 /// handshake: then it is the transport.
@@ -51,9 +56,9 @@ pub(crate) struct Troubles {
 }
 
 impl Troubles {
-    pub(crate) fn new(health: HealthCell) -> Self {
+    pub(crate) fn new(health: HealthCell, subscription: Vec<String>) -> Self {
         Self {
-            topics: Topics::new(health.clone()),
+            topics: Topics::new(health.clone(), subscription),
             reading: Reading::new(health.clone()),
             health,
             noted: false,
@@ -142,15 +147,14 @@ impl Troubles {
         self.topics.assigned(topics);
     }
 
+    /// Records whether the consumer reads any of its partitions, or is a member without partitions.
+    pub(crate) const fn can_work(&mut self, can_work: bool) {
+        self.reading.can_work = can_work;
+    }
+
     /// Notes what the client's statistics show: whether it `is_member` of its group, and what it does not read. `all` is
     /// false when it is kept from reading anything.
-    pub(crate) fn looked(
-        &mut self,
-        is_member: bool,
-        unread: Vec<Arc<TopicPartition>>,
-        all: bool,
-        now: Duration,
-    ) {
+    pub(crate) fn looked(&mut self, is_member: bool, unread: Vec<Unread>, all: bool, now: Duration) {
         if !all || !unread.is_empty() {
             // What is not tried is not complained of.
             self.unreadable.values_mut().for_each(|said_at| *said_at = now);
@@ -164,7 +168,8 @@ impl Troubles {
             tracing::error!(reason, "{why}; nothing behind them in their partition is read");
         }
         let sentence = format!("{why}; nothing behind them in their partition is read ({reason})");
-        self.health.trouble(UNREADABLE, sentence);
+        // If no other partition is read either, `Reading` fails readiness.
+        self.health.degrade(UNREADABLE, sentence);
     }
 
     /// Notes a sign that the client works. It says nothing of a partition that can't be read.
@@ -232,12 +237,12 @@ mod tests {
 
     fn new() -> (HealthCell, Troubles) {
         let health = HealthCell::default();
-        (health.clone(), Troubles::new(health))
+        (health.clone(), Troubles::new(health, Vec::new()))
     }
 
     pub(super) fn only_reason(health: &HealthCell) -> String {
         let health = health.read();
-        assert!(!health.ready && health.live && health.reasons.len() == 1, "{health:?}");
+        assert!(health.live && health.reasons.len() == 1, "{health:?}");
         health.reasons[0].clone()
     }
 
@@ -246,7 +251,7 @@ mod tests {
         let (health, mut troubles) = new();
         troubles.reported(Code::NotImplemented, ZSTD, SECOND);
         troubles.polled(Code::NotImplemented, SECOND);
-        assert!(only_reason(&health).contains("the feature `zstd`"));
+        assert!(only_reason(&health).contains("the feature `zstd`") && health.read().ready);
         // Other partitions go on.
         troubles.works();
         assert!(only_reason(&health).contains("at 7"));
@@ -259,7 +264,7 @@ mod tests {
         assert!(only_reason(&health).contains("at 7"));
         troubles.looked(true, Vec::new(), true, 168 * SECOND);
         troubles.expire(169 * SECOND);
-        assert!(health.read().ready);
+        assert!(health.read().reasons.is_empty());
         let damaged =
             "Decompression (codec 0x1) of message at 9 of 80 bytes failed: Local: Invalid compressed data";
         troubles.reported(Code::BadCompression, damaged, SECOND);
@@ -280,12 +285,12 @@ mod tests {
         let (health, mut troubles) = new();
         troubles.reported(Code::Authentication, "SASL authentication error", SECOND);
         troubles.expire(1_000 * SECOND);
-        assert!(only_reason(&health).contains("SASL authentication error"));
+        assert!(only_reason(&health).contains("SASL authentication error") && !health.read().ready);
         // What follows from it does not hide it.
         troubles.reported(Code::AllBrokersDown, "1/1 brokers are down", SECOND);
         assert_eq!(health.read().reasons.len(), 2);
         troubles.works();
-        assert!(health.read().ready);
+        assert!(health.read().reasons.is_empty());
         troubles.reported(Code::BrokerTransportFailure, "Receive failed: SSL alert number 42", SECOND);
         assert!(only_reason(&health).contains("alert number 42"));
     }
@@ -298,14 +303,14 @@ mod tests {
         assert!(!troubles.waits_for_a_sign());
         troubles.reported(Code::AllBrokersDown, "1/1 brokers are down", SECOND);
         troubles.expire(1_000 * SECOND);
-        assert!(only_reason(&health).contains("SSL listener?"));
+        assert!(only_reason(&health).contains("SSL listener?") && !health.read().ready);
         assert!(troubles.waits_for_a_sign());
         troubles.works();
         assert!(health.read().ready && !troubles.waits_for_a_sign());
         troubles.reported(Code::AllBrokersDown, "1/1 brokers are down", SECOND);
         assert!(only_reason(&health).contains("security.protocol"));
         troubles.works();
-        assert!(health.read().ready);
+        assert!(health.read().reasons.is_empty());
     }
 
     /// It is said once, of one partition among others that go on.
@@ -318,6 +323,6 @@ mod tests {
         assert!(only_reason(&health).contains("set an offset"));
         troubles.looked(true, Vec::new(), true, 1_001 * SECOND);
         troubles.looked(true, Vec::new(), true, 1_002 * SECOND);
-        assert!(health.read().ready);
+        assert!(health.read().reasons.is_empty());
     }
 }

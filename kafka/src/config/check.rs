@@ -135,8 +135,10 @@ pub(super) fn defaults(client: &mut ClientConfig) {
             client.set(field, value);
         }
     }
-    // Nothing else shows whether a partition is read. At 0, the client's own default, there are none.
-    if client.get("statistics.interval.ms").is_none_or(|value| value.trim() == "0") {
+    // Health and lag depend on the statistics. At 0, the client's own default, there are none.
+    let is_too_rare =
+        |value: &str| value.trim().parse().is_ok_and(|millis: u64| !(1..=5000).contains(&millis));
+    if client.get("statistics.interval.ms").is_none_or(is_too_rare) {
         client.set("statistics.interval.ms", "5000");
     }
     // Else it is as loud as the crate `log` is at this moment, of which a program of `tracing` knows nothing.
@@ -171,7 +173,11 @@ pub(super) fn strategy(client: &ClientConfig) -> Result<(), InvalidSetting> {
     ))
 }
 
-pub(super) fn intervals(client: &ClientConfig, limits: &Limits) -> Result<Duration, InvalidSetting> {
+/// Returns the session timeout and the maximum poll interval.
+pub(super) fn intervals(
+    client: &ClientConfig,
+    limits: &Limits,
+) -> Result<(Duration, Duration), InvalidSetting> {
     let session = millis(client, "session.timeout.ms", 45_000)?;
     let max_poll = millis(client, "max.poll.interval.ms", 600_000)?;
     if session >= max_poll {
@@ -182,7 +188,7 @@ pub(super) fn intervals(client: &ClientConfig, limits: &Limits) -> Result<Durati
         let problem = format!("must be below session.timeout.ms of {session:?}, and is {:?}", limits.drain);
         return Err(InvalidSetting::new("drain", problem));
     }
-    Ok(max_poll)
+    Ok((session, max_poll))
 }
 
 /// Asks the client for its own view: of each setting, and of all together, which it gives only when it is made.

@@ -14,7 +14,7 @@ use einmal::worker::quota::{Amount, Quota};
 use crate::client::commit::Due;
 use crate::names;
 use crate::offsets::NextOffset;
-use crate::offsets::partition::Partition;
+use crate::offsets::partition::{Partition, Start};
 use crate::source::{Epoch, KafkaAck, Ticket, TopicPartition, WayBack};
 
 /// Partitions by topic and number.
@@ -40,7 +40,7 @@ impl Ledger {
     }
 
     /// A partition was assigned: a new epoch of it begins.
-    pub(crate) fn assign(&mut self, topic: &str, partition: i32) {
+    pub(crate) fn assign(&mut self, topic: &str, partition: i32, start: Start) {
         self.end(topic, partition);
         self.last_epoch = Epoch(self.last_epoch.0 + 1);
         let topic = match self.partitions.get_key_value(topic) {
@@ -48,8 +48,15 @@ impl Ledger {
             None => Arc::from(topic),
         };
         let at = Arc::new(TopicPartition { topic: topic.clone(), partition });
-        let new = Partition::new(at, self.last_epoch, self.back.clone());
+        let new = Partition::new(at, self.last_epoch, start, self.back.clone());
         self.partitions.entry(topic).or_default().insert(partition, new);
+    }
+
+    /// Begins a new epoch within the same assignment. The client retains its pause, so the new epoch must know of it.
+    pub(crate) fn begin_pass(&mut self, topic: &str, partition: i32, start: Start) {
+        let Some(paused) = self.get(topic, partition).map(Partition::is_paused) else { return };
+        self.assign(topic, partition, start);
+        self.change(topic, partition, |partition| partition.paused(paused));
     }
 
     /// The partition's epoch is over, and with it the right to settle what is out of it.
@@ -93,7 +100,12 @@ impl Ledger {
             // The log was cut, made anew or rewound. Old offsets mean other messages now: what is out of
             // the old pass can't be settled, and the new one is counted from its own beginning.
             tracing::warn!(position = %delivery.position(), "offsets went backwards: a new pass begins");
-            self.assign(topic, number);
+            let checked = self.get(topic, number).is_some_and(|partition| partition.start == Start::Checked);
+            self.begin_pass(
+                topic,
+                number,
+                if checked { Start::Checked } else { Start::Unchecked { retry_at: now } },
+            );
             self.change(topic, number, |partition| partition.receive(delivery, now));
         }
     }
@@ -151,7 +163,7 @@ impl Ledger {
 
     /// The partition, unless `epoch` of it has ended: then what was handed out in it is somebody else's by
     /// now, and settling that moves no offset.
-    fn live(&mut self, at: &TopicPartition, epoch: Epoch) -> Option<&mut Partition> {
+    pub(crate) fn live(&mut self, at: &TopicPartition, epoch: Epoch) -> Option<&mut Partition> {
         let partition = self.partitions.get_mut(&at.topic)?.get_mut(&at.partition)?;
         (partition.epoch == epoch).then_some(partition)
     }
@@ -273,7 +285,7 @@ mod tests {
     fn partitions_take_turns_where_there_is_room_for_one() {
         let [one, many] = [1, 100].map(|messages| Amount { messages, bytes: 1 });
         let mut ledger = Ledger::new(WayBack::new(std::sync::mpsc::channel().0), one, many);
-        (0..2).for_each(|partition| ledger.assign("t", partition));
+        (0..2).for_each(|partition| ledger.assign("t", partition, Start::Checked));
         for offset in 0..8 {
             let position = Position::in_log("t", offset % 2, offset.into());
             ledger.receive("t", Delivery::new(position, None), Duration::ZERO);

@@ -10,6 +10,7 @@ use einmal::worker::quota::Amount;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::commit::Due;
+use crate::offsets::lag::{Lag, Measured};
 use crate::offsets::{NextOffset, Received, Tracker};
 use crate::source::{Epoch, KafkaAck, Span, Ticket, TopicPartition, WayBack};
 
@@ -23,6 +24,8 @@ const UNANSWERED_AFTER: Duration = Duration::from_secs(120);
 pub(crate) struct Partition {
     pub(crate) at: Arc<TopicPartition>,
     pub(crate) epoch: Epoch,
+    pub(crate) start: Start,
+    pub(crate) lag: Lag,
     /// Cancelled with the epoch. Spans within it can end earlier.
     ended: CancellationToken,
     span: Arc<Span>,
@@ -44,6 +47,22 @@ pub(crate) struct Partition {
     failing_since: Option<Duration>,
 }
 
+/// The progress of the check that the committed offset belongs to the current topic. No message is handed out before
+/// it is complete.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Start {
+    Unchecked {
+        retry_at: Duration,
+    },
+    LookingUp,
+    /// The metadata of the committed offset, if there is one.
+    Found(Option<String>),
+    Rewind {
+        retry_at: Duration,
+    },
+    Checked,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Open,
@@ -58,10 +77,12 @@ enum Stage {
 }
 
 impl Partition {
-    pub(crate) fn new(at: Arc<TopicPartition>, epoch: Epoch, back: WayBack) -> Self {
+    pub(crate) fn new(at: Arc<TopicPartition>, epoch: Epoch, start: Start, back: WayBack) -> Self {
         Self {
             at,
             epoch,
+            start,
+            lag: Lag::default(),
             ended: CancellationToken::new(),
             span: Span::new(back),
             stage: Stage::Open,
@@ -95,7 +116,7 @@ impl Partition {
 
     /// Hands out the next that waits, if this is the time for it.
     pub(crate) fn hand_out(&mut self) -> Option<Incoming<KafkaAck>> {
-        if self.stage != Stage::Open {
+        if self.stage != Stage::Open || self.start != Start::Checked {
             return None;
         }
         let (offset, _) = self.waiting.pop_front()?;
@@ -163,6 +184,10 @@ impl Partition {
         Amount { messages: self.waiting.len(), bytes: self.waiting_bytes }
     }
 
+    pub(crate) fn measure_lag(&mut self, statistics: &rdkafka::statistics::Partition) -> Measured {
+        self.lag.measure(statistics, &self.tracker, self.paused)
+    }
+
     /// Whether no message of it has come yet.
     pub(crate) const fn is_new(&self) -> bool {
         self.tracker.is_new()
@@ -214,7 +239,7 @@ impl Partition {
         self.tracker.committing(next);
         self.commit_sent = Some(now);
         self.commit_from = now + every;
-        Due { at: self.at.clone(), epoch: self.epoch, next, ended: self.ended.clone() }
+        Due { at: self.at.clone(), epoch: self.epoch, next, metadata: None, ended: self.ended.clone() }
     }
 
     /// Notes how the commit of `next` ended; after a failure the next one not before `retry_at`.

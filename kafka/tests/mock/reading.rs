@@ -27,13 +27,13 @@ async fn a_partition_without_an_offset_is_said_whatever_else_is_read() {
     let health = HealthCell::default();
     let (source, consumer) = KafkaConsumer::start(&config, health.clone()).unwrap();
     let mut first = Member { source, consumer, health };
-    until("the health to say so", || !first.health.read().ready).await;
+    until("the health to say so", || first.health.read().is_degraded()).await;
     for more in [10..20, 20..30] {
         first.take(10).await.into_iter().for_each(|incoming| incoming.ack.settle());
         cluster.until_committed("strict", more.start).await;
         cluster.produce(0, more);
     }
-    assert!(!first.health.read().ready, "forgotten");
+    assert!(first.health.read().is_degraded(), "forgotten");
     until("the name of the partition", || {
         let reasons = first.health.read().reasons;
         reasons.iter().any(|reason| reason.contains("orders [1]") && reason.contains("set an offset"))

@@ -14,8 +14,10 @@ mod conformance;
 mod crash_loop;
 mod fair;
 mod faults;
+mod group;
 mod kill;
 mod kill_on_mock;
+mod lag;
 mod lanes;
 mod letters;
 mod log;
@@ -23,6 +25,7 @@ mod membership;
 mod observe;
 mod order;
 mod pressure;
+mod recreated;
 #[cfg(feature = "secure")]
 mod registry;
 mod relay;

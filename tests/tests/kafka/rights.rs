@@ -1,5 +1,6 @@
 //! What a user may not read, said until it may.
 
+use einmal::Identify;
 use einmal_kafka::{KafkaConfig, KafkaWorker};
 use einmal_services::{Service, address_or_skip, skip};
 use einmal_tests::kafka::Topic;
@@ -29,21 +30,21 @@ async fn what_may_not_be_read_is_said_until_it_may_whatever_else_is_read() {
     client.set("statistics.interval.ms", "500");
     let topics = [&open.name, &shut.name];
     let config = KafkaConfig::builder(client).topics(topics).build().unwrap();
-    let (worker, runs) = Running::counting(KafkaWorker::builder(config)).unwrap();
+    let identify = Identify::default().shared_across_origins();
+    let (worker, runs) = Running::counting(KafkaWorker::builder(config).identify(identify)).unwrap();
     println!("{}", worker.until_trouble("right to read the group").await.unwrap());
     assert_eq!(runs.ids(), 0);
     group.open(address).unwrap();
 
-    println!("{}", worker.until_trouble("right to read the topic").await.unwrap());
+    println!("{}", worker.until_degraded("right to read the topic").await.unwrap());
     worker.until_committed(&open, &[10]).await.unwrap();
     open.produce(20..30).unwrap();
     worker.until_committed(&open, &[20]).await.unwrap();
     // By now its partition is known, too.
-    let said = worker.until_trouble(&format!("nothing is read of {} [0]", shut.name)).await.unwrap();
+    let said = worker.until_degraded(&format!("nothing is read of {} [0]", shut.name)).await.unwrap();
     assert!(said.contains("right to read the topic"), "{said}");
     topic.open(address).unwrap();
-    let health = worker.worker().health();
-    worker.until("good health", || Ok(health.read().ready)).await.unwrap();
+    worker.until_healthy().await.unwrap();
     worker.until("the rest", || Ok(runs.once()? == ids_of(0..30))).await.unwrap();
     worker.stop().await.unwrap();
 }

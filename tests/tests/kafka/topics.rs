@@ -142,9 +142,6 @@ async fn scenario_12_a_committed_offset_below_the_log_start() {
 }
 
 /// The new topic has more messages than the old one, so that an offset of the old one lies within it.
-///
-/// The member must have seen that the topic is gone: one that is made again between two looks of the client is
-/// read on from the old offset, without a word of the client.
 #[tokio::test]
 async fn a_topic_that_was_seen_to_go_is_read_from_the_beginning_of_the_next_one() {
     let test = "a_topic_that_was_seen_to_go_is_read_from_the_beginning_of_the_next_one";
@@ -228,17 +225,18 @@ async fn a_topic_that_is_not_there_is_said_until_it_is() {
     until("the end of the other topic", || Ok(missing.bounds(0).is_err())).await.unwrap();
     topic.produce(0..10).unwrap();
     let config = topic.config(topic.member()).topics([&missing.name]).build().unwrap();
-    let (worker, runs) = Running::counting(KafkaWorker::builder(config)).unwrap();
+    let identify = Identify::default().shared_across_origins();
+    let (worker, runs) = Running::counting(KafkaWorker::builder(config).identify(identify)).unwrap();
     worker.until_committed(&topic, &[10]).await.unwrap();
-    let said = worker.until_trouble(&missing.name).await.unwrap();
+    let said = worker.until_degraded(&missing.name).await.unwrap();
     println!("{said}");
     // What works says nothing of what does not.
     topic.produce(10..20).unwrap();
     worker.until_committed(&topic, &[20]).await.unwrap();
-    worker.until_trouble(&missing.name).await.unwrap();
+    worker.until_degraded(&missing.name).await.unwrap();
     missing.make(&[]).await.unwrap();
     missing.produce(1_000..1_010).unwrap();
-    worker.until("good health", || Ok(worker.worker().health().read().ready)).await.unwrap();
+    worker.until_healthy().await.unwrap();
     let all = ids_of((0..20).chain(1_000..1_010));
     worker.until("the other topic", || Ok(runs.once()? == all)).await.unwrap();
     worker.stop().await.unwrap();
@@ -256,14 +254,30 @@ async fn a_topic_that_is_made_late_is_read_soon_and_said_until_then() {
     let mut client = topic.member();
     client.remove("topic.metadata.refresh.interval.ms");
     let config = topic.config(client).topics([&missing.name]).build().unwrap();
-    let (worker, runs) = Running::counting(KafkaWorker::builder(config)).unwrap();
-    worker.until_trouble(&missing.name).await.unwrap();
+    let identify = Identify::default().shared_across_origins();
+    let (worker, runs) = Running::counting(KafkaWorker::builder(config).identify(identify)).unwrap();
+    worker.until_degraded(&missing.name).await.unwrap();
     worker.until_committed(&topic, &[10]).await.unwrap();
     missing.make(&[]).await.unwrap();
     missing.produce(1_000..1_010).unwrap();
-    worker.until("good health", || Ok(worker.worker().health().read().ready)).await.unwrap();
+    worker.until_healthy().await.unwrap();
     let all = ids_of((0..10).chain(1_000..1_010));
     worker.until("the other topic", || Ok(runs.once()? == all)).await.unwrap();
+    worker.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn pattern_without_a_match_is_reported_until_a_topic_matches() {
+    let test = "pattern_without_a_match_is_reported_until_a_topic_matches";
+    let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+    let prefix = format!("late-{:016x}", rand::random::<u64>());
+    let config = KafkaConfig::builder(topic.member()).topics([format!("^{prefix}.*")]).build().unwrap();
+    let (worker, runs) = Running::counting(KafkaWorker::builder(config)).unwrap();
+    worker.until_trouble(&prefix).await.unwrap();
+    let late = Topic::create(topic.brokers.clone(), &prefix, 1, &[]).await.unwrap();
+    late.produce(0..3).unwrap();
+    worker.until("the messages", || Ok(runs.ids() == 3)).await.unwrap();
+    worker.until_healthy().await.unwrap();
     worker.stop().await.unwrap();
 }
 

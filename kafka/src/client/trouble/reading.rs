@@ -9,31 +9,37 @@ use std::time::Duration;
 
 use einmal::worker::HealthCell;
 use rdkafka::Statistics;
-use rdkafka::statistics::Broker;
+use rdkafka::statistics::{Broker, Partition};
 
+use super::report;
 use crate::source::TopicPartition;
 
-const READING: &str = "kafka reading";
+pub(super) const READING: &str = "kafka reading";
 
 /// A partition that is not read for so long is a trouble, whatever the client says.
 const UNREAD_FOR: Duration = Duration::from_secs(30);
 /// So many partitions are named.
 const NAMED: usize = 10;
 
+/// A partition that is not read, and the best known cause.
+pub(crate) type Unread = (Arc<TopicPartition>, &'static str);
+
 #[derive(Debug)]
 pub(super) struct Reading {
     health: HealthCell,
+    /// While this is true, the issue does not fail readiness.
+    pub(super) can_work: bool,
     /// What the client has reported.
     reported: Option<String>,
     /// Nothing was wrong in the statistics before: those alone can be older than the report.
     was_fine: bool,
-    /// Partitions that are not read, and since when.
-    unread: BTreeMap<Arc<TopicPartition>, Duration>,
+    /// Partitions that are not read, since when, and why.
+    unread: BTreeMap<Arc<TopicPartition>, (Duration, &'static str)>,
 }
 
 impl Reading {
     pub(super) const fn new(health: HealthCell) -> Self {
-        Self { health, reported: None, was_fine: false, unread: BTreeMap::new() }
+        Self { health, can_work: false, reported: None, was_fine: false, unread: BTreeMap::new() }
     }
 
     /// Notes what the client reports. It holds until the statistics show that everything is read.
@@ -43,11 +49,10 @@ impl Reading {
     }
 
     /// Notes what the statistics show: whether the client `is_member` of its group, and what it does not read.
-    pub(super) fn looked(&mut self, is_member: bool, unread: Vec<Arc<TopicPartition>>, now: Duration) {
-        self.unread.retain(|partition, _| unread.contains(partition));
-        for partition in unread {
-            self.unread.entry(partition).or_insert(now);
-        }
+    pub(super) fn looked(&mut self, is_member: bool, unread: Vec<Unread>, now: Duration) {
+        let since =
+            |partition: &Arc<TopicPartition>| self.unread.get(partition).map_or(now, |(since, _)| *since);
+        self.unread = unread.into_iter().map(|(at, cause)| (at.clone(), (since(&at), cause))).collect();
         let is_fine = is_member && self.unread.is_empty();
         if std::mem::replace(&mut self.was_fine, is_fine) && is_fine {
             self.reported = None;
@@ -57,17 +62,20 @@ impl Reading {
 
     fn tell(&self, now: Duration) {
         let counts = |since: Duration| self.reported.is_some() || now.saturating_sub(since) >= UNREAD_FOR;
-        let unread =
-            self.unread.iter().filter(|(_, since)| counts(**since)).map(|(partition, _)| &**partition);
-        let unread: Vec<_> = unread.collect();
-        let names = some_of(&unread);
-        let sentence = match &self.reported {
-            None if unread.is_empty() => return self.health.clear(READING),
-            None => format!("nothing can be read of {names}, for {UNREAD_FOR:?} or longer"),
-            Some(reported) if unread.is_empty() => reported.clone(),
-            Some(reported) => format!("{reported}; nothing is read of {names}"),
+        let unread = || self.unread.iter().filter(|(_, (since, _))| counts(*since));
+        let names = some_of(&unread().map(|(partition, _)| &**partition).collect::<Vec<_>>());
+        let sentence = match (&self.reported, unread().next()) {
+            (None, None) => return self.health.clear(READING),
+            (None, Some((first, (_, cause)))) => {
+                format!("nothing can be read of {names}, for {UNREAD_FOR:?} or longer ({first}: {cause})")
+            }
+            (Some(reported), None) => reported.clone(),
+            (Some(reported), Some(_)) => format!("{reported}; nothing is read of {names}"),
         };
-        self.health.trouble(READING, sentence);
+        if !self.can_work && self.reported.is_none() && !self.health.has_issue(READING) {
+            tracing::warn!(issue = READING, "{sentence}");
+        }
+        report(&self.health, READING, sentence, self.can_work);
     }
 }
 
@@ -81,22 +89,35 @@ pub(crate) fn some_of(partitions: &[&TopicPartition]) -> String {
     }
 }
 
-/// Whether the client has its place in the group, with partitions or without.
-pub(crate) fn is_member(statistics: &Statistics) -> bool {
-    statistics.cgrp.as_ref().is_some_and(|group| group.join_state == "steady")
+pub(crate) fn of_partition<'a>(statistics: &'a Statistics, at: &TopicPartition) -> Option<&'a Partition> {
+    statistics.topics.get(&*at.topic)?.partitions.get(&at.partition)
 }
 
-/// Whether the client reads this partition: the last fetch was answered, and told where the log ends.
-pub(crate) fn is_read(statistics: &Statistics, at: &TopicPartition) -> bool {
-    let partition = statistics.topics.get(&*at.topic).and_then(|topic| topic.partitions.get(&at.partition));
-    partition.is_some_and(|partition| {
-        let is_up = |broker: &Broker| {
-            broker.nodeid == partition.broker && broker.source != "logical" && broker.state == "UP"
-        };
-        partition.fetch_state == "active"
-            && partition.hi_offset >= 0
-            && statistics.brokers.values().any(is_up)
-    })
+/// Why the client can't fetch from this partition, if its statistics show a cause.
+pub(crate) fn fetch_fault(
+    statistics: &Statistics,
+    at: &TopicPartition,
+    timeout: Duration,
+) -> Option<&'static str> {
+    let Some(partition) = of_partition(statistics, at).filter(|partition| partition.broker >= 0) else {
+        return Some("it has no leader");
+    };
+    let is_up = |broker: &&Broker| {
+        broker.nodeid == partition.broker && broker.source != "logical" && broker.state == "UP"
+    };
+    let Some(broker) = statistics.brokers.values().find(is_up) else {
+        return Some("the client has no connection to its broker");
+    };
+    let silent_for = Duration::from_micros(u64::try_from(broker.rxidle).unwrap_or(0));
+    if broker.waitresp_cnt > 0 && silent_for > timeout {
+        Some("its broker does not respond")
+    } else if partition.fetch_state != "active" {
+        Some("the client has no valid offset to fetch from")
+    } else if partition.hi_offset < 0 {
+        Some("its broker has not accepted a fetch request")
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -109,8 +130,8 @@ mod tests {
         (health.clone(), Reading::new(health))
     }
 
-    fn some(count: i32) -> Vec<Arc<TopicPartition>> {
-        let one = |partition| Arc::new(TopicPartition { topic: "orders".into(), partition });
+    fn some(count: i32) -> Vec<Unread> {
+        let one = |partition| (Arc::new(TopicPartition { topic: "orders".into(), partition }), "no leader");
         (0..count).map(one).collect()
     }
 
@@ -130,7 +151,7 @@ mod tests {
         reading.looked(true, some(0), 6_010 * SECOND);
         assert_eq!(only_reason(&health), "no offset");
         reading.looked(true, some(0), 6_015 * SECOND);
-        assert!(health.read().ready);
+        assert!(health.read().reasons.is_empty());
     }
 
     #[test]
@@ -138,14 +159,18 @@ mod tests {
         let (health, mut reading) = new();
         reading.looked(true, some(12), SECOND);
         reading.looked(true, some(12), 30 * SECOND);
-        assert!(health.read().ready);
+        assert!(health.read().reasons.is_empty());
         reading.looked(true, some(12), 31 * SECOND);
         let reason = only_reason(&health);
         assert!(reason.contains("orders [0], orders [1], orders [2]") && reason.contains("and 2 more"));
+        assert!(reason.contains("no leader") && !health.read().ready);
+        reading.can_work = true;
+        reading.looked(true, some(12), 31 * SECOND);
+        assert!(health.read().is_degraded());
         reading.looked(true, some(0), 32 * SECOND);
-        assert!(health.read().ready);
+        assert!(health.read().reasons.is_empty());
         // A new one, so that it counts anew.
         reading.looked(true, some(1), 33 * SECOND);
-        assert!(health.read().ready);
+        assert!(health.read().reasons.is_empty());
     }
 }

@@ -5,22 +5,38 @@ use std::time::Duration;
 
 use einmal::worker::HealthCell;
 use rdkafka::error::RDKafkaErrorCode as Code;
+use regex_lite::Regex;
 
-use super::TROUBLE_FOR;
+use super::{TROUBLE_FOR, report};
 
-const TOPICS: &str = "kafka topics";
+pub(super) const TOPICS: &str = "kafka topics";
 
 /// How the client begins what it says of such a topic. It says it once.
 const NOT_AVAILABLE: &str = "Subscribed topic not available: ";
 /// So often it is asked whether such a topic is there now.
 const ASK_EVERY: Duration = Duration::from_secs(5);
+/// A pattern needs the metadata of all topics, so it is checked less often.
+const ASK_FOR_PATTERN_EVERY: Duration = Duration::from_secs(30);
 /// Of so many topics: closing waits for what is asked.
 const ASK_AT_ONCE: usize = 3;
+
+pub(crate) fn is_pattern(subscribed: &str) -> bool {
+    subscribed.starts_with('^')
+}
+
+/// Whether a subscribed name or pattern matches any of `topics`.
+pub(crate) fn matches<'a>(subscribed: &str, mut topics: impl Iterator<Item = &'a str>) -> bool {
+    match is_pattern(subscribed) {
+        true => Regex::new(subscribed).is_ok_and(|pattern| topics.any(|topic| pattern.is_match(topic))),
+        false => topics.any(|topic| topic == subscribed),
+    }
+}
 
 /// They stay until they can be read.
 #[derive(Debug)]
 pub(super) struct Topics {
     health: HealthCell,
+    subscription: Vec<String>,
     missing: BTreeMap<String, Missing>,
     ask_at: Duration,
     /// The last one that was asked for: the next time it goes on behind it.
@@ -37,14 +53,19 @@ struct Missing {
 }
 
 impl Topics {
-    pub(super) const fn new(health: HealthCell) -> Self {
-        Self { health, missing: BTreeMap::new(), ask_at: Duration::ZERO, asked: String::new() }
+    pub(super) const fn new(health: HealthCell, subscription: Vec<String>) -> Self {
+        Self { health, subscription, missing: BTreeMap::new(), ask_at: Duration::ZERO, asked: String::new() }
     }
 
     /// Notes what the client says, if it is of a topic.
     pub(super) fn reported(&mut self, code: Code, reason: &str, now: Duration) -> bool {
-        let said = reason.strip_prefix(NOT_AVAILABLE).and_then(|rest| rest.split_once(':'));
+        let said = reason.strip_prefix(NOT_AVAILABLE).and_then(|rest| rest.split_once(": "));
         let Some((topic, _)) = said else { return false };
+        // Nobody expects a deleted topic back if only a pattern had matched it.
+        if code == Code::UnknownTopicOrPartition && !self.subscription.iter().any(|name| name == topic) {
+            tracing::info!(topic, "a topic that matched a pattern was deleted");
+            return true;
+        }
         tracing::error!(%code, topic, "a topic can't be read");
         self.missing.insert(topic.to_owned(), Missing { why: code.to_string(), found_at: None });
         self.ask_at = now + ASK_EVERY;
@@ -61,7 +82,8 @@ impl Topics {
             Some(_) => format!("{topic} (it is there now, and the group has not given it to a member yet)"),
         };
         let all: Vec<_> = self.missing.iter().map(said).collect();
-        self.health.trouble(TOPICS, format!("nothing can be read of {}", all.join(", ")));
+        let can_work = self.subscription.iter().any(|topic| !self.missing.contains_key(topic));
+        report(&self.health, TOPICS, format!("nothing can be read of {}", all.join(", ")), can_work);
     }
 
     /// Those that may be there by now, when it is time to ask.
@@ -69,7 +91,8 @@ impl Topics {
         if self.missing.is_empty() || now < self.ask_at {
             return Vec::new();
         }
-        self.ask_at = now + ASK_EVERY;
+        let only_patterns = self.missing.keys().all(|topic| is_pattern(topic));
+        self.ask_at = now + if only_patterns { ASK_FOR_PATTERN_EVERY } else { ASK_EVERY };
         let behind = self.missing.keys().filter(|topic| **topic > self.asked);
         let before = self.missing.keys().filter(|topic| **topic <= self.asked);
         let ask: Vec<String> = behind.chain(before).take(ASK_AT_ONCE).cloned().collect();
@@ -90,8 +113,8 @@ impl Topics {
     /// Notes that the group has given out its partitions, and these `topics` to this member. Who leads the group
     /// looks for all topics before that: one that was there then is another member's.
     pub(super) fn assigned<'a>(&mut self, topics: impl Iterator<Item = &'a String>) {
-        let ours: BTreeSet<&String> = topics.collect();
-        self.read_now(|topic, missing| ours.contains(topic) || missing.found_at.is_some());
+        let ours: BTreeSet<&str> = topics.map(String::as_str).collect();
+        self.read_now(|topic, missing| matches(topic, ours.iter().copied()) || missing.found_at.is_some());
     }
 
     /// The client was made to look and saw nothing new: it has known the topic, and another member has it.
@@ -121,7 +144,7 @@ mod tests {
 
     fn new() -> (HealthCell, Topics) {
         let health = HealthCell::default();
-        (health.clone(), Topics::new(health))
+        (health.clone(), Topics::new(health, ["typo", "late", "a", "b", "c", "d"].map(String::from).into()))
     }
 
     fn miss(topics: &mut Topics, topic: &str, now: Duration) {
@@ -141,7 +164,7 @@ mod tests {
         assert_eq!(topics.due(2 * SECOND), Vec::<String>::new());
         assert_eq!(topics.due(6 * SECOND), ["typo"]);
         topics.assigned(["typo".to_owned()].iter());
-        assert!(health.read().ready);
+        assert!(health.read().reasons.is_empty());
     }
 
     #[test]
@@ -157,13 +180,25 @@ mod tests {
         assert_eq!(topics.due(20 * SECOND), ["late"]);
         // To this member nothing, so that it is another's.
         topics.assigned([].iter());
-        assert!(health.read().ready);
+        assert!(health.read().reasons.is_empty());
         // Or the group knew before: then it gives out nothing anew.
         late(&mut topics);
         topics.expire(69 * SECOND);
-        assert!(!health.read().ready);
+        assert!(health.read().is_degraded());
         topics.expire(70 * SECOND);
-        assert!(health.read().ready);
+        assert!(health.read().reasons.is_empty());
+    }
+
+    #[test]
+    fn pattern_fails_readiness_until_it_matches_and_a_deleted_match_is_no_issue() {
+        let health = HealthCell::default();
+        let mut topics = Topics::new(health.clone(), vec!["^(?:a|b)-.*".to_owned()]);
+        miss(&mut topics, "^(?:a|b)-.*", SECOND);
+        topics.assigned(["c-1".to_owned()].iter());
+        assert!(!health.read().ready);
+        topics.assigned(["a-1".to_owned()].iter());
+        miss(&mut topics, "b-1", SECOND);
+        assert!(health.read().reasons.is_empty());
     }
 
     #[test]

@@ -1,0 +1,179 @@
+//! Reports a consumer that stays outside its group, and detects a lost `JoinGroup` response.
+//!
+//! librdkafka waits for that response for `max.poll.interval.ms`, because a rebalance may take that long. Only the
+//! coordinator can tell the two cases apart: it holds the response back only while the group prepares a rebalance.
+
+use std::time::Duration;
+
+use einmal::worker::HealthCell;
+
+pub(crate) const GROUP: &str = "kafka group";
+
+/// A consumer that replaces a killed one waits for one session timeout. This much more is still normal.
+const MARGIN: Duration = Duration::from_secs(5);
+/// With the interval of the statistics, the issue appears within a minute.
+const MAX_WAIT: Duration = Duration::from_secs(50);
+
+/// librdkafka's join states.
+const STEADY: &str = "steady";
+const WAIT_JOIN: &str = "wait-join";
+
+/// A single response could have crossed the end of a rebalance.
+const CONFIRMATIONS: u8 = 2;
+
+#[derive(Debug)]
+pub(crate) struct Membership {
+    health: HealthCell,
+    group: String,
+    max_wait: Duration,
+    outside_since: Option<Duration>,
+    was_member: bool,
+    client_created_at: Duration,
+    join_state: String,
+    /// The coordinator waits for other members.
+    rebalancing: bool,
+    /// How often in a row the coordinator had no rebalance in preparation while the client waited for its response.
+    confirmations: u8,
+}
+
+impl Membership {
+    pub(crate) fn new(health: HealthCell, group: &str, session_timeout: Duration, now: Duration) -> Self {
+        Self {
+            health,
+            group: group.to_owned(),
+            max_wait: session_timeout.saturating_add(MARGIN).min(MAX_WAIT),
+            outside_since: Some(now),
+            was_member: false,
+            client_created_at: now,
+            join_state: "init".to_owned(),
+            rebalancing: false,
+            confirmations: 0,
+        }
+    }
+
+    pub(crate) fn joined(&mut self) {
+        (self.outside_since, self.was_member) = (None, true);
+        (self.rebalancing, self.confirmations) = (false, 0);
+        STEADY.clone_into(&mut self.join_state);
+        self.health.clear(GROUP);
+    }
+
+    /// Records the join state from the client's statistics.
+    pub(crate) fn observe(&mut self, join_state: &str, now: Duration) {
+        if join_state == STEADY {
+            return self.joined();
+        }
+        self.outside_since.get_or_insert(now);
+        join_state.clone_into(&mut self.join_state);
+        if join_state != WAIT_JOIN {
+            self.confirmations = 0;
+        }
+    }
+
+    /// Records whether the coordinator is preparing a rebalance.
+    pub(crate) fn observe_coordinator(&mut self, rebalancing: bool) {
+        if self.join_state != WAIT_JOIN {
+            return;
+        }
+        self.confirmations = if rebalancing { 0 } else { self.confirmations.saturating_add(1) };
+        self.rebalancing = rebalancing || (self.rebalancing && self.confirmations < CONFIRMATIONS);
+    }
+
+    pub(crate) const fn client_replaced(&mut self, now: Duration) {
+        (self.client_created_at, self.confirmations) = (now, 0);
+    }
+
+    fn outside_for(&self, now: Duration) -> Duration {
+        self.outside_since.map_or(Duration::ZERO, |since| now.saturating_sub(since))
+    }
+
+    /// Whether the consumer is a member and no rebalance is in progress.
+    pub(crate) const fn is_steady(&self) -> bool {
+        self.outside_since.is_none()
+    }
+
+    /// Whether the consumer is a member, or has been outside only for the time of an ordinary rebalance.
+    pub(crate) fn is_member(&self, now: Duration) -> bool {
+        self.was_member && self.outside_for(now) < self.max_wait
+    }
+
+    /// Whether to ask the coordinator for the group's state, so that it is known when the issue is due.
+    pub(crate) fn needs_group_state(&self, now: Duration) -> bool {
+        self.join_state == WAIT_JOIN && self.outside_for(now) >= self.max_wait / 2
+    }
+
+    /// Whether the client waits for a response that will not come.
+    pub(crate) fn join_is_lost(&self, now: Duration) -> bool {
+        let waited = self.outside_for(now).min(now.saturating_sub(self.client_created_at));
+        self.confirmations >= CONFIRMATIONS && waited >= self.max_wait
+    }
+
+    /// Updates the health. A member of a cooperative group retains its partitions while it rejoins.
+    pub(crate) fn report(&self, has_partitions: bool, now: Duration) {
+        if self.outside_for(now) < self.max_wait {
+            return;
+        }
+        let Self { group, max_wait, join_state, .. } = self;
+        let cause = match join_state.as_str() {
+            _ if self.rebalancing => {
+                "the rebalance waits for another member, which may be blocked or no longer polling".to_owned()
+            }
+            WAIT_JOIN => "the coordinator has not responded to the JoinGroup request".to_owned(),
+            state => {
+                format!("the client is in join state {state}. Check the coordinator, the topics and the ACLs")
+            }
+        };
+        let reason = format!(
+            "this consumer has not been a member of the consumer group {group} for {max_wait:?} or longer: {cause}"
+        );
+        // One blocked member must not fail the readiness of all others.
+        if self.rebalancing || has_partitions {
+            return self.health.degrade(GROUP, reason);
+        }
+        if !self.health.has_issue(GROUP) {
+            tracing::warn!(issue = GROUP, "{reason}");
+        }
+        self.health.trouble(GROUP, reason);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn joining(session_timeout: Duration) -> (HealthCell, Membership) {
+        let health = HealthCell::default();
+        let mut membership = Membership::new(health.clone(), "g", session_timeout, Duration::ZERO);
+        membership.observe(WAIT_JOIN, SECOND);
+        (health, membership)
+    }
+
+    #[test]
+    fn consumer_outside_its_group_is_reported_after_the_default_session_and_within_a_minute() {
+        for session_timeout in [45 * SECOND, 300 * SECOND] {
+            let (health, mut membership) = joining(session_timeout);
+            membership.report(false, 49 * SECOND);
+            assert!(health.read().reasons.is_empty());
+            membership.report(false, 50 * SECOND);
+            assert!(!health.read().ready);
+            membership.joined();
+            assert!(health.read().reasons.is_empty());
+        }
+    }
+
+    #[test]
+    fn join_is_lost_only_if_the_coordinator_repeatedly_has_no_rebalance() {
+        let (_, mut membership) = joining(45 * SECOND);
+        for rebalancing in [true, true, false, true, false] {
+            membership.observe_coordinator(rebalancing);
+            assert!(!membership.join_is_lost(500 * SECOND));
+        }
+        membership.observe_coordinator(false);
+        assert!(!membership.join_is_lost(49 * SECOND) && membership.join_is_lost(50 * SECOND));
+        membership.client_replaced(50 * SECOND);
+        (0..2).for_each(|_| membership.observe_coordinator(false));
+        assert!(!membership.join_is_lost(99 * SECOND) && membership.join_is_lost(100 * SECOND));
+    }
+}

@@ -1,0 +1,114 @@
+//! Derives health issues and consumer lag from the consumer's state and the client's statistics.
+
+use std::time::Duration;
+
+use rdkafka::Statistics;
+
+use crate::client::ask::Question;
+use crate::client::probe::{Request, Response};
+use crate::client::state::{Restart, State, now};
+use crate::client::trouble::reading::{fetch_fault, of_partition, some_of};
+use crate::client::trouble::{COMMITS, report};
+use crate::names;
+use crate::offsets::partition::{Partition, Start};
+
+impl State {
+    /// Brings the health up to date.
+    pub(crate) fn check_health(&mut self) {
+        let now = now();
+        self.client.expire(now);
+        self.check_commits(now);
+        self.membership.report(!self.ledger.is_empty(), now);
+        if self.restart.is_none() && !self.stopping && self.membership.join_is_lost(now) {
+            tracing::warn!(
+                "the JoinGroup response was lost; the consumer rejoins its group with a new client"
+            );
+            self.restart = Some(Restart::JoinLost);
+        }
+        self.ask(now);
+    }
+
+    fn check_commits(&self, now: Duration) {
+        let after = self.limits.commit_trouble_after;
+        // Of each on its own: the others' commits say nothing of one whose topic may not be written for.
+        let fails = |partition: &&Partition| {
+            partition.no_commit_since().is_some_and(|since| now.saturating_sub(since) >= after)
+        };
+        let failing: Vec<_> = self.ledger.iter().filter(fails).map(|partition| &*partition.at).collect();
+        if failing.is_empty() {
+            return self.health.clear(COMMITS);
+        }
+        let reason = format!("no offset could be committed for {after:?} of {}", some_of(&failing));
+        report(&self.health, COMMITS, reason, failing.len() < self.ledger.iter().count());
+    }
+
+    /// Evaluates the client's statistics.
+    pub(crate) fn look(&mut self, statistics: &Statistics) {
+        let now = now();
+        self.membership.observe(statistics.cgrp.as_ref().map_or("init", |group| &group.join_state), now);
+        let (mut unread, mut with_leader, mut all_fetched) = (Vec::new(), Vec::new(), true);
+        for partition in self.ledger.iter_mut() {
+            let at = partition.at.clone();
+            let found = of_partition(statistics, &at);
+            let measured = found.map(|found| partition.measure_lag(found)).unwrap_or_default();
+            if let Some(lag) = measured.lag {
+                let (group, topic, number) = (self.group.clone(), at.topic.clone(), at.partition.to_string());
+                let gauge =
+                    metrics::gauge!(names::LAG, "group" => group, "topic" => topic, "partition" => number);
+                partition.lag.export(gauge, lag);
+            }
+            // A partition without a leader would fail the request for all others.
+            if found.is_some_and(|found| found.leader >= 0) {
+                with_leader.push((at.clone(), partition.epoch));
+            }
+            let fault = if partition.start != Start::Checked && !partition.is_new() {
+                Some("its committed offset can't be checked")
+            } else if partition.is_paused() {
+                all_fetched &= measured.advanced;
+                None
+            } else {
+                let starved = measured.starved.then_some("it has lag, but the client fetches no messages");
+                fetch_fault(statistics, &at, self.fetch_timeout).or(starved)
+            };
+            unread.extend(fault.map(|fault| (at, fault)));
+        }
+        let can_work = match self.ledger.iter().count() {
+            0 => self.membership.is_member(now),
+            assigned => unread.len() < assigned,
+        };
+        self.client.can_work(can_work);
+        self.client.looked(self.membership.is_steady(), unread, all_fetched, now);
+        self.probe(Request { partitions: with_leader, group_state: self.membership.needs_group_state(now) });
+    }
+
+    fn probe(&mut self, request: Request) {
+        let is_due = !self.probing && (request.group_state || !request.partitions.is_empty());
+        if let Some(prober) = self.prober.as_ref().filter(|_| is_due) {
+            self.probing = prober.send(request).is_ok();
+        }
+    }
+
+    pub(crate) fn probed(&mut self, response: Response) {
+        self.probing = false;
+        for (at, epoch, end) in response.ends {
+            if let Some(partition) = self.ledger.live(&at, epoch) {
+                partition.lag.probed_end = Some(end);
+            }
+        }
+        if let Some(rebalancing) = response.rebalancing {
+            self.membership.observe_coordinator(rebalancing);
+        }
+    }
+
+    /// The client says when the last broker is gone, and never that one is back: where no message comes, the health
+    /// would be bad for ever. For a topic that was missing it looks after minutes only, and does not say that it is
+    /// there when it is another member's.
+    fn ask(&mut self, now: Duration) {
+        let Some(asker) = self.asker.as_ref().filter(|_| !self.asked) else { return };
+        let (sign, missing) = (self.client.waits_for_a_sign(), self.client.topics_to_ask_for(now));
+        if sign || !missing.is_empty() {
+            let known = self.ledger.iter().next().map(|partition| partition.at.topic.clone());
+            self.asked = asker.send(Question { sign, known, missing }).is_ok();
+        }
+    }
+}

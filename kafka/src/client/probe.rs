@@ -1,0 +1,86 @@
+//! The thread that asks for the end offsets of partitions and the state of the group, through a client of its own.
+//!
+//! The consumer learns a partition's end only by fetching from it, which a paused or stalled partition does not do. Its
+//! connections may also be the ones that hang. Closing does not wait for this thread.
+
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender};
+use std::time::Duration;
+
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::error::KafkaResult;
+use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+
+use crate::client::context::Beside;
+use crate::source::{Command, Epoch, TopicPartition};
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub(crate) struct Request {
+    pub(crate) partitions: Vec<(Arc<TopicPartition>, Epoch)>,
+    pub(crate) group_state: bool,
+}
+
+/// A failed request has an empty response.
+#[derive(Debug, Default)]
+pub(crate) struct Response {
+    /// With `read_committed`, these are the last stable offsets.
+    pub(crate) ends: Vec<(Arc<TopicPartition>, Epoch, i64)>,
+    /// Whether the coordinator is preparing a rebalance.
+    pub(crate) rebalancing: Option<bool>,
+}
+
+/// Serves `requests` until their sender is dropped.
+pub(crate) fn run(
+    config: &ClientConfig,
+    group: &str,
+    requests: &Receiver<Request>,
+    results: &Sender<Command>,
+) {
+    let mut cached: Option<BaseConsumer<Beside>> = None;
+    while let Ok(request) = requests.recv() {
+        let client = cached.take().or_else(|| config.create_with_context(Beside).ok());
+        let result = client.as_ref().map(|client| serve(client, group, request));
+        let response = match result {
+            Some(Ok(response)) => {
+                cached = client;
+                response
+            }
+            // The next request gets new connections and new metadata.
+            Some(Err(error)) => {
+                tracing::debug!(%error, "the end offsets or the group's state could not be read");
+                Response::default()
+            }
+            None => Response::default(),
+        };
+        let _ = results.send(Command::Probed(response));
+    }
+}
+
+fn serve(client: &BaseConsumer<Beside>, group: &str, request: Request) -> KafkaResult<Response> {
+    // Log lines and errors accumulate in the client until it is polled.
+    let _ = client.poll(Duration::from_millis(10));
+    let mut response = Response::default();
+    if request.group_state {
+        let groups = client.fetch_group_list(Some(group), TIMEOUT)?;
+        response.rebalancing =
+            Some(groups.groups().iter().any(|group| group.state() == "PreparingRebalance"));
+    }
+    if request.partitions.is_empty() {
+        return Ok(response);
+    }
+    let mut list = TopicPartitionList::with_capacity(request.partitions.len());
+    for (at, _) in &request.partitions {
+        list.add_partition_offset(&at.topic, at.partition, Offset::End)?;
+    }
+    let list = client.offsets_for_times(list, TIMEOUT)?;
+    for (at, epoch) in request.partitions {
+        if let Some(Offset::Offset(end)) =
+            list.find_partition(&at.topic, at.partition).map(|found| found.offset())
+        {
+            response.ends.push((at, epoch, end));
+        }
+    }
+    Ok(response)
+}

@@ -1,0 +1,98 @@
+//! One librdkafka client and the threads that share it. A consumer replaces its session when the client can't recover.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use rdkafka::consumer::{BaseConsumer, Consumer};
+
+use crate::client::context::Context;
+use crate::client::state::{LOOK_EVERY, State, now};
+use crate::client::{ask, commit, probe};
+use crate::config::KafkaConfig;
+use crate::error::{KafkaError, KafkaErrorKind};
+use crate::source::Command;
+
+/// How long a new session waits for the old client to close. An unresponsive broker can delay that much longer.
+const CLOSE_WITHIN: Duration = Duration::from_secs(5);
+
+pub(crate) struct Session {
+    pub(crate) consumer: Arc<BaseConsumer<Context>>,
+    threads: [JoinHandle<()>; 2],
+}
+
+impl Session {
+    /// Creates a client, subscribes it and starts its threads. After an error, the caller must
+    /// [dismiss](State::dismiss) the threads that were started.
+    pub(crate) fn start(
+        config: &KafkaConfig,
+        state: &Arc<Mutex<State>>,
+        commands: &Sender<Command>,
+    ) -> Result<Self, KafkaError> {
+        let setup =
+            |doing: &'static str| move |error| KafkaError::of_client(KafkaErrorKind::Setup, doing, error);
+        let mut consumer: BaseConsumer<Context> = config
+            .with_topic_id_log()
+            .create_with_context(Context::new(state.clone(), &config.client))
+            .map_err(setup("the Kafka client could not be made"))?;
+        let wake = commands.clone();
+        // Called by the client's own threads: it must not wait.
+        consumer.set_nonempty_callback(move || {
+            let _ = wake.send(Command::Poll);
+        });
+        let topics: Vec<&str> = config.topics.iter().map(String::as_str).collect();
+        consumer.subscribe(&topics).map_err(setup("the Kafka client could not subscribe"))?;
+        tracing::info!(
+            ?topics,
+            "waiting for partitions; after a member was killed that takes its session.timeout.ms, by default 45 s"
+        );
+
+        let consumer = Arc::new(consumer);
+        let ((committer, jobs), (asker, questions), (prober, requests)) = (channel(), channel(), channel());
+        {
+            let mut state = consumer.context().state();
+            (state.committer, state.asker, state.prober) = (Some(committer), Some(asker), Some(prober));
+        }
+        let (committing, results) = (consumer.clone(), commands.clone());
+        let committer = spawn("einmal-kafka-commit", move || commit::run(&committing, &jobs, &results))?;
+        let (asking, answers, patience) = (consumer.clone(), commands.clone(), ask::patience(&config.client));
+        let asker = spawn("einmal-kafka-ask", move || ask::run(&asking, &questions, patience, &answers))?;
+        let (client, group, results) = (config.for_probe(), config.group.clone(), commands.clone());
+        spawn("einmal-kafka-probe", move || probe::run(&client, &group, &requests, &results))?;
+        Ok(Self { consumer, threads: [committer, asker] })
+    }
+
+    /// Closes this session in the background, and waits for that for a limited time.
+    pub(crate) fn retire(self) -> Result<(), KafkaError> {
+        let context = self.consumer.context().clone();
+        context.retire();
+        context.state().end_session();
+        let closing = spawn("einmal-kafka-close", move || self.close())?;
+        let deadline = now() + CLOSE_WITHIN;
+        let mut state = context.state();
+        while !closing.is_finished() && now() < deadline && state.close_by.is_none() {
+            state.follow(LOOK_EVERY);
+        }
+        state.membership.client_replaced(now());
+        Ok(())
+    }
+
+    /// Waits for the dismissed threads and drops the client. A broker that does not respond can block this.
+    pub(crate) fn close(self) {
+        let Self { consumer, threads } = self;
+        for thread in threads {
+            let _ = thread.join();
+        }
+        // The client leaves the group when it is dropped, and calls back meanwhile. Offsets are stored
+        // nowhere but in explicit commits, so that it can't commit what it throws away here.
+        let _ = catch_unwind(AssertUnwindSafe(move || drop(consumer)));
+    }
+}
+
+pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, KafkaError> {
+    std::thread::Builder::new().name(name.to_owned()).spawn(run).map_err(|error| {
+        KafkaError::new(KafkaErrorKind::Setup, format!("no thread for the Kafka client: {error}"))
+    })
+}

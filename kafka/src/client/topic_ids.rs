@@ -1,0 +1,106 @@
+//! Detects topics that were deleted and recreated, by their topic IDs.
+//!
+//! librdkafka keeps its position when a topic's ID changes, and the broker accepts commits by topic name. Either would
+//! skip the start of the new topic. rdkafka has no call that returns a topic ID, but librdkafka logs every change
+//! before it fetches with the new ID. Each commit carries the ID in its metadata, so that the next owner of a
+//! partition recognizes an offset that belongs to a deleted topic.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The `debug` context in which librdkafka logs a new topic ID.
+pub(crate) const DEBUG_CONTEXT: &str = "topic";
+
+/// What librdkafka logs in place of an ID that it does not know.
+const NO_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
+
+/// The topic and its new ID, if this line of librdkafka's log reports one.
+pub(crate) fn parse<'a>(facility: &str, line: &'a str) -> Option<(&'a str, &'a str)> {
+    let (before, ids) = line.split_once(" changed id from ").filter(|_| facility == "METADATA")?;
+    let (_, topic) = before.rsplit_once(' ')?;
+    let (_, id) = ids.split_once(" to ")?;
+    (id != NO_ID).then_some((topic, id))
+}
+
+/// The topic IDs that this consumer has seen.
+#[derive(Debug)]
+pub(crate) struct TopicIds {
+    current: BTreeMap<String, String>,
+    recreated: BTreeSet<String>,
+    /// Mirroring tools copy commit metadata to another cluster, where the same records have another topic ID.
+    pub(crate) cluster: Option<String>,
+    /// False once the broker has refused commit metadata as too large.
+    pub(crate) accepts_metadata: bool,
+    /// `auto.offset.reset` is `error`, so the user decides where a partition without an offset starts.
+    needs_offset: bool,
+}
+
+impl TopicIds {
+    pub(crate) fn new(needs_offset: bool) -> Self {
+        let (current, recreated) = (BTreeMap::new(), BTreeSet::new());
+        Self { current, recreated, cluster: None, accepts_metadata: true, needs_offset }
+    }
+
+    /// Records the ID of a topic. Returns true if the topic had another ID before.
+    pub(crate) fn observe(&mut self, topic: &str, id: &str) -> bool {
+        let changed = self.current.insert(topic.to_owned(), id.to_owned()).is_some_and(|old| old != id);
+        if changed {
+            self.recreated.insert(topic.to_owned());
+        }
+        changed
+    }
+
+    pub(crate) fn is_known(&self, topic: &str) -> bool {
+        self.current.contains_key(topic)
+    }
+
+    fn prefix(&self) -> Option<String> {
+        Some(format!("einmal:{}:", self.cluster.as_ref()?))
+    }
+
+    /// The metadata for a commit to this topic.
+    pub(crate) fn metadata(&self, topic: &str) -> Option<String> {
+        Some(self.prefix().filter(|_| self.accepts_metadata)? + self.current.get(topic)?)
+    }
+
+    /// Whether a partition must be read from its start, given the metadata of its committed offset, if it has one.
+    pub(crate) fn must_rewind(&self, topic: &str, committed: Option<&str>) -> bool {
+        let recreated = self.recreated.contains(topic);
+        let Some(metadata) = committed else { return recreated && !self.needs_offset };
+        match (self.prefix().and_then(|prefix| metadata.strip_prefix(&prefix)), self.current.get(topic)) {
+            (Some(committed_id), Some(id)) => committed_id != id,
+            // An offset without an ID may be from an older release that has not noticed the new topic.
+            _ => recreated,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_line_gives_topic_and_id_unless_the_id_is_empty() {
+        let line = format!("[thrd:main]: Topic a.b changed id from {NO_ID} to x+y/z");
+        assert_eq!(parse("METADATA", &line), Some(("a.b", "x+y/z")));
+        assert_eq!(parse("METADATA", &format!("Topic a changed id from x to {NO_ID}")), None);
+        assert_eq!(parse("FETCH", &line), None);
+    }
+
+    #[test]
+    fn only_an_offset_of_a_deleted_topic_in_the_same_cluster_is_discarded() {
+        let mut ids = TopicIds { cluster: Some("c".to_owned()), ..TopicIds::new(false) };
+        assert!(!ids.observe("t", "old") && !ids.observe("t", "old"));
+        assert_eq!(ids.metadata("t").as_deref(), Some("einmal:c:old"));
+        for valid in [None, Some(""), Some("foreign"), Some("einmal:c:old"), Some("einmal:mirror:other")] {
+            assert!(!ids.must_rewind("t", valid), "{valid:?}");
+        }
+        assert!(ids.must_rewind("t", Some("einmal:c:older")));
+
+        assert!(ids.observe("t", "new"));
+        for outdated in [None, Some(""), Some("einmal:c:old")] {
+            assert!(ids.must_rewind("t", outdated), "{outdated:?}");
+        }
+        assert!(!ids.must_rewind("t", Some("einmal:c:new")));
+        assert!(!TopicIds { needs_offset: true, ..ids }.must_rewind("t", None));
+    }
+}

@@ -1,0 +1,98 @@
+//! The lag of one partition: the offsets from its first unsettled message to the end of its log.
+//!
+//! The committed offset is no measure for it, because it stays before trailing transaction markers, aborted records and
+//! compacted gaps. When every received message is settled, the client's own position counts instead.
+
+use rdkafka::statistics::Partition as Statistics;
+
+use crate::offsets::Tracker;
+
+#[derive(Debug, Default)]
+pub(crate) struct Lag {
+    /// The end of the log, as the probe read it last.
+    pub(crate) probed_end: Option<i64>,
+    /// Every message before this offset has been received.
+    drained_to: Option<i64>,
+    position: Option<i64>,
+    /// Reset when the assignment ends, so that a sum over all consumers counts each partition once.
+    gauge: Option<metrics::Gauge>,
+}
+
+/// The result of one measurement.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Measured {
+    pub(crate) lag: Option<i64>,
+    pub(crate) advanced: bool,
+    /// The worker has nothing of this partition to do, and the client does not fetch the messages that exist.
+    pub(crate) starved: bool,
+}
+
+impl Lag {
+    pub(crate) fn measure(&mut self, statistics: &Statistics, tracker: &Tracker, paused: bool) -> Measured {
+        // librdkafka uses negative offsets for unknown ones.
+        let known = |offset: i64| (offset >= 0).then_some(offset);
+        let fetch_position = known(statistics.next_offset).filter(|_| statistics.fetch_state == "active");
+        let mark = tracker.mark().map(|mark| mark.get());
+        let idle = tracker.span() == 0;
+        if !idle || paused {
+            self.drained_to = None;
+        } else if statistics.fetchq_cnt == 0 {
+            self.drained_to = fetch_position;
+        }
+        let position = mark.or(known(statistics.committed_offset)).or(fetch_position).map(|position| {
+            let passed = statistics.app_offset.max(statistics.lo_offset).max(self.drained_to.unwrap_or(0));
+            if idle { position.max(passed) } else { position }
+        });
+        let end = known(statistics.ls_offset).max(self.probed_end);
+        let lag = end.zip(position).map(|(end, position)| end.saturating_sub(position).max(0));
+        let advanced = std::mem::replace(&mut self.position, position) != position;
+        let starved = idle && !advanced && lag > Some(0) && fetch_position < end;
+        Measured { lag, advanced, starved }
+    }
+
+    #[allow(clippy::cast_precision_loss, reason = "a gauge is a float")]
+    pub(crate) fn export(&mut self, gauge: metrics::Gauge, lag: i64) {
+        self.gauge.insert(gauge).set(lag as f64);
+    }
+}
+
+impl Drop for Lag {
+    fn drop(&mut self) {
+        if let Some(gauge) = &self.gauge {
+            gauge.set(0);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fetched(next_offset: i64, fetchq_cnt: i64) -> Statistics {
+        let fetch_state = "active".to_owned();
+        Statistics { fetch_state, next_offset, fetchq_cnt, ls_offset: 20, ..Statistics::default() }
+    }
+
+    #[test]
+    fn compacted_end_of_the_log_is_no_lag_once_the_fetch_queue_was_empty() {
+        let (mut lag, mut tracker) = (Lag::default(), Tracker::default());
+        tracker.received(4);
+        assert_eq!(lag.measure(&fetched(20, 0), &tracker, false).lag, Some(16));
+        tracker.done(4);
+        // The queue may still hold messages of this partition.
+        assert_eq!(lag.measure(&fetched(20, 9), &tracker, false).lag, Some(15));
+        assert!(!lag.measure(&fetched(20, 9), &tracker, false).starved);
+        assert_eq!(lag.measure(&fetched(20, 0), &tracker, false).lag, Some(0));
+        assert_eq!(lag.measure(&fetched(20, 9), &tracker, false).lag, Some(0));
+    }
+
+    #[test]
+    fn partition_with_lag_is_starved_only_if_the_worker_has_none_of_its_messages() {
+        let (mut lag, mut tracker) = (Lag::default(), Tracker::default());
+        assert!((0..2).all(|_| !lag.measure(&fetched(20, 0), &tracker, false).starved));
+        lag.probed_end = Some(30);
+        assert!(lag.measure(&fetched(20, 0), &tracker, false).starved);
+        tracker.received(20);
+        assert!(!lag.measure(&fetched(21, 0), &tracker, false).starved);
+    }
+}
