@@ -4,6 +4,7 @@
 //! and they neither promise the one nor can the other.
 
 // The `map` says which server has a slot. A `link` to it has two connections, each a `lane` for `run`s. A new one is `checked`.
+// The `monitor` repeats that check periodically, with `settings`, `memory` and `rollback`.
 mod cached;
 mod call;
 pub(crate) mod check;
@@ -11,7 +12,11 @@ mod connection;
 mod lane;
 mod link;
 mod map;
+mod memory;
+pub(crate) mod monitor;
+mod rollback;
 mod run;
+mod settings;
 pub(crate) mod stream;
 pub(crate) mod trouble;
 
@@ -21,6 +26,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use einmal::StoreError;
+use einmal::worker::HealthCell;
 use redis::{Cmd, FromRedisValue};
 
 use self::cached::Cached;
@@ -28,6 +34,8 @@ pub(crate) use self::call::{Call, Reply};
 use self::check::{Marks, Promise};
 use self::link::Link;
 use self::map::Map;
+use self::monitor::Monitor;
+use self::rollback::LastWrites;
 pub(crate) use self::run::MOST_KEYS;
 use self::trouble::{Cause, Trouble};
 use crate::address::Place;
@@ -50,17 +58,25 @@ pub(crate) struct Client {
     map: Cached<Map>,
     links: Mutex<BTreeMap<Place, Arc<Cached<Link>>>>,
     marks: Marks,
+    monitor: Monitor,
+    last_writes: LastWrites,
+    /// Whether the store called itself durable when it connected.
+    is_durable: bool,
     has_started: bool,
 }
 
 impl Client {
     /// Also finds what the servers promise.
-    pub(crate) async fn connect(config: RedisConfig) -> Result<(Self, Promise), StoreError> {
+    pub(crate) async fn connect(
+        config: RedisConfig,
+        health: HealthCell,
+    ) -> Result<(Self, Promise), StoreError> {
         let map = Map::discover(&config, &[]).await.map_err(Trouble::into_error)?;
         let placement =
             config.placement.unwrap_or(if map.is_cluster() { Placement::ById } else { Placement::OneNode });
         let (keys, is_cluster) = (Keys::new(&config.prefix, placement), map.is_cluster());
         let mut client = Self {
+            monitor: Monitor::new(health, &config.prefix),
             config,
             keys,
             is_cluster,
@@ -68,10 +84,12 @@ impl Client {
             map: Cached::of(map),
             links: Mutex::default(),
             marks: Marks::default(),
+            last_writes: LastWrites::default(),
+            is_durable: false,
             has_started: false,
         };
         let promise = check::at_start(&client).await.map_err(Trouble::into_error)?;
-        client.has_started = true;
+        (client.has_started, client.is_durable) = (true, promise.crash);
         Ok((client, promise))
     }
 
@@ -103,14 +121,18 @@ impl Client {
     /// The links to all servers that have keys of this store.
     pub(crate) async fn all(&self) -> Result<Vec<Arc<Link>>, Trouble> {
         let (map, mut links) = (self.map().await?, Vec::new());
-        let places = match self.keys.placement {
-            Placement::ById => map.primaries(),
-            Placement::OneNode => vec![map.primary(self.slot(self.keys.named("").as_bytes()))?.clone()],
-        };
-        for place in &places {
+        for place in &self.primaries(&map)? {
             links.push(self.link(place, &map).await.inspect_err(|_| self.map.forget(&map))?);
         }
         Ok(links)
+    }
+
+    /// The servers that have keys of this store.
+    fn primaries(&self, map: &Map) -> Result<Vec<Place>, Trouble> {
+        Ok(match self.keys.placement {
+            Placement::ById => map.primaries(),
+            Placement::OneNode => vec![map.primary(self.slot(self.keys.named("").as_bytes()))?.clone()],
+        })
     }
 
     async fn send<T, F: Future<Output = Result<T, Trouble>>>(

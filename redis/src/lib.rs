@@ -28,6 +28,7 @@ mod client;
 mod config;
 mod keys;
 mod list;
+pub mod names;
 mod queue;
 mod record;
 mod scripts;

@@ -169,7 +169,12 @@ impl QueueStore for RedisStore {
         }
         let answer = |(request, found): (&AcceptRequest, Answer<Said>)| {
             let found = found?.found()?;
-            found.agreed(&request.key, accept(found.record.as_ref(), request, found.now, found.fence()))
+            let answer = found
+                .agreed(&request.key, accept(found.record.as_ref(), request, found.now, found.fence()))?;
+            if let AcceptAnswer::Accepted(generation) = answer {
+                self.client.confirmed_acceptance(&request.key, generation);
+            }
+            Ok(answer)
         };
         requests.iter().zip(verbs::said(reply, keys())).map(answer).collect()
     }

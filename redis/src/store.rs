@@ -15,7 +15,8 @@ use futures_util::future::join_all;
 use redis::cmd;
 
 use crate::client::Client;
-use crate::client::check::{self, Promise};
+use crate::client::check::Promise;
+use crate::client::monitor;
 use crate::client::trouble::Trouble;
 use crate::config::{Placement, RedisConfig};
 use crate::scripts::{FORCE, FORGET, GET};
@@ -39,8 +40,9 @@ impl RedisStore {
     /// When no server can be reached, or a right is missing. Also for a server that is too old, is a replica, evicts keys, or
     /// keeps no log while the disk is waited for.
     pub async fn connect(config: RedisConfig) -> Result<Self, StoreError> {
-        let (client, promise) = Box::pin(Client::connect(config)).await?;
-        Ok(Self { client: Arc::new(client), promise, local: LocalState::default() })
+        let local = LocalState::default();
+        let (client, promise) = Box::pin(Client::connect(config, local.health().clone())).await?;
+        Ok(Self { client: Arc::new(client), promise, local })
     }
 }
 
@@ -165,9 +167,12 @@ impl DedupStore for RedisStore {
         Ok(lapsed)
     }
 
-    /// The server does that. This is called every few seconds, and so looks whether the store is still there.
+    /// The server expires keys itself. Because this is called every second, it checks the servers instead.
     async fn purge_expired(&self, _limit: usize) -> Answer<Purged> {
-        check::still_there(&self.client).await.map(|()| Purged::default()).map_err(Trouble::into_error)
+        Box::pin(monitor::check_servers(&self.client))
+            .await
+            .map(|()| Purged::default())
+            .map_err(Trouble::into_error)
     }
 
     /// Its count is of all keys in the database, also those of others.

@@ -237,5 +237,13 @@ pub(crate) fn settled<'a>(
         Said::Behind => Ok(Settle::BEHIND),
         Said::CompletedAsAsked => Ok(SettleAnswer::Applied(Standing::Completed)),
     };
-    requests.clone().zip(said(reply, requests.map(|request| &request.claim.key))).map(answer).collect()
+    let keys = requests.clone().map(|request| &request.claim.key);
+    let answers: Vec<_> = requests.clone().zip(said(reply, keys)).map(answer).collect();
+    let is_outcome = |answer: &Answer<SettleAnswer>| {
+        matches!(answer, Ok(SettleAnswer::Applied(Standing::Completed | Standing::DeadLettered)))
+    };
+    if let Some((request, _)) = requests.zip(&answers).filter(|(_, answer)| is_outcome(answer)).last() {
+        client.confirmed_outcome(&request.claim);
+    }
+    answers
 }

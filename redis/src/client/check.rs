@@ -1,6 +1,4 @@
-//! Whether a server can keep the store's promises. Looked at for each new connection: a failover brings another's settings.
-//!
-//! What is read to be wrong is refused. What can't be read is a warning, and no claim to durability.
+//! The checks of a new connection, because a failover brings another server's settings, and the marks that show a lost store.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -8,13 +6,16 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use einmal::StoreErrorKind;
 use einmal::claim::Token;
 use futures_util::future::try_join_all;
+use rand::seq::IndexedRandom;
 use redis::cmd;
 
 use super::connection::{Connection, Hello};
 use super::lane::Wait;
 use super::map::{Map, replica};
+use super::settings::{Readable, Settings};
 use super::trouble::{Cause, Trouble};
-use super::{Call, Client};
+use super::{Call, Client, rollback};
+use crate::address::Place;
 use crate::config::Placement;
 use crate::keys::Keys;
 use crate::scripts::{MARK, OF_QUEUES, OF_RECORDS, RIGHTS};
@@ -36,18 +37,18 @@ pub(super) struct Marks {
     said: Mutex<HashSet<String>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn warn(client: &Client, problem: String) {
+pub(super) fn warn(client: &Client, problem: String) {
     if lock(&client.marks.said).insert(problem.clone()) {
         tracing::warn!("{problem}");
     }
 }
 
 /// `None` where the user may not ask, or the server has no such command.
-fn unless_denied<T>(answer: Result<T, Trouble>) -> Result<Option<T>, Trouble> {
+pub(super) fn unless_denied<T>(answer: Result<T, Trouble>) -> Result<Option<T>, Trouble> {
     match answer {
         Err(Trouble { cause: Cause::Denied, .. }) => Ok(None),
         answer => answer.map(Some),
@@ -59,11 +60,8 @@ pub(super) async fn server(
     connection: &Connection,
     hello: &Hello,
     map: &Map,
-) -> Result<(Promise, Wait), Trouble> {
+) -> Result<(Promise, Wait, Readable), Trouble> {
     let (config, place) = (&client.config, &connection.place);
-    // An operator can mend these while the program runs.
-    let refuse =
-        |problem: &str| Err(Trouble::unavailable(Cause::Other, format!("Redis at {place} {problem}")));
     if hello.role == "replica" {
         return Err(replica(place));
     }
@@ -76,37 +74,14 @@ pub(super) async fn server(
     }
     rights(client, connection).await?;
 
-    let info: Option<String> =
-        unless_denied(connection.ask(cmd("INFO").arg(&["memory", "replication"])).await)?;
-    let told =
-        |name: &str| info.as_deref()?.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    match (told("maxmemory_policy"), told("maxmemory")) {
-        (Some("noeviction"), _) | (Some(_), Some("0")) => {}
-        (Some(policy), _) => {
-            return refuse(&format!(
-                "evicts keys ({policy}), and what it forgets runs again: set `maxmemory-policy noeviction`"
-            ));
-        }
-        (None, _) => warn(
-            client,
-            format!(
-                "Redis at {place} does not say by `INFO` whether it evicts keys; it needs `maxmemory-policy noeviction`"
-            ),
-        ),
-    }
-
+    let mut settings =
+        Settings::read(connection, Readable { info: true, config: config.wait_for_disk }).await?;
     let mut wait =
         Wait { disk: config.wait_for_disk, replicas: config.wait_for_replicas, most: config.timeout };
-    let mut crash = wait.disk && told("maxmemory_policy").is_some();
     if wait.disk {
-        let without = "or accept that by `wait_for_disk(false)`";
         match connection.ask::<(u32, u32)>(cmd("WAITAOF").arg(&[1, 0, 1])).await {
             Ok(_) => {}
-            Err(trouble) if trouble.error.to_string().contains("appendonly") => {
-                return refuse(&format!(
-                    "keeps no log, and what it forgets in a restart runs again: set `appendonly yes`, {without}"
-                ));
-            }
+            Err(trouble) if trouble.error.to_string().contains("appendonly") => settings.has_no_aof = true,
             Err(trouble)
                 if trouble.cause == Cause::Denied && !trouble.error.to_string().contains("NOPERM") =>
             {
@@ -116,72 +91,35 @@ pub(super) async fn server(
                         "Redis at {place} has no `WAITAOF`: outcomes are answered before they are on its disk"
                     ),
                 );
-                (wait.disk, crash) = (false, false);
+                wait.disk = false;
             }
             Err(trouble) => return Err(trouble),
         }
-        let settings: Option<HashMap<String, String>> =
-            unless_denied(connection.ask(cmd("CONFIG").arg("GET").arg("*appendfsync*")).await)?;
-        let setting = |name| Some(settings.as_ref()?.get(name)?.as_str());
-        match setting("appendfsync") {
-            Some("no") => {
-                return refuse(&format!(
-                    "never syncs its log, and a power loss takes half a minute of it: set `appendfsync always`, {without}"
-                ));
-            }
-            // Valkey, and Redis 7.4 without the fix of redis/redis#13793, then answer `WAITAOF` before the sync.
-            Some("everysec") => {
-                warn(
-                    client,
-                    format!(
-                        "Redis at {place} syncs once a second: each outcome waits for up to two, and some versions answer before the sync, so the store does not call itself durable; set `appendfsync always`"
-                    ),
-                );
-                crash = false;
-            }
-            Some(_) => {}
-            None => {
-                warn(
-                    client,
-                    format!(
-                        "Redis at {place} does not say by `CONFIG` how it syncs, so the store does not call itself durable"
-                    ),
-                );
-                crash = false;
-            }
-        }
-        if setting("no-appendfsync-on-rewrite") == Some("yes") {
-            warn(
-                client,
-                format!(
-                    "Redis at {place} has `no-appendfsync-on-rewrite yes`: while it saves, no outcome is answered"
-                ),
-            );
-        }
     }
+    let promise = settings.judge(client, place, wait)?;
 
     let seen = lock(&client.marks.seen).clone();
-    for (mark, held) in seen
-        .iter()
-        .filter(|(mark, _)| map.primary(client.slot(mark.as_bytes())).is_ok_and(|primary| primary == place))
-    {
+    for (mark, held) in seen.iter().filter(|(mark, _)| is_on(client, mark, place, map)) {
         match connection.ask::<Option<Vec<u8>>>(cmd("GET").arg(mark)).await {
             // Its slot is on its way to another node.
             Err(Trouble { cause: Cause::Ask(_), .. }) => {}
-            found => compare(client, mark, held, found?)?,
+            found => {
+                if found?.as_ref() != Some(held) {
+                    mark_is_gone(client, mark, place, map)?;
+                    break;
+                }
+            }
         }
     }
-    let replicas = told("connected_slaves").and_then(|count| count.parse::<u32>().ok());
-    if let Some(all) = replicas.filter(|all| *all < wait.replicas) {
-        let needed = wait.replicas;
-        warn(
-            client,
-            format!(
-                "Redis at {place} has {all} replicas, and {needed} are waited for: no outcome is answered until they are there"
-            ),
-        );
-    }
-    Ok((Promise { crash, failover: replicas.is_some_and(|all| wait.replicas >= all.max(1)) }, wait))
+    rollback::check(client, connection, map, &settings, true).await?;
+    // A durable store could read both at first, and must notice when it can again.
+    let readable =
+        if client.is_durable { Readable { info: true, config: true } } else { settings.readable() };
+    Ok((promise, wait, readable))
+}
+
+fn is_on(client: &Client, mark: &str, place: &Place, map: &Map) -> bool {
+    map.is_primary(place, client.slot(mark.as_bytes()))
 }
 
 async fn rights(client: &Client, connection: &Connection) -> Result<(), Trouble> {
@@ -203,39 +141,41 @@ async fn rights(client: &Client, connection: &Connection) -> Result<(), Trouble>
 }
 
 /// A server that has lost its data answers as if every id were new.
-fn compare(client: &Client, mark: &str, held: &[u8], found: Option<Vec<u8>>) -> Result<(), Trouble> {
-    if found.as_deref() == Some(held) {
-        return Ok(());
-    }
+fn mark_is_gone(client: &Client, mark: &str, place: &Place, map: &Map) -> Result<(), Trouble> {
     let problem = "Redis has lost this store's data, so ids that were done would run again";
     if !client.config.wait_for_disk && client.config.wait_for_replicas == 0 {
-        tracing::error!(
-            prefix = client.config.prefix,
-            mark,
-            "{problem}; as no disk is waited for, the store goes on"
-        );
-        lock(&client.marks.seen).remove(mark);
+        client.last_writes.forget(place, map);
+        let mut seen = lock(&client.marks.seen);
+        // A new connection and the periodic check can find the same loss.
+        if seen.contains_key(mark) {
+            seen.retain(|other, _| !is_on(client, other, place, map));
+            let problem =
+                format!("{problem} (the key {mark} is gone); as no disk is waited for, the store goes on");
+            client.monitor.data_lost("all", problem);
+        }
         return Ok(());
     }
-    let message = format!(
-        "{problem} (the key {mark} is gone): restore it; a start without `must_exist` makes a new store"
-    );
-    Err(client
-        .marks
-        .lost
-        .get_or_init(|| Trouble::new(Cause::Other, StoreErrorKind::Poisoned, message))
-        .clone())
+    let lost = client.marks.lost.get_or_init(|| {
+        let message = format!(
+            "{problem} (the key {mark} is gone): restore it; a start without `must_exist` makes a new store"
+        );
+        client.monitor.store_gone(&message);
+        Trouble::new(Cause::Other, StoreErrorKind::Poisoned, message)
+    });
+    Err(lost.clone())
 }
 
-/// Also finds a server that was emptied while its connections stayed. It looks at one mark each time.
-pub(crate) async fn still_there(client: &Client) -> Result<(), Trouble> {
-    let marks = client.keys.marks();
-    let Some(mark) = marks.get(rand::random_range(0..marks.len())) else { return Ok(()) };
+/// Finds a server that was emptied while its connections stayed. It reads one of the server's marks each time.
+pub(super) async fn still_there(client: &Client, place: &Place, map: &Map) -> Result<(), Trouble> {
+    let mut marks = client.keys.marks();
+    marks.retain(|mark| is_on(client, mark, place, map));
+    let Some(mark) = marks.choose(&mut rand::rng()) else { return Ok(()) };
     let held = lock(&client.marks.seen).get(mark).cloned();
-    match held {
-        Some(held) => compare(client, mark, &held, client.command(mark, cmd("GET").arg(mark)).await?),
-        None => make_mark(client, mark).await,
+    if held.is_some() && held != client.command(mark, cmd("GET").arg(mark)).await? {
+        mark_is_gone(client, mark, place, map)?;
     }
+    marks.retain(|mark| !lock(&client.marks.seen).contains_key(mark));
+    try_join_all(marks.iter().map(|mark| make_mark(client, mark))).await.map(drop)
 }
 
 /// It has to last as long as the first record does.

@@ -9,9 +9,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::check::{self, Promise};
 use super::connection::Connection;
-use super::lane::Lane;
+use super::lane::{Lane, Wait};
 use super::map::Map;
 use super::run::Waiting;
+use super::settings::Readable;
 use super::trouble::{Cause, Trouble};
 use super::{Call, Client, Reply};
 use crate::address::Place;
@@ -24,6 +25,8 @@ pub(crate) struct Link {
     connections: [Connection; 2],
     lanes: [mpsc::UnboundedSender<Waiting>; 2],
     pub(super) promise: Promise,
+    pub(super) wait: Wait,
+    pub(super) readable: Readable,
     is_closed: AtomicBool,
 }
 
@@ -46,7 +49,7 @@ impl Link {
             Ok((connection, hello))
         };
         let ((quick, hello), (durable, _)) = tokio::try_join!(open(), open())?;
-        let (promise, wait) = check::server(client, &quick, &hello, map).await?;
+        let (promise, wait, readable) = check::server(client, &quick, &hello, map).await?;
         // Where nothing is waited for, all is as durable as it gets.
         let vouched = Arc::new(AtomicU64::new(if wait.is_none() { u64::MAX } else { 0 }));
         let lanes = [(&quick, None), (&durable, Some(wait))].map(|(connection, wait)| {
@@ -57,9 +60,14 @@ impl Link {
             sender
         });
         let (place, is_closed) = (place.clone(), AtomicBool::new(false));
-        let link = Self { place, connections: [quick, durable], lanes, promise, is_closed };
+        let link = Self { place, connections: [quick, durable], lanes, promise, wait, readable, is_closed };
         link.load_scripts().await?;
         Ok(link)
+    }
+
+    pub(super) const fn quick(&self) -> &Connection {
+        let [quick, _] = &self.connections;
+        quick
     }
 
     pub(super) fn is_open(&self) -> bool {

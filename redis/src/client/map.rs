@@ -126,6 +126,10 @@ impl Map {
         }
     }
 
+    pub(super) fn is_primary(&self, place: &Place, slot: u16) -> bool {
+        self.primary(slot).is_ok_and(|primary| primary == place)
+    }
+
     pub(super) fn primaries(&self) -> Vec<Place> {
         match self {
             Self::One(primary) | Self::Watched { primary, .. } => vec![primary.clone()],

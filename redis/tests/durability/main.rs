@@ -37,6 +37,7 @@ mod first;
 mod keys;
 mod log;
 mod loss;
+mod monitor;
 mod proxy;
 mod repeats;
 mod rights;

@@ -229,3 +229,24 @@ fn a_primary_dies_in_the_middle_of_a_batch_and_nothing_answered_is_lost() {
         are_done(&store, &all).await;
     });
 }
+
+#[test]
+fn periodic_check_covers_every_primary() {
+    on_both(async |program| {
+        let cluster = Cluster::start(program, 3, false, &["maxmemory 1gb"]).await;
+        let store = cluster[0].store().await;
+        let health = store.local_state().unwrap().health();
+        for node in &cluster.nodes {
+            node.ask::<()>("CONFIG SET maxmemory-policy allkeys-lru").await;
+            store.purge_expired(1).await.unwrap_err();
+            let expected = format!("{} evicts keys", node.server.port);
+            assert!(health.read().reasons.concat().contains(&expected), "{:?}", health.read());
+            node.ask::<()>("CONFIG SET maxmemory-policy noeviction").await;
+            until("the fixed setting", async || store.purge_expired(1).await.is_ok()).await;
+            assert_eq!(health.read().reasons, [""; 0]);
+        }
+        // One check finds a flushed node, whichever it is.
+        cluster[1].ask::<()>("FLUSHALL").await;
+        assert!(store.purge_expired(1).await.unwrap_err().is_fatal());
+    });
+}

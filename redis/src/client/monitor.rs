@@ -1,0 +1,217 @@
+//! The periodic check of every primary, and the store's health issues.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use einmal::worker::HealthCell;
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use super::check::{self, lock};
+use super::map::{Map, replica};
+use super::memory::MemoryUse;
+use super::settings::Settings;
+use super::trouble::{Cause, Trouble};
+use super::{Client, rollback};
+use crate::address::Place;
+use crate::names;
+
+/// A loss is an event and not a state. It stays in the health long enough for an alert to fire.
+const LOSS_SHOWN_FOR: Duration = Duration::from_secs(15 * 60);
+const DATA_LOSS: &str = "redis_data_loss";
+const EVICTIONS: &str = "redis_evictions";
+const STORE_GONE: &str = "redis_store_gone";
+
+/// A health issue that lasts as long as its cause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Issue {
+    /// The store refuses the server, so this is the only one that fails readiness.
+    Settings,
+    Durability,
+    Replicas,
+    Memory,
+}
+
+impl Issue {
+    const ALL: [Self; 4] = [Self::Settings, Self::Durability, Self::Replicas, Self::Memory];
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Settings => "redis_settings",
+            Self::Durability => "redis_durability",
+            Self::Replicas => "redis_replicas",
+            Self::Memory => "redis_memory",
+        }
+    }
+}
+
+/// What is remembered of a primary between two checks.
+#[derive(Debug, Default)]
+pub(super) struct Server {
+    /// Changes when the server restarts or is promoted.
+    pub(super) identity: Option<String>,
+    /// Its `run_id`, and its `evicted_keys` in that run.
+    evicted: Option<(String, u64)>,
+    memory: MemoryUse,
+    issues: BTreeMap<Issue, String>,
+}
+
+#[derive(Debug)]
+pub(super) struct Monitor {
+    health: HealthCell,
+    prefix: Arc<str>,
+    servers: Mutex<BTreeMap<Place, Server>>,
+    /// When each kind of loss was last found.
+    losses: Mutex<BTreeMap<&'static str, Instant>>,
+}
+
+impl Monitor {
+    pub(super) fn new(health: HealthCell, prefix: &str) -> Self {
+        Self { health, prefix: prefix.into(), servers: Mutex::default(), losses: Mutex::default() }
+    }
+
+    pub(super) fn server<T>(&self, place: &Place, access: impl FnOnce(&mut Server) -> T) -> T {
+        access(lock(&self.servers).entry(place.clone()).or_default())
+    }
+
+    /// Sets or clears an issue of one server. Returns whether the issue is new.
+    pub(super) fn report(&self, issue: Issue, place: &Place, reason: Option<String>) -> bool {
+        let is_new = self.server(place, |server| match reason {
+            Some(reason) => server.issues.insert(issue, reason).is_none(),
+            None => {
+                server.issues.remove(&issue);
+                false
+            }
+        });
+        self.show(issue);
+        is_new
+    }
+
+    fn show(&self, issue: Issue) {
+        let servers = lock(&self.servers);
+        let reasons: Vec<_> =
+            servers.values().filter_map(|server| server.issues.get(&issue).cloned()).collect();
+        match issue {
+            _ if reasons.is_empty() => self.health.clear(issue.name()),
+            Issue::Settings => self.health.trouble(issue.name(), reasons.join("; ")),
+            _ => self.health.degrade(issue.name(), reasons.join("; ")),
+        }
+    }
+
+    /// Follows the server's evictions and memory.
+    pub(super) fn observe(&self, place: &Place, settings: &Settings) {
+        if let Some(total) = settings.number("evicted_keys") {
+            self.observe_evictions(place, settings.info("run_id").unwrap_or_default(), total);
+        }
+        if let Some((used, max)) = settings.number("used_memory").zip(settings.number("maxmemory")) {
+            let used = used.saturating_sub(settings.number("mem_not_counted_for_evict").unwrap_or_default());
+            let problem = self.server(place, |server| server.memory.sample(used, max)).map(|problem| {
+                format!("Redis at {place} {problem}; at the limit it refuses new IDs: raise it, or shorten the retention")
+            });
+            self.report(Issue::Memory, place, problem);
+        }
+    }
+
+    fn observe_evictions(&self, place: &Place, run: &str, total: u64) {
+        let new = match self.server(place, |server| server.evicted.replace((run.to_owned(), total))) {
+            None if total > 0 => {
+                return tracing::warn!(
+                    "Redis at {place} has evicted {total} keys since it started; IDs among them run again if they are \
+                     redelivered"
+                );
+            }
+            // The count starts again with the server, and at `CONFIG RESETSTAT`.
+            Some((same, before)) if same == run && before <= total => total - before,
+            _ => total,
+        };
+        if new == 0 {
+            return;
+        }
+        metrics::counter!(names::EVICTED_KEYS, "prefix" => Arc::clone(&self.prefix)).increment(new);
+        let problem = format!(
+            "Redis at {place} has evicted {total} keys, and IDs among them run again if they are redelivered: it needs \
+             `maxmemory-policy noeviction`"
+        );
+        // A server that goes on evicting is logged once.
+        if !self.health.has_issue(EVICTIONS) {
+            tracing::error!(prefix = &*self.prefix, "{problem}");
+        }
+        self.show_loss(EVICTIONS, problem);
+    }
+
+    /// Reports a loss after which the store goes on.
+    pub(super) fn data_lost(&self, extent: &'static str, problem: String) {
+        self.count_loss(extent, &problem);
+        self.show_loss(DATA_LOSS, problem);
+    }
+
+    /// Reports a loss after which the store refuses all calls until the process is restarted.
+    pub(super) fn store_gone(&self, problem: &str) {
+        self.count_loss("all", problem);
+        self.health.trouble(STORE_GONE, problem);
+    }
+
+    fn count_loss(&self, extent: &'static str, problem: &str) {
+        tracing::error!(prefix = &*self.prefix, "{problem}");
+        metrics::counter!(names::DATA_LOSSES, "prefix" => Arc::clone(&self.prefix), "extent" => extent)
+            .increment(1);
+    }
+
+    fn show_loss(&self, name: &'static str, problem: String) {
+        let mut losses = lock(&self.losses);
+        losses.insert(name, Instant::now());
+        self.health.degrade(name, problem);
+    }
+
+    fn clear_old_losses(&self) {
+        let mut losses = lock(&self.losses);
+        losses
+            .extract_if(.., |_, at| at.elapsed() >= LOSS_SHOWN_FOR)
+            .for_each(|(name, _)| self.health.clear(name));
+    }
+
+    /// Forgets the servers that are no longer primaries of this store, with their issues.
+    fn retain(&self, primaries: &[Place]) {
+        lock(&self.servers).retain(|place, _| primaries.contains(place));
+        Issue::ALL.into_iter().for_each(|issue| self.show(issue));
+    }
+}
+
+/// Checks every primary as a new connection would. A failing server does not keep the others from being checked.
+pub(crate) async fn check_servers(client: &Client) -> Result<(), Trouble> {
+    client.monitor.clear_old_losses();
+    client.marks.lost.get().cloned().map_or(Ok(()), Err)?;
+    let map = client.map().await?;
+    let primaries = client.primaries(&map).inspect_err(|_| client.map.forget(&map))?;
+    client.monitor.retain(&primaries);
+    let results = join_all(primaries.iter().map(|place| check_server(client, place, &map))).await;
+    client.marks.lost.get().cloned().map_or(Ok(()), Err)?;
+    results.into_iter().collect()
+}
+
+async fn check_server(client: &Client, place: &Place, map: &Map) -> Result<(), Trouble> {
+    // This comes first because it reconnects and follows a failover, as every call does.
+    check::still_there(client, place, map).await?;
+    let map = client.map().await?;
+    if !client.primaries(&map)?.contains(place) {
+        return Ok(());
+    }
+    let link = client.link(place, &map).await.inspect_err(|_| client.map.forget(&map))?;
+    let checked = async {
+        let settings = Settings::read(link.quick(), link.readable).await?;
+        if settings.info("role") == Some("slave") {
+            return Err(replica(place));
+        }
+        settings.judge(client, place, link.wait)?;
+        rollback::check(client, link.quick(), &map, &settings, false).await
+    };
+    let Err(trouble) = checked.await else { return Ok(()) };
+    // Calls then need a new connection, which is refused for as long as a setting is wrong.
+    link.close();
+    if trouble.cause != Cause::Other {
+        client.map.forget(&map);
+    }
+    // A planned failover is not an error: the next check finds the new primary.
+    if trouble.cause == Cause::Replica { Ok(()) } else { Err(trouble) }
+}

@@ -1,0 +1,146 @@
+//! What a server reports about itself, and whether its settings keep the store's guarantees.
+//!
+//! A setting that is read to be wrong is refused. One that can't be read causes a warning, and the store is not durable.
+
+use std::collections::HashMap;
+
+use redis::cmd;
+
+use super::Client;
+use super::check::{Promise, unless_denied, warn};
+use super::connection::Connection;
+use super::lane::Wait;
+use super::monitor::Issue;
+use super::trouble::{Cause, Trouble};
+use crate::address::Place;
+
+const OR_NO_DISK: &str = "or accept that by `wait_for_disk(false)`";
+
+/// Which commands a server responds to. A denied command is not repeated, because each denial is logged on the server.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Readable {
+    pub(super) info: bool,
+    pub(super) config: bool,
+}
+
+/// The responses to `INFO` and `CONFIG GET`, where the server gives them.
+pub(super) struct Settings {
+    info: Option<String>,
+    config: Option<HashMap<String, String>>,
+    /// `WAITAOF` has failed because the append-only file is off.
+    pub(super) has_no_aof: bool,
+}
+
+impl Settings {
+    pub(super) async fn read(connection: &Connection, readable: Readable) -> Result<Self, Trouble> {
+        let mut settings = Self { info: None, config: None, has_no_aof: false };
+        if readable.info {
+            let sections = ["server", "memory", "persistence", "stats", "replication"];
+            settings.info = unless_denied(connection.ask(cmd("INFO").arg(&sections)).await)?;
+        }
+        if readable.config {
+            settings.config = unless_denied(connection.ask(cmd("CONFIG").arg("GET").arg("*append*")).await)?;
+        }
+        Ok(settings)
+    }
+
+    pub(super) const fn readable(&self) -> Readable {
+        Readable { info: self.info.is_some(), config: self.config.is_some() }
+    }
+
+    pub(super) fn info(&self, name: &str) -> Option<&str> {
+        self.info.as_deref()?.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+    }
+
+    pub(super) fn number(&self, name: &str) -> Option<u64> {
+        self.info(name)?.parse().ok()
+    }
+
+    fn config(&self, name: &str) -> Option<&str> {
+        Some(self.config.as_ref()?.get(name)?.as_str())
+    }
+
+    /// Judges the settings, reports the result in the store's health, and returns what the server guarantees.
+    pub(super) fn judge(&self, client: &Client, place: &Place, wait: Wait) -> Result<Promise, Trouble> {
+        let monitor = &client.monitor;
+        monitor.observe(place, self);
+        let refusal = self.refusal(client, wait).map(|problem| format!("Redis at {place} {problem}"));
+        if monitor.report(Issue::Settings, place, refusal.clone()) && client.has_started {
+            tracing::error!(
+                "{}; the store refuses all calls until then",
+                refusal.as_deref().unwrap_or_default()
+            );
+        }
+        if let Some(refusal) = refusal {
+            // Retryable, because an operator can fix these while the program runs.
+            return Err(Trouble::unavailable(Cause::Other, refusal));
+        }
+
+        let crash = self.is_durable(client, place) && wait.disk;
+        let weaker = (client.is_durable && !crash).then(|| {
+            format!(
+                "Redis at {place} was durable when the store connected, and now a power loss can take outcomes, whose \
+                 messages run again: it needs `appendfsync always`, and the commands `INFO`, `CONFIG GET` and `WAITAOF`"
+            )
+        });
+        monitor.report(Issue::Durability, place, weaker);
+
+        let (replicas, needed) = (self.number("connected_slaves"), u64::from(wait.replicas));
+        let too_few = replicas.filter(|all| *all < needed).map(|all| {
+            format!(
+                "Redis at {place} has {all} replicas, and {needed} are waited for: no outcome is answered until they are there"
+            )
+        });
+        monitor.report(Issue::Replicas, place, too_few);
+        Ok(Promise { crash, failover: replicas.is_some_and(|all| needed >= all.max(1)) })
+    }
+
+    fn refusal(&self, client: &Client, wait: Wait) -> Option<String> {
+        if let Some(policy) = self.info("maxmemory_policy")
+            && policy != "noeviction"
+            && self.info("maxmemory") != Some("0")
+        {
+            return Some(format!(
+                "evicts keys ({policy}), and what it forgets runs again: set `maxmemory-policy noeviction`"
+            ));
+        }
+        let has_no_aof = self.has_no_aof
+            || self.info("aof_enabled") == Some("0")
+            || self.config("appendonly") == Some("no");
+        if wait.disk && has_no_aof {
+            return Some(format!(
+                "keeps no log, and what it forgets in a restart runs again: set `appendonly yes`, {OR_NO_DISK}"
+            ));
+        }
+        (client.config.wait_for_disk && self.config("appendfsync") == Some("no")).then(|| {
+            format!(
+                "never syncs its log, and a power loss takes half a minute of it: set `appendfsync always`, {OR_NO_DISK}"
+            )
+        })
+    }
+
+    /// Whether the settings are known to be durable. It warns of those that are not, and of slow ones.
+    fn is_durable(&self, client: &Client, place: &Place) -> bool {
+        let warn = |problem: &str| warn(client, format!("Redis at {place} {problem}"));
+        let shows_eviction = self.info("maxmemory_policy").is_some();
+        if !shows_eviction {
+            warn("does not say by `INFO` whether it evicts keys; it needs `maxmemory-policy noeviction`");
+        }
+        if !client.config.wait_for_disk {
+            return false;
+        }
+        if self.config("no-appendfsync-on-rewrite") == Some("yes") {
+            warn("has `no-appendfsync-on-rewrite yes`: while it saves, no outcome is answered");
+        }
+        match self.config("appendfsync") {
+            // Valkey, and Redis 7.4 without the fix of redis/redis#13793, then answer `WAITAOF` before the sync.
+            Some("everysec") => warn(
+                "syncs once a second: each outcome waits for up to two, and some versions answer before the sync, so the \
+                 store does not call itself durable; set `appendfsync always`",
+            ),
+            None => warn("does not say by `CONFIG` how it syncs, so the store does not call itself durable"),
+            Some(_) => return shows_eviction,
+        }
+        false
+    }
+}

@@ -1,0 +1,215 @@
+//! The periodic check of the servers, which a store's upkeep runs through `purge_expired`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use einmal::StoreErrorKind::{Poisoned, Unavailable};
+use einmal::store::queue::QueueStore;
+use einmal::worker::Health;
+use einmal::{DedupStore, DedupStoreExt};
+use einmal_redis::{RedisConfig, RedisStore};
+use metrics_util::debugging::{DebugValue, DebuggingRecorder};
+
+use crate::common::{Node, key, request};
+use crate::log;
+use crate::tools::{connect, finish, is_done, patiently, refused, to_accept, until};
+
+on_both!(
+    setting_that_is_changed_while_connected_is_refused_until_it_is_fixed,
+    weaker_sync_setting_degrades_a_durable_store_until_it_is_fixed,
+    evictions_between_two_checks_are_logged_counted_and_reported,
+    restart_from_an_older_snapshot_is_reported,
+    failover_is_reported_only_if_it_lost_an_outcome,
+    restart_without_loss_reports_nothing,
+    flushed_server_is_counted_and_reported,
+    memory_that_will_be_full_within_hours_is_reported_ahead,
+);
+
+fn health(store: &RedisStore) -> Health {
+    store.local_state().unwrap().health().read()
+}
+
+/// The health after a check that succeeded.
+async fn check(store: &RedisStore) -> Health {
+    patiently(|| store.purge_expired(1)).await.unwrap();
+    health(store)
+}
+
+#[track_caller]
+fn assert_degraded(health: &Health, text: &str) {
+    assert!(health.is_degraded() && health.reasons.concat().contains(text), "{health:?}");
+}
+
+#[track_caller]
+fn assert_healthy(health: &Health) {
+    assert!(health.reasons.is_empty(), "{health:?}");
+}
+
+/// How many errors that contain `text` were logged since the log was last read.
+fn errors_with(text: &str) -> usize {
+    log::taken().lines().filter(|line| line.starts_with("ERROR") && line.contains(text)).count()
+}
+
+async fn skip_time(seconds: u64) {
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(seconds)).await;
+    tokio::time::resume();
+}
+
+/// The sum of the counters of this name. Reading resets all counters.
+fn counted(recorder: &DebuggingRecorder, name: &str) -> u64 {
+    let all = recorder.snapshotter().snapshot().into_vec().into_iter();
+    all.map(|(key, _, _, value)| match value {
+        DebugValue::Counter(count) if key.key().name() == name => count,
+        _ => 0,
+    })
+    .sum()
+}
+
+async fn setting_that_is_changed_while_connected_is_refused_until_it_is_fixed(program: &Path) {
+    let node = Node::start(program, &["maxmemory 1gb"]);
+    let store = node.store().await;
+    finish(&store, "a").await;
+    for (setting, bad, good) in [
+        ("maxmemory-policy", "allkeys-lru", "noeviction"),
+        ("appendfsync", "no", "always"),
+        ("appendonly", "no", "yes"),
+    ] {
+        let advice = format!("set `{setting} {good}`");
+        log::taken();
+        node.ask::<()>(&format!("CONFIG SET {setting} {bad}")).await;
+        refused(store.purge_expired(1).await, Unavailable, &advice);
+        refused(store.claim(request("b")).await, Unavailable, &advice);
+        let health = health(&store);
+        assert!(!health.ready && health.reasons.concat().contains(&advice), "{health:?}");
+        assert_eq!(log::taken().matches(&advice).count(), 1);
+        node.ask::<()>(&format!("CONFIG SET {setting} {good}")).await;
+        assert_healthy(&check(&store).await);
+        assert!(is_done(&store, "a").await);
+    }
+}
+
+async fn weaker_sync_setting_degrades_a_durable_store_until_it_is_fixed(program: &Path) {
+    let node = Node::start(program, &[]);
+    let store = node.store().await;
+    node.ask::<()>("CONFIG SET appendfsync everysec").await;
+    assert_degraded(&check(&store).await, "appendfsync always");
+    node.ask::<()>("CONFIG SET appendfsync always").await;
+    assert_healthy(&check(&store).await);
+}
+
+async fn evictions_between_two_checks_are_logged_counted_and_reported(program: &Path) {
+    let recorder = DebuggingRecorder::new();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let node = Node::start(program, &[]);
+    let store = node.store().await;
+    finish(&store, "a").await;
+    node.ask::<()>("CONFIG SET maxmemory-policy volatile-lru maxmemory 1").await;
+    until(async || node.info("evicted_keys").await == "1").await;
+    node.ask::<()>("CONFIG SET maxmemory-policy noeviction maxmemory 0").await;
+    assert_degraded(&check(&store).await, "has evicted");
+    check(&store).await;
+    assert_eq!(errors_with("has evicted"), 1);
+    assert_eq!(counted(&recorder, "einmal_redis_evicted_keys_total"), 1);
+
+    // A process that starts later can only warn.
+    assert_healthy(&check(&node.store().await).await);
+    assert!(log::taken().contains("has evicted"));
+}
+
+async fn restart_from_an_older_snapshot_is_reported(program: &Path) {
+    let recorder = DebuggingRecorder::new();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    for is_accepted in [false, true] {
+        let mut node = Node::start(program, &["appendonly no"]);
+        let store = connect(node.config().wait_for_disk(false)).await.unwrap();
+        finish(&store, "early").await;
+        node.ask::<()>("SAVE").await;
+        match is_accepted {
+            true => drop(store.accept(vec![to_accept("late")]).await.unwrap()),
+            false => drop(finish(&store, "late").await),
+        }
+        node.server.start().unwrap();
+        // Another process runs the ID again before this one has reconnected.
+        finish(&connect(node.config().wait_for_disk(false)).await.unwrap(), "late").await;
+        assert!(is_done(&store, "early").await);
+        assert_degraded(&health(&store), "older data");
+        check(&store).await;
+        assert_eq!(errors_with("older data"), 1);
+        assert_eq!(counted(&recorder, "einmal_redis_data_losses_total"), 1);
+    }
+}
+
+async fn failover_is_reported_only_if_it_lost_an_outcome(program: &Path) {
+    for is_behind in [false, true] {
+        let (mut primary, replica) = (Node::start(program, &[]), Node::start(program, &[]));
+        replica.follow(&primary).await;
+        let address = format!("{},127.0.0.1:{}", replica.server.address(), primary.server.port);
+        let store = connect(RedisConfig::builder(address).timeout(Duration::from_secs(60))).await.unwrap();
+        finish(&store, "received").await;
+        until(async || replica.has_outcome("received").await).await;
+        replica.ask::<()>("REPLICAOF NO ONE").await;
+        if is_behind {
+            finish(&store, "behind").await;
+        }
+        primary.server.kill();
+        match is_behind {
+            true => assert_degraded(&check(&store).await, "older data"),
+            false => assert_healthy(&check(&store).await),
+        }
+    }
+}
+
+async fn restart_without_loss_reports_nothing(program: &Path) {
+    let mut node = Node::start(program, &[]);
+    let store = node.store().await;
+    finish(&store, "a").await;
+    node.server.start().unwrap();
+    assert_healthy(&check(&store).await);
+    // A record that an operator has removed is not a loss.
+    node.store().await.forget(&key("a")).await.unwrap();
+    assert_healthy(&check(&store).await);
+    node.server.start().unwrap();
+    assert_healthy(&check(&store).await);
+}
+
+async fn flushed_server_is_counted_and_reported(program: &Path) {
+    let recorder = DebuggingRecorder::new();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let node = Node::start(program, &[]);
+    let (strict, lenient) = (node.store().await, connect(node.config().wait_for_disk(false)).await.unwrap());
+    node.ask::<()>("FLUSHALL").await;
+    for _ in 0..2 {
+        refused(strict.purge_expired(1).await, Poisoned, "has lost this store's data");
+        assert!(!health(&strict).ready);
+        assert_degraded(&check(&lenient).await, "has lost this store's data");
+    }
+    assert_eq!(counted(&recorder, "einmal_redis_data_losses_total"), 2);
+}
+
+async fn memory_that_will_be_full_within_hours_is_reported_ahead(program: &Path) {
+    let node = Node::start(program, &["maxmemory 100mb"]);
+    let store = node.store().await;
+    assert_healthy(&check(&store).await);
+    node.ask::<()>("SETRANGE other 2000000 x").await;
+    skip_time(21).await;
+    assert_degraded(&check(&store).await, "will reach its `maxmemory`");
+    node.ask::<()>("CONFIG SET maxmemory 100gb").await;
+    assert_healthy(&check(&store).await);
+}
+
+/// Outside `on_both`, whose time limit would expire when the clock is advanced.
+#[tokio::test]
+async fn loss_report_and_memory_forecast_clear_by_themselves() {
+    let Some(program) = einmal_services::redis::Flavour::Redis.program_or_skip() else { return };
+    let node = Node::start(&program, &["maxmemory 100mb"]);
+    let store = connect(node.config().wait_for_disk(false)).await.unwrap();
+    node.ask::<()>("FLUSHALL").await;
+    node.ask::<()>("SETRANGE other 2000000 x").await;
+    skip_time(21).await;
+    assert_eq!(check(&store).await.reasons.len(), 2);
+    skip_time(61).await;
+    assert_eq!(check(&store).await.reasons.len(), 1);
+    skip_time(15 * 60).await;
+    assert_healthy(&check(&store).await);
+}
