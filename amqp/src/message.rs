@@ -164,7 +164,7 @@ type Set = fn(BasicProperties, ShortString) -> BasicProperties;
 /// Headers that tell the broker what to do, or are its own counts, and are not for a copy: by the first two it would
 /// send more copies elsewhere, and by the last ones it would take one that comes back from its delay for a message that
 /// goes in circles, and lose it.
-fn is_the_brokers(name: &str) -> bool {
+pub(crate) fn is_the_brokers(name: &str) -> bool {
     ["CC", "BCC", "x-delivery-count", "x-acquired-count"].contains(&name)
         || name.starts_with("x-death")
         || name.starts_with("x-first-death-")

@@ -52,6 +52,7 @@ impl AmqpWorker {
     /// runs once.
     ///
     /// A broker that can't be reached or goes away is waited for, for ever; the [`health`](AmqpWorker::health) says so.
+    /// While the store is unavailable, the worker does not subscribe to the queue.
     ///
     /// # Errors
     /// When a queue is there with other arguments than it was to be made with, when the store has failed for good, or
@@ -63,8 +64,16 @@ impl AmqpWorker {
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, AmqpWorkerError> {
         let (health, publisher) = (self.worker.health().clone(), Arc::clone(&self.publisher));
         let (letters, expected) = (self.letters.clone(), self.expected);
-        let (source, consumer) =
-            AmqpConsumer::start_with(&self.config, health, publisher, letters, expected, self.in_order);
+        let worker = Some(Arc::clone(&self.worker));
+        let (source, consumer) = AmqpConsumer::start_with(
+            &self.config,
+            health,
+            publisher,
+            letters,
+            expected,
+            self.in_order,
+            worker,
+        );
         self.worker.run_member(source, consumer, shutdown).await
     }
 

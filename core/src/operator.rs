@@ -45,6 +45,7 @@ use crate::store::DedupStore;
 use crate::store::queue::QueueStore;
 
 pub use audit::{Actor, AuditEntry};
+pub(crate) use collect::FOREIGN;
 pub use collect::{Collected, Reading};
 pub use keys::{Decided, Decision, Key, KeyHistory, KeyPage};
 pub use letters::{Group, Letter, LetterKind};

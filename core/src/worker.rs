@@ -5,6 +5,7 @@
 
 // A delivery comes by `intake` as an `item`. A `lane` or `unordered` gives it to the flow. It is settled in the `pipeline`, or
 // has to `wait`. `operators` brings dead letters back.
+mod backups;
 mod budget;
 mod builder;
 mod erased;
@@ -51,6 +52,7 @@ use operators::Operators;
 use summary::Counters;
 use tasks::Tasks;
 
+pub use backups::{BackupId, Backups};
 pub use builder::{Adapter, Chosen, WorkerBuilder};
 pub(crate) use health::HealthGauges;
 pub use health::{Health, HealthCell};

@@ -160,6 +160,14 @@ impl Queue {
         Ok(self.look(queue).await?.message_count())
     }
 
+    /// How many consumers the queue has.
+    ///
+    /// # Errors
+    /// When there is no such queue.
+    pub async fn consumers(&self) -> Result<u32> {
+        Ok(self.look(&self.name).await?.consumer_count())
+    }
+
     async fn look(&self, queue: &str) -> Result<lapin::Queue> {
         // One of its own: it ends when there is no such queue.
         let channel = self.connection.create_channel().await?;
@@ -255,6 +263,29 @@ impl Running<AmqpWorker> {
             Ok(summary.received >= count as u64 && summary.in_flight == 0)
         };
         self.until("all answers", answered).await
+    }
+
+    /// Waits until the worker is ready and reports an issue that contains `text`, and returns that issue.
+    ///
+    /// # Errors
+    /// As for `until`.
+    pub async fn until_degraded_by(&self, text: &str) -> Result<String> {
+        let mut found = None;
+        let degraded = || {
+            let health = self.worker().health().read();
+            found = health.reasons.into_iter().find(|reason| reason.contains(text));
+            Ok(health.ready && found.is_some())
+        };
+        self.until(text, degraded).await?;
+        found.context("no reason")
+    }
+
+    /// Waits until the worker reports no health issue.
+    ///
+    /// # Errors
+    /// As for `until`.
+    pub async fn until_no_issue(&self) -> Result<()> {
+        self.until("no health issue", || Ok(self.worker().health().read().reasons.is_empty())).await
     }
 }
 

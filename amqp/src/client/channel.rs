@@ -1,19 +1,18 @@
 //! One channel of the consumer, from its connection to its end: the one place where deliveries are received and
 //! acknowledged.
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use einmal::Delivery;
-use einmal::worker::{Ack, Assignment, HealthCell, Incoming};
+use einmal::worker::{Assignment, BackupId, HealthCell, Incoming, Worker};
 use futures_util::future::{BoxFuture, OptionFuture, try_join_all};
 use futures_util::{FutureExt, StreamExt};
 use lapin::message::Delivery as Native;
-use lapin::options::{
-    BasicAckOptions, BasicConsumeOptions, BasicNackOptions, BasicQosOptions, BasicRejectOptions,
-};
-use lapin::types::{AMQPValue, FieldTable};
+use lapin::options::{BasicAckOptions, BasicNackOptions, BasicQosOptions, BasicRejectOptions};
 use lapin::{Acker, Connection, Consumer};
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::task::TaskTracker;
@@ -21,13 +20,14 @@ use tokio_util::task::TaskTracker;
 use crate::acks::{Acks, How, Ready};
 use crate::client::connection::{Broker, Trouble};
 use crate::client::consumer::Stopping;
-use crate::client::delivery_limit::{DeliveryLimit, Left};
+use crate::client::delivery_limit::{DeliveryLimit, Risk};
 use crate::client::expected::Expected;
-use crate::client::lost::{Lost, PRIORITY};
+use crate::client::lost::Lost;
 use crate::client::queues::{Delays, Undeclared, delays_by_itself};
-use crate::client::watch::{SPENT, spent};
+use crate::client::rescue::{Rescue, backup_id};
+use crate::client::subscription::{Subscription, WhenUnused};
 use crate::client::wire::Wire;
-use crate::config::{AmqpConfig, short};
+use crate::config::AmqpConfig;
 use crate::dead_letter::DeadLetterQueue;
 use crate::error::{AmqpError, AmqpErrorKind};
 use crate::message;
@@ -57,6 +57,10 @@ pub(crate) struct Serving {
     /// Whether the queue has a single active consumer, if that is known.
     pub(crate) single_active: OnceLock<bool>,
     pub(crate) origin: OnceLock<einmal::Origin>,
+    pub(crate) when_unused: OnceLock<WhenUnused>,
+    /// The worker whose store the subscription follows; `None` for a loop of the user's own.
+    pub(crate) worker: Option<Arc<Worker>>,
+    pub(crate) rescue: Arc<Rescue>,
     pub(crate) intake: Arc<Intake>,
     pub(crate) means: Arc<Means>,
     pub(crate) replies: TaskTracker,
@@ -82,8 +86,14 @@ struct Out {
     assignment: Assignment,
     acks: Acks<Acker>,
     delivery_limit: DeliveryLimit,
-    /// What was published anew last, where order is kept: the next one waits for it.
-    renewing: Option<JoinHandle<()>>,
+    subscription: Arc<Subscription>,
+    /// `None` while the subscription is paused.
+    consumer: Option<Consumer>,
+    new_consumers: mpsc::UnboundedReceiver<Consumer>,
+    /// The last rescue, where order matters: the next delivery waits for it.
+    rescuing: Option<JoinHandle<()>>,
+    /// The backups that unsettled deliveries may have, by tag.
+    backups: HashMap<u64, BackupId>,
     /// Given back unsettled, to be offered again then.
     dropped: Vec<(u64, Delivery)>,
     offer_at: Instant,
@@ -152,14 +162,8 @@ impl Serving {
         // Before it consumes: else the broker hands out all that it has.
         let prefetch = self.means.window.open();
         self.broker.answer(channel.basic_qos(prefetch, BasicQosOptions::default())).await?;
-        let (options, mut arguments) = (BasicConsumeOptions::default(), FieldTable::default());
-        // What every consumer has. Only a stream refuses it.
-        arguments.insert(PRIORITY.into(), AMQPValue::LongInt(0));
-        let consumer = channel.basic_consume(short(queue), "".into(), options, arguments);
-        let mut consumer = self.broker.answer(consumer).await?;
-        tracing::info!(queue = &**queue, "consuming the queue");
-        self.health.clear(CONSUMER);
-        metrics::gauge!(names::CONSUMING, "queue" => Arc::clone(queue)).set(1);
+        let subscription = Arc::new(Subscription::new(prefetch));
+        let (consumers, new_consumers) = mpsc::unbounded_channel();
 
         let mut out = Out {
             generation: Arc::new(Generation::new(Arc::clone(queue))),
@@ -168,26 +172,34 @@ impl Serving {
             assignment: Assignment::default(),
             acks: Acks::default(),
             delivery_limit,
-            renewing: None,
+            subscription: Arc::clone(&subscription),
+            consumer: None,
+            new_consumers,
+            rescuing: None,
+            backups: HashMap::new(),
             dropped: Vec::new(),
             offer_at: Instant::now(),
         };
         let ended = tokio::select! {
-            ended = self.work(&mut consumer, &mut out) => ended,
-            lost = self.watch(&looks) => Err(lost),
+            ended = self.work(&mut out) => ended,
+            lost = self.follow_store(&channel, &subscription, consumers) => Err(lost),
+            lost = self.watch(&looks, &subscription) => Err(lost),
         };
+        self.clear_channel_issues();
         out.generation.end();
         out.assignment.closing.cancel();
         self.intake.clear();
         match ended {
             // The stream of deliveries knows best why.
-            Err(lost) => Err(why(&mut consumer).await.unwrap_or(lost)),
-            Ok(()) => Ok(self.close(&channel, &consumer, &looks).await?),
+            Err(lost) => {
+                Err(OptionFuture::from(out.consumer.as_mut().map(why)).await.flatten().unwrap_or(lost))
+            }
+            Ok(()) => Ok(self.close(&channel, subscription.tag(), &looks).await?),
         }
     }
 
     /// Hands out and acknowledges until it is told to end, or can't go on.
-    async fn work(&self, consumer: &mut Consumer, out: &mut Out) -> Result<(), Lost> {
+    async fn work(&self, out: &mut Out) -> Result<(), Lost> {
         let (intake, all) = (&self.stopping.intake, &self.stopping.all);
         let mut sending: Option<Sending> = None;
         let mut stragglers = interval(STRAGGLER);
@@ -219,12 +231,13 @@ impl Serving {
                     consuming = false;
                     self.intake.end();
                 }
-                mut next = consumer.next(), if consuming => loop {
-                    // With all that is there already, which the prefetch bounds.
-                    self.hand_out(next.ok_or(Lost::Cancelled)??, out)?;
-                    let Some(more) = consumer.next().now_or_never() else { break };
-                    next = more;
-                },
+                Some(next) = OptionFuture::from(out.consumer.as_mut().map(StreamExt::next)), if consuming => {
+                    self.receive(next, out)?;
+                }
+                // Only after the previous consumer's last delivery, because tags must arrive in order.
+                Some(consumer) = out.new_consumers.recv(), if consuming && out.consumer.is_none() => {
+                    out.consumer = Some(consumer);
+                }
                 () = sleep_until(out.offer_at), if consuming && !out.dropped.is_empty() => {
                     for (tag, delivery) in std::mem::take(&mut out.dropped) {
                         self.offer(tag, delivery, out);
@@ -239,6 +252,20 @@ impl Serving {
         }
     }
 
+    /// Hands out `next`, and all deliveries that have already arrived, which the prefetch bounds.
+    fn receive(&self, mut next: Option<lapin::Result<Native>>, out: &mut Out) -> Result<(), Lost> {
+        while let Some(native) = next {
+            self.hand_out(native?, out)?;
+            let Some(more) = out.consumer.as_mut().and_then(|consumer| consumer.next().now_or_never()) else {
+                return Ok(());
+            };
+            next = more;
+        }
+        // The subscription forgets a consumer before it cancels it. Otherwise the broker has ended it.
+        let ended = out.consumer.take().map(|consumer| consumer.tag());
+        if ended == out.subscription.tag() { Err(Lost::Cancelled) } else { Ok(()) }
+    }
+
     fn hand_out(&self, mut native: Native, out: &mut Out) -> Result<(), Lost> {
         let tag = native.delivery_tag;
         if tag != out.acks.next_tag() {
@@ -247,15 +274,18 @@ impl Serving {
         let delivery = message::take(Arc::clone(&self.config.queue), &self.config.order_key, &mut native);
         let delivery = self.origin.get().cloned().into_iter().fold(delivery, Delivery::with_origin);
         out.acks.delivered(native.acker);
-        match out.delivery_limit.left(&delivery) {
-            Left::None => self.renew(tag, delivery, out),
-            Left::Few => {
-                self.means.window.spent(tag);
-                self.say_spent(&delivery);
-                self.offer(tag, delivery, out);
-            }
-            Left::Many => self.offer(tag, delivery, out),
+        out.subscription.count_delivery();
+        let (risk, before) = (out.delivery_limit.risk(&delivery), out.rescuing.take());
+        let before = before.filter(|before| !before.is_finished());
+        if risk > Risk::None {
+            self.means.window.spent(tag);
+            out.backups.insert(tag, backup_id(&delivery));
+        } else if before.is_none() {
+            self.offer(tag, delivery, out);
+            return Ok(());
         }
+        let rescue = Arc::clone(&self.rescue).run(self.incoming(tag, delivery, out), risk, before);
+        out.rescuing = Some(self.replies.spawn(rescue)).filter(|_| self.in_order);
         Ok(())
     }
 
@@ -268,45 +298,6 @@ impl Serving {
         self.intake.push(self.incoming(tag, delivery, out));
     }
 
-    /// The broker is about to delete it, though it may never have run: it is published anew, and this one acknowledged.
-    /// If that can't be, it is processed as long as it is there.
-    fn renew(&self, tag: u64, delivery: Delivery, out: &mut Out) {
-        let (incoming, intake) = (self.incoming(tag, delivery, out), Arc::clone(&self.intake));
-        let returns = self.means.returns.clone();
-        self.means.window.spent(tag);
-        let (queue, health) = (Arc::clone(&self.config.queue), self.health.clone());
-        let before = out.renewing.take();
-        let renewing = self.replies.spawn(async move {
-            OptionFuture::from(before).await;
-            if incoming.assignment.closing.is_cancelled() {
-                return;
-            }
-            let returned = incoming.delivery.attempt_hint().unwrap_or_default().saturating_sub(1);
-            match returns.behind(&incoming.delivery).await {
-                Ok(()) => {
-                    tracing::warn!(
-                        %queue, returned,
-                        "the broker would soon have deleted a message that came back so often: it is published anew, to \
-                         the end of the queue. Raise the queue's delivery limit"
-                    );
-                    incoming.ack.settle();
-                }
-                Err(error) => {
-                    tracing::warn!(%queue, returned, %error, "a message that came back so often can't be published anew");
-                    health.trouble(SPENT, spent(&queue));
-                    intake.push(incoming);
-                }
-            }
-        });
-        out.renewing = self.in_order.then_some(renewing);
-    }
-
-    fn say_spent(&self, delivery: &Delivery) {
-        let problem = spent(&self.config.queue);
-        tracing::warn!(deliveries = delivery.attempt_hint(), "{problem}");
-        self.health.trouble(SPENT, problem);
-    }
-
     /// Takes in what became of deliveries; how many.
     fn hear(&self, out: &mut Out) -> usize {
         let told = out.generation.take();
@@ -314,6 +305,12 @@ impl Serving {
             .window
             .settled(told.settled.iter().chain(told.returned.iter().map(|(tag, _)| tag)).copied());
         let count = told.settled.len() + told.returned.len() + told.dropped.len();
+        out.subscription.count_settled(told.settled.len() + told.returned.len());
+        for id in told.settled.iter().filter_map(|tag| out.backups.remove(tag)) {
+            self.rescue.backups.iter().for_each(|backups| backups.release(id));
+        }
+        // A message that goes back to the broker keeps its backup.
+        told.returned.iter().for_each(|(tag, _)| _ = out.backups.remove(tag));
         told.settled.into_iter().for_each(|tag| out.acks.settle(tag));
         told.returned.into_iter().for_each(|(tag, failed)| out.acks.give_back(tag, failed));
         if !told.dropped.is_empty() {

@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
+use lapin::Channel;
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicQosOptions};
-use lapin::types::FieldTable;
-use lapin::{Channel, Consumer};
+use lapin::types::{FieldTable, ShortString};
 use tokio::time::sleep;
 
 use crate::client::channel::Serving;
@@ -22,14 +22,14 @@ impl Serving {
     pub(crate) async fn close(
         &self,
         channel: &Channel,
-        consumer: &Consumer,
+        consumer: Option<ShortString>,
         looks: &Channel,
     ) -> Result<(), Trouble> {
         let mut _standby = None;
         // A cancel would let the next consumer overtake what this one has not begun. A second one gets nothing there.
-        if !self.in_order || self.single_active.get() == Some(&false) {
-            self.broker.answer(channel.basic_cancel(consumer.tag(), BasicCancelOptions::default())).await?;
-        } else if self.single_active.get() == Some(&true) {
+        if let Some(tag) = consumer.clone().filter(|_| !self.cancel_breaks_order()) {
+            self.broker.answer(channel.basic_cancel(tag, BasicCancelOptions::default())).await?;
+        } else if consumer.is_some() && self.single_active.get() == Some(&true) {
             let (queue, options) = (short(&self.config.queue), BasicConsumeOptions::default());
             let standby = channel.basic_consume(queue, "".into(), options, FieldTable::default());
             _standby = Some(self.broker.answer(standby).await?);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::Backoff;
-use einmal::worker::{HealthCell, Member};
+use einmal::worker::{Backups, HealthCell, Member, Worker};
 use futures_util::FutureExt;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -22,6 +22,7 @@ use crate::client::lost::Lost;
 use crate::client::prefetch::Window;
 use crate::client::publisher::{NotPublished, Publisher};
 use crate::client::replies::Replies;
+use crate::client::rescue::Rescue;
 use crate::client::returns::Returns;
 use crate::client::unreadable;
 use crate::client::watch::TIMED_OUT;
@@ -36,6 +37,8 @@ use crate::source::{AmqpSource, Intake, Means};
 const NOWHERE: Duration = Duration::from_secs(300);
 /// A channel that lasted for so long was a good one: the next attempt follows soon.
 const GOOD: Duration = Duration::from_secs(30);
+/// How long removing the last backups may delay the end. One that stays is a dead letter whose redrive runs nothing.
+const LAST_CLEAN_UP: Duration = Duration::from_millis(500);
 /// The waits between attempts to connect. They never end, and each is a random part of its ceiling, so that all the
 /// consumers of a broker that comes back don't come at once.
 pub(crate) const BACKOFF: Backoff =
@@ -73,7 +76,7 @@ impl AmqpConsumer {
     pub fn start(config: &AmqpConfig, health: HealthCell) -> (AmqpSource, Self) {
         let publisher = Arc::new(Publisher::new(Broker::new(config)));
         // The loop behind the source may count on the queue's order.
-        Self::start_with(config, health, publisher, None, None, true)
+        Self::start_with(config, health, publisher, None, None, true, None)
     }
 
     /// Delivers nothing more. What is out can still be settled.
@@ -110,6 +113,7 @@ impl AmqpConsumer {
         letters: Option<DeadLetterQueue>,
         expected: Option<Expected>,
         in_order: bool,
+        worker: Option<Arc<Worker>>,
     ) -> (AmqpSource, Self) {
         publisher.report_to(health.clone());
         let (intake, stopping) = (Arc::new(Intake::default()), Stopping::default());
@@ -122,12 +126,26 @@ impl AmqpConsumer {
                 replies: config.replies,
                 letters: letters.clone(),
                 under_way: replies.clone(),
+                failing: Arc::default(),
             },
             returns: Returns::new(Arc::clone(&publisher), Arc::clone(&config.queue), config.delays.clone()),
             window: Arc::new(Window::new(config.limits.prefetch, config.limits.consumer_timeout)),
             closing: stopping.intake.clone(),
         };
+        let rescue = Rescue {
+            queue: Arc::clone(&config.queue),
+            in_order,
+            returns: means.returns.clone(),
+            publisher: Arc::clone(&publisher),
+            dead_letter_queue: letters.as_ref().map(|letters| letters.of(&config.queue)),
+            backups: worker.as_deref().map(Backups::new),
+            intake: Arc::clone(&intake),
+            health: health.clone(),
+        };
         let serving = Serving {
+            worker,
+            rescue: Arc::new(rescue),
+            when_unused: OnceLock::new(),
             broker: Broker::new(config),
             config: config.clone(),
             letters,
@@ -143,7 +161,10 @@ impl AmqpConsumer {
             health: health.clone(),
         };
         let task = tokio::spawn(async move {
-            let kept = AssertUnwindSafe(keep(&serving)).catch_unwind().await;
+            let kept = tokio::select! {
+                kept = AssertUnwindSafe(keep(&serving)).catch_unwind() => kept,
+                never = serving.rescue.keep_clean() => match never {},
+            };
             let result = kept.unwrap_or_else(|panic| {
                 let text = panic_text(&*panic);
                 Err(AmqpError::new(AmqpErrorKind::Panicked, format!("the consumer panicked: {text}")))
@@ -153,7 +174,7 @@ impl AmqpConsumer {
                 serving.health.fatal(error.to_string());
             }
             serving.intake.end();
-            publisher.close().await;
+            let _ = tokio::join!(publisher.close(), timeout(LAST_CLEAN_UP, serving.rescue.clean_up()));
             result
         });
         let task = AbortOnDropHandle::new(task);
@@ -186,7 +207,7 @@ async fn keep(serving: &Serving) -> Result<(), AmqpError> {
         let trouble = match served {
             Ended::AsAsked => return Ok(()),
             Ended::ForGood(error) => return Err(error),
-            Ended::Lost(Lost::Narrow) => continue,
+            Ended::Lost(Lost::Narrow | Lost::Paused) => continue,
             Ended::Lost(trouble) => trouble,
         };
         if serving.stopping.intake.is_cancelled() {
@@ -200,8 +221,7 @@ async fn keep(serving: &Serving) -> Result<(), AmqpError> {
                  their turn, or a handler runs for too long. {prefetch} are taken at once now. Raise the broker's \
                  consumer_timeout, or set a smaller prefetch"
             );
-            tracing::warn!(queue = serving.config.queue(), "{problem}");
-            serving.health.trouble(TIMED_OUT, problem);
+            serving.health.degrade(TIMED_OUT, problem);
         }
         let is_unreadable = trouble.is_unreadable();
         failures = if began.elapsed() > GOOD { 1 } else { failures + 1 };

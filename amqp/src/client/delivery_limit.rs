@@ -10,8 +10,8 @@ use einmal::Delivery;
 
 /// What a queue has that nobody has given a limit, from RabbitMQ 4.0 on.
 pub(crate) const DEFAULT: u64 = 20;
-/// After so many returns a message is published anew where no limit is known, and that costs neither order nor a delay:
-/// a policy can have set one, and no client is told.
+/// After this many returns, a message is at risk in any queue: a policy can set a lower limit than the queue's own
+/// argument, and AMQP does not show policies.
 const CAUTIOUS: u64 = 3;
 
 /// What is known of a queue's limit.
@@ -23,80 +23,86 @@ pub(crate) enum Limit {
     Assumed(Option<u64>),
 }
 
-/// After how many returns a message has few deliveries left, and none.
+/// After how many returns a message reaches each [`Risk`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DeliveryLimit {
-    few: u64,
-    none: u64,
+    possible: u64,
+    high: u64,
+    imminent: u64,
 }
 
-/// What to do with a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Left {
-    /// Deliver it like all others.
-    Many,
-    /// Deliver it, and warn.
-    Few,
-    /// Publish it anew, and acknowledge this one when that is confirmed.
+/// How close a message is to being dropped, which decides how it is [rescued](super::rescue).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Risk {
     None,
+    /// It is backed up, and processed in its place.
+    Possible,
+    /// It is republished.
+    High,
+    /// It is republished, or else dead-lettered.
+    Imminent,
 }
 
 impl DeliveryLimit {
-    /// For a queue without a limit, as those that Einmal makes.
-    pub(crate) const NONE: Self = Self { few: u64::MAX, none: u64::MAX };
+    /// For a queue that dead-letters what it drops, as those that Einmal declares.
+    pub(crate) const NONE: Self = Self { possible: u64::MAX, high: u64::MAX, imminent: u64::MAX };
 
     /// Published anew, a message goes to the end of its queue, and the broker's own delays for it begin anew: where
     /// that `costs` something, only as a last resort.
-    pub(crate) const fn new(limit: Limit, costs: bool) -> Self {
-        match (limit, costs) {
-            (Limit::Assumed(_), false) => Self { few: CAUTIOUS, none: CAUTIOUS },
-            (Limit::Assumed(None), true) => Self::NONE,
-            (Limit::Told(limit), false) => Self { few: limit / 2, none: limit / 2 },
-            (Limit::Told(limit) | Limit::Assumed(Some(limit)), true) => {
-                Self { few: limit / 2, none: limit - limit.div_ceil(4) }
-            }
-        }
+    pub(crate) fn new(limit: Limit, costs: bool) -> Self {
+        let (Limit::Told(max) | Limit::Assumed(Some(max))) = limit else {
+            return Self { possible: CAUTIOUS, high: if costs { u64::MAX } else { CAUTIOUS }, ..Self::NONE };
+        };
+        let imminent = max - max.div_ceil(4);
+        let high = match limit {
+            _ if costs => imminent,
+            Limit::Told(_) => max / 2,
+            Limit::Assumed(_) => CAUTIOUS,
+        };
+        Self { possible: CAUTIOUS.min(max / 2), high, imminent }
     }
 
-    pub(crate) fn left(self, delivery: &Delivery) -> Left {
-        match delivery.attempt_hint().map_or(0, |attempt| u64::from(attempt.saturating_sub(1))) {
-            0 => Left::Many,
-            returned if returned >= self.none => Left::None,
-            returned if returned >= self.few => Left::Few,
-            _ => Left::Many,
+    pub(crate) fn risk(self, delivery: &Delivery) -> Risk {
+        match returns_of(delivery) {
+            0 => Risk::None,
+            returned if returned >= self.imminent => Risk::Imminent,
+            returned if returned >= self.high => Risk::High,
+            returned if returned >= self.possible => Risk::Possible,
+            _ => Risk::None,
         }
     }
+}
+
+/// How often the message has been returned to its queue. Only quorum queues count that.
+pub(crate) fn returns_of(delivery: &Delivery) -> u64 {
+    delivery.attempt_hint().map_or(0, |attempt| attempt.saturating_sub(1).into())
 }
 
 #[cfg(test)]
 mod tests {
     use einmal::Position;
 
+    use super::Risk::{High, Imminent, None as NoRisk, Possible};
     use super::*;
 
+    fn risks<const N: usize>(limit: DeliveryLimit, returns: [u32; N]) -> [Risk; N] {
+        let delivery = Delivery::new(Position::in_queue("q"), None);
+        returns.map(|returned| limit.risk(&delivery.clone().with_attempt_hint(Some(returned + 1))))
+    }
+
     #[test]
-    fn a_message_is_published_anew_well_before_its_limit_and_where_order_is_kept_later() {
-        let left = |delivery_limit: DeliveryLimit, returned: u32| {
-            let delivery = Delivery::new(Position::in_queue("q"), None);
-            delivery_limit.left(&delivery.with_attempt_hint(Some(returned + 1)))
-        };
-        let any = DeliveryLimit::new(Limit::Told(20), false);
+    fn message_is_backed_up_early_and_republished_later_where_order_matters() {
+        let unordered = DeliveryLimit::new(Limit::Told(20), false);
         assert_eq!(
-            [0, 9, 10, 20].map(|count| left(any, count)),
-            [Left::Many, Left::Many, Left::None, Left::None]
+            risks(unordered, [2, 3, 9, 10, 14, 15]),
+            [NoRisk, Possible, Possible, High, High, Imminent]
         );
         let ordered = DeliveryLimit::new(Limit::Told(20), true);
-        assert_eq!(
-            [9, 10, 14, 15].map(|count| left(ordered, count)),
-            [Left::Many, Left::Few, Left::Few, Left::None]
-        );
+        assert_eq!(risks(ordered, [2, 3, 14, 15]), [NoRisk, Possible, Possible, Imminent]);
         // The smallest limits too are no reason to publish what was never returned.
-        assert_eq!(
-            [0, 1].map(|count| left(DeliveryLimit::new(Limit::Told(0), false), count)),
-            [Left::Many, Left::None]
-        );
-        assert_eq!(left(DeliveryLimit::new(Limit::Assumed(Some(20)), false), 3), Left::None);
-        assert_eq!(left(DeliveryLimit::new(Limit::Assumed(None), true), 1_000), Left::Many);
-        assert_eq!(left(DeliveryLimit::NONE, 1_000), Left::Many);
+        assert_eq!(risks(DeliveryLimit::new(Limit::Told(0), false), [0, 1]), [NoRisk, Imminent]);
+        assert_eq!(risks(DeliveryLimit::new(Limit::Assumed(Some(20)), false), [3, 15]), [High, Imminent]);
+        assert_eq!(risks(DeliveryLimit::new(Limit::Assumed(None), true), [2, 1_000]), [NoRisk, Possible]);
+        assert_eq!(risks(DeliveryLimit::NONE, [1_000]), [NoRisk]);
     }
 }

@@ -20,6 +20,7 @@ use lapin::{Connection, ErrorKind};
 use crate::client::connection::{Broker, Trouble};
 use crate::client::delivery_limit::{self, Limit};
 use crate::client::queues::is_from;
+use crate::client::subscription::WhenUnused;
 use crate::client::wire::Wire;
 use crate::config::{AmqpConfig, short};
 use crate::dead_letter::DeadLetterQueue;
@@ -100,6 +101,7 @@ pub(crate) struct Known {
     pub(crate) drops: bool,
     /// It gives its messages to one consumer at a time.
     pub(crate) single_active: Option<bool>,
+    pub(crate) when_unused: WhenUnused,
 }
 
 /// Looks at the queue, and warns of what is not as it is `expected`.
@@ -120,13 +122,14 @@ pub(crate) async fn look(
              queue"
         );
     }
-    let Some(arguments) = ask(broker, connection, config).await else {
+    let Some((arguments, is_auto_delete)) = ask(broker, connection, config).await else {
         tracing::debug!(queue, "the broker does not tell the arguments of the queue");
         return Known {
             deliveries: default_deliveries(broker).await,
             timeout: None,
             drops: false,
             single_active: None,
+            when_unused: WhenUnused::MayBeDeleted,
         };
     };
     let faults = expected.map(|expected| expected.judge(&arguments)).unwrap_or_default();
@@ -139,7 +142,13 @@ pub(crate) async fn look(
     };
     let drops = drops_by(&arguments).next().is_some();
     let single_active = Some(arguments.get("x-single-active-consumer").is_some_and(|value| value != "false"));
+    let when_unused = match arguments.contains_key("x-expires") {
+        true => WhenUnused::Expires,
+        false if is_auto_delete => WhenUnused::MayBeDeleted,
+        false => WhenUnused::Stays,
+    };
     Known {
+        when_unused,
         deliveries,
         drops,
         single_active,
@@ -174,8 +183,8 @@ async fn is_missing(broker: &Broker, connection: &Connection, queue: &str) -> bo
     matches!(refusal, Some(Err((AMQPSoftError::NOTFOUND, _))))
 }
 
-/// The queue's arguments, if the broker tells them in words that are understood.
-async fn ask(broker: &Broker, connection: &Connection, config: &AmqpConfig) -> Option<Arguments> {
+/// The queue's arguments and whether it is auto-delete, if the broker tells them in words that are understood.
+async fn ask(broker: &Broker, connection: &Connection, config: &AmqpConfig) -> Option<(Arguments, bool)> {
     let queue = &*config.queue;
     let mut options = QueueDeclareOptions::durable();
     let mut known: BTreeMap<String, AMQPValue> = BTreeMap::new();
@@ -186,7 +195,10 @@ async fn ask(broker: &Broker, connection: &Connection, config: &AmqpConfig) -> O
             table.insert(short(name), value.clone());
         }
         let words = match declare(broker, connection, queue, options, table).await? {
-            Ok(()) => return Some(known.into_iter().map(|(name, value)| (name, text(&value))).collect()),
+            Ok(()) => {
+                let arguments = known.into_iter().map(|(name, value)| (name, text(&value)));
+                return Some((arguments.collect(), options.auto_delete));
+            }
             Err((AMQPSoftError::PRECONDITIONFAILED, words)) => words,
             Err(_) => return None,
         };

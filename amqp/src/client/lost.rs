@@ -23,6 +23,10 @@ pub(crate) enum Lost {
     Misnumbered,
     #[error("more messages can be out at once again")]
     Narrow,
+    #[error("the store is unavailable")]
+    Paused,
+    #[error("the channel was closed while it had no consumer")]
+    Closed,
 }
 
 impl Lost {

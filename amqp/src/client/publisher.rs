@@ -27,7 +27,7 @@ const CHANNELS: usize = 16;
 /// How long a confirmation is waited for. A broker that is short of memory or disk gives none.
 const CONFIRMATION: Duration = Duration::from_secs(30);
 /// The name of the publisher's trouble in the health.
-const BLOCKED: &str = "publishing";
+pub(crate) const BLOCKED: &str = "publishing";
 
 /// Why a message was not published, or is not known to be.
 #[derive(Debug, thiserror::Error)]
@@ -247,8 +247,7 @@ fn watch(
         while let Some(event) = events.next().await {
             match event {
                 Event::ConnectionBlocked(why) => {
-                    tracing::warn!(%why, "the broker takes no messages");
-                    health.trouble(BLOCKED, format!("the broker takes no messages: {why}"));
+                    health.degrade(BLOCKED, format!("the broker takes no messages: {why}"));
                     *blocked_for.lock().unwrap_or_else(PoisonError::into_inner) = why;
                 }
                 Event::Connected | Event::ConnectionUnblocked | Event::Error(_) => health.clear(BLOCKED),

@@ -1,6 +1,6 @@
 //! What is published before its message is acknowledged: the reply to a request, and a dead letter that came back.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,6 +34,28 @@ pub(crate) struct Replies {
     pub(crate) letters: Option<DeadLetterQueue>,
     /// At most as many as the broker hands out messages.
     pub(crate) under_way: TaskTracker,
+    /// How many are being retried.
+    pub(crate) failing: Arc<Mutex<usize>>,
+}
+
+/// Counts a publish that is being retried. The health issue ends with the last one, however that ends.
+struct Failing<'a>(&'a Replies);
+
+impl<'a> Failing<'a> {
+    fn new(replies: &'a Replies) -> Self {
+        *replies.failing.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+        Self(replies)
+    }
+}
+
+impl Drop for Failing<'_> {
+    fn drop(&mut self) {
+        let mut failing = self.0.failing.lock().unwrap_or_else(PoisonError::into_inner);
+        *failing -= 1;
+        if *failing == 0 {
+            self.0.health.clear(TROUBLE);
+        }
+    }
 }
 
 pub(crate) struct Outgoing {
@@ -89,20 +111,21 @@ impl Replies {
     pub(crate) fn run(&self, outgoing: Outgoing, generation: Arc<Generation>, tag: u64) {
         let replies = self.clone();
         self.under_way.spawn(async move {
-            let (mut failures, mut refusals) = (0, 0);
+            let (mut failures, mut refusals, mut failing) = (0, 0, None);
             while !generation.is_over() {
                 let Err(error) = replies.publish(&outgoing).await else { return generation.settle(tag) };
                 refusals += u32::from(matches!(error, NotPublished::Refused));
                 let nowhere = matches!(error, NotPublished::Unroutable(_) | NotPublished::Unwritable);
                 if !outgoing.is_letter && (nowhere || refusals == REFUSALS) {
                     tracing::warn!(queue = %replies.queue, %error, "a reply is given up");
-                    replies.health.clear(TROUBLE);
                     return generation.settle(tag);
                 }
                 failures += 1;
                 let wait = BACKOFF.delay(failures);
                 tracing::warn!(queue = %replies.queue, %error, ?wait, "what goes before an acknowledgement is tried again");
-                replies.health.trouble(TROUBLE, format!("can't be published: {error}"));
+                failing.get_or_insert_with(|| Failing::new(&replies));
+                let what = if outgoing.is_letter { "a returned dead letter" } else { "a reply" };
+                replies.health.degrade(TROUBLE, format!("{what} can't be published: {error}"));
                 tokio::time::sleep(wait).await;
             }
         });
@@ -111,9 +134,6 @@ impl Replies {
     async fn publish(&self, outgoing: &Outgoing) -> Result<(), NotPublished> {
         let Outgoing { to, properties, payload, is_letter } = outgoing;
         let sent = self.publisher.publish(to, properties.clone(), payload).await;
-        if sent.is_ok() {
-            self.health.clear(TROUBLE);
-        }
         if !is_letter {
             let result = match &sent {
                 Ok(()) => "ok",

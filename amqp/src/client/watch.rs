@@ -9,14 +9,17 @@ use lapin::{Channel, Queue};
 use tokio::time::{Instant, sleep};
 
 use crate::client::channel::{Serving, UNREADABLE};
-use crate::client::delivery_limit::DeliveryLimit;
+use crate::client::delivery_limit::{DeliveryLimit, Limit};
 use crate::client::expected;
 use crate::client::lost::Lost;
+use crate::client::publisher::BLOCKED;
+use crate::client::starvation::{Poll, Starvation};
+use crate::client::subscription::{Subscription, WhenUnused};
 use crate::config::short;
 use crate::names;
 
 /// How often the broker is asked whether the queue, and a consumer of it, are still there.
-const LOOK: Duration = Duration::from_secs(5);
+pub(crate) const LOOK: Duration = Duration::from_secs(5);
 /// For so long the health names a time-out at the most: the next consumer takes fewer messages, and works.
 const TIMED_OUT_FOR: Duration = Duration::from_secs(60);
 /// Names of troubles in the health: the broker takes messages back, since they are out for too long;
@@ -25,6 +28,8 @@ pub(crate) const TIMED_OUT: &str = "consumer timeout";
 pub(crate) const SPENT: &str = "deliveries";
 /// all that it hands out waits for its retry.
 const WAITING: &str = "waiting";
+/// The health issue of a consumer that receives nothing although messages are ready.
+const STARVED: &str = "no deliveries";
 
 impl Serving {
     /// Looks at the queue, before it is consumed for the first time.
@@ -36,7 +41,12 @@ impl Serving {
         let delivery_limit = match self.config.queues.as_ref().filter(|queues| queues.has_main()) {
             Some(declared) => {
                 let _ = self.single_active.set(declared.single_active_consumer);
-                DeliveryLimit::NONE
+                let _ = self.when_unused.set(WhenUnused::Stays);
+                match self.letters {
+                    Some(_) => DeliveryLimit::NONE,
+                    // A policy can lower the declared limit, and the queue has nowhere to put what it drops.
+                    None => DeliveryLimit::new(Limit::Assumed(None), true),
+                }
             }
             None => self.look(channel).await?,
         };
@@ -64,6 +74,7 @@ impl Serving {
         if let Some(single_active) = known.single_active {
             let _ = self.single_active.set(single_active);
         }
+        let _ = self.when_unused.set(known.when_unused);
         if known.drops {
             self.means.returns.make_no_copies();
         }
@@ -79,10 +90,12 @@ impl Serving {
 
     /// Ends when the broker does not answer, or has no consumer for the queue: a consumer can be lost in silence. Or
     /// when a new one would do better.
-    pub(crate) async fn watch(&self, channel: &Channel) -> Lost {
+    pub(crate) async fn watch(&self, channel: &Channel, subscription: &Subscription) -> Lost {
         let (queue, window, began) = (&self.config.queue, &self.means.window, Instant::now());
+        let mut starvation = Starvation::new(self.config.limits.connect, self.single_active.get().copied());
         loop {
             sleep(LOOK).await;
+            let tag = subscription.tag();
             let found = match self.ask(channel).await {
                 Ok(found) => found,
                 Err(lost) => return lost,
@@ -91,6 +104,10 @@ impl Serving {
             self.health.clear(UNREADABLE);
             if began.elapsed() > window.timeout().min(TIMED_OUT_FOR) {
                 self.health.clear(TIMED_OUT);
+            }
+            // A publishing connection that is replaced while it is blocked never reports the end of that.
+            if self.rescue.publisher.blocked().is_none() {
+                self.health.clear(BLOCKED);
             }
             if !window.is_spent() {
                 self.health.clear(SPENT);
@@ -104,12 +121,24 @@ impl Serving {
                     "so many messages of {queue:?} wait for their retry that they hold up the others: {cure}, or set a \
                      larger prefetch"
                 );
-                self.health.trouble(WAITING, problem);
+                self.health.degrade(WAITING, problem);
             } else {
                 self.health.clear(WAITING);
             }
             metrics::gauge!(names::READY, "queue" => Arc::clone(queue)).set(found.message_count());
-            if self.stopping.intake.is_cancelled() {
+            let is_consuming =
+                tag.is_some() && tag == subscription.tag() && !self.stopping.intake.is_cancelled();
+            let poll = Poll {
+                ready: found.message_count(),
+                consumers: found.consumer_count(),
+                delivered: subscription.delivered(),
+                can_receive: is_consuming && subscription.has_capacity(),
+            };
+            match starvation.observe(queue, poll) {
+                Some(problem) => self.health.degrade(STARVED, problem),
+                None => self.health.clear(STARVED),
+            }
+            if !is_consuming {
                 continue;
             }
             // A quorum queue whose leader is slow to answer is said to have neither messages nor consumers.
@@ -121,12 +150,9 @@ impl Serving {
             }
         }
     }
-}
 
-/// What the health says of a queue that is about to delete a message.
-pub(crate) fn spent(queue: &str) -> String {
-    format!(
-        "{queue:?} is about to delete a message that came back too often, as by lost connections: raise its delivery \
-         limit (x-delivery-limit, or a policy)"
-    )
+    /// Clears the health issues that describe the deliveries of a channel that has ended.
+    pub(crate) fn clear_channel_issues(&self) {
+        [WAITING, STARVED].into_iter().for_each(|issue| self.health.clear(issue));
+    }
 }

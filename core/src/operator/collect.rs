@@ -15,7 +15,7 @@ use crate::message::delivery::{Delivery, Position};
 use crate::message::id::{MessageId, Scope};
 
 /// The reason of a message that another program, or the broker, has put among the letters.
-pub(super) const FOREIGN: &str = "foreign";
+pub(crate) const FOREIGN: &str = "foreign";
 
 /// What reading does to a broker's letters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,6 +7,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Source, Summary, Worker, WorkerError};
+use crate::claim::{Claim, Counters, Fence, SettleRequest, Stage, Token, Verb};
+use crate::clock::timeout;
+use crate::error::{StoreError, no_answer};
+use crate::message::id::{DedupKey, MessageId};
+use crate::mode::Mode;
 
 /// What brings the deliveries: it is told when there should be no more of them, and when all are settled.
 #[async_trait]
@@ -25,6 +30,44 @@ pub trait Member: Send {
 }
 
 impl Worker {
+    /// Checks that the store lets this worker process messages, for an adapter whose broker limits deliveries. It always
+    /// succeeds outside [`Mode::Enforce`], where a store outage stops nothing.
+    ///
+    /// It reports the start of a claim that does not exist. That takes the path of a write, and stores nothing.
+    ///
+    /// # Errors
+    /// When the store is unavailable. An error that is [fatal](StoreError::is_fatal) also stops the worker.
+    pub async fn check_store(&self) -> Result<(), StoreError> {
+        let flow = &self.shared.flow;
+        if flow.mode.get() != Mode::Enforce {
+            return Ok(());
+        }
+        let claim = Claim {
+            key: DedupKey::new(flow.identifier.scope.clone(), MessageId::stand_in("einmal-store-check")),
+            token: Token::random(),
+            fence: Fence::new(1),
+            generation: Fence::new(1),
+            stage: Stage::Run,
+            counters: Counters::default(),
+            interrupted: false,
+            alone: false,
+            first_at: flow.clock.wall(),
+            rules: flow.policy.rules(),
+        };
+        let limit = claim.rules.lease / 3;
+        let start = self.store().settle_many(vec![SettleRequest { claim, verb: Verb::Started, group: None }]);
+        let results = timeout(&*flow.clock, limit, start).await.ok_or_else(|| no_answer(limit))?;
+        match results.into_iter().find_map(Result::err) {
+            Some(error) if error.is_fatal() => {
+                self.fail(error.clone());
+                Err(error)
+            }
+            Some(error) if error.is_retryable() => Err(error),
+            // Any other error concerns only this key.
+            _ => Ok(()),
+        }
+    }
+
     /// Processes what `member` delivers through `source` until `shutdown` is cancelled or the source ends, and then
     /// closes it.
     ///

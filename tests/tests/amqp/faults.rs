@@ -231,11 +231,12 @@ async fn a_broker_that_is_short_of_memory_stops_letters_and_no_acknowledgement()
             Ok(summary.received == MESSAGES as u64 + 3 && summary.in_flight == 2)
         };
         running.until("all but the letters", all_but_the_letters).await.unwrap();
-        let said = running.until_trouble("the broker takes no messages").await.unwrap();
-        println!("{said}");
+        let health = running.worker().health();
+        running.until("the alarm", || Ok(health.has_issue("publishing"))).await.unwrap();
+        assert!(!health.troubles().contains(&"publishing".to_owned()), "acknowledgements go on");
         broker.control(&["set_vm_memory_high_watermark", "0.9"]).await.unwrap();
         running.until("all", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
-        running.until("good health", || Ok(running.worker().health().read().ready)).await.unwrap();
+        running.until_no_issue().await.unwrap();
         let summary = running.stop().await.unwrap();
         // A letter that the broker did not take in time is published by a second delivery, without another run.
         assert_eq!(summary.ran_failed + summary.dead_lettered_without_run, 3, "{summary:?}");

@@ -9,7 +9,9 @@
 
 mod broker_delays;
 mod conformance;
+mod delivery_limits;
 mod faults;
+mod health;
 mod kill;
 mod letters;
 mod log;

@@ -83,7 +83,7 @@ async fn a_client_whose_queue_is_full_holds_up_no_other() {
         Running::start(queue.worker(config).unwrap().build(MemoryStore::default(), handler).unwrap());
     running.until_answered(2 * REQUESTS).await.unwrap();
     answers.until_count(&answers.name, REQUESTS).await.unwrap();
-    running.until("good health", || Ok(running.worker().health().read().ready)).await.unwrap();
+    running.until_no_issue().await.unwrap();
     running.stop().await.unwrap();
     queue.until_empty().await.unwrap();
 }

@@ -66,9 +66,9 @@ async fn fewer_are_taken_at_once(broker: &OwnBroker) {
     let in_order = WorkerConfig { lanes: Lanes::Partition, ..WorkerConfig::default() };
     let worker = queue.worker(queue.config().prefetch(100)).unwrap().worker(in_order);
     let running = Running::start(worker.build(MemoryStore::default(), slow).unwrap());
-    running.until_trouble("consumer_timeout").await.unwrap();
+    running.until_degraded_by("consumer_timeout").await.unwrap();
     running.until("all", || Ok(running.worker().summary().ran_ok == MESSAGES as u64)).await.unwrap();
-    running.until("good health", || Ok(running.worker().health().read().ready)).await.unwrap();
+    running.until_no_issue().await.unwrap();
     let summary = running.stop().await.unwrap();
     // Each came twice at the first time-out. With the same prefetch it goes on so, to about 500.
     assert!(summary.received < 3 * MESSAGES as u64, "{summary:?}");

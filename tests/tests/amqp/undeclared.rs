@@ -16,12 +16,12 @@ use tokio::sync::watch;
 
 type Arguments<'a> = &'a [(&'a str, AMQPValue)];
 
-fn text(text: &str) -> AMQPValue {
+pub(crate) fn text(text: &str) -> AMQPValue {
     AMQPValue::LongString(text.into())
 }
 
 /// A queue with these arguments, which no worker has made.
-async fn made(test: &str, arguments: Arguments<'_>) -> Option<Queue> {
+pub(crate) async fn made(test: &str, arguments: Arguments<'_>) -> Option<Queue> {
     let address = address_or_skip(Service::RabbitMq, test)?;
     let name = format!("{}-{:08x}", test.get(..40).unwrap_or(test), rand::random::<u32>());
     let mut table = FieldTable::default();
@@ -33,7 +33,7 @@ async fn made(test: &str, arguments: Arguments<'_>) -> Option<Queue> {
 }
 
 /// A way to its broker that can be cut, and the address of that.
-async fn proxy_to(queue: &Queue) -> (Proxy, String) {
+pub(crate) async fn proxy_to(queue: &Queue) -> (Proxy, String) {
     let uri: AMQPUri = queue.address.parse().unwrap();
     let proxy = Proxy::start(format!("{}:{}", uri.authority.host, uri.authority.port)).await.unwrap();
     let address = Service::RabbitMq.address_at("127.0.0.1", proxy.address().port());
@@ -97,7 +97,7 @@ async fn outlives_lost_connections(test: &str, limit: i64, lanes: Lanes) {
     open.send_replace(true);
     running.until("all to run", || Ok(runs.ids() == MESSAGES)).await.unwrap();
     running.until("all answers", || Ok(running.worker().summary().in_flight == 0)).await.unwrap();
-    running.until("good health", || Ok(running.worker().health().read().ready)).await.unwrap();
+    running.until_no_issue().await.unwrap();
     running.stop().await.unwrap();
     let once = runs.once().unwrap();
     if lanes != Lanes::None {
@@ -250,7 +250,7 @@ async fn messages_that_wait_and_can_not_make_way_are_in_the_health_and_push_none
         for number in 0..5 {
             queue.send(b"x".to_vec(), properties(&number.to_string()).with_priority(5)).await.unwrap();
         }
-        running.until_trouble("wait for their retry").await.unwrap();
+        running.until_degraded_by("wait for their retry").await.unwrap();
         assert_eq!(running.stop().await.unwrap().not_yet > 0, copies);
         until_at_least(&queue, 5).await;
         queue.delete().await.unwrap();

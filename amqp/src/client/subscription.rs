@@ -1,0 +1,164 @@
+//! Subscribes to the queue only while the store is available, because a quorum queue counts every delivery against its
+//! limit, whether or not the message can start.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use einmal::StoreError;
+use lapin::options::{BasicCancelOptions, BasicConsumeOptions};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
+use lapin::{Channel, Consumer};
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use crate::client::channel::{CONSUMER, Serving};
+use crate::client::lost::{Lost, PRIORITY};
+use crate::client::watch::LOOK;
+use crate::config::short;
+use crate::names;
+
+/// How often the store is checked while there is no consumer.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// What the broker does with a queue that has no consumer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WhenUnused {
+    Stays,
+    /// It is auto-delete, or its arguments are not known. A consumer can wait to subscribe, but must not cancel.
+    MayBeDeleted,
+    /// It has `x-expires`, and so always needs a consumer.
+    Expires,
+}
+
+/// The consumer of one channel.
+#[derive(Debug)]
+pub(crate) struct Subscription {
+    prefetch: u16,
+    /// `None` while there is no consumer.
+    tag: Mutex<Option<ShortString>>,
+    delivered: AtomicU64,
+    settled: AtomicU64,
+}
+
+impl Subscription {
+    pub(crate) fn new(prefetch: u16) -> Self {
+        Self { prefetch, tag: Mutex::default(), delivered: AtomicU64::new(0), settled: AtomicU64::new(0) }
+    }
+
+    pub(crate) fn tag(&self) -> Option<ShortString> {
+        self.tag.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn set_tag(&self, tag: Option<ShortString>) {
+        *self.tag.lock().unwrap_or_else(PoisonError::into_inner) = tag;
+    }
+
+    pub(crate) fn count_delivery(&self) {
+        self.delivered.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_settled(&self, count: usize) {
+        self.settled.fetch_add(count as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn delivered(&self) -> u64 {
+        self.delivered.load(Ordering::Relaxed)
+    }
+
+    fn unsettled(&self) -> u64 {
+        self.delivered().saturating_sub(self.settled.load(Ordering::Relaxed))
+    }
+
+    /// Whether the prefetch allows another delivery.
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.unsettled() < self.prefetch.into()
+    }
+}
+
+impl Serving {
+    /// Starts and cancels consumers as the store comes and goes, and sends each new one to `consumers`.
+    pub(crate) async fn follow_store(
+        &self,
+        channel: &Channel,
+        subscription: &Subscription,
+        consumers: mpsc::UnboundedSender<Consumer>,
+    ) -> Lost {
+        let (queue, mut was_down) = (self.config.queue(), false);
+        loop {
+            let outage = self.store_outage().await;
+            let step = match (&outage, subscription.tag()) {
+                _ if self.stopping.intake.is_cancelled() => Ok(()),
+                // Each consumer has a prefetch of its own, so this bounds what repeated outages can pile up.
+                (None, None) if subscription.has_capacity() => {
+                    self.subscribe(channel, subscription).await.map(|consumer| drop(consumers.send(consumer)))
+                }
+                // Without a consumer, nothing else notices that the channel has ended.
+                (_, None) if !channel.status().connected() => Err(Lost::Closed),
+                (Some(_), Some(tag)) => self.pause(channel, subscription, tag).await,
+                _ => Ok(()),
+            };
+            if let Err(lost) = step {
+                return lost;
+            }
+            let is_subscribed = subscription.tag().is_some();
+            let outage = outage.filter(|_| !is_subscribed);
+            match &outage {
+                Some(error) => {
+                    if !was_down {
+                        tracing::warn!(queue, %error, "not consuming until the store is available");
+                    }
+                    self.health.trouble(
+                        CONSUMER,
+                        format!("not consuming {queue:?} while the store is unavailable: {error}"),
+                    );
+                }
+                None => self.health.clear(CONSUMER),
+            }
+            was_down = outage.is_some();
+            sleep(if is_subscribed { LOOK } else { RETRY }).await;
+        }
+    }
+
+    async fn store_outage(&self) -> Option<StoreError> {
+        let worker = self.worker.as_ref().filter(|_| self.when_unused.get() != Some(&WhenUnused::Expires))?;
+        worker.check_store().await.err()
+    }
+
+    async fn subscribe(&self, channel: &Channel, subscription: &Subscription) -> Result<Consumer, Lost> {
+        let (queue, mut arguments) = (&self.config.queue, FieldTable::default());
+        // What every consumer has. Only a stream refuses it.
+        arguments.insert(PRIORITY.into(), AMQPValue::LongInt(0));
+        let consumer =
+            channel.basic_consume(short(queue), "".into(), BasicConsumeOptions::default(), arguments);
+        let consumer = self.broker.answer(consumer).await?;
+        subscription.set_tag(Some(consumer.tag()));
+        tracing::info!(queue = &**queue, "consuming the queue");
+        metrics::gauge!(names::CONSUMING, "queue" => Arc::clone(queue)).set(1);
+        Ok(consumer)
+    }
+
+    /// Cancels the consumer where that is safe. Its unacknowledged messages stay, because returning them would count.
+    async fn pause(
+        &self,
+        channel: &Channel,
+        subscription: &Subscription,
+        tag: ShortString,
+    ) -> Result<(), Lost> {
+        if self.when_unused.get() != Some(&WhenUnused::Stays) {
+            return Ok(());
+        }
+        if self.cancel_breaks_order() {
+            // Ending the channel also returns, in order, any delivery that is on its way.
+            return if subscription.unsettled() == 0 { Err(Lost::Paused) } else { Ok(()) };
+        }
+        subscription.set_tag(None);
+        metrics::gauge!(names::CONSUMING, "queue" => Arc::clone(&self.config.queue)).set(0);
+        Ok(self.broker.answer(channel.basic_cancel(tag, BasicCancelOptions::default())).await?)
+    }
+
+    /// Whether a standby consumer could overtake the messages that this one holds.
+    pub(crate) fn cancel_breaks_order(&self) -> bool {
+        self.in_order && self.single_active.get() != Some(&false)
+    }
+}

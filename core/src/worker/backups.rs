@@ -1,0 +1,149 @@
+//! Copies of messages that their broker may drop before they are processed.
+//!
+//! A backup is a dead letter in the store whose message is still with the broker. It is removed when the message is
+//! settled. If the broker drops the message first, the dead letter stays, and an operator can redrive it.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use xxhash_rust::xxh3::Xxh3;
+
+use super::Worker;
+use crate::error::{StoreError, StoreErrorKind};
+use crate::flow::Flow;
+use crate::jobs::{About, Kept, history};
+use crate::message::delivery::Delivery;
+use crate::message::id::Scope;
+use crate::operator::{FOREIGN, Operator};
+use crate::store::queue::{EntryId, Which};
+
+const PAGE: usize = 512;
+
+/// Identifies the backup of a message, in every process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct BackupId(EntryId);
+
+impl BackupId {
+    /// A hash of the source, key, headers and payload of `delivery`. Remove headers that change with each delivery first.
+    #[must_use]
+    pub fn new(delivery: &Delivery) -> Self {
+        let mut hash = Xxh3::new();
+        let mut add = |part: Option<&[u8]>| {
+            hash.update(&part.map_or(u64::MAX, |part| part.len() as u64).to_be_bytes());
+            hash.update(part.unwrap_or_default());
+        };
+        add(Some(delivery.position().source().as_bytes()));
+        add(delivery.key().map(AsRef::as_ref));
+        add(delivery.payload().map(AsRef::as_ref));
+        for (name, value) in delivery.headers() {
+            add(Some(name.as_bytes()));
+            add(value.as_deref());
+        }
+        Self(EntryId::from_bytes(hash.digest128().to_be_bytes()))
+    }
+}
+
+/// What [`Backups::clean_up`] removes of one backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Remove {
+    /// Each delivery of the message saves it again, and only the newest copy is needed.
+    OlderCopies,
+    All,
+}
+
+/// Stores messages that a broker may drop as dead letters, until they are settled. For adapters.
+#[derive(Debug)]
+pub struct Backups {
+    flow: Arc<Flow>,
+    operator: Operator,
+    pending: Mutex<HashMap<BackupId, Remove>>,
+}
+
+impl Backups {
+    /// Backups in the store and scope of `worker`.
+    #[must_use]
+    pub fn new(worker: &Worker) -> Self {
+        let flow = Arc::clone(&worker.shared.flow);
+        let operator = Operator::of(flow.client.store.inner(), Arc::clone(&flow.clock));
+        Self { flow, operator, pending: Mutex::default() }
+    }
+
+    /// The scope that the dead letters belong to.
+    #[must_use]
+    pub fn scope(&self) -> &Scope {
+        &self.flow.identifier.scope
+    }
+
+    /// Stores `delivery` durably, with `detail` as the dead letter's error.
+    ///
+    /// # Errors
+    /// When the store failed, or has no queue.
+    pub async fn save(&self, id: BackupId, delivery: &Delivery, detail: &str) -> Result<(), StoreError> {
+        let queue = self.operator.queue()?;
+        let about = About {
+            id: Some(id.0.to_string()),
+            scope: self.scope().clone(),
+            names: None,
+            is_operation: false,
+            first_at: None,
+            last_at: None,
+        };
+        let delivery = (self.flow.dead_letters.originals.keep)(delivery.clone());
+        let entry = Kept { about, delivery }.entry(&self.flow.identifier.queue);
+        let mut entry =
+            entry.ok_or_else(|| StoreError::new(StoreErrorKind::Misuse, "the message can't be encoded"))?;
+        entry.id = id.0;
+        self.pending().remove(&id);
+        // With this reason, a redrive identifies the message as a delivery would, so that it runs at most once.
+        self.operator.call(queue.bury(entry, FOREIGN.to_owned(), history(0, Some(detail)))).await?;
+        self.pending().insert(id, Remove::OlderCopies);
+        Ok(())
+    }
+
+    /// Marks a backup as no longer needed, because its message is settled. Any process may have saved it.
+    pub fn release(&self, id: BackupId) {
+        self.pending().insert(id, Remove::All);
+    }
+
+    /// Removes released backups and duplicate copies. Call it periodically; it reads the scope's dead letters only when
+    /// there is something to remove.
+    ///
+    /// # Errors
+    /// When the store failed. After a retryable error, the next call tries again.
+    pub async fn clean_up(&self) -> Result<(), StoreError> {
+        let batch = self.pending().clone();
+        let result =
+            if batch.is_empty() || !self.operator.has_queue() { Ok(()) } else { self.remove(&batch).await };
+        if !result.as_ref().is_err_and(StoreError::is_retryable) {
+            self.pending().retain(|id, remove| batch.get(id) != Some(remove));
+        }
+        result
+    }
+
+    async fn remove(&self, batch: &HashMap<BackupId, Remove>) -> Result<(), StoreError> {
+        let (store, queue) = (self.operator.queue()?, &self.flow.identifier.queue);
+        let (mut newest, mut unneeded, mut after) = (HashMap::new(), Vec::new(), None);
+        loop {
+            let page = self.operator.call(store.list(queue, Which::Dead, after, PAGE)).await?;
+            for row in page.entries {
+                match batch.get(&BackupId(row.id)) {
+                    Some(Remove::OlderCopies) => unneeded.extend(newest.insert(row.id, row.number)),
+                    Some(Remove::All) => unneeded.push(row.number),
+                    None => {}
+                }
+            }
+            after = page.next;
+            if after.is_none() {
+                break;
+            }
+        }
+        for numbers in unneeded.chunks(PAGE) {
+            self.operator.call(store.discard(queue, numbers.to_vec())).await?;
+        }
+        Ok(())
+    }
+
+    fn pending(&self) -> MutexGuard<'_, HashMap<BackupId, Remove>> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,290 @@
+//! A quorum queue drops a message that is returned too often, whether or not the message ever ran.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+
+use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
+use einmal::worker::{Lanes, Limits, WorkerConfig};
+use einmal::{Context, DedupStore, Failure, MemoryStore};
+use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpWorker, Queues};
+use einmal_services::rabbitmq::Release;
+use einmal_testkit::FaultyStore;
+use einmal_tests::amqp::{Queue, declare, header, properties};
+use einmal_tests::amqp_broker::OwnBroker;
+use einmal_tests::proxy::Proxy;
+use einmal_tests::running::{LOOK, PATIENCE, Running};
+use lapin::types::{AMQPValue, FieldTable};
+use tokio_util::sync::CancellationToken;
+
+use crate::undeclared::{made, proxy_to, text};
+
+/// A handler that records the IDs in the order in which they start, and finishes only once it is opened.
+#[derive(Clone, Default)]
+struct Gate {
+    open: CancellationToken,
+    started: Arc<Mutex<Vec<String>>>,
+}
+
+impl Gate {
+    /// Starts a worker with one handler slot, so that all other prefetched messages wait.
+    fn start(&self, config: AmqpConfigBuilder, lanes: Lanes, store: impl DedupStore) -> Running<AmqpWorker> {
+        let gate = self.clone();
+        let handler = move |context: Context| {
+            gate.started.lock().unwrap().push(context.key().id().as_str().to_owned());
+            let opened = gate.open.clone().cancelled_owned();
+            async move {
+                opened.await;
+                Ok::<_, Failure>(bytes::Bytes::from("done"))
+            }
+        };
+        let limits = Limits { handlers: 1, ..Limits::default() };
+        let worker = AmqpWorker::builder(config.build().unwrap());
+        let worker = worker.worker(WorkerConfig { lanes, limits, ..WorkerConfig::default() });
+        Running::start(worker.build(store, handler).unwrap())
+    }
+
+    fn started(&self) -> Vec<String> {
+        self.started.lock().unwrap().clone()
+    }
+}
+
+async fn send(queue: &Queue, numbers: std::ops::Range<usize>) -> Vec<String> {
+    let ids: Vec<_> = numbers.map(|number| format!("{number:02}")).collect();
+    for id in &ids {
+        queue.send(b"x".to_vec(), properties(id)).await.unwrap();
+    }
+    ids
+}
+
+async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let wait = async {
+        while !condition().await {
+            tokio::time::sleep(LOOK).await;
+        }
+    };
+    assert!(tokio::time::timeout(PATIENCE, wait).await.is_ok(), "never came: {what}");
+}
+
+/// Cuts the connection, and waits until the worker has received `messages` again.
+async fn cut(proxy: &Proxy, running: &Running<AmqpWorker>, messages: u64) {
+    let before = running.worker().summary().received;
+    proxy.cut();
+    running
+        .until("redeliveries", || Ok(running.worker().summary().received >= before + messages))
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarts_during_a_store_outage_spend_no_deliveries() {
+    let test = "restarts_during_a_store_outage_spend_no_deliveries";
+    for lanes in [Lanes::None, Lanes::Partition] {
+        let arguments = [
+            ("x-queue-type", text("quorum")),
+            // The first return drops a message.
+            ("x-delivery-limit", AMQPValue::LongLongInt(0)),
+            ("x-single-active-consumer", AMQPValue::Boolean(lanes != Lanes::None)),
+        ];
+        let Some(queue) = made(test, &arguments).await else { return };
+        let (ids, gate) = (send(&queue, 0..5).await, Gate::default());
+        let store = Arc::new(FaultyStore::new(MemoryStore::default()));
+        let start =
+            || gate.start(AmqpConfig::builder(&queue.address, &queue.name), lanes, Arc::clone(&store));
+        gate.open.cancel();
+        store.faults().down(true);
+        for _ in 0..2 {
+            let running = start();
+            running.until_trouble("the store ").await.unwrap();
+            assert_eq!(running.stop().await.unwrap().received, 0);
+        }
+        let running = start();
+        running.until_trouble("the store ").await.unwrap();
+        store.faults().down(false);
+        running.until_answered(ids.len()).await.unwrap();
+        running.until_no_issue().await.unwrap();
+        running.stop().await.unwrap();
+        assert_eq!(gate.started().into_iter().collect::<BTreeSet<_>>(), ids.into_iter().collect());
+        queue.delete().await.unwrap();
+    }
+}
+
+/// Otherwise the messages of a worker that restarts pass through all other workers, and each of them spends a delivery.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn running_worker_has_no_consumer_while_the_store_is_down() {
+    let test = "running_worker_has_no_consumer_while_the_store_is_down";
+    let case = async |lanes, prefetched: usize| {
+        let arguments = [
+            ("x-queue-type", text("quorum")),
+            ("x-delivery-limit", AMQPValue::LongLongInt(0)),
+            ("x-single-active-consumer", AMQPValue::Boolean(lanes != Lanes::None)),
+        ];
+        let Some(queue) = made(test, &arguments).await else { return };
+        let (gate, store) = (Gate::default(), FaultyStore::new(MemoryStore::default()));
+        let faults = store.faults();
+        let running = gate.start(AmqpConfig::builder(&queue.address, &queue.name), lanes, store);
+        queue.until_consumed().await.unwrap();
+        send(&queue, 0..prefetched).await;
+        running
+            .until("deliveries", || Ok(running.worker().summary().received == prefetched as u64))
+            .await
+            .unwrap();
+        faults.down(true);
+        running.until_trouble("while the store is unavailable").await.unwrap();
+        // The broker counts a cancelled consumer until its messages are settled.
+        until("the consumer's end", async || prefetched > 0 || queue.consumers().await.unwrap() == 0).await;
+        send(&queue, prefetched..6).await;
+        queue.until_count(&queue.name, 6 - prefetched).await.unwrap();
+        faults.down(false);
+        gate.open.cancel();
+        running.until("all to run", || Ok(running.worker().summary().ran_ok == 6)).await.unwrap();
+        running.until_no_issue().await.unwrap();
+        assert_eq!(running.stop().await.unwrap().received, 6, "no message was returned");
+        queue.delete().await.unwrap();
+    };
+    tokio::join!(case(Lanes::None, 3), case(Lanes::None, 0), case(Lanes::Partition, 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_queue_that_refuses_the_republished_message_loses_none() {
+    let test = "full_queue_that_refuses_the_republished_message_loses_none";
+    let arguments = [
+        ("x-queue-type", text("quorum")),
+        ("x-delivery-limit", AMQPValue::LongLongInt(4)),
+        ("x-max-length", AMQPValue::LongLongInt(5)),
+        ("x-overflow", text("reject-publish")),
+    ];
+    let Some(queue) = made(test, &arguments).await else { return };
+    declare(&queue.address, &queue.dead_letters(), FieldTable::default()).await.unwrap();
+    let ((proxy, address), gate, store) = (proxy_to(&queue).await, Gate::default(), MemoryStore::default());
+    let mut sent: BTreeSet<_> = send(&queue, 0..2).await.into_iter().collect();
+    let running =
+        gate.start(AmqpConfig::builder(address, &queue.name).prefetch(2), Lanes::None, store.clone());
+    running.until("the prefetch", || Ok(running.worker().summary().received == 2)).await.unwrap();
+    for _ in 0..5 {
+        // The producer keeps the queue full.
+        let mut id = format!("{:02}", sent.len());
+        while queue.send(b"x".to_vec(), properties(&id)).await.is_ok() {
+            sent.insert(id);
+            id = format!("{:02}", sent.len());
+        }
+        cut(&proxy, &running, 2).await;
+    }
+    let letters = queue.take(&queue.dead_letters()).await.unwrap();
+    assert!(!letters.is_empty(), "nothing was dead-lettered");
+    for letter in &letters {
+        assert!(header(letter, "einmal-detail").unwrap().contains("delivery limit"));
+        sent.remove(letter.properties.message_id().as_ref().unwrap().as_str());
+    }
+    gate.open.cancel();
+    running
+        .until("all others to run", || Ok(sent.is_subset(&gate.started().into_iter().collect())))
+        .await
+        .unwrap();
+    let operator = Operator::new(store);
+    until("no backup", async || operator.letters(&Filter::default(), 99).await.unwrap().is_empty()).await;
+    running.until_no_issue().await.unwrap();
+    running.stop().await.unwrap();
+    queue.delete().await.unwrap();
+}
+
+const POLICY_LIMIT: usize = 4;
+const MESSAGES: usize = 5;
+
+/// One broker serves all cases, because starting it takes longer than they do.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn limit_from_a_policy_and_missing_write_permission_lose_no_message() {
+    let test = "limit_from_a_policy_and_missing_write_permission_lose_no_message";
+    let Some(broker) = OwnBroker::for_test(test, Release::Four, "").await.unwrap() else { return };
+    let setup = format!(
+        r#"rabbit_policy:set(<<"/">>, <<"limit">>, <<".*">>, [{{<<"delivery-limit">>, {POLICY_LIMIT}}}], 0, <<"queues">>, <<"test">>),
+        rabbit_auth_backend_internal:add_user(<<"reader">>, <<"secret">>, <<"test">>),
+        rabbit_auth_backend_internal:set_permissions(<<"reader">>, <<"/">>, <<"^$">>, <<"^$">>, <<".*">>, <<"test">>)."#
+    );
+    broker.control(&["eval", &setup]).await.unwrap();
+    tokio::join!(
+        returned_below_the_limit_keeps_order_and_leaves_no_backup(&broker),
+        dropped_by_the_broker_can_be_redriven(&broker, "ordered", Lanes::Partition, ("guest", "guest")),
+        dropped_by_the_broker_can_be_redriven(&broker, "read-only", Lanes::None, ("reader", "secret")),
+        failing_reply_leaves_the_health_with_its_channel(&broker),
+    );
+}
+
+async fn quorum_queue(broker: &OwnBroker, name: &str) -> Queue {
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-queue-type".into(), text("quorum"));
+    declare(&broker.direct(), name, arguments).await.unwrap();
+    Queue::watch(broker.direct(), name.to_owned(), Queues::quorum()).await.unwrap()
+}
+
+/// Returns the messages as often as the policy allows.
+async fn use_up_deliveries(proxy: &Proxy, running: &Running<AmqpWorker>) {
+    running
+        .until("the prefetch", || Ok(running.worker().summary().received == MESSAGES as u64))
+        .await
+        .unwrap();
+    for _ in 0..POLICY_LIMIT {
+        cut(proxy, running, MESSAGES as u64).await;
+    }
+}
+
+async fn returned_below_the_limit_keeps_order_and_leaves_no_backup(broker: &OwnBroker) {
+    let queue = quorum_queue(broker, "survives").await;
+    let ((proxy, address), gate, store) = (proxy_to(&queue).await, Gate::default(), MemoryStore::default());
+    let mut ids = send(&queue, 0..MESSAGES).await;
+    let running = gate.start(AmqpConfig::builder(address, &queue.name), Lanes::Partition, store.clone());
+    use_up_deliveries(&proxy, &running).await;
+    let operator = Operator::new(store);
+    assert_eq!(operator.letters(&Filter::default(), 99).await.unwrap().len(), MESSAGES);
+    running.until_degraded_by("delivery limit").await.unwrap();
+    ids.extend(send(&queue, MESSAGES..MESSAGES + 2).await);
+    gate.open.cancel();
+    running.until("all to run", || Ok(running.worker().summary().ran_ok == ids.len() as u64)).await.unwrap();
+    running.until_answered(ids.len()).await.unwrap();
+    running.stop().await.unwrap();
+    assert_eq!(gate.started(), ids);
+    assert_eq!(operator.letters(&Filter::default(), 99).await.unwrap().len(), 0);
+}
+
+async fn dropped_by_the_broker_can_be_redriven(
+    broker: &OwnBroker,
+    name: &str,
+    lanes: Lanes,
+    login: (&str, &str),
+) {
+    let queue = quorum_queue(broker, name).await;
+    let ((proxy, address), gate, store) = (proxy_to(&queue).await, Gate::default(), MemoryStore::default());
+    let ids = send(&queue, 0..MESSAGES).await;
+    let config = AmqpConfig::builder(address, name).user(login.0).password(login.1);
+    let running = gate.start(config, lanes, store.clone());
+    use_up_deliveries(&proxy, &running).await;
+    proxy.down();
+    until("the consumer's end", async || queue.consumers().await.unwrap() == 0).await;
+    assert_eq!(queue.count(name).await.unwrap(), 0, "the broker has dropped all of them");
+    running.until_trouble("not consuming").await.unwrap();
+    proxy.resume();
+    gate.open.cancel();
+    running.until_answered(MESSAGES).await.unwrap();
+
+    let operator = Operator::new(store);
+    let selection = operator.select(&Filter::default()).await.unwrap();
+    assert_eq!(selection.len(), MESSAGES, "{name}");
+    operator.redrive(&selection, &RedriveOptions::default(), &Actor::new("test", "dropped")).await.unwrap();
+    running.until("all to run", || Ok(running.worker().summary().ran_ok == MESSAGES as u64)).await.unwrap();
+    running.stop().await.unwrap();
+    let mut started = gate.started();
+    started.sort();
+    assert_eq!(started, ids);
+}
+
+async fn failing_reply_leaves_the_health_with_its_channel(broker: &OwnBroker) {
+    let (queue, gate) = (quorum_queue(broker, "requests").await, Gate::default());
+    queue.send(b"x".to_vec(), properties("a").with_reply_to("client".into())).await.unwrap();
+    gate.open.cancel();
+    let config = AmqpConfig::builder(broker.direct(), "requests").user("reader").password("secret");
+    let running = gate.start(config.replies(true), Lanes::None, MemoryStore::default());
+    running.until_degraded_by("ACCESS_REFUSED").await.unwrap();
+    queue.delete().await.unwrap();
+    quorum_queue(broker, "requests").await;
+    running.until_no_issue().await.unwrap();
+    running.stop().await.unwrap();
+}
