@@ -306,9 +306,7 @@ impl Serving {
             .settled(told.settled.iter().chain(told.returned.iter().map(|(tag, _)| tag)).copied());
         let count = told.settled.len() + told.returned.len() + told.dropped.len();
         out.subscription.count_settled(told.settled.len() + told.returned.len());
-        for id in told.settled.iter().filter_map(|tag| out.backups.remove(tag)) {
-            self.rescue.backups.iter().for_each(|backups| backups.release(id));
-        }
+        told.settled.iter().filter_map(|tag| out.backups.remove(tag)).for_each(|id| self.rescue.release(id));
         // A message that goes back to the broker keeps its backup.
         told.returned.iter().for_each(|(tag, _)| _ = out.backups.remove(tag));
         told.settled.into_iter().for_each(|tag| out.acks.settle(tag));

@@ -139,6 +139,7 @@ impl AmqpConsumer {
             publisher: Arc::clone(&publisher),
             dead_letter_queue: letters.as_ref().map(|letters| letters.of(&config.queue)),
             backups: worker.as_deref().map(Backups::new),
+            copied: Mutex::default(),
             intake: Arc::clone(&intake),
             health: health.clone(),
         };

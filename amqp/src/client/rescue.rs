@@ -2,8 +2,10 @@
 //!
 //! In order of preference, it is republished to the end of its queue, backed up in the store while it is processed as
 //! usual, or moved to the dead-letter queue. Near a known limit, the dead-letter queue comes before the backup.
+//! A message that must keep its place, and that the store can't back up, is backed up in the dead-letter queue.
 
-use std::sync::Arc;
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use einmal::Delivery;
@@ -25,6 +27,10 @@ const DEAD_LETTER_DETAIL: &str =
     "the message was about to reach its queue's delivery limit, and could not be republished";
 const BACKUP_DETAIL: &str = "backup of a message that its queue may drop at the delivery limit; it is removed when the \
                              message is settled, so redrive it if it stays";
+const COPY_DETAIL: &str = "backup of a message that its queue may drop at the delivery limit; a redrive runs it only if \
+                           it has not run";
+/// More than any prefetch. Beyond it, most remembered copies are of messages that other workers have settled.
+const MAX_COPIES: usize = 100_000;
 const CLEAN_UP_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -36,6 +42,8 @@ pub(crate) struct Rescue {
     pub(crate) dead_letter_queue: Option<String>,
     /// `None` for a consumer without a worker.
     pub(crate) backups: Option<Backups>,
+    /// The unsettled messages that this process has backed up in the dead-letter queue, so that it does so once.
+    pub(crate) copied: Mutex<HashSet<BackupId>>,
     pub(crate) intake: Arc<Intake>,
     pub(crate) health: HealthCell,
 }
@@ -58,8 +66,8 @@ impl Rescue {
         let (queue, delivery) = (&*self.queue, &incoming.delivery);
         let returned = returns_of(delivery);
         // Backups need no order, so they don't wait for each other.
-        let early_backup =
-            OptionFuture::from((self.in_order && risk > Risk::None).then(|| self.back_up(delivery))).await;
+        let backs_up_first = risk == Risk::Possible || (self.in_order && risk > Risk::None);
+        let early_backup = OptionFuture::from(backs_up_first.then(|| self.back_up(delivery))).await;
         OptionFuture::from(before).await;
         if incoming.assignment.closing.is_cancelled() {
             return;
@@ -67,6 +75,9 @@ impl Rescue {
         if risk == Risk::None {
             return self.intake.push(incoming);
         }
+        // Without a backup, don't wait for the higher risk where republishing has no drawback.
+        let can_move = !self.in_order && self.returns.makes_copies() && !self.returns.are_the_brokers();
+        let risk = if can_move && matches!(early_backup, Some(Err(_))) { Risk::High } else { risk };
         let mut failures = Vec::new();
         if risk >= Risk::High {
             match self.republish(delivery).await {
@@ -89,7 +100,7 @@ impl Rescue {
         failures
             .extend(backup.as_ref().err().map(|error| format!("the backup in the store failed: {error}")));
         if risk == Risk::Imminent || (risk == Risk::High && backup.is_err()) {
-            match self.dead_letter(delivery).await {
+            match self.dead_letter(delivery, DEAD_LETTER_DETAIL).await {
                 Ok(()) => {
                     let cause = failures.join("; ");
                     tracing::warn!(
@@ -103,14 +114,21 @@ impl Rescue {
                 Err(error) => failures.push(format!("dead-lettering failed: {error}")),
             }
         }
-        self.report(returned, backup.is_ok(), &failures);
+        let mut place = backup.is_ok().then_some("among the store's dead letters");
+        if risk == Risk::Possible && place.is_none() {
+            match self.copy_to_dead_letter_queue(delivery).await {
+                Ok(()) => place = Some("in the dead-letter queue"),
+                Err(error) => failures.push(format!("the backup in the dead-letter queue failed: {error}")),
+            }
+        }
+        self.report(returned, place, &failures);
         self.intake.push(incoming);
     }
 
-    fn report(&self, returned: u64, has_backup: bool, failures: &[String]) {
-        let consequence = match has_backup {
-            true => "it has a backup among the store's dead letters",
-            false => "it is lost if the queue drops it",
+    fn report(&self, returned: u64, backup: Option<&str>, failures: &[String]) {
+        let consequence = match backup {
+            Some(place) => format!("it has a backup {place}"),
+            None => "it is lost if the queue drops it".to_owned(),
         };
         let problem = format!(
             "a message of {:?} was returned {returned} times, as by lost connections, and may reach the queue's delivery \
@@ -118,7 +136,7 @@ impl Rescue {
             self.queue,
             failures.iter().flat_map(|failure| ["; ", failure]).collect::<String>()
         );
-        if !has_backup {
+        if backup.is_none() {
             tracing::error!("{problem}");
         }
         self.health.degrade(SPENT, problem);
@@ -141,7 +159,31 @@ impl Rescue {
         backups.save(backup_id(delivery), delivery, BACKUP_DETAIL).await.map_err(|error| error.to_string())
     }
 
-    async fn dead_letter(&self, delivery: &Delivery) -> Result<(), String> {
+    async fn copy_to_dead_letter_queue(&self, delivery: &Delivery) -> Result<(), String> {
+        let id = backup_id(delivery);
+        if self.copied().contains(&id) {
+            return Ok(());
+        }
+        self.dead_letter(delivery, COPY_DETAIL).await?;
+        let mut copied = self.copied();
+        if copied.len() >= MAX_COPIES {
+            copied.clear();
+        }
+        copied.insert(id);
+        Ok(())
+    }
+
+    fn copied(&self) -> MutexGuard<'_, HashSet<BackupId>> {
+        self.copied.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The message is settled, and needs no backup any more.
+    pub(crate) fn release(&self, id: BackupId) {
+        self.copied().remove(&id);
+        self.backups.iter().for_each(|backups| backups.release(id));
+    }
+
+    async fn dead_letter(&self, delivery: &Delivery, detail: &str) -> Result<(), String> {
         let (to, backups) = self
             .dead_letter_queue
             .as_ref()
@@ -151,7 +193,7 @@ impl Rescue {
         let scope = backups.scope().as_str();
         let headers = [
             ("einmal-reason", REASON),
-            ("einmal-detail", DEAD_LETTER_DETAIL),
+            ("einmal-detail", detail),
             ("einmal-scope", scope),
             ("einmal-queue", &self.queue),
         ];

@@ -187,6 +187,29 @@ async fn full_queue_that_refuses_the_republished_message_loses_none() {
     queue.delete().await.unwrap();
 }
 
+/// A policy could have set a lower limit than the argument shows.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ordered_messages_that_the_store_cannot_back_up_are_copied_to_the_dead_letter_queue_once() {
+    let test = "ordered_messages_that_the_store_cannot_back_up_are_copied_to_the_dead_letter_queue_once";
+    let arguments = [("x-queue-type", text("quorum")), ("x-delivery-limit", AMQPValue::LongLongInt(20))];
+    let Some(queue) = made(test, &arguments).await else { return };
+    declare(&queue.address, &queue.dead_letters(), FieldTable::default()).await.unwrap();
+    let ((proxy, address), gate) = (proxy_to(&queue).await, Gate::default());
+    let (ids, store) = (send(&queue, 0..MESSAGES).await, FaultyStore::new(MemoryStore::default()));
+    let faults = store.faults();
+    faults.settles_down(true);
+    let running = gate.start(AmqpConfig::builder(address, &queue.name), Lanes::Partition, store);
+    use_up_deliveries(&proxy, &running).await;
+    running.until_degraded_by("backup in the dead-letter queue").await.unwrap();
+    assert_eq!(queue.take(&queue.dead_letters()).await.unwrap().len(), MESSAGES);
+    faults.clear();
+    gate.open.cancel();
+    running.until("all to run", || Ok(running.worker().summary().ran_ok == MESSAGES as u64)).await.unwrap();
+    running.stop().await.unwrap();
+    assert_eq!(gate.started(), ids);
+    queue.delete().await.unwrap();
+}
+
 const POLICY_LIMIT: usize = 4;
 const MESSAGES: usize = 5;
 
