@@ -13,7 +13,7 @@ pub(crate) struct Args {
     /// How long to try seeds. The default is half a minute.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     minutes: Option<u32>,
-    /// The seed to run, as a failure printed it.
+    /// The seed to run, as a failure printed it. With --minutes, the first seed to try.
     #[arg(long)]
     seed: Option<u64>,
 }
@@ -25,7 +25,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
 /// Not nextest, which ends a test after ten minutes.
 fn command(root: &Path, args: &Args) -> Command {
     let mut command = test::cargo_test(root, &test::Args::default());
-    command.args(["--test", "worker", "--", "simulation::", "--nocapture"]);
+    command.args(["--test", "simulation", "--", "overlapping_faults", "--nocapture"]);
     command.envs(args.minutes.map(|minutes| ("EINMAL_SIM_SECONDS", (u64::from(minutes) * 60).to_string())));
     command.envs(args.seed.map(|seed| ("EINMAL_SIM_SEED", seed.to_string())));
     command

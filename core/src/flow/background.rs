@@ -10,9 +10,8 @@ use tokio::sync::watch;
 use super::disposition::Unsettled;
 use super::writer::{Entry, Until, Writer};
 use super::{Completion, Flow, Lease, Order};
-use crate::claim::{Failing, Verb};
+use crate::claim::Verb;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::outcome::FailReason;
 use crate::store::queue::Attached;
 
 /// At this size of the backlog, no new key is claimed.
@@ -28,17 +27,11 @@ pub(crate) struct Backlog(watch::Sender<Totals>);
 struct Totals {
     outcomes: usize,
     bytes: usize,
-    last_error: Option<StoreError>,
 }
 
 impl Backlog {
     pub(crate) fn len(&self) -> usize {
         self.0.borrow().outcomes
-    }
-
-    /// Why the outcomes are not stored yet, once the store has failed to take them.
-    pub(crate) fn last_error(&self) -> Option<StoreError> {
-        self.0.borrow().last_error.clone()
     }
 
     pub(crate) async fn drained(&self) {
@@ -65,8 +58,8 @@ impl Backlog {
 /// What a finished handler has left to be stored.
 pub(crate) enum Finished {
     Completion(Completion),
-    /// The handler has rejected or parked the message.
-    Rejection(Lease, FailReason),
+    /// The handler has rejected or parked the message, or the dead letter has been published.
+    Failure(Lease, Verb),
 }
 
 /// An outcome that counts towards the backlog for as long as it lives.
@@ -92,7 +85,6 @@ impl Drop for Share {
         self.0.backlog.0.send_modify(|totals| {
             totals.outcomes -= 1;
             totals.bytes -= self.1;
-            totals.last_error.take_if(|_| totals.outcomes == 0);
         });
     }
 }
@@ -101,21 +93,21 @@ impl Entry for Counted {
     fn lease(&self) -> &Lease {
         match &self.finished {
             Finished::Completion(completion) => &completion.lease,
-            Finished::Rejection(lease, _) => lease,
+            Finished::Failure(lease, _) => lease,
         }
     }
 
     fn verb(&self) -> Verb {
         match &self.finished {
             Finished::Completion(completion) => completion.verb(),
-            Finished::Rejection(_, reason) => Verb::Fail(Failing::ForGood(reason.clone())),
+            Finished::Failure(_, verb) => verb.clone(),
         }
     }
 
     fn attached(&self) -> Option<Attached> {
         match &self.finished {
             Finished::Completion(completion) => completion.attached(),
-            Finished::Rejection(..) => None,
+            Finished::Failure(lease, verb) => lease.attached(verb, None),
         }
     }
 
@@ -129,7 +121,7 @@ pub(crate) fn store(flow: &Arc<Flow>, order: Order, outcomes: impl IntoIterator<
     let count = |mut finished: Finished| {
         let (bytes, lease) = match &mut finished {
             Finished::Completion(completion) => (completion.size(), &mut completion.lease),
-            Finished::Rejection(lease, _) => (0, lease),
+            Finished::Failure(lease, _) => (0, lease),
         };
         // A message that ran in isolation must not block every handler in the process for a whole outage.
         lease.permit = None;
@@ -147,23 +139,21 @@ async fn write_all(flow: Arc<Flow>, order: Order, outcomes: Vec<Counted>) {
     outcomes.into_iter().for_each(|outcome| writer.push(outcome));
     while !writer.entries().is_empty() {
         let (mut to_release, mut shares) = (Vec::new(), Vec::new());
-        let error = writer
+        writer
             .step(|outcome, result| {
                 log(outcome.lease(), result.as_ref().err());
                 shares.push(outcome.share);
                 match (outcome.finished, result) {
                     (Finished::Completion(completion), Ok(_)) => drop(completion.finish(&flow)),
+                    (Finished::Failure(_, Verb::DeadLettered), Ok(_)) => {}
                     (_, Err(refused)) if !refused.leaves_claim() => {}
                     // After a rejection, the next delivery claims the key and publishes the dead letter.
-                    (Finished::Completion(Completion { lease, .. }) | Finished::Rejection(lease, _), _) => {
+                    (Finished::Completion(Completion { lease, .. }) | Finished::Failure(lease, _), _) => {
                         to_release.push(lease);
                     }
                 }
             })
             .await;
-        if let Some(error) = error {
-            flow.backlog.0.send_modify(|totals| totals.last_error = Some(error));
-        }
         Lease::give_back_all(to_release).await;
     }
 }

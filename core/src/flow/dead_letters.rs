@@ -7,7 +7,7 @@ use tracing::Instrument;
 
 use super::activity::Wait;
 use super::disposition::{Disposition, Settled, Unsettled};
-use super::writer::{Until, write_one};
+use super::writer::write_one;
 use super::{Flow, Lease};
 use crate::claim::{Claim, Fence, Verb};
 use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters};
@@ -81,8 +81,8 @@ impl Publisher {
 
 /// Publishes the letter that the store says is owed, and records it. Whatever goes wrong, it stays owed.
 pub(super) async fn of_operation(
-    flow: &Flow,
-    lease: &Lease,
+    flow: &Arc<Flow>,
+    lease: &mut Lease,
     delivery: &Delivery,
     reason: FailReason,
     ran: bool,
@@ -108,7 +108,9 @@ pub(super) async fn of_operation(
             () = lease.held.lost.raised() => return Err(Unsettled::LeaseLost),
         }
     }
-    write_one(flow, lease, Verb::DeadLettered, Until::lease_ends(flow)).await?;
+    // Otherwise a store outage would publish the dead letter again after every lease.
+    lease.unstored = Some(Box::new((Arc::clone(flow), Verb::DeadLettered)));
+    write_one(flow, lease, Verb::DeadLettered).await?;
     flow.dead_letters.last_errors().remove(&operation);
     Ok(Settled::DeadLettered { reason: DeadLetterReason::Failed(reason), ran })
 }

@@ -1,17 +1,18 @@
 //! Step 3, when the work is not done: the attempt is charged, the operation is given up, or the claim is given back.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::attempt::retry;
 use super::disposition::{Disposition, Later, Settled, Unsettled};
-use super::writer::{Until, write_one};
+use super::writer::write_one;
 use super::{Flow, Lease, NotDone, dead_letters, observe};
 use crate::claim::{Standing, Verb};
 use crate::error::StoreErrorKind;
 use crate::message::delivery::Delivery;
 
 pub(super) async fn store(
-    flow: &Flow,
+    flow: &Arc<Flow>,
     mut lease: Lease,
     delivery: &Delivery,
     not_done: NotDone,
@@ -33,18 +34,12 @@ pub(super) async fn store(
 }
 
 async fn write(
-    flow: &Flow,
+    flow: &Arc<Flow>,
     lease: &mut Lease,
     delivery: &Delivery,
     not_done: NotDone,
 ) -> Result<Disposition, Unsettled> {
-    let mut write = async |verb| {
-        let written = write_one(flow, lease, verb, Until::lease_ends(flow)).await;
-        if !written.as_ref().is_err_and(Unsettled::is_undecided) {
-            lease.rejection = None;
-        }
-        written
-    };
+    let mut write = async |verb| write_one(flow, lease, verb).await;
     let later = |retry_after| Ok(Disposition::Later { why: Later::Failed, retry_after });
     let (reason, ran) = match not_done {
         NotDone::Stopped(unsettled) => return Err(unsettled),

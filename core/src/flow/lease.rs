@@ -1,6 +1,6 @@
 //! A held claim is a guard. It is renewed while it lives. Dropped before its handler has started, it is given back in the
-//! background; dropped after that, it lapses. If its handler has rejected the message, the rejection is stored in the
-//! background instead.
+//! background; dropped after that, it lapses. If it carries a final failure that is not stored yet, that is
+//! stored in the background instead.
 
 mod give_back;
 mod renew;
@@ -20,7 +20,7 @@ use crate::jobs::Ticket;
 use crate::message::delivery::{Delivery, Position};
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
-use crate::outcome::{FailReason, Outcome, StoredResult};
+use crate::outcome::{Outcome, StoredResult};
 use crate::stop::Signal;
 use crate::store::queue::{Attached, Entry};
 
@@ -45,8 +45,8 @@ pub(crate) struct Lease {
     pub(super) is_ignored: bool,
     /// Its message was found late before, by a run under this same claim.
     pub(super) is_seen_late: bool,
-    /// The handler's final rejection, until the store has accepted or refused it.
-    pub(super) rejection: Option<Box<(Arc<Flow>, FailReason)>>,
+    /// The handler's rejection, or the confirmation of the dead letter, until the store has accepted or refused it.
+    pub(super) unstored: Option<Box<(Arc<Flow>, Verb)>>,
     gives_back: bool,
 }
 
@@ -73,7 +73,7 @@ impl Lease {
             is_effect_open: false,
             is_ignored: false,
             is_seen_late: false,
-            rejection: None,
+            unstored: None,
             gives_back: true,
         }
     }
@@ -104,7 +104,7 @@ impl Lease {
             is_effect_open: false,
             is_ignored: false,
             is_seen_late: false,
-            rejection: None,
+            unstored: None,
             gives_back: false,
         }
     }
@@ -158,7 +158,7 @@ impl Lease {
             && self.is_enforced()
         {
             flow.dead_letters.note_error(self.claim(), error.clone());
-            self.rejection = Some(Box::new((Arc::clone(flow), reason.clone())));
+            self.unstored = Some(Box::new((Arc::clone(flow), Verb::Fail(Failing::ForGood(reason.clone())))));
         }
     }
 
@@ -170,7 +170,7 @@ impl Lease {
             permit: None,
             part: Part::Open,
             for_copies: None,
-            rejection: None,
+            unstored: None,
             gives_back: false,
             ..*self
         }
@@ -212,9 +212,9 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        if let Some(rejection) = self.rejection.take() {
-            let (flow, reason) = *rejection;
-            background::store(&flow, Order::Any, [Finished::Rejection(self.successor(), reason)]);
+        if let Some(unstored) = self.unstored.take() {
+            let (flow, verb) = *unstored;
+            background::store(&flow, Order::Any, [Finished::Failure(self.successor(), verb)]);
         } else if self.gives_back
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
+use super::activity::FailingWrite;
 use super::client::Answers;
 use super::disposition::Unsettled;
 use super::{Flow, Lease, Order, observe};
@@ -96,11 +97,20 @@ pub(crate) struct Writer<'a, E> {
     /// In one call. Fewer after one that took too long, which may be because it was large.
     most: usize,
     back_off: Duration,
+    failing: Option<FailingWrite<'a>>,
 }
 
 impl<'a, E: Entry> Writer<'a, E> {
     pub(crate) const fn new(flow: &'a Flow, order: Order) -> Self {
-        Self { flow, order, entries: VecDeque::new(), call: None, most: usize::MAX, back_off: Duration::ZERO }
+        Self {
+            flow,
+            order,
+            entries: VecDeque::new(),
+            call: None,
+            most: usize::MAX,
+            back_off: Duration::ZERO,
+            failing: None,
+        }
     }
 
     pub(crate) fn push(&mut self, entry: E) {
@@ -130,7 +140,7 @@ impl<'a, E: Entry> Writer<'a, E> {
         &mut self,
         mut ended: impl FnMut(E, Result<Standing, Unsettled>),
     ) -> Option<StoreError> {
-        let Self { flow, order, entries, call, most, back_off } = self;
+        let Self { flow, order, entries, call, most, back_off, failing } = self;
         let (flow, is_strict) = (*flow, *order == Order::Strict);
         let over = entries.front().map(|first| first.until().over(flow, first.lease()))?;
         let under_way = call.get_or_insert_with(|| send(flow, entries.iter().take(*most), *order, *back_off));
@@ -191,6 +201,7 @@ impl<'a, E: Entry> Writer<'a, E> {
         let grown =
             if entries.len() < before { RETRY_FIRST } else { (*back_off * 2).clamp(RETRY_FIRST, RETRY_MOST) };
         *back_off = if held_up.is_some() { grown } else { Duration::ZERO };
+        *failing = held_up.clone().map(|error| flow.client.activity.write_fails(error));
         held_up
     }
 }
@@ -222,14 +233,13 @@ fn not_known(entry: &impl Entry, error: Option<StoreError>) -> Unsettled {
     }
 }
 
-/// A batch of one.
-pub(super) async fn write_one(
-    flow: &Flow,
-    lease: &Lease,
-    verb: Verb,
-    until: Until<'_>,
-) -> Result<Standing, Unsettled> {
-    write(flow, One { lease, verb, sent: None, until }).await
+/// Writes `verb` as a batch of one, and waits until the lease ends at most.
+pub(super) async fn write_one(flow: &Flow, lease: &mut Lease, verb: Verb) -> Result<Standing, Unsettled> {
+    let written = write(flow, One { lease, verb, sent: None, until: Until::lease_ends(flow) }).await;
+    if !written.as_ref().is_err_and(Unsettled::is_undecided) {
+        lease.unstored = None;
+    }
+    written
 }
 
 pub(super) async fn write(flow: &Flow, one: One<'_>) -> Result<Standing, Unsettled> {

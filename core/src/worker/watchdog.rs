@@ -8,7 +8,7 @@ use crate::flow::activity::STALL_AFTER;
 
 const STALLED: &str = "stalled";
 const NO_PROGRESS: &str = "no progress";
-const UNSTORED_OUTCOMES: &str = "unstored outcomes";
+const STORE_WRITES: &str = "store writes";
 const NO_RELAY: &str = "no relay";
 
 /// Dropping it clears its issues.
@@ -37,7 +37,7 @@ impl<'a> Watchdog<'a> {
         }
         let no_progress = self.no_progress(now);
         health.set_degraded(NO_PROGRESS, self.long_wait(now).or(no_progress));
-        health.set_degraded(UNSTORED_OUTCOMES, self.unstored_outcomes());
+        health.set_degraded(STORE_WRITES, self.failing_writes());
         match flow.outbox.as_ref().and_then(|outbox| outbox.missing_relay()) {
             Some(reason) => _ = health.degrade_quietly(NO_RELAY, reason),
             None => health.clear(NO_RELAY),
@@ -79,19 +79,24 @@ impl<'a> Watchdog<'a> {
         Some(format!("no progress for {seconds} s with {count} in flight, starting at {position}: {cause}"))
     }
 
-    fn unstored_outcomes(&self) -> Option<String> {
-        let backlog = &self.shared.flow.backlog;
-        let error = backlog.last_error()?;
-        Some(format!(
-            "the outcomes of finished handlers are not stored yet ({}), and those handlers run again if this process stops: {error}",
-            backlog.len()
-        ))
+    fn failing_writes(&self) -> Option<String> {
+        let Shared { flow, health, .. } = self.shared;
+        let error = flow.client.activity.write_error()?;
+        match flow.backlog.len() {
+            // An issue that fails readiness already names the cause.
+            0 if !health.troubles().is_empty() => None,
+            0 => Some(format!("a write to the store fails and is being retried: {error}")),
+            outcomes => Some(format!(
+                "the outcomes of finished handlers are not stored yet ({outcomes}), and those handlers run again if this \
+                 process stops: {error}"
+            )),
+        }
     }
 }
 
 impl Drop for Watchdog<'_> {
     fn drop(&mut self) {
-        [STALLED, NO_PROGRESS, UNSTORED_OUTCOMES, NO_RELAY]
+        [STALLED, NO_PROGRESS, STORE_WRITES, NO_RELAY]
             .into_iter()
             .for_each(|name| self.shared.health.clear(name));
     }

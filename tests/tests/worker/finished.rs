@@ -189,11 +189,30 @@ async fn full_backlog_refuses_new_work_and_drops_no_outcome() {
         );
         settle_down().await;
     }
-    let Err(RunError::Store(error)) = work(RESULTS).await else { panic!("new work was started") };
+    let Some(Err(RunError::Store(error))) = work(RESULTS).now_or_never() else {
+        panic!("new work was started")
+    };
     assert!(error.kind() == StoreErrorKind::Full && error.to_string().contains("64 MiB"), "{error}");
     fixture.store.faults().clear();
     pass(&fixture.clock, 2 * SECOND).await;
     assert_eq!(fixture.store.inner().outcomes().len(), RESULTS);
     assert!(matches!(work(RESULTS).await, Ok(Answer::Ran(_))));
     assert_eq!(fixture.store.stats().await.unwrap().claims, Some(0));
+}
+
+#[tokio::test]
+async fn dead_letter_is_published_once_while_the_store_accepts_claims_but_no_writes() {
+    let fixture = Fixture::in_outage();
+    fixture.store.faults().clear();
+    fixture.dead_letters.fail(1);
+    let mut running = fixture.worker(Lanes::Partition, false);
+    fixture.handle_all(&mut running, &["rejects"]).await;
+    fixture.store.faults().settles_down(true);
+    for _ in 0..6 {
+        pass(&fixture.clock, LEASE / 2).await;
+        assert!(running.worker.health().read().reasons.concat().contains("injected into SettleMany"));
+    }
+    fixture.store.faults().clear();
+    assert_eq!(drive(&fixture.clock, running.hand.wait_all()).await, [Fate::Settled]);
+    assert_eq!(fixture.dead_letters.arrived().len(), 1);
 }

@@ -46,7 +46,7 @@ impl Lease {
     fn may_be_given_back(&self) -> bool {
         let is_kept =
             |leases: &Leases| leases.keeps_open_effects && self.is_effect_open && self.is_enforced();
-        self.rejection.is_none() && self.renewed.as_ref().is_some_and(|(leases, _)| !is_kept(leases))
+        self.unstored.is_none() && self.renewed.as_ref().is_some_and(|(leases, _)| !is_kept(leases))
     }
 }
 
