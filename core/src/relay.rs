@@ -50,7 +50,10 @@ use tracing::Span;
 use crate::claim::Token;
 use crate::clock::{Clock, SystemClock, jittered, timeout};
 use crate::error::{InvalidSetting, StoreError, no_answer};
+use crate::mode::ModeSwitch;
+use crate::policy::Policy;
 use crate::store::DedupStore;
+use crate::store::local::User;
 use crate::store::queue::{Holding, QueueName, QueueStore};
 use crate::worker::{HealthCell, HealthGauges};
 pub use destination::{Blame, DeliveryPolicy, Destination, Outgoing, Undelivered};
@@ -176,6 +179,21 @@ struct Target {
 type Held = Option<(Duration, Holding)>;
 
 impl Shared {
+    /// A store whose server expires the records uses its upkeep to check that server, which a relay depends on too. The
+    /// upkeep runs for as long as the returned user lives.
+    fn watch_server(&self) -> Option<Arc<User>> {
+        (!self.store.capabilities().counts_keys).then(|| {
+            let user = User::new(
+                Arc::clone(&self.store),
+                &Policy::default(),
+                Arc::clone(&self.clock),
+                ModeSwitch::default(),
+            );
+            user.keep_tidy();
+            user
+        })
+    }
+
     fn queue(&self) -> Result<&dyn QueueStore, StoreError> {
         self.store.queue().ok_or_else(crate::store::no_queue)
     }
@@ -224,6 +242,7 @@ impl Relay {
     /// Nothing is lost when it is dropped. Other relays wait for its leases to end, and deliver again what was under way.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Vec<Summary>, RelayError> {
         let (holder, mut routes, mut held) = (Token::random(), JoinSet::new(), Vec::new());
+        let _upkeep = self.shared.watch_server();
         for target in &self.targets {
             let (sender, receiver) = watch::channel(None);
             routes.spawn(route::run(

@@ -109,7 +109,10 @@ impl Statements {
             purge: call("purge", 1),
             stats: names.write_into(
                 "SELECT m.last_value + (SELECT coalesce(sum(c.keys), 0)::bigint FROM @@counts c WHERE c.scope = ''), \
-                 pg_total_relation_size('@@records') FROM @@made m",
+                 pg_total_relation_size('@@records'), \
+                 (SELECT coalesce(max(s.keys), 0)::bigint FROM \
+                   (SELECT sum(c.keys) AS keys FROM @@counts c WHERE c.scope <> '' GROUP BY c.scope) s) \
+                 FROM @@made m",
             ),
         }
     }
@@ -277,6 +280,10 @@ impl DedupStore for PostgresStore {
         let mut stats = Stats::default();
         stats.keys = u64::try_from(number(0)?).unwrap_or(0);
         stats.bytes_on_disk = u64::try_from(number(1)?).ok();
+        let (bounds, fullest_scope) = (&self.inner.bounds, u64::try_from(number(2)?).unwrap_or(0));
+        let in_scope =
+            if bounds.of_scopes() { bounds.keys_per_scope.saturating_sub(fullest_scope) } else { u64::MAX };
+        stats.keys_left = Some(bounds.keys.saturating_sub(stats.keys).min(in_scope));
         Ok(stats)
     }
 }

@@ -199,13 +199,25 @@ impl<W: Works> Running<W> {
     /// # Errors
     /// As for `until`.
     pub async fn until_trouble(&self, text: &str) -> Result<String> {
+        self.until_issue(text, false).await
+    }
+
+    /// Waits until it is ready but degraded, for a reason that contains `text`, and returns that reason.
+    ///
+    /// # Errors
+    /// As for `until`.
+    pub async fn until_degraded(&self, text: &str) -> Result<String> {
+        self.until_issue(text, true).await
+    }
+
+    async fn until_issue(&self, text: &str, is_ready: bool) -> Result<String> {
         let mut found = None;
-        let trouble = self.until("the trouble", || {
+        let issue = self.until("the health issue", || {
             let health = self.worker.health().read();
             found = health.reasons.into_iter().find(|reason| reason.contains(text));
-            Ok(!health.ready && found.is_some())
+            Ok(health.ready == is_ready && found.is_some())
         });
-        trouble.await.with_context(|| format!("no word of {text:?}"))?;
+        issue.await.with_context(|| format!("no word of {text:?}"))?;
         found.context("no reason")
     }
 

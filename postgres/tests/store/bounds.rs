@@ -229,3 +229,17 @@ async fn who_is_refused_for_want_of_room_looks_for_what_has_expired() {
         assert_eq!(there, i64::try_from(LIVE + 2).unwrap());
     }
 }
+
+#[tokio::test]
+async fn stats_report_the_capacity_left_in_the_store_or_its_fullest_scope() {
+    let Some(schema) = Schema::make().await else { return };
+    let per_scope = schema.config().max_keys(1000).max_keys_per_scope(100).build().unwrap();
+    migrate(&per_scope).await.unwrap();
+    let per_scope = PostgresStore::connect(per_scope).await.unwrap();
+    let overall = PostgresStore::connect(schema.config().max_keys(1000).build().unwrap()).await.unwrap();
+    for id in ["a", "b", "c"] {
+        assert!(matches!(per_scope.claim(request(id)).await.unwrap(), ClaimAnswer::Acquired(_)));
+    }
+    assert_eq!(per_scope.stats().await.unwrap().keys_left, Some(97));
+    assert_eq!(overall.stats().await.unwrap().keys_left, Some(997));
+}

@@ -4,11 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use einmal::StoreErrorKind::{Poisoned, Unavailable};
+use einmal::relay::{Destination, Outgoing, Relay, Undelivered};
 use einmal::store::queue::QueueStore;
 use einmal::worker::Health;
 use einmal::{DedupStore, DedupStoreExt};
 use einmal_redis::{RedisConfig, RedisStore};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
+use tokio_util::sync::CancellationToken;
 
 use crate::common::{Node, key, request};
 use crate::log;
@@ -17,6 +19,7 @@ use crate::tools::{connect, finish, is_done, patiently, refused, to_accept, unti
 on_both!(
     setting_that_is_changed_while_connected_is_refused_until_it_is_fixed,
     weaker_sync_setting_degrades_a_durable_store_until_it_is_fixed,
+    process_with_only_a_relay_checks_the_server_too,
     evictions_between_two_checks_are_logged_counted_and_reported,
     restart_from_an_older_snapshot_is_reported,
     failover_is_reported_only_if_it_lost_an_outcome,
@@ -87,6 +90,29 @@ async fn setting_that_is_changed_while_connected_is_refused_until_it_is_fixed(pr
         assert_healthy(&check(&store).await);
         assert!(is_done(&store, "a").await);
     }
+}
+
+struct Discard;
+
+#[async_trait::async_trait]
+impl Destination for Discard {
+    async fn deliver(&self, _: &Outgoing) -> Result<(), Undelivered> {
+        Ok(())
+    }
+}
+
+async fn process_with_only_a_relay_checks_the_server_too(program: &Path) {
+    let node = Node::start(program, &[]);
+    let relay = Relay::builder(node.store().await).destination("out", Discard).build().unwrap();
+    let shutdown = CancellationToken::new();
+    let change_setting = async {
+        node.ask::<()>("CONFIG SET appendfsync everysec").await;
+        until(async || relay.health().has_issue("redis_durability")).await;
+        node.ask::<()>("CONFIG SET appendfsync always").await;
+        until(async || relay.health().read().reasons.is_empty()).await;
+        shutdown.cancel();
+    };
+    tokio::join!(relay.run(shutdown.clone()), change_setting).0.unwrap();
 }
 
 async fn weaker_sync_setting_degrades_a_durable_store_until_it_is_fixed(program: &Path) {

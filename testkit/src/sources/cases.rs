@@ -38,7 +38,8 @@ pub async fn a_lane_runs_in_the_order_of_its_source<B: Broker>(case: &str) {
     assert_eq!(test.runs(), wanted);
 }
 
-/// Its handler is done, and the next worker gets the message all the same.
+/// Its handler is done, and the next worker gets the message all the same. That worker is in the same process, which still
+/// has the outcome, so the handler does not run again.
 pub async fn scenario_10_nothing_is_settled_while_outcomes_cant_be_stored<B: Broker>(case: &str) {
     for lanes in BOTH {
         let Some(mut test) = Fixture::<B>::new(case, lanes, ["a"]).await else { return };
@@ -46,7 +47,7 @@ pub async fn scenario_10_nothing_is_settled_while_outcomes_cant_be_stored<B: Bro
         test.store.faults().settles_down(true);
         test.work(1, async |_| until("the run", || test.runs().len() == 1).await).await;
         test.store.faults().settles_down(false);
-        assert_eq!(test.work_off(1).await.ran_ok, 1);
+        assert_eq!((test.work_off(1).await.duplicate, test.runs().len()), (1, 1));
     }
 }
 

@@ -231,7 +231,7 @@ async fn a_letter_that_is_too_large_is_said_until_its_topic_takes_it() {
     // The second because the test's broker begins a new segment after each mebibyte.
     for setting in ["max.message.bytes", "segment.bytes"] {
         let ask = format!("for the topic {letters}: raise that topic's {setting}, to ");
-        let said = running.until_trouble(&ask).await.unwrap();
+        let said = running.until_degraded(&ask).await.unwrap();
         println!("{said}");
         assert_eq!(topic.committed().unwrap(), [0], "owed");
         // What it asks for is enough.
@@ -241,7 +241,7 @@ async fn a_letter_that_is_too_large_is_said_until_its_topic_takes_it() {
         altered.into_iter().for_each(|altered| assert!(altered.is_ok(), "{altered:?}"));
     }
     running.until_committed(&topic, &[1]).await.unwrap();
-    running.until("good health", || Ok(running.worker().health().read().ready)).await.unwrap();
+    running.until("good health", || Ok(running.worker().health().read().reasons.is_empty())).await.unwrap();
     running.stop().await.unwrap();
     let arrived = topic.read(&letters).unwrap();
     assert!(arrived.len() == 1 && arrived[0].payload() == Some(&payload[..]), "byte for byte");
