@@ -3,6 +3,28 @@
 groups:
   - name: einmal
     rules:
+      - alert: EinmalNotReady
+        expr: einmal_health_issue{severity=~"not_ready|fatal"} == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.component }} on {{ $labels.instance }} can't work ({{ $labels.issue }}). The reasons in its health name the cause."
+
+      - alert: EinmalDegraded
+        expr: einmal_health_issue{severity="degraded"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.component }} on {{ $labels.instance }} is degraded ({{ $labels.issue }}). The reasons in its health name the cause."
+
+      - alert: EinmalRedisLostData
+        expr: >-
+          increase(einmal_redis_data_losses_total[15m]) > 0
+          or (einmal_redis_data_losses_total unless last_over_time(einmal_redis_data_losses_total[1d] offset 15m))
+        labels: {severity: critical}
+        annotations:
+          summary: "Redis has lost outcomes of {{ $labels.prefix }}, so their duplicates run again. Check its persistence and failover settings."
+
       - alert: EinmalStandsStill
         expr: >-
           einmal_in_flight > 0 unless on (instance, scope)

@@ -78,7 +78,8 @@ fn every_page_is_in_the_readme_and_compiled() {
 #[test]
 fn every_metric_is_described() {
     let page = read(&root().join("docs/running.md"));
-    let names = ["core", "kafka", "amqp", "http"].map(|name| read(&root().join(name).join("src/names.rs")));
+    let names =
+        ["core", "kafka", "amqp", "http", "redis"].map(|name| read(&root().join(name).join("src/names.rs")));
     let metrics: Vec<&str> =
         names.iter().flat_map(|names| names.split('"')).filter(|name| name.starts_with("einmal_")).collect();
     assert!(metrics.len() > 30, "{metrics:?}");

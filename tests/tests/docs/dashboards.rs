@@ -12,7 +12,8 @@ use super::{read, root};
 type Exported = BTreeMap<String, BTreeSet<String>>;
 
 /// Where the values of a label are written: metric, label, file, and the texts between which they stand.
-const VALUES: [[&str; 5]; 2] = [
+const VALUES: [[&str; 5]; 3] = [
+    ["einmal_health_issue", "severity", "core/src/worker/health.rs", "const fn label", "\n    }"],
     ["einmal_answered_total", "answer", "core/src/worker/summary.rs", "const ALL", "];"],
     ["einmal_amqp_acks_total", "result", "amqp/src/client/channel.rs", "names::ACKS", "\n    }"],
 ];
@@ -70,7 +71,7 @@ fn labels(source: &str, constant: &str) -> Vec<String> {
 
 fn exported() -> Exported {
     let mut exported = Exported::new();
-    for folder in ["core", "kafka", "amqp", "http"].map(|name| root().join(name).join("src")) {
+    for folder in ["core", "kafka", "amqp", "http", "redis"].map(|name| root().join(name).join("src")) {
         let (names, sources) = (read(&folder.join("names.rs")), sources(&folder));
         for item in names.split_inclusive("\";") {
             let Some((docs, definition)) = item.split_once("pub const ") else { continue };
