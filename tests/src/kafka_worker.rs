@@ -35,21 +35,6 @@ impl Running {
         Self::counting(KafkaWorker::builder(topic.config(topic.member()).build()?))
     }
 
-    /// Waits until the worker is ready but degraded, for a reason that contains `text`, and returns that reason.
-    ///
-    /// # Errors
-    /// As for `until`.
-    pub async fn until_degraded(&self, text: &str) -> Result<String> {
-        let mut found = None;
-        let degraded = self.until("a degraded state", || {
-            let health = self.worker().health().read();
-            found = health.reasons.into_iter().find(|reason| reason.contains(text));
-            Ok(health.ready && found.is_some())
-        });
-        degraded.await.with_context(|| format!("no reason contains {text:?}"))?;
-        found.context("no reason")
-    }
-
     /// Waits until the worker has no health issue.
     ///
     /// # Errors

@@ -1,5 +1,6 @@
 //! Handlers of all kinds, as the flow runs them.
 
+use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use super::effect::{Commit, Pending};
 use super::{Answers, Context, Effect, Failure, Handler, MaxRun, TxHandler};
 use crate::claim::Claim;
 use crate::clock::Clock;
+use crate::error::{ErrorChain, StoreError, StoreErrorKind};
 use crate::policy::Policy;
 use crate::store::transactional::TransactionalStore;
 
@@ -109,11 +111,24 @@ impl<S: TransactionalStore, H> InTx<S, H> {
 
     /// With the store's own error in the place of its client's.
     pub(super) fn failure(&self, claim: &Claim, failure: Failure) -> Failure {
-        match failure.source.as_deref().and_then(|error| self.store.handler_error(claim, error)) {
+        let of_store = |error: &(dyn Error + Send + Sync + 'static)| {
+            self.store.handler_error(claim, error).or_else(|| wrapped_outage(error))
+        };
+        match failure.source.as_deref().and_then(of_store) {
             Some(error) => failure.because(error),
             None => failure,
         }
     }
+}
+
+/// Finds a store outage among the causes of `error`, as when a handler has added context to its transaction's error.
+fn wrapped_outage(error: &(dyn Error + 'static)) -> Option<StoreError> {
+    const MAX_DEPTH: usize = 32;
+    let mut causes = std::iter::successors(error.source(), |&error| error.source()).take(MAX_DEPTH);
+    let cause = causes.find_map(|cause| cause.downcast_ref::<StoreError>())?;
+    let chain = || ErrorChain::new(error).to_string();
+    (cause.kind() == StoreErrorKind::Unavailable && !error.is::<StoreError>())
+        .then(|| StoreError::new(cause.kind(), chain()).without_advice())
 }
 
 #[async_trait]

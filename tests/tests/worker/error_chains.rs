@@ -3,16 +3,18 @@
 use std::error::Error;
 use std::{fmt, io};
 
+use crate::common::inbox::Inbox;
 use crate::common::seen::Traced;
 use crate::common::*;
 use einmal::relay::Undelivered;
 use einmal::store::queue::{QueueName, Which};
 use einmal::worker::{Lanes, Worker};
 use einmal::{
-    Answers, BatchHandler, Context, DeadLetterError, DedupStore, ErrorChain, Failure, Idempotent,
-    MAX_REASON_LEN, MemoryStore, NotNow, Password,
+    Answers, BatchHandler, Context, DeadLetterError, DedupStore, Disposition, ErrorChain, Failure,
+    Idempotent, MAX_REASON_LEN, MemoryStore, NotNow, Password, StoreError, StoreErrorKind, Unsettled,
 };
 use einmal_testkit::{Fate, ManualClock};
+use tokio_util::sync::CancellationToken;
 
 const CHAIN: &str = "charging the card: connection refused";
 
@@ -129,4 +131,24 @@ async fn errors_of_look_ups_destinations_publishers_and_passwords_show_their_cau
 fn cause_that_is_only_part_of_a_word_in_its_context_is_recorded() {
     let error = Wrapping("order 14045", io::Error::other("404"));
     assert_eq!(ErrorChain::new(&error).to_string(), "order 14045: 404");
+}
+
+#[tokio::test]
+async fn store_outage_wrapped_in_context_does_not_count_as_an_attempt() {
+    struct Wraps;
+
+    #[async_trait::async_trait]
+    impl einmal::TxHandler<Inbox> for Wraps {
+        async fn handle(&self, _: Context, _: &mut Vec<String>) -> Result<einmal::Reply, Failure> {
+            let outage = StoreError::new(StoreErrorKind::Unavailable, "the connection was lost");
+            Err(Failure::retry(anyhow::Error::new(outage).context("booking the payment")))
+        }
+    }
+
+    let clock = ManualClock::new();
+    let idempotent =
+        Idempotent::in_tx(Inbox::new(&clock), Wraps, settings(&clock, &Letters::default())).unwrap();
+    let result = idempotent.process(&delivery(0, "a"), &CancellationToken::new()).await;
+    let Disposition::Unsettled(Unsettled::Store(error)) = result else { panic!("{result:?}") };
+    assert!(error.to_string().starts_with("booking the payment: the connection was lost"), "{error}");
 }
