@@ -70,7 +70,6 @@ pub(crate) struct Flow {
     pub(crate) recover: Option<Recover>,
     pub(crate) client: Client,
     pub(crate) leases: Arc<Leases>,
-    pub(crate) backlog: background::Backlog,
     pub(crate) observer: Observer,
     pub(crate) dead_letters: Publisher,
     pub(crate) outbox: Option<Arc<Open>>,

@@ -6,7 +6,6 @@ use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
 use crate::flow::activity::Activity;
-use crate::flow::background::Backlog;
 use crate::flow::{Client, Flow, Leases, Observer, Originals, Publisher, Spans};
 use crate::handler::{Context, Failure, OnLate, OnUnknown, Recover, Recovered};
 use crate::message::delivery::Delivery;
@@ -259,7 +258,6 @@ impl Settings {
             recover: self.recover,
             leases: Leases::new(client.clone(), recovers),
             client,
-            backlog: Backlog::default(),
             observer: Observer::new(&scope_label),
             dead_letters: Publisher::new(self.dead_letters, self.keeps_letters, self.originals),
             outbox,

@@ -276,7 +276,7 @@ impl Worker {
         if timeout(&*shared.flow.clock, GIVE_BACK, tasks.shutdown()).await.is_none() {
             tracing::error!("a handler blocks its thread and can't be stopped");
         }
-        if let outcomes @ 1.. = shared.flow.backlog.len() {
+        if let outcomes @ 1.. = shared.flow.client.store.writes().backlog_len() {
             tracing::warn!(
                 outcomes,
                 "the store has not accepted the outcomes of some finished handlers; they are retried in the background, \
@@ -305,7 +305,7 @@ impl Worker {
             if panicked.is_none() {
                 // The process may exit next. Outcomes in the background get the drain budget too.
                 shared.closing.raise();
-                shared.flow.backlog.drained().await;
+                shared.flow.client.store.writes().backlog_drained().await;
             }
             panicked
         };

@@ -7,7 +7,6 @@ use std::time::Duration;
 use slab::Slab;
 
 use crate::clock::Clock;
-use crate::error::StoreError;
 
 /// The time without progress after which a component reports a stall. With the polling interval, that is within a minute.
 pub(crate) const STALL_AFTER: Duration = Duration::from_secs(55);
@@ -48,19 +47,11 @@ pub(crate) struct Activity {
     ended: AtomicU64,
     /// Each with the time at which it started.
     waits: Mutex<Slab<(Duration, Wait)>>,
-    /// The last error of each write that is being retried.
-    failing_writes: Mutex<Slab<StoreError>>,
 }
 
 impl Activity {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
-        Self {
-            clock,
-            started: AtomicU64::new(0),
-            ended: AtomicU64::new(0),
-            waits: Mutex::default(),
-            failing_writes: Mutex::default(),
-        }
+        Self { clock, started: AtomicU64::new(0), ended: AtomicU64::new(0), waits: Mutex::default() }
     }
 
     /// Marks a running handler or a scheduled wait. Both count as progress while the guard lives.
@@ -72,7 +63,7 @@ impl Activity {
     /// Marks an operation that is reported as stalled if the guard lives for too long.
     pub(crate) fn waiting(&self, wait: Wait) -> Waiting<'_> {
         let now = self.clock.monotonic();
-        Waiting(self, lock(&self.waits).insert((now, wait)))
+        Waiting(self, self.waits().insert((now, wait)))
     }
 
     /// A number that changes with every progress; `None` while something is progressing right now.
@@ -83,22 +74,12 @@ impl Activity {
 
     /// The oldest operation that is still waiting, and when it started.
     pub(crate) fn oldest_wait(&self) -> Option<(Duration, Wait)> {
-        lock(&self.waits).iter().map(|(_, wait)| *wait).min()
+        self.waits().iter().map(|(_, wait)| *wait).min()
     }
 
-    /// Marks a write that is being retried after `error`.
-    pub(super) fn write_fails(&self, error: StoreError) -> FailingWrite<'_> {
-        FailingWrite(self, lock(&self.failing_writes).insert(error))
+    fn waits(&self) -> MutexGuard<'_, Slab<(Duration, Wait)>> {
+        self.waits.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    /// The error of a write that is being retried.
-    pub(crate) fn write_error(&self) -> Option<StoreError> {
-        lock(&self.failing_writes).iter().next().map(|(_, error)| error.clone())
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(crate) struct Progressing<'a>(&'a Activity);
@@ -113,14 +94,6 @@ pub(crate) struct Waiting<'a>(&'a Activity, usize);
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        lock(&self.0.waits).try_remove(self.1);
-    }
-}
-
-pub(super) struct FailingWrite<'a>(&'a Activity, usize);
-
-impl Drop for FailingWrite<'_> {
-    fn drop(&mut self) {
-        lock(&self.0.failing_writes).try_remove(self.1);
+        self.0.waits().try_remove(self.1);
     }
 }

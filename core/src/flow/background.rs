@@ -5,55 +5,12 @@
 
 use std::sync::Arc;
 
-use tokio::sync::watch;
-
 use super::disposition::Unsettled;
 use super::writer::{Entry, Until, Writer};
 use super::{Completion, Flow, Lease, Order};
 use crate::claim::Verb;
-use crate::error::{StoreError, StoreErrorKind};
+use crate::store::local::writes::InBacklog;
 use crate::store::queue::Attached;
-
-/// At this size of the backlog, no new key is claimed.
-const MAX_BYTES: usize = 64 * 1024 * 1024;
-/// The approximate memory that an outcome takes in addition to its result and its outbox messages.
-const OVERHEAD_BYTES: usize = 4096;
-
-/// The outcomes of one flow that are being stored in the background.
-#[derive(Debug, Default)]
-pub(crate) struct Backlog(watch::Sender<Totals>);
-
-#[derive(Debug, Default)]
-struct Totals {
-    outcomes: usize,
-    bytes: usize,
-}
-
-impl Backlog {
-    pub(crate) fn len(&self) -> usize {
-        self.0.borrow().outcomes
-    }
-
-    pub(crate) async fn drained(&self) {
-        // This fails only without a sender, and `self` holds the sender.
-        drop(self.0.subscribe().wait_for(|totals| totals.outcomes == 0).await);
-    }
-
-    /// A finished outcome is never dropped, so the limit is applied before new work starts.
-    pub(super) fn check_capacity(&self) -> Result<(), StoreError> {
-        let totals = self.0.borrow();
-        if totals.bytes < MAX_BYTES {
-            return Ok(());
-        }
-        let message = format!(
-            "{} finished outcomes are waiting for the store, which is the limit of {} MiB; no new work starts until the store \
-             accepts them",
-            totals.outcomes,
-            MAX_BYTES >> 20
-        );
-        Err(StoreError::new(StoreErrorKind::Full, message).without_advice())
-    }
-}
 
 /// What a finished handler has left to be stored.
 pub(crate) enum Finished {
@@ -65,28 +22,7 @@ pub(crate) enum Finished {
 /// An outcome that counts towards the backlog for as long as it lives.
 struct Counted {
     finished: Finished,
-    share: Share,
-}
-
-struct Share(Arc<Flow>, usize);
-
-impl Share {
-    fn new(flow: &Arc<Flow>, bytes: usize) -> Self {
-        flow.backlog.0.send_modify(|totals| {
-            totals.outcomes += 1;
-            totals.bytes += bytes;
-        });
-        Self(Arc::clone(flow), bytes)
-    }
-}
-
-impl Drop for Share {
-    fn drop(&mut self) {
-        self.0.backlog.0.send_modify(|totals| {
-            totals.outcomes -= 1;
-            totals.bytes -= self.1;
-        });
-    }
+    share: InBacklog,
 }
 
 impl Entry for Counted {
@@ -125,7 +61,7 @@ pub(crate) fn store(flow: &Arc<Flow>, order: Order, outcomes: impl IntoIterator<
         };
         // A message that ran in isolation must not block every handler in the process for a whole outage.
         lease.permit = None;
-        Counted { finished, share: Share::new(flow, bytes + OVERHEAD_BYTES) }
+        Counted { finished, share: flow.client.store.writes().add_to_backlog(bytes) }
     };
     let outcomes: Vec<_> = outcomes.into_iter().map(count).collect();
     // There is no runtime if the caller's future is dropped outside of one.

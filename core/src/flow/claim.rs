@@ -111,7 +111,7 @@ async fn ask(
         return subjects.iter().map(|_| Err(Unclaimed::Error(error.clone()))).collect();
     }
     if mode == Mode::Enforce
-        && let Err(error) = flow.backlog.check_capacity()
+        && let Err(error) = flow.client.store.writes().check_capacity()
     {
         return subjects.iter().map(|_| Err(Unclaimed::Error(error.clone()))).collect();
     }

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
-use super::activity::FailingWrite;
 use super::client::Answers;
 use super::disposition::Unsettled;
 use super::{Flow, Lease, Order, observe};
@@ -18,6 +17,7 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
 use crate::stop::Stop;
+use crate::store::local::writes::Retrying;
 use crate::store::queue::{self, Attached};
 
 const RETRY_FIRST: Duration = Duration::from_millis(20);
@@ -97,7 +97,7 @@ pub(crate) struct Writer<'a, E> {
     /// In one call. Fewer after one that took too long, which may be because it was large.
     most: usize,
     back_off: Duration,
-    failing: Option<FailingWrite<'a>>,
+    failing: Option<Retrying<'a>>,
 }
 
 impl<'a, E: Entry> Writer<'a, E> {
@@ -201,7 +201,7 @@ impl<'a, E: Entry> Writer<'a, E> {
         let grown =
             if entries.len() < before { RETRY_FIRST } else { (*back_off * 2).clamp(RETRY_FIRST, RETRY_MOST) };
         *back_off = if held_up.is_some() { grown } else { Duration::ZERO };
-        *failing = held_up.clone().map(|error| flow.client.activity.write_fails(error));
+        *failing = held_up.clone().map(|error| flow.client.store.writes().retrying(error));
         held_up
     }
 }

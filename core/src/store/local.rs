@@ -1,13 +1,14 @@
 //! What the users of a store in one process have in common, through however many of its handles.
 //!
 //! `held` knows who holds which key here, `upkeep` takes away what has expired, `forecast` warns before the store is
-//! full, and a `user` is the store as one
+//! full, `writes` tracks outcomes that are not stored yet, and a `user` is the store as one
 //! handler, worker or layer calls it.
 
 mod forecast;
 mod held;
 mod upkeep;
 mod user;
+pub(crate) mod writes;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -34,6 +35,7 @@ pub struct LocalState(Arc<State>);
 struct State {
     keys: Keys,
     upkeep: Upkeep,
+    writes: Arc<writes::PendingWrites>,
     health: HealthCell,
     origins: Registry,
     arrivals: Mutex<HashMap<QueueName, Arc<Notify>>>,

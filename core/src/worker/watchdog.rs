@@ -81,8 +81,8 @@ impl<'a> Watchdog<'a> {
 
     fn failing_writes(&self) -> Option<String> {
         let Shared { flow, health, .. } = self.shared;
-        let error = flow.client.activity.write_error()?;
-        match flow.backlog.len() {
+        let error = flow.client.store.writes().error()?;
+        match flow.client.store.writes().backlog_len() {
             // An issue that fails readiness already names the cause.
             0 if !health.troubles().is_empty() => None,
             0 => Some(format!("a write to the store fails and is being retried: {error}")),

@@ -107,7 +107,10 @@ async fn worker_that_stops_during_an_outage_leaves_its_outcomes_to_the_process()
         } else {
             first.kill().await;
         }
-        fixture.redeliver(&mut fixture.worker(lanes, has_batches), &IDS).await;
+        let mut second = fixture.worker(lanes, has_batches);
+        pass(&fixture.clock, 2 * SECOND).await;
+        assert!(second.worker.health().read().reasons.concat().contains("not stored yet (4)"));
+        fixture.redeliver(&mut second, &IDS).await;
     }
 }
 

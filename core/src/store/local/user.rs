@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::LocalState;
 use super::held::Taken;
+use super::writes::PendingWrites;
 use crate::claim::{ClaimAnswer, ClaimRequest};
 use crate::clock::Clock;
 use crate::error::{StoreError, StoreErrorKind};
@@ -56,6 +57,10 @@ impl User {
     /// The store itself.
     pub(crate) fn inner(&self) -> Arc<dyn DedupStore> {
         Arc::clone(&self.store)
+    }
+
+    pub(crate) fn writes(&self) -> &Arc<PendingWrites> {
+        &self.local.0.writes
     }
 
     pub(crate) fn health(&self) -> &HealthCell {
