@@ -44,6 +44,9 @@ pub(crate) trait Item: Sized + Send + Sync + 'static {
         items: &[&Self],
     ) -> impl Future<Output = Result<Vec<Result<Self::Answer, StoreError>>, Trouble>> + Send;
 
+    /// Called with the results of a call that has succeeded.
+    fn sent(_store: &Inner, _items: &[&Self], _results: &[Result<Self::Answer, StoreError>]) {}
+
     /// The answer to an item that others were in the way of, also alone.
     fn contended(&self, error: StoreError) -> Result<Self::Answer, StoreError>;
 }
@@ -63,6 +66,7 @@ pub(crate) async fn run<T: Item>(store: &Inner, items: Vec<T>) -> Vec<Result<T::
             call.iter().filter_map(|place| Some((*place, items.get(*place)?))).unzip();
         match T::send(store, &open).await {
             Ok(given) => {
+                T::sent(store, &open, &given);
                 for ((place, item), given) in places.into_iter().zip(open).zip(given) {
                     answer(place, item, given);
                 }

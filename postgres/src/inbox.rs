@@ -170,6 +170,7 @@ impl<P: TxPool> Inbox<P> {
         };
         if let (Ok(true), Some(key)) = (&committed, key) {
             self.store.inner.doubts.remove(key);
+            self.store.inner.committed(requests);
         }
         committed.or_else(|error| match explain::<P>(&error) {
             ClientError::Server { state, .. } if is_contended(&state) => Ok(false),

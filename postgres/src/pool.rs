@@ -315,9 +315,10 @@ const NOT_IN_TIME: &str = "PostgreSQL did not take a connection in time";
 fn lacking(error: PoolError<Trouble>, setting: &str) -> Trouble {
     match error {
         PoolError::Backend(trouble) => trouble,
-        PoolError::Timeout(TimeoutType::Wait) => {
-            Trouble::unavailable(format!("none of the connections became free in time: see {setting}"))
-        }
+        PoolError::Timeout(TimeoutType::Wait) => Trouble::unavailable(format!(
+            "none of the connections became free in time: either their statements are slow or wait for a lock, as \
+                 during a migration (see pg_stat_activity), or {setting} is too low"
+        )),
         PoolError::Timeout(_) => Trouble::unavailable(NOT_IN_TIME),
         other => Trouble::unavailable(format!("no connection: {other:?}")),
     }

@@ -49,9 +49,23 @@ impl Item for SettleRequest {
         Ok(answers(items, &rows))
     }
 
+    fn sent(store: &Inner, items: &[&Self], results: &[Result<SettleAnswer, StoreError>]) {
+        store.committed(applied(items.iter().copied(), results));
+    }
+
     fn contended(&self, error: StoreError) -> Result<SettleAnswer, StoreError> {
         Err(error)
     }
+}
+
+/// The requests that the server has applied.
+pub(crate) fn applied<'a>(
+    requests: impl Iterator<Item = &'a SettleRequest>,
+    results: &[Result<SettleAnswer, StoreError>],
+) -> impl Iterator<Item = &'a SettleRequest> {
+    requests
+        .zip(results)
+        .filter_map(|(request, result)| matches!(result, Ok(SettleAnswer::Applied(_))).then_some(request))
 }
 
 /// Of the rows of the function `settle`.

@@ -20,6 +20,7 @@ use crate::config::{Bounds, Names, PostgresConfig};
 use crate::doubt::Doubts;
 use crate::durability::keep_level;
 use crate::gather::Gather;
+use crate::monitor::Monitor;
 use crate::pool::{Connections, Param};
 use crate::queue::settle::Sending;
 use crate::queue::{self, PoolCheck};
@@ -53,6 +54,7 @@ pub(crate) struct Inner {
     pub(crate) lists: list::Statements,
     pub(crate) room: Room,
     pub(crate) doubts: Doubts,
+    pub(crate) monitor: Monitor,
     local: LocalState,
 }
 
@@ -60,6 +62,11 @@ impl Inner {
     /// Whether what is set in a session stays there.
     pub(crate) const fn keeps_sessions(&self) -> bool {
         self.alone.is_some()
+    }
+
+    /// Call this with requests whose commit the server has confirmed, so that their loss can be detected.
+    pub(crate) fn committed<'a>(&self, requests: impl IntoIterator<Item = &'a SettleRequest>) {
+        self.monitor.losses.remember(&self.connections, requests);
     }
 }
 
@@ -142,9 +149,11 @@ impl PostgresStore {
             .watch_sequences(&config, local.health().clone())
             .await
             .map_err(|trouble| trouble.error)?;
+        let monitor = Monitor::new(&config.names, local.health());
         // Operators' tools run no handlers.
         if !config.allow_read_only {
             begin::warn_of_lower_isolation(&connections).await;
+            monitor.check(&connections).await?;
         }
         let alone = !config.pooler && connections.are_as_set().await.map_err(|trouble| trouble.error)?;
         // Neither claims nor settles can take all connections from each other, if there are two.
@@ -163,6 +172,7 @@ impl PostgresStore {
             lists: list::Statements::new(&config.names),
             room: Room::new(&config.names),
             doubts: Doubts::default(),
+            monitor,
             local,
         };
         Ok(Self { inner: Arc::new(inner), pool_check: None })
@@ -268,10 +278,14 @@ impl DedupStore for PostgresStore {
     }
 
     async fn purge_expired(&self, limit: usize) -> Result<Purged, StoreError> {
+        // This comes first, because the purge blocks while a synchronous standby is missing.
+        self.inner.monitor.check(&self.inner.connections).await?;
         let limit = i32::try_from(limit).unwrap_or(i32::MAX);
         let row = self.row(&self.inner.sql.purge, &[(&limit, Type::INT4)]).await?;
         let removed: i64 = row.try_get(0).map_err(|_| odd())?;
-        Ok(Purged { removed: u64::try_from(removed).unwrap_or(0), more: row.try_get(1).map_err(|_| odd())? })
+        let more = row.try_get(1).map_err(|_| odd())?;
+        self.inner.monitor.purged(more);
+        Ok(Purged { removed: u64::try_from(removed).unwrap_or(0), more })
     }
 
     async fn stats(&self) -> Result<Stats, StoreError> {

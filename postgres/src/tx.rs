@@ -286,7 +286,7 @@ impl TransactionalStore for PostgresStore {
             Err(Trouble { said: Some(said), .. }) if said.code() == Some(&NOT_HELD) => {
                 commit::confirm_refusal(self, &requests).await.map(|()| false)
             }
-            committed => tx.end(committed.flatten(), ahead),
+            committed => tx.end(committed.flatten().inspect(|()| store.committed(&requests)), ahead),
         }
     }
 

@@ -14,7 +14,7 @@ use crate::batch::Item;
 use crate::config::Names;
 use crate::durability::keep_level;
 use crate::error::Trouble;
-use crate::settle::{Arguments, answers};
+use crate::settle::{Arguments, answers, applied};
 use crate::store::Inner;
 
 /// The subquery is run once, when all requests are decided.
@@ -97,6 +97,10 @@ impl Item for Sending {
         let params: Vec<_> = arguments.params().into_iter().chain(attach.params()).collect();
         let rows = store.connections.query(&sql.many, &params).await.map_err(explained)?;
         Ok(answers(&requests, &rows))
+    }
+
+    fn sent(store: &Inner, items: &[&Self], results: &[Result<SettleAnswer, StoreError>]) {
+        store.committed(applied(items.iter().map(|item| &item.request), results));
     }
 
     fn contended(&self, error: StoreError) -> Result<SettleAnswer, StoreError> {

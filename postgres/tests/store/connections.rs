@@ -77,6 +77,7 @@ async fn handlers_that_hold_every_connection_starve_no_renewal() {
     };
     let error = tokio::join!(store.begin(&held), meanwhile).0.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains("tx_connections"), "{error}");
+    assert!(error.to_string().contains("wait for a lock"), "{error}");
     drop(open);
     store.begin(&held).await.unwrap();
 }

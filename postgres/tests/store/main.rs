@@ -27,6 +27,7 @@ mod jobs;
 mod kill;
 mod language;
 mod lists;
+mod monitor;
 mod pooler;
 mod purge;
 mod queue;

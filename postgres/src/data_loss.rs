@@ -1,0 +1,146 @@
+//! Detects that confirmed outcomes are gone: after a restore from a backup, a failover to a standby that was behind, or a
+//! `TRUNCATE`.
+//!
+//! A server persists and replicates its commits in order, so if it has lost any outcome of this process, it has lost the
+//! last one before the incident. A few outcomes are remembered and read again during upkeep. Nothing extra is written.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use einmal::DedupKey;
+use einmal::claim::{Claim, SettleRequest, Verb};
+use einmal::worker::HealthCell;
+use tokio::time::Instant;
+use tokio_postgres::types::Type;
+
+use crate::config::Names;
+use crate::error::Trouble;
+use crate::pool::{Connections, Param};
+use crate::record::{micros, number};
+
+const HEALTH_ISSUE: &str = "postgres_data_loss";
+
+/// A loss is an event and not a state. It stays in the health long enough for an alert to fire.
+const SHOWN_FOR: Duration = Duration::from_secs(15 * 60);
+
+/// Limits the memory of a process that sees many servers and runs no upkeep.
+const MAX_OUTCOMES: usize = 8;
+
+/// Whether an outcome is missing without a regular cause. These causes are regular, whichever process was involved:
+/// - It may have expired.
+/// - It was forgotten, which raises the fencing token in `meta` in the same transaction.
+/// - It was forced, which starts a new generation in the same row. That row keeps its `look_at`, whereas the row of a lost
+///   ID that has run again is due a whole retention after its `first_at`.
+const IS_LOST: &str = "SELECT @@now() < $4 + $5
+    AND NOT EXISTS (SELECT FROM @@meta m WHERE m.fence >= $3)
+    AND NOT EXISTS (SELECT FROM @@records t WHERE t.key = $1 AND CASE
+        WHEN t.generation = $2 THEN t.fence = $3 AND t.state = 4
+        ELSE t.generation > $2 AND t.look_at < t.first_at + $5
+    END)";
+
+/// A completion that a server has confirmed. The times are in microseconds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Outcome {
+    key: DedupKey,
+    generation: i64,
+    fence: i64,
+    first_at: i64,
+    retention: i64,
+    server: Arc<str>,
+}
+
+impl Outcome {
+    fn new(claim: &Claim, server: Arc<str>) -> Self {
+        Self {
+            key: claim.key.clone(),
+            generation: number(claim.generation),
+            fence: number(claim.fence),
+            first_at: micros(Duration::from_micros(claim.first_at.as_micros())),
+            retention: micros(claim.rules.retention),
+            server,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The oldest outcome, which shows a `TRUNCATE`, and then the last outcome of each server since the previous check.
+    outcomes: Vec<Outcome>,
+    lost_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+pub(crate) struct LossDetector {
+    is_lost: String,
+    health: HealthCell,
+    state: Mutex<State>,
+}
+
+impl LossDetector {
+    pub(crate) fn new(names: &Names, health: HealthCell) -> Self {
+        Self { is_lost: names.write_into(IS_LOST), health, state: Mutex::default() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Remembers the last completion among requests that were committed.
+    pub(crate) fn remember<'a>(
+        &self,
+        connections: &Connections,
+        committed: impl IntoIterator<Item = &'a SettleRequest>,
+    ) {
+        let is_completion = |request: &&SettleRequest| matches!(request.verb, Verb::Complete { .. });
+        let Some(request) = committed.into_iter().filter(is_completion).last() else { return };
+        let outcome = Outcome::new(&request.claim, connections.current_server.get());
+        let outcomes = &mut self.state().outcomes;
+        let is_same_server = matches!(outcomes.as_slice(), [_, .., last] if last.server == outcome.server);
+        if is_same_server || outcomes.len() >= MAX_OUTCOMES {
+            outcomes.pop();
+        }
+        outcomes.push(outcome);
+    }
+
+    /// Reads the remembered outcomes again. If this fails or is cancelled, they stay for the next check.
+    pub(crate) async fn check(&self, connections: &Connections) -> Result<(), Trouble> {
+        if self.state().lost_at.take_if(|at| at.elapsed() >= SHOWN_FOR).is_some() {
+            self.health.clear(HEALTH_ISSUE);
+        }
+        let checked = self.state().outcomes.clone();
+        let mut lost = None;
+        for outcome in &checked {
+            if self.is_lost(connections, outcome).await? {
+                lost = Some(&outcome.key);
+                break;
+            }
+        }
+        let mut state = self.state();
+        state.outcomes.retain(|outcome| !checked.contains(outcome));
+        if let Some(key) = lost {
+            let problem = format!(
+                "PostgreSQL has lost confirmed outcomes, such as that of {key}, and their IDs run again if they are \
+                 redelivered. The usual causes are a restore from a backup, a failover to an asynchronous standby, a \
+                 crash with `fsync = off`, and a TRUNCATE or DELETE of Einmal's records"
+            );
+            tracing::error!("{problem}");
+            self.health.degrade(HEALTH_ISSUE, problem);
+            state.lost_at = Some(Instant::now());
+        } else if let Some(last) = checked.last() {
+            state.outcomes.insert(0, last.clone());
+        }
+        Ok(())
+    }
+
+    async fn is_lost(&self, connections: &Connections, outcome: &Outcome) -> Result<bool, Trouble> {
+        let params: [Param<'_>; 5] = [
+            (&outcome.key.encode(), Type::BYTEA),
+            (&outcome.generation, Type::INT8),
+            (&outcome.fence, Type::INT8),
+            (&outcome.first_at, Type::INT8),
+            (&outcome.retention, Type::INT8),
+        ];
+        let rows = connections.query(&self.is_lost, &params).await?;
+        Ok(rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or(false))
+    }
+}

@@ -1,0 +1,104 @@
+//! The periodic check of the server, which runs before a purge.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use einmal::StoreError;
+use einmal::worker::HealthCell;
+use tokio::time::Instant;
+
+use crate::config::Names;
+use crate::data_loss::LossDetector;
+use crate::error::{Cause, Trouble};
+use crate::pool::Connections;
+
+const DURABILITY: &str = "postgres_durability";
+const STANDBY: &str = "postgres_standby";
+
+/// A large purge is many calls in quick succession, and only this often does one of them check the server.
+const INTERVAL_DURING_PURGE: Duration = Duration::from_secs(1);
+
+/// The two settings, and the start of the oldest slow statement whose commit waits for a standby. Every role can see the
+/// wait events of its own sessions.
+const SERVER_STATE: &str =
+    "SELECT current_setting('fsync') = 'off', current_setting('synchronous_standby_names'),
+    CASE WHEN current_setting('synchronous_standby_names') <> '' THEN (
+        SELECT extract(epoch FROM min(query_start))::text FROM pg_stat_activity
+        WHERE datname = current_database() AND wait_event_type = 'IPC' AND wait_event = 'SyncRep'
+            AND query_start < now() - interval '2 seconds'
+    ) END";
+
+#[derive(Debug)]
+pub(crate) struct Monitor {
+    pub(crate) losses: LossDetector,
+    health: HealthCell,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    skip_until: Option<Instant>,
+    /// Identifies the commit that waited for a standby at the previous check.
+    waiting_commit: Option<String>,
+}
+
+impl Monitor {
+    pub(crate) fn new(names: &Names, health: &HealthCell) -> Self {
+        let losses = LossDetector::new(names, health.clone());
+        Self { losses, health: health.clone(), state: Mutex::default() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Updates the store's health issues. It fails only if the server is unavailable.
+    pub(crate) async fn check(&self, connections: &Connections) -> Result<(), StoreError> {
+        if self.state().skip_until.is_some_and(|until| Instant::now() < until) {
+            return Ok(());
+        }
+        self.check_server(connections).await.or_else(ignore_refusal)?;
+        self.losses.check(connections).await.or_else(ignore_refusal)
+    }
+
+    /// Call this after each purge, with whether the next one follows immediately.
+    pub(crate) fn purged(&self, has_more: bool) {
+        let (mut state, now) = (self.state(), Instant::now());
+        let current = state.skip_until.filter(|until| now < *until);
+        state.skip_until = has_more.then(|| current.unwrap_or(now + INTERVAL_DURING_PURGE));
+    }
+
+    async fn check_server(&self, connections: &Connections) -> Result<(), Trouble> {
+        let rows = connections.query(SERVER_STATE, &[]).await?;
+        let Some(row) = rows.first() else { return Ok(()) };
+        let fsync_problem = row.try_get(0).unwrap_or(false).then(|| {
+            "PostgreSQL runs with `fsync = off`, so a power loss or a crash of its machine can lose outcomes, and their IDs \
+             would run again: set `fsync = on` unless this is a test server"
+                .to_owned()
+        });
+        self.health.set_degraded(DURABILITY, fsync_problem);
+
+        // Any slow statement can be seen once in its short wait for a healthy standby.
+        let waiting: Option<String> = row.try_get(2).unwrap_or_default();
+        let previous = std::mem::replace(&mut self.state().waiting_commit, waiting.clone());
+        let standby_problem = (waiting.is_some() && waiting == previous).then(|| {
+            let names: &str = row.try_get(1).unwrap_or_default();
+            format!(
+                "PostgreSQL's commits are waiting for a synchronous standby that does not confirm them \
+                 (`synchronous_standby_names` is '{names}'), so calls time out or report lock timeouts: check \
+                 `pg_stat_replication`, and bring the standby back or change that setting"
+            )
+        });
+        self.health.set_degraded(STANDBY, standby_problem);
+        Ok(())
+    }
+}
+
+/// A check that the server refuses, because of a lock or a revoked privilege, must not prevent the purge.
+fn ignore_refusal(trouble: Trouble) -> Result<(), StoreError> {
+    if trouble.cause == Cause::Connection {
+        return Err(trouble.error);
+    }
+    tracing::debug!(error = %trouble.error, "PostgreSQL refused a health check");
+    Ok(())
+}
