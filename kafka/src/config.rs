@@ -72,7 +72,8 @@ impl KafkaConfig {
     ///
     /// Where nothing is set: `auto.offset.reset` is `earliest`, `isolation.level` is `read_committed`,
     /// `check.crcs` is true, `max.poll.interval.ms` is 600000, `queued.max.messages.kbytes` is 16384,
-    /// `queued.min.messages` is 1000, `fetch.queue.backoff.ms` is 10, `allow.auto.create.topics` is false.
+    /// `queued.min.messages` is 1000, `fetch.queue.backoff.ms` is 10, `allow.auto.create.topics` is false,
+    /// `topic.metadata.refresh.interval.ms` is 30000.
     ///
     /// `group.instance.id` makes a static member: one that stops in order commits and stays in its group, so that
     /// nobody else's partitions move when it is back within `session.timeout.ms`. Until then nobody reads its own. A

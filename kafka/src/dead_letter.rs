@@ -12,7 +12,9 @@ use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer};
 
 use crate::client::context::{Beside, code};
-use crate::client::producer::{Generation, Renewable, TIMEOUTS, confirmed_by_all, size_setting};
+use crate::client::producer::{
+    Generation, Renewable, TIMEOUTS, compaction_hint, confirmed_by_all, size_setting,
+};
 use crate::config::check::{OF_TOPICS, is_topic, millis, within};
 use crate::error::{KafkaError, KafkaErrorKind};
 
@@ -224,6 +226,9 @@ impl fmt::Debug for KafkaDeadLetters {
 
 /// What is wrong, and what to do where that is known: a letter that is too large never becomes smaller.
 fn problem(error: &ClientError, topic: &str, letter: &DeadLetter) -> String {
+    if let Some(hint) = compaction_hint(code(error), letter.delivery.key().is_some()) {
+        return format!("{error} (topic {topic}). {hint}. Set cleanup.policy=delete on that topic");
+    }
     let Some(setting) = size_setting(code(error)) else { return format!("{error} (topic {topic})") };
     let (size, position) = (letter::size(letter), letter.delivery.position());
     format!(

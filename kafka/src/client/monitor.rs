@@ -8,9 +8,12 @@ use crate::client::ask::Question;
 use crate::client::probe::{Request, Response};
 use crate::client::state::{Restart, State, now};
 use crate::client::trouble::reading::{fetch_fault, of_partition, some_of};
-use crate::client::trouble::{COMMITS, report};
+use crate::client::trouble::{COMMITS, TRANSACTION, report};
 use crate::names;
 use crate::offsets::partition::{Partition, Start};
+
+/// A transaction that blocks a partition for this long is reported. Producers time out after a minute by default.
+const TRANSACTION_OPEN_FOR: Duration = Duration::from_secs(30);
 
 impl State {
     /// Brings the health up to date.
@@ -47,6 +50,7 @@ impl State {
         let now = now();
         self.membership.observe(statistics.cgrp.as_ref().map_or("init", |group| &group.join_state), now);
         let (mut unread, mut with_leader, mut all_fetched) = (Vec::new(), Vec::new(), true);
+        let mut blocked = Vec::new();
         for partition in self.ledger.iter_mut() {
             let at = partition.at.clone();
             let found = of_partition(statistics, &at);
@@ -70,8 +74,17 @@ impl State {
                 let starved = measured.starved.then_some("it has lag, but the client fetches no messages");
                 fetch_fault(statistics, &at, self.fetch_timeout).or(starved)
             };
+            // Only a fetch updates the offsets in the statistics.
+            let current = found.filter(|_| fault.is_none() && !partition.is_paused());
+            if let Some((offset, open_for)) = partition.lag.track_transaction(current, now)
+                && open_for >= TRANSACTION_OPEN_FOR
+                && measured.lag == Some(0)
+            {
+                blocked.push(format!("{at} at offset {offset}"));
+            }
             unread.extend(fault.map(|fault| (at, fault)));
         }
+        self.report_open_transactions(&blocked);
         let can_work = match self.ledger.iter().count() {
             0 => self.membership.is_member(now),
             assigned => unread.len() < assigned,
@@ -79,6 +92,19 @@ impl State {
         self.client.can_work(can_work);
         self.client.looked(self.membership.is_steady(), unread, all_fetched, now);
         self.probe(Request { partitions: with_leader, group_state: self.membership.needs_group_state(now) });
+    }
+
+    /// The issue never fails readiness, because no other consumer could read these partitions either.
+    fn report_open_transactions(&self, blocked: &[String]) {
+        let reason = (!blocked.is_empty()).then(|| {
+            format!(
+                "a producer's open transaction has blocked {} for {TRANSACTION_OPEN_FOR:?} or longer. Later records \
+                 can't be read until it is committed, is aborted or reaches its transaction.timeout.ms. Find the \
+                 producer with `kafka-transactions.sh describe-producers`",
+                some_of(blocked)
+            )
+        });
+        self.health.set_degraded(TRANSACTION, reason);
     }
 
     fn probe(&mut self, request: Request) {

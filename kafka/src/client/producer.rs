@@ -50,6 +50,14 @@ pub(crate) const fn size_setting(code: Code) -> Option<&'static str> {
     }
 }
 
+/// The likely cause, if `code` is how a compacted topic refuses a record without a key. Brokers before Kafka 2.4
+/// respond with `InvalidMessage`.
+pub(crate) fn compaction_hint(code: Code, has_key: bool) -> Option<&'static str> {
+    (!has_key && matches!(code, Code::InvalidRecord | Code::InvalidMessage)).then_some(
+        "The topic is probably compacted (cleanup.policy=compact), so it refuses records without a key",
+    )
+}
+
 /// Which of the producers of a [`Renewable`] one is.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Generation(u64);

@@ -1,8 +1,9 @@
 //! What the broker says of the topics, against what the worker relies on.
 //!
 //! A message that is delivered again after its outcome was forgotten is a new operation, and runs again. A dead
-//! letter whose topic is not there, or takes no letter of its size, keeps its message unsettled. Each is worth a
-//! warning before it happens, and nothing else: a broker that does not tell holds nothing up.
+//! letter whose topic is not there, or takes no letter of its size, keeps its message unsettled. A compacted
+//! topic deletes dead letters. Each is worth a warning before it happens, and nothing else: a broker that does not
+//! tell holds nothing up.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -111,9 +112,17 @@ fn look_at_letters(client: &ClientConfig, letters: &String) -> Option<u64> {
         if answer.entries.is_empty() {
             no_letters(letters);
         }
+        if is_compacted(&answer) {
+            warn_compacted(letters);
+        }
         taken.set(largest(&answer));
     });
     taken.get()
+}
+
+fn is_compacted(config: &ConfigResource) -> bool {
+    let policy = config.get("cleanup.policy").and_then(|entry| entry.value.as_deref());
+    policy.is_some_and(|policy| policy.split(',').any(|part| part.trim() == "compact"))
 }
 
 fn largest(answer: &ConfigResource) -> Option<u64> {
@@ -146,6 +155,15 @@ fn no_letters(topic: &str) {
         topic,
         "the topic {topic} for dead letters is not there, or can't be seen: unless the broker makes it by itself, \
          a message that is given up stays unsettled and holds its partition's offset. Make the topic"
+    );
+}
+
+fn warn_compacted(topic: &str) {
+    tracing::warn!(
+        topic,
+        "the dead-letter topic {topic} is compacted (its cleanup.policy includes compact). Of the dead letters \
+         that share a record key, the broker deletes all but the newest. It refuses a dead letter without a key, \
+         which blocks the source partition. Set cleanup.policy=delete on {topic}"
     );
 }
 

@@ -21,8 +21,10 @@ const CLIENT: &str = "kafka client";
 pub(crate) const SECURITY: &str = "kafka security";
 const UNREADABLE: &str = "kafka unreadable messages";
 pub(crate) const COMMITS: &str = "kafka commits";
+pub(crate) const TRANSACTION: &str = "kafka open transaction";
 /// The names of all health issues of a consumer.
-pub(crate) const ISSUES: [&str; 7] = [CLIENT, SECURITY, UNREADABLE, COMMITS, READING, TOPICS, GROUP];
+pub(crate) const ISSUES: [&str; 8] =
+    [CLIENT, SECURITY, UNREADABLE, COMMITS, TRANSACTION, READING, TOPICS, GROUP];
 
 /// Reports an issue that fails readiness only if the consumer can't work at all.
 pub(crate) fn report(health: &HealthCell, name: &str, reason: String, can_work: bool) {

@@ -126,8 +126,7 @@ pub(super) fn defaults(client: &mut ClientConfig) {
         ("max.poll.interval.ms", "600000"),
         ("queued.max.messages.kbytes", "16384"),
         ("queued.min.messages", "1000"),
-        // At librdkafka's second, a partition that is ahead of its reader is fetched from once a second, however
-        // soon that is read: so little fetched ahead is then all that a second brings.
+        // With librdkafka's default, a partition whose small prefetch queue was full is fetched only once a second.
         ("fetch.queue.backoff.ms", "10"),
         ("allow.auto.create.topics", "false"),
     ] {
@@ -135,6 +134,7 @@ pub(super) fn defaults(client: &mut ClientConfig) {
             client.set(field, value);
         }
     }
+    metadata_refresh(client);
     // Health and lag depend on the statistics. At 0, the client's own default, there are none.
     let is_too_rare =
         |value: &str| value.trim().parse().is_ok_and(|millis: u64| !(1..=5000).contains(&millis));
@@ -150,6 +150,19 @@ pub(super) fn defaults(client: &mut ClientConfig) {
             "auto.offset.reset is latest: messages that arrive while the group has no valid offset, and those \
              of a new partition before it is found, are passed over and never handled"
         );
+    }
+}
+
+/// Makes the client find added partitions within 30 seconds instead of five minutes, unless the user set an interval.
+pub(crate) fn metadata_refresh(client: &mut ClientConfig) {
+    const INTERVAL: &str = "topic.metadata.refresh.interval.ms";
+    const MAX_AGE: &str = "metadata.max.age.ms";
+    if client.get(INTERVAL).is_none() {
+        client.set(INTERVAL, "30000");
+        // librdkafka would shorten this to three intervals, and forget its metadata during a short outage.
+        if client.get(MAX_AGE).is_none() {
+            client.set(MAX_AGE, "900000");
+        }
     }
 }
 

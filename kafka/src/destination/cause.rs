@@ -9,7 +9,7 @@ use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 use rdkafka::{ClientConfig, ClientContext};
 
 use crate::client::context::{Beside, code};
-use crate::client::producer::size_setting;
+use crate::client::producer::{compaction_hint, size_setting};
 use crate::client::trouble::is_refusal;
 
 /// What the producers of one destination have reported since a record was last confirmed.
@@ -123,9 +123,9 @@ pub(super) fn refusal(code: Code, topic: &str, message: &Outgoing) -> String {
                 "with a payload of {bytes} bytes it is too large for the topic {topic}: raise its {setting}"
             )
         }
-        None if message.key().is_none() => {
-            format!("the topic {topic} refuses it, as a compacted one does a record without a key: {code}")
-        }
-        None => format!("the topic {topic} refuses it: {code}"),
+        None => match compaction_hint(code, message.key().is_some()) {
+            Some(hint) => format!("the topic {topic} refuses it: {code}. {hint}. Send messages with a key"),
+            None => format!("the topic {topic} refuses it: {code}"),
+        },
     }
 }

@@ -44,6 +44,7 @@ impl Settings {
         ] {
             batched.set(field, client.get(field).unwrap_or(default));
         }
+        check::metadata_refresh(&mut batched);
         let timeout = timeout(&client, policy.time_limit)?;
         for field in LINGER {
             if client

@@ -3,6 +3,8 @@
 //! The committed offset is no measure for it, because it stays before trailing transaction markers, aborted records and
 //! compacted gaps. When every received message is settled, the client's own position counts instead.
 
+use std::time::Duration;
+
 use rdkafka::statistics::Partition as Statistics;
 
 use crate::offsets::Tracker;
@@ -14,6 +16,8 @@ pub(crate) struct Lag {
     /// Every message before this offset has been received.
     drained_to: Option<i64>,
     position: Option<i64>,
+    /// The last stable offset while the high watermark is ahead of it, and when that offset was first seen.
+    open_transaction: Option<(i64, Duration)>,
     /// Reset when the assignment ends, so that a sum over all consumers counts each partition once.
     gauge: Option<metrics::Gauge>,
 }
@@ -48,6 +52,21 @@ impl Lag {
         let advanced = std::mem::replace(&mut self.position, position) != position;
         let starved = idle && !advanced && lag > Some(0) && fetch_position < end;
         Measured { lag, advanced, starved }
+    }
+
+    /// Returns the first offset of the oldest open transaction, and for how long it has been seen. `statistics` is
+    /// `None` when they are outdated. With `read_uncommitted` the client reports the high watermark for both offsets.
+    pub(crate) fn track_transaction(
+        &mut self,
+        statistics: Option<&Statistics>,
+        now: Duration,
+    ) -> Option<(i64, Duration)> {
+        let blocked = statistics.filter(|found| (0..found.hi_offset).contains(&found.ls_offset));
+        self.open_transaction = blocked.map(|found| {
+            let unchanged = self.open_transaction.filter(|(offset, _)| *offset == found.ls_offset);
+            unchanged.unwrap_or((found.ls_offset, now))
+        });
+        self.open_transaction.map(|(offset, since)| (offset, now.saturating_sub(since)))
     }
 
     #[allow(clippy::cast_precision_loss, reason = "a gauge is a float")]

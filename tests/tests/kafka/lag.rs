@@ -93,6 +93,33 @@ async fn lag_is_zero_at_rest_despite_markers_and_aborted_or_open_transactions() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_transaction_that_blocks_a_partition_is_reported_until_it_ends() {
+    let test = "open_transaction_that_blocks_a_partition_is_reported_until_it_ends";
+    let Some(topic) = Topic::for_test(test, 2, &[]).await.unwrap() else { return };
+    topic.produce(0..4).unwrap();
+    let mut client = topic.client();
+    client.set("transactional.id", &topic.name).set("transaction.timeout.ms", "300000");
+    let producer: ThreadedProducer<DefaultProducerContext> = client.create().unwrap();
+    producer.init_transactions(PATIENCE).unwrap();
+    producer.begin_transaction().unwrap();
+    send(&producer, &topic.name, 1, 100, "").unwrap();
+    producer.flush(PATIENCE).unwrap();
+    topic.produce(4..8).unwrap();
+
+    let mut client = topic.member();
+    client.set("statistics.interval.ms", "100");
+    let (worker, _) = Running::counting(KafkaWorker::builder(topic.config(client).build().unwrap())).unwrap();
+    let reason = worker.until_degraded("open transaction").await.unwrap();
+    assert!(reason.contains(&format!("{} [1] at offset 2", topic.name)), "{reason}");
+    assert!(!reason.contains("[0]"), "{reason}");
+
+    producer.abort_transaction(PATIENCE).unwrap();
+    worker.until_committed(&topic, &[4, 5]).await.unwrap();
+    worker.until_healthy().await.unwrap();
+    worker.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lag_of_a_paused_partition_grows_and_is_reset_when_the_consumer_leaves() {
     let test = "lag_of_a_paused_partition_grows_and_is_reset_when_the_consumer_leaves";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };

@@ -135,6 +135,7 @@ async fn of_a_refused_batch_only_the_culprit_is_charged() {
     relayed.until_sent(100, 2).await;
     relayed.until_said(Which::Dead, &large, "30000 bytes it is too large").await;
     relayed.until_said(Which::Dead, &keyless, "without a key").await;
+    relayed.until_said(Which::Dead, &keyless, "cleanup.policy").await;
     assert_in_order(read(&topic), 100, 50);
 }
 

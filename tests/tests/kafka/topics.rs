@@ -112,6 +112,22 @@ async fn partitions_that_are_added_are_read_from_their_beginning() {
     worker.stop().await.unwrap();
 }
 
+/// The refresh is what finds added partitions.
+#[test]
+fn metadata_is_refreshed_every_30_seconds_unless_the_user_sets_an_interval() {
+    let settings = |field: &str, value: &str| {
+        let mut client = rdkafka::ClientConfig::new();
+        client.set("bootstrap.servers", "localhost:9092").set(field, value).set("group.id", "g");
+        format!("{:?}", KafkaConfig::builder(client).topics(["t"]).build().unwrap())
+    };
+    let default = settings("client.id", "c");
+    assert!(default.contains(r#""topic.metadata.refresh.interval.ms": "30000""#), "{default}");
+    assert!(default.contains(r#""metadata.max.age.ms": "900000""#), "{default}");
+    let own = settings("topic.metadata.refresh.interval.ms", "-1");
+    assert!(own.contains(r#"interval.ms": "-1""#) && !own.contains("metadata.max.age.ms"), "{own}");
+    assert!(settings("metadata.max.age.ms", "60000").contains(r#""metadata.max.age.ms": "60000""#));
+}
+
 async fn delete_before(topic: &Topic, offset: i64) {
     let mut list = TopicPartitionList::new();
     list.add_partition_offset(&topic.name, 0, Offset::Offset(offset)).unwrap();

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use einmal::{Context, Failure, MemoryStore, Policy};
-use einmal_kafka::{KafkaConfig, KafkaWorker};
-use einmal_tests::kafka::{Topic, options, until};
+use einmal_kafka::{DeadLetterTopic, KafkaConfig, KafkaWorker};
+use einmal_tests::kafka::{Special, Topic, options, until};
 use einmal_tests::kafka_worker::Running;
 use einmal_tests::logs::Logs;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
@@ -117,6 +117,29 @@ async fn a_topic_for_dead_letters_that_takes_less_than_its_source_is_warned_of()
     .unwrap();
     worker.stop().await.unwrap();
     assert_eq!((warnings(&large).len(), warnings(&small).len()), (1, 0));
+    assert!(logs.lines(&["WARN", "share a record key", test]).is_empty());
+}
+
+#[tokio::test]
+async fn compacted_dead_letter_topic_is_named_at_start_and_when_it_refuses_a_keyless_record() {
+    let logs = Logs::keep();
+    let test = "compacted_dead_letter_topic_is_named_at_start_and_when_it_refuses_a_keyless_record";
+    for policy in ["compact", "delete,compact"] {
+        let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
+        let settings = [("cleanup.policy", policy)];
+        let compacted = Topic::create(topic.brokers.clone(), test, 1, &settings).await.unwrap();
+        topic.send(&[Special { payload: Some(b"no ID and no key"), ..Special::default() }]).unwrap();
+        let handler = |_: Context| std::future::ready(Ok::<(), Failure>(()));
+        let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap())
+            .dead_letters(Some(DeadLetterTopic::Fixed(compacted.name.clone())))
+            .build(MemoryStore::default(), handler);
+        let worker = Running::start(worker.unwrap());
+        let reason = worker.until_degraded(&compacted.name).await.unwrap();
+        assert!(reason.contains("without a key") && reason.contains("cleanup.policy=delete"), "{reason}");
+        let warning = ["WARN", "share a record key", "cleanup.policy=delete", &compacted.name];
+        until("the warning", || Ok(logs.lines(&warning).len() == 1)).await.unwrap();
+        worker.stop().await.unwrap();
+    }
 }
 
 #[tokio::test]

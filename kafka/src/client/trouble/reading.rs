@@ -80,7 +80,7 @@ impl Reading {
 }
 
 /// Their names, but for those that are too many.
-pub(crate) fn some_of(partitions: &[&TopicPartition]) -> String {
+pub(crate) fn some_of(partitions: &[impl ToString]) -> String {
     let some: Vec<_> = partitions.iter().take(NAMED).map(ToString::to_string).collect();
     let some = some.join(", ");
     match partitions.len().saturating_sub(NAMED) {
