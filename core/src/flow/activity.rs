@@ -47,11 +47,19 @@ pub(crate) struct Activity {
     ended: AtomicU64,
     /// Each with the time at which it started.
     waits: Mutex<Slab<(Duration, Wait)>>,
+    /// Why a delivery last had to be tried again, and when.
+    last_setback: Mutex<Option<(Duration, String)>>,
 }
 
 impl Activity {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
-        Self { clock, started: AtomicU64::new(0), ended: AtomicU64::new(0), waits: Mutex::default() }
+        Self {
+            clock,
+            started: AtomicU64::new(0),
+            ended: AtomicU64::new(0),
+            waits: Mutex::default(),
+            last_setback: Mutex::default(),
+        }
     }
 
     /// Marks a running handler or a scheduled wait. Both count as progress while the guard lives.
@@ -75,6 +83,18 @@ impl Activity {
     /// The oldest operation that is still waiting, and when it started.
     pub(crate) fn oldest_wait(&self) -> Option<(Duration, Wait)> {
         self.waits().iter().map(|(_, wait)| *wait).min()
+    }
+
+    /// Records why a delivery has to be tried again. The pause before that is no progress.
+    pub(crate) fn setback(&self, reason: String) {
+        *self.last_setback.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some((self.clock.monotonic(), reason));
+    }
+
+    /// The last setback, unless it happened before `since`.
+    pub(crate) fn setback_since(&self, since: Duration) -> Option<String> {
+        let last = self.last_setback.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        last.filter(|(at, _)| *at >= since).map(|(_, reason)| reason)
     }
 
     fn waits(&self) -> MutexGuard<'_, Slab<(Duration, Wait)>> {

@@ -31,6 +31,8 @@ pub(super) struct Waited {
     /// Its handler was allowed to start since it last waited.
     has_run: bool,
     uncounted_runs: u32,
+    /// Why its last try failed, if that was an error.
+    last_error: Option<String>,
     retries: Option<Hold>,
     store: Option<Hold>,
     dead_letter: Option<Hold>,
@@ -53,6 +55,7 @@ pub(super) async fn settle_or_wait(
 ) -> Option<Item> {
     let (flow, mut waited) = (&shared.flow, item.waited.take().unwrap_or_default());
     let is_copy = matches!(disposition, Disposition::Later { why: Later::InProgress, .. });
+    let mut is_scheduled = matches!(disposition, Disposition::Later { .. });
     let pause = match disposition {
         Disposition::Settle(settled) => {
             item.settle(&settled);
@@ -78,10 +81,15 @@ pub(super) async fn settle_or_wait(
                     (waited.pause(shared, MOST).max(retry_after), false)
                 }
                 Later::NotYet | Later::Failed => {
-                    (waited.rounds, waited.uncounted_runs, waited.retries) = (0, 0, None);
+                    (waited.rounds, waited.uncounted_runs) = (0, 0);
+                    (waited.retries, waited.last_error) = (None, None);
                     (retry_after, retry_after > flow.policy.max_wait())
                 }
             };
+            if is_copy && let Some(reason) = waited.stuck_claim(shared, &item.message) {
+                flow.client.activity.setback(reason);
+                is_scheduled = false;
+            }
             // A long wait is left to a broker that takes it. A lane holds its head.
             if is_long && order == Order::Any && item.return_later(why, retry_after).await {
                 return None;
@@ -91,7 +99,7 @@ pub(super) async fn settle_or_wait(
     };
     waited.has_run = false;
     let (began, closing, _scheduled) =
-        (flow.clock.monotonic(), item.closing(), flow.client.activity.progressing());
+        (flow.clock.monotonic(), item.closing(), is_scheduled.then(|| flow.client.activity.progressing()));
     tokio::select! {
         biased;
         () = closing.asked() => return None,
@@ -103,6 +111,12 @@ pub(super) async fn settle_or_wait(
     }
     item.waited = Some(waited);
     Some(item)
+}
+
+/// Names a message in a health issue. A position in a queue does not identify one.
+fn name(message: &Message) -> String {
+    let position = message.delivery.position();
+    message.key().map_or_else(|| position.to_string(), |key| format!("{key} at {position}"))
 }
 
 impl Waited {
@@ -124,10 +138,24 @@ impl Waited {
     fn uncounted_run(&mut self, shared: &Shared, message: &Message, cause: impl Display) {
         self.uncounted_runs = self.uncounted_runs.saturating_add(1);
         if self.uncounted_runs >= UNCOUNTED_LIMIT {
-            let (position, runs) = (message.delivery.position(), self.uncounted_runs);
+            let (message, runs) = (name(message), self.uncounted_runs);
             let reason =
-                format!("{position} has been tried {runs} times without an attempt being counted: {cause}");
+                format!("{message} has been tried {runs} times without an attempt being counted: {cause}");
             self.retries = Some(shared.budget.hold(Cause::Retries).because(reason));
+        }
+    }
+
+    /// Explains a claim that is probably not held by a running handler, so that waiting for it is no progress.
+    fn stuck_claim(&self, shared: &Shared, message: &Message) -> Option<String> {
+        let policy = &shared.flow.policy;
+        match &self.last_error {
+            Some(error) => Some(format!(
+                "{} is still claimed or locked in the store, possibly by this worker's own unfinished write, after: {error}",
+                name(message)
+            )),
+            None => (self.for_copy > policy.max_run() + policy.rules().lease).then(|| {
+                format!("{} has been claimed or locked in the store for longer than `max_run`", name(message))
+            }),
         }
     }
 
@@ -155,12 +183,29 @@ impl Waited {
         if self.has_run && !matches!(unsettled, Unsettled::DeadLetter(_) | Unsettled::Cancelled) {
             self.uncounted_run(shared, message, &unsettled);
         }
+        if !matches!(unsettled, Unsettled::Cancelled) {
+            shared.flow.client.activity.setback(unsettled.to_string());
+            // A claim that failed has left nothing behind that a later claim could wait for.
+            if self.has_run || !matches!(unsettled, Unsettled::Store(_) | Unsettled::NoIdNow(_)) {
+                self.last_error = Some(unsettled.to_string());
+            }
+        }
         let most = match unsettled {
             Unsettled::Cancelled => return None,
             fatal if fatal.is_fatal() => {
                 tracing::error!(key, %position, "the message stays unsettled");
                 shared.fail(fatal);
                 return None;
+            }
+            // The store has just granted the claim, so the cause is elsewhere, such as a lock on the handler's table. If the
+            // store is unavailable by now, the next claim fails readiness.
+            Unsettled::Store(error) if self.has_run => {
+                tracing::warn!(key, %position, %error, "the store failed; the message waits for it");
+                let reason =
+                    || format!("{} is retried without an attempt being counted: {error}", name(message));
+                self.retries.get_or_insert_with(|| hold(Cause::Retries).because(reason()));
+                self.store = Some(hold(Cause::Store));
+                return Some(self.pause(shared, OUTAGE_MOST));
             }
             Unsettled::Store(error) => {
                 tracing::warn!(key, %position, %error, "the store failed; the message waits for it");

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::Shared;
 use crate::flow::RunPermit;
 use crate::flow::activity::STALL_AFTER;
+use crate::mode::Mode;
 
 const STALLED: &str = "stalled";
 const NO_PROGRESS: &str = "no progress";
@@ -37,7 +38,10 @@ impl<'a> Watchdog<'a> {
         }
         let no_progress = self.no_progress(now);
         health.set_degraded(NO_PROGRESS, self.long_wait(now).or(no_progress));
-        health.set_degraded(STORE_WRITES, self.failing_writes());
+        match self.failing_writes() {
+            Some(reason) if self.is_blocked_by_outage() => health.trouble(STORE_WRITES, reason),
+            reason => health.set_degraded(STORE_WRITES, reason),
+        }
         match flow.outbox.as_ref().and_then(|outbox| outbox.missing_relay()) {
             Some(reason) => _ = health.degrade_quietly(NO_RELAY, reason),
             None => health.clear(NO_RELAY),
@@ -66,17 +70,27 @@ impl<'a> Watchdog<'a> {
         if idle < STALL_AFTER || !health.troubles().is_empty() {
             return None;
         }
-        let cause = match RunPermit::try_among_others() {
-            None => {
+        let setback = flow.client.activity.setback_since(now.saturating_sub(STALL_AFTER));
+        let cause = match (RunPermit::try_among_others(), &setback) {
+            (None, _) => {
                 "a message that was interrupted twice is running, or waiting to run, in isolation in this process"
             }
-            Some(_) => {
-                "the cause is unknown; check whether code in this process blocks the runtime's threads"
-            }
+            (_, Some(setback)) => setback,
+            _ => "the cause is unknown; check whether code in this process blocks the runtime's threads",
         };
         let (_, position) = budget.oldest()?;
         let (seconds, count) = (idle.as_secs(), summary.in_flight);
         Some(format!("no progress for {seconds} s with {count} in flight, starting at {position}: {cause}"))
+    }
+
+    /// Redeliveries wait for outcomes in the background without calling the store, so they don't report its outage.
+    fn is_blocked_by_outage(&self) -> bool {
+        let Shared { flow, budget, .. } = self.shared;
+        let store = &flow.client.store;
+        flow.mode.get() == Mode::Enforce
+            && store.writes().backlog_len() > 0
+            && store.is_unavailable()
+            && budget.gauges().0 > 0
     }
 
     fn failing_writes(&self) -> Option<String> {
@@ -84,7 +98,7 @@ impl<'a> Watchdog<'a> {
         let error = flow.client.store.writes().error()?;
         match flow.client.store.writes().backlog_len() {
             // An issue that fails readiness already names the cause.
-            0 if !health.troubles().is_empty() => None,
+            0 if health.troubles().iter().any(|name| name != STORE_WRITES) => None,
             0 => Some(format!("a write to the store fails and is being retried: {error}")),
             outcomes => Some(format!(
                 "the outcomes of finished handlers are not stored yet ({outcomes}), and those handlers run again if this \

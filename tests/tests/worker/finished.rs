@@ -219,3 +219,22 @@ async fn dead_letter_is_published_once_while_the_store_accepts_claims_but_no_wri
     assert_eq!(drive(&fixture.clock, running.hand.wait_all()).await, [Fate::Settled]);
     assert_eq!(fixture.dead_letters.arrived().len(), 1);
 }
+
+#[tokio::test]
+async fn redeliveries_that_wait_for_unstored_outcomes_fail_readiness() {
+    let fixture = Fixture::in_outage();
+    let mut running = fixture.worker(Lanes::Partition, false);
+    fixture.handle_all(&mut running, &IDS).await;
+    fixture.store.faults().down(true);
+    running.hand.lose();
+    drive(&fixture.clock, running.hand.wait_all()).await;
+    running.hand.reassign();
+    running.hand.push(delivery(0, "a"));
+    pass(&fixture.clock, 2 * SECOND).await;
+    let health = running.worker.health().read();
+    assert!(!health.ready && health.reasons.concat().contains("the store is unavailable"), "{health:?}");
+    assert!(!health.reasons.concat().contains("purged"), "{health:?}");
+    fixture.store.faults().clear();
+    pass(&fixture.clock, 3 * SECOND).await;
+    assert_eq!(running.worker.health().read().reasons, [""; 0]);
+}

@@ -276,3 +276,37 @@ async fn idle_job_worker_is_ready_again_after_a_store_outage() {
     pass(&clock, 5 * SECOND).await;
     assert_healthy(working.worker.health());
 }
+
+/// As when a commit waits for a synchronous standby: it has no response, and its key stays locked.
+#[tokio::test]
+async fn wait_for_the_claim_of_a_failed_commit_does_not_count_as_progress() {
+    let (clock, journal) = (ManualClock::new(), Journal::default());
+    let inbox = Inbox::new(&clock);
+    inbox.plan(&[Commit::ErrorBefore]);
+    // The claim can't be released, and its lease is long.
+    inbox.dedup.faults().settles_down(true);
+    let settings = settings(&clock, &Letters::default()).policy(policy().lease(2 * MINUTE).build().unwrap());
+    let idempotent = Idempotent::in_tx(inbox.clone(), CountsRuns(journal), settings).unwrap();
+    let mut running = run(Worker::new(&idempotent, config(Lanes::Partition)).unwrap());
+    let handle = running.hand.push(delivery(0, "a"));
+    pass(&clock, MINUTE).await;
+    assert_degraded(running.worker.health(), "orders/a at topic[0]@0 is still claimed or locked");
+    inbox.dedup.faults().clear();
+    assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
+    pass(&clock, 2 * SECOND).await;
+    assert_healthy(running.worker.health());
+}
+
+/// As when a migration has locked the handler's table.
+#[tokio::test]
+async fn transaction_that_keeps_failing_on_a_reachable_store_only_degrades_the_worker() {
+    let (clock, journal) = (ManualClock::new(), Journal::default());
+    let inbox = Inbox::new(&clock);
+    inbox.begins.lock().unwrap().extend([einmal::StoreErrorKind::Unavailable; 100]);
+    let mut running = inbox_worker(&clock, &inbox, &journal);
+    running.hand.push(delivery(0, "a"));
+    for _ in 0..60 {
+        pass(&clock, SECOND).await;
+        assert_degraded(running.worker.health(), "without an attempt being counted");
+    }
+}

@@ -24,6 +24,7 @@ const CALL_MOST: Duration = Duration::from_secs(10);
 /// A purge that has failed for this long is a health issue. A shorter failure is a store outage like any other.
 const PURGE_ISSUE_AFTER: Duration = Duration::from_secs(5);
 const PURGE: &str = "purge";
+pub(super) const UNAVAILABLE: &str = "store unavailable";
 const CAPACITY: &str = "capacity";
 
 #[derive(Default)]
@@ -70,7 +71,7 @@ struct Keeper(LocalState);
 
 impl Drop for Keeper {
     fn drop(&mut self) {
-        [PURGE, CAPACITY].into_iter().for_each(|name| self.0.health().clear(name));
+        [PURGE, UNAVAILABLE, CAPACITY].into_iter().for_each(|name| self.0.health().clear(name));
         self.0.0.upkeep.runs.store(false, Ordering::Relaxed);
     }
 }
@@ -105,13 +106,14 @@ impl Keeper {
         Ok(())
     }
 
-    /// Sets the store's gauges, and warns if it will be full soon.
+    /// Sets the store's gauges, and warns if it will be full soon. Returns false if the store did not respond.
     #[allow(clippy::cast_precision_loss, reason = "gauges are floating point")]
-    async fn measure(&self, clock: &dyn Clock, forecast: &mut Forecast) {
+    async fn measure(&self, clock: &dyn Clock, forecast: &mut Forecast) -> bool {
         let Some(user) = self.user().filter(|user| user.mode.get() != Mode::Off) else {
-            return self.0.health().clear(CAPACITY);
+            self.0.health().clear(CAPACITY);
+            return true;
         };
-        let Some(Ok(stats)) = timeout(clock, CALL_MOST, user.stats()).await else { return };
+        let Some(Ok(stats)) = timeout(clock, CALL_MOST, user.stats()).await else { return false };
         metrics::gauge!(names::LIVE_KEYS).set(stats.keys as f64);
         if let Some(bytes) = stats.bytes_on_disk {
             metrics::gauge!(names::BYTES_ON_DISK).set(bytes as f64);
@@ -120,6 +122,7 @@ impl Keeper {
             let warning = forecast.update(clock.monotonic(), keys_left, self.longest_retention());
             self.0.health().set_degraded(CAPACITY, warning);
         }
+        true
     }
 }
 
@@ -131,6 +134,7 @@ async fn keep_tidy(keeper: Keeper) {
         clock.sleep(EVERY).await;
         let error = keeper.purge(&*clock).await.err();
         keeper.0.0.upkeep.lock().failed.clone_from(&error);
+        let responds = keeper.measure(&*clock, &mut forecast).await;
         // The program that closed the store needs no warning about it.
         if let Some(error) = error.filter(|error| error.kind() != StoreErrorKind::Closed) {
             metrics::counter!(names::PURGE_ERRORS).increment(1);
@@ -141,16 +145,19 @@ async fn keep_tidy(keeper: Keeper) {
                 now
             });
             if now.saturating_sub(since) >= PURGE_ISSUE_AFTER {
-                health.degrade_quietly(
-                    PURGE,
-                    format!("expired records can't be purged, so the store will fill up: {error}"),
-                );
+                let (name, other, problem) = match responds {
+                    true => {
+                        (PURGE, UNAVAILABLE, "expired records can't be purged, so the store will fill up")
+                    }
+                    false => (UNAVAILABLE, PURGE, "the store is unavailable"),
+                };
+                health.degrade_quietly(name, format!("{problem}: {error}"));
+                health.clear(other);
             }
         } else {
             failing_since = None;
-            health.clear(PURGE);
+            [PURGE, UNAVAILABLE].into_iter().for_each(|name| health.clear(name));
         }
         gauges.update();
-        keeper.measure(&*clock, &mut forecast).await;
     }
 }

@@ -63,6 +63,11 @@ impl User {
         &self.local.0.writes
     }
 
+    /// Whether the upkeep has not reached the store for several seconds.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        self.health().has_issue(super::upkeep::UNAVAILABLE)
+    }
+
     pub(crate) fn health(&self) -> &HealthCell {
         self.local.health()
     }
