@@ -108,7 +108,7 @@ async fn an_exchange_that_is_deleted_under_load_loses_nothing() {
     assert!(relayed.until_down("no exchange").await.contains("make the exchange"));
     exchange.bind("paid").await;
     relayed.until_sent(2200, 0).await;
-    relayed.until_ready().await;
+    relayed.until_healthy().await;
     assert_in_order(take(&queue).await, 2200, 200);
     exchange.delete().await;
 }
@@ -125,7 +125,7 @@ async fn what_no_queue_takes_is_not_delivered() {
     assert_eq!(relayed.sent(), 0);
     exchange.bind("fixed").await;
     relayed.until_sent(10, 0).await;
-    relayed.until_ready().await;
+    relayed.until_healthy().await;
 
     // Mixed, for the client can give a return to the wrong confirmation.
     let mixed = numbered(10..400, 10).enumerate();
@@ -135,7 +135,7 @@ async fn what_no_queue_takes_is_not_delivered() {
         relayed.until_said(Which::Waiting, &ids[0], "no queue takes \"own\"").await.history.failures,
         0
     );
-    assert!(relayed.is_ready() && relayed.sent() == 205);
+    assert!(relayed.is_healthy() && relayed.sent() == 205);
     exchange.bind("own").await;
     relayed.until_sent(400, 0).await;
     assert_in_order(take(&queue).await, 400, 10);
@@ -208,7 +208,7 @@ async fn a_relay_outlasts_a_size_limit_an_outage_and_an_alarm() {
     relayed.until_down("takes no messages: low on memory").await;
     broker.control(&["set_vm_memory_high_watermark", "0.6"]).await.unwrap();
     relayed.until_sent(700, 0).await;
-    relayed.until_ready().await;
+    relayed.until_healthy().await;
     assert_in_order(take(&queue).await, 700, 50);
 
     let refused = Relayed::start(to_queue().password("hush").build().unwrap());

@@ -149,7 +149,7 @@ async fn a_missing_topic_is_named_and_charges_nobody() {
     relayed.until_down(&format!("there is no topic {}", topic.name)).await;
     topic.make(&[]).await.unwrap();
     relayed.until_sent(2000, 0).await;
-    relayed.until_ready().await;
+    relayed.until_healthy().await;
     assert_in_order(read(&topic), 2000, 100);
 }
 
@@ -176,7 +176,7 @@ async fn no_rights_and_a_broker_that_is_away_are_named_and_charge_nobody() {
     relayed.until_down(&address.to_string()).await;
     broker.proxy.resume();
     relayed.until_sent(3030, 0).await;
-    relayed.until_ready().await;
+    relayed.until_healthy().await;
     assert_in_order(read(&topic), 3030, 30);
 }
 
@@ -213,7 +213,7 @@ async fn a_producer_that_has_failed_for_good_is_replaced() {
     let relayed = relay(client, "t", strict());
     relayed.send(numbered(0..10, 5)).await;
     assert!(relayed.until_down("a new one is made").await.contains("Cluster authorization failed"));
-    assert!(!relayed.is_ready());
+    assert!(!relayed.is_healthy());
     cluster.clear_request_errors(RDKafkaApiKey::InitProducerId);
     relayed.until_sent(10, 0).await;
 }

@@ -119,7 +119,7 @@ impl Relayed {
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        self.relay.health().read().ready
+        self.relay.health().read().reasons.is_empty()
     }
 
     async fn list(&self, which: Which) -> Vec<Listed> {

@@ -323,7 +323,7 @@ async fn letters_that_a_pattern_finds_do_not_become_letters_again() {
     let other = Topic::create(topic.brokers.clone(), "another", 1, &[]).await.unwrap();
     topic.send(&[Special { payload: Some(b"no id"), ..Special::default() }]).unwrap();
     let worker = of_pattern(&topic, Some(other.dead_letters().await.unwrap()));
-    worker.until_trouble("leave it out of the pattern").await.unwrap();
+    worker.until_degraded("leave it out of the pattern").await.unwrap();
     worker.until_committed(&topic, &[1]).await.unwrap();
     assert_eq!(topic.read(&letters).unwrap().len(), 1);
     worker.stop().await.unwrap();

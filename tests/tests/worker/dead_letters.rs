@@ -10,7 +10,7 @@ use einmal::{
     Context, DeadLetterReason, DedupStore, Delivery, FailReason, Failure, IdSource, Identify,
     MissingIdPolicy, Position, Reply, StoredResult, Unsettled,
 };
-use einmal_testkit::{Fate, Fault, ManualClock, Method};
+use einmal_testkit::{Fate, Fault, FaultyStore, ManualClock, Method};
 use futures_util::future::BoxFuture;
 
 /// Rejects what begins with `bad`.
@@ -44,11 +44,15 @@ async fn scenario_36b_killed_around_the_publish_the_letter_arrives_under_one_id_
             "unrecorded" => store.faults().at(Method::SettleMany, 2, Fault::HangBefore),
             _ => letters.fail(1),
         }
-        let mut first = start(store.clone(), strict(&journal), settings(&clock, &letters), config(lanes));
+        let connection = FaultyStore::new(store.clone());
+        let mut first =
+            start(connection.clone(), strict(&journal), settings(&clock, &letters), config(lanes));
         let handle = first.hand.push(delivery(7, "bad"));
         until(|| letters.tried() > 0).await;
         settle_down().await;
         assert_eq!(handle.fate(), Fate::Pending, "not settled before it is recorded: {death}");
+        // A dead process stores nothing in the background.
+        connection.faults().down(true);
         first.kill().await;
         letters.hang(false);
         letters.hang_after(false);

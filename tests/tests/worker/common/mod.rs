@@ -104,7 +104,7 @@ impl Running {
         self.task.await.unwrap()
     }
 
-    /// The process dies: nothing is given back, nothing settled.
+    /// Drops the worker: no claim is released, and nothing is settled. Finished outcomes are still stored in the background.
     pub async fn kill(self) {
         self.task.abort();
         let _ = self.task.await;
