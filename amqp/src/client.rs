@@ -5,7 +5,7 @@
 //! client finds `unreadable` is fetched over the `wire`, and so are the letters that a `drain` takes.
 //!
 //! The `subscription` follows the store's availability, `rescue` saves messages from the delivery limit, and `starvation`
-//! reports a consumer that receives nothing.
+//! reports a consumer that receives nothing. `inspect` reads the arguments of the queues before each subscription.
 
 pub(crate) mod channel;
 mod close;
@@ -14,6 +14,7 @@ pub(crate) mod consumer;
 pub(crate) mod delivery_limit;
 pub(crate) mod drain;
 pub(crate) mod expected;
+pub(crate) mod inspect;
 pub(crate) mod lost;
 mod origin;
 pub(crate) mod prefetch;

@@ -22,10 +22,11 @@ use crate::client::connection::{Broker, Trouble};
 use crate::client::consumer::Stopping;
 use crate::client::delivery_limit::{DeliveryLimit, Risk};
 use crate::client::expected::Expected;
+use crate::client::inspect::Inspected;
 use crate::client::lost::Lost;
 use crate::client::queues::{Delays, Undeclared, delays_by_itself};
 use crate::client::rescue::{Rescue, backup_id};
-use crate::client::subscription::{Subscription, WhenUnused};
+use crate::client::subscription::Subscription;
 use crate::client::wire::Wire;
 use crate::config::AmqpConfig;
 use crate::dead_letter::DeadLetterQueue;
@@ -52,12 +53,8 @@ pub(crate) struct Serving {
     pub(crate) expected: Option<Expected>,
     /// Whether messages are processed in the order of the queue, or of keys.
     pub(crate) in_order: bool,
-    /// How often the queue delivers a message; `None` until it has been looked at.
-    pub(crate) delivery_limit: Mutex<Option<DeliveryLimit>>,
-    /// Whether the queue has a single active consumer, if that is known.
-    pub(crate) single_active: OnceLock<bool>,
+    pub(crate) inspected: Mutex<Inspected>,
     pub(crate) origin: OnceLock<einmal::Origin>,
-    pub(crate) when_unused: OnceLock<WhenUnused>,
     /// The worker whose store the subscription follows; `None` for a loop of the user's own.
     pub(crate) worker: Option<Arc<Worker>>,
     pub(crate) rescue: Arc<Rescue>,
@@ -158,7 +155,7 @@ impl Serving {
         let queue = &self.config.queue;
         let channel = self.broker.answer(connection.create_channel()).await?;
         let looks = self.broker.answer(connection.create_channel()).await?;
-        let delivery_limit = self.look_once(&looks).await?;
+        Box::pin(self.inspect(&looks)).await?;
         // Before it consumes: else the broker hands out all that it has.
         let prefetch = self.means.window.open();
         self.broker.answer(channel.basic_qos(prefetch, BasicQosOptions::default())).await?;
@@ -171,7 +168,7 @@ impl Serving {
             // the copy that the broker delivers.
             assignment: Assignment::default(),
             acks: Acks::default(),
-            delivery_limit,
+            delivery_limit: self.delivery_limit(),
             subscription: Arc::clone(&subscription),
             consumer: None,
             new_consumers,
@@ -237,6 +234,7 @@ impl Serving {
                 // Only after the previous consumer's last delivery, because tags must arrive in order.
                 Some(consumer) = out.new_consumers.recv(), if consuming && out.consumer.is_none() => {
                     out.consumer = Some(consumer);
+                    out.delivery_limit = self.delivery_limit();
                 }
                 () = sleep_until(out.offer_at), if consuming && !out.dropped.is_empty() => {
                     for (tag, delivery) in std::mem::take(&mut out.dropped) {

@@ -29,7 +29,7 @@ impl Serving {
         // A cancel would let the next consumer overtake what this one has not begun. A second one gets nothing there.
         if let Some(tag) = consumer.clone().filter(|_| !self.cancel_breaks_order()) {
             self.broker.answer(channel.basic_cancel(tag, BasicCancelOptions::default())).await?;
-        } else if consumer.is_some() && self.single_active.get() == Some(&true) {
+        } else if consumer.is_some() && self.single_active() == Some(true) {
             let (queue, options) = (short(&self.config.queue), BasicConsumeOptions::default());
             let standby = channel.basic_consume(queue, "".into(), options, FieldTable::default());
             _standby = Some(self.broker.answer(standby).await?);

@@ -23,7 +23,6 @@ use crate::client::queues::is_from;
 use crate::client::subscription::WhenUnused;
 use crate::client::wire::Wire;
 use crate::config::{AmqpConfig, short};
-use crate::dead_letter::DeadLetterQueue;
 
 /// What keeps a declaration from making a queue: also one for which it is meant, for this is no time.
 const GUARD: (&str, &str) = ("x-max-age", "1einmal");
@@ -104,37 +103,30 @@ pub(crate) struct Known {
     pub(crate) when_unused: WhenUnused,
 }
 
-/// Looks at the queue, and warns of what is not as it is `expected`.
+/// Reads the queue's arguments, and lists those that are not as `expected`. If they can't be read, the precautions of
+/// the `previous` result stay in force.
 pub(crate) async fn look(
     broker: &Broker,
     connection: &Connection,
     config: &AmqpConfig,
-    letters: Option<&DeadLetterQueue>,
     expected: Option<Expected>,
-) -> Known {
+    previous: Option<Known>,
+) -> (Known, Vec<String>) {
     let queue = &*config.queue;
-    if let Some(letters) = letters.map(|letters| letters.of(queue))
-        && is_missing(broker, connection, &letters).await
-    {
-        tracing::warn!(
-            queue,
-            "the queue {letters} for dead letters is not there: a message that is given up stays unsettled. Make the \
-             queue"
-        );
-    }
-    let Some((arguments, is_auto_delete)) = ask(broker, connection, config).await else {
+    let Some((arguments, is_auto_delete)) = ask(broker, connection, config, queue).await else {
         tracing::debug!(queue, "the broker does not tell the arguments of the queue");
-        return Known {
-            deliveries: default_deliveries(broker).await,
-            timeout: None,
-            drops: false,
-            single_active: None,
-            when_unused: WhenUnused::MayBeDeleted,
+        let (single_active, when_unused) = (None, WhenUnused::KeepConsumer);
+        let known = match previous {
+            Some(known) => Known { single_active, when_unused: known.when_unused.max(when_unused), ..known },
+            None => {
+                let deliveries = default_deliveries(broker).await;
+                Known { deliveries, timeout: None, drops: false, single_active, when_unused }
+            }
         };
+        return (known, Vec::new());
     };
     let faults = expected.map(|expected| expected.judge(&arguments)).unwrap_or_default();
-    faults.iter().for_each(|fault| tracing::warn!(queue, "{fault}"));
-    tracing::debug!(queue, ?arguments, "looked at the queue");
+    tracing::debug!(queue, ?arguments, "read the arguments of the queue");
     let deliveries = match arguments.get("x-delivery-limit") {
         // A negative one is none.
         Some(limit) => Limit::Told(limit.parse().unwrap_or(u64::MAX)),
@@ -142,18 +134,20 @@ pub(crate) async fn look(
     };
     let drops = drops_by(&arguments).next().is_some();
     let single_active = Some(arguments.get("x-single-active-consumer").is_some_and(|value| value != "false"));
-    let when_unused = match arguments.contains_key("x-expires") {
-        true => WhenUnused::Expires,
-        false if is_auto_delete => WhenUnused::MayBeDeleted,
-        false => WhenUnused::Stays,
+    // A message does not expire while a consumer holds it.
+    let expires =
+        arguments.contains_key("x-message-ttl") && !arguments.contains_key("x-dead-letter-exchange");
+    let counts_returns = arguments.contains_key("x-delivery-limit")
+        || arguments.get("x-queue-type").is_some_and(|kind| kind == "quorum");
+    let when_unused = if arguments.contains_key("x-expires") || (expires && !counts_returns) {
+        WhenUnused::AlwaysConsume
+    } else if is_auto_delete || expires {
+        WhenUnused::KeepConsumer
+    } else {
+        WhenUnused::Stays
     };
-    Known {
-        when_unused,
-        deliveries,
-        drops,
-        single_active,
-        timeout: number(&arguments, "x-consumer-timeout").map(Duration::from_millis),
-    }
+    let timeout = number(&arguments, "x-consumer-timeout").map(Duration::from_millis);
+    (Known { deliveries, timeout, drops, single_active, when_unused }, faults)
 }
 
 /// What quorum queues have that say nothing else.
@@ -163,10 +157,10 @@ async fn default_deliveries(broker: &Broker) -> Limit {
 }
 
 /// The arguments of a queue, as text.
-type Arguments = BTreeMap<String, String>;
+pub(crate) type Arguments = BTreeMap<String, String>;
 
 /// The bounds at which the queue drops its oldest message for each new one.
-fn drops_by(arguments: &Arguments) -> impl Iterator<Item = &'static str> {
+pub(crate) fn drops_by(arguments: &Arguments) -> impl Iterator<Item = &'static str> {
     let drops = arguments.get("x-overflow").is_none_or(|overflow| overflow == "drop-head");
     ["x-max-length", "x-max-length-bytes"]
         .into_iter()
@@ -177,15 +171,19 @@ fn number(arguments: &Arguments, name: &str) -> Option<u64> {
     arguments.get(name).and_then(|value| value.parse().ok())
 }
 
-async fn is_missing(broker: &Broker, connection: &Connection, queue: &str) -> bool {
+pub(crate) async fn is_missing(broker: &Broker, connection: &Connection, queue: &str) -> bool {
     let options = QueueDeclareOptions::default().passive();
     let refusal = declare(broker, connection, queue, options, FieldTable::default()).await;
     matches!(refusal, Some(Err((AMQPSoftError::NOTFOUND, _))))
 }
 
 /// The queue's arguments and whether it is auto-delete, if the broker tells them in words that are understood.
-async fn ask(broker: &Broker, connection: &Connection, config: &AmqpConfig) -> Option<(Arguments, bool)> {
-    let queue = &*config.queue;
+pub(crate) async fn ask(
+    broker: &Broker,
+    connection: &Connection,
+    config: &AmqpConfig,
+    queue: &str,
+) -> Option<(Arguments, bool)> {
     let mut options = QueueDeclareOptions::durable();
     let mut known: BTreeMap<String, AMQPValue> = BTreeMap::new();
     for _ in 0..TRIES {

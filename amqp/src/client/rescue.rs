@@ -44,6 +44,8 @@ pub(crate) struct Rescue {
     pub(crate) backups: Option<Backups>,
     /// The unsettled messages that this process has backed up in the dead-letter queue, so that it does so once.
     pub(crate) copied: Mutex<HashSet<BackupId>>,
+    /// The messages that this process has backed up anywhere, and has not seen settled.
+    pub(crate) backed_up: Mutex<HashSet<BackupId>>,
     pub(crate) intake: Arc<Intake>,
     pub(crate) health: HealthCell,
 }
@@ -156,7 +158,36 @@ impl Rescue {
 
     async fn back_up(&self, delivery: &Delivery) -> Result<(), String> {
         let backups = self.backups.as_ref().ok_or("the consumer has no store")?;
-        backups.save(backup_id(delivery), delivery, BACKUP_DETAIL).await.map_err(|error| error.to_string())
+        let id = backup_id(delivery);
+        backups.save(id, delivery, BACKUP_DETAIL).await.map_err(|error| error.to_string())?;
+        self.remember(id);
+        Ok(())
+    }
+
+    fn backed_up(&self) -> MutexGuard<'_, HashSet<BackupId>> {
+        self.backed_up.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn remember(&self, id: BackupId) {
+        let mut backed_up = self.backed_up();
+        if backed_up.len() < MAX_COPIES {
+            backed_up.insert(id);
+        }
+    }
+
+    /// Warns once of backed-up messages that did not come back. Call it when the queue is empty, and the consumer holds
+    /// no message that is at risk.
+    pub(crate) fn report_missing(&self) {
+        let count = std::mem::take(&mut *self.backed_up()).len();
+        if count > 0 {
+            tracing::warn!(
+                queue = &*self.queue,
+                count,
+                "messages that were backed up near the delivery limit were not redelivered to this worker, and the \
+                 queue is empty. Unless another consumer received them, the broker has dropped them: redrive the dead \
+                 letters with the reason `{REASON}`"
+            );
+        }
     }
 
     async fn copy_to_dead_letter_queue(&self, delivery: &Delivery) -> Result<(), String> {
@@ -165,6 +196,7 @@ impl Rescue {
             return Ok(());
         }
         self.dead_letter(delivery, COPY_DETAIL).await?;
+        self.remember(id);
         let mut copied = self.copied();
         if copied.len() >= MAX_COPIES {
             copied.clear();
@@ -180,6 +212,7 @@ impl Rescue {
     /// The message is settled, and needs no backup any more.
     pub(crate) fn release(&self, id: BackupId) {
         self.copied().remove(&id);
+        self.backed_up().remove(&id);
         self.backups.iter().for_each(|backups| backups.release(id));
     }
 

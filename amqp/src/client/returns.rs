@@ -41,9 +41,9 @@ impl Returns {
         }
     }
 
-    /// The queue drops messages when it is full: a copy that comes back to it could push another out.
-    pub(crate) fn make_no_copies(&self) {
-        self.no_copies.store(true, Ordering::Relaxed);
+    /// Copies are not allowed if the queue drops messages when it is full, because a copy could push another out.
+    pub(crate) fn allow_copies(&self, allowed: bool) {
+        self.no_copies.store(!allowed, Ordering::Relaxed);
     }
 
     /// Whether a message may wait as a copy of itself.

@@ -21,14 +21,16 @@ use crate::names;
 /// How often the store is checked while there is no consumer.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// What the broker does with a queue that has no consumer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Whether a queue may be left without a consumer, from the least to the most cautious.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum WhenUnused {
+    /// The queue and its messages stay.
     Stays,
-    /// It is auto-delete, or its arguments are not known. A consumer can wait to subscribe, but must not cancel.
-    MayBeDeleted,
-    /// It has `x-expires`, and so always needs a consumer.
-    Expires,
+    /// A consumer can wait to subscribe, but must not cancel: the queue is auto-delete, its arguments are not known, or
+    /// it deletes both expired messages and those that are returned too often.
+    KeepConsumer,
+    /// The queue has `x-expires`, or it deletes expired messages and has no delivery limit.
+    AlwaysConsume,
 }
 
 /// The consumer of one channel.
@@ -85,12 +87,17 @@ impl Serving {
         consumers: mpsc::UnboundedSender<Consumer>,
     ) -> Lost {
         let (queue, mut was_down) = (self.config.queue(), false);
+        // The queue was inspected when the channel was opened, but may be replaced while it has no consumer.
+        let mut is_inspected = true;
         loop {
             let outage = self.store_outage().await;
             let step = match (&outage, subscription.tag()) {
                 _ if self.stopping.intake.is_cancelled() => Ok(()),
                 // Each consumer has a prefetch of its own, so this bounds what repeated outages can pile up.
                 (None, None) if subscription.has_capacity() => {
+                    if !is_inspected && let Err(lost) = Box::pin(self.inspect(channel)).await {
+                        return lost;
+                    }
                     self.subscribe(channel, subscription).await.map(|consumer| drop(consumers.send(consumer)))
                 }
                 // Without a consumer, nothing else notices that the channel has ended.
@@ -101,6 +108,7 @@ impl Serving {
             if let Err(lost) = step {
                 return lost;
             }
+            is_inspected = false;
             let is_subscribed = subscription.tag().is_some();
             let outage = outage.filter(|_| !is_subscribed);
             match &outage {
@@ -121,7 +129,7 @@ impl Serving {
     }
 
     async fn store_outage(&self) -> Option<StoreError> {
-        let worker = self.worker.as_ref().filter(|_| self.when_unused.get() != Some(&WhenUnused::Expires))?;
+        let worker = self.worker.as_ref().filter(|_| self.when_unused() != WhenUnused::AlwaysConsume)?;
         worker.check_store().await.err()
     }
 
@@ -145,7 +153,7 @@ impl Serving {
         subscription: &Subscription,
         tag: ShortString,
     ) -> Result<(), Lost> {
-        if self.when_unused.get() != Some(&WhenUnused::Stays) {
+        if self.when_unused() != WhenUnused::Stays {
             return Ok(());
         }
         if self.cancel_breaks_order() {
@@ -159,6 +167,6 @@ impl Serving {
 
     /// Whether a standby consumer could overtake the messages that this one holds.
     pub(crate) fn cancel_breaks_order(&self) -> bool {
-        self.in_order && self.single_active.get() != Some(&false)
+        self.in_order && self.single_active() != Some(false)
     }
 }

@@ -1,6 +1,6 @@
-//! What is looked at beside the deliveries: the queue before it is consumed, and then every few seconds.
+//! Polls the queue every few seconds while a channel is open.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use lapin::options::QueueDeclareOptions;
@@ -9,12 +9,10 @@ use lapin::{Channel, Queue};
 use tokio::time::{Instant, sleep};
 
 use crate::client::channel::{Serving, UNREADABLE};
-use crate::client::delivery_limit::{DeliveryLimit, Limit};
-use crate::client::expected;
 use crate::client::lost::Lost;
 use crate::client::publisher::BLOCKED;
 use crate::client::starvation::{Poll, Starvation};
-use crate::client::subscription::{Subscription, WhenUnused};
+use crate::client::subscription::Subscription;
 use crate::config::short;
 use crate::names;
 
@@ -32,57 +30,7 @@ const WAITING: &str = "waiting";
 const STARVED: &str = "no deliveries";
 
 impl Serving {
-    /// Looks at the queue, before it is consumed for the first time.
-    pub(crate) async fn look_once(&self, channel: &Channel) -> Result<DeliveryLimit, Lost> {
-        let known = *self.delivery_limit.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(delivery_limit) = known {
-            return Ok(delivery_limit);
-        }
-        let delivery_limit = match self.config.queues.as_ref().filter(|queues| queues.has_main()) {
-            Some(declared) => {
-                let _ = self.single_active.set(declared.single_active_consumer);
-                let _ = self.when_unused.set(WhenUnused::Stays);
-                match self.letters {
-                    Some(_) => DeliveryLimit::NONE,
-                    // A policy can lower the declared limit, and the queue has nowhere to put what it drops.
-                    None => DeliveryLimit::new(Limit::Assumed(None), true),
-                }
-            }
-            None => self.look(channel).await?,
-        };
-        if let Some(expected) = self.expected.filter(|_| self.in_order)
-            && let Some(fault) = expected.judge_order(self.means.window.timeout())
-        {
-            tracing::warn!(queue = self.config.queue(), "{fault}");
-        }
-        *self.delivery_limit.lock().unwrap_or_else(PoisonError::into_inner) = Some(delivery_limit);
-        Ok(delivery_limit)
-    }
-
-    /// Looks at a queue that others made.
-    async fn look(&self, channel: &Channel) -> Result<DeliveryLimit, Lost> {
-        // One that is not there says nothing.
-        self.ask(channel).await?;
-        // Over a connection of its own, for what it asks for is refused many times.
-        let connection = self.broker.connect("looking at queues").await?;
-        let (letters, expected) = (self.letters.as_ref(), self.expected);
-        let known = expected::look(&self.broker, &connection, &self.config, letters, expected).await;
-        self.broker.close(connection).await;
-        if let Some(timeout) = known.timeout {
-            self.means.window.learn(timeout);
-        }
-        if let Some(single_active) = known.single_active {
-            let _ = self.single_active.set(single_active);
-        }
-        let _ = self.when_unused.set(known.when_unused);
-        if known.drops {
-            self.means.returns.make_no_copies();
-        }
-        let costs = self.in_order || known.drops || self.means.returns.are_the_brokers();
-        Ok(DeliveryLimit::new(known.deliveries, costs))
-    }
-
-    async fn ask(&self, channel: &Channel) -> Result<Queue, Lost> {
+    pub(crate) async fn ask(&self, channel: &Channel) -> Result<Queue, Lost> {
         let options = QueueDeclareOptions::default().passive();
         let found = channel.queue_declare(short(&self.config.queue), options, FieldTable::default());
         Ok(self.broker.answer(found).await?)
@@ -92,7 +40,8 @@ impl Serving {
     /// when a new one would do better.
     pub(crate) async fn watch(&self, channel: &Channel, subscription: &Subscription) -> Lost {
         let (queue, window, began) = (&self.config.queue, &self.means.window, Instant::now());
-        let mut starvation = Starvation::new(self.config.limits.connect, self.single_active.get().copied());
+        let mut starvation = Starvation::new(self.config.limits.connect, self.single_active());
+        let mut inspected_at = began;
         loop {
             sleep(LOOK).await;
             let tag = subscription.tag();
@@ -108,6 +57,13 @@ impl Serving {
             // A publishing connection that is replaced while it is blocked never reports the end of that.
             if self.rescue.publisher.blocked().is_none() {
                 self.health.clear(BLOCKED);
+            }
+            // Only so that the issue clears, and rarely, because the broker logs each refused declaration.
+            if self.loses_dead_letters() && inspected_at.elapsed() > self.config.limits.connect * 4 {
+                if let Err(lost) = Box::pin(self.inspect(channel)).await {
+                    return lost;
+                }
+                inspected_at = Instant::now();
             }
             if !window.is_spent() {
                 self.health.clear(SPENT);
@@ -144,6 +100,9 @@ impl Serving {
             // A quorum queue whose leader is slow to answer is said to have neither messages nor consumers.
             if found.consumer_count() == 0 && found.message_count() > 0 {
                 return Lost::Forgotten;
+            }
+            if found.consumer_count() > 0 && found.message_count() == 0 && !window.is_spent() {
+                self.rescue.report_missing();
             }
             if window.widen() {
                 return Lost::Narrow;

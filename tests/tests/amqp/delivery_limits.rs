@@ -20,14 +20,19 @@ use crate::undeclared::{made, proxy_to, text};
 
 /// A handler that records the IDs in the order in which they start, and finishes only once it is opened.
 #[derive(Clone, Default)]
-struct Gate {
-    open: CancellationToken,
+pub(crate) struct Gate {
+    pub(crate) open: CancellationToken,
     started: Arc<Mutex<Vec<String>>>,
 }
 
 impl Gate {
     /// Starts a worker with one handler slot, so that all other prefetched messages wait.
-    fn start(&self, config: AmqpConfigBuilder, lanes: Lanes, store: impl DedupStore) -> Running<AmqpWorker> {
+    pub(crate) fn start(
+        &self,
+        config: AmqpConfigBuilder,
+        lanes: Lanes,
+        store: impl DedupStore,
+    ) -> Running<AmqpWorker> {
         let gate = self.clone();
         let handler = move |context: Context| {
             gate.started.lock().unwrap().push(context.key().id().as_str().to_owned());
@@ -48,7 +53,7 @@ impl Gate {
     }
 }
 
-async fn send(queue: &Queue, numbers: std::ops::Range<usize>) -> Vec<String> {
+pub(crate) async fn send(queue: &Queue, numbers: std::ops::Range<usize>) -> Vec<String> {
     let ids: Vec<_> = numbers.map(|number| format!("{number:02}")).collect();
     for id in &ids {
         queue.send(b"x".to_vec(), properties(id)).await.unwrap();
@@ -66,7 +71,7 @@ async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
 }
 
 /// Cuts the connection, and waits until the worker has received `messages` again.
-async fn cut(proxy: &Proxy, running: &Running<AmqpWorker>, messages: u64) {
+pub(crate) async fn cut(proxy: &Proxy, running: &Running<AmqpWorker>, messages: u64) {
     let before = running.worker().summary().received;
     proxy.cut();
     running

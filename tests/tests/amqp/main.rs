@@ -7,6 +7,7 @@
     reason = "a test says what is wrong by failing"
 )]
 
+mod arguments;
 mod broker_delays;
 mod conformance;
 mod delivery_limits;

@@ -2,13 +2,17 @@
 
 use std::time::Duration;
 
-use einmal::{MemoryStore, Policy};
-use einmal_amqp::{AmqpConfig, AmqpWorker};
+use einmal::worker::{Lanes, WorkerConfig};
+use einmal::{Context, Failure, MemoryStore, Policy};
+use einmal_amqp::{AmqpConfig, AmqpWorker, Queues};
 use einmal_services::{Service, address_or_skip};
-use einmal_tests::amqp::declare;
+use einmal_tests::amqp::{Queue, declare, properties};
 use einmal_tests::logs::Logs;
+use einmal_tests::proxy::Proxy;
 use einmal_tests::running::{Running, Runs, until};
 use lapin::types::{AMQPValue, FieldTable};
+use lapin::uri::AMQPUri;
+use tokio_util::sync::CancellationToken;
 
 fn text(text: &str) -> AMQPValue {
     AMQPValue::LongString(text.into())
@@ -100,4 +104,50 @@ async fn no_queue_is_made_by_asking_for_its_arguments() {
         let refused = declare(&address, &queue, table).await.unwrap_err();
         assert!(refused.to_string().contains("invalid arg 'x-max-age'"), "{kind}: {refused}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backed_up_message_that_is_not_redelivered_is_reported_and_reconnects_repeat_no_warning() {
+    let test = "backed_up_message_that_is_not_redelivered_is_reported_and_reconnects_repeat_no_warning";
+    let Some(address) = address_or_skip(Service::RabbitMq, test) else { return };
+    let (logs, name) = (Logs::keep(), format!("q-{:08x}", rand::random::<u32>()));
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-queue-type".into(), text("quorum"));
+    arguments.insert("x-delivery-limit".into(), AMQPValue::LongLongInt(4));
+    declare(&address, &name, arguments).await.unwrap();
+    let broker = address.parse::<AMQPUri>().unwrap().authority;
+    let proxy = Proxy::start(format!("{}:{}", broker.host, broker.port)).await.unwrap();
+    let queue = Queue::watch(address, name.clone(), Queues::quorum()).await.unwrap();
+    queue.send(b"x".to_vec(), properties("a")).await.unwrap();
+
+    let finish = CancellationToken::new();
+    let finished = finish.clone();
+    let handler = move |_: Context| {
+        let finished = finished.clone().cancelled_owned();
+        async move {
+            finished.await;
+            Ok::<_, Failure>(bytes::Bytes::new())
+        }
+    };
+    let config =
+        AmqpConfig::builder(Service::RabbitMq.address_at("127.0.0.1", proxy.address().port()), &name);
+    let worker = AmqpWorker::builder(config.build().unwrap())
+        .worker(WorkerConfig { lanes: Lanes::Partition, ..WorkerConfig::default() });
+    let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
+    for received in 1..=2 {
+        running.until("a delivery", || Ok(running.worker().summary().received == received)).await.unwrap();
+        proxy.cut();
+    }
+    running.until_degraded_by("it has a backup").await.unwrap();
+    proxy.down();
+    // To the worker, this is the same as a message that the broker drops.
+    queue.until_count(&name, 1).await.unwrap();
+    assert_eq!(queue.take(&name).await.unwrap().len(), 1);
+    proxy.resume();
+    let reported = || Ok(!logs.lines(&["WARN", &name, "not redelivered", "redrive", "count=1"]).is_empty());
+    running.until("the warning", reported).await.unwrap();
+    assert_eq!(logs.lines(&["WARN", &name, "has no dead-letter exchange"]).len(), 1);
+    finish.cancel();
+    running.stop().await.unwrap();
+    queue.delete().await.unwrap();
 }

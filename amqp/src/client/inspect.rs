@@ -1,0 +1,146 @@
+//! Reads the arguments of the queue and its dead-letter queue before each subscription, because either queue may have
+//! been replaced since the last one.
+
+use std::sync::{MutexGuard, PoisonError};
+
+use lapin::Channel;
+
+use crate::client::channel::Serving;
+use crate::client::delivery_limit::{DeliveryLimit, Limit};
+use crate::client::expected::{self, Known};
+use crate::client::lost::Lost;
+use crate::client::subscription::WhenUnused;
+
+/// The health issue of a dead-letter queue that deletes dead letters.
+const LOSSY: &str = "dead-letter queue";
+
+/// The result of the last inspection.
+#[derive(Debug, Default)]
+pub(crate) struct Inspected {
+    /// `None` before the first inspection.
+    known: Option<Known>,
+    /// These are not logged again while they apply.
+    warnings: Vec<String>,
+    loses_dead_letters: bool,
+}
+
+impl Serving {
+    fn inspected(&self) -> MutexGuard<'_, Inspected> {
+        self.inspected.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the queue has a single active consumer, if that is known.
+    pub(crate) fn single_active(&self) -> Option<bool> {
+        self.inspected().known?.single_active
+    }
+
+    pub(crate) fn when_unused(&self) -> WhenUnused {
+        self.inspected().known.map_or(WhenUnused::KeepConsumer, |known| known.when_unused)
+    }
+
+    pub(crate) fn loses_dead_letters(&self) -> bool {
+        self.inspected().loses_dead_letters
+    }
+
+    fn declares_queue(&self) -> bool {
+        self.config.queues.as_ref().is_some_and(|queues| queues.has_main())
+    }
+
+    pub(crate) fn delivery_limit(&self) -> DeliveryLimit {
+        let known = self.inspected().known;
+        match known.filter(|_| !self.declares_queue()) {
+            Some(known) => {
+                let costs = self.in_order || known.drops || self.means.returns.are_the_brokers();
+                DeliveryLimit::new(known.deliveries, costs)
+            }
+            None if self.letters.is_some() => DeliveryLimit::NONE,
+            // A policy can lower the declared limit, and the queue has nowhere to put what it drops.
+            None => DeliveryLimit::new(Limit::Assumed(None), true),
+        }
+    }
+
+    /// Updates what is known of the queues, and warns of arguments that can lose messages.
+    pub(crate) async fn inspect(&self, channel: &Channel) -> Result<(), Lost> {
+        let (previous, mut warnings) = (self.inspected().known, Vec::new());
+        let known = match self.config.queues.as_ref().filter(|queues| queues.has_main()) {
+            Some(declared) => Known {
+                deliveries: Limit::Assumed(None),
+                timeout: None,
+                drops: false,
+                single_active: Some(declared.single_active_consumer),
+                when_unused: WhenUnused::Stays,
+            },
+            None => {
+                // A missing queue has no arguments to read.
+                self.ask(channel).await?;
+                // The broker refuses most of the requests, so they get a connection of their own.
+                let connection = match self.broker.connect("looking at queues").await {
+                    Ok(connection) => connection,
+                    // A connection limit must not stop a worker that has been consuming.
+                    Err(error) if previous.is_some() => {
+                        let queue = self.config.queue();
+                        tracing::warn!(queue, %error, "the queue's arguments could not be read again");
+                        return Ok(());
+                    }
+                    Err(error) => return Err(error.into()),
+                };
+                let (broker, config) = (&self.broker, &self.config);
+                if let Some(letters) = self.letters.as_ref().map(|letters| letters.of(config.queue())) {
+                    let arguments = if expected::is_missing(broker, &connection, &letters).await {
+                        warnings.push(format!(
+                            "the queue {letters} for dead letters is not there: a message that is given up stays \
+                             unsettled. Make the queue"
+                        ));
+                        None
+                    } else {
+                        expected::ask(broker, &connection, config, &letters).await
+                    };
+                    let loss = arguments.and_then(|(arguments, _)| dead_letter_loss(&letters, &arguments));
+                    self.inspected().loses_dead_letters = loss.is_some();
+                    self.health.set_degraded(LOSSY, loss);
+                }
+                let (known, faults) =
+                    expected::look(broker, &connection, config, self.expected, previous).await;
+                warnings.extend(faults);
+                broker.close(connection).await;
+                known
+            }
+        };
+        // An unchanged argument must not replace the timeout that the broker has reported since.
+        if known.timeout != previous.and_then(|previous| previous.timeout) {
+            self.means.window.learn(known.timeout.unwrap_or(self.config.limits.consumer_timeout));
+        }
+        self.means.returns.allow_copies(!known.drops);
+        let ordered = self.expected.filter(|_| self.in_order);
+        warnings.extend(ordered.and_then(|expected| expected.judge_order(self.means.window.timeout())));
+        let mut inspected = self.inspected();
+        for warning in warnings.iter().filter(|warning| !inspected.warnings.contains(warning)) {
+            tracing::warn!(queue = self.config.queue(), "{warning}");
+        }
+        (inspected.known, inspected.warnings) = (Some(known), warnings);
+        tracing::debug!(queue = self.config.queue(), ?known, "looked at the queue");
+        Ok(())
+    }
+}
+
+/// Describes how a dead-letter queue with these arguments loses dead letters, if it does.
+fn dead_letter_loss(queue: &str, arguments: &expected::Arguments) -> Option<String> {
+    let mut causes = Vec::new();
+    if !arguments.contains_key("x-dead-letter-exchange") {
+        causes.extend(expected::drops_by(arguments));
+        causes.extend(arguments.contains_key("x-message-ttl").then_some("x-message-ttl"));
+    }
+    // The messages of an expired queue do not go to its dead-letter exchange.
+    causes.extend(arguments.contains_key("x-expires").then_some("x-expires"));
+    let alternative = match causes.iter().any(|cause| cause.starts_with("x-max-length")) {
+        true => " (a length limit is safe with x-overflow reject-publish)",
+        false => "",
+    };
+    let names = causes.join(" and ");
+    (!causes.is_empty()).then(|| {
+        format!(
+            "the dead-letter queue {queue:?} has {names}, so the broker deletes dead letters without notice. Collect \
+             its dead letters, and declare it again without {names}{alternative}"
+        )
+    })
+}
