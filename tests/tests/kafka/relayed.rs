@@ -114,11 +114,11 @@ impl Relayed {
         found.unwrap()
     }
 
-    pub(crate) async fn until_ready(&self) {
-        until("good health", || Ok(self.is_ready())).await.unwrap();
+    pub(crate) async fn until_healthy(&self) {
+        until("good health", || Ok(self.is_healthy())).await.unwrap();
     }
 
-    pub(crate) fn is_ready(&self) -> bool {
+    pub(crate) fn is_healthy(&self) -> bool {
         self.relay.health().read().reasons.is_empty()
     }
 
