@@ -6,7 +6,7 @@ use einmal::DedupStore;
 
 use crate::common::Node;
 use crate::disk::{has_loop_devices, signal};
-use crate::tools::{COMPLETED, claim, completing, connect, finish, is_done};
+use crate::tools::{COMPLETED, claim, completing, connect, finish, is_done, until};
 
 on_both!(
     without_persistence_all_is_lost,
@@ -102,6 +102,10 @@ impl<'a> Line<'a> {
         let saving =
             if self.between == Between::SavingBegins { Some(Saving::begin(&node).await) } else { None };
         finish(&store, "late").await;
+        // With `everysec`, the server postpones writing its log while a sync is running, and responds all the same.
+        if blow == Blow::Kill && !self.waits && self.settings.contains(&"appendfsync everysec") {
+            until(async || node.info("aof_buffer_length").await == "0").await;
+        }
         blow.deal(&mut node, saving);
         // A new process, which knows nothing of a loss.
         let store = connect(node.config().wait_for_disk(false)).await.unwrap();

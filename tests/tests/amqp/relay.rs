@@ -135,7 +135,7 @@ async fn what_no_queue_takes_is_not_delivered() {
         relayed.until_said(Which::Waiting, &ids[0], "no queue takes \"own\"").await.history.failures,
         0
     );
-    assert!(relayed.is_healthy() && relayed.sent() == 205);
+    assert!(relayed.is_delivering() && relayed.sent() == 205);
     exchange.bind("own").await;
     relayed.until_sent(400, 0).await;
     assert_in_order(take(&queue).await, 400, 10);

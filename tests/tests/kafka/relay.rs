@@ -213,7 +213,7 @@ async fn a_producer_that_has_failed_for_good_is_replaced() {
     let relayed = relay(client, "t", strict());
     relayed.send(numbered(0..10, 5)).await;
     assert!(relayed.until_down("a new one is made").await.contains("Cluster authorization failed"));
-    assert!(!relayed.is_healthy());
+    assert!(!relayed.is_delivering());
     cluster.clear_request_errors(RDKafkaApiKey::InitProducerId);
     relayed.until_sent(10, 0).await;
 }

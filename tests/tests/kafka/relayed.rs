@@ -115,11 +115,13 @@ impl Relayed {
     }
 
     pub(crate) async fn until_healthy(&self) {
-        until("good health", || Ok(self.is_healthy())).await.unwrap();
+        until("good health", || Ok(self.relay.health().read().reasons.is_empty())).await.unwrap();
     }
 
-    pub(crate) fn is_healthy(&self) -> bool {
-        self.relay.health().read().reasons.is_empty()
+    /// Whether it is ready and has not paused its destination. Single messages may still be postponed.
+    pub(crate) fn is_delivering(&self) -> bool {
+        let health = self.relay.health().read();
+        health.ready && !health.reasons.iter().any(|reason| reason.starts_with("the destination "))
     }
 
     async fn list(&self, which: Which) -> Vec<Listed> {
