@@ -9,10 +9,13 @@ mod path;
 mod ports;
 pub mod postgres;
 pub mod probe;
+#[cfg(feature = "tokio")]
+pub mod proxy;
 pub mod rabbitmq;
 pub mod redis;
 mod skip;
 mod url;
+pub mod wait;
 
 use std::fmt;
 use std::str::FromStr;

@@ -9,6 +9,7 @@
 
 mod clock;
 pub mod conformance;
+mod dead_letters;
 mod duplicator;
 mod faulty;
 mod hand;
@@ -16,6 +17,7 @@ pub mod mutants;
 pub mod sources;
 
 pub use clock::{ManualClock, START};
+pub use dead_letters::MemoryDeadLetters;
 pub use duplicator::{Duplicator, Redelivered};
 pub use faulty::{Fault, Faults, FaultyStore, Method};
 pub use hand::{Fate, Hand, HandAck, HandSource, Handle, hand_source};

@@ -20,8 +20,9 @@ pub mod points;
 pub mod poison;
 #[cfg(target_os = "linux")]
 pub mod power;
-pub mod proxy;
 pub mod running;
 pub mod shared;
 pub mod trial;
 pub mod witness;
+
+pub use einmal_services::proxy;

@@ -1,133 +1,129 @@
-//! Stands between a store and its server, and stops at a command.
+//! A proxy between a store and its Redis server that pauses at a chosen command, so that a test can decide what happens to it.
 
-use std::io::Result;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use einmal_redis::{RedisConfig, RedisStore};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::tcp::OwnedReadHalf;
-use tokio::net::{TcpListener, TcpStream};
+use einmal_services::proxy::{self, Action, Direction, Hook};
 use tokio::sync::oneshot;
 
 use crate::common::Node;
 use crate::tools::connect;
 
-/// What becomes of the command at which it has stopped.
+/// What happens to the command at which the proxy has paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
+    /// The command is forwarded.
     Sent,
-    /// The connection ends in its place.
+    /// The connection is closed before the command reaches the server.
     Cut,
-    /// It runs, and the connection ends in place of its answer.
+    /// The command runs, and the connection is closed before the reply reaches the client.
     Unanswered,
 }
 
-struct Stop {
+struct Breakpoint {
     command: &'static str,
-    after: usize,
+    /// How many more of these commands pass before the proxy pauses.
+    skip: usize,
     reached: oneshot::Sender<oneshot::Sender<Fate>>,
 }
 
-#[derive(Clone, Default)]
-pub(crate) struct Proxy(Arc<Mutex<Option<Stop>>>);
+pub(crate) struct Proxy {
+    breakpoint: Arc<Mutex<Option<Breakpoint>>>,
+    _tcp: proxy::Proxy,
+}
 
 impl Proxy {
-    /// With a store that goes through it.
+    /// Starts a proxy for `node`, and returns it with a store that connects through it.
     pub(crate) async fn before(node: &Node) -> (Self, RedisStore) {
-        let (listener, port) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), node.server.port);
-        let (address, proxy) = (format!("redis://{}", listener.local_addr().unwrap()), Self::default());
-        let serving = proxy.clone();
-        tokio::spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(serving.clone().serve(client, port));
-            }
-        });
-        (proxy, connect(RedisConfig::builder(address).timeout(Duration::from_secs(60))).await.unwrap())
+        let breakpoint = Arc::default();
+        let new_hook = {
+            let breakpoint = Arc::clone(&breakpoint);
+            move |_| RedisHook { breakpoint: Arc::clone(&breakpoint), lose_reply: AtomicBool::new(false) }
+        };
+        let upstream = format!("127.0.0.1:{}", node.server.port);
+        let tcp = proxy::Proxy::start_with_hook(upstream, new_hook).await.unwrap();
+        let config =
+            RedisConfig::builder(format!("redis://{}", tcp.address())).timeout(Duration::from_secs(60));
+        (Self { breakpoint, _tcp: tcp }, connect(config).await.unwrap())
     }
 
-    /// Lets so many of `command` pass, and stops at the next. Then it gives what that one's fate is sent to.
+    /// Lets `command` pass `skip` times, and pauses at the next one. The receiver then yields a sender for its [`Fate`].
     pub(crate) fn stop_at(
         &self,
         command: &'static str,
-        after: usize,
+        skip: usize,
     ) -> oneshot::Receiver<oneshot::Sender<Fate>> {
         let (reached, stopped) = oneshot::channel();
-        *self.0.lock().unwrap() = Some(Stop { command, after, reached });
+        *self.breakpoint.lock().unwrap() = Some(Breakpoint { command, skip, reached });
         stopped
     }
 
-    /// Runs `call`, and loses the answer of its first script.
+    /// Runs `call`, and loses the reply to its first script.
     pub(crate) async fn losing_an_answer<T>(&self, call: impl Future<Output = T>) -> T {
         let stopped = self.stop_at("EVALSHA", 0);
         tokio::join!(call, async { stopped.await.unwrap().send(Fate::Unanswered).unwrap() }).0
     }
+}
 
-    async fn fate(&self, command: &str) -> Fate {
-        let is_due = |stop: &mut Stop| {
-            let is_meant = stop.command == command;
-            let is_due = is_meant && stop.after == 0;
-            stop.after = stop.after.saturating_sub(is_meant.into());
-            is_due
+/// Checks the commands of one connection against the breakpoint.
+struct RedisHook {
+    breakpoint: Arc<Mutex<Option<Breakpoint>>>,
+    lose_reply: AtomicBool,
+}
+
+impl RedisHook {
+    async fn fate(&self, command: &[u8]) -> Fate {
+        let is_reached = |breakpoint: &mut Breakpoint| {
+            let matches = breakpoint.command.as_bytes() == command;
+            let is_reached = matches && breakpoint.skip == 0;
+            breakpoint.skip = breakpoint.skip.saturating_sub(matches.into());
+            is_reached
         };
-        let Some(stop) = self.0.lock().unwrap().take_if(is_due) else { return Fate::Sent };
+        let Some(breakpoint) = self.breakpoint.lock().unwrap().take_if(is_reached) else { return Fate::Sent };
         let (decide, decided) = oneshot::channel();
-        stop.reached.send(decide).unwrap();
+        breakpoint.reached.send(decide).unwrap();
         decided.await.unwrap()
     }
+}
 
-    async fn serve(self, client: TcpStream, port: u16) -> Result<()> {
-        let server = TcpStream::connect(("127.0.0.1", port)).await?;
-        client.set_nodelay(true)?;
-        server.set_nodelay(true)?;
-        let ((asked, mut to_client), (mut answers, mut to_server)) =
-            (client.into_split(), server.into_split());
-        let loses = AtomicBool::new(false);
-        let there = async {
-            let mut asked = BufReader::new(asked);
-            while let Some((command, bytes)) = next_command(&mut asked).await {
-                match self.fate(&command).await {
-                    Fate::Cut => break,
-                    Fate::Unanswered => loses.store(true, Ordering::Relaxed),
-                    Fate::Sent => {}
-                }
-                to_server.write_all(&bytes).await?;
-            }
-            Ok(())
-        };
-        let back = async {
-            let mut bytes = vec![0; 1 << 16];
-            loop {
-                let len = answers.read(&mut bytes).await?;
-                if len == 0 || loses.load(Ordering::Relaxed) {
-                    return Ok(());
-                }
-                to_client.write_all(&bytes[..len]).await?;
-            }
-        };
-        tokio::select! {
-            ended = there => ended,
-            ended = back => ended,
+impl Hook for RedisHook {
+    fn frame_len(&self, direction: Direction, buffer: &[u8]) -> Option<usize> {
+        match direction {
+            Direction::ToBroker => parse_command(buffer).map(|(_, len)| len),
+            Direction::ToClient => Some(buffer.len()),
         }
     }
-}
 
-/// Its name, and all its bytes.
-async fn next_command(stream: &mut BufReader<OwnedReadHalf>) -> Option<(String, Vec<u8>)> {
-    let (mut bytes, mut name) = (Vec::new(), None);
-    for _ in 0..next_count(stream, &mut bytes).await? {
-        let mut word = vec![0; next_count(stream, &mut bytes).await? + 2];
-        stream.read_exact(&mut word).await.ok()?;
-        name.get_or_insert_with(|| String::from_utf8_lossy(&word).trim_end().to_owned());
-        bytes.extend(word);
+    async fn on_frame(&self, direction: Direction, frame: &mut Vec<u8>) -> Action {
+        match direction {
+            Direction::ToClient if self.lose_reply.load(Ordering::Relaxed) => return Action::Close,
+            Direction::ToClient => {}
+            Direction::ToBroker => match self.fate(parse_command(frame).unwrap().0).await {
+                Fate::Cut => return Action::Close,
+                Fate::Unanswered => self.lose_reply.store(true, Ordering::Relaxed),
+                Fate::Sent => {}
+            },
+        }
+        Action::Forward
     }
-    Some((name?, bytes))
 }
 
-async fn next_count(stream: &mut BufReader<OwnedReadHalf>, bytes: &mut Vec<u8>) -> Option<usize> {
-    let mut line = String::new();
-    stream.read_line(&mut line).await.ok()?;
-    bytes.extend(line.as_bytes());
-    line.get(1..)?.trim_end().parse().ok()
+/// Returns the name and total length of the first command in `buffer`, or `None` if the command is incomplete.
+fn parse_command(buffer: &[u8]) -> Option<(&[u8], usize)> {
+    let (mut rest, mut name) = (buffer, None);
+    for _ in 0..take_length(&mut rest)? {
+        let len = take_length(&mut rest)?;
+        name.get_or_insert(rest.get(..len)?);
+        rest = rest.get(len + 2..)?;
+    }
+    Some((name?, buffer.len() - rest.len()))
+}
+
+/// Consumes a RESP header line such as `*3` or `$5`, and returns its number.
+fn take_length(rest: &mut &[u8]) -> Option<usize> {
+    let (line, after) = rest.split_at(rest.iter().position(|byte| *byte == b'\n')? + 1);
+    *rest = after;
+    std::str::from_utf8(line.get(1..)?).ok()?.trim_end().parse().ok()
 }
