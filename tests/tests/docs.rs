@@ -47,7 +47,7 @@ fn leads_somewhere(page: &Path, link: &str) -> bool {
 }
 
 #[test]
-fn every_link_leads_somewhere() {
+fn every_relative_link_resolves() {
     let (mut links, mut broken) = (0, Vec::new());
     for page in ["", "docs", "bench", "dashboards"].into_iter().flat_map(pages) {
         let text = read(&page);

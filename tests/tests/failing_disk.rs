@@ -187,19 +187,19 @@ macro_rules! failing {
 }
 
 failing! {
-    a_store_on_a_full_disk: a_store_on::<SledStore>(Fault::Full);
-    fjalls_store_on_a_full_disk: a_store_on::<FjallStore>(Fault::Full);
-    a_store_on_a_full_tmpfs: a_store_on::<SledStore>(Fault::FullMemory);
-    fjalls_store_on_a_full_tmpfs: a_store_on::<FjallStore>(Fault::FullMemory);
-    a_store_on_a_disk_of_io_errors: a_store_on::<SledStore>(Fault::Broken);
-    fjalls_store_on_a_disk_of_io_errors: a_store_on::<FjallStore>(Fault::Broken);
-    a_store_on_a_disk_that_becomes_read_only: a_store_on::<SledStore>(Fault::ReadOnly);
-    fjalls_store_on_a_disk_that_becomes_read_only: a_store_on::<FjallStore>(Fault::ReadOnly);
-    an_idle_store_on_a_full_disk: an_idle_store_on(Fault::Full);
-    an_idle_store_on_a_disk_that_becomes_read_only: an_idle_store_on(Fault::ReadOnly);
-    a_start_that_is_synced_on_a_disk_that_becomes_read_only: a_start_that_is_synced_on(Fault::ReadOnly);
-    a_worker_on_a_full_disk: a_worker_on(Fault::Full, "partition");
-    a_worker_on_a_full_tmpfs: a_worker_on(Fault::FullMemory, "none");
-    a_worker_on_a_disk_of_io_errors: a_worker_on(Fault::Broken, "partition");
-    a_worker_on_a_disk_that_becomes_read_only: a_worker_on(Fault::ReadOnly, "none");
+    sled_is_poisoned_and_recovers_on_a_full_disk: a_store_on::<SledStore>(Fault::Full);
+    fjall_is_poisoned_and_recovers_on_a_full_disk: a_store_on::<FjallStore>(Fault::Full);
+    sled_is_poisoned_and_recovers_on_a_full_tmpfs: a_store_on::<SledStore>(Fault::FullMemory);
+    fjall_is_poisoned_and_recovers_on_a_full_tmpfs: a_store_on::<FjallStore>(Fault::FullMemory);
+    sled_is_poisoned_and_recovers_on_io_errors: a_store_on::<SledStore>(Fault::Broken);
+    fjall_is_poisoned_and_recovers_on_io_errors: a_store_on::<FjallStore>(Fault::Broken);
+    sled_is_poisoned_and_recovers_on_a_read_only_disk: a_store_on::<SledStore>(Fault::ReadOnly);
+    fjall_is_poisoned_and_recovers_on_a_read_only_disk: a_store_on::<FjallStore>(Fault::ReadOnly);
+    idle_store_is_poisoned_on_a_full_disk: an_idle_store_on(Fault::Full);
+    idle_store_is_poisoned_on_a_read_only_disk: an_idle_store_on(Fault::ReadOnly);
+    failed_start_sync_poisons_the_store_on_a_read_only_disk: a_start_that_is_synced_on(Fault::ReadOnly);
+    worker_exits_and_recovers_on_a_full_disk: a_worker_on(Fault::Full, "partition");
+    worker_exits_and_recovers_on_a_full_tmpfs: a_worker_on(Fault::FullMemory, "none");
+    worker_exits_and_recovers_on_io_errors: a_worker_on(Fault::Broken, "partition");
+    worker_exits_and_recovers_on_a_read_only_disk: a_worker_on(Fault::ReadOnly, "none");
 }

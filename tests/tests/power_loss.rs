@@ -29,16 +29,16 @@ fn power_losses(test: &str, subject: &str, cycles: usize, in_the_making: bool) -
 
 /// The control of the method: it must lose.
 #[test]
-fn a_file_that_is_not_synced_loses_what_was_acknowledged() {
-    let test = "a_file_that_is_not_synced_loses_what_was_acknowledged";
+fn unsynced_file_loses_acknowledged_writes() {
+    let test = "unsynced_file_loses_acknowledged_writes";
     let Some(report) = power_losses(test, "control:unsynced", 2, false) else { return };
     assert_eq!(report.losing, 2, "whatever the drive keeps");
 }
 
 /// The control of the method: it must not lose.
 #[test]
-fn a_file_that_is_synced_loses_nothing() {
-    let Some(report) = power_losses("a_file_that_is_synced_loses_nothing", "control:synced", 4, false) else {
+fn synced_file_loses_nothing() {
+    let Some(report) = power_losses("synced_file_loses_nothing", "control:synced", 4, false) else {
         return;
     };
     assert!(report.is_whole());
@@ -51,13 +51,13 @@ fn takes_nothing(test: &str, subject: &str) {
 }
 
 #[test]
-fn a_power_loss_takes_nothing_that_sled_acknowledged() {
-    takes_nothing("a_power_loss_takes_nothing_that_sled_acknowledged", "sled:fsync");
+fn sled_keeps_acknowledged_writes_after_a_power_loss() {
+    takes_nothing("sled_keeps_acknowledged_writes_after_a_power_loss", "sled:fsync");
 }
 
 #[test]
-fn a_power_loss_takes_nothing_that_fjall_acknowledged() {
-    takes_nothing("a_power_loss_takes_nothing_that_fjall_acknowledged", "fjall:fsync");
+fn fjall_keeps_acknowledged_writes_after_a_power_loss() {
+    takes_nothing("fjall_keeps_acknowledged_writes_after_a_power_loss", "fjall:fsync");
 }
 
 fn leaves_one_that_opens(test: &str, subject: &str) {
@@ -66,14 +66,14 @@ fn leaves_one_that_opens(test: &str, subject: &str) {
 }
 
 #[test]
-fn a_power_loss_while_the_store_is_made_leaves_one_that_opens_on_sled() {
-    leaves_one_that_opens("a_power_loss_while_the_store_is_made_leaves_one_that_opens_on_sled", "sled:fsync");
+fn sled_opens_after_a_power_loss_during_creation() {
+    leaves_one_that_opens("sled_opens_after_a_power_loss_during_creation", "sled:fsync");
 }
 
 #[test]
-fn a_power_loss_while_the_store_is_made_leaves_one_that_opens_on_fjall() {
+fn fjall_opens_after_a_power_loss_during_creation() {
     leaves_one_that_opens(
-        "a_power_loss_while_the_store_is_made_leaves_one_that_opens_on_fjall",
+        "fjall_opens_after_a_power_loss_during_creation",
         "fjall:fsync",
     );
 }
@@ -85,11 +85,11 @@ fn loses(test: &str, subject: &str) {
 }
 
 #[test]
-fn without_the_sync_a_power_loss_takes_what_sled_acknowledged() {
-    loses("without_the_sync_a_power_loss_takes_what_sled_acknowledged", "sled:flush");
+fn sled_without_fsync_loses_acknowledged_writes() {
+    loses("sled_without_fsync_loses_acknowledged_writes", "sled:flush");
 }
 
 #[test]
-fn without_the_sync_a_power_loss_takes_what_fjall_acknowledged() {
-    loses("without_the_sync_a_power_loss_takes_what_fjall_acknowledged", "fjall:flush");
+fn fjall_without_fsync_loses_acknowledged_writes() {
+    loses("fjall_without_fsync_loses_acknowledged_writes", "fjall:flush");
 }

@@ -48,7 +48,7 @@ async fn counters(store: &TestStore, id: &str) -> Counters {
 }
 
 #[tokio::test]
-async fn scenario_36_a_key_interrupted_twice_runs_alone_in_its_process() {
+async fn key_interrupted_twice_runs_in_isolation() {
     let _one = ONE_BY_ONE.lock().await;
     for (lanes, handlers) in
         [(Lanes::Partition, 8), (Lanes::Key, 8), (Lanes::None, 8), (Lanes::Partition, 1), (Lanes::None, 1)]
@@ -87,7 +87,7 @@ async fn scenario_36_a_key_interrupted_twice_runs_alone_in_its_process() {
 
 /// A neighbour's crash while the outcome is on its way would look like a crash of the one that ran alone.
 #[tokio::test]
-async fn who_runs_alone_stays_alone_until_its_outcome_is_stored() {
+async fn isolation_lasts_until_the_outcome_is_stored() {
     let _one = ONE_BY_ONE.lock().await;
     for lanes in [Lanes::Partition, Lanes::Key, Lanes::None] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
@@ -108,7 +108,7 @@ async fn who_runs_alone_stays_alone_until_its_outcome_is_stored() {
 }
 
 #[tokio::test]
-async fn scenario_36_each_death_of_one_that_runs_alone_counts_and_its_neighbours_are_not_charged() {
+async fn crashes_in_isolation_count_only_against_the_isolated_key() {
     let _one = ONE_BY_ONE.lock().await;
     for lanes in [Lanes::Partition, Lanes::Key, Lanes::None] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
@@ -153,7 +153,7 @@ async fn scenario_36_each_death_of_one_that_runs_alone_counts_and_its_neighbours
 
 /// What waits to run alone can be told to stop, and keeps nobody waiting then.
 #[tokio::test]
-async fn waiting_to_run_alone_heeds_a_stop() {
+async fn wait_for_isolation_ends_when_the_assignment_is_lost() {
     let _one = ONE_BY_ONE.lock().await;
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
@@ -182,7 +182,7 @@ async fn waiting_to_run_alone_heeds_a_stop() {
 }
 
 #[tokio::test]
-async fn failures_of_one_that_runs_alone_let_the_others_in_between() {
+async fn other_messages_run_between_the_retries_of_an_isolated_key() {
     let _one = ONE_BY_ONE.lock().await;
     let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
     let store = store(&clock);
@@ -204,7 +204,7 @@ async fn failures_of_one_that_runs_alone_let_the_others_in_between() {
 }
 
 #[tokio::test]
-async fn what_is_observed_leaves_alone_who_runs_alone_under_enforce() {
+async fn observed_handler_waits_for_an_isolated_handler() {
     let _one = ONE_BY_ONE.lock().await;
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
@@ -243,7 +243,7 @@ fn work(
 }
 
 #[tokio::test]
-async fn long_jobs_that_were_interrupted_twice_stop_no_queue() {
+async fn long_jobs_interrupted_twice_do_not_block_the_queue() {
     let _one = ONE_BY_ONE.lock().await;
     let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
     let (store, long) = (outbox::store(&clock), ["a", "b", "c"]);
@@ -267,7 +267,7 @@ async fn long_jobs_that_were_interrupted_twice_stop_no_queue() {
 }
 
 #[tokio::test]
-async fn whatever_the_store_does_each_job_that_was_accepted_ends_once() {
+async fn each_accepted_job_finishes_once_despite_store_faults() {
     let _one = ONE_BY_ONE.lock().await;
     for seed in 0..8 {
         let (clock, journal) = (ManualClock::new(), Journal::default());
@@ -285,7 +285,7 @@ async fn whatever_the_store_does_each_job_that_was_accepted_ends_once() {
 }
 
 #[tokio::test]
-async fn jobs_that_are_left_under_an_old_name_are_named_once() {
+async fn jobs_left_under_an_old_queue_name_are_logged_once() {
     let (_one, logs) = (ONE_BY_ONE.lock().await, Logs::keep());
     let clock = ManualClock::new();
     let store = outbox::store(&clock);

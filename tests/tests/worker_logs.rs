@@ -81,7 +81,7 @@ fn assert_names_its_message(event: &Fields) {
 }
 
 #[tokio::test]
-async fn scenario_42_logs_name_the_message_and_show_none_of_its_content() {
+async fn logs_identify_the_message_and_never_show_its_content() {
     let levels = [Level::TRACE, Level::WARN];
     for (lanes, level) in
         [Lanes::Partition, Lanes::None].into_iter().flat_map(|lanes| levels.map(|level| (lanes, level)))
@@ -196,7 +196,7 @@ impl DeadLetters for NoLetters {
 }
 
 #[tokio::test]
-async fn scenario_42_a_panic_outside_the_handler_names_its_message_too() {
+async fn panic_outside_the_handler_is_logged_with_its_message() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let traced = Traced::listen();
         let clock = ManualClock::new();
@@ -239,7 +239,7 @@ async fn scenario_42_a_panic_outside_the_handler_names_its_message_too() {
 }
 
 #[tokio::test]
-async fn scenario_42_a_worker_that_stops_names_the_message_that_it_stops_for() {
+async fn fatal_error_is_logged_with_the_message_that_caused_it() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let traced = Traced::listen();
         let clock = ManualClock::new();
@@ -273,7 +273,7 @@ async fn scenario_42_a_worker_that_stops_names_the_message_that_it_stops_for() {
 }
 
 #[tokio::test]
-async fn scenario_42_debug_shows_no_content() {
+async fn debug_output_shows_no_message_content() {
     let clock = ManualClock::new();
     let message = || secret(0, "id");
     let contexts: Arc<Mutex<Vec<String>>> = Arc::default();
@@ -304,7 +304,7 @@ async fn scenario_42_debug_shows_no_content() {
 }
 
 #[tokio::test]
-async fn scenario_43_each_attempt_has_a_span_and_a_duplicate_says_what_answered_it() {
+async fn each_attempt_has_a_span_and_a_duplicate_span_names_the_original_attempt() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let traced = Traced::listen();
         let (clock, doors) = (ManualClock::new(), Doors::default());

@@ -24,7 +24,7 @@ use einmal_testkit::{Fate, Fault, ManualClock, Method};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 
 #[tokio::test]
-async fn scenario_41_the_counters_add_up() {
+async fn counters_add_up_for_every_kind_of_result() {
     for lanes in [Lanes::Partition, Lanes::Key, Lanes::None] {
         let recorder = DebuggingRecorder::new();
         let seen = recorder.snapshotter();
@@ -104,7 +104,7 @@ async fn scenario_41_the_counters_add_up() {
 
 /// Also while the store keeps whoever purges it waiting.
 #[tokio::test]
-async fn what_does_not_move_is_told_while_the_purge_hangs() {
+async fn stalled_delivery_is_reported_while_the_purge_hangs() {
     let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
     let store = store(&clock);
     (1..=100).for_each(|nth| store.faults().at(Method::PurgeExpired, nth, Fault::HangBefore));
@@ -128,7 +128,7 @@ async fn what_does_not_move_is_told_while_the_purge_hangs() {
 }
 
 #[tokio::test]
-async fn a_missing_relay_is_said_and_a_relay_counts_and_traces_without_showing_content() {
+async fn missing_relay_is_logged_and_a_relay_emits_metrics_and_spans_without_content() {
     const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     let (traced, recorder) = (Traced::listen(), DebuggingRecorder::new());
     let (seen, _metrics) = (recorder.snapshotter(), metrics::set_default_local_recorder(&recorder));
@@ -175,7 +175,7 @@ async fn a_missing_relay_is_said_and_a_relay_counts_and_traces_without_showing_c
 }
 
 #[tokio::test]
-async fn a_program_that_sends_once_hears_of_its_missing_relay() {
+async fn missing_relay_is_logged_after_a_single_run_sending_call() {
     let (traced, clock) = (Traced::listen(), ManualClock::new());
     let once = einmal::Idempotent::without_handler(outbox::store(&clock), outbox::sending(&clock)).unwrap();
     let work = async |sender: einmal::outbox::Sender| sender.send(outbox::message("a")).map(drop);

@@ -181,14 +181,14 @@ fn files() -> [String; 2] {
 }
 
 #[test]
-fn dashboard_and_alerts_ask_for_what_is_exported() {
+fn dashboard_and_alerts_query_only_exported_metrics() {
     let (exported, [dashboard, alerts]) = (exported(), files());
     let faults = [of_dashboard(&exported, &dashboard), of_alerts(&exported, &alerts)].concat();
     assert!(faults.is_empty(), "{faults:#?}");
 }
 
 #[test]
-fn what_is_misspelt_in_them_is_found() {
+fn check_detects_misspelled_metrics_labels_and_values() {
     let (exported, [dashboard, alerts]) = (exported(), files());
     for (right, wrong) in [
         ("einmal_late_total", "einmal_late"),

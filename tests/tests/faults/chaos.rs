@@ -20,8 +20,8 @@ async fn two_minutes(on: impl Broker) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn faults_at_random_on_kafka_lose_and_double_nothing() {
-    let test = "faults_at_random_on_kafka_lose_and_double_nothing";
+async fn random_faults_on_kafka_lose_and_duplicate_nothing() {
+    let test = "random_faults_on_kafka_lose_and_duplicate_nothing";
     if address_or_skip(Service::Kafka, test).is_some() {
         match Kafka::start().await.unwrap() {
             Some(kafka) => two_minutes(kafka).await,
@@ -31,8 +31,8 @@ async fn faults_at_random_on_kafka_lose_and_double_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn faults_at_random_on_rabbitmq_lose_and_double_nothing() {
-    let test = "faults_at_random_on_rabbitmq_lose_and_double_nothing";
+async fn random_faults_on_rabbitmq_lose_and_duplicate_nothing() {
+    let test = "random_faults_on_rabbitmq_lose_and_duplicate_nothing";
     if address_or_skip(Service::RabbitMq, test).is_some() {
         match RabbitMq::start(Queues::quorum()).await.unwrap() {
             Some(rabbitmq) => two_minutes(rabbitmq).await,
@@ -42,8 +42,8 @@ async fn faults_at_random_on_rabbitmq_lose_and_double_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_fault_of_postgresql_and_its_workers_loses_and_doubles_nothing() {
-    let test = "each_fault_of_postgresql_and_its_workers_loses_and_doubles_nothing";
+async fn postgres_and_worker_faults_lose_and_duplicate_nothing() {
+    let test = "postgres_and_worker_faults_lose_and_duplicate_nothing";
     let Some(brokers) = address_or_skip(Service::Kafka, test) else { return };
     let settings = Settings {
         time: Duration::ZERO,
@@ -58,8 +58,8 @@ async fn each_fault_of_postgresql_and_its_workers_loses_and_doubles_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_chain_of_three_workers_has_each_effect_once_and_in_order_under_each_fault() {
-    let test = "a_chain_of_three_workers_has_each_effect_once_and_in_order_under_each_fault";
+async fn chain_of_three_workers_applies_each_effect_once_and_in_order_under_faults() {
+    let test = "chain_of_three_workers_applies_each_effect_once_and_in_order_under_faults";
     if [Service::Kafka, Service::RabbitMq].iter().any(|service| address_or_skip(*service, test).is_none()) {
         return;
     }
@@ -81,13 +81,13 @@ async fn each_fault_of_redis(broker: Service, test: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_fault_of_redis_on_kafka_loses_nothing_and_runs_nothing_settled_again() {
-    let test = "each_fault_of_redis_on_kafka_loses_nothing_and_runs_nothing_settled_again";
+async fn redis_faults_on_kafka_lose_nothing_and_rerun_no_settled_message() {
+    let test = "redis_faults_on_kafka_lose_nothing_and_rerun_no_settled_message";
     each_fault_of_redis(Service::Kafka, test).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_fault_of_redis_on_rabbitmq_loses_nothing_and_runs_nothing_settled_again() {
-    let test = "each_fault_of_redis_on_rabbitmq_loses_nothing_and_runs_nothing_settled_again";
+async fn redis_faults_on_rabbitmq_lose_nothing_and_rerun_no_settled_message() {
+    let test = "redis_faults_on_rabbitmq_lose_nothing_and_rerun_no_settled_message";
     each_fault_of_redis(Service::RabbitMq, test).await;
 }

@@ -36,17 +36,17 @@ macro_rules! scenario_36 {
 }
 
 scenario_36! {
-    scenario_36_abort_in_a_handler_ends_as_a_crash_loop: Abort "none" "sled";
-    scenario_36_abort_in_a_handler_ends_as_a_crash_loop_on_fjall: Abort "none" "fjall";
-    scenario_36_abort_in_an_ordered_lane_ends_as_a_crash_loop: Abort "partition" "sled";
-    scenario_36_a_stack_overflow_ends_as_a_crash_loop: StackOverflow "none" "sled";
-    scenario_36_an_allocation_that_fails_ends_as_a_crash_loop: OutOfMemory "none" "sled";
+    abort_in_a_handler_is_dead_lettered_as_a_crash_loop: Abort "none" "sled";
+    abort_in_a_handler_is_dead_lettered_as_a_crash_loop_on_fjall: Abort "none" "fjall";
+    abort_in_an_ordered_lane_is_dead_lettered_as_a_crash_loop: Abort "partition" "sled";
+    stack_overflow_is_dead_lettered_as_a_crash_loop: StackOverflow "none" "sled";
+    failed_allocation_is_dead_lettered_as_a_crash_loop: OutOfMemory "none" "sled";
 }
 
 /// Whoever runs when an operator kills the process is interrupted, and no more. A kill can look like a crash of
 /// one message only, which ran alone after two kills before.
 #[tokio::test]
-async fn scenario_36_five_kills_by_an_operator_condemn_nobody() {
+async fn five_kills_by_an_operator_dead_letter_no_message() {
     const KILLS: u32 = 5;
     let trial = trial(3_000, "none");
     std::fs::write(trial.place.pause(), "10").unwrap();

@@ -169,7 +169,7 @@ async fn survives(path: &Path, damaged: &Files, what: &str) -> bool {
 }
 
 #[tokio::test]
-async fn whatever_is_damaged_is_an_error_or_loses_nothing() {
+async fn corrupt_file_is_reported_or_loses_no_data() {
     let seed: u64 = rand::random();
     println!("seed {seed}");
     let mut random = StdRng::seed_from_u64(seed);
@@ -207,7 +207,7 @@ async fn whatever_is_damaged_is_an_error_or_loses_nothing() {
 /// The mark of a store in the making says only that there is one: what is in it does not matter, and when it turns
 /// up beside a whole store, that loses nothing.
 #[tokio::test]
-async fn the_mark_of_a_store_in_the_making_costs_nothing() {
+async fn leftover_creation_marker_loses_no_data() {
     let directory = tempfile::tempdir().unwrap();
     let [closed, _] = whole(&directory.path().join("whole")).await;
     for content in ["", "garbage"] {
@@ -227,7 +227,7 @@ async fn the_mark_of_a_store_in_the_making_costs_nothing() {
 /// This crate turns on a feature of fjall with which it would compress: then what was written could not be opened
 /// again, here or by a build without it.
 #[tokio::test]
-async fn what_fjall_writes_does_not_depend_on_its_features() {
+async fn fjall_file_format_does_not_depend_on_cargo_features() {
     let directory = tempfile::tempdir().unwrap();
     let open = || FjallStore::open(FjallConfig::new(directory.path()).unwrap());
     let result = Bytes::from(vec![7; 8000]);

@@ -79,7 +79,7 @@ killed! {
     killed_after_the_effect: AfterEffect;
     killed_before_the_flush: BeforeFlush;
     killed_between_flush_and_sync: AfterFlush;
-    killed_between_sync_and_answer: AfterSync;
+    killed_between_sync_and_response: AfterSync;
     killed_before_outcomes_are_moved: BeforeMoving;
     killed_after_outcomes_were_moved: AfterMoving;
     killed_before_the_settle: BeforeSettle;
@@ -88,12 +88,12 @@ killed! {
 
 /// Twenty kills from outside, each with claims in flight, at random times.
 #[test]
-fn twenty_kills_at_random_run_nothing_again_that_was_settled() {
+fn twenty_random_kills_rerun_no_settled_message() {
     twenty_kills("sled");
 }
 
 #[test]
-fn twenty_kills_at_random_run_nothing_again_that_was_settled_on_fjall() {
+fn twenty_random_kills_rerun_no_settled_message_on_fjall() {
     twenty_kills("fjall");
 }
 
@@ -112,12 +112,12 @@ fn twenty_kills(store: &'static str) {
 /// Without a transaction an effect can repeat, but only of handlers that a death cut off, and in a lane no
 /// more of them than the pipeline is deep.
 #[test]
-fn outside_of_the_transaction_at_most_the_pipeline_repeats() {
+fn pipeline_depth_limits_repeated_effects_without_a_transaction() {
     the_pipeline_at_most("sled");
 }
 
 #[test]
-fn outside_of_the_transaction_at_most_the_pipeline_repeats_on_fjall() {
+fn pipeline_depth_limits_repeated_effects_without_a_transaction_on_fjall() {
     the_pipeline_at_most("fjall");
 }
 

@@ -119,8 +119,8 @@ async fn drop_schema(store: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relay_that_is_killed_at_any_step_loses_nothing_and_doubles_only_under_the_same_id() {
-    let test = "a_relay_that_is_killed_at_any_step_loses_nothing_and_doubles_only_under_the_same_id";
+async fn relay_killed_at_any_step_loses_nothing_and_duplicates_keep_their_id() {
+    let test = "relay_killed_at_any_step_loses_nothing_and_duplicates_keep_their_id";
     let Some(address) = address_or_skip(Service::Postgres, test) else { return };
     let trial = async |kind: &str, step: &str| {
         let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
@@ -156,8 +156,8 @@ impl Destination for Down {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_late_removals_of_a_relay_that_stood_still_change_nothing() {
-    let test = "the_late_removals_of_a_relay_that_stood_still_change_nothing";
+async fn suspended_relay_cannot_remove_entries_after_a_takeover() {
+    let test = "suspended_relay_cannot_remove_entries_after_a_takeover";
     let Some(address) = address_or_skip(Service::Postgres, test) else { return };
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let (place, attempts) = (schema(&address), Arc::new(AtomicUsize::new(0)));

@@ -71,8 +71,8 @@ async fn killed(mut shared: Shared, feed: impl AsyncFn(std::ops::Range<usize>)) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn workers_on_kafka_that_share_a_store_are_killed_and_lose_and_double_nothing() {
-    let test = "workers_on_kafka_that_share_a_store_are_killed_and_lose_and_double_nothing";
+async fn killed_kafka_workers_with_a_shared_store_lose_and_duplicate_nothing() {
+    let test = "killed_kafka_workers_with_a_shared_store_lose_and_duplicate_nothing";
     for effect in ["inbox", "dedup"] {
         let Some(topic) = Topic::for_test(test, 6, &[]).await.unwrap() else { return };
         let source = format!("{}/{}", topic.brokers, topic.name);
@@ -82,8 +82,8 @@ async fn workers_on_kafka_that_share_a_store_are_killed_and_lose_and_double_noth
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn workers_on_rabbitmq_that_share_a_store_are_killed_and_lose_and_double_nothing() {
-    let test = "workers_on_rabbitmq_that_share_a_store_are_killed_and_lose_and_double_nothing";
+async fn killed_rabbitmq_workers_with_a_shared_store_lose_and_duplicate_nothing() {
+    let test = "killed_rabbitmq_workers_with_a_shared_store_lose_and_duplicate_nothing";
     for (kind, effect) in [(Queues::quorum(), "inbox"), (Queues::classic(), "dedup")] {
         let Some(queue) = Queue::for_test(test, kind).await.unwrap() else { return };
         let Some(shared) = Shared::new(test, PROGRAM, queue.source(), effect).await.unwrap() else { return };
@@ -94,9 +94,9 @@ async fn workers_on_rabbitmq_that_share_a_store_are_killed_and_lose_and_double_n
 
 /// Its partitions and its leases are another's when it goes on. What it then wants to commit is refused.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_that_stood_still_for_longer_than_its_lease_commits_nothing() {
+async fn worker_suspended_for_longer_than_its_lease_commits_nothing() {
     const MESSAGES: usize = 2_000;
-    let test = "a_worker_that_stood_still_for_longer_than_its_lease_commits_nothing";
+    let test = "worker_suspended_for_longer_than_its_lease_commits_nothing";
     let Some(topic) = Topic::for_test(test, 6, &[]).await.unwrap() else { return };
     let source = format!("{}/{}", topic.brokers, topic.name);
     let Some(shared) = Shared::new(test, PROGRAM, source, "inbox").await.unwrap() else { return };
@@ -120,9 +120,9 @@ async fn a_worker_that_stood_still_for_longer_than_its_lease_commits_nothing() {
 
 /// Leases are judged by the server's clock.
 #[tokio::test(flavor = "multi_thread")]
-async fn scenario_8_clocks_that_differ_by_minutes_change_nothing() {
+async fn clock_skew_of_minutes_causes_no_early_takeover() {
     const MESSAGES: usize = 3_000;
-    let test = "scenario_8_clocks_that_differ_by_minutes_change_nothing";
+    let test = "clock_skew_of_minutes_causes_no_early_takeover";
     if !Path::new(FAKETIME).exists() {
         return skip(test, "faketime", ": install it");
     }

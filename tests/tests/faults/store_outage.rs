@@ -38,8 +38,8 @@ impl Bank {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_payment_is_made_twice_when_the_store_is_away_for_longer_than_the_lease() {
-    let test = "no_payment_is_made_twice_when_the_store_is_away_for_longer_than_the_lease";
+async fn store_outage_longer_than_the_lease_repeats_no_payment() {
+    let test = "store_outage_longer_than_the_lease_repeats_no_payment";
     let Some(address) = address_or_skip(Needed::Postgres, test) else { return };
     let schema = format!("outage_{:08x}", rand::random::<u32>());
     let direct = PostgresConfig::builder(&address).schema(&schema).build().unwrap();

@@ -48,8 +48,8 @@ async fn warnings(address: &str, arguments: Arguments<'_>, letters: bool) -> Vec
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_queue_that_is_not_as_the_worker_relies_on_is_warned_of_and_a_good_one_is_not() {
-    let test = "a_queue_that_is_not_as_the_worker_relies_on_is_warned_of_and_a_good_one_is_not";
+async fn worker_warns_only_about_unsafe_queue_arguments() {
+    let test = "worker_warns_only_about_unsafe_queue_arguments";
     let Some(address) = address_or_skip(Service::RabbitMq, test) else { return };
     let quorum = || ("x-queue-type", text("quorum"));
     let exchange = || ("x-dead-letter-exchange", text("dead"));
@@ -93,8 +93,8 @@ async fn a_queue_that_is_not_as_the_worker_relies_on_is_warned_of_and_a_good_one
 
 /// What the look relies on, should the queue be deleted under it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_queue_is_made_by_asking_for_its_arguments() {
-    let test = "no_queue_is_made_by_asking_for_its_arguments";
+async fn argument_probe_does_not_create_a_missing_queue() {
+    let test = "argument_probe_does_not_create_a_missing_queue";
     let Some(address) = address_or_skip(Service::RabbitMq, test) else { return };
     for kind in ["classic", "quorum", "stream"] {
         let queue = format!("none-{:08x}", rand::random::<u32>());

@@ -53,9 +53,9 @@ async fn is_refused(why: &str, config: AmqpConfigBuilder) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broker_is_trusted_by_its_authority_and_a_user_by_a_password_that_is_shown_nowhere() {
+async fn tls_verifies_the_broker_and_the_password_is_never_logged() {
     let logs = Logs::keep();
-    let test = "a_broker_is_trusted_by_its_authority_and_a_user_by_a_password_that_is_shown_nowhere";
+    let test = "tls_verifies_the_broker_and_the_password_is_never_logged";
     let Some(broker) = broker(test, false).await else { return };
     let (queue, password) = (queue(&broker, "tls").await, broker.secure.password());
     let trusted = || broker.trusting("authority").unwrap();
@@ -90,9 +90,9 @@ async fn a_broker_is_trusted_by_its_authority_and_a_user_by_a_password_that_is_s
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_shows_its_certificate_where_it_is_asked_for_one() {
+async fn client_presents_its_certificate_for_mutual_tls() {
     let logs = Logs::keep();
-    let test = "a_client_shows_its_certificate_where_it_is_asked_for_one";
+    let test = "client_presents_its_certificate_for_mutual_tls";
     let Some(broker) = broker(test, true).await else { return };
     let (queue, password) = (queue(&broker, "mutual").await, broker.secure.password());
     let trusted = || broker.trusting("authority").unwrap();

@@ -20,7 +20,7 @@ fn worker_of(config: KafkaConfig) -> Running {
 }
 
 #[tokio::test]
-async fn topics_that_keep_messages_longer_than_outcomes_are_warned_of_once() {
+async fn topic_retention_longer_than_outcome_retention_logs_one_warning() {
     let logs = Logs::keep();
     let kinds: [(&str, &[(&str, &str)]); 6] = [
         ("longer", &[("retention.ms", "3600001")]),
@@ -33,7 +33,7 @@ async fn topics_that_keep_messages_longer_than_outcomes_are_warned_of_once() {
     ];
     let mut topics = Vec::new();
     for (kind, settings) in kinds {
-        let name = format!("topics_that_keep_messages_longer_than_outcomes_are_warned_of_once-{kind}");
+        let name = format!("topic_retention_longer_than_outcome_retention_logs_one_warning-{kind}");
         let Some(topic) = Topic::for_test(&name, 2, settings).await.unwrap() else { return };
         topics.push(topic);
     }
@@ -69,9 +69,9 @@ async fn topics_that_keep_messages_longer_than_outcomes_are_warned_of_once() {
 }
 
 #[tokio::test]
-async fn a_topic_for_dead_letters_that_is_not_there_is_warned_of_once() {
+async fn missing_dead_letter_topic_logs_one_warning() {
     let logs = Logs::keep();
-    let test = "a_topic_for_dead_letters_that_is_not_there_is_warned_of_once";
+    let test = "missing_dead_letter_topic_logs_one_warning";
     let Some(with) = Topic::for_test(&format!("{test}-with"), 1, &[]).await.unwrap() else { return };
     let Some(without) = Topic::for_test(&format!("{test}-without"), 1, &[]).await.unwrap() else { return };
     with.dead_letters().await.unwrap();
@@ -90,9 +90,9 @@ async fn a_topic_for_dead_letters_that_is_not_there_is_warned_of_once() {
 }
 
 #[tokio::test]
-async fn a_topic_for_dead_letters_that_takes_less_than_its_source_is_warned_of() {
+async fn dead_letter_topic_with_too_small_a_message_limit_logs_a_warning() {
     let logs = Logs::keep();
-    let test = "a_topic_for_dead_letters_that_takes_less_than_its_source_is_warned_of";
+    let test = "dead_letter_topic_with_too_small_a_message_limit_logs_a_warning";
     let less = [("max.message.bytes", "900000")];
     let Some(large) = Topic::for_test(&format!("{test}-large"), 1, &[]).await.unwrap() else { return };
     let Some(small) = Topic::for_test(&format!("{test}-small"), 1, &less).await.unwrap() else { return };
@@ -143,9 +143,9 @@ async fn compacted_dead_letter_topic_is_named_at_start_and_when_it_refuses_a_key
 }
 
 #[tokio::test]
-async fn topics_that_a_pattern_finds_are_warned_of_too() {
+async fn retention_warning_covers_topics_subscribed_by_pattern() {
     let logs = Logs::keep();
-    let test = "topics_that_a_pattern_finds_are_warned_of_too";
+    let test = "retention_warning_covers_topics_subscribed_by_pattern";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let pattern = format!("^{}$", topic.name);
     let config = KafkaConfig::builder(topic.member()).topics([pattern]).drain(Duration::from_secs(3));
@@ -156,10 +156,10 @@ async fn topics_that_a_pattern_finds_are_warned_of_too() {
 
 /// The mock knows no settings of topics.
 #[tokio::test]
-async fn a_broker_that_does_not_tell_holds_nothing_up() {
+async fn worker_keeps_running_if_the_broker_reports_no_topic_settings() {
     let logs = Logs::keep();
     let mock = MockCluster::new(1).unwrap();
-    let name = format!("a_broker_that_does_not_tell_holds_nothing_up-{:016x}", rand::random::<u64>());
+    let name = format!("worker_keeps_running_if_the_broker_reports_no_topic_settings-{:016x}", rand::random::<u64>());
     mock.create_topic(&name, 1, 1).unwrap();
     let mut client = ClientConfig::new();
     client.set("bootstrap.servers", mock.bootstrap_servers()).set("group.id", "g");
@@ -171,9 +171,9 @@ async fn a_broker_that_does_not_tell_holds_nothing_up() {
 
 /// Deleted before they were read, at the start and while it reads; a log that is shorter than the group was.
 #[tokio::test]
-async fn messages_that_are_passed_over_or_read_again_are_warned_of() {
+async fn offset_reset_warns_about_skipped_or_reread_messages() {
     let logs = Logs::keep();
-    let test = "messages_that_are_passed_over_or_read_again_are_warned_of";
+    let test = "offset_reset_warns_about_skipped_or_reread_messages";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let warned = |part: &str| {
         logs.lines(&["WARN", "einmal_kafka::client::resets", &format!("{} [0]: ", topic.name), part])

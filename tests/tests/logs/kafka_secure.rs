@@ -112,9 +112,9 @@ async fn certificates_are_checked_on_both_sides() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn passwords_are_asked_for_and_shown_nowhere() {
+async fn passwords_are_verified_and_never_logged() {
     let logs = Logs::keep();
-    let test = "passwords_are_asked_for_and_shown_nowhere";
+    let test = "passwords_are_verified_and_never_logged";
     let secure = Secure::new().unwrap();
     let Some(mut broker) = broker(test, &secure).await else { return };
 

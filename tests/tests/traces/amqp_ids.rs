@@ -81,10 +81,10 @@ fn parent(number: usize) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_43_ids_are_found_where_producers_write_them_and_their_traces_go_on_through_rabbitmq() {
+async fn producer_ids_are_recognized_and_traces_continue_through_rabbitmq() {
     // First: who makes a queue sets up a subscriber if there is none.
     exported();
-    let test = "scenario_43_ids_are_found_where_producers_write_them_and_their_traces_go_on_through_rabbitmq";
+    let test = "producer_ids_are_recognized_and_traces_continue_through_rabbitmq";
     let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
     for (number, (message_id, content_type, headers, payload, _)) in MESSAGES.iter().enumerate() {
         let mut table = FieldTable::default();

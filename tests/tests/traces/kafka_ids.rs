@@ -94,10 +94,10 @@ fn headers_in(topic: &Topic, count: usize) -> Vec<Vec<(String, String)>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scenario_43_ids_are_found_where_producers_write_them_and_their_traces_go_on() {
+async fn producer_ids_are_recognized_and_traces_continue_through_kafka() {
     // First: who makes a topic sets up a subscriber if there is none.
     exported();
-    let test = "scenario_43_ids_are_found_where_producers_write_them_and_their_traces_go_on";
+    let test = "producer_ids_are_recognized_and_traces_continue_through_kafka";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let letters = Topic::create(topic.brokers.clone(), "letters", 1, &[]).await.unwrap();
     send(&topic);

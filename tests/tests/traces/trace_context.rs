@@ -59,7 +59,7 @@ fn parent() -> (String, String) {
 }
 
 #[tokio::test]
-async fn scenario_43_an_attempts_span_is_a_child_of_its_producers() {
+async fn attempt_span_is_a_child_of_the_producer_span() {
     exported();
     for (topic, lanes) in [("in-lanes", Lanes::Partition), ("each-alone", Lanes::None)] {
         let settings = settings().on_span(continue_trace);
@@ -119,7 +119,7 @@ async fn scenario_43_an_attempts_span_is_a_child_of_its_producers() {
 }
 
 #[tokio::test]
-async fn scenario_43_a_duplicates_span_can_be_linked_instead() {
+async fn duplicate_span_can_be_linked_to_the_producer_span() {
     exported();
     let settings = settings().on_span(continue_or_link);
     let idempotent = Idempotent::new(MemoryStore::default(), handle, settings).unwrap();

@@ -27,7 +27,7 @@ fn noting(
 }
 
 #[tokio::test]
-async fn what_comes_after_completion_waits_until_the_outcome_is_durable() {
+async fn after_completion_hook_runs_once_after_the_outcome_is_durable() {
     for lanes in LANES {
         let (clock, journal) = (ManualClock::new(), Journal::default());
         let store = store(&clock);
@@ -53,7 +53,7 @@ async fn what_comes_after_completion_waits_until_the_outcome_is_durable() {
 }
 
 #[tokio::test]
-async fn nothing_comes_after_a_completion_that_was_not_stored() {
+async fn after_completion_hook_does_not_run_if_the_outcome_is_not_stored() {
     for lanes in LANES {
         for how in [Spoil::Refused(Refusal::TakenOver), Spoil::Unknown] {
             let (clock, journal) = (ManualClock::new(), Journal::default());

@@ -130,7 +130,7 @@ impl Setup {
 }
 
 #[tokio::test]
-async fn a_batch_runs_when_it_is_full_or_its_time_is_over() {
+async fn batch_runs_when_it_is_full_or_its_linger_time_expires() {
     for lanes in BOTH {
         let setup = Setup::new();
         let mut running = setup.plain(lanes, "a b c");
@@ -147,7 +147,7 @@ async fn a_batch_runs_when_it_is_full_or_its_time_is_over() {
 }
 
 #[tokio::test]
-async fn no_message_of_a_batch_is_settled_before_its_outcome_is_stored() {
+async fn batch_message_is_not_settled_before_its_outcome_is_stored() {
     for lanes in BOTH {
         let setup = Setup::new();
         setup.store.dedup.faults().at(Method::SettleMany, 1, Fault::HangBefore);
@@ -159,7 +159,7 @@ async fn no_message_of_a_batch_is_settled_before_its_outcome_is_stored() {
 }
 
 #[tokio::test]
-async fn one_that_fails_takes_nobody_with_it() {
+async fn failed_message_does_not_affect_the_rest_of_its_batch() {
     for lanes in BOTH {
         let (setup, ids) = (Setup::new(), "rejects a fails b");
         let running = setup.plain(lanes, ids);
@@ -170,7 +170,7 @@ async fn one_that_fails_takes_nobody_with_it() {
 }
 
 #[tokio::test]
-async fn a_handler_that_stops_at_a_failure_keeps_the_order() {
+async fn batch_handler_that_stops_at_a_failure_preserves_order() {
     let (setup, ids) = (Setup::new(), "a stops b c");
     let running = setup.plain(Lanes::Partition, ids);
     assert_eq!(setup.batches(&running).await, [ids, "stops", "b c"]);
@@ -178,7 +178,7 @@ async fn a_handler_that_stops_at_a_failure_keeps_the_order() {
 }
 
 #[tokio::test]
-async fn a_batch_that_fails_as_a_whole_runs_in_halves_and_only_the_culprit_is_charged() {
+async fn failed_batch_is_bisected_and_only_the_failing_message_counts_an_attempt() {
     for (lanes, culprit) in
         BOTH.into_iter().flat_map(|lanes| ["panics", "breaks", "hangs", "skipped"].map(|id| (lanes, id)))
     {
@@ -190,7 +190,7 @@ async fn a_batch_that_fails_as_a_whole_runs_in_halves_and_only_the_culprit_is_ch
 }
 
 #[tokio::test]
-async fn after_the_second_time_out_each_runs_alone() {
+async fn batch_that_times_out_twice_is_split_into_single_messages() {
     let (setup, ids) = (Setup::new(), "hangs a b c d e f g");
     let settings = settings(&setup.clock, &setup.letters);
     let once = Idempotent::batch(setup.store.clone(), setup.bulk.clone(), settings).unwrap();
@@ -201,7 +201,7 @@ async fn after_the_second_time_out_each_runs_alone() {
 }
 
 #[tokio::test]
-async fn a_batch_that_is_cancelled_is_given_back_uncharged() {
+async fn cancelled_batch_is_released_without_counting_an_attempt() {
     for lanes in BOTH {
         let (setup, ids) = (Setup::new(), "a b c hangs");
         let running = setup.in_tx(lanes, ids);
@@ -214,7 +214,7 @@ async fn a_batch_that_is_cancelled_is_given_back_uncharged() {
 }
 
 #[tokio::test]
-async fn a_death_interrupts_the_whole_batch_and_after_two_each_runs_alone() {
+async fn batch_interrupted_twice_runs_each_message_in_isolation() {
     for lanes in BOTH {
         let setup = Setup::new();
         setup.bulk.doors.close("b c");
@@ -231,7 +231,7 @@ async fn a_death_interrupts_the_whole_batch_and_after_two_each_runs_alone() {
 }
 
 #[tokio::test]
-async fn what_a_failed_message_wrote_is_never_committed_with_its_batch() {
+async fn writes_of_a_failed_message_are_not_committed_with_its_batch() {
     for lanes in BOTH {
         let (setup, ids) = (Setup::new(), "a fails rejects b");
         let running = setup.in_tx(lanes, ids);
@@ -243,7 +243,7 @@ async fn what_a_failed_message_wrote_is_never_committed_with_its_batch() {
 }
 
 #[tokio::test]
-async fn whatever_becomes_of_the_commit_each_row_is_there_once() {
+async fn failed_batch_commit_leaves_each_row_exactly_once() {
     let ids = "a b c d";
     for (commit, batches) in [
         (Commit::Conflict, &[ids, "a b", "c d"][..]),
@@ -260,7 +260,7 @@ async fn whatever_becomes_of_the_commit_each_row_is_there_once() {
 }
 
 #[tokio::test]
-async fn a_store_without_savepoints_shares_transactions_by_halves() {
+async fn shared_transaction_is_bisected_on_a_store_without_savepoints() {
     for lanes in BOTH {
         let (setup, ids) = (Setup::new(), "a retry panic b");
         let handler = Writes { journal: setup.bulk.journal.clone(), doors: Doors::default() };
@@ -277,7 +277,7 @@ async fn a_store_without_savepoints_shares_transactions_by_halves() {
 }
 
 #[tokio::test]
-async fn where_no_answer_is_obeyed_each_message_is_a_batch() {
+async fn observe_mode_runs_each_message_as_its_own_batch() {
     for lanes in BOTH {
         let setup = Setup::new();
         let once =
@@ -287,7 +287,7 @@ async fn where_no_answer_is_obeyed_each_message_is_a_batch() {
 }
 
 #[tokio::test]
-async fn an_embedded_store_commits_all_of_a_batch_or_nothing() {
+async fn embedded_store_commits_a_batch_atomically() {
     let (setup, folder) = (Setup::new(), tempfile::tempdir().unwrap());
     let store = FjallStore::open(FjallConfig::new(folder.path().join("store")).unwrap()).await.unwrap();
     let once = Idempotent::batch_in_tx(store.clone(), setup.bulk.clone(), setup.settings()).unwrap();

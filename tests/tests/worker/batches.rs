@@ -18,7 +18,7 @@ async fn nothing(_: Context) -> Result<(), Failure> {
 }
 
 #[tokio::test]
-async fn what_waits_together_is_claimed_in_one_call_and_stored_in_one() {
+async fn waiting_messages_share_claim_and_write_calls() {
     let clock = ManualClock::new();
     let store = store(&clock);
     let mut running = run(worker(&clock, &store, nothing, 20));
@@ -31,7 +31,7 @@ async fn what_waits_together_is_claimed_in_one_call_and_stored_in_one() {
 }
 
 #[tokio::test]
-async fn copies_in_one_batch_run_once_and_wait_no_time() {
+async fn duplicates_in_one_batch_run_once_and_settle_without_delay() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
     let mut running = run(worker(&clock, &store(&clock), gated(&journal, &Doors::default()), 64));
     for (offset, id) in (0..).zip(["a", "a", "b", "a", "b", "c"]) {
@@ -43,7 +43,7 @@ async fn copies_in_one_batch_run_once_and_wait_no_time() {
 }
 
 #[tokio::test]
-async fn a_claim_that_hangs_holds_up_no_later_batch() {
+async fn hanging_claim_does_not_block_later_batches() {
     let clock = ManualClock::new();
     let store = store(&clock);
     let mut running = run(worker(&clock, &store, nothing, 64));
@@ -57,7 +57,7 @@ async fn a_claim_that_hangs_holds_up_no_later_batch() {
 
 /// Each ends only when all have begun.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn handlers_that_keep_their_threads_run_side_by_side() {
+async fn handlers_that_block_their_threads_run_concurrently() {
     for (count, hands_over_its_thread) in [(4, false), (40, true)] {
         let begun = Arc::new((Mutex::new(0), Condvar::new()));
         let handler = move |_: Context| {
@@ -84,7 +84,7 @@ async fn handlers_that_keep_their_threads_run_side_by_side() {
 }
 
 #[tokio::test]
-async fn what_waits_for_a_slot_behind_others_leaves_with_its_partition() {
+async fn message_waiting_for_a_slot_is_dropped_when_its_partition_is_revoked() {
     let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
     doors.close("runs");
     let mut running = run(worker(&clock, &store(&clock), gated(&journal, &doors), 1));
@@ -99,7 +99,7 @@ async fn what_waits_for_a_slot_behind_others_leaves_with_its_partition() {
 }
 
 #[tokio::test]
-async fn a_dropped_claim_is_given_back_unless_its_handler_has_started() {
+async fn dropped_claim_is_released_unless_its_handler_has_started() {
     let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
     let store = store(&clock);
     let begin = || {
@@ -125,7 +125,7 @@ async fn a_dropped_claim_is_given_back_unless_its_handler_has_started() {
 }
 
 #[tokio::test]
-async fn a_task_that_panics_ends_its_worker() {
+async fn panic_in_a_worker_task_stops_the_worker() {
     struct Panics;
     impl Ack for Panics {
         fn settle(self) {}
@@ -145,7 +145,7 @@ async fn a_task_that_panics_ends_its_worker() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn a_handler_that_blocks_holds_up_no_outcome_and_no_slot_of_another() {
+async fn blocking_handler_does_not_delay_other_outcomes_or_slots() {
     for _ in 0..50 {
         let (go_on, told) = std::sync::mpsc::channel::<()>();
         let told = Mutex::new(told);
@@ -168,7 +168,7 @@ async fn a_handler_that_blocks_holds_up_no_outcome_and_no_slot_of_another() {
 }
 
 #[tokio::test]
-async fn messages_without_a_key_have_their_turn_before_later_lanes() {
+async fn messages_without_a_record_key_run_before_lanes_that_arrive_later() {
     let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
     doors.close("first");
     let config = with_limits(Lanes::Key, Limits { handlers: 1, ..Limits::default() });
@@ -184,7 +184,7 @@ async fn messages_without_a_key_have_their_turn_before_later_lanes() {
 }
 
 #[tokio::test]
-async fn outcomes_that_are_too_many_for_the_time_of_one_call_are_stored_in_several() {
+async fn write_that_times_out_is_split_into_smaller_writes() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let clock = ManualClock::new();
         let store = store(&clock);
@@ -199,7 +199,7 @@ async fn outcomes_that_are_too_many_for_the_time_of_one_call_are_stored_in_sever
 }
 
 #[tokio::test]
-async fn a_lane_settles_what_is_stored_while_its_next_claim_is_under_way() {
+async fn lane_settles_stored_outcomes_while_its_next_claim_is_in_flight() {
     let clock = ManualClock::new();
     let store = store(&clock);
     store.inner().stall(true);

@@ -13,7 +13,7 @@ use einmal_testkit::{Fate, Faults, ManualClock, Method};
 use tokio_util::sync::CancellationToken;
 
 #[tokio::test]
-async fn rule_10_the_bound_on_bytes_is_passed_by_one_delivery_at_most() {
+async fn byte_limit_is_exceeded_by_at_most_one_delivery() {
     for lanes in [Lanes::Partition, Lanes::Key, Lanes::None] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
         let limits = Limits { bytes: 1000, ..Limits::default() };
@@ -38,7 +38,7 @@ async fn rule_10_the_bound_on_bytes_is_passed_by_one_delivery_at_most() {
 }
 
 #[tokio::test]
-async fn rule_10_no_more_deliveries_are_taken_in_than_the_bound_says() {
+async fn worker_takes_no_more_deliveries_than_its_limit() {
     for lanes in [Lanes::Partition, Lanes::Key, Lanes::None] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
         let limits = Limits { deliveries: 5, handlers: 2, ..Limits::default() };
@@ -65,7 +65,7 @@ async fn rule_10_no_more_deliveries_are_taken_in_than_the_bound_says() {
 }
 
 #[tokio::test]
-async fn rule_11_expired_records_go_by_themselves_and_a_repeat_is_a_new_operation() {
+async fn expired_records_are_purged_and_a_later_duplicate_runs_again() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
     let store = store(&clock);
     let policy = policy().retention(60 * SECOND).build().unwrap();
@@ -116,7 +116,7 @@ impl Source for Endless {
 }
 
 #[tokio::test]
-async fn rule_11_there_is_time_for_expiry_also_when_deliveries_never_cease() {
+async fn purge_runs_under_continuous_load() {
     let clock = ManualClock::new();
     let store = store(&clock);
     let handler = |_: Context| async { Ok::<_, Failure>(()) };
@@ -132,7 +132,7 @@ async fn rule_11_there_is_time_for_expiry_also_when_deliveries_never_cease() {
 }
 
 #[tokio::test]
-async fn a_delivery_that_does_not_move_is_said_to_stall() {
+async fn stalled_delivery_fails_readiness() {
     let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
     doors.close("a");
     let policy = policy().max_run(3600 * SECOND).build().unwrap();

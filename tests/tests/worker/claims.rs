@@ -12,7 +12,7 @@ use einmal_testkit::{Fate, Fault, ManualClock, Method};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 
 #[tokio::test]
-async fn scenario_3_a_copy_waits_for_the_one_that_runs_and_settles_with_its_outcome() {
+async fn duplicate_waits_for_the_running_original_and_settles_with_its_outcome() {
     let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
     let store = store(&clock);
     let limits = Limits { handlers: 2, waiting: 2, ..Limits::default() };
@@ -51,7 +51,7 @@ async fn scenario_3_a_copy_waits_for_the_one_that_runs_and_settles_with_its_outc
 }
 
 #[tokio::test]
-async fn scenario_4_a_stale_owner_changes_nothing_and_settles_nothing() {
+async fn stale_claim_holder_neither_writes_nor_settles() {
     for lanes in [Lanes::Partition, Lanes::None] {
         a_stale_owner(lanes).await;
     }
@@ -102,7 +102,7 @@ fn counter(seen: &metrics_util::debugging::Snapshotter, name: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn scenario_6_a_handler_of_three_leases_is_renewed_and_runs_once() {
+async fn lease_is_renewed_while_a_long_handler_runs() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
         let store = store(&clock);
@@ -123,7 +123,7 @@ async fn scenario_6_a_handler_of_three_leases_is_renewed_and_runs_once() {
 }
 
 #[tokio::test]
-async fn scenario_6_renewal_stopped_leaves_one_recorded_completion() {
+async fn failed_renewals_cancel_the_handler_and_leave_one_outcome() {
     for fault in [Fault::ErrorBefore, Fault::HangBefore] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
         let store = store(&clock);
@@ -151,7 +151,7 @@ async fn scenario_6_renewal_stopped_leaves_one_recorded_completion() {
 }
 
 #[tokio::test]
-async fn an_outcome_whose_answer_is_lost_while_its_lease_is_renewed_is_no_lost_lease() {
+async fn lost_write_response_is_not_mistaken_for_a_lost_lease() {
     let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
     let store = store(&clock);
     doors.close("b");
@@ -197,7 +197,7 @@ fn failing(
 }
 
 #[tokio::test]
-async fn scenario_23_a_message_to_be_retried_later_runs_on_its_next_delivery() {
+async fn postponed_message_runs_on_redelivery() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
     let store = store(&clock);
     let handler = || failing(&journal, 1, || Failure::retry_after(10 * SECOND));
@@ -224,7 +224,7 @@ async fn scenario_23_a_message_to_be_retried_later_runs_on_its_next_delivery() {
 }
 
 #[tokio::test]
-async fn scenario_36_failures_reach_their_limit_and_the_message_is_put_aside() {
+async fn message_is_dead_lettered_at_the_failure_limit() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
         let store = store(&clock);
@@ -245,7 +245,7 @@ async fn scenario_36_failures_reach_their_limit_and_the_message_is_put_aside() {
 }
 
 #[tokio::test]
-async fn scenario_36_a_panic_is_the_failure_of_its_message_alone() {
+async fn handler_panic_fails_only_its_own_message() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
         let store = store(&clock);
@@ -264,7 +264,7 @@ async fn scenario_36_a_panic_is_the_failure_of_its_message_alone() {
 }
 
 #[tokio::test]
-async fn a_handler_past_max_run_is_cancelled_and_charged() {
+async fn handler_that_exceeds_max_run_is_cancelled_and_counts_as_a_failure() {
     let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
     let store = store(&clock);
     doors.close("a");
@@ -286,7 +286,7 @@ async fn a_handler_past_max_run_is_cancelled_and_charged() {
 
 /// A handler that watches its cancellation and then returns an error is not charged for it.
 #[tokio::test]
-async fn a_handler_that_fails_because_its_lease_was_lost_is_not_charged() {
+async fn handler_error_after_a_lost_lease_does_not_count_as_a_failure() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
     let store = store(&clock);
     let handler = {

@@ -8,7 +8,7 @@ use crate::common::bench::Bench;
 use crate::common::*;
 
 #[tokio::test]
-async fn they_cost_no_call_and_are_settled_only_with_their_original() {
+async fn duplicates_in_a_batch_need_no_extra_claim_and_settle_with_their_original() {
     let mut bench = Bench::new(Lanes::Partition, Mode::Enforce);
     bench.store.faults().at(Method::SettleMany, 1, Fault::HangBefore);
     let handles = ["a", "a", "a"].map(|id| bench.push(id));
@@ -23,7 +23,7 @@ async fn they_cost_no_call_and_are_settled_only_with_their_original() {
 }
 
 #[tokio::test]
-async fn one_whose_original_left_no_outcome_runs_in_its_place_of_the_order() {
+async fn duplicate_of_an_ignored_message_runs_in_lane_order() {
     let mut bench = Bench::new(Lanes::Partition, Mode::Enforce);
     let ids = ["ignores", "a", "ignores", "b"];
     let _handles = ids.map(|id| bench.push(id));

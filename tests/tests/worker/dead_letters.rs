@@ -29,7 +29,7 @@ fn strict(
 }
 
 #[tokio::test]
-async fn scenario_36b_killed_around_the_publish_the_letter_arrives_under_one_id_and_nothing_runs_again() {
+async fn crash_during_dead_lettering_keeps_the_dead_letter_id_and_does_not_rerun_the_handler() {
     // Where the first worker dies: before the letter is out, after it, or before its record is stored.
     for (lanes, death) in [Lanes::Partition, Lanes::None]
         .into_iter()
@@ -79,7 +79,7 @@ async fn scenario_36b_killed_around_the_publish_the_letter_arrives_under_one_id_
 }
 
 #[tokio::test]
-async fn a_dead_letter_that_is_not_confirmed_is_never_settled() {
+async fn message_is_not_settled_until_its_dead_letter_is_confirmed() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
         let store = store(&clock);
@@ -101,7 +101,7 @@ async fn a_dead_letter_that_is_not_confirmed_is_never_settled() {
 }
 
 #[tokio::test]
-async fn scenario_37_a_payload_that_does_not_parse_is_put_aside_and_the_consumer_goes_on() {
+async fn unparsable_payload_is_dead_lettered_and_consumption_continues() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, letters) = (ManualClock::new(), Letters::default());
         let handler = |context: Context| async move {
@@ -128,7 +128,7 @@ async fn scenario_37_a_payload_that_does_not_parse_is_put_aside_and_the_consumer
 }
 
 #[tokio::test]
-async fn scenario_38_a_dead_letter_tells_everything() {
+async fn dead_letter_contains_the_original_message_and_its_failure_details() {
     let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
     let policy = policy().max_failures(3).build().unwrap();
     let handler = {
@@ -161,7 +161,7 @@ async fn scenario_38_a_dead_letter_tells_everything() {
 }
 
 #[tokio::test]
-async fn scenario_39_a_result_over_the_bound_is_not_kept_and_its_message_not_run_again() {
+async fn oversized_result_is_not_stored_and_its_duplicate_does_not_run() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal) = (ManualClock::new(), Journal::default());
         let store = store(&clock);
@@ -184,7 +184,7 @@ async fn scenario_39_a_result_over_the_bound_is_not_kept_and_its_message_not_run
 }
 
 #[tokio::test]
-async fn rule_5_another_content_under_one_id_is_loud() {
+async fn same_id_with_different_content_is_dead_lettered_as_a_conflict() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
         let mut running = start(store(&clock), strict(&journal), settings(&clock, &letters), config(lanes));
@@ -208,7 +208,7 @@ async fn rule_5_another_content_under_one_id_is_loud() {
 }
 
 #[tokio::test]
-async fn rule_7_a_message_without_an_id_is_put_aside_and_writes_nothing() {
+async fn message_without_an_id_is_dead_lettered_and_creates_no_record() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
         let store = store(&clock);
@@ -229,7 +229,7 @@ async fn rule_7_a_message_without_an_id_is_put_aside_and_writes_nothing() {
 }
 
 #[tokio::test]
-async fn with_the_policy_fail_a_message_without_an_id_ends_the_worker() {
+async fn missing_id_stops_the_worker_under_the_fail_policy() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal) = (ManualClock::new(), Journal::default());
         let identify = Identify::new([IdSource::header("message-id")]).or(MissingIdPolicy::Fail);

@@ -109,7 +109,7 @@ async fn error_of_a_whole_batch_is_logged_with_its_causes() {
 }
 
 #[tokio::test]
-async fn errors_of_look_ups_destinations_publishers_and_passwords_show_their_causes() {
+async fn lookup_destination_publisher_and_password_errors_show_their_causes() {
     assert_eq!(NotNow::from(wrapping()).to_string(), CHAIN);
     assert_eq!(Undelivered::failed(charging()).to_string(), CHAIN);
     assert_eq!(Undelivered::down(ErrorChain::new(&wrapping())).to_string(), CHAIN);

@@ -20,7 +20,7 @@ async fn as_told(context: Context) -> Result<(), Failure> {
 }
 
 #[tokio::test]
-async fn a_dead_letter_has_its_handlers_last_error() {
+async fn dead_letter_contains_the_last_handler_error() {
     let cut = format!("{} … {}", "ä".repeat(126), "ä".repeat(127));
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, letters) = (ManualClock::new(), Letters::default());
@@ -42,7 +42,7 @@ async fn a_dead_letter_has_its_handlers_last_error() {
 }
 
 #[tokio::test]
-async fn messages_that_fail_in_a_row_are_in_the_health_while_they_hold_their_lane() {
+async fn consecutive_failures_raise_a_health_issue_while_they_block_their_lane() {
     let (clock, letters) = (ManualClock::new(), Letters::default());
     let settings = settings(&clock, &letters).policy(Policy::default());
     let mut running = start(store(&clock), as_told, settings, config(Lanes::Partition));
@@ -68,7 +68,7 @@ async fn messages_that_fail_in_a_row_are_in_the_health_while_they_hold_their_lan
 }
 
 #[tokio::test]
-async fn waits_are_shorter_after_many_failures_only_on_request() {
+async fn backoff_is_shortened_after_consecutive_failures_only_with_fail_fast() {
     let usual = policy().backoff(Backoff::default());
     for (policy, wanted) in [
         (usual, [true, true, true, true, false, true]),

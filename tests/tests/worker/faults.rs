@@ -14,7 +14,7 @@ const METHODS: [Method; 5] =
     [Method::ClaimMany, Method::SettleMany, Method::Get, Method::PurgeExpired, Method::Stats];
 
 #[tokio::test]
-async fn scenario_10_while_the_store_is_down_nothing_is_settled_and_intake_pauses() {
+async fn worker_settles_nothing_and_applies_backpressure_while_the_store_is_down() {
     for lanes in [Lanes::Partition, Lanes::Key, Lanes::None] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
         let store = store(&clock);
@@ -76,7 +76,7 @@ async fn scenario_10_while_the_store_is_down_nothing_is_settled_and_intake_pause
 
 /// Once the store has answered, intake goes on: also while the handler that waited for it takes long.
 #[tokio::test]
-async fn intake_goes_on_when_the_store_is_back_though_a_handler_takes_long() {
+async fn consumption_resumes_after_an_outage_while_a_slow_handler_runs() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
         let store = store(&clock);
@@ -100,7 +100,7 @@ async fn intake_goes_on_when_the_store_is_back_though_a_handler_takes_long() {
 
 /// A copy that met the store while it was down waits for the one that runs, and holds up no others.
 #[tokio::test]
-async fn intake_goes_on_when_the_store_is_back_though_a_copy_waits_for_long() {
+async fn consumption_resumes_after_an_outage_while_a_duplicate_waits() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
         let store = store(&clock);
@@ -125,7 +125,7 @@ async fn intake_goes_on_when_the_store_is_back_though_a_copy_waits_for_long() {
 
 /// Troubles are over when what they held up is gone, also if nothing else arrives.
 #[tokio::test]
-async fn health_is_clear_when_what_was_held_up_has_been_revoked() {
+async fn health_issue_clears_when_the_blocked_delivery_is_revoked() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let clock = ManualClock::new();
         let store = store(&clock);
@@ -178,7 +178,7 @@ async fn phase(store: &TestStore, id: &str) -> &'static str {
 }
 
 #[tokio::test]
-async fn scenario_34_one_fault_at_any_call_costs_no_run_and_no_attempt() {
+async fn single_store_fault_causes_no_extra_run_and_counts_no_attempt() {
     let ids = ["ok1", "retry1", "reject1", "ok2", "ignore1", "ok3"];
     for lanes in [Lanes::Partition, Lanes::None] {
         for (method, fault) in METHODS.into_iter().flat_map(|method| Fault::ALL.map(|fault| (method, fault)))
@@ -217,7 +217,7 @@ async fn scenario_34_one_fault_at_any_call_costs_no_run_and_no_attempt() {
 /// Many faults at once, and a stop in the middle: who is settled is recorded, and who is not is delivered
 /// again; in the end there is one outcome for each.
 #[tokio::test]
-async fn scenario_34_whatever_fails_a_message_ends_recorded_or_unsettled() {
+async fn random_store_faults_leave_each_message_recorded_or_unsettled() {
     for seed in 0..60 {
         let mut random = StdRng::seed_from_u64(seed);
         let lanes = [Lanes::Partition, Lanes::Key, Lanes::None][usize::try_from(seed % 3).unwrap()];

@@ -96,7 +96,7 @@ async fn rebalance_during_a_store_outage_runs_no_finished_handler_again() {
 }
 
 #[tokio::test]
-async fn worker_that_stops_during_an_outage_leaves_its_outcomes_to_the_process() {
+async fn worker_that_stops_during_an_outage_still_stores_its_outcomes_in_the_background() {
     for ((lanes, has_batches), is_graceful) in worker_kinds().flat_map(|kind| [(kind, true), (kind, false)]) {
         let fixture = Fixture::in_outage();
         let mut first = fixture.worker(lanes, has_batches);
@@ -141,7 +141,7 @@ async fn message_that_was_parked_or_rejected_during_an_outage_does_not_run_again
 }
 
 #[tokio::test]
-async fn process_that_is_cancelled_or_dropped_after_its_handler_still_stores_the_outcome() {
+async fn process_call_that_is_cancelled_or_dropped_after_its_handler_still_stores_the_outcome() {
     for is_dropped in [false, true] {
         let fixture = Fixture::in_outage();
         let (idempotent, delivery, cancel) =
@@ -160,7 +160,7 @@ async fn process_that_is_cancelled_or_dropped_after_its_handler_still_stores_the
 
 /// A password was rotated, or a privilege was revoked and granted again.
 #[tokio::test]
-async fn outcome_that_meets_a_missing_privilege_is_retried_without_running_the_handler() {
+async fn outcome_write_that_lacks_a_privilege_is_retried_without_running_the_handler() {
     let fixture = Fixture::in_outage();
     fixture.store.faults().clear();
     fixture.store.inner().spoil("a", Spoil::Denied);

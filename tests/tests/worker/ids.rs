@@ -42,7 +42,7 @@ fn noting(journal: &Journal) -> impl einmal::Handler + use<> {
 
 /// "a" is done; then its repeat comes, and "b".
 #[tokio::test]
-async fn rule_16_a_repeat_that_is_not_recognised_again_takes_no_other_message_with_it() {
+async fn id_source_that_works_only_once_per_delivery_does_not_skip_the_next_message() {
     for (lanes, panics) in BOTH.into_iter().flat_map(|lanes| [(lanes, false), (lanes, true)]) {
         let (clock, journal) = (ManualClock::new(), Journal::default());
         let settings = settings(&clock, &Letters::default()).identify(Identify::new([forgetful(panics)]));
@@ -60,7 +60,7 @@ async fn rule_16_a_repeat_that_is_not_recognised_again_takes_no_other_message_wi
 
 /// Whatever else fails: what is asked a second time would not know its message again, and every message runs.
 #[tokio::test]
-async fn rule_16_every_message_runs_though_no_function_finds_its_id_twice() {
+async fn every_message_runs_when_the_id_source_works_only_once_per_delivery() {
     for (seed, lanes) in (0..10).flat_map(|seed| BOTH.map(|lanes| (seed, lanes))) {
         let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
         let store = Arc::new(store(&clock));
@@ -108,7 +108,7 @@ fn text(letter: &DeadLetter) -> String {
 
 /// One look-up in a hundred fails: as a function it has then found no id, and as a look-up it is asked again.
 #[tokio::test]
-async fn rule_16_with_one_look_up_in_a_hundred_failing_nothing_is_settled_without_its_run() {
+async fn flaky_id_source_never_settles_a_message_without_a_run_or_dead_letter() {
     for (lanes, waits) in BOTH.into_iter().flat_map(|lanes| [(lanes, false), (lanes, true)]) {
         let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
         let random = Mutex::new(StdRng::seed_from_u64(1));
@@ -174,7 +174,7 @@ impl Elsewhere {
 }
 
 #[tokio::test]
-async fn rule_16_a_message_waits_for_its_look_up_uncharged_and_the_others_go_on() {
+async fn unavailable_id_lookup_delays_only_its_own_lane_and_counts_no_attempt() {
     for (lanes, hangs) in BOTH.into_iter().flat_map(|lanes| [(lanes, false), (lanes, true)]) {
         let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
         let (store, elsewhere) = (Arc::new(store(&clock)), Elsewhere::default());
@@ -234,7 +234,7 @@ async fn rule_16_a_message_waits_for_its_look_up_uncharged_and_the_others_go_on(
 
 /// It is asked for ahead of its turn, to save time, and not to take it.
 #[tokio::test]
-async fn a_look_up_that_hangs_holds_up_nothing_before_it() {
+async fn hanging_id_lookup_does_not_block_earlier_messages() {
     let (clock, journal, elsewhere) = (ManualClock::new(), Journal::default(), Elsewhere::default());
     elsewhere.hangs.store(true, SeqCst);
     let settings = settings(&clock, &Letters::default()).identify(Identify::new([elsewhere.source()]));
@@ -249,7 +249,7 @@ async fn a_look_up_that_hangs_holds_up_nothing_before_it() {
 
 /// `Ok(None)` and a panic are answers, and final.
 #[tokio::test]
-async fn what_a_look_up_does_not_find_is_a_message_without_an_id() {
+async fn id_lookup_that_finds_nothing_or_panics_counts_as_a_missing_id() {
     for (lanes, panics) in BOTH.into_iter().flat_map(|lanes| [(lanes, false), (lanes, true)]) {
         let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
         let source = IdSource::lookup(move |_| async move {
@@ -267,7 +267,7 @@ async fn what_a_look_up_does_not_find_is_a_message_without_an_id() {
 
 /// There the loop goes on as it would without Einmal.
 #[tokio::test]
-async fn no_message_waits_for_a_look_up_in_the_mode_observe() {
+async fn observe_mode_does_not_wait_for_an_unavailable_id_lookup() {
     for lanes in BOTH {
         let (clock, journal, elsewhere) = (ManualClock::new(), Journal::default(), Elsewhere::default());
         let settings = settings(&clock, &Letters::default()).mode(Mode::Observe);
@@ -283,7 +283,7 @@ async fn no_message_waits_for_a_look_up_in_the_mode_observe() {
 
 /// In a loop of one's own the answer says it.
 #[tokio::test]
-async fn process_says_that_a_look_up_has_no_answer() {
+async fn process_returns_unsettled_while_the_id_lookup_is_unavailable() {
     let (clock, journal, elsewhere) = (ManualClock::new(), Journal::default(), Elsewhere::default());
     let settings = settings(&clock, &Letters::default()).identify(Identify::new([elsewhere.source()]));
     let once = Idempotent::new(store(&clock), noting(&journal), settings).unwrap();
@@ -295,7 +295,7 @@ async fn process_says_that_a_look_up_has_no_answer() {
 }
 
 #[tokio::test]
-async fn another_record_at_an_old_position_is_a_conflict() {
+async fn different_record_at_a_known_position_is_a_conflict() {
     let by_place = [Identify::new([IdSource::Position]), Identify::new([]).or(MissingIdPolicy::Position)];
     for (identify, lanes) in by_place.into_iter().zip(BOTH) {
         let (clock, journal) = (ManualClock::new(), Journal::default());

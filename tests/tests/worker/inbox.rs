@@ -68,7 +68,7 @@ impl Bench {
 const LANES: [Lanes; 2] = [Lanes::Partition, Lanes::None];
 
 #[tokio::test]
-async fn a_conflict_runs_the_handler_again_uncharged() {
+async fn transaction_conflict_reruns_the_handler_without_counting_an_attempt() {
     for lanes in LANES {
         let bench = Bench::new();
         bench.inbox.plan(&[Commit::Conflict; 12]);
@@ -82,7 +82,7 @@ async fn a_conflict_runs_the_handler_again_uncharged() {
 }
 
 #[tokio::test]
-async fn a_commit_that_failed_is_decided_by_the_record() {
+async fn failed_commit_is_resolved_by_reading_the_record() {
     for lanes in LANES {
         for (fault, runs) in [
             (Commit::ErrorAfter, 1),
@@ -115,7 +115,7 @@ async fn a_commit_that_failed_is_decided_by_the_record() {
 }
 
 #[tokio::test]
-async fn a_commit_that_failed_is_not_taken_for_done_by_the_outcome_of_another_claim() {
+async fn failed_commit_is_not_confirmed_by_the_outcome_of_another_claim() {
     for lanes in LANES {
         let bench = Bench::new();
         // No time passes for the first worker while its lease ends.
@@ -143,7 +143,7 @@ async fn a_commit_that_failed_is_not_taken_for_done_by_the_outcome_of_another_cl
 }
 
 #[tokio::test]
-async fn a_refused_commit_leaves_no_trace_and_settles_nothing() {
+async fn refused_commit_writes_no_row_and_settles_nothing() {
     for lanes in LANES {
         let bench = Bench::new();
         // No time passes for the first worker while its lease ends.
@@ -169,7 +169,7 @@ async fn a_refused_commit_leaves_no_trace_and_settles_nothing() {
 }
 
 #[tokio::test]
-async fn what_a_failed_handler_wrote_is_gone() {
+async fn writes_of_a_failed_handler_are_rolled_back() {
     for lanes in LANES {
         let bench = Bench::new();
         let mut running = bench.start(lanes);
@@ -184,7 +184,7 @@ async fn what_a_failed_handler_wrote_is_gone() {
 }
 
 #[tokio::test]
-async fn a_transaction_that_can_not_begin_charges_nobody() {
+async fn failure_to_begin_a_transaction_counts_no_attempt() {
     for lanes in LANES {
         let bench = Bench::new();
         let kinds = [StoreErrorKind::Unavailable, StoreErrorKind::Full];
@@ -198,7 +198,7 @@ async fn a_transaction_that_can_not_begin_charges_nobody() {
 }
 
 #[tokio::test]
-async fn rule_9_in_an_inbox_the_next_handler_waits_for_the_commit() {
+async fn next_handler_in_a_lane_waits_for_the_previous_commit() {
     let bench = Bench::new();
     bench.inbox.plan(&[Commit::HangAfter]);
     let mut running = bench.start(Lanes::Partition);
@@ -212,7 +212,7 @@ async fn rule_9_in_an_inbox_the_next_handler_waits_for_the_commit() {
 }
 
 #[tokio::test]
-async fn in_observe_every_copy_writes_and_only_the_first_with_an_outcome() {
+async fn observe_mode_commits_every_duplicate_but_stores_only_the_first_outcome() {
     for lanes in LANES {
         let bench = Bench::new();
         let mut running = bench.start_in(Mode::Observe, lanes, &bench.clock);
@@ -238,7 +238,7 @@ async fn in_observe_every_copy_writes_and_only_the_first_with_an_outcome() {
 }
 
 #[tokio::test]
-async fn in_observe_a_claim_that_was_lost_costs_no_write() {
+async fn observe_mode_commits_the_writes_even_after_losing_the_claim() {
     for lanes in LANES {
         for blocked in [false, true] {
             let bench = Bench::new();
@@ -262,7 +262,7 @@ async fn in_observe_a_claim_that_was_lost_costs_no_write() {
 }
 
 #[tokio::test]
-async fn in_observe_and_off_a_transaction_that_fails_is_made_again() {
+async fn failed_transaction_is_retried_in_observe_and_off_modes() {
     for lanes in LANES {
         for (mode, fault) in [
             (Mode::Observe, Commit::ErrorBefore),
@@ -286,7 +286,7 @@ async fn in_observe_and_off_a_transaction_that_fails_is_made_again() {
 
 /// Of `run_claimed`. Its caller decides about another try, and the key is free for it.
 #[tokio::test]
-async fn what_work_wrote_is_stored_with_its_result_or_neither() {
+async fn run_claimed_commits_writes_and_result_atomically() {
     for mode in [Mode::Enforce, Mode::Observe] {
         for (fault, told, rows) in [
             (None, "ran", 1),
@@ -327,7 +327,7 @@ async fn what_work_wrote_is_stored_with_its_result_or_neither() {
 
 /// Alone and in a shared transaction. The handler then has its whole time, and no more.
 #[tokio::test]
-async fn the_wait_for_a_transaction_does_not_count_against_max_run() {
+async fn waiting_for_a_transaction_does_not_count_against_max_run() {
     for shared_tx in [1, 2] {
         let Bench { clock, inbox, journal, doors } = Bench::new();
         inbox.doors.close("begin");
@@ -347,7 +347,7 @@ async fn the_wait_for_a_transaction_does_not_count_against_max_run() {
 }
 
 #[tokio::test]
-async fn a_transaction_that_never_begins_is_asked_for_again_uncharged() {
+async fn hanging_transaction_start_is_retried_without_counting_an_attempt() {
     let bench = Bench::new();
     bench.inbox.doors.close("begin");
     let mut running = bench.start(Lanes::None);
@@ -359,7 +359,7 @@ async fn a_transaction_that_never_begins_is_asked_for_again_uncharged() {
 }
 
 #[tokio::test]
-async fn a_short_outage_costs_neither_a_lease_nor_an_attempt() {
+async fn short_outage_neither_waits_for_the_lease_nor_counts_an_attempt() {
     for lanes in LANES {
         let bench = Bench::new();
         bench.doors.close("a");

@@ -87,7 +87,7 @@ fn key(id: &str) -> DedupKey {
 }
 
 #[tokio::test]
-async fn an_id_runs_once_whenever_it_comes_again_and_another_content_is_a_conflict() {
+async fn duplicate_job_runs_once_and_different_content_is_a_conflict() {
     let bench = Bench::new();
     bench.doors.close("a");
     assert_eq!((bench.status("a").await, bench.enqueue("a").await), (None, Enqueued::New));
@@ -108,7 +108,7 @@ async fn an_id_runs_once_whenever_it_comes_again_and_another_content_is_a_confli
 }
 
 #[tokio::test]
-async fn rule_18_a_job_does_not_expire_before_its_outcome_and_its_retention_begins_there() {
+async fn job_does_not_expire_before_its_outcome_and_its_retention_starts_then() {
     let bench = Bench::new();
     let ids = ["done", "rejected", "ignored"];
     for id in ids {
@@ -142,7 +142,7 @@ async fn rule_18_a_job_does_not_expire_before_its_outcome_and_its_retention_begi
 }
 
 #[tokio::test]
-async fn a_job_waits_for_its_time() {
+async fn delayed_job_does_not_run_before_it_is_due() {
     let bench = Bench::new();
     let now = SystemTime::UNIX_EPOCH + Duration::from_micros(bench.clock.wall().as_micros());
     let jobs = [
@@ -159,7 +159,7 @@ async fn a_job_waits_for_its_time() {
 }
 
 #[tokio::test]
-async fn a_worker_that_is_stopped_hands_over_at_once_and_one_that_dies_after_its_lease() {
+async fn jobs_move_immediately_after_a_shutdown_and_after_lease_expiry_after_a_crash() {
     let bench = Bench::new();
     bench.doors.close("slow");
     let first = bench.start_gated();
@@ -186,7 +186,7 @@ async fn a_worker_that_is_stopped_hands_over_at_once_and_one_that_dies_after_its
 }
 
 #[tokio::test]
-async fn what_is_given_up_is_kept_and_can_be_redriven_once() {
+async fn failed_job_is_stored_as_a_dead_letter_and_can_be_redriven_once() {
     let bench = Bench::new();
     bench.jobs.enqueue(Job::new("a", "a").header("kind", "mail")).await.unwrap();
     let failing = bench.start(async |_: Context| Err::<(), _>(Failure::retry("no\0line")));
@@ -213,7 +213,7 @@ async fn what_is_given_up_is_kept_and_can_be_redriven_once() {
 }
 
 #[tokio::test]
-async fn a_letter_that_was_redriven_does_not_reopen_the_next_failure() {
+async fn redriven_dead_letter_cannot_redrive_a_later_failure() {
     let bench = Bench::new();
     let _working = bench.start(async |_: Context| Err::<(), _>(Failure::reject("no")));
     bench.enqueue("a").await;
@@ -227,7 +227,7 @@ async fn a_letter_that_was_redriven_does_not_reopen_the_next_failure() {
 }
 
 #[tokio::test]
-async fn a_job_stays_until_its_dead_letter_is_confirmed() {
+async fn failed_job_stays_queued_until_its_dead_letter_is_confirmed() {
     let (bench, letters) = (Bench::new(), Letters::default());
     letters.fail(3);
     let worker = bench.worker().dead_letters(Some(JobLetters::To(Arc::new(letters.clone()))));
@@ -240,7 +240,7 @@ async fn a_job_stays_until_its_dead_letter_is_confirmed() {
 }
 
 #[tokio::test]
-async fn a_cancelled_job_never_starts_and_one_that_runs_is_told_and_decides() {
+async fn cancellation_skips_a_waiting_job_and_notifies_a_running_job() {
     let bench = Bench::new();
     for id in ["waits", "agrees", "goes on"] {
         bench.enqueue(id).await;
@@ -285,7 +285,7 @@ async fn a_cancelled_job_never_starts_and_one_that_runs_is_told_and_decides() {
 }
 
 #[tokio::test]
-async fn a_cancelled_job_joins_no_batch() {
+async fn cancelled_job_is_left_out_of_its_batch() {
     let bench = Bench::new();
     for id in ["a", "b", "c"] {
         bench.enqueue(id).await;

@@ -79,7 +79,7 @@ impl BatchTxHandler<FjallStore> for BookAll {
 }
 
 #[tokio::test]
-async fn the_jobs_of_a_batch_leave_with_its_transaction() {
+async fn batch_of_jobs_is_removed_from_the_queue_in_its_transaction() {
     let directory = tempfile::tempdir().unwrap();
     let store = FjallStore::open(FjallConfig::new(directory.path()).unwrap()).await.unwrap();
     let jobs = Jobs::builder(store.clone(), "q").build().unwrap();

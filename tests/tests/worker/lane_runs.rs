@@ -26,7 +26,7 @@ enum Stops {
 }
 
 #[tokio::test]
-async fn what_is_claimed_behind_a_head_that_stops_is_given_back_at_once() {
+async fn claims_behind_a_blocked_lane_head_are_released_immediately() {
     for stops in [Stops::ItIsRetried, Stops::ItsDeadLetterIsNotConfirmed, Stops::AnEarlierOutcomeIsUnknown] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
         let (store, letters) = (Arc::new(store(&clock)), Letters::default());
@@ -84,7 +84,7 @@ async fn what_is_claimed_behind_a_head_that_stops_is_given_back_at_once() {
 }
 
 #[tokio::test]
-async fn each_item_of_a_run_is_told_as_started_when_its_turn_comes() {
+async fn each_claim_is_marked_as_started_only_when_its_handler_starts() {
     let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
     let store = store(&clock);
     let ids = ["a", "b", "c"];
@@ -113,7 +113,7 @@ async fn each_item_of_a_run_is_told_as_started_when_its_turn_comes() {
 
 /// Nothing of it runs yet, and copies elsewhere would wait until all that is before it has run.
 #[tokio::test]
-async fn what_is_claimed_behind_a_slow_message_is_given_back_when_that_is_done() {
+async fn claims_behind_a_slow_message_are_released_when_it_finishes() {
     let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
     let store = Arc::new(store(&clock));
     let ids = ["first", "slow", "next", "fourth", "last"];
@@ -148,7 +148,7 @@ async fn what_is_claimed_behind_a_slow_message_is_given_back_when_that_is_done()
 
 /// Quick ones come in long runs again, and repeats count as quick.
 #[tokio::test]
-async fn after_a_slow_message_runs_grow_again() {
+async fn claim_batches_grow_again_after_a_slow_message() {
     let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
     let store = Arc::new(store(&clock));
     doors.close("slow");

@@ -35,7 +35,7 @@ impl Bench {
 }
 
 #[tokio::test]
-async fn scenario_36c_lanes_with_copies_of_each_others_messages_both_finish() {
+async fn lanes_with_duplicates_of_each_others_messages_do_not_deadlock() {
     let bench = Bench::new();
     let store = Arc::new(store(&bench.clock));
     let mut running = bench.start(&store, Lanes::Partition);
@@ -53,7 +53,7 @@ async fn scenario_36c_lanes_with_copies_of_each_others_messages_both_finish() {
 }
 
 #[tokio::test]
-async fn scenario_36d_when_a_completion_fails_the_lane_is_replayed_in_order() {
+async fn lane_is_replayed_in_order_after_a_failed_outcome_write() {
     let ways = [Spoil::Unknown, Spoil::UnknownApplied, Spoil::Refused(Refusal::AlreadyEnded)];
     for (how, second_runs) in ways.into_iter().flat_map(|how| [(how, true), (how, false)]) {
         let clock = ManualClock::new();
@@ -117,7 +117,7 @@ async fn scenario_36d_when_a_completion_fails_the_lane_is_replayed_in_order() {
 
 /// Whatever fails, and whenever: what is durable of a lane is a prefix, and everything is settled in the end.
 #[tokio::test]
-async fn rule_9_durable_outcomes_are_a_prefix_of_their_lane() {
+async fn durable_outcomes_are_a_prefix_of_their_lane() {
     for seed in 0..30 {
         let bench = Bench::new();
         let store = Arc::new(store(&bench.clock));
@@ -160,7 +160,7 @@ async fn rule_9_durable_outcomes_are_a_prefix_of_their_lane() {
 }
 
 #[tokio::test]
-async fn nothing_is_lost_when_a_message_arrives_while_a_lane_is_put_back() {
+async fn message_that_arrives_while_its_lane_is_rewound_is_not_lost() {
     let bench = Bench::new();
     let store = Arc::new(store(&bench.clock));
     let mut running = bench.start(&store, Lanes::Partition);
@@ -179,7 +179,7 @@ async fn nothing_is_lost_when_a_message_arrives_while_a_lane_is_put_back() {
 }
 
 #[tokio::test]
-async fn an_owed_dead_letter_is_recorded_after_what_came_before_it() {
+async fn pending_dead_letter_is_recorded_after_earlier_outcomes_of_its_lane() {
     let bench = Bench::new();
     let store = Arc::new(store(&bench.clock));
     bench.letters.fail(1);
@@ -201,7 +201,7 @@ async fn an_owed_dead_letter_is_recorded_after_what_came_before_it() {
 }
 
 #[tokio::test]
-async fn a_retry_holds_its_lane() {
+async fn retry_blocks_its_lane() {
     let bench = Bench::new();
     let store = Arc::new(store(&bench.clock));
     let journal = bench.journal.clone();
@@ -224,7 +224,7 @@ async fn a_retry_holds_its_lane() {
 }
 
 #[tokio::test]
-async fn rule_9_nothing_is_claimed_behind_a_head_that_waits() {
+async fn lane_claims_nothing_behind_a_waiting_head() {
     let bench = Bench::new();
     let store = Arc::new(store(&bench.clock));
     bench.doors.close("head");
@@ -243,7 +243,7 @@ async fn rule_9_nothing_is_claimed_behind_a_head_that_waits() {
 }
 
 #[tokio::test]
-async fn copies_in_a_row_wait_for_nothing() {
+async fn consecutive_duplicates_settle_without_delay() {
     let bench = Bench::new();
     let store = Arc::new(store(&bench.clock));
     let mut running = bench.start(&store, Lanes::Partition);
@@ -277,7 +277,7 @@ async fn outcomes_are_stored_while_their_lane_waits_for_a_slot() {
 }
 
 #[tokio::test]
-async fn no_more_effects_than_the_pipeline_is_deep_are_not_durable() {
+async fn pipeline_depth_limits_the_effects_without_a_durable_outcome() {
     let bench = Bench::new();
     let store = Arc::new(store(&bench.clock));
     let policy = policy().pipeline(3).build().unwrap();
@@ -296,7 +296,7 @@ async fn no_more_effects_than_the_pipeline_is_deep_are_not_durable() {
 }
 
 #[tokio::test]
-async fn scenario_40_one_slow_key_holds_back_neither_the_others_nor_the_bound_on_memory() {
+async fn slow_key_neither_blocks_other_keys_nor_exceeds_the_delivery_limit() {
     for lanes in [Lanes::Key, Lanes::None] {
         let bench = Bench::new();
         let store = Arc::new(store(&bench.clock));
@@ -333,7 +333,7 @@ async fn scenario_40_one_slow_key_holds_back_neither_the_others_nor_the_bound_on
 }
 
 #[tokio::test]
-async fn scenario_20_time_in_a_local_buffer_uses_up_no_lease() {
+async fn buffered_message_is_not_claimed_until_a_slot_is_free() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let bench = Bench::new();
         let store = Arc::new(store(&bench.clock));
@@ -354,7 +354,7 @@ async fn scenario_20_time_in_a_local_buffer_uses_up_no_lease() {
 
 /// Its slot is for running: with every lane at its back-off, the others still run.
 #[tokio::test]
-async fn a_lane_that_waits_holds_no_slot() {
+async fn lane_in_backoff_holds_no_handler_slot() {
     let bench = Bench::new();
     let limits = Limits { handlers: 1, ..Limits::default() };
     let failing = |context: Context| async move {

@@ -180,7 +180,7 @@ fn sent(offset: i64, id: &str, micros: u64) -> Delivery {
 }
 
 #[tokio::test]
-async fn the_policy_decides_on_every_path() {
+async fn on_late_policy_applies_to_every_processing_path() {
     let cases = [
         (OnLate::default(), OnUnknown::Park, seen("done new1 new2 new3 new4 old unknown", "", "", 3)),
         (OnLate::DeadLetter, OnUnknown::RunAgain, seen("new1 new2 new3 new4", "", "done old unknown", 3)),
@@ -202,7 +202,7 @@ async fn the_policy_decides_on_every_path() {
 }
 
 #[tokio::test]
-async fn it_is_counted_once_however_often_it_runs() {
+async fn late_message_is_counted_once_even_if_it_runs_again() {
     for way in WAYS {
         let bench = Bench::new(OnLate::Run);
         // A transaction runs again under the same claim.
@@ -213,7 +213,7 @@ async fn it_is_counted_once_however_often_it_runs() {
 }
 
 #[tokio::test]
-async fn a_recover_that_fails_costs_attempts_and_the_handler_never_runs() {
+async fn failing_recover_uses_up_the_attempts_without_running_the_handler() {
     for way in WAYS {
         let bench = Bench::new(OnLate::Recover);
         let seen_now = bench.handle(way, bench.messages("away")).await;
@@ -222,7 +222,7 @@ async fn a_recover_that_fails_costs_attempts_and_the_handler_never_runs() {
 }
 
 #[tokio::test]
-async fn what_was_in_time_at_its_first_claim_stays_so_and_an_outcome_answers_its_repeat() {
+async fn message_on_time_at_its_first_claim_is_not_late_on_retry_or_as_a_duplicate() {
     let bench = Bench::new(OnLate::DeadLetter);
     // Its second attempt and its repeat come 10 s later.
     let message = sent(0, "retry", bench.ago(RETENTION));
@@ -231,7 +231,7 @@ async fn what_was_in_time_at_its_first_claim_stays_so_and_an_outcome_answers_its
 }
 
 #[tokio::test]
-async fn a_repeat_whose_outcome_has_expired_does_not_run_again() {
+async fn duplicate_of_an_expired_outcome_is_dead_lettered_as_late() {
     let bench = Bench::new(OnLate::DeadLetter);
     let messages = bench.messages("new");
     bench.handle(Way::Process, messages.clone()).await;
@@ -240,7 +240,7 @@ async fn a_repeat_whose_outcome_has_expired_does_not_run_again() {
 }
 
 #[tokio::test]
-async fn times_that_are_none_are_not_late_and_milliseconds_are_understood() {
+async fn implausible_timestamps_are_not_late_and_millisecond_mixups_are_corrected() {
     let bench = Bench::new(OnLate::DeadLetter);
     let now = bench.ago(Duration::ZERO);
     let messages = vec![
@@ -258,7 +258,7 @@ async fn times_that_are_none_are_not_late_and_milliseconds_are_understood() {
 }
 
 #[tokio::test]
-async fn observe_and_off_obey_nothing() {
+async fn observe_and_off_modes_ignore_the_on_late_policy() {
     for mode in [Mode::Observe, Mode::Off] {
         for (on_late, way) in
             WAYS.into_iter().flat_map(|way| [(OnLate::DeadLetter, way), (OnLate::Recover, way)])
@@ -271,7 +271,7 @@ async fn observe_and_off_obey_nothing() {
 }
 
 #[tokio::test]
-async fn a_job_is_never_late() {
+async fn job_is_never_late() {
     let Bench { clock, journal, policy, .. } = Bench::new(OnLate::DeadLetter);
     let store = outbox::store(&clock);
     let jobs = Jobs::builder(store.clone(), "q").clock(clock.shared()).build().unwrap();
@@ -284,7 +284,7 @@ async fn a_job_is_never_late() {
 }
 
 #[tokio::test]
-async fn recover_needs_its_function() {
+async fn on_late_recover_requires_a_recover_function() {
     let Bench { clock, store, letters, policy, .. } = Bench::new(OnLate::Recover);
     let settings = settings(&clock, &letters).policy(policy.build().unwrap());
     let error = Idempotent::without_handler(store, settings).err().unwrap();

@@ -24,7 +24,7 @@ fn no_renewal_arrives(store: &TestStore) {
 }
 
 #[tokio::test]
-async fn a_lease_is_counted_from_before_its_claim_was_sent() {
+async fn lease_is_counted_from_before_the_claim_request_was_sent() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
         let store = store(&clock);
@@ -51,7 +51,7 @@ async fn a_lease_is_counted_from_before_its_claim_was_sent() {
 }
 
 #[tokio::test]
-async fn a_lease_is_counted_from_before_its_renewal_was_sent() {
+async fn lease_is_counted_from_before_the_renewal_request_was_sent() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
         let store = store(&clock);
@@ -74,7 +74,7 @@ async fn a_lease_is_counted_from_before_its_renewal_was_sent() {
 }
 
 #[tokio::test]
-async fn the_lease_of_a_run_without_a_message_is_counted_so_too() {
+async fn lease_of_a_run_call_is_counted_from_before_the_claim_request_was_sent() {
     let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
     let store = store(&clock);
     doors.close("a");

@@ -47,7 +47,7 @@ impl Bench {
 }
 
 #[tokio::test]
-async fn what_was_claimed_under_enforce_ends_under_enforce() {
+async fn attempt_claimed_in_enforce_mode_finishes_in_enforce_mode() {
     for lanes in LANES {
         let mut bench = Bench::new(lanes, Mode::Enforce);
         bench.doors.close("a");
@@ -80,7 +80,7 @@ async fn what_was_claimed_under_enforce_ends_under_enforce() {
 }
 
 #[tokio::test]
-async fn what_runs_in_observe_answers_its_copies_under_enforce() {
+async fn attempt_started_in_observe_mode_deduplicates_after_a_switch_to_enforce() {
     for lanes in LANES {
         let mut bench = Bench::new(lanes, Mode::Observe);
         bench.doors.close("a");
@@ -101,7 +101,7 @@ async fn what_runs_in_observe_answers_its_copies_under_enforce() {
 
 /// The way out when the store does not come back.
 #[tokio::test]
-async fn a_switch_to_observe_or_off_frees_what_waits_for_the_store() {
+async fn switch_to_observe_or_off_unblocks_messages_during_a_store_outage() {
     for (lanes, mode) in LANES.into_iter().flat_map(|lanes| [(lanes, Mode::Observe), (lanes, Mode::Off)]) {
         let case = format!("{lanes:?} {mode}");
         let mut bench = Bench::new(lanes, Mode::Enforce);
@@ -133,7 +133,7 @@ async fn a_switch_to_observe_or_off_frees_what_waits_for_the_store() {
 }
 
 #[tokio::test]
-async fn a_stop_leaves_what_waits_in_observe_unsettled_and_its_claim_free() {
+async fn shutdown_in_observe_mode_releases_claims_and_leaves_messages_unsettled() {
     for lanes in LANES {
         let mut bench = Bench::new(lanes, Mode::Observe);
         bench.doors.close("a");
@@ -151,7 +151,7 @@ async fn a_stop_leaves_what_waits_in_observe_unsettled_and_its_claim_free() {
 
 /// Rule 12, whatever the mode and whenever it is switched.
 #[tokio::test]
-async fn scenario_41_the_counters_add_up_across_switches() {
+async fn counters_add_up_across_mode_switches() {
     let (mut passed, mut judged) = (0, 0);
     for seed in 0..30 {
         let recorder = DebuggingRecorder::new();
@@ -239,7 +239,7 @@ async fn scenario_41_the_counters_add_up_across_switches() {
 }
 
 #[tokio::test]
-async fn the_mode_is_a_gauge() {
+async fn current_mode_is_exported_as_a_gauge() {
     let recorder = DebuggingRecorder::new();
     let seen = recorder.snapshotter();
     let _metrics = metrics::set_default_local_recorder(&recorder);
@@ -254,7 +254,7 @@ async fn the_mode_is_a_gauge() {
 }
 
 #[tokio::test]
-async fn process_settles_by_its_handler_in_observe() {
+async fn process_in_observe_mode_settles_by_the_handler_result() {
     let (clock, journal, mode) = (ManualClock::new(), Journal::default(), ModeSwitch::new(Mode::Observe));
     let store = store(&clock);
     let notes = journal.clone();
@@ -303,7 +303,7 @@ async fn process_settles_by_its_handler_in_observe() {
 }
 
 #[tokio::test]
-async fn run_runs_always_in_observe_and_answers_under_enforce() {
+async fn run_always_executes_in_observe_mode_and_replays_in_enforce_mode() {
     let (clock, mode) = (ManualClock::new(), ModeSwitch::new(Mode::Observe));
     let store = store(&clock);
     let settings = settings(&clock, &Letters::default()).mode(mode.clone());

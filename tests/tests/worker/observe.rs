@@ -17,7 +17,7 @@ use einmal_testkit::{Fate, Fault, ManualClock, Method};
 const LANES: [Lanes; 3] = [Lanes::Partition, Lanes::Key, Lanes::None];
 
 #[tokio::test]
-async fn observe_runs_every_copy_and_counts_what_enforce_would_have_done() {
+async fn observe_runs_every_duplicate_and_counts_the_decisions_of_enforce() {
     for lanes in LANES {
         let mut bench = Bench::new(lanes, Mode::Observe);
         for id in ["a", "b", "c", "a", "c", "a"] {
@@ -41,7 +41,7 @@ async fn observe_runs_every_copy_and_counts_what_enforce_would_have_done() {
 }
 
 #[tokio::test]
-async fn an_unclaimed_copy_writes_nothing_and_overwrites_no_outcome() {
+async fn observed_duplicate_does_not_overwrite_the_stored_outcome() {
     for lanes in LANES {
         let mut bench = Bench::new(lanes, Mode::Observe);
         bench.settled("a").await;
@@ -56,7 +56,7 @@ async fn an_unclaimed_copy_writes_nothing_and_overwrites_no_outcome() {
 
 /// Rule 3 is suspended.
 #[tokio::test]
-async fn observe_runs_a_copy_while_another_runs() {
+async fn observe_runs_a_duplicate_concurrently_with_its_original() {
     for lanes in LANES {
         let mut bench = Bench::new(lanes, Mode::Observe);
         bench.doors.close("a");
@@ -76,7 +76,7 @@ async fn observe_runs_a_copy_while_another_runs() {
 
 /// A lane's next handler waits for no outcome, except for that of its own key: the count would be wrong.
 #[tokio::test]
-async fn an_observed_lane_goes_on_while_outcomes_are_stored() {
+async fn observed_lane_continues_while_outcomes_are_being_stored() {
     for lanes in [Lanes::Partition, Lanes::Key] {
         let mut bench = Bench::new(lanes, Mode::Observe);
         bench.store.inner().stall(true);
@@ -132,7 +132,7 @@ async fn observe_runs_and_settles_while_the_store_is_down() {
 
 /// `Enforce` would stop: only a restart helps.
 #[tokio::test]
-async fn observe_goes_on_without_a_store_that_has_failed_for_good() {
+async fn observe_continues_after_a_permanent_store_failure() {
     for lanes in LANES {
         let dir = tempfile::tempdir().unwrap();
         let store = SledStore::open(SledConfig::new(dir.path().join("store")).unwrap()).await.unwrap();
@@ -154,7 +154,7 @@ async fn observe_goes_on_without_a_store_that_has_failed_for_good() {
 }
 
 #[tokio::test]
-async fn what_fails_in_observe_is_neither_charged_nor_dead_lettered_nor_spun() {
+async fn observed_failure_backs_off_without_counting_attempts_or_dead_lettering() {
     for lanes in LANES {
         for (id, gives_up) in [("fails", false), ("panics", false), ("rejects", true), ("parks", true)] {
             let mut bench = Bench::new(lanes, Mode::Observe);
@@ -183,7 +183,7 @@ async fn what_fails_in_observe_is_neither_charged_nor_dead_lettered_nor_spun() {
 }
 
 #[tokio::test]
-async fn in_observe_a_handler_is_left_alone_for_as_long_as_it_asks() {
+async fn observe_respects_retry_after() {
     for lanes in LANES {
         let mut bench = Bench::new(lanes, Mode::Observe);
         bench.push("waits");
@@ -196,7 +196,7 @@ async fn in_observe_a_handler_is_left_alone_for_as_long_as_it_asks() {
 }
 
 #[tokio::test]
-async fn what_is_ignored_in_observe_is_settled_and_its_key_free() {
+async fn message_ignored_in_observe_mode_is_settled_and_its_claim_released() {
     for lanes in LANES {
         let mut bench = Bench::new(lanes, Mode::Observe);
         bench.settled("ignores").await;
@@ -207,7 +207,7 @@ async fn what_is_ignored_in_observe_is_settled_and_its_key_free() {
 }
 
 #[tokio::test]
-async fn observe_obeys_no_answer() {
+async fn observe_runs_the_handler_for_every_claim_response() {
     for lanes in LANES {
         let mut bench = Bench::new(lanes, Mode::Observe);
         let settle = |claim: Claim, verb: Verb| {
@@ -258,7 +258,7 @@ async fn observe_obeys_no_answer() {
 }
 
 #[tokio::test]
-async fn observe_runs_messages_without_an_id_and_never_under_a_key_of_others() {
+async fn observe_runs_each_message_without_an_id_under_its_own_downstream_key() {
     for lanes in LANES {
         for policy in [MissingIdPolicy::DeadLetter, MissingIdPolicy::Fail] {
             let (clock, letters) = (ManualClock::new(), Letters::default());
@@ -298,7 +298,7 @@ async fn observe_runs_messages_without_an_id_and_never_under_a_key_of_others() {
 }
 
 #[tokio::test]
-async fn in_observe_a_lost_lease_cancels_nothing() {
+async fn lost_lease_does_not_cancel_an_observed_handler() {
     for lanes in LANES {
         let mut bench = Bench::new(lanes, Mode::Observe);
         bench.doors.close("a");
@@ -320,7 +320,7 @@ async fn in_observe_a_lost_lease_cancels_nothing() {
 }
 
 #[tokio::test]
-async fn off_asks_the_store_nothing() {
+async fn off_mode_never_calls_the_store() {
     for lanes in LANES {
         let mut bench = Bench::new(lanes, Mode::Off);
         for id in ["a", "b", "a", "ignores"] {
@@ -341,7 +341,7 @@ async fn off_asks_the_store_nothing() {
 }
 
 #[tokio::test]
-async fn an_observed_lane_waits_for_no_outcome_after_a_slow_handler() {
+async fn observed_lane_does_not_wait_for_the_outcome_of_a_slow_handler() {
     let mut bench = Bench::new(Lanes::Partition, Mode::Observe);
     bench.store.inner().stall(true);
     bench.doors.close("slow");

@@ -117,7 +117,7 @@ async fn two_handlers_on_one_store_warn_exactly_if_their_keys_can_collide() {
 }
 
 #[tokio::test]
-async fn handler_that_has_not_joined_is_warned_of_one_that_has() {
+async fn handler_that_does_not_share_origins_is_warned_about_one_that_does() {
     let (traced, store) = (Traced::listen(), MemoryStore::default());
     process(store.clone(), with(Identify::default().shared_across_origins()), &topic("a")).await;
     process(store.clone(), with(Identify::default()).mode(Mode::Off), &topic("b")).await;
@@ -128,7 +128,7 @@ async fn handler_that_has_not_joined_is_warned_of_one_that_has() {
 }
 
 #[tokio::test]
-async fn two_job_queues_in_one_scope_warn_unless_joined() {
+async fn two_job_queues_in_one_scope_warn_unless_they_share_origins() {
     for is_joined in [false, true] {
         let (traced, store) = (Traced::listen(), MemoryStore::default());
         for name in ["mails", "invoices"] {

@@ -35,7 +35,7 @@ fn noting(journal: &Journal) -> impl einmal::Handler + use<> {
 /// Whoever asks in this process is told that it is in progress: another handle, a consumer loop, workers with and without
 /// order. None of them runs it, though its lease is over and the store would let them.
 #[tokio::test]
-async fn what_is_done_and_not_stored_is_in_progress_for_all_in_its_process() {
+async fn finished_but_unstored_key_is_in_progress_for_every_caller_in_the_process() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
     let store = store_of(&clock);
     let user = || settings(&clock, &Letters::default());
@@ -72,7 +72,7 @@ async fn what_is_done_and_not_stored_is_in_progress_for_all_in_its_process() {
 
 /// Two claims of a key are not under way at once: the later one could reach the store when the first one's lease is over.
 #[tokio::test]
-async fn a_claim_that_the_network_holds_up_takes_no_key_from_its_holder() {
+async fn second_claim_of_a_key_waits_for_the_response_to_the_first() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
     let store = store_of(&clock);
     let idempotent =
@@ -90,7 +90,7 @@ async fn a_claim_that_the_network_holds_up_takes_no_key_from_its_holder() {
 }
 
 #[tokio::test]
-async fn process_finds_the_claim_again_whose_answer_was_lost() {
+async fn process_reuses_its_claim_after_a_lost_response() {
     for fault in [Fault::ErrorAfter, Fault::ReplyLost] {
         let (clock, journal) = (ManualClock::new(), Journal::default());
         let store = store_of(&clock);
@@ -110,7 +110,7 @@ async fn process_finds_the_claim_again_whose_answer_was_lost() {
 /// A handler that is cancelled when its lease ends has had half of its effect. Where nobody else can claim its key there is
 /// no need for it.
 #[tokio::test]
-async fn a_handler_outlives_its_lease_where_no_other_process_can_take_over() {
+async fn handler_outlives_its_lease_if_no_other_process_can_take_over() {
     for (shared, only_process, goes_on) in [(false, false, true), (true, true, true), (true, false, false)] {
         let clock = ManualClock::new();
         let below: Arc<dyn DedupStore> =

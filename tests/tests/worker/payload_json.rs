@@ -58,7 +58,7 @@ async fn results(identify: Identify, fingerprint: FingerprintPolicy, deliveries:
 }
 
 #[tokio::test]
-async fn overlooked_payload_keeps_its_id_with_a_warning_and_is_read_or_refused_in_strict_mode() {
+async fn unreadable_json_keeps_its_id_with_a_warning_and_is_read_or_refused_in_strict_mode() {
     let pointer = || Identify::new([IdSource::json_pointer("/id")]);
     let redelivered = r#"{"messageId":"a","headers":{"MT-Redelivery-Count":2}}"#;
     let decoded = IdSource::decoded("/id", |_| async { Ok(serde_json::json!({"id": "unpacked"})) });
@@ -106,7 +106,7 @@ async fn overlooked_payload_keeps_its_id_with_a_warning_and_is_read_or_refused_i
 }
 
 #[tokio::test]
-async fn strict_mode_takes_json_with_and_without_a_byte_order_mark_for_the_same_content() {
+async fn strict_mode_ignores_a_byte_order_mark_when_comparing_content() {
     let canonical = || FingerprintPolicy::CanonicalJson { leave_out: Vec::new() };
     let (both, by_key) = ([record(PLAIN), record(marked(PLAIN))], || Identify::new([IdSource::RecordKey]));
     assert_eq!(

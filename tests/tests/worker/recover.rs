@@ -101,7 +101,7 @@ impl Bench {
 }
 
 #[tokio::test]
-async fn recover_and_the_policy_decide_after_each_kind_of_cut() {
+async fn recover_and_on_unknown_decide_after_each_kind_of_interruption() {
     const PARKED: &str = "parked: interrupted: outcome unknown";
     let done = || Some(Recovered::Done(Reply::bytes("recovered")));
     let cases: [(Script, OnUnknown, &[&str], &str); 8] = [
@@ -135,7 +135,7 @@ async fn recover_and_the_policy_decide_after_each_kind_of_cut() {
 }
 
 #[tokio::test]
-async fn a_handler_that_says_that_it_failed_was_not_cut_off() {
+async fn handler_error_does_not_trigger_recover() {
     let bench = Bench::new(vec![Some(Recovered::Unknown)], OnUnknown::Park);
     let handler =
         async |context: Context| if context.attempt() < 3 { Err(Failure::retry("not yet")) } else { Ok(()) };
@@ -146,7 +146,7 @@ async fn a_handler_that_says_that_it_failed_was_not_cut_off() {
 }
 
 #[tokio::test]
-async fn a_batch_that_was_cut_off_does_not_run_again_in_halves() {
+async fn interrupted_batch_is_recovered_instead_of_bisected() {
     for (cut, lanes) in CUTS.into_iter().flat_map(|cut| [(cut, Lanes::Partition), (cut, Lanes::None)]) {
         let bench = Bench::new(vec![Some(Recovered::Done(Reply::none()))], OnUnknown::Park);
         let start = || {
@@ -183,7 +183,7 @@ async fn a_batch_that_was_cut_off_does_not_run_again_in_halves() {
 }
 
 #[tokio::test]
-async fn a_job_whose_effect_is_not_known_does_not_end_as_cancelled() {
+async fn cancelled_job_with_an_unknown_effect_ends_as_interrupted() {
     let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
     let store = store(&clock);
     let jobs = Jobs::builder(store.clone(), "q").clock(clock.shared()).build().unwrap();

@@ -24,7 +24,7 @@ async fn dead(store: &Store) -> Vec<(String, u32, String)> {
 }
 
 #[tokio::test]
-async fn one_message_of_a_key_is_under_way_and_many_keys_at_once() {
+async fn relay_delivers_keys_concurrently_with_one_message_in_flight_per_key() {
     let (clock, store, mut destination) = bench();
     destination.policy.at_once = 3;
     destination.script(|_| (SECOND, Ok(())));
@@ -38,7 +38,7 @@ async fn one_message_of_a_key_is_under_way_and_many_keys_at_once() {
 }
 
 #[tokio::test]
-async fn what_this_process_stores_wakes_its_relay_and_an_idle_one_asks_once_a_second() {
+async fn local_send_wakes_the_relay_and_an_idle_relay_polls_once_a_second() {
     let (clock, store, destination) = bench();
     let relay =
         Relay::builder(store.clone()).clock(clock.shared()).destination("other", Scripted::new(&clock));
@@ -56,7 +56,7 @@ async fn what_this_process_stores_wakes_its_relay_and_an_idle_one_asks_once_a_se
 }
 
 #[tokio::test]
-async fn a_message_that_fails_holds_up_its_key_alone_until_it_is_a_dead_letter() {
+async fn failing_message_blocks_only_its_key_until_it_is_dead_lettered() {
     let (clock, store, destination) = bench();
     destination.answers(|text| match text {
         "a-1" => Err(Undelivered::failed("too\nlarge")),
@@ -87,7 +87,7 @@ async fn a_message_that_fails_holds_up_its_key_alone_until_it_is_a_dead_letter()
 }
 
 #[tokio::test]
-async fn a_destination_that_is_down_is_paused_charges_nobody_and_holds_up_no_other() {
+async fn unavailable_destination_is_paused_without_counting_attempts_or_blocking_others() {
     // It says so, or it is silent.
     for takes in [Duration::ZERO, Duration::MAX] {
         let (clock, store, destination) = bench();
@@ -115,7 +115,7 @@ async fn a_destination_that_is_down_is_paused_charges_nobody_and_holds_up_no_oth
 }
 
 #[tokio::test]
-async fn a_part_that_is_down_does_not_stop_the_rest() {
+async fn hanging_deliveries_for_some_keys_do_not_block_other_keys() {
     let (clock, store, destination) = bench();
     destination
         .script(|text| if text.starts_with("down") { (Duration::MAX, Ok(())) } else { (SECOND, Ok(())) });
@@ -127,7 +127,7 @@ async fn a_part_that_is_down_does_not_stop_the_rest() {
 }
 
 #[tokio::test]
-async fn a_message_that_alone_finds_its_destination_down_backs_off_and_pauses_nothing() {
+async fn single_message_that_reports_an_outage_backs_off_without_pausing_the_destination() {
     let (clock, store, destination) = bench();
     destination.answers(|text| if text == "poison" { Err(Undelivered::down("502")) } else { Ok(()) });
     send(&store, &clock, [message("poison")]).await;
@@ -147,7 +147,7 @@ async fn a_message_that_alone_finds_its_destination_down_backs_off_and_pauses_no
 }
 
 #[tokio::test]
-async fn retry_after_is_obeyed() {
+async fn relay_respects_retry_after() {
     for undelivered in
         [Undelivered::down("busy"), Undelivered::postponed("busy"), Undelivered::failed("busy")]
     {
@@ -162,7 +162,7 @@ async fn retry_after_is_obeyed() {
 }
 
 #[tokio::test]
-async fn the_back_off_does_not_grow_where_a_busy_destination_says_when_to_come_back() {
+async fn backoff_does_not_grow_while_the_destination_sets_retry_after() {
     let (clock, store, destination) = bench();
     destination.answers(|_| Err(Undelivered::postponed("busy").retry_after(2 * SECOND)));
     send(&store, &clock, [message("a")]).await;
@@ -172,7 +172,7 @@ async fn the_back_off_does_not_grow_where_a_busy_destination_says_when_to_come_b
 }
 
 #[tokio::test]
-async fn nothing_waits_for_longer_than_its_destination_says() {
+async fn message_is_dead_lettered_at_the_max_age_of_its_destination() {
     let week = 7 * 24 * 3600 * SECOND;
     for undelivered in [
         Undelivered::down("away"),
@@ -191,7 +191,7 @@ async fn nothing_waits_for_longer_than_its_destination_says() {
 }
 
 #[tokio::test]
-async fn the_backlog_of_a_slow_key_does_not_hold_up_others() {
+async fn backlog_of_a_slow_key_does_not_block_other_keys() {
     let (clock, store, mut destination) = bench();
     destination.policy.at_once = 8;
     destination.script(|text| (if text.starts_with("slow") { SECOND / 10 } else { Duration::ZERO }, Ok(())));
@@ -206,7 +206,7 @@ async fn the_backlog_of_a_slow_key_does_not_hold_up_others() {
 }
 
 #[tokio::test]
-async fn a_delayed_message_waits_its_time_and_holds_up_nothing() {
+async fn delayed_message_is_delivered_when_due_and_does_not_block_its_key() {
     let (clock, store, destination) = bench();
     send(&store, &clock, [message("a-late").after(60 * SECOND), message("a-now")]).await;
     let _relay = Relaying::to(&store, &clock, &destination);
@@ -217,7 +217,7 @@ async fn a_delayed_message_waits_its_time_and_holds_up_nothing() {
 }
 
 #[test]
-fn a_wrong_setting_is_named() {
+fn invalid_relay_setting_is_named_in_the_error() {
     let (_, store, mut destination) = bench();
     let error = |builder: einmal::relay::RelayBuilder| builder.build().unwrap_err().to_string();
     let to = |name: &str, destination: &Scripted| {

@@ -15,7 +15,7 @@ use crate::common::{SECOND, drive, settle_down, within};
 use crate::relay::bench;
 
 #[tokio::test]
-async fn whatever_fails_each_message_arrives_in_the_order_of_its_key_under_one_id() {
+async fn random_faults_preserve_key_order_and_message_ids() {
     for seed in 0..6 {
         let (clock, store, mut destination) = bench();
         (destination.policy.at_once, destination.policy.max_attempts) = (16, u32::MAX);
@@ -55,7 +55,7 @@ async fn whatever_fails_each_message_arrives_in_the_order_of_its_key_under_one_i
 }
 
 #[tokio::test]
-async fn no_delivery_outlasts_its_lease_and_the_relay_goes_on_when_its_store_is_back() {
+async fn relay_stops_delivering_before_its_lease_expires_and_resumes_after_the_outage() {
     let (clock, store, destination) = bench();
     destination.script(|_| (SECOND, Ok(())));
     send(&store, &clock, (0..100).map(|number| message(&format!("a-{number}")))).await;
@@ -72,7 +72,7 @@ async fn no_delivery_outlasts_its_lease_and_the_relay_goes_on_when_its_store_is_
 }
 
 #[tokio::test]
-async fn a_stop_waits_for_what_is_under_way_and_the_next_relay_begins_at_once() {
+async fn relay_shutdown_finishes_deliveries_in_flight_and_hands_over_immediately() {
     let (clock, store, destination) = bench();
     destination.script(|_| (3 * SECOND, Ok(())));
     send(&store, &clock, ["a-1", "a-2"].map(message)).await;
@@ -87,7 +87,7 @@ async fn a_stop_waits_for_what_is_under_way_and_the_next_relay_begins_at_once() 
 }
 
 #[tokio::test]
-async fn a_store_that_has_failed_for_good_ends_the_relay() {
+async fn permanent_store_failure_stops_the_relay() {
     let (folder, (_, _, destination)) = (tempfile::tempdir().unwrap(), bench());
     let store = FjallStore::open(FjallConfig::new(folder.path()).unwrap()).await.unwrap();
     let relay = Relaying::of(

@@ -51,7 +51,7 @@ impl Bench {
 }
 
 #[tokio::test]
-async fn a_typed_result_is_replayed() {
+async fn typed_result_is_replayed() {
     let bench = Bench::new();
     assert_eq!(bench.run(Ok(json!({"charge": 7}))).await.unwrap(), Answer::Ran(json!({"charge": 7})));
     assert_eq!(bench.run(Ok(json!("other"))).await.unwrap(), Answer::Replayed(json!({"charge": 7})));
@@ -66,7 +66,7 @@ async fn a_typed_result_is_replayed() {
 }
 
 #[tokio::test]
-async fn work_that_is_told_its_claim_leaves_bytes() {
+async fn run_claimed_passes_the_claim_and_replays_raw_bytes() {
     let bench = Bench::new();
     let work = |claim: Claim| async move {
         assert_eq!((claim.attempt(), claim.key == key("a")), (1, true));
@@ -81,7 +81,7 @@ async fn work_that_is_told_its_claim_leaves_bytes() {
 }
 
 #[tokio::test]
-async fn who_waits_for_a_key_is_told_when_it_is_let_go() {
+async fn wait_for_returns_when_the_running_call_finishes() {
     let bench = Bench::new();
     let (end, ended) = tokio::sync::oneshot::channel::<()>();
     let key = key("a");
@@ -99,7 +99,7 @@ async fn who_waits_for_a_key_is_told_when_it_is_let_go() {
 }
 
 #[tokio::test]
-async fn an_error_and_a_panic_free_the_key_and_charge_nothing() {
+async fn error_or_panic_releases_the_key_without_counting_an_attempt() {
     let bench = Bench::new();
     for _ in 0..10 {
         assert!(matches!(bench.run(Err("no")).await, Err(RunError::Work("no"))));
@@ -124,7 +124,7 @@ async fn an_error_and_a_panic_free_the_key_and_charge_nothing() {
 }
 
 #[tokio::test]
-async fn another_content_is_a_conflict_and_a_running_one_in_progress() {
+async fn different_content_is_a_conflict_and_a_running_key_is_in_progress() {
     let bench = Bench::new();
     let print = |content: &str| Some(Fingerprint::raw(Some(content.as_bytes())));
     let work = || async { Ok::<u32, ()>(1) };
@@ -143,7 +143,7 @@ async fn another_content_is_a_conflict_and_a_running_one_in_progress() {
 }
 
 #[tokio::test]
-async fn a_result_over_the_bound_is_not_kept_and_the_work_not_run_again() {
+async fn oversized_result_is_not_stored_and_the_work_does_not_run_again() {
     let bench = Bench::new();
     let long = json!("x".repeat(9000));
     assert_eq!(bench.run(Ok(long.clone())).await.unwrap(), Answer::Ran(long));
@@ -152,7 +152,7 @@ async fn a_result_over_the_bound_is_not_kept_and_the_work_not_run_again() {
 }
 
 #[tokio::test]
-async fn callers_who_go_away_condemn_nothing() {
+async fn dropped_calls_count_no_attempts() {
     let bench = Bench::new();
     for _ in 0..20 {
         let hanging = || async { std::future::pending::<Result<Value, ()>>().await };
@@ -169,7 +169,7 @@ async fn callers_who_go_away_condemn_nothing() {
 }
 
 #[tokio::test]
-async fn a_caller_who_goes_away_after_the_work_leaves_its_outcome() {
+async fn call_dropped_after_its_work_still_stores_the_outcome() {
     let bench = Bench::new();
     bench.store.faults().at(Method::SettleMany, 1, Fault::HangBefore);
     tokio::select! {
@@ -181,7 +181,7 @@ async fn a_caller_who_goes_away_after_the_work_leaves_its_outcome() {
 }
 
 #[tokio::test]
-async fn a_failing_store_is_told_before_the_work_runs_and_never_doubles_it() {
+async fn store_error_is_returned_before_the_work_starts_and_never_runs_it_twice() {
     for fault in Fault::ALL {
         // One answer that is lost is asked for again, and finds its own claim.
         let bench = Bench::new();
@@ -216,7 +216,7 @@ async fn a_failing_store_is_told_before_the_work_runs_and_never_doubles_it() {
 }
 
 #[tokio::test]
-async fn what_ran_before_an_outage_longer_than_its_lease_does_not_run_again() {
+async fn finished_work_does_not_run_again_after_an_outage_longer_than_its_lease() {
     let bench = Bench::new();
     let work = || {
         bench.store.faults().down(true);
@@ -232,7 +232,7 @@ async fn what_ran_before_an_outage_longer_than_its_lease_does_not_run_again() {
 }
 
 #[tokio::test]
-async fn a_lost_lease_stops_the_work_and_says_so() {
+async fn lost_lease_cancels_the_work_and_returns_an_error() {
     let bench = Bench::new();
     let began = Arc::new(AtomicUsize::new(0));
     let work = || {

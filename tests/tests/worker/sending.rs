@@ -36,7 +36,7 @@ async fn process<S: DedupStore, H: einmal::Run>(once: &Idempotent<S, H>, id: &st
 }
 
 #[tokio::test]
-async fn rule_17_only_the_attempt_whose_outcome_is_stored_has_sent() {
+async fn only_the_attempt_with_a_stored_outcome_sends_messages() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let clock = ManualClock::new();
         let store = store(&clock);
@@ -62,7 +62,7 @@ async fn rule_17_only_the_attempt_whose_outcome_is_stored_has_sent() {
 }
 
 #[tokio::test]
-async fn whatever_the_store_does_each_message_is_sent_once_and_in_its_lanes_order() {
+async fn store_faults_neither_duplicate_nor_reorder_sent_messages() {
     for seed in 0..8 {
         let clock = ManualClock::new();
         let store = store(&clock);
@@ -81,7 +81,7 @@ async fn whatever_the_store_does_each_message_is_sent_once_and_in_its_lanes_orde
 }
 
 #[tokio::test]
-async fn every_attempt_sends_the_same_ids_and_a_forced_run_new_ones() {
+async fn retries_send_the_same_ids_and_a_forced_run_sends_new_ids() {
     let (clock, ids) = (ManualClock::new(), Arc::new(Mutex::new(Vec::new())));
     let seen = Arc::clone(&ids);
     let handler = move |context: Context| {
@@ -103,7 +103,7 @@ async fn every_attempt_sends_the_same_ids_and_a_forced_run_new_ones() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_sent_is_an_error_at_the_send() {
+async fn invalid_message_is_refused_by_send() {
     let (clock, kept) = (ManualClock::new(), Arc::new(Mutex::new(Vec::new())));
     let keep = Arc::clone(&kept);
     let handler = move |context: Context| {
@@ -147,7 +147,7 @@ async fn what_cannot_be_sent_is_an_error_at_the_send() {
 }
 
 #[test]
-fn a_store_without_a_queue_is_refused_by_name() {
+fn store_without_a_queue_is_named_in_the_error() {
     let clock = ManualClock::new();
     let error = Idempotent::new(common::store(&clock), forward, sending(&clock)).err().unwrap();
     assert_eq!(error.to_string(), "outbox needs a store with a queue, and this one (memory) has none");
@@ -157,7 +157,7 @@ fn a_store_without_a_queue_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn the_trace_goes_on_and_no_debug_shows_content() {
+async fn sent_message_continues_the_trace_and_debug_output_hides_its_content() {
     const PARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     let clock = ManualClock::new();
     let handler = |context: Context| async move {
@@ -182,7 +182,7 @@ async fn the_trace_goes_on_and_no_debug_shows_content() {
 }
 
 #[tokio::test]
-async fn at_a_bound_nothing_starts_and_what_runs_is_stored() {
+async fn full_outbox_starts_no_handler_but_stores_the_messages_of_running_handlers() {
     let bound = Bound { messages: 3, bytes: 1 << 20 };
     for outbox in [Outbox::new(["other"]).destination("out", bound), Outbox::new(["out"]).total(bound)] {
         let clock = ManualClock::new();
@@ -210,7 +210,7 @@ async fn at_a_bound_nothing_starts_and_what_runs_is_stored() {
 }
 
 #[tokio::test]
-async fn where_nothing_is_enforced_what_is_sent_is_stored_before_the_settle() {
+async fn observe_and_off_modes_store_sent_messages_before_settling() {
     for mode in [Mode::Observe, Mode::Off] {
         let clock = ManualClock::new();
         let store = store(&clock);
@@ -227,7 +227,7 @@ async fn where_nothing_is_enforced_what_is_sent_is_stored_before_the_settle() {
 }
 
 #[tokio::test]
-async fn work_without_a_handler_sends_with_its_outcome() {
+async fn run_sending_stores_messages_with_the_outcome() {
     let clock = ManualClock::new();
     let store = store(&clock);
     let outbox = Outbox::new(["other"]).destination("out", Bound { messages: 1, bytes: 1 << 20 });
@@ -277,7 +277,7 @@ impl BatchTxHandler<FjallStore> for Counting {
 }
 
 #[tokio::test]
-async fn in_a_transaction_effect_outcome_and_messages_are_one() {
+async fn transaction_commits_effect_outcome_and_messages_atomically() {
     for kind in ["single", "shared", "batch"] {
         let folder = tempfile::tempdir().unwrap();
         let store = FjallStore::open(FjallConfig::new(folder.path()).unwrap()).await.unwrap();
@@ -306,7 +306,7 @@ async fn in_a_transaction_effect_outcome_and_messages_are_one() {
 }
 
 #[tokio::test]
-async fn a_batch_handler_sends_for_each_message_that_is_done() {
+async fn batch_handler_sends_only_for_successful_messages() {
     let clock = ManualClock::new();
     let store = store(&clock);
     let handler = |batch: Vec<Context>| async move {
@@ -328,7 +328,7 @@ async fn a_batch_handler_sends_for_each_message_that_is_done() {
 }
 
 #[tokio::test]
-async fn a_program_that_only_writes_sends_and_an_export_keeps_it() {
+async fn messages_attached_to_a_plain_transaction_survive_export_and_import() {
     let (folder, long) = (tempfile::tempdir().unwrap(), "b".repeat(50_000));
     let config = FjallConfig::new(folder.path().join("old")).unwrap();
     let store = FjallStore::open(config.clone()).await.unwrap();

@@ -6,7 +6,7 @@ use einmal::{DedupStore, StoreError, StoreErrorKind, Unsettled};
 use einmal_testkit::{Fate, Fault, ManualClock, Method};
 
 #[tokio::test]
-async fn scenario_17_a_worker_told_to_stop_drains_and_its_work_is_not_run_again() {
+async fn graceful_shutdown_finishes_running_handlers_and_they_do_not_run_again() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
         let store = store(&clock);
@@ -55,7 +55,7 @@ async fn scenario_17_a_worker_told_to_stop_drains_and_its_work_is_not_run_again(
 
 /// Handlers over the time to drain are cancelled, given back and charged to nobody.
 #[tokio::test]
-async fn scenario_17_what_outlasts_the_time_to_drain_is_given_back_uncharged() {
+async fn handler_that_outlasts_the_drain_time_is_released_without_counting_an_attempt() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
         let store = store(&clock);
@@ -82,7 +82,7 @@ async fn scenario_17_what_outlasts_the_time_to_drain_is_given_back_uncharged() {
 }
 
 #[tokio::test]
-async fn scenario_16_a_closing_assignment_starts_nothing_and_settles_what_runs() {
+async fn closing_assignment_settles_running_messages_and_starts_no_new_ones() {
     for lanes in [Lanes::Partition, Lanes::Key, Lanes::None] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
         let store = store(&clock);
@@ -113,7 +113,7 @@ async fn scenario_16_a_closing_assignment_starts_nothing_and_settles_what_runs()
 }
 
 #[tokio::test]
-async fn scenario_14_nothing_is_settled_once_the_assignment_is_lost() {
+async fn nothing_is_settled_after_the_assignment_is_lost() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
         let store = store(&clock);
@@ -152,7 +152,7 @@ async fn scenario_14_nothing_is_settled_once_the_assignment_is_lost() {
 }
 
 #[tokio::test]
-async fn the_end_of_a_source_drains_everything_however_long_it_takes() {
+async fn end_of_the_source_drains_all_messages_without_a_deadline() {
     let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
     doors.close("a");
     let store = store(&clock);
@@ -237,7 +237,7 @@ impl DedupStore for Dying {
 }
 
 #[tokio::test]
-async fn a_store_that_failed_for_good_ends_the_worker() {
+async fn permanent_store_failure_stops_the_worker() {
     for (lanes, when) in [
         (Lanes::Partition, "claiming"),
         (Lanes::None, "claiming"),

@@ -5,7 +5,7 @@ use einmal::{Answer, DedupStore, Idempotent, MemoryConfig, MemoryStore};
 use einmal_testkit::{FaultyStore, ManualClock, Method};
 
 #[tokio::test]
-async fn a_store_is_purged_once_from_its_first_call_until_its_last_user_ends() {
+async fn one_purge_task_runs_from_the_first_store_call_until_the_last_user_is_dropped() {
     let clock = ManualClock::new();
     let store = FaultyStore::new(MemoryStore::new(MemoryConfig::default(), clock.shared()));
     let purges_in = async |seconds: u32| {

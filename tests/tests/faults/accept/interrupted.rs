@@ -40,25 +40,25 @@ async fn after_a_kill(kind: &str, after_cut: AfterCut, end: &str, (code, words):
 }
 
 #[tokio::test]
-async fn a_kill_in_a_handler_that_must_not_run_twice_ends_as_interrupted() {
+async fn operation_that_must_not_run_twice_ends_as_interrupted_after_a_kill() {
     for kind in ["sled", "fjall", "postgres"] {
         after_a_kill(kind, AfterCut::Park, "interrupted", (500, "interrupted: outcome unknown")).await;
     }
 }
 
 #[tokio::test]
-async fn after_a_kill_in_the_handler_the_response_is_the_one_that_recover_has_found() {
+async fn recover_supplies_the_response_after_a_kill_in_the_handler() {
     for kind in ["sled", "fjall", "postgres"] {
         after_a_kill(kind, AfterCut::Recover, "succeeded", (200, RECOVERED)).await;
     }
 }
 
 #[tokio::test]
-async fn a_second_run_that_is_forbidden_stays_forbidden_after_a_power_loss() {
+async fn operation_that_must_not_run_twice_is_not_rerun_after_a_power_loss() {
     use einmal_tests::power::cell;
     use einmal_tests::power::cut::{Drive, Keeps};
 
-    let test = "accept::interrupted::a_second_run_that_is_forbidden_stays_forbidden_after_a_power_loss";
+    let test = "accept::interrupted::operation_that_must_not_run_twice_is_not_rerun_after_a_power_loss";
     let Some(cell) = cell::enter(test) else { return };
     for (kind, syncs_starts, wanted) in [
         ("sled", true, ("interrupted", 1)),

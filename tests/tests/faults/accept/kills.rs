@@ -294,16 +294,16 @@ async fn trial(kind: &str, requests: usize) {
 }
 
 #[tokio::test]
-async fn killed_at_each_step_all_that_got_a_202_is_in_the_inbox_once_on_fjall() {
+async fn accepted_requests_take_effect_once_after_a_kill_at_each_step_on_fjall() {
     trial("fjall", 10_000).await;
 }
 
 #[tokio::test]
-async fn killed_at_each_step_all_that_got_a_202_is_in_the_inbox_once_on_sled() {
+async fn accepted_requests_take_effect_once_after_a_kill_at_each_step_on_sled() {
     trial("sled", 1_000).await;
 }
 
 #[tokio::test]
-async fn killed_at_each_step_all_that_got_a_202_is_in_the_inbox_once_on_postgres() {
+async fn accepted_requests_take_effect_once_after_a_kill_at_each_step_on_postgres() {
     trial("postgres", 400).await;
 }

@@ -17,7 +17,7 @@ async fn plan() -> Option<(Plan, TempDir)> {
 }
 
 #[tokio::test]
-async fn the_other_server_knows_an_operation_straight_after_its_202_and_both_work() {
+async fn both_servers_see_an_operation_right_after_its_202_and_share_the_work() {
     let Some((plan, _folder)) = plan().await else { return };
     let servers: [_; 2] = tokio::join!(plan.start(), plan.start()).into();
     let have_worked = || {
@@ -50,7 +50,7 @@ async fn the_other_server_knows_an_operation_straight_after_its_202_and_both_wor
 }
 
 #[tokio::test]
-async fn a_server_that_stops_hands_over_what_runs_and_what_waits_without_a_lease_ending() {
+async fn graceful_shutdown_hands_over_all_operations_without_waiting_for_leases() {
     const RUNNING: usize = 4;
     let Some((plan, _folder)) = plan().await else { return };
     let first = Plan { handlers: RUNNING, ..plan.clone() }.start().await;
@@ -75,7 +75,7 @@ async fn a_server_that_stops_hands_over_what_runs_and_what_waits_without_a_lease
 }
 
 #[tokio::test]
-async fn progress_and_the_wish_to_cancel_pass_from_one_server_to_the_other() {
+async fn progress_and_cancellation_propagate_between_servers() {
     let Some((plan, _folder)) = plan().await else { return };
     let door = Plan { works: false, ..plan.clone() }.start().await;
     let mut client = door.client();

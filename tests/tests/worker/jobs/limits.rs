@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn a_full_queue_refuses_what_is_new_as_a_whole_and_answers_what_is_known() {
+async fn full_queue_refuses_batches_with_new_jobs_but_still_recognizes_known_jobs() {
     for (has_reserve, most) in [(false, 3), (true, 6)] {
         let bench = Bench::new();
         let builder =
@@ -33,7 +33,7 @@ async fn a_full_queue_refuses_what_is_new_as_a_whole_and_answers_what_is_known()
 }
 
 #[tokio::test]
-async fn work_that_was_not_stored_first_is_not_taken_for_accepted() {
+async fn key_claimed_outside_the_queue_is_not_reported_as_accepted() {
     let bench = Bench::new();
     let once = Idempotent::without_handler(bench.store.clone(), settings(&bench.clock, &Letters::default()))
         .unwrap();
@@ -46,7 +46,7 @@ async fn work_that_was_not_stored_first_is_not_taken_for_accepted() {
 }
 
 #[tokio::test]
-async fn jobs_are_sent_with_an_outcome_also_into_their_own_full_queue() {
+async fn handler_enqueues_jobs_with_its_outcome_even_if_its_own_queue_is_full() {
     let bench = Bench::new();
     let (jobs, journal) = (bench.jobs.clone(), bench.journal.clone());
     let handler = move |context: Context| {
@@ -78,7 +78,7 @@ async fn jobs_are_sent_with_an_outcome_also_into_their_own_full_queue() {
 }
 
 #[tokio::test]
-async fn an_entry_that_cannot_be_read_is_kept_and_holds_up_nobody() {
+async fn unreadable_entry_is_dead_lettered_and_does_not_block_other_jobs() {
     let bench = Bench::new();
     let (queue, id) = (QueueName::new(bench.jobs.name()).unwrap(), EntryId::from_bytes([7; 16]));
     let entry = Entry { queue, id, order: 7, delay: Duration::ZERO, body: "\x09of a later version".into() };
@@ -92,7 +92,7 @@ async fn an_entry_that_cannot_be_read_is_kept_and_holds_up_nobody() {
 }
 
 #[tokio::test]
-async fn a_jobs_delivery_is_a_message_as_any_other_in_another_flow() {
+async fn job_delivery_is_an_ordinary_message_for_another_handler() {
     let bench = Bench::new();
     let inner = gated(&bench.journal, &bench.doors);
     let inner =
@@ -110,7 +110,7 @@ async fn a_jobs_delivery_is_a_message_as_any_other_in_another_flow() {
 }
 
 #[tokio::test]
-async fn what_cannot_work_is_refused_by_name() {
+async fn invalid_settings_and_jobs_are_refused_with_a_specific_error() {
     let bench = Bench::new();
     let without_queue = crate::common::inbox::Inbox::new(&bench.clock);
     assert!(

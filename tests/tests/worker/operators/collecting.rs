@@ -14,7 +14,7 @@ fn from_the_broker(night: &Night, at: usize) -> Delivery {
 }
 
 #[tokio::test]
-async fn a_letter_from_a_topic_comes_once_though_its_key_is_forgotten() {
+async fn collected_dead_letter_is_not_imported_again_after_its_key_is_forgotten() {
     let mut night = Night::new();
     night.deliver(["a"]).await;
     let read = from_the_broker(&night, 0);
@@ -31,7 +31,7 @@ async fn a_letter_from_a_topic_comes_once_though_its_key_is_forgotten() {
 }
 
 #[tokio::test]
-async fn a_letter_that_has_run_under_a_given_id_is_refused_under_another() {
+async fn dead_letter_redriven_under_one_id_is_refused_under_another() {
     let mut night = Night::new();
     night.fix(true);
     for _ in 0..2 {
@@ -64,7 +64,7 @@ async fn collect_foreign(night: &Night, letters: &[Delivery]) {
 }
 
 #[tokio::test]
-async fn what_the_broker_gave_up_is_identified_by_its_worker() {
+async fn worker_identifies_messages_that_the_broker_dead_lettered() {
     let mut night = Night::new();
     night.fix(true);
     night.deliver(["done", "other", "tried"]).await;
@@ -87,7 +87,7 @@ async fn what_the_broker_gave_up_is_identified_by_its_worker() {
 }
 
 #[tokio::test]
-async fn a_foreign_letter_gets_no_id_that_is_made_of_where_it_lies() {
+async fn foreign_dead_letter_is_refused_if_its_id_depends_on_its_position() {
     let mut night = Night::with(|settings| settings.identify(Identify::default().per_topic()));
     night.fix(true);
     night.deliver(["a"]).await;
@@ -98,7 +98,7 @@ async fn a_foreign_letter_gets_no_id_that_is_made_of_where_it_lies() {
 
 /// By this a letter of the first release is known to be the one that its key stands failed by.
 #[test]
-fn the_id_of_a_letter_is_made_as_in_the_first_release() {
+fn dead_letter_id_is_the_same_as_in_version_0_1_0() {
     let (generation, at) = (einmal::claim::Fence::new(7), einmal::Timestamp::MIN);
     let letter = einmal::DeadLetter::of_operation(
         delivery(0, "a"),

@@ -33,7 +33,7 @@ impl Night {
 }
 
 #[tokio::test]
-async fn no_decision_starts_a_second_run_beside_a_live_one() {
+async fn decisions_are_refused_while_a_key_is_claimed() {
     let mut night = Night::new();
     night.fix(true);
     night.doors.close("a");
@@ -61,7 +61,7 @@ async fn no_decision_starts_a_second_run_beside_a_live_one() {
 }
 
 #[tokio::test]
-async fn what_an_operator_fails_becomes_a_letter_without_a_run() {
+async fn key_failed_by_an_operator_is_dead_lettered_without_running() {
     let mut night = Night::with_one_that_waits().await;
     assert_eq!(night.decide("later", Decision::Fail).await, Decided::Done);
     night.deliver(["later"]).await;
@@ -77,7 +77,7 @@ async fn what_an_operator_fails_becomes_a_letter_without_a_run() {
 }
 
 #[tokio::test]
-async fn what_is_released_runs_without_its_back_off() {
+async fn released_key_runs_without_waiting_for_its_backoff() {
     let mut night = Night::with_one_that_waits().await;
     assert_eq!(night.decide("later", Decision::Release).await, Decided::Done);
     assert_eq!(night.operator.key(&key("later")).await.unwrap().unwrap().counters.failures, 1);
@@ -87,7 +87,7 @@ async fn what_is_released_runs_without_its_back_off() {
 }
 
 #[tokio::test]
-async fn archived_letters_come_back_as_they_were_and_only_those_can_be_deleted() {
+async fn unarchive_restores_dead_letters_and_only_archived_ones_can_be_deleted() {
     let mut night = Night::new();
     night.deliver(ids(300)).await;
     let (operator, actor, before) = (&night.operator, &ada(), night.letters().await);
@@ -114,7 +114,7 @@ async fn archived_letters_come_back_as_they_were_and_only_those_can_be_deleted()
 }
 
 #[tokio::test]
-async fn letters_fill_an_outbox_and_the_archive_and_the_audit_log_do_not() {
+async fn dead_letters_count_toward_the_outbox_limit_but_archive_and_audit_log_do_not() {
     let mut night = Night::new();
     night.deliver(["a"]).await;
     let outbox = Outbox::new(["mail"]).total(Bound { messages: 1, ..Bound::default() });
@@ -128,7 +128,7 @@ async fn letters_fill_an_outbox_and_the_archive_and_the_audit_log_do_not() {
 }
 
 #[tokio::test]
-async fn a_letter_that_the_store_does_not_take_is_not_settled() {
+async fn message_is_not_settled_until_its_dead_letter_is_stored() {
     let mut night = Night::new();
     // Its failure is the first write, and its letter the second.
     let faults = night.store.faults();

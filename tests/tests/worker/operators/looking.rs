@@ -7,7 +7,7 @@ use einmal_testkit::Method;
 use super::*;
 
 #[tokio::test]
-async fn letters_whose_errors_differ_in_numbers_are_one_group() {
+async fn dead_letters_are_grouped_by_error_pattern_and_selected_by_filters() {
     let mut night = Night::new();
     night.deliver(ids(5)).await;
     pass(&night.clock, 60 * SECOND).await;
@@ -40,7 +40,7 @@ async fn letters_whose_errors_differ_in_numbers_are_one_group() {
 }
 
 #[tokio::test]
-async fn a_worker_writes_only_while_somebody_watches() {
+async fn worker_writes_reports_only_while_an_operator_requests_them() {
     let mut night = Night::new();
     let (faults, queue) = (night.store.faults(), night.store.inner().clone());
     pass(&night.clock, 10 * SECOND).await;

@@ -9,7 +9,7 @@ use einmal_testkit::{Fault, Method};
 use super::*;
 
 #[tokio::test]
-async fn a_letter_reaches_its_handler_as_it_came_and_is_never_late() {
+async fn redriven_message_reaches_the_handler_unchanged_and_is_never_late() {
     let policy = policy().on_late(OnLate::DeadLetter).build().unwrap();
     let mut night = Night::with(|settings| settings.policy(policy));
     let long_ago = Timestamp::from_micros(night.clock.wall().as_micros() - 48 * 3_600_000_000);
@@ -31,7 +31,7 @@ async fn a_letter_reaches_its_handler_as_it_came_and_is_never_late() {
 }
 
 #[tokio::test]
-async fn what_was_done_meanwhile_is_answered_and_a_stale_letter_is_refused() {
+async fn redrive_skips_completed_keys_and_refuses_stale_dead_letters() {
     let mut night = Night::new();
     night.deliver(["runs", "done", "forced", "anew", "forgotten", "unwanted"]).await;
     let selection = night.all().await;
@@ -61,7 +61,7 @@ async fn what_was_done_meanwhile_is_answered_and_a_stale_letter_is_refused() {
 }
 
 #[tokio::test]
-async fn two_operators_redrive_the_same_letters_and_each_runs_once() {
+async fn concurrent_redrives_run_each_dead_letter_once() {
     let mut night = Night::new();
     night.deliver(ids(30)).await;
     night.fix(true);
@@ -74,7 +74,7 @@ async fn two_operators_redrive_the_same_letters_and_each_runs_once() {
 }
 
 #[tokio::test]
-async fn with_the_bug_still_there_it_halts_after_its_first_step() {
+async fn redrive_halts_after_its_first_step_if_the_handler_still_fails() {
     let mut night = Night::new();
     night.deliver(ids(50)).await;
     let redrive = night.redrive_all().await;
@@ -97,7 +97,7 @@ async fn with_the_bug_still_there_it_halts_after_its_first_step() {
 }
 
 #[tokio::test]
-async fn it_goes_no_faster_than_its_ramp_and_can_be_stopped() {
+async fn redrive_respects_its_ramp_and_rate_and_can_be_stopped() {
     let mut night = Night::new();
     night.deliver(ids(200)).await;
     night.fix(true);
@@ -125,7 +125,7 @@ async fn it_goes_no_faster_than_its_ramp_and_can_be_stopped() {
 
 /// The store fails at each call of a redrive in turn, before it is applied or after, and then the process dies too.
 #[tokio::test]
-async fn a_redrive_that_is_cut_off_runs_each_letter_once() {
+async fn interrupted_redrive_runs_each_dead_letter_once() {
     for (method, fault) in [
         (Method::SettleMany, Fault::HangBefore),
         (Method::SettleMany, Fault::ReplyLost),
@@ -168,7 +168,7 @@ async fn a_redrive_that_is_cut_off_runs_each_letter_once() {
 }
 
 #[tokio::test]
-async fn a_letter_without_an_operation_goes_back_only_under_a_new_id() {
+async fn dead_letter_without_its_own_record_is_redriven_only_under_a_new_id() {
     let mut night = Night::new();
     night.fix(true);
     night.deliver(["a"]).await;
@@ -192,7 +192,7 @@ async fn a_letter_without_an_operation_goes_back_only_under_a_new_id() {
 }
 
 #[tokio::test]
-async fn only_a_worker_of_its_scope_gets_it_and_only_under_enforce() {
+async fn redrive_runs_only_on_a_worker_of_its_scope_in_enforce_mode() {
     let mode = ModeSwitch::new(Mode::Enforce);
     let mut night = Night::with(|settings| settings.mode(mode.clone()));
     let others = Journal::default();
@@ -214,7 +214,7 @@ async fn only_a_worker_of_its_scope_gets_it_and_only_under_enforce() {
 }
 
 #[tokio::test]
-async fn what_is_on_its_way_when_the_mode_is_switched_waits_for_enforce() {
+async fn redriven_message_in_flight_during_a_mode_switch_waits_for_enforce() {
     let mode = ModeSwitch::new(Mode::Enforce);
     let mut night = Night::with(|settings| settings.mode(mode.clone()));
     night.deliver(["a"]).await;
@@ -233,7 +233,7 @@ async fn what_is_on_its_way_when_the_mode_is_switched_waits_for_enforce() {
 }
 
 #[tokio::test]
-async fn the_letters_of_jobs_and_of_a_relay_go_back_to_their_queues() {
+async fn dead_letters_of_jobs_and_relays_return_to_their_queues() {
     let night = Night::new();
     let (store, queue) = (night.store.clone(), night.store.queue().unwrap());
     let jobs = Jobs::builder(store.clone(), "mail").clock(night.clock.shared()).build().unwrap();
