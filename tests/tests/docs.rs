@@ -32,18 +32,18 @@ fn prose(page: &str) -> impl Iterator<Item = &str> {
 
 /// What GitHub calls the place of a heading.
 fn anchor(heading: &str) -> String {
-    let kept = |c: &char| c.is_alphanumeric() || " -_".contains(*c);
-    heading.trim().to_lowercase().chars().filter(kept).map(|c| if c == ' ' { '-' } else { c }).collect()
+    let is_allowed = |c: &char| c.is_alphanumeric() || " -_".contains(*c);
+    heading.trim().to_lowercase().chars().filter(is_allowed).map(|c| if c == ' ' { '-' } else { c }).collect()
 }
 
-fn leads_somewhere(page: &Path, link: &str) -> bool {
-    let (file, place) = link.split_once('#').unwrap_or((link, ""));
+fn resolves(page: &Path, link: &str) -> bool {
+    let (file, fragment) = link.split_once('#').unwrap_or((link, ""));
     let target = if file.is_empty() { page.to_owned() } else { page.parent().unwrap().join(file) };
-    let is_there = |place| {
+    let has_heading = |fragment| {
         prose(&read(&target))
-            .any(|line| line.starts_with('#') && anchor(line.trim_start_matches('#')) == place)
+            .any(|line| line.starts_with('#') && anchor(line.trim_start_matches('#')) == fragment)
     };
-    target.exists() && (place.is_empty() || is_there(place))
+    target.exists() && (fragment.is_empty() || has_heading(fragment))
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn every_relative_link_resolves() {
         let found = prose(&text).flat_map(|line| line.split("](").skip(1));
         for link in found.filter_map(|rest| rest.split(')').next()).filter(|link| !link.contains("://")) {
             links += 1;
-            if !leads_somewhere(&page, link) {
+            if !resolves(&page, link) {
                 broken.push(format!("{}: {link}", page.display()));
             }
         }

@@ -21,14 +21,14 @@ use einmal_tests::trial::{Trial, wait, wait_while};
 use einmal_tests::witness::{Lines, Tail, lines};
 
 /// Waits for a condition, on real time and never for long.
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+async fn until(argument: &str, mut condition: impl FnMut() -> bool) {
     for _ in 0..30_000 {
         if condition() {
             return;
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    panic!("never came: {what}");
+    panic!("never came: {argument}");
 }
 
 fn count(acks: &Path) -> u64 {
@@ -36,13 +36,13 @@ fn count(acks: &Path) -> u64 {
 }
 
 /// Under load until every task of it has failed. Returns their errors, and a store that is no good any more.
-async fn struck<S: Embedded>(patient: &Patient, acks: &Path) -> (S, Vec<StoreError>) {
+async fn fail_under_load<S: Embedded>(disk: &Patient, acks: &Path) -> (S, Vec<StoreError>) {
     const WORK: u64 = 500;
-    let store = S::open_in(&patient.path().join("store"), Durability::Fsync).await.unwrap();
+    let store = S::open_in(&disk.path().join("store"), Durability::Fsync).await.unwrap();
     let written = Arc::new(Lines::append_to(acks).unwrap());
     let mut load = load(&store, &Acks::new(), &written);
     until("work", || count(acks) > WORK).await;
-    patient.strike().unwrap();
+    disk.strike().unwrap();
     let mut errors = Vec::new();
     while let Some(ended) = load.join_next().await {
         errors.push(ended.unwrap().unwrap_err().downcast::<StoreError>().unwrap());
@@ -51,7 +51,7 @@ async fn struck<S: Embedded>(patient: &Patient, acks: &Path) -> (S, Vec<StoreErr
 }
 
 /// Every call is refused for good, and says why.
-async fn is_poisoned<S: Embedded>(store: &S, fault: Fault) {
+async fn assert_poisoned<S: Embedded>(store: &S, fault: Fault) {
     let poisoned = |error: StoreError| {
         assert_eq!(error.kind(), StoreErrorKind::Poisoned, "{error}");
         assert!(fault.is_named_by(&error.to_string()), "{error}");
@@ -67,14 +67,14 @@ async fn is_poisoned<S: Embedded>(store: &S, fault: Fault) {
 }
 
 /// What was acknowledged is there, and it can be worked with again.
-async fn is_whole<S: Embedded>(patient: &Patient, acks: &Path) {
+async fn assert_recovered<S: Embedded>(disk: &Patient, acks: &Path) {
     let name = S::NAME;
     let subject = Subject::parse(&format!("{name}:fsync")).unwrap();
-    let (directory, path) = (patient.path(), acks.to_owned());
+    let (directory, path) = (disk.path(), acks.to_owned());
     let found = tokio::task::spawn_blocking(move || read_back(&subject, &directory, &path)).await.unwrap();
     let Found { opened, error, lost, wrong, .. } = found.unwrap();
     assert_eq!((opened, error, lost, wrong), (true, None, 0, Vec::new()));
-    let store = S::open_in(&patient.path().join("store"), Durability::Fsync).await.unwrap();
+    let store = S::open_in(&disk.path().join("store"), Durability::Fsync).await.unwrap();
     let before = count(acks);
     let written = Arc::new(Lines::append_to(acks).unwrap());
     let mut load = load(&store, &acks::read(acks).unwrap(), &written);
@@ -83,123 +83,123 @@ async fn is_whole<S: Embedded>(patient: &Patient, acks: &Path) {
     store.end().await.unwrap();
 }
 
-fn a_store_on<S: Embedded>(fault: Fault, test: &str) {
+fn check_store<S: Embedded>(fault: Fault, test: &str) {
     let Some(cell) = cell::enter(test) else { return };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
-        let mut patient = Patient::make(fault, cell.path()).unwrap();
+        let mut disk = Patient::make(fault, cell.path()).unwrap();
         let acks = cell.path().join("acks");
-        let (store, errors) = struck::<S>(&patient, &acks).await;
+        let (store, errors) = fail_under_load::<S>(&disk, &acks).await;
         println!("{fault:?}, after {} operations: {}", count(&acks), errors.first().unwrap());
         for error in &errors {
             assert_eq!(error.kind(), StoreErrorKind::Poisoned, "{error}");
             assert!(fault.is_named_by(&error.to_string()), "{error}");
         }
-        is_poisoned(&store, fault).await;
+        assert_poisoned(&store, fault).await;
         drop(store);
-        patient.mend().unwrap();
-        is_whole::<S>(&patient, &acks).await;
+        disk.mend().unwrap();
+        assert_recovered::<S>(&disk, &acks).await;
     });
 }
 
 /// The first write is then the note of a handler's start, and none to the log follows that could fail in its place.
-fn an_idle_store_on(fault: Fault, test: &str) {
+fn check_idle_store(fault: Fault, test: &str) {
     let Some(cell) = cell::enter(test) else { return };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let patient = Patient::make(fault, cell.path()).unwrap();
-        let store = SledStore::open_in(&patient.path().join("store"), Durability::Fsync).await.unwrap();
-        patient.strike().unwrap();
-        is_poisoned(&store, fault).await;
+        let disk = Patient::make(fault, cell.path()).unwrap();
+        let store = SledStore::open_in(&disk.path().join("store"), Durability::Fsync).await.unwrap();
+        disk.strike().unwrap();
+        assert_poisoned(&store, fault).await;
     });
 }
 
 /// What a sync has failed to write is not written by the next one, which can succeed all the same.
-fn a_start_that_is_synced_on(fault: Fault, test: &str) {
+fn check_start_sync(fault: Fault, test: &str) {
     let Some(cell) = cell::enter(test) else { return };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let patient = Patient::make(fault, cell.path()).unwrap();
-        let store = SledStore::open_in(&patient.path().join("store"), Durability::Fsync).await.unwrap();
-        let answer = store.claim(request("started", None).unwrap()).await.unwrap();
-        let ClaimAnswer::Acquired(claim) = answer else { panic!("{answer:?}") };
-        patient.strike().unwrap();
+        let disk = Patient::make(fault, cell.path()).unwrap();
+        let store = SledStore::open_in(&disk.path().join("store"), Durability::Fsync).await.unwrap();
+        let response = store.claim(request("started", None).unwrap()).await.unwrap();
+        let ClaimAnswer::Acquired(claim) = response else { panic!("{response:?}") };
+        disk.strike().unwrap();
         let error = store.sync_starts(&[claim]).await.unwrap_err();
         assert_eq!(error.kind(), StoreErrorKind::Poisoned, "{error}");
-        is_poisoned(&store, fault).await;
+        assert_poisoned(&store, fault).await;
     });
 }
 
 /// A worker process on such a disk ends by itself, and says why. The next one, on a disk that works again, comes to
 /// the end with every message done once.
-fn a_worker_on(fault: Fault, lanes: &'static str, test: &str) {
+fn check_worker(fault: Fault, lanes: &'static str, test: &str) {
     const MESSAGES: usize = 6_000;
     const WORK: usize = 300;
     let Some(cell) = cell::enter(test) else { return };
-    let mut patient = Patient::make(fault, cell.path()).unwrap();
+    let mut disk = Patient::make(fault, cell.path()).unwrap();
     let program = env!("CARGO_BIN_EXE_kill-worker");
     let trial = Trial::new(program, MESSAGES.to_string(), MESSAGES, lanes, "inbox").unwrap();
-    fs::create_dir(patient.path().join("store")).unwrap();
-    std::os::unix::fs::symlink(patient.path().join("store"), trial.place.store()).unwrap();
+    fs::create_dir(disk.path().join("store")).unwrap();
+    std::os::unix::fs::symlink(disk.path().join("store"), trial.place.store()).unwrap();
     // Slow enough to be struck in the middle of it.
     fs::write(trial.place.pause(), "2").unwrap();
 
     let log = cell.path().join("log");
-    let telling = Some(("einmal=warn", File::create(&log).unwrap()));
-    let mut worker = trial.spawn_telling(None, telling).unwrap();
+    let logging = Some(("einmal=warn", File::create(&log).unwrap()));
+    let mut worker = trial.spawn_telling(None, logging).unwrap();
     let mut settled = Tail::of(trial.place.settled());
     wait_while(&mut worker, "work", || Ok(settled.count()? > WORK)).unwrap();
-    patient.strike().unwrap();
+    disk.strike().unwrap();
     let mut ended = None;
     let end = || {
         ended = worker.try_wait()?;
         Ok(ended.is_some())
     };
-    let came = wait("the worker's end", end);
+    let exited = wait("the worker's end", end);
     // One that goes on must not outlive the test.
     worker.kill().unwrap();
-    came.unwrap();
+    exited.unwrap();
     let ended = ended.unwrap();
-    let said = lines(&log).unwrap();
-    println!("{}", said.join("\n"));
+    let output = lines(&log).unwrap();
+    println!("{}", output.join("\n"));
     assert!(!ended.success(), "{ended}: it came to the end");
-    assert_eq!(ended.code(), Some(1), "{ended}: {said:?}");
+    assert_eq!(ended.code(), Some(1), "{ended}: {output:?}");
     let names = |line: &String| line.contains("the store is poisoned") && fault.is_named_by(line);
-    assert!(said.iter().any(names), "{said:?}");
+    assert!(output.iter().any(names), "{output:?}");
     let stopped = |line: &String| line.starts_with("Error: the worker stopped") && fault.is_named_by(line);
-    assert!(said.iter().any(stopped), "{said:?}");
-    assert!(!said.iter().any(|line| line.contains("could not be given back")), "these bury the cause");
+    assert!(output.iter().any(stopped), "{output:?}");
+    assert!(!output.iter().any(|line| line.contains("could not be given back")), "these bury the cause");
 
-    patient.mend().unwrap();
-    let cut_off = trial.after(worker.id()).unwrap();
+    disk.mend().unwrap();
+    let interrupted = trial.after(worker.id()).unwrap();
     let after = trial.spawn(None).unwrap().wait().unwrap();
     assert!(after.success(), "{after}");
-    trial.all_done_once(cut_off).unwrap();
+    trial.all_done_once(interrupted).unwrap();
 }
 
 macro_rules! failing {
-    ($($name:ident: $run:ident $(::<$store:ty>)?($($what:expr),*);)*) => {$(
+    ($($name:ident: $run:ident $(::<$store:ty>)?($($argument:expr),*);)*) => {$(
         #[test]
         fn $name() {
-            $run $(::<$store>)?($($what,)* stringify!($name));
+            $run $(::<$store>)?($($argument,)* stringify!($name));
         }
     )*};
 }
 
 failing! {
-    sled_is_poisoned_and_recovers_on_a_full_disk: a_store_on::<SledStore>(Fault::Full);
-    fjall_is_poisoned_and_recovers_on_a_full_disk: a_store_on::<FjallStore>(Fault::Full);
-    sled_is_poisoned_and_recovers_on_a_full_tmpfs: a_store_on::<SledStore>(Fault::FullMemory);
-    fjall_is_poisoned_and_recovers_on_a_full_tmpfs: a_store_on::<FjallStore>(Fault::FullMemory);
-    sled_is_poisoned_and_recovers_on_io_errors: a_store_on::<SledStore>(Fault::Broken);
-    fjall_is_poisoned_and_recovers_on_io_errors: a_store_on::<FjallStore>(Fault::Broken);
-    sled_is_poisoned_and_recovers_on_a_read_only_disk: a_store_on::<SledStore>(Fault::ReadOnly);
-    fjall_is_poisoned_and_recovers_on_a_read_only_disk: a_store_on::<FjallStore>(Fault::ReadOnly);
-    idle_store_is_poisoned_on_a_full_disk: an_idle_store_on(Fault::Full);
-    idle_store_is_poisoned_on_a_read_only_disk: an_idle_store_on(Fault::ReadOnly);
-    failed_start_sync_poisons_the_store_on_a_read_only_disk: a_start_that_is_synced_on(Fault::ReadOnly);
-    worker_exits_and_recovers_on_a_full_disk: a_worker_on(Fault::Full, "partition");
-    worker_exits_and_recovers_on_a_full_tmpfs: a_worker_on(Fault::FullMemory, "none");
-    worker_exits_and_recovers_on_io_errors: a_worker_on(Fault::Broken, "partition");
-    worker_exits_and_recovers_on_a_read_only_disk: a_worker_on(Fault::ReadOnly, "none");
+    sled_is_poisoned_and_recovers_on_a_full_disk: check_store::<SledStore>(Fault::Full);
+    fjall_is_poisoned_and_recovers_on_a_full_disk: check_store::<FjallStore>(Fault::Full);
+    sled_is_poisoned_and_recovers_on_a_full_tmpfs: check_store::<SledStore>(Fault::FullMemory);
+    fjall_is_poisoned_and_recovers_on_a_full_tmpfs: check_store::<FjallStore>(Fault::FullMemory);
+    sled_is_poisoned_and_recovers_on_io_errors: check_store::<SledStore>(Fault::Broken);
+    fjall_is_poisoned_and_recovers_on_io_errors: check_store::<FjallStore>(Fault::Broken);
+    sled_is_poisoned_and_recovers_on_a_read_only_disk: check_store::<SledStore>(Fault::ReadOnly);
+    fjall_is_poisoned_and_recovers_on_a_read_only_disk: check_store::<FjallStore>(Fault::ReadOnly);
+    idle_store_is_poisoned_on_a_full_disk: check_idle_store(Fault::Full);
+    idle_store_is_poisoned_on_a_read_only_disk: check_idle_store(Fault::ReadOnly);
+    failed_start_sync_poisons_the_store_on_a_read_only_disk: check_start_sync(Fault::ReadOnly);
+    worker_exits_and_recovers_on_a_full_disk: check_worker(Fault::Full, "partition");
+    worker_exits_and_recovers_on_a_full_tmpfs: check_worker(Fault::FullMemory, "none");
+    worker_exits_and_recovers_on_io_errors: check_worker(Fault::Broken, "partition");
+    worker_exits_and_recovers_on_a_read_only_disk: check_worker(Fault::ReadOnly, "none");
 }

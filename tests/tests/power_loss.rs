@@ -44,7 +44,7 @@ fn synced_file_loses_nothing() {
     assert!(report.is_whole());
 }
 
-fn takes_nothing(test: &str, subject: &str) {
+fn assert_no_loss(test: &str, subject: &str) {
     let Some(report) = power_losses(test, subject, 8, false) else { return };
     assert!(report.is_whole());
     assert!(report.cycles.iter().any(|cycle| cycle.age > 0), "no database has been through two");
@@ -52,44 +52,44 @@ fn takes_nothing(test: &str, subject: &str) {
 
 #[test]
 fn sled_keeps_acknowledged_writes_after_a_power_loss() {
-    takes_nothing("sled_keeps_acknowledged_writes_after_a_power_loss", "sled:fsync");
+    assert_no_loss("sled_keeps_acknowledged_writes_after_a_power_loss", "sled:fsync");
 }
 
 #[test]
 fn fjall_keeps_acknowledged_writes_after_a_power_loss() {
-    takes_nothing("fjall_keeps_acknowledged_writes_after_a_power_loss", "fjall:fsync");
+    assert_no_loss("fjall_keeps_acknowledged_writes_after_a_power_loss", "fjall:fsync");
 }
 
-fn leaves_one_that_opens(test: &str, subject: &str) {
+fn assert_opens(test: &str, subject: &str) {
     let Some(report) = power_losses(test, subject, 12, true) else { return };
     assert!(report.is_whole());
 }
 
 #[test]
 fn sled_opens_after_a_power_loss_during_creation() {
-    leaves_one_that_opens("sled_opens_after_a_power_loss_during_creation", "sled:fsync");
+    assert_opens("sled_opens_after_a_power_loss_during_creation", "sled:fsync");
 }
 
 #[test]
 fn fjall_opens_after_a_power_loss_during_creation() {
-    leaves_one_that_opens(
+    assert_opens(
         "fjall_opens_after_a_power_loss_during_creation",
         "fjall:fsync",
     );
 }
 
 /// What `Durability::Flush` says of itself. Each loses: a database that does not open, or keys that are gone.
-fn loses(test: &str, subject: &str) {
+fn assert_loss(test: &str, subject: &str) {
     let Some(report) = power_losses(test, subject, 4, false) else { return };
     assert!(report.losing > 0);
 }
 
 #[test]
 fn sled_without_fsync_loses_acknowledged_writes() {
-    loses("sled_without_fsync_loses_acknowledged_writes", "sled:flush");
+    assert_loss("sled_without_fsync_loses_acknowledged_writes", "sled:flush");
 }
 
 #[test]
 fn fjall_without_fsync_loses_acknowledged_writes() {
-    loses("fjall_without_fsync_loses_acknowledged_writes", "fjall:flush");
+    assert_loss("fjall_without_fsync_loses_acknowledged_writes", "fjall:flush");
 }

@@ -19,8 +19,8 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use common::seen::{Fields, Traced, mixed};
-use common::watching::Spoil;
+use common::trace_capture::{Fields, TraceCapture, scripted_handler};
+use common::recording_store::WriteFault;
 use common::*;
 use einmal::worker::{Assignment, Incoming, Lanes};
 use einmal::{
@@ -34,7 +34,7 @@ use tracing::Level;
 
 const SECRETS: [&str; 4] = ["PAYLOAD-SECRET", "KEY-SECRET", "HEADER-SECRET", "%50AYLOAD"];
 /// An id that is allowed, and that a log must not show as it is.
-const HOSTILE: &str = "ok\u{202e}";
+const BIDI_ID: &str = "ok\u{202e}";
 
 fn secret(offset: i64, id: &str) -> Delivery {
     Delivery::new(Position::in_log("topic", 0, offset), Some(Bytes::from("PAYLOAD-SECRET")))
@@ -47,7 +47,7 @@ fn secret(offset: i64, id: &str) -> Delivery {
 }
 
 /// One line each of which everything in it is known to concern the whole worker.
-const OF_THE_WORKER: [&str; 4] = [
+const WORKER_EVENTS: [&str; 4] = [
     "the worker stops",
     "the time to drain is over",
     "expired records could not be purged",
@@ -55,7 +55,7 @@ const OF_THE_WORKER: [&str; 4] = [
 ];
 
 /// Lines about a delivery that no attempt is known for: before its claim, or without one.
-const OF_NO_ATTEMPT: [&str; 8] = [
+const EVENTS_WITHOUT_ATTEMPT: [&str; 8] = [
     "the record can't be read",
     "the message stays unsettled",
     "the message has no usable id",
@@ -66,7 +66,7 @@ const OF_NO_ATTEMPT: [&str; 8] = [
     "the user's code panicked",
 ];
 
-fn assert_names_its_message(event: &Fields) {
+fn assert_identifies_message(event: &Fields) {
     let message = &event["message"];
     assert!(event.contains_key("position"), "no position: {event:?}");
     let named = event.contains_key("key") || (event.contains_key("scope") && event.contains_key("id"));
@@ -77,7 +77,7 @@ fn assert_names_its_message(event: &Fields) {
     assert!(named || has_none, "no key: {event:?}");
     let attempt =
         ["attempt", "attempts", "answered_by_attempt"].iter().any(|field| event.contains_key(*field));
-    assert!(attempt || OF_NO_ATTEMPT.iter().any(|words| message.starts_with(words)), "no attempt: {event:?}");
+    assert!(attempt || EVENTS_WITHOUT_ATTEMPT.iter().any(|text| message.starts_with(text)), "no attempt: {event:?}");
 }
 
 #[tokio::test]
@@ -86,48 +86,48 @@ async fn logs_identify_the_message_and_never_show_its_content() {
     for (lanes, level) in
         [Lanes::Partition, Lanes::None].into_iter().flat_map(|lanes| levels.map(|level| (lanes, level)))
     {
-        let traced = Traced::listen_from(level);
-        let (clock, doors, letters) = (ManualClock::new(), Doors::default(), Letters::default());
+        let capture = TraceCapture::start_at_level(level);
+        let (clock, gates, dead_letters) = (ManualClock::new(), Gates::default(), Letters::default());
         let store = store(&clock);
-        letters.fail(1);
+        dead_letters.fail(1);
         let slow = Backoff { initial: SECOND, factor: 2.0, max: 10 * SECOND };
         let policy = policy().max_run(60 * SECOND).backoff(slow).build().unwrap();
-        let settings = settings(&clock, &letters).policy(policy);
-        let mut running = start(store.clone(), mixed(&doors), settings, config(lanes));
+        let settings = settings(&clock, &dead_letters).policy(policy);
+        let mut running = start(store.clone(), scripted_handler(&gates), settings, config(lanes));
         let ids =
-            [HOSTILE, "retry", "fails", "reject", "park", "ignore", "panic", "slow", "long", HOSTILE, "ok"];
+            [BIDI_ID, "retry", "fails", "reject", "park", "ignore", "panic", "slow", "long", BIDI_ID, "ok"];
         for (offset, id) in (0..).zip(ids) {
-            running.hand.push(secret(offset, id));
+            running.source.push(secret(offset, id));
         }
-        running.hand.push(secret(20, "bad\u{7}id"));
+        running.source.push(secret(20, "bad\u{7}id"));
         let conflicting = Delivery::new(Position::in_log("topic", 0, 21), Some(Bytes::from("%50AYLOAD")));
-        running.hand.push(conflicting.with_headers(vec![header("message-id", "ok")]));
-        assert_eq!(drive(&clock, running.hand.wait_all()).await, [Fate::Settled; 13]);
+        running.source.push(conflicting.with_headers(vec![header("message-id", "ok")]));
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 13]);
 
         // Everything that can go wrong around it.
         for (nth, fault) in (1..).zip([Fault::ErrorBefore, Fault::ErrorAfter, Fault::ReplyLost]) {
             store.faults().at(Method::ClaimMany, nth, fault);
             store.faults().at(Method::SettleMany, nth, fault);
         }
-        store.inner().spoil("ok2", Spoil::Unknown);
-        let handle = running.hand.push(secret(22, "ok2"));
+        store.inner().fail_next_write("ok2", WriteFault::Unknown);
+        let handle = running.source.push(secret(22, "ok2"));
         assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
-        doors.close("lost");
-        let lost = running.hand.push(secret(23, "lost"));
-        let copy = running.hand.push(secret(24, "lost"));
-        pass(&clock, 8 * SECOND).await;
+        gates.close("lost");
+        let lost = running.source.push(secret(23, "lost"));
+        let duplicate = running.source.push(secret(24, "lost"));
+        advance_time(&clock, 8 * SECOND).await;
         store.faults().down(true);
-        pass(&clock, 60 * SECOND).await;
-        doors.open("lost");
+        advance_time(&clock, 60 * SECOND).await;
+        gates.open("lost");
         store.faults().down(false);
         assert_eq!(drive(&clock, lost.wait()).await, Fate::Settled);
-        assert_eq!(drive(&clock, copy.wait()).await, Fate::Settled);
+        assert_eq!(drive(&clock, duplicate.wait()).await, Fate::Settled);
         running.shutdown.cancel();
         drive(&clock, running.ended()).await.unwrap();
 
-        let events = traced.events.lock().unwrap().clone();
-        let said = |words: &str| events.iter().any(|event| event["message"].contains(words));
-        for words in [
+        let events = capture.events.lock().unwrap().clone();
+        let was_logged = |text: &str| events.iter().any(|event| event["message"].contains(text));
+        for text in [
             "the handler failed",
             "rejected the message",
             "parked the message",
@@ -145,17 +145,17 @@ async fn logs_identify_the_message_and_never_show_its_content() {
             "answered by the stored outcome",
             "sending it again",
         ] {
-            let wanted = level == Level::TRACE || words != "answered by the stored outcome";
-            assert_eq!(said(words), wanted, "a line with \"{words}\": {lanes:?}, {level}");
+            let expected = level == Level::TRACE || text != "answered by the stored outcome";
+            assert_eq!(was_logged(text), expected, "a line with \"{text}\": {lanes:?}, {level}");
         }
         for event in &events {
             let message = &event["message"];
-            if OF_THE_WORKER.iter().any(|words| message.starts_with(words)) {
+            if WORKER_EVENTS.iter().any(|text| message.starts_with(text)) {
                 continue;
             }
-            assert_names_its_message(event);
+            assert_identifies_message(event);
         }
-        let all = format!("{events:?} {:?}", traced.spans.lock().unwrap());
+        let all = format!("{events:?} {:?}", capture.spans.lock().unwrap());
         for secret in SECRETS {
             assert!(!all.contains(secret), "{secret} is shown");
         }
@@ -168,27 +168,27 @@ async fn logs_identify_the_message_and_never_show_its_content() {
 
 /// Panics when it is shown, and when it is dropped.
 #[derive(Debug)]
-struct Unspeakable;
+struct PanickingError;
 
-impl fmt::Display for Unspeakable {
+impl fmt::Display for PanickingError {
     fn fmt(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
         panic!("the error can't be shown")
     }
 }
 
-impl std::error::Error for Unspeakable {}
+impl std::error::Error for PanickingError {}
 
-impl Drop for Unspeakable {
+impl Drop for PanickingError {
     fn drop(&mut self) {
         panic!("the error can't be dropped")
     }
 }
 
 #[derive(Debug)]
-struct NoLetters(AtomicBool);
+struct PanicsOnce(AtomicBool);
 
 #[async_trait]
-impl DeadLetters for NoLetters {
+impl DeadLetters for PanicsOnce {
     async fn publish(&self, _: DeadLetter) -> Result<(), DeadLetterError> {
         assert!(self.0.swap(true, Ordering::SeqCst), "the destination panics once");
         Ok(())
@@ -198,7 +198,7 @@ impl DeadLetters for NoLetters {
 #[tokio::test]
 async fn panic_outside_the_handler_is_logged_with_its_message() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let traced = Traced::listen();
+        let capture = TraceCapture::start();
         let clock = ManualClock::new();
         let id = IdSource::custom(|delivery| {
             assert!(delivery.position().offset() != Some(0), "no id can be found");
@@ -206,22 +206,22 @@ async fn panic_outside_the_handler_is_logged_with_its_message() {
         });
         let settings = settings(&clock, &Letters::default())
             .identify(Identify::new([id, IdSource::header("message-id")]))
-            .dead_letters(NoLetters(AtomicBool::new(false)))
+            .dead_letters(PanicsOnce(AtomicBool::new(false)))
             .on_span(|span, _| {
                 assert!(span.metadata().unwrap().name() != "einmal.duplicate", "no span for these")
             });
         let handler = |context: Context| async move {
             match context.key().id().as_str() {
-                "reject" => Err(Failure::reject("a reason").because(Unspeakable)),
+                "reject" => Err(Failure::reject("a reason").because(PanickingError)),
                 _ => Ok(()),
             }
         };
         let mut running = start(store(&clock), handler, settings, config(lanes));
         for (offset, id) in (0..).zip(["none", "reject", "ok", "ok"]) {
-            let handle = running.hand.push(secret(offset, id));
+            let handle = running.source.push(secret(offset, id));
             assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled, "{id}");
         }
-        let events = traced.events.lock().unwrap().clone();
+        let events = capture.events.lock().unwrap().clone();
         let panics: Vec<_> =
             events.iter().filter_map(|event| Some((&*event["position"], &**event.get("panic")?))).collect();
         let expected = [
@@ -234,40 +234,40 @@ async fn panic_outside_the_handler_is_logged_with_its_message() {
             assert!(panics.contains(&panic), "{panic:?} of {panics:?}");
         }
         assert!(events.iter().any(|event| event["message"].contains("not confirmed")));
-        events.iter().for_each(assert_names_its_message);
+        events.iter().for_each(assert_identifies_message);
     }
 }
 
 #[tokio::test]
 async fn fatal_error_is_logged_with_the_message_that_caused_it() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let traced = Traced::listen();
+        let capture = TraceCapture::start();
         let clock = ManualClock::new();
         let store = store(&clock);
         store.inner().unreadable("unreadable");
         let identify = Identify::new([IdSource::header("message-id")]).or(MissingIdPolicy::Fail);
         let settings = settings(&clock, &Letters::default()).identify(identify);
-        let mut running = start(store, mixed(&Doors::default()), settings, config(lanes));
-        let unreadable = running.hand.push(secret(0, "unreadable"));
+        let mut running = start(store, scripted_handler(&Gates::default()), settings, config(lanes));
+        let unreadable = running.source.push(secret(0, "unreadable"));
         assert_eq!(drive(&clock, unreadable.wait()).await, Fate::Settled);
-        let fatal = running.hand.push(secret(1, ""));
+        let fatal = running.source.push(secret(1, ""));
         let error = drive(&clock, running.ended()).await.unwrap_err();
         assert_eq!(fatal.fate(), Fate::Dropped);
 
-        let events = traced.events.lock().unwrap().clone();
-        for (words, position) in [
+        let events = capture.events.lock().unwrap().clone();
+        for (text, position) in [
             ("the record can't be read", "topic[0]@0"),
             ("dead letter published", "topic[0]@0"),
             ("no usable id", "topic[0]@1"),
             ("the message stays unsettled", "topic[0]@1"),
         ] {
             let here = |event: &Fields| event.get("position").is_some_and(|here| here == position);
-            assert!(events.iter().any(|event| event["message"].contains(words) && here(event)), "{words}");
+            assert!(events.iter().any(|event| event["message"].contains(text) && here(event)), "{text}");
         }
-        let of_the_worker =
-            |event: &&Fields| OF_THE_WORKER.iter().any(|words| event["message"].starts_with(words));
-        events.iter().filter(|event| !of_the_worker(event)).for_each(assert_names_its_message);
-        let all = format!("{events:?} {:?} {error} {error:?}", traced.spans.lock().unwrap());
+        let is_worker_event =
+            |event: &&Fields| WORKER_EVENTS.iter().any(|text| event["message"].starts_with(text));
+        events.iter().filter(|event| !is_worker_event(event)).for_each(assert_identifies_message);
+        let all = format!("{events:?} {:?} {error} {error:?}", capture.spans.lock().unwrap());
         assert!(!SECRETS.iter().any(|secret| all.contains(secret)), "{all}");
     }
 }
@@ -292,10 +292,10 @@ async fn debug_output_shows_no_message_content() {
     let duplicate = idempotent.process(&message(), &cancel).await;
     let outcome =
         Outcome { result: StoredResult::Kept(Bytes::from("PAYLOAD-SECRET")), at: Timestamp::MIN, attempt: 1 };
-    let letter = DeadLetter::of_message(message(), DeadLetterReason::Conflict, Timestamp::MIN);
+    let dead_letter = DeadLetter::of_message(message(), DeadLetterReason::Conflict, Timestamp::MIN);
     let failed = DeadLetterReason::Failed(FailReason::Attempts);
     let incoming = Incoming { delivery: message(), assignment: Assignment::default(), ack: () };
-    let mut shown = format!("{ran:?} {duplicate:?} {outcome:?} {letter:?} {failed:?} {incoming:?}");
+    let mut shown = format!("{ran:?} {duplicate:?} {outcome:?} {dead_letter:?} {failed:?} {incoming:?}");
     shown.extend(contexts.lock().unwrap().drain(..));
     assert!(shown.contains("topic[0]@0"), "{shown}");
     for secret in SECRETS {
@@ -306,16 +306,16 @@ async fn debug_output_shows_no_message_content() {
 #[tokio::test]
 async fn each_attempt_has_a_span_and_a_duplicate_span_names_the_original_attempt() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let traced = Traced::listen();
-        let (clock, doors) = (ManualClock::new(), Doors::default());
+        let capture = TraceCapture::start();
+        let (clock, gates) = (ManualClock::new(), Gates::default());
         let context = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
         let with = |offset, id: &str, traceparent: &str| {
             let headers = vec![header("message-id", id), header("traceparent", traceparent)];
             delivery(offset, id).with_headers(headers)
         };
         let shown: Arc<Mutex<Vec<String>>> = Arc::default();
-        let (letters, notes) = (Letters::default(), Arc::clone(&shown));
-        let settings = settings(&clock, &letters).on_span(move |span, delivery| {
+        let (dead_letters, notes) = (Letters::default(), Arc::clone(&shown));
+        let settings = settings(&clock, &dead_letters).on_span(move |span, delivery| {
             let name = span.metadata().unwrap().name();
             notes.lock().unwrap().push(format!(
                 "{name} {} {}",
@@ -323,15 +323,15 @@ async fn each_attempt_has_a_span_and_a_duplicate_span_names_the_original_attempt
                 delivery.traceparent().is_some()
             ));
         });
-        let mut running = start(store(&clock), mixed(&doors), settings, config(lanes));
+        let mut running = start(store(&clock), scripted_handler(&gates), settings, config(lanes));
         for (offset, id) in [(4, "retry"), (5, "retry")] {
-            let handle = running.hand.push(with(offset, id, context));
+            let handle = running.source.push(with(offset, id, context));
             assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
         }
-        let handle = running.hand.push(with(6, "ok", "no trace context"));
+        let handle = running.source.push(with(6, "ok", "no trace context"));
         assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
 
-        let attempts = traced.spans("einmal.attempt");
+        let attempts = capture.spans("einmal.attempt");
         let numbers: Vec<_> =
             attempts.iter().map(|span| (span["id"].as_str(), span["attempt"].as_str())).collect();
         assert_eq!(numbers, [("retry", "1"), ("retry", "2"), ("ok", "1")]);
@@ -340,7 +340,7 @@ async fn each_attempt_has_a_span_and_a_duplicate_span_names_the_original_attempt
         assert_eq!(first["traceparent"], context);
         assert!(first.contains_key("fence"));
         assert!(!attempts[2].contains_key("traceparent"));
-        let duplicates = traced.spans("einmal.duplicate");
+        let duplicates = capture.spans("einmal.duplicate");
         assert_eq!(duplicates.len(), 1, "{lanes:?}");
         assert_eq!(duplicates[0]["answered_by_attempt"], "2");
         assert_eq!(
@@ -349,13 +349,13 @@ async fn each_attempt_has_a_span_and_a_duplicate_span_names_the_original_attempt
         );
         assert_eq!(duplicates[0]["traceparent"], context);
 
-        let handle = running.hand.push(with(7, "reject", context));
+        let handle = running.source.push(with(7, "reject", context));
         assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
-        let letter = traced.spans("einmal.dead_letter").pop().unwrap();
+        let dead_letter = capture.spans("einmal.dead_letter").pop().unwrap();
         let fields =
-            ["scope", "id", "position", "attempts", "reason", "traceparent"].map(|field| &*letter[field]);
+            ["scope", "id", "position", "attempts", "reason", "traceparent"].map(|field| &*dead_letter[field]);
         assert_eq!(fields, [SCOPE, "reject", "topic[0]@7", "1", "rejected", context]);
-        let arrived = letters.arrived().pop().unwrap();
+        let arrived = dead_letters.arrived().pop().unwrap();
         assert_eq!(arrived.delivery.traceparent(), Some(context), "it goes on with the letter");
 
         // Each is shown once to who asked, and before anything happens in it.

@@ -44,8 +44,8 @@ fn sources(path: &Path) -> Vec<String> {
 /// The labels that `source` gives to the metric of this constant.
 fn labels(source: &str, constant: &str) -> Vec<String> {
     let (name, mut labels) = (format!("names::{constant}"), Vec::new());
-    for (at, _) in source.match_indices(&name) {
-        let (before, after) = (&source[..at], &source[at + name.len()..]);
+    for (index, _) in source.match_indices(&name) {
+        let (before, after) = (&source[..index], &source[index + name.len()..]);
         let Some(callee) = before.strip_suffix('(').filter(|_| !after.starts_with(is_word)) else { continue };
         let call = match callee.rsplit(char::is_whitespace).next().unwrap() {
             callee if callee.ends_with("Metric::new") => {
@@ -54,7 +54,7 @@ fn labels(source: &str, constant: &str) -> Vec<String> {
             }
             callee if callee.ends_with('!') => after.split(';').next(),
             closure => {
-                source.split_once(&format!("let {closure} = |")).and_then(|(_, its)| its.lines().next())
+                source.split_once(&format!("let {closure} = |")).and_then(|(_, body)| body.lines().next())
             }
         };
         // Each text that is followed by a value.
@@ -92,8 +92,8 @@ fn exported() -> Exported {
 }
 
 fn has_value(metric: &str, label: &str, value: &str) -> bool {
-    let mut places = VALUES.into_iter().filter(|[of, by, ..]| (*of, *by) == (metric, label));
-    places.any(|[_, _, file, from, to]| {
+    let mut locations = VALUES.into_iter().filter(|[known_metric, known_label, ..]| (*known_metric, *known_label) == (metric, label));
+    locations.any(|[_, _, file, from, to]| {
         between(&read(&root().join(file)), from, to)
             .flat_map(quoted)
             .any(|known| known == value && known != label)
@@ -101,12 +101,12 @@ fn has_value(metric: &str, label: &str, value: &str) -> bool {
 }
 
 /// What is wrong with a query, whose answer is shown by the labels `shown`.
-fn faults(exported: &Exported, query: &str, shown: &[&str]) -> Vec<String> {
-    let (mut faults, mut metrics, mut grouped) = (Vec::new(), Vec::new(), Vec::new());
+fn problems(exported: &Exported, query: &str, shown: &[&str]) -> Vec<String> {
+    let (mut problems, mut metrics, mut grouped) = (Vec::new(), Vec::new(), Vec::new());
     let mut rest = query;
-    while let Some(at) = rest.find(is_word) {
-        let (word, after) = rest[at..].split_at(rest[at..].find(|c| !is_word(c)).unwrap_or(rest.len() - at));
-        let is_variable = rest[..at].ends_with('$');
+    while let Some(index) = rest.find(is_word) {
+        let (word, after) = rest[index..].split_at(rest[index..].find(|c| !is_word(c)).unwrap_or(rest.len() - index));
+        let is_variable = rest[..index].ends_with('$');
         rest = after.trim_start();
         if ["by", "on"].contains(&word) {
             let (list, after) = rest.split_once(')').unwrap();
@@ -120,60 +120,60 @@ fn faults(exported: &Exported, query: &str, shown: &[&str]) -> Vec<String> {
             let (selector, after) =
                 rest.strip_prefix('{').map_or(("", rest), |all| all.split_once('}').unwrap());
             rest = after;
-            let mut asked = Vec::new();
+            let mut selected = Vec::new();
             for matcher in selector.split_terminator(',') {
                 let (label, values) = (words(matcher).next().unwrap(), quoted(matcher).next().unwrap());
                 let is_known = |value: &&str| *value == format!("${label}") || has_value(word, label, value);
                 let unknown = values.split('|').filter(|value| !is_known(value));
-                faults.extend(unknown.map(|value| format!("{word} has no {label} {value:?} (see VALUES)")));
-                asked.push(label);
+                problems.extend(unknown.map(|value| format!("{word} has no {label} {value:?} (see VALUES)")));
+                selected.push(label);
             }
-            metrics.push((word, asked));
+            metrics.push((word, selected));
         }
     }
-    for (metric, asked) in &metrics {
+    for (metric, selected) in &metrics {
         let Some(labels) = exported.get(*metric) else {
-            faults.push(format!("there is no {metric}"));
+            problems.push(format!("there is no {metric}"));
             continue;
         };
-        let unknown = asked.iter().chain(&grouped).chain(shown).filter(|label| !labels.contains(**label));
-        faults.extend(unknown.map(|label| format!("{metric} has no label {label}")));
+        let unknown = selected.iter().chain(&grouped).chain(shown).filter(|label| !labels.contains(**label));
+        problems.extend(unknown.map(|label| format!("{metric} has no label {label}")));
     }
     let is_summed = words(query).any(|word| ["sum", "min", "max"].contains(&word));
     let lost = shown.iter().filter(|label| is_summed && !grouped.contains(label));
-    faults.extend(lost.map(|label| format!("{label} is not left of {query}")));
-    faults.extend(metrics.is_empty().then(|| format!("no metric is in {query:?}")));
-    faults
+    problems.extend(lost.map(|label| format!("{label} is not left of {query}")));
+    problems.extend(metrics.is_empty().then(|| format!("no metric is in {query:?}")));
+    problems
 }
 
-fn of_dashboard(exported: &Exported, text: &str) -> Vec<String> {
+fn dashboard_problems(exported: &Exported, text: &str) -> Vec<String> {
     let dashboard: Value = serde_json::from_str(text).unwrap();
-    let at = |value: &Value, path| value.pointer(path).and_then(Value::as_str).unwrap().to_owned();
+    let text_at = |value: &Value, path| value.pointer(path).and_then(Value::as_str).unwrap().to_owned();
     let panels = dashboard.get("panels").and_then(Value::as_array).unwrap();
     let targets: Vec<_> =
         panels.iter().filter_map(|panel| panel.get("targets")?.as_array()).flatten().collect();
     assert_eq!(targets.len(), text.matches("\"expr\"").count(), "some queries were not found");
     let mut all = Vec::new();
     for target in targets {
-        let legend = at(target, "/legendFormat");
-        all.extend(faults(exported, &at(target, "/expr"), &between(&legend, "{{", "}}").collect::<Vec<_>>()));
+        let legend = text_at(target, "/legendFormat");
+        all.extend(problems(exported, &text_at(target, "/expr"), &between(&legend, "{{", "}}").collect::<Vec<_>>()));
     }
-    let scopes = at(&dashboard, "/templating/list/1/query");
+    let scopes = text_at(&dashboard, "/templating/list/1/query");
     for metric in quoted(&scopes).flat_map(words) {
-        all.extend(faults(exported, metric, &[words(&scopes).last().unwrap()]));
+        all.extend(problems(exported, metric, &[words(&scopes).last().unwrap()]));
     }
     all
 }
 
-fn of_alerts(exported: &Exported, text: &str) -> Vec<String> {
-    let of_rule = |rule: &str| {
+fn alert_problems(exported: &Exported, text: &str) -> Vec<String> {
+    let rule_problems = |rule: &str| {
         let mut lines = rule.split_once("expr:").unwrap().1.lines();
         let first = lines.next().into_iter();
         let query: String = first.chain(lines.take_while(|line| line.starts_with("          "))).collect();
         assert!(rule.contains("summary:"), "{rule}");
-        faults(exported, &query, &between(rule, "$labels.", " ").collect::<Vec<_>>())
+        problems(exported, &query, &between(rule, "$labels.", " ").collect::<Vec<_>>())
     };
-    text.split("- alert:").skip(1).flat_map(of_rule).collect()
+    text.split("- alert:").skip(1).flat_map(rule_problems).collect()
 }
 
 fn files() -> [String; 2] {
@@ -183,8 +183,8 @@ fn files() -> [String; 2] {
 #[test]
 fn dashboard_and_alerts_query_only_exported_metrics() {
     let (exported, [dashboard, alerts]) = (exported(), files());
-    let faults = [of_dashboard(&exported, &dashboard), of_alerts(&exported, &alerts)].concat();
-    assert!(faults.is_empty(), "{faults:#?}");
+    let problems = [dashboard_problems(&exported, &dashboard), alert_problems(&exported, &alerts)].concat();
+    assert!(problems.is_empty(), "{problems:#?}");
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn check_detects_misspelled_metrics_labels_and_values() {
         ("by (would)", "by (scope)"),
         (r#"\"lost\""#, r#"\"error\""#),
     ] {
-        assert!(!of_dashboard(&exported, &dashboard.replace(right, wrong)).is_empty(), "{wrong}");
+        assert!(!dashboard_problems(&exported, &dashboard.replace(right, wrong)).is_empty(), "{wrong}");
     }
     for (right, wrong) in [
         ("_lost_total[1d]", "_lost[1d]"),
@@ -211,6 +211,6 @@ fn check_detects_misspelled_metrics_labels_and_values() {
         ("|not_yet", "|not_now"),
         ("$labels.answer", "$labels.reason"),
     ] {
-        assert!(!of_alerts(&exported, &alerts.replace(right, wrong)).is_empty(), "{wrong}");
+        assert!(!alert_problems(&exported, &alerts.replace(right, wrong)).is_empty(), "{wrong}");
     }
 }

@@ -2,10 +2,10 @@
 
 // The `server` is this program again, started as a `process`. At a step of one request it is `halting`, to be killed there.
 mod client;
-mod halting;
+mod halt_points;
 mod process;
 mod server;
 
 mod interrupted;
 mod kills;
-mod two;
+mod two_servers;

@@ -11,10 +11,10 @@ use einmal_tests::chaos::kafka::Kafka;
 use einmal_tests::chaos::run::{Settings, run};
 use einmal_tests::kafka_broker::NONE_OF_ITS_OWN;
 
-async fn two_minutes(on: impl Broker) {
+async fn run_for_two_minutes(broker: impl Broker) {
     let worker = env!("CARGO_BIN_EXE_kill-worker").into();
     let report =
-        run(Settings { time: Duration::from_secs(120), seed: 7, rate: 200, worker }, on).await.unwrap();
+        run(Settings { time: Duration::from_secs(120), seed: 7, rate: 200, worker }, broker).await.unwrap();
     println!("{}", serde_json::to_string_pretty(&report).unwrap());
     assert!(report.is_ok(), "see above");
 }
@@ -24,7 +24,7 @@ async fn random_faults_on_kafka_lose_and_duplicate_nothing() {
     let test = "random_faults_on_kafka_lose_and_duplicate_nothing";
     if address_or_skip(Service::Kafka, test).is_some() {
         match Kafka::start().await.unwrap() {
-            Some(kafka) => two_minutes(kafka).await,
+            Some(kafka) => run_for_two_minutes(kafka).await,
             None => skip(test, Service::Kafka, NONE_OF_ITS_OWN),
         }
     }
@@ -35,7 +35,7 @@ async fn random_faults_on_rabbitmq_lose_and_duplicate_nothing() {
     let test = "random_faults_on_rabbitmq_lose_and_duplicate_nothing";
     if address_or_skip(Service::RabbitMq, test).is_some() {
         match RabbitMq::start(Queues::quorum()).await.unwrap() {
-            Some(rabbitmq) => two_minutes(rabbitmq).await,
+            Some(rabbitmq) => run_for_two_minutes(rabbitmq).await,
             None => skip(test, Service::RabbitMq, NONE_OF_ITS_OWN),
         }
     }
@@ -70,7 +70,7 @@ async fn chain_of_three_workers_applies_each_effect_once_and_in_order_under_faul
     }
 }
 
-async fn each_fault_of_redis(broker: Service, test: &str) {
+async fn run_redis_faults(broker: Service, test: &str) {
     let Some(broker) = address_or_skip(broker, test) else { return };
     let Some(program) = Flavour::Redis.program_or_skip() else { return };
     // Its workers are tasks, and need no program.
@@ -83,11 +83,11 @@ async fn each_fault_of_redis(broker: Service, test: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redis_faults_on_kafka_lose_nothing_and_rerun_no_settled_message() {
     let test = "redis_faults_on_kafka_lose_nothing_and_rerun_no_settled_message";
-    each_fault_of_redis(Service::Kafka, test).await;
+    run_redis_faults(Service::Kafka, test).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redis_faults_on_rabbitmq_lose_nothing_and_rerun_no_settled_message() {
     let test = "redis_faults_on_rabbitmq_lose_nothing_and_rerun_no_settled_message";
-    each_fault_of_redis(Service::RabbitMq, test).await;
+    run_redis_faults(Service::RabbitMq, test).await;
 }

@@ -20,13 +20,13 @@ async fn crash_loop(death: Death, lanes: &'static str, store: &'static str) {
     let ended = trial.spawn(None).unwrap().wait().unwrap();
     assert!(ended.success(), "{ended}");
     crash_loop.check().await.unwrap();
-    let letters: Vec<Value> =
+    let dead_letters: Vec<Value> =
         lines(&trial.place.letters()).unwrap().iter().map(|line| line.parse().unwrap()).collect();
     let payload = format!("payload of {POISON}");
-    assert_eq!(letters, [json!({"reason": "crash_loop", "id": POISON, "payload": payload, "attempts": 7})]);
+    assert_eq!(dead_letters, [json!({"reason": "crash_loop", "id": POISON, "payload": payload, "attempts": 7})]);
 }
 
-macro_rules! scenario_36 {
+macro_rules! crash_loop_tests {
     ($($name:ident: $death:ident $lanes:literal $store:literal;)*) => {$(
         #[tokio::test]
         async fn $name() {
@@ -35,7 +35,7 @@ macro_rules! scenario_36 {
     )*};
 }
 
-scenario_36! {
+crash_loop_tests! {
     abort_in_a_handler_is_dead_lettered_as_a_crash_loop: Abort "none" "sled";
     abort_in_a_handler_is_dead_lettered_as_a_crash_loop_on_fjall: Abort "none" "fjall";
     abort_in_an_ordered_lane_is_dead_lettered_as_a_crash_loop: Abort "partition" "sled";
@@ -50,17 +50,17 @@ async fn five_kills_by_an_operator_dead_letter_no_message() {
     const KILLS: u32 = 5;
     let trial = trial(3_000, "none");
     std::fs::write(trial.place.pause(), "10").unwrap();
-    // A poison that is no message of the log: there are dead letters, and nobody dies of it.
+    // A poison that is no message of the log: there are dead dead_letters, and nobody dies of it.
     std::fs::write(trial.place.poison(), "nobody Abort").unwrap();
     let mut random = StdRng::seed_from_u64(36);
-    let (mut cut_off, mut most) = (0, 0);
+    let (mut interrupted_runs, mut max_interrupted) = (0, 0);
     for _ in 0..KILLS {
-        let cut = trial.kill_at_random(&mut random).unwrap();
-        (cut_off, most) = (cut_off + cut, most.max(cut));
+        let interrupted_now = trial.kill_at_random(&mut random).unwrap();
+        (interrupted_runs, max_interrupted) = (interrupted_runs + interrupted_now, max_interrupted.max(interrupted_now));
     }
-    assert!(most > 1, "several were in flight");
+    assert!(max_interrupted > 1, "several were in flight");
     assert!(trial.spawn(None).unwrap().wait().unwrap().success());
-    trial.all_done_once(cut_off).unwrap();
+    trial.all_done_once(interrupted_runs).unwrap();
     assert!(lines(&trial.place.letters()).unwrap().is_empty(), "nobody is given up");
     let (mut crashes, mut interrupted) = (0, 0);
     for (id, record) in trial.records().await.unwrap() {

@@ -21,7 +21,7 @@ fn trial(store: &'static str, messages: usize, lanes: &'static str, effect: &'st
 }
 
 /// Lets a worker go on to its end.
-fn left_alone(trial: &Trial) {
+fn run_to_completion(trial: &Trial) {
     let ended = trial.spawn(None).unwrap().wait().unwrap();
     assert!(ended.success(), "{ended}");
 }
@@ -32,17 +32,17 @@ fn killed_at(store: &'static str, point: Point, lanes: &'static str) {
     // 192 KiB and a batch, or 2,400 messages. The three runs fill eight files at most before the last kill.
     let moves = matches!(point, Point::BeforeMoving | Point::AfterMoving);
     let trial = trial(store, if moves { 20_000 } else { 4_000 }, lanes, "inbox");
-    let mut cut_off = 0;
+    let mut interrupted = 0;
     // The more waits, the fewer and the larger are the batches. The first is written when the store is opened.
     let batches = moves || matches!(point, Point::BeforeFlush | Point::AfterFlush | Point::AfterSync);
     for nth in if batches { [1, 2, 3] } else { [1, 7, 40] } {
         let mut child = trial.spawn(Some((point, nth))).unwrap();
         let ended = child.wait().unwrap();
         assert_eq!(ended.signal(), Some(SIGKILL), "{point:?} was not passed {nth} times: {ended}");
-        cut_off += trial.after(child.id()).unwrap();
+        interrupted += trial.after(child.id()).unwrap();
     }
-    left_alone(&trial);
-    trial.all_done_once(cut_off).unwrap();
+    run_to_completion(&trial);
+    trial.all_done_once(interrupted).unwrap();
 }
 
 macro_rules! killed {
@@ -100,35 +100,35 @@ fn twenty_random_kills_rerun_no_settled_message_on_fjall() {
 fn twenty_kills(store: &'static str) {
     let trial = trial(store, 400_000, "none", "inbox");
     let mut random = StdRng::seed_from_u64(20);
-    let (mut kills, mut cut_off) = (0, 0);
+    let (mut kills, mut interrupted) = (0, 0);
     while kills < 20 {
-        let cut = trial.kill_at_random(&mut random).unwrap();
-        kills += usize::from(cut > 0);
-        cut_off += cut;
+        let interrupted_now = trial.kill_at_random(&mut random).unwrap();
+        kills += usize::from(interrupted_now > 0);
+        interrupted += interrupted_now;
     }
-    println!("{kills} kills cut off {cut_off} handlers");
+    println!("{kills} kills cut off {interrupted} handlers");
 }
 
 /// Without a transaction an effect can repeat, but only of handlers that a death cut off, and in a lane no
 /// more of them than the pipeline is deep.
 #[test]
 fn pipeline_depth_limits_repeated_effects_without_a_transaction() {
-    the_pipeline_at_most("sled");
+    check_repeated_effects("sled");
 }
 
 #[test]
 fn pipeline_depth_limits_repeated_effects_without_a_transaction_on_fjall() {
-    the_pipeline_at_most("fjall");
+    check_repeated_effects("fjall");
 }
 
-fn the_pipeline_at_most(store: &'static str) {
+fn check_repeated_effects(store: &'static str) {
     let trial = trial(store, 4_000, "partition", "file");
     let kills = [150, 300, 450];
     for nth in kills {
         let ended = trial.spawn(Some((Point::AfterEffect, nth))).unwrap().wait().unwrap();
         assert_eq!(ended.signal(), Some(SIGKILL));
     }
-    left_alone(&trial);
+    run_to_completion(&trial);
     let mut effects: HashMap<String, usize> = HashMap::new();
     for line in lines(&trial.place.0.join("effects.log")).unwrap() {
         *effects.entry(line.split(' ').next().unwrap().to_owned()).or_default() += 1;

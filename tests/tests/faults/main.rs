@@ -12,7 +12,7 @@
 mod accept;
 mod chaos;
 mod crash_loop;
-mod damage;
+mod corruption;
 mod kill;
 mod proxy;
 mod relay;

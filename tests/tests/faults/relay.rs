@@ -26,7 +26,7 @@ const MESSAGES: i64 = 500;
 
 async fn fill(store: Arc<dyn DedupStore>) {
     let scope = Scope::new("relay").unwrap();
-    let once = Idempotent::without_handler(store, Settings::new(scope.clone()).outbox(Outbox::new(["next"])))
+    let idempotent = Idempotent::without_handler(store, Settings::new(scope.clone()).outbox(Outbox::new(["next"])))
         .unwrap();
     let send = async |sender: Sender| {
         (0..MESSAGES).try_for_each(|number| {
@@ -34,7 +34,7 @@ async fn fill(store: Arc<dyn DedupStore>) {
         })
     };
     let _ =
-        once.run_sending(&DedupKey::new(scope, MessageId::new("all").unwrap()), None, send).await.unwrap();
+        idempotent.run_sending(&DedupKey::new(scope, MessageId::new("all").unwrap()), None, send).await.unwrap();
 }
 
 fn spawn(store: &str, topic: &Topic, step: &str) -> Child {
@@ -60,7 +60,7 @@ async fn waiting(store: &dyn DedupStore) -> usize {
 }
 
 /// Runs a relay of this process while `work` does.
-async fn beside<T>(store: &Arc<dyn DedupStore>, to: impl Destination, work: impl Future<Output = T>) -> T {
+async fn with_relay<T>(store: &Arc<dyn DedupStore>, to: impl Destination, work: impl Future<Output = T>) -> T {
     let (relay, stop) = (
         Relay::builder(Arc::clone(store)).destination("next", to).build().unwrap(),
         CancellationToken::new(),
@@ -75,14 +75,14 @@ async fn beside<T>(store: &Arc<dyn DedupStore>, to: impl Destination, work: impl
 }
 
 /// Delivers the rest. Then each number must be there under one id, the first copies of a key in order. How many came again.
-async fn rest(store: &Arc<dyn DedupStore>, topic: &Topic) -> usize {
+async fn deliver_remaining(store: &Arc<dyn DedupStore>, topic: &Topic) -> usize {
     let empty = async {
         let mut progress = Progress::new("messages that wait", 0);
         while !progress.is_all(waiting(&**store).await).unwrap() {
             tokio::time::sleep(5 * LOOK).await;
         }
     };
-    beside(store, KafkaDestination::new(topic.client(), &topic.name).unwrap(), empty).await;
+    with_relay(store, KafkaDestination::new(topic.client(), &topic.name).unwrap(), empty).await;
     let (records, mut ids, mut keys) =
         (topic.read(&topic.name).unwrap(), HashMap::new(), BTreeMap::<_, Vec<_>>::new());
     for record in &records {
@@ -125,18 +125,18 @@ async fn relay_killed_at_any_step_loses_nothing_and_duplicates_keep_their_id() {
     let trial = async |kind: &str, step: &str| {
         let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
         let folder = tempfile::tempdir().unwrap();
-        let place =
+        let location =
             if kind == "postgres" { schema(&address) } else { format!("{kind}:{}", folder.path().display()) };
-        fill(open(&place).await.unwrap()).await;
-        let mut relay = spawn(&place, &topic, step);
+        fill(open(&location).await.unwrap()).await;
+        let mut relay = spawn(&location, &topic, step);
         until("its death", || Ok(relay.try_wait()?.is_some())).await.unwrap();
         assert_eq!(relay.wait().unwrap().signal(), Some(9), "{kind}, {step}");
-        let store = open(&place).await.unwrap();
+        let store = open(&location).await.unwrap();
         let left = waiting(&*store).await;
         assert!(left > 0 && (step != "removed" || left < 500), "{kind}, {step}: {left} are left");
-        let again = rest(&store, &topic).await;
-        assert!(step != "confirmed" || again > 0, "{kind}: what was confirmed and not removed comes again");
-        drop_schema(&place).await;
+        let duplicates = deliver_remaining(&store, &topic).await;
+        assert!(step != "confirmed" || duplicates > 0, "{kind}: what was confirmed and not removed comes again");
+        drop_schema(&location).await;
     };
     for kind in ["sled", "fjall", "postgres"] {
         // At once: on a shared store each waits for a lease to end.
@@ -145,10 +145,10 @@ async fn relay_killed_at_any_step_loses_nothing_and_duplicates_keep_their_id() {
 }
 
 /// Counts its attempts.
-struct Down(Arc<AtomicUsize>);
+struct UnavailableDestination(Arc<AtomicUsize>);
 
 #[async_trait]
-impl Destination for Down {
+impl Destination for UnavailableDestination {
     async fn deliver(&self, _: &Outgoing) -> Result<(), Undelivered> {
         self.0.fetch_add(1, Ordering::Relaxed);
         Err(Undelivered::down("so that every entry stays"))
@@ -160,12 +160,12 @@ async fn suspended_relay_cannot_remove_entries_after_a_takeover() {
     let test = "suspended_relay_cannot_remove_entries_after_a_takeover";
     let Some(address) = address_or_skip(Service::Postgres, test) else { return };
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let (place, attempts) = (schema(&address), Arc::new(AtomicUsize::new(0)));
-    let store = open(&place).await.unwrap();
+    let (location, attempts) = (schema(&address), Arc::new(AtomicUsize::new(0)));
+    let store = open(&location).await.unwrap();
     fill(Arc::clone(&store)).await;
-    let mut old = spawn(&place, &topic, "stops");
-    let stands_still = || Ok(std::fs::read_to_string(format!("/proc/{}/stat", old.id()))?.contains(") T "));
-    until("its stop", stands_still).await.unwrap();
+    let mut old = spawn(&location, &topic, "stops");
+    let is_suspended = || Ok(std::fs::read_to_string(format!("/proc/{}/stat", old.id()))?.contains(") T "));
+    until("its stop", is_suspended).await.unwrap();
 
     let late = async {
         until("the take-over of every key", || Ok(attempts.load(Ordering::Relaxed) >= 50)).await.unwrap();
@@ -178,9 +178,9 @@ async fn suspended_relay_cannot_remove_entries_after_a_takeover() {
         );
         assert_eq!(waiting(&*store).await, before);
     };
-    beside(&store, Down(Arc::clone(&attempts)), late).await;
+    with_relay(&store, UnavailableDestination(Arc::clone(&attempts)), late).await;
     old.kill().unwrap();
     old.wait().unwrap();
-    assert!(rest(&store, &topic).await > 0, "what it could not remove comes again");
-    drop_schema(&place).await;
+    assert!(deliver_remaining(&store, &topic).await > 0, "what it could not remove comes again");
+    drop_schema(&location).await;
 }

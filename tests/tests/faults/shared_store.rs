@@ -36,7 +36,7 @@ fn name(kills: usize, worker: usize) -> String {
 
 async fn killed(mut shared: Shared, feed: impl AsyncFn(std::ops::Range<usize>)) {
     let mut workers: Vec<Child> = (0..3).map(|n| shared.spawn(Some(&name(0, n)), 0).unwrap()).collect();
-    let (mut random, mut kills, mut sent, mut cut_off) = (StdRng::seed_from_u64(6), 0, 0, 0);
+    let (mut random, mut kills, mut sent, mut interrupted) = (StdRng::seed_from_u64(6), 0, 0, 0);
     let mut fed = HashSet::new();
     for turn in 0.. {
         if kills == KILLS {
@@ -55,18 +55,18 @@ async fn killed(mut shared: Shared, feed: impl AsyncFn(std::ops::Range<usize>)) 
             }
         }
         tokio::time::sleep(Duration::from_millis(random.random_range(0..60))).await;
-        let cut = shared.kill(worker).await.unwrap();
-        cut_off += cut;
-        kills += usize::from(cut > 0);
+        let interrupted_now = shared.kill(worker).await.unwrap();
+        interrupted += interrupted_now;
+        kills += usize::from(interrupted_now > 0);
         *worker = shared.spawn(Some(&name(kills, turn % 3)), 0).unwrap();
     }
     let all = MESSAGES.max(sent);
     feed(sent..all).await;
     let ids = ids(all);
     shared.until_done(ids.len()).await.unwrap();
-    let doubled = shared.end(workers, &ids).await.unwrap();
+    let duplicated = shared.end(workers, &ids).await.unwrap();
     println!(
-        "{all} messages, {kills} kills with work in flight cut off {cut_off} handlers; {doubled} effects came twice"
+        "{all} messages, {kills} kills with work in flight cut off {interrupted} handlers; {duplicated} effects came twice"
     );
 }
 

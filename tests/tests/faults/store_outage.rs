@@ -25,14 +25,14 @@ const LEASE: Duration = Duration::from_secs(2);
 /// What a payment does: it is counted when it begins, and ends when it may.
 #[derive(Clone)]
 struct Bank {
-    begun: Arc<AtomicUsize>,
-    go_on: Arc<Semaphore>,
+    started: Arc<AtomicUsize>,
+    finish: Arc<Semaphore>,
 }
 
 impl Bank {
     async fn pay(self, _: Request<Body<Full<Bytes>>>) -> Result<Response<Full<Bytes>>, Infallible> {
-        self.begun.fetch_add(1, Ordering::SeqCst);
-        let _ = self.go_on.acquire().await.unwrap();
+        self.started.fetch_add(1, Ordering::SeqCst);
+        let _ = self.finish.acquire().await.unwrap();
         Ok(Response::new(Full::from("paid")))
     }
 }
@@ -49,7 +49,7 @@ async fn store_outage_longer_than_the_lease_repeats_no_payment() {
     let through = address.replace(server, &network.address().to_string());
     let store = PostgresStore::connect(PostgresConfig::builder(through).schema(&schema).build().unwrap());
     let layer = IdempotencyLayer::builder(store.await.unwrap()).unscoped().lease(LEASE).build().unwrap();
-    let bank = Bank { begun: Arc::default(), go_on: Arc::new(Semaphore::new(0)) };
+    let bank = Bank { started: Arc::default(), finish: Arc::new(Semaphore::new(0)) };
     let service = {
         let bank = bank.clone();
         layer.layer(service_fn(move |request| bank.clone().pay(request)))
@@ -63,16 +63,16 @@ async fn store_outage_longer_than_the_lease_repeats_no_payment() {
 
     let first = join_all((0..PAYMENTS).map(&pay));
     let outage = async {
-        until("all payments run", || Ok(bank.begun.load(Ordering::SeqCst) == PAYMENTS)).await.unwrap();
+        until("all payments run", || Ok(bank.started.load(Ordering::SeqCst) == PAYMENTS)).await.unwrap();
         network.down();
-        bank.go_on.add_permits(PAYMENTS);
+        bank.finish.add_permits(PAYMENTS);
     };
-    let (answers, ()) = tokio::join!(first, outage);
-    assert_eq!(answers, [(200, false); PAYMENTS], "the payments were made, and their clients must know");
+    let (responses, ()) = tokio::join!(first, outage);
+    assert_eq!(responses, [(200, false); PAYMENTS], "the payments were made, and their clients must know");
     // Their responses are not stored. To who asks meanwhile they are in progress, and not unknown.
     assert_eq!(join_all((0..PAYMENTS).map(&pay)).await, [(409, false); PAYMENTS]);
-    let look = PostgresStore::connect(direct).await.unwrap();
-    while look.expired_claims(PAYMENTS).await.unwrap().len() < PAYMENTS {
+    let observer = PostgresStore::connect(direct).await.unwrap();
+    while observer.expired_claims(PAYMENTS).await.unwrap().len() < PAYMENTS {
         tokio::time::sleep(LOOK).await;
     }
 
@@ -87,7 +87,7 @@ async fn store_outage_longer_than_the_lease_repeats_no_payment() {
         }
     }));
     assert_eq!(retried.await, [true; PAYMENTS]);
-    assert_eq!(bank.begun.load(Ordering::SeqCst), PAYMENTS, "payments that were made");
+    assert_eq!(bank.started.load(Ordering::SeqCst), PAYMENTS, "payments that were made");
     let (client, connection) = tokio_postgres::connect(&address, NoTls).await.unwrap();
     tokio::spawn(connection);
     client.batch_execute(&format!("DROP SCHEMA {schema} CASCADE")).await.unwrap();

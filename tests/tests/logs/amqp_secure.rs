@@ -12,9 +12,9 @@ use einmal_tests::kafka_worker::ids_of;
 use einmal_tests::logs::Logs;
 use einmal_tests::running::{Running, Runs};
 
-async fn broker(test: &str, ask: bool) -> Option<SecureBroker> {
+async fn broker(test: &str, requires_client_certificate: bool) -> Option<SecureBroker> {
     address_or_skip(Service::RabbitMq, test)?;
-    let broker = SecureBroker::start(ask).await.unwrap();
+    let broker = SecureBroker::start(requires_client_certificate).await.unwrap();
     if broker.is_none() {
         skip(test, Service::RabbitMq, NONE_OF_ITS_OWN);
     }
@@ -34,7 +34,7 @@ fn worker(config: AmqpConfigBuilder) -> (Running<AmqpWorker>, Runs) {
     (Running::start(worker.build(MemoryStore::default(), runs.counter()).unwrap()), runs)
 }
 
-async fn comes_through(queue: &Queue, config: AmqpConfigBuilder) {
+async fn assert_consumes(queue: &Queue, config: AmqpConfigBuilder) {
     let (worker, runs) = worker(config);
     worker.until("all", || Ok(runs.ids() == ids_of(0..10).len())).await.unwrap();
     queue.until_empty().await.unwrap();
@@ -43,10 +43,10 @@ async fn comes_through(queue: &Queue, config: AmqpConfigBuilder) {
 }
 
 /// The health says why nothing comes, the worker goes on trying, and nothing has run.
-async fn is_refused(why: &str, config: AmqpConfigBuilder) {
+async fn assert_refused(expected: &str, config: AmqpConfigBuilder) {
     let (worker, runs) = worker(config);
-    let said = worker.until_trouble(why).await.unwrap();
-    println!("{said}");
+    let reason = worker.until_trouble(expected).await.unwrap();
+    println!("{reason}");
     assert!(worker.worker().health().read().live);
     assert_eq!(runs.ids(), 0);
     worker.stop().await.unwrap();
@@ -60,19 +60,19 @@ async fn tls_verifies_the_broker_and_the_password_is_never_logged() {
     let (queue, password) = (queue(&broker, "tls").await, broker.secure.password());
     let trusted = || broker.trusting("authority").unwrap();
 
-    is_refused("certificate", broker.config(&queue.name, password, broker.trusting("stranger").unwrap()))
+    assert_refused("certificate", broker.config(&queue.name, password, broker.trusting("stranger").unwrap()))
         .await;
-    is_refused(
+    assert_refused(
         "does not speak TLS",
         AmqpConfig::builder(queue.address.replace("amqp:", "amqps:"), &queue.name),
     )
     .await;
     let wrong = format!("wrong-{password}");
-    is_refused("ACCESS_REFUSED", broker.config(&queue.name, &wrong, trusted())).await;
+    assert_refused("ACCESS_REFUSED", broker.config(&queue.name, &wrong, trusted())).await;
 
     let config = broker.config(&queue.name, password, trusted());
     let shown = format!("{config:?} {:?}", config.clone().build().unwrap());
-    comes_through(&queue, config.clone()).await;
+    assert_consumes(&queue, config.clone()).await;
 
     // What is read without the client is so by TLS too.
     let mut raw = Raw::open(&queue.address).unwrap();
@@ -97,11 +97,11 @@ async fn client_presents_its_certificate_for_mutual_tls() {
     let (queue, password) = (queue(&broker, "mutual").await, broker.secure.password());
     let trusted = || broker.trusting("authority").unwrap();
 
-    is_refused("alert", broker.config(&queue.name, password, trusted())).await;
+    assert_refused("alert", broker.config(&queue.name, password, trusted())).await;
     let stranger = broker.showing(trusted(), "stranger-client").unwrap();
-    is_refused("alert", broker.config(&queue.name, password, stranger)).await;
+    assert_refused("alert", broker.config(&queue.name, password, stranger)).await;
     let client = broker.showing(trusted(), "client").unwrap();
-    comes_through(&queue, broker.config(&queue.name, password, client)).await;
+    assert_consumes(&queue, broker.config(&queue.name, password, client)).await;
 
     let file = |name| broker.secure.file(name).display().to_string();
     let (root, certificate, key) = (file("authority.pem"), file("client.pem"), file("client.key"));

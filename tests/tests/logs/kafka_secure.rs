@@ -40,7 +40,7 @@ fn member(topic: &Topic, settings: impl FnOnce(&mut ClientConfig)) -> (Running, 
     Running::counting(KafkaWorker::builder(topic.config(client).build().unwrap())).unwrap()
 }
 
-async fn comes_through(broker: &OwnBroker, name: &str, settings: impl FnOnce(&mut ClientConfig)) {
+async fn assert_consumes(broker: &OwnBroker, name: &str, settings: impl FnOnce(&mut ClientConfig)) {
     let topic = topic(broker, name).await;
     let (worker, runs) = member(&topic, settings);
     worker.until_committed(&topic, &[10]).await.unwrap();
@@ -49,11 +49,11 @@ async fn comes_through(broker: &OwnBroker, name: &str, settings: impl FnOnce(&mu
 }
 
 /// The health says why nothing comes, the worker goes on trying, and nothing has run.
-async fn is_refused(broker: &OwnBroker, name: &str, why: &str, settings: impl FnOnce(&mut ClientConfig)) {
+async fn assert_refused(broker: &OwnBroker, name: &str, expected: &str, settings: impl FnOnce(&mut ClientConfig)) {
     let topic = topic(broker, name).await;
     let (worker, runs) = member(&topic, settings);
-    let said = worker.until_trouble(why).await.unwrap();
-    println!("{name}: {said}");
+    let reason = worker.until_trouble(expected).await.unwrap();
+    println!("{name}: {reason}");
     let health = worker.worker().health().read();
     assert!(health.live && !health.ready, "{health:?}");
     assert!(runs.once().unwrap().is_empty());
@@ -68,8 +68,8 @@ async fn certificates_are_checked_on_both_sides() {
     let secure = Secure::new().unwrap();
     let Some(broker) = broker(test, &secure).await else { return };
 
-    comes_through(&broker, "tls", |client| secure.over_tls(client)).await;
-    comes_through(&broker, "mutual", |client| {
+    assert_consumes(&broker, "tls", |client| secure.over_tls(client)).await;
+    assert_consumes(&broker, "mutual", |client| {
         secure.over_mutual_tls(client);
         secure.as_client(client, "client");
     })
@@ -89,19 +89,19 @@ async fn certificates_are_checked_on_both_sides() {
     }
 
     let untrusted = "certificate verify failed";
-    is_refused(&broker, "untrusted-broker", untrusted, |client| {
+    assert_refused(&broker, "untrusted-broker", untrusted, |client| {
         secure.over_tls(client);
         secure.trusting(client, "stranger");
     })
     .await;
-    is_refused(&broker, "no-certificate", REFUSED, |client| secure.over_mutual_tls(client)).await;
-    is_refused(&broker, "untrusted-client", REFUSED, |client| {
+    assert_refused(&broker, "no-certificate", REFUSED, |client| secure.over_mutual_tls(client)).await;
+    assert_refused(&broker, "untrusted-client", REFUSED, |client| {
         secure.over_mutual_tls(client);
         secure.as_client(client, "stranger-client");
     })
     .await;
     // Without TLS where the broker asks for it: the client can only guess.
-    is_refused(&broker, "no-tls", "a wrong security.protocol", |client| {
+    assert_refused(&broker, "no-tls", "a wrong security.protocol", |client| {
         let mut over = client.clone();
         secure.over_tls(&mut over);
         client.set("bootstrap.servers", over.get("bootstrap.servers").unwrap());
@@ -118,29 +118,29 @@ async fn passwords_are_verified_and_never_logged() {
     let secure = Secure::new().unwrap();
     let Some(mut broker) = broker(test, &secure).await else { return };
 
-    comes_through(&broker, "scram", |client| secure.over_sasl(client, "SCRAM-SHA-512")).await;
-    comes_through(&broker, "plain", |client| secure.over_sasl(client, "PLAIN")).await;
+    assert_consumes(&broker, "scram", |client| secure.over_sasl(client, "SCRAM-SHA-512")).await;
+    assert_consumes(&broker, "plain", |client| secure.over_sasl(client, "PLAIN")).await;
     let wrong = format!("wrong-{}", secure.password());
     for mechanism in ["SCRAM-SHA-512", "PLAIN"] {
-        is_refused(&broker, &format!("wrong-{mechanism}"), REFUSED, |client| {
+        assert_refused(&broker, &format!("wrong-{mechanism}"), REFUSED, |client| {
             secure.over_sasl(client, mechanism);
             client.set("sasl.password", &wrong);
         })
         .await;
     }
-    is_refused(&broker, "untrusted", "certificate verify failed", |client| {
+    assert_refused(&broker, "untrusted", "certificate verify failed", |client| {
         secure.over_sasl(client, "SCRAM-SHA-512");
         secure.trusting(client, "stranger");
     })
     .await;
 
     // What else talks to the broker does so with the same credentials.
-    let (topic, letters) = (topic(&broker, "given-up").await, topic(&broker, "letters").await);
+    let (topic, dead_letters) = (topic(&broker, "given-up").await, topic(&broker, "letters").await);
     let mut client = topic.member();
     secure.over_sasl(&mut client, "SCRAM-SHA-512");
     client.set("debug", "all");
     let builder = KafkaWorker::builder(topic.config(client).build().unwrap())
-        .dead_letters(Some(DeadLetterTopic::Fixed(letters.name.clone())));
+        .dead_letters(Some(DeadLetterTopic::Fixed(dead_letters.name.clone())));
     let shown = format!("{builder:?}");
     let refuse = |_: Context| std::future::ready(Err::<(), _>(Failure::reject("no")));
     let worker = Arc::new(builder.build(MemoryStore::default(), refuse).unwrap());
@@ -150,14 +150,14 @@ async fn passwords_are_verified_and_never_logged() {
     let work = tokio::spawn(async move { running.run(stop).await });
     // Some of the ids are repeats.
     let all = 10 + ids_of(0..10).len();
-    until("the letters", || Ok(letters.bounds(0)?.1 == all && topic.committed()? == [10])).await.unwrap();
+    until("the letters", || Ok(dead_letters.bounds(0)?.1 == all && topic.committed()? == [10])).await.unwrap();
     until("the retention", || Ok(!logs.lines(&["WARN", "keeps messages", &topic.name]).is_empty()))
         .await
         .unwrap();
     shutdown.cancel();
     work.await.unwrap().unwrap();
 
-    a_new_password_is_taken(&mut broker, &secure).await;
+    check_password_rotation(&mut broker, &secure).await;
 
     // There is much to find it in.
     assert!(!logs.lines(&["librdkafka", "SASL"]).is_empty() && !logs.lines(&["ERROR", REFUSED]).is_empty());
@@ -169,7 +169,7 @@ async fn passwords_are_verified_and_never_logged() {
 }
 
 /// By the consumer, and by the producer of dead letters.
-async fn a_new_password_is_taken(broker: &mut OwnBroker, secure: &Secure) {
+async fn check_password_rotation(broker: &mut OwnBroker, secure: &Secure) {
     let (topic, file) = (topic(broker, "rotated").await, tempfile::NamedTempFile::new().unwrap());
     topic.dead_letters().await.unwrap();
     std::fs::write(&file, secure.password()).unwrap();

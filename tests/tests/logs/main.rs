@@ -8,10 +8,10 @@
     reason = "a test says what is wrong by failing"
 )]
 
-mod amqp_expected;
+mod amqp_queue_checks;
 #[cfg(feature = "amqp-tls")]
 mod amqp_secure;
-mod kafka_expected;
+mod kafka_topic_checks;
 #[cfg(feature = "secure")]
 mod kafka_secure;
 mod origins;

@@ -89,7 +89,7 @@ pub(crate) enum Revocation {
     Lost(Duration),
 }
 
-pub(crate) type Inlet = mpsc::Sender<Incoming<CheckedAck>>;
+pub(crate) type DeliverySender = mpsc::Sender<Incoming<CheckedAck>>;
 
 /// Checks the store at the moment of each acknowledgement.
 pub(crate) struct CheckedAck {
@@ -163,14 +163,14 @@ pub(crate) async fn produce(world: &Arc<World>) {
 /// Gives every partition without an owner to a running worker, starting at its committed offset.
 pub(crate) fn assign_free_partitions(world: &Arc<World>) {
     let members: Vec<_> =
-        world.live_processes().into_iter().filter_map(|process| Some((process.inlet()?, process))).collect();
+        world.live_processes().into_iter().filter_map(|process| Some((process.sender()?, process))).collect();
     let mut broker = world.broker.lock().unwrap();
     for number in 0..PARTITIONS {
         let partition = &mut broker.partitions[number];
         if partition.owner.is_some() || partition.is_rebalancing || members.is_empty() {
             continue;
         }
-        let (inlet, process) = members[world.pick(0..members.len())].clone();
+        let (sender, process) = members[world.pick(0..members.len())].clone();
         let (committed, end, (hand, mut source)) =
             (partition.first_unsettled(), partition.log.len(), hand_source());
         world.log(format_args!("{process} is assigned partition {number} at offset {committed}"));
@@ -186,7 +186,7 @@ pub(crate) fn assign_free_partitions(world: &Arc<World>) {
                     CheckedAck { ack, world, process, partition: number, offset },
                     assignment.closing.clone(),
                 );
-                closing.run_until_cancelled(inlet.send(Incoming { delivery, assignment, ack })).await;
+                closing.run_until_cancelled(sender.send(Incoming { delivery, assignment, ack })).await;
             }
         });
     }

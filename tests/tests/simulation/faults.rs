@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::FAULT_PHASE;
 use crate::broker::{self, PARTITIONS, Revocation};
-use crate::process::{self, Process, State, Stop};
+use crate::process::{self, Process, ProcessState, Stop};
 use crate::world::{Outages, World};
 
 /// Returns when the last fault has ended.
@@ -60,7 +60,7 @@ async fn store_fault(
     name: &str,
     affected: &[Arc<Process>],
     duration: Duration,
-    counter: fn(&mut State) -> &mut u32,
+    counter: fn(&mut ProcessState) -> &mut u32,
 ) {
     let change = |by: i32, event: &str| {
         for process in affected.iter().filter(|process| !process.is_dead()) {
@@ -90,7 +90,7 @@ async fn outage(world: &World, name: &str, duration: Duration, counter: fn(&mut 
 
 /// The process in `slot`, unless another fault is restarting it.
 fn running_process(world: &World, slot: usize) -> Option<(Arc<Process>, Stop)> {
-    let process = world.processes().get(&slot).cloned().filter(|process| process.inlet().is_some())?;
+    let process = world.processes().get(&slot).cloned().filter(|process| process.sender().is_some())?;
     Some((process, if world.chance(50) { Stop::Graceful } else { Stop::Abrupt }))
 }
 

@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::broker::{self, Behaviour, Inlet};
+use crate::broker::{self, Behaviour, DeliverySender};
 use crate::checks::{self, id_in};
 use crate::store::Connection;
 use crate::world::{SECOND, SimClock, World};
@@ -31,15 +31,15 @@ pub(crate) struct Process {
     pub(crate) number: usize,
     pub(crate) faults: Faults,
     clock: Arc<SimClock>,
-    state: Mutex<State>,
+    state: Mutex<ProcessState>,
 }
 
 #[derive(Default)]
-pub(crate) struct State {
+pub(crate) struct ProcessState {
     store: Option<FaultyStore<Connection>>,
     pub(crate) worker: Option<Running<Worker>>,
     pub(crate) relay: Option<Running<Relay>>,
-    inlet: Option<Inlet>,
+    sender: Option<DeliverySender>,
     pub(crate) running_handlers: usize,
     pub(crate) last_progress: Duration,
     /// The number of faults of each kind that currently affect its connection to the store.
@@ -89,7 +89,7 @@ pub(crate) fn start(world: &Arc<World>, slot: usize) {
         let connection =
             Connection { world: Arc::clone(world), process: process.clone(), local: LocalState::default() };
         let store = FaultyStore::new(connection);
-        let (faults, state) = (store.faults(), State { store: Some(store), ..State::default() });
+        let (faults, state) = (store.faults(), ProcessState { store: Some(store), ..ProcessState::default() });
         Process { number, faults, clock: world.process_clock(), state: Mutex::new(state) }
     });
     world.log(format_args!("{process} starts"));
@@ -98,12 +98,12 @@ pub(crate) fn start(world: &Arc<World>, slot: usize) {
 }
 
 impl Process {
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, ProcessState> {
         self.state.lock().unwrap()
     }
 
-    pub(crate) fn inlet(&self) -> Option<Inlet> {
-        self.state().inlet.clone()
+    pub(crate) fn sender(&self) -> Option<DeliverySender> {
+        self.state().sender.clone()
     }
 
     pub(crate) fn has_lossy_network(&self) -> bool {
@@ -121,14 +121,14 @@ impl Process {
     pub(crate) fn start_components(self: &Arc<Self>, world: &Arc<World>) {
         let store = self.state().store.clone().unwrap();
         let app = App { world: Arc::clone(world), process: Arc::clone(self) };
-        let (component, shutdown, (inlet, source)) =
+        let (component, shutdown, (sender, source)) =
             (Arc::new(app.worker(store.clone())), CancellationToken::new(), mpsc::channel(1));
         let (worker, stop) = (Arc::clone(&component), shutdown.clone());
         let task = tokio::spawn(async move {
             worker.run(source, stop).await.unwrap();
         });
         self.state().worker = Some(Running { component, shutdown, task });
-        self.state().inlet = Some(inlet);
+        self.state().sender = Some(sender);
         self.made_progress(world);
         if world.scenario.has_outbox {
             let builder = Relay::builder(store).clock(self.clock.clone()).destination("out", app);
@@ -142,9 +142,9 @@ impl Process {
 
     /// Stops the worker and the relay, and checks that the worker's counters add up.
     pub(crate) async fn stop_components(self: &Arc<Self>, world: &Arc<World>, stop: Stop) {
-        let (worker, relay, _inlet) = {
+        let (worker, relay, _sender) = {
             let mut state = self.state();
-            (state.worker.take().unwrap(), state.relay.take(), state.inlet.take())
+            (state.worker.take().unwrap(), state.relay.take(), state.sender.take())
         };
         let stop_relay = async {
             if let Some(relay) = relay {
@@ -166,7 +166,7 @@ impl Process {
 
     pub(crate) fn forget_components(&self) {
         let state = &mut *self.state();
-        (state.store, state.worker, state.relay, state.inlet) = (None, None, None, None);
+        (state.store, state.worker, state.relay, state.sender) = (None, None, None, None);
     }
 }
 

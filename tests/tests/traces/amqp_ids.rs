@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::common::{TRACE, continue_trace, exported, place, spans, traceparent};
+use crate::common::{TRACE, continue_trace, exported, trace_and_parent, spans, traceparent};
 use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{Context, Failure, FingerprintPolicy, MemoryStore};
 use einmal_amqp::Queues;
@@ -18,7 +18,7 @@ const STRUCTURED: &str = r#"{
 }"#;
 
 /// Property `message_id`, content type, headers, payload, and the id that it must run under; `None` where it must not.
-type Sent = (Option<&'static str>, &'static str, &'static [(&'static str, &'static str)], &'static str, Run);
+type Case = (Option<&'static str>, &'static str, &'static [(&'static str, &'static str)], &'static str, Run);
 type Run = Option<&'static str>;
 
 /// The id that a handler ran under, and the trace that it was told of.
@@ -27,7 +27,7 @@ type Ran = (String, Option<String>);
 const JSON: &str = "application/json";
 
 /// Each is another operation, but for repeats, which say so by the id of the first.
-const MESSAGES: [Sent; 10] = [
+const MESSAGES: [Case; 10] = [
     (Some("native"), JSON, &[], "{}", Some("native")),
     // RabbitMQ has no binding of its own for CloudEvents: these are the names of AMQP 1.0, old and new.
     (
@@ -129,15 +129,15 @@ async fn producer_ids_are_recognized_and_traces_continue_through_rabbitmq() {
 
     // Each span is a child of the one that its own message was sent in. A copy whose outcome is still on its way can be
     // answered after a later repeat.
-    let of = |name| {
-        let mut places: Vec<_> = spans(name, &queue.name).iter().map(place).collect();
-        places.sort();
-        places
+    let parents_of = |name| {
+        let mut parents: Vec<_> = spans(name, &queue.name).iter().map(trace_and_parent).collect();
+        parents.sort();
+        parents
     };
     let sent_in = |numbers: &[usize]| {
         numbers.iter().map(|number| (TRACE.to_owned(), parent(*number))).collect::<Vec<_>>()
     };
-    assert_eq!(of("einmal.attempt"), sent_in(&[0, 1, 2, 4, 5, 9]));
-    assert_eq!(of("einmal.duplicate"), sent_in(&[3, 6]));
-    assert_eq!(of("einmal.dead_letter"), sent_in(&[7, 8]));
+    assert_eq!(parents_of("einmal.attempt"), sent_in(&[0, 1, 2, 4, 5, 9]));
+    assert_eq!(parents_of("einmal.duplicate"), sent_in(&[3, 6]));
+    assert_eq!(parents_of("einmal.dead_letter"), sent_in(&[7, 8]));
 }

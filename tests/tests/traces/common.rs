@@ -60,9 +60,9 @@ pub fn continue_or_link(span: &tracing::Span, delivery: &Delivery) {
 /// The finished spans called `name` of the message at `position`.
 pub fn spans(name: &str, position: &str) -> Vec<SpanData> {
     let all = exported().get_finished_spans().unwrap();
-    let is_it =
+    let is_match =
         |span: &SpanData| span.name == name && attribute(span, "position").as_deref() == Some(position);
-    all.into_iter().filter(is_it).collect()
+    all.into_iter().filter(is_match).collect()
 }
 
 pub fn attribute(span: &SpanData, name: &str) -> Option<String> {
@@ -74,6 +74,6 @@ pub fn attribute(span: &SpanData, name: &str) -> Option<String> {
 }
 
 /// Trace and parent of a span.
-pub fn place(span: &SpanData) -> (String, String) {
+pub fn trace_and_parent(span: &SpanData) -> (String, String) {
     (span.span_context.trace_id().to_string(), span.parent_span_id.to_string())
 }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::common::{PARENT, TRACE, attribute, continue_trace, exported, place, spans, traceparent};
+use crate::common::{PARENT, TRACE, attribute, continue_trace, exported, trace_and_parent, spans, traceparent};
 use einmal::{Context, Failure, FingerprintPolicy, MemoryStore};
 use einmal_kafka::{DeadLetterTopic, KafkaWorker};
 use einmal_tests::kafka::{PATIENCE, Topic, until};
@@ -21,10 +21,10 @@ const STRUCTURED: &str = r#"{
 /// The id that a handler ran under, and the trace that it was told of.
 type Run = (String, Option<String>);
 
-type Headed = &'static [(&'static str, &'static str)];
+type HeaderList = &'static [(&'static str, &'static str)];
 
 /// What is sent, in this order, to one partition.
-const MESSAGES: [(Headed, &str); 8] = [
+const MESSAGES: [(HeaderList, &str); 8] = [
     (
         &[
             ("ce_specversion", "1.0"),
@@ -99,7 +99,7 @@ async fn producer_ids_are_recognized_and_traces_continue_through_kafka() {
     exported();
     let test = "producer_ids_are_recognized_and_traces_continue_through_kafka";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let letters = Topic::create(topic.brokers.clone(), "letters", 1, &[]).await.unwrap();
+    let dead_letters = Topic::create(topic.brokers.clone(), "letters", 1, &[]).await.unwrap();
     send(&topic);
 
     let runs: Arc<Mutex<Vec<Run>>> = Arc::default();
@@ -113,7 +113,7 @@ async fn producer_ids_are_recognized_and_traces_continue_through_kafka() {
     };
     let worker = KafkaWorker::builder(topic.config(topic.member()).build().unwrap())
         .fingerprint(FingerprintPolicy::CloudEvent)
-        .dead_letters(Some(DeadLetterTopic::Fixed(letters.name.clone())))
+        .dead_letters(Some(DeadLetterTopic::Fixed(dead_letters.name.clone())))
         .on_span(continue_trace)
         .build(MemoryStore::default(), handler)
         .unwrap();
@@ -156,17 +156,17 @@ async fn producer_ids_are_recognized_and_traces_continue_through_kafka() {
     for (name, offset) in names {
         let spans = spans(name, &format!("{}[0]@{offset}", topic.name));
         assert_eq!(spans.len(), 1, "{name} of {offset}");
-        assert_eq!(place(&spans[0]), (TRACE.to_owned(), parent(offset)), "{name} of {offset}");
+        assert_eq!(trace_and_parent(&spans[0]), (TRACE.to_owned(), parent(offset)), "{name} of {offset}");
         let answered_by = attribute(&spans[0], "answered_by_attempt");
         assert_eq!(answered_by.as_deref(), (name == "einmal.duplicate").then_some("1"));
     }
 
-    let letters = headers_in(&letters, 2);
-    for (letter, (offset, words)) in letters.iter().zip([(6, "no `source`"), (7, "no message id was found")])
+    let dead_letters = headers_in(&dead_letters, 2);
+    for (dead_letter, (offset, expected)) in dead_letters.iter().zip([(6, "no `source`"), (7, "no message id was found")])
     {
-        let value = |name: &str| letter.iter().find(|header| header.0 == name).unwrap().1.as_str();
+        let value = |name: &str| dead_letter.iter().find(|header| header.0 == name).unwrap().1.as_str();
         assert_eq!(value("einmal-reason"), "bad_id");
-        assert!(value("einmal-detail").contains(words), "{}", value("einmal-detail"));
+        assert!(value("einmal-detail").contains(expected), "{}", value("einmal-detail"));
         assert_eq!(value("traceparent"), traceparent(TRACE, &parent(offset)));
     }
 }

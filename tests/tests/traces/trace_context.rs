@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::common::{
-    PARENT, TRACE, attribute, continue_or_link, continue_trace, exported, place, spans, traceparent,
+    PARENT, TRACE, attribute, continue_or_link, continue_trace, exported, trace_and_parent, spans, traceparent,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -19,13 +19,13 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 #[derive(Debug)]
-struct Nowhere;
+struct TracingDeadLetters;
 
 #[async_trait]
-impl DeadLetters for Nowhere {
-    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
+impl DeadLetters for TracingDeadLetters {
+    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
         let _inner =
-            tracing::info_span!("of the destination", position = %letter.delivery.position()).entered();
+            tracing::info_span!("of the destination", position = %dead_letter.delivery.position()).entered();
         Ok(())
     }
 }
@@ -51,7 +51,7 @@ fn settings() -> Settings {
     let backoff = Backoff { initial: Duration::ZERO, factor: 1.0, max: Duration::ZERO };
     Settings::new(Scope::new("traces").unwrap())
         .policy(Policy::builder().backoff(backoff).build().unwrap())
-        .dead_letters(Nowhere)
+        .dead_letters(TracingDeadLetters)
 }
 
 fn parent() -> (String, String) {
@@ -89,7 +89,7 @@ async fn attempt_span_is_a_child_of_the_producer_span() {
         let numbers: Vec<_> = attempts.iter().map(|span| attribute(span, "attempt").unwrap()).collect();
         assert_eq!(numbers, ["1", "2"]);
         for attempt in &attempts {
-            assert_eq!(place(attempt), parent(), "{topic}");
+            assert_eq!(trace_and_parent(attempt), parent(), "{topic}");
             assert!(attempt.parent_span_is_remote);
             assert_eq!(attempt.span_context.trace_state(), &TraceState::from_str("vendor=1").unwrap());
         }
@@ -97,22 +97,22 @@ async fn attempt_span_is_a_child_of_the_producer_span() {
         let inner = spans("of the handler", &format!("{topic}[0]@0"));
         assert_eq!(inner.len(), 2);
         for (inner, attempt) in inner.iter().zip(&attempts) {
-            assert_eq!(place(inner), (TRACE.to_owned(), attempt.span_context.span_id().to_string()));
+            assert_eq!(trace_and_parent(inner), (TRACE.to_owned(), attempt.span_context.span_id().to_string()));
         }
 
         let duplicate = spans("einmal.duplicate", &format!("{topic}[0]@1")).pop().unwrap();
-        assert_eq!(place(&duplicate), (TRACE.to_owned(), again.to_owned()), "{topic}");
+        assert_eq!(trace_and_parent(&duplicate), (TRACE.to_owned(), again.to_owned()), "{topic}");
         assert_eq!(attribute(&duplicate, "answered_by_attempt").as_deref(), Some("2"));
 
         for name in ["einmal.attempt", "einmal.dead_letter"] {
-            assert_eq!(place(&spans(name, &format!("{topic}[0]@2"))[0]), parent(), "{name}, {topic}");
+            assert_eq!(trace_and_parent(&spans(name, &format!("{topic}[0]@2"))[0]), parent(), "{name}, {topic}");
         }
         // And what its destination traces, within the publishing.
-        let (letter, inner) = ("einmal.dead_letter", "of the destination");
-        let [letter, inner] = [letter, inner].map(|name| spans(name, &format!("{topic}[0]@2"))[0].clone());
-        assert_eq!(place(&inner), (TRACE.to_owned(), letter.span_context.span_id().to_string()));
+        let (dead_letter, inner) = ("einmal.dead_letter", "of the destination");
+        let [dead_letter, inner] = [dead_letter, inner].map(|name| spans(name, &format!("{topic}[0]@2"))[0].clone());
+        assert_eq!(trace_and_parent(&inner), (TRACE.to_owned(), dead_letter.span_context.span_id().to_string()));
         // What is no trace context begins a trace of its own.
-        let (trace, parent) = place(&spans("einmal.attempt", &format!("{topic}[0]@3"))[0]);
+        let (trace, parent) = trace_and_parent(&spans("einmal.attempt", &format!("{topic}[0]@3"))[0]);
         assert!(trace != TRACE && trace != "0".repeat(32), "{trace}");
         assert_eq!(parent, "0".repeat(16));
     }
@@ -129,12 +129,12 @@ async fn duplicate_span_can_be_linked_to_the_producer_span() {
             .process(&delivery("linked", offset, "a", "ok", &traceparent(TRACE, PARENT)), &cancel)
             .await;
     }
-    assert_eq!(place(&spans("einmal.attempt", "linked[0]@0")[0]), parent());
+    assert_eq!(trace_and_parent(&spans("einmal.attempt", "linked[0]@0")[0]), parent());
     let duplicate = spans("einmal.duplicate", "linked[0]@1").pop().unwrap();
     assert_eq!(attribute(&duplicate, "answered_by_attempt").as_deref(), Some("1"));
-    assert_ne!(place(&duplicate).0, TRACE);
+    assert_ne!(trace_and_parent(&duplicate).0, TRACE);
     let links: Vec<_> = duplicate.links.iter().map(|link| &link.span_context).collect();
     let links: Vec<_> =
-        links.iter().map(|at| (at.trace_id().to_string(), at.span_id().to_string())).collect();
+        links.iter().map(|context| (context.trace_id().to_string(), context.span_id().to_string())).collect();
     assert_eq!(links, [parent()]);
 }

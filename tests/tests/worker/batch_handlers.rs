@@ -11,16 +11,16 @@ use einmal::{
 };
 use einmal_testkit::{Fate, Fault, ManualClock, Method};
 
-use crate::common::inbox::{Commit, Inbox, Writes};
+use crate::common::inbox::{CommitFault, MemoryInbox, RowWriter};
 use crate::common::*;
 
-const BOTH: [Lanes; 2] = [Lanes::Partition, Lanes::None];
+const LANES: [Lanes; 2] = [Lanes::Partition, Lanes::None];
 
 /// Notes each batch, waits at the door of that name, and does what the ids say.
 #[derive(Clone, Default)]
-struct Bulk {
+struct ScriptedBatchHandler {
     journal: Journal,
-    doors: Doors,
+    gates: Gates,
 }
 
 fn id(context: &Context) -> &str {
@@ -28,33 +28,33 @@ fn id(context: &Context) -> &str {
 }
 
 #[async_trait]
-impl BatchHandler for Bulk {
+impl BatchHandler for ScriptedBatchHandler {
     async fn handle(&self, batch: Vec<Context>) -> Result<Answers, Failure> {
         let name = batch.iter().map(id).collect::<Vec<_>>().join(" ");
-        self.journal.note(&name);
-        self.doors.pass(&name).await;
-        let mut answers = Vec::new();
+        self.journal.append(&name);
+        self.gates.wait(&name).await;
+        let mut results = Vec::new();
         for context in &batch {
             match (id(context), context.attempt()) {
                 ("panics", 1) => panic!("the handler's fault"),
                 ("breaks", 1) => return Err(Failure::retry("a bulk statement")),
                 ("hangs", 1) => std::future::pending().await,
                 ("skipped", 1) => {}
-                ("fails", 1) => answers.push(Err(Failure::retry("a cause"))),
+                ("fails", 1) => results.push(Err(Failure::retry("a cause"))),
                 ("stops", 1) => {
-                    answers.push(Err(Failure::retry("a cause")));
+                    results.push(Err(Failure::retry("a cause")));
                     break;
                 }
-                ("rejects", _) => answers.push(Err(Failure::reject("a reason"))),
-                (id, _) => answers.push(Ok(Reply::bytes(id.to_owned()))),
+                ("rejects", _) => results.push(Err(Failure::reject("a reason"))),
+                (id, _) => results.push(Ok(Reply::bytes(id.to_owned()))),
             }
         }
-        Ok(answers)
+        Ok(results)
     }
 }
 
 #[async_trait]
-impl BatchTxHandler<Inbox> for Bulk {
+impl BatchTxHandler<MemoryInbox> for ScriptedBatchHandler {
     async fn handle(&self, batch: Vec<Context>, tx: &mut Vec<String>) -> Result<Answers, Failure> {
         tx.extend(batch.iter().map(|context| id(context).to_owned()));
         BatchHandler::handle(self, batch).await
@@ -62,61 +62,61 @@ impl BatchTxHandler<Inbox> for Bulk {
 }
 
 #[async_trait]
-impl BatchTxHandler<FjallStore> for Bulk {
+impl BatchTxHandler<FjallStore> for ScriptedBatchHandler {
     async fn handle(&self, batch: Vec<Context>, tx: &mut FjallTx) -> Result<Answers, Failure> {
         batch.iter().try_for_each(|context| tx.append("ledger", id(context)))?;
         BatchHandler::handle(self, batch).await
     }
 }
 
-struct Setup {
+struct Fixture {
     clock: ManualClock,
-    store: Inbox,
-    letters: Letters,
-    bulk: Bulk,
+    store: MemoryInbox,
+    dead_letters: Letters,
+    handler: ScriptedBatchHandler,
 }
 
-fn push(running: &mut Running, ids: &str) {
-    (0..).zip(ids.split(' ')).for_each(|(offset, id)| drop(running.hand.push(delivery(offset, id))));
+fn push(running: &mut RunningWorker, ids: &str) {
+    (0..).zip(ids.split(' ')).for_each(|(offset, id)| drop(running.source.push(delivery(offset, id))));
 }
 
-fn begin(once: &Idempotent<impl DedupStore, impl Run>, lanes: Lanes, ids: &str) -> Running {
-    let mut running = run(Worker::new(once, config(lanes)).unwrap());
+fn begin(idempotent: &Idempotent<impl DedupStore, impl Run>, lanes: Lanes, ids: &str) -> RunningWorker {
+    let mut running = run(Worker::new(idempotent, config(lanes)).unwrap());
     push(&mut running, ids);
     running
 }
 
-impl Setup {
+impl Fixture {
     fn new() -> Self {
         let clock = ManualClock::new();
-        Self { store: Inbox::new(&clock), clock, letters: Letters::default(), bulk: Bulk::default() }
+        Self { store: MemoryInbox::new(&clock), clock, dead_letters: Letters::default(), handler: ScriptedBatchHandler::default() }
     }
 
     fn settings(&self) -> Settings {
-        settings(&self.clock, &self.letters).policy(policy().batch(4, SECOND).shared_tx(4).build().unwrap())
+        settings(&self.clock, &self.dead_letters).policy(policy().batch(4, SECOND).shared_tx(4).build().unwrap())
     }
 
-    fn plain(&self, lanes: Lanes, ids: &str) -> Running {
-        begin(&Idempotent::batch(self.store.clone(), self.bulk.clone(), self.settings()).unwrap(), lanes, ids)
+    fn plain(&self, lanes: Lanes, ids: &str) -> RunningWorker {
+        begin(&Idempotent::batch(self.store.clone(), self.handler.clone(), self.settings()).unwrap(), lanes, ids)
     }
 
-    fn in_tx(&self, lanes: Lanes, ids: &str) -> Running {
+    fn in_tx(&self, lanes: Lanes, ids: &str) -> RunningWorker {
         begin(
-            &Idempotent::batch_in_tx(self.store.clone(), self.bulk.clone(), self.settings()).unwrap(),
+            &Idempotent::batch_in_tx(self.store.clone(), self.handler.clone(), self.settings()).unwrap(),
             lanes,
             ids,
         )
     }
 
     /// The batches that ran, once all is settled.
-    async fn batches(&self, running: &Running) -> Vec<String> {
-        assert!(drive(&self.clock, running.hand.wait_all()).await.iter().all(|fate| *fate == Fate::Settled));
-        assert_adds_up(running.worker.summary());
-        self.bulk.journal.lines()
+    async fn batches(&self, running: &RunningWorker) -> Vec<String> {
+        assert!(drive(&self.clock, running.source.wait_all()).await.iter().all(|fate| *fate == Fate::Settled));
+        assert_counters_add_up(running.worker.summary());
+        self.handler.journal.lines()
     }
 
     /// Failures and interruptions of each.
-    async fn charged(&self, ids: &str) -> Vec<u32> {
+    async fn attempts(&self, ids: &str) -> Vec<u32> {
         let mut all = Vec::new();
         for id in ids.split(' ') {
             all.push(self.store.get(&key(id)).await.unwrap().unwrap().counters.attempts());
@@ -131,114 +131,114 @@ impl Setup {
 
 #[tokio::test]
 async fn batch_runs_when_it_is_full_or_its_linger_time_expires() {
-    for lanes in BOTH {
-        let setup = Setup::new();
-        let mut running = setup.plain(lanes, "a b c");
-        settle_down().await;
-        assert!(setup.bulk.journal.lines().is_empty());
+    for lanes in LANES {
+        let fixture = Fixture::new();
+        let mut running = fixture.plain(lanes, "a b c");
+        run_until_idle().await;
+        assert!(fixture.handler.journal.lines().is_empty());
         push(&mut running, "d e a f");
-        settle_down().await;
-        assert_eq!(running.hand.settled().len(), 4);
-        setup.clock.advance(SECOND);
-        assert_eq!(within(running.hand.wait_all()).await, [Fate::Settled; 7]);
-        assert_eq!(setup.bulk.journal.lines(), ["a b c d", "e f"], "and holds no repeat");
-        assert_eq!(bench::result(&setup.store.get(&key("f")).await.unwrap().unwrap()), "f");
+        run_until_idle().await;
+        assert_eq!(running.source.settled().len(), 4);
+        fixture.clock.advance(SECOND);
+        assert_eq!(with_timeout(running.source.wait_all()).await, [Fate::Settled; 7]);
+        assert_eq!(fixture.handler.journal.lines(), ["a b c d", "e f"], "and holds no repeat");
+        assert_eq!(fixture::stored_result(&fixture.store.get(&key("f")).await.unwrap().unwrap()), "f");
     }
 }
 
 #[tokio::test]
 async fn batch_message_is_not_settled_before_its_outcome_is_stored() {
-    for lanes in BOTH {
-        let setup = Setup::new();
-        setup.store.dedup.faults().at(Method::SettleMany, 1, Fault::HangBefore);
-        let running = setup.plain(lanes, "a b a c");
-        settle_down().await;
-        assert_eq!((setup.bulk.journal.lines().len(), running.hand.settled().len()), (1, 0));
-        assert_eq!(setup.batches(&running).await, ["a b c"]);
+    for lanes in LANES {
+        let fixture = Fixture::new();
+        fixture.store.dedup.faults().at(Method::SettleMany, 1, Fault::HangBefore);
+        let running = fixture.plain(lanes, "a b a c");
+        run_until_idle().await;
+        assert_eq!((fixture.handler.journal.lines().len(), running.source.settled().len()), (1, 0));
+        assert_eq!(fixture.batches(&running).await, ["a b c"]);
     }
 }
 
 #[tokio::test]
 async fn failed_message_does_not_affect_the_rest_of_its_batch() {
-    for lanes in BOTH {
-        let (setup, ids) = (Setup::new(), "rejects a fails b");
-        let running = setup.plain(lanes, ids);
-        assert_eq!(setup.batches(&running).await, [ids, "fails"]);
-        assert_eq!(setup.charged(ids).await, [0, 0, 1, 0]);
-        assert_eq!((running.worker.summary().ran_ok, setup.letters.arrived().len()), (3, 1));
+    for lanes in LANES {
+        let (fixture, ids) = (Fixture::new(), "rejects a fails b");
+        let running = fixture.plain(lanes, ids);
+        assert_eq!(fixture.batches(&running).await, [ids, "fails"]);
+        assert_eq!(fixture.attempts(ids).await, [0, 0, 1, 0]);
+        assert_eq!((running.worker.summary().ran_ok, fixture.dead_letters.arrived().len()), (3, 1));
     }
 }
 
 #[tokio::test]
 async fn batch_handler_that_stops_at_a_failure_preserves_order() {
-    let (setup, ids) = (Setup::new(), "a stops b c");
-    let running = setup.plain(Lanes::Partition, ids);
-    assert_eq!(setup.batches(&running).await, [ids, "stops", "b c"]);
-    assert_eq!((running.hand.settled(), setup.charged(ids).await), (vec![0, 1, 2, 3], vec![0, 1, 0, 0]));
+    let (fixture, ids) = (Fixture::new(), "a stops b c");
+    let running = fixture.plain(Lanes::Partition, ids);
+    assert_eq!(fixture.batches(&running).await, [ids, "stops", "b c"]);
+    assert_eq!((running.source.settled(), fixture.attempts(ids).await), (vec![0, 1, 2, 3], vec![0, 1, 0, 0]));
 }
 
 #[tokio::test]
 async fn failed_batch_is_bisected_and_only_the_failing_message_counts_an_attempt() {
     for (lanes, culprit) in
-        BOTH.into_iter().flat_map(|lanes| ["panics", "breaks", "hangs", "skipped"].map(|id| (lanes, id)))
+        LANES.into_iter().flat_map(|lanes| ["panics", "breaks", "hangs", "skipped"].map(|id| (lanes, id)))
     {
-        let (setup, ids) = (Setup::new(), format!("a b c {culprit}"));
-        let batches = setup.batches(&setup.plain(lanes, &ids)).await;
+        let (fixture, ids) = (Fixture::new(), format!("a b c {culprit}"));
+        let batches = fixture.batches(&fixture.plain(lanes, &ids)).await;
         assert_eq!(batches, [&ids, "a b", &format!("c {culprit}"), "c", culprit, culprit]);
-        assert_eq!(setup.charged(&ids).await, [0, 0, 0, 1]);
+        assert_eq!(fixture.attempts(&ids).await, [0, 0, 0, 1]);
     }
 }
 
 #[tokio::test]
 async fn batch_that_times_out_twice_is_split_into_single_messages() {
-    let (setup, ids) = (Setup::new(), "hangs a b c d e f g");
-    let settings = settings(&setup.clock, &setup.letters);
-    let once = Idempotent::batch(setup.store.clone(), setup.bulk.clone(), settings).unwrap();
+    let (fixture, ids) = (Fixture::new(), "hangs a b c d e f g");
+    let settings = settings(&fixture.clock, &fixture.dead_letters);
+    let idempotent = Idempotent::batch(fixture.store.clone(), fixture.handler.clone(), settings).unwrap();
     assert_eq!(
-        setup.batches(&begin(&once, Lanes::Partition, ids)).await,
+        fixture.batches(&begin(&idempotent, Lanes::Partition, ids)).await,
         [ids, "hangs a b c", "hangs", "hangs", "a b c d e f g"]
     );
 }
 
 #[tokio::test]
 async fn cancelled_batch_is_released_without_counting_an_attempt() {
-    for lanes in BOTH {
-        let (setup, ids) = (Setup::new(), "a b c hangs");
-        let running = setup.in_tx(lanes, ids);
-        setup.bulk.journal.wait_len(1).await;
-        running.hand.lose();
-        assert!(!within(running.hand.wait_all()).await.contains(&Fate::Settled));
-        assert_eq!((setup.charged(ids).await, setup.store.rows().len()), (vec![0; 4], 0));
-        assert_eq!(setup.store.stats().await.unwrap().claims, Some(0));
+    for lanes in LANES {
+        let (fixture, ids) = (Fixture::new(), "a b c hangs");
+        let running = fixture.in_tx(lanes, ids);
+        fixture.handler.journal.wait_len(1).await;
+        running.source.lose();
+        assert!(!with_timeout(running.source.wait_all()).await.contains(&Fate::Settled));
+        assert_eq!((fixture.attempts(ids).await, fixture.store.rows().len()), (vec![0; 4], 0));
+        assert_eq!(fixture.store.stats().await.unwrap().claims, Some(0));
     }
 }
 
 #[tokio::test]
 async fn batch_interrupted_twice_runs_each_message_in_isolation() {
-    for lanes in BOTH {
-        let setup = Setup::new();
-        setup.bulk.doors.close("b c");
+    for lanes in LANES {
+        let fixture = Fixture::new();
+        fixture.handler.gates.close("b c");
         for deaths in 1..=2 {
-            let running = setup.plain(lanes, "b c b c");
-            setup.bulk.journal.wait_len(deaths).await;
+            let running = fixture.plain(lanes, "b c b c");
+            fixture.handler.journal.wait_len(deaths).await;
             running.kill().await;
-            pass(&setup.clock, LEASE).await;
+            advance_time(&fixture.clock, LEASE).await;
         }
-        let batches = setup.batches(&setup.plain(lanes, "b c d e")).await;
-        assert_eq!(["b", "c", "d e"].map(|batch| setup.bulk.journal.count(batch)), [1; 3], "{batches:?}");
-        assert_eq!(setup.charged("b c d").await, [2, 2, 0]);
+        let batches = fixture.batches(&fixture.plain(lanes, "b c d e")).await;
+        assert_eq!(["b", "c", "d e"].map(|batch| fixture.handler.journal.count(batch)), [1; 3], "{batches:?}");
+        assert_eq!(fixture.attempts("b c d").await, [2, 2, 0]);
     }
 }
 
 #[tokio::test]
 async fn writes_of_a_failed_message_are_not_committed_with_its_batch() {
-    for lanes in BOTH {
-        let (setup, ids) = (Setup::new(), "a fails rejects b");
-        let running = setup.in_tx(lanes, ids);
-        setup.batches(&running).await;
-        setup.assert_rows("a fails b");
-        assert_eq!(setup.charged(ids).await, [0, 1, 0, 0]);
-        assert!(lanes == Lanes::None || running.hand.settled() == [0, 1, 2, 3]);
+    for lanes in LANES {
+        let (fixture, ids) = (Fixture::new(), "a fails rejects b");
+        let running = fixture.in_tx(lanes, ids);
+        fixture.batches(&running).await;
+        fixture.assert_rows("a fails b");
+        assert_eq!(fixture.attempts(ids).await, [0, 1, 0, 0]);
+        assert!(lanes == Lanes::None || running.source.settled() == [0, 1, 2, 3]);
     }
 }
 
@@ -246,53 +246,53 @@ async fn writes_of_a_failed_message_are_not_committed_with_its_batch() {
 async fn failed_batch_commit_leaves_each_row_exactly_once() {
     let ids = "a b c d";
     for (commit, batches) in [
-        (Commit::Conflict, &[ids, "a b", "c d"][..]),
-        (Commit::ErrorAfter, &[ids]),
-        (Commit::ErrorBefore, &[ids, ids]),
-        (Commit::HangBefore, &[ids, ids]),
+        (CommitFault::Conflict, &[ids, "a b", "c d"][..]),
+        (CommitFault::ErrorAfter, &[ids]),
+        (CommitFault::ErrorBefore, &[ids, ids]),
+        (CommitFault::HangBefore, &[ids, ids]),
     ] {
-        let setup = Setup::new();
-        setup.store.plan(&[commit]);
-        assert_eq!(setup.batches(&setup.in_tx(Lanes::Partition, ids)).await, batches, "{commit:?}");
-        setup.assert_rows(ids);
-        assert_eq!(setup.charged(ids).await, [0; 4]);
+        let fixture = Fixture::new();
+        fixture.store.plan(&[commit]);
+        assert_eq!(fixture.batches(&fixture.in_tx(Lanes::Partition, ids)).await, batches, "{commit:?}");
+        fixture.assert_rows(ids);
+        assert_eq!(fixture.attempts(ids).await, [0; 4]);
     }
 }
 
 #[tokio::test]
 async fn shared_transaction_is_bisected_on_a_store_without_savepoints() {
-    for lanes in BOTH {
-        let (setup, ids) = (Setup::new(), "a retry panic b");
-        let handler = Writes { journal: setup.bulk.journal.clone(), doors: Doors::default() };
-        setup
+    for lanes in LANES {
+        let (fixture, ids) = (Fixture::new(), "a retry panic b");
+        let handler = RowWriter { journal: fixture.handler.journal.clone(), gates: Gates::default() };
+        fixture
             .batches(&begin(
-                &Idempotent::in_tx(setup.store.clone(), handler, setup.settings()).unwrap(),
+                &Idempotent::in_tx(fixture.store.clone(), handler, fixture.settings()).unwrap(),
                 lanes,
                 ids,
             ))
             .await;
-        setup.assert_rows(ids);
-        assert_eq!((setup.charged(ids).await, setup.bulk.journal.count("run a")), (vec![0, 1, 1, 0], 3));
+        fixture.assert_rows(ids);
+        assert_eq!((fixture.attempts(ids).await, fixture.handler.journal.count("run a")), (vec![0, 1, 1, 0], 3));
     }
 }
 
 #[tokio::test]
 async fn observe_mode_runs_each_message_as_its_own_batch() {
-    for lanes in BOTH {
-        let setup = Setup::new();
-        let once =
-            Idempotent::batch(setup.store.clone(), setup.bulk.clone(), setup.settings().mode(Mode::Observe));
-        assert_eq!(setup.batches(&begin(&once.unwrap(), lanes, "a a")).await, ["a", "a"]);
+    for lanes in LANES {
+        let fixture = Fixture::new();
+        let idempotent =
+            Idempotent::batch(fixture.store.clone(), fixture.handler.clone(), fixture.settings().mode(Mode::Observe));
+        assert_eq!(fixture.batches(&begin(&idempotent.unwrap(), lanes, "a a")).await, ["a", "a"]);
     }
 }
 
 #[tokio::test]
 async fn embedded_store_commits_a_batch_atomically() {
-    let (setup, folder) = (Setup::new(), tempfile::tempdir().unwrap());
+    let (fixture, folder) = (Fixture::new(), tempfile::tempdir().unwrap());
     let store = FjallStore::open(FjallConfig::new(folder.path().join("store")).unwrap()).await.unwrap();
-    let once = Idempotent::batch_in_tx(store.clone(), setup.bulk.clone(), setup.settings()).unwrap();
+    let idempotent = Idempotent::batch_in_tx(store.clone(), fixture.handler.clone(), fixture.settings()).unwrap();
     assert_eq!(
-        within(begin(&once, Lanes::Partition, "a b rejects c").hand.wait_all()).await,
+        with_timeout(begin(&idempotent, Lanes::Partition, "a b rejects c").source.wait_all()).await,
         [Fate::Settled; 4]
     );
 

@@ -14,7 +14,7 @@ use einmal_testkit::{Fate, Fault, FaultyStore, ManualClock, Method};
 use futures_util::future::BoxFuture;
 
 /// Rejects what begins with `bad`.
-fn strict(
+fn rejecting_handler(
     journal: &Journal,
 ) -> impl Fn(Context) -> BoxFuture<'static, Result<(), Failure>> + Send + Sync + 'static {
     let journal = journal.clone();
@@ -22,7 +22,7 @@ fn strict(
         let journal = journal.clone();
         Box::pin(async move {
             let id = context.key().id().as_str().to_owned();
-            journal.note(&id);
+            journal.append(&id);
             if id.starts_with("bad") { Err(Failure::reject("not like this")) } else { Ok(()) }
         })
     }
@@ -31,71 +31,71 @@ fn strict(
 #[tokio::test]
 async fn crash_during_dead_lettering_keeps_the_dead_letter_id_and_does_not_rerun_the_handler() {
     // Where the first worker dies: before the letter is out, after it, or before its record is stored.
-    for (lanes, death) in [Lanes::Partition, Lanes::None]
+    for (lanes, crash_point) in [Lanes::Partition, Lanes::None]
         .into_iter()
-        .flat_map(|lanes| ["before", "after", "unrecorded", "not confirmed"].map(|death| (lanes, death)))
+        .flat_map(|lanes| ["before", "after", "unrecorded", "not confirmed"].map(|crash_point| (lanes, crash_point)))
     {
-        let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
+        let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
         let store = store(&clock);
-        match death {
-            "before" => letters.hang(true),
-            "after" => letters.hang_after(true),
+        match crash_point {
+            "before" => dead_letters.hang(true),
+            "after" => dead_letters.hang_after(true),
             // `Fail` is the first settle, `DeadLettered` the second.
             "unrecorded" => store.faults().at(Method::SettleMany, 2, Fault::HangBefore),
-            _ => letters.fail(1),
+            _ => dead_letters.fail(1),
         }
         let connection = FaultyStore::new(store.clone());
         let mut first =
-            start(connection.clone(), strict(&journal), settings(&clock, &letters), config(lanes));
-        let handle = first.hand.push(delivery(7, "bad"));
-        until(|| letters.tried() > 0).await;
-        settle_down().await;
-        assert_eq!(handle.fate(), Fate::Pending, "not settled before it is recorded: {death}");
+            start(connection.clone(), rejecting_handler(&journal), settings(&clock, &dead_letters), config(lanes));
+        let handle = first.source.push(delivery(7, "bad"));
+        yield_until(|| dead_letters.tried() > 0).await;
+        run_until_idle().await;
+        assert_eq!(handle.fate(), Fate::Pending, "not settled before it is recorded: {crash_point}");
         // A dead process stores nothing in the background.
         connection.faults().down(true);
         first.kill().await;
-        letters.hang(false);
-        letters.hang_after(false);
+        dead_letters.hang(false);
+        dead_letters.hang_after(false);
         store.faults().clear();
 
-        let mut second = start(store.clone(), strict(&journal), settings(&clock, &letters), config(lanes));
-        let again = second.hand.push(delivery(7, "bad"));
-        let next = second.hand.push(delivery(8, "good"));
-        assert_eq!(drive(&clock, again.wait()).await, Fate::Settled, "{death}");
+        let mut second = start(store.clone(), rejecting_handler(&journal), settings(&clock, &dead_letters), config(lanes));
+        let again = second.source.push(delivery(7, "bad"));
+        let next = second.source.push(delivery(8, "good"));
+        assert_eq!(drive(&clock, again.wait()).await, Fate::Settled, "{crash_point}");
         assert_eq!(drive(&clock, next.wait()).await, Fate::Settled);
-        assert_eq!(journal.count("bad"), 1, "not run again: {death}");
-        let arrived = letters.arrived();
-        let ids: HashSet<_> = arrived.iter().map(|letter| letter.id.as_str()).collect();
-        assert_eq!(ids.len(), 1, "one id: {death}");
-        for letter in &arrived {
-            assert_eq!(letter.attempts, 1, "also when it was published later: {death}");
+        assert_eq!(journal.count("bad"), 1, "not run again: {crash_point}");
+        let arrived = dead_letters.arrived();
+        let ids: HashSet<_> = arrived.iter().map(|dead_letter| dead_letter.id.as_str()).collect();
+        assert_eq!(ids.len(), 1, "one id: {crash_point}");
+        for dead_letter in &arrived {
+            assert_eq!(dead_letter.attempts, 1, "also when it was published later: {crash_point}");
         }
         let record = store.inner().get(&key("bad")).await.unwrap().unwrap();
         assert!(matches!(record.phase, Phase::Failed(failed) if failed.attempts == 1));
         let summary = second.worker.summary();
-        assert_adds_up(summary);
-        assert_eq!((summary.dead_lettered_without_run, summary.ran_failed), (1, 0), "{death}");
+        assert_counters_add_up(summary);
+        assert_eq!((summary.dead_lettered_without_run, summary.ran_failed), (1, 0), "{crash_point}");
     }
 }
 
 #[tokio::test]
 async fn message_is_not_settled_until_its_dead_letter_is_confirmed() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
+        let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
         let store = store(&clock);
-        letters.fail(6);
-        let mut running = start(store.clone(), strict(&journal), settings(&clock, &letters), config(lanes));
-        let handle = running.hand.push(delivery(0, "bad"));
-        let no_id = running.hand.push(Delivery::new(Position::in_log("topic", 1, 0), None));
+        dead_letters.fail(6);
+        let mut running = start(store.clone(), rejecting_handler(&journal), settings(&clock, &dead_letters), config(lanes));
+        let handle = running.source.push(delivery(0, "bad"));
+        let no_id = running.source.push(Delivery::new(Position::in_log("topic", 1, 0), None));
         let tried = async {
-            until(|| letters.tried() >= 4).await;
+            yield_until(|| dead_letters.tried() >= 4).await;
         };
         drive(&clock, tried).await;
         assert_eq!((handle.fate(), no_id.fate()), (Fate::Pending, Fate::Pending));
         assert!(running.worker.health().read().is_degraded());
         assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
         assert_eq!(drive(&clock, no_id.wait()).await, Fate::Settled);
-        assert_eq!((journal.count("bad"), letters.arrived().len()), (1, 2), "{lanes:?}");
+        assert_eq!((journal.count("bad"), dead_letters.arrived().len()), (1, 2), "{lanes:?}");
         assert!(running.worker.health().read().reasons.is_empty(), "{lanes:?}");
     }
 }
@@ -103,20 +103,20 @@ async fn message_is_not_settled_until_its_dead_letter_is_confirmed() {
 #[tokio::test]
 async fn unparsable_payload_is_dead_lettered_and_consumption_continues() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, letters) = (ManualClock::new(), Letters::default());
+        let (clock, dead_letters) = (ManualClock::new(), Letters::default());
         let handler = |context: Context| async move {
             let _: serde::de::IgnoredAny = context.json()?;
             Ok::<_, Failure>(())
         };
-        let mut running = start(store(&clock), handler, settings(&clock, &letters), config(lanes));
+        let mut running = start(store(&clock), handler, settings(&clock, &dead_letters), config(lanes));
         let payload = |offset, id: &str, payload: &'static str| {
             Delivery::new(delivery(offset, "").position().clone(), Some(Bytes::from(payload)))
                 .with_headers(vec![header("message-id", id)])
         };
-        running.hand.push(payload(0, "broken", "{\"card\": \"4111"));
-        running.hand.push(payload(1, "fine", "{}"));
-        assert_eq!(drive(&clock, running.hand.wait_all()).await, [Fate::Settled; 2]);
-        let arrived = letters.arrived();
+        running.source.push(payload(0, "broken", "{\"card\": \"4111"));
+        running.source.push(payload(1, "fine", "{}"));
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 2]);
+        let arrived = dead_letters.arrived();
         assert_eq!(arrived.len(), 1);
         assert_eq!(arrived[0].delivery.payload().unwrap().as_ref(), b"{\"card\": \"4111");
         assert_eq!(arrived[0].reason.code(), "rejected");
@@ -129,35 +129,35 @@ async fn unparsable_payload_is_dead_lettered_and_consumption_continues() {
 
 #[tokio::test]
 async fn dead_letter_contains_the_original_message_and_its_failure_details() {
-    let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
+    let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
     let policy = policy().max_failures(3).build().unwrap();
     let handler = {
         let journal = journal.clone();
         move |_: Context| {
-            journal.note("run");
+            journal.append("run");
             async { Err::<(), _>(Failure::retry_after(10 * SECOND)) }
         }
     };
-    let settings = settings(&clock, &letters).policy(policy);
+    let settings = settings(&clock, &dead_letters).policy(policy);
     let mut running = start(store(&clock), handler, settings, config(Lanes::Partition));
     let headers =
         vec![header("message-id", "dead"), header("x", "1"), header("x", "2"), ("none".into(), None)];
     let message = Delivery::new(Position::in_log("topic", 3, 41), None)
         .with_key(Some(Bytes::from("the key")))
         .with_headers(headers.clone());
-    let handle = running.hand.push(message);
+    let handle = running.source.push(message);
     let began = einmal::Clock::wall(&clock);
     assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
-    let letter = letters.arrived().pop().unwrap();
-    assert_eq!(letter.delivery.payload(), None, "a null payload stays null");
-    assert_eq!(letter.delivery.key().unwrap().as_ref(), b"the key");
-    assert_eq!(letter.delivery.headers(), headers);
-    assert_eq!(letter.delivery.position(), &Position::in_log("topic", 3, 41));
-    assert_eq!(letter.key, Some(key("dead")));
-    assert_eq!(letter.attempts, 3);
-    assert_eq!(letter.reason, DeadLetterReason::Failed(FailReason::Attempts));
-    assert_eq!(letter.first_at, Some(began));
-    assert!(letter.last_at.since(began) >= 20 * SECOND);
+    let dead_letter = dead_letters.arrived().pop().unwrap();
+    assert_eq!(dead_letter.delivery.payload(), None, "a null payload stays null");
+    assert_eq!(dead_letter.delivery.key().unwrap().as_ref(), b"the key");
+    assert_eq!(dead_letter.delivery.headers(), headers);
+    assert_eq!(dead_letter.delivery.position(), &Position::in_log("topic", 3, 41));
+    assert_eq!(dead_letter.key, Some(key("dead")));
+    assert_eq!(dead_letter.attempts, 3);
+    assert_eq!(dead_letter.reason, DeadLetterReason::Failed(FailReason::Attempts));
+    assert_eq!(dead_letter.first_at, Some(began));
+    assert!(dead_letter.last_at.since(began) >= 20 * SECOND);
 }
 
 #[tokio::test]
@@ -168,14 +168,14 @@ async fn oversized_result_is_not_stored_and_its_duplicate_does_not_run() {
         let handler = {
             let journal = journal.clone();
             move |_: Context| {
-                journal.note("run");
+                journal.append("run");
                 async { Ok::<_, Failure>(Reply::bytes(vec![b'x'; 8 * 1024 + 1])) }
             }
         };
         let mut running = start(store.clone(), handler, settings(&clock, &Letters::default()), config(lanes));
-        running.hand.push(delivery(0, "a"));
-        running.hand.push(delivery(1, "a"));
-        assert_eq!(drive(&clock, running.hand.wait_all()).await, [Fate::Settled; 2]);
+        running.source.push(delivery(0, "a"));
+        running.source.push(delivery(1, "a"));
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 2]);
         assert_eq!(journal.count("run"), 1, "{lanes:?}");
         let record = store.inner().get(&key("a")).await.unwrap().unwrap();
         let not_kept = StoredResult::NotKept { len: 8 * 1024 + 1 };
@@ -186,18 +186,18 @@ async fn oversized_result_is_not_stored_and_its_duplicate_does_not_run() {
 #[tokio::test]
 async fn same_id_with_different_content_is_dead_lettered_as_a_conflict() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
-        let mut running = start(store(&clock), strict(&journal), settings(&clock, &letters), config(lanes));
+        let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
+        let mut running = start(store(&clock), rejecting_handler(&journal), settings(&clock, &dead_letters), config(lanes));
         let with = |offset, payload: &'static str| {
             Delivery::new(delivery(offset, "").position().clone(), Some(Bytes::from(payload)))
                 .with_headers(vec![header("message-id", "good")])
         };
         for (offset, payload) in [(0, "pay 1"), (1, "pay 1000"), (2, "pay 1")] {
-            let handle = running.hand.push(with(offset, payload));
+            let handle = running.source.push(with(offset, payload));
             assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
         }
         assert_eq!(journal.count("good"), 1);
-        let arrived = letters.arrived();
+        let arrived = dead_letters.arrived();
         assert_eq!(arrived.len(), 1);
         let named = arrived[0].key.as_ref().map(|key| key.id().as_str());
         assert_eq!((arrived[0].reason.code(), named), ("conflict", Some("good")));
@@ -210,18 +210,18 @@ async fn same_id_with_different_content_is_dead_lettered_as_a_conflict() {
 #[tokio::test]
 async fn message_without_an_id_is_dead_lettered_and_creates_no_record() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
+        let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
         let store = store(&clock);
-        let mut running = start(store.clone(), strict(&journal), settings(&clock, &letters), config(lanes));
+        let mut running = start(store.clone(), rejecting_handler(&journal), settings(&clock, &dead_letters), config(lanes));
         let bare = || Delivery::new(Position::in_log("topic", 0, 5), Some(Bytes::from("x")));
-        running.hand.push(bare());
-        running.hand.push(bare().with_headers(vec![header("message-id", "")]));
-        running.hand.push(bare().with_headers(vec![header("message-id", "line\nfeed")]));
-        running.hand.push(delivery(6, "good"));
-        assert_eq!(drive(&clock, running.hand.wait_all()).await, [Fate::Settled; 4]);
-        let arrived = letters.arrived();
+        running.source.push(bare());
+        running.source.push(bare().with_headers(vec![header("message-id", "")]));
+        running.source.push(bare().with_headers(vec![header("message-id", "line\nfeed")]));
+        running.source.push(delivery(6, "good"));
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 4]);
+        let arrived = dead_letters.arrived();
         assert_eq!(arrived.len(), 3);
-        assert!(arrived.iter().all(|letter| letter.reason.code() == "bad_id" && letter.key.is_none()));
+        assert!(arrived.iter().all(|dead_letter| dead_letter.reason.code() == "bad_id" && dead_letter.key.is_none()));
         assert_eq!(arrived[0].id, arrived[1].id, "made of the position");
         assert_eq!(store.inner().stats().await.unwrap().keys, 1, "{lanes:?}");
         assert_eq!(running.worker.summary().rejected_before_claim, 3);
@@ -234,8 +234,8 @@ async fn missing_id_stops_the_worker_under_the_fail_policy() {
         let (clock, journal) = (ManualClock::new(), Journal::default());
         let identify = Identify::new([IdSource::header("message-id")]).or(MissingIdPolicy::Fail);
         let settings = settings(&clock, &Letters::default()).identify(identify);
-        let mut running = start(store(&clock), strict(&journal), settings, config(lanes));
-        let handle = running.hand.push(Delivery::new(Position::in_log("topic", 0, 5), None));
+        let mut running = start(store(&clock), rejecting_handler(&journal), settings, config(lanes));
+        let handle = running.source.push(Delivery::new(Position::in_log("topic", 0, 5), None));
         let error = drive(&clock, running.ended()).await.unwrap_err();
         assert!(matches!(error, WorkerError::Fatal(Unsettled::NoId(_))), "{error:?}");
         assert_eq!(handle.fate(), Fate::Dropped);
@@ -245,14 +245,14 @@ async fn missing_id_stops_the_worker_under_the_fail_policy() {
 #[tokio::test]
 async fn worker_stays_degraded_while_a_failed_dead_letter_is_retried() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let mut bench = crate::common::bench::Bench::new(lanes, einmal::Mode::Enforce);
-        bench.letters.fail(1);
-        bench.push("rejects");
-        settle_down().await;
-        bench.letters.hang(true);
-        pass(&bench.clock, 2 * SECOND).await;
+        let mut fixture = crate::common::fixture::Fixture::new(lanes, einmal::Mode::Enforce);
+        fixture.dead_letters.fail(1);
+        fixture.push("rejects");
+        run_until_idle().await;
+        fixture.dead_letters.hang(true);
+        advance_time(&fixture.clock, 2 * SECOND).await;
         assert_eq!(
-            (bench.letters.tried(), bench.running.worker.health().read().is_degraded()),
+            (fixture.dead_letters.tried(), fixture.running.worker.health().read().is_degraded()),
             (2, true),
             "{lanes:?}"
         );

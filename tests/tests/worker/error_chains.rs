@@ -3,8 +3,8 @@
 use std::error::Error;
 use std::{fmt, io};
 
-use crate::common::inbox::Inbox;
-use crate::common::seen::Traced;
+use crate::common::inbox::MemoryInbox;
+use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
 use einmal::relay::Undelivered;
 use einmal::store::queue::{QueueName, Which};
@@ -56,19 +56,19 @@ async fn failing(context: Context) -> Result<(), Failure> {
     })
 }
 
-fn has_logged_chain(traced: &Traced, message: &str) -> bool {
-    let events = traced.events.lock().unwrap();
+fn has_logged_chain(capture: &TraceCapture, message: &str) -> bool {
+    let events = capture.events.lock().unwrap();
     let mut matching = events.iter().filter(|event| event["message"].contains(message));
     matching.any(|event| event.values().any(|value| value.contains(CHAIN)))
 }
 
 #[tokio::test]
 async fn handler_error_reaches_log_and_dead_letter_with_each_cause_once() {
-    let (traced, clock, letters) = (Traced::listen(), ManualClock::new(), Letters::default());
-    let mut running = start(store(&clock), failing, settings(&clock, &letters), config(Lanes::None));
+    let (capture, clock, dead_letters) = (TraceCapture::start(), ManualClock::new(), Letters::default());
+    let mut running = start(store(&clock), failing, settings(&clock, &dead_letters), config(Lanes::None));
     for id in ["anyhow", "question mark", "prints its cause", "rejected", "long"] {
-        assert_eq!(drive(&clock, running.hand.push(delivery(0, id)).wait()).await, Fate::Settled);
-        let error = letters.arrived().pop().unwrap().last_error.unwrap();
+        assert_eq!(drive(&clock, running.source.push(delivery(0, id)).wait()).await, Fate::Settled);
+        let error = dead_letters.arrived().pop().unwrap().last_error.unwrap();
         if id == "long" {
             assert!(error.starts_with("order 7: ää") && error.ends_with(CHAIN), "{error}");
             assert!(error.len() <= MAX_REASON_LEN);
@@ -76,7 +76,7 @@ async fn handler_error_reaches_log_and_dead_letter_with_each_cause_once() {
             assert_eq!(error, CHAIN, "{id}");
         }
     }
-    assert!(has_logged_chain(&traced, "the handler failed"));
+    assert!(has_logged_chain(&capture, "the handler failed"));
 }
 
 #[tokio::test]
@@ -84,7 +84,7 @@ async fn stored_dead_letter_of_a_rejection_has_the_reason_and_the_causes() {
     let (clock, store) = (ManualClock::new(), MemoryStore::default());
     let settings = settings(&clock, &Letters::default()).keep_letters();
     let mut running = start(store.clone(), failing, settings, config(Lanes::None));
-    drive(&clock, running.hand.push(delivery(0, "rejected")).wait()).await;
+    drive(&clock, running.source.push(delivery(0, "rejected")).wait()).await;
     let queue = QueueName::new(format!("consumer:{SCOPE}")).unwrap();
     let page = store.queue().unwrap().list(&queue, Which::Dead, None, 10).await.unwrap();
     assert_eq!(page.entries[0].history.last_error, Some(format!("declined: {CHAIN}")));
@@ -99,13 +99,13 @@ async fn error_of_a_whole_batch_is_logged_with_its_causes() {
             Err(Failure::retry(charging()))
         }
     }
-    let (traced, clock, letters) = (Traced::listen(), ManualClock::new(), Letters::default());
-    let idempotent = Idempotent::batch(store(&clock), Failing, settings(&clock, &letters)).unwrap();
+    let (capture, clock, dead_letters) = (TraceCapture::start(), ManualClock::new(), Letters::default());
+    let idempotent = Idempotent::batch(store(&clock), Failing, settings(&clock, &dead_letters)).unwrap();
     let mut running = run(Worker::new(&idempotent, config(Lanes::Partition)).unwrap());
-    let [_, _, last] = [(0, "a"), (1, "b"), (2, "c")].map(|(at, id)| running.hand.push(delivery(at, id)));
+    let [_, _, last] = [(0, "a"), (1, "b"), (2, "c")].map(|(offset, id)| running.source.push(delivery(offset, id)));
     drive(&clock, last.wait()).await;
-    assert!(has_logged_chain(&traced, "batch"));
-    assert!(letters.arrived().iter().all(|letter| letter.last_error.as_deref() == Some(CHAIN)));
+    assert!(has_logged_chain(&capture, "batch"));
+    assert!(dead_letters.arrived().iter().all(|dead_letter| dead_letter.last_error.as_deref() == Some(CHAIN)));
 }
 
 #[tokio::test]
@@ -138,7 +138,7 @@ async fn store_outage_wrapped_in_context_does_not_count_as_an_attempt() {
     struct Wraps;
 
     #[async_trait::async_trait]
-    impl einmal::TxHandler<Inbox> for Wraps {
+    impl einmal::TxHandler<MemoryInbox> for Wraps {
         async fn handle(&self, _: Context, _: &mut Vec<String>) -> Result<einmal::Reply, Failure> {
             let outage = StoreError::new(StoreErrorKind::Unavailable, "the connection was lost");
             Err(Failure::retry(anyhow::Error::new(outage).context("booking the payment")))
@@ -147,7 +147,7 @@ async fn store_outage_wrapped_in_context_does_not_count_as_an_attempt() {
 
     let clock = ManualClock::new();
     let idempotent =
-        Idempotent::in_tx(Inbox::new(&clock), Wraps, settings(&clock, &Letters::default())).unwrap();
+        Idempotent::in_tx(MemoryInbox::new(&clock), Wraps, settings(&clock, &Letters::default())).unwrap();
     let result = idempotent.process(&delivery(0, "a"), &CancellationToken::new()).await;
     let Disposition::Unsettled(Unsettled::Store(error)) = result else { panic!("{result:?}") };
     assert!(error.to_string().starts_with("booking the payment: the connection was lost"), "{error}");

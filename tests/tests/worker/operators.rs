@@ -1,8 +1,8 @@
 //! What operators do beside a running worker. The same from a terminal, on real stores: `cli/tests/operating`.
 
-mod collecting;
-mod deciding;
-mod looking;
+mod collect;
+mod decisions;
+mod queries;
 mod redrive;
 
 use std::sync::Arc;
@@ -30,7 +30,7 @@ const fn counts(redrive: &Redrive) -> [u32; 7] {
 }
 
 /// A worker that keeps its letters in the store, and whose handler has a bug until it is fixed.
-struct Night {
+struct Fixture {
     clock: ManualClock,
     store: FaultyStore<MemoryStore>,
     /// Not failed by the store's faults.
@@ -38,28 +38,28 @@ struct Night {
     broker: Letters,
     /// The ids whose handler has come to its end.
     effects: Journal,
-    seen: Arc<std::sync::Mutex<Vec<Delivery>>>,
-    doors: Doors,
+    deliveries: Arc<std::sync::Mutex<Vec<Delivery>>>,
+    gates: Gates,
     is_fixed: Arc<AtomicBool>,
     settings: Settings,
-    running: Option<Running>,
+    running: Option<RunningWorker>,
     offset: i64,
 }
 
-impl Night {
+impl Fixture {
     fn new() -> Self {
-        Self::with(|settings| settings)
+        Self::with_settings(|settings| settings)
     }
 
-    fn with(change: impl FnOnce(Settings) -> Settings) -> Self {
+    fn with_settings(change: impl FnOnce(Settings) -> Settings) -> Self {
         let (clock, broker) = (ManualClock::new(), Letters::default());
         let store = FaultyStore::new(MemoryStore::new(MemoryConfig::default(), clock.shared()));
-        let mut night = Self {
+        let mut fixture = Self {
             operator: Operator::new(store.inner().clone()).with_clock(clock.shared()),
             settings: change(settings(&clock, &broker).keep_letters()),
             effects: Journal::default(),
-            seen: Arc::default(),
-            doors: Doors::default(),
+            deliveries: Arc::default(),
+            gates: Gates::default(),
             is_fixed: Arc::default(),
             running: None,
             offset: 0,
@@ -67,26 +67,26 @@ impl Night {
             store,
             broker,
         };
-        night.start();
-        night
+        fixture.start();
+        fixture
     }
 
     fn start(&mut self) {
-        let (effects, seen, doors) = (self.effects.clone(), Arc::clone(&self.seen), self.doors.clone());
+        let (effects, deliveries, gates) = (self.effects.clone(), Arc::clone(&self.deliveries), self.gates.clone());
         let is_fixed = Arc::clone(&self.is_fixed);
         let handler = move |context: Context| {
-            let (effects, doors, is_fixed) =
-                (effects.clone(), doors.clone(), is_fixed.load(Ordering::SeqCst));
-            seen.lock().unwrap().push(context.delivery().clone());
+            let (effects, gates, is_fixed) =
+                (effects.clone(), gates.clone(), is_fixed.load(Ordering::SeqCst));
+            deliveries.lock().unwrap().push(context.delivery().clone());
             async move {
                 let id = context.key().id().as_str();
-                doors.pass(id).await;
+                gates.wait(id).await;
                 match id {
                     "later" if !is_fixed => Err(Failure::retry_after(200 * SECOND)),
                     _ if !is_fixed => Err(Failure::reject(format!("no rate for {id}"))),
                     "unwanted" => Err(Failure::ignore()),
                     _ => {
-                        effects.note(id);
+                        effects.append(id);
                         Ok(())
                     }
                 }
@@ -96,7 +96,7 @@ impl Night {
             Some(start(self.store.clone(), handler, self.settings.clone(), config(Lanes::Partition)));
     }
 
-    fn running(&mut self) -> &mut Running {
+    fn running(&mut self) -> &mut RunningWorker {
         self.running.as_mut().unwrap()
     }
 
@@ -104,12 +104,12 @@ impl Night {
         self.running.take().unwrap().kill().await;
     }
 
-    fn fix(&self, is_fixed: bool) {
+    fn set_fixed(&self, is_fixed: bool) {
         self.is_fixed.store(is_fixed, Ordering::SeqCst);
     }
 
     async fn push(&mut self, delivery: Delivery) {
-        let handle = self.running().hand.push(delivery);
+        let handle = self.running().source.push(delivery);
         assert_eq!(drive(&self.clock, handle.wait()).await, Fate::Settled);
     }
 
@@ -126,11 +126,11 @@ impl Night {
         self.deliver([id]).await;
     }
 
-    async fn letters(&self) -> Vec<Letter> {
+    async fn dead_letters(&self) -> Vec<Letter> {
         self.operator.letters(&Filter::default(), usize::MAX).await.unwrap()
     }
 
-    async fn all(&self) -> Selection {
+    async fn select_all(&self) -> Selection {
         self.operator.select(&Filter::default()).await.unwrap()
     }
 
@@ -142,7 +142,7 @@ impl Night {
         self.operator.redrives().await.unwrap().into_iter().find(|redrive| redrive.id == id).unwrap()
     }
 
-    async fn ended(&self, id: &str) -> Redrive {
+    async fn wait_for_end(&self, id: &str) -> Redrive {
         let ended = async {
             loop {
                 let redrive = self.status(id).await;
@@ -157,7 +157,7 @@ impl Night {
     }
 
     async fn redrive_all(&self) -> Redrive {
-        self.ended(&self.begin(&self.all().await, RedriveOptions::default()).await).await
+        self.wait_for_end(&self.begin(&self.select_all().await, RedriveOptions::default()).await).await
     }
 
     fn assert_once(&self, ids: &[String]) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::seen::Traced;
+use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
 use einmal::jobs::{Job, Jobs};
 use einmal::store::queue::{QueueName, Which};
@@ -18,23 +18,23 @@ async fn succeed(_: Context) -> Result<(), Failure> {
     Ok(())
 }
 
-fn at(position: Position) -> Delivery {
+fn delivery_at(position: Position) -> Delivery {
     Delivery::new(position, Some("equal".into())).with_headers(vec![header("id", "1")])
 }
 
 fn topic(name: &str) -> Delivery {
-    at(Position::in_log(name, 0, 7))
+    delivery_at(Position::in_log(name, 0, 7))
 }
 
 fn on_cluster(delivery: Delivery, locations: &[&str]) -> Delivery {
     delivery.with_origin(Origin::new("Kafka topic", locations.iter().copied()))
 }
 
-fn warnings(traced: &Traced) -> Vec<String> {
-    traced.messages("different origins")
+fn warnings(capture: &TraceCapture) -> Vec<String> {
+    capture.messages("different origins")
 }
 
-fn with(identify: Identify) -> Settings {
+fn settings_with(identify: Identify) -> Settings {
     Settings::new(Scope::new(SCOPE).unwrap()).identify(identify)
 }
 
@@ -46,15 +46,15 @@ async fn process(store: impl DedupStore, settings: Settings, delivery: &Delivery
 
 #[tokio::test]
 async fn two_topics_of_one_worker_degrade_it_until_the_keys_of_one_have_expired() {
-    let (traced, clock) = (Traced::listen(), ManualClock::new());
+    let (capture, clock) = (TraceCapture::start(), ManualClock::new());
     let policy = policy().retention(100 * SECOND).build().unwrap();
     let settings = settings(&clock, &Letters::default()).policy(policy);
     let mut running = start(store(&clock), succeed, settings, config(Lanes::Partition));
     for name in ["orders", "customers", "orders", "customers"] {
-        within(running.hand.push(topic(name)).wait()).await;
+        with_timeout(running.source.push(topic(name)).wait()).await;
     }
-    pass(&clock, 2 * SECOND).await;
-    let (health, logged) = (running.worker.health().read(), warnings(&traced));
+    advance_time(&clock, 2 * SECOND).await;
+    let (health, logged) = (running.worker.health().read(), warnings(&capture));
     assert!(health.is_degraded() && health.reasons == logged, "{health:?} {logged:?}");
     for part in
         ["topic \"orders\"", "topic \"customers\"", "Identify::per_topic", "Identify::shared_across_origins"]
@@ -64,8 +64,8 @@ async fn two_topics_of_one_worker_degrade_it_until_the_keys_of_one_have_expired(
     for seconds in [49, 49, 49] {
         assert!(running.worker.health().read().is_degraded());
         clock.advance(Duration::from_secs(seconds));
-        within(running.hand.push(topic("orders")).wait()).await;
-        pass(&clock, SECOND).await;
+        with_timeout(running.source.push(topic("orders")).wait()).await;
+        advance_time(&clock, SECOND).await;
     }
     assert_eq!(running.worker.health().read().reasons, [""; 0]);
 }
@@ -79,7 +79,7 @@ async fn two_handlers_on_one_store_warn_exactly_if_their_keys_can_collide() {
     let other_kind = topic("a").with_origin(Origin::new("Pulsar topic", ["east"]));
     let cases = [
         ("two topics", plain(), topic("a"), topic("b"), Some("set `Identify::per_topic`")),
-        ("a topic and a queue", plain(), topic("a"), at(Position::in_queue("a")), Some("the queue \"a\"")),
+        ("a topic and a queue", plain(), topic("a"), delivery_at(Position::in_queue("a")), Some("the queue \"a\"")),
         (
             "two clusters",
             plain(),
@@ -96,7 +96,7 @@ async fn two_handlers_on_one_store_warn_exactly_if_their_keys_can_collide() {
         ),
         ("two clusters, by position", by_position(), on(&["east"]), on(&["west"]), Some("(west)")),
         ("two kinds of broker", plain(), on(&["east"]), other_kind, Some("Pulsar")),
-        ("two partitions", plain(), topic("a"), at(Position::in_log("a", 1, 9)), None),
+        ("two partitions", plain(), topic("a"), delivery_at(Position::in_log("a", 1, 9)), None),
         ("replicas", plain(), on(&["east"]), on(&["east"]), None),
         ("two nodes behind one address", plain(), on(&["one", "lb"]), on(&["two", "lb"]), None),
         ("an unknown cluster", plain(), on(&["east"]), topic("a"), None),
@@ -105,56 +105,56 @@ async fn two_handlers_on_one_store_warn_exactly_if_their_keys_can_collide() {
         ("separated by position", by_position(), topic("a"), topic("b"), None),
         ("joined", shared(), topic("a"), topic("b"), None),
     ];
-    for (case, identify, first, second, wanted) in cases {
-        let (traced, store) = (Traced::listen(), MemoryStore::default());
+    for (case, identify, first, second, expected) in cases {
+        let (capture, store) = (TraceCapture::start(), MemoryStore::default());
         for delivery in [&first, &second, &first, &second] {
-            process(store.clone(), with(identify.clone()), delivery).await;
+            process(store.clone(), settings_with(identify.clone()), delivery).await;
         }
-        let logged = warnings(&traced);
-        assert_eq!(logged.len(), usize::from(wanted.is_some()), "{case}: {logged:?}");
-        assert!(wanted.is_none_or(|part| logged[0].contains(part)), "{case}: {logged:?}");
+        let logged = warnings(&capture);
+        assert_eq!(logged.len(), usize::from(expected.is_some()), "{case}: {logged:?}");
+        assert!(expected.is_none_or(|part| logged[0].contains(part)), "{case}: {logged:?}");
     }
 }
 
 #[tokio::test]
 async fn handler_that_does_not_share_origins_is_warned_about_one_that_does() {
-    let (traced, store) = (Traced::listen(), MemoryStore::default());
-    process(store.clone(), with(Identify::default().shared_across_origins()), &topic("a")).await;
-    process(store.clone(), with(Identify::default()).mode(Mode::Off), &topic("b")).await;
+    let (capture, store) = (TraceCapture::start(), MemoryStore::default());
+    process(store.clone(), settings_with(Identify::default().shared_across_origins()), &topic("a")).await;
+    process(store.clone(), settings_with(Identify::default()).mode(Mode::Off), &topic("b")).await;
     process(store.clone(), Settings::new(Scope::new("another").unwrap()), &topic("b")).await;
-    assert_eq!(warnings(&traced), [""; 0]);
-    process(store, with(Identify::default()), &topic("b")).await;
-    assert_eq!(warnings(&traced).len(), 1);
+    assert_eq!(warnings(&capture), [""; 0]);
+    process(store, settings_with(Identify::default()), &topic("b")).await;
+    assert_eq!(warnings(&capture).len(), 1);
 }
 
 #[tokio::test]
 async fn two_job_queues_in_one_scope_warn_unless_they_share_origins() {
-    for is_joined in [false, true] {
-        let (traced, store) = (Traced::listen(), MemoryStore::default());
+    for is_shared in [false, true] {
+        let (capture, store) = (TraceCapture::start(), MemoryStore::default());
         for name in ["mails", "invoices"] {
             let builder = Jobs::builder(store.clone(), name);
-            let jobs = if is_joined { builder.shared_across_origins() } else { builder }.build().unwrap();
+            let jobs = if is_shared { builder.shared_across_origins() } else { builder }.build().unwrap();
             let _ = jobs.in_scope(Scope::new(SCOPE).unwrap()).enqueue(Job::new("1", "equal")).await.unwrap();
         }
         let names_both = |text: &String| text.contains("\"jobs:invoices\" and the job queue \"jobs:mails\"");
-        assert_eq!(warnings(&traced).into_iter().filter(names_both).count(), usize::from(!is_joined));
+        assert_eq!(warnings(&capture).into_iter().filter(names_both).count(), usize::from(!is_shared));
     }
 }
 
 #[tokio::test]
 async fn origin_from_before_a_restart_is_remembered_in_one_row() {
-    let (traced, directory) = (Traced::listen(), tempfile::tempdir().unwrap());
+    let (capture, directory) = (TraceCapture::start(), tempfile::tempdir().unwrap());
     let table = QueueName::new("einmal:origins").unwrap();
     let mut last_row = None;
     for (name, rows, warned) in [("a", 1, 0), ("a", 1, 0), ("b", 2, 1)] {
         let store = SledStore::open(SledConfig::new(directory.path()).unwrap()).await.unwrap();
-        let idempotent = Idempotent::new(store.clone(), succeed, with(Identify::default())).unwrap();
+        let idempotent = Idempotent::new(store.clone(), succeed, settings_with(Identify::default())).unwrap();
         let _ = idempotent.process(&topic(name), &CancellationToken::new()).await;
-        within(async {
+        with_timeout(async {
             loop {
                 let page = store.queue().unwrap().list(&table, Which::Dead, None, 10).await.unwrap();
                 let last = page.entries.last().map(|row| row.id);
-                if page.entries.len() == rows && last != last_row && warnings(&traced).len() == warned {
+                if page.entries.len() == rows && last != last_row && warnings(&capture).len() == warned {
                     break last_row = last;
                 }
                 tokio::task::yield_now().await;
@@ -163,5 +163,5 @@ async fn origin_from_before_a_restart_is_remembered_in_one_row() {
         .await;
         store.close().await.unwrap();
     }
-    assert!(warnings(&traced)[0].contains("the topic \"a\" and the topic \"b\""));
+    assert!(warnings(&capture)[0].contains("the topic \"a\" and the topic \"b\""));
 }

@@ -1,6 +1,6 @@
 //! A payload that an ID source can't read keeps the ID that the releases gave it, with a warning, unless the strict mode is set.
 
-use crate::common::seen::Traced;
+use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
 use bytes::Bytes;
 use einmal::{
@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 const WARNING: &str = "Identify::strict_json";
 const PLAIN: &str = r#"{"id":"a"}"#;
 
-fn marked(json: &str) -> Vec<u8> {
+fn with_bom(json: &str) -> Vec<u8> {
     format!("\u{feff}{json}").into()
 }
 
@@ -64,7 +64,7 @@ async fn unreadable_json_keeps_its_id_with_a_warning_and_is_read_or_refused_in_s
     let decoded = IdSource::decoded("/id", |_| async { Ok(serde_json::json!({"id": "unpacked"})) });
     let pointer_or_decoded = Identify::new([IdSource::json_pointer("/id"), decoded]);
     let cases = [
-        (pointer_or_key(), record(marked(PLAIN)), "key", Some("byte order mark"), "a"),
+        (pointer_or_key(), record(with_bom(PLAIN)), "key", Some("byte order mark"), "a"),
         (pointer_or_key(), record("payload=x").with_json(PLAIN.into()), "key", Some("form"), "a"),
         (pointer_or_key(), record(utf16(PLAIN)), "key", Some("UTF-16"), "bad_id"),
         (pointer_or_key(), record(r#"{"id":"a","x":NaN}"#), "key", Some("NaN"), "bad_id"),
@@ -72,23 +72,23 @@ async fn unreadable_json_keeps_its_id_with_a_warning_and_is_read_or_refused_in_s
         (pointer_or_key(), record(format!("{PLAIN:?}")), "key", Some("twice"), "bad_id"),
         (
             pointer().or(MissingIdPolicy::Position),
-            record(marked(PLAIN)),
+            record(with_bom(PLAIN)),
             "t[0]@7",
             Some("byte order mark"),
             "a",
         ),
-        (Identify::default(), envelope(marked(redelivered)), "a", Some("byte order mark"), "a#retry-2"),
+        (Identify::default(), envelope(with_bom(redelivered)), "a", Some("byte order mark"), "a#retry-2"),
         (Identify::default(), envelope(utf16(redelivered)), "a", Some("UTF-16"), "bad_id"),
         (Identify::default(), envelope(redelivered.into()), "a#retry-2", None, "a#retry-2"),
-        (Identify::default(), envelope(marked(r#"{"headers":{}}"#)), "a", None, "a"),
-        (pointer(), record(marked(PLAIN)), "a", None, "a"),
+        (Identify::default(), envelope(with_bom(r#"{"headers":{}}"#)), "a", None, "a"),
+        (pointer(), record(with_bom(PLAIN)), "a", None, "a"),
         (pointer_or_key(), record(PLAIN), "a", None, "a"),
-        (pointer_or_key(), record(marked("{}")), "key", None, "key"),
+        (pointer_or_key(), record(with_bom("{}")), "key", None, "key"),
         (pointer_or_key(), record(""), "key", None, "key"),
         (pointer_or_decoded, record(&b"\x1f\x8b"[..]), "unpacked", None, "unpacked"),
     ];
     for (case, (identify, delivery, released, warning, strict)) in cases.into_iter().enumerate() {
-        let (traced, twice) = (Traced::listen(), [delivery.clone(), delivery]);
+        let (capture, twice) = (TraceCapture::start(), [delivery.clone(), delivery]);
         assert_eq!(
             results(identify.clone(), FingerprintPolicy::Message, &twice).await,
             [released, "duplicate"],
@@ -99,7 +99,7 @@ async fn unreadable_json_keeps_its_id_with_a_warning_and_is_read_or_refused_in_s
             strict,
             "{case}"
         );
-        let logged = traced.messages(WARNING);
+        let logged = capture.messages(WARNING);
         assert_eq!(logged.len(), usize::from(warning.is_some()), "{case}: {logged:?}");
         assert!(warning.is_none_or(|part| logged[0].contains(part)), "{case}: {logged:?}");
     }
@@ -108,7 +108,7 @@ async fn unreadable_json_keeps_its_id_with_a_warning_and_is_read_or_refused_in_s
 #[tokio::test]
 async fn strict_mode_ignores_a_byte_order_mark_when_comparing_content() {
     let canonical = || FingerprintPolicy::CanonicalJson { leave_out: Vec::new() };
-    let (both, by_key) = ([record(PLAIN), record(marked(PLAIN))], || Identify::new([IdSource::RecordKey]));
+    let (both, by_key) = ([record(PLAIN), record(with_bom(PLAIN))], || Identify::new([IdSource::RecordKey]));
     assert_eq!(
         results(pointer_or_key().strict_json(), FingerprintPolicy::Message, &both).await,
         ["a", "duplicate"]

@@ -14,84 +14,84 @@ use einmal_testkit::{Fate, ManualClock};
 
 use crate::common::outbox::{Store, is_empty, run_until, store};
 use crate::common::{
-    Doors, Journal, Letters, Running, SECOND, config, delivery, drive, gated, key, policy, run, settings,
+    Gates, Journal, Letters, RunningWorker, SECOND, config, delivery, drive, gated_handler, key, policy, run, settings,
     start,
 };
-use crate::jobs::Working;
+use crate::jobs::RunningJobWorker;
 
 #[derive(Clone, Copy, Debug)]
-enum Cut {
+enum Interruption {
     Kill,
     Shutdown,
     MaxRun,
     Panic,
 }
 
-const CUTS: [Cut; 4] = [Cut::Kill, Cut::Shutdown, Cut::MaxRun, Cut::Panic];
+const INTERRUPTIONS: [Interruption; 4] = [Interruption::Kill, Interruption::Shutdown, Interruption::MaxRun, Interruption::Panic];
 
 /// What `recover` answers, in turn; `None` is a failure.
 type Script = Vec<Option<Recovered>>;
 
-struct Bench {
+struct Fixture {
     clock: ManualClock,
     store: Store,
-    letters: Letters,
+    dead_letters: Letters,
     journal: Journal,
     settings: Settings,
 }
 
-impl Bench {
+impl Fixture {
     fn new(script: Script, on_unknown: OnUnknown) -> Self {
-        let (clock, letters, journal) = (ManualClock::new(), Letters::default(), Journal::default());
+        let (clock, dead_letters, journal) = (ManualClock::new(), Letters::default(), Journal::default());
         let policy = policy().max_run(100 * SECOND).on_unknown(on_unknown).build().unwrap();
-        let mut settings = settings(&clock, &letters).policy(policy);
+        let mut settings = settings(&clock, &dead_letters).policy(policy);
         if !script.is_empty() {
             let (script, journal) = (Arc::new(Mutex::new(script)), journal.clone());
             settings = settings.recover(move |_| {
-                journal.note("recover");
+                journal.append("recover");
                 let mut script = script.lock().unwrap();
-                let answer = if script.len() > 1 { script.remove(0) } else { script[0].clone() };
-                std::future::ready(answer.ok_or_else(|| Failure::retry("the bank is away")))
+                let result = if script.len() > 1 { script.remove(0) } else { script[0].clone() };
+                std::future::ready(result.ok_or_else(|| Failure::retry("the bank is away")))
             });
         }
-        Self { store: store(&clock), clock, letters, journal, settings }
+        Self { store: store(&clock), clock, dead_letters, journal, settings }
     }
 
     /// Its first run never ends well.
-    fn start(&self, cut: Cut, lanes: Lanes) -> Running {
+    fn start(&self, interruption: Interruption, lanes: Lanes) -> RunningWorker {
         let journal = self.journal.clone();
         let handler = move |_: Context| {
-            journal.note("run");
+            journal.append("run");
             let is_first = journal.count("run") == 1;
             async move {
-                assert!(!(is_first && matches!(cut, Cut::Panic)), "on purpose");
+                assert!(!(is_first && matches!(interruption, Interruption::Panic)), "on purpose");
                 if is_first { std::future::pending().await } else { Ok::<_, Failure>(Reply::bytes("ran")) }
             }
         };
         let mut running = start(self.store.clone(), handler, self.settings.clone(), config(lanes));
-        running.hand.push(delivery(0, "a"));
+        running.source.push(delivery(0, "a"));
         running
     }
 
     /// The result, or the words of the dead letter.
-    async fn end_after(&self, cut: Cut, lanes: Lanes) -> String {
-        let mut running = self.start(cut, lanes);
+    async fn end_after(&self, interruption: Interruption, lanes: Lanes) -> String {
+        let mut running = self.start(interruption, lanes);
         self.journal.wait_count("run", 1).await;
-        if matches!(cut, Cut::Kill | Cut::Shutdown) {
+        if matches!(interruption, Interruption::Kill | Interruption::Shutdown) {
             running.shutdown.cancel();
-            match cut {
-                Cut::Kill => running.kill().await,
+            match interruption {
+                Interruption::Kill => running.kill().await,
                 _ => drop(drive(&self.clock, running.ended()).await.unwrap()),
             }
-            running = self.start(cut, lanes);
+            running = self.start(interruption, lanes);
         }
-        assert_eq!(drive(&self.clock, running.hand.wait_all()).await, [Fate::Settled]);
-        match (self.store.get(&key("a")).await.unwrap().unwrap().phase, &self.letters.arrived()[..]) {
+        assert_eq!(drive(&self.clock, running.source.wait_all()).await, [Fate::Settled]);
+        match (self.store.get(&key("a")).await.unwrap().unwrap().phase, &self.dead_letters.arrived()[..]) {
             (Phase::Completed(outcome), []) => {
                 String::from_utf8(outcome.result.bytes().unwrap().to_vec()).unwrap()
             }
-            (Phase::Failed(failed), [letter])
-                if letter.reason == DeadLetterReason::Failed(failed.reason.clone()) =>
+            (Phase::Failed(failed), [dead_letter])
+                if dead_letter.reason == DeadLetterReason::Failed(failed.reason.clone()) =>
             {
                 failed.reason.to_string()
             }
@@ -120,15 +120,15 @@ async fn recover_and_on_unknown_decide_after_each_kind_of_interruption() {
         (vec![None], OnUnknown::RunAgain, &[], PARKED),
     ];
     for (script, on_unknown, lines, end) in cases {
-        for (cut, lanes) in CUTS.into_iter().flat_map(|cut| [(cut, Lanes::Partition), (cut, Lanes::None)]) {
-            let bench = Bench::new(script.clone(), on_unknown);
-            let case = format!("{script:?}, {on_unknown:?}, {cut:?}, {lanes:?}");
-            assert_eq!(bench.end_after(cut, lanes).await, end, "{case}");
+        for (interruption, lanes) in INTERRUPTIONS.into_iter().flat_map(|interruption| [(interruption, Lanes::Partition), (interruption, Lanes::None)]) {
+            let fixture = Fixture::new(script.clone(), on_unknown);
+            let case = format!("{script:?}, {on_unknown:?}, {interruption:?}, {lanes:?}");
+            assert_eq!(fixture.end_after(interruption, lanes).await, end, "{case}");
             match lines {
                 [] => {
-                    assert!(bench.journal.count("run") == 1 && bench.journal.count("recover") >= 5, "{case}")
+                    assert!(fixture.journal.count("run") == 1 && fixture.journal.count("recover") >= 5, "{case}")
                 }
-                lines => assert_eq!(bench.journal.lines(), lines, "{case}"),
+                lines => assert_eq!(fixture.journal.lines(), lines, "{case}"),
             }
         }
     }
@@ -136,59 +136,59 @@ async fn recover_and_on_unknown_decide_after_each_kind_of_interruption() {
 
 #[tokio::test]
 async fn handler_error_does_not_trigger_recover() {
-    let bench = Bench::new(vec![Some(Recovered::Unknown)], OnUnknown::Park);
+    let fixture = Fixture::new(vec![Some(Recovered::Unknown)], OnUnknown::Park);
     let handler =
         async |context: Context| if context.attempt() < 3 { Err(Failure::retry("not yet")) } else { Ok(()) };
-    let mut running = start(bench.store.clone(), handler, bench.settings.clone(), config(Lanes::None));
-    running.hand.push(delivery(0, "a"));
-    assert_eq!(drive(&bench.clock, running.hand.wait_all()).await, [Fate::Settled]);
-    assert!(bench.journal.lines().is_empty() && bench.letters.arrived().is_empty());
+    let mut running = start(fixture.store.clone(), handler, fixture.settings.clone(), config(Lanes::None));
+    running.source.push(delivery(0, "a"));
+    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled]);
+    assert!(fixture.journal.lines().is_empty() && fixture.dead_letters.arrived().is_empty());
 }
 
 #[tokio::test]
 async fn interrupted_batch_is_recovered_instead_of_bisected() {
-    for (cut, lanes) in CUTS.into_iter().flat_map(|cut| [(cut, Lanes::Partition), (cut, Lanes::None)]) {
-        let bench = Bench::new(vec![Some(Recovered::Done(Reply::none()))], OnUnknown::Park);
+    for (interruption, lanes) in INTERRUPTIONS.into_iter().flat_map(|interruption| [(interruption, Lanes::Partition), (interruption, Lanes::None)]) {
+        let fixture = Fixture::new(vec![Some(Recovered::Done(Reply::none()))], OnUnknown::Park);
         let start = || {
-            let journal = bench.journal.clone();
+            let journal = fixture.journal.clone();
             let handler = move |batch: Vec<Context>| {
-                journal.note(format!("run {}", batch.len()));
+                journal.append(format!("run {}", batch.len()));
                 async move {
-                    assert!(!matches!(cut, Cut::Panic), "on purpose");
+                    assert!(!matches!(interruption, Interruption::Panic), "on purpose");
                     std::future::pending::<Result<Answers, Failure>>().await
                 }
             };
-            let idempotent = Idempotent::batch(bench.store.clone(), handler, bench.settings.clone()).unwrap();
+            let idempotent = Idempotent::batch(fixture.store.clone(), handler, fixture.settings.clone()).unwrap();
             let mut running = run(Worker::new(&idempotent, config(lanes)).unwrap());
-            (0..4).for_each(|offset| drop(running.hand.push(delivery(offset, &offset.to_string()))));
+            (0..4).for_each(|offset| drop(running.source.push(delivery(offset, &offset.to_string()))));
             running
         };
         let mut running = start();
-        drive(&bench.clock, bench.journal.wait_len(1)).await;
-        if matches!(cut, Cut::Kill | Cut::Shutdown) {
+        drive(&fixture.clock, fixture.journal.wait_len(1)).await;
+        if matches!(interruption, Interruption::Kill | Interruption::Shutdown) {
             running.shutdown.cancel();
-            match cut {
-                Cut::Kill => running.kill().await,
-                _ => drop(drive(&bench.clock, running.ended()).await.unwrap()),
+            match interruption {
+                Interruption::Kill => running.kill().await,
+                _ => drop(drive(&fixture.clock, running.ended()).await.unwrap()),
             }
             running = start();
         }
-        assert_eq!(drive(&bench.clock, running.hand.wait_all()).await, [Fate::Settled; 4]);
+        assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled; 4]);
         assert_eq!(
-            bench.journal.lines(),
+            fixture.journal.lines(),
             ["run 4", "recover", "recover", "recover", "recover"],
-            "{cut:?}, {lanes:?}"
+            "{interruption:?}, {lanes:?}"
         );
     }
 }
 
 #[tokio::test]
 async fn cancelled_job_with_an_unknown_effect_ends_as_interrupted() {
-    let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+    let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
     let store = store(&clock);
     let jobs = Jobs::builder(store.clone(), "q").clock(clock.shared()).build().unwrap();
-    let start = || Working::of(jobs.worker().build(store.clone(), gated(&journal, &doors)).unwrap());
-    doors.close("a");
+    let start = || RunningJobWorker::spawn(jobs.worker().build(store.clone(), gated_handler(&journal, &gates)).unwrap());
+    gates.close("a");
     jobs.enqueue(Job::new("a", Bytes::from("a"))).await.unwrap();
     let first = start();
     journal.wait_len(1).await;

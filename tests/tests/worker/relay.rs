@@ -9,13 +9,13 @@ use einmal::{Clock, DedupStore};
 use einmal_testkit::{ManualClock, Method};
 
 use crate::common::outbox::{
-    Relaying, Scripted, Store, is_empty, list, message, run_for, run_until, send, store,
+    RunningRelay, ScriptedDestination, Store, is_empty, list, message, run_for, run_until, send, store,
 };
-use crate::common::{SECOND, settle_down};
+use crate::common::{SECOND, run_until_idle};
 
-pub(crate) fn bench() -> (ManualClock, Store, Scripted) {
+pub(crate) fn setup() -> (ManualClock, Store, ScriptedDestination) {
     let clock = ManualClock::new();
-    (clock.clone(), store(&clock), Scripted::new(&clock))
+    (clock.clone(), store(&clock), ScriptedDestination::new(&clock))
 }
 
 async fn dead(store: &Store) -> Vec<(String, u32, String)> {
@@ -25,12 +25,12 @@ async fn dead(store: &Store) -> Vec<(String, u32, String)> {
 
 #[tokio::test]
 async fn relay_delivers_keys_concurrently_with_one_message_in_flight_per_key() {
-    let (clock, store, mut destination) = bench();
+    let (clock, store, mut destination) = setup();
     destination.policy.at_once = 3;
     destination.script(|_| (SECOND, Ok(())));
     send(&store, &clock, ["a-1", "a-2", "b-1", "c-1", "d-1"].map(message)).await;
-    let _relay = Relaying::to(&store, &clock, &destination);
-    settle_down().await;
+    let _relay = RunningRelay::for_destination(&store, &clock, &destination);
+    run_until_idle().await;
     assert_eq!(destination.tried(), ["a-1", "b-1", "c-1"]);
     assert!(!is_empty(&store).await);
     run_until(&clock, async || is_empty(&store).await).await;
@@ -39,13 +39,13 @@ async fn relay_delivers_keys_concurrently_with_one_message_in_flight_per_key() {
 
 #[tokio::test]
 async fn local_send_wakes_the_relay_and_an_idle_relay_polls_once_a_second() {
-    let (clock, store, destination) = bench();
+    let (clock, store, destination) = setup();
     let relay =
-        Relay::builder(store.clone()).clock(clock.shared()).destination("other", Scripted::new(&clock));
-    let _relay = Relaying::of(relay.destination("out", destination.clone()).build().unwrap());
+        Relay::builder(store.clone()).clock(clock.shared()).destination("other", ScriptedDestination::new(&clock));
+    let _relay = RunningRelay::spawn(relay.destination("out", destination.clone()).build().unwrap());
     run_for(&clock, 5 * SECOND).await;
     send(&store, &clock, [message("a")]).await;
-    settle_down().await;
+    run_until_idle().await;
     assert_eq!(destination.confirmed(), ["a"], "no time has passed");
 
     run_for(&clock, 5 * SECOND).await;
@@ -57,29 +57,29 @@ async fn local_send_wakes_the_relay_and_an_idle_relay_polls_once_a_second() {
 
 #[tokio::test]
 async fn failing_message_blocks_only_its_key_until_it_is_dead_lettered() {
-    let (clock, store, destination) = bench();
-    destination.answers(|text| match text {
+    let (clock, store, destination) = setup();
+    destination.respond_with(|text| match text {
         "a-1" => Err(Undelivered::failed("too\nlarge")),
         "c-1" => Err(Undelivered::rejected("gone")),
         _ => Ok(()),
     });
     send(&store, &clock, ["a-1", "a-2", "b-1", "c-1", "c-2", "panic"].map(message)).await;
-    let relay = Relaying::to(&store, &clock, &destination);
+    let relay = RunningRelay::for_destination(&store, &clock, &destination);
     run_for(&clock, 3 * SECOND).await;
     send(&store, &clock, ["a-3", "b-2"].map(message)).await;
     run_until(&clock, async || is_empty(&store).await).await;
     assert_eq!(destination.confirmed(), ["b-1", "c-2", "b-2", "a-2", "a-3"]);
     assert_eq!(destination.tried().iter().filter(|text| *text == "a-1").count(), 5);
-    let letters = dead(&store).await;
+    let dead_letters = dead(&store).await;
     assert_eq!(
-        letters[..2],
+        dead_letters[..2],
         [("attempts".into(), 5, "too large".into()), ("rejected".into(), 1, "gone".into())]
     );
-    assert!(letters[2].2.starts_with("the destination panicked"), "{letters:?}");
+    assert!(dead_letters[2].2.starts_with("the destination panicked"), "{dead_letters:?}");
     let summary = &relay.relay.summary()[0];
     assert_eq!((summary.sent, summary.failed, summary.buried), (5, 11, 3));
 
-    destination.answers(|_| Ok(()));
+    destination.respond_with(|_| Ok(()));
     let first = list(&store, Which::Dead).await.remove(0);
     store.queue().unwrap().resend(&QueueName::new("out").unwrap(), vec![first.number]).await.unwrap();
     run_until(&clock, async || destination.count() == 6).await;
@@ -89,14 +89,14 @@ async fn failing_message_blocks_only_its_key_until_it_is_dead_lettered() {
 #[tokio::test]
 async fn unavailable_destination_is_paused_without_counting_attempts_or_blocking_others() {
     // It says so, or it is silent.
-    for takes in [Duration::ZERO, Duration::MAX] {
-        let (clock, store, destination) = bench();
-        let other = Scripted::new(&clock);
-        destination.script(move |_| (takes, Err(Undelivered::down("no route"))));
+    for duration in [Duration::ZERO, Duration::MAX] {
+        let (clock, store, destination) = setup();
+        let other = ScriptedDestination::new(&clock);
+        destination.script(move |_| (duration, Err(Undelivered::down("no route"))));
         let all: Vec<_> = (0..3000).map(|number| format!("{}-{number}", number % 100)).collect();
         send(&store, &clock, all.iter().map(|text| message(text))).await;
         let relay = Relay::builder(store.clone()).clock(clock.shared()).destination("other", other.clone());
-        let relay = Relaying::of(relay.destination("out", destination.clone()).build().unwrap());
+        let relay = RunningRelay::spawn(relay.destination("out", destination.clone()).build().unwrap());
         run_for(&clock, 30 * 60 * SECOND).await;
         assert!(destination.tried().len() < 100 + 400, "{} attempts", destination.tried().len());
         let reasons = relay.reasons();
@@ -106,7 +106,7 @@ async fn unavailable_destination_is_paused_without_counting_attempts_or_blocking
         let waiting = list(&store, Which::Waiting).await;
         assert!(waiting.len() == 3000 && waiting.iter().all(|listed| listed.history.failures == 0));
 
-        destination.answers(|_| Ok(()));
+        destination.respond_with(|_| Ok(()));
         run_until(&clock, async || is_empty(&store).await && relay.reasons().is_empty()).await;
         let mut confirmed = destination.confirmed();
         confirmed.sort_by_key(|text| text.split('-').next().unwrap().parse::<usize>().unwrap());
@@ -116,11 +116,11 @@ async fn unavailable_destination_is_paused_without_counting_attempts_or_blocking
 
 #[tokio::test]
 async fn hanging_deliveries_for_some_keys_do_not_block_other_keys() {
-    let (clock, store, destination) = bench();
+    let (clock, store, destination) = setup();
     destination
         .script(|text| if text.starts_with("down") { (Duration::MAX, Ok(())) } else { (SECOND, Ok(())) });
     send(&store, &clock, (0..50).map(|key| message(&format!("down{key}")))).await;
-    let relay = Relaying::to(&store, &clock, &destination);
+    let relay = RunningRelay::for_destination(&store, &clock, &destination);
     send(&store, &clock, (0..100).map(|number| message(&format!("up-{number}")))).await;
     run_for(&clock, 105 * SECOND).await;
     assert_eq!((destination.count(), relay.relay.summary()[0].buried), (100, 0));
@@ -128,10 +128,10 @@ async fn hanging_deliveries_for_some_keys_do_not_block_other_keys() {
 
 #[tokio::test]
 async fn single_message_that_reports_an_outage_backs_off_without_pausing_the_destination() {
-    let (clock, store, destination) = bench();
-    destination.answers(|text| if text == "poison" { Err(Undelivered::down("502")) } else { Ok(()) });
+    let (clock, store, destination) = setup();
+    destination.respond_with(|text| if text == "poison" { Err(Undelivered::down("502")) } else { Ok(()) });
     send(&store, &clock, [message("poison")]).await;
-    let relay = Relaying::to(&store, &clock, &destination);
+    let relay = RunningRelay::for_destination(&store, &clock, &destination);
     for second in 0..120 {
         run_for(&clock, SECOND).await;
         send(&store, &clock, [message("other")]).await;
@@ -151,10 +151,10 @@ async fn relay_respects_retry_after() {
     for undelivered in
         [Undelivered::down("busy"), Undelivered::postponed("busy"), Undelivered::failed("busy")]
     {
-        let (clock, store, destination) = bench();
-        destination.answers(move |_| Err(undelivered.clone().retry_after(600 * SECOND)));
+        let (clock, store, destination) = setup();
+        destination.respond_with(move |_| Err(undelivered.clone().retry_after(600 * SECOND)));
         send(&store, &clock, [message("a")]).await;
-        let _relay = Relaying::to(&store, &clock, &destination);
+        let _relay = RunningRelay::for_destination(&store, &clock, &destination);
         run_until(&clock, async || destination.tried().len() == 3).await;
         let gaps: Vec<_> = destination.tried_at().windows(2).map(|two| two[1] - two[0]).collect();
         assert!(gaps.iter().all(|gap| (600 * SECOND..603 * SECOND).contains(gap)), "{gaps:?}");
@@ -163,10 +163,10 @@ async fn relay_respects_retry_after() {
 
 #[tokio::test]
 async fn backoff_does_not_grow_while_the_destination_sets_retry_after() {
-    let (clock, store, destination) = bench();
-    destination.answers(|_| Err(Undelivered::postponed("busy").retry_after(2 * SECOND)));
+    let (clock, store, destination) = setup();
+    destination.respond_with(|_| Err(Undelivered::postponed("busy").retry_after(2 * SECOND)));
     send(&store, &clock, [message("a")]).await;
-    let _relay = Relaying::to(&store, &clock, &destination);
+    let _relay = RunningRelay::for_destination(&store, &clock, &destination);
     run_until(&clock, async || destination.tried().len() == 20).await;
     assert!(clock.monotonic() < 20 * 4 * SECOND, "{:?}", clock.monotonic());
 }
@@ -179,11 +179,11 @@ async fn message_is_dead_lettered_at_the_max_age_of_its_destination() {
         Undelivered::postponed("away"),
         Undelivered::down("away").retry_after(week),
     ] {
-        let (clock, store, mut destination) = bench();
+        let (clock, store, mut destination) = setup();
         destination.policy.max_age = 600 * SECOND;
-        destination.answers(move |_| Err(undelivered.clone()));
+        destination.respond_with(move |_| Err(undelivered.clone()));
         send(&store, &clock, ["a", "b", "c"].map(message)).await;
-        let _relay = Relaying::to(&store, &clock, &destination);
+        let _relay = RunningRelay::for_destination(&store, &clock, &destination);
         run_until(&clock, async || is_empty(&store).await).await;
         assert!((600 * SECOND..605 * SECOND).contains(&clock.monotonic()), "{:?}", clock.monotonic());
         assert_eq!(dead(&store).await, vec![("too_old".to_owned(), 0, "away".to_owned()); 3]);
@@ -192,35 +192,35 @@ async fn message_is_dead_lettered_at_the_max_age_of_its_destination() {
 
 #[tokio::test]
 async fn backlog_of_a_slow_key_does_not_block_other_keys() {
-    let (clock, store, mut destination) = bench();
+    let (clock, store, mut destination) = setup();
     destination.policy.at_once = 8;
     destination.script(|text| (if text.starts_with("slow") { SECOND / 10 } else { Duration::ZERO }, Ok(())));
     let slow: Vec<_> = (0..3000).map(|number| format!("slow-{number}")).collect();
     send(&store, &clock, slow.iter().map(|text| message(text)).chain([message("other")])).await;
-    let _relay = Relaying::to(&store, &clock, &destination);
+    let _relay = RunningRelay::for_destination(&store, &clock, &destination);
     run_until(&clock, async || destination.count() == 3001).await;
     let mut confirmed = destination.confirmed();
-    let at = confirmed.iter().position(|text| text == "other").unwrap();
-    confirmed.remove(at);
-    assert!(at < 10 && confirmed == slow, "{at}");
+    let position = confirmed.iter().position(|text| text == "other").unwrap();
+    confirmed.remove(position);
+    assert!(position < 10 && confirmed == slow, "{position}");
 }
 
 #[tokio::test]
 async fn delayed_message_is_delivered_when_due_and_does_not_block_its_key() {
-    let (clock, store, destination) = bench();
+    let (clock, store, destination) = setup();
     send(&store, &clock, [message("a-late").after(60 * SECOND), message("a-now")]).await;
-    let _relay = Relaying::to(&store, &clock, &destination);
+    let _relay = RunningRelay::for_destination(&store, &clock, &destination);
     run_until(&clock, async || destination.count() == 2).await;
     assert_eq!(destination.confirmed(), ["a-now", "a-late"]);
-    let at = destination.tried_at();
-    assert!((60 * SECOND..62 * SECOND).contains(&(at[1] - at[0])), "{at:?}");
+    let times = destination.tried_at();
+    assert!((60 * SECOND..62 * SECOND).contains(&(times[1] - times[0])), "{times:?}");
 }
 
 #[test]
 fn invalid_relay_setting_is_named_in_the_error() {
-    let (_, store, mut destination) = bench();
+    let (_, store, mut destination) = setup();
     let error = |builder: einmal::relay::RelayBuilder| builder.build().unwrap_err().to_string();
-    let to = |name: &str, destination: &Scripted| {
+    let to = |name: &str, destination: &ScriptedDestination| {
         Relay::builder(store.clone()).destination(name, destination.clone())
     };
     assert!(error(Relay::builder(store.clone())).contains("at least one"));

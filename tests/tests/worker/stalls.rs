@@ -9,11 +9,11 @@ use einmal::{Context, Failure, Idempotent, MemoryConfig, MemoryStore, Mode};
 use einmal_testkit::{Fate, Fault, FaultyStore, ManualClock, Method};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 
-use crate::common::bench::Bench;
-use crate::common::inbox::{Commit, Inbox};
-use crate::common::outbox::{self, Relaying, Scripted, run_for};
+use crate::common::fixture::Fixture;
+use crate::common::inbox::{CommitFault, MemoryInbox};
+use crate::common::outbox::{self, RunningRelay, ScriptedDestination, run_for};
 use crate::common::*;
-use crate::jobs::Working;
+use crate::jobs::RunningJobWorker;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -31,14 +31,14 @@ fn assert_healthy(health: &HealthCell) {
 struct CountsRuns(Journal);
 
 #[async_trait::async_trait]
-impl einmal::TxHandler<Inbox> for CountsRuns {
+impl einmal::TxHandler<MemoryInbox> for CountsRuns {
     async fn handle(&self, _: Context, _: &mut Vec<String>) -> Result<einmal::Reply, Failure> {
-        self.0.note("run");
+        self.0.append("run");
         Ok(einmal::Reply::bytes("done"))
     }
 }
 
-fn inbox_worker(clock: &ManualClock, inbox: &Inbox, journal: &Journal) -> Running {
+fn inbox_worker(clock: &ManualClock, inbox: &MemoryInbox, journal: &Journal) -> RunningWorker {
     let idempotent =
         Idempotent::in_tx(inbox.clone(), CountsRuns(journal.clone()), settings(clock, &Letters::default()));
     run(Worker::new(&idempotent.unwrap(), config(Lanes::Partition)).unwrap())
@@ -46,25 +46,25 @@ fn inbox_worker(clock: &ManualClock, inbox: &Inbox, journal: &Journal) -> Runnin
 
 #[tokio::test]
 async fn hanging_dead_letter_is_reported_while_other_lanes_make_progress() {
-    let mut bench = Bench::new(Lanes::Partition, Mode::Enforce);
-    bench.letters.hang(true);
-    bench.doors.close("slow");
-    bench.push_to(0, "rejects");
-    bench.push_to(1, "slow");
-    pass(&bench.clock, MINUTE).await;
-    assert_degraded(bench.running.worker.health(), "a dead letter has not been confirmed");
+    let mut fixture = Fixture::new(Lanes::Partition, Mode::Enforce);
+    fixture.dead_letters.hang(true);
+    fixture.gates.close("slow");
+    fixture.push_to(0, "rejects");
+    fixture.push_to(1, "slow");
+    advance_time(&fixture.clock, MINUTE).await;
+    assert_degraded(fixture.running.worker.health(), "a dead letter has not been confirmed");
 }
 
 #[tokio::test]
 async fn running_handler_and_scheduled_wait_count_as_progress() {
     for id in ["slow", "waits"] {
-        let mut bench = Bench::new(Lanes::Partition, Mode::Enforce);
-        bench.doors.close("slow");
-        bench.push(id);
-        bench.push("behind");
+        let mut fixture = Fixture::new(Lanes::Partition, Mode::Enforce);
+        fixture.gates.close("slow");
+        fixture.push(id);
+        fixture.push("behind");
         for _ in 0..110 {
-            pass(&bench.clock, SECOND).await;
-            assert_healthy(bench.running.worker.health());
+            advance_time(&fixture.clock, SECOND).await;
+            assert_healthy(fixture.running.worker.health());
         }
     }
 }
@@ -74,13 +74,13 @@ async fn store_call_with_a_long_timeout_is_reported_before_it_fails() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
     let store = store(&clock);
     let settings = settings(&clock, &Letters::default()).policy(policy().lease(60 * MINUTE).build().unwrap());
-    let mut running = start(store.clone(), gated(&journal, &Doors::default()), settings, config(Lanes::None));
+    let mut running = start(store.clone(), gated_handler(&journal, &Gates::default()), settings, config(Lanes::None));
     store.faults().at(Method::ClaimMany, 1, Fault::HangBefore);
-    let handle = running.hand.push(delivery(0, "a"));
-    pass(&clock, MINUTE).await;
+    let handle = running.source.push(delivery(0, "a"));
+    advance_time(&clock, MINUTE).await;
     assert_degraded(running.worker.health(), "the store has not responded");
     store.faults().release();
-    pass(&clock, SECOND).await;
+    advance_time(&clock, SECOND).await;
     assert_eq!(handle.fate(), Fate::Settled);
     assert_healthy(running.worker.health());
 }
@@ -88,27 +88,27 @@ async fn store_call_with_a_long_timeout_is_reported_before_it_fails() {
 #[tokio::test]
 async fn wait_for_a_transaction_does_not_count_as_a_running_handler() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
-    let inbox = Inbox::new(&clock);
-    inbox.doors.close("begin");
+    let inbox = MemoryInbox::new(&clock);
+    inbox.gates.close("begin");
     let mut running = inbox_worker(&clock, &inbox, &journal);
-    running.hand.push(delivery(0, "a"));
-    pass(&clock, MINUTE).await;
+    running.source.push(delivery(0, "a"));
+    advance_time(&clock, MINUTE).await;
     assert_degraded(running.worker.health(), "waiting for a database transaction");
-    inbox.doors.open("begin");
-    pass(&clock, SECOND).await;
+    inbox.gates.open("begin");
+    advance_time(&clock, SECOND).await;
     assert_healthy(running.worker.health());
 }
 
 #[tokio::test]
 async fn retries_that_count_no_attempt_back_off_and_are_reported() {
     for (commit, reason) in
-        [(Commit::Conflict, "keeps conflicting"), (Commit::ErrorBefore, "without an attempt being counted")]
+        [(CommitFault::Conflict, "keeps conflicting"), (CommitFault::ErrorBefore, "without an attempt being counted")]
     {
         let (clock, journal) = (ManualClock::new(), Journal::default());
-        let inbox = Inbox::new(&clock);
+        let inbox = MemoryInbox::new(&clock);
         inbox.plan(&[commit; 10_000]);
         let mut running = inbox_worker(&clock, &inbox, &journal);
-        let handle = running.hand.push(delivery(0, "a"));
+        let handle = running.source.push(delivery(0, "a"));
         run_for(&clock, MINUTE).await;
         assert_degraded(running.worker.health(), reason);
         let before = journal.count("run");
@@ -117,17 +117,17 @@ async fn retries_that_count_no_attempt_back_off_and_are_reported() {
 
         inbox.plan.lock().unwrap().clear();
         assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
-        pass(&clock, SECOND).await;
+        advance_time(&clock, SECOND).await;
         assert_healthy(running.worker.health());
     }
 }
 
 #[tokio::test]
 async fn handler_that_keeps_failing_in_observe_mode_is_reported() {
-    let mut bench = Bench::new(Lanes::None, Mode::Observe);
-    bench.push("fails");
-    pass(&bench.clock, 10 * SECOND).await;
-    assert_degraded(bench.running.worker.health(), "the mode is not `Enforce`");
+    let mut fixture = Fixture::new(Lanes::None, Mode::Observe);
+    fixture.push("fails");
+    advance_time(&fixture.clock, 10 * SECOND).await;
+    assert_degraded(fixture.running.worker.health(), "the mode is not `Enforce`");
 }
 
 #[tokio::test]
@@ -139,7 +139,7 @@ async fn failing_purge_is_counted_and_reported_until_it_works_again() {
     (1..=10).for_each(|nth| store.faults().at(Method::PurgeExpired, nth, Fault::ErrorBefore));
     let running = start(
         store,
-        gated(&journal, &Doors::default()),
+        gated_handler(&journal, &Gates::default()),
         settings(&clock, &Letters::default()),
         config(Lanes::None),
     );
@@ -147,11 +147,11 @@ async fn failing_purge_is_counted_and_reported_until_it_works_again() {
         let mut metrics = recorder.snapshotter().snapshot().into_vec().into_iter();
         metrics.find(|(key, ..)| key.key().name() == name).map(|(.., value)| value)
     };
-    pass(&clock, 10 * SECOND).await;
+    advance_time(&clock, 10 * SECOND).await;
     assert_degraded(running.worker.health(), "expired records can't be purged");
     assert_eq!(value(einmal::names::HEALTH_ISSUE), Some(DebugValue::Gauge(1.0.into())));
     assert!(matches!(value(einmal::names::PURGE_ERRORS), Some(DebugValue::Counter(_))));
-    pass(&clock, 2 * SECOND).await;
+    advance_time(&clock, 2 * SECOND).await;
     assert_healthy(running.worker.health());
     assert_eq!(value(einmal::names::HEALTH_ISSUE), Some(DebugValue::Gauge(0.0.into())));
 }
@@ -174,10 +174,10 @@ async fn store_that_will_be_full_within_hours_warns_ahead() {
         );
         let settings =
             settings(&clock, &Letters::default()).policy(policy().retention(retention).build().unwrap());
-        let mut running = start(store, gated(&journal, &Doors::default()), settings, config(Lanes::None));
+        let mut running = start(store, gated_handler(&journal, &Gates::default()), settings, config(Lanes::None));
         for number in 0..90 {
-            running.hand.push(delivery(number, &number.to_string()));
-            pass(&clock, SECOND).await;
+            running.source.push(delivery(number, &number.to_string()));
+            advance_time(&clock, SECOND).await;
         }
         if warns {
             assert_degraded(running.worker.health(), "the store will be full in about 8");
@@ -194,69 +194,69 @@ async fn outbox_without_a_relay_degrades_its_worker_until_a_relay_starts() {
     outbox::send(&store, &clock, [outbox::message("a-1")]).await;
     let running = start(
         store.clone(),
-        gated(&journal, &Doors::default()),
-        outbox::sending(&clock),
+        gated_handler(&journal, &Gates::default()),
+        outbox::outbox_settings(&clock),
         config(Lanes::None),
     );
-    pass(&clock, MINUTE).await;
+    advance_time(&clock, MINUTE).await;
     assert_degraded(running.worker.health(), "no relay is running");
-    let _relay = Relaying::to(&store, &clock, &Scripted::new(&clock));
-    pass(&clock, 10 * SECOND).await;
+    let _relay = RunningRelay::for_destination(&store, &clock, &ScriptedDestination::new(&clock));
+    advance_time(&clock, 10 * SECOND).await;
     assert_healthy(running.worker.health());
 }
 
 #[tokio::test]
 async fn relay_reports_a_message_that_is_postponed_again_and_again() {
     let clock = ManualClock::new();
-    let (store, destination) = (outbox::store(&clock), Scripted::new(&clock));
-    destination.answers(|_| Err(Undelivered::postponed("429 Too Many Requests")));
+    let (store, destination) = (outbox::store(&clock), ScriptedDestination::new(&clock));
+    destination.respond_with(|_| Err(Undelivered::postponed("429 Too Many Requests")));
     outbox::send(&store, &clock, [outbox::message("a-1")]).await;
-    let relaying = Relaying::to(&store, &clock, &destination);
+    let running_relay = RunningRelay::for_destination(&store, &clock, &destination);
     run_for(&clock, MINUTE).await;
-    assert_degraded(relaying.relay.health(), "429 Too Many Requests");
-    destination.answers(|_| Ok(()));
+    assert_degraded(running_relay.relay.health(), "429 Too Many Requests");
+    destination.respond_with(|_| Ok(()));
     outbox::run_until(&clock, async || destination.count() == 1).await;
     run_for(&clock, 3 * SECOND).await;
-    assert_healthy(relaying.relay.health());
+    assert_healthy(running_relay.relay.health());
 }
 
 #[tokio::test]
 async fn relay_reports_leases_that_are_too_short_for_a_delivery() {
     let clock = ManualClock::new();
-    let (store, mut destination) = (outbox::store(&clock), Scripted::new(&clock));
+    let (store, mut destination) = (outbox::store(&clock), ScriptedDestination::new(&clock));
     destination.policy.time_limit = SECOND;
     outbox::send(&store, &clock, [outbox::message("a-1")]).await;
     // Every response takes 4 s, and a lease lasts 3 s.
     store.faults().seeded(0, 1.0, &[Fault::ReplyLost]);
-    let relaying = Relaying::to(&store, &clock, &destination);
+    let running_relay = RunningRelay::for_destination(&store, &clock, &destination);
     for _ in 0..15 {
-        pass(&clock, 4 * SECOND).await;
+        advance_time(&clock, 4 * SECOND).await;
         store.faults().release();
     }
-    settle_down().await;
-    assert_degraded(relaying.relay.health(), "raise `time_limit`");
+    run_until_idle().await;
+    assert_degraded(running_relay.relay.health(), "raise `time_limit`");
     store.faults().clear();
     run_for(&clock, 10 * SECOND).await;
     assert_eq!(destination.count(), 1);
-    assert_healthy(relaying.relay.health());
+    assert_healthy(running_relay.relay.health());
 }
 
 /// Its health can be shared with a worker that goes on.
 #[tokio::test]
 async fn stopped_relay_leaves_no_health_issue_behind() {
     let clock = ManualClock::new();
-    let (store, destination) = (outbox::store(&clock), Scripted::new(&clock));
-    destination.answers(|_| Err(Undelivered::down("connection refused")));
+    let (store, destination) = (outbox::store(&clock), ScriptedDestination::new(&clock));
+    destination.respond_with(|_| Err(Undelivered::down("connection refused")));
     outbox::send(&store, &clock, [outbox::message("a-1")]).await;
-    let relaying = Relaying::to(&store, &clock, &destination);
+    let running_relay = RunningRelay::for_destination(&store, &clock, &destination);
     run_for(&clock, 5 * SECOND).await;
-    assert_degraded(relaying.relay.health(), "connection refused");
+    assert_degraded(running_relay.relay.health(), "connection refused");
     store.faults().down(true);
     run_for(&clock, 5 * SECOND).await;
-    assert!(!relaying.relay.health().read().ready);
-    relaying.shutdown.cancel();
-    drive(&clock, relaying.task).await.unwrap().unwrap();
-    assert_healthy(relaying.relay.health());
+    assert!(!running_relay.relay.health().read().ready);
+    running_relay.shutdown.cancel();
+    drive(&clock, running_relay.task).await.unwrap().unwrap();
+    assert_healthy(running_relay.relay.health());
 }
 
 #[tokio::test]
@@ -264,36 +264,36 @@ async fn idle_job_worker_is_ready_again_after_a_store_outage() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
     let store: FaultyStore<MemoryStore> = outbox::store(&clock);
     let jobs = Jobs::builder(store.clone(), "q").clock(clock.shared()).build().unwrap();
-    let working =
-        Working::of(jobs.worker().build(store.clone(), gated(&journal, &Doors::default())).unwrap());
-    pass(&clock, 2 * SECOND).await;
+    let job_worker =
+        RunningJobWorker::spawn(jobs.worker().build(store.clone(), gated_handler(&journal, &Gates::default())).unwrap());
+    advance_time(&clock, 2 * SECOND).await;
     // The worker is woken for a job that is not due yet, and its read of the queue fails.
     let _ = jobs.enqueue(Job::new("later", "later").after(60 * MINUTE)).await.unwrap();
     store.faults().down(true);
-    pass(&clock, 5 * SECOND).await;
-    assert!(!working.worker.health().read().ready);
+    advance_time(&clock, 5 * SECOND).await;
+    assert!(!job_worker.worker.health().read().ready);
     store.faults().down(false);
-    pass(&clock, 5 * SECOND).await;
-    assert_healthy(working.worker.health());
+    advance_time(&clock, 5 * SECOND).await;
+    assert_healthy(job_worker.worker.health());
 }
 
 /// As when a commit waits for a synchronous standby: it has no response, and its key stays locked.
 #[tokio::test]
 async fn wait_for_the_claim_of_a_failed_commit_does_not_count_as_progress() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
-    let inbox = Inbox::new(&clock);
-    inbox.plan(&[Commit::ErrorBefore]);
+    let inbox = MemoryInbox::new(&clock);
+    inbox.plan(&[CommitFault::ErrorBefore]);
     // The claim can't be released, and its lease is long.
     inbox.dedup.faults().settles_down(true);
     let settings = settings(&clock, &Letters::default()).policy(policy().lease(2 * MINUTE).build().unwrap());
     let idempotent = Idempotent::in_tx(inbox.clone(), CountsRuns(journal), settings).unwrap();
     let mut running = run(Worker::new(&idempotent, config(Lanes::Partition)).unwrap());
-    let handle = running.hand.push(delivery(0, "a"));
-    pass(&clock, MINUTE).await;
+    let handle = running.source.push(delivery(0, "a"));
+    advance_time(&clock, MINUTE).await;
     assert_degraded(running.worker.health(), "orders/a at topic[0]@0 is still claimed or locked");
     inbox.dedup.faults().clear();
     assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
-    pass(&clock, 2 * SECOND).await;
+    advance_time(&clock, 2 * SECOND).await;
     assert_healthy(running.worker.health());
 }
 
@@ -301,12 +301,12 @@ async fn wait_for_the_claim_of_a_failed_commit_does_not_count_as_progress() {
 #[tokio::test]
 async fn transaction_that_keeps_failing_on_a_reachable_store_only_degrades_the_worker() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
-    let inbox = Inbox::new(&clock);
-    inbox.begins.lock().unwrap().extend([einmal::StoreErrorKind::Unavailable; 100]);
+    let inbox = MemoryInbox::new(&clock);
+    inbox.begin_errors.lock().unwrap().extend([einmal::StoreErrorKind::Unavailable; 100]);
     let mut running = inbox_worker(&clock, &inbox, &journal);
-    running.hand.push(delivery(0, "a"));
+    running.source.push(delivery(0, "a"));
     for _ in 0..60 {
-        pass(&clock, SECOND).await;
+        advance_time(&clock, SECOND).await;
         assert_degraded(running.worker.health(), "without an attempt being counted");
     }
 }

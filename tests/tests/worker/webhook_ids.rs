@@ -1,6 +1,6 @@
 //! The IDs of webhooks: behind a byte order mark, and from two senders.
 
-use crate::common::seen::Traced;
+use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
 use bytes::Bytes;
 use einmal::{Context, Failure, Handler, MemoryStore};
@@ -9,12 +9,12 @@ use http::{Request, StatusCode};
 use http_body_util::Full;
 use tower::ServiceExt;
 
-const MARKED: &[u8] = b"\xef\xbb\xbf{\"id\":\"a\"}";
+const WITH_BOM: &[u8] = b"\xef\xbb\xbf{\"id\":\"a\"}";
 
-fn noting_ids(journal: &Journal) -> impl Handler + use<> {
+fn recording_handler(journal: &Journal) -> impl Handler + use<> {
     let journal = journal.clone();
     move |context: Context| {
-        journal.note(context.key().id().as_str());
+        journal.append(context.key().id().as_str());
         async { Ok::<_, Failure>(()) }
     }
 }
@@ -37,19 +37,19 @@ async fn member_reads_behind_a_byte_order_mark_unless_that_changes_a_released_id
     };
     let utf16: &[u8] = b"\xff\xfe{\0}\0";
     for (case, provider, body, id_len, warnings) in [
-        ("no fallback", by_member(), MARKED, Some(1), 0),
-        ("a fallback", with_fallback(), MARKED, Some("fallback".len()), 1),
-        ("a fallback, strict", with_fallback().strict_json(), MARKED, Some(1), 0),
-        ("the hash", by_member().or_body_as_id(), MARKED, Some(64), 1),
-        ("the hash, strict", by_member().or_body_as_id().strict_json(), MARKED, Some(1), 0),
+        ("no fallback", by_member(), WITH_BOM, Some(1), 0),
+        ("a fallback", with_fallback(), WITH_BOM, Some("fallback".len()), 1),
+        ("a fallback, strict", with_fallback().strict_json(), WITH_BOM, Some(1), 0),
+        ("the hash", by_member().or_body_as_id(), WITH_BOM, Some(64), 1),
+        ("the hash, strict", by_member().or_body_as_id().strict_json(), WITH_BOM, Some(1), 0),
         ("the hash of UTF-16", by_member().or_body_as_id(), utf16, Some(64), 1),
         ("the hash of UTF-16, strict", by_member().or_body_as_id().strict_json(), utf16, None, 0),
         ("the hash of a form", by_member().or_body_as_id().strict_json(), b"text=hi", Some(64), 0),
     ] {
-        let (traced, journal, clock) =
-            (Traced::listen(), Journal::default(), einmal_testkit::ManualClock::new());
+        let (capture, journal, clock) =
+            (TraceCapture::start(), Journal::default(), einmal_testkit::ManualClock::new());
         let builder = WebhookReceiver::builder(provider, "orders").clock(clock.shared());
-        let receiver = builder.build(MemoryStore::default(), noting_ids(&journal)).unwrap();
+        let receiver = builder.build(MemoryStore::default(), recording_handler(&journal)).unwrap();
         for _ in 0..2 {
             assert_eq!(post(&receiver, "/", body).await.is_success(), id_len.is_some(), "{case}");
         }
@@ -58,26 +58,26 @@ async fn member_reads_behind_a_byte_order_mark_unless_that_changes_a_released_id
             Vec::from_iter(id_len),
             "{case}"
         );
-        assert_eq!(traced.messages("Provider::strict_json").len(), warnings, "{case}");
+        assert_eq!(capture.messages("Provider::strict_json").len(), warnings, "{case}");
     }
 }
 
 #[tokio::test]
 async fn two_senders_of_one_endpoint_name_are_reported_without_their_tokens() {
     const WITH_TOKEN: &str = "/hooks/0123456789abcdef0123";
-    for (second_path, is_joined, warnings) in
+    for (second_path, is_shared, warnings) in
         [(WITH_TOKEN, false, 1), (WITH_TOKEN, true, 0), ("/hooks/eu/?x=1", false, 0)]
     {
-        let (traced, store, journal) = (Traced::listen(), MemoryStore::default(), Journal::default());
+        let (capture, store, journal) = (TraceCapture::start(), MemoryStore::default(), Journal::default());
         let builder = || {
             let builder = WebhookReceiver::builder(by_member(), "orders");
-            if is_joined { builder.shared_across_origins() } else { builder }
+            if is_shared { builder.shared_across_origins() } else { builder }
         };
-        let waiting = builder().build(store.clone(), noting_ids(&journal)).unwrap();
-        let (accepting, _worker) = builder().build_accepting(store, noting_ids(&journal)).unwrap();
+        let waiting = builder().build(store.clone(), recording_handler(&journal)).unwrap();
+        let (accepting, _worker) = builder().build_accepting(store, recording_handler(&journal)).unwrap();
         assert!(post(&waiting, "/hooks/eu", br#"{"id":"1"}"#).await.is_success());
         assert!(post(&accepting, second_path, br#"{"id":"1"}"#).await.is_success());
-        let logged = traced.messages("different origins");
+        let logged = capture.messages("different origins");
         assert_eq!(logged.len(), warnings, "{second_path}: {logged:?}");
         for warning in logged {
             assert!(

@@ -85,10 +85,10 @@ async fn assert_compares_exactly(store: impl DedupStore + Clone) {
         }
         // A store can take a shortcut for a single key after it has seen duplicates, and another for a batch.
         for batch in [&[("a", stored)][..], &[("a", duplicate)], &[("b", stored), ("a", duplicate)]] {
-            let answers = store.claim_many(batch.iter().map(|(id, text)| request(id, text)).collect()).await;
-            for (answer, (_, text)) in answers.into_iter().zip(batch) {
+            let responses = store.claim_many(batch.iter().map(|(id, text)| request(id, text)).collect()).await;
+            for (response, (_, text)) in responses.into_iter().zip(batch) {
                 assert_eq!(
-                    answer.unwrap() == ClaimAnswer::Conflict,
+                    response.unwrap() == ClaimAnswer::Conflict,
                     conflicts && *text == duplicate,
                     "{case}"
                 );

@@ -9,7 +9,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct HttpResponse {
     pub(super) status: u16,
     head: String,
     pub(super) body: String,
@@ -18,7 +18,7 @@ pub(super) struct Answer {
 /// Those of the status and of the result.
 pub(super) type Addresses = (String, String);
 
-impl Answer {
+impl HttpResponse {
     pub(super) fn header(&self, name: &str) -> Option<&str> {
         self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
     }
@@ -53,8 +53,8 @@ impl Client {
         Self { server, stream: None }
     }
 
-    /// `saw` gets the answer before its body is read.
-    pub(super) async fn send(&mut self, request: &str, saw: impl FnOnce(&Answer)) -> io::Result<Answer> {
+    /// `on_head` gets the answer before its body is read.
+    pub(super) async fn send(&mut self, request: &str, on_head: impl FnOnce(&HttpResponse)) -> io::Result<HttpResponse> {
         let exchange = async {
             let mut stream = match self.stream.take() {
                 Some(stream) => stream,
@@ -67,37 +67,37 @@ impl Client {
                     return Err(io::ErrorKind::UnexpectedEof.into());
                 }
             }
-            let mut answer = Answer { status: head[9..12].parse().unwrap(), head, body: String::new() };
-            saw(&answer);
-            let mut body = vec![0; answer.header("content-length").unwrap().parse().unwrap()];
+            let mut response = HttpResponse { status: head[9..12].parse().unwrap(), head, body: String::new() };
+            on_head(&response);
+            let mut body = vec![0; response.header("content-length").unwrap().parse().unwrap()];
             stream.read_exact(&mut body).await?;
-            (answer.body, self.stream) = (String::from_utf8(body).unwrap(), Some(stream));
-            Ok(answer)
+            (response.body, self.stream) = (String::from_utf8(body).unwrap(), Some(stream));
+            Ok(response)
         };
         tokio::time::timeout(PATIENCE, exchange).await.unwrap_or_else(|_| panic!("no answer to {request}"))
     }
 
     /// Of a server that stays.
-    pub(super) async fn ask(&mut self, method: &str, path: &str, id: &str, body: &str) -> Answer {
+    pub(super) async fn call_server(&mut self, method: &str, path: &str, id: &str, body: &str) -> HttpResponse {
         self.send(&request(method, path, id, body), |_| ()).await.unwrap()
     }
 
-    pub(super) async fn post(&mut self, id: &str, body: &str) -> Answer {
-        self.ask("POST", "/orders", id, body).await
+    pub(super) async fn post(&mut self, id: &str, body: &str) -> HttpResponse {
+        self.call_server("POST", "/orders", id, body).await
     }
 
-    pub(super) async fn get(&mut self, path: &str) -> Answer {
-        self.ask("GET", path, "none", "").await
+    pub(super) async fn get(&mut self, path: &str) -> HttpResponse {
+        self.call_server("GET", path, "none", "").await
     }
 
     /// Asks for a status until it is as wanted, or has ended.
-    pub(super) async fn status(&mut self, address: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
+    pub(super) async fn status(&mut self, address: &str, is_expected: impl Fn(&Value) -> bool) -> Value {
         let polls = async {
             loop {
-                let answer = self.get(address).await;
-                assert_eq!(answer.status, 200, "{answer:?}");
-                let status = answer.json();
-                if status["status"] != "running" || is_wanted(&status) {
+                let response = self.get(address).await;
+                assert_eq!(response.status, 200, "{response:?}");
+                let status = response.json();
+                if status["status"] != "running" || is_expected(&status) {
                     return status;
                 }
                 tokio::time::sleep(LOOK).await;

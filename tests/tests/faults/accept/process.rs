@@ -16,20 +16,20 @@ use einmal_tests::witness::lines;
 use serde::{Deserialize, Serialize};
 
 use super::client::Client;
-use super::halting::Step;
+use super::halt_points::Step;
 
 /// Tells a child that it is a server, and which.
-pub(super) const PLAN: &str = "EINMAL_ACCEPTING_SERVER";
+pub(super) const CONFIG_VARIABLE: &str = "EINMAL_ACCEPTING_SERVER";
 
 /// Where a store is.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum Kept {
+pub(super) enum StoreLocation {
     Sled(PathBuf),
     Fjall(PathBuf),
     Postgres { address: String, schema: String },
 }
 
-impl Kept {
+impl StoreLocation {
     /// A new one; `None` after the test was written down as skipped.
     pub(super) async fn make(kind: &str, folder: &Path) -> Option<Self> {
         match kind {
@@ -60,7 +60,7 @@ pub(super) async fn connect(address: &str) -> tokio_postgres::Client {
 
 /// What becomes of a run that was cut off.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) enum AfterCut {
+pub(super) enum OnInterruption {
     RunAgain,
     Park,
     /// `recover` says that it is done.
@@ -69,48 +69,48 @@ pub(super) enum AfterCut {
 
 /// What a server is told.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Plan {
-    pub(super) kept: Kept,
+pub(super) struct ServerConfig {
+    pub(super) location: StoreLocation,
     /// For the files by which it and its test tell each other things.
     pub(super) folder: PathBuf,
-    pub(super) halts: Option<(Step, String)>,
+    pub(super) halt_at: Option<(Step, String)>,
     /// The key of which it says how it has found it.
-    pub(super) look_at: Option<String>,
-    pub(super) after_cut: AfterCut,
+    pub(super) inspect_key: Option<String>,
+    pub(super) on_interruption: OnInterruption,
     pub(super) lease: Duration,
     pub(super) handlers: usize,
     /// Whether it runs its worker.
-    pub(super) works: bool,
+    pub(super) runs_worker: bool,
     pub(super) syncs_starts: bool,
 }
 
-impl Plan {
-    pub(super) fn new(kept: Kept, folder: &Path) -> Self {
+impl ServerConfig {
+    pub(super) fn new(location: StoreLocation, folder: &Path) -> Self {
         Self {
-            kept,
+            location,
             folder: folder.to_owned(),
-            halts: None,
-            look_at: None,
-            after_cut: AfterCut::RunAgain,
+            halt_at: None,
+            inspect_key: None,
+            on_interruption: OnInterruption::RunAgain,
             lease: LEASE,
             handlers: 64,
-            works: true,
+            runs_worker: true,
             syncs_starts: true,
         }
     }
 
     /// There once its step is reached.
-    pub(super) fn halted(&self) -> PathBuf {
-        self.folder.join(format!("halted-{}", self.halts.as_ref().map_or("", |(_, id)| id)))
+    pub(super) fn halted_file(&self) -> PathBuf {
+        self.folder.join(format!("halted-{}", self.halt_at.as_ref().map_or("", |(_, id)| id)))
     }
 
     /// There once a handler that is held may go on.
-    pub(super) fn go(&self, id: &str) -> PathBuf {
+    pub(super) fn resume_file(&self, id: &str) -> PathBuf {
         self.folder.join(format!("go-{id}"))
     }
 
-    pub(super) fn let_go(&self, id: &str) {
-        std::fs::write(self.go(id), "").unwrap();
+    pub(super) fn resume(&self, id: &str) {
+        std::fs::write(self.resume_file(id), "").unwrap();
     }
 
     /// Key and process of each handler that has begun.
@@ -123,13 +123,13 @@ impl Plan {
     pub(super) async fn start(&self) -> Server {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", "accept::server::serves", "--nocapture"]);
-        command.env(PLAN, serde_json::to_string(self).unwrap()).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command.env(CONFIG_VARIABLE, serde_json::to_string(self).unwrap()).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let listens = move || {
             let mut lines = BufReader::new(child.stdout.as_mut().unwrap()).lines().map_while(Result::ok);
             let line = lines.find_map(|line| Some(line.strip_prefix("listening at ")?.to_owned()));
-            let (address, found) = line.as_deref().and_then(|line| line.split_once(' ')).expect("a server");
-            Server { address: address.parse().unwrap(), found: found.to_owned(), child }
+            let (address, initial_phase) = line.as_deref().and_then(|line| line.split_once(' ')).expect("a server");
+            Server { address: address.parse().unwrap(), initial_phase: initial_phase.to_owned(), child }
         };
         tokio::task::spawn_blocking(listens).await.unwrap()
     }
@@ -140,7 +140,7 @@ pub(super) struct Server {
     pub(super) child: Child,
     pub(super) address: SocketAddr,
     /// How the key stood that it was to look at.
-    pub(super) found: String,
+    pub(super) initial_phase: String,
 }
 
 impl Server {
@@ -161,13 +161,13 @@ impl Server {
     }
 
     pub(super) async fn read(&self, path: &str) -> String {
-        let answer = self.client().get(path).await;
-        assert_eq!(answer.status, 200, "{path}: {answer:?}");
-        answer.body
+        let response = self.client().get(path).await;
+        assert_eq!(response.status, 200, "{path}: {response:?}");
+        response.body
     }
 
     /// Without asking for any operation.
-    pub(super) async fn until_nothing_waits(&self) {
+    pub(super) async fn wait_until_drained(&self) {
         let mut progress = Progress::new("requests that wait", 0);
         while !progress.is_all(self.read("/waiting").await.parse().unwrap()).unwrap() {
             tokio::time::sleep(2 * LOOK).await;

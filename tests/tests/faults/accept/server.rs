@@ -24,8 +24,8 @@ use einmal_tests::running::LOOK;
 use http::StatusCode;
 use tokio_util::sync::CancellationToken;
 
-use super::halting::{Halt, Halting, Step, on_the_wire};
-use super::process::{AfterCut, Kept, PLAN, Plan, connect};
+use super::halt_points::{Halt, HaltingStore, Step, halt_middleware};
+use super::process::{OnInterruption, StoreLocation, CONFIG_VARIABLE, ServerConfig, connect};
 
 /// A request with this body is not done before its test lets it go.
 pub(super) const HELD: &str = "held";
@@ -35,37 +35,37 @@ pub(super) const RETENTION: Duration = Duration::from_secs(36 * 3600);
 /// In a child it serves until its standard input ends. It does nothing otherwise.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn serves() {
-    let Ok(plan) = std::env::var(PLAN) else { return };
-    let plan: Plan = serde_json::from_str(&plan).unwrap();
+    let Ok(config) = std::env::var(CONFIG_VARIABLE) else { return };
+    let config: ServerConfig = serde_json::from_str(&config).unwrap();
     tracing_subscriber::fmt()
         .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
         .with_writer(std::io::stderr)
         .init();
-    match plan.kept.clone() {
-        Kept::Sled(path) => serve(plan, SledStore::open_in(&path, Durability::Fsync).await.unwrap()).await,
-        Kept::Fjall(path) => serve(plan, FjallStore::open_in(&path, Durability::Fsync).await.unwrap()).await,
-        Kept::Postgres { address, schema } => {
-            let config = PostgresConfig::builder(address).schema(schema).tx_connections(4).build().unwrap();
-            serve(plan, PostgresStore::connect(config).await.unwrap()).await;
+    match config.location.clone() {
+        StoreLocation::Sled(path) => serve(config, SledStore::open_in(&path, Durability::Fsync).await.unwrap()).await,
+        StoreLocation::Fjall(path) => serve(config, FjallStore::open_in(&path, Durability::Fsync).await.unwrap()).await,
+        StoreLocation::Postgres { address, schema } => {
+            let postgres = PostgresConfig::builder(address).schema(schema).tx_connections(4).build().unwrap();
+            serve(config, PostgresStore::connect(postgres).await.unwrap()).await;
         }
     }
 }
 
 #[async_trait]
 trait Ledger: TransactionalStore + Clone {
-    async fn book(tx: &mut Self::Tx, plan: &Plan, row: &str) -> Result<(), StoreError>;
-    async fn rows(&self, plan: &Plan) -> Vec<String>;
+    async fn insert_row(tx: &mut Self::Tx, config: &ServerConfig, row: &str) -> Result<(), StoreError>;
+    async fn rows(&self, config: &ServerConfig) -> Vec<String>;
 }
 
 macro_rules! embedded {
     ($($store:ty),*) => {$(
         #[async_trait]
         impl Ledger for $store {
-            async fn book(tx: &mut Self::Tx, _: &Plan, row: &str) -> Result<(), StoreError> {
+            async fn insert_row(tx: &mut Self::Tx, _: &ServerConfig, row: &str) -> Result<(), StoreError> {
                 Self::append(tx, "ledger", row)
             }
 
-            async fn rows(&self, _: &Plan) -> Vec<String> {
+            async fn rows(&self, _: &ServerConfig) -> Vec<String> {
                 let rows = self.entries("ledger").unwrap().into_iter();
                 rows.map(|(_, row)| String::from_utf8(row.into()).unwrap()).collect()
             }
@@ -76,20 +76,20 @@ embedded!(SledStore, FjallStore);
 
 #[async_trait]
 impl Ledger for PostgresStore {
-    async fn book(tx: &mut Self::Tx, plan: &Plan, row: &str) -> Result<(), StoreError> {
-        let Kept::Postgres { schema, .. } = &plan.kept else { unreachable!() };
+    async fn insert_row(tx: &mut Self::Tx, config: &ServerConfig, row: &str) -> Result<(), StoreError> {
+        let StoreLocation::Postgres { schema, .. } = &config.location else { unreachable!() };
         tx.execute(&format!("INSERT INTO {schema}.ledger VALUES ($1)"), &[&row]).await.map(drop)
     }
 
-    async fn rows(&self, plan: &Plan) -> Vec<String> {
-        let Kept::Postgres { address, schema } = &plan.kept else { unreachable!() };
+    async fn rows(&self, config: &ServerConfig) -> Vec<String> {
+        let StoreLocation::Postgres { address, schema } = &config.location else { unreachable!() };
         let rows = connect(address).await.query(&format!("SELECT * FROM {schema}.ledger"), &[]).await;
         rows.unwrap().iter().map(|row| row.get(0)).collect()
     }
 }
 
 struct App<S> {
-    plan: Plan,
+    config: ServerConfig,
     store: S,
     halt: Arc<Halt>,
     runs: std::fs::File,
@@ -98,7 +98,7 @@ struct App<S> {
 async fn order<S: Ledger>(
     State(app): State<Arc<App<S>>>,
     Extension(operation): Extension<Operation>,
-    Extension(inbox): Extension<Inbox<Halting<S>>>,
+    Extension(inbox): Extension<Inbox<HaltingStore<S>>>,
     Extension(progress): Extension<Progress>,
     body: String,
 ) -> Response {
@@ -106,23 +106,23 @@ async fn order<S: Ledger>(
     (&app.runs).write_all(format!("{id} {pid}\n").as_bytes()).unwrap();
     if body == HELD {
         while progress.report(pid).await.is_err() {}
-        let let_go = async {
-            while !app.plan.go(id).exists() {
+        let resume = async {
+            while !app.config.resume_file(id).exists() {
                 tokio::time::sleep(LOOK).await;
             }
         };
         tokio::select! {
-            () = let_go => {}
+            () = resume => {}
             () = progress.cancel_requested() => return Extension(Cancelled).into_response(),
         }
     }
     // No two runs have the same row, so a response tells which run it is of.
     let row = format!("{id}|{body}|{:016x}", rand::random::<u64>());
-    if let Err(error) = async { S::book(&mut *inbox.tx().await?, &app.plan, &row).await }.await {
+    if let Err(error) = async { S::insert_row(&mut *inbox.tx().await?, &app.config, &row).await }.await {
         eprintln!("{id}: {error}");
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     }
-    app.halt.pass(Step::InHandler, std::slice::from_ref(operation.key())).await;
+    app.halt.halt_if_selected(Step::InHandler, std::slice::from_ref(operation.key())).await;
     (StatusCode::CREATED, row).into_response()
 }
 
@@ -140,8 +140,8 @@ async fn record(store: &impl DedupStore, id: &str) -> String {
 }
 
 /// What a test asks of the store, past the layer.
-fn insight<S: Ledger>() -> Router<Arc<App<S>>> {
-    let rows = async |app: State<Arc<App<S>>>| app.store.rows(&app.plan).await.join("\n");
+fn inspection_routes<S: Ledger>() -> Router<Arc<App<S>>> {
+    let rows = async |app: State<Arc<App<S>>>| app.store.rows(&app.config).await.join("\n");
     let waiting = async |app: State<Arc<App<S>>>| {
         let counts = app.store.queue().unwrap().look().await.unwrap();
         counts.iter().map(|counts| counts.waiting).sum::<u64>().to_string()
@@ -150,46 +150,46 @@ fn insight<S: Ledger>() -> Router<Arc<App<S>>> {
     Router::new().route("/rows", get(rows)).route("/waiting", get(waiting)).route("/record/{id}", get(record))
 }
 
-fn settings(plan: &Plan) -> Accept {
+fn settings(config: &ServerConfig) -> Accept {
     // A busy machine can keep a handler from its connection. That is no reason to give it up.
     let accept = Accept::new("orders", "/operations")
         .respond(Respond::AtOnce)
         .retries(100, Backoff::default())
-        .limits(Limits { handlers: plan.handlers, ..Limits::default() })
+        .limits(Limits { handlers: config.handlers, ..Limits::default() })
         .drain(Duration::from_millis(100));
-    match plan.after_cut {
-        AfterCut::RunAgain => accept,
-        AfterCut::Park => accept.on_unknown(OnUnknown::Park),
-        AfterCut::Recover => accept.on_unknown(OnUnknown::Park).recover(async |_| {
+    match config.on_interruption {
+        OnInterruption::RunAgain => accept,
+        OnInterruption::Park => accept.on_unknown(OnUnknown::Park),
+        OnInterruption::Recover => accept.on_unknown(OnUnknown::Park).recover(async |_| {
             Ok(Recovered::Done(http::Response::new(Bytes::from_static(RECOVERED.as_bytes()))))
         }),
     }
 }
 
-async fn serve<S: Ledger>(plan: Plan, store: S) {
+async fn serve<S: Ledger>(config: ServerConfig, store: S) {
     let stop = CancellationToken::new();
     let stops = stop.clone().drop_guard();
     std::thread::spawn(move || (std::io::stdin().read_line(&mut String::new()), drop(stops)));
 
     // Before the worker can change it.
-    let found = record(&store, plan.look_at.as_deref().unwrap_or("nothing")).await;
-    let halt = Arc::new(Halt(plan.halts.clone(), plan.halted()));
-    let halting = Halting { store: store.clone(), halt: Arc::clone(&halt), syncs_starts: plan.syncs_starts };
-    let layer = IdempotencyLayer::builder_in_tx(halting).unscoped().lease(plan.lease).retention(RETENTION);
-    let runs = OpenOptions::new().create(true).append(true).open(plan.folder.join("runs")).unwrap();
-    let app = Arc::new(App { plan, store, halt: Arc::clone(&halt), runs });
+    let initial_phase = record(&store, config.inspect_key.as_deref().unwrap_or("nothing")).await;
+    let halt = Arc::new(Halt(config.halt_at.clone(), config.halted_file()));
+    let halting = HaltingStore { store: store.clone(), halt: Arc::clone(&halt), syncs_starts: config.syncs_starts };
+    let layer = IdempotencyLayer::builder_in_tx(halting).unscoped().lease(config.lease).retention(RETENTION);
+    let runs = OpenOptions::new().create(true).append(true).open(config.folder.join("runs")).unwrap();
+    let app = Arc::new(App { config, store, halt: Arc::clone(&halt), runs });
     let routes = Router::new().route("/orders", post(order::<S>)).with_state(Arc::clone(&app));
     let Accepting { routes, operations, worker, .. } =
-        layer.build_accepting(settings(&app.plan), |layer| routes.layer(layer)).unwrap();
+        layer.build_accepting(settings(&app.config), |layer| routes.layer(layer)).unwrap();
     let router = routes
         .nest_service("/operations", operations)
-        .layer(middleware::from_fn_with_state(halt, on_the_wire))
-        .merge(insight().with_state(Arc::clone(&app)));
+        .layer(middleware::from_fn_with_state(halt, halt_middleware))
+        .merge(inspection_routes().with_state(Arc::clone(&app)));
 
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    println!("\nlistening at {} {found}", listener.local_addr().unwrap());
+    println!("\nlistening at {} {initial_phase}", listener.local_addr().unwrap());
     tokio::spawn(axum::serve(listener, router).into_future());
-    if app.plan.works {
+    if app.config.runs_worker {
         worker.run(stop).await.unwrap();
     } else {
         stop.cancelled().await;

@@ -17,11 +17,11 @@ use einmal::{
 };
 use einmal_testkit::ManualClock;
 
-use super::{Doors, Journal, TestStore, store};
+use super::{Gates, Journal, TestStore, store};
 
 /// How a commit goes wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Commit {
+pub enum CommitFault {
     Conflict,
     ErrorBefore,
     ErrorAfter,
@@ -31,29 +31,29 @@ pub enum Commit {
 
 /// A store with a table of the user's, in memory.
 #[derive(Clone, Debug)]
-pub struct Inbox {
+pub struct MemoryInbox {
     pub dedup: TestStore,
     pub table: Arc<Mutex<BTreeMap<String, u32>>>,
-    pub plan: Arc<Mutex<VecDeque<Commit>>>,
-    pub begins: Arc<Mutex<VecDeque<StoreErrorKind>>>,
+    pub plan: Arc<Mutex<VecDeque<CommitFault>>>,
+    pub begin_errors: Arc<Mutex<VecDeque<StoreErrorKind>>>,
     /// A transaction begins at the door "begin". Its `max_run` is noted.
-    pub doors: Doors,
+    pub gates: Gates,
     pub max_runs: Journal,
 }
 
-impl Inbox {
+impl MemoryInbox {
     pub fn new(clock: &ManualClock) -> Self {
         Self {
             dedup: store(clock),
             table: Arc::default(),
             plan: Arc::default(),
-            begins: Arc::default(),
-            doors: Doors::default(),
+            begin_errors: Arc::default(),
+            gates: Gates::default(),
             max_runs: Journal::default(),
         }
     }
 
-    pub fn plan(&self, commits: &[Commit]) {
+    pub fn plan(&self, commits: &[CommitFault]) {
         self.plan.lock().unwrap().extend(commits);
     }
 
@@ -62,24 +62,24 @@ impl Inbox {
     }
 }
 
-fn down(kind: StoreErrorKind) -> StoreError {
+fn injected_error(kind: StoreErrorKind) -> StoreError {
     StoreError::new(kind, "injected")
 }
 
 #[async_trait]
-impl TransactionalStore for Inbox {
+impl TransactionalStore for MemoryInbox {
     type Tx = Vec<String>;
 
     async fn begin(&self, _: &Claim) -> Result<Self::Tx, StoreError> {
-        match self.begins.lock().unwrap().pop_front() {
-            Some(kind) => Err(down(kind)),
+        match self.begin_errors.lock().unwrap().pop_front() {
+            Some(kind) => Err(injected_error(kind)),
             None => Ok(Vec::new()),
         }
     }
 
     async fn begin_for(&self, claim: &Claim, max_run: Duration) -> Result<Self::Tx, StoreError> {
-        self.max_runs.note(format!("{max_run:?}"));
-        self.doors.pass("begin").await;
+        self.max_runs.append(format!("{max_run:?}"));
+        self.gates.wait("begin").await;
         self.begin(claim).await
     }
 
@@ -91,20 +91,20 @@ impl TransactionalStore for Inbox {
     ) -> Result<TxAnswer, StoreError> {
         let planned = self.plan.lock().unwrap().pop_front();
         match planned {
-            Some(Commit::Conflict) => return Ok(TxAnswer::Conflict),
-            Some(Commit::ErrorBefore) => return Err(down(StoreErrorKind::Unavailable)),
-            Some(Commit::HangBefore) => std::future::pending().await,
+            Some(CommitFault::Conflict) => return Ok(TxAnswer::Conflict),
+            Some(CommitFault::ErrorBefore) => return Err(injected_error(StoreErrorKind::Unavailable)),
+            Some(CommitFault::HangBefore) => std::future::pending().await,
             _ => {}
         }
-        let answer = self.dedup.inner().complete(claim, result).await?;
-        if matches!(answer, SettleAnswer::Applied(_)) {
+        let response = self.dedup.inner().complete(claim, result).await?;
+        if matches!(response, SettleAnswer::Applied(_)) {
             let mut table = self.table.lock().unwrap();
             writes.into_iter().for_each(|row| *table.entry(row).or_default() += 1);
         }
         match planned {
-            Some(Commit::ErrorAfter) => Err(down(StoreErrorKind::Unavailable)),
-            Some(Commit::HangAfter) => std::future::pending().await,
-            _ => Ok(TxAnswer::Settled(answer)),
+            Some(CommitFault::ErrorAfter) => Err(injected_error(StoreErrorKind::Unavailable)),
+            Some(CommitFault::HangAfter) => std::future::pending().await,
+            _ => Ok(TxAnswer::Settled(response)),
         }
     }
 
@@ -118,8 +118,8 @@ impl TransactionalStore for Inbox {
         if is_committed {
             self.dedup.inner().settle_many(requests).await;
         }
-        if planned == Some(Commit::ErrorAfter) {
-            Err(down(StoreErrorKind::Unavailable))
+        if planned == Some(CommitFault::ErrorAfter) {
+            Err(injected_error(StoreErrorKind::Unavailable))
         } else {
             Ok(is_committed)
         }
@@ -128,9 +128,9 @@ impl TransactionalStore for Inbox {
     async fn commit_alone(&self, writes: Self::Tx) -> Result<bool, StoreError> {
         let planned = self.plan.lock().unwrap().pop_front();
         match planned {
-            Some(Commit::Conflict) => return Ok(false),
-            Some(Commit::ErrorBefore) => return Err(down(StoreErrorKind::Unavailable)),
-            Some(Commit::HangBefore) => std::future::pending().await,
+            Some(CommitFault::Conflict) => return Ok(false),
+            Some(CommitFault::ErrorBefore) => return Err(injected_error(StoreErrorKind::Unavailable)),
+            Some(CommitFault::HangBefore) => std::future::pending().await,
             _ => {}
         }
         let mut table = self.table.lock().unwrap();
@@ -140,7 +140,7 @@ impl TransactionalStore for Inbox {
 }
 
 #[async_trait]
-impl DedupStore for Inbox {
+impl DedupStore for MemoryInbox {
     fn capabilities(&self) -> Capabilities {
         self.dedup.capabilities().transactional(true)
     }
@@ -171,18 +171,18 @@ impl DedupStore for Inbox {
 }
 
 /// Writes its id as a row, and then does what the id says.
-pub struct Writes {
+pub struct RowWriter {
     pub journal: Journal,
-    pub doors: Doors,
+    pub gates: Gates,
 }
 
 #[async_trait]
-impl TxHandler<Inbox> for Writes {
+impl TxHandler<MemoryInbox> for RowWriter {
     async fn handle(&self, context: Context, tx: &mut Vec<String>) -> Result<Reply, Failure> {
         let id = context.key().id().as_str().to_owned();
-        self.journal.note(format!("run {id}"));
+        self.journal.append(format!("run {id}"));
         tx.push(id.clone());
-        self.doors.pass(&id).await;
+        self.gates.wait(&id).await;
         if id.starts_with("retry") && context.attempt() == 1 {
             return Err(Failure::retry("first"));
         }

@@ -14,11 +14,11 @@
     reason = "each test uses a part, and a test may panic"
 )]
 
-pub mod bench;
+pub mod fixture;
 pub mod inbox;
 pub mod outbox;
-pub mod seen;
-pub mod watching;
+pub mod trace_capture;
+pub mod recording_store;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -38,7 +38,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use watching::Watching;
+use recording_store::RecordingStore;
 
 pub const SECOND: Duration = Duration::from_secs(1);
 pub const LEASE: Duration = Duration::from_secs(30);
@@ -62,11 +62,11 @@ pub fn delivery_from(partition: i32, offset: i64, id: &str) -> Delivery {
         .with_headers(vec![header("message-id", id)])
 }
 
-pub type TestStore = FaultyStore<Watching<MemoryStore>>;
+pub type TestStore = FaultyStore<RecordingStore<MemoryStore>>;
 
 /// A store that lives by `clock`, notes its outcomes, and fails on demand.
 pub fn store(clock: &ManualClock) -> TestStore {
-    FaultyStore::new(Watching::new(MemoryStore::new(MemoryConfig::default(), clock.shared())))
+    FaultyStore::new(RecordingStore::new(MemoryStore::new(MemoryConfig::default(), clock.shared())))
 }
 
 /// No back-off: a retry is due at once.
@@ -75,11 +75,11 @@ pub fn policy() -> PolicyBuilder {
     Policy::builder().lease(LEASE).backoff(backoff)
 }
 
-pub fn settings(clock: &ManualClock, letters: &Letters) -> Settings {
+pub fn settings(clock: &ManualClock, dead_letters: &Letters) -> Settings {
     Settings::new(Scope::new(SCOPE).unwrap())
         .policy(policy().build().unwrap())
         .clock(clock.shared())
-        .dead_letters(letters.clone())
+        .dead_letters(dead_letters.clone())
 }
 
 pub fn config(lanes: Lanes) -> WorkerConfig {
@@ -91,14 +91,14 @@ pub fn with_limits(lanes: Lanes, limits: Limits) -> WorkerConfig {
 }
 
 /// A worker that runs.
-pub struct Running {
-    pub hand: Hand,
+pub struct RunningWorker {
+    pub source: Hand,
     pub shutdown: CancellationToken,
     pub worker: Arc<Worker>,
     task: JoinHandle<Result<Summary, WorkerError>>,
 }
 
-impl Running {
+impl RunningWorker {
     /// Waits for its end.
     pub async fn ended(self) -> Result<Summary, WorkerError> {
         self.task.await.unwrap()
@@ -116,29 +116,29 @@ pub fn start<S: DedupStore, H: Handler>(
     handler: H,
     settings: Settings,
     config: WorkerConfig,
-) -> Running {
+) -> RunningWorker {
     let idempotent = Idempotent::new(store, handler, settings).unwrap();
     run(Worker::new(&idempotent, config).unwrap())
 }
 
-pub fn run(worker: Worker) -> Running {
+pub fn run(worker: Worker) -> RunningWorker {
     let (hand, source) = hand_source();
     let (shutdown, worker) = (CancellationToken::new(), Arc::new(worker));
     let task = tokio::spawn({
         let (worker, shutdown) = (Arc::clone(&worker), shutdown.clone());
         async move { worker.run(source, shutdown).await }
     });
-    Running { hand, shutdown, worker, task }
+    RunningWorker { source: hand, shutdown, worker, task }
 }
 
 /// Guards a test against hanging; no test is as slow as this.
-pub async fn within<T>(future: impl Future<Output = T>) -> T {
+pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(120), future).await.expect("the test hangs")
 }
 
 /// Waits for a condition, without time passing.
-pub async fn until(mut condition: impl FnMut() -> bool) {
-    within(async {
+pub async fn yield_until(mut condition: impl FnMut() -> bool) {
+    with_timeout(async {
         while !condition() {
             tokio::task::yield_now().await;
         }
@@ -147,7 +147,7 @@ pub async fn until(mut condition: impl FnMut() -> bool) {
 }
 
 /// Lets everything happen that happens by itself, without time passing.
-pub async fn settle_down() {
+pub async fn run_until_idle() {
     for _ in 0..200 {
         tokio::task::yield_now().await;
     }
@@ -168,16 +168,16 @@ pub async fn drive<T>(clock: &ManualClock, future: impl Future<Output = T>) -> T
             clock.advance_to_next();
         }
     };
-    within(driven).await
+    with_timeout(driven).await
 }
 
-/// Lets `by` pass in small steps, with everything happening that is due.
-pub async fn pass(clock: &ManualClock, by: Duration) {
-    let until = clock.monotonic() + by;
-    settle_down().await;
-    while clock.monotonic() < until {
-        clock.advance((SECOND / 2).min(until - clock.monotonic()));
-        settle_down().await;
+/// Lets `duration` pass in small steps, with everything happening that is due.
+pub async fn advance_time(clock: &ManualClock, duration: Duration) {
+    let deadline = clock.monotonic() + duration;
+    run_until_idle().await;
+    while clock.monotonic() < deadline {
+        clock.advance((SECOND / 2).min(deadline - clock.monotonic()));
+        run_until_idle().await;
     }
 }
 
@@ -192,66 +192,66 @@ impl Default for Journal {
 }
 
 impl Journal {
-    pub fn note(&self, what: impl Into<String>) {
-        self.0.send_modify(|lines| lines.push(what.into()));
+    pub fn append(&self, entry: impl Into<String>) {
+        self.0.send_modify(|lines| lines.push(entry.into()));
     }
 
     pub fn lines(&self) -> Vec<String> {
         self.0.borrow().clone()
     }
 
-    pub fn count(&self, what: &str) -> usize {
-        self.0.borrow().iter().filter(|line| *line == what).count()
+    pub fn count(&self, entry: &str) -> usize {
+        self.0.borrow().iter().filter(|line| *line == entry).count()
     }
 
     pub async fn wait_len(&self, len: usize) {
-        let _ = within(self.0.subscribe().wait_for(|lines| lines.len() >= len)).await.unwrap();
+        let _ = with_timeout(self.0.subscribe().wait_for(|lines| lines.len() >= len)).await.unwrap();
     }
 
-    pub async fn wait_count(&self, what: &str, count: usize) {
-        let seen = |lines: &Vec<String>| lines.iter().filter(|line| *line == what).count() >= count;
-        let _ = within(self.0.subscribe().wait_for(seen)).await.unwrap();
+    pub async fn wait_count(&self, entry: &str, count: usize) {
+        let has_count = |lines: &Vec<String>| lines.iter().filter(|line| *line == entry).count() >= count;
+        let _ = with_timeout(self.0.subscribe().wait_for(has_count)).await.unwrap();
     }
 }
 
 /// Doors that handlers wait at, by name. They are open unless they were closed.
 #[derive(Clone, Debug)]
-pub struct Doors(watch::Sender<HashMap<String, bool>>);
+pub struct Gates(watch::Sender<HashMap<String, bool>>);
 
-impl Default for Doors {
+impl Default for Gates {
     fn default() -> Self {
         Self(watch::Sender::new(HashMap::new()))
     }
 }
 
-impl Doors {
+impl Gates {
     pub fn close(&self, name: &str) {
-        self.0.send_modify(|doors| doors.extend([(name.to_owned(), false)]));
+        self.0.send_modify(|gates| gates.extend([(name.to_owned(), false)]));
     }
 
     pub fn open(&self, name: &str) {
-        self.0.send_modify(|doors| doors.extend([(name.to_owned(), true)]));
+        self.0.send_modify(|gates| gates.extend([(name.to_owned(), true)]));
     }
 
-    pub async fn pass(&self, name: &str) {
-        let open = |doors: &HashMap<String, bool>| doors.get(name).copied().unwrap_or(true);
+    pub async fn wait(&self, name: &str) {
+        let open = |gates: &HashMap<String, bool>| gates.get(name).copied().unwrap_or(true);
         let _ = self.0.subscribe().wait_for(open).await.unwrap();
     }
 }
 
 /// Notes that it begins and ends, and waits in between at the door of its payload.
-pub fn gated(
+pub fn gated_handler(
     journal: &Journal,
-    doors: &Doors,
+    gates: &Gates,
 ) -> impl Fn(Context) -> BoxFuture<'static, Result<(), Failure>> + Send + Sync + 'static {
-    let (journal, doors) = (journal.clone(), doors.clone());
+    let (journal, gates) = (journal.clone(), gates.clone());
     move |context: Context| {
-        let (journal, doors) = (journal.clone(), doors.clone());
+        let (journal, gates) = (journal.clone(), gates.clone());
         Box::pin(async move {
             let name = String::from_utf8_lossy(context.payload()).into_owned();
-            journal.note(format!("run {name}"));
-            doors.pass(&name).await;
-            journal.note(format!("end {name}"));
+            journal.append(format!("run {name}"));
+            gates.wait(&name).await;
+            journal.append(format!("end {name}"));
             Ok(())
         })
     }
@@ -297,7 +297,7 @@ impl Letters {
 
 #[async_trait]
 impl DeadLetters for Letters {
-    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
+    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
         self.0.tried.fetch_add(1, Ordering::SeqCst);
         if self.0.hangs.load(Ordering::SeqCst) {
             std::future::pending::<()>().await;
@@ -306,7 +306,7 @@ impl DeadLetters for Letters {
         if self.0.fails.fetch_update(Ordering::SeqCst, Ordering::SeqCst, left).is_ok() {
             return Err(DeadLetterError::new("the broker is not there"));
         }
-        self.0.arrived.lock().unwrap().push(letter);
+        self.0.arrived.lock().unwrap().push(dead_letter);
         if self.0.hangs_after.load(Ordering::SeqCst) {
             std::future::pending::<()>().await;
         }
@@ -315,10 +315,10 @@ impl DeadLetters for Letters {
 }
 
 /// The counters add up (rule 12).
-pub fn assert_adds_up(summary: Summary) {
+pub fn assert_counters_add_up(summary: Summary) {
     let Summary { received, in_flight, ran_ok, ran_failed, ignored, duplicate, conflict, .. } = summary;
     let Summary { parked, dead_lettered_without_run, rejected_before_claim, passed, unsettled, .. } = summary;
-    let answered = ran_ok + ran_failed + ignored + duplicate + conflict + parked;
-    let answered = answered + dead_lettered_without_run + rejected_before_claim + passed + unsettled;
-    assert_eq!(received, in_flight + answered, "{summary:?}");
+    let results = ran_ok + ran_failed + ignored + duplicate + conflict + parked;
+    let results = results + dead_lettered_without_run + rejected_before_claim + passed + unsettled;
+    assert_eq!(received, in_flight + results, "{summary:?}");
 }

@@ -21,7 +21,7 @@ pub fn store(clock: &ManualClock) -> Store {
     FaultyStore::new(MemoryStore::new(MemoryConfig::default(), clock.shared()))
 }
 
-pub fn sending(clock: &ManualClock) -> Settings {
+pub fn outbox_settings(clock: &ManualClock) -> Settings {
     settings(clock, &Letters::default()).outbox(Outbox::new(["out", "other"]))
 }
 
@@ -50,11 +50,11 @@ pub async fn waiting_texts(store: &impl DedupStore) -> Vec<String> {
 
 /// Stores them as one operation would.
 pub async fn send(store: &Store, clock: &ManualClock, messages: impl IntoIterator<Item = Message>) {
-    let once = Idempotent::without_handler(store.inner().clone(), sending(clock)).unwrap();
+    let idempotent = Idempotent::without_handler(store.inner().clone(), outbox_settings(clock)).unwrap();
     let work = async |sender: einmal::outbox::Sender| {
         messages.into_iter().try_for_each(|message| sender.send(message).map(drop))
     };
-    let _ = once.run_sending(&key(&rand::random::<u64>().to_string()), None, work).await.unwrap();
+    let _ = idempotent.run_sending(&key(&rand::random::<u64>().to_string()), None, work).await.unwrap();
 }
 
 /// How long a delivery takes, and its answer.
@@ -62,38 +62,38 @@ type Script = dyn Fn(&str) -> (Duration, Result<(), Undelivered>) + Send;
 
 /// Confirms at once, unless it is told otherwise.
 #[derive(Clone)]
-pub struct Scripted {
+pub struct ScriptedDestination {
     clock: ManualClock,
     pub policy: DeliveryPolicy,
-    seen: Arc<Mutex<Seen>>,
+    state: Arc<Mutex<DestinationState>>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct DestinationState {
     script: Option<Box<Script>>,
     tried: Vec<(String, Duration)>,
     confirmed: Vec<(String, String)>,
 }
 
-impl Scripted {
+impl ScriptedDestination {
     pub fn new(clock: &ManualClock) -> Self {
-        Self { clock: clock.clone(), policy: DeliveryPolicy::default(), seen: Arc::default() }
+        Self { clock: clock.clone(), policy: DeliveryPolicy::default(), state: Arc::default() }
     }
 
     pub fn script(&self, script: impl Fn(&str) -> (Duration, Result<(), Undelivered>) + Send + 'static) {
-        self.seen.lock().unwrap().script = Some(Box::new(script));
+        self.state.lock().unwrap().script = Some(Box::new(script));
     }
 
-    pub fn answers(&self, answer: impl Fn(&str) -> Result<(), Undelivered> + Send + 'static) {
-        self.script(move |text| (Duration::ZERO, answer(text)));
+    pub fn respond_with(&self, result: impl Fn(&str) -> Result<(), Undelivered> + Send + 'static) {
+        self.script(move |text| (Duration::ZERO, result(text)));
     }
 
     pub fn tried(&self) -> Vec<String> {
-        self.seen.lock().unwrap().tried.iter().map(|(text, _)| text.clone()).collect()
+        self.state.lock().unwrap().tried.iter().map(|(text, _)| text.clone()).collect()
     }
 
     pub fn tried_at(&self) -> Vec<Duration> {
-        self.seen.lock().unwrap().tried.iter().map(|(_, at)| *at).collect()
+        self.state.lock().unwrap().tried.iter().map(|(_, time)| *time).collect()
     }
 
     pub fn confirmed(&self) -> Vec<String> {
@@ -101,16 +101,16 @@ impl Scripted {
     }
 
     pub fn confirmed_with_ids(&self) -> Vec<(String, String)> {
-        self.seen.lock().unwrap().confirmed.clone()
+        self.state.lock().unwrap().confirmed.clone()
     }
 
     pub fn count(&self) -> usize {
-        self.seen.lock().unwrap().confirmed.len()
+        self.state.lock().unwrap().confirmed.len()
     }
 }
 
 #[async_trait]
-impl Destination for Scripted {
+impl Destination for ScriptedDestination {
     fn policy(&self) -> DeliveryPolicy {
         self.policy
     }
@@ -118,28 +118,28 @@ impl Destination for Scripted {
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
         let text = text(message);
         assert_ne!(text, "panic");
-        let (takes, answer) = {
-            let mut seen = self.seen.lock().unwrap();
-            seen.tried.push((text.clone(), self.clock.monotonic()));
-            seen.script.as_ref().map_or((Duration::ZERO, Ok(())), |script| script(&text))
+        let (duration, result) = {
+            let mut state = self.state.lock().unwrap();
+            state.tried.push((text.clone(), self.clock.monotonic()));
+            state.script.as_ref().map_or((Duration::ZERO, Ok(())), |script| script(&text))
         };
-        if !takes.is_zero() {
-            self.clock.sleep(takes).await;
+        if !duration.is_zero() {
+            self.clock.sleep(duration).await;
         }
-        answer.inspect(|()| self.seen.lock().unwrap().confirmed.push((text, message.id().to_string())))
+        result.inspect(|()| self.state.lock().unwrap().confirmed.push((text, message.id().to_string())))
     }
 }
 
 /// A relay that runs.
-pub struct Relaying {
+pub struct RunningRelay {
     pub relay: Arc<Relay>,
     pub shutdown: CancellationToken,
     pub task: JoinHandle<Result<Vec<Summary>, RelayError>>,
 }
 
-impl Relaying {
-    pub fn to(store: &Store, clock: &ManualClock, destination: &Scripted) -> Self {
-        Self::of(
+impl RunningRelay {
+    pub fn for_destination(store: &Store, clock: &ManualClock, destination: &ScriptedDestination) -> Self {
+        Self::spawn(
             Relay::builder(store.clone())
                 .clock(clock.shared())
                 .destination("out", destination.clone())
@@ -148,7 +148,7 @@ impl Relaying {
         )
     }
 
-    pub fn of(relay: Relay) -> Self {
+    pub fn spawn(relay: Relay) -> Self {
         let (relay, shutdown) = (Arc::new(relay), CancellationToken::new());
         let (running, stop) = (Arc::clone(&relay), shutdown.clone());
         Self { relay, shutdown, task: tokio::spawn(async move { running.run(stop).await }) }
@@ -161,7 +161,7 @@ impl Relaying {
 
 /// Lets time pass, from one sleeper to the next, until `condition` holds. A simulated day at most.
 pub async fn run_until(clock: &ManualClock, mut condition: impl AsyncFnMut() -> bool) {
-    let until = clock.monotonic() + Duration::from_secs(24 * 3600);
+    let deadline = clock.monotonic() + Duration::from_secs(24 * 3600);
     loop {
         for _ in 0..8 {
             tokio::task::yield_now().await;
@@ -169,14 +169,14 @@ pub async fn run_until(clock: &ManualClock, mut condition: impl AsyncFnMut() -> 
         if condition().await {
             return;
         }
-        assert!(clock.monotonic() < until, "it never comes");
+        assert!(clock.monotonic() < deadline, "it never comes");
         clock.advance_to_next();
     }
 }
 
 pub async fn run_for(clock: &ManualClock, time: Duration) {
-    let until = clock.monotonic() + time;
-    run_until(clock, async || clock.monotonic() >= until).await;
+    let deadline = clock.monotonic() + time;
+    run_until(clock, async || clock.monotonic() >= deadline).await;
 }
 
 pub async fn is_empty(store: &Store) -> bool {

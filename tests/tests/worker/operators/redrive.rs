@@ -11,48 +11,48 @@ use super::*;
 #[tokio::test]
 async fn redriven_message_reaches_the_handler_unchanged_and_is_never_late() {
     let policy = policy().on_late(OnLate::DeadLetter).build().unwrap();
-    let mut night = Night::with(|settings| settings.policy(policy));
-    let long_ago = Timestamp::from_micros(night.clock.wall().as_micros() - 48 * 3_600_000_000);
+    let mut fixture = Fixture::with_settings(|settings| settings.policy(policy));
+    let long_ago = Timestamp::from_micros(fixture.clock.wall().as_micros() - 48 * 3_600_000_000);
     let sent = delivery_from(3, 7, "a").with_key(Some("k".into())).with_sent_at(Some(long_ago));
     let sent = sent.with_headers(vec![header("message-id", "a"), ("empty".into(), None)]);
-    night.push(sent.clone()).await;
-    assert_eq!((night.letters().await[0].reason.as_str(), night.broker.arrived().len()), ("parked", 1));
+    fixture.push(sent.clone()).await;
+    assert_eq!((fixture.dead_letters().await[0].reason.as_str(), fixture.broker.arrived().len()), ("parked", 1));
 
-    night.fix(true);
-    let redrive = night.redrive_all().await;
+    fixture.set_fixed(true);
+    let redrive = fixture.redrive_all().await;
     assert_eq!((redrive.state, counts(&redrive)), (RedriveState::Done, [1, 0, 0, 0, 0, 0, 0]));
-    let [got] = &night.seen.lock().unwrap().clone()[..] else { panic!("it ran once") };
+    let [got] = &fixture.deliveries.lock().unwrap().clone()[..] else { panic!("it ran once") };
     assert_eq!((got.payload(), got.key(), got.position()), (sent.payload(), sent.key(), sent.position()));
     assert_eq!((got.sent_at(), &got.headers()[..2]), (sent.sent_at(), sent.headers()));
     assert_eq!(got.headers()[2], header("einmal-redrives", "1"));
-    assert_eq!(night.operator.overview().await.unwrap().queues, [], "neither letter nor entry is left");
-    assert!(night.operator.key(&key("a")).await.unwrap().unwrap().expires_at.is_some());
-    assert_eq!(night.operator.overview().await.unwrap().records, Some(1), "nor the plan's key");
+    assert_eq!(fixture.operator.overview().await.unwrap().queues, [], "neither letter nor entry is left");
+    assert!(fixture.operator.key(&key("a")).await.unwrap().unwrap().expires_at.is_some());
+    assert_eq!(fixture.operator.overview().await.unwrap().records, Some(1), "nor the plan's key");
 }
 
 #[tokio::test]
 async fn redrive_skips_completed_keys_and_refuses_stale_dead_letters() {
-    let mut night = Night::new();
-    night.deliver(["runs", "done", "forced", "anew", "forgotten", "unwanted"]).await;
-    let selection = night.all().await;
-    night.force_and_deliver("anew").await;
-    night.fix(true);
-    night.force_and_deliver("done").await;
-    night.store.force(&key("forced"), 3600 * SECOND).await.unwrap();
-    night.store.forget(&key("forgotten")).await.unwrap();
+    let mut fixture = Fixture::new();
+    fixture.deliver(["runs", "done", "forced", "anew", "forgotten", "unwanted"]).await;
+    let selection = fixture.select_all().await;
+    fixture.force_and_deliver("anew").await;
+    fixture.set_fixed(true);
+    fixture.force_and_deliver("done").await;
+    fixture.store.force(&key("forced"), 3600 * SECOND).await.unwrap();
+    fixture.store.forget(&key("forgotten")).await.unwrap();
 
-    let watched = Operator::new(night.store.clone());
+    let watched = Operator::new(fixture.store.clone());
     let writes =
-        || [Method::ClaimMany, Method::SettleMany, Method::Force].map(|of| night.store.faults().calls(of));
+        || [Method::ClaimMany, Method::SettleMany, Method::Force].map(|method| fixture.store.faults().calls(method));
     let (before, preview) =
         (writes(), watched.preview(&selection, &RedriveOptions::default()).await.unwrap());
     assert_eq!([preview.run, preview.run_as_new, preview.answered, preview.refused], [2, 1, 1, 2]);
     assert_eq!(writes(), before, "a dry run writes nothing");
 
-    let redrive = night.ended(&night.begin(&selection, RedriveOptions::default()).await).await;
+    let redrive = fixture.wait_for_end(&fixture.begin(&selection, RedriveOptions::default()).await).await;
     assert_eq!(counts(&redrive), [3, 1, 0, 2, 0, 0, 0]);
-    night.assert_once(&["runs", "done", "forgotten"].map(String::from));
-    let left: Vec<_> = night.letters().await.into_iter().map(|letter| letter.key.unwrap()).collect();
+    fixture.assert_once(&["runs", "done", "forgotten"].map(String::from));
+    let left: Vec<_> = fixture.dead_letters().await.into_iter().map(|dead_letter| dead_letter.key.unwrap()).collect();
     assert_eq!(
         left,
         ["forced", "anew", "anew"].map(key),
@@ -62,65 +62,65 @@ async fn redrive_skips_completed_keys_and_refuses_stale_dead_letters() {
 
 #[tokio::test]
 async fn concurrent_redrives_run_each_dead_letter_once() {
-    let mut night = Night::new();
-    night.deliver(ids(30)).await;
-    night.fix(true);
-    let selection = night.all().await;
-    let first = night.begin(&selection, RedriveOptions::default()).await;
-    let second = night.begin(&selection, RedriveOptions::default()).await;
-    assert_eq!(counts(&night.ended(&first).await), [30, 0, 0, 0, 0, 0, 0]);
-    assert_eq!(counts(&night.ended(&second).await), [0, 0, 0, 0, 30, 0, 0]);
-    night.assert_once(&ids(30));
+    let mut fixture = Fixture::new();
+    fixture.deliver(ids(30)).await;
+    fixture.set_fixed(true);
+    let selection = fixture.select_all().await;
+    let first = fixture.begin(&selection, RedriveOptions::default()).await;
+    let second = fixture.begin(&selection, RedriveOptions::default()).await;
+    assert_eq!(counts(&fixture.wait_for_end(&first).await), [30, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(counts(&fixture.wait_for_end(&second).await), [0, 0, 0, 0, 30, 0, 0]);
+    fixture.assert_once(&ids(30));
 }
 
 #[tokio::test]
 async fn redrive_halts_after_its_first_step_if_the_handler_still_fails() {
-    let mut night = Night::new();
-    night.deliver(ids(50)).await;
-    let redrive = night.redrive_all().await;
+    let mut fixture = Fixture::new();
+    fixture.deliver(ids(50)).await;
+    let redrive = fixture.redrive_all().await;
     assert_eq!(redrive.state, RedriveState::Halted);
     let [done, _, failed, .., left] = counts(&redrive);
     assert!(done == 0 && (2..=3).contains(&failed) && left == 50 - failed, "{redrive:?}");
 
-    let letters = night.letters().await;
+    let dead_letters = fixture.dead_letters().await;
     assert_eq!(
-        (letters.len(), night.broker.arrived().len()),
+        (dead_letters.len(), fixture.broker.arrived().len()),
         (50, 50),
         "they are back, and not at the broker"
     );
-    let again = letters.iter().find(|letter| letter.key == Some(key("m-0"))).unwrap();
+    let again = dead_letters.iter().find(|dead_letter| dead_letter.key == Some(key("m-0"))).unwrap();
     assert_eq!((again.redrives, again.failed_before.as_deref()), (1, Some("rejected: no rate for m-0")));
 
-    night.fix(true);
-    assert_eq!(counts(&night.redrive_all().await), [50, 0, 0, 0, 0, 0, 0]);
-    night.assert_once(&ids(50));
+    fixture.set_fixed(true);
+    assert_eq!(counts(&fixture.redrive_all().await), [50, 0, 0, 0, 0, 0, 0]);
+    fixture.assert_once(&ids(50));
 }
 
 #[tokio::test]
 async fn redrive_respects_its_ramp_and_rate_and_can_be_stopped() {
-    let mut night = Night::new();
-    night.deliver(ids(200)).await;
-    night.fix(true);
-    night.doors.close("m-2");
-    let id = night.begin(&night.all().await, RedriveOptions { rate: 10, ..RedriveOptions::default() }).await;
-    pass(&night.clock, 20 * SECOND).await;
+    let mut fixture = Fixture::new();
+    fixture.deliver(ids(200)).await;
+    fixture.set_fixed(true);
+    fixture.gates.close("m-2");
+    let id = fixture.begin(&fixture.select_all().await, RedriveOptions { rate: 10, ..RedriveOptions::default() }).await;
+    advance_time(&fixture.clock, 20 * SECOND).await;
     assert_eq!(
-        counts(&night.status(&id).await),
+        counts(&fixture.status(&id).await),
         [2, 0, 0, 0, 0, 1, 197],
         "a step waits for all its outcomes"
     );
-    night.deliver(["new"]).await;
+    fixture.deliver(["new"]).await;
 
-    night.doors.open("m-2");
-    let began = night.clock.monotonic();
-    drive(&night.clock, night.effects.wait_len(64)).await;
-    assert!(night.clock.monotonic() - began >= 5 * SECOND, "60 at 10 a second");
-    assert!(night.operator.stop_redrive(&night.status(&id).await, &ada()).await.unwrap());
-    let redrive = night.ended(&id).await;
-    pass(&night.clock, 10 * SECOND).await;
+    fixture.gates.open("m-2");
+    let began = fixture.clock.monotonic();
+    drive(&fixture.clock, fixture.effects.wait_len(64)).await;
+    assert!(fixture.clock.monotonic() - began >= 5 * SECOND, "60 at 10 a second");
+    assert!(fixture.operator.stop_redrive(&fixture.status(&id).await, &ada()).await.unwrap());
+    let redrive = fixture.wait_for_end(&id).await;
+    advance_time(&fixture.clock, 10 * SECOND).await;
     let left = redrive.counts.left as usize;
     assert!(redrive.state == RedriveState::Stopped && left > 100, "{redrive:?}");
-    assert_eq!((night.letters().await.len(), night.effects.lines().len()), (left, 1 + 200 - left));
+    assert_eq!((fixture.dead_letters().await.len(), fixture.effects.lines().len()), (left, 1 + 200 - left));
 }
 
 /// The store fails at each call of a redrive in turn, before it is applied or after, and then the process dies too.
@@ -132,119 +132,119 @@ async fn interrupted_redrive_runs_each_dead_letter_once() {
         (Method::Get, Fault::ReplyLost),
     ] {
         for nth in 1.. {
-            let mut night = Night::new();
-            night.deliver(ids(4)).await;
-            night.fix(true);
-            night.force_and_deliver("m-1").await;
-            night.store.forget(&key("m-2")).await.unwrap();
+            let mut fixture = Fixture::new();
+            fixture.deliver(ids(4)).await;
+            fixture.set_fixed(true);
+            fixture.force_and_deliver("m-1").await;
+            fixture.store.forget(&key("m-2")).await.unwrap();
             let (id, faults) =
-                (night.begin(&night.all().await, RedriveOptions::default()).await, night.store.faults());
+                (fixture.begin(&fixture.select_all().await, RedriveOptions::default()).await, fixture.store.faults());
             faults.at(method, nth, fault);
             tokio::select! {
                 biased;
                 () = faults.wait_hanging(1) => {}
-                _ = night.ended(&id) => {
+                _ = fixture.wait_for_end(&id) => {
                     assert!(nth > 8, "{method:?} has only {nth} calls");
                     break;
                 }
             }
             // A handler's effect that is cut off before its outcome runs again, as ever.
-            let mut cut_off = Vec::new();
-            for id in night.effects.lines() {
-                let record = night.store.inner().get(&key(&id)).await.unwrap().unwrap();
-                cut_off.extend((record.phase_name() != "completed").then_some(id));
+            let mut interrupted = Vec::new();
+            for id in fixture.effects.lines() {
+                let record = fixture.store.inner().get(&key(&id)).await.unwrap().unwrap();
+                interrupted.extend((record.phase_name() != "completed").then_some(id));
             }
-            night.kill().await;
-            night.start();
-            let redrive = night.ended(&id).await;
+            fixture.kill().await;
+            fixture.start();
+            let redrive = fixture.wait_for_end(&id).await;
             assert_eq!(counts(&redrive), [3, 1, 0, 0, 0, 0, 0], "{method:?} {fault:?} {nth}");
             for id in ids(4) {
-                let most = 1 + usize::from(cut_off.contains(&id));
-                assert!((1..=most).contains(&night.effects.count(&id)), "{id}: {method:?} {fault:?} {nth}");
+                let max_runs = 1 + usize::from(interrupted.contains(&id));
+                assert!((1..=max_runs).contains(&fixture.effects.count(&id)), "{id}: {method:?} {fault:?} {nth}");
             }
-            assert!(night.letters().await.is_empty(), "{method:?} {fault:?} {nth}");
+            assert!(fixture.dead_letters().await.is_empty(), "{method:?} {fault:?} {nth}");
         }
     }
 }
 
 #[tokio::test]
 async fn dead_letter_without_its_own_record_is_redriven_only_under_a_new_id() {
-    let mut night = Night::new();
-    night.fix(true);
-    night.deliver(["a"]).await;
+    let mut fixture = Fixture::new();
+    fixture.set_fixed(true);
+    fixture.deliver(["a"]).await;
     let other = |offset| Delivery::new(Position::in_log("topic", 0, offset), Some("other".into()));
-    night.push(other(8).with_headers(vec![header("message-id", "a")])).await;
-    night.push(other(9)).await;
-    assert!(night.letters().await.iter().all(|letter| letter.kind == LetterKind::NeedsId));
+    fixture.push(other(8).with_headers(vec![header("message-id", "a")])).await;
+    fixture.push(other(9)).await;
+    assert!(fixture.dead_letters().await.iter().all(|dead_letter| dead_letter.kind == LetterKind::NeedsId));
     let started =
-        night.operator.redrive(&night.all().await, &RedriveOptions::default(), &ada()).await.unwrap();
+        fixture.operator.redrive(&fixture.select_all().await, &RedriveOptions::default(), &ada()).await.unwrap();
     assert_eq!((started.left, started.redrives.len()), (2, 0));
 
     let under = |id| RedriveOptions { as_id: Some(MessageId::new(id).unwrap()), ..RedriveOptions::default() };
-    let error = night.operator.redrive(&night.all().await, &under("b"), &ada()).await.unwrap_err();
+    let error = fixture.operator.redrive(&fixture.select_all().await, &under("b"), &ada()).await.unwrap_err();
     assert!(error.to_string().contains("exactly one letter"), "{error}");
     let conflict = Filter { reason: Some("conflict".into()), ..Filter::default() };
-    let conflict = night.operator.select(&conflict).await.unwrap();
-    let taken = night.ended(&night.begin(&conflict, under("a")).await).await;
+    let conflict = fixture.operator.select(&conflict).await.unwrap();
+    let taken = fixture.wait_for_end(&fixture.begin(&conflict, under("a")).await).await;
     assert_eq!(counts(&taken), [0, 0, 0, 1, 0, 0, 0], "another message's outcome does not answer it");
-    assert_eq!(counts(&night.ended(&night.begin(&conflict, under("b")).await).await), [1, 0, 0, 0, 0, 0, 0]);
-    night.assert_once(&["a", "b"].map(String::from));
+    assert_eq!(counts(&fixture.wait_for_end(&fixture.begin(&conflict, under("b")).await).await), [1, 0, 0, 0, 0, 0, 0]);
+    fixture.assert_once(&["a", "b"].map(String::from));
 }
 
 #[tokio::test]
 async fn redrive_runs_only_on_a_worker_of_its_scope_in_enforce_mode() {
     let mode = ModeSwitch::new(Mode::Enforce);
-    let mut night = Night::with(|settings| settings.mode(mode.clone()));
+    let mut fixture = Fixture::with_settings(|settings| settings.mode(mode.clone()));
     let others = Journal::default();
-    let other = settings(&night.clock, &night.broker).scope(Scope::new("mail").unwrap());
-    let _other = start(night.store.clone(), gated(&others, &Doors::default()), other, config(Lanes::None));
-    night.deliver(["a", "later"]).await;
+    let other = settings(&fixture.clock, &fixture.broker).scope(Scope::new("mail").unwrap());
+    let _other = start(fixture.store.clone(), gated_handler(&others, &Gates::default()), other, config(Lanes::None));
+    fixture.deliver(["a", "later"]).await;
 
     mode.set(Mode::Observe);
     let later = Filter { ids: vec!["later".into()], ..Filter::default() };
-    let id = night.begin(&night.operator.select(&later).await.unwrap(), RedriveOptions::default()).await;
-    pass(&night.clock, 30 * SECOND).await;
-    assert_eq!(night.status(&id).await.state, RedriveState::Waiting);
+    let id = fixture.begin(&fixture.operator.select(&later).await.unwrap(), RedriveOptions::default()).await;
+    advance_time(&fixture.clock, 30 * SECOND).await;
+    assert_eq!(fixture.status(&id).await.state, RedriveState::Waiting);
 
     mode.set(Mode::Enforce);
-    night.fix(true);
-    assert_eq!(counts(&night.ended(&id).await), [1, 0, 0, 0, 0, 0, 0]);
-    night.assert_once(&["later".into()]);
+    fixture.set_fixed(true);
+    assert_eq!(counts(&fixture.wait_for_end(&id).await), [1, 0, 0, 0, 0, 0, 0]);
+    fixture.assert_once(&["later".into()]);
     assert_eq!(others.lines(), [""; 0]);
 }
 
 #[tokio::test]
 async fn redriven_message_in_flight_during_a_mode_switch_waits_for_enforce() {
     let mode = ModeSwitch::new(Mode::Enforce);
-    let mut night = Night::with(|settings| settings.mode(mode.clone()));
-    night.deliver(["a"]).await;
-    night.fix(true);
+    let mut fixture = Fixture::with_settings(|settings| settings.mode(mode.clone()));
+    fixture.deliver(["a"]).await;
+    fixture.set_fixed(true);
     // Its first claim fails, so that it waits in the worker.
-    let faults = night.store.faults();
+    let faults = fixture.store.faults();
     faults.at(Method::ClaimMany, 1, Fault::ErrorBefore);
-    let id = night.begin(&night.all().await, RedriveOptions::default()).await;
-    drive(&night.clock, until(|| faults.total() == 1)).await;
+    let id = fixture.begin(&fixture.select_all().await, RedriveOptions::default()).await;
+    drive(&fixture.clock, yield_until(|| faults.total() == 1)).await;
     mode.set(Mode::Off);
-    pass(&night.clock, 30 * SECOND).await;
-    night.assert_once(&[]);
+    advance_time(&fixture.clock, 30 * SECOND).await;
+    fixture.assert_once(&[]);
     mode.set(Mode::Enforce);
-    assert_eq!(counts(&night.ended(&id).await), [1, 0, 0, 0, 0, 0, 0]);
-    night.assert_once(&["a".into()]);
+    assert_eq!(counts(&fixture.wait_for_end(&id).await), [1, 0, 0, 0, 0, 0, 0]);
+    fixture.assert_once(&["a".into()]);
 }
 
 #[tokio::test]
 async fn dead_letters_of_jobs_and_relays_return_to_their_queues() {
-    let night = Night::new();
-    let (store, queue) = (night.store.clone(), night.store.queue().unwrap());
-    let jobs = Jobs::builder(store.clone(), "mail").clock(night.clock.shared()).build().unwrap();
-    let (effects, is_fixed) = (night.effects.clone(), Arc::clone(&night.is_fixed));
+    let fixture = Fixture::new();
+    let (store, queue) = (fixture.store.clone(), fixture.store.queue().unwrap());
+    let jobs = Jobs::builder(store.clone(), "mail").clock(fixture.clock.shared()).build().unwrap();
+    let (effects, is_fixed) = (fixture.effects.clone(), Arc::clone(&fixture.is_fixed));
     let handler = move |context: Context| {
-        let done = is_fixed.load(Ordering::SeqCst).then(|| effects.note(context.key().id().as_str()));
+        let done = is_fixed.load(Ordering::SeqCst).then(|| effects.append(context.key().id().as_str()));
         std::future::ready(done.ok_or(Failure::reject("not yet")))
     };
-    let _working = crate::jobs::Working::of(jobs.worker().build(store.clone(), handler).unwrap());
+    let _job_worker = crate::jobs::RunningJobWorker::spawn(jobs.worker().build(store.clone(), handler).unwrap());
     jobs.enqueue(Job::new("job", "")).await.unwrap();
-    drive(&night.clock, jobs.wait("job", 60 * SECOND)).await.unwrap();
+    drive(&fixture.clock, jobs.wait("job", 60 * SECOND)).await.unwrap();
 
     let entry = jobs.entry(Job::new("any", "")).unwrap();
     // A message without key, headers and payload.
@@ -255,15 +255,15 @@ async fn dead_letters_of_jobs_and_relays_return_to_their_queues() {
     };
     queue.bury(entry, "too_old".into(), Default::default()).await.unwrap();
 
-    night.fix(true);
+    fixture.set_fixed(true);
     let started =
-        night.operator.redrive(&night.all().await, &RedriveOptions::default(), &ada()).await.unwrap();
+        fixture.operator.redrive(&fixture.select_all().await, &RedriveOptions::default(), &ada()).await.unwrap();
     assert_eq!(
-        (started.resent, counts(&night.ended(&started.redrives[0]).await)),
+        (started.resent, counts(&fixture.wait_for_end(&started.redrives[0]).await)),
         (1, [1, 0, 0, 0, 0, 0, 0])
     );
-    night.assert_once(&["job".into()]);
-    let queues = night.operator.overview().await.unwrap().queues;
+    fixture.assert_once(&["job".into()]);
+    let queues = fixture.operator.overview().await.unwrap().queues;
     assert!(
         matches!(&queues[..], [hooks] if hooks.waiting == 1 && hooks.dead_letters.is_empty()),
         "{queues:?}"

@@ -8,45 +8,45 @@ use einmal_testkit::{Fate, Fault, ManualClock, Method};
 #[tokio::test]
 async fn graceful_shutdown_finishes_running_handlers_and_they_do_not_run_again() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+        let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
         let store = store(&clock);
         let limits = Limits { handlers: 1, ..Limits::default() };
-        doors.close("b");
+        gates.close("b");
         let mut running = start(
             store.clone(),
-            gated(&journal, &doors),
+            gated_handler(&journal, &gates),
             settings(&clock, &Letters::default()),
             with_limits(lanes, limits),
         );
         // The completion of a is pending when the worker is told to stop, b runs, c and d wait.
         store.faults().at(Method::SettleMany, 1, Fault::HangBefore);
         for (partition, id) in (0..).zip(["a", "b", "c", "d"]) {
-            running.hand.push(delivery_from(partition.min(2), partition.into(), id));
+            running.source.push(delivery_from(partition.min(2), partition.into(), id));
         }
         journal.wait_count("run b", 1).await;
-        within(running.hand.wait_taken(4)).await;
+        with_timeout(running.source.wait_taken(4)).await;
         running.shutdown.cancel();
-        settle_down().await;
+        run_until_idle().await;
         assert_eq!(journal.count("run c") + journal.count("run d"), 0, "nothing more is started");
-        doors.open("b");
+        gates.open("b");
         store.faults().release();
-        let hand = &running.hand;
+        let hand = &running.source;
         let fates = drive(&clock, hand.wait_all()).await;
         assert_eq!(fates, [Fate::Settled, Fate::Settled, Fate::Dropped, Fate::Dropped], "{lanes:?}");
         let summary = drive(&clock, running.ended()).await.unwrap();
         assert_eq!((summary.ran_ok, summary.unsettled, summary.in_flight), (2, 2, 0));
-        assert_adds_up(summary);
+        assert_counters_add_up(summary);
 
         let mut next = start(
             store.clone(),
-            gated(&journal, &doors),
+            gated_handler(&journal, &gates),
             settings(&clock, &Letters::default()),
             config(lanes),
         );
         for (partition, id) in (0..).zip(["a", "b", "c", "d"]) {
-            next.hand.push(delivery_from(partition.min(2), partition.into(), id));
+            next.source.push(delivery_from(partition.min(2), partition.into(), id));
         }
-        assert_eq!(drive(&clock, next.hand.wait_all()).await, [Fate::Settled; 4]);
+        assert_eq!(drive(&clock, next.source.wait_all()).await, [Fate::Settled; 4]);
         for id in ["a", "b", "c", "d"] {
             assert_eq!(journal.count(&format!("run {id}")), 1, "{id}, {lanes:?}");
         }
@@ -57,15 +57,15 @@ async fn graceful_shutdown_finishes_running_handlers_and_they_do_not_run_again()
 #[tokio::test]
 async fn handler_that_outlasts_the_drain_time_is_released_without_counting_an_attempt() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+        let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
         let store = store(&clock);
-        doors.close("a");
-        let settings_of = || settings(&clock, &Letters::default());
-        let mut running = start(store.clone(), gated(&journal, &doors), settings_of(), config(lanes));
-        running.hand.push(delivery(0, "a"));
-        running.hand.push(delivery(1, "b"));
+        gates.close("a");
+        let new_settings = || settings(&clock, &Letters::default());
+        let mut running = start(store.clone(), gated_handler(&journal, &gates), new_settings(), config(lanes));
+        running.source.push(delivery(0, "a"));
+        running.source.push(delivery(1, "b"));
         journal.wait_count("run a", 1).await;
-        settle_down().await;
+        run_until_idle().await;
         running.shutdown.cancel();
         let summary = drive(&clock, running.ended()).await.unwrap();
         assert_eq!(summary.in_flight, 0);
@@ -74,73 +74,73 @@ async fn handler_that_outlasts_the_drain_time_is_released_without_counting_an_at
         assert_eq!(record.phase_name(), "released");
         assert_eq!((record.counters.failures, record.counters.interruptions), (0, 0), "{lanes:?}");
 
-        doors.open("a");
-        let mut next = start(store.clone(), gated(&journal, &doors), settings_of(), config(lanes));
-        let handle = next.hand.push(delivery(0, "a"));
-        assert_eq!(within(handle.wait()).await, Fate::Settled, "at once: no lease has to end");
+        gates.open("a");
+        let mut next = start(store.clone(), gated_handler(&journal, &gates), new_settings(), config(lanes));
+        let handle = next.source.push(delivery(0, "a"));
+        assert_eq!(with_timeout(handle.wait()).await, Fate::Settled, "at once: no lease has to end");
     }
 }
 
 #[tokio::test]
 async fn closing_assignment_settles_running_messages_and_starts_no_new_ones() {
     for lanes in [Lanes::Partition, Lanes::Key, Lanes::None] {
-        let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+        let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
         let store = store(&clock);
         let limits = Limits { handlers: 1, ..Limits::default() };
-        doors.close("a");
+        gates.close("a");
         let mut running = start(
             store.clone(),
-            gated(&journal, &doors),
+            gated_handler(&journal, &gates),
             settings(&clock, &Letters::default()),
             with_limits(lanes, limits),
         );
-        let runs = running.hand.push(delivery(0, "a"));
+        let runs = running.source.push(delivery(0, "a"));
         journal.wait_count("run a", 1).await;
-        let waits = running.hand.push(delivery(1, "b"));
-        within(running.hand.wait_taken(2)).await;
-        running.hand.close();
-        settle_down().await;
-        doors.open("a");
+        let waits = running.source.push(delivery(1, "b"));
+        with_timeout(running.source.wait_taken(2)).await;
+        running.source.close();
+        run_until_idle().await;
+        gates.open("a");
         assert_eq!(drive(&clock, runs.wait()).await, Fate::Settled, "{lanes:?}");
         assert_eq!(drive(&clock, waits.wait()).await, Fate::Dropped, "{lanes:?}");
         assert_eq!(journal.count("run b"), 0);
         // The worker goes on with what it is assigned next.
-        running.hand.reassign();
-        let next = running.hand.push(delivery(1, "b"));
+        running.source.reassign();
+        let next = running.source.push(delivery(1, "b"));
         assert_eq!(drive(&clock, next.wait()).await, Fate::Settled);
-        assert_adds_up(running.worker.summary());
+        assert_counters_add_up(running.worker.summary());
     }
 }
 
 #[tokio::test]
 async fn nothing_is_settled_after_the_assignment_is_lost() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+        let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
         let store = store(&clock);
-        doors.close("b");
+        gates.close("b");
         let mut running = start(
             store.clone(),
-            gated(&journal, &doors),
+            gated_handler(&journal, &gates),
             settings(&clock, &Letters::default()),
             config(lanes),
         );
         // The handler of a is done, and its outcome on its way; the handler of b runs.
         store.faults().at(Method::SettleMany, 1, Fault::HangBefore);
-        let done = running.hand.push(delivery(0, "a"));
-        within(store.faults().wait_hanging(1)).await;
-        let runs = running.hand.push(delivery_from(1, 0, "b"));
+        let done = running.source.push(delivery(0, "a"));
+        with_timeout(store.faults().wait_hanging(1)).await;
+        let runs = running.source.push(delivery_from(1, 0, "b"));
         journal.wait_count("run b", 1).await;
-        running.hand.lose();
-        settle_down().await;
+        running.source.lose();
+        run_until_idle().await;
         store.faults().release();
         assert_eq!(drive(&clock, done.wait()).await, Fate::Dropped, "{lanes:?}");
         assert_eq!(drive(&clock, runs.wait()).await, Fate::Dropped, "{lanes:?}");
         assert_eq!(journal.count("end b"), 0, "what ran is cancelled");
         // The outcome that was on its way is kept all the same, and answers the next delivery.
         assert_eq!(store.inner().outcomes(), ["a"]);
-        running.hand.reassign();
-        doors.open("b");
-        let again = [running.hand.push(delivery(0, "a")), running.hand.push(delivery_from(1, 0, "b"))];
+        running.source.reassign();
+        gates.open("b");
+        let again = [running.source.push(delivery(0, "a")), running.source.push(delivery_from(1, 0, "b"))];
         for handle in again {
             assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
         }
@@ -153,38 +153,38 @@ async fn nothing_is_settled_after_the_assignment_is_lost() {
 
 #[tokio::test]
 async fn end_of_the_source_drains_all_messages_without_a_deadline() {
-    let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
-    doors.close("a");
+    let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
+    gates.close("a");
     let store = store(&clock);
-    let handler = gated(&journal, &doors);
+    let handler = gated_handler(&journal, &gates);
     let mut running = start(store, handler, settings(&clock, &Letters::default()), config(Lanes::Partition));
     for (offset, id) in (0..).zip(["a", "b", "c"]) {
-        running.hand.push(delivery(offset, id));
+        running.source.push(delivery(offset, id));
     }
-    running.hand.end();
-    pass(&clock, 60 * SECOND).await;
-    doors.open("a");
-    assert_eq!(drive(&clock, running.hand.wait_all()).await, [Fate::Settled; 3]);
+    running.source.end();
+    advance_time(&clock, 60 * SECOND).await;
+    gates.open("a");
+    assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 3]);
     assert_eq!(drive(&clock, running.ended()).await.unwrap().ran_ok, 3);
 }
 
 /// Fails for good from the moment it is told to.
 #[derive(Clone, Debug)]
-struct Dying {
+struct PoisonableStore {
     inner: TestStore,
-    dead: std::sync::Arc<std::sync::atomic::AtomicBool>,
+    is_poisoned: std::sync::Arc<std::sync::atomic::AtomicBool>,
 }
 
-impl Dying {
-    fn answer<T>(&self, asked: usize) -> Option<Vec<Result<T, StoreError>>> {
+impl PoisonableStore {
+    fn errors_if_poisoned<T>(&self, count: usize) -> Option<Vec<Result<T, StoreError>>> {
         let error = || Err(StoreError::new(StoreErrorKind::Poisoned, "a write failed"));
-        let dead = self.dead.load(std::sync::atomic::Ordering::SeqCst);
-        dead.then(|| (0..asked).map(|_| error()).collect())
+        let is_poisoned = self.is_poisoned.load(std::sync::atomic::Ordering::SeqCst);
+        is_poisoned.then(|| (0..count).map(|_| error()).collect())
     }
 }
 
 #[async_trait::async_trait]
-impl DedupStore for Dying {
+impl DedupStore for PoisonableStore {
     fn capabilities(&self) -> einmal::Capabilities {
         self.inner.capabilities()
     }
@@ -192,7 +192,7 @@ impl DedupStore for Dying {
         &self,
         requests: Vec<einmal::claim::ClaimRequest>,
     ) -> Vec<Result<einmal::claim::ClaimAnswer, StoreError>> {
-        match self.answer(requests.len()) {
+        match self.errors_if_poisoned(requests.len()) {
             Some(errors) => errors,
             None => self.inner.claim_many(requests).await,
         }
@@ -201,7 +201,7 @@ impl DedupStore for Dying {
         &self,
         requests: Vec<einmal::claim::SettleRequest>,
     ) -> Vec<Result<einmal::claim::SettleAnswer, StoreError>> {
-        match self.answer(requests.len()) {
+        match self.errors_if_poisoned(requests.len()) {
             Some(errors) => errors,
             None => self.inner.settle_many(requests).await,
         }
@@ -226,7 +226,7 @@ impl DedupStore for Dying {
         self.inner.expired_claims(limit).await
     }
     async fn purge_expired(&self, limit: usize) -> Result<einmal::Purged, StoreError> {
-        match self.answer(1).and_then(|mut errors: Vec<_>| errors.pop()) {
+        match self.errors_if_poisoned(1).and_then(|mut errors: Vec<_>| errors.pop()) {
             Some(error) => error,
             None => self.inner.purge_expired(limit).await,
         }
@@ -245,23 +245,23 @@ async fn permanent_store_failure_stops_the_worker() {
         (Lanes::None, "completing"),
         (Lanes::Partition, "idle"),
     ] {
-        let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
-        let store = Dying { inner: store(&clock), dead: Default::default() };
-        doors.close("a");
+        let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
+        let store = PoisonableStore { inner: store(&clock), is_poisoned: Default::default() };
+        gates.close("a");
         let mut running = start(
             store.clone(),
-            gated(&journal, &doors),
+            gated_handler(&journal, &gates),
             settings(&clock, &Letters::default()),
             config(lanes),
         );
         if when == "completing" {
-            running.hand.push(delivery(0, "a"));
+            running.source.push(delivery(0, "a"));
             journal.wait_len(1).await;
         }
-        store.dead.store(true, std::sync::atomic::Ordering::SeqCst);
-        doors.open("a");
+        store.is_poisoned.store(true, std::sync::atomic::Ordering::SeqCst);
+        gates.open("a");
         if when == "claiming" {
-            running.hand.push(delivery(0, "a"));
+            running.source.push(delivery(0, "a"));
         }
         let worker = std::sync::Arc::clone(&running.worker);
         let error = drive(&clock, running.ended()).await.unwrap_err();
@@ -274,6 +274,6 @@ async fn permanent_store_failure_stops_the_worker() {
         assert!(!health.live && format!("{:?}", health.reasons).contains(&cause), "{when}: {health:?}");
         let summary = worker.summary();
         assert_eq!((summary.ran_ok, summary.in_flight), (0, 0), "{when}");
-        assert_adds_up(summary);
+        assert_counters_add_up(summary);
     }
 }

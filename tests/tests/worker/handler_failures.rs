@@ -7,7 +7,7 @@ use einmal::worker::Lanes;
 use einmal::{Backoff, Clock, Context, Failure, MAX_REASON_LEN, Policy};
 use einmal_testkit::{Fate, ManualClock};
 
-async fn as_told(context: Context) -> Result<(), Failure> {
+async fn scripted_handler(context: Context) -> Result<(), Failure> {
     match context.payload() {
         b"panics" => panic!("no such account"),
         b"hangs" => std::future::pending().await,
@@ -23,70 +23,70 @@ async fn as_told(context: Context) -> Result<(), Failure> {
 async fn dead_letter_contains_the_last_handler_error() {
     let cut = format!("{} … {}", "ä".repeat(126), "ä".repeat(127));
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, letters) = (ManualClock::new(), Letters::default());
-        let settings = settings(&clock, &letters).policy(policy().max_run(SECOND).build().unwrap());
-        let mut running = start(store(&clock), as_told, settings, config(lanes));
-        for (id, not_confirmed, wanted) in [
+        let (clock, dead_letters) = (ManualClock::new(), Letters::default());
+        let settings = settings(&clock, &dead_letters).policy(policy().max_run(SECOND).build().unwrap());
+        let mut running = start(store(&clock), scripted_handler, settings, config(lanes));
+        for (id, not_confirmed, expected) in [
             ("bad", 0, "503 at attempt 5"),
             ("bad, and its letter is late", 2, "503 at attempt 5"),
             ("panics", 0, "the handler panicked: no such account"),
             ("hangs", 0, "the handler ran for longer than max_run, 1s"),
             ("talks", 0, &cut),
         ] {
-            letters.fail(not_confirmed);
-            assert_eq!(drive(&clock, running.hand.push(delivery(0, id)).wait()).await, Fate::Settled);
-            let headers = letters.arrived().pop().unwrap().headers();
-            assert!(headers.contains(&("einmal-last-error", wanted.to_owned())), "{id}: {headers:?}");
+            dead_letters.fail(not_confirmed);
+            assert_eq!(drive(&clock, running.source.push(delivery(0, id)).wait()).await, Fate::Settled);
+            let headers = dead_letters.arrived().pop().unwrap().headers();
+            assert!(headers.contains(&("einmal-last-error", expected.to_owned())), "{id}: {headers:?}");
         }
     }
 }
 
 #[tokio::test]
 async fn consecutive_failures_raise_a_health_issue_while_they_block_their_lane() {
-    let (clock, letters) = (ManualClock::new(), Letters::default());
-    let settings = settings(&clock, &letters).policy(Policy::default());
-    let mut running = start(store(&clock), as_told, settings, config(Lanes::Partition));
+    let (clock, dead_letters) = (ManualClock::new(), Letters::default());
+    let settings = settings(&clock, &dead_letters).policy(Policy::default());
+    let mut running = start(store(&clock), scripted_handler, settings, config(Lanes::Partition));
     let health = running.worker.health().clone();
     let [first, second, _, good, _] =
-        ["bad 1", "bad 2", "bad 3", "good", "bad 4"].map(|id| running.hand.push(delivery(7, id)));
-    settle_down().await;
+        ["bad 1", "bad 2", "bad 3", "good", "bad 4"].map(|id| running.source.push(delivery(7, id)));
+    run_until_idle().await;
     assert!(health.read().reasons.is_empty(), "one alone");
-    for (before, said) in [(first, "2 in a row failed"), (second, "3 in a row failed")] {
+    for (before, text) in [(first, "2 in a row failed"), (second, "3 in a row failed")] {
         drive(&clock, before.wait()).await;
         // What works in another partition says nothing of this one.
-        within(running.hand.push(delivery_from(1, 0, said)).wait()).await;
-        settle_down().await;
+        with_timeout(running.source.push(delivery_from(1, 0, text)).wait()).await;
+        run_until_idle().await;
         let reasons = health.read().reasons.concat();
-        assert!([said, "topic[0]@7", "Lanes::Key"].iter().all(|part| reasons.contains(part)), "{reasons}");
+        assert!([text, "topic[0]@7", "Lanes::Key"].iter().all(|part| reasons.contains(part)), "{reasons}");
     }
     drive(&clock, good.wait()).await;
-    settle_down().await;
+    run_until_idle().await;
     assert!(health.read().reasons.is_empty(), "it counts anew");
-    drive(&clock, running.hand.push(delivery(8, "bad 5")).wait()).await;
-    settle_down().await;
+    drive(&clock, running.source.push(delivery(8, "bad 5")).wait()).await;
+    run_until_idle().await;
     assert!(health.read().reasons.is_empty(), "nothing is held back");
 }
 
 #[tokio::test]
 async fn backoff_is_shortened_after_consecutive_failures_only_with_fail_fast() {
     let usual = policy().backoff(Backoff::default());
-    for (policy, wanted) in [
+    for (policy, expected) in [
         (usual, [true, true, true, true, false, true]),
         (usual.fail_fast(2, Duration::ZERO), [true, true, false, false, false, true]),
     ] {
-        let (clock, letters) = (ManualClock::new(), Letters::default());
-        let settings = settings(&clock, &letters).policy(policy.build().unwrap());
-        let mut running = start(store(&clock), as_told, settings, config(Lanes::Partition));
+        let (clock, dead_letters) = (ManualClock::new(), Letters::default());
+        let settings = settings(&clock, &dead_letters).policy(policy.build().unwrap());
+        let mut running = start(store(&clock), scripted_handler, settings, config(Lanes::Partition));
         let mut waited = Vec::new();
         for message in
-            ["bad 1", "bad 2", "bad 3", "bad 4", "good", "bad 5"].map(|id| running.hand.push(delivery(0, id)))
+            ["bad 1", "bad 2", "bad 3", "bad 4", "good", "bad 5"].map(|id| running.source.push(delivery(0, id)))
         {
             let before = clock.monotonic();
-            settle_down().await;
+            run_until_idle().await;
             drive(&clock, message.wait()).await;
             waited.push(clock.monotonic() > before);
         }
-        assert_eq!(waited, wanted);
-        assert!(letters.arrived().iter().all(|letter| letter.attempts == 5));
+        assert_eq!(waited, expected);
+        assert!(dead_letters.arrived().iter().all(|dead_letter| dead_letter.attempts == 5));
     }
 }

@@ -15,7 +15,7 @@ mod common;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use common::seen::{Traced, mixed};
+use common::trace_capture::{TraceCapture, scripted_handler};
 use common::*;
 use einmal::relay::Undelivered;
 use einmal::worker::{Lanes, Limits, WorkerConfig};
@@ -27,16 +27,16 @@ use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 async fn counters_add_up_for_every_kind_of_result() {
     for lanes in [Lanes::Partition, Lanes::Key, Lanes::None] {
         let recorder = DebuggingRecorder::new();
-        let seen = recorder.snapshotter();
+        let snapshotter = recorder.snapshotter();
         let _metrics = metrics::set_default_local_recorder(&recorder);
-        let (clock, doors, letters) = (ManualClock::new(), Doors::default(), Letters::default());
+        let (clock, gates, dead_letters) = (ManualClock::new(), Gates::default(), Letters::default());
         let store = store(&clock);
         store.faults().seeded(1, 0.1, &Fault::ALL);
-        letters.fail(3);
-        doors.close("held0");
+        dead_letters.fail(3);
+        gates.close("held0");
         let limits = Limits { handlers: 4, deliveries: 40, ..Limits::default() };
-        let settings_of = || settings(&clock, &letters);
-        let mut running = start(store.clone(), mixed(&doors), settings_of(), with_limits(lanes, limits));
+        let new_settings = || settings(&clock, &dead_letters);
+        let mut running = start(store.clone(), scripted_handler(&gates), new_settings(), with_limits(lanes, limits));
         let kinds = ["ok", "retry", "fails", "reject", "park", "ignore", "panic", "slow", "long", "ok"];
         let mut handles = Vec::new();
         for round in 0..2 {
@@ -50,79 +50,79 @@ async fn counters_add_up_for_every_kind_of_result() {
                     .with_headers(vec![header("message-id", id)])
                 };
                 let id = format!("{kind}{offset}");
-                handles.push(running.hand.push(message(&id, "content")));
+                handles.push(running.source.push(message(&id, "content")));
                 if offset == 0 {
-                    handles.push(running.hand.push(message(&id, "another content")));
+                    handles.push(running.source.push(message(&id, "another content")));
                 }
                 if offset == 1 {
-                    handles.push(running.hand.push(message("", "no id")));
+                    handles.push(running.source.push(message("", "no id")));
                 }
             }
         }
         for handle in &handles {
             drive(&clock, async {
                 // At every moment, not only in the end.
-                assert_adds_up(running.worker.summary());
+                assert_counters_add_up(running.worker.summary());
                 handle.wait().await
             })
             .await;
         }
         // A stop leaves the rest unsettled: one runs past the time to drain, others wait for it or behind it.
         store.faults().clear();
-        let held = running.hand.push(delivery(100, "held0"));
-        let copies = [running.hand.push(delivery(101, "held0")), running.hand.push(delivery(102, "held0"))];
-        drive(&clock, running.hand.wait_taken(handles.len() + 3)).await;
-        settle_down().await;
+        let held = running.source.push(delivery(100, "held0"));
+        let duplicates = [running.source.push(delivery(101, "held0")), running.source.push(delivery(102, "held0"))];
+        drive(&clock, running.source.wait_taken(handles.len() + 3)).await;
+        run_until_idle().await;
         running.shutdown.cancel();
         let summary = drive(&clock, running.ended()).await.unwrap();
-        assert_adds_up(summary);
+        assert_counters_add_up(summary);
         assert_eq!((held.fate(), summary.in_flight), (Fate::Dropped, 0));
-        assert!(copies.iter().all(|copy| copy.fate() == Fate::Dropped));
+        assert!(duplicates.iter().all(|duplicate| duplicate.fate() == Fate::Dropped));
         assert_eq!((summary.received, summary.unsettled), (handles.len() as u64 + 3, 3), "{lanes:?}");
         assert_eq!((summary.conflict, summary.rejected_before_claim, summary.ignored), (2, 2, 2));
         // ok, retry, long, ok and, once it is not pending any more, slow.
         assert_eq!((summary.ran_ok, summary.duplicate), (5, 9), "{lanes:?}");
-        let given_up = summary.ran_failed + summary.parked + summary.dead_lettered_without_run;
-        assert_eq!(given_up, 4, "{summary:?}");
+        let dead_lettered = summary.ran_failed + summary.parked + summary.dead_lettered_without_run;
+        assert_eq!(dead_lettered, 4, "{summary:?}");
 
         // The metrics say the same.
         let mut counted: BTreeMap<String, u64> = BTreeMap::new();
-        for (key, _, _, value) in seen.snapshot().into_vec() {
+        for (key, _, _, value) in snapshotter.snapshot().into_vec() {
             if let DebugValue::Counter(count) = value {
-                let answer = key.key().labels().find(|label| label.key() == "answer");
-                let answer = answer.map(|label| label.value().to_owned()).unwrap_or_default();
-                *counted.entry(format!("{}{answer}", key.key().name())).or_default() += count;
+                let result = key.key().labels().find(|label| label.key() == "answer");
+                let result = result.map(|label| label.value().to_owned()).unwrap_or_default();
+                *counted.entry(format!("{}{result}", key.key().name())).or_default() += count;
             }
         }
         assert_eq!(counted["einmal_received_total"], summary.received);
         assert_eq!(counted["einmal_answered_totalran_ok"], summary.ran_ok);
         assert_eq!(counted["einmal_answered_totalunsettled"], 3);
-        let answered = counted.iter().filter(|(name, _)| name.starts_with("einmal_answered")).map(|(_, n)| n);
-        assert_eq!(answered.sum::<u64>(), summary.received, "one final answer a delivery");
+        let results = counted.iter().filter(|(name, _)| name.starts_with("einmal_answered")).map(|(_, n)| n);
+        assert_eq!(results.sum::<u64>(), summary.received, "one final answer a delivery");
     }
 }
 
 /// Also while the store keeps whoever purges it waiting.
 #[tokio::test]
 async fn stalled_delivery_is_reported_while_the_purge_hangs() {
-    let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+    let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
     let store = store(&clock);
     (1..=100).for_each(|nth| store.faults().at(Method::PurgeExpired, nth, Fault::HangBefore));
-    doors.close("stuck");
+    gates.close("stuck");
     let config = WorkerConfig { stalled_after: 60 * SECOND, ..config(Lanes::None) };
     let settings = settings(&clock, &Letters::default());
-    let mut running = start(store.clone(), gated(&journal, &doors), settings, config);
-    let handle = running.hand.push(delivery(7, "stuck"));
+    let mut running = start(store.clone(), gated_handler(&journal, &gates), settings, config);
+    let handle = running.source.push(delivery(7, "stuck"));
     journal.wait_count("run stuck", 1).await;
-    pass(&clock, 50 * SECOND).await;
+    advance_time(&clock, 50 * SECOND).await;
     assert!(running.worker.health().read().ready, "not yet");
-    pass(&clock, 40 * SECOND).await;
+    advance_time(&clock, 40 * SECOND).await;
     let health = running.worker.health().read();
     assert!(health.live && !health.ready, "{health:?}");
     assert!(health.reasons[0].contains("@7 has been in flight for"), "{health:?}");
-    doors.open("stuck");
+    gates.open("stuck");
     assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
-    pass(&clock, 30 * SECOND).await;
+    advance_time(&clock, 30 * SECOND).await;
     assert!(running.worker.health().read().ready);
     assert!(store.faults().injected(Method::PurgeExpired, Fault::HangBefore) > 1, "it is asked again");
 }
@@ -130,8 +130,8 @@ async fn stalled_delivery_is_reported_while_the_purge_hangs() {
 #[tokio::test]
 async fn missing_relay_is_logged_and_a_relay_emits_metrics_and_spans_without_content() {
     const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-    let (traced, recorder) = (Traced::listen(), DebuggingRecorder::new());
-    let (seen, _metrics) = (recorder.snapshotter(), metrics::set_default_local_recorder(&recorder));
+    let (capture, recorder) = (TraceCapture::start(), DebuggingRecorder::new());
+    let (snapshotter, _metrics) = (recorder.snapshotter(), metrics::set_default_local_recorder(&recorder));
     let clock = ManualClock::new();
     let store = outbox::store(&clock);
     let handler = |context: Context| async move {
@@ -139,20 +139,20 @@ async fn missing_relay_is_logged_and_a_relay_emits_metrics_and_spans_without_con
             .iter()
             .try_for_each(|text| context.send(outbox::message(text)).map(drop))
     };
-    let mut running = start(store.clone(), handler, outbox::sending(&clock), config(Lanes::None));
+    let mut running = start(store.clone(), handler, outbox::outbox_settings(&clock), config(Lanes::None));
     running
-        .hand
+        .source
         .push(delivery(0, "a").with_headers(vec![header("message-id", "a"), header("traceparent", PARENT)]));
     outbox::run_for(&clock, 60 * SECOND).await;
-    let lines = || format!("{:?}", traced.events.lock().unwrap());
+    let lines = || format!("{:?}", capture.events.lock().unwrap());
     assert_eq!(lines().matches("no relay runs for them").count(), 1);
 
-    let destination = outbox::Scripted::new(&clock);
-    destination.answers(|text| if text.ends_with("bad") { Err(Undelivered::failed("no")) } else { Ok(()) });
-    let _relay = outbox::Relaying::to(&store, &clock, &destination);
+    let destination = outbox::ScriptedDestination::new(&clock);
+    destination.respond_with(|text| if text.ends_with("bad") { Err(Undelivered::failed("no")) } else { Ok(()) });
+    let _relay = outbox::RunningRelay::for_destination(&store, &clock, &destination);
     outbox::run_for(&clock, 60 * SECOND).await;
     assert_eq!(lines().matches("no relay runs for them").count(), 1);
-    let spans = traced.spans("einmal.deliver");
+    let spans = capture.spans("einmal.deliver");
     assert!(
         spans.len() == 6
             && spans.iter().all(|span| span["traceparent"] == PARENT && span["destination"] == "out")
@@ -160,7 +160,7 @@ async fn missing_relay_is_logged_and_a_relay_emits_metrics_and_spans_without_con
     assert!(
         lines().contains("becomes a dead letter") && !format!("{} {spans:?}", lines()).contains("SECRET")
     );
-    let values: BTreeMap<_, _> = seen
+    let values: BTreeMap<_, _> = snapshotter
         .snapshot()
         .into_vec()
         .into_iter()
@@ -176,10 +176,10 @@ async fn missing_relay_is_logged_and_a_relay_emits_metrics_and_spans_without_con
 
 #[tokio::test]
 async fn missing_relay_is_logged_after_a_single_run_sending_call() {
-    let (traced, clock) = (Traced::listen(), ManualClock::new());
-    let once = einmal::Idempotent::without_handler(outbox::store(&clock), outbox::sending(&clock)).unwrap();
+    let (capture, clock) = (TraceCapture::start(), ManualClock::new());
+    let idempotent = einmal::Idempotent::without_handler(outbox::store(&clock), outbox::outbox_settings(&clock)).unwrap();
     let work = async |sender: einmal::outbox::Sender| sender.send(outbox::message("a")).map(drop);
-    let _ = once.run_sending(&key("a"), None, work).await.unwrap();
+    let _ = idempotent.run_sending(&key("a"), None, work).await.unwrap();
     outbox::run_for(&clock, 16 * SECOND).await;
-    assert!(format!("{:?}", traced.events.lock().unwrap()).contains("no relay runs for them"));
+    assert!(format!("{:?}", capture.events.lock().unwrap()).contains("no relay runs for them"));
 }

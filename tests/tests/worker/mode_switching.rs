@@ -18,27 +18,27 @@ use tokio_util::sync::CancellationToken;
 
 const LANES: [Lanes; 3] = [Lanes::Partition, Lanes::Key, Lanes::None];
 
-struct Bench {
+struct Fixture {
     clock: ManualClock,
     store: TestStore,
     journal: Journal,
-    doors: Doors,
+    gates: Gates,
     mode: ModeSwitch,
-    running: Running,
+    running: RunningWorker,
 }
 
-impl Bench {
+impl Fixture {
     fn new(lanes: Lanes, mode: Mode) -> Self {
         let (clock, mode) = (ManualClock::new(), ModeSwitch::new(mode));
-        let (store, journal, doors) = (store(&clock), Journal::default(), Doors::default());
+        let (store, journal, gates) = (store(&clock), Journal::default(), Gates::default());
         let settings = settings(&clock, &Letters::default()).mode(mode.clone());
-        let running = start(store.clone(), gated(&journal, &doors), settings, config(lanes));
-        Self { clock, store, journal, doors, mode, running }
+        let running = start(store.clone(), gated_handler(&journal, &gates), settings, config(lanes));
+        Self { clock, store, journal, gates, mode, running }
     }
 
     fn push(&mut self, partition: i32, offset: i64, id: &str) -> Handle {
         let key = Bytes::copy_from_slice(id.as_bytes());
-        self.running.hand.push(delivery_from(partition, offset, id).with_key(Some(key)))
+        self.running.source.push(delivery_from(partition, offset, id).with_key(Some(key)))
     }
 
     async fn phase(&self, id: &str) -> &'static str {
@@ -49,32 +49,32 @@ impl Bench {
 #[tokio::test]
 async fn attempt_claimed_in_enforce_mode_finishes_in_enforce_mode() {
     for lanes in LANES {
-        let mut bench = Bench::new(lanes, Mode::Enforce);
-        bench.doors.close("a");
-        let first = bench.push(0, 0, "a");
-        bench.journal.wait_count("run a", 1).await;
-        bench.mode.set(Mode::Observe);
-        bench.store.inner().stall(true);
-        let copy = bench.push(1, 0, "a");
-        bench.journal.wait_count("run a", 2).await;
-        let behind = bench.push(0, 1, "b");
-        bench.doors.open("a");
-        assert_eq!(within(copy.wait()).await, Fate::Settled, "{lanes:?}");
-        bench.journal.wait_count("end a", 2).await;
-        settle_down().await;
+        let mut fixture = Fixture::new(lanes, Mode::Enforce);
+        fixture.gates.close("a");
+        let first = fixture.push(0, 0, "a");
+        fixture.journal.wait_count("run a", 1).await;
+        fixture.mode.set(Mode::Observe);
+        fixture.store.inner().stall(true);
+        let duplicate = fixture.push(1, 0, "a");
+        fixture.journal.wait_count("run a", 2).await;
+        let behind = fixture.push(0, 1, "b");
+        fixture.gates.open("a");
+        assert_eq!(with_timeout(duplicate.wait()).await, Fate::Settled, "{lanes:?}");
+        fixture.journal.wait_count("end a", 2).await;
+        run_until_idle().await;
         let runs = usize::from(lanes != Lanes::Partition);
         assert_eq!(
-            bench.journal.count("run b"),
+            fixture.journal.count("run b"),
             runs,
             "not before what was claimed first in its lane: {lanes:?}"
         );
         assert_eq!(first.fate(), Fate::Pending, "not settled before its outcome is stored: {lanes:?}");
-        bench.store.inner().stall(false);
-        assert_eq!(within(first.wait()).await, Fate::Settled, "{lanes:?}");
-        assert_eq!(within(behind.wait()).await, Fate::Settled, "{lanes:?}");
-        assert_eq!(bench.phase("a").await, "completed");
-        let summary = bench.running.worker.summary();
-        assert_adds_up(summary);
+        fixture.store.inner().stall(false);
+        assert_eq!(with_timeout(first.wait()).await, Fate::Settled, "{lanes:?}");
+        assert_eq!(with_timeout(behind.wait()).await, Fate::Settled, "{lanes:?}");
+        assert_eq!(fixture.phase("a").await, "completed");
+        let summary = fixture.running.worker.summary();
+        assert_counters_add_up(summary);
         assert_eq!((summary.ran_ok, summary.observed.would_in_progress), (3, 1), "{lanes:?}");
     }
 }
@@ -82,20 +82,20 @@ async fn attempt_claimed_in_enforce_mode_finishes_in_enforce_mode() {
 #[tokio::test]
 async fn attempt_started_in_observe_mode_deduplicates_after_a_switch_to_enforce() {
     for lanes in LANES {
-        let mut bench = Bench::new(lanes, Mode::Observe);
-        bench.doors.close("a");
-        let first = bench.push(0, 0, "a");
-        bench.journal.wait_count("run a", 1).await;
-        bench.mode.set(Mode::Enforce);
-        let copy = bench.push(1, 0, "a");
-        pass(&bench.clock, 2 * LEASE).await;
-        assert_eq!(bench.journal.count("run a"), 1, "the copy waits: {lanes:?}");
-        bench.doors.open("a");
-        assert_eq!(drive(&bench.clock, first.wait()).await, Fate::Settled, "{lanes:?}");
-        assert_eq!(drive(&bench.clock, copy.wait()).await, Fate::Settled, "{lanes:?}");
-        let summary = bench.running.worker.summary();
+        let mut fixture = Fixture::new(lanes, Mode::Observe);
+        fixture.gates.close("a");
+        let first = fixture.push(0, 0, "a");
+        fixture.journal.wait_count("run a", 1).await;
+        fixture.mode.set(Mode::Enforce);
+        let duplicate = fixture.push(1, 0, "a");
+        advance_time(&fixture.clock, 2 * LEASE).await;
+        assert_eq!(fixture.journal.count("run a"), 1, "the copy waits: {lanes:?}");
+        fixture.gates.open("a");
+        assert_eq!(drive(&fixture.clock, first.wait()).await, Fate::Settled, "{lanes:?}");
+        assert_eq!(drive(&fixture.clock, duplicate.wait()).await, Fate::Settled, "{lanes:?}");
+        let summary = fixture.running.worker.summary();
         assert_eq!((summary.ran_ok, summary.duplicate), (1, 1), "{lanes:?}");
-        assert_adds_up(summary);
+        assert_counters_add_up(summary);
     }
 }
 
@@ -104,45 +104,45 @@ async fn attempt_started_in_observe_mode_deduplicates_after_a_switch_to_enforce(
 async fn switch_to_observe_or_off_unblocks_messages_during_a_store_outage() {
     for (lanes, mode) in LANES.into_iter().flat_map(|lanes| [(lanes, Mode::Observe), (lanes, Mode::Off)]) {
         let case = format!("{lanes:?} {mode}");
-        let mut bench = Bench::new(lanes, Mode::Enforce);
-        bench.doors.close("done 0");
-        let done = bench.push(9, 0, "done 0");
-        bench.journal.wait_count("run done 0", 1).await;
-        bench.store.faults().down(true);
+        let mut fixture = Fixture::new(lanes, Mode::Enforce);
+        fixture.gates.close("done 0");
+        let done = fixture.push(9, 0, "done 0");
+        fixture.journal.wait_count("run done 0", 1).await;
+        fixture.store.faults().down(true);
         // Its effect is done, and its outcome can't be stored.
-        bench.doors.open("done 0");
-        let handles: Vec<_> = (0..9).map(|n| bench.push(n % 3, i64::from(n), &format!("id {n}"))).collect();
-        pass(&bench.clock, 5 * SECOND).await;
-        assert!(bench.running.hand.settled().is_empty() && !bench.running.worker.health().read().ready);
-        bench.doors.close("id 8");
-        bench.mode.set(mode);
+        fixture.gates.open("done 0");
+        let handles: Vec<_> = (0..9).map(|n| fixture.push(n % 3, i64::from(n), &format!("id {n}"))).collect();
+        advance_time(&fixture.clock, 5 * SECOND).await;
+        assert!(fixture.running.source.settled().is_empty() && !fixture.running.worker.health().read().ready);
+        fixture.gates.close("id 8");
+        fixture.mode.set(mode);
         for handle in handles[..8].iter().chain([&done]) {
-            assert_eq!(drive(&bench.clock, handle.wait()).await, Fate::Settled, "{case}");
+            assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{case}");
         }
-        bench.journal.wait_count("run id 8", 1).await;
-        assert!(bench.running.worker.health().read().ready, "however long a handler takes: {case}");
-        bench.doors.open("id 8");
-        assert_eq!(drive(&bench.clock, handles[8].wait()).await, Fate::Settled, "{case}");
-        assert!((0..9).all(|n| bench.journal.count(&format!("run id {n}")) == 1), "{case}");
+        fixture.journal.wait_count("run id 8", 1).await;
+        assert!(fixture.running.worker.health().read().ready, "however long a handler takes: {case}");
+        fixture.gates.open("id 8");
+        assert_eq!(drive(&fixture.clock, handles[8].wait()).await, Fate::Settled, "{case}");
+        assert!((0..9).all(|n| fixture.journal.count(&format!("run id {n}")) == 1), "{case}");
         // What was claimed under `Enforce` counted on its lease for as long as it had it.
-        assert_eq!(bench.journal.count("run done 0"), 2, "{case}");
-        pass(&bench.clock, 2 * SECOND).await;
-        assert!(bench.running.worker.health().read().ready, "{case}");
-        assert_adds_up(bench.running.worker.summary());
+        assert_eq!(fixture.journal.count("run done 0"), 2, "{case}");
+        advance_time(&fixture.clock, 2 * SECOND).await;
+        assert!(fixture.running.worker.health().read().ready, "{case}");
+        assert_counters_add_up(fixture.running.worker.summary());
     }
 }
 
 #[tokio::test]
 async fn shutdown_in_observe_mode_releases_claims_and_leaves_messages_unsettled() {
     for lanes in LANES {
-        let mut bench = Bench::new(lanes, Mode::Observe);
-        bench.doors.close("a");
-        let (running, behind) = (bench.push(0, 0, "a"), bench.push(0, 1, "a"));
-        bench.journal.wait_count("run a", 1).await;
-        bench.running.shutdown.cancel();
-        let Bench { clock, store, running: worker, .. } = bench;
+        let mut fixture = Fixture::new(lanes, Mode::Observe);
+        fixture.gates.close("a");
+        let (running, behind) = (fixture.push(0, 0, "a"), fixture.push(0, 1, "a"));
+        fixture.journal.wait_count("run a", 1).await;
+        fixture.running.shutdown.cancel();
+        let Fixture { clock, store, running: worker, .. } = fixture;
         let summary = drive(&clock, worker.ended()).await.unwrap();
-        assert_adds_up(summary);
+        assert_counters_add_up(summary);
         assert_eq!((running.fate(), behind.fate(), summary.unsettled), (Fate::Dropped, Fate::Dropped, 2));
         let record = store.inner().get(&key("a")).await.unwrap().unwrap();
         assert_eq!((record.phase_name(), record.counters.attempts()), ("released", 0), "{lanes:?}");
@@ -152,17 +152,17 @@ async fn shutdown_in_observe_mode_releases_claims_and_leaves_messages_unsettled(
 /// Rule 12, whatever the mode and whenever it is switched.
 #[tokio::test]
 async fn counters_add_up_across_mode_switches() {
-    let (mut passed, mut judged) = (0, 0);
+    let (mut passed, mut observed_total) = (0, 0);
     for seed in 0..30 {
         let recorder = DebuggingRecorder::new();
-        let seen = recorder.snapshotter();
+        let snapshotter = recorder.snapshotter();
         let _metrics = metrics::set_default_local_recorder(&recorder);
         let mut random = StdRng::seed_from_u64(seed);
         let lanes = LANES[usize::try_from(seed % 3).unwrap()];
-        let (clock, letters, mode) = (ManualClock::new(), Letters::default(), ModeSwitch::default());
+        let (clock, dead_letters, mode) = (ManualClock::new(), Letters::default(), ModeSwitch::default());
         let store = store(&clock);
         store.faults().seeded(seed, 0.1, &Fault::ALL);
-        letters.fail(3);
+        dead_letters.fail(3);
         let handler = |context: Context| async move {
             match context.key().id().as_str().trim_end_matches(char::is_numeric) {
                 "fails" => Err(Failure::retry("a cause")),
@@ -172,7 +172,7 @@ async fn counters_add_up_across_mode_switches() {
                 _ => Ok(()),
             }
         };
-        let settings = settings(&clock, &letters).mode(mode.clone());
+        let settings = settings(&clock, &dead_letters).mode(mode.clone());
         let mut running = start(store.clone(), handler, settings, config(lanes));
         let kinds = ["ok", "ok", "ok", "fails", "rejects", "parks", "ignores", ""];
         let modes = [Mode::Off, Mode::Observe, Mode::Enforce];
@@ -187,37 +187,37 @@ async fn counters_add_up_across_mode_switches() {
             let position = einmal::Position::in_log("topic", random.random_range(0..3), offset);
             let message =
                 Delivery::new(position, Some(Bytes::from(payload))).with_key(Some(id.clone().into()));
-            running.hand.push(message.with_headers(vec![header("message-id", &id)]));
+            running.source.push(message.with_headers(vec![header("message-id", &id)]));
             if random.random_bool(0.3) {
-                pass(&clock, SECOND).await;
+                advance_time(&clock, SECOND).await;
             }
-            assert_adds_up(running.worker.summary());
+            assert_counters_add_up(running.worker.summary());
         }
         store.faults().clear();
         mode.set(Mode::Enforce);
-        let fates = drive(&clock, running.hand.wait_all()).await;
+        let fates = drive(&clock, running.source.wait_all()).await;
         assert_eq!(fates, [Fate::Settled; 80], "seed {seed}");
         running.shutdown.cancel();
         let summary = drive(&clock, running.ended()).await.unwrap();
-        assert_adds_up(summary);
+        assert_counters_add_up(summary);
         assert_eq!((summary.received, summary.in_flight, summary.unsettled), (80, 0, 0), "seed {seed}");
         passed += summary.passed;
-        judged += summary.observed.would_run + summary.observed.would_duplicate;
+        observed_total += summary.observed.would_run + summary.observed.would_duplicate;
 
         // The metrics say the same.
         let mut counted: BTreeMap<(String, String), u64> = BTreeMap::new();
-        for (key, _, _, value) in seen.snapshot().into_vec() {
+        for (key, _, _, value) in snapshotter.snapshot().into_vec() {
             if let DebugValue::Counter(count) = value {
                 for label in key.key().labels().filter(|label| label.key() != "scope") {
-                    let place = (key.key().name().to_owned(), label.value().to_owned());
-                    *counted.entry(place).or_default() += count;
+                    let series = (key.key().name().to_owned(), label.value().to_owned());
+                    *counted.entry(series).or_default() += count;
                 }
             }
         }
-        let at = |name: &str, label: &str| {
+        let counter = |name: &str, label: &str| {
             counted.get(&(name.to_owned(), label.to_owned())).copied().unwrap_or_default()
         };
-        assert_eq!(at("einmal_answered_total", "passed"), summary.passed);
+        assert_eq!(counter("einmal_answered_total", "passed"), summary.passed);
         let observed = summary.observed;
         for (label, count) in [
             ("run", observed.would_run),
@@ -232,22 +232,22 @@ async fn counters_add_up_across_mode_switches() {
             ("give_up", observed.would_give_up),
             ("not_stored", observed.not_stored),
         ] {
-            assert_eq!(at("einmal_observed_total", label), count, "{label}: seed {seed}");
+            assert_eq!(counter("einmal_observed_total", label), count, "{label}: seed {seed}");
         }
     }
-    assert!(passed > 100 && judged > 100, "every mode had its part: {passed} passed, {judged} judged");
+    assert!(passed > 100 && observed_total > 100, "every mode had its part: {passed} passed, {observed_total} judged");
 }
 
 #[tokio::test]
 async fn current_mode_is_exported_as_a_gauge() {
     let recorder = DebuggingRecorder::new();
-    let seen = recorder.snapshotter();
+    let snapshotter = recorder.snapshotter();
     let _metrics = metrics::set_default_local_recorder(&recorder);
-    let bench = Bench::new(Lanes::Partition, Mode::Observe);
+    let fixture = Fixture::new(Lanes::Partition, Mode::Observe);
     for (mode, number) in [(Mode::Observe, 1.0), (Mode::Off, 0.0), (Mode::Enforce, 2.0)] {
-        bench.mode.set(mode);
-        pass(&bench.clock, 2 * SECOND).await;
-        let mut metrics = seen.snapshot().into_vec().into_iter();
+        fixture.mode.set(mode);
+        advance_time(&fixture.clock, 2 * SECOND).await;
+        let mut metrics = snapshotter.snapshot().into_vec().into_iter();
         let (_, _, _, value) = metrics.find(|(key, ..)| key.key().name() == "einmal_mode").unwrap();
         assert_eq!(value, DebugValue::Gauge(number.into()), "{mode}");
     }
@@ -261,9 +261,9 @@ async fn process_in_observe_mode_settles_by_the_handler_result() {
     let handler = move |context: Context| {
         let notes = notes.clone();
         async move {
-            notes.note("run");
+            notes.append("run");
             let after = notes.clone();
-            context.after_completion(async move { after.note("after") });
+            context.after_completion(async move { after.append("after") });
             match context.payload() {
                 b"reject" => Err(Failure::reject("no")),
                 b"later" => Err(Failure::retry_after(7 * SECOND)),
@@ -276,30 +276,30 @@ async fn process_in_observe_mode_settles_by_the_handler_result() {
     let cancel = CancellationToken::new();
     for down in [false, false, true] {
         store.faults().down(down);
-        let answer = within(idempotent.process(&delivery(0, "a"), &cancel)).await;
-        assert!(matches!(answer, Disposition::Settle(Settled::Ran { result: Some(_) })), "{answer:?}");
+        let result = with_timeout(idempotent.process(&delivery(0, "a"), &cancel)).await;
+        assert!(matches!(result, Disposition::Settle(Settled::Ran { result: Some(_) })), "{result:?}");
     }
-    settle_down().await;
+    run_until_idle().await;
     assert_eq!((journal.count("run"), journal.count("after")), (3, 3));
     let observed = idempotent.observed();
     assert_eq!((observed.would_run, observed.would_duplicate, observed.unknown), (1, 1, 1));
     store.faults().down(false);
     clock.advance(10 * SECOND);
     for (id, wait) in [("reject", 0), ("later", 7)] {
-        let answer = within(idempotent.process(&delivery(1, id), &cancel)).await;
-        let Disposition::Later { why: Later::FailedUncharged, retry_after } = answer else {
-            panic!("{answer:?}")
+        let result = with_timeout(idempotent.process(&delivery(1, id), &cancel)).await;
+        let Disposition::Later { why: Later::FailedUncharged, retry_after } = result else {
+            panic!("{result:?}")
         };
         assert_eq!(retry_after, wait * SECOND);
         let record = store.inner().get(&key(id)).await.unwrap().unwrap();
         assert_eq!((record.phase_name(), record.counters.failures), ("released", 0));
     }
     mode.set(Mode::Off);
-    let answer = within(idempotent.process(&delivery(0, "a"), &cancel)).await;
-    assert!(matches!(answer, Disposition::Settle(Settled::Passed { result: Some(_) })), "{answer:?}");
+    let result = with_timeout(idempotent.process(&delivery(0, "a"), &cancel)).await;
+    assert!(matches!(result, Disposition::Settle(Settled::Passed { result: Some(_) })), "{result:?}");
     mode.set(Mode::Enforce);
-    let answer = within(idempotent.process(&delivery(0, "a"), &cancel)).await;
-    assert!(matches!(answer, Disposition::Settle(Settled::Duplicate(_))), "{answer:?}");
+    let result = with_timeout(idempotent.process(&delivery(0, "a"), &cancel)).await;
+    assert!(matches!(result, Disposition::Settle(Settled::Duplicate(_))), "{result:?}");
 }
 
 #[tokio::test]

@@ -22,7 +22,7 @@ fn text(text: &str) -> AMQPValue {
 type Arguments<'a> = &'a [(&'a str, AMQPValue)];
 
 /// What the worker warns of when it looks at a queue of these arguments.
-async fn warnings(address: &str, arguments: Arguments<'_>, letters: bool) -> Vec<String> {
+async fn warnings(address: &str, arguments: Arguments<'_>, has_dead_letter_queue: bool) -> Vec<String> {
     let logs = Logs::keep();
     // Short: the broker cuts its words off.
     let queue = format!("q-{:08x}", rand::random::<u32>());
@@ -34,15 +34,15 @@ async fn warnings(address: &str, arguments: Arguments<'_>, letters: bool) -> Vec
         table
     };
     declare(address, &queue, table(arguments)).await.unwrap();
-    if letters {
+    if has_dead_letter_queue {
         declare(address, &format!("{queue}.dead-letter"), FieldTable::default()).await.unwrap();
     }
     let policy = Policy::builder().max_run(Duration::from_secs(60)).build().unwrap();
     let config = AmqpConfig::builder(address, &queue).build().unwrap();
     let worker = AmqpWorker::builder(config).policy(policy);
     let running = Running::start(worker.build(MemoryStore::default(), Runs::default().counter()).unwrap());
-    let looked = until("the look", || Ok(!logs.lines(&[&queue, "looked at the queue"]).is_empty())).await;
-    looked.unwrap_or_else(|error| panic!("{error:#}: {:#?}", logs.lines(&["einmal_amqp", &queue])));
+    let checked = until("the look", || Ok(!logs.lines(&[&queue, "looked at the queue"]).is_empty())).await;
+    checked.unwrap_or_else(|error| panic!("{error:#}: {:#?}", logs.lines(&["einmal_amqp", &queue])));
     running.stop().await.unwrap();
     logs.lines(&["WARN", &queue])
 }
@@ -82,10 +82,10 @@ async fn worker_warns_only_about_unsafe_queue_arguments() {
         (&[ttl()], true, "deletes what it gives up by x-message-ttl"),
         (&[], false, "for dead letters is not there"),
     ];
-    for (arguments, letters, wanted) in bad {
-        let warnings = warnings(&address, arguments, letters).await;
+    for (arguments, has_dead_letter_queue, expected) in bad {
+        let warnings = warnings(&address, arguments, has_dead_letter_queue).await;
         assert!(
-            warnings.len() == 1 && warnings.iter().all(|line| line.contains(wanted)),
+            warnings.len() == 1 && warnings.iter().all(|line| line.contains(expected)),
             "{arguments:?}: {warnings:?}"
         );
     }

@@ -33,7 +33,7 @@ fn request(id: usize) -> ClaimRequest {
     ClaimRequest { key, token: Token::random(), fingerprint: None, rules, started: true, group: None }
 }
 
-fn result_of(id: usize) -> Bytes {
+fn result_for(id: usize) -> Bytes {
     Bytes::from(format!("{id};").repeat(id % 60))
 }
 
@@ -53,7 +53,7 @@ async fn fill(store: &SledStore, ids: std::ops::Range<usize>) {
         let claim = acquire(store, id).await;
         let mut tx = store.begin(&claim).await.unwrap();
         tx.append("ledger", id.to_string()).unwrap();
-        store.commit(tx, &claim, Some(result_of(id))).await.unwrap();
+        store.commit(tx, &claim, Some(result_for(id))).await.unwrap();
     }
 }
 
@@ -71,7 +71,7 @@ fn write(path: &Path, files: &Files) {
 }
 
 /// Every kind of file that the store writes: after an orderly end, and as a kill leaves them.
-async fn whole(path: &Path) -> [Files; 2] {
+async fn intact_files(path: &Path) -> [Files; 2] {
     let store = open(path).await.unwrap();
     fill(&store, 0..KEYS / 3).await;
     store.close().await.unwrap();
@@ -98,9 +98,9 @@ async fn whole(path: &Path) -> [Files; 2] {
 fn damage(kind: usize, content: &[u8], random: &mut StdRng) -> Option<Vec<u8>> {
     let mut bytes = content.to_vec();
     // sled's file goes on with zeroes to the end of its segment.
-    let len = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
-    let at = if len == 0 { 0 } else { random.random_range(0..len) };
-    let end = (at + random.random_range(1..600)).min(len);
+    let len = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |offset| offset + 1);
+    let offset = if len == 0 { 0 } else { random.random_range(0..len) };
+    let end = (offset + random.random_range(1..600)).min(len);
     match kind {
         0 => return None,
         1 => bytes.clear(),
@@ -110,11 +110,11 @@ fn damage(kind: usize, content: &[u8], random: &mut StdRng) -> Option<Vec<u8>> {
         5 => bytes.extend_from_slice(&[0xa5; 700]),
         6 => bytes.iter_mut().step_by(97).for_each(|byte| *byte ^= 0xff),
         kind => match kind % 4 {
-            0 => bytes.truncate(at),
-            1 => bytes[at..end].fill(0),
-            2 => random.fill(&mut bytes[at..end]),
+            0 => bytes.truncate(offset),
+            1 => bytes[offset..end].fill(0),
+            2 => random.fill(&mut bytes[offset..end]),
             _ => {
-                bytes[at..end.min(at + 1)].iter_mut().for_each(|byte| *byte ^= 1 << random.random_range(0..8))
+                bytes[offset..end.min(offset + 1)].iter_mut().for_each(|byte| *byte ^= 1 << random.random_range(0..8))
             }
         },
     }
@@ -123,46 +123,46 @@ fn damage(kind: usize, content: &[u8], random: &mut StdRng) -> Option<Vec<u8>> {
 
 /// After an opening that was refused. sled makes its snapshots anew, and cuts its log off where it can't read on;
 /// nothing else may be changed, and nothing may be gone.
-fn is_untouched(after: &Files, before: &Files, what: &str) {
+fn assert_untouched(after: &Files, before: &Files, case: &str) {
     for (name, content) in before {
         let now = after.get(name);
         match name.as_str() {
-            "db" => assert!(now.is_some_and(|now| now.len() >= content.len()), "{what}: {name}"),
+            "db" => assert!(now.is_some_and(|now| now.len() >= content.len()), "{case}: {name}"),
             name if name.starts_with("snap.") => {}
-            name => assert_eq!(now, Some(content), "{what}: {name}"),
+            name => assert_eq!(now, Some(content), "{case}: {name}"),
         }
     }
 }
 
 /// Whether it opened.
-async fn survives(path: &Path, damaged: &Files, what: &str) -> bool {
+async fn opens_without_loss(path: &Path, damaged: &Files, case: &str) -> bool {
     write(path, damaged);
     let opened = tokio::time::timeout(Duration::from_secs(120), open(path)).await;
-    let store = match opened.unwrap_or_else(|_| panic!("{what}: the opening never ends")) {
+    let store = match opened.unwrap_or_else(|_| panic!("{case}: the opening never ends")) {
         Ok(store) => store,
         Err(error) => {
-            assert_eq!(error.kind(), StoreErrorKind::Corrupt, "{what}: {error}");
-            is_untouched(&read(path), damaged, what);
+            assert_eq!(error.kind(), StoreErrorKind::Corrupt, "{case}: {error}");
+            assert_untouched(&read(path), damaged, case);
             // Nor does it open later, as if what is damaged had never been.
             let again = open(path).await.map(|_| ()).unwrap_err();
-            assert_eq!(again.kind(), StoreErrorKind::Corrupt, "{what}, again: {again}");
+            assert_eq!(again.kind(), StoreErrorKind::Corrupt, "{case}, again: {again}");
             return false;
         }
     };
     for id in 0..KEYS {
         match store.claim(request(id)).await {
             Ok(ClaimAnswer::Completed(outcome)) => {
-                assert_eq!(outcome.result, StoredResult::Kept(result_of(id)), "{what}: {id}");
+                assert_eq!(outcome.result, StoredResult::Kept(result_for(id)), "{case}: {id}");
             }
-            Ok(other) => panic!("{what}: {id} is answered {other:?}"),
+            Ok(other) => panic!("{case}: {id} is answered {other:?}"),
             Err(error) => {
                 let typed = [StoreErrorKind::Corrupt, StoreErrorKind::Poisoned, StoreErrorKind::Undecodable];
-                assert!(typed.contains(&error.kind()), "{what}: {id}: {error}");
+                assert!(typed.contains(&error.kind()), "{case}: {id}: {error}");
             }
         }
     }
     if let Ok(rows) = store.view("ledger").unwrap().len() {
-        assert_eq!(rows, KEYS, "{what}: rows");
+        assert_eq!(rows, KEYS, "{case}: rows");
     }
     let _ = store.close().await;
     true
@@ -175,7 +175,7 @@ async fn corrupt_file_is_reported_or_loses_no_data() {
     let mut random = StdRng::seed_from_u64(seed);
     let directory = tempfile::tempdir().unwrap();
     let (mut opened, mut refused) = (0, 0);
-    for (state, files) in ["closed", "killed"].into_iter().zip(whole(&directory.path().join("whole")).await) {
+    for (state, files) in ["closed", "killed"].into_iter().zip(intact_files(&directory.path().join("whole")).await) {
         let kinds = ["conf", "db", "einmal.aside.", "einmal.started", "snap."];
         assert!(
             kinds.iter().all(|kind| files.keys().any(|name| name.starts_with(kind))),
@@ -191,8 +191,8 @@ async fn corrupt_file_is_reported_or_loses_no_data() {
                     None => damaged.remove(name),
                 };
                 let path = directory.path().join("damaged");
-                let what = format!("{state}: {name}, damage {kind}, seed {seed}");
-                match survives(&path, &damaged, &what).await {
+                let case = format!("{state}: {name}, damage {kind}, seed {seed}");
+                match opens_without_loss(&path, &damaged, &case).await {
                     true => opened += 1,
                     false => refused += 1,
                 }
@@ -209,7 +209,7 @@ async fn corrupt_file_is_reported_or_loses_no_data() {
 #[tokio::test]
 async fn leftover_creation_marker_loses_no_data() {
     let directory = tempfile::tempdir().unwrap();
-    let [closed, _] = whole(&directory.path().join("whole")).await;
+    let [closed, _] = intact_files(&directory.path().join("whole")).await;
     for content in ["", "garbage"] {
         let mark = ("einmal.creating".to_owned(), content.as_bytes().to_vec());
         let path = directory.path().join(format!("new-{}", content.len()));
@@ -220,7 +220,7 @@ async fn leftover_creation_marker_loses_no_data() {
         let mut beside = closed.clone();
         beside.extend([mark]);
         let path = directory.path().join(format!("beside-{}", content.len()));
-        assert!(survives(&path, &beside, "a mark beside a whole store").await);
+        assert!(opens_without_loss(&path, &beside, "a mark beside a whole store").await);
     }
 }
 

@@ -9,8 +9,8 @@ use einmal_testkit::{Fate, FaultyStore, ManualClock};
 use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
 
-use crate::common::bench::numbered;
-use crate::common::watching::{Spoil, Watching};
+use crate::common::fixture::counting_handler;
+use crate::common::recording_store::{WriteFault, RecordingStore};
 use crate::common::*;
 
 const IDS: [&str; 4] = ["a", "b", "c", "d"];
@@ -27,21 +27,21 @@ impl Fixture {
     fn in_outage() -> Self {
         let clock = ManualClock::new();
         let store =
-            FaultyStore::new(Watching::shared(MemoryStore::new(MemoryConfig::default(), clock.shared())));
+            FaultyStore::new(RecordingStore::shared(MemoryStore::new(MemoryConfig::default(), clock.shared())));
         store.faults().settles_down(true);
         Self { clock, store, journal: Journal::default(), dead_letters: Letters::default() }
     }
 
     fn idempotent(&self) -> Idempotent<TestStore, impl Handler> {
-        let handler = numbered(&self.journal, &Doors::default());
+        let handler = counting_handler(&self.journal, &Gates::default());
         Idempotent::new(self.store.clone(), handler, settings(&self.clock, &self.dead_letters)).unwrap()
     }
 
-    fn worker(&self, lanes: Lanes, has_batches: bool) -> Running {
+    fn worker(&self, lanes: Lanes, has_batches: bool) -> RunningWorker {
         if !has_batches {
             return run(Worker::new(&self.idempotent(), config(lanes)).unwrap());
         }
-        let handler = numbered(&self.journal, &Doors::default());
+        let handler = counting_handler(&self.journal, &Gates::default());
         let batch = move |batch: Vec<Context>| {
             futures_util::future::join_all(batch.into_iter().map(&handler)).map(Ok)
         };
@@ -50,19 +50,19 @@ impl Fixture {
         run(Worker::new(&idempotent.unwrap(), config(lanes)).unwrap())
     }
 
-    async fn handle_all(&self, running: &mut Running, ids: &[&str]) {
-        (0..).zip(ids).for_each(|(offset, id)| drop(running.hand.push(delivery(offset, id))));
+    async fn handle_all(&self, running: &mut RunningWorker, ids: &[&str]) {
+        (0..).zip(ids).for_each(|(offset, id)| drop(running.source.push(delivery(offset, id))));
         drive(&self.clock, self.journal.wait_len(ids.len())).await;
-        settle_down().await;
+        run_until_idle().await;
     }
 
     /// Ends the outage after all leases have ended, and immediately redelivers `ids`.
-    async fn redeliver(&self, running: &mut Running, ids: &[&str]) {
-        pass(&self.clock, 2 * LEASE).await;
+    async fn redeliver(&self, running: &mut RunningWorker, ids: &[&str]) {
+        advance_time(&self.clock, 2 * LEASE).await;
         self.store.faults().clear();
-        running.hand.reassign();
+        running.source.reassign();
         let handles: Vec<_> =
-            (0..).zip(ids).map(|(offset, id)| running.hand.push(delivery(offset, id))).collect();
+            (0..).zip(ids).map(|(offset, id)| running.source.push(delivery(offset, id))).collect();
         for handle in handles {
             assert_eq!(drive(&self.clock, handle.wait()).await, Fate::Settled);
         }
@@ -80,9 +80,9 @@ async fn rebalance_during_a_store_outage_runs_no_finished_handler_again() {
         let fixture = Fixture::in_outage();
         let mut running = fixture.worker(lanes, has_batches);
         fixture.handle_all(&mut running, &IDS).await;
-        running.hand.lose();
-        assert_eq!(drive(&fixture.clock, running.hand.wait_all()).await, [Fate::Dropped; 4]);
-        pass(&fixture.clock, 2 * SECOND).await;
+        running.source.lose();
+        assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Dropped; 4]);
+        advance_time(&fixture.clock, 2 * SECOND).await;
         let reasons = running.worker.health().read().reasons;
         assert!(reasons.iter().any(|reason| reason.contains("not stored yet (4)")), "{reasons:?}");
 
@@ -90,7 +90,7 @@ async fn rebalance_during_a_store_outage_runs_no_finished_handler_again() {
         if lanes == Lanes::Partition {
             assert_eq!(fixture.store.inner().outcomes(), IDS);
         }
-        pass(&fixture.clock, 2 * SECOND).await;
+        advance_time(&fixture.clock, 2 * SECOND).await;
         assert_eq!(running.worker.health().read().reasons, [""; 0]);
     }
 }
@@ -108,7 +108,7 @@ async fn worker_that_stops_during_an_outage_still_stores_its_outcomes_in_the_bac
             first.kill().await;
         }
         let mut second = fixture.worker(lanes, has_batches);
-        pass(&fixture.clock, 2 * SECOND).await;
+        advance_time(&fixture.clock, 2 * SECOND).await;
         assert!(second.worker.health().read().reasons.concat().contains("not stored yet (4)"));
         fixture.redeliver(&mut second, &IDS).await;
     }
@@ -119,9 +119,9 @@ async fn graceful_shutdown_waits_for_outcomes_in_the_background() {
     let fixture = Fixture::in_outage();
     let mut running = fixture.worker(Lanes::Partition, false);
     fixture.handle_all(&mut running, &IDS).await;
-    running.hand.lose();
-    drive(&fixture.clock, running.hand.wait_all()).await;
-    settle_down().await;
+    running.source.lose();
+    drive(&fixture.clock, running.source.wait_all()).await;
+    run_until_idle().await;
     running.shutdown.cancel();
     fixture.store.faults().clear();
     drive(&fixture.clock, running.ended()).await.unwrap();
@@ -134,7 +134,7 @@ async fn message_that_was_parked_or_rejected_during_an_outage_does_not_run_again
         let fixture = Fixture::in_outage();
         let mut running = fixture.worker(lanes, has_batches);
         fixture.handle_all(&mut running, &["a", id]).await;
-        running.hand.lose();
+        running.source.lose();
         fixture.redeliver(&mut running, &["a", id]).await;
         assert_eq!(fixture.dead_letters.arrived().len(), 1);
     }
@@ -163,15 +163,15 @@ async fn process_call_that_is_cancelled_or_dropped_after_its_handler_still_store
 async fn outcome_write_that_lacks_a_privilege_is_retried_without_running_the_handler() {
     let fixture = Fixture::in_outage();
     fixture.store.faults().clear();
-    fixture.store.inner().spoil("a", Spoil::Denied);
+    fixture.store.inner().fail_next_write("a", WriteFault::Denied);
     let (idempotent, cancel) = (fixture.idempotent(), CancellationToken::new());
     let result = drive(&fixture.clock, idempotent.process(&delivery(0, "a"), &cancel)).await;
     assert!(matches!(result, Disposition::Settle(Settled::Ran { .. })), "{result:?}");
 
-    fixture.store.inner().spoil("b", Spoil::Denied);
+    fixture.store.inner().fail_next_write("b", WriteFault::Denied);
     let work = async |value: u32| idempotent.run(&key("b"), None, async || Ok::<_, Failure>(value)).await;
     assert!(matches!(work(1).await, Err(RunError::Unsettled(Unsettled::OutcomeUnknown(Some(_))))));
-    pass(&fixture.clock, SECOND).await;
+    advance_time(&fixture.clock, SECOND).await;
     assert_eq!(work(2).await.unwrap(), Answer::Replayed(1));
 }
 
@@ -190,14 +190,14 @@ async fn full_backlog_refuses_new_work_and_drops_no_outcome() {
             work(number).now_or_never().is_none(),
             "the caller leaves while the outcome is being written"
         );
-        settle_down().await;
+        run_until_idle().await;
     }
     let Some(Err(RunError::Store(error))) = work(RESULTS).now_or_never() else {
         panic!("new work was started")
     };
     assert!(error.kind() == StoreErrorKind::Full && error.to_string().contains("64 MiB"), "{error}");
     fixture.store.faults().clear();
-    pass(&fixture.clock, 2 * SECOND).await;
+    advance_time(&fixture.clock, 2 * SECOND).await;
     assert_eq!(fixture.store.inner().outcomes().len(), RESULTS);
     assert!(matches!(work(RESULTS).await, Ok(Answer::Ran(_))));
     assert_eq!(fixture.store.stats().await.unwrap().claims, Some(0));
@@ -212,11 +212,11 @@ async fn dead_letter_is_published_once_while_the_store_accepts_claims_but_no_wri
     fixture.handle_all(&mut running, &["rejects"]).await;
     fixture.store.faults().settles_down(true);
     for _ in 0..6 {
-        pass(&fixture.clock, LEASE / 2).await;
+        advance_time(&fixture.clock, LEASE / 2).await;
         assert!(running.worker.health().read().reasons.concat().contains("injected into SettleMany"));
     }
     fixture.store.faults().clear();
-    assert_eq!(drive(&fixture.clock, running.hand.wait_all()).await, [Fate::Settled]);
+    assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled]);
     assert_eq!(fixture.dead_letters.arrived().len(), 1);
 }
 
@@ -226,15 +226,15 @@ async fn redeliveries_that_wait_for_unstored_outcomes_fail_readiness() {
     let mut running = fixture.worker(Lanes::Partition, false);
     fixture.handle_all(&mut running, &IDS).await;
     fixture.store.faults().down(true);
-    running.hand.lose();
-    drive(&fixture.clock, running.hand.wait_all()).await;
-    running.hand.reassign();
-    running.hand.push(delivery(0, "a"));
-    pass(&fixture.clock, 2 * SECOND).await;
+    running.source.lose();
+    drive(&fixture.clock, running.source.wait_all()).await;
+    running.source.reassign();
+    running.source.push(delivery(0, "a"));
+    advance_time(&fixture.clock, 2 * SECOND).await;
     let health = running.worker.health().read();
     assert!(!health.ready && health.reasons.concat().contains("the store is unavailable"), "{health:?}");
     assert!(!health.reasons.concat().contains("purged"), "{health:?}");
     fixture.store.faults().clear();
-    pass(&fixture.clock, 3 * SECOND).await;
+    advance_time(&fixture.clock, 3 * SECOND).await;
     assert_eq!(running.worker.health().read().reasons, [""; 0]);
 }

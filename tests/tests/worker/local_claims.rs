@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::common::watching::Watching;
+use crate::common::recording_store::RecordingStore;
 use crate::common::*;
 use einmal::worker::Lanes;
 use einmal::{
@@ -19,15 +19,15 @@ fn memory(clock: &ManualClock) -> MemoryStore {
     MemoryStore::new(MemoryConfig::default(), clock.shared())
 }
 
-fn store_of(clock: &ManualClock) -> TestStore {
-    FaultyStore::new(Watching::shared(memory(clock)))
+fn shared_store(clock: &ManualClock) -> TestStore {
+    FaultyStore::new(RecordingStore::shared(memory(clock)))
 }
 
 /// Notes each run, and whether it was told of an interruption.
-fn noting(journal: &Journal) -> impl einmal::Handler + use<> {
+fn recording_handler(journal: &Journal) -> impl einmal::Handler + use<> {
     let journal = journal.clone();
     move |context: Context| {
-        journal.note(if context.interrupted() { "run, interrupted" } else { "run" });
+        journal.append(if context.interrupted() { "run, interrupted" } else { "run" });
         futures_util::future::ready(Ok::<(), einmal::Failure>(()))
     }
 }
@@ -37,34 +37,34 @@ fn noting(journal: &Journal) -> impl einmal::Handler + use<> {
 #[tokio::test]
 async fn finished_but_unstored_key_is_in_progress_for_every_caller_in_the_process() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
-    let store = store_of(&clock);
-    let user = || settings(&clock, &Letters::default());
-    let first = Idempotent::without_handler(store.clone(), user()).unwrap();
+    let store = shared_store(&clock);
+    let new_settings = || settings(&clock, &Letters::default());
+    let first = Idempotent::without_handler(store.clone(), new_settings()).unwrap();
     let work = || {
         store.faults().down(true);
         async { Ok::<_, ()>(7) }
     };
-    let answer = drive(&clock, first.run(&key("a"), None, work)).await;
-    assert!(matches!(answer, Err(RunError::Unsettled(Unsettled::OutcomeUnknown(None)))), "{answer:?}");
-    pass(&clock, 2 * LEASE).await;
+    let result = drive(&clock, first.run(&key("a"), None, work)).await;
+    assert!(matches!(result, Err(RunError::Unsettled(Unsettled::OutcomeUnknown(None)))), "{result:?}");
+    advance_time(&clock, 2 * LEASE).await;
 
     store.faults().down(false);
     // From here on no time passes: the outcome is not sent again yet.
     assert_eq!(store.expired_claims(10).await.unwrap().len(), 1, "anybody could claim it");
-    let other = Idempotent::without_handler(store.clone(), user()).unwrap();
+    let other = Idempotent::without_handler(store.clone(), new_settings()).unwrap();
     let again = other.run(&key("a"), None, || async { Ok::<i32, ()>(8) }).await;
     assert!(matches!(again, Ok(Answer::InProgress { .. })), "{again:?}");
-    let consumer = Idempotent::new(store.clone(), noting(&journal), user()).unwrap();
-    let told = consumer.process(&delivery(0, "a"), &CancellationToken::new()).await;
-    assert!(matches!(told, Disposition::Later { why: Later::InProgress, .. }), "{told:?}");
+    let consumer = Idempotent::new(store.clone(), recording_handler(&journal), new_settings()).unwrap();
+    let disposition = consumer.process(&delivery(0, "a"), &CancellationToken::new()).await;
+    assert!(matches!(disposition, Disposition::Later { why: Later::InProgress, .. }), "{disposition:?}");
     let mut workers = [Lanes::None, Lanes::Partition]
-        .map(|lanes| start(store.clone(), noting(&journal), user(), config(lanes)));
-    let copies = workers.each_mut().map(|worker| worker.hand.push(delivery(0, "a")));
-    settle_down().await;
-    assert!(copies.iter().all(|copy| copy.wait().now_or_never().is_none()), "they wait");
+        .map(|lanes| start(store.clone(), recording_handler(&journal), new_settings(), config(lanes)));
+    let duplicates = workers.each_mut().map(|worker| worker.source.push(delivery(0, "a")));
+    run_until_idle().await;
+    assert!(duplicates.iter().all(|duplicate| duplicate.wait().now_or_never().is_none()), "they wait");
 
-    for copy in copies {
-        assert_eq!(drive(&clock, copy.wait()).await, Fate::Settled);
+    for duplicate in duplicates {
+        assert_eq!(drive(&clock, duplicate.wait()).await, Fate::Settled);
     }
     assert_eq!(other.run(&key("a"), None, || async { Ok::<i32, ()>(8) }).await.unwrap(), Answer::Replayed(7));
     assert!(journal.lines().is_empty(), "{:?}", journal.lines());
@@ -74,9 +74,9 @@ async fn finished_but_unstored_key_is_in_progress_for_every_caller_in_the_proces
 #[tokio::test]
 async fn second_claim_of_a_key_waits_for_the_response_to_the_first() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
-    let store = store_of(&clock);
+    let store = shared_store(&clock);
     let idempotent =
-        Idempotent::new(store.clone(), noting(&journal), settings(&clock, &Letters::default())).unwrap();
+        Idempotent::new(store.clone(), recording_handler(&journal), settings(&clock, &Letters::default())).unwrap();
     store.faults().at(Method::ClaimMany, 1, Fault::HangBefore);
     let (delivery, cancel) = (delivery(0, "a"), CancellationToken::new());
     let mut first = Box::pin(idempotent.process(&delivery, &cancel));
@@ -93,9 +93,9 @@ async fn second_claim_of_a_key_waits_for_the_response_to_the_first() {
 async fn process_reuses_its_claim_after_a_lost_response() {
     for fault in [Fault::ErrorAfter, Fault::ReplyLost] {
         let (clock, journal) = (ManualClock::new(), Journal::default());
-        let store = store_of(&clock);
+        let store = shared_store(&clock);
         let idempotent =
-            Idempotent::new(store.clone(), noting(&journal), settings(&clock, &Letters::default())).unwrap();
+            Idempotent::new(store.clone(), recording_handler(&journal), settings(&clock, &Letters::default())).unwrap();
         store.faults().at(Method::ClaimMany, 1, fault);
         let (delivery, cancel) = (delivery(0, "a"), CancellationToken::new());
         let lost = drive(&clock, idempotent.process(&delivery, &cancel)).await;
@@ -111,34 +111,34 @@ async fn process_reuses_its_claim_after_a_lost_response() {
 /// no need for it.
 #[tokio::test]
 async fn handler_outlives_its_lease_if_no_other_process_can_take_over() {
-    for (shared, only_process, goes_on) in [(false, false, true), (true, true, true), (true, false, false)] {
+    for (shared, only_process, continues) in [(false, false, true), (true, true, true), (true, false, false)] {
         let clock = ManualClock::new();
-        let below: Arc<dyn DedupStore> =
-            if shared { Arc::new(Watching::shared(memory(&clock))) } else { Arc::new(memory(&clock)) };
-        let store = FaultyStore::new(below);
-        let (runs, go_on) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
+        let inner: Arc<dyn DedupStore> =
+            if shared { Arc::new(RecordingStore::shared(memory(&clock))) } else { Arc::new(memory(&clock)) };
+        let store = FaultyStore::new(inner);
+        let (runs, finish) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
         let policy = policy().only_process(only_process).build().unwrap();
         let settings = settings(&clock, &Letters::default()).policy(policy);
         let handler = {
-            let (runs, go_on) = (Arc::clone(&runs), Arc::clone(&go_on));
+            let (runs, finish) = (Arc::clone(&runs), Arc::clone(&finish));
             move |_: Context| {
-                let go_on = Arc::clone(&go_on);
+                let finish = Arc::clone(&finish);
                 runs.fetch_add(1, Ordering::SeqCst);
                 async move {
-                    go_on.notified().await;
+                    finish.notified().await;
                     Ok::<(), einmal::Failure>(())
                 }
             }
         };
         let mut running = start(store.clone(), handler, settings, config(Lanes::None));
-        let message = running.hand.push(delivery(0, "a"));
-        until(|| runs.load(Ordering::SeqCst) == 1).await;
+        let message = running.source.push(delivery(0, "a"));
+        yield_until(|| runs.load(Ordering::SeqCst) == 1).await;
         store.faults().down(true);
-        pass(&clock, 3 * LEASE).await;
+        advance_time(&clock, 3 * LEASE).await;
         store.faults().down(false);
-        pass(&clock, LEASE).await;
-        go_on.notify_waiters();
+        advance_time(&clock, LEASE).await;
+        finish.notify_waiters();
         assert_eq!(drive(&clock, message.wait()).await, Fate::Settled);
-        assert_eq!(runs.load(Ordering::SeqCst), if goes_on { 1 } else { 2 });
+        assert_eq!(runs.load(Ordering::SeqCst), if continues { 1 } else { 2 });
     }
 }

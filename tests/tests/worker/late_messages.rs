@@ -13,40 +13,40 @@ use einmal_testkit::{Fate, ManualClock};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use tokio_util::sync::CancellationToken;
 
-use crate::common::inbox::{Commit, Inbox, Writes};
+use crate::common::inbox::{CommitFault, MemoryInbox, RowWriter};
 use crate::common::outbox::{self, is_empty, run_until};
 use crate::common::{
-    Doors, Journal, Letters, SECOND, assert_adds_up, config, delivery, drive, gated, policy, run, settings,
+    Gates, Journal, Letters, SECOND, assert_counters_add_up, config, delivery, drive, gated_handler, policy, run, settings,
 };
-use crate::jobs::Working;
+use crate::jobs::RunningJobWorker;
 
 const RETENTION: Duration = Duration::from_secs(3600);
 const OLD: Duration = Duration::from_secs(7200);
 const PARKED: &str = "late: older than the retention";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Way {
+enum Path {
     Process,
     Single(Lanes),
     Batch(Lanes),
     SharedTx(Lanes),
 }
 
-const WAYS: [Way; 8] = [
-    Way::Process,
-    Way::Single(Lanes::Partition),
-    Way::Single(Lanes::Key),
-    Way::Single(Lanes::None),
-    Way::Batch(Lanes::Partition),
-    Way::Batch(Lanes::None),
-    Way::SharedTx(Lanes::Partition),
-    Way::SharedTx(Lanes::None),
+const PATHS: [Path; 8] = [
+    Path::Process,
+    Path::Single(Lanes::Partition),
+    Path::Single(Lanes::Key),
+    Path::Single(Lanes::None),
+    Path::Batch(Lanes::Partition),
+    Path::Batch(Lanes::None),
+    Path::SharedTx(Lanes::Partition),
+    Path::SharedTx(Lanes::None),
 ];
 
-struct Bench {
+struct Fixture {
     clock: ManualClock,
-    store: Inbox,
-    letters: Letters,
+    store: MemoryInbox,
+    dead_letters: Letters,
     journal: Journal,
     policy: PolicyBuilder,
     mode: Mode,
@@ -54,15 +54,15 @@ struct Bench {
 
 /// What came of some messages.
 #[derive(Debug, Default, PartialEq)]
-struct Seen {
+struct Effects {
     ran: String,
-    asked: String,
+    recovered: String,
     parked: String,
     counted: u64,
 }
 
-fn seen(ran: &str, asked: &str, parked: &str, counted: u64) -> Seen {
-    Seen { ran: ran.into(), asked: asked.into(), parked: parked.into(), counted }
+fn effects(ran: &str, recovered: &str, parked: &str, counted: u64) -> Effects {
+    Effects { ran: ran.into(), recovered: recovered.into(), parked: parked.into(), counted }
 }
 
 fn id(context: &Context) -> String {
@@ -82,11 +82,11 @@ fn counted(metrics: &Snapshotter) -> u64 {
     metrics.snapshot().into_vec().into_iter().map(count).sum()
 }
 
-impl Bench {
+impl Fixture {
     fn new(on_late: OnLate) -> Self {
-        let (clock, letters, journal) = (ManualClock::new(), Letters::default(), Journal::default());
+        let (clock, dead_letters, journal) = (ManualClock::new(), Letters::default(), Journal::default());
         let policy = policy().retention(RETENTION).max_failures(3).batch(8, SECOND).on_late(on_late);
-        Self { store: Inbox::new(&clock), clock, letters, journal, policy, mode: Mode::Enforce }
+        Self { store: MemoryInbox::new(&clock), clock, dead_letters, journal, policy, mode: Mode::Enforce }
     }
 
     fn ago(&self, age: Duration) -> u64 {
@@ -102,8 +102,8 @@ impl Bench {
     /// Its `recover` answers what the id says.
     fn settings(&self, shared_tx: usize) -> Settings {
         let (journal, policy) = (self.journal.clone(), self.policy.shared_tx(shared_tx).build().unwrap());
-        settings(&self.clock, &self.letters).policy(policy).mode(self.mode).recover(move |context| {
-            journal.note(format!("ask {}", id(&context)));
+        settings(&self.clock, &self.dead_letters).policy(policy).mode(self.mode).recover(move |context| {
+            journal.append(format!("ask {}", id(&context)));
             std::future::ready(match id(&context).as_str() {
                 "done" => Ok(Recovered::Done(Reply::none())),
                 "unknown" => Ok(Recovered::Unknown),
@@ -113,20 +113,20 @@ impl Bench {
         })
     }
 
-    async fn handle(&self, way: Way, messages: Vec<Delivery>) -> Seen {
+    async fn handle(&self, path: Path, messages: Vec<Delivery>) -> Effects {
         let recorder = DebuggingRecorder::new();
         let (metrics, _local) = (recorder.snapshotter(), metrics::set_default_local_recorder(&recorder));
         let (store, journal) = (self.store.clone(), self.journal.clone());
         let work = move |context: &Context| {
-            journal.note(format!("run {}", id(context)));
+            journal.append(format!("run {}", id(context)));
             let fails = id(context).starts_with("retry") && context.attempt() == 1;
             if fails { Err(Failure::retry_after(10 * SECOND)) } else { Ok(Reply::none()) }
         };
-        let worker = match way {
-            Way::Process | Way::Single(_) => {
+        let worker = match path {
+            Path::Process | Path::Single(_) => {
                 let one = move |context: Context| std::future::ready(work(&context));
                 let idempotent = Idempotent::new(store, one, self.settings(1)).unwrap();
-                if let Way::Single(lanes) = way {
+                if let Path::Single(lanes) = path {
                     Some(Worker::new(&idempotent, config(lanes)))
                 } else {
                     let (cancel, mut waits) = (CancellationToken::new(), 0..10);
@@ -139,39 +139,39 @@ impl Bench {
                     None
                 }
             }
-            Way::Batch(lanes) => {
+            Path::Batch(lanes) => {
                 let many = move |batch: Vec<Context>| {
                     std::future::ready(Ok::<Answers, Failure>(batch.iter().map(&work).collect()))
                 };
                 Some(Worker::new(&Idempotent::batch(store, many, self.settings(1)).unwrap(), config(lanes)))
             }
-            Way::SharedTx(lanes) => {
-                let writes = Writes { journal: self.journal.clone(), doors: Doors::default() };
+            Path::SharedTx(lanes) => {
+                let writes = RowWriter { journal: self.journal.clone(), gates: Gates::default() };
                 Some(Worker::new(&Idempotent::in_tx(store, writes, self.settings(8)).unwrap(), config(lanes)))
             }
         };
         if let Some(worker) = worker {
             let mut running = run(worker.unwrap());
-            messages.into_iter().for_each(|message| drop(running.hand.push(message)));
-            let fates = drive(&self.clock, running.hand.wait_all()).await;
-            assert!(fates.iter().all(|fate| *fate == Fate::Settled), "{way:?}: {fates:?}");
-            assert_adds_up(running.worker.summary());
+            messages.into_iter().for_each(|message| drop(running.source.push(message)));
+            let fates = drive(&self.clock, running.source.wait_all()).await;
+            assert!(fates.iter().all(|fate| *fate == Fate::Settled), "{path:?}: {fates:?}");
+            assert_counters_add_up(running.worker.summary());
             running.kill().await;
         }
-        let noted = |what| {
+        let logged_ids = |prefix| {
             sorted(
                 self.journal
                     .lines()
                     .iter()
-                    .filter_map(|line| Some(line.strip_prefix(what)?.into()))
+                    .filter_map(|line| Some(line.strip_prefix(prefix)?.into()))
                     .collect(),
             )
         };
-        let parked = self.letters.arrived().into_iter().map(|letter| {
-            assert_eq!((letter.reason.code(), letter.reason.detail()), ("parked", Some(PARKED)));
-            letter.key.unwrap().id().as_str().to_owned()
+        let parked = self.dead_letters.arrived().into_iter().map(|dead_letter| {
+            assert_eq!((dead_letter.reason.code(), dead_letter.reason.detail()), ("parked", Some(PARKED)));
+            dead_letter.key.unwrap().id().as_str().to_owned()
         });
-        seen(&noted("run "), &noted("ask "), &sorted(parked.collect()), counted(&metrics))
+        effects(&logged_ids("run "), &logged_ids("ask "), &sorted(parked.collect()), counted(&metrics))
     }
 }
 
@@ -182,67 +182,67 @@ fn sent(offset: i64, id: &str, micros: u64) -> Delivery {
 #[tokio::test]
 async fn on_late_policy_applies_to_every_processing_path() {
     let cases = [
-        (OnLate::default(), OnUnknown::Park, seen("done new1 new2 new3 new4 old unknown", "", "", 3)),
-        (OnLate::DeadLetter, OnUnknown::RunAgain, seen("new1 new2 new3 new4", "", "done old unknown", 3)),
+        (OnLate::default(), OnUnknown::Park, effects("done new1 new2 new3 new4 old unknown", "", "", 3)),
+        (OnLate::DeadLetter, OnUnknown::RunAgain, effects("new1 new2 new3 new4", "", "done old unknown", 3)),
         (
             OnLate::Recover,
             OnUnknown::RunAgain,
-            seen("new1 new2 new3 new4 old unknown", "done old unknown", "", 3),
+            effects("new1 new2 new3 new4 old unknown", "done old unknown", "", 3),
         ),
-        (OnLate::Recover, OnUnknown::Park, seen("new1 new2 new3 new4 old", "done old unknown", "unknown", 3)),
+        (OnLate::Recover, OnUnknown::Park, effects("new1 new2 new3 new4 old", "done old unknown", "unknown", 3)),
     ];
     for (on_late, on_unknown, expected) in cases {
-        for way in WAYS {
-            let mut bench = Bench::new(on_late);
-            bench.policy = bench.policy.on_unknown(on_unknown);
-            let messages = bench.messages("done new1 new2 old new3 new4 unknown");
-            assert_eq!(bench.handle(way, messages).await, expected, "{on_late:?}, {on_unknown:?}, {way:?}");
+        for path in PATHS {
+            let mut fixture = Fixture::new(on_late);
+            fixture.policy = fixture.policy.on_unknown(on_unknown);
+            let messages = fixture.messages("done new1 new2 old new3 new4 unknown");
+            assert_eq!(fixture.handle(path, messages).await, expected, "{on_late:?}, {on_unknown:?}, {path:?}");
         }
     }
 }
 
 #[tokio::test]
 async fn late_message_is_counted_once_even_if_it_runs_again() {
-    for way in WAYS {
-        let bench = Bench::new(OnLate::Run);
+    for path in PATHS {
+        let fixture = Fixture::new(OnLate::Run);
         // A transaction runs again under the same claim.
-        bench.store.plan(&[Commit::Conflict, Commit::Conflict]);
-        let seen = bench.handle(way, bench.messages("a b retry")).await;
-        assert!(seen.ran.ends_with("retry retry") && seen.counted == 3, "{way:?}: {seen:?}");
+        fixture.store.plan(&[CommitFault::Conflict, CommitFault::Conflict]);
+        let actual = fixture.handle(path, fixture.messages("a b retry")).await;
+        assert!(actual.ran.ends_with("retry retry") && actual.counted == 3, "{way:?}: {seen:?}");
     }
 }
 
 #[tokio::test]
 async fn failing_recover_uses_up_the_attempts_without_running_the_handler() {
-    for way in WAYS {
-        let bench = Bench::new(OnLate::Recover);
-        let seen_now = bench.handle(way, bench.messages("away")).await;
-        assert_eq!(seen_now, seen("", "away away away", "away", 1), "{way:?}");
+    for path in PATHS {
+        let fixture = Fixture::new(OnLate::Recover);
+        let actual = fixture.handle(path, fixture.messages("away")).await;
+        assert_eq!(actual, effects("", "away away away", "away", 1), "{path:?}");
     }
 }
 
 #[tokio::test]
 async fn message_on_time_at_its_first_claim_is_not_late_on_retry_or_as_a_duplicate() {
-    let bench = Bench::new(OnLate::DeadLetter);
+    let fixture = Fixture::new(OnLate::DeadLetter);
     // Its second attempt and its repeat come 10 s later.
-    let message = sent(0, "retry", bench.ago(RETENTION));
-    let seen_now = bench.handle(Way::Process, vec![message.clone(), message]).await;
-    assert_eq!(seen_now, seen("retry retry", "", "", 0));
+    let message = sent(0, "retry", fixture.ago(RETENTION));
+    let actual = fixture.handle(Path::Process, vec![message.clone(), message]).await;
+    assert_eq!(actual, effects("retry retry", "", "", 0));
 }
 
 #[tokio::test]
 async fn duplicate_of_an_expired_outcome_is_dead_lettered_as_late() {
-    let bench = Bench::new(OnLate::DeadLetter);
-    let messages = bench.messages("new");
-    bench.handle(Way::Process, messages.clone()).await;
-    bench.clock.advance(RETENTION);
-    assert_eq!(bench.handle(Way::Process, messages).await, seen("new", "", "new", 1));
+    let fixture = Fixture::new(OnLate::DeadLetter);
+    let messages = fixture.messages("new");
+    fixture.handle(Path::Process, messages.clone()).await;
+    fixture.clock.advance(RETENTION);
+    assert_eq!(fixture.handle(Path::Process, messages).await, effects("new", "", "new", 1));
 }
 
 #[tokio::test]
 async fn implausible_timestamps_are_not_late_and_millisecond_mixups_are_corrected() {
-    let bench = Bench::new(OnLate::DeadLetter);
-    let now = bench.ago(Duration::ZERO);
+    let fixture = Fixture::new(OnLate::DeadLetter);
+    let now = fixture.ago(Duration::ZERO);
     let messages = vec![
         delivery(0, "none"),
         sent(1, "zero", 0),
@@ -250,43 +250,43 @@ async fn implausible_timestamps_are_not_late_and_millisecond_mixups_are_correcte
         sent(3, "ahead", now + 1_000_000),
         sent(4, "max", u64::MAX),
         sent(5, "millis-new", now * 1000),
-        sent(6, "millis-old", bench.ago(OLD) * 1000),
-        sent(7, "just-late", bench.ago(RETENTION) - 1),
+        sent(6, "millis-old", fixture.ago(OLD) * 1000),
+        sent(7, "just-late", fixture.ago(RETENTION) - 1),
     ];
-    let expected = seen("ahead max millis-new none seconds-for-millis zero", "", "just-late millis-old", 2);
-    assert_eq!(bench.handle(Way::Process, messages).await, expected);
+    let expected = effects("ahead max millis-new none seconds-for-millis zero", "", "just-late millis-old", 2);
+    assert_eq!(fixture.handle(Path::Process, messages).await, expected);
 }
 
 #[tokio::test]
 async fn observe_and_off_modes_ignore_the_on_late_policy() {
     for mode in [Mode::Observe, Mode::Off] {
-        for (on_late, way) in
-            WAYS.into_iter().flat_map(|way| [(OnLate::DeadLetter, way), (OnLate::Recover, way)])
+        for (on_late, path) in
+            PATHS.into_iter().flat_map(|path| [(OnLate::DeadLetter, path), (OnLate::Recover, path)])
         {
-            let bench = Bench { mode, ..Bench::new(on_late) };
-            let seen_now = bench.handle(way, bench.messages("done old")).await;
-            assert_eq!(seen_now, seen("done old", "", "", 0), "{mode:?}, {on_late:?}, {way:?}");
+            let fixture = Fixture { mode, ..Fixture::new(on_late) };
+            let actual = fixture.handle(path, fixture.messages("done old")).await;
+            assert_eq!(actual, effects("done old", "", "", 0), "{mode:?}, {on_late:?}, {path:?}");
         }
     }
 }
 
 #[tokio::test]
 async fn job_is_never_late() {
-    let Bench { clock, journal, policy, .. } = Bench::new(OnLate::DeadLetter);
+    let Fixture { clock, journal, policy, .. } = Fixture::new(OnLate::DeadLetter);
     let store = outbox::store(&clock);
     let jobs = Jobs::builder(store.clone(), "q").clock(clock.shared()).build().unwrap();
     jobs.enqueue(Job::new("a", Bytes::from("a"))).await.unwrap();
     clock.advance(OLD);
     let worker = jobs.worker().policy(policy.build().unwrap());
-    let _working = Working::of(worker.build(store.clone(), gated(&journal, &Doors::default())).unwrap());
+    let _job_worker = RunningJobWorker::spawn(worker.build(store.clone(), gated_handler(&journal, &Gates::default())).unwrap());
     run_until(&clock, async || is_empty(&store).await).await;
     assert_eq!(journal.lines(), ["run a", "end a"]);
 }
 
 #[tokio::test]
 async fn on_late_recover_requires_a_recover_function() {
-    let Bench { clock, store, letters, policy, .. } = Bench::new(OnLate::Recover);
-    let settings = settings(&clock, &letters).policy(policy.build().unwrap());
+    let Fixture { clock, store, dead_letters, policy, .. } = Fixture::new(OnLate::Recover);
+    let settings = settings(&clock, &dead_letters).policy(policy.build().unwrap());
     let error = Idempotent::without_handler(store, settings).err().unwrap();
     assert_eq!(error.to_string(), "on_late is `Recover`, but there is no `recover` function");
 }

@@ -17,9 +17,9 @@ use einmal_testkit::{Fate, Fault, ManualClock, Method};
 use tokio_util::sync::CancellationToken;
 
 use crate::common::outbox::{
-    Relaying, Scripted, list, message, run_for, run_until, sending, store, text, waiting, waiting_texts,
+    RunningRelay, ScriptedDestination, list, message, run_for, run_until, outbox_settings, store, text, waiting, waiting_texts,
 };
-use crate::common::{self, Letters, SECOND, config, delivery, drive, header, key, settings, start, within};
+use crate::common::{self, Letters, SECOND, config, delivery, drive, header, key, settings, start, with_timeout};
 
 /// Sends its payload, with the attempt behind it.
 async fn forward(context: Context) -> Result<(), Failure> {
@@ -31,8 +31,8 @@ async fn forward(context: Context) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn process<S: DedupStore, H: einmal::Run>(once: &Idempotent<S, H>, id: &str) -> Disposition {
-    within(once.process(&delivery(0, id), &CancellationToken::new())).await
+async fn process<S: DedupStore, H: einmal::Run>(idempotent: &Idempotent<S, H>, id: &str) -> Disposition {
+    with_timeout(idempotent.process(&delivery(0, id), &CancellationToken::new())).await
 }
 
 #[tokio::test]
@@ -50,11 +50,11 @@ async fn only_the_attempt_with_a_stored_outcome_sends_messages() {
                 _ => Ok(()),
             }
         };
-        let mut running = start(store.clone(), handler, sending(&clock), config(lanes));
+        let mut running = start(store.clone(), handler, outbox_settings(&clock), config(lanes));
         for (offset, id) in (0..).zip(["a", "fails", "a", "ignored", "panics", "rejected"]) {
-            running.hand.push(delivery(offset, id));
+            running.source.push(delivery(offset, id));
         }
-        assert_eq!(drive(&clock, running.hand.wait_all()).await, [Fate::Settled; 6]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 6]);
         let mut sent = waiting_texts(&store).await;
         sent.sort();
         assert_eq!(sent, ["a-1", "fails-2", "panics-2"], "{lanes:?}");
@@ -69,12 +69,12 @@ async fn store_faults_neither_duplicate_nor_reorder_sent_messages() {
         store.faults().seeded(seed, 0.3, &Fault::ERRORS);
         let handler =
             |context: Context| async move { context.send(message(context.key().id().as_str())).map(drop) };
-        let mut running = start(store.clone(), handler, sending(&clock), config(Lanes::Partition));
+        let mut running = start(store.clone(), handler, outbox_settings(&clock), config(Lanes::Partition));
         let ids: Vec<_> = (0..200).map(|number| format!("k-{number}")).collect();
         for (offset, id) in (0..).zip(&ids) {
-            running.hand.push(delivery(offset, id));
+            running.source.push(delivery(offset, id));
         }
-        drive(&clock, running.hand.wait_all()).await;
+        drive(&clock, running.source.wait_all()).await;
         assert!(store.faults().total() > 0);
         assert_eq!(waiting_texts(store.inner()).await, ids, "seed {seed}");
     }
@@ -90,22 +90,22 @@ async fn retries_send_the_same_ids_and_a_forced_run_sends_new_ids() {
         seen.lock().unwrap().push(sent);
         std::future::ready(if context.attempt() == 1 { Err(Failure::retry("not now")) } else { Ok(()) })
     };
-    let once = Idempotent::new(store(&clock), handler, sending(&clock)).unwrap();
+    let idempotent = Idempotent::new(store(&clock), handler, outbox_settings(&clock)).unwrap();
     for _ in 0..2 {
-        let _ = process(&once, "a").await;
+        let _ = process(&idempotent, "a").await;
     }
-    once.store().force(&key("a"), common::LEASE).await.unwrap();
-    let _ = process(&once, "a").await;
+    idempotent.store().force(&key("a"), common::LEASE).await.unwrap();
+    let _ = process(&idempotent, "a").await;
     let [first, second, forced] = ids.lock().unwrap()[..] else { panic!("three runs") };
     assert_eq!(first, second);
     assert!(first[0] != first[1] && first[0] != first[2] && forced.iter().all(|id| !first.contains(id)));
-    assert!(waiting(once.store()).await.iter().map(Outgoing::id).eq(first));
+    assert!(waiting(idempotent.store()).await.iter().map(Outgoing::id).eq(first));
 }
 
 #[tokio::test]
 async fn invalid_message_is_refused_by_send() {
-    let (clock, kept) = (ManualClock::new(), Arc::new(Mutex::new(Vec::new())));
-    let keep = Arc::clone(&kept);
+    let (clock, contexts) = (ManualClock::new(), Arc::new(Mutex::new(Vec::new())));
+    let saved = Arc::clone(&contexts);
     let handler = move |context: Context| {
         if context.payload() == b"sends" {
             let error = |message| context.send(message).unwrap_err().to_string();
@@ -126,33 +126,33 @@ async fn invalid_message_is_refused_by_send() {
             assert!(error(message("a").attribute("subject", "1")).contains("cloud_event"));
             assert!(error(message("a").after(Duration::MAX)).contains("ten years"));
         }
-        keep.lock().unwrap().push(context.clone());
+        saved.lock().unwrap().push(context.clone());
         std::future::ready(if context.payload() == b"fails" { Err(Failure::retry("no")) } else { Ok(()) })
     };
-    let once = Idempotent::new(store(&clock), handler, sending(&clock)).unwrap();
+    let idempotent = Idempotent::new(store(&clock), handler, outbox_settings(&clock)).unwrap();
     for id in ["sends", "silent"] {
-        assert!(matches!(process(&once, id).await, Disposition::Settle(_)));
+        assert!(matches!(process(&idempotent, id).await, Disposition::Settle(_)));
     }
-    let _ = process(&once, "fails").await;
-    let late: Vec<_> = kept.lock().unwrap().iter().map(|context| context.send(message("late"))).collect();
+    let _ = process(&idempotent, "fails").await;
+    let late: Vec<_> = contexts.lock().unwrap().iter().map(|context| context.send(message("late"))).collect();
     assert_eq!(late, vec![Err(SendError::Closed); 3]);
-    assert_eq!(waiting_texts(once.store()).await, ["first", "second"]);
+    assert_eq!(waiting_texts(idempotent.store()).await, ["first", "second"]);
 
     let without = |context: Context| {
         assert_eq!(context.send(message("a")), Err(SendError::NoOutbox));
         std::future::ready(Ok::<_, Failure>(()))
     };
-    let once = Idempotent::new(store(&clock), without, settings(&clock, &Letters::default())).unwrap();
-    assert!(matches!(process(&once, "a").await, Disposition::Settle(_)));
+    let idempotent = Idempotent::new(store(&clock), without, settings(&clock, &Letters::default())).unwrap();
+    assert!(matches!(process(&idempotent, "a").await, Disposition::Settle(_)));
 }
 
 #[test]
 fn store_without_a_queue_is_named_in_the_error() {
     let clock = ManualClock::new();
-    let error = Idempotent::new(common::store(&clock), forward, sending(&clock)).err().unwrap();
+    let error = Idempotent::new(common::store(&clock), forward, outbox_settings(&clock)).err().unwrap();
     assert_eq!(error.to_string(), "outbox needs a store with a queue, and this one (memory) has none");
     let relay =
-        einmal::relay::Relay::builder(common::store(&clock)).destination("out", Scripted::new(&clock));
+        einmal::relay::Relay::builder(common::store(&clock)).destination("out", ScriptedDestination::new(&clock));
     assert!(relay.build().unwrap_err().to_string().contains("(memory) has none"));
 }
 
@@ -167,15 +167,15 @@ async fn sent_message_continues_the_trace_and_debug_output_hides_its_content() {
         context.send(message("own").header("traceparent", "own")).map(drop)
     };
     let hooked = Outbox::new(["out"]).trace(|| [("traceparent".to_owned(), "hook".to_owned())]);
-    for (settings, parent) in [(sending(&clock), PARENT), (sending(&clock).outbox(hooked), "hook")] {
-        let once = Idempotent::new(store(&clock), handler, settings).unwrap();
-        let traced =
+    for (settings, parent) in [(outbox_settings(&clock), PARENT), (outbox_settings(&clock).outbox(hooked), "hook")] {
+        let idempotent = Idempotent::new(store(&clock), handler, settings).unwrap();
+        let capture =
             delivery(0, "a").with_headers(vec![header("message-id", "a"), header("traceparent", PARENT)]);
-        let _ = once.process(&traced, &CancellationToken::new()).await;
-        let sent = waiting(once.store()).await;
+        let _ = idempotent.process(&capture, &CancellationToken::new()).await;
+        let sent = waiting(idempotent.store()).await;
         assert_eq!(sent.iter().map(Outgoing::traceparent).collect::<Vec<_>>(), [Some(parent), Some("own")]);
         assert!(
-            !format!("{sent:?} {:?} {:?}", list(once.store(), Which::Waiting).await, once.store().inner())
+            !format!("{sent:?} {:?} {:?}", list(idempotent.store(), Which::Waiting).await, idempotent.store().inner())
                 .contains("secret")
         );
     }
@@ -190,21 +190,21 @@ async fn full_outbox_starts_no_handler_but_stores_the_messages_of_running_handle
         let five =
             |context: Context| async move { (0..5).try_for_each(|_| context.send(message("a")).map(drop)) };
         let mut running =
-            start(store.clone(), five, sending(&clock).outbox(outbox), config(Lanes::Partition));
-        assert_eq!(drive(&clock, running.hand.push(delivery(0, "a")).wait()).await, Fate::Settled);
+            start(store.clone(), five, outbox_settings(&clock).outbox(outbox), config(Lanes::Partition));
+        assert_eq!(drive(&clock, running.source.push(delivery(0, "a")).wait()).await, Fate::Settled);
         assert_eq!(
-            drive(&clock, running.hand.push(delivery(1, "a")).wait()).await,
+            drive(&clock, running.source.push(delivery(1, "a")).wait()).await,
             Fate::Settled,
             "a repeat is answered"
         );
-        let next = running.hand.push(delivery(2, "b"));
+        let next = running.source.push(delivery(2, "b"));
         run_for(&clock, 60 * SECOND).await;
         assert_eq!((waiting(&store).await.len(), store.get(&key("b")).await.unwrap()), (5, None));
         let health = running.worker.health().read();
         assert!(!health.ready && health.reasons.concat().contains("the outbox is full"), "{health:?}");
 
-        let destination = Scripted::new(&clock);
-        let _relay = Relaying::to(&store, &clock, &destination);
+        let destination = ScriptedDestination::new(&clock);
+        let _relay = RunningRelay::for_destination(&store, &clock, &destination);
         run_until(&clock, async || next.fate() == Fate::Settled && destination.count() == 10).await;
     }
 }
@@ -214,12 +214,12 @@ async fn observe_and_off_modes_store_sent_messages_before_settling() {
     for mode in [Mode::Observe, Mode::Off] {
         let clock = ManualClock::new();
         let store = store(&clock);
-        let once = Idempotent::new(store.clone(), forward, sending(&clock).mode(mode)).unwrap();
+        let idempotent = Idempotent::new(store.clone(), forward, outbox_settings(&clock).mode(mode)).unwrap();
         store.faults().at(Method::SettleMany, 1, Fault::ErrorBefore);
-        assert!(!matches!(process(&once, "a").await, Disposition::Settle(_)), "{mode}");
+        assert!(!matches!(process(&idempotent, "a").await, Disposition::Settle(_)), "{mode}");
         assert!(waiting(&store).await.is_empty());
         for _ in 0..2 {
-            assert!(matches!(process(&once, "a").await, Disposition::Settle(_)));
+            assert!(matches!(process(&idempotent, "a").await, Disposition::Settle(_)));
         }
         let sent = waiting(&store).await;
         assert!(sent.len() == 2 && sent[0].id() == sent[1].id(), "{mode}: {sent:?}");
@@ -231,14 +231,14 @@ async fn run_sending_stores_messages_with_the_outcome() {
     let clock = ManualClock::new();
     let store = store(&clock);
     let outbox = Outbox::new(["other"]).destination("out", Bound { messages: 1, bytes: 1 << 20 });
-    let once = Idempotent::without_handler(store.clone(), sending(&clock).outbox(outbox)).unwrap();
-    let run = async |id: &str, answer: Result<u8, ()>| {
+    let idempotent = Idempotent::without_handler(store.clone(), outbox_settings(&clock).outbox(outbox)).unwrap();
+    let run = async |id: &str, result: Result<u8, ()>| {
         let work = async |sender: Sender| {
-            answer
+            result
                 .inspect(|_| drop(sender.send(message(id))))
                 .inspect_err(|()| drop(sender.send(message("no"))))
         };
-        once.run_sending(&key(id), None, work).await
+        idempotent.run_sending(&key(id), None, work).await
     };
     assert!(matches!(run("a", Err(())).await, Err(RunError::Work(()))));
     assert_eq!(run("a", Ok(1)).await.unwrap(), Answer::Ran(1));
@@ -246,7 +246,7 @@ async fn run_sending_stores_messages_with_the_outcome() {
     assert!(
         matches!(run("b", Ok(1)).await, Err(RunError::Store(error)) if error.kind() == StoreErrorKind::Full)
     );
-    assert_eq!(once.sender_of(key("c")).await.unwrap_err().kind(), StoreErrorKind::Full);
+    assert_eq!(idempotent.sender_of(key("c")).await.unwrap_err().kind(), StoreErrorKind::Full);
     assert_eq!(waiting_texts(&store).await, ["a"]);
 }
 
@@ -263,9 +263,9 @@ fn count(context: &Context, tx: &mut FjallTx) -> Result<Reply, Failure> {
 #[async_trait]
 impl TxHandler<FjallStore> for Counting {
     async fn handle(&self, context: Context, tx: &mut FjallTx) -> Result<Reply, Failure> {
-        let answer = count(&context, tx);
+        let result = count(&context, tx);
         tokio::task::yield_now().await;
-        answer
+        result
     }
 }
 
@@ -282,7 +282,7 @@ async fn transaction_commits_effect_outcome_and_messages_atomically() {
         let folder = tempfile::tempdir().unwrap();
         let store = FjallStore::open(FjallConfig::new(folder.path()).unwrap()).await.unwrap();
         let policy = common::policy().shared_tx(if kind == "shared" { 8 } else { 1 }).build().unwrap();
-        let settings = sending(&ManualClock::new()).clock(Arc::new(einmal::SystemClock)).policy(policy);
+        let settings = outbox_settings(&ManualClock::new()).clock(Arc::new(einmal::SystemClock)).policy(policy);
         let worker = match kind {
             "batch" => Worker::new(
                 &Idempotent::batch_in_tx(store.clone(), Counting, settings).unwrap(),
@@ -296,10 +296,10 @@ async fn transaction_commits_effect_outcome_and_messages_atomically() {
         let mut running = common::run(worker.unwrap());
         for number in 0..21 {
             running
-                .hand
+                .source
                 .push(delivery(number, &if number == 9 { "bad".to_owned() } else { number.to_string() }));
         }
-        within(running.hand.wait_all()).await;
+        with_timeout(running.source.wait_all()).await;
         let all: Vec<_> = (1..=20).map(|count| format!("count-{count}")).collect();
         assert_eq!(waiting_texts(&store).await, all, "{kind}");
     }
@@ -310,20 +310,20 @@ async fn batch_handler_sends_only_for_successful_messages() {
     let clock = ManualClock::new();
     let store = store(&clock);
     let handler = |batch: Vec<Context>| async move {
-        let mut answers = Vec::new();
+        let mut results = Vec::new();
         for context in batch {
             let is_bad = context.payload() == b"bad";
             forward.handle(context).await?;
-            answers.push(if is_bad { Err(Failure::reject("no")) } else { Ok(Reply::none()) });
+            results.push(if is_bad { Err(Failure::reject("no")) } else { Ok(Reply::none()) });
         }
-        Ok(answers)
+        Ok(results)
     };
-    let once = Idempotent::batch(store.clone(), handler, sending(&clock)).unwrap();
-    let mut running = common::run(Worker::new(&once, config(Lanes::Partition)).unwrap());
+    let idempotent = Idempotent::batch(store.clone(), handler, outbox_settings(&clock)).unwrap();
+    let mut running = common::run(Worker::new(&idempotent, config(Lanes::Partition)).unwrap());
     for (offset, id) in (0..).zip(["a", "bad", "b"]) {
-        running.hand.push(delivery(offset, id));
+        running.source.push(delivery(offset, id));
     }
-    drive(&clock, running.hand.wait_all()).await;
+    drive(&clock, running.source.wait_all()).await;
     assert_eq!(waiting_texts(&store).await, ["a-1", "b-1"]);
 }
 
@@ -332,10 +332,10 @@ async fn messages_attached_to_a_plain_transaction_survive_export_and_import() {
     let (folder, long) = (tempfile::tempdir().unwrap(), "b".repeat(50_000));
     let config = FjallConfig::new(folder.path().join("old")).unwrap();
     let store = FjallStore::open(config.clone()).await.unwrap();
-    let once = Idempotent::without_handler(store.clone(), sending(&ManualClock::new())).unwrap();
+    let idempotent = Idempotent::without_handler(store.clone(), outbox_settings(&ManualClock::new())).unwrap();
     for (id, commits) in [("a", true), ("dropped", false), (&long[..9], true)] {
         let (sender, mut tx) =
-            (once.sender_of(key(id)).await.unwrap(), store.begin(&once.unclaimed()).await.unwrap());
+            (idempotent.sender_of(key(id)).await.unwrap(), store.begin(&idempotent.unclaimed()).await.unwrap());
         sender.send(message(if id.len() == 9 { &long } else { id })).unwrap();
         store.attach(&mut tx, sender.close().into()).await.unwrap();
         assert!(!commits || store.commit_alone(tx).await.unwrap());

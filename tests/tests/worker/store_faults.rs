@@ -16,46 +16,46 @@ const METHODS: [Method; 5] =
 #[tokio::test]
 async fn worker_settles_nothing_and_applies_backpressure_while_the_store_is_down() {
     for lanes in [Lanes::Partition, Lanes::Key, Lanes::None] {
-        let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+        let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
         let store = store(&clock);
         let limits = Limits { handlers: 4, ..Limits::default() };
         for id in 30..34 {
-            doors.close(&id.to_string());
+            gates.close(&id.to_string());
         }
         let mut running = start(
             store.clone(),
-            gated(&journal, &doors),
+            gated_handler(&journal, &gates),
             settings(&clock, &Letters::default()),
             with_limits(lanes, limits),
         );
-        let push = |running: &mut Running, number: i64| {
+        let push = |running: &mut RunningWorker, number: i64| {
             let partition = i32::try_from(number % 4).unwrap();
-            running.hand.push(delivery_from(partition, number / 4, &number.to_string()))
+            running.source.push(delivery_from(partition, number / 4, &number.to_string()))
         };
         let early: Vec<_> = (0..60).map(|number| push(&mut running, number)).collect();
-        drive(&clock, running.hand.wait_taken(60)).await;
+        drive(&clock, running.source.wait_taken(60)).await;
         for id in 30..34 {
             journal.wait_count(&format!("run {id}"), 1).await;
         }
         // Their copies must not run either when the store is back.
-        let copies: Vec<_> =
-            (30..34).map(|id: i32| running.hand.push(delivery_from(id, 0, &id.to_string()))).collect();
-        drive(&clock, running.hand.wait_taken(64)).await;
+        let duplicates: Vec<_> =
+            (30..34).map(|id: i32| running.source.push(delivery_from(id, 0, &id.to_string()))).collect();
+        drive(&clock, running.source.wait_taken(64)).await;
         // It goes down while four handlers run.
         store.faults().down(true);
         for id in 30..34 {
-            doors.open(&id.to_string());
+            gates.open(&id.to_string());
         }
-        settle_down().await;
-        let (settled, taken) = (running.hand.settled().len(), running.hand.taken());
+        run_until_idle().await;
+        let (settled, taken) = (running.source.settled().len(), running.source.taken());
         let late: Vec<_> = (60..200).map(|number| push(&mut running, number)).collect();
-        pass(&clock, 60 * SECOND).await;
-        assert_eq!(running.hand.settled().len(), settled, "nothing is settled while the store is down");
-        assert!(running.hand.taken() <= taken + 1, "intake pauses: {lanes:?}");
+        advance_time(&clock, 60 * SECOND).await;
+        assert_eq!(running.source.settled().len(), settled, "nothing is settled while the store is down");
+        assert!(running.source.taken() <= taken + 1, "intake pauses: {lanes:?}");
         assert!(!running.worker.health().read().ready);
 
         store.faults().down(false);
-        for handle in early.iter().chain(&copies).chain(&late) {
+        for handle in early.iter().chain(&duplicates).chain(&late) {
             assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
         }
         let mut outcomes = store.inner().outcomes();
@@ -70,7 +70,7 @@ async fn worker_settles_nothing_and_applies_backpressure_while_the_store_is_down
             let runs = journal.count(&format!("run {id}"));
             assert_eq!(runs, 1, "{id} was done before the outage, which outlasted its lease: {lanes:?}");
         }
-        assert_adds_up(running.worker.summary());
+        assert_counters_add_up(running.worker.summary());
     }
 }
 
@@ -78,23 +78,23 @@ async fn worker_settles_nothing_and_applies_backpressure_while_the_store_is_down
 #[tokio::test]
 async fn consumption_resumes_after_an_outage_while_a_slow_handler_runs() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+        let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
         let store = store(&clock);
-        doors.close("long");
-        let handler = gated(&journal, &doors);
+        gates.close("long");
+        let handler = gated_handler(&journal, &gates);
         let mut running = start(store.clone(), handler, settings(&clock, &Letters::default()), config(lanes));
         store.faults().down(true);
-        running.hand.push(delivery_from(0, 0, "long"));
-        pass(&clock, 2 * SECOND).await;
+        running.source.push(delivery_from(0, 0, "long"));
+        advance_time(&clock, 2 * SECOND).await;
         store.faults().down(false);
         drive(&clock, journal.wait_count("run long", 1)).await;
         assert!(running.worker.health().read().ready, "{lanes:?}");
         for partition in 1..4 {
-            let handle = running.hand.push(delivery_from(partition, 0, &format!("next {partition}")));
+            let handle = running.source.push(delivery_from(partition, 0, &format!("next {partition}")));
             assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled, "{lanes:?}");
         }
-        doors.open("long");
-        assert_eq!(drive(&clock, running.hand.wait_all()).await, [Fate::Settled; 4]);
+        gates.open("long");
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 4]);
     }
 }
 
@@ -102,24 +102,24 @@ async fn consumption_resumes_after_an_outage_while_a_slow_handler_runs() {
 #[tokio::test]
 async fn consumption_resumes_after_an_outage_while_a_duplicate_waits() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+        let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
         let store = store(&clock);
-        doors.close("long");
-        let handler = gated(&journal, &doors);
+        gates.close("long");
+        let handler = gated_handler(&journal, &gates);
         let mut running = start(store.clone(), handler, settings(&clock, &Letters::default()), config(lanes));
-        running.hand.push(delivery_from(0, 0, "long"));
+        running.source.push(delivery_from(0, 0, "long"));
         journal.wait_count("run long", 1).await;
         store.faults().down(true);
-        running.hand.push(delivery_from(1, 0, "long"));
-        pass(&clock, 2 * SECOND).await;
+        running.source.push(delivery_from(1, 0, "long"));
+        advance_time(&clock, 2 * SECOND).await;
         store.faults().down(false);
-        pass(&clock, 12 * SECOND).await;
+        advance_time(&clock, 12 * SECOND).await;
         assert!(running.worker.health().read().ready, "{lanes:?}");
-        let next = running.hand.push(delivery_from(2, 0, "next"));
+        let next = running.source.push(delivery_from(2, 0, "next"));
         assert_eq!(drive(&clock, next.wait()).await, Fate::Settled, "{lanes:?}");
         assert_eq!(journal.count("run long"), 1, "{lanes:?}");
-        doors.open("long");
-        assert_eq!(drive(&clock, running.hand.wait_all()).await, [Fate::Settled; 3]);
+        gates.open("long");
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 3]);
     }
 }
 
@@ -132,19 +132,19 @@ async fn health_issue_clears_when_the_blocked_delivery_is_revoked() {
         let handler = |_: Context| async { Ok::<_, Failure>(()) };
         let mut running = start(store.clone(), handler, settings(&clock, &Letters::default()), config(lanes));
         store.faults().down(true);
-        let handle = running.hand.push(delivery(0, "a"));
-        pass(&clock, 2 * SECOND).await;
+        let handle = running.source.push(delivery(0, "a"));
+        advance_time(&clock, 2 * SECOND).await;
         assert!(!running.worker.health().read().ready);
-        running.hand.lose();
+        running.source.lose();
         assert_eq!(drive(&clock, handle.wait()).await, Fate::Dropped);
         store.faults().down(false);
-        pass(&clock, 2 * SECOND).await;
+        advance_time(&clock, 2 * SECOND).await;
         assert!(running.worker.health().read().ready, "{lanes:?}");
     }
 }
 
 /// Does what its id says: `ok`, `retry` (fails once), `reject`, `ignore`.
-fn obedient(
+fn scripted_handler(
     journal: &Journal,
 ) -> impl Fn(Context) -> BoxFuture<'static, Result<(), Failure>> + Send + Sync + 'static {
     let journal = journal.clone();
@@ -152,7 +152,7 @@ fn obedient(
         let journal = journal.clone();
         Box::pin(async move {
             let id = context.key().id().as_str().to_owned();
-            journal.note(&id);
+            journal.append(&id);
             match id.trim_end_matches(char::is_numeric) {
                 "retry" if context.attempt() == 1 => Err(Failure::retry_after(SECOND)),
                 "reject" => Err(Failure::reject("no")),
@@ -164,7 +164,7 @@ fn obedient(
 }
 
 /// What a settled message of this id must have left in the store.
-fn expected(id: &str) -> &'static str {
+fn expected_phase(id: &str) -> &'static str {
     match id.trim_end_matches(char::is_numeric) {
         "reject" => "failed",
         "ignore" => "released",
@@ -185,18 +185,18 @@ async fn single_store_fault_causes_no_extra_run_and_counts_no_attempt() {
         {
             for nth in 1..=10 {
                 let case = format!("{lanes:?}, {nth}. {method:?}: {fault:?}");
-                let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
+                let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
                 let store = store(&clock);
                 store.faults().at(method, nth, fault);
-                let handler = obedient(&journal);
-                let mut running = start(store.clone(), handler, settings(&clock, &letters), config(lanes));
+                let handler = scripted_handler(&journal);
+                let mut running = start(store.clone(), handler, settings(&clock, &dead_letters), config(lanes));
                 for (offset, id) in (0..).zip(ids) {
-                    running.hand.push(delivery(offset, id));
+                    running.source.push(delivery(offset, id));
                 }
-                let fates = drive(&clock, running.hand.wait_all()).await;
+                let fates = drive(&clock, running.source.wait_all()).await;
                 assert_eq!(fates, [Fate::Settled; 6], "{case}");
                 for id in ids {
-                    assert_eq!(phase(&store, id).await, expected(id), "{id}: {case}");
+                    assert_eq!(phase(&store, id).await, expected_phase(id), "{id}: {case}");
                     let runs = if id == "retry1" { 2 } else { 1 };
                     assert_eq!(journal.count(id), runs, "runs of {id}: {case}");
                     let record = store.inner().get(&key(id)).await.unwrap().unwrap();
@@ -207,8 +207,8 @@ async fn single_store_fault_causes_no_extra_run_and_counts_no_attempt() {
                         "{case}"
                     );
                 }
-                assert_eq!(letters.arrived().len(), 1, "{case}");
-                assert_adds_up(running.worker.summary());
+                assert_eq!(dead_letters.arrived().len(), 1, "{case}");
+                assert_counters_add_up(running.worker.summary());
             }
         }
     }
@@ -221,31 +221,31 @@ async fn random_store_faults_leave_each_message_recorded_or_unsettled() {
     for seed in 0..60 {
         let mut random = StdRng::seed_from_u64(seed);
         let lanes = [Lanes::Partition, Lanes::Key, Lanes::None][usize::try_from(seed % 3).unwrap()];
-        let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
+        let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
         let store = store(&clock);
         store.faults().seeded(seed, random.random_range(0.05..0.4), &Fault::ALL);
-        letters.fail(random.random_range(0..3));
+        dead_letters.fail(random.random_range(0..3));
         let ids: Vec<String> = (0..24)
             .map(|n| format!("{}{n}", ["ok", "retry", "reject", "ignore", "ok"][random.random_range(0..5)]))
             .collect();
-        let push_all = |running: &mut Running| {
+        let push_all = |running: &mut RunningWorker| {
             for (offset, id) in (0..).zip(&ids) {
                 let partition = i32::try_from(offset % 3).unwrap();
-                running.hand.push(delivery_from(partition, offset, id).with_key(Some(id.clone().into())));
+                running.source.push(delivery_from(partition, offset, id).with_key(Some(id.clone().into())));
             }
         };
-        let mut running = start(store.clone(), obedient(&journal), settings(&clock, &letters), config(lanes));
+        let mut running = start(store.clone(), scripted_handler(&journal), settings(&clock, &dead_letters), config(lanes));
         push_all(&mut running);
         let progress = random.random_range(1..30);
         let some_are_settled = async {
-            until(|| running.hand.settled().len() >= progress.min(24)).await;
+            yield_until(|| running.source.settled().len() >= progress.min(24)).await;
         };
         drive(&clock, some_are_settled).await;
         running.shutdown.cancel();
-        let fates = drive(&clock, running.hand.wait_all()).await;
+        let fates = drive(&clock, running.source.wait_all()).await;
         for (id, fate) in ids.iter().zip(&fates) {
             match fate {
-                Fate::Settled => assert_eq!(phase(&store, id).await, expected(id), "{id}, seed {seed}"),
+                Fate::Settled => assert_eq!(phase(&store, id).await, expected_phase(id), "{id}, seed {seed}"),
                 Fate::Dropped => {}
                 other => panic!("{other:?}"),
             }
@@ -253,17 +253,17 @@ async fn random_store_faults_leave_each_message_recorded_or_unsettled() {
         let settled = fates.iter().filter(|fate| **fate == Fate::Settled).count() as u64;
         let summary = drive(&clock, running.ended()).await.unwrap();
         assert_eq!((summary.unsettled, summary.in_flight), (24 - settled, 0), "seed {seed}");
-        assert_adds_up(summary);
+        assert_counters_add_up(summary);
 
         store.faults().clear();
-        let mut next = start(store.clone(), obedient(&journal), settings(&clock, &letters), config(lanes));
+        let mut next = start(store.clone(), scripted_handler(&journal), settings(&clock, &dead_letters), config(lanes));
         push_all(&mut next);
-        assert_eq!(drive(&clock, next.hand.wait_all()).await, [Fate::Settled; 24], "seed {seed}");
+        assert_eq!(drive(&clock, next.source.wait_all()).await, [Fate::Settled; 24], "seed {seed}");
         let mut outcomes: HashMap<String, usize> = HashMap::new();
         store.inner().outcomes().into_iter().for_each(|id| *outcomes.entry(id).or_default() += 1);
         for id in &ids {
-            assert_eq!(phase(&store, id).await, expected(id), "{id}, seed {seed}");
-            let times = usize::from(expected(id) != "released");
+            assert_eq!(phase(&store, id).await, expected_phase(id), "{id}, seed {seed}");
+            let times = usize::from(expected_phase(id) != "released");
             assert_eq!(outcomes.get(id).copied().unwrap_or_default(), times, "{id}, seed {seed}");
         }
     }

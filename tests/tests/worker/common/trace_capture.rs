@@ -10,29 +10,29 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id};
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
-use tracing_subscriber::layer::{Context as Place, SubscriberExt};
+use tracing_subscriber::layer::{Context as LayerContext, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 
-use super::Doors;
+use super::Gates;
 
 pub type Fields = BTreeMap<String, String>;
 
 /// Everything that is traced: events with the fields of their spans, and spans.
 #[derive(Clone, Debug, Default)]
-pub struct Traced {
+pub struct TraceCapture {
     pub events: Arc<Mutex<Vec<Fields>>>,
     pub spans: Arc<Mutex<Vec<(&'static str, Fields)>>>,
     /// What is less grave than this is filtered out.
-    least: Arc<Mutex<Option<Level>>>,
+    min_level: Arc<Mutex<Option<Level>>>,
 }
 
 thread_local! {
     /// Each test has a thread of its own, and all of its tasks run there.
-    static HERE: Traced = Traced::default();
+    static CAPTURE: TraceCapture = TraceCapture::default();
 }
 
 /// One for the whole process: subscribers that come and go on several threads miss lines.
-struct Listener;
+struct CaptureLayer;
 
 struct Visitor<'a>(&'a mut Fields);
 
@@ -45,53 +45,53 @@ impl Visit for Visitor<'_> {
     }
 }
 
-impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for Listener {
+impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for CaptureLayer {
     fn register_callsite(&self, _: &'static Metadata<'static>) -> Interest {
         // Asked each time, for the filter is each test's own.
         Interest::sometimes()
     }
 
-    fn enabled(&self, metadata: &Metadata<'_>, _: Place<'_, S>) -> bool {
-        HERE.with(|traced| traced.least.lock().unwrap().is_none_or(|least| *metadata.level() <= least))
+    fn enabled(&self, metadata: &Metadata<'_>, _: LayerContext<'_, S>) -> bool {
+        CAPTURE.with(|capture| capture.min_level.lock().unwrap().is_none_or(|min_level| *metadata.level() <= min_level))
     }
 
-    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, place: Place<'_, S>) {
+    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: LayerContext<'_, S>) {
         let mut fields = Fields::new();
         attributes.record(&mut Visitor(&mut fields));
         let span = (attributes.metadata().name(), fields.clone());
-        HERE.with(|traced| traced.spans.lock().unwrap().push(span));
-        place.span(id).unwrap().extensions_mut().insert(fields);
+        CAPTURE.with(|capture| capture.spans.lock().unwrap().push(span));
+        context.span(id).unwrap().extensions_mut().insert(fields);
     }
 
-    fn on_event(&self, event: &Event<'_>, place: Place<'_, S>) {
+    fn on_event(&self, event: &Event<'_>, context: LayerContext<'_, S>) {
         let mut fields = Fields::new();
-        for span in place.event_scope(event).into_iter().flatten() {
+        for span in context.event_scope(event).into_iter().flatten() {
             fields.extend(span.extensions().get::<Fields>().cloned().unwrap_or_default());
         }
         event.record(&mut Visitor(&mut fields));
         if event.metadata().target().starts_with("einmal") {
-            HERE.with(|traced| traced.events.lock().unwrap().push(fields));
+            CAPTURE.with(|capture| capture.events.lock().unwrap().push(fields));
         }
     }
 }
 
-impl Traced {
-    pub fn listen() -> Self {
-        Self::listen_from(Level::TRACE)
+impl TraceCapture {
+    pub fn start() -> Self {
+        Self::start_at_level(Level::TRACE)
     }
 
     /// To what is at least as grave as this.
-    pub fn listen_from(least: Level) -> Self {
+    pub fn start_at_level(min_level: Level) -> Self {
         static ONCE: std::sync::Once = std::sync::Once::new();
         ONCE.call_once(|| {
-            let subscriber = tracing_subscriber::registry().with(Listener);
+            let subscriber = tracing_subscriber::registry().with(CaptureLayer);
             tracing::subscriber::set_global_default(subscriber).unwrap();
         });
-        HERE.with(|traced| {
-            traced.events.lock().unwrap().clear();
-            traced.spans.lock().unwrap().clear();
-            *traced.least.lock().unwrap() = Some(least);
-            traced.clone()
+        CAPTURE.with(|capture| {
+            capture.events.lock().unwrap().clear();
+            capture.spans.lock().unwrap().clear();
+            *capture.min_level.lock().unwrap() = Some(min_level);
+            capture.clone()
         })
     }
 
@@ -109,15 +109,15 @@ impl Traced {
 }
 
 /// Does what its id says.
-pub fn mixed(
-    doors: &Doors,
+pub fn scripted_handler(
+    gates: &Gates,
 ) -> impl Fn(Context) -> BoxFuture<'static, Result<Reply, Failure>> + Send + Sync + 'static {
-    let doors = doors.clone();
+    let gates = gates.clone();
     move |context: Context| {
-        let doors = doors.clone();
+        let gates = gates.clone();
         Box::pin(async move {
             let id = context.key().id().as_str().to_owned();
-            doors.pass(&id).await;
+            gates.wait(&id).await;
             match id.trim_end_matches(|c: char| c.is_numeric() || !c.is_ascii()) {
                 "retry" if context.attempt() == 1 => Err(Failure::retry("a cause")),
                 "fails" => Err(Failure::retry("a cause")),

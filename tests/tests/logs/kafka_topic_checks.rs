@@ -14,7 +14,7 @@ use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
 const WARNING: &str = "runs again. Give the worker's policy";
 
-fn worker_of(config: KafkaConfig) -> Running {
+fn start_worker(config: KafkaConfig) -> Running {
     let policy = Policy::builder().retention(Duration::from_secs(3_600)).build().unwrap();
     Running::counting(KafkaWorker::builder(config).policy(policy)).unwrap().0
 }
@@ -40,7 +40,7 @@ async fn topic_retention_longer_than_outcome_retention_logs_one_warning() {
     let [longer, no_limit, compact, default, as_long, both] = &topics[..] else { panic!() };
     let names = topics.iter().map(|topic| topic.name.clone());
     let config = KafkaConfig::builder(longer.member()).topics(names).drain(Duration::from_secs(3));
-    let worker = worker_of(config.build().unwrap());
+    let worker = start_worker(config.build().unwrap());
     let warnings = |topic: &Topic| logs.lines(&["WARN", WARNING, &topic.name]);
     let accepted = |topic: &Topic| logs.lines(&["DEBUG", "no longer than outcomes", &topic.name]);
 
@@ -53,14 +53,14 @@ async fn topic_retention_longer_than_outcome_retention_logs_one_warning() {
     .await
     .unwrap();
     worker.stop().await.unwrap();
-    for (topic, says) in [
+    for (topic, expected) in [
         (longer, "keeps messages for 3600.001s"),
         (no_limit, "keeps messages for ever"),
         (compact, "keeps messages for ever"),
         (default, "keeps messages for 604800s"),
     ] {
         let warnings = warnings(topic);
-        assert!(warnings.len() == 1 && warnings[0].contains(says), "{says}: {warnings:?}");
+        assert!(warnings.len() == 1 && warnings[0].contains(expected), "{expected}: {warnings:?}");
         assert!(warnings[0].contains("outcomes are remembered for 3600s"), "{warnings:?}");
     }
     for topic in [as_long, both] {
@@ -108,10 +108,10 @@ async fn dead_letter_topic_with_too_small_a_message_limit_logs_a_warning() {
     until("the warning", || Ok(!warnings(&large).is_empty())).await.unwrap();
     // Read after the topic's own settings, in one go with those of the other.
     until("a word on both", || {
-        let told = |topic: &Topic| {
+        let is_logged = |topic: &Topic| {
             !logs.lines(&["einmal_kafka::client::topics", "keeps messages", &topic.name]).is_empty()
         };
-        Ok(told(&large) && told(&small))
+        Ok(is_logged(&large) && is_logged(&small))
     })
     .await
     .unwrap();
@@ -149,7 +149,7 @@ async fn retention_warning_covers_topics_subscribed_by_pattern() {
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
     let pattern = format!("^{}$", topic.name);
     let config = KafkaConfig::builder(topic.member()).topics([pattern]).drain(Duration::from_secs(3));
-    let worker = worker_of(config.build().unwrap());
+    let worker = start_worker(config.build().unwrap());
     until("the warning", || Ok(!logs.lines(&["WARN", WARNING, &topic.name]).is_empty())).await.unwrap();
     worker.stop().await.unwrap();
 }
@@ -163,7 +163,7 @@ async fn worker_keeps_running_if_the_broker_reports_no_topic_settings() {
     mock.create_topic(&name, 1, 1).unwrap();
     let mut client = ClientConfig::new();
     client.set("bootstrap.servers", mock.bootstrap_servers()).set("group.id", "g");
-    let worker = worker_of(KafkaConfig::builder(client).topics([&name]).build().unwrap());
+    let worker = start_worker(KafkaConfig::builder(client).topics([&name]).build().unwrap());
     until("a word", || Ok(!logs.lines(&["INFO", "does not tell how long", &name]).is_empty())).await.unwrap();
     assert!(worker.worker().health().read().live);
     worker.stop().await.unwrap();
@@ -181,14 +181,14 @@ async fn offset_reset_warns_about_skipped_or_reread_messages() {
     let run = async |reset: &str, warning: &str, committed: usize| {
         let mut client = topic.member();
         client.set("auto.offset.reset", reset);
-        let worker = worker_of(topic.config(client).build().unwrap());
+        let worker = start_worker(topic.config(client).build().unwrap());
         worker.until(warning, || Ok(!warned(warning).is_empty())).await.unwrap();
         if committed > 0 {
             worker.until_committed(&topic, &[committed]).await.unwrap();
         }
         worker.stop().await.unwrap();
     };
-    let at = |offset: i64| {
+    let offsets = |offset: i64| {
         let mut list = TopicPartitionList::new();
         list.add_partition_offset(&topic.name, 0, Offset::Offset(offset)).unwrap();
         list
@@ -197,10 +197,10 @@ async fn offset_reset_warns_about_skipped_or_reread_messages() {
         let mut client = topic.member();
         client.set("enable.auto.commit", "false");
         let consumer: BaseConsumer = client.create().unwrap();
-        consumer.commit(&at(offset), CommitMode::Sync).unwrap();
+        consumer.commit(&offsets(offset), CommitMode::Sync).unwrap();
     };
     topic.produce(0..30).unwrap();
-    topic.admin().unwrap().delete_records(&at(20), &options()).await.unwrap();
+    topic.admin().unwrap().delete_records(&offsets(20), &options()).await.unwrap();
     commit(5);
     run("earliest", "up to 15 messages, from offset 5 on, were deleted", 30).await;
     commit(5_000);

@@ -9,12 +9,12 @@ use einmal::{
     MessageId, Reply, Scope, SledConfig, SledStore, SledTx, TransactionalStore, TxHandler,
 };
 
-use crate::common::{policy, within};
-use crate::jobs::Working;
+use crate::common::{policy, with_timeout};
+use crate::jobs::RunningJobWorker;
 
-async fn done(jobs: &Jobs, id: &str) {
+async fn wait_until_done(jobs: &Jobs, id: &str) {
     // One that came in a transaction has no status before it runs.
-    within(async {
+    with_timeout(async {
         while !matches!(jobs.wait(id, Duration::MAX).await.unwrap(), Some(Status::Done(_))) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -29,10 +29,10 @@ async fn assert_ended(store: &impl DedupStore, id: &str) {
 }
 
 /// Books its job. The first one enqueues another, under the number of its attempt, and fails once.
-struct Book(SledStore, Jobs);
+struct LedgerHandler(SledStore, Jobs);
 
 #[async_trait]
-impl TxHandler<SledStore> for Book {
+impl TxHandler<SledStore> for LedgerHandler {
     async fn handle(&self, context: Context, tx: &mut SledTx) -> Result<Reply, Failure> {
         tx.append("books", format!("{} {}", context.key().id(), context.payload().len()))?;
         if context.payload() == b"first" {
@@ -59,19 +59,19 @@ async fn jobs_survive_a_restart_and_are_enqueued_in_a_transaction() {
 
     let (jobs, store) = open().await;
     let worker = jobs.worker().policy(policy().build().unwrap());
-    let working = Working::of(worker.build_in_tx(store.clone(), Book(store.clone(), jobs.clone())).unwrap());
+    let job_worker = RunningJobWorker::spawn(worker.build_in_tx(store.clone(), LedgerHandler(store.clone(), jobs.clone())).unwrap());
     for id in ["first", "large", "next-2"] {
-        done(&jobs, id).await;
+        wait_until_done(&jobs, id).await;
     }
-    working.stop().await;
+    job_worker.stop().await;
     assert_eq!(store.view("books").unwrap().len().unwrap(), 3);
     assert_ended(&store, "first").await;
 }
 
-struct BookAll;
+struct BatchLedgerHandler;
 
 #[async_trait]
-impl BatchTxHandler<FjallStore> for BookAll {
+impl BatchTxHandler<FjallStore> for BatchLedgerHandler {
     async fn handle(&self, batch: Vec<Context>, tx: &mut FjallTx) -> Result<Answers, Failure> {
         tx.append("batches", batch.len().to_string())?;
         Ok(batch.iter().map(|_| Ok(Reply::none())).collect())
@@ -85,10 +85,10 @@ async fn batch_of_jobs_is_removed_from_the_queue_in_its_transaction() {
     let jobs = Jobs::builder(store.clone(), "q").build().unwrap();
     jobs.enqueue_all((0..50).map(|number| Job::new(number.to_string(), ""))).await.unwrap();
     let worker = jobs.worker().policy(policy().batch(50, Duration::from_secs(60)).build().unwrap());
-    let working = Working::of(worker.build_batch_in_tx(store.clone(), BookAll).unwrap());
-    done(&jobs, "49").await;
+    let job_worker = RunningJobWorker::spawn(worker.build_batch_in_tx(store.clone(), BatchLedgerHandler).unwrap());
+    wait_until_done(&jobs, "49").await;
     assert_ended(&store, "49").await;
-    let worker = std::sync::Arc::clone(&working.worker);
-    working.stop().await;
+    let worker = std::sync::Arc::clone(&job_worker.worker);
+    job_worker.stop().await;
     assert_eq!((store.view("batches").unwrap().len().unwrap(), worker.summary().received), (1, 50));
 }

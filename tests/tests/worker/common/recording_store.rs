@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 /// How a settle of one key goes wrong, once.
 #[derive(Clone, Copy, Debug)]
-pub enum Spoil {
+pub enum WriteFault {
     /// An error that is of no use to send again; nothing was applied.
     Unknown,
     /// The same, but it was applied.
@@ -25,27 +25,27 @@ pub enum Spoil {
 }
 
 #[derive(Clone, Debug)]
-pub struct Watching<S> {
+pub struct RecordingStore<S> {
     pub inner: S,
     outcomes: Arc<Mutex<Vec<String>>>,
-    spoilt: Arc<Mutex<Option<(String, Spoil)>>>,
+    write_fault: Arc<Mutex<Option<(String, WriteFault)>>>,
     unreadable: Arc<Mutex<Option<String>>>,
-    most: Arc<Mutex<usize>>,
+    max_batch: Arc<Mutex<usize>>,
     /// Completions wait while this holds.
     stalled: watch::Sender<bool>,
     /// Without one, each of its users is like a process of its own.
     local: Option<LocalState>,
 }
 
-impl<S: DedupStore> Watching<S> {
+impl<S: DedupStore> RecordingStore<S> {
     pub fn new(inner: S) -> Self {
         Self {
             inner,
             outcomes: Arc::default(),
-            spoilt: Arc::default(),
+            write_fault: Arc::default(),
             unreadable: Arc::default(),
             stalled: watch::Sender::new(false),
-            most: Arc::new(Mutex::new(usize::MAX)),
+            max_batch: Arc::new(Mutex::new(usize::MAX)),
             local: None,
         }
     }
@@ -60,14 +60,14 @@ impl<S: DedupStore> Watching<S> {
         self.stalled.send_replace(stalled);
     }
 
-    /// A call with more completions than `most` never ends.
-    pub fn hang_beyond(&self, most: usize) {
-        *self.most.lock().unwrap() = most;
+    /// A call with more completions than `max_batch` never ends.
+    pub fn hang_above(&self, max_batch: usize) {
+        *self.max_batch.lock().unwrap() = max_batch;
     }
 
     /// The next completion of `id` goes wrong, and with it what is behind it in its batch.
-    pub fn spoil(&self, id: &str, how: Spoil) {
-        *self.spoilt.lock().unwrap() = Some((id.to_owned(), how));
+    pub fn fail_next_write(&self, id: &str, fault: WriteFault) {
+        *self.write_fault.lock().unwrap() = Some((id.to_owned(), fault));
     }
 
     /// The record of `id` can't be read.
@@ -75,15 +75,15 @@ impl<S: DedupStore> Watching<S> {
         *self.unreadable.lock().unwrap() = Some(id.to_owned());
     }
 
-    fn take_spoilt(&self, requests: &[SettleRequest]) -> Option<(usize, Spoil)> {
-        let mut spoilt = self.spoilt.lock().unwrap();
-        let (id, how) = spoilt.clone()?;
-        let is_it = |request: &SettleRequest| {
+    fn take_write_fault(&self, requests: &[SettleRequest]) -> Option<(usize, WriteFault)> {
+        let mut write_fault = self.write_fault.lock().unwrap();
+        let (id, fault) = write_fault.clone()?;
+        let is_target = |request: &SettleRequest| {
             matches!(request.verb, Verb::Complete { .. }) && request.claim.key.id().as_str() == id
         };
-        let at = requests.iter().position(is_it)?;
-        *spoilt = None;
-        Some((at, how))
+        let index = requests.iter().position(is_target)?;
+        *write_fault = None;
+        Some((index, fault))
     }
 
     /// The ids of the outcomes that were stored (completed, or dead-lettered), in their order.
@@ -98,7 +98,7 @@ impl<S: DedupStore> Watching<S> {
 }
 
 #[async_trait]
-impl<S: DedupStore> DedupStore for Watching<S> {
+impl<S: DedupStore> DedupStore for RecordingStore<S> {
     fn capabilities(&self) -> Capabilities {
         self.inner.capabilities().shared(self.local.is_some())
     }
@@ -110,55 +110,55 @@ impl<S: DedupStore> DedupStore for Watching<S> {
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
         let unreadable = self.unreadable.lock().unwrap().clone();
         let keys: Vec<_> = requests.iter().map(|request| request.key.clone()).collect();
-        let answers = self.inner.claim_many(requests).await;
-        let answer = |(key, answer): (DedupKey, _)| match unreadable.as_deref() == Some(key.id().as_str()) {
+        let responses = self.inner.claim_many(requests).await;
+        let response = |(key, response): (DedupKey, _)| match unreadable.as_deref() == Some(key.id().as_str()) {
             true => Err(StoreError::new(StoreErrorKind::Undecodable, "it can't be decoded").with_key(&key)),
-            false => answer,
+            false => response,
         };
-        keys.into_iter().zip(answers).map(answer).collect()
+        keys.into_iter().zip(responses).map(response).collect()
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
         if requests.iter().any(|request| matches!(request.verb, Verb::Complete { .. })) {
-            if requests.len() > *self.most.lock().unwrap() {
+            if requests.len() > *self.max_batch.lock().unwrap() {
                 std::future::pending::<()>().await;
             }
             let _ = self.stalled.subscribe().wait_for(|stalled| !stalled).await.unwrap();
         }
-        let mut open = Vec::new();
+        let mut unfinished = Vec::new();
         for request in &requests {
             if !self.is_done(&request.claim.key).await {
-                open.push(request.claim.key.clone());
+                unfinished.push(request.claim.key.clone());
             }
         }
-        let answers = match self.take_spoilt(&requests) {
+        let responses = match self.take_write_fault(&requests) {
             None => self.inner.settle_many(requests).await,
-            Some((at, how)) => {
-                let applied = if matches!(how, Spoil::UnknownApplied) { at + 1 } else { at };
-                let behind = requests.iter().skip(at + 1).cloned().collect::<Vec<_>>();
-                let mut answers = self.inner.settle_many(requests.into_iter().take(applied).collect()).await;
-                answers.truncate(at);
-                answers.push(match how {
-                    Spoil::Unknown | Spoil::UnknownApplied => {
+            Some((index, fault)) => {
+                let applied = if matches!(fault, WriteFault::UnknownApplied) { index + 1 } else { index };
+                let behind = requests.iter().skip(index + 1).cloned().collect::<Vec<_>>();
+                let mut responses = self.inner.settle_many(requests.into_iter().take(applied).collect()).await;
+                responses.truncate(index);
+                responses.push(match fault {
+                    WriteFault::Unknown | WriteFault::UnknownApplied => {
                         Err(StoreError::new(StoreErrorKind::Undecodable, "spoilt"))
                     }
-                    Spoil::Denied => Err(StoreError::new(StoreErrorKind::Misuse, "permission denied")),
-                    Spoil::Refused(refusal) => Ok(SettleAnswer::Refused(refusal)),
+                    WriteFault::Denied => Err(StoreError::new(StoreErrorKind::Misuse, "permission denied")),
+                    WriteFault::Refused(refusal) => Ok(SettleAnswer::Refused(refusal)),
                 });
                 if behind.iter().any(|request| request.group.is_none()) {
-                    answers.extend(self.inner.settle_many(behind).await);
+                    responses.extend(self.inner.settle_many(behind).await);
                 } else {
-                    answers.extend(behind.iter().map(|_| Ok(SettleAnswer::Refused(Refusal::Behind))));
+                    responses.extend(behind.iter().map(|_| Ok(SettleAnswer::Refused(Refusal::Behind))));
                 }
-                answers
+                responses
             }
         };
-        for key in open {
+        for key in unfinished {
             if self.is_done(&key).await {
                 self.outcomes.lock().unwrap().push(key.id().as_str().to_owned());
             }
         }
-        answers
+        responses
     }
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {

@@ -10,33 +10,33 @@ use futures_util::future::BoxFuture;
 use super::*;
 
 /// A worker in a mode, and what it leaves behind.
-pub struct Bench {
+pub struct Fixture {
     pub clock: ManualClock,
     pub store: TestStore,
-    pub letters: Letters,
+    pub dead_letters: Letters,
     pub journal: Journal,
-    pub doors: Doors,
+    pub gates: Gates,
     pub mode: ModeSwitch,
-    pub running: Running,
+    pub running: RunningWorker,
     pub offset: i64,
 }
 
-impl Bench {
+impl Fixture {
     pub fn new(lanes: Lanes, mode: Mode) -> Self {
-        let (journal, doors) = (Journal::default(), Doors::default());
-        let handler = numbered(&journal, &doors);
-        let (clock, letters, mode) = (ManualClock::new(), Letters::default(), ModeSwitch::new(mode));
+        let (journal, gates) = (Journal::default(), Gates::default());
+        let handler = counting_handler(&journal, &gates);
+        let (clock, dead_letters, mode) = (ManualClock::new(), Letters::default(), ModeSwitch::new(mode));
         let store = store(&clock);
-        let settings = settings(&clock, &letters).mode(mode.clone());
+        let settings = settings(&clock, &dead_letters).mode(mode.clone());
         let running = start(store.clone(), handler, settings, config(lanes));
-        Self { clock, store, letters, journal, doors, mode, running, offset: 0 }
+        Self { clock, store, dead_letters, journal, gates, mode, running, offset: 0 }
     }
 
     /// A message of this id, which is its payload and its record's key too.
     pub fn push_to(&mut self, partition: i32, id: &str) -> Handle {
         self.offset += 1;
         let key = Bytes::copy_from_slice(id.as_bytes());
-        self.running.hand.push(delivery_from(partition, self.offset, id).with_key(Some(key)))
+        self.running.source.push(delivery_from(partition, self.offset, id).with_key(Some(key)))
     }
 
     pub fn push(&mut self, id: &str) -> Handle {
@@ -50,7 +50,7 @@ impl Bench {
 
     pub fn summary(&self) -> Summary {
         let summary = self.running.worker.summary();
-        assert_adds_up(summary);
+        assert_counters_add_up(summary);
         summary
     }
 
@@ -78,18 +78,18 @@ impl Bench {
 }
 
 /// Notes its runs and waits at the door of its id. It does what the id says, and returns how often it ran.
-pub fn numbered(
+pub fn counting_handler(
     journal: &Journal,
-    doors: &Doors,
+    gates: &Gates,
 ) -> impl Fn(Context) -> BoxFuture<'static, Result<Reply, Failure>> + Send + Sync + use<> {
-    let (journal, doors) = (journal.clone(), doors.clone());
+    let (journal, gates) = (journal.clone(), gates.clone());
     move |context: Context| {
-        let (journal, doors) = (journal.clone(), doors.clone());
+        let (journal, gates) = (journal.clone(), gates.clone());
         Box::pin(async move {
             let id = context.key().id().as_str().to_owned();
-            journal.note(&id);
+            journal.append(&id);
             let run = journal.count(&id);
-            doors.pass(&id).await;
+            gates.wait(&id).await;
             match id.as_str() {
                 "fails" => Err(Failure::retry("a cause")),
                 "waits" => Err(Failure::retry_after(30 * SECOND)),
@@ -103,7 +103,7 @@ pub fn numbered(
     }
 }
 
-pub fn result(record: &Record) -> &Bytes {
+pub fn stored_result(record: &Record) -> &Bytes {
     let Phase::Completed(outcome) = &record.phase else { panic!("{record:?}") };
     outcome.result.bytes().unwrap()
 }

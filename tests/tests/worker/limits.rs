@@ -15,52 +15,52 @@ use tokio_util::sync::CancellationToken;
 #[tokio::test]
 async fn byte_limit_is_exceeded_by_at_most_one_delivery() {
     for lanes in [Lanes::Partition, Lanes::Key, Lanes::None] {
-        let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+        let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
         let limits = Limits { bytes: 1000, ..Limits::default() };
-        doors.close(&"x".repeat(400));
+        gates.close(&"x".repeat(400));
         let mut running = start(
             store(&clock),
-            gated(&journal, &doors),
+            gated_handler(&journal, &gates),
             settings(&clock, &Letters::default()),
             with_limits(lanes, limits),
         );
         for offset in 0..20 {
             let payload = Bytes::from("x".repeat(400));
             let message = Delivery::new(delivery(offset, "").position().clone(), Some(payload));
-            running.hand.push(message.with_headers(vec![header("message-id", &offset.to_string())]));
+            running.source.push(message.with_headers(vec![header("message-id", &offset.to_string())]));
         }
-        within(running.hand.wait_taken(3)).await;
-        pass(&clock, 5 * SECOND).await;
-        assert_eq!(running.hand.taken(), 3, "1,000 bytes are passed by the third: {lanes:?}");
-        doors.open(&"x".repeat(400));
-        assert_eq!(drive(&clock, running.hand.wait_all()).await, [Fate::Settled; 20]);
+        with_timeout(running.source.wait_taken(3)).await;
+        advance_time(&clock, 5 * SECOND).await;
+        assert_eq!(running.source.taken(), 3, "1,000 bytes are passed by the third: {lanes:?}");
+        gates.open(&"x".repeat(400));
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 20]);
     }
 }
 
 #[tokio::test]
 async fn worker_takes_no_more_deliveries_than_its_limit() {
     for lanes in [Lanes::Partition, Lanes::Key, Lanes::None] {
-        let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+        let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
         let limits = Limits { deliveries: 5, handlers: 2, ..Limits::default() };
-        doors.close("0");
-        doors.close("1");
+        gates.close("0");
+        gates.close("1");
         let mut running = start(
             store(&clock),
-            gated(&journal, &doors),
+            gated_handler(&journal, &gates),
             settings(&clock, &Letters::default()),
             with_limits(lanes, limits),
         );
         for offset in 0..20 {
-            running.hand.push(delivery(offset, &offset.to_string()));
+            running.source.push(delivery(offset, &offset.to_string()));
         }
-        within(running.hand.wait_taken(5)).await;
-        pass(&clock, 5 * SECOND).await;
+        with_timeout(running.source.wait_taken(5)).await;
+        advance_time(&clock, 5 * SECOND).await;
         let running_now = journal.lines().len();
         assert!(running_now <= 2, "no more handlers at once than slots: {lanes:?}");
-        assert_eq!(running.hand.taken(), 5, "{lanes:?}");
-        doors.open("0");
-        doors.open("1");
-        assert_eq!(drive(&clock, running.hand.wait_all()).await, [Fate::Settled; 20]);
+        assert_eq!(running.source.taken(), 5, "{lanes:?}");
+        gates.open("0");
+        gates.open("1");
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 20]);
     }
 }
 
@@ -71,28 +71,28 @@ async fn expired_records_are_purged_and_a_later_duplicate_runs_again() {
     let policy = policy().retention(60 * SECOND).build().unwrap();
     let settings = settings(&clock, &Letters::default()).policy(policy);
     let mut running =
-        start(store.clone(), gated(&journal, &Doors::default()), settings, config(Lanes::Partition));
+        start(store.clone(), gated_handler(&journal, &Gates::default()), settings, config(Lanes::Partition));
     for offset in 0..2500 {
-        running.hand.push(delivery(offset, &offset.to_string()));
+        running.source.push(delivery(offset, &offset.to_string()));
     }
-    drive(&clock, running.hand.wait_all()).await;
+    drive(&clock, running.source.wait_all()).await;
     assert_eq!(store.inner().stats().await.unwrap().keys, 2500);
-    pass(&clock, 59 * SECOND).await;
+    advance_time(&clock, 59 * SECOND).await;
     assert_eq!(store.inner().stats().await.unwrap().keys, 2500, "not before their time");
     // A batch for each step of this clock.
-    pass(&clock, 30 * SECOND).await;
+    advance_time(&clock, 30 * SECOND).await;
     assert_eq!(store.inner().stats().await.unwrap().keys, 0, "nobody asked for them");
     assert!(store.faults().calls(Method::PurgeExpired) > 3, "in batches");
-    let again = running.hand.push(delivery(3000, "7"));
+    let again = running.source.push(delivery(3000, "7"));
     assert_eq!(drive(&clock, again.wait()).await, Fate::Settled);
     assert_eq!(journal.count("run 7"), 2);
 }
 
 /// Always has another delivery, and lets time pass with each.
-struct Endless {
+struct BusySource {
     clock: ManualClock,
     faults: Faults,
-    left: i64,
+    remaining: i64,
     purges: Arc<AtomicU64>,
 }
 
@@ -103,15 +103,15 @@ impl Ack for NoAck {
 }
 
 #[async_trait]
-impl Source for Endless {
+impl Source for BusySource {
     type Ack = NoAck;
 
     async fn next(&mut self) -> Option<Incoming<NoAck>> {
         self.clock.advance(Duration::from_millis(100));
         self.purges.store(self.faults.calls(Method::PurgeExpired), Ordering::SeqCst);
-        self.left -= 1;
-        let delivery = delivery(self.left, &self.left.to_string());
-        (self.left >= 0).then(|| Incoming { delivery, assignment: Assignment::default(), ack: NoAck })
+        self.remaining -= 1;
+        let delivery = delivery(self.remaining, &self.remaining.to_string());
+        (self.remaining >= 0).then(|| Incoming { delivery, assignment: Assignment::default(), ack: NoAck })
     }
 }
 
@@ -125,27 +125,27 @@ async fn purge_runs_under_continuous_load() {
     let worker = Worker::new(&idempotent, config(Lanes::None)).unwrap();
     let purges = Arc::new(AtomicU64::new(0));
     let source =
-        Endless { clock: clock.clone(), faults: store.faults(), left: 500, purges: Arc::clone(&purges) };
-    let summary = within(worker.run(source, CancellationToken::new())).await.unwrap();
+        BusySource { clock: clock.clone(), faults: store.faults(), remaining: 500, purges: Arc::clone(&purges) };
+    let summary = with_timeout(worker.run(source, CancellationToken::new())).await.unwrap();
     assert_eq!(summary.ran_ok, 500);
     assert!(purges.load(Ordering::SeqCst) > 5, "{purges:?} rounds in 50 s");
 }
 
 #[tokio::test]
 async fn stalled_delivery_fails_readiness() {
-    let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
-    doors.close("a");
+    let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
+    gates.close("a");
     let policy = policy().max_run(3600 * SECOND).build().unwrap();
     let settings = settings(&clock, &Letters::default()).policy(policy);
-    let mut running = start(store(&clock), gated(&journal, &doors), settings, config(Lanes::Partition));
-    let handle = running.hand.push(delivery(3, "a"));
-    pass(&clock, 890 * SECOND).await;
+    let mut running = start(store(&clock), gated_handler(&journal, &gates), settings, config(Lanes::Partition));
+    let handle = running.source.push(delivery(3, "a"));
+    advance_time(&clock, 890 * SECOND).await;
     assert!(running.worker.health().read().ready);
-    pass(&clock, 20 * SECOND).await;
+    advance_time(&clock, 20 * SECOND).await;
     let health = running.worker.health().read();
     assert!(health.live && !health.ready && health.reasons[0].contains("topic[0]@3"), "{health:?}");
-    doors.open("a");
+    gates.open("a");
     assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
-    pass(&clock, 2 * SECOND).await;
+    advance_time(&clock, 2 * SECOND).await;
     assert!(running.worker.health().read().ready);
 }

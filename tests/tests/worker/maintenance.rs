@@ -10,7 +10,7 @@ async fn one_purge_task_runs_from_the_first_store_call_until_the_last_user_is_dr
     let store = FaultyStore::new(MemoryStore::new(MemoryConfig::default(), clock.shared()));
     let purges_in = async |seconds: u32| {
         let before = store.faults().calls(Method::PurgeExpired);
-        pass(&clock, seconds * SECOND).await;
+        advance_time(&clock, seconds * SECOND).await;
         store.faults().calls(Method::PurgeExpired) - before
     };
     let user = async |id| {

@@ -9,14 +9,14 @@ use einmal::{Answer, DedupStore, Fingerprint, Idempotent, Reply, RunError, Unset
 use einmal_testkit::{Fault, ManualClock, Method};
 use serde_json::{Value, json};
 
-struct Bench {
+struct Fixture {
     clock: ManualClock,
     store: TestStore,
     idempotent: Idempotent<TestStore>,
     runs: Arc<AtomicUsize>,
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
         let clock = ManualClock::new();
         let store = store(&clock);
@@ -52,43 +52,43 @@ impl Bench {
 
 #[tokio::test]
 async fn typed_result_is_replayed() {
-    let bench = Bench::new();
-    assert_eq!(bench.run(Ok(json!({"charge": 7}))).await.unwrap(), Answer::Ran(json!({"charge": 7})));
-    assert_eq!(bench.run(Ok(json!("other"))).await.unwrap(), Answer::Replayed(json!({"charge": 7})));
-    assert_eq!(bench.runs(), 1);
+    let fixture = Fixture::new();
+    assert_eq!(fixture.run(Ok(json!({"charge": 7}))).await.unwrap(), Answer::Ran(json!({"charge": 7})));
+    assert_eq!(fixture.run(Ok(json!("other"))).await.unwrap(), Answer::Replayed(json!({"charge": 7})));
+    assert_eq!(fixture.runs(), 1);
     // A type that the stored result has not is an error, and nothing runs.
-    let wrong = bench.idempotent.run(&key("a"), None, || async { Ok::<u32, ()>(1) }).await;
+    let wrong = fixture.idempotent.run(&key("a"), None, || async { Ok::<u32, ()>(1) }).await;
     assert!(matches!(wrong, Err(RunError::Result(_))), "{wrong:?}");
     // Nothing to return is something to replay.
     let unit = || async { Ok::<(), ()>(()) };
-    assert_eq!(bench.idempotent.run(&key("unit"), None, unit).await.unwrap(), Answer::Ran(()));
-    assert_eq!(bench.idempotent.run(&key("unit"), None, unit).await.unwrap(), Answer::Replayed(()));
+    assert_eq!(fixture.idempotent.run(&key("unit"), None, unit).await.unwrap(), Answer::Ran(()));
+    assert_eq!(fixture.idempotent.run(&key("unit"), None, unit).await.unwrap(), Answer::Replayed(()));
 }
 
 #[tokio::test]
 async fn run_claimed_passes_the_claim_and_replays_raw_bytes() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let work = |claim: Claim| async move {
         assert_eq!((claim.attempt(), claim.key == key("a")), (1, true));
         Ok::<_, ()>(Reply::bytes(claim.fence.get().to_string()).into())
     };
-    let Answer::Ran(fence) = bench.idempotent.run_claimed(&key("a"), None, work).await.unwrap() else {
+    let Answer::Ran(fence) = fixture.idempotent.run_claimed(&key("a"), None, work).await.unwrap() else {
         panic!("it has not run")
     };
     assert_ne!(fence, "0", "a claim has a fence");
-    let again = bench.idempotent.run_claimed(&key("a"), None, work).await.unwrap();
+    let again = fixture.idempotent.run_claimed(&key("a"), None, work).await.unwrap();
     assert_eq!(again, Answer::Replayed(fence));
 }
 
 #[tokio::test]
 async fn wait_for_returns_when_the_running_call_finishes() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let (end, ended) = tokio::sync::oneshot::channel::<()>();
     let key = key("a");
-    let first = bench.idempotent.run(&key, None, || async { Ok::<_, ()>(ended.await.is_ok()) });
+    let first = fixture.idempotent.run(&key, None, || async { Ok::<_, ()>(ended.await.is_ok()) });
     let waits = async {
-        assert!(matches!(bench.run(Ok(json!(1))).await, Ok(Answer::InProgress { .. })));
-        let mut waiting = std::pin::pin!(bench.idempotent.wait_for(&key, LEASE));
+        assert!(matches!(fixture.run(Ok(json!(1))).await, Ok(Answer::InProgress { .. })));
+        let mut waiting = std::pin::pin!(fixture.idempotent.wait_for(&key, LEASE));
         assert_eq!(futures_util::FutureExt::now_or_never(waiting.as_mut()), None);
         end.send(()).unwrap();
         // The clock stands still: only the other's end wakes it.
@@ -100,106 +100,106 @@ async fn wait_for_returns_when_the_running_call_finishes() {
 
 #[tokio::test]
 async fn error_or_panic_releases_the_key_without_counting_an_attempt() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     for _ in 0..10 {
-        assert!(matches!(bench.run(Err("no")).await, Err(RunError::Work("no"))));
+        assert!(matches!(fixture.run(Err("no")).await, Err(RunError::Work("no"))));
     }
-    assert_eq!((bench.phase().await, bench.counters().await), ("released", Counters::default()));
+    assert_eq!((fixture.phase().await, fixture.counters().await), ("released", Counters::default()));
 
     let panics = std::panic::AssertUnwindSafe(async {
         let work = || async { panic!("the work's fault") };
-        let _ = bench.idempotent.run::<Value, (), _, _>(&key("a"), None, work).await;
+        let _ = fixture.idempotent.run::<Value, (), _, _>(&key("a"), None, work).await;
     });
     assert!(futures_util::FutureExt::catch_unwind(panics).await.is_err(), "it is the caller's panic");
-    assert_eq!((bench.phase().await, bench.counters().await), ("released", Counters::default()));
+    assert_eq!((fixture.phase().await, fixture.counters().await), ("released", Counters::default()));
 
     // Also one that panics before there is a future.
     let panics = std::panic::AssertUnwindSafe(async {
         let work = || -> std::future::Ready<Result<Value, ()>> { panic!("the work's fault") };
-        let _ = bench.idempotent.run(&key("a"), None, work).await;
+        let _ = fixture.idempotent.run(&key("a"), None, work).await;
     });
     assert!(futures_util::FutureExt::catch_unwind(panics).await.is_err());
-    assert_eq!(bench.phase().await, "released");
-    assert_eq!(bench.run(Ok(json!(1))).await.unwrap(), Answer::Ran(json!(1)));
+    assert_eq!(fixture.phase().await, "released");
+    assert_eq!(fixture.run(Ok(json!(1))).await.unwrap(), Answer::Ran(json!(1)));
 }
 
 #[tokio::test]
 async fn different_content_is_a_conflict_and_a_running_key_is_in_progress() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let print = |content: &str| Some(Fingerprint::raw(Some(content.as_bytes())));
     let work = || async { Ok::<u32, ()>(1) };
-    assert_eq!(bench.idempotent.run(&key("a"), print("one"), work).await.unwrap(), Answer::Ran(1));
-    assert_eq!(bench.idempotent.run(&key("a"), print("other"), work).await.unwrap(), Answer::Conflict);
-    assert_eq!(bench.idempotent.run(&key("a"), print("one"), work).await.unwrap(), Answer::Replayed(1));
+    assert_eq!(fixture.idempotent.run(&key("a"), print("one"), work).await.unwrap(), Answer::Ran(1));
+    assert_eq!(fixture.idempotent.run(&key("a"), print("other"), work).await.unwrap(), Answer::Conflict);
+    assert_eq!(fixture.idempotent.run(&key("a"), print("one"), work).await.unwrap(), Answer::Replayed(1));
 
     let outer = || async {
-        match bench.idempotent.run(&key("b"), None, work).await.unwrap() {
+        match fixture.idempotent.run(&key("b"), None, work).await.unwrap() {
             Answer::InProgress { retry_after } => assert!(retry_after > SECOND && retry_after <= LEASE),
             other => panic!("{other:?}"),
         }
         Ok::<u32, ()>(2)
     };
-    assert_eq!(bench.idempotent.run(&key("b"), None, outer).await.unwrap(), Answer::Ran(2));
+    assert_eq!(fixture.idempotent.run(&key("b"), None, outer).await.unwrap(), Answer::Ran(2));
 }
 
 #[tokio::test]
 async fn oversized_result_is_not_stored_and_the_work_does_not_run_again() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let long = json!("x".repeat(9000));
-    assert_eq!(bench.run(Ok(long.clone())).await.unwrap(), Answer::Ran(long));
-    assert_eq!(bench.run(Ok(json!(1))).await.unwrap(), Answer::ReplayedWithoutResult);
-    assert_eq!(bench.runs(), 1);
+    assert_eq!(fixture.run(Ok(long.clone())).await.unwrap(), Answer::Ran(long));
+    assert_eq!(fixture.run(Ok(json!(1))).await.unwrap(), Answer::ReplayedWithoutResult);
+    assert_eq!(fixture.runs(), 1);
 }
 
 #[tokio::test]
 async fn dropped_calls_count_no_attempts() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     for _ in 0..20 {
         let hanging = || async { std::future::pending::<Result<Value, ()>>().await };
         let key = key("a");
         tokio::select! {
             biased;
-            answer = bench.idempotent.run(&key, None, hanging) => panic!("{answer:?}"),
+            answer = fixture.idempotent.run(&key, None, hanging) => panic!("{answer:?}"),
             () = tokio::task::yield_now() => {}
         }
-        bench.clock.advance(LEASE);
+        fixture.clock.advance(LEASE);
     }
-    assert_eq!(bench.run(Ok(json!(1))).await.unwrap(), Answer::Ran(json!(1)));
-    assert_eq!(bench.counters().await, Counters::default());
+    assert_eq!(fixture.run(Ok(json!(1))).await.unwrap(), Answer::Ran(json!(1)));
+    assert_eq!(fixture.counters().await, Counters::default());
 }
 
 #[tokio::test]
 async fn call_dropped_after_its_work_still_stores_the_outcome() {
-    let bench = Bench::new();
-    bench.store.faults().at(Method::SettleMany, 1, Fault::HangBefore);
+    let fixture = Fixture::new();
+    fixture.store.faults().at(Method::SettleMany, 1, Fault::HangBefore);
     tokio::select! {
-        answer = bench.run(Ok(json!(7))) => panic!("{answer:?}"),
-        () = async { bench.store.faults().wait_hanging(1).await } => {}
+        answer = fixture.run(Ok(json!(7))) => panic!("{answer:?}"),
+        () = async { fixture.store.faults().wait_hanging(1).await } => {}
     }
-    pass(&bench.clock, 2 * LEASE).await;
-    assert_eq!((bench.run(Ok(json!(8))).await.unwrap(), bench.runs()), (Answer::Replayed(json!(7)), 1));
+    advance_time(&fixture.clock, 2 * LEASE).await;
+    assert_eq!((fixture.run(Ok(json!(8))).await.unwrap(), fixture.runs()), (Answer::Replayed(json!(7)), 1));
 }
 
 #[tokio::test]
 async fn store_error_is_returned_before_the_work_starts_and_never_runs_it_twice() {
     for fault in Fault::ALL {
         // One answer that is lost is asked for again, and finds its own claim.
-        let bench = Bench::new();
-        bench.store.faults().at(Method::ClaimMany, 1, fault);
-        assert_eq!(drive(&bench.clock, bench.run(Ok(json!(1)))).await.unwrap(), Answer::Ran(json!(1)));
+        let fixture = Fixture::new();
+        fixture.store.faults().at(Method::ClaimMany, 1, fault);
+        assert_eq!(drive(&fixture.clock, fixture.run(Ok(json!(1)))).await.unwrap(), Answer::Ran(json!(1)));
 
-        let bench = Bench::new();
-        (1..=2).for_each(|nth| bench.store.faults().at(Method::ClaimMany, nth, fault));
-        let first = drive(&bench.clock, bench.run(Ok(json!(1)))).await;
+        let fixture = Fixture::new();
+        (1..=2).for_each(|nth| fixture.store.faults().at(Method::ClaimMany, nth, fault));
+        let first = drive(&fixture.clock, fixture.run(Ok(json!(1)))).await;
         assert!(matches!(first, Err(RunError::Store(_))), "{fault:?}: {first:?}");
-        assert_eq!(bench.runs(), 0);
-        bench.store.faults().clear();
-        let again = drive(&bench.clock, async {
+        assert_eq!(fixture.runs(), 0);
+        fixture.store.faults().clear();
+        let again = drive(&fixture.clock, async {
             loop {
-                match bench.run(Ok(json!(1))).await.unwrap() {
+                match fixture.run(Ok(json!(1))).await.unwrap() {
                     // A claim whose answer was lost ends with its lease.
                     Answer::InProgress { retry_after } => {
-                        einmal::Clock::sleep(&bench.clock, retry_after).await;
+                        einmal::Clock::sleep(&fixture.clock, retry_after).await;
                     }
                     other => return other,
                 }
@@ -207,40 +207,40 @@ async fn store_error_is_returned_before_the_work_starts_and_never_runs_it_twice(
         });
         assert_eq!(again.await, Answer::Ran(json!(1)));
 
-        let bench = Bench::new();
-        bench.store.faults().at(Method::SettleMany, 1, fault);
-        assert_eq!(drive(&bench.clock, bench.run(Ok(json!(1)))).await.unwrap(), Answer::Ran(json!(1)));
-        assert_eq!(bench.run(Ok(json!(2))).await.unwrap(), Answer::Replayed(json!(1)));
-        assert_eq!((bench.runs(), bench.phase().await), (1, "completed"));
+        let fixture = Fixture::new();
+        fixture.store.faults().at(Method::SettleMany, 1, fault);
+        assert_eq!(drive(&fixture.clock, fixture.run(Ok(json!(1)))).await.unwrap(), Answer::Ran(json!(1)));
+        assert_eq!(fixture.run(Ok(json!(2))).await.unwrap(), Answer::Replayed(json!(1)));
+        assert_eq!((fixture.runs(), fixture.phase().await), (1, "completed"));
     }
 }
 
 #[tokio::test]
 async fn finished_work_does_not_run_again_after_an_outage_longer_than_its_lease() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let work = || {
-        bench.store.faults().down(true);
+        fixture.store.faults().down(true);
         async { Ok::<_, ()>(json!(1)) }
     };
-    let answer = drive(&bench.clock, bench.idempotent.run(&key("a"), None, work)).await;
+    let answer = drive(&fixture.clock, fixture.idempotent.run(&key("a"), None, work)).await;
     assert!(matches!(answer, Err(RunError::Unsettled(Unsettled::OutcomeUnknown(None)))), "{answer:?}");
-    pass(&bench.clock, 2 * LEASE).await;
-    bench.store.faults().down(false);
-    pass(&bench.clock, 2 * SECOND).await;
-    assert_eq!(bench.run(Ok(json!(2))).await.unwrap(), Answer::Replayed(json!(1)));
-    assert_eq!(bench.runs(), 0, "the second work did not begin");
+    advance_time(&fixture.clock, 2 * LEASE).await;
+    fixture.store.faults().down(false);
+    advance_time(&fixture.clock, 2 * SECOND).await;
+    assert_eq!(fixture.run(Ok(json!(2))).await.unwrap(), Answer::Replayed(json!(1)));
+    assert_eq!(fixture.runs(), 0, "the second work did not begin");
 }
 
 #[tokio::test]
 async fn lost_lease_cancels_the_work_and_returns_an_error() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let began = Arc::new(AtomicUsize::new(0));
     let work = || {
         began.fetch_add(1, Ordering::SeqCst);
-        bench.store.faults().down(true);
+        fixture.store.faults().down(true);
         std::future::pending::<Result<Value, ()>>()
     };
-    let answer = drive(&bench.clock, bench.idempotent.run(&key("a"), None, work)).await;
+    let answer = drive(&fixture.clock, fixture.idempotent.run(&key("a"), None, work)).await;
     assert!(matches!(answer, Err(RunError::Unsettled(Unsettled::LeaseLost))), "{answer:?}");
     assert_eq!(began.load(Ordering::SeqCst), 1);
 }

@@ -24,7 +24,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-static ONE_BY_ONE: Mutex<()> = Mutex::const_new(());
+static SERIAL: Mutex<()> = Mutex::const_new(());
 
 /// As if a process had died in the handler of `id`, `times` times.
 async fn interrupt(store: &TestStore, clock: &ManualClock, id: &str, times: u32) {
@@ -49,38 +49,38 @@ async fn counters(store: &TestStore, id: &str) -> Counters {
 
 #[tokio::test]
 async fn key_interrupted_twice_runs_in_isolation() {
-    let _one = ONE_BY_ONE.lock().await;
+    let _serial = SERIAL.lock().await;
     for (lanes, handlers) in
         [(Lanes::Partition, 8), (Lanes::Key, 8), (Lanes::None, 8), (Lanes::Partition, 1), (Lanes::None, 1)]
     {
-        let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+        let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
         let store = store(&clock);
         interrupt(&store, &clock, "poison", 2).await;
         let limits = Limits { handlers, ..Limits::default() };
-        doors.close("neighbour");
-        doors.close("poison");
+        gates.close("neighbour");
+        gates.close("poison");
         let mut running = start(
             store.clone(),
-            gated(&journal, &doors),
+            gated_handler(&journal, &gates),
             settings(&clock, &Letters::default()),
             with_limits(lanes, limits),
         );
-        running.hand.push(delivery_from(0, 0, "neighbour"));
+        running.source.push(delivery_from(0, 0, "neighbour"));
         journal.wait_len(1).await;
-        running.hand.push(delivery_from(1, 0, "poison"));
-        within(running.hand.wait_taken(2)).await;
-        settle_down().await;
+        running.source.push(delivery_from(1, 0, "poison"));
+        with_timeout(running.source.wait_taken(2)).await;
+        run_until_idle().await;
         assert_eq!(journal.count("run poison"), 0, "another still runs: {lanes:?}");
-        doors.open("neighbour");
+        gates.open("neighbour");
         drive(&clock, journal.wait_count("run poison", 1)).await;
         for partition in 2..6 {
-            running.hand.push(delivery_from(partition, 0, &format!("late {partition}")));
+            running.source.push(delivery_from(partition, 0, &format!("late {partition}")));
         }
-        within(running.hand.wait_taken(6)).await;
-        pass(&clock, 2 * LEASE).await;
+        with_timeout(running.source.wait_taken(6)).await;
+        advance_time(&clock, 2 * LEASE).await;
         assert_eq!(journal.lines(), ["run neighbour", "end neighbour", "run poison"], "alone: {lanes:?}");
-        doors.open("poison");
-        assert_eq!(drive(&clock, running.hand.wait_all()).await, [Fate::Settled; 6]);
+        gates.open("poison");
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 6]);
         assert_eq!(counters(&store, "poison").await, Counters { failures: 0, interruptions: 2, crashes: 0 });
     }
 }
@@ -88,57 +88,57 @@ async fn key_interrupted_twice_runs_in_isolation() {
 /// A neighbour's crash while the outcome is on its way would look like a crash of the one that ran alone.
 #[tokio::test]
 async fn isolation_lasts_until_the_outcome_is_stored() {
-    let _one = ONE_BY_ONE.lock().await;
+    let _serial = SERIAL.lock().await;
     for lanes in [Lanes::Partition, Lanes::Key, Lanes::None] {
-        let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+        let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
         let store = store(&clock);
         interrupt(&store, &clock, "poison", 2).await;
         store.inner().stall(true);
-        let handler = gated(&journal, &doors);
+        let handler = gated_handler(&journal, &gates);
         let mut running = start(store.clone(), handler, settings(&clock, &Letters::default()), config(lanes));
-        running.hand.push(delivery_from(0, 0, "poison"));
+        running.source.push(delivery_from(0, 0, "poison"));
         journal.wait_count("end poison", 1).await;
-        running.hand.push(delivery_from(1, 0, "neighbour"));
-        within(running.hand.wait_taken(2)).await;
-        settle_down().await;
+        running.source.push(delivery_from(1, 0, "neighbour"));
+        with_timeout(running.source.wait_taken(2)).await;
+        run_until_idle().await;
         assert_eq!(journal.count("run neighbour"), 0, "its outcome is on its way: {lanes:?}");
         store.inner().stall(false);
-        assert_eq!(drive(&clock, running.hand.wait_all()).await, [Fate::Settled; 2]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 2]);
     }
 }
 
 #[tokio::test]
 async fn crashes_in_isolation_count_only_against_the_isolated_key() {
-    let _one = ONE_BY_ONE.lock().await;
+    let _serial = SERIAL.lock().await;
     for lanes in [Lanes::Partition, Lanes::Key, Lanes::None] {
-        let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
-        let (store, letters) = (store(&clock), Letters::default());
+        let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
+        let (store, dead_letters) = (store(&clock), Letters::default());
         interrupt(&store, &clock, "poison", 2).await;
-        doors.close("poison");
+        gates.close("poison");
         let begin = || {
-            let handler = gated(&journal, &doors);
-            let mut running = start(store.clone(), handler, settings(&clock, &letters), config(lanes));
-            running.hand.push(delivery_from(0, 0, "poison"));
+            let handler = gated_handler(&journal, &gates);
+            let mut running = start(store.clone(), handler, settings(&clock, &dead_letters), config(lanes));
+            running.source.push(delivery_from(0, 0, "poison"));
             running
         };
-        for death in 1..=5 {
+        for crash in 1..=5 {
             let mut running = begin();
-            drive(&clock, journal.wait_count("run poison", death)).await;
+            drive(&clock, journal.wait_count("run poison", crash)).await;
             for partition in 1..6 {
-                running.hand.push(delivery_from(partition, 0, &format!("neighbour {partition}")));
+                running.source.push(delivery_from(partition, 0, &format!("neighbour {partition}")));
             }
-            within(running.hand.wait_taken(6)).await;
-            settle_down().await;
+            with_timeout(running.source.wait_taken(6)).await;
+            run_until_idle().await;
             running.kill().await;
             clock.advance(LEASE);
         }
         let mut running = begin();
         for partition in 1..6 {
-            running.hand.push(delivery_from(partition, 0, &format!("neighbour {partition}")));
+            running.source.push(delivery_from(partition, 0, &format!("neighbour {partition}")));
         }
-        assert_eq!(drive(&clock, running.hand.wait_all()).await, [Fate::Settled; 6]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 6]);
         assert_eq!(journal.count("run poison"), 5, "not run at the limit: {lanes:?}");
-        let arrived = letters.arrived();
+        let arrived = dead_letters.arrived();
         assert_eq!(arrived.len(), 1);
         assert_eq!(arrived[0].reason.code(), "crash_loop");
         for partition in 1..6 {
@@ -147,34 +147,34 @@ async fn crashes_in_isolation_count_only_against_the_isolated_key() {
         }
         let summary = running.worker.summary();
         assert_eq!((summary.ran_ok, summary.dead_lettered_without_run), (5, 1));
-        assert_adds_up(summary);
+        assert_counters_add_up(summary);
     }
 }
 
 /// What waits to run alone can be told to stop, and keeps nobody waiting then.
 #[tokio::test]
 async fn wait_for_isolation_ends_when_the_assignment_is_lost() {
-    let _one = ONE_BY_ONE.lock().await;
+    let _serial = SERIAL.lock().await;
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+        let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
         let store = store(&clock);
         interrupt(&store, &clock, "poison", 2).await;
-        doors.close("neighbour");
+        gates.close("neighbour");
         let mut running = start(
             store.clone(),
-            gated(&journal, &doors),
+            gated_handler(&journal, &gates),
             settings(&clock, &Letters::default()),
             config(lanes),
         );
-        running.hand.push(delivery_from(0, 0, "neighbour"));
+        running.source.push(delivery_from(0, 0, "neighbour"));
         journal.wait_len(1).await;
-        let waits = running.hand.push(delivery_from(1, 0, "poison"));
-        within(running.hand.wait_taken(2)).await;
-        settle_down().await;
-        running.hand.lose();
+        let waits = running.source.push(delivery_from(1, 0, "poison"));
+        with_timeout(running.source.wait_taken(2)).await;
+        run_until_idle().await;
+        running.source.lose();
         assert_eq!(drive(&clock, waits.wait()).await, Fate::Dropped, "{lanes:?}");
-        running.hand.reassign();
-        let next = running.hand.push(delivery_from(2, 0, "next"));
+        running.source.reassign();
+        let next = running.source.push(delivery_from(2, 0, "next"));
         assert_eq!(drive(&clock, next.wait()).await, Fate::Settled);
         // It had been given back, and is charged with nothing but what it was before.
         assert_eq!(counters(&store, "poison").await, Counters { failures: 0, interruptions: 2, crashes: 0 });
@@ -183,60 +183,60 @@ async fn wait_for_isolation_ends_when_the_assignment_is_lost() {
 
 #[tokio::test]
 async fn other_messages_run_between_the_retries_of_an_isolated_key() {
-    let _one = ONE_BY_ONE.lock().await;
-    let (clock, journal, letters) = (ManualClock::new(), Journal::default(), Letters::default());
+    let _serial = SERIAL.lock().await;
+    let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
     let store = store(&clock);
     interrupt(&store, &clock, "poison", 2).await;
     let handler = {
         let journal = journal.clone();
         move |context: Context| {
-            journal.note(context.key().id().as_str());
+            journal.append(context.key().id().as_str());
             async move { if context.interrupted() { Err(Failure::retry_after(SECOND)) } else { Ok(()) } }
         }
     };
-    let mut running = start(store, handler, settings(&clock, &letters), config(Lanes::Partition));
+    let mut running = start(store, handler, settings(&clock, &dead_letters), config(Lanes::Partition));
     for partition in 0..3 {
-        running.hand.push(delivery_from(partition, 0, ["poison", "a", "b"][partition as usize]));
+        running.source.push(delivery_from(partition, 0, ["poison", "a", "b"][partition as usize]));
     }
-    assert_eq!(drive(&clock, running.hand.wait_all()).await, [Fate::Settled; 3]);
+    assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 3]);
     assert_eq!((journal.count("poison"), journal.count("a"), journal.count("b")), (5, 1, 1));
-    assert_eq!(letters.arrived()[0].reason.code(), "attempts");
+    assert_eq!(dead_letters.arrived()[0].reason.code(), "attempts");
 }
 
 #[tokio::test]
 async fn observed_handler_waits_for_an_isolated_handler() {
-    let _one = ONE_BY_ONE.lock().await;
+    let _serial = SERIAL.lock().await;
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+        let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
         let store = store(&clock);
         interrupt(&store, &clock, "poison", 2).await;
-        doors.close("poison");
+        gates.close("poison");
         let start_in = |mode| {
             let settings = settings(&clock, &Letters::default()).mode(mode);
-            start(store.clone(), gated(&journal, &doors), settings, config(lanes))
+            start(store.clone(), gated_handler(&journal, &gates), settings, config(lanes))
         };
         let (mut enforced, mut observed) = (start_in(Mode::Enforce), start_in(Mode::Observe));
-        enforced.hand.push(delivery(0, "poison"));
+        enforced.source.push(delivery(0, "poison"));
         drive(&clock, journal.wait_count("run poison", 1)).await;
-        observed.hand.push(delivery(0, "neighbour"));
-        pass(&clock, SECOND).await;
+        observed.source.push(delivery(0, "neighbour"));
+        advance_time(&clock, SECOND).await;
         assert_eq!(journal.count("run neighbour"), 0, "{lanes:?}");
-        doors.open("poison");
+        gates.open("poison");
         drive(&clock, journal.wait_count("end neighbour", 1)).await;
     }
 }
 
 /// Runs the jobs of the queue `name`, until what it returns is shut down.
-fn work(
+fn spawn_job_worker(
     store: &outbox::Store,
     clock: &ManualClock,
     name: &str,
     journal: &Journal,
-    doors: &Doors,
+    gates: &Gates,
 ) -> (Jobs, JoinSet<()>) {
     let jobs = Jobs::builder(store.clone(), name).clock(clock.shared()).build().unwrap();
     let worker =
-        jobs.worker().policy(policy().build().unwrap()).build(store.clone(), gated(journal, doors)).unwrap();
+        jobs.worker().policy(policy().build().unwrap()).build(store.clone(), gated_handler(journal, gates)).unwrap();
     let mut task = JoinSet::new();
     task.spawn(async move { _ = worker.run(CancellationToken::new()).await.unwrap() });
     (jobs, task)
@@ -244,12 +244,12 @@ fn work(
 
 #[tokio::test]
 async fn long_jobs_interrupted_twice_do_not_block_the_queue() {
-    let _one = ONE_BY_ONE.lock().await;
-    let (clock, journal, doors) = (ManualClock::new(), Journal::default(), Doors::default());
+    let _serial = SERIAL.lock().await;
+    let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
     let (store, long) = (outbox::store(&clock), ["a", "b", "c"]);
-    long.iter().for_each(|id| doors.close(id));
+    long.iter().for_each(|id| gates.close(id));
     for runs in 1..=3 {
-        let (jobs, mut task) = work(&store, &clock, "q", &journal, &doors);
+        let (jobs, mut task) = spawn_job_worker(&store, &clock, "q", &journal, &gates);
         jobs.enqueue_all(long.map(|id| Job::new(id, id))).await.unwrap();
         outbox::run_until(&clock, async || journal.lines().len() > 3 * (runs - 1)).await;
         if runs == 3 {
@@ -268,12 +268,12 @@ async fn long_jobs_interrupted_twice_do_not_block_the_queue() {
 
 #[tokio::test]
 async fn each_accepted_job_finishes_once_despite_store_faults() {
-    let _one = ONE_BY_ONE.lock().await;
+    let _serial = SERIAL.lock().await;
     for seed in 0..8 {
         let (clock, journal) = (ManualClock::new(), Journal::default());
         let store = outbox::store(&clock);
         store.faults().seeded(seed, 0.25, &Fault::ERRORS);
-        let (jobs, mut task) = work(&store, &clock, "q", &journal, &Doors::default());
+        let (jobs, mut task) = spawn_job_worker(&store, &clock, "q", &journal, &Gates::default());
         for id in (0..60).map(|number| number.to_string()) {
             while drive(&clock, jobs.enqueue(Job::new(&id, id.clone()))).await.is_err() {}
         }
@@ -286,13 +286,13 @@ async fn each_accepted_job_finishes_once_despite_store_faults() {
 
 #[tokio::test]
 async fn jobs_left_under_an_old_queue_name_are_logged_once() {
-    let (_one, logs) = (ONE_BY_ONE.lock().await, Logs::keep());
+    let (_serial, logs) = (SERIAL.lock().await, Logs::keep());
     let clock = ManualClock::new();
     let store = outbox::store(&clock);
     Jobs::builder(store.clone(), "old").build().unwrap().enqueue(Job::new("a", "a")).await.unwrap();
-    let _working = work(&store, &clock, "new", &Journal::default(), &Doors::default());
-    for (passes, said) in [(50, 0), (20, 1), (200, 1)] {
+    let _job_worker = spawn_job_worker(&store, &clock, "new", &Journal::default(), &Gates::default());
+    for (passes, expected) in [(50, 0), (20, 1), (200, 1)] {
         outbox::run_for(&clock, passes * SECOND).await;
-        assert_eq!(logs.lines(&["jobs:old", "renamed"]).len(), said);
+        assert_eq!(logs.lines(&["jobs:old", "renamed"]).len(), expected);
     }
 }

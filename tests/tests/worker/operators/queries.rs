@@ -8,14 +8,14 @@ use super::*;
 
 #[tokio::test]
 async fn dead_letters_are_grouped_by_error_pattern_and_selected_by_filters() {
-    let mut night = Night::new();
-    night.deliver(ids(5)).await;
-    pass(&night.clock, 60 * SECOND).await;
-    let since = night.clock.wall();
-    night.deliver(["6f1c2a9e-aaaa-4bbb-8ccc-0123456789ab", "tea"]).await;
-    night.deliver(('a'..='m').map(String::from)).await;
+    let mut fixture = Fixture::new();
+    fixture.deliver(ids(5)).await;
+    advance_time(&fixture.clock, 60 * SECOND).await;
+    let since = fixture.clock.wall();
+    fixture.deliver(["6f1c2a9e-aaaa-4bbb-8ccc-0123456789ab", "tea"]).await;
+    fixture.deliver(('a'..='m').map(String::from)).await;
 
-    let groups = night.operator.groups(&Filter::default()).await.unwrap();
+    let groups = fixture.operator.groups(&Filter::default()).await.unwrap();
     let shown: Vec<_> = groups.iter().take(2).map(|group| (group.count, group.error.as_deref())).collect();
     assert_eq!((shown, groups.len()), (vec![(6, Some("no rate for #")), (5, None)], 11));
     assert_eq!(groups[0].last_at.since(groups[0].first_at), 60 * SECOND);
@@ -35,28 +35,28 @@ async fn dead_letters_are_grouped_by_error_pattern_and_selected_by_filters() {
         (Filter { scope: text("mail"), ..all() }, 0),
         (Filter { reason: text("attempts"), ..all() }, 0),
     ] {
-        assert_eq!(night.operator.select(&filter).await.unwrap().len(), count, "{filter:?}");
+        assert_eq!(fixture.operator.select(&filter).await.unwrap().len(), count, "{filter:?}");
     }
 }
 
 #[tokio::test]
 async fn worker_writes_reports_only_while_an_operator_requests_them() {
-    let mut night = Night::new();
-    let (faults, queue) = (night.store.faults(), night.store.inner().clone());
-    pass(&night.clock, 10 * SECOND).await;
+    let mut fixture = Fixture::new();
+    let (faults, queue) = (fixture.store.faults(), fixture.store.inner().clone());
+    advance_time(&fixture.clock, 10 * SECOND).await;
     assert_eq!(faults.calls(Method::SettleMany), 0);
 
-    night.doors.close("a");
-    night.running().hand.push(delivery(0, "a"));
-    let [report] = &drive(&night.clock, night.operator.workers()).await.unwrap()[..] else { panic!() };
+    fixture.gates.close("a");
+    fixture.running().source.push(delivery(0, "a"));
+    let [report] = &drive(&fixture.clock, fixture.operator.workers()).await.unwrap()[..] else { panic!() };
     assert_eq!((report.scope.as_str(), report.in_flight, report.pid), (SCOPE, 1, std::process::id()));
     let query = RecordQuery { state: Some(State::InProgress), limit: 10, ..RecordQuery::default() };
-    assert_eq!(night.operator.keys(query).await.unwrap().keys[0].owner.as_ref(), Some(&report.process));
+    assert_eq!(fixture.operator.keys(query).await.unwrap().keys[0].owner.as_ref(), Some(&report.process));
 
-    night.doors.open("a");
-    pass(&night.clock, 40 * SECOND).await;
+    fixture.gates.open("a");
+    advance_time(&fixture.clock, 40 * SECOND).await;
     let writes = faults.calls(Method::SettleMany);
-    pass(&night.clock, 10 * SECOND).await;
+    advance_time(&fixture.clock, 10 * SECOND).await;
     assert_eq!(faults.calls(Method::SettleMany), writes);
     assert_eq!(
         queue.queue().unwrap().look().await.unwrap().len(),
@@ -64,6 +64,6 @@ async fn worker_writes_reports_only_while_an_operator_requests_them() {
         "but for its letter it has left nothing"
     );
 
-    night.kill().await;
-    assert_eq!(drive(&night.clock, night.operator.workers()).await.unwrap(), []);
+    fixture.kill().await;
+    assert_eq!(drive(&fixture.clock, fixture.operator.workers()).await.unwrap(), []);
 }

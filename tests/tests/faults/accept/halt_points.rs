@@ -27,7 +27,7 @@ use http_body_util::BodyExt;
 use serde::{Deserialize, Serialize};
 
 /// On an answer of which only the first half comes.
-pub(super) const HALF: &str = "x-half";
+pub(super) const TRUNCATED_HEADER: &str = "x-half";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Step {
@@ -52,24 +52,24 @@ pub(super) struct Halt(pub(super) Option<(Step, String)>, pub(super) PathBuf);
 
 impl Halt {
     fn is(&self, step: Step, id: &str) -> bool {
-        self.0.as_ref().is_some_and(|(at, of)| (*at, &**of) == (step, id))
+        self.0.as_ref().is_some_and(|(halt_step, key)| (*halt_step, &**key) == (step, id))
     }
 
-    fn tell(&self) {
+    fn signal_halted(&self) {
         std::fs::write(&self.1, "").unwrap();
     }
 
     /// Never ends if it is the step of one of these keys.
-    pub(super) async fn pass(&self, step: Step, keys: &[DedupKey]) {
+    pub(super) async fn halt_if_selected(&self, step: Step, keys: &[DedupKey]) {
         if keys.iter().any(|key| self.is(step, key.id().as_str())) {
-            self.tell();
+            self.signal_halted();
             std::future::pending::<()>().await;
         }
     }
 }
 
 /// Around the whole server, for the steps on the wire. Clients name their key in every request.
-pub(super) async fn on_the_wire(State(halt): State<Arc<Halt>>, request: Request, next: Next) -> Response {
+pub(super) async fn halt_middleware(State(halt): State<Arc<Halt>>, request: Request, next: Next) -> Response {
     let id = request.headers().get("idempotency-key").map_or("", |id| id.to_str().unwrap());
     let step = match *request.method() {
         Method::POST => Step::InBody,
@@ -81,11 +81,11 @@ pub(super) async fn on_the_wire(State(halt): State<Arc<Halt>>, request: Request,
     }
     if step == Step::InBody {
         // Its client sends no more.
-        let tells = move |frame| {
-            halt.tell();
+        let signal = move |frame| {
+            halt.signal_halted();
             frame
         };
-        return next.run(request.map(|body| Body::new(body.map_frame(tells)))).await;
+        return next.run(request.map(|body| Body::new(body.map_frame(signal)))).await;
     }
     let response = next.run(request).await;
     if response.status() == StatusCode::ACCEPTED {
@@ -94,28 +94,28 @@ pub(super) async fn on_the_wire(State(halt): State<Arc<Halt>>, request: Request,
     let (mut parts, body) = response.into_parts();
     let body = to_bytes(body, usize::MAX).await.unwrap();
     parts.headers.insert(http::header::CONTENT_LENGTH, body.len().into());
-    parts.headers.insert(HALF, 1.into());
-    halt.tell();
+    parts.headers.insert(TRUNCATED_HEADER, 1.into());
+    halt.signal_halted();
     let half = stream::iter([std::io::Result::Ok(body.slice(..body.len() / 2))]);
     Response::from_parts(parts, Body::from_stream(half.chain(stream::pending())))
 }
 
 /// A store, for the steps in it.
 #[derive(Debug)]
-pub(super) struct Halting<S> {
+pub(super) struct HaltingStore<S> {
     pub(super) store: S,
     pub(super) halt: Arc<Halt>,
     pub(super) syncs_starts: bool,
 }
 
-impl<S: DedupStore> Halting<S> {
-    fn below(&self) -> &dyn QueueStore {
+impl<S: DedupStore> HaltingStore<S> {
+    fn inner_queue(&self) -> &dyn QueueStore {
         self.store.queue().unwrap()
     }
 }
 
 #[async_trait]
-impl<S: DedupStore> DedupStore for Halting<S> {
+impl<S: DedupStore> DedupStore for HaltingStore<S> {
     fn capabilities(&self) -> Capabilities {
         self.store.capabilities()
     }
@@ -130,7 +130,7 @@ impl<S: DedupStore> DedupStore for Halting<S> {
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
         let keys = Vec::from_iter(requests.iter().map(|request| request.key.clone()));
-        self.halt.pass(Step::BeforeClaim, &keys).await;
+        self.halt.halt_if_selected(Step::BeforeClaim, &keys).await;
         self.store.claim_many(requests).await
     }
 
@@ -168,7 +168,7 @@ impl<S: DedupStore> DedupStore for Halting<S> {
 }
 
 #[async_trait]
-impl<S: TransactionalStore> TransactionalStore for Halting<S> {
+impl<S: TransactionalStore> TransactionalStore for HaltingStore<S> {
     type Tx = S::Tx;
 
     async fn begin(&self, claim: &Claim) -> Result<S::Tx, StoreError> {
@@ -176,11 +176,11 @@ impl<S: TransactionalStore> TransactionalStore for Halting<S> {
     }
 
     async fn commit(&self, tx: S::Tx, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {
-        let answer = self.store.commit(tx, claim, result).await?;
-        if matches!(answer, TxAnswer::Settled(SettleAnswer::Applied(_))) {
-            self.halt.pass(Step::AfterCommit, std::slice::from_ref(&claim.key)).await;
+        let response = self.store.commit(tx, claim, result).await?;
+        if matches!(response, TxAnswer::Settled(SettleAnswer::Applied(_))) {
+            self.halt.halt_if_selected(Step::AfterCommit, std::slice::from_ref(&claim.key)).await;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn commit_alone(&self, tx: S::Tx) -> Result<bool, StoreError> {
@@ -193,52 +193,52 @@ impl<S: TransactionalStore> TransactionalStore for Halting<S> {
 }
 
 #[async_trait]
-impl<S: DedupStore> QueueStore for Halting<S> {
+impl<S: DedupStore> QueueStore for HaltingStore<S> {
     async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>, StoreError> {
         let keys = Vec::from_iter(requests.iter().map(|request| request.key.clone()));
-        self.halt.pass(Step::BeforeWrite, &keys).await;
-        let answers = self.below().accept(requests).await?;
-        self.halt.pass(Step::AfterWrite, &keys).await;
-        Ok(answers)
+        self.halt.halt_if_selected(Step::BeforeWrite, &keys).await;
+        let responses = self.inner_queue().accept(requests).await?;
+        self.halt.halt_if_selected(Step::AfterWrite, &keys).await;
+        Ok(responses)
     }
 
     async fn settle_with(
         &self,
         requests: Vec<(SettleRequest, Attached)>,
     ) -> Vec<Result<SettleAnswer, StoreError>> {
-        self.below().settle_with(requests).await
+        self.inner_queue().settle_with(requests).await
     }
 
     async fn push(&self, entries: Vec<Entry>) -> Result<(), StoreError> {
-        self.below().push(entries).await
+        self.inner_queue().push(entries).await
     }
 
     async fn hold(&self, by: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<Holding>, StoreError> {
-        self.below().hold(by, queues).await
+        self.inner_queue().hold(by, queues).await
     }
 
-    async fn release(&self, by: Token, of: &QueueName, shards: Option<Vec<u32>>) -> Result<(), StoreError> {
-        self.below().release(by, of, shards).await
+    async fn release(&self, by: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> Result<(), StoreError> {
+        self.inner_queue().release(by, queue, shards).await
     }
 
     async fn take(&self, take: Take) -> Result<Takings, StoreError> {
-        self.below().take(take).await
+        self.inner_queue().take(take).await
     }
 
-    async fn finish(&self, of: &QueueName, verdicts: Vec<(Place, Verdict)>) -> Result<Vec<bool>, StoreError> {
-        self.below().finish(of, verdicts).await
+    async fn finish(&self, queue: &QueueName, dispositions: Vec<(Place, Verdict)>) -> Result<Vec<bool>, StoreError> {
+        self.inner_queue().finish(queue, dispositions).await
     }
 
     async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>, StoreError> {
-        self.below().note(id, noting).await
+        self.inner_queue().note(id, noting).await
     }
 
     async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<(), StoreError> {
-        self.below().bury(entry, reason, history).await
+        self.inner_queue().bury(entry, reason, history).await
     }
 
     async fn look(&self) -> Result<Vec<Counts>, StoreError> {
-        self.below().look().await
+        self.inner_queue().look().await
     }
 
     async fn list(
@@ -248,14 +248,14 @@ impl<S: DedupStore> QueueStore for Halting<S> {
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page, StoreError> {
-        self.below().list(queue, which, after, limit).await
+        self.inner_queue().list(queue, which, after, limit).await
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64, StoreError> {
-        self.below().resend(queue, numbers).await
+        self.inner_queue().resend(queue, numbers).await
     }
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64, StoreError> {
-        self.below().discard(queue, numbers).await
+        self.inner_queue().discard(queue, numbers).await
     }
 }

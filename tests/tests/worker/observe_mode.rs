@@ -1,0 +1,353 @@
+//! The modes that obey no answer of the store: every copy runs, whatever the store says or does not say.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::common::fixture::{Fixture, counting_handler, stored_result};
+use crate::common::*;
+use bytes::Bytes;
+use einmal::claim::{Claim, Failing, Phase, Verb};
+use einmal::worker::Lanes;
+use einmal::{
+    Clock, Context, DedupStoreExt, Delivery, FailReason, Failure, IdSource, Identify, MissingIdPolicy, Mode,
+    ModeSwitch, Observed, Position, SledConfig, SledStore,
+};
+use einmal_testkit::{Fate, Fault, ManualClock, Method};
+
+const LANES: [Lanes; 3] = [Lanes::Partition, Lanes::Key, Lanes::None];
+
+#[tokio::test]
+async fn observe_runs_every_duplicate_and_counts_the_decisions_of_enforce() {
+    for lanes in LANES {
+        let mut fixture = Fixture::new(lanes, Mode::Observe);
+        for id in ["a", "b", "c", "a", "c", "a"] {
+            fixture.settled(id).await;
+        }
+        assert_eq!(fixture.journal.lines(), ["a", "b", "c", "a", "c", "a"], "{lanes:?}");
+        let summary = fixture.summary();
+        let mut expected = Observed::default();
+        (expected.would_run, expected.would_duplicate) = (3, 3);
+        assert_eq!((summary.ran_ok, summary.duplicate, summary.observed), (6, 0, expected), "{lanes:?}");
+
+        // What was stored answers, as soon as answers are obeyed.
+        fixture.mode.set(Mode::Enforce);
+        for id in ["a", "b", "c", "d"] {
+            fixture.settled(id).await;
+        }
+        assert_eq!(fixture.journal.lines().len(), 7, "{lanes:?}");
+        let summary = fixture.summary();
+        assert_eq!((summary.ran_ok, summary.duplicate, summary.observed), (7, 3, expected), "{lanes:?}");
+    }
+}
+
+#[tokio::test]
+async fn observed_duplicate_does_not_overwrite_the_stored_outcome() {
+    for lanes in LANES {
+        let mut fixture = Fixture::new(lanes, Mode::Observe);
+        fixture.settled("a").await;
+        let calls = |fixture: &Fixture| fixture.store.faults().calls(Method::SettleMany);
+        let (first, settles) = (fixture.record("a").await, calls(&fixture));
+        assert_eq!(stored_result(&first), "run 1");
+        fixture.settled("a").await;
+        assert_eq!((fixture.journal.count("a"), fixture.record("a").await), (2, first), "{lanes:?}");
+        assert_eq!(calls(&fixture), settles, "{lanes:?}");
+    }
+}
+
+/// Rule 3 is suspended.
+#[tokio::test]
+async fn observe_runs_a_duplicate_concurrently_with_its_original() {
+    for lanes in LANES {
+        let mut fixture = Fixture::new(lanes, Mode::Observe);
+        fixture.gates.close("a");
+        let first = fixture.push_to(0, "a");
+        fixture.journal.wait_count("a", 1).await;
+        let duplicate = fixture.push_to(1, "a");
+        fixture.journal.wait_count("a", 2).await;
+        fixture.gates.open("a");
+        assert_eq!(drive(&fixture.clock, first.wait()).await, Fate::Settled);
+        assert_eq!(drive(&fixture.clock, duplicate.wait()).await, Fate::Settled);
+        run_until_idle().await;
+        let observed = fixture.observed();
+        assert_eq!((observed.would_run, observed.would_in_progress), (1, 1), "{lanes:?}");
+        assert_eq!(stored_result(&fixture.record("a").await), "run 1", "{lanes:?}");
+    }
+}
+
+/// A lane's next handler waits for no outcome, except for that of its own key: the count would be wrong.
+#[tokio::test]
+async fn observed_lane_continues_while_outcomes_are_being_stored() {
+    for lanes in [Lanes::Partition, Lanes::Key] {
+        let mut fixture = Fixture::new(lanes, Mode::Observe);
+        fixture.store.inner().stall(true);
+        let mut push = |id: &str| {
+            fixture.offset += 1;
+            let message = delivery_from(0, fixture.offset, id).with_key(Some(Bytes::from("one lane")));
+            fixture.running.source.push(message)
+        };
+        let handles = ["a", "b", "c"].map(&mut push);
+        let again = push("b");
+        for handle in &handles {
+            assert_eq!(with_timeout(handle.wait()).await, Fate::Settled, "{lanes:?}");
+        }
+        run_until_idle().await;
+        assert_eq!((fixture.journal.lines().len(), again.fate()), (3, Fate::Pending), "{lanes:?}");
+        assert!(fixture.store.inner().outcomes().is_empty());
+        fixture.store.inner().stall(false);
+        assert_eq!(with_timeout(again.wait()).await, Fate::Settled, "{lanes:?}");
+        run_until_idle().await;
+        assert_eq!(fixture.store.inner().outcomes(), ["a", "b", "c"], "{lanes:?}");
+        let observed = fixture.observed();
+        assert_eq!((observed.would_run, observed.would_duplicate, observed.would_in_progress), (3, 1, 0));
+    }
+}
+
+#[tokio::test]
+async fn observe_runs_and_settles_while_the_store_is_down() {
+    for lanes in LANES {
+        for fault in [Fault::ErrorBefore, Fault::ErrorAfter, Fault::HangBefore, Fault::ReplyLost] {
+            let mut fixture = Fixture::new(lanes, Mode::Observe);
+            fixture.store.faults().seeded(1, 1.0, &[fault]);
+            let handles: Vec<_> = (0..60).map(|n| fixture.push_to(n % 3, &format!("id {}", n % 20))).collect();
+            for handle in &handles {
+                assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{lanes:?} {fault:?}");
+            }
+            assert_eq!(fixture.journal.lines().len(), 60);
+            let summary = fixture.summary();
+            assert_eq!((summary.ran_ok, summary.observed.unknown), (60, 60), "{lanes:?} {fault:?}");
+            assert!(fixture.running.worker.health().read().ready, "{lanes:?} {fault:?}");
+            let waited = fixture.clock.monotonic();
+            assert!(waited < 20 * SECOND, "{waited:?} waited for it: {lanes:?} {fault:?}");
+
+            // It is back, and asked again.
+            fixture.store.faults().clear();
+            advance_time(&fixture.clock, LEASE + 10 * SECOND).await;
+            fixture.settled("id 3").await;
+            assert_eq!(fixture.observed().unknown, 60, "{lanes:?} {fault:?}");
+            run_until_idle().await;
+            assert_eq!(fixture.record("id 3").await.phase_name(), "completed", "{lanes:?} {fault:?}");
+        }
+    }
+}
+
+/// `Enforce` would stop: only a restart helps.
+#[tokio::test]
+async fn observe_continues_after_a_permanent_store_failure() {
+    for lanes in LANES {
+        let dir = tempfile::tempdir().unwrap();
+        let store = SledStore::open(SledConfig::new(dir.path().join("store")).unwrap()).await.unwrap();
+        let (clock, journal, mode) = (ManualClock::new(), Journal::default(), ModeSwitch::new(Mode::Observe));
+        let handler = counting_handler(&journal, &Gates::default());
+        let settings = settings(&clock, &Letters::default()).mode(mode.clone());
+        let mut running = start(store.clone(), handler, settings, config(lanes));
+        store.close().await.unwrap();
+        for offset in 0..3 {
+            let handle = running.source.push(delivery(offset, "a"));
+            assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled, "{lanes:?}");
+            advance_time(&clock, 10 * SECOND).await;
+        }
+        assert_eq!((journal.count("a"), running.worker.summary().observed.unknown), (3, 3), "{lanes:?}");
+        mode.set(Mode::Enforce);
+        running.source.push(delivery(4, "a"));
+        assert!(drive(&clock, running.ended()).await.is_err(), "{lanes:?}");
+    }
+}
+
+#[tokio::test]
+async fn observed_failure_backs_off_without_counting_attempts_or_dead_lettering() {
+    for lanes in LANES {
+        for (id, is_permanent) in [("fails", false), ("panics", false), ("rejects", true), ("parks", true)] {
+            let mut fixture = Fixture::new(lanes, Mode::Observe);
+            let handle = fixture.push(id);
+            advance_time(&fixture.clock, 60 * SECOND).await;
+            let runs = fixture.journal.count(id) as u64;
+            // More often than `Enforce` would; no more than about twice a second.
+            assert!((20..=140).contains(&runs), "{runs} runs of {id}: {lanes:?}");
+            assert_eq!(handle.fate(), Fate::Pending, "{id}: {lanes:?}");
+            let observed = fixture.observed();
+            let (fails, permanent) = if is_permanent { (0, runs) } else { (runs, 0) };
+            assert_eq!((observed.would_fail, observed.would_give_up), (fails, permanent), "{id}: {lanes:?}");
+            assert_eq!(observed.would_run, 1, "a delivery is counted once: {id}, {lanes:?}");
+            let record = fixture.record(id).await;
+            assert_eq!((record.phase_name(), record.counters.failures), ("released", 0), "{id}: {lanes:?}");
+            assert_eq!((fixture.dead_letters.tried(), fixture.running.worker.health().read().ready), (0, true));
+
+            // Nothing of that stays: five attempts are left.
+            fixture.mode.set(Mode::Enforce);
+            assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{id}: {lanes:?}");
+            let more = if is_permanent { 1 } else { 5 };
+            assert_eq!(fixture.journal.count(id) as u64, runs + more, "{id}: {lanes:?}");
+            assert_eq!((fixture.dead_letters.arrived().len(), fixture.summary().in_flight), (1, 0));
+        }
+    }
+}
+
+#[tokio::test]
+async fn observe_respects_retry_after() {
+    for lanes in LANES {
+        let mut fixture = Fixture::new(lanes, Mode::Observe);
+        fixture.push("waits");
+        fixture.journal.wait_count("waits", 1).await;
+        advance_time(&fixture.clock, 29 * SECOND).await;
+        assert_eq!(fixture.journal.count("waits"), 1, "{lanes:?}");
+        advance_time(&fixture.clock, 2 * SECOND).await;
+        assert_eq!(fixture.journal.count("waits"), 2, "{lanes:?}");
+    }
+}
+
+#[tokio::test]
+async fn message_ignored_in_observe_mode_is_settled_and_its_claim_released() {
+    for lanes in LANES {
+        let mut fixture = Fixture::new(lanes, Mode::Observe);
+        fixture.settled("ignores").await;
+        run_until_idle().await;
+        assert_eq!(fixture.record("ignores").await.phase_name(), "released");
+        assert_eq!((fixture.summary().ignored, fixture.summary().observed.would_run), (1, 1), "{lanes:?}");
+    }
+}
+
+#[tokio::test]
+async fn observe_runs_the_handler_for_every_claim_response() {
+    for lanes in LANES {
+        let mut fixture = Fixture::new(lanes, Mode::Observe);
+        let settle = |claim: Claim, verb: Verb| {
+            let store = fixture.store.clone();
+            async move { store.inner().settle(&claim, verb).await.unwrap() }
+        };
+        let fail_permanently = || Verb::Fail(Failing::ForGood(FailReason::Rejected("no".into())));
+        let release = || Verb::Release { delay: Duration::ZERO };
+        // Waiting for its back-off.
+        let claim = fixture.claim("not yet").await;
+        settle(claim, Verb::Release { delay: 200 * SECOND }).await;
+        // Given up, its dead letter owed, and dead-lettered.
+        let claim = fixture.claim("owed").await;
+        settle(claim.clone(), fail_permanently()).await;
+        settle(claim, release()).await;
+        let claim = fixture.claim("failed").await;
+        settle(claim.clone(), fail_permanently()).await;
+        settle(claim, Verb::DeadLettered).await;
+        // Another's.
+        fixture.claim("held").await;
+        // Of another content.
+        fixture.settled("a").await;
+        let mut before = Vec::new();
+        for id in ["not yet", "failed", "held", "a"] {
+            before.push((id, fixture.record(id).await));
+        }
+
+        for id in ["not yet", "owed", "failed", "held"] {
+            fixture.settled(id).await;
+        }
+        let other = delivery(50, "other content").with_headers(vec![header("message-id", "a")]);
+        let handle = fixture.running.source.push(other);
+        assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{lanes:?}");
+        assert_eq!(fixture.journal.lines(), ["a", "not yet", "owed", "failed", "held", "a"], "{lanes:?}");
+
+        let observed = fixture.observed();
+        let seen = (observed.would_run, observed.would_duplicate, observed.would_conflict);
+        assert_eq!(seen, (1, 1, 1), "{lanes:?}");
+        let seen = (observed.would_not_yet, observed.would_dead_letter, observed.would_in_progress);
+        assert_eq!(seen, (1, 1, 1), "{lanes:?}");
+        assert_eq!(fixture.dead_letters.tried(), 0);
+        for (id, before) in before {
+            assert_eq!(fixture.record(id).await, before, "{id}: {lanes:?}");
+        }
+        let pending = fixture.record("owed").await;
+        assert!(matches!(pending.phase, Phase::Owed(_)), "still owed, and nobody's: {pending:?}");
+    }
+}
+
+#[tokio::test]
+async fn observe_runs_each_message_without_an_id_under_its_own_downstream_key() {
+    for lanes in LANES {
+        for policy in [MissingIdPolicy::DeadLetter, MissingIdPolicy::Fail] {
+            let (clock, dead_letters) = (ManualClock::new(), Letters::default());
+            let store = store(&clock);
+            let keys = Arc::new(Mutex::new(Vec::new()));
+            let seen = Arc::clone(&keys);
+            let handler = move |context: Context| {
+                let key = context.downstream_key("call", 64).unwrap();
+                let (attempt, fence) = (context.attempt(), context.fence().get());
+                assert_eq!((attempt, fence, context.interrupted()), (1, 0, false));
+                let mut seen = seen.lock().unwrap();
+                seen.push(key);
+                let first = seen.len() == 1;
+                async move { if first { Err(Failure::retry("once")) } else { Ok(()) } }
+            };
+            let identify = Identify::new([IdSource::header("message-id")]).or(policy);
+            let settings = settings(&clock, &dead_letters).identify(identify).mode(Mode::Observe);
+            let mut running = start(store.clone(), handler, settings, config(lanes));
+            for offset in 0..2 {
+                let message = Delivery::new(Position::in_log("topic", 0, offset), Some(Bytes::from("same")));
+                let handle = running.source.push(message);
+                assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled, "{lanes:?}");
+            }
+            let keys = keys.lock().unwrap().clone();
+            assert_eq!(keys[0], keys[1], "the same on every attempt");
+            assert_ne!(keys[0], keys[2], "and of no other message");
+            let summary = running.worker.summary();
+            assert_counters_add_up(summary);
+            assert_eq!(
+                (summary.passed, summary.observed.would_reject, dead_letters.tried()),
+                (2, 2, 0),
+                "{lanes:?}"
+            );
+            assert_eq!(store.faults().calls(Method::ClaimMany), 0);
+        }
+    }
+}
+
+#[tokio::test]
+async fn lost_lease_does_not_cancel_an_observed_handler() {
+    for lanes in LANES {
+        let mut fixture = Fixture::new(lanes, Mode::Observe);
+        fixture.gates.close("a");
+        let handle = fixture.push("a");
+        fixture.journal.wait_count("a", 1).await;
+        fixture.store.faults().down(true);
+        advance_time(&fixture.clock, 2 * LEASE).await;
+        // Lapsed, and another's by now.
+        fixture.store.faults().down(false);
+        fixture.claim("a").await;
+        fixture.gates.open("a");
+        assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{lanes:?}");
+        run_until_idle().await;
+        let (summary, record) = (fixture.summary(), fixture.record("a").await);
+        assert_eq!((fixture.journal.count("a"), summary.ran_ok, summary.observed.not_stored), (1, 1, 1));
+        assert_eq!(record.phase_name(), "in_progress", "the other's");
+        assert_eq!(record.counters.interruptions, 0, "not charged: {lanes:?}");
+    }
+}
+
+#[tokio::test]
+async fn off_mode_never_calls_the_store() {
+    for lanes in LANES {
+        let mut fixture = Fixture::new(lanes, Mode::Off);
+        for id in ["a", "b", "a", "ignores"] {
+            fixture.settled(id).await;
+        }
+        let message = Delivery::new(Position::in_log("topic", 0, 70), Some(Bytes::from("no id")));
+        let without_id = fixture.running.source.push(message);
+        assert_eq!(drive(&fixture.clock, without_id.wait()).await, Fate::Settled);
+        let failing = fixture.push("rejects");
+        advance_time(&fixture.clock, 10 * SECOND).await;
+        assert_eq!((fixture.journal.count("a"), failing.fate()), (2, Fate::Pending), "{lanes:?}");
+        let summary = fixture.summary();
+        assert_eq!((summary.passed, summary.observed), (5, Observed::default()), "{lanes:?}");
+        let methods = [Method::ClaimMany, Method::SettleMany, Method::Get, Method::PurgeExpired, Method::Stats];
+        assert_eq!(methods.map(|method| fixture.store.faults().calls(method)), [0; 5], "{lanes:?}");
+        assert_eq!(fixture.dead_letters.tried(), 0);
+    }
+}
+
+#[tokio::test]
+async fn observed_lane_does_not_wait_for_the_outcome_of_a_slow_handler() {
+    let mut fixture = Fixture::new(Lanes::Partition, Mode::Observe);
+    fixture.store.inner().stall(true);
+    fixture.gates.close("slow");
+    let [_, next] = ["slow", "next"].map(|id| fixture.push(id));
+    advance_time(&fixture.clock, 2 * SECOND).await;
+    fixture.gates.open("slow");
+    run_until_idle().await;
+    assert_eq!(next.fate(), Fate::Settled);
+}

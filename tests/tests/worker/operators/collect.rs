@@ -1,0 +1,111 @@
+//! Letters that come from a broker.
+
+use einmal::operator::{Collected, Reading};
+use einmal::{Identify, MessageId, Position, Scope};
+
+use super::*;
+
+/// As it is read there.
+fn read_from_broker(fixture: &Fixture, index: usize) -> Delivery {
+    let dead_letter = &fixture.broker.arrived()[index];
+    let mut headers = dead_letter.delivery.headers().to_vec();
+    headers.extend(dead_letter.headers().into_iter().map(|(name, value)| header(name, &value)));
+    Delivery::new(Position::in_queue("dead-letter"), dead_letter.delivery.payload().cloned()).with_headers(headers)
+}
+
+#[tokio::test]
+async fn collected_dead_letter_is_not_imported_again_after_its_key_is_forgotten() {
+    let mut fixture = Fixture::new();
+    fixture.deliver(["a"]).await;
+    let read = read_from_broker(&fixture, 0);
+    let (dead_letters, operator) = ([read, delivery(1, "of nobody")], fixture.operator.clone());
+    let collect = async || operator.collect(&dead_letters, None, Reading::Copies).await.unwrap();
+    assert_eq!(collect().await, [Collected::Stored, Collected::NoScope]);
+    assert_eq!(fixture.dead_letters().await.len(), 1, "the worker's own copy is the same letter");
+
+    fixture.set_fixed(true);
+    assert_eq!(counts(&fixture.redrive_all().await), [1, 0, 0, 0, 0, 0, 0]);
+    fixture.store.forget(&key("a")).await.unwrap();
+    assert_eq!(collect().await[0], Collected::Known);
+    assert!(fixture.dead_letters().await.is_empty());
+}
+
+#[tokio::test]
+async fn dead_letter_redriven_under_one_id_is_refused_under_another() {
+    let mut fixture = Fixture::new();
+    fixture.set_fixed(true);
+    for _ in 0..2 {
+        fixture.push(Delivery::new(Position::in_queue("queue"), Some("no id".into()))).await;
+        advance_time(&fixture.clock, SECOND).await;
+    }
+    let (dead_letters, scope) = ([read_from_broker(&fixture, 0)], Scope::new(SCOPE).unwrap());
+    let collect = async || fixture.operator.collect(&dead_letters, Some(&scope), Reading::Moves).await.unwrap();
+    collect().await;
+    assert_eq!(fixture.operator.remove_copies().await.unwrap(), 1);
+    let [first, second] = &fixture.dead_letters().await[..] else { panic!("the same bytes came twice") };
+
+    let redrive = async |dead_letter: &Letter, id| {
+        let filter = Filter { letter: Some(dead_letter.id.clone()), ..Filter::default() };
+        let options =
+            RedriveOptions { as_id: Some(MessageId::new(id).unwrap()), ..RedriveOptions::default() };
+        counts(
+            &fixture.wait_for_end(&fixture.begin(&fixture.operator.select(&filter).await.unwrap(), options).await).await,
+        )
+    };
+    assert_eq!(redrive(first, "a").await, [1, 0, 0, 0, 0, 0, 0]);
+    collect().await;
+    assert_eq!(redrive(first, "b").await, [0, 0, 0, 1, 0, 0, 0]);
+    assert_eq!(redrive(second, "c").await, [1, 0, 0, 0, 0, 0, 0]);
+    fixture.assert_once(&["a", "c"].map(String::from));
+}
+
+async fn collect_foreign(fixture: &Fixture, dead_letters: &[Delivery]) {
+    fixture.operator.collect(dead_letters, Some(&Scope::new(SCOPE).unwrap()), Reading::Moves).await.unwrap();
+}
+
+#[tokio::test]
+async fn worker_identifies_messages_that_the_broker_dead_lettered() {
+    let mut fixture = Fixture::new();
+    fixture.set_fixed(true);
+    fixture.deliver(["done", "other", "tried"]).await;
+    fixture.store.force(&key("tried"), 3600 * SECOND).await.unwrap();
+    let without_id = Delivery::new(Position::in_queue("queue"), Some("no id".into()));
+    let conflict = without_id.clone().with_headers(vec![header("message-id", "other")]);
+    collect_foreign(
+        &fixture,
+        &[delivery(1, "new"), delivery(2, "done"), delivery(3, "tried"), without_id, conflict],
+    )
+    .await;
+
+    assert_eq!(
+        fixture.operator.preview(&fixture.select_all().await, &RedriveOptions::default()).await.unwrap().foreign,
+        5
+    );
+    assert_eq!(counts(&fixture.redrive_all().await), [2, 1, 0, 2, 0, 0, 0]);
+    fixture.deliver(["new"]).await;
+    fixture.assert_once(&["done", "other", "tried", "tried", "new"].map(String::from));
+}
+
+#[tokio::test]
+async fn foreign_dead_letter_is_refused_if_its_id_depends_on_its_position() {
+    let mut fixture = Fixture::with_settings(|settings| settings.identify(Identify::default().per_topic()));
+    fixture.set_fixed(true);
+    fixture.deliver(["a"]).await;
+    let dead_letter = Delivery::new(Position::in_queue("dead-letter"), Some("a".into()));
+    collect_foreign(&fixture, &[dead_letter.with_headers(vec![header("message-id", "a")])]).await;
+    assert_eq!(counts(&fixture.redrive_all().await), [0, 0, 0, 1, 0, 0, 0]);
+}
+
+/// By this a letter of the first release is known to be the one that its key stands failed by.
+#[test]
+fn dead_letter_id_is_the_same_as_in_version_0_1_0() {
+    let (generation, at) = (einmal::claim::Fence::new(7), einmal::Timestamp::MIN);
+    let dead_letter = einmal::DeadLetter::of_operation(
+        delivery(0, "a"),
+        key("a"),
+        generation,
+        einmal::FailReason::Attempts,
+        at,
+    );
+    assert_eq!(dead_letter.id, "d0e5d83f49ac06b61360bd9d2daddc7af92b72447fd642e9f67581c655a3d47b");
+}
