@@ -1,6 +1,7 @@
-//! The pages for users lead where they say, and leave nothing out.
+//! Checks the Markdown documentation: links resolve, every page is listed and compiled, and every metric is
+//! described.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test says what is wrong by failing")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports a fault by failing")]
 
 #[path = "docs/dashboards.rs"]
 mod dashboards;
@@ -20,7 +21,7 @@ fn pages(directory: &str) -> Vec<PathBuf> {
     all.filter(|path| path.extension().is_some_and(|extension| extension == "md")).collect()
 }
 
-/// Its lines outside of code.
+/// Returns the lines of `page` that are outside code blocks.
 fn prose(page: &str) -> impl Iterator<Item = &str> {
     let mut code = false;
     page.lines().filter(move |line| {
@@ -30,7 +31,7 @@ fn prose(page: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// What GitHub calls the place of a heading.
+/// Returns the URL fragment that GitHub generates for a heading.
 fn anchor(heading: &str) -> String {
     let is_allowed = |c: &char| c.is_alphanumeric() || " -_".contains(*c);
     heading.trim().to_lowercase().chars().filter(is_allowed).map(|c| if c == ' ' { '-' } else { c }).collect()
@@ -63,7 +64,7 @@ fn every_relative_link_resolves() {
     assert!(broken.is_empty(), "{broken:#?}");
 }
 
-/// A page that the README does not name is found by nobody, and one whose code is not compiled goes stale.
+/// Readers can't find a page that the README does not link, and examples that are not compiled go stale.
 #[test]
 fn every_page_is_in_the_readme_and_compiled() {
     let readme = read(&root().join("README.md"));

@@ -1,8 +1,10 @@
-//! A disk fails under load: the store is poisoned by an error that says why, a worker stops, nothing is settled
-//! that is not durable, and once the disk works again a restart has everything.
+//! Tests of the embedded stores on a disk that fills up, returns I/O errors, or becomes read-only.
+//!
+//! The store must be poisoned with an error that names the cause, and a worker must exit without settling anything
+//! that is not durable. After the disk is repaired, a restart must find all acknowledged writes.
 
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test says what is wrong by failing")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test reports a fault by failing")]
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -35,7 +37,8 @@ fn count(acks: &Path) -> u64 {
     acks::read(acks).unwrap().values().sum()
 }
 
-/// Under load until every task of it has failed. Returns their errors, and a store that is no good any more.
+/// Makes the disk fail under load, and waits until every load task has failed. Returns the poisoned store and the
+/// errors.
 async fn fail_under_load<S: Embedded>(disk: &Patient, acks: &Path) -> (S, Vec<StoreError>) {
     const WORK: u64 = 500;
     let store = S::open_in(&disk.path().join("store"), Durability::Fsync).await.unwrap();
@@ -50,7 +53,7 @@ async fn fail_under_load<S: Embedded>(disk: &Patient, acks: &Path) -> (S, Vec<St
     (store, errors)
 }
 
-/// Every call is refused for good, and says why.
+/// Asserts that every call fails with a `Poisoned` error that names the disk fault.
 async fn assert_poisoned<S: Embedded>(store: &S, fault: Fault) {
     let poisoned = |error: StoreError| {
         assert_eq!(error.kind(), StoreErrorKind::Poisoned, "{error}");
@@ -66,7 +69,7 @@ async fn assert_poisoned<S: Embedded>(store: &S, fault: Fault) {
     poisoned(store.end().await.unwrap_err());
 }
 
-/// What was acknowledged is there, and it can be worked with again.
+/// Asserts that the reopened store has every acknowledged write, and that it accepts new writes.
 async fn assert_recovered<S: Embedded>(disk: &Patient, acks: &Path) {
     let name = S::NAME;
     let subject = Subject::parse(&format!("{name}:fsync")).unwrap();
@@ -102,7 +105,8 @@ fn check_store<S: Embedded>(fault: Fault, test: &str) {
     });
 }
 
-/// The first write is then the note of a handler's start, and none to the log follows that could fail in its place.
+/// On an idle store, the first write records a handler's start. It must poison the store, because no log write
+/// follows.
 fn check_idle_store(fault: Fault, test: &str) {
     let Some(cell) = cell::enter(test) else { return };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -114,7 +118,7 @@ fn check_idle_store(fault: Fault, test: &str) {
     });
 }
 
-/// What a sync has failed to write is not written by the next one, which can succeed all the same.
+/// A failed fsync must poison the store, because the next fsync can succeed without writing the lost data.
 fn check_start_sync(fault: Fault, test: &str) {
     let Some(cell) = cell::enter(test) else { return };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -130,8 +134,8 @@ fn check_start_sync(fault: Fault, test: &str) {
     });
 }
 
-/// A worker process on such a disk ends by itself, and says why. The next one, on a disk that works again, comes to
-/// the end with every message done once.
+/// Checks that a worker process exits and logs the cause when its disk fails. After the repair, the next worker must
+/// finish with every message processed once.
 fn check_worker(fault: Fault, lanes: &'static str, test: &str) {
     const MESSAGES: usize = 6_000;
     const WORK: usize = 300;
@@ -141,7 +145,7 @@ fn check_worker(fault: Fault, lanes: &'static str, test: &str) {
     let trial = Trial::new(program, MESSAGES.to_string(), MESSAGES, lanes, "inbox").unwrap();
     fs::create_dir(disk.path().join("store")).unwrap();
     std::os::unix::fs::symlink(disk.path().join("store"), trial.place.store()).unwrap();
-    // Slow enough to be struck in the middle of it.
+    // Slow the handler down, so that the disk fails before all messages are processed.
     fs::write(trial.place.pause(), "2").unwrap();
 
     let log = cell.path().join("log");
@@ -155,20 +159,20 @@ fn check_worker(fault: Fault, lanes: &'static str, test: &str) {
         ended = worker.try_wait()?;
         Ok(ended.is_some())
     };
-    let exited = wait("the worker's end", end);
-    // One that goes on must not outlive the test.
+    let exited = wait("the worker to exit", end);
+    // If the worker is still running, it must not outlive the test.
     worker.kill().unwrap();
     exited.unwrap();
     let ended = ended.unwrap();
     let output = lines(&log).unwrap();
     println!("{}", output.join("\n"));
-    assert!(!ended.success(), "{ended}: it came to the end");
+    assert!(!ended.success(), "{ended}: the worker finished despite the disk fault");
     assert_eq!(ended.code(), Some(1), "{ended}: {output:?}");
     let names = |line: &String| line.contains("the store is poisoned") && fault.is_named_by(line);
     assert!(output.iter().any(names), "{output:?}");
     let stopped = |line: &String| line.starts_with("Error: the worker stopped") && fault.is_named_by(line);
     assert!(output.iter().any(stopped), "{output:?}");
-    assert!(!output.iter().any(|line| line.contains("could not be given back")), "these bury the cause");
+    assert!(!output.iter().any(|line| line.contains("could not be given back")), "these warnings would hide the cause");
 
     disk.mend().unwrap();
     let interrupted = trial.after(worker.id()).unwrap();

@@ -1,8 +1,9 @@
-//! The power goes while a store is written to: what the drive has then is what a fresh process finds. A few power
-//! losses each; `cargo xtask chaos power` makes as many as one likes.
+//! Simulates power losses while a store is being written, and checks what a new process finds on the drive.
+//!
+//! Each test runs only a few cycles. `cargo xtask chaos power` runs any number of them.
 
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used, reason = "a test says what is wrong by failing")]
+#![allow(clippy::unwrap_used, reason = "a test reports a fault by failing")]
 
 use std::path::PathBuf;
 
@@ -11,7 +12,7 @@ use einmal_tests::power::cut::Keeps;
 use einmal_tests::power::run::{Report, Settings, run};
 use einmal_tests::power::subject::Subject;
 
-/// `None` after the test has run elsewhere, or was skipped.
+/// Runs `cycles` power losses. Returns `None` if the test was skipped, or has already run in a child process.
 fn power_losses(test: &str, subject: &str, cycles: usize, in_the_making: bool) -> Option<Report> {
     let cell = cell::enter(test)?;
     let subject = Subject::parse(subject).unwrap();
@@ -27,15 +28,15 @@ fn power_losses(test: &str, subject: &str, cycles: usize, in_the_making: bool) -
     Some(report)
 }
 
-/// The control of the method: it must lose.
+/// Control case: the simulation must be able to lose data.
 #[test]
 fn unsynced_file_loses_acknowledged_writes() {
     let test = "unsynced_file_loses_acknowledged_writes";
     let Some(report) = power_losses(test, "control:unsynced", 2, false) else { return };
-    assert_eq!(report.losing, 2, "whatever the drive keeps");
+    assert_eq!(report.losing, 2, "both simulated drive behaviours must lose data");
 }
 
-/// The control of the method: it must not lose.
+/// Control case: the simulation must not lose synced data.
 #[test]
 fn synced_file_loses_nothing() {
     let Some(report) = power_losses("synced_file_loses_nothing", "control:synced", 4, false) else {
@@ -47,7 +48,7 @@ fn synced_file_loses_nothing() {
 fn assert_no_loss(test: &str, subject: &str) {
     let Some(report) = power_losses(test, subject, 8, false) else { return };
     assert!(report.is_whole());
-    assert!(report.cycles.iter().any(|cycle| cycle.age > 0), "no database has been through two");
+    assert!(report.cycles.iter().any(|cycle| cycle.age > 0), "no database went through two power losses");
 }
 
 #[test]
@@ -78,7 +79,7 @@ fn fjall_opens_after_a_power_loss_during_creation() {
     );
 }
 
-/// What `Durability::Flush` says of itself. Each loses: a database that does not open, or keys that are gone.
+/// Confirms the documented risk of `Durability::Flush`: the database fails to open, or acknowledged keys are missing.
 fn assert_loss(test: &str, subject: &str) {
     let Some(report) = power_losses(test, subject, 4, false) else { return };
     assert!(report.losing > 0);

@@ -1,5 +1,7 @@
-//! A key that was interrupted twice runs alone in its process. These tests are alone in theirs, for the same
-//! reason, and run one after the other.
+//! Tests that a key that was interrupted twice runs in isolation, while no other handler runs in the process.
+//!
+//! The isolation lock is process-wide, and would block unrelated tests on other threads. Every test that can take the
+//! lock therefore lives in this separate test program, and holds `SERIAL`.
 
 #![allow(
     clippy::unwrap_used,
@@ -7,7 +9,7 @@
     clippy::indexing_slicing,
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "a test says what is wrong by failing"
+    reason = "a test reports a fault by failing"
 )]
 
 #[path = "worker/common/mod.rs"]
@@ -26,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 static SERIAL: Mutex<()> = Mutex::const_new(());
 
-/// As if a process had died in the handler of `id`, `times` times.
+/// Simulates `times` crashes of a process in the handler of `id`.
 async fn interrupt(store: &TestStore, clock: &ManualClock, id: &str, times: u32) {
     for _ in 0..times {
         let request = ClaimRequest {
@@ -70,7 +72,7 @@ async fn key_interrupted_twice_runs_in_isolation() {
         running.source.push(delivery_from(1, 0, "poison"));
         with_timeout(running.source.wait_taken(2)).await;
         run_until_idle().await;
-        assert_eq!(journal.count("run poison"), 0, "another still runs: {lanes:?}");
+        assert_eq!(journal.count("run poison"), 0, "another handler is still running: {lanes:?}");
         gates.open("neighbour");
         drive(&clock, journal.wait_count("run poison", 1)).await;
         for partition in 2..6 {
@@ -78,14 +80,14 @@ async fn key_interrupted_twice_runs_in_isolation() {
         }
         with_timeout(running.source.wait_taken(6)).await;
         advance_time(&clock, 2 * LEASE).await;
-        assert_eq!(journal.lines(), ["run neighbour", "end neighbour", "run poison"], "alone: {lanes:?}");
+        assert_eq!(journal.lines(), ["run neighbour", "end neighbour", "run poison"], "must run in isolation: {lanes:?}");
         gates.open("poison");
         assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 6]);
         assert_eq!(counters(&store, "poison").await, Counters { failures: 0, interruptions: 2, crashes: 0 });
     }
 }
 
-/// A neighbour's crash while the outcome is on its way would look like a crash of the one that ran alone.
+/// Otherwise, a crash that another message causes during the write would count against the isolated key.
 #[tokio::test]
 async fn isolation_lasts_until_the_outcome_is_stored() {
     let _serial = SERIAL.lock().await;
@@ -101,7 +103,7 @@ async fn isolation_lasts_until_the_outcome_is_stored() {
         running.source.push(delivery_from(1, 0, "neighbour"));
         with_timeout(running.source.wait_taken(2)).await;
         run_until_idle().await;
-        assert_eq!(journal.count("run neighbour"), 0, "its outcome is on its way: {lanes:?}");
+        assert_eq!(journal.count("run neighbour"), 0, "the outcome is still being written: {lanes:?}");
         store.inner().stall(false);
         assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 2]);
     }
@@ -137,7 +139,7 @@ async fn crashes_in_isolation_count_only_against_the_isolated_key() {
             running.source.push(delivery_from(partition, 0, &format!("neighbour {partition}")));
         }
         assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 6]);
-        assert_eq!(journal.count("run poison"), 5, "not run at the limit: {lanes:?}");
+        assert_eq!(journal.count("run poison"), 5, "must not run again at the crash limit: {lanes:?}");
         let arrived = dead_letters.arrived();
         assert_eq!(arrived.len(), 1);
         assert_eq!(arrived[0].reason.code(), "crash_loop");
@@ -151,7 +153,7 @@ async fn crashes_in_isolation_count_only_against_the_isolated_key() {
     }
 }
 
-/// What waits to run alone can be told to stop, and keeps nobody waiting then.
+/// The cancelled wait must not block later messages.
 #[tokio::test]
 async fn wait_for_isolation_ends_when_the_assignment_is_lost() {
     let _serial = SERIAL.lock().await;
@@ -176,7 +178,7 @@ async fn wait_for_isolation_ends_when_the_assignment_is_lost() {
         running.source.reassign();
         let next = running.source.push(delivery_from(2, 0, "next"));
         assert_eq!(drive(&clock, next.wait()).await, Fate::Settled);
-        // It had been given back, and is charged with nothing but what it was before.
+        // The claim was released, so the counters are unchanged.
         assert_eq!(counters(&store, "poison").await, Counters { failures: 0, interruptions: 2, crashes: 0 });
     }
 }
@@ -226,7 +228,7 @@ async fn observed_handler_waits_for_an_isolated_handler() {
     }
 }
 
-/// Runs the jobs of the queue `name`, until what it returns is shut down.
+/// Spawns a worker for the job queue `name`. It runs until the returned `JoinSet` is shut down.
 fn spawn_job_worker(
     store: &outbox::Store,
     clock: &ManualClock,
@@ -253,7 +255,7 @@ async fn long_jobs_interrupted_twice_do_not_block_the_queue() {
         jobs.enqueue_all(long.map(|id| Job::new(id, id))).await.unwrap();
         outbox::run_until(&clock, async || journal.lines().len() > 3 * (runs - 1)).await;
         if runs == 3 {
-            assert_eq!(journal.lines().len(), 7, "it begins alone");
+            assert_eq!(journal.lines().len(), 7, "the first job must start in isolation");
             jobs.enqueue(Job::new("new", "new")).await.unwrap();
             outbox::run_for(&clock, 5 * SECOND).await;
             assert_eq!(

@@ -1,4 +1,4 @@
-//! What operators read: logs that name the message and never its content, and spans.
+//! Tests that the worker's logs and spans identify each message and never show its content.
 
 #![allow(
     clippy::unwrap_used,
@@ -6,7 +6,7 @@
     clippy::indexing_slicing,
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "a test says what is wrong by failing"
+    reason = "a test reports a fault by failing"
 )]
 
 #[path = "worker/common/mod.rs"]
@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Level;
 
 const SECRETS: [&str; 4] = ["PAYLOAD-SECRET", "KEY-SECRET", "HEADER-SECRET", "%50AYLOAD"];
-/// An id that is allowed, and that a log must not show as it is.
+/// A valid ID with a right-to-left override character, which logs must escape.
 const BIDI_ID: &str = "ok\u{202e}";
 
 fn secret(offset: i64, id: &str) -> Delivery {
@@ -46,7 +46,7 @@ fn secret(offset: i64, id: &str) -> Delivery {
         ])
 }
 
-/// One line each of which everything in it is known to concern the whole worker.
+/// Prefixes of the events that concern the whole worker, and therefore identify no message.
 const WORKER_EVENTS: [&str; 4] = [
     "the worker stops",
     "the time to drain is over",
@@ -54,7 +54,7 @@ const WORKER_EVENTS: [&str; 4] = [
     "a handler blocks its thread",
 ];
 
-/// Lines about a delivery that no attempt is known for: before its claim, or without one.
+/// Prefixes of the events about a delivery that has no attempt number, because it has no claim.
 const EVENTS_WITHOUT_ATTEMPT: [&str; 8] = [
     "the record can't be read",
     "the message stays unsettled",
@@ -104,7 +104,7 @@ async fn logs_identify_the_message_and_never_show_its_content() {
         running.source.push(conflicting.with_headers(vec![header("message-id", "ok")]));
         assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 13]);
 
-        // Everything that can go wrong around it.
+        // Now inject store faults and lose a lease.
         for (nth, fault) in (1..).zip([Fault::ErrorBefore, Fault::ErrorAfter, Fault::ReplyLost]) {
             store.faults().at(Method::ClaimMany, nth, fault);
             store.faults().at(Method::SettleMany, nth, fault);
@@ -166,7 +166,7 @@ async fn logs_identify_the_message_and_never_show_its_content() {
     }
 }
 
-/// Panics when it is shown, and when it is dropped.
+/// An error that panics when it is displayed and when it is dropped.
 #[derive(Debug)]
 struct PanickingError;
 
@@ -356,9 +356,9 @@ async fn each_attempt_has_a_span_and_a_duplicate_span_names_the_original_attempt
             ["scope", "id", "position", "attempts", "reason", "traceparent"].map(|field| &*dead_letter[field]);
         assert_eq!(fields, [SCOPE, "reject", "topic[0]@7", "1", "rejected", context]);
         let arrived = dead_letters.arrived().pop().unwrap();
-        assert_eq!(arrived.delivery.traceparent(), Some(context), "it goes on with the letter");
+        assert_eq!(arrived.delivery.traceparent(), Some(context), "the dead letter must carry the trace context");
 
-        // Each is shown once to who asked, and before anything happens in it.
+        // The `on_span` hook sees each span once, before any work happens in the span.
         let expected = [
             "einmal.attempt topic[0]@4 true",
             "einmal.attempt topic[0]@4 true",

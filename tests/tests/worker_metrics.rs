@@ -1,4 +1,4 @@
-//! What operators see: the counters add up, and what does not move is told.
+//! Tests that the worker's counters add up and match its metrics, and that stalls and a missing relay are reported.
 
 #![allow(
     clippy::unwrap_used,
@@ -6,7 +6,7 @@
     clippy::indexing_slicing,
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "a test says what is wrong by failing"
+    reason = "a test reports a fault by failing"
 )]
 
 #[path = "worker/common/mod.rs"]
@@ -61,13 +61,14 @@ async fn counters_add_up_for_every_kind_of_result() {
         }
         for handle in &handles {
             drive(&clock, async {
-                // At every moment, not only in the end.
+                // The counters must also add up while messages are in flight.
                 assert_counters_add_up(running.worker.summary());
                 handle.wait().await
             })
             .await;
         }
-        // A stop leaves the rest unsettled: one runs past the time to drain, others wait for it or behind it.
+        // The shutdown leaves three deliveries unsettled: one outlasts the drain time, and two duplicates wait for
+        // it.
         store.faults().clear();
         let held = running.source.push(delivery(100, "held0"));
         let duplicates = [running.source.push(delivery(101, "held0")), running.source.push(delivery(102, "held0"))];
@@ -80,12 +81,12 @@ async fn counters_add_up_for_every_kind_of_result() {
         assert!(duplicates.iter().all(|duplicate| duplicate.fate() == Fate::Dropped));
         assert_eq!((summary.received, summary.unsettled), (handles.len() as u64 + 3, 3), "{lanes:?}");
         assert_eq!((summary.conflict, summary.rejected_before_claim, summary.ignored), (2, 2, 2));
-        // ok, retry, long, ok and, once it is not pending any more, slow.
+        // The successful kinds are "ok" (twice), "retry", "long", and "slow" on its second attempt.
         assert_eq!((summary.ran_ok, summary.duplicate), (5, 9), "{lanes:?}");
         let dead_lettered = summary.ran_failed + summary.parked + summary.dead_lettered_without_run;
         assert_eq!(dead_lettered, 4, "{summary:?}");
 
-        // The metrics say the same.
+        // The metrics must agree with the summary.
         let mut counted: BTreeMap<String, u64> = BTreeMap::new();
         for (key, _, _, value) in snapshotter.snapshot().into_vec() {
             if let DebugValue::Counter(count) = value {
@@ -98,11 +99,11 @@ async fn counters_add_up_for_every_kind_of_result() {
         assert_eq!(counted["einmal_answered_totalran_ok"], summary.ran_ok);
         assert_eq!(counted["einmal_answered_totalunsettled"], 3);
         let results = counted.iter().filter(|(name, _)| name.starts_with("einmal_answered")).map(|(_, n)| n);
-        assert_eq!(results.sum::<u64>(), summary.received, "one final answer a delivery");
+        assert_eq!(results.sum::<u64>(), summary.received, "each delivery has exactly one final result");
     }
 }
 
-/// Also while the store keeps whoever purges it waiting.
+/// A hanging purge call must not stop the check for stalled deliveries.
 #[tokio::test]
 async fn stalled_delivery_is_reported_while_the_purge_hangs() {
     let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
@@ -115,7 +116,7 @@ async fn stalled_delivery_is_reported_while_the_purge_hangs() {
     let handle = running.source.push(delivery(7, "stuck"));
     journal.wait_count("run stuck", 1).await;
     advance_time(&clock, 50 * SECOND).await;
-    assert!(running.worker.health().read().ready, "not yet");
+    assert!(running.worker.health().read().ready, "the stall limit is not reached yet");
     advance_time(&clock, 40 * SECOND).await;
     let health = running.worker.health().read();
     assert!(health.live && !health.ready, "{health:?}");
@@ -124,7 +125,7 @@ async fn stalled_delivery_is_reported_while_the_purge_hangs() {
     assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
     advance_time(&clock, 30 * SECOND).await;
     assert!(running.worker.health().read().ready);
-    assert!(store.faults().injected(Method::PurgeExpired, Fault::HangBefore) > 1, "it is asked again");
+    assert!(store.faults().injected(Method::PurgeExpired, Fault::HangBefore) > 1, "the purge must be retried");
 }
 
 #[tokio::test]

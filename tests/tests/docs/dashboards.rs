@@ -1,5 +1,7 @@
-//! The dashboard and the alerts ask only for what the crates export. That is read from their code: a query for a name that
-//! nobody exports is no error to Prometheus, it just never answers.
+//! Checks that the Grafana dashboard and the alerts query only metrics and labels that the crates export.
+//!
+//! Prometheus returns no data and no error for an unknown name, so this test reads the exported names from the source
+//! code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -8,10 +10,11 @@ use serde_json::Value;
 
 use super::{read, root};
 
-/// Each series, with its labels.
+/// The label names of each exported series.
 type Exported = BTreeMap<String, BTreeSet<String>>;
 
-/// Where the values of a label are written: metric, label, file, and the texts between which they stand.
+/// Where the source code lists a label's values: the metric, the label, the file, and the text before and after the
+/// list.
 const VALUES: [[&str; 5]; 3] = [
     ["einmal_health_issue", "severity", "core/src/worker/health.rs", "const fn label", "\n    }"],
     ["einmal_answered_total", "answer", "core/src/worker/summary.rs", "const ALL", "];"],
@@ -41,7 +44,7 @@ fn sources(path: &Path) -> Vec<String> {
     }
 }
 
-/// The labels that `source` gives to the metric of this constant.
+/// Returns the labels that `source` attaches to the metric whose name is `names::{constant}`.
 fn labels(source: &str, constant: &str) -> Vec<String> {
     let (name, mut labels) = (format!("names::{constant}"), Vec::new());
     for (index, _) in source.match_indices(&name) {
@@ -57,7 +60,7 @@ fn labels(source: &str, constant: &str) -> Vec<String> {
                 source.split_once(&format!("let {closure} = |")).and_then(|(_, body)| body.lines().next())
             }
         };
-        // Each text that is followed by a value.
+        // A label name is a string literal that is followed by a value.
         let parts: Vec<_> = call.unwrap_or_default().split('"').skip(1).collect();
         labels.extend(parts.chunks(2).filter_map(|pair| match pair {
             [label, next] if next.starts_with(" =>") || next.starts_with(", ") && !next.ends_with(", ") => {
@@ -77,7 +80,7 @@ fn exported() -> Exported {
             let Some((docs, definition)) = item.split_once("pub const ") else { continue };
             let (constant, name) = (words(definition).next().unwrap(), quoted(definition).next().unwrap());
             let mut all: BTreeSet<_> = sources.iter().flat_map(|source| labels(source, constant)).collect();
-            // Prometheus adds these.
+            // Prometheus adds these labels to every series.
             all.extend(["instance", "job"].map(String::from));
             if docs.contains("/// Histogram") {
                 exported.extend(["sum", "count"].map(|part| (format!("{name}_{part}"), all.clone())));
@@ -100,7 +103,7 @@ fn has_value(metric: &str, label: &str, value: &str) -> bool {
     })
 }
 
-/// What is wrong with a query, whose answer is shown by the labels `shown`.
+/// Returns the problems in a PromQL query. `shown` lists the labels that its legend or alert text displays.
 fn problems(exported: &Exported, query: &str, shown: &[&str]) -> Vec<String> {
     let (mut problems, mut metrics, mut grouped) = (Vec::new(), Vec::new(), Vec::new());
     let mut rest = query;
@@ -141,7 +144,7 @@ fn problems(exported: &Exported, query: &str, shown: &[&str]) -> Vec<String> {
     }
     let is_summed = words(query).any(|word| ["sum", "min", "max"].contains(&word));
     let lost = shown.iter().filter(|label| is_summed && !grouped.contains(label));
-    problems.extend(lost.map(|label| format!("{label} is not left of {query}")));
+    problems.extend(lost.map(|label| format!("{label} is aggregated away in {query}")));
     problems.extend(metrics.is_empty().then(|| format!("no metric is in {query:?}")));
     problems
 }

@@ -1,6 +1,7 @@
-//! Routes that accept first, with a server in a process of its own and clients on sockets.
+//! Crash tests of HTTP routes that store a request, respond with 202, and run the handler later.
 
-// The `server` is this program again, started as a `process`. At a step of one request it is `halting`, to be killed there.
+// Fixtures. `process` starts this test program again as a `server`, and `halt_points` stops one request at a chosen
+// step, so that the test can kill the server there.
 mod client;
 mod halt_points;
 mod process;

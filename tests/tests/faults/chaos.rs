@@ -1,4 +1,4 @@
-//! Two minutes of what `cargo xtask chaos` does for as long as one likes.
+//! Short chaos runs on real brokers and stores. `cargo xtask chaos` runs the same checks for any duration.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ async fn run_for_two_minutes(broker: impl Broker) {
     let report =
         run(Settings { time: Duration::from_secs(120), seed: 7, rate: 200, worker }, broker).await.unwrap();
     println!("{}", serde_json::to_string_pretty(&report).unwrap());
-    assert!(report.is_ok(), "see above");
+    assert!(report.is_ok(), "the report above shows a violation");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -53,7 +53,7 @@ async fn postgres_and_worker_faults_lose_and_duplicate_nothing() {
     };
     match einmal_tests::chaos::inbox::run(settings, brokers).await.unwrap() {
         Some(report) => assert!(report.ok, "{report:#?}"),
-        None => skip(test, Service::Postgres, ": of a test's own: install its programs"),
+        None => skip(test, Service::Postgres, ": this test starts its own server, so install the PostgreSQL programs"),
     }
 }
 
@@ -73,11 +73,11 @@ async fn chain_of_three_workers_applies_each_effect_once_and_in_order_under_faul
 async fn run_redis_faults(broker: Service, test: &str) {
     let Some(broker) = address_or_skip(broker, test) else { return };
     let Some(program) = Flavour::Redis.program_or_skip() else { return };
-    // Its workers are tasks, and need no program.
+    // These workers are tasks in this process, so no worker program is needed.
     let settings = Settings { time: Duration::ZERO, seed: 7, rate: 100, worker: "".into() };
     let report = einmal_tests::chaos::redis::run(settings, &program, broker).await.unwrap();
     println!("{report:#?}");
-    assert!(report.ok, "see above");
+    assert!(report.ok, "the report above shows a violation");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

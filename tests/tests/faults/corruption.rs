@@ -1,5 +1,5 @@
-//! Files that are damaged: whatever is done to whichever file, there is a typed error and nothing is touched, or the
-//! store opens and has lost nothing.
+//! Corrupts each file of a sled store in many ways. Opening the store must then either fail with a typed error and
+//! keep the files, or succeed without losing data.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -70,12 +70,13 @@ fn write(path: &Path, files: &Files) {
     }
 }
 
-/// Every kind of file that the store writes: after an orderly end, and as a kill leaves them.
+/// Fills a store so that it has every kind of file. Returns the files after a clean close, and as a kill would leave
+/// them.
 async fn intact_files(path: &Path) -> [Files; 2] {
     let store = open(path).await.unwrap();
     fill(&store, 0..KEYS / 3).await;
     store.close().await.unwrap();
-    // Opened again, sled makes a snapshot; an unfinished one is set aside.
+    // On reopening, sled writes a snapshot, and the store moves an unfinished snapshot out of the way.
     fs::write(path.join("snap.0FFFFFFFFFFFFFFF.generating"), "half of a snapshot").unwrap();
     let store = open(path).await.unwrap();
     fill(&store, KEYS / 3..KEYS * 2 / 3).await;
@@ -84,20 +85,21 @@ async fn intact_files(path: &Path) -> [Files; 2] {
         held.push(acquire(&store, id).await);
     }
     fill(&store, KEYS * 2 / 3..KEYS).await;
-    // A batch is answered first, and its number noted then. A kill between the two, and damage to that very batch, look
-    // like a batch that was never finished: so the last one is of a key that nobody asks for.
+    // The store acknowledges a batch before it records the batch's number. If a kill falls between the two,
+    // corruption of that batch looks like an unfinished write. So the last batch uses a key that the test does not
+    // check.
     let last = acquire(&store, KEYS + 5).await;
     store.complete(&last, None).await.unwrap();
-    // What a kill leaves: the writer is between two batches.
+    // The writer is between two batches, so these are the files that a kill would leave.
     let killed = read(path);
     store.close().await.unwrap();
     [read(path), killed]
 }
 
-/// What is done to a file; `None` takes it away.
+/// Returns the corrupted content of a file, or `None` to delete the file.
 fn damage(kind: usize, content: &[u8], random: &mut StdRng) -> Option<Vec<u8>> {
     let mut bytes = content.to_vec();
-    // sled's file goes on with zeroes to the end of its segment.
+    // sled pads its file with zeroes to the end of the segment.
     let len = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |offset| offset + 1);
     let offset = if len == 0 { 0 } else { random.random_range(0..len) };
     let end = (offset + random.random_range(1..600)).min(len);
@@ -121,8 +123,8 @@ fn damage(kind: usize, content: &[u8], random: &mut StdRng) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// After an opening that was refused. sled makes its snapshots anew, and cuts its log off where it can't read on;
-/// nothing else may be changed, and nothing may be gone.
+/// Asserts that a failed open has changed and deleted nothing. The exceptions are sled's own: it rewrites its
+/// snapshots, and cuts off its log where the log becomes unreadable.
 fn assert_untouched(after: &Files, before: &Files, case: &str) {
     for (name, content) in before {
         let now = after.get(name);
@@ -134,16 +136,16 @@ fn assert_untouched(after: &Files, before: &Files, case: &str) {
     }
 }
 
-/// Whether it opened.
+/// Opens the damaged files, and returns whether that succeeded. Panics if data is lost without an error.
 async fn opens_without_loss(path: &Path, damaged: &Files, case: &str) -> bool {
     write(path, damaged);
     let opened = tokio::time::timeout(Duration::from_secs(120), open(path)).await;
-    let store = match opened.unwrap_or_else(|_| panic!("{case}: the opening never ends")) {
+    let store = match opened.unwrap_or_else(|_| panic!("{case}: opening the store hangs")) {
         Ok(store) => store,
         Err(error) => {
             assert_eq!(error.kind(), StoreErrorKind::Corrupt, "{case}: {error}");
             assert_untouched(&read(path), damaged, case);
-            // Nor does it open later, as if what is damaged had never been.
+            // A second open must fail too, instead of succeeding without the damaged data.
             let again = open(path).await.map(|_| ()).unwrap_err();
             assert_eq!(again.kind(), StoreErrorKind::Corrupt, "{case}, again: {again}");
             return false;
@@ -154,7 +156,7 @@ async fn opens_without_loss(path: &Path, damaged: &Files, case: &str) -> bool {
             Ok(ClaimAnswer::Completed(outcome)) => {
                 assert_eq!(outcome.result, StoredResult::Kept(result_for(id)), "{case}: {id}");
             }
-            Ok(other) => panic!("{case}: {id} is answered {other:?}"),
+            Ok(other) => panic!("{case}: {id} is not completed: {other:?}"),
             Err(error) => {
                 let typed = [StoreErrorKind::Corrupt, StoreErrorKind::Poisoned, StoreErrorKind::Undecodable];
                 assert!(typed.contains(&error.kind()), "{case}: {id}: {error}");
@@ -204,8 +206,8 @@ async fn corrupt_file_is_reported_or_loses_no_data() {
     assert!(opened > 0 && refused > 0);
 }
 
-/// The mark of a store in the making says only that there is one: what is in it does not matter, and when it turns
-/// up beside a whole store, that loses nothing.
+/// The file `einmal.creating` marks a store that is being created. Its content does not matter, and finding it next
+/// to a complete store must not discard that store.
 #[tokio::test]
 async fn leftover_creation_marker_loses_no_data() {
     let directory = tempfile::tempdir().unwrap();
@@ -220,12 +222,12 @@ async fn leftover_creation_marker_loses_no_data() {
         let mut beside = closed.clone();
         beside.extend([mark]);
         let path = directory.path().join(format!("beside-{}", content.len()));
-        assert!(opens_without_loss(&path, &beside, "a mark beside a whole store").await);
+        assert!(opens_without_loss(&path, &beside, "a creation marker next to a complete store").await);
     }
 }
 
-/// This crate turns on a feature of fjall with which it would compress: then what was written could not be opened
-/// again, here or by a build without it.
+/// This crate enables fjall's `lz4` feature. If fjall then compressed its files, neither this build nor a build
+/// without the feature could open them again.
 #[tokio::test]
 async fn fjall_file_format_does_not_depend_on_cargo_features() {
     let directory = tempfile::tempdir().unwrap();
@@ -237,6 +239,6 @@ async fn fjall_file_format_does_not_depend_on_cargo_features() {
     store.close().await.unwrap();
 
     let store = open().await.unwrap();
-    let ClaimAnswer::Completed(outcome) = store.claim(request(1)).await.unwrap() else { panic!("forgotten") };
+    let ClaimAnswer::Completed(outcome) = store.claim(request(1)).await.unwrap() else { panic!("the outcome is lost") };
     assert_eq!(outcome.result, StoredResult::Kept(result));
 }

@@ -1,4 +1,5 @@
-//! A message that takes its process with it, each time, and an operator who does the same to many.
+//! Tests that a message that always crashes its process is dead-lettered, and that kills from outside dead-letter
+//! nothing.
 
 use einmal::claim::Phase;
 use einmal_tests::crash_loop::{CrashLoop, POISON};
@@ -43,14 +44,14 @@ crash_loop_tests! {
     failed_allocation_is_dead_lettered_as_a_crash_loop: OutOfMemory "none" "sled";
 }
 
-/// Whoever runs when an operator kills the process is interrupted, and no more. A kill can look like a crash of
-/// one message only, which ran alone after two kills before.
+/// A kill interrupts all running handlers. It counts as a crash of at most one message, which was running in
+/// isolation after two earlier kills.
 #[tokio::test]
 async fn five_kills_by_an_operator_dead_letter_no_message() {
     const KILLS: u32 = 5;
     let trial = trial(3_000, "none");
     std::fs::write(trial.place.pause(), "10").unwrap();
-    // A poison that is no message of the log: there are dead dead_letters, and nobody dies of it.
+    // The poison ID matches no message. This enables the dead-letter queue without making any handler crash.
     std::fs::write(trial.place.poison(), "nobody Abort").unwrap();
     let mut random = StdRng::seed_from_u64(36);
     let (mut interrupted_runs, mut max_interrupted) = (0, 0);
@@ -58,10 +59,10 @@ async fn five_kills_by_an_operator_dead_letter_no_message() {
         let interrupted_now = trial.kill_at_random(&mut random).unwrap();
         (interrupted_runs, max_interrupted) = (interrupted_runs + interrupted_now, max_interrupted.max(interrupted_now));
     }
-    assert!(max_interrupted > 1, "several were in flight");
+    assert!(max_interrupted > 1, "a kill must interrupt several handlers");
     assert!(trial.spawn(None).unwrap().wait().unwrap().success());
     trial.all_done_once(interrupted_runs).unwrap();
-    assert!(lines(&trial.place.letters()).unwrap().is_empty(), "nobody is given up");
+    assert!(lines(&trial.place.letters()).unwrap().is_empty(), "no message may be dead-lettered");
     let (mut crashes, mut interrupted) = (0, 0);
     for (id, record) in trial.records().await.unwrap() {
         assert!(matches!(record.phase, Phase::Completed(_)), "{id}: {}", record.phase_name());
@@ -70,12 +71,12 @@ async fn five_kills_by_an_operator_dead_letter_no_message() {
         assert!(counters.interruptions <= KILLS, "{id}: {counters:?}");
         assert!(
             counters.crashes <= counters.interruptions.saturating_sub(2),
-            "{id} did not run alone: {counters:?}"
+            "{id} has a crash without having run in isolation: {counters:?}"
         );
         crashes += counters.crashes;
         interrupted += u32::from(counters.interruptions > 0);
     }
-    assert!(interrupted > 1, "nobody was interrupted");
-    assert!(crashes <= KILLS - 2, "one kill, one crash at most: {crashes}");
-    println!("{interrupted} messages were interrupted, {crashes} crashes charged");
+    assert!(interrupted > 1, "too few messages were interrupted");
+    assert!(crashes <= KILLS - 2, "a kill may count as at most one crash: {crashes}");
+    println!("{interrupted} messages were interrupted, {crashes} crashes were counted");
 }

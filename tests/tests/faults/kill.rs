@@ -1,5 +1,6 @@
-//! A worker on an embedded store is killed with SIGKILL, at named points and at random, and started again. What it
-//! did is counted in files that it appended to before and after, and in its store.
+//! Kills a worker on an embedded store with SIGKILL, at named points and at random times, and restarts it.
+//!
+//! The checks compare the store with log files that the worker appends to as it processes messages.
 
 use std::collections::{HashMap, HashSet};
 use std::os::unix::process::ExitStatusExt;
@@ -12,7 +13,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 const SIGKILL: i32 = 9;
-/// The default of the policy: the effects of a lane that can repeat after a crash.
+/// The default pipeline depth, which is the number of effects per lane that can repeat after a crash.
 const PIPELINE: usize = 64;
 
 fn trial(store: &'static str, messages: usize, lanes: &'static str, effect: &'static str) -> Trial {
@@ -20,25 +21,27 @@ fn trial(store: &'static str, messages: usize, lanes: &'static str, effect: &'st
     Trial::new(program, messages.to_string(), messages, lanes, effect).unwrap().on(store)
 }
 
-/// Lets a worker go on to its end.
+/// Runs a worker until it has processed all messages.
 fn run_to_completion(trial: &Trial) {
     let ended = trial.spawn(None).unwrap().wait().unwrap();
     assert!(ended.success(), "{ended}");
 }
 
-/// Killed at `point` a few times in a row, and then left alone.
+/// Kills the worker at `point` three times, and then lets it finish.
 fn killed_at(store: &'static str, point: Point, lanes: &'static str) {
-    // At most 1,024 messages are in flight, so that many batches are needed for 4,000. A move takes a file of the log: up to
-    // 192 KiB and a batch, or 2,400 messages. The three runs fill eight files at most before the last kill.
+    // At most 1,024 messages are in flight, so 4,000 messages need several batches. Outcomes move from the log to the
+    // database one log file at a time, and a file holds up to 192 KiB plus one batch, or 2,400 messages. The three
+    // runs fill at most eight files before the last kill.
     let moves = matches!(point, Point::BeforeMoving | Point::AfterMoving);
     let trial = trial(store, if moves { 20_000 } else { 4_000 }, lanes, "inbox");
     let mut interrupted = 0;
-    // The more waits, the fewer and the larger are the batches. The first is written when the store is opened.
+    // Batches are few and large when many writes are waiting, so the batch points use small counts. The first batch
+    // is written when the store opens.
     let batches = moves || matches!(point, Point::BeforeFlush | Point::AfterFlush | Point::AfterSync);
     for nth in if batches { [1, 2, 3] } else { [1, 7, 40] } {
         let mut child = trial.spawn(Some((point, nth))).unwrap();
         let ended = child.wait().unwrap();
-        assert_eq!(ended.signal(), Some(SIGKILL), "{point:?} was not passed {nth} times: {ended}");
+        assert_eq!(ended.signal(), Some(SIGKILL), "{point:?} was not reached {nth} times: {ended}");
         interrupted += trial.after(child.id()).unwrap();
     }
     run_to_completion(&trial);
@@ -86,7 +89,7 @@ killed! {
     killed_after_the_settle: AfterSettle;
 }
 
-/// Twenty kills from outside, each with claims in flight, at random times.
+/// Only kills that interrupt at least one handler count toward the twenty.
 #[test]
 fn twenty_random_kills_rerun_no_settled_message() {
     twenty_kills("sled");
@@ -106,11 +109,11 @@ fn twenty_kills(store: &'static str) {
         kills += usize::from(interrupted_now > 0);
         interrupted += interrupted_now;
     }
-    println!("{kills} kills cut off {interrupted} handlers");
+    println!("{kills} kills interrupted {interrupted} handlers");
 }
 
-/// Without a transaction an effect can repeat, but only of handlers that a death cut off, and in a lane no
-/// more of them than the pipeline is deep.
+/// Without a transaction, the effect of an interrupted handler can repeat. The pipeline depth limits how many effects
+/// repeat per lane and kill.
 #[test]
 fn pipeline_depth_limits_repeated_effects_without_a_transaction() {
     check_repeated_effects("sled");

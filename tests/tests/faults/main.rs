@@ -1,11 +1,11 @@
-//! Kills, outages and damaged files.
+//! Fault tests with real processes and servers: SIGKILL, network and store outages, and corrupt files.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test says what is wrong by failing"
+    reason = "a test reports a fault by failing"
 )]
 
 #[cfg(target_os = "linux")]

@@ -1,4 +1,4 @@
-//! A relay on a real Kafka is killed at each of its steps, or stands still past its lease.
+//! Kills a relay to a real Kafka broker at each of its steps, or suspends it until its lease has expired.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{BufRead, BufReader};
@@ -59,7 +59,7 @@ async fn waiting(store: &dyn DedupStore) -> usize {
         .sum()
 }
 
-/// Runs a relay of this process while `work` does.
+/// Runs a relay in this process until `work` completes.
 async fn with_relay<T>(store: &Arc<dyn DedupStore>, to: impl Destination, work: impl Future<Output = T>) -> T {
     let (relay, stop) = (
         Relay::builder(Arc::clone(store)).destination("next", to).build().unwrap(),
@@ -74,10 +74,12 @@ async fn with_relay<T>(store: &Arc<dyn DedupStore>, to: impl Destination, work: 
     value
 }
 
-/// Delivers the rest. Then each number must be there under one id, the first copies of a key in order. How many came again.
+/// Delivers the remaining messages, and returns the number of duplicates in the topic.
+///
+/// Each message must have arrived under a single ID, and the first deliveries of each ordering key must be in order.
 async fn deliver_remaining(store: &Arc<dyn DedupStore>, topic: &Topic) -> usize {
     let empty = async {
-        let mut progress = Progress::new("messages that wait", 0);
+        let mut progress = Progress::new("queued messages", 0);
         while !progress.is_all(waiting(&**store).await).unwrap() {
             tokio::time::sleep(5 * LOOK).await;
         }
@@ -96,7 +98,7 @@ async fn deliver_remaining(store: &Arc<dyn DedupStore>, topic: &Topic) -> usize 
             .value
             .unwrap();
         match ids.insert(number, id) {
-            Some(first) => assert_eq!(first, id, "{number} came under two ids"),
+            Some(first) => assert_eq!(first, id, "{number} arrived under two IDs"),
             None => keys.entry(key_of(number)).or_default().push(number),
         }
     }
@@ -129,22 +131,22 @@ async fn relay_killed_at_any_step_loses_nothing_and_duplicates_keep_their_id() {
             if kind == "postgres" { schema(&address) } else { format!("{kind}:{}", folder.path().display()) };
         fill(open(&location).await.unwrap()).await;
         let mut relay = spawn(&location, &topic, step);
-        until("its death", || Ok(relay.try_wait()?.is_some())).await.unwrap();
+        until("the relay to be killed", || Ok(relay.try_wait()?.is_some())).await.unwrap();
         assert_eq!(relay.wait().unwrap().signal(), Some(9), "{kind}, {step}");
         let store = open(&location).await.unwrap();
         let left = waiting(&*store).await;
         assert!(left > 0 && (step != "removed" || left < 500), "{kind}, {step}: {left} are left");
         let duplicates = deliver_remaining(&store, &topic).await;
-        assert!(step != "confirmed" || duplicates > 0, "{kind}: what was confirmed and not removed comes again");
+        assert!(step != "confirmed" || duplicates > 0, "{kind}: a confirmed entry that was not removed must be sent again");
         drop_schema(&location).await;
     };
     for kind in ["sled", "fjall", "postgres"] {
-        // At once: on a shared store each waits for a lease to end.
+        // The trials run concurrently, because on a shared store each waits for a lease to expire.
         join_all(["taken", "published", "confirmed", "removed"].map(|step| trial(kind, step))).await;
     }
 }
 
-/// Counts its attempts.
+/// A destination that is always down, and that counts its delivery attempts.
 struct UnavailableDestination(Arc<AtomicUsize>);
 
 #[async_trait]
@@ -165,7 +167,7 @@ async fn suspended_relay_cannot_remove_entries_after_a_takeover() {
     fill(Arc::clone(&store)).await;
     let mut old = spawn(&location, &topic, "stops");
     let is_suspended = || Ok(std::fs::read_to_string(format!("/proc/{}/stat", old.id()))?.contains(") T "));
-    until("its stop", is_suspended).await.unwrap();
+    until("the relay to be suspended", is_suspended).await.unwrap();
 
     let late = async {
         until("the take-over of every key", || Ok(attempts.load(Ordering::Relaxed) >= 50)).await.unwrap();
@@ -181,6 +183,6 @@ async fn suspended_relay_cannot_remove_entries_after_a_takeover() {
     with_relay(&store, UnavailableDestination(Arc::clone(&attempts)), late).await;
     old.kill().unwrap();
     old.wait().unwrap();
-    assert!(deliver_remaining(&store, &topic).await > 0, "what it could not remove comes again");
+    assert!(deliver_remaining(&store, &topic).await > 0, "the entries that the old relay could not remove must be sent again");
     drop_schema(&location).await;
 }

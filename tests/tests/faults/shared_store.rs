@@ -1,5 +1,6 @@
-//! Worker processes that share a store in PostgreSQL, at a real Kafka and a real RabbitMQ: killed at random with work in
-//! flight, held up past their leases, and with clocks that differ.
+//! Tests of worker processes that share a PostgreSQL store and consume from a real Kafka or RabbitMQ broker.
+//!
+//! The workers are killed with messages in flight, suspended until their leases expire, or run with skewed clocks.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -19,17 +20,17 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_shared-worker");
 const MESSAGES: usize = 10_000;
-/// Of each of four runs.
+/// The number of kills in each of the four runs.
 const KILLS: usize = 10;
-/// As many wait at least, so that there is work to be cut off in.
+/// The minimum number of waiting messages, so that a kill has work to interrupt.
 const BACKLOG: usize = 100;
 
 fn ids(messages: usize) -> HashSet<String> {
     (0..messages).map(id_of).collect()
 }
 
-/// The names of static members. After each fifth kill they are new: then a predecessor's partitions move when it is given
-/// up.
+/// Returns a worker's static member name. The names change after every fifth kill, so that the partitions of the
+/// killed member move only when its session expires.
 fn name(kills: usize, worker: usize) -> String {
     format!("worker-{worker}-{}", kills / 5)
 }
@@ -43,7 +44,7 @@ async fn killed(mut shared: Shared, feed: impl AsyncFn(std::ops::Range<usize>)) 
             break;
         }
         let worker = &mut workers[turn % 3];
-        // The others leave nothing over for one that has just begun, so that there must always be more.
+        // The other workers would drain the backlog before a restarted worker gets any of it, so keep refilling it.
         let before = shared.starts(worker).await.unwrap();
         while shared.starts(worker).await.unwrap() <= before {
             if shared.done().await.unwrap() + BACKLOG >= fed.len() {
@@ -66,7 +67,7 @@ async fn killed(mut shared: Shared, feed: impl AsyncFn(std::ops::Range<usize>)) 
     shared.until_done(ids.len()).await.unwrap();
     let duplicated = shared.end(workers, &ids).await.unwrap();
     println!(
-        "{all} messages, {kills} kills with work in flight cut off {interrupted} handlers; {duplicated} effects came twice"
+        "{all} messages, {kills} kills with work in flight interrupted {interrupted} handlers; {duplicated} effects were repeated"
     );
 }
 
@@ -92,7 +93,7 @@ async fn killed_rabbitmq_workers_with_a_shared_store_lose_and_duplicate_nothing(
     }
 }
 
-/// Its partitions and its leases are another's when it goes on. What it then wants to commit is refused.
+/// When the worker resumes, another worker owns its partitions and claims, and the store refuses its transactions.
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_suspended_for_longer_than_its_lease_commits_nothing() {
     const MESSAGES: usize = 2_000;
@@ -109,16 +110,16 @@ async fn worker_suspended_for_longer_than_its_lease_commits_nothing() {
     let ids = ids(MESSAGES);
     shared.until_done(ids.len()).await.unwrap();
     let taken_over = shared.taken_over(&stopped).await.unwrap();
-    assert!(taken_over > 0, "it had nothing in flight");
+    assert!(taken_over > 0, "the suspended worker had no message in flight");
     kill_process(pid, Signal::CONT).unwrap();
     until("the commit of everything", || Ok(topic.committed()?.iter().sum::<usize>() == MESSAGES))
         .await
         .unwrap();
     shared.end(vec![stopped, other], &ids).await.unwrap();
-    println!("{taken_over} handlers were overtaken");
+    println!("{taken_over} handlers lost their claims");
 }
 
-/// Leases are judged by the server's clock.
+/// Only the PostgreSQL server's clock decides when a lease expires.
 #[tokio::test(flavor = "multi_thread")]
 async fn clock_skew_of_minutes_causes_no_early_takeover() {
     const MESSAGES: usize = 3_000;
@@ -127,7 +128,7 @@ async fn clock_skew_of_minutes_causes_no_early_takeover() {
         return skip(test, "faketime", ": install it");
     }
     let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
-    // With its effects outside of the store: there a claim that is taken over too early shows.
+    // With effects outside the store's transaction, an early takeover shows up as a repeated effect.
     let Some(mut shared) = Shared::new(test, PROGRAM, queue.source(), "dedup").await.unwrap() else { return };
     let mut workers: Vec<Child> =
         [0, 300, -300].iter().map(|ahead| shared.spawn(None, *ahead).unwrap()).collect();

@@ -1,4 +1,4 @@
-//! HTTP requests on PostgreSQL while the network between them is cut for longer than their leases.
+//! Tests the HTTP layer while its connection to PostgreSQL is down for longer than the leases of running requests.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use tower::{Layer, Service, ServiceExt, service_fn};
 const PAYMENTS: usize = 20;
 const LEASE: Duration = Duration::from_secs(2);
 
-/// What a payment does: it is counted when it begins, and ends when it may.
+/// A payment service that counts each payment when it starts, and finishes it when the test adds a permit.
 #[derive(Clone)]
 struct Bank {
     started: Arc<AtomicUsize>,
@@ -69,7 +69,7 @@ async fn store_outage_longer_than_the_lease_repeats_no_payment() {
     };
     let (responses, ()) = tokio::join!(first, outage);
     assert_eq!(responses, [(200, false); PAYMENTS], "the payments were made, and their clients must know");
-    // Their responses are not stored. To who asks meanwhile they are in progress, and not unknown.
+    // The responses are not stored yet. Until they are, a retry must get 409 for a request in progress.
     assert_eq!(join_all((0..PAYMENTS).map(&pay)).await, [(409, false); PAYMENTS]);
     let observer = PostgresStore::connect(direct).await.unwrap();
     while observer.expired_claims(PAYMENTS).await.unwrap().len() < PAYMENTS {
@@ -77,7 +77,7 @@ async fn store_outage_longer_than_the_lease_repeats_no_payment() {
     }
 
     network.resume();
-    // Clients that try again without a pause: the first to reach the store.
+    // The clients retry without a pause, so that they race with the background writes of the responses.
     let retried = join_all((0..PAYMENTS).map(async |payment| {
         loop {
             match pay(payment).await {

@@ -1,4 +1,4 @@
-//! Queues that were made by others, and not as the worker relies on.
+//! Tests of the warnings about existing RabbitMQ queues whose arguments can lose messages.
 
 use std::time::Duration;
 
@@ -18,13 +18,13 @@ fn text(text: &str) -> AMQPValue {
     AMQPValue::LongString(text.into())
 }
 
-/// Arguments of a queue.
+/// The arguments of a queue.
 type Arguments<'a> = &'a [(&'a str, AMQPValue)];
 
-/// What the worker warns of when it looks at a queue of these arguments.
+/// Declares a queue with `arguments`, and returns the warnings that a worker logs when it checks that queue.
 async fn warnings(address: &str, arguments: Arguments<'_>, has_dead_letter_queue: bool) -> Vec<String> {
     let logs = Logs::keep();
-    // Short: the broker cuts its words off.
+    // The name is short, because the broker truncates its error messages.
     let queue = format!("q-{:08x}", rand::random::<u32>());
     let table = |arguments: Arguments<'_>| {
         let mut table = FieldTable::default();
@@ -41,7 +41,7 @@ async fn warnings(address: &str, arguments: Arguments<'_>, has_dead_letter_queue
     let config = AmqpConfig::builder(address, &queue).build().unwrap();
     let worker = AmqpWorker::builder(config).policy(policy);
     let running = Running::start(worker.build(MemoryStore::default(), Runs::default().counter()).unwrap());
-    let checked = until("the look", || Ok(!logs.lines(&[&queue, "looked at the queue"]).is_empty())).await;
+    let checked = until("the queue check", || Ok(!logs.lines(&[&queue, "looked at the queue"]).is_empty())).await;
     checked.unwrap_or_else(|error| panic!("{error:#}: {:#?}", logs.lines(&["einmal_amqp", &queue])));
     running.stop().await.unwrap();
     logs.lines(&["WARN", &queue])
@@ -91,7 +91,8 @@ async fn worker_warns_only_about_unsafe_queue_arguments() {
     }
 }
 
-/// What the look relies on, should the queue be deleted under it.
+/// The worker reads a queue's arguments by declaring it with an invalid argument. That must not recreate a deleted
+/// queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn argument_probe_does_not_create_a_missing_queue() {
     let test = "argument_probe_does_not_create_a_missing_queue";

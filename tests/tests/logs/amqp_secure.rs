@@ -1,4 +1,4 @@
-//! TLS, certificates of both sides, and passwords, on a real RabbitMQ.
+//! Tests of TLS, mutual TLS and password authentication on a real RabbitMQ broker.
 
 use einmal::MemoryStore;
 use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpWorker, Queues, Tls};
@@ -21,7 +21,7 @@ async fn broker(test: &str, requires_client_certificate: bool) -> Option<SecureB
     broker
 }
 
-/// A queue with ten messages.
+/// Creates a queue with ten messages.
 async fn queue(broker: &SecureBroker, name: &str) -> Queue {
     let queue = Queue::on(broker.broker.address(), name, Queues::classic()).await.unwrap();
     queue.publish(0..10).await.unwrap();
@@ -42,7 +42,7 @@ async fn assert_consumes(queue: &Queue, config: AmqpConfigBuilder) {
     assert_eq!(queue.count(&queue.name).await.unwrap(), 0);
 }
 
-/// The health says why nothing comes, the worker goes on trying, and nothing has run.
+/// Asserts that the worker stays live, runs no handler, and reports a health issue that contains `expected`.
 async fn assert_refused(expected: &str, config: AmqpConfigBuilder) {
     let (worker, runs) = worker(config);
     let reason = worker.until_trouble(expected).await.unwrap();
@@ -74,7 +74,7 @@ async fn tls_verifies_the_broker_and_the_password_is_never_logged() {
     let shown = format!("{config:?} {:?}", config.clone().build().unwrap());
     assert_consumes(&queue, config.clone()).await;
 
-    // What is read without the client is so by TLS too.
+    // A message that the AMQP client can't decode is read over a separate connection, which must use TLS too.
     let mut raw = Raw::open(&queue.address).unwrap();
     raw.publish("", queue.name.as_bytes(), &properties(&[(8, short(b"\xff"))]), b"content").unwrap();
     let (worker, _) = worker(config);

@@ -1,4 +1,4 @@
-//! TLS, certificates of both sides, and passwords, on a real broker.
+//! Tests of TLS, mutual TLS and SASL passwords on a real Kafka broker.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +20,13 @@ async fn broker(test: &str, secure: &Secure) -> Option<OwnBroker> {
     address_or_skip(Service::Kafka, test)?;
     let broker = OwnBroker::start_with(Some(secure)).await.unwrap();
     if broker.is_none() {
-        let reason = ": one of its own needs `cargo xtask services up --from programs`";
+        let reason = ": this test starts its own broker, which needs `cargo xtask services up --from programs`";
         skip(test, Service::Kafka, reason);
     }
     broker
 }
 
-/// A topic with ten messages, of which none is read.
+/// Creates a topic with ten unread messages.
 async fn topic(broker: &OwnBroker, name: &str) -> Topic {
     let topic = Topic::create(broker.proxy.address().to_string(), name, 1, &[]).await.unwrap();
     topic.produce(0..10).unwrap();
@@ -48,7 +48,7 @@ async fn assert_consumes(broker: &OwnBroker, name: &str, settings: impl FnOnce(&
     worker.stop().await.unwrap();
 }
 
-/// The health says why nothing comes, the worker goes on trying, and nothing has run.
+/// Asserts that the worker stays live, runs no handler, and fails readiness with a reason that contains `expected`.
 async fn assert_refused(broker: &OwnBroker, name: &str, expected: &str, settings: impl FnOnce(&mut ClientConfig)) {
     let topic = topic(broker, name).await;
     let (worker, runs) = member(&topic, settings);
@@ -77,7 +77,7 @@ async fn certificates_are_checked_on_both_sides() {
 
     let pem = |name| std::fs::read_to_string(secure.file(name)).unwrap();
     for trust in [Tls::trust_only, Tls::trust_also] {
-        let topic = topic(&broker, "in-the-words-of-all").await;
+        let topic = topic(&broker, "tls-settings").await;
         let mut client = topic.member();
         secure.over_mutual_tls(&mut client);
         secure.trusting(&mut client, "stranger");
@@ -100,7 +100,7 @@ async fn certificates_are_checked_on_both_sides() {
         secure.as_client(client, "stranger-client");
     })
     .await;
-    // Without TLS where the broker asks for it: the client can only guess.
+    // A plaintext client on a TLS listener gets no specific error, so it can only suggest the likely cause.
     assert_refused(&broker, "no-tls", "a wrong security.protocol", |client| {
         let mut over = client.clone();
         secure.over_tls(&mut over);
@@ -134,8 +134,8 @@ async fn passwords_are_verified_and_never_logged() {
     })
     .await;
 
-    // What else talks to the broker does so with the same credentials.
-    let (topic, dead_letters) = (topic(&broker, "given-up").await, topic(&broker, "letters").await);
+    // The worker's other clients, such as the dead-letter producer, use the same credentials.
+    let (topic, dead_letters) = (topic(&broker, "rejected").await, topic(&broker, "dead-letters").await);
     let mut client = topic.member();
     secure.over_sasl(&mut client, "SCRAM-SHA-512");
     client.set("debug", "all");
@@ -148,9 +148,9 @@ async fn passwords_are_verified_and_never_logged() {
     let (running, shutdown) = (worker.clone(), CancellationToken::new());
     let stop = shutdown.clone();
     let work = tokio::spawn(async move { running.run(stop).await });
-    // Some of the ids are repeats.
+    // Some IDs are duplicates, so there are fewer than ten new dead letters.
     let all = 10 + ids_of(0..10).len();
-    until("the letters", || Ok(dead_letters.bounds(0)?.1 == all && topic.committed()? == [10])).await.unwrap();
+    until("the dead letters", || Ok(dead_letters.bounds(0)?.1 == all && topic.committed()? == [10])).await.unwrap();
     until("the retention", || Ok(!logs.lines(&["WARN", "keeps messages", &topic.name]).is_empty()))
         .await
         .unwrap();
@@ -159,7 +159,7 @@ async fn passwords_are_verified_and_never_logged() {
 
     check_password_rotation(&mut broker, &secure).await;
 
-    // There is much to find it in.
+    // The log is verbose enough that a leaked password would appear in it.
     assert!(!logs.lines(&["librdkafka", "SASL"]).is_empty() && !logs.lines(&["ERROR", REFUSED]).is_empty());
     assert!(shown.contains("sasl.password"), "{shown}");
     for secret in [secure.password(), &wrong] {
@@ -168,7 +168,7 @@ async fn passwords_are_verified_and_never_logged() {
     }
 }
 
-/// By the consumer, and by the producer of dead letters.
+/// Checks that both the consumer and the dead-letter producer pick up a rotated password.
 async fn check_password_rotation(broker: &mut OwnBroker, secure: &Secure) {
     let (topic, file) = (topic(broker, "rotated").await, tempfile::NamedTempFile::new().unwrap());
     topic.dead_letters().await.unwrap();

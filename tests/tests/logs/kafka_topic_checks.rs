@@ -1,5 +1,5 @@
-//! What a worker relies on and the broker's topics are not, it says at its start: outcomes that are remembered
-//! for as long as messages are kept (rule 11), and a topic for dead letters.
+//! Tests of the warnings that a Kafka worker logs about its topics: a retention longer than that of the outcomes, a
+//! missing or unsuitable dead-letter topic, and offset resets.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ async fn topic_retention_longer_than_outcome_retention_logs_one_warning() {
         ("longer", &[("retention.ms", "3600001")]),
         ("no-limit", &[("retention.ms", "-1")]),
         ("compact", &[("cleanup.policy", "compact"), ("retention.ms", "1000")]),
-        // A week.
+        // The broker's default retention is one week.
         ("broker-default", &[]),
         ("as-long", &[("retention.ms", "3600000")]),
         ("both", &[("cleanup.policy", "compact,delete"), ("retention.ms", "1800000")]),
@@ -44,10 +44,10 @@ async fn topic_retention_longer_than_outcome_retention_logs_one_warning() {
     let warnings = |topic: &Topic| logs.lines(&["WARN", WARNING, &topic.name]);
     let accepted = |topic: &Topic| logs.lines(&["DEBUG", "no longer than outcomes", &topic.name]);
 
-    // Past the assignment, which names the topics again.
+    // Wait until after the partition assignment, which reports the topics a second time.
     longer.produce(0..4).unwrap();
     worker.until_committed(longer, &[2, 2]).await.unwrap();
-    until("a word on each topic", || {
+    until("a log line for each topic", || {
         Ok(topics.iter().all(|topic| warnings(topic).len() + accepted(topic).len() > 0))
     })
     .await
@@ -96,7 +96,7 @@ async fn dead_letter_topic_with_too_small_a_message_limit_logs_a_warning() {
     let less = [("max.message.bytes", "900000")];
     let Some(large) = Topic::for_test(&format!("{test}-large"), 1, &[]).await.unwrap() else { return };
     let Some(small) = Topic::for_test(&format!("{test}-small"), 1, &less).await.unwrap() else { return };
-    // Both by the broker's default, of about a mebibyte.
+    // Both dead-letter topics have the broker's default limit of about 1 MiB.
     large.dead_letters().await.unwrap();
     small.dead_letters().await.unwrap();
     let names = [&large.name, &small.name];
@@ -106,8 +106,8 @@ async fn dead_letter_topic_with_too_small_a_message_limit_logs_a_warning() {
     let worker = Running::start(worker.unwrap());
     let warnings = |topic: &Topic| logs.lines(&["WARN", "Raise max.message.bytes of", &topic.name]);
     until("the warning", || Ok(!warnings(&large).is_empty())).await.unwrap();
-    // Read after the topic's own settings, in one go with those of the other.
-    until("a word on both", || {
+    // The dead-letter topics are checked in one request, after the source topics.
+    until("a log line for both topics", || {
         let is_logged = |topic: &Topic| {
             !logs.lines(&["einmal_kafka::client::topics", "keeps messages", &topic.name]).is_empty()
         };
@@ -154,7 +154,7 @@ async fn retention_warning_covers_topics_subscribed_by_pattern() {
     worker.stop().await.unwrap();
 }
 
-/// The mock knows no settings of topics.
+/// The mock cluster does not support topic settings.
 #[tokio::test]
 async fn worker_keeps_running_if_the_broker_reports_no_topic_settings() {
     let logs = Logs::keep();
@@ -164,12 +164,12 @@ async fn worker_keeps_running_if_the_broker_reports_no_topic_settings() {
     let mut client = ClientConfig::new();
     client.set("bootstrap.servers", mock.bootstrap_servers()).set("group.id", "g");
     let worker = start_worker(KafkaConfig::builder(client).topics([&name]).build().unwrap());
-    until("a word", || Ok(!logs.lines(&["INFO", "does not tell how long", &name]).is_empty())).await.unwrap();
+    until("the log line", || Ok(!logs.lines(&["INFO", "does not tell how long", &name]).is_empty())).await.unwrap();
     assert!(worker.worker().health().read().live);
     worker.stop().await.unwrap();
 }
 
-/// Deleted before they were read, at the start and while it reads; a log that is shorter than the group was.
+/// Covers records that were deleted before the group read them, and a committed offset beyond the end of the log.
 #[tokio::test]
 async fn offset_reset_warns_about_skipped_or_reread_messages() {
     let logs = Logs::keep();

@@ -1,11 +1,12 @@
-//! Tests that read the log of their process.
+//! Tests on real brokers that assert on log output. They are a separate program, because they install a global
+//! subscriber.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test says what is wrong by failing"
+    reason = "a test reports a fault by failing"
 )]
 
 mod amqp_queue_checks;

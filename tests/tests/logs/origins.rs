@@ -1,4 +1,4 @@
-//! Workers of real brokers report a scope that is fed from two origins, also through a shared store.
+//! Tests that workers on real brokers report a scope that receives messages from two origins, also across processes.
 
 use einmal::{DedupStore, MemoryStore, Scope};
 use einmal_amqp::{AmqpConfig, AmqpWorker, Queues};
@@ -50,7 +50,7 @@ async fn assert_degraded_by<W: Works>(running: Running<W>, scope: &str, parts: &
     running.stop().await.unwrap();
 }
 
-/// Each connection to the store shares nothing with the others, as in separate processes.
+/// Gives each worker its own connection to the store, so that they share no memory, like separate processes.
 async fn assert_reported_across_processes<S: DedupStore>(test: &str, connect: impl AsyncFn() -> S) {
     Logs::keep();
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };

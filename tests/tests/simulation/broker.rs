@@ -1,4 +1,5 @@
-//! A partitioned log with a consumer group. Each partition reaches its owner through a source from the test kit.
+//! A simulated broker: a partitioned log with a consumer group. Each partition reaches its owner through a test
+//! source.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,7 +39,7 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    /// Messages with the same value are processed in order.
+    /// Returns the message's lane. Messages in the same lane are processed in order.
     pub(crate) const fn lane(&self, lanes: Lanes) -> Option<usize> {
         match lanes {
             Lanes::Partition => Some(self.partition),
@@ -123,7 +124,7 @@ impl Broker {
         owner.handles.push(owner.hand.push(delivery));
     }
 
-    /// Whether `process` owns a partition with unsettled deliveries.
+    /// Returns whether `process` owns a partition with unsettled deliveries.
     pub(crate) fn has_work_for(&self, process: &Arc<Process>) -> bool {
         let mut owners = self.partitions.iter().filter_map(|partition| partition.owner.as_ref());
         owners.any(|owner| Arc::ptr_eq(&owner.process, process) && owner.has_pending())

@@ -1,4 +1,4 @@
-//! The rules that every run must meet.
+//! The invariants that every simulation run must satisfy.
 //!
 //! Safety:
 //! - A delivery is settled only after its outcome is durable, and a failed message has reached the dead-letter queue.
@@ -64,7 +64,7 @@ pub(crate) fn id_in(payload: &[u8]) -> usize {
     std::str::from_utf8(payload).unwrap().parse().unwrap()
 }
 
-/// The durable outcome of a message.
+/// Returns the durable outcome of a message.
 fn outcome(world: &World, id: usize) -> Option<Phase> {
     let key = DedupKey::new(Scope::new(SCOPE).unwrap(), MessageId::new(format!("m{id}")).unwrap());
     let record = tokio::task::unconstrained(world.store.get(&key)).now_or_never().unwrap().unwrap();
@@ -75,7 +75,7 @@ fn is_completed(world: &World, id: usize) -> bool {
     matches!(outcome(world, id), Some(Phase::Completed(_)))
 }
 
-/// The messages ahead of `id` in its lane, the nearest first.
+/// Returns the messages ahead of `id` in its lane, the nearest first.
 fn predecessors(world: &World, id: usize) -> Vec<usize> {
     let broker = world.broker.lock().unwrap();
     let lane = |id: usize| broker.messages[id].lane(world.scenario.lanes);
@@ -95,7 +95,7 @@ pub(crate) fn on_claim(world: &World, process: Option<&Process>, claim: &Claim) 
     world.history.lock().unwrap().claims.push((id, process.map(|process| process.number)));
 }
 
-/// `batch` lists the messages that the same batch has already finished.
+/// Checks that `id` may run now. `batch` lists the messages that the same batch has already finished.
 pub(crate) fn on_handler_start(world: &World, process: &Process, id: usize, batch: &[usize]) {
     world.log(format_args!("{process} runs m{id}"));
     if outcome(world, id).is_some() {
@@ -121,7 +121,7 @@ pub(crate) fn on_handler_start(world: &World, process: &Process, id: usize, batc
     history.started.insert((process.number, id), claim);
 }
 
-/// The handler has succeeded or has rejected the message.
+/// Records that the handler has succeeded or has rejected the message.
 pub(crate) fn on_handler_finish(world: &World, process: &Process, id: usize) {
     world.log(format_args!("{process} finishes m{id}"));
     let mut history = world.history.lock().unwrap();
@@ -169,7 +169,7 @@ pub(crate) fn on_outbox_delivery(world: &World, id: usize, outbox_id: String) {
     }
 }
 
-/// `in_flight` is the difference between the deliveries received and their final results.
+/// Checks that every delivery of a stopped or idle worker has exactly one final result.
 pub(crate) fn on_worker_end(world: &World, summary: &Summary) {
     let results = summary.ran_ok + summary.ran_failed + summary.duplicate + summary.dead_lettered_without_run;
     if summary.received != results + summary.unsettled {

@@ -12,7 +12,7 @@ use crate::broker::{self, PARTITIONS, Revocation};
 use crate::process::{self, Process, ProcessState, Stop};
 use crate::world::{Outages, World};
 
-/// Returns when the last fault has ended.
+/// Injects faults throughout the fault phase, and returns when the last fault has ended.
 pub(crate) async fn inject(world: &Arc<World>) {
     let mut faults = JoinSet::new();
     // Some seeds are quiet, so that long outages are not always cut short by a crash.
@@ -88,13 +88,13 @@ async fn outage(world: &World, name: &str, duration: Duration, counter: fn(&mut 
     world.log(format_args!("{name} ends"));
 }
 
-/// The process in `slot`, unless another fault is restarting it.
+/// Returns the process in `slot` and a random way to stop it, unless another fault is already restarting it.
 fn running_process(world: &World, slot: usize) -> Option<(Arc<Process>, Stop)> {
     let process = world.processes().get(&slot).cloned().filter(|process| process.sender().is_some())?;
     Some((process, if world.chance(50) { Stop::Graceful } else { Stop::Abrupt }))
 }
 
-/// A crash or a graceful shutdown, and then a new process.
+/// Crashes the process or shuts it down gracefully, and then starts a new process.
 async fn restart_process(world: &Arc<World>, slot: usize) {
     let Some((process, stop)) = running_process(world, slot) else { return };
     world.log(format_args!("{process} exits: {stop:?}"));
@@ -109,7 +109,7 @@ async fn restart_process(world: &Arc<World>, slot: usize) {
     process::start(world, slot);
 }
 
-/// The worker and the relay stop and start again within the same process.
+/// Stops the worker and the relay, and starts them again within the same process.
 async fn restart_components(world: &Arc<World>, slot: usize) {
     let Some((process, stop)) = running_process(world, slot) else { return };
     world.log(format_args!("{process} restarts its worker and relay: {stop:?}"));

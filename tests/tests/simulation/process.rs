@@ -1,4 +1,5 @@
-//! A simulated process: a real worker and relay, with a handler, a dead-letter queue and a destination that obey the faults.
+//! A simulated process: a real worker and relay, with a handler, dead-letter queue and destination that fail when a
+//! fault is active.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -158,7 +159,7 @@ impl Process {
         broker::leave_group(world, self);
     }
 
-    /// After this call, nothing that the process's remaining tasks do reaches the store.
+    /// Kills the process. After this call, its remaining tasks can't reach the store.
     pub(crate) fn die(&self) {
         self.clock.stop();
         self.faults.down(true);

@@ -52,7 +52,7 @@ impl Connection {
     }
 }
 
-/// `process` is `None` for a request whose sender no longer waits for the response.
+/// Applies claim requests to the store. `process` is `None` if the sender no longer waits for the response.
 async fn claim(
     world: &World,
     process: Option<&Process>,

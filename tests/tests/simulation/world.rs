@@ -45,7 +45,7 @@ pub(crate) struct Outages {
 
 pub(crate) struct World {
     pub(crate) scenario: Scenario,
-    /// The store's server, which no fault changes.
+    /// The store's server. Faults affect only the connections to it.
     pub(crate) store: MemoryStore,
     outages: Mutex<Outages>,
     pub(crate) broker: Mutex<Broker>,
@@ -96,7 +96,7 @@ impl World {
         self.clock.monotonic()
     }
 
-    /// A clock for one process, which stops when that process dies.
+    /// Returns a clock for one process, which stops when that process dies.
     pub(crate) fn process_clock(&self) -> Arc<SimClock> {
         let (start, random) = (self.clock.start, Arc::clone(&self.clock.random));
         Arc::new(SimClock { start, random, is_stopped: AtomicBool::new(false) })
@@ -167,7 +167,7 @@ pub(crate) struct SimClock {
 }
 
 impl SimClock {
-    /// No sleep that starts after this call ever ends, which halts the background tasks of a dead process.
+    /// Makes every later sleep hang, which halts the background tasks of a dead process.
     pub(crate) fn stop(&self) {
         self.is_stopped.store(true, Ordering::Relaxed);
     }

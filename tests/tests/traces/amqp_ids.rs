@@ -1,4 +1,4 @@
-//! Ids as producers write them, and their traces, through a real RabbitMQ.
+//! Tests on a real RabbitMQ broker that the IDs of common producers are recognized, and that their traces continue.
 
 use std::sync::{Arc, Mutex};
 
@@ -17,19 +17,20 @@ const STRUCTURED: &str = r#"{
     "datacontenttype": "application/json", "data": {"message":"Hello World!"}
 }"#;
 
-/// Property `message_id`, content type, headers, payload, and the id that it must run under; `None` where it must not.
+/// The `message_id` property, content type, headers and payload, and the expected ID, or `None` if the handler must
+/// not run.
 type Case = (Option<&'static str>, &'static str, &'static [(&'static str, &'static str)], &'static str, Run);
 type Run = Option<&'static str>;
 
-/// The id that a handler ran under, and the trace that it was told of.
+/// The message ID and the `traceparent` that a handler received.
 type Ran = (String, Option<String>);
 
 const JSON: &str = "application/json";
 
-/// Each is another operation, but for repeats, which say so by the id of the first.
+/// The messages to publish, in order. Each is a separate operation, unless it repeats an earlier ID.
 const MESSAGES: [Case; 10] = [
     (Some("native"), JSON, &[], "{}", Some("native")),
-    // RabbitMQ has no binding of its own for CloudEvents: these are the names of AMQP 1.0, old and new.
+    // CloudEvents has no binding for RabbitMQ, so these are the old and new header names of the AMQP 1.0 binding.
     (
         None,
         JSON,
@@ -49,9 +50,9 @@ const MESSAGES: [Case; 10] = [
         BINARY,
         Some("ce:6:/other:1234"),
     ),
-    // The same event as the second, in the other mode.
+    // The same event as the second message, in structured mode.
     (None, "application/cloudevents+json", &[], STRUCTURED, None),
-    // MassTransit writes its id as the property, and into the envelope too.
+    // MassTransit writes its ID both as the property and into the envelope.
     (
         Some("0c2a0000-5d6e"),
         "application/vnd.masstransit+json",
@@ -59,13 +60,13 @@ const MESSAGES: [Case; 10] = [
         r#"{"messageId": "0c2a0000-5d6e"}"#,
         Some("0c2a0000-5d6e"),
     ),
-    // Celery: the task's id, which it keeps when it tries again.
+    // Celery sends the task ID, which stays the same when it retries the task.
     (None, JSON, &[("task", "shop.charge"), ("id", "7b5d54ef"), ("retries", "0")], "[]", Some("7b5d54ef")),
     (Some("native"), JSON, &[], "{}", None),
-    // Half an event, for which no other place is looked at, and nothing at all.
+    // An incomplete CloudEvent, which does not fall back to another ID source, and a message without any ID.
     (Some("1234"), JSON, &[("cloudEvents:id", "1234")], BINARY, None),
     (None, JSON, &[], "{}", None),
-    // Celery wants another run.
+    // A Celery retry must run again.
     (
         None,
         JSON,
@@ -75,14 +76,14 @@ const MESSAGES: [Case; 10] = [
     ),
 ];
 
-/// The producer's span of each message.
+/// Returns the ID of the producer's span for a message.
 fn parent(number: usize) -> String {
     format!("{:016x}", number + 1)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn producer_ids_are_recognized_and_traces_continue_through_rabbitmq() {
-    // First: who makes a queue sets up a subscriber if there is none.
+    // Install the exporter first, because creating a queue installs a default subscriber if there is none.
     exported();
     let test = "producer_ids_are_recognized_and_traces_continue_through_rabbitmq";
     let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
@@ -127,8 +128,8 @@ async fn producer_ids_are_recognized_and_traces_continue_through_rabbitmq() {
     assert_eq!((summary.ran_ok, summary.duplicate, summary.conflict), (6, 2, 0), "{summary:?}");
     assert_eq!(summary.rejected_before_claim, 2, "{summary:?}");
 
-    // Each span is a child of the one that its own message was sent in. A copy whose outcome is still on its way can be
-    // answered after a later repeat.
+    // Each span is a child of the span in which its message was sent. The spans are sorted, because a duplicate that
+    // waits for its outcome can finish after a later duplicate.
     let parents_of = |name| {
         let mut parents: Vec<_> = spans(name, &queue.name).iter().map(trace_and_parent).collect();
         parents.sort();

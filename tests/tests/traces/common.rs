@@ -1,10 +1,10 @@
-//! The spans of Einmal as OpenTelemetry exports them.
+//! Captures Einmal's spans with an in-memory OpenTelemetry exporter, and provides the `on_span` hooks under test.
 
 #![allow(
     dead_code,
     unreachable_pub,
     clippy::unwrap_used,
-    reason = "each test uses a part, and a test may panic"
+    reason = "each test uses only some helpers, and tests may panic"
 )]
 
 use std::sync::OnceLock;
@@ -18,16 +18,17 @@ use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 use tracing_subscriber::layer::SubscriberExt;
 
-/// A producer's trace, and the span in which it sent its message.
+/// The producer's trace ID, followed by the ID of the span in which the producer sent its message.
 pub const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 pub const PARENT: &str = "00f067aa0ba902b7";
 
-/// The header of a message that was sent in the span `parent` of `trace`.
+/// Returns the `traceparent` header of a message that was sent in the span `parent` of `trace`.
 pub fn traceparent(trace: &str, parent: &str) -> String {
     format!("00-{trace}-{parent}-01")
 }
 
-/// Where spans arrive: one place for the process, for subscribers that come and go miss spans.
+/// Returns the exporter, and installs it on first use. It is global, because short-lived subscribers would miss
+/// spans.
 pub fn exported() -> &'static InMemorySpanExporter {
     static EXPORTED: OnceLock<InMemorySpanExporter> = OnceLock::new();
     EXPORTED.get_or_init(|| {
@@ -35,19 +36,19 @@ pub fn exported() -> &'static InMemorySpanExporter {
         let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();
         let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
         tracing::subscriber::set_global_default(tracing_subscriber::registry().with(layer)).unwrap();
-        // Kept alive for as long as spans are.
+        // The provider must live for as long as spans are created.
         std::mem::forget(provider);
         exporter
     })
 }
 
-/// What the documentation tells users to write: a span continues its producer's trace.
+/// Makes `span` a child of the producer's span. This is the hook that the documentation recommends.
 pub fn continue_trace(span: &tracing::Span, delivery: &Delivery) {
     let producer = TraceContextPropagator::new().extract(&delivery.trace_context());
     let _ = span.set_parent(producer);
 }
 
-/// The other way: a repeat keeps a trace of its own, and is linked to its producer's.
+/// Works like `continue_trace`, except that a duplicate keeps its own trace and only links to the producer's span.
 pub fn continue_or_link(span: &tracing::Span, delivery: &Delivery) {
     if span.metadata().is_some_and(|span| span.name() == "einmal.duplicate") {
         let producer = TraceContextPropagator::new().extract(&delivery.trace_context());
@@ -57,7 +58,7 @@ pub fn continue_or_link(span: &tracing::Span, delivery: &Delivery) {
     }
 }
 
-/// The finished spans called `name` of the message at `position`.
+/// Returns the finished spans named `name` for the message at `position`.
 pub fn spans(name: &str, position: &str) -> Vec<SpanData> {
     let all = exported().get_finished_spans().unwrap();
     let is_match =
@@ -73,7 +74,7 @@ pub fn attribute(span: &SpanData, name: &str) -> Option<String> {
     })
 }
 
-/// Trace and parent of a span.
+/// Returns the trace ID and the parent span ID of `span`.
 pub fn trace_and_parent(span: &SpanData) -> (String, String) {
     (span.span_context.trace_id().to_string(), span.parent_span_id.to_string())
 }

@@ -1,4 +1,4 @@
-//! Ids as producers write them, and their traces, through a real broker.
+//! Tests on a real Kafka broker that the IDs of common producers are recognized, and that their traces continue.
 
 use std::sync::{Arc, Mutex};
 
@@ -18,12 +18,12 @@ const STRUCTURED: &str = r#"{
     "datacontenttype": "application/json", "data": {"message":"Hello World!"}
 }"#;
 
-/// The id that a handler ran under, and the trace that it was told of.
+/// The message ID and the `traceparent` that a handler received.
 type Run = (String, Option<String>);
 
 type HeaderList = &'static [(&'static str, &'static str)];
 
-/// What is sent, in this order, to one partition.
+/// The headers and payloads to produce to one partition, in order.
 const MESSAGES: [(HeaderList, &str); 8] = [
     (
         &[
@@ -35,7 +35,7 @@ const MESSAGES: [(HeaderList, &str); 8] = [
         ],
         BINARY,
     ),
-    // The same event in the other mode, and the same id from another source.
+    // The same event in structured mode, and then the same ID from another source.
     (&[("content-type", "application/cloudevents+json; charset=utf-8")], STRUCTURED),
     (
         &[
@@ -46,11 +46,11 @@ const MESSAGES: [(HeaderList, &str); 8] = [
         ],
         BINARY,
     ),
-    // Through two header converters.
+    // The same ID as two different header converters write it.
     (&[("id", "7b5d54ef")], "row"),
     (&[("id", r#""7b5d54ef""#)], "row"),
     (&[("MessageId", "0c2a0000-5d6e")], "{}"),
-    // Half an event, for which no other place is looked at, and nothing at all.
+    // An incomplete CloudEvent, which does not fall back to another ID source, and a message without any ID.
     (&[("ce_id", "1234"), ("message-id", "1234")], BINARY),
     (&[("correlation-id", "1234")], BINARY),
 ];
@@ -63,19 +63,19 @@ fn send(topic: &Topic) {
         let add =
             |all: OwnedHeaders, (key, value): &(&str, &str)| all.insert(Header { key, value: Some(*value) });
         let all = headers.iter().fold(all, add);
-        // They share a key: it orders them, and is no identity.
+        // All records share one key, which orders them but is not their ID.
         let record = BaseRecord::to(&topic.name).partition(0).key("customer").payload(*payload).headers(all);
         producer.send(record).map_err(|(error, _)| error).unwrap();
     }
     producer.flush(PATIENCE).unwrap();
 }
 
-/// The producer's span of each message.
+/// Returns the ID of the producer's span for a message.
 fn parent(offset: usize) -> String {
     if offset == 0 { PARENT.to_owned() } else { format!("{offset:016x}") }
 }
 
-/// The headers of the first `count` messages of a topic.
+/// Returns the headers of the first `count` records of a topic.
 fn headers_in(topic: &Topic, count: usize) -> Vec<Vec<(String, String)>> {
     let mut client = topic.client();
     client.set("group.id", "nobody").set("enable.auto.commit", "false");
@@ -95,11 +95,11 @@ fn headers_in(topic: &Topic, count: usize) -> Vec<Vec<(String, String)>> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn producer_ids_are_recognized_and_traces_continue_through_kafka() {
-    // First: who makes a topic sets up a subscriber if there is none.
+    // Install the exporter first, because creating a topic installs a default subscriber if there is none.
     exported();
     let test = "producer_ids_are_recognized_and_traces_continue_through_kafka";
     let Some(topic) = Topic::for_test(test, 1, &[]).await.unwrap() else { return };
-    let dead_letters = Topic::create(topic.brokers.clone(), "letters", 1, &[]).await.unwrap();
+    let dead_letters = Topic::create(topic.brokers.clone(), "dead-letters", 1, &[]).await.unwrap();
     send(&topic);
 
     let runs: Arc<Mutex<Vec<Run>>> = Arc::default();
@@ -122,7 +122,7 @@ async fn producer_ids_are_recognized_and_traces_continue_through_kafka() {
         let (worker, shutdown) = (Arc::clone(&worker), shutdown.clone());
         async move { worker.run(shutdown).await }
     });
-    until("the commit of all", || {
+    until("the commit of all offsets", || {
         assert!(!work.is_finished(), "the worker ended by itself");
         Ok(topic.committed()? == [MESSAGES.len()])
     })
@@ -142,7 +142,7 @@ async fn producer_ids_are_recognized_and_traces_continue_through_kafka() {
     assert_eq!((summary.ran_ok, summary.duplicate, summary.conflict), (4, 2, 0));
     assert_eq!(summary.rejected_before_claim, 2);
 
-    // Each span is a child of the one that its own message was sent in.
+    // Each span is a child of the span in which its message was sent.
     let names = [
         ("einmal.attempt", 0),
         ("einmal.duplicate", 1),

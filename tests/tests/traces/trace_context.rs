@@ -1,4 +1,4 @@
-//! A producer's trace goes on in the spans of its message, with the real OpenTelemetry.
+//! Tests with the OpenTelemetry SDK that the spans of a message continue its producer's trace.
 
 use std::sync::Arc;
 
@@ -25,13 +25,13 @@ struct TracingDeadLetters;
 impl DeadLetters for TracingDeadLetters {
     async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
         let _inner =
-            tracing::info_span!("of the destination", position = %dead_letter.delivery.position()).entered();
+            tracing::info_span!("dead-letter queue span", position = %dead_letter.delivery.position()).entered();
         Ok(())
     }
 }
 
 async fn handle(context: Context) -> Result<Reply, Failure> {
-    let _inner = tracing::info_span!("of the handler", position = %context.delivery().position()).entered();
+    let _inner = tracing::info_span!("handler span", position = %context.delivery().position()).entered();
     match (context.payload(), context.attempt()) {
         (b"again", 1) => Err(Failure::retry("not yet")),
         (b"never", _) => Err(Failure::reject("never")),
@@ -61,7 +61,7 @@ fn parent() -> (String, String) {
 #[tokio::test]
 async fn attempt_span_is_a_child_of_the_producer_span() {
     exported();
-    for (topic, lanes) in [("in-lanes", Lanes::Partition), ("each-alone", Lanes::None)] {
+    for (topic, lanes) in [("in-lanes", Lanes::Partition), ("unordered", Lanes::None)] {
         let settings = settings().on_span(continue_trace);
         let idempotent = Idempotent::new(MemoryStore::default(), handle, settings).unwrap();
         let worker =
@@ -72,7 +72,7 @@ async fn attempt_span_is_a_child_of_the_producer_span() {
             let (worker, shutdown) = (Arc::clone(&worker), shutdown.clone());
             async move { worker.run(source, shutdown).await }
         });
-        // A repeat is sent in another span than the first.
+        // The duplicate is sent in a different span than the original.
         let again = "b7ad6b7169203331";
         for (offset, id, payload, span) in
             [(0, "a", "again", PARENT), (1, "a", "again", again), (2, "b", "never", PARENT)]
@@ -93,8 +93,8 @@ async fn attempt_span_is_a_child_of_the_producer_span() {
             assert!(attempt.parent_span_is_remote);
             assert_eq!(attempt.span_context.trace_state(), &TraceState::from_str("vendor=1").unwrap());
         }
-        // What the handler traces is within its attempt.
-        let inner = spans("of the handler", &format!("{topic}[0]@0"));
+        // The handler's own spans are children of the attempt span.
+        let inner = spans("handler span", &format!("{topic}[0]@0"));
         assert_eq!(inner.len(), 2);
         for (inner, attempt) in inner.iter().zip(&attempts) {
             assert_eq!(trace_and_parent(inner), (TRACE.to_owned(), attempt.span_context.span_id().to_string()));
@@ -107,11 +107,11 @@ async fn attempt_span_is_a_child_of_the_producer_span() {
         for name in ["einmal.attempt", "einmal.dead_letter"] {
             assert_eq!(trace_and_parent(&spans(name, &format!("{topic}[0]@2"))[0]), parent(), "{name}, {topic}");
         }
-        // And what its destination traces, within the publishing.
-        let (dead_letter, inner) = ("einmal.dead_letter", "of the destination");
+        // The dead-letter queue's own spans are children of the dead-letter span.
+        let (dead_letter, inner) = ("einmal.dead_letter", "dead-letter queue span");
         let [dead_letter, inner] = [dead_letter, inner].map(|name| spans(name, &format!("{topic}[0]@2"))[0].clone());
         assert_eq!(trace_and_parent(&inner), (TRACE.to_owned(), dead_letter.span_context.span_id().to_string()));
-        // What is no trace context begins a trace of its own.
+        // An invalid `traceparent` starts a new trace.
         let (trace, parent) = trace_and_parent(&spans("einmal.attempt", &format!("{topic}[0]@3"))[0]);
         assert!(trace != TRACE && trace != "0".repeat(32), "{trace}");
         assert_eq!(parent, "0".repeat(16));

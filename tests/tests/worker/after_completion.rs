@@ -1,4 +1,4 @@
-//! What a handler wants done after its completion: once, and not before the outcome is durable.
+//! Tests that a `Context::after_completion` hook runs once, and only after the outcome is durable.
 
 use crate::common::recording_store::WriteFault;
 use crate::common::*;
@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 
 const LANES: [Lanes; 2] = [Lanes::Partition, Lanes::None];
 
-/// Notes how often it runs, and what is done after which run.
+/// Returns a handler that logs each run, and registers a hook that logs which run it belongs to.
 fn recording_handler(
     journal: &Journal,
 ) -> impl Fn(Context) -> BoxFuture<'static, Result<(), Failure>> + Send + Sync + 'static {
@@ -37,7 +37,7 @@ async fn after_completion_hook_runs_once_after_the_outcome_is_durable() {
         let handle = running.source.push(delivery(0, "a"));
         journal.wait_count("run", 1).await;
         run_until_idle().await;
-        assert_eq!(journal.lines(), ["run"], "{lanes:?}: the outcome is on its way");
+        assert_eq!(journal.lines(), ["run"], "{lanes:?}: the outcome is still being written");
         assert_eq!(handle.fate(), Fate::Pending);
 
         store.inner().stall(false);
@@ -48,7 +48,7 @@ async fn after_completion_hook_runs_once_after_the_outcome_is_durable() {
         assert_eq!(drive(&clock, duplicate.wait()).await, Fate::Settled);
         run_until_idle().await;
         assert_eq!(running.worker.summary().duplicate, 1);
-        assert_eq!(journal.lines(), ["run", "after run 1"], "{lanes:?}: once, and not for a copy");
+        assert_eq!(journal.lines(), ["run", "after run 1"], "{lanes:?}: a duplicate must not run the hook");
     }
 }
 

@@ -1,4 +1,4 @@
-//! The outcome of a finished handler belongs to the process: it is stored whatever happens to its delivery or its caller.
+//! Tests that the outcome of a finished handler is stored in the background, even if its delivery or caller is gone.
 
 use einmal::worker::{Lanes, Worker};
 use einmal::{
@@ -23,7 +23,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// A shared store on which handlers can start, but which stores no outcome.
+    /// Creates a shared store that grants claims but fails all writes.
     fn in_outage() -> Self {
         let clock = ManualClock::new();
         let store =
@@ -56,7 +56,7 @@ impl Fixture {
         run_until_idle().await;
     }
 
-    /// Ends the outage after all leases have ended, and immediately redelivers `ids`.
+    /// Ends the outage after all leases have expired, redelivers `ids`, and asserts that no handler runs again.
     async fn redeliver(&self, running: &mut RunningWorker, ids: &[&str]) {
         advance_time(&self.clock, 2 * LEASE).await;
         self.store.faults().clear();

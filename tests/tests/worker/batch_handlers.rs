@@ -1,6 +1,6 @@
-//! Handlers of many messages: each message keeps its own fate.
+//! Tests of batch handlers and shared transactions, in which each message still succeeds or fails on its own.
 
-#![allow(clippy::panic, reason = "a handler that panics is one to be tested")]
+#![allow(clippy::panic, reason = "the tests include a handler that panics")]
 
 use async_trait::async_trait;
 use einmal::claim::{ClaimAnswer, ClaimRequest, SettleRequest, Token, Verb};
@@ -16,7 +16,7 @@ use crate::common::*;
 
 const LANES: [Lanes; 2] = [Lanes::Partition, Lanes::None];
 
-/// Notes each batch, waits at the door of that name, and does what the ids say.
+/// Logs each batch as its space-separated IDs, and waits at the gate of that name. Each ID selects its result.
 #[derive(Clone, Default)]
 struct ScriptedBatchHandler {
     journal: Journal,
@@ -108,14 +108,14 @@ impl Fixture {
         )
     }
 
-    /// The batches that ran, once all is settled.
+    /// Waits until all deliveries are settled, and returns the batches that ran.
     async fn batches(&self, running: &RunningWorker) -> Vec<String> {
         assert!(drive(&self.clock, running.source.wait_all()).await.iter().all(|fate| *fate == Fate::Settled));
         assert_counters_add_up(running.worker.summary());
         self.handler.journal.lines()
     }
 
-    /// Failures and interruptions of each.
+    /// Returns the counted attempts (failures plus interruptions) for each of the space-separated `ids`.
     async fn attempts(&self, ids: &str) -> Vec<u32> {
         let mut all = Vec::new();
         for id in ids.split(' ') {
@@ -141,7 +141,7 @@ async fn batch_runs_when_it_is_full_or_its_linger_time_expires() {
         assert_eq!(running.source.settled().len(), 4);
         fixture.clock.advance(SECOND);
         assert_eq!(with_timeout(running.source.wait_all()).await, [Fate::Settled; 7]);
-        assert_eq!(fixture.handler.journal.lines(), ["a b c d", "e f"], "and holds no repeat");
+        assert_eq!(fixture.handler.journal.lines(), ["a b c d", "e f"], "a batch must contain no duplicate");
         assert_eq!(fixture::stored_result(&fixture.store.get(&key("f")).await.unwrap().unwrap()), "f");
     }
 }

@@ -1,4 +1,5 @@
-//! Messages without order share calls and tasks, and none waits for another because of it.
+//! Tests of how the worker batches store calls and shares tasks. Batching must never make one message wait for
+//! another.
 
 use std::sync::{Arc, Condvar, Mutex};
 
@@ -26,7 +27,7 @@ async fn waiting_messages_share_claim_and_write_calls() {
         running.source.push(delivery(offset, &offset.to_string()));
     }
     assert_eq!(with_timeout(running.source.wait_all()).await, [Fate::Settled; 60]);
-    assert_eq!(store.faults().calls(Method::ClaimMany), 3, "as many at once as there are slots");
+    assert_eq!(store.faults().calls(Method::ClaimMany), 3, "each call claims one message per free slot");
     assert!(store.faults().calls(Method::SettleMany) <= 3);
 }
 
@@ -55,7 +56,7 @@ async fn hanging_claim_does_not_block_later_batches() {
     assert_eq!((with_timeout(other.wait()).await, duplicate.fate()), (Fate::Settled, Fate::Pending));
 }
 
-/// Each ends only when all have begun.
+/// Each handler returns only after all handlers have started.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn handlers_that_block_their_threads_run_concurrently() {
     for (count, hands_over_its_thread) in [(4, false), (40, true)] {

@@ -1,4 +1,4 @@
-//! One live claim for a key, and what becomes of it: copies, take-overs, renewal, retries, poison.
+//! Tests that a key has one live claim, through duplicates, takeovers, lease renewals, retries and poison messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,17 +26,18 @@ async fn duplicate_waits_for_the_running_original_and_settles_with_its_outcome()
     let first = running.source.push(delivery(0, "a"));
     journal.wait_len(1).await;
     let duplicates = [running.source.push(delivery(1, "a")), running.source.push(delivery(2, "b"))];
-    // The copy waits without a slot: the other slot is free for b.
+    // The duplicate waits without holding a handler slot, so "b" can use the second slot.
     assert_eq!(drive(&clock, duplicates[1].wait()).await, Fate::Settled);
     let third = running.source.push(delivery(3, "a"));
     drive(&clock, running.source.wait_taken(4)).await;
     run_until_idle().await;
-    // Two copies wait: at this bound nothing more is taken in, but for the one that was asked for before.
+    // Two waiting duplicates reach the `waiting` limit. The worker takes only the delivery that it has already
+    // requested from the source.
     running.source.push(delivery(4, "a"));
     let late = running.source.push(delivery(5, "c"));
     advance_time(&clock, 20 * SECOND).await;
     assert_eq!((first.fate(), duplicates[0].fate(), third.fate()), (Fate::Pending, Fate::Pending, Fate::Pending));
-    assert_eq!(running.source.taken(), 5, "the bound on waiting holds");
+    assert_eq!(running.source.taken(), 5, "the `waiting` limit must apply backpressure");
 
     gates.open("a");
     running.source.end();
@@ -61,7 +62,7 @@ async fn check_stale_claim_holder(lanes: Lanes) {
     let recorder = DebuggingRecorder::new();
     let snapshotter = recorder.snapshotter();
     let _metrics = metrics::set_default_local_recorder(&recorder);
-    // The first worker's thread is blocked: no time passes for it.
+    // The first worker has its own clock that never advances, as if its thread were blocked.
     let (blocked, clock) = (ManualClock::new(), ManualClock::new());
     let (journal, gates) = (Journal::default(), Gates::default());
     let store = store(&clock);
@@ -85,10 +86,10 @@ async fn check_stale_claim_holder(lanes: Lanes) {
     gates.open("a");
     journal.wait_count("end a", 1).await;
     run_until_idle().await;
-    assert_eq!(stale.fate(), Fate::Pending, "its own completion was refused and settles nothing");
-    assert_eq!(store.inner().outcomes(), ["a"], "one outcome");
+    assert_eq!(stale.fate(), Fate::Pending, "a refused outcome must not settle the delivery");
+    assert_eq!(store.inner().outcomes(), ["a"], "only one outcome is stored");
     assert!(counter(&snapshotter, "einmal_settle_refused_total") >= 1, "a refusal is counted");
-    // It asks again, and is answered by the other's outcome.
+    // The first worker claims again, and finds the outcome of the second worker.
     assert_eq!(drive(&blocked, stale.wait()).await, Fate::Settled);
     let summary = first.worker.summary();
     assert_eq!((summary.ran_ok, summary.duplicate), (0, 1));
@@ -111,7 +112,7 @@ async fn lease_is_renewed_while_a_long_handler_runs() {
         let mut running = start(store.clone(), handler, settings(&clock, &Letters::default()), config(lanes));
         let handle = running.source.push(delivery(0, "a"));
         journal.wait_len(1).await;
-        // One renewal hangs and one fails: that is no reason to lose it.
+        // One renewal hangs and another fails. Neither may cost the lease.
         store.faults().at(Method::SettleMany, 1, Fault::HangBefore);
         store.faults().at(Method::SettleMany, 3, Fault::ErrorBefore);
         advance_time(&clock, 3 * LEASE).await;
@@ -137,7 +138,7 @@ async fn failed_renewals_cancel_the_handler_and_leave_one_outcome() {
         let handle = running.source.push(delivery(0, "a"));
         journal.wait_len(1).await;
         (1..=20).for_each(|nth| store.faults().at(Method::SettleMany, nth, fault));
-        // Up to its end the holder does not rely on the lease; then its handler is cancelled.
+        // The worker stops relying on the lease shortly before it expires, and cancels the handler.
         advance_time(&clock, LEASE - SECOND).await;
         assert_eq!(handle.fate(), Fate::Pending);
         gates.open("a");
@@ -161,7 +162,7 @@ async fn lost_write_response_is_not_mistaken_for_a_lost_lease() {
         settings(&clock, &Letters::default()),
         config(Lanes::Partition),
     );
-    // `a` is claimed as started, `b` says so before it runs: that is the first settle.
+    // The claim of "a" already marks it as started, so the first write is its outcome.
     store.faults().at(Method::SettleMany, 1, Fault::ReplyLost);
     let first = running.source.push(delivery(0, "a"));
     journal.wait_count("end a", 1).await;
@@ -174,7 +175,7 @@ async fn lost_write_response_is_not_mistaken_for_a_lost_lease() {
     assert_eq!(running.worker.summary().ran_ok, 2);
 }
 
-/// Fails the first `times` with `failure`, then is done.
+/// Returns a handler that fails the first `times` runs of payloads starting with "bad", and otherwise succeeds.
 fn failing(
     journal: &Journal,
     times: usize,
@@ -284,7 +285,7 @@ async fn handler_that_exceeds_max_run_is_cancelled_and_counts_as_a_failure() {
     assert_eq!((record.counters.failures, record.counters.interruptions), (1, 0));
 }
 
-/// A handler that watches its cancellation and then returns an error is not charged for it.
+/// The handler waits for its cancellation token and then returns an error.
 #[tokio::test]
 async fn handler_error_after_a_lost_lease_does_not_count_as_a_failure() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
@@ -307,7 +308,7 @@ async fn handler_error_after_a_lost_lease_does_not_count_as_a_failure() {
         start(store.clone(), handler, settings(&clock, &Letters::default()), config(Lanes::None));
     let handle = running.source.push(delivery(0, "a"));
     journal.wait_len(1).await;
-    // Only the renewals up to the margin fail: a charge could be stored again.
+    // Only the renewals before the cancellation fail, so the store would accept a wrongly counted failure afterwards.
     (1..=9).for_each(|nth| store.faults().at(Method::SettleMany, nth, Fault::ErrorBefore));
     drive(&clock, yield_until(|| store.faults().calls(Method::SettleMany) >= 9)).await;
     assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);

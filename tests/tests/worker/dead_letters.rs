@@ -1,4 +1,4 @@
-//! Messages that are given up: nothing is lost on the way, and the handler is not run again.
+//! Tests that dead-lettering loses no message and never runs the handler again.
 
 use std::collections::HashSet;
 
@@ -13,7 +13,7 @@ use einmal::{
 use einmal_testkit::{Fate, Fault, FaultyStore, ManualClock, Method};
 use futures_util::future::BoxFuture;
 
-/// Rejects what begins with `bad`.
+/// Returns a handler that rejects every message whose ID starts with "bad".
 fn rejecting_handler(
     journal: &Journal,
 ) -> impl Fn(Context) -> BoxFuture<'static, Result<(), Failure>> + Send + Sync + 'static {
@@ -30,7 +30,8 @@ fn rejecting_handler(
 
 #[tokio::test]
 async fn crash_during_dead_lettering_keeps_the_dead_letter_id_and_does_not_rerun_the_handler() {
-    // Where the first worker dies: before the letter is out, after it, or before its record is stored.
+    // The first worker dies before the dead letter is published, after it is published, before the publication is
+    // recorded, or after the publication has failed.
     for (lanes, crash_point) in [Lanes::Partition, Lanes::None]
         .into_iter()
         .flat_map(|lanes| ["before", "after", "unrecorded", "not confirmed"].map(|crash_point| (lanes, crash_point)))
@@ -40,7 +41,7 @@ async fn crash_during_dead_lettering_keeps_the_dead_letter_id_and_does_not_rerun
         match crash_point {
             "before" => dead_letters.hang(true),
             "after" => dead_letters.hang_after(true),
-            // `Fail` is the first settle, `DeadLettered` the second.
+            // `Fail` is the first write, and `DeadLettered` is the second.
             "unrecorded" => store.faults().at(Method::SettleMany, 2, Fault::HangBefore),
             _ => dead_letters.fail(1),
         }
@@ -50,7 +51,7 @@ async fn crash_during_dead_lettering_keeps_the_dead_letter_id_and_does_not_rerun
         let handle = first.source.push(delivery(7, "bad"));
         yield_until(|| dead_letters.tried() > 0).await;
         run_until_idle().await;
-        assert_eq!(handle.fate(), Fate::Pending, "not settled before it is recorded: {crash_point}");
+        assert_eq!(handle.fate(), Fate::Pending, "settled before the dead letter is recorded: {crash_point}");
         // A dead process stores nothing in the background.
         connection.faults().down(true);
         first.kill().await;
@@ -63,12 +64,12 @@ async fn crash_during_dead_lettering_keeps_the_dead_letter_id_and_does_not_rerun
         let next = second.source.push(delivery(8, "good"));
         assert_eq!(drive(&clock, again.wait()).await, Fate::Settled, "{crash_point}");
         assert_eq!(drive(&clock, next.wait()).await, Fate::Settled);
-        assert_eq!(journal.count("bad"), 1, "not run again: {crash_point}");
+        assert_eq!(journal.count("bad"), 1, "the handler ran again: {crash_point}");
         let arrived = dead_letters.arrived();
         let ids: HashSet<_> = arrived.iter().map(|dead_letter| dead_letter.id.as_str()).collect();
-        assert_eq!(ids.len(), 1, "one id: {crash_point}");
+        assert_eq!(ids.len(), 1, "all dead letters must have the same ID: {crash_point}");
         for dead_letter in &arrived {
-            assert_eq!(dead_letter.attempts, 1, "also when it was published later: {crash_point}");
+            assert_eq!(dead_letter.attempts, 1, "a later publication must not add an attempt: {crash_point}");
         }
         let record = store.inner().get(&key("bad")).await.unwrap().unwrap();
         assert!(matches!(record.phase, Phase::Failed(failed) if failed.attempts == 1));
@@ -222,7 +223,7 @@ async fn message_without_an_id_is_dead_lettered_and_creates_no_record() {
         let arrived = dead_letters.arrived();
         assert_eq!(arrived.len(), 3);
         assert!(arrived.iter().all(|dead_letter| dead_letter.reason.code() == "bad_id" && dead_letter.key.is_none()));
-        assert_eq!(arrived[0].id, arrived[1].id, "made of the position");
+        assert_eq!(arrived[0].id, arrived[1].id, "the dead letter's ID is derived from the position");
         assert_eq!(store.inner().stats().await.unwrap().keys, 1, "{lanes:?}");
         assert_eq!(running.worker.summary().rejected_before_claim, 3);
     }

@@ -1,4 +1,4 @@
-//! A user's error is recorded with all its causes, wherever it becomes text.
+//! Tests that logs, dead letters and error messages show a user's error together with all its causes.
 
 use std::error::Error;
 use std::{fmt, io};
@@ -26,7 +26,7 @@ fn charging() -> anyhow::Error {
     anyhow::Error::new(refused()).context("charging the card")
 }
 
-/// An error that prints this text, and has a cause.
+/// An error with a fixed message and a cause.
 #[derive(Debug)]
 struct Wrapping(&'static str, io::Error);
 

@@ -1,4 +1,4 @@
-//! What is told of handlers that fail, and how long a lane waits for them.
+//! Tests of how handler failures are reported, and of how long an ordered lane waits for their retries.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ async fn dead_letter_contains_the_last_handler_error() {
         let mut running = start(store(&clock), scripted_handler, settings, config(lanes));
         for (id, not_confirmed, expected) in [
             ("bad", 0, "503 at attempt 5"),
-            ("bad, and its letter is late", 2, "503 at attempt 5"),
+            ("bad, and its dead letter is late", 2, "503 at attempt 5"),
             ("panics", 0, "the handler panicked: no such account"),
             ("hangs", 0, "the handler ran for longer than max_run, 1s"),
             ("talks", 0, &cut),
@@ -50,10 +50,10 @@ async fn consecutive_failures_raise_a_health_issue_while_they_block_their_lane()
     let [first, second, _, good, _] =
         ["bad 1", "bad 2", "bad 3", "good", "bad 4"].map(|id| running.source.push(delivery(7, id)));
     run_until_idle().await;
-    assert!(health.read().reasons.is_empty(), "one alone");
+    assert!(health.read().reasons.is_empty(), "a single failure is not a health issue");
     for (before, text) in [(first, "2 in a row failed"), (second, "3 in a row failed")] {
         drive(&clock, before.wait()).await;
-        // What works in another partition says nothing of this one.
+        // A success in another partition does not clear the health issue of this partition.
         with_timeout(running.source.push(delivery_from(1, 0, text)).wait()).await;
         run_until_idle().await;
         let reasons = health.read().reasons.concat();
@@ -61,10 +61,10 @@ async fn consecutive_failures_raise_a_health_issue_while_they_block_their_lane()
     }
     drive(&clock, good.wait()).await;
     run_until_idle().await;
-    assert!(health.read().reasons.is_empty(), "it counts anew");
+    assert!(health.read().reasons.is_empty(), "a success resets the count");
     drive(&clock, running.source.push(delivery(8, "bad 5")).wait()).await;
     run_until_idle().await;
-    assert!(health.read().reasons.is_empty(), "nothing is held back");
+    assert!(health.read().reasons.is_empty(), "the lane is no longer blocked");
 }
 
 #[tokio::test]

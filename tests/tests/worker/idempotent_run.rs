@@ -1,4 +1,4 @@
-//! `run`: the promise for any code, and what frees its key.
+//! Tests of `Idempotent::run`, which deduplicates any async work by key, without a message or a worker.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,7 +25,7 @@ impl Fixture {
         Self { clock, store, idempotent, runs: Arc::default() }
     }
 
-    /// Runs work that ends with `outcome`.
+    /// Runs work that returns `outcome`, under the key "a".
     async fn run(
         &self,
         outcome: Result<Value, &'static str>,
@@ -56,10 +56,10 @@ async fn typed_result_is_replayed() {
     assert_eq!(fixture.run(Ok(json!({"charge": 7}))).await.unwrap(), Answer::Ran(json!({"charge": 7})));
     assert_eq!(fixture.run(Ok(json!("other"))).await.unwrap(), Answer::Replayed(json!({"charge": 7})));
     assert_eq!(fixture.runs(), 1);
-    // A type that the stored result has not is an error, and nothing runs.
+    // If the stored result has another type, the call fails and the work does not run.
     let wrong = fixture.idempotent.run(&key("a"), None, || async { Ok::<u32, ()>(1) }).await;
     assert!(matches!(wrong, Err(RunError::Result(_))), "{wrong:?}");
-    // Nothing to return is something to replay.
+    // A unit result is replayed too.
     let unit = || async { Ok::<(), ()>(()) };
     assert_eq!(fixture.idempotent.run(&key("unit"), None, unit).await.unwrap(), Answer::Ran(()));
     assert_eq!(fixture.idempotent.run(&key("unit"), None, unit).await.unwrap(), Answer::Replayed(()));
@@ -73,9 +73,9 @@ async fn run_claimed_passes_the_claim_and_replays_raw_bytes() {
         Ok::<_, ()>(Reply::bytes(claim.fence.get().to_string()).into())
     };
     let Answer::Ran(fence) = fixture.idempotent.run_claimed(&key("a"), None, work).await.unwrap() else {
-        panic!("it has not run")
+        panic!("the work did not run")
     };
-    assert_ne!(fence, "0", "a claim has a fence");
+    assert_ne!(fence, "0", "a claim must have a fencing token");
     let again = fixture.idempotent.run_claimed(&key("a"), None, work).await.unwrap();
     assert_eq!(again, Answer::Replayed(fence));
 }
@@ -91,7 +91,7 @@ async fn wait_for_returns_when_the_running_call_finishes() {
         let mut waiting = std::pin::pin!(fixture.idempotent.wait_for(&key, LEASE));
         assert_eq!(futures_util::FutureExt::now_or_never(waiting.as_mut()), None);
         end.send(()).unwrap();
-        // The clock stands still: only the other's end wakes it.
+        // The clock does not advance, so only the end of the first call can wake the waiter.
         waiting.await;
     };
     let (first, ()) = tokio::join!(first, waits);
@@ -110,10 +110,10 @@ async fn error_or_panic_releases_the_key_without_counting_an_attempt() {
         let work = || async { panic!("the work's fault") };
         let _ = fixture.idempotent.run::<Value, (), _, _>(&key("a"), None, work).await;
     });
-    assert!(futures_util::FutureExt::catch_unwind(panics).await.is_err(), "it is the caller's panic");
+    assert!(futures_util::FutureExt::catch_unwind(panics).await.is_err(), "the panic must reach the caller");
     assert_eq!((fixture.phase().await, fixture.counters().await), ("released", Counters::default()));
 
-    // Also one that panics before there is a future.
+    // The same applies to a closure that panics before it returns its future.
     let panics = std::panic::AssertUnwindSafe(async {
         let work = || -> std::future::Ready<Result<Value, ()>> { panic!("the work's fault") };
         let _ = fixture.idempotent.run(&key("a"), None, work).await;
@@ -183,7 +183,7 @@ async fn call_dropped_after_its_work_still_stores_the_outcome() {
 #[tokio::test]
 async fn store_error_is_returned_before_the_work_starts_and_never_runs_it_twice() {
     for fault in Fault::ALL {
-        // One answer that is lost is asked for again, and finds its own claim.
+        // A claim that fails once is sent again with the same token, and succeeds.
         let fixture = Fixture::new();
         fixture.store.faults().at(Method::ClaimMany, 1, fault);
         assert_eq!(drive(&fixture.clock, fixture.run(Ok(json!(1)))).await.unwrap(), Answer::Ran(json!(1)));
@@ -197,7 +197,7 @@ async fn store_error_is_returned_before_the_work_starts_and_never_runs_it_twice(
         let again = drive(&fixture.clock, async {
             loop {
                 match fixture.run(Ok(json!(1))).await.unwrap() {
-                    // A claim whose answer was lost ends with its lease.
+                    // A claim whose response was lost blocks the key until its lease expires.
                     Answer::InProgress { retry_after } => {
                         einmal::Clock::sleep(&fixture.clock, retry_after).await;
                     }

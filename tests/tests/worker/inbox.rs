@@ -1,4 +1,4 @@
-//! Handlers whose writes are in the outcome's transaction: both, or neither.
+//! Tests that a transactional handler's writes and its outcome are committed together or not at all.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,7 @@ impl Fixture {
         run(Worker::new(&idempotent, config(lanes)).unwrap())
     }
 
-    /// Another's claim.
+    /// Claims `id` directly in the store, as another process would.
     async fn claim(&self, id: &str) -> Claim {
         let request = ClaimRequest {
             key: key(id),
@@ -118,7 +118,7 @@ async fn failed_commit_is_resolved_by_reading_the_record() {
 async fn failed_commit_is_not_confirmed_by_the_outcome_of_another_claim() {
     for lanes in LANES {
         let fixture = Fixture::new();
-        // No time passes for the first worker while its lease ends.
+        // The first worker's clock does not advance, so it does not notice that its lease expires.
         let blocked = ManualClock::new();
         fixture.gates.close("a");
         let mut first = fixture.start_with(lanes, &blocked);
@@ -129,7 +129,7 @@ async fn failed_commit_is_not_confirmed_by_the_outcome_of_another_claim() {
         let response = fixture.inbox.commit(vec!["a".into()], &other, None).await.unwrap();
         assert!(matches!(response, TxAnswer::Settled(SettleAnswer::Applied(_))));
 
-        // The record that is read now is completed, and not by this claim.
+        // After its failed commit, the first worker reads a record that another claim has completed.
         fixture.inbox.plan(&[CommitFault::ErrorBefore]);
         fixture.gates.open("a");
         yield_until(|| fixture.inbox.dedup.faults().calls(Method::Get) > 0).await;
@@ -146,7 +146,7 @@ async fn failed_commit_is_not_confirmed_by_the_outcome_of_another_claim() {
 async fn refused_commit_writes_no_row_and_settles_nothing() {
     for lanes in LANES {
         let fixture = Fixture::new();
-        // No time passes for the first worker while its lease ends.
+        // The first worker's clock does not advance, so it does not notice that its lease expires.
         let blocked = ManualClock::new();
         fixture.gates.close("a");
         let mut first = fixture.start_with(lanes, &blocked);
@@ -229,7 +229,7 @@ async fn observe_mode_commits_every_duplicate_but_stores_only_the_first_outcome(
         assert_counters_add_up(summary);
         assert_eq!((summary.ran_ok, summary.observed.would_run, summary.observed.would_duplicate), (3, 1, 2));
 
-        // Whether the store remembers or not, the handler's own table is there.
+        // The handler's writes are committed even while the deduplication records are unavailable.
         fixture.inbox.dedup.faults().down(true);
         let handle = running.source.push(delivery(3, "b"));
         assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{lanes:?}");
@@ -242,7 +242,7 @@ async fn observe_mode_commits_the_writes_even_after_losing_the_claim() {
     for lanes in LANES {
         for blocked in [false, true] {
             let fixture = Fixture::new();
-            // Blocked, no time passes for the worker: it does not know that its lease has ended.
+            // A blocked worker's clock does not advance, so it does not notice that its lease expires.
             let clock = if blocked { ManualClock::new() } else { fixture.clock.clone() };
             fixture.gates.close("a");
             let mut running = fixture.start_in(Mode::Observe, lanes, &clock);
@@ -256,7 +256,7 @@ async fn observe_mode_commits_the_writes_even_after_losing_the_claim() {
             assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled, "{lanes:?} {blocked}");
             let runs = if blocked { 2 } else { 1 };
             assert_eq!((fixture.inbox.rows()["a"], fixture.journal.count("run a")), (1, runs), "{lanes:?}");
-            assert_eq!(fixture.record("a").await.fence, other.fence, "the other's");
+            assert_eq!(fixture.record("a").await.fence, other.fence, "the other process keeps its claim");
         }
     }
 }
@@ -284,14 +284,14 @@ async fn failed_transaction_is_retried_in_observe_and_off_modes() {
     }
 }
 
-/// Of `run_claimed`. Its caller decides about another try, and the key is free for it.
+/// After a failed commit, the key is released, and the caller decides whether to retry.
 #[tokio::test]
 async fn run_claimed_commits_writes_and_result_atomically() {
     for mode in [Mode::Enforce, Mode::Observe] {
         for (fault, expected, rows) in [
             (None, "ran", 1),
             (Some(CommitFault::ErrorAfter), "ran", 1),
-            // An observed run outlives its lease, and then finds its outcome.
+            // In `Observe` mode, the call outlives its lease and then finds its stored outcome.
             (Some(CommitFault::HangAfter), if mode == Mode::Observe { "ran" } else { "not committed" }, 1),
             (Some(CommitFault::ErrorBefore), "not committed", 0),
             (Some(CommitFault::HangBefore), "not committed", 0),
@@ -325,7 +325,7 @@ async fn run_claimed_commits_writes_and_result_atomically() {
     }
 }
 
-/// Alone and in a shared transaction. The handler then has its whole time, and no more.
+/// Covers single and shared transactions. Once the transaction has begun, the handler gets exactly `max_run`.
 #[tokio::test]
 async fn waiting_for_a_transaction_does_not_count_against_max_run() {
     for shared_tx in [1, 2] {

@@ -1,4 +1,4 @@
-//! Rule 18: what is accepted is durable, does not expire, and runs once.
+//! Tests that an accepted job is durable, does not expire while it waits, and runs once.
 
 mod embedded_stores;
 mod limits;
@@ -21,7 +21,7 @@ use crate::common::{Gates, Journal, LEASE, Letters, SECOND, drive, gated_handler
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// A worker that runs.
+/// A job worker that runs in a background task.
 pub(crate) struct RunningJobWorker {
     pub(crate) worker: Arc<JobWorker>,
     stop: CancellationToken,
@@ -94,12 +94,12 @@ async fn duplicate_job_runs_once_and_different_content_is_a_conflict() {
     assert!(matches!(fixture.enqueue("a").await, Enqueued::Known(Status::Open { .. })), "before the run");
     let _job_worker = fixture.start_gated();
     fixture.journal.wait_count("run a", 1).await;
-    assert!(matches!(fixture.enqueue("a").await, Enqueued::Known(Status::Open { .. })), "during it");
+    assert!(matches!(fixture.enqueue("a").await, Enqueued::Known(Status::Open { .. })), "during the run");
     assert_eq!(fixture.jobs.enqueue(Job::new("a", "other")).await.unwrap(), Enqueued::Conflict);
     fixture.gates.open("a");
     assert!(matches!(with_timeout(fixture.jobs.wait("a", DAY)).await.unwrap(), Some(Status::Done(_))));
-    assert!(is_empty(&fixture.store).await, "its entry has left with the outcome");
-    assert!(matches!(fixture.enqueue("a").await, Enqueued::Known(Status::Done(_))), "after it");
+    assert!(is_empty(&fixture.store).await, "the entry is removed with the outcome");
+    assert!(matches!(fixture.enqueue("a").await, Enqueued::Known(Status::Done(_))), "after the run");
 
     let other = fixture.jobs.in_scope(Scope::new("tenant").unwrap());
     assert_eq!(other.enqueue(Job::new("a", "of tenant")).await.unwrap(), Enqueued::New);
@@ -121,7 +121,7 @@ async fn job_does_not_expire_before_its_outcome_and_its_retention_starts_then() 
     fixture.clock.advance(400 * DAY);
     assert!(
         matches!(fixture.enqueue("done").await, Enqueued::Known(Status::Open { .. })),
-        "also after a failed attempt"
+        "the job must not expire after a failed attempt either"
     );
 
     let job_worker = fixture.start(async |context: Context| match (context.payload(), context.attempt()) {
@@ -171,7 +171,7 @@ async fn jobs_move_immediately_after_a_shutdown_and_after_lease_expiry_after_a_c
     run_until(&fixture.clock, async || fixture.journal.count("end next") == 1).await;
     assert!(
         fixture.clock.monotonic() < began + 3 * SECOND && !stopping.is_finished(),
-        "while the first still drains"
+        "the second worker must take over while the first still drains"
     );
     drive(&fixture.clock, stopping).await.unwrap();
     run_until(&fixture.clock, async || fixture.journal.count("run slow") == 2).await;
@@ -192,18 +192,19 @@ async fn failed_job_is_stored_as_a_dead_letter_and_can_be_redriven_once() {
     let failing = fixture.start(async |_: Context| Err::<(), _>(Failure::retry("no\0line")));
     fixture.drained().await;
     drive(&fixture.clock, failing.stop()).await;
-    let [dead_letter] = &fixture.jobs.dead_letters(10).await.unwrap()[..] else { panic!("one letter") };
+    let [dead_letter] = &fixture.jobs.dead_letters(10).await.unwrap()[..] else { panic!("expected one dead letter") };
     assert_eq!((&*dead_letter.reason, dead_letter.history.failures), ("attempts", 5));
     assert_eq!((dead_letter.history.last_error.as_deref(), &dead_letter.key), (Some("no line"), &Some(key("a"))));
     assert_eq!(dead_letter.delivery.as_ref().unwrap().header("kind").flatten().next().unwrap(), "mail");
 
-    // Past its claim it would be answered as failed. It must not be lost by that.
+    // A plain resend bypasses the redrive, so the claim finds the key failed. The job must become a dead letter
+    // again.
     let (queue, name) = (fixture.store.queue().unwrap(), QueueName::new(fixture.jobs.name()).unwrap());
     let number = queue.list(&name, Which::Dead, None, 1).await.unwrap().entries[0].number;
     assert_eq!(queue.resend(&name, vec![number]).await.unwrap(), 1);
     let _job_worker = fixture.start_gated();
     fixture.drained().await;
-    let [dead_letter] = &fixture.jobs.dead_letters(10).await.unwrap()[..] else { panic!("it is a letter again") };
+    let [dead_letter] = &fixture.jobs.dead_letters(10).await.unwrap()[..] else { panic!("the job must be a dead letter again") };
     assert!(fixture.journal.lines().is_empty());
 
     assert!(fixture.jobs.redrive(dead_letter).await.unwrap());
@@ -222,7 +223,7 @@ async fn redriven_dead_letter_cannot_redrive_a_later_failure() {
     assert!(fixture.jobs.redrive(&first).await.unwrap());
     fixture.drained().await;
     assert!(!fixture.jobs.redrive(&first).await.unwrap());
-    let [second] = &fixture.jobs.dead_letters(10).await.unwrap()[..] else { panic!("one letter") };
+    let [second] = &fixture.jobs.dead_letters(10).await.unwrap()[..] else { panic!("expected one dead letter") };
     assert!(fixture.jobs.redrive(second).await.unwrap());
 }
 

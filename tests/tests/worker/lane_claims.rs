@@ -1,4 +1,6 @@
-//! A lane's run of claims: what is behind its head is held, and no more than that.
+//! Tests of the claims that an ordered lane acquires ahead of time, in one batch.
+//!
+//! The messages behind the head of the lane are claimed but not started, and are released if the head is delayed.
 
 use std::sync::Arc;
 
@@ -13,7 +15,7 @@ async fn record(store: &TestStore, id: &str) -> Record {
     store.inner().get(&key(id)).await.unwrap().unwrap()
 }
 
-/// Whether the store knows of a claim that its handler was started.
+/// Returns whether the claim is marked as started, or `None` if the key is not claimed.
 fn is_started(record: &Record) -> Option<bool> {
     if let Phase::InProgress { started, .. } = record.phase { Some(started) } else { None }
 }
@@ -56,8 +58,8 @@ async fn claims_behind_a_blocked_lane_head_are_released_immediately() {
             running.source.push(delivery(offset, id));
         }
         journal.wait_count("run head", 1).await;
-        assert_eq!(store.faults().calls(Method::ClaimMany), 1, "all in one run");
-        assert_eq!(is_started(&record(&store, "behind").await), Some(false), "held, and not started");
+        assert_eq!(store.faults().calls(Method::ClaimMany), 1, "all messages are claimed in one call");
+        assert_eq!(is_started(&record(&store, "behind").await), Some(false), "claimed but not started");
         if blocker == Blocker::UnknownEarlierOutcome {
             store.inner().fail_next_write("earlier", WriteFault::Unknown);
         } else {
@@ -69,7 +71,7 @@ async fn claims_behind_a_blocked_lane_head_are_released_immediately() {
         assert_eq!(behind.phase_name(), "released", "{blocker:?}");
         assert_eq!((behind.counters.failures, behind.counters.interruptions), (0, 0), "{blocker:?}");
 
-        // Another has it without waiting: no time passes.
+        // Another worker can claim the key without any time passing.
         let other = gated_handler(&journal, &Gates::default());
         let mut other =
             start(Arc::clone(&store), other, settings(&clock, &dead_letters), config(Lanes::Partition));
@@ -101,17 +103,17 @@ async fn each_claim_is_marked_as_started_only_when_its_handler_starts() {
     for (turn, id) in ids.into_iter().enumerate() {
         journal.wait_count(&format!("run {id}"), 1).await;
         assert_eq!(is_started(&record(&store, id).await), Some(true), "{id} runs");
-        // A crash now is charged to the one that runs, and to none that waits for its turn.
+        // A crash at this point counts only against the running message, and not against the waiting messages.
         for waiting in &ids[turn + 1..] {
             assert_eq!(is_started(&record(&store, waiting).await), Some(false), "{waiting} waits");
         }
         gates.open(id);
     }
     assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 3]);
-    assert_eq!(store.faults().calls(Method::ClaimMany), 1, "all in one run");
+    assert_eq!(store.faults().calls(Method::ClaimMany), 1, "all messages are claimed in one call");
 }
 
-/// Nothing of it runs yet, and copies elsewhere would wait until all that is before it has run.
+/// Otherwise, duplicates in other lanes would have to wait until all earlier messages of this lane have run.
 #[tokio::test]
 async fn claims_behind_a_slow_message_are_released_when_it_finishes() {
     let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
@@ -125,18 +127,18 @@ async fn claims_behind_a_slow_message_are_released_when_it_finishes() {
         running.source.push(delivery(offset, id));
     }
     journal.wait_count("run slow", 1).await;
-    assert_eq!(store.faults().calls(Method::ClaimMany), 1, "all in one run");
+    assert_eq!(store.faults().calls(Method::ClaimMany), 1, "all messages are claimed in one call");
     advance_time(&clock, 2 * SECOND).await;
     gates.open("slow");
     journal.wait_count("run next", 1).await;
-    assert_eq!(record(&store, "slow").await.phase_name(), "completed", "before the next one began");
-    // As many as had their turn within the second are claimed again.
-    assert_eq!(is_started(&record(&store, "fourth").await), Some(false), "held, and not started");
+    assert_eq!(record(&store, "slow").await.phase_name(), "completed", "stored before the next handler starts");
+    // The next batch claims only as many messages as ran within one second.
+    assert_eq!(is_started(&record(&store, "fourth").await), Some(false), "claimed but not started");
     let last = record(&store, "last").await;
     assert_eq!(last.phase_name(), "released");
     assert_eq!((last.counters.failures, last.counters.interruptions), (0, 0));
 
-    // Its copy in another lane waits for nothing: no time passes.
+    // A duplicate in another lane settles without any time passing.
     let duplicate = running.source.push(delivery_from(1, 0, "last"));
     assert_eq!(with_timeout(duplicate.wait()).await, Fate::Settled);
     gates.open("next");
@@ -146,7 +148,7 @@ async fn claims_behind_a_slow_message_are_released_when_it_finishes() {
     }
 }
 
-/// Quick ones come in long runs again, and repeats count as quick.
+/// Fast messages let the batch size grow, and duplicates count as fast.
 #[tokio::test]
 async fn claim_batches_grow_again_after_a_slow_message() {
     let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
@@ -163,7 +165,7 @@ async fn claim_batches_grow_again_after_a_slow_message() {
     advance_time(&clock, 2 * SECOND).await;
     gates.open("slow");
     assert_eq!(with_timeout(running.source.wait_all()).await, [Fate::Settled; 128]);
-    // Of 1, 2, 4 and so on, but for the first repeats, which wait for the outcome.
+    // The batch sizes are 1, 2, 4 and so on, except for the first duplicates, which wait for the outcome.
     let claims = store.faults().calls(Method::ClaimMany);
     assert!((8..=12).contains(&claims), "{claims} calls");
 }

@@ -1,4 +1,4 @@
-//! Repeats that follow their original in one batch of a lane.
+//! Tests of duplicates that follow their original within one batch of an ordered lane.
 
 use einmal::Mode;
 use einmal::worker::Lanes;

@@ -1,4 +1,5 @@
-//! Deliveries in order: what is durable is a prefix, and nothing in a lane is lost or held up by another.
+//! Tests of ordered lanes: durable outcomes form a prefix of their lane, no message is lost, and no lane blocks
+//! another.
 
 use std::sync::{Arc, Mutex};
 
@@ -61,7 +62,7 @@ async fn lane_is_replayed_in_order_after_a_failed_outcome_write() {
         let store = Arc::new(store(&clock));
         let state = Arc::new(Mutex::new(String::new()));
         store.inner().fail_next_write("1", fault);
-        // The second handler runs while the first's completion fails, or has ended before.
+        // When the first outcome fails to be stored, the second handler is either still running or already finished.
         if second_runs {
             gates.close("2 before");
         }
@@ -95,27 +96,27 @@ async fn lane_is_replayed_in_order_after_a_failed_outcome_write() {
             let began = clock.monotonic();
             drive(&clock, journal.wait_count("run 2", 2)).await;
             let took = clock.monotonic() - began;
-            assert!(took < 60 * SECOND, "cancelled at once, and not by max_run: {took:?}");
+            assert!(took < 60 * SECOND, "must be cancelled immediately, and not by max_run: {took:?}");
             gates.open("2 before");
         }
         assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 3]);
         assert_eq!(*state.lock().unwrap(), "shipped", "{fault:?}");
         assert_eq!(store.inner().outcomes(), ["1", "2", "3"], "{fault:?}");
         assert_eq!(running.source.settled(), [0, 1, 2]);
-        // In order also the second time: the first is run again unless it had been stored after all.
+        // The replay is in order too. The first message runs again, unless its failed write was in fact applied.
         let ran: Vec<_> = journal.lines().into_iter().filter(|line| line.starts_with("run")).collect();
         let after = ran.iter().rposition(|line| line == "run 2").unwrap();
         assert_eq!(ran[after..], ["run 2", "run 3"], "{ran:?}");
         for id in ["1", "2", "3"] {
             let counters = store.get(&key(id)).await.unwrap().unwrap().counters;
-            assert_eq!((counters.failures, counters.interruptions), (0, 0), "{fault:?} charges nobody");
+            assert_eq!((counters.failures, counters.interruptions), (0, 0), "{fault:?} must not count as an attempt");
         }
         let summary = drive(&clock, running.ended()).await.unwrap();
         assert_counters_add_up(summary);
     }
 }
 
-/// Whatever fails, and whenever: what is durable of a lane is a prefix, and everything is settled in the end.
+/// Injects random handler, store and dead-letter faults. Every message must also be settled in the end.
 #[tokio::test]
 async fn durable_outcomes_are_a_prefix_of_their_lane() {
     for seed in 0..30 {
@@ -165,14 +166,14 @@ async fn message_that_arrives_while_its_lane_is_rewound_is_not_lost() {
     let store = Arc::new(store(&fixture.clock));
     let mut running = fixture.start(&store, Lanes::Partition);
     store.inner().fail_next_write("a", WriteFault::Unknown);
-    // The completion comes first; the claim is given back then, which takes its time.
+    // The first write is the outcome. The second write releases the claim, and hangs.
     store.faults().at(Method::SettleMany, 2, Fault::HangBefore);
     let first = running.source.push(delivery(0, "a"));
     with_timeout(store.faults().wait_hanging(1)).await;
     let second = running.source.push(delivery(1, "b"));
     with_timeout(running.source.wait_taken(2)).await;
     run_until_idle().await;
-    assert_eq!(first.fate(), Fate::Pending, "its worker is alive: it is not given up");
+    assert_eq!(first.fate(), Fate::Pending, "the worker must keep the delivery");
     assert_eq!(drive(&fixture.clock, first.wait()).await, Fate::Settled);
     assert_eq!(drive(&fixture.clock, second.wait()).await, Fate::Settled);
     assert_eq!(store.inner().outcomes(), ["a", "b"]);
@@ -185,7 +186,7 @@ async fn pending_dead_letter_is_recorded_after_earlier_outcomes_of_its_lane() {
     fixture.dead_letters.fail(1);
     let rejecting = |_: Context| async { Err::<(), _>(Failure::reject("no")) };
     let mut first = start(Arc::clone(&store), rejecting, fixture.settings(), config(Lanes::Partition));
-    first.source.push(delivery(1, "owed"));
+    first.source.push(delivery(1, "pending"));
     yield_until(|| fixture.dead_letters.tried() > 0).await;
     run_until_idle().await;
     first.kill().await;
@@ -194,9 +195,9 @@ async fn pending_dead_letter_is_recorded_after_earlier_outcomes_of_its_lane() {
     store.faults().at(Method::SettleMany, 1, Fault::ErrorBefore);
     store.faults().at(Method::SettleMany, 2, Fault::ErrorBefore);
     second.source.push(delivery(0, "a"));
-    second.source.push(delivery(1, "owed"));
+    second.source.push(delivery(1, "pending"));
     assert_eq!(drive(&fixture.clock, second.source.wait_all()).await, [Fate::Settled; 2]);
-    assert_eq!(store.inner().outcomes(), ["a", "owed"]);
+    assert_eq!(store.inner().outcomes(), ["a", "pending"]);
     assert_eq!(fixture.dead_letters.arrived().len(), 1);
 }
 
@@ -271,7 +272,7 @@ async fn outcomes_are_stored_while_their_lane_waits_for_a_slot() {
     fixture.journal.wait_count("run b", 1).await;
     running.source.push(delivery_from(0, 1, "c"));
     assert_eq!(drive(&fixture.clock, first.wait()).await, Fate::Settled);
-    assert_eq!(fixture.journal.count("run c"), 0, "the slot is another's");
+    assert_eq!(fixture.journal.count("run c"), 0, "another lane holds the only slot");
     fixture.gates.open("b");
     assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled; 3]);
 }
@@ -352,7 +353,7 @@ async fn buffered_message_is_not_claimed_until_a_slot_is_free() {
     }
 }
 
-/// Its slot is for running: with every lane at its back-off, the others still run.
+/// Other lanes must be able to run, even if there are as many lanes in backoff as there are slots.
 #[tokio::test]
 async fn lane_in_backoff_holds_no_handler_slot() {
     let fixture = Fixture::new();

@@ -1,4 +1,5 @@
-//! Messages that are older than the retention.
+//! Tests of the `OnLate` policy for messages that are older than the retention, whose earlier outcome may have
+//! expired.
 
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ const RETENTION: Duration = Duration::from_secs(3600);
 const OLD: Duration = Duration::from_secs(7200);
 const PARKED: &str = "late: older than the retention";
 
+/// The API through which a test processes its messages.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Path {
     Process,
@@ -52,7 +54,7 @@ struct Fixture {
     mode: Mode,
 }
 
-/// What came of some messages.
+/// The sorted IDs that ran, were passed to `recover`, or were parked, and the value of the late-message counter.
 #[derive(Debug, Default, PartialEq)]
 struct Effects {
     ran: String,
@@ -93,21 +95,21 @@ impl Fixture {
         self.clock.wall().as_micros() - age.as_micros() as u64
     }
 
-    /// All are old, but for those whose id begins with `new`.
+    /// Returns deliveries for the space-separated `ids`. All are late, except for IDs that start with "new".
     fn messages(&self, ids: &str) -> Vec<Delivery> {
         let age = |id: &str| if id.starts_with("new") { SECOND } else { OLD };
         (0..).zip(ids.split(' ')).map(|(offset, id)| sent(offset, id, self.ago(age(id)))).collect()
     }
 
-    /// Its `recover` answers what the id says.
+    /// Returns settings with a `recover` function whose result is selected by the message ID.
     fn settings(&self, shared_tx: usize) -> Settings {
         let (journal, policy) = (self.journal.clone(), self.policy.shared_tx(shared_tx).build().unwrap());
         settings(&self.clock, &self.dead_letters).policy(policy).mode(self.mode).recover(move |context| {
-            journal.append(format!("ask {}", id(&context)));
+            journal.append(format!("recover {}", id(&context)));
             std::future::ready(match id(&context).as_str() {
                 "done" => Ok(Recovered::Done(Reply::none())),
                 "unknown" => Ok(Recovered::Unknown),
-                "away" => Err(Failure::retry("the bank is away")),
+                "fails" => Err(Failure::retry("the bank is unavailable")),
                 _ => Ok(Recovered::NotDone),
             })
         })
@@ -132,7 +134,7 @@ impl Fixture {
                     let (cancel, mut waits) = (CancellationToken::new(), 0..10);
                     for message in &messages {
                         while !matches!(idempotent.process(message, &cancel).await, Disposition::Settle(_)) {
-                            assert!(waits.next().is_some(), "it is never settled");
+                            assert!(waits.next().is_some(), "the message is never settled");
                             self.clock.advance(10 * SECOND);
                         }
                     }
@@ -171,7 +173,7 @@ impl Fixture {
             assert_eq!((dead_letter.reason.code(), dead_letter.reason.detail()), ("parked", Some(PARKED)));
             dead_letter.key.unwrap().id().as_str().to_owned()
         });
-        effects(&logged_ids("run "), &logged_ids("ask "), &sorted(parked.collect()), counted(&metrics))
+        effects(&logged_ids("run "), &logged_ids("recover "), &sorted(parked.collect()), counted(&metrics))
     }
 }
 
@@ -205,7 +207,7 @@ async fn on_late_policy_applies_to_every_processing_path() {
 async fn late_message_is_counted_once_even_if_it_runs_again() {
     for path in PATHS {
         let fixture = Fixture::new(OnLate::Run);
-        // A transaction runs again under the same claim.
+        // After a conflict, the transaction runs again under the same claim.
         fixture.store.plan(&[CommitFault::Conflict, CommitFault::Conflict]);
         let actual = fixture.handle(path, fixture.messages("a b retry")).await;
         assert!(actual.ran.ends_with("retry retry") && actual.counted == 3, "{way:?}: {seen:?}");
@@ -216,15 +218,15 @@ async fn late_message_is_counted_once_even_if_it_runs_again() {
 async fn failing_recover_uses_up_the_attempts_without_running_the_handler() {
     for path in PATHS {
         let fixture = Fixture::new(OnLate::Recover);
-        let actual = fixture.handle(path, fixture.messages("away")).await;
-        assert_eq!(actual, effects("", "away away away", "away", 1), "{path:?}");
+        let actual = fixture.handle(path, fixture.messages("fails")).await;
+        assert_eq!(actual, effects("", "fails fails fails", "fails", 1), "{path:?}");
     }
 }
 
 #[tokio::test]
 async fn message_on_time_at_its_first_claim_is_not_late_on_retry_or_as_a_duplicate() {
     let fixture = Fixture::new(OnLate::DeadLetter);
-    // Its second attempt and its repeat come 10 s later.
+    // The second attempt and the duplicate come 10 s later, when the message is older than the retention.
     let message = sent(0, "retry", fixture.ago(RETENTION));
     let actual = fixture.handle(Path::Process, vec![message.clone(), message]).await;
     assert_eq!(actual, effects("retry retry", "", "", 0));

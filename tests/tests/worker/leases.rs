@@ -1,4 +1,5 @@
-//! From when a holder counts its lease: never from later than the store does.
+//! Tests that a claim holder counts its lease from before its request, so the lease never ends later for it than for
+//! the store.
 
 use std::time::Duration;
 
@@ -7,12 +8,13 @@ use einmal::worker::Lanes;
 use einmal::{Answer, Idempotent, RunError, Unsettled};
 use einmal_testkit::{Fate, Fault, ManualClock, Method};
 
-/// How long an answer is held back: shorter than a call may take.
+/// How long a store response is delayed. This is shorter than the timeout of a store call.
 const RESPONSE_DELAY: Duration = Duration::from_secs(8);
-/// How often it is looked whether a renewal is due: a twelfth of the lease.
+/// The interval at which the worker checks for due renewals, which is a twelfth of the lease.
 const TICK: Duration = Duration::from_millis(2_500);
 
-/// The next call of `method` is applied at once, and answered when `RESPONSE_DELAY` has passed.
+/// Waits for a store call that was applied but whose response hangs, and delivers the response after
+/// `RESPONSE_DELAY`.
 async fn respond_late(clock: &ManualClock, store: &TestStore) {
     with_timeout(store.faults().wait_hanging(1)).await;
     clock.advance(RESPONSE_DELAY);
@@ -37,9 +39,9 @@ async fn lease_is_counted_from_before_the_claim_request_was_sent() {
         respond_late(&clock, &store).await;
         journal.wait_len(1).await;
         advance_time(&clock, TICK).await;
-        assert_eq!(store.faults().calls(Method::SettleMany), 1, "{lanes:?}: a third is over");
+        assert_eq!(store.faults().calls(Method::SettleMany), 1, "{lanes:?}: a renewal is due after a third of the lease");
 
-        // In the store the lease ends in a second. Its holder has stopped before.
+        // The store lets the lease expire in one second. By now, the holder must have cancelled the handler.
         advance_time(&clock, LEASE - SECOND - RESPONSE_DELAY - TICK).await;
         gates.open("a");
         run_until_idle().await;

@@ -1,4 +1,4 @@
-//! What a worker takes in, and what goes on beside the messages.
+//! Tests of the worker's limits on deliveries and bytes in flight, and of its background purge and stall check.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,7 +31,7 @@ async fn byte_limit_is_exceeded_by_at_most_one_delivery() {
         }
         with_timeout(running.source.wait_taken(3)).await;
         advance_time(&clock, 5 * SECOND).await;
-        assert_eq!(running.source.taken(), 3, "1,000 bytes are passed by the third: {lanes:?}");
+        assert_eq!(running.source.taken(), 3, "the third delivery exceeds 1,000 bytes: {lanes:?}");
         gates.open(&"x".repeat(400));
         assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 20]);
     }
@@ -56,7 +56,7 @@ async fn worker_takes_no_more_deliveries_than_its_limit() {
         with_timeout(running.source.wait_taken(5)).await;
         advance_time(&clock, 5 * SECOND).await;
         let running_now = journal.lines().len();
-        assert!(running_now <= 2, "no more handlers at once than slots: {lanes:?}");
+        assert!(running_now <= 2, "more handlers run than there are slots: {lanes:?}");
         assert_eq!(running.source.taken(), 5, "{lanes:?}");
         gates.open("0");
         gates.open("1");
@@ -78,17 +78,17 @@ async fn expired_records_are_purged_and_a_later_duplicate_runs_again() {
     drive(&clock, running.source.wait_all()).await;
     assert_eq!(store.inner().stats().await.unwrap().keys, 2500);
     advance_time(&clock, 59 * SECOND).await;
-    assert_eq!(store.inner().stats().await.unwrap().keys, 2500, "not before their time");
-    // A batch for each step of this clock.
+    assert_eq!(store.inner().stats().await.unwrap().keys, 2500, "no record may be purged before it expires");
+    // Each step of the manual clock allows one purge batch.
     advance_time(&clock, 30 * SECOND).await;
-    assert_eq!(store.inner().stats().await.unwrap().keys, 0, "nobody asked for them");
-    assert!(store.faults().calls(Method::PurgeExpired) > 3, "in batches");
+    assert_eq!(store.inner().stats().await.unwrap().keys, 0, "expired records are purged without being read");
+    assert!(store.faults().calls(Method::PurgeExpired) > 3, "the purge must use several batches");
     let again = running.source.push(delivery(3000, "7"));
     assert_eq!(drive(&clock, again.wait()).await, Fate::Settled);
     assert_eq!(journal.count("run 7"), 2);
 }
 
-/// Always has another delivery, and lets time pass with each.
+/// A source that always has the next delivery ready, and that advances the clock with each delivery.
 struct BusySource {
     clock: ManualClock,
     faults: Faults,
@@ -128,7 +128,7 @@ async fn purge_runs_under_continuous_load() {
         BusySource { clock: clock.clone(), faults: store.faults(), remaining: 500, purges: Arc::clone(&purges) };
     let summary = with_timeout(worker.run(source, CancellationToken::new())).await.unwrap();
     assert_eq!(summary.ran_ok, 500);
-    assert!(purges.load(Ordering::SeqCst) > 5, "{purges:?} rounds in 50 s");
+    assert!(purges.load(Ordering::SeqCst) > 5, "{purges:?} purges in 50 s");
 }
 
 #[tokio::test]

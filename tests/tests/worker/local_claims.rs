@@ -1,4 +1,5 @@
-//! What a process knows of its own claims while their store is away, and for longer than their leases.
+//! Tests of the claims that a process tracks locally, which protect its keys when a store outage outlasts their
+//! leases.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,7 +24,7 @@ fn shared_store(clock: &ManualClock) -> TestStore {
     FaultyStore::new(RecordingStore::shared(memory(clock)))
 }
 
-/// Notes each run, and whether it was told of an interruption.
+/// Returns a handler that logs each run, and whether an earlier attempt was interrupted.
 fn recording_handler(journal: &Journal) -> impl einmal::Handler + use<> {
     let journal = journal.clone();
     move |context: Context| {
@@ -32,8 +33,8 @@ fn recording_handler(journal: &Journal) -> impl einmal::Handler + use<> {
     }
 }
 
-/// Whoever asks in this process is told that it is in progress: another handle, a consumer loop, workers with and without
-/// order. None of them runs it, though its lease is over and the store would let them.
+/// Covers a second `Idempotent`, a `process` call, and ordered and unordered workers. None of them may run the key,
+/// although its lease has expired and the store would grant a claim.
 #[tokio::test]
 async fn finished_but_unstored_key_is_in_progress_for_every_caller_in_the_process() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
@@ -49,8 +50,8 @@ async fn finished_but_unstored_key_is_in_progress_for_every_caller_in_the_proces
     advance_time(&clock, 2 * LEASE).await;
 
     store.faults().down(false);
-    // From here on no time passes: the outcome is not sent again yet.
-    assert_eq!(store.expired_claims(10).await.unwrap().len(), 1, "anybody could claim it");
+    // No time passes in the next steps, so the write of the outcome is not retried yet.
+    assert_eq!(store.expired_claims(10).await.unwrap().len(), 1, "the lease must have expired in the store");
     let other = Idempotent::without_handler(store.clone(), new_settings()).unwrap();
     let again = other.run(&key("a"), None, || async { Ok::<i32, ()>(8) }).await;
     assert!(matches!(again, Ok(Answer::InProgress { .. })), "{again:?}");
@@ -61,7 +62,7 @@ async fn finished_but_unstored_key_is_in_progress_for_every_caller_in_the_proces
         .map(|lanes| start(store.clone(), recording_handler(&journal), new_settings(), config(lanes)));
     let duplicates = workers.each_mut().map(|worker| worker.source.push(delivery(0, "a")));
     run_until_idle().await;
-    assert!(duplicates.iter().all(|duplicate| duplicate.wait().now_or_never().is_none()), "they wait");
+    assert!(duplicates.iter().all(|duplicate| duplicate.wait().now_or_never().is_none()), "the duplicates must wait");
 
     for duplicate in duplicates {
         assert_eq!(drive(&clock, duplicate.wait()).await, Fate::Settled);
@@ -70,7 +71,7 @@ async fn finished_but_unstored_key_is_in_progress_for_every_caller_in_the_proces
     assert!(journal.lines().is_empty(), "{:?}", journal.lines());
 }
 
-/// Two claims of a key are not under way at once: the later one could reach the store when the first one's lease is over.
+/// If both requests were in flight, the network could delay one until the lease of the other had expired.
 #[tokio::test]
 async fn second_claim_of_a_key_waits_for_the_response_to_the_first() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
@@ -83,7 +84,7 @@ async fn second_claim_of_a_key_waits_for_the_response_to_the_first() {
     assert!(first.as_mut().now_or_never().is_none());
     let mut second = Box::pin(idempotent.process(&delivery, &cancel));
     assert!(second.as_mut().now_or_never().is_none());
-    assert_eq!(store.faults().calls(Method::ClaimMany), 1, "the second waits for the first one's answer");
+    assert_eq!(store.faults().calls(Method::ClaimMany), 1, "the second claim must not be sent yet");
     drop(first);
     assert!(matches!(second.await, Disposition::Settle(Settled::Ran { .. })));
     assert_eq!(journal.lines(), ["run"]);
@@ -100,15 +101,14 @@ async fn process_reuses_its_claim_after_a_lost_response() {
         let (delivery, cancel) = (delivery(0, "a"), CancellationToken::new());
         let lost = drive(&clock, idempotent.process(&delivery, &cancel)).await;
         assert!(matches!(lost, Disposition::Unsettled(Unsettled::Store(_))), "{lost:?}");
-        // No time passes: the lease is not waited for.
+        // The retry succeeds without waiting for the lease to expire.
         let again = idempotent.process(&delivery, &cancel).await;
         assert!(matches!(again, Disposition::Settle(Settled::Ran { .. })), "{again:?}");
         assert_eq!(journal.lines(), ["run"], "nothing was interrupted");
     }
 }
 
-/// A handler that is cancelled when its lease ends has had half of its effect. Where nobody else can claim its key there is
-/// no need for it.
+/// Cancelling a handler can leave its effect half done. That is unnecessary if no other process can claim the key.
 #[tokio::test]
 async fn handler_outlives_its_lease_if_no_other_process_can_take_over() {
     for (shared, only_process, continues) in [(false, false, true), (true, true, true), (true, false, false)] {

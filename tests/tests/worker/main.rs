@@ -1,5 +1,7 @@
-//! The worker, with a source by hand and a clock that a test moves: in order and without, at its bounds, and when
-//! something fails.
+//! Tests of the worker, jobs, relay and operator API without a real broker.
+//!
+//! Most tests push deliveries into a test source, advance a manual clock, and inject faults into an in-memory store.
+//! The fixtures are in `common`. A test that makes a key run in isolation belongs in `worker_isolation.rs`.
 
 #![allow(
     clippy::unwrap_used,
@@ -7,7 +9,7 @@
     clippy::indexing_slicing,
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "a test says what is wrong by failing"
+    reason = "a test reports a fault by failing"
 )]
 
 mod common;

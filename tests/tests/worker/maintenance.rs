@@ -1,4 +1,4 @@
-//! Whoever uses a store gets its upkeep, with a worker or without.
+//! Tests that expired records are purged for as long as a store is in use, even without a worker.
 
 use crate::common::*;
 use einmal::{Answer, DedupStore, Idempotent, MemoryConfig, MemoryStore};
@@ -21,7 +21,7 @@ async fn one_purge_task_runs_from_the_first_store_call_until_the_last_user_is_dr
         user
     };
     let (first, second) = (user("a").await, user("b").await);
-    assert_eq!(purges_in(10).await, 10, "one a second, for both");
+    assert_eq!(purges_in(10).await, 10, "both users share one purge per second");
     assert_eq!(store.stats().await.unwrap().keys, 2);
     drop(first);
     assert_eq!(purges_in(30).await, 30);

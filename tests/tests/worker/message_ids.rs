@@ -1,4 +1,4 @@
-//! A message is identified once, before it is claimed, and by that identity everything is decided that follows (rule 16).
+//! Tests that a delivery is identified exactly once, before its claim, and of ID lookups that fail or hang.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 const LANES: [Lanes; 2] = [Lanes::Partition, Lanes::None];
 
-/// The payload is the id. Each look at a message after the first finds none, or panics.
+/// Returns an ID source that uses the payload as the ID. A second call for the same delivery finds no ID, or panics.
 fn single_use_source(panics: bool) -> IdSource {
     let calls = Mutex::new(HashMap::new());
     IdSource::custom(move |delivery: &Delivery| {
@@ -27,7 +27,7 @@ fn single_use_source(panics: bool) -> IdSource {
             *calls += 1;
             *calls
         };
-        assert!(calls == 1 || !panics, "the look-up behind it fails");
+        assert!(calls == 1 || !panics, "the ID source was called twice");
         (calls == 1).then(|| String::from_utf8(delivery.payload().unwrap().to_vec()).unwrap())
     })
 }
@@ -40,7 +40,7 @@ fn recording_handler(journal: &Journal) -> impl einmal::Handler + use<> {
     }
 }
 
-/// "a" is done; then its repeat comes, and "b".
+/// After "a" has completed, its duplicate and "b" arrive together.
 #[tokio::test]
 async fn id_source_that_works_only_once_per_delivery_does_not_skip_the_next_message() {
     for (lanes, panics) in LANES.into_iter().flat_map(|lanes| [(lanes, false), (lanes, true)]) {
@@ -58,7 +58,7 @@ async fn id_source_that_works_only_once_per_delivery_does_not_skip_the_next_mess
     }
 }
 
-/// Whatever else fails: what is asked a second time would not know its message again, and every message runs.
+/// A second call of the ID source would fail, so no retry or store fault may cause one.
 #[tokio::test]
 async fn every_message_runs_when_the_id_source_works_only_once_per_delivery() {
     for (seed, lanes) in (0..10).flat_map(|seed| LANES.map(|lanes| (seed, lanes))) {
@@ -106,7 +106,7 @@ fn text(dead_letter: &DeadLetter) -> String {
     String::from_utf8(dead_letter.delivery.payload().unwrap().to_vec()).unwrap()
 }
 
-/// One look-up in a hundred fails: as a function it has then found no id, and as a look-up it is asked again.
+/// One call in a hundred fails. For `IdSource::custom` that means a missing ID, while `IdSource::lookup` is retried.
 #[tokio::test]
 async fn flaky_id_source_never_settles_a_message_without_a_run_or_dead_letter() {
     for (lanes, waits) in LANES.into_iter().flat_map(|lanes| [(lanes, false), (lanes, true)]) {
@@ -118,7 +118,7 @@ async fn flaky_id_source_never_settles_a_message_without_a_run_or_dead_letter() 
         };
         let source = if waits {
             IdSource::lookup(move |delivery| {
-                let found = find(&delivery).ok_or_else(|| NotNow::new("a moment's trouble"));
+                let found = find(&delivery).ok_or_else(|| NotNow::new("a transient error"));
                 async { found.map(Some) }
             })
         } else {
@@ -126,7 +126,7 @@ async fn flaky_id_source_never_settles_a_message_without_a_run_or_dead_letter() 
         };
         let settings = settings(&clock, &dead_letters).identify(Identify::new([source]));
         let mut running = start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(lanes));
-        // Each comes twice, the second time among later ones.
+        // Each message arrives twice, the second time among later messages.
         for offset in 0..2_000_i64 {
             let number = if offset % 2 == 0 { offset } else { (offset - 41).max(0) & !1 };
             running.source.push(delivery(offset, &number.to_string()));
@@ -139,12 +139,13 @@ async fn flaky_id_source_never_settles_a_message_without_a_run_or_dead_letter() 
             let ran = lines.contains(&format!("{number} under {number}"));
             assert!(ran || dead_lettered.contains(&number), "{number} was settled without a run: {lanes:?}, {waits}");
         }
-        assert_eq!(lines.len(), journal.lines().len(), "none ran twice");
-        assert_eq!(dead_lettered.is_empty(), waits, "who waits puts nothing aside");
+        assert_eq!(lines.len(), journal.lines().len(), "no message may run twice");
+        assert_eq!(dead_lettered.is_empty(), waits, "a retried lookup dead-letters nothing");
     }
 }
 
-/// The payload is the id, which is looked up elsewhere; for "away" there is no answer while the door is closed.
+/// An ID lookup in a remote system. It returns the payload, but fails or hangs for "awaiting" until `is_available` is
+/// set.
 #[derive(Clone, Default)]
 struct RemoteLookup {
     is_available: Arc<AtomicBool>,
@@ -159,7 +160,7 @@ impl RemoteLookup {
             let this = this.clone();
             async move {
                 let id = String::from_utf8(delivery.payload().unwrap().to_vec())?;
-                if id == "away" && !this.is_available.load(SeqCst) {
+                if id == "awaiting" && !this.is_available.load(SeqCst) {
                     this.calls.fetch_add(1, SeqCst);
                     if this.hangs.load(SeqCst) {
                         std::future::pending::<()>().await;
@@ -180,17 +181,17 @@ async fn unavailable_id_lookup_delays_only_its_own_lane_and_counts_no_attempt() 
         let (store, remote) = (Arc::new(store(&clock)), RemoteLookup::default());
         remote.hangs.store(hangs, SeqCst);
         let settings = || settings(&clock, &dead_letters).identify(Identify::new([remote.source()]));
-        // One slot: who waits has none.
+        // There is only one handler slot, so a waiting message must not hold it.
         let limits = Limits { handlers: 1, ..Limits::default() };
         let mut running = start(Arc::clone(&store), recording_handler(&journal), settings(), with_limits(lanes, limits));
-        let awaiting = running.source.push(delivery_from(0, 0, "away"));
+        let awaiting = running.source.push(delivery_from(0, 0, "awaiting"));
         let behind = running.source.push(delivery_from(0, 1, "behind"));
         let other = running.source.push(delivery_from(1, 0, "other"));
         assert_eq!(drive(&clock, other.wait()).await, Fate::Settled);
         advance_time(&clock, 100 * SECOND).await;
         assert_eq!(awaiting.fate(), Fate::Pending);
-        assert_eq!(store.get(&key("away")).await.unwrap(), None);
-        assert!((5..30).contains(&remote.calls.load(SeqCst)), "with a back-off: {:?}", remote.calls);
+        assert_eq!(store.get(&key("awaiting")).await.unwrap(), None);
+        assert!((5..30).contains(&remote.calls.load(SeqCst)), "the lookup must back off: {:?}", remote.calls);
         let health = running.worker.health().read();
         assert!(health.live && !health.ready);
         assert!(health.reasons.concat().contains("look-up of a message id has no answer"), "{health:?}");
@@ -199,20 +200,20 @@ async fn unavailable_id_lookup_delays_only_its_own_lane_and_counts_no_attempt() 
             assert_eq!(store.get(&key("behind")).await.unwrap(), None, "neither claimed nor run");
         }
 
-        // A stop ends the wait, and another worker has the same to wait for.
+        // A shutdown ends the wait, and the next worker waits for the same lookup.
         running.shutdown.cancel();
         let summary = with_timeout(running.ended()).await.unwrap();
         assert_eq!(summary.in_flight, 0);
         assert_eq!(awaiting.fate(), Fate::Dropped);
         let mut running = start(Arc::clone(&store), recording_handler(&journal), settings(), config(lanes));
-        running.source.push(delivery_from(0, 0, "away"));
+        running.source.push(delivery_from(0, 0, "awaiting"));
         running.source.push(delivery_from(0, 1, "behind"));
         advance_time(&clock, 20 * SECOND).await;
-        // So does the loss of its partition.
+        // Losing the partition also ends the wait.
         running.source.lose();
         with_timeout(running.source.wait_all()).await;
         running.source.reassign();
-        let awaiting = running.source.push(delivery_from(0, 0, "away"));
+        let awaiting = running.source.push(delivery_from(0, 0, "awaiting"));
         let behind = running.source.push(delivery_from(0, 1, "behind"));
         advance_time(&clock, 20 * SECOND).await;
         remote.is_available.store(true, SeqCst);
@@ -225,14 +226,14 @@ async fn unavailable_id_lookup_delays_only_its_own_lane_and_counts_no_attempt() 
             lines.sort_by_key(|line| line != "other under other");
             lines[1..].sort();
         }
-        assert_eq!(lines, ["other under other", "away under away", "behind under behind"]);
-        let record = store.get(&key("away")).await.unwrap().unwrap();
+        assert_eq!(lines, ["other under other", "awaiting under awaiting", "behind under behind"]);
+        let record = store.get(&key("awaiting")).await.unwrap().unwrap();
         assert_eq!((record.counters.failures, record.counters.interruptions), (0, 0));
         assert!(dead_letters.arrived().is_empty());
     }
 }
 
-/// It is asked for ahead of its turn, to save time, and not to take it.
+/// Lookups start before their message's turn to save time, which must not delay earlier messages.
 #[tokio::test]
 async fn hanging_id_lookup_does_not_block_earlier_messages() {
     let (clock, journal, remote) = (ManualClock::new(), Journal::default(), RemoteLookup::default());
@@ -240,20 +241,20 @@ async fn hanging_id_lookup_does_not_block_earlier_messages() {
     let settings = settings(&clock, &Letters::default()).identify(Identify::new([remote.source()]));
     let mut running = start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(Lanes::Partition));
     let before = running.source.push(delivery(0, "before"));
-    let awaiting = running.source.push(delivery(1, "away"));
+    let awaiting = running.source.push(delivery(1, "awaiting"));
     run_until_idle().await;
     advance_time(&clock, 2 * SECOND).await;
     assert_eq!(with_timeout(before.wait()).await, Fate::Settled);
     assert_eq!(awaiting.fate(), Fate::Pending);
 }
 
-/// `Ok(None)` and a panic are answers, and final.
+/// `Ok(None)` and a panic are final results, so the lookup is not retried.
 #[tokio::test]
 async fn id_lookup_that_finds_nothing_or_panics_counts_as_a_missing_id() {
     for (lanes, panics) in LANES.into_iter().flat_map(|lanes| [(lanes, false), (lanes, true)]) {
         let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
         let source = IdSource::lookup(move |_| async move {
-            assert!(!panics, "the look-up's own fault");
+            assert!(!panics, "the lookup panics");
             Ok(None)
         });
         let settings = settings(&clock, &dead_letters).identify(Identify::new([source]));
@@ -265,7 +266,7 @@ async fn id_lookup_that_finds_nothing_or_panics_counts_as_a_missing_id() {
     }
 }
 
-/// There the loop goes on as it would without Einmal.
+/// In `Observe` mode, consumption continues as it would without Einmal.
 #[tokio::test]
 async fn observe_mode_does_not_wait_for_an_unavailable_id_lookup() {
     for lanes in LANES {
@@ -273,7 +274,7 @@ async fn observe_mode_does_not_wait_for_an_unavailable_id_lookup() {
         let settings = settings(&clock, &Letters::default()).mode(Mode::Observe);
         let settings = settings.identify(Identify::new([remote.source()]));
         let mut running = start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(lanes));
-        running.source.push(delivery(0, "away"));
+        running.source.push(delivery(0, "awaiting"));
         running.source.push(delivery(1, "b"));
         assert_eq!(with_timeout(running.source.wait_all()).await, [Fate::Settled; 2]);
         let summary = running.worker.summary();
@@ -281,13 +282,13 @@ async fn observe_mode_does_not_wait_for_an_unavailable_id_lookup() {
     }
 }
 
-/// In a loop of one's own the answer says it.
+/// An application with its own consumer loop learns about the unavailable lookup from the `Disposition`.
 #[tokio::test]
 async fn process_returns_unsettled_while_the_id_lookup_is_unavailable() {
     let (clock, journal, remote) = (ManualClock::new(), Journal::default(), RemoteLookup::default());
     let settings = settings(&clock, &Letters::default()).identify(Identify::new([remote.source()]));
     let idempotent = Idempotent::new(store(&clock), recording_handler(&journal), settings).unwrap();
-    let (message, never) = (delivery(0, "away"), CancellationToken::new());
+    let (message, never) = (delivery(0, "awaiting"), CancellationToken::new());
     let process = || idempotent.process(&message, &never);
     assert!(matches!(process().await, Disposition::Unsettled(Unsettled::NoIdNow(_))));
     remote.is_available.store(true, SeqCst);
@@ -301,12 +302,12 @@ async fn different_record_at_a_known_position_is_a_conflict() {
         let (clock, journal) = (ManualClock::new(), Journal::default());
         let settings = settings(&clock, &Letters::default()).identify(identify);
         let mut running = start(store(&clock), recording_handler(&journal), settings, config(lanes));
-        // Offset, payload, time; and then how many have run, are duplicates, are conflicts.
+        // The columns are offset, payload, timestamp, and the expected totals of runs, duplicates and conflicts.
         for (offset, payload, sent_at, expected) in [
             (0, "tick", Some(1), (1, 0, 0)),
             (0, "tick", Some(1), (1, 1, 0)),
             (0, "tick", Some(2), (1, 1, 1)),
-            // Stored without its time, as by the first release.
+            // A worker of version 0.1.0 stored records without their timestamp.
             (1, "tick", None, (2, 1, 1)),
             (1, "tick", Some(1), (2, 2, 1)),
             (1, "tock", Some(2), (2, 2, 2)),

@@ -1,4 +1,4 @@
-//! Modes that are switched while messages are on their way, and the ways in besides the worker.
+//! Tests of switching the `Mode` while messages are in flight, and of the modes in `process` and `run`.
 
 use std::collections::BTreeMap;
 
@@ -66,9 +66,9 @@ async fn attempt_claimed_in_enforce_mode_finishes_in_enforce_mode() {
         assert_eq!(
             fixture.journal.count("run b"),
             runs,
-            "not before what was claimed first in its lane: {lanes:?}"
+            "must wait for the earlier claim in its lane: {lanes:?}"
         );
-        assert_eq!(first.fate(), Fate::Pending, "not settled before its outcome is stored: {lanes:?}");
+        assert_eq!(first.fate(), Fate::Pending, "settled before its outcome is stored: {lanes:?}");
         fixture.store.inner().stall(false);
         assert_eq!(with_timeout(first.wait()).await, Fate::Settled, "{lanes:?}");
         assert_eq!(with_timeout(behind.wait()).await, Fate::Settled, "{lanes:?}");
@@ -89,7 +89,7 @@ async fn attempt_started_in_observe_mode_deduplicates_after_a_switch_to_enforce(
         fixture.mode.set(Mode::Enforce);
         let duplicate = fixture.push(1, 0, "a");
         advance_time(&fixture.clock, 2 * LEASE).await;
-        assert_eq!(fixture.journal.count("run a"), 1, "the copy waits: {lanes:?}");
+        assert_eq!(fixture.journal.count("run a"), 1, "the duplicate must wait: {lanes:?}");
         fixture.gates.open("a");
         assert_eq!(drive(&fixture.clock, first.wait()).await, Fate::Settled, "{lanes:?}");
         assert_eq!(drive(&fixture.clock, duplicate.wait()).await, Fate::Settled, "{lanes:?}");
@@ -99,7 +99,7 @@ async fn attempt_started_in_observe_mode_deduplicates_after_a_switch_to_enforce(
     }
 }
 
-/// The way out when the store does not come back.
+/// Switching the mode is the operator's escape hatch if the store stays unavailable.
 #[tokio::test]
 async fn switch_to_observe_or_off_unblocks_messages_during_a_store_outage() {
     for (lanes, mode) in LANES.into_iter().flat_map(|lanes| [(lanes, Mode::Observe), (lanes, Mode::Off)]) {
@@ -109,7 +109,7 @@ async fn switch_to_observe_or_off_unblocks_messages_during_a_store_outage() {
         let done = fixture.push(9, 0, "done 0");
         fixture.journal.wait_count("run done 0", 1).await;
         fixture.store.faults().down(true);
-        // Its effect is done, and its outcome can't be stored.
+        // This handler finishes, but its outcome can't be stored.
         fixture.gates.open("done 0");
         let handles: Vec<_> = (0..9).map(|n| fixture.push(n % 3, i64::from(n), &format!("id {n}"))).collect();
         advance_time(&fixture.clock, 5 * SECOND).await;
@@ -120,11 +120,12 @@ async fn switch_to_observe_or_off_unblocks_messages_during_a_store_outage() {
             assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{case}");
         }
         fixture.journal.wait_count("run id 8", 1).await;
-        assert!(fixture.running.worker.health().read().ready, "however long a handler takes: {case}");
+        assert!(fixture.running.worker.health().read().ready, "must be ready while a slow handler runs: {case}");
         fixture.gates.open("id 8");
         assert_eq!(drive(&fixture.clock, handles[8].wait()).await, Fate::Settled, "{case}");
         assert!((0..9).all(|n| fixture.journal.count(&format!("run id {n}")) == 1), "{case}");
-        // What was claimed under `Enforce` counted on its lease for as long as it had it.
+        // The attempt that was claimed in `Enforce` mode relied on its lease until it expired, so the message runs
+        // again.
         assert_eq!(fixture.journal.count("run done 0"), 2, "{case}");
         advance_time(&fixture.clock, 2 * SECOND).await;
         assert!(fixture.running.worker.health().read().ready, "{case}");
@@ -149,7 +150,7 @@ async fn shutdown_in_observe_mode_releases_claims_and_leaves_messages_unsettled(
     }
 }
 
-/// Rule 12, whatever the mode and whenever it is switched.
+/// Every delivery has exactly one final result, whenever the mode is switched.
 #[tokio::test]
 async fn counters_add_up_across_mode_switches() {
     let (mut passed, mut observed_total) = (0, 0);
@@ -204,7 +205,7 @@ async fn counters_add_up_across_mode_switches() {
         passed += summary.passed;
         observed_total += summary.observed.would_run + summary.observed.would_duplicate;
 
-        // The metrics say the same.
+        // The metrics must agree with the summary.
         let mut counted: BTreeMap<(String, String), u64> = BTreeMap::new();
         for (key, _, _, value) in snapshotter.snapshot().into_vec() {
             if let DebugValue::Counter(count) = value {
@@ -235,7 +236,7 @@ async fn counters_add_up_across_mode_switches() {
             assert_eq!(counter("einmal_observed_total", label), count, "{label}: seed {seed}");
         }
     }
-    assert!(passed > 100 && observed_total > 100, "every mode had its part: {passed} passed, {observed_total} judged");
+    assert!(passed > 100 && observed_total > 100, "every mode must occur: {passed} passed, {observed_total} observed");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! The modes that obey no answer of the store: every copy runs, whatever the store says or does not say.
+//! Tests of the `Observe` and `Off` modes, in which every duplicate runs, even if the store is unavailable.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -29,7 +29,7 @@ async fn observe_runs_every_duplicate_and_counts_the_decisions_of_enforce() {
         (expected.would_run, expected.would_duplicate) = (3, 3);
         assert_eq!((summary.ran_ok, summary.duplicate, summary.observed), (6, 0, expected), "{lanes:?}");
 
-        // What was stored answers, as soon as answers are obeyed.
+        // After the switch to `Enforce`, the outcomes that `Observe` stored deduplicate messages.
         fixture.mode.set(Mode::Enforce);
         for id in ["a", "b", "c", "d"] {
             fixture.settled(id).await;
@@ -54,7 +54,7 @@ async fn observed_duplicate_does_not_overwrite_the_stored_outcome() {
     }
 }
 
-/// Rule 3 is suspended.
+/// `Observe` suspends the guarantee that only one handler runs per key.
 #[tokio::test]
 async fn observe_runs_a_duplicate_concurrently_with_its_original() {
     for lanes in LANES {
@@ -74,7 +74,8 @@ async fn observe_runs_a_duplicate_concurrently_with_its_original() {
     }
 }
 
-/// A lane's next handler waits for no outcome, except for that of its own key: the count would be wrong.
+/// The next handler waits only for an earlier outcome of its own key, because a duplicate would be miscounted
+/// otherwise.
 #[tokio::test]
 async fn observed_lane_continues_while_outcomes_are_being_stored() {
     for lanes in [Lanes::Partition, Lanes::Key] {
@@ -117,9 +118,9 @@ async fn observe_runs_and_settles_while_the_store_is_down() {
             assert_eq!((summary.ran_ok, summary.observed.unknown), (60, 60), "{lanes:?} {fault:?}");
             assert!(fixture.running.worker.health().read().ready, "{lanes:?} {fault:?}");
             let waited = fixture.clock.monotonic();
-            assert!(waited < 20 * SECOND, "{waited:?} waited for it: {lanes:?} {fault:?}");
+            assert!(waited < 20 * SECOND, "waited {waited:?} for the store: {lanes:?} {fault:?}");
 
-            // It is back, and asked again.
+            // When the store is available again, the worker resumes using it.
             fixture.store.faults().clear();
             advance_time(&fixture.clock, LEASE + 10 * SECOND).await;
             fixture.settled("id 3").await;
@@ -130,7 +131,7 @@ async fn observe_runs_and_settles_while_the_store_is_down() {
     }
 }
 
-/// `Enforce` would stop: only a restart helps.
+/// In `Enforce` mode the worker stops, because only a restart can reopen the store.
 #[tokio::test]
 async fn observe_continues_after_a_permanent_store_failure() {
     for lanes in LANES {
@@ -161,7 +162,7 @@ async fn observed_failure_backs_off_without_counting_attempts_or_dead_lettering(
             let handle = fixture.push(id);
             advance_time(&fixture.clock, 60 * SECOND).await;
             let runs = fixture.journal.count(id) as u64;
-            // More often than `Enforce` would; no more than about twice a second.
+            // The handler runs more often than `Enforce` would allow, but at most about twice a second.
             assert!((20..=140).contains(&runs), "{runs} runs of {id}: {lanes:?}");
             assert_eq!(handle.fate(), Fate::Pending, "{id}: {lanes:?}");
             let observed = fixture.observed();
@@ -172,7 +173,7 @@ async fn observed_failure_backs_off_without_counting_attempts_or_dead_lettering(
             assert_eq!((record.phase_name(), record.counters.failures), ("released", 0), "{id}: {lanes:?}");
             assert_eq!((fixture.dead_letters.tried(), fixture.running.worker.health().read().ready), (0, true));
 
-            // Nothing of that stays: five attempts are left.
+            // The observed failures were not counted, so all five attempts remain.
             fixture.mode.set(Mode::Enforce);
             assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{id}: {lanes:?}");
             let more = if is_permanent { 1 } else { 5 };
@@ -216,32 +217,32 @@ async fn observe_runs_the_handler_for_every_claim_response() {
         };
         let fail_permanently = || Verb::Fail(Failing::ForGood(FailReason::Rejected("no".into())));
         let release = || Verb::Release { delay: Duration::ZERO };
-        // Waiting for its back-off.
+        // A key that is waiting for its backoff.
         let claim = fixture.claim("not yet").await;
         settle(claim, Verb::Release { delay: 200 * SECOND }).await;
-        // Given up, its dead letter owed, and dead-lettered.
-        let claim = fixture.claim("owed").await;
+        // A key with a pending dead letter, and a key that is already dead-lettered.
+        let claim = fixture.claim("pending").await;
         settle(claim.clone(), fail_permanently()).await;
         settle(claim, release()).await;
         let claim = fixture.claim("failed").await;
         settle(claim.clone(), fail_permanently()).await;
         settle(claim, Verb::DeadLettered).await;
-        // Another's.
+        // A key that another process has claimed.
         fixture.claim("held").await;
-        // Of another content.
+        // A completed key, which arrives again below with different content.
         fixture.settled("a").await;
         let mut before = Vec::new();
         for id in ["not yet", "failed", "held", "a"] {
             before.push((id, fixture.record(id).await));
         }
 
-        for id in ["not yet", "owed", "failed", "held"] {
+        for id in ["not yet", "pending", "failed", "held"] {
             fixture.settled(id).await;
         }
         let other = delivery(50, "other content").with_headers(vec![header("message-id", "a")]);
         let handle = fixture.running.source.push(other);
         assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{lanes:?}");
-        assert_eq!(fixture.journal.lines(), ["a", "not yet", "owed", "failed", "held", "a"], "{lanes:?}");
+        assert_eq!(fixture.journal.lines(), ["a", "not yet", "pending", "failed", "held", "a"], "{lanes:?}");
 
         let observed = fixture.observed();
         let seen = (observed.would_run, observed.would_duplicate, observed.would_conflict);
@@ -252,8 +253,8 @@ async fn observe_runs_the_handler_for_every_claim_response() {
         for (id, before) in before {
             assert_eq!(fixture.record(id).await, before, "{id}: {lanes:?}");
         }
-        let pending = fixture.record("owed").await;
-        assert!(matches!(pending.phase, Phase::Owed(_)), "still owed, and nobody's: {pending:?}");
+        let pending = fixture.record("pending").await;
+        assert!(matches!(pending.phase, Phase::Owed(_)), "the dead letter must stay pending and unclaimed: {pending:?}");
     }
 }
 
@@ -283,8 +284,8 @@ async fn observe_runs_each_message_without_an_id_under_its_own_downstream_key() 
                 assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled, "{lanes:?}");
             }
             let keys = keys.lock().unwrap().clone();
-            assert_eq!(keys[0], keys[1], "the same on every attempt");
-            assert_ne!(keys[0], keys[2], "and of no other message");
+            assert_eq!(keys[0], keys[1], "the key must be the same on every attempt");
+            assert_ne!(keys[0], keys[2], "another message must have another key");
             let summary = running.worker.summary();
             assert_counters_add_up(summary);
             assert_eq!(
@@ -306,7 +307,7 @@ async fn lost_lease_does_not_cancel_an_observed_handler() {
         fixture.journal.wait_count("a", 1).await;
         fixture.store.faults().down(true);
         advance_time(&fixture.clock, 2 * LEASE).await;
-        // Lapsed, and another's by now.
+        // The lease has expired, and another process claims the key.
         fixture.store.faults().down(false);
         fixture.claim("a").await;
         fixture.gates.open("a");
@@ -314,8 +315,8 @@ async fn lost_lease_does_not_cancel_an_observed_handler() {
         run_until_idle().await;
         let (summary, record) = (fixture.summary(), fixture.record("a").await);
         assert_eq!((fixture.journal.count("a"), summary.ran_ok, summary.observed.not_stored), (1, 1, 1));
-        assert_eq!(record.phase_name(), "in_progress", "the other's");
-        assert_eq!(record.counters.interruptions, 0, "not charged: {lanes:?}");
+        assert_eq!(record.phase_name(), "in_progress", "the other process keeps its claim");
+        assert_eq!(record.counters.interruptions, 0, "the lost lease must not count: {lanes:?}");
     }
 }
 

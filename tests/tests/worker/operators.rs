@@ -1,4 +1,6 @@
-//! What operators do beside a running worker. The same from a terminal, on real stores: `cli/tests/operating`.
+//! Fixtures for the tests of the `Operator` API, which run next to a live worker.
+//!
+//! The tests of the `cli` crate cover the same operations through the command line, on real stores.
 
 mod collect;
 mod decisions;
@@ -23,20 +25,20 @@ fn ids(count: usize) -> Vec<String> {
     (0..count).map(|number| format!("m-{number}")).collect()
 }
 
-/// Done, answered, failed, refused, gone, under way, left.
+/// Returns the counts as `[done, already completed, failed, refused, gone, in flight, remaining]`.
 const fn counts(redrive: &Redrive) -> [u32; 7] {
     let RedriveCounts { done, answered, failed, refused, gone, under_way, left, .. } = redrive.counts;
     [done, answered, failed, refused, gone, under_way, left]
 }
 
-/// A worker that keeps its letters in the store, and whose handler has a bug until it is fixed.
+/// A worker that stores its dead letters. Its handler fails until the test calls `set_fixed(true)`.
 struct Fixture {
     clock: ManualClock,
     store: FaultyStore<MemoryStore>,
-    /// Not failed by the store's faults.
+    /// Uses the inner store, so injected faults do not affect it.
     operator: Operator,
     broker: Letters,
-    /// The ids whose handler has come to its end.
+    /// The IDs whose handler has succeeded.
     effects: Journal,
     deliveries: Arc<std::sync::Mutex<Vec<Delivery>>>,
     gates: Gates,
@@ -120,7 +122,7 @@ impl Fixture {
         }
     }
 
-    /// As by hand, without a redrive.
+    /// Reruns `id` without a redrive, by forcing its key and delivering the message again.
     async fn force_and_deliver(&mut self, id: &str) {
         self.store.inner().force(&key(id), 3600 * SECOND).await.unwrap();
         self.deliver([id]).await;

@@ -1,4 +1,5 @@
-//! A scope that is fed from two origins is reported, and ordinary set-ups are not.
+//! Tests of the warning about one scope that receives messages from two origins, such as two topics, whose IDs can
+//! collide.
 
 use std::time::Duration;
 
@@ -38,7 +39,7 @@ fn settings_with(identify: Identify) -> Settings {
     Settings::new(Scope::new(SCOPE).unwrap()).identify(identify)
 }
 
-/// By a handler of its own, as a worker of its own would.
+/// Processes `delivery` with a new `Idempotent`, as a separate worker would.
 async fn process(store: impl DedupStore, settings: Settings, delivery: &Delivery) {
     let idempotent = Idempotent::new(store, succeed, settings).unwrap();
     let _ = idempotent.process(delivery, &CancellationToken::new()).await;

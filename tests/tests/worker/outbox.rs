@@ -1,4 +1,4 @@
-//! Rule 17: what a handler sends is stored with its outcome, or not at all.
+//! Tests that the messages a handler sends are stored atomically with its outcome.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::common::outbox::{
 };
 use crate::common::{self, Letters, SECOND, config, delivery, drive, header, key, settings, start, with_timeout};
 
-/// Sends its payload, with the attempt behind it.
+/// Sends a message with the text "{payload}-{attempt}".
 async fn forward(context: Context) -> Result<(), Failure> {
     context.send(message(&format!(
         "{}-{}",
@@ -96,7 +96,7 @@ async fn retries_send_the_same_ids_and_a_forced_run_sends_new_ids() {
     }
     idempotent.store().force(&key("a"), common::LEASE).await.unwrap();
     let _ = process(&idempotent, "a").await;
-    let [first, second, forced] = ids.lock().unwrap()[..] else { panic!("three runs") };
+    let [first, second, forced] = ids.lock().unwrap()[..] else { panic!("expected three runs") };
     assert_eq!(first, second);
     assert!(first[0] != first[1] && first[0] != first[2] && forced.iter().all(|id| !first.contains(id)));
     assert!(waiting(idempotent.store()).await.iter().map(Outgoing::id).eq(first));
@@ -195,7 +195,7 @@ async fn full_outbox_starts_no_handler_but_stores_the_messages_of_running_handle
         assert_eq!(
             drive(&clock, running.source.push(delivery(1, "a")).wait()).await,
             Fate::Settled,
-            "a repeat is answered"
+            "a duplicate is settled even if the outbox is full"
         );
         let next = running.source.push(delivery(2, "b"));
         run_for(&clock, 60 * SECOND).await;
@@ -250,7 +250,7 @@ async fn run_sending_stores_messages_with_the_outcome() {
     assert_eq!(waiting_texts(&store).await, ["a"]);
 }
 
-/// Counts in one row, so that handlers side by side are outrun. `bad` is rejected after it has written and sent.
+/// Increments one shared row, so that concurrent transactions conflict. It rejects "bad" after writing and sending.
 struct Counting;
 
 fn count(context: &Context, tx: &mut FjallTx) -> Result<Reply, Failure> {

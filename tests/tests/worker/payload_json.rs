@@ -1,4 +1,6 @@
-//! A payload that an ID source can't read keeps the ID that the releases gave it, with a warning, unless the strict mode is set.
+//! Tests of JSON payloads that an ID source can't read, for example because of a byte order mark.
+//!
+//! Such a message keeps the ID that released versions gave it, and a warning is logged, unless `strict_json` is set.
 
 use crate::common::trace_capture::TraceCapture;
 use crate::common::*;
@@ -38,7 +40,7 @@ async fn reply_id(context: Context) -> Result<Bytes, Failure> {
     Ok(context.key().id().as_str().to_owned().into())
 }
 
-/// The ID under which each ran, or why it did not.
+/// Returns, for each delivery, the ID under which it ran or the reason why it did not run.
 async fn results(identify: Identify, fingerprint: FingerprintPolicy, deliveries: &[Delivery]) -> Vec<String> {
     let clock = ManualClock::new();
     let settings = settings(&clock, &Letters::default()).identify(identify).fingerprint(fingerprint);
@@ -114,5 +116,5 @@ async fn strict_mode_ignores_a_byte_order_mark_when_comparing_content() {
         ["a", "duplicate"]
     );
     assert_eq!(results(by_key().strict_json(), canonical(), &both).await, ["key", "duplicate"]);
-    assert_eq!(results(by_key(), canonical(), &both).await, ["key", "conflict"], "as in the releases");
+    assert_eq!(results(by_key(), canonical(), &both).await, ["key", "conflict"], "as in released versions");
 }

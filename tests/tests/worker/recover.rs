@@ -1,4 +1,5 @@
-//! A run that was cut off: `recover` says what became of it, or the policy what is done.
+//! Tests of interrupted attempts. The `recover` function checks whether the effect happened, and `OnUnknown` decides
+//! if it can't tell.
 
 use std::sync::{Arc, Mutex};
 
@@ -29,7 +30,7 @@ enum Interruption {
 
 const INTERRUPTIONS: [Interruption; 4] = [Interruption::Kill, Interruption::Shutdown, Interruption::MaxRun, Interruption::Panic];
 
-/// What `recover` answers, in turn; `None` is a failure.
+/// The successive results of `recover`. `None` is a failure, and the last result repeats.
 type Script = Vec<Option<Recovered>>;
 
 struct Fixture {
@@ -51,13 +52,13 @@ impl Fixture {
                 journal.append("recover");
                 let mut script = script.lock().unwrap();
                 let result = if script.len() > 1 { script.remove(0) } else { script[0].clone() };
-                std::future::ready(result.ok_or_else(|| Failure::retry("the bank is away")))
+                std::future::ready(result.ok_or_else(|| Failure::retry("the bank is unavailable")))
             });
         }
         Self { store: store(&clock), clock, dead_letters, journal, settings }
     }
 
-    /// Its first run never ends well.
+    /// Starts a worker whose first handler run hangs or panics, and pushes one message.
     fn start(&self, interruption: Interruption, lanes: Lanes) -> RunningWorker {
         let journal = self.journal.clone();
         let handler = move |_: Context| {
@@ -73,7 +74,7 @@ impl Fixture {
         running
     }
 
-    /// The result, or the words of the dead letter.
+    /// Interrupts the first run, and returns the final result or the reason of the dead letter.
     async fn end_after(&self, interruption: Interruption, lanes: Lanes) -> String {
         let mut running = self.start(interruption, lanes);
         self.journal.wait_count("run", 1).await;

@@ -1,4 +1,4 @@
-//! The relay, and what its destinations answer.
+//! Tests of how the relay reacts to confirmations, failures and outages of its destinations.
 
 use std::time::Duration;
 
@@ -88,7 +88,7 @@ async fn failing_message_blocks_only_its_key_until_it_is_dead_lettered() {
 
 #[tokio::test]
 async fn unavailable_destination_is_paused_without_counting_attempts_or_blocking_others() {
-    // It says so, or it is silent.
+    // The destination either reports the outage or never responds.
     for duration in [Duration::ZERO, Duration::MAX] {
         let (clock, store, destination) = setup();
         let other = ScriptedDestination::new(&clock);
@@ -175,9 +175,9 @@ async fn backoff_does_not_grow_while_the_destination_sets_retry_after() {
 async fn message_is_dead_lettered_at_the_max_age_of_its_destination() {
     let week = 7 * 24 * 3600 * SECOND;
     for undelivered in [
-        Undelivered::down("away"),
-        Undelivered::postponed("away"),
-        Undelivered::down("away").retry_after(week),
+        Undelivered::down("unavailable"),
+        Undelivered::postponed("unavailable"),
+        Undelivered::down("unavailable").retry_after(week),
     ] {
         let (clock, store, mut destination) = setup();
         destination.policy.max_age = 600 * SECOND;
@@ -186,7 +186,7 @@ async fn message_is_dead_lettered_at_the_max_age_of_its_destination() {
         let _relay = RunningRelay::for_destination(&store, &clock, &destination);
         run_until(&clock, async || is_empty(&store).await).await;
         assert!((600 * SECOND..605 * SECOND).contains(&clock.monotonic()), "{:?}", clock.monotonic());
-        assert_eq!(dead(&store).await, vec![("too_old".to_owned(), 0, "away".to_owned()); 3]);
+        assert_eq!(dead(&store).await, vec![("too_old".to_owned(), 0, "unavailable".to_owned()); 3]);
     }
 }
 

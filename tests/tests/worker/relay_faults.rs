@@ -1,4 +1,4 @@
-//! The relay, when its store fails, when it stops, and beside another.
+//! Tests of the relay under store faults, during shutdown, and together with a second relay.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
@@ -63,7 +63,7 @@ async fn relay_stops_delivering_before_its_lease_expires_and_resumes_after_the_o
     run_until_idle().await;
     store.faults().down(true);
     run_for(&clock, 90 * SECOND).await;
-    // The lease has 30 s, and a delivery may take 10.
+    // The lease lasts 30 s and a delivery may take 10 s, so no delivery may start after 20 s.
     assert!(destination.count() > 10 && destination.tried_at().iter().all(|at| *at <= 20 * SECOND));
     assert!(relay.reasons().contains("the queue's store failed"), "{}", relay.reasons());
     store.faults().down(false);

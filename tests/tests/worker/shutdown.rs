@@ -1,4 +1,7 @@
-//! Stopping: what runs drains, what is not started goes back, and nothing is charged for it.
+//! Tests of graceful shutdown, revoked assignments and fatal store errors.
+//!
+//! Running handlers are drained, unstarted deliveries go back to the broker, and a shutdown never counts as an
+//! attempt.
 
 use crate::common::*;
 use einmal::worker::{Lanes, Limits, WorkerError};
@@ -18,7 +21,7 @@ async fn graceful_shutdown_finishes_running_handlers_and_they_do_not_run_again()
             settings(&clock, &Letters::default()),
             with_limits(lanes, limits),
         );
-        // The completion of a is pending when the worker is told to stop, b runs, c and d wait.
+        // When the shutdown starts, the outcome of "a" is being written, "b" is running, and "c" and "d" are waiting.
         store.faults().at(Method::SettleMany, 1, Fault::HangBefore);
         for (partition, id) in (0..).zip(["a", "b", "c", "d"]) {
             running.source.push(delivery_from(partition.min(2), partition.into(), id));
@@ -27,7 +30,7 @@ async fn graceful_shutdown_finishes_running_handlers_and_they_do_not_run_again()
         with_timeout(running.source.wait_taken(4)).await;
         running.shutdown.cancel();
         run_until_idle().await;
-        assert_eq!(journal.count("run c") + journal.count("run d"), 0, "nothing more is started");
+        assert_eq!(journal.count("run c") + journal.count("run d"), 0, "no new handler may start");
         gates.open("b");
         store.faults().release();
         let hand = &running.source;
@@ -53,7 +56,7 @@ async fn graceful_shutdown_finishes_running_handlers_and_they_do_not_run_again()
     }
 }
 
-/// Handlers over the time to drain are cancelled, given back and charged to nobody.
+/// The handler is cancelled, and the next worker can claim its key immediately.
 #[tokio::test]
 async fn handler_that_outlasts_the_drain_time_is_released_without_counting_an_attempt() {
     for lanes in [Lanes::Partition, Lanes::None] {
@@ -77,7 +80,7 @@ async fn handler_that_outlasts_the_drain_time_is_released_without_counting_an_at
         gates.open("a");
         let mut next = start(store.clone(), gated_handler(&journal, &gates), new_settings(), config(lanes));
         let handle = next.source.push(delivery(0, "a"));
-        assert_eq!(with_timeout(handle.wait()).await, Fate::Settled, "at once: no lease has to end");
+        assert_eq!(with_timeout(handle.wait()).await, Fate::Settled, "must settle without waiting for a lease");
     }
 }
 
@@ -104,7 +107,7 @@ async fn closing_assignment_settles_running_messages_and_starts_no_new_ones() {
         assert_eq!(drive(&clock, runs.wait()).await, Fate::Settled, "{lanes:?}");
         assert_eq!(drive(&clock, waits.wait()).await, Fate::Dropped, "{lanes:?}");
         assert_eq!(journal.count("run b"), 0);
-        // The worker goes on with what it is assigned next.
+        // The worker continues with its next assignment.
         running.source.reassign();
         let next = running.source.push(delivery(1, "b"));
         assert_eq!(drive(&clock, next.wait()).await, Fate::Settled);
@@ -124,7 +127,7 @@ async fn nothing_is_settled_after_the_assignment_is_lost() {
             settings(&clock, &Letters::default()),
             config(lanes),
         );
-        // The handler of a is done, and its outcome on its way; the handler of b runs.
+        // The outcome of "a" is being written, and the handler of "b" is running.
         store.faults().at(Method::SettleMany, 1, Fault::HangBefore);
         let done = running.source.push(delivery(0, "a"));
         with_timeout(store.faults().wait_hanging(1)).await;
@@ -135,8 +138,8 @@ async fn nothing_is_settled_after_the_assignment_is_lost() {
         store.faults().release();
         assert_eq!(drive(&clock, done.wait()).await, Fate::Dropped, "{lanes:?}");
         assert_eq!(drive(&clock, runs.wait()).await, Fate::Dropped, "{lanes:?}");
-        assert_eq!(journal.count("end b"), 0, "what ran is cancelled");
-        // The outcome that was on its way is kept all the same, and answers the next delivery.
+        assert_eq!(journal.count("end b"), 0, "the running handler must be cancelled");
+        // The outcome of "a" is stored anyway, so its redelivery is a duplicate.
         assert_eq!(store.inner().outcomes(), ["a"]);
         running.source.reassign();
         gates.open("b");
@@ -168,7 +171,7 @@ async fn end_of_the_source_drains_all_messages_without_a_deadline() {
     assert_eq!(drive(&clock, running.ended()).await.unwrap().ran_ok, 3);
 }
 
-/// Fails for good from the moment it is told to.
+/// A store that fails permanently once `is_poisoned` is set.
 #[derive(Clone, Debug)]
 struct PoisonableStore {
     inner: TestStore,

@@ -1,4 +1,5 @@
-//! A component that has work and makes no progress reports it within a minute, and every health issue clears by itself.
+//! Tests that a component that has work and makes no progress reports a health issue within a minute, and that the
+//! issue clears with its cause.
 
 use std::time::Duration;
 
@@ -241,7 +242,7 @@ async fn relay_reports_leases_that_are_too_short_for_a_delivery() {
     assert_healthy(running_relay.relay.health());
 }
 
-/// Its health can be shared with a worker that goes on.
+/// The relay can share its `HealthCell` with a worker that keeps running.
 #[tokio::test]
 async fn stopped_relay_leaves_no_health_issue_behind() {
     let clock = ManualClock::new();
@@ -277,7 +278,7 @@ async fn idle_job_worker_is_ready_again_after_a_store_outage() {
     assert_healthy(job_worker.worker.health());
 }
 
-/// As when a commit waits for a synchronous standby: it has no response, and its key stays locked.
+/// This happens when a commit waits for a synchronous standby: the commit gets no response, and its key stays locked.
 #[tokio::test]
 async fn wait_for_the_claim_of_a_failed_commit_does_not_count_as_progress() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
@@ -297,7 +298,7 @@ async fn wait_for_the_claim_of_a_failed_commit_does_not_count_as_progress() {
     assert_healthy(running.worker.health());
 }
 
-/// As when a migration has locked the handler's table.
+/// This happens when a migration has locked the handler's table.
 #[tokio::test]
 async fn transaction_that_keeps_failing_on_a_reachable_store_only_degrades_the_worker() {
     let (clock, journal) = (ManualClock::new(), Journal::default());

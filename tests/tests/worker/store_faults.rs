@@ -1,4 +1,4 @@
-//! A store that fails: nothing is settled on its word, nothing is lost, and nobody is charged.
+//! Tests that store errors settle no message, lose no message, and do not count as attempts.
 
 use std::collections::HashMap;
 
@@ -37,11 +37,11 @@ async fn worker_settles_nothing_and_applies_backpressure_while_the_store_is_down
         for id in 30..34 {
             journal.wait_count(&format!("run {id}"), 1).await;
         }
-        // Their copies must not run either when the store is back.
+        // These duplicates must not run after the outage either.
         let duplicates: Vec<_> =
             (30..34).map(|id: i32| running.source.push(delivery_from(id, 0, &id.to_string()))).collect();
         drive(&clock, running.source.wait_taken(64)).await;
-        // It goes down while four handlers run.
+        // The store goes down while four handlers are running.
         store.faults().down(true);
         for id in 30..34 {
             gates.open(&id.to_string());
@@ -51,7 +51,7 @@ async fn worker_settles_nothing_and_applies_backpressure_while_the_store_is_down
         let late: Vec<_> = (60..200).map(|number| push(&mut running, number)).collect();
         advance_time(&clock, 60 * SECOND).await;
         assert_eq!(running.source.settled().len(), settled, "nothing is settled while the store is down");
-        assert!(running.source.taken() <= taken + 1, "intake pauses: {lanes:?}");
+        assert!(running.source.taken() <= taken + 1, "the worker must apply backpressure: {lanes:?}");
         assert!(!running.worker.health().read().ready);
 
         store.faults().down(false);
@@ -60,11 +60,11 @@ async fn worker_settles_nothing_and_applies_backpressure_while_the_store_is_down
         }
         let mut outcomes = store.inner().outcomes();
         outcomes.sort_by_key(|id| id.parse::<u32>().unwrap());
-        assert_eq!(outcomes, (0..200).map(|id| id.to_string()).collect::<Vec<_>>(), "0 lost, 0 doubled");
-        assert!(running.worker.health().read().ready, "the trouble is over: {lanes:?}");
+        assert_eq!(outcomes, (0..200).map(|id| id.to_string()).collect::<Vec<_>>(), "each message has exactly one outcome");
+        assert!(running.worker.health().read().ready, "the health issue must clear: {lanes:?}");
         for id in 0..200 {
             let record = store.inner().get(&key(&id.to_string())).await.unwrap().unwrap();
-            assert_eq!(record.counters.failures, 0, "a store error charges nobody");
+            assert_eq!(record.counters.failures, 0, "a store error must not count as a failure");
         }
         for id in 30..34 {
             let runs = journal.count(&format!("run {id}"));
@@ -74,7 +74,8 @@ async fn worker_settles_nothing_and_applies_backpressure_while_the_store_is_down
     }
 }
 
-/// Once the store has answered, intake goes on: also while the handler that waited for it takes long.
+/// Backpressure ends with the store's first response, and not only when the handler that waited for the store has
+/// finished.
 #[tokio::test]
 async fn consumption_resumes_after_an_outage_while_a_slow_handler_runs() {
     for lanes in [Lanes::Partition, Lanes::None] {
@@ -98,7 +99,7 @@ async fn consumption_resumes_after_an_outage_while_a_slow_handler_runs() {
     }
 }
 
-/// A copy that met the store while it was down waits for the one that runs, and holds up no others.
+/// A duplicate that arrived during the outage keeps waiting for its original, and must not block other messages.
 #[tokio::test]
 async fn consumption_resumes_after_an_outage_while_a_duplicate_waits() {
     for lanes in [Lanes::Partition, Lanes::None] {
@@ -123,7 +124,7 @@ async fn consumption_resumes_after_an_outage_while_a_duplicate_waits() {
     }
 }
 
-/// Troubles are over when what they held up is gone, also if nothing else arrives.
+/// The issue must clear even if no further message arrives.
 #[tokio::test]
 async fn health_issue_clears_when_the_blocked_delivery_is_revoked() {
     for lanes in [Lanes::Partition, Lanes::None] {
@@ -143,7 +144,7 @@ async fn health_issue_clears_when_the_blocked_delivery_is_revoked() {
     }
 }
 
-/// Does what its id says: `ok`, `retry` (fails once), `reject`, `ignore`.
+/// Returns a handler whose result is selected by the ID: `ok`, `retry` (fails once), `reject` or `ignore`.
 fn scripted_handler(
     journal: &Journal,
 ) -> impl Fn(Context) -> BoxFuture<'static, Result<(), Failure>> + Send + Sync + 'static {
@@ -163,7 +164,7 @@ fn scripted_handler(
     }
 }
 
-/// What a settled message of this id must have left in the store.
+/// Returns the phase that the record of `id` must have after its message is settled.
 fn expected_phase(id: &str) -> &'static str {
     match id.trim_end_matches(char::is_numeric) {
         "reject" => "failed",
@@ -214,8 +215,8 @@ async fn single_store_fault_causes_no_extra_run_and_counts_no_attempt() {
     }
 }
 
-/// Many faults at once, and a stop in the middle: who is settled is recorded, and who is not is delivered
-/// again; in the end there is one outcome for each.
+/// Injects many overlapping faults and shuts the worker down halfway. Every settled message must have a record. After
+/// the messages are redelivered, each must have exactly one outcome, unless it was ignored.
 #[tokio::test]
 async fn random_store_faults_leave_each_message_recorded_or_unsettled() {
     for seed in 0..60 {

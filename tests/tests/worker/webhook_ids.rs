@@ -1,4 +1,4 @@
-//! The IDs of webhooks: behind a byte order mark, and from two senders.
+//! Tests of webhook IDs in bodies with a byte order mark, and of two senders that share an endpoint name.
 
 use crate::common::trace_capture::TraceCapture;
 use crate::common::*;

@@ -1,4 +1,5 @@
-//! Canonical JSON compares numbers that a double can't hold with all their digits, on every store.
+//! Tests that canonical JSON fingerprints compare numbers with all their digits on every store, even if an `f64`
+//! can't hold them.
 
 use crate::common::*;
 use bytes::Bytes;
@@ -22,7 +23,7 @@ const ACCOUNT: &str = r#"{"account":1234567890123456789,"n":1}"#;
 const NEXT_ACCOUNT: &str = r#"{"account":1234567890123456790,"n":1}"#;
 const RESPELLED: &str = r#"{"n": 1.0, "account": 12345678901234567890e-1}"#;
 const SMALL: &str = r#"{"account":7,"n":1}"#;
-/// A payload that still has the version and digest that the releases computed for the first three.
+/// This payload has the fingerprint version and digest that released versions computed for the first three payloads.
 const ROUNDED: &str = r#"{"account":1.2345678901234568e18,"n":1}"#;
 
 fn json(text: &str) -> Fingerprint {

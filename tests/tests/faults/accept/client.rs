@@ -1,4 +1,4 @@
-//! A client on a bare socket: it can send half a request, and sees half an answer.
+//! A minimal HTTP client on a raw socket, which can send a partial request and observe a partial response.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ pub(super) struct HttpResponse {
     pub(super) body: String,
 }
 
-/// Those of the status and of the result.
+/// The URLs of an operation's status and of its result.
 pub(super) type Addresses = (String, String);
 
 impl HttpResponse {
@@ -27,7 +27,7 @@ impl HttpResponse {
         serde_json::from_str(&self.body).unwrap_or_else(|_| panic!("{self:?}"))
     }
 
-    /// It must be a 202.
+    /// Asserts that this is a 202, and returns the URLs from its headers.
     #[track_caller]
     pub(super) fn addresses(&self) -> Addresses {
         assert_eq!(self.status, 202, "{self:?}");
@@ -42,7 +42,7 @@ pub(super) fn request(method: &str, path: &str, id: &str, body: &str) -> String 
     )
 }
 
-/// It keeps its connection.
+/// An HTTP/1.1 client that reuses its connection.
 pub(super) struct Client {
     pub(super) server: SocketAddr,
     stream: Option<BufReader<TcpStream>>,
@@ -53,7 +53,7 @@ impl Client {
         Self { server, stream: None }
     }
 
-    /// `on_head` gets the answer before its body is read.
+    /// Sends `request`, and calls `on_head` with the response before reading its body.
     pub(super) async fn send(&mut self, request: &str, on_head: impl FnOnce(&HttpResponse)) -> io::Result<HttpResponse> {
         let exchange = async {
             let mut stream = match self.stream.take() {
@@ -74,10 +74,10 @@ impl Client {
             (response.body, self.stream) = (String::from_utf8(body).unwrap(), Some(stream));
             Ok(response)
         };
-        tokio::time::timeout(PATIENCE, exchange).await.unwrap_or_else(|_| panic!("no answer to {request}"))
+        tokio::time::timeout(PATIENCE, exchange).await.unwrap_or_else(|_| panic!("no response to {request}"))
     }
 
-    /// Of a server that stays.
+    /// Sends a request to a server that is expected to stay up, and panics on an I/O error.
     pub(super) async fn call_server(&mut self, method: &str, path: &str, id: &str, body: &str) -> HttpResponse {
         self.send(&request(method, path, id, body), |_| ()).await.unwrap()
     }
@@ -90,7 +90,7 @@ impl Client {
         self.call_server("GET", path, "none", "").await
     }
 
-    /// Asks for a status until it is as wanted, or has ended.
+    /// Polls the status URL until `is_expected` accepts the status or the operation has ended.
     pub(super) async fn status(&mut self, address: &str, is_expected: impl Fn(&Value) -> bool) -> Value {
         let polls = async {
             loop {
@@ -103,10 +103,10 @@ impl Client {
                 tokio::time::sleep(LOOK).await;
             }
         };
-        tokio::time::timeout(PATIENCE, polls).await.expect("it runs for ever")
+        tokio::time::timeout(PATIENCE, polls).await.expect("the operation did not end in time")
     }
 
-    /// The word for how it ends.
+    /// Waits for the operation to end, and returns its final status, such as "succeeded".
     pub(super) async fn end(&mut self, address: &str) -> String {
         self.status(address, |_| false).await["status"].as_str().unwrap().to_owned()
     }

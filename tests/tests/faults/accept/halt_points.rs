@@ -1,6 +1,6 @@
-//! The steps of an accepted request, and what makes one request stand still at one of them.
+//! Halts one accepted request at a chosen step, so that a test can kill the server at exactly that point.
 //!
-//! All other requests go on, so the kill finds them anywhere.
+//! All other requests continue, so the kill hits them at random points.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use http::{Method, StatusCode};
 use http_body_util::BodyExt;
 use serde::{Deserialize, Serialize};
 
-/// On an answer of which only the first half comes.
+/// Marks a response of which only the first half is sent.
 pub(super) const TRUNCATED_HEADER: &str = "x-half";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,19 +34,20 @@ pub(super) enum Step {
     /// The layer has read a part of the body.
     InBody,
     BeforeWrite,
-    /// It is stored, and the 202 has not left.
+    /// The request is stored, but the 202 has not been sent.
     AfterWrite,
     BeforeClaim,
-    /// The row is written, and not committed.
+    /// The handler has written its row, but the transaction is not committed.
     InHandler,
-    /// The worker has not been told of the commit.
+    /// The transaction is committed, but the worker has not received the store's response.
     AfterCommit,
-    /// Half of the answer has left.
+    /// Half of the status response has been sent.
     InStatus,
+    /// Half of the result response has been sent.
     InResult,
 }
 
-/// Where which key stands still, and the file that says that it does.
+/// The step and the key to halt at, and the file that is created when the request has halted.
 #[derive(Debug)]
 pub(super) struct Halt(pub(super) Option<(Step, String)>, pub(super) PathBuf);
 
@@ -59,7 +60,7 @@ impl Halt {
         std::fs::write(&self.1, "").unwrap();
     }
 
-    /// Never ends if it is the step of one of these keys.
+    /// Hangs forever if `step` and one of `keys` are the selected halt point.
     pub(super) async fn halt_if_selected(&self, step: Step, keys: &[DedupKey]) {
         if keys.iter().any(|key| self.is(step, key.id().as_str())) {
             self.signal_halted();
@@ -68,7 +69,7 @@ impl Halt {
     }
 }
 
-/// Around the whole server, for the steps on the wire. Clients name their key in every request.
+/// Implements the halt points in request and response bodies. Clients send their key with every request.
 pub(super) async fn halt_middleware(State(halt): State<Arc<Halt>>, request: Request, next: Next) -> Response {
     let id = request.headers().get("idempotency-key").map_or("", |id| id.to_str().unwrap());
     let step = match *request.method() {
@@ -80,7 +81,7 @@ pub(super) async fn halt_middleware(State(halt): State<Arc<Halt>>, request: Requ
         return next.run(request).await;
     }
     if step == Step::InBody {
-        // Its client sends no more.
+        // The client sends only half of the body.
         let signal = move |frame| {
             halt.signal_halted();
             frame
@@ -100,7 +101,7 @@ pub(super) async fn halt_middleware(State(halt): State<Arc<Halt>>, request: Requ
     Response::from_parts(parts, Body::from_stream(half.chain(stream::pending())))
 }
 
-/// A store, for the steps in it.
+/// A store wrapper that implements the halt points around store calls.
 #[derive(Debug)]
 pub(super) struct HaltingStore<S> {
     pub(super) store: S,

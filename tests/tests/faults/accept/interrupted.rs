@@ -1,4 +1,4 @@
-//! A handler is cut off on a route that forbids a second run: by a kill, and by a power loss.
+//! Tests of a handler that is interrupted by a kill or a power loss, on a route that forbids a second run.
 
 use einmal_tests::running::until;
 
@@ -7,9 +7,9 @@ use super::halt_points::Step;
 use super::process::{OnInterruption, StoreLocation, ServerConfig, Server};
 use super::server::RECOVERED;
 
-const ID: &str = "cut-off";
+const ID: &str = "halted";
 
-/// A server in which the handler of an accepted request stands still.
+/// Starts a server, sends one request, and waits until its handler has halted.
 async fn start_and_halt_in_handler(config: &ServerConfig) -> (Server, Addresses) {
     let config = ServerConfig { halt_at: Some((Step::InHandler, ID.to_owned())), ..config.clone() };
     let server = config.start().await;
@@ -18,7 +18,8 @@ async fn start_and_halt_in_handler(config: &ServerConfig) -> (Server, Addresses)
     (server, addresses)
 }
 
-/// It must end so, with this response, and stay so after another kill. Its handler must not run again.
+/// Kills the server in the handler, and asserts the final status and response, also after a second kill. The handler
+/// must not run again.
 async fn check_result_after_kill(kind: &str, on_interruption: OnInterruption, end: &str, (code, text): (u16, &str)) {
     let folder = tempfile::tempdir().unwrap();
     let Some(location) = StoreLocation::make(kind, folder.path()).await else { return };
@@ -63,7 +64,7 @@ async fn operation_that_must_not_run_twice_is_not_rerun_after_a_power_loss() {
     for (kind, syncs_starts, expected) in [
         ("sled", true, ("interrupted", 1)),
         ("fjall", true, ("interrupted", 1)),
-        // The control: without that sync the start is lost.
+        // Control case: without the sync, the record of the start is lost and the handler runs again.
         ("fjall", false, ("succeeded", 2)),
     ] {
         let folder = tempfile::tempdir_in(cell.path()).unwrap();

@@ -1,4 +1,4 @@
-//! The server is killed at each step of a request, while clients of all habits use it.
+//! Kills the server at each step of an accepted request, while many clients resend requests and poll for results.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -14,11 +14,12 @@ use super::halt_points::{TRUNCATED_HEADER, Step};
 use super::process::{StoreLocation, ServerConfig, Server};
 use super::server::{HELD, RETENTION};
 
-/// Sets the number of requests for every store.
+/// This environment variable overrides the number of requests for every store.
 const REQUESTS: &str = "EINMAL_ACCEPT_REQUESTS";
 const CLIENTS: usize = 48;
 
-/// Each with the habit of the client whose request stands there, and the phases in which the next server may find that.
+/// Each step, the behaviour of the client whose request halts there, and the phases that its key may have after the
+/// restart.
 const STEPS: [(Step, Behaviour, &[&str]); 8] = [
     (Step::InBody, Behaviour::Disconnects, &["absent"]),
     (Step::BeforeWrite, Behaviour::Disconnects, &["absent"]),
@@ -31,7 +32,7 @@ const STEPS: [(Step, Behaviour, &[&str]); 8] = [
     (Step::InResult, Behaviour::PollsResult, &["completed"]),
 ];
 
-/// What a client does after its 202. Until that each sends again.
+/// What a client does after it receives its 202. Until then, every client keeps resending its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Behaviour {
     Disconnects,
@@ -61,17 +62,18 @@ fn request_body(number: usize) -> String {
     if Behaviour::for_request(number) == Behaviour::ResendsDuringRun { HELD.to_owned() } else { format!("order {number}") }
 }
 
-/// Each server has a round of requests, and is killed at one in the middle of them.
+/// One test run. The requests are split into one round per step, and the server is killed in the middle of each
+/// round.
 struct Trial {
     config: ServerConfig,
     requests: usize,
     next: AtomicUsize,
-    /// The round and its server. `None` from just before a kill.
+    /// The current round and the address of its server. It is `None` from just before a kill until the restart.
     serving: watch::Sender<Option<(usize, SocketAddr)>>,
     observed: Mutex<Observations>,
 }
 
-/// What clients have seen, by their numbers.
+/// The responses that the clients have received, by request number.
 #[derive(Default)]
 struct Observations {
     addresses: HashMap<usize, Addresses>,
@@ -89,7 +91,7 @@ impl Trial {
         (middle..).find(|number| Behaviour::for_request(*number) == STEPS[round].1).unwrap()
     }
 
-    /// Whether its client is where the step says.
+    /// Returns whether the client of request `number` has seen exactly the responses that precede `step`.
     fn has_reached(&self, step: Step, number: usize) -> bool {
         let observed = self.observed.lock().unwrap();
         match step {
@@ -99,7 +101,7 @@ impl Trial {
         }
     }
 
-    /// Gives the server that comes after the last kill.
+    /// Kills one server at each step, and returns the server that was started after the last kill.
     async fn kill_at_each_step(&self) -> Server {
         let config = |round: usize| ServerConfig {
             halt_at: STEPS.get(round).map(|(step, ..)| (*step, self.victim(round).to_string())),
@@ -140,12 +142,12 @@ impl Trial {
 struct Caller<'a> {
     trial: &'a Trial,
     number: usize,
-    /// With the round of its server.
+    /// The open connection, and the round in which it was opened.
     connection: &'a mut Option<(usize, Client)>,
 }
 
 impl Caller<'_> {
-    /// Sends until a server answers.
+    /// Sends the request again until a server responds.
     async fn call_server(&mut self, method: &str, path: &str, body: &str) -> HttpResponse {
         let (trial, number) = (self.trial, self.number);
         let (whole, mut serving) =
@@ -162,12 +164,13 @@ impl Caller<'_> {
             };
             match client.send(&whole[..whole.len() - if stalls { body.len() / 2 } else { 0 }], on_head).await {
                 Ok(response) => return response,
-                Err(error) => assert_ne!(*serving.borrow(), Some((round, server)), "without a kill: {error}"),
+                Err(error) => assert_ne!(*serving.borrow(), Some((round, server)), "a request failed although the server was not killed: {error}"),
             }
         }
     }
 
-    /// Whether it is the result. Else it must be a 202. Either must be what this client was told before.
+    /// Records a response, and returns whether it is the result rather than a 202. It must match earlier responses of
+    /// its kind.
     fn record(&self, response: &HttpResponse) -> bool {
         let (mut observed, number) = (self.trial.observed.lock().unwrap(), self.number);
         if response.status == 201 {
@@ -210,11 +213,11 @@ impl Caller<'_> {
                 tokio::time::sleep(3 * LOOK).await;
             }
         };
-        tokio::time::timeout(PATIENCE, polls).await.unwrap_or_else(|_| panic!("{number} is forgotten"));
+        tokio::time::timeout(PATIENCE, polls).await.unwrap_or_else(|_| panic!("{number} never finished"));
     }
 
     async fn call(mut self) {
-        // Its 202 can be lost with a server, and the next one be done already.
+        // If the 202 was lost in a kill, the next server can already respond with the result.
         if self.post().await {
             return;
         }
@@ -224,7 +227,7 @@ impl Caller<'_> {
             Behaviour::ResendsImmediately => drop(self.post().await),
             Behaviour::ResendsDuringRun => {
                 self.poll(async |caller| caller.status(&status).await["progress"].is_number()).await;
-                assert!(!self.post().await, "its handler is held");
+                assert!(!self.post().await, "the handler is still paused");
                 self.post_another().await;
                 self.trial.config.resume(&self.number.to_string());
             }
@@ -242,7 +245,7 @@ impl Caller<'_> {
     }
 }
 
-/// Each key has one row, and that is the response wherever it is asked for.
+/// Asserts that each key has exactly one row, and that every response for the key contains that row.
 async fn check(server: &Server, observed: &Observations, requests: usize) {
     let rows = server.rows().await;
     let lost = Vec::from_iter((0..requests).filter(|number| !rows.contains_key(&number.to_string())));
@@ -253,7 +256,7 @@ async fn check(server: &Server, observed: &Observations, requests: usize) {
             let (id, body) = (number.to_string(), request_body(number));
             let row = &rows[&id];
             assert_eq!(row.split('|').nth(1), Some(&*body));
-            assert_eq!(observed.results.get(&number).unwrap_or(row), row, "what its client was told");
+            assert_eq!(observed.results.get(&number).unwrap_or(row), row, "the row must match the client's result");
             let response = match observed.addresses.get(&number) {
                 Some((status, result)) => {
                     let now = client.status(status, |_| true).await;
@@ -275,14 +278,14 @@ async fn trial(kind: &str, requests: usize) {
     let folder = tempfile::tempdir().unwrap();
     let Some(location) = StoreLocation::make(kind, folder.path()).await else { return };
     let requests = std::env::var(REQUESTS).map_or(requests, |requests| requests.parse().unwrap());
-    assert!(requests >= 40 * STEPS.len(), "each half of a round needs clients of each habit");
+    assert!(requests >= 40 * STEPS.len(), "each half of a round needs clients with each behaviour");
     let (config, serving) = (ServerConfig::new(location, folder.path()), watch::Sender::new(None));
     let trial = Trial { config, requests, next: AtomicUsize::new(0), serving, observed: Mutex::default() };
     let (server, ()) = tokio::join!(trial.kill_at_each_step(), trial.clients());
     server.wait_until_drained().await;
     server.kill();
 
-    // Without a worker: all is done before those who left are asked for.
+    // This server has no worker, which proves that all operations finished without their clients polling for them.
     let server = ServerConfig { runs_worker: false, ..trial.config.clone() }.start().await;
     let (runs, observed) = (trial.config.runs(), std::mem::take(&mut *trial.observed.lock().unwrap()));
     check(&server, &observed, requests).await;

@@ -1,4 +1,4 @@
-//! Starts and ends servers, and reads what they have done.
+//! Starts, kills and stops test servers in child processes, and inspects their state.
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader};
@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 use super::client::Client;
 use super::halt_points::Step;
 
-/// Tells a child that it is a server, and which.
+/// The environment variable that makes a child process run as a server. It contains a `ServerConfig` as JSON.
 pub(super) const CONFIG_VARIABLE: &str = "EINMAL_ACCEPTING_SERVER";
 
-/// Where a store is.
+/// The kind and location of a server's store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum StoreLocation {
     Sled(PathBuf),
@@ -30,7 +30,8 @@ pub(super) enum StoreLocation {
 }
 
 impl StoreLocation {
-    /// A new one; `None` after the test was written down as skipped.
+    /// Prepares a new store. Returns `None`, and reports the test as skipped, if PostgreSQL is needed but
+    /// unavailable.
     pub(super) async fn make(kind: &str, folder: &Path) -> Option<Self> {
         match kind {
             "sled" => return Some(Self::Sled(folder.join("store"))),
@@ -45,7 +46,7 @@ impl StoreLocation {
         Some(Self::Postgres { address, schema })
     }
 
-    /// A schema stays when its test fails.
+    /// Drops the PostgreSQL schema. A test that fails does not get here, and leaves its schema behind.
     pub(super) async fn remove(self) {
         let Self::Postgres { address, schema } = self else { return };
         connect(&address).await.batch_execute(&format!("DROP SCHEMA {schema} CASCADE")).await.unwrap();
@@ -58,28 +59,28 @@ pub(super) async fn connect(address: &str) -> tokio_postgres::Client {
     client
 }
 
-/// What becomes of a run that was cut off.
+/// How the server treats an interrupted attempt.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) enum OnInterruption {
     RunAgain,
     Park,
-    /// `recover` says that it is done.
+    /// The `recover` function reports that the effect has happened.
     Recover,
 }
 
-/// What a server is told.
+/// The settings that a test passes to its server process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct ServerConfig {
     pub(super) location: StoreLocation,
-    /// For the files by which it and its test tell each other things.
+    /// The directory for the files through which the server and the test signal each other.
     pub(super) folder: PathBuf,
     pub(super) halt_at: Option<(Step, String)>,
-    /// The key of which it says how it has found it.
+    /// The key whose phase the server prints at startup.
     pub(super) inspect_key: Option<String>,
     pub(super) on_interruption: OnInterruption,
     pub(super) lease: Duration,
     pub(super) handlers: usize,
-    /// Whether it runs its worker.
+    /// Whether the server runs accepted requests. If not, it only accepts them.
     pub(super) runs_worker: bool,
     pub(super) syncs_starts: bool,
 }
@@ -99,12 +100,12 @@ impl ServerConfig {
         }
     }
 
-    /// There once its step is reached.
+    /// Returns the path of the file that the server creates when it reaches its halt point.
     pub(super) fn halted_file(&self) -> PathBuf {
         self.folder.join(format!("halted-{}", self.halt_at.as_ref().map_or("", |(_, id)| id)))
     }
 
-    /// There once a handler that is held may go on.
+    /// Returns the path of the file that lets the paused handler of `id` continue.
     pub(super) fn resume_file(&self, id: &str) -> PathBuf {
         self.folder.join(format!("go-{id}"))
     }
@@ -113,7 +114,7 @@ impl ServerConfig {
         std::fs::write(self.resume_file(id), "").unwrap();
     }
 
-    /// Key and process of each handler that has begun.
+    /// Returns the key and the process ID of each handler run that has started.
     pub(super) fn runs(&self) -> Vec<(String, u32)> {
         let run =
             |line: &String| line.split_once(' ').and_then(|(id, pid)| Some((id.into(), pid.parse().ok()?)));
@@ -128,18 +129,18 @@ impl ServerConfig {
         let listens = move || {
             let mut lines = BufReader::new(child.stdout.as_mut().unwrap()).lines().map_while(Result::ok);
             let line = lines.find_map(|line| Some(line.strip_prefix("listening at ")?.to_owned()));
-            let (address, initial_phase) = line.as_deref().and_then(|line| line.split_once(' ')).expect("a server");
+            let (address, initial_phase) = line.as_deref().and_then(|line| line.split_once(' ')).expect("the server did not print its address");
             Server { address: address.parse().unwrap(), initial_phase: initial_phase.to_owned(), child }
         };
         tokio::task::spawn_blocking(listens).await.unwrap()
     }
 }
 
-/// Killed when it is dropped.
+/// A server process, which is killed on drop.
 pub(super) struct Server {
     pub(super) child: Child,
     pub(super) address: SocketAddr,
-    /// How the key stood that it was to look at.
+    /// The phase that `ServerConfig::inspect_key` had when the server started.
     pub(super) initial_phase: String,
 }
 
@@ -150,13 +151,13 @@ impl Server {
 
     pub(super) fn kill(mut self) {
         self.child.kill().unwrap();
-        assert_eq!(self.child.wait().unwrap().signal(), Some(9), "it had ended by itself");
+        assert_eq!(self.child.wait().unwrap().signal(), Some(9), "the server exited before it was killed");
     }
 
-    /// In order.
+    /// Shuts the server down gracefully by closing its standard input.
     pub(super) async fn stop(mut self) {
         drop(self.child.stdin.take());
-        until("its end", || Ok(self.child.try_wait()?.is_some())).await.unwrap();
+        until("the server to exit", || Ok(self.child.try_wait()?.is_some())).await.unwrap();
         assert!(self.child.wait().unwrap().success());
     }
 
@@ -166,15 +167,15 @@ impl Server {
         response.body
     }
 
-    /// Without asking for any operation.
+    /// Waits until the queue is empty, without polling any single operation.
     pub(super) async fn wait_until_drained(&self) {
-        let mut progress = Progress::new("requests that wait", 0);
+        let mut progress = Progress::new("queued requests", 0);
         while !progress.is_all(self.read("/waiting").await.parse().unwrap()).unwrap() {
             tokio::time::sleep(2 * LOOK).await;
         }
     }
 
-    /// The inbox by keys, of which none may be there twice.
+    /// Returns the rows of the inbox table by key, and asserts that no key has two rows.
     pub(super) async fn rows(&self) -> HashMap<String, String> {
         let mut rows = HashMap::new();
         for row in self.read("/rows").await.lines() {

@@ -1,4 +1,5 @@
-//! The server: one route that accepts, whose handler writes a row in its inbox and answers with that row.
+//! The test server. Its one route accepts requests, and its handler inserts a row in the store's transaction and
+//! responds with that row.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -27,12 +28,13 @@ use tokio_util::sync::CancellationToken;
 use super::halt_points::{Halt, HaltingStore, Step, halt_middleware};
 use super::process::{OnInterruption, StoreLocation, CONFIG_VARIABLE, ServerConfig, connect};
 
-/// A request with this body is not done before its test lets it go.
+/// The handler of a request with this body pauses until the test calls `ServerConfig::resume`.
 pub(super) const HELD: &str = "held";
 pub(super) const RECOVERED: &str = "found at the bank";
 pub(super) const RETENTION: Duration = Duration::from_secs(36 * 3600);
 
-/// In a child it serves until its standard input ends. It does nothing otherwise.
+/// The entry point of the child process, which serves until its standard input closes. As a normal test it does
+/// nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn serves() {
     let Ok(config) = std::env::var(CONFIG_VARIABLE) else { return };
@@ -116,7 +118,7 @@ async fn order<S: Ledger>(
             () = progress.cancel_requested() => return Extension(Cancelled).into_response(),
         }
     }
-    // No two runs have the same row, so a response tells which run it is of.
+    // Each run writes a unique row, so a response identifies the run that produced it.
     let row = format!("{id}|{body}|{:016x}", rand::random::<u64>());
     if let Err(error) = async { S::insert_row(&mut *inbox.tx().await?, &app.config, &row).await }.await {
         eprintln!("{id}: {error}");
@@ -126,12 +128,12 @@ async fn order<S: Ledger>(
     (StatusCode::CREATED, row).into_response()
 }
 
-/// The phase of a key; with an outcome, also for how many seconds that is kept.
+/// Returns the phase of a key. For a completed key, it appends the retention in seconds.
 async fn record(store: &impl DedupStore, id: &str) -> String {
     let key = DedupKey::new(Scope::new("http:").unwrap(), MessageId::new(id).unwrap());
     let Some(record) = store.get(&key).await.unwrap() else { return "absent".to_owned() };
     match &record.phase {
-        // PostgreSQL reads its clock once for each of the two.
+        // The value is rounded, because PostgreSQL reads its clock separately for the two timestamps.
         Phase::Completed(outcome) => {
             format!("completed {:.0}", record.expires_at.since(outcome.at).as_secs_f64())
         }
@@ -139,7 +141,7 @@ async fn record(store: &impl DedupStore, id: &str) -> String {
     }
 }
 
-/// What a test asks of the store, past the layer.
+/// Returns the routes through which a test inspects the store, bypassing the idempotency layer.
 fn inspection_routes<S: Ledger>() -> Router<Arc<App<S>>> {
     let rows = async |app: State<Arc<App<S>>>| app.store.rows(&app.config).await.join("\n");
     let waiting = async |app: State<Arc<App<S>>>| {
@@ -151,7 +153,8 @@ fn inspection_routes<S: Ledger>() -> Router<Arc<App<S>>> {
 }
 
 fn settings(config: &ServerConfig) -> Accept {
-    // A busy machine can keep a handler from its connection. That is no reason to give it up.
+    // On a busy machine, a handler can fail to get a connection. Many retries keep that from dead-lettering the
+    // request.
     let accept = Accept::new("orders", "/operations")
         .respond(Respond::AtOnce)
         .retries(100, Backoff::default())
@@ -171,7 +174,7 @@ async fn serve<S: Ledger>(config: ServerConfig, store: S) {
     let stops = stop.clone().drop_guard();
     std::thread::spawn(move || (std::io::stdin().read_line(&mut String::new()), drop(stops)));
 
-    // Before the worker can change it.
+    // Read the phase before the worker can change it.
     let initial_phase = record(&store, config.inspect_key.as_deref().unwrap_or("nothing")).await;
     let halt = Arc::new(Halt(config.halt_at.clone(), config.halted_file()));
     let halting = HaltingStore { store: store.clone(), halt: Arc::clone(&halt), syncs_starts: config.syncs_starts };

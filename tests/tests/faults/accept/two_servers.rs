@@ -1,4 +1,4 @@
-//! Two servers on one PostgreSQL.
+//! Tests of two servers that accept and run requests through one shared PostgreSQL store.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use super::process::{StoreLocation, ServerConfig};
 use super::server::HELD;
 
-/// No lease ends within a test: whoever waited for one would fail it.
+/// Returns a configuration with a lease of one hour, so that a test fails if a server waits for a lease to expire.
 async fn config() -> Option<(ServerConfig, TempDir)> {
     let folder = tempfile::tempdir().unwrap();
     let config = ServerConfig::new(StoreLocation::make("postgres", folder.path()).await?, folder.path());
@@ -24,7 +24,8 @@ async fn both_servers_see_an_operation_right_after_its_202_and_share_the_work() 
         let runs = config.runs();
         servers.iter().all(|server| runs.iter().filter(|(_, pid)| *pid == server.child.id()).count() >= 50)
     };
-    // The first requests come to both at once, so that each wants to make the secret of the addresses.
+    // The first requests reach both servers concurrently, so that they race to create the secret for the operation
+    // URLs.
     let client = async |number: usize| {
         let (mut one, mut other, mut sent) =
             (servers[number % 2].client(), servers[1 - number % 2].client(), 0);
@@ -41,7 +42,7 @@ async fn both_servers_see_an_operation_right_after_its_202_and_share_the_work() 
         sent
     };
     let sent =
-        tokio::time::timeout(PATIENCE, join_all((0..8).map(client))).await.expect("one does all the work");
+        tokio::time::timeout(PATIENCE, join_all((0..8).map(client))).await.expect("one server does all the work");
     servers[0].wait_until_drained().await;
     let sent: usize = sent.into_iter().sum();
     assert_eq!((servers[0].rows().await.len(), config.runs().len()), (sent, sent));
@@ -59,7 +60,7 @@ async fn graceful_shutdown_hands_over_all_operations_without_waiting_for_leases(
     for id in &ids {
         addresses.push(client.post(id, HELD).await.addresses());
     }
-    until("its handlers", || Ok(config.runs().len() == RUNNING)).await.unwrap();
+    until("the first server's handlers", || Ok(config.runs().len() == RUNNING)).await.unwrap();
     let second = config.start().await;
     first.stop().await;
     ids.iter().for_each(|id| config.resume(id));

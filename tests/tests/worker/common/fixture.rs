@@ -1,4 +1,4 @@
-//! A worker in one of the modes.
+//! A fixture that runs a worker in a given `Mode`, with a handler whose result depends on the message ID.
 
 use bytes::Bytes;
 use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Phase, Record, Token};
@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 
 use super::*;
 
-/// A worker in a mode, and what it leaves behind.
+/// A running worker, together with its clock, store and dead-letter queue.
 pub struct Fixture {
     pub clock: ManualClock,
     pub store: TestStore,
@@ -32,7 +32,7 @@ impl Fixture {
         Self { clock, store, dead_letters, journal, gates, mode, running, offset: 0 }
     }
 
-    /// A message of this id, which is its payload and its record's key too.
+    /// Pushes a message that uses `id` as its message ID, payload and record key.
     pub fn push_to(&mut self, partition: i32, id: &str) -> Handle {
         self.offset += 1;
         let key = Bytes::copy_from_slice(id.as_bytes());
@@ -62,7 +62,7 @@ impl Fixture {
         self.store.inner().get(&key(id)).await.unwrap().unwrap()
     }
 
-    /// Another's claim.
+    /// Claims `id` directly in the store, as another process would.
     pub async fn claim(&self, id: &str) -> Claim {
         let request = ClaimRequest {
             key: key(id),
@@ -77,7 +77,9 @@ impl Fixture {
     }
 }
 
-/// Notes its runs and waits at the door of its id. It does what the id says, and returns how often it ran.
+/// Returns a handler that logs each run and waits at the gate named after the message ID.
+///
+/// The ID selects a failure. Any other ID succeeds, with the number of its runs as the result.
 pub fn counting_handler(
     journal: &Journal,
     gates: &Gates,

@@ -1,6 +1,6 @@
-//! A store with a table of the user's.
+//! An in-memory `TransactionalStore` with one application table, whose transactions can be made to fail.
 
-#![allow(clippy::panic, reason = "a handler that panics is one to be tested")]
+#![allow(clippy::panic, reason = "the tests include a handler that panics")]
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -19,7 +19,7 @@ use einmal_testkit::ManualClock;
 
 use super::{Gates, Journal, TestStore, store};
 
-/// How a commit goes wrong.
+/// How a commit fails. "Before" and "after" tell whether the transaction was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitFault {
     Conflict,
@@ -29,14 +29,14 @@ pub enum CommitFault {
     HangAfter,
 }
 
-/// A store with a table of the user's, in memory.
+/// An in-memory store with an application table that counts how often each row was committed.
 #[derive(Clone, Debug)]
 pub struct MemoryInbox {
     pub dedup: TestStore,
     pub table: Arc<Mutex<BTreeMap<String, u32>>>,
     pub plan: Arc<Mutex<VecDeque<CommitFault>>>,
     pub begin_errors: Arc<Mutex<VecDeque<StoreErrorKind>>>,
-    /// A transaction begins at the door "begin". Its `max_run` is noted.
+    /// A new transaction waits at the gate "begin", after its `max_run` is logged in `max_runs`.
     pub gates: Gates,
     pub max_runs: Journal,
 }
@@ -170,7 +170,7 @@ impl DedupStore for MemoryInbox {
     }
 }
 
-/// Writes its id as a row, and then does what the id says.
+/// A handler that writes the message ID as a row. IDs that start with "retry" or "panic" fail their first attempt.
 pub struct RowWriter {
     pub journal: Journal,
     pub gates: Gates,

@@ -1,4 +1,6 @@
-//! What the tests of the worker share. Time passes only when a test says so.
+//! Shared fixtures for the worker tests: deliveries, settings, a running worker, and helpers that advance the clock.
+//!
+//! All tests use a `ManualClock`, so time passes only when a test advances it.
 
 #![allow(
     dead_code,
@@ -11,7 +13,7 @@
     clippy::missing_panics_doc,
     clippy::missing_errors_doc,
     clippy::must_use_candidate,
-    reason = "each test uses a part, and a test may panic"
+    reason = "each test program uses only some fixtures, and tests may panic"
 )]
 
 pub mod fixture;
@@ -52,7 +54,7 @@ pub fn header(name: &str, value: &str) -> Header {
     (name.into(), Some(Bytes::copy_from_slice(value.as_bytes())))
 }
 
-/// A delivery of the operation `id`, whose payload is its id, from partition 0.
+/// Returns a delivery from partition 0 that uses `id` as its message ID and payload.
 pub fn delivery(offset: i64, id: &str) -> Delivery {
     delivery_from(0, offset, id)
 }
@@ -64,12 +66,12 @@ pub fn delivery_from(partition: i32, offset: i64, id: &str) -> Delivery {
 
 pub type TestStore = FaultyStore<RecordingStore<MemoryStore>>;
 
-/// A store that lives by `clock`, notes its outcomes, and fails on demand.
+/// Returns an in-memory store that uses `clock`, records the order of its outcomes, and accepts injected faults.
 pub fn store(clock: &ManualClock) -> TestStore {
     FaultyStore::new(RecordingStore::new(MemoryStore::new(MemoryConfig::default(), clock.shared())))
 }
 
-/// No back-off: a retry is due at once.
+/// Returns a policy without backoff, so that a retry is due immediately.
 pub fn policy() -> PolicyBuilder {
     let backoff = Backoff { initial: Duration::ZERO, factor: 1.0, max: Duration::ZERO };
     Policy::builder().lease(LEASE).backoff(backoff)
@@ -90,7 +92,7 @@ pub fn with_limits(lanes: Lanes, limits: Limits) -> WorkerConfig {
     WorkerConfig { limits, ..config(lanes) }
 }
 
-/// A worker that runs.
+/// A worker that runs in a background task and reads from a test source.
 pub struct RunningWorker {
     pub source: Hand,
     pub shutdown: CancellationToken,
@@ -99,12 +101,13 @@ pub struct RunningWorker {
 }
 
 impl RunningWorker {
-    /// Waits for its end.
+    /// Waits for the worker to stop, and returns its result.
     pub async fn ended(self) -> Result<Summary, WorkerError> {
         self.task.await.unwrap()
     }
 
-    /// Drops the worker: no claim is released, and nothing is settled. Finished outcomes are still stored in the background.
+    /// Aborts the worker, which releases no claim and settles nothing. Finished outcomes are still stored in the
+    /// background.
     pub async fn kill(self) {
         self.task.abort();
         let _ = self.task.await;
@@ -131,12 +134,12 @@ pub fn run(worker: Worker) -> RunningWorker {
     RunningWorker { source: hand, shutdown, worker, task }
 }
 
-/// Guards a test against hanging; no test is as slow as this.
+/// Awaits `future`, and panics after 120 s of real time so that a broken test does not hang.
 pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(120), future).await.expect("the test hangs")
+    tokio::time::timeout(Duration::from_secs(120), future).await.expect("the test timed out")
 }
 
-/// Waits for a condition, without time passing.
+/// Yields to other tasks until `condition` is true, without advancing the clock.
 pub async fn yield_until(mut condition: impl FnMut() -> bool) {
     with_timeout(async {
         while !condition() {
@@ -146,14 +149,14 @@ pub async fn yield_until(mut condition: impl FnMut() -> bool) {
     .await;
 }
 
-/// Lets everything happen that happens by itself, without time passing.
+/// Yields often enough for all runnable tasks to finish their work, without advancing the clock.
 pub async fn run_until_idle() {
     for _ in 0..200 {
         tokio::task::yield_now().await;
     }
 }
 
-/// Lets time pass, from one sleeper to the next, until `future` has ended.
+/// Advances the clock from one timer to the next until `future` completes.
 pub async fn drive<T>(clock: &ManualClock, future: impl Future<Output = T>) -> T {
     tokio::pin!(future);
     let driven = async {
@@ -171,7 +174,7 @@ pub async fn drive<T>(clock: &ManualClock, future: impl Future<Output = T>) -> T
     with_timeout(driven).await
 }
 
-/// Lets `duration` pass in small steps, with everything happening that is due.
+/// Advances the clock by `duration` in steps of half a second, and runs all due tasks after each step.
 pub async fn advance_time(clock: &ManualClock, duration: Duration) {
     let deadline = clock.monotonic() + duration;
     run_until_idle().await;
@@ -181,7 +184,7 @@ pub async fn advance_time(clock: &ManualClock, duration: Duration) {
     }
 }
 
-/// What handlers did, in order, and a way to wait for it.
+/// An ordered log of handler events that a test can inspect and wait for.
 #[derive(Clone, Debug)]
 pub struct Journal(watch::Sender<Vec<String>>);
 
@@ -214,7 +217,7 @@ impl Journal {
     }
 }
 
-/// Doors that handlers wait at, by name. They are open unless they were closed.
+/// Named gates that pause a handler until the test opens them. A gate is open unless the test has closed it.
 #[derive(Clone, Debug)]
 pub struct Gates(watch::Sender<HashMap<String, bool>>);
 
@@ -239,7 +242,7 @@ impl Gates {
     }
 }
 
-/// Notes that it begins and ends, and waits in between at the door of its payload.
+/// Returns a handler that logs "run {payload}", waits at the gate named after the payload, and logs "end {payload}".
 pub fn gated_handler(
     journal: &Journal,
     gates: &Gates,
@@ -314,7 +317,7 @@ impl DeadLetters for Letters {
     }
 }
 
-/// The counters add up (rule 12).
+/// Asserts that every received delivery is in flight or has exactly one final result.
 pub fn assert_counters_add_up(summary: Summary) {
     let Summary { received, in_flight, ran_ok, ran_failed, ignored, duplicate, conflict, .. } = summary;
     let Summary { parked, dead_lettered_without_run, rejected_before_claim, passed, unsettled, .. } = summary;

@@ -1,4 +1,5 @@
-//! A store with a queue, a look into that, and a destination that a test scripts.
+//! Fixtures for outbox and relay tests: a store with a queue, functions that inspect the queue, and a scripted
+//! destination.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -25,7 +26,7 @@ pub fn outbox_settings(clock: &ManualClock) -> Settings {
     settings(clock, &Letters::default()).outbox(Outbox::new(["out", "other"]))
 }
 
-/// To `out`. What `text` has before a dash is its ordering key.
+/// Returns a message for the destination "out". The part of `text` before the first dash is its ordering key.
 pub fn message(text: &str) -> Message {
     let key = text.split('-').next().unwrap();
     Message::to("out").in_order_of(key).payload(text.to_owned())
@@ -39,7 +40,7 @@ pub async fn list(store: &impl DedupStore, which: Which) -> Vec<Listed> {
     store.queue().unwrap().list(&QueueName::new("out").unwrap(), which, None, 100_000).await.unwrap().entries
 }
 
-/// What waits for `out`.
+/// Returns the messages that are queued for the destination "out".
 pub async fn waiting(store: &impl DedupStore) -> Vec<Outgoing> {
     list(store, Which::Waiting).await.iter().map(|listed| Outgoing::of_listed(listed).unwrap()).collect()
 }
@@ -48,7 +49,7 @@ pub async fn waiting_texts(store: &impl DedupStore) -> Vec<String> {
     waiting(store).await.iter().map(text).collect()
 }
 
-/// Stores them as one operation would.
+/// Stores `messages` in the outbox, as part of a single operation.
 pub async fn send(store: &Store, clock: &ManualClock, messages: impl IntoIterator<Item = Message>) {
     let idempotent = Idempotent::without_handler(store.inner().clone(), outbox_settings(clock)).unwrap();
     let work = async |sender: einmal::outbox::Sender| {
@@ -57,10 +58,10 @@ pub async fn send(store: &Store, clock: &ManualClock, messages: impl IntoIterato
     let _ = idempotent.run_sending(&key(&rand::random::<u64>().to_string()), None, work).await.unwrap();
 }
 
-/// How long a delivery takes, and its answer.
+/// Maps a message's text to the duration and the result of its delivery.
 type Script = dyn Fn(&str) -> (Duration, Result<(), Undelivered>) + Send;
 
-/// Confirms at once, unless it is told otherwise.
+/// A destination that follows a script. Without a script, it confirms every message immediately.
 #[derive(Clone)]
 pub struct ScriptedDestination {
     clock: ManualClock,
@@ -130,7 +131,7 @@ impl Destination for ScriptedDestination {
     }
 }
 
-/// A relay that runs.
+/// A relay that runs in a background task.
 pub struct RunningRelay {
     pub relay: Arc<Relay>,
     pub shutdown: CancellationToken,
@@ -159,7 +160,7 @@ impl RunningRelay {
     }
 }
 
-/// Lets time pass, from one sleeper to the next, until `condition` holds. A simulated day at most.
+/// Advances the clock from one timer to the next until `condition` is true. Panics after one simulated day.
 pub async fn run_until(clock: &ManualClock, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = clock.monotonic() + Duration::from_secs(24 * 3600);
     loop {
@@ -169,7 +170,7 @@ pub async fn run_until(clock: &ManualClock, mut condition: impl AsyncFnMut() -> 
         if condition().await {
             return;
         }
-        assert!(clock.monotonic() < deadline, "it never comes");
+        assert!(clock.monotonic() < deadline, "the condition is still false after one simulated day");
         clock.advance_to_next();
     }
 }

@@ -1,4 +1,4 @@
-//! A store that notes which outcomes are stored, and in which order.
+//! A store wrapper that records the order in which outcomes are stored, and that can delay or fail their writes.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,16 +11,16 @@ use einmal::store::LocalState;
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind};
 use tokio::sync::watch;
 
-/// How a settle of one key goes wrong, once.
+/// How the write of one outcome fails.
 #[derive(Clone, Copy, Debug)]
 pub enum WriteFault {
-    /// An error that is of no use to send again; nothing was applied.
+    /// The write is not applied, and returns an error that is not retryable.
     Unknown,
-    /// The same, but it was applied.
+    /// The write is applied, but returns an error that is not retryable.
     UnknownApplied,
-    /// A privilege is missing; nothing was applied.
+    /// The write is not applied, because a privilege is missing.
     Denied,
-    /// Refused.
+    /// The store refuses the write.
     Refused(Refusal),
 }
 
@@ -31,9 +31,9 @@ pub struct RecordingStore<S> {
     write_fault: Arc<Mutex<Option<(String, WriteFault)>>>,
     unreadable: Arc<Mutex<Option<String>>>,
     max_batch: Arc<Mutex<usize>>,
-    /// Completions wait while this holds.
+    /// Writes of completed outcomes wait while this is `true`.
     stalled: watch::Sender<bool>,
-    /// Without one, each of its users is like a process of its own.
+    /// Without local state, each user of the store behaves like a separate process.
     local: Option<LocalState>,
 }
 
@@ -50,27 +50,27 @@ impl<S: DedupStore> RecordingStore<S> {
         }
     }
 
-    /// As one process has a store that many share.
+    /// Wraps `inner` as one process's connection to a store that several processes share.
     pub fn shared(inner: S) -> Self {
         Self { local: Some(LocalState::default()), ..Self::new(inner) }
     }
 
-    /// While stalled, completions are on their way and do not arrive.
+    /// Sets whether writes of completed outcomes are held back. They continue when the stall ends.
     pub fn stall(&self, stalled: bool) {
         self.stalled.send_replace(stalled);
     }
 
-    /// A call with more completions than `max_batch` never ends.
+    /// Makes a write of completed outcomes hang if it contains more than `max_batch` requests.
     pub fn hang_above(&self, max_batch: usize) {
         *self.max_batch.lock().unwrap() = max_batch;
     }
 
-    /// The next completion of `id` goes wrong, and with it what is behind it in its batch.
+    /// Makes the next completion of `id` fail. In an ordered batch, the requests behind it are refused too.
     pub fn fail_next_write(&self, id: &str, fault: WriteFault) {
         *self.write_fault.lock().unwrap() = Some((id.to_owned(), fault));
     }
 
-    /// The record of `id` can't be read.
+    /// Makes every claim of `id` fail as if its record could not be decoded.
     pub fn unreadable(&self, id: &str) {
         *self.unreadable.lock().unwrap() = Some(id.to_owned());
     }
@@ -86,7 +86,7 @@ impl<S: DedupStore> RecordingStore<S> {
         Some((index, fault))
     }
 
-    /// The ids of the outcomes that were stored (completed, or dead-lettered), in their order.
+    /// Returns the IDs of the stored outcomes, completed or dead-lettered, in the order of their writes.
     pub fn outcomes(&self) -> Vec<String> {
         self.outcomes.lock().unwrap().clone()
     }
@@ -140,7 +140,7 @@ impl<S: DedupStore> DedupStore for RecordingStore<S> {
                 responses.truncate(index);
                 responses.push(match fault {
                     WriteFault::Unknown | WriteFault::UnknownApplied => {
-                        Err(StoreError::new(StoreErrorKind::Undecodable, "spoilt"))
+                        Err(StoreError::new(StoreErrorKind::Undecodable, "injected write fault"))
                     }
                     WriteFault::Denied => Err(StoreError::new(StoreErrorKind::Misuse, "permission denied")),
                     WriteFault::Refused(refusal) => Ok(SettleAnswer::Refused(refusal)),

@@ -1,4 +1,4 @@
-//! A handler with every kind of ending, and what is traced of it.
+//! Captures the `tracing` events and spans of a test, and provides a handler that produces every kind of result.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,12 +17,12 @@ use super::Gates;
 
 pub type Fields = BTreeMap<String, String>;
 
-/// Everything that is traced: events with the fields of their spans, and spans.
+/// The captured spans and events. Each event includes the fields of its enclosing spans.
 #[derive(Clone, Debug, Default)]
 pub struct TraceCapture {
     pub events: Arc<Mutex<Vec<Fields>>>,
     pub spans: Arc<Mutex<Vec<(&'static str, Fields)>>>,
-    /// What is less grave than this is filtered out.
+    /// Events and spans that are less severe than this level are filtered out.
     min_level: Arc<Mutex<Option<Level>>>,
 }
 
@@ -31,7 +31,7 @@ thread_local! {
     static CAPTURE: TraceCapture = TraceCapture::default();
 }
 
-/// One for the whole process: subscribers that come and go on several threads miss lines.
+/// The single layer for the whole process. Subscribers that are set and unset on several threads would miss events.
 struct CaptureLayer;
 
 struct Visitor<'a>(&'a mut Fields);
@@ -47,7 +47,7 @@ impl Visit for Visitor<'_> {
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for CaptureLayer {
     fn register_callsite(&self, _: &'static Metadata<'static>) -> Interest {
-        // Asked each time, for the filter is each test's own.
+        // Each test has its own level filter, so `tracing` must not cache the result of `enabled`.
         Interest::sometimes()
     }
 
@@ -80,7 +80,7 @@ impl TraceCapture {
         Self::start_at_level(Level::TRACE)
     }
 
-    /// To what is at least as grave as this.
+    /// Starts a new capture on this thread, for events and spans that are at least as severe as `min_level`.
     pub fn start_at_level(min_level: Level) -> Self {
         static ONCE: std::sync::Once = std::sync::Once::new();
         ONCE.call_once(|| {
@@ -95,7 +95,7 @@ impl TraceCapture {
         })
     }
 
-    /// The messages of the events that contain `part`.
+    /// Returns the event messages that contain `part`.
     pub fn messages(&self, part: &str) -> Vec<String> {
         let events = self.events.lock().unwrap();
         let messages = events.iter().filter_map(|event| event.get("message").cloned());
@@ -108,7 +108,7 @@ impl TraceCapture {
     }
 }
 
-/// Does what its id says.
+/// Returns a handler that waits at the gate named after the message ID, and then succeeds or fails as the ID selects.
 pub fn scripted_handler(
     gates: &Gates,
 ) -> impl Fn(Context) -> BoxFuture<'static, Result<Reply, Failure>> + Send + Sync + 'static {

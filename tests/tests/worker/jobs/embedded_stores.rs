@@ -1,4 +1,4 @@
-//! Jobs on the embedded stores: over a restart, in transactions, and large.
+//! Tests of jobs on sled and fjall, covering restarts, transactions and large payloads.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::common::{policy, with_timeout};
 use crate::jobs::RunningJobWorker;
 
 async fn wait_until_done(jobs: &Jobs, id: &str) {
-    // One that came in a transaction has no status before it runs.
+    // A job that was enqueued in a transaction has no status until it runs.
     with_timeout(async {
         while !matches!(jobs.wait(id, Duration::MAX).await.unwrap(), Some(Status::Done(_))) {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -24,11 +24,11 @@ async fn wait_until_done(jobs: &Jobs, id: &str) {
 
 async fn assert_ended(store: &impl DedupStore, id: &str) {
     let key = DedupKey::new(Scope::new("jobs:q").unwrap(), MessageId::new(id).unwrap());
-    assert!(!store.get(&key).await.unwrap().unwrap().is_accepted(), "it has the policy's retention");
+    assert!(!store.get(&key).await.unwrap().unwrap().is_accepted(), "the record must have the policy's retention");
     assert!(store.queue().unwrap().look().await.unwrap().is_empty());
 }
 
-/// Books its job. The first one enqueues another, under the number of its attempt, and fails once.
+/// Appends each job to a table. The job "first" also enqueues a job named after its attempt number, and fails once.
 struct LedgerHandler(SledStore, Jobs);
 
 #[async_trait]

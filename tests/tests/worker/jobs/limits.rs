@@ -1,4 +1,4 @@
-//! Full queues, and what can't be a job.
+//! Tests of job queues at their limits: full queues, unreadable entries, and invalid jobs and settings.
 
 use super::*;
 
@@ -14,7 +14,7 @@ async fn full_queue_refuses_batches_with_new_jobs_but_still_recognizes_known_job
             assert_eq!(jobs.enqueue(job(number)).await.unwrap(), Enqueued::New);
         }
         let Err(JobError::Store(full)) = jobs.enqueue_all([job(0), job(capacity)]).await else {
-            panic!("it is full")
+            panic!("the queue must be full")
         };
         assert_eq!(
             full.to_string(),

@@ -1,11 +1,11 @@
-//! Letters that come from a broker.
+//! Tests of `Operator::collect`, which imports dead letters from a broker's dead-letter queue into the store.
 
 use einmal::operator::{Collected, Reading};
 use einmal::{Identify, MessageId, Position, Scope};
 
 use super::*;
 
-/// As it is read there.
+/// Returns a published dead letter as a consumer of the broker's dead-letter queue would receive it.
 fn read_from_broker(fixture: &Fixture, index: usize) -> Delivery {
     let dead_letter = &fixture.broker.arrived()[index];
     let mut headers = dead_letter.delivery.headers().to_vec();
@@ -18,10 +18,10 @@ async fn collected_dead_letter_is_not_imported_again_after_its_key_is_forgotten(
     let mut fixture = Fixture::new();
     fixture.deliver(["a"]).await;
     let read = read_from_broker(&fixture, 0);
-    let (dead_letters, operator) = ([read, delivery(1, "of nobody")], fixture.operator.clone());
+    let (dead_letters, operator) = ([read, delivery(1, "no scope")], fixture.operator.clone());
     let collect = async || operator.collect(&dead_letters, None, Reading::Copies).await.unwrap();
     assert_eq!(collect().await, [Collected::Stored, Collected::NoScope]);
-    assert_eq!(fixture.dead_letters().await.len(), 1, "the worker's own copy is the same letter");
+    assert_eq!(fixture.dead_letters().await.len(), 1, "the worker has already stored the same dead letter");
 
     fixture.set_fixed(true);
     assert_eq!(counts(&fixture.redrive_all().await), [1, 0, 0, 0, 0, 0, 0]);
@@ -42,7 +42,7 @@ async fn dead_letter_redriven_under_one_id_is_refused_under_another() {
     let collect = async || fixture.operator.collect(&dead_letters, Some(&scope), Reading::Moves).await.unwrap();
     collect().await;
     assert_eq!(fixture.operator.remove_copies().await.unwrap(), 1);
-    let [first, second] = &fixture.dead_letters().await[..] else { panic!("the same bytes came twice") };
+    let [first, second] = &fixture.dead_letters().await[..] else { panic!("expected two dead letters with equal content") };
 
     let redrive = async |dead_letter: &Letter, id| {
         let filter = Filter { letter: Some(dead_letter.id.clone()), ..Filter::default() };
@@ -96,7 +96,7 @@ async fn foreign_dead_letter_is_refused_if_its_id_depends_on_its_position() {
     assert_eq!(counts(&fixture.redrive_all().await), [0, 0, 0, 1, 0, 0, 0]);
 }
 
-/// By this a letter of the first release is known to be the one that its key stands failed by.
+/// A redrive uses this ID to check that the key is still marked as failed by a dead letter of version 0.1.0.
 #[test]
 fn dead_letter_id_is_the_same_as_in_version_0_1_0() {
     let (generation, at) = (einmal::claim::Fence::new(7), einmal::Timestamp::MIN);

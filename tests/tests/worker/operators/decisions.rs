@@ -1,4 +1,4 @@
-//! Decisions of single keys, the archive, and the audit log.
+//! Tests of operator decisions on single keys, of the dead-letter archive, and of the audit log.
 
 use einmal::operator::{Decided, Decision};
 use einmal::outbox::{Bound, Outbox};
@@ -18,7 +18,7 @@ impl Fixture {
         self.operator.key(&key(id)).await.unwrap().map(|key| key.state)
     }
 
-    /// `later` has failed once, and waits for minutes at its broker.
+    /// Creates a fixture in which the message "later" has failed once, and has a backoff of several minutes.
     async fn with_message_in_backoff() -> Self {
         let backoff = einmal::Backoff::default();
         let mut fixture = Self::with_settings(|settings| settings.policy(policy().backoff(backoff).build().unwrap()));
@@ -130,7 +130,7 @@ async fn dead_letters_count_toward_the_outbox_limit_but_archive_and_audit_log_do
 #[tokio::test]
 async fn message_is_not_settled_until_its_dead_letter_is_stored() {
     let mut fixture = Fixture::new();
-    // Its failure is the first write, and its letter the second.
+    // The first write records the failure, and the second write stores the dead letter.
     let faults = fixture.store.faults();
     faults.at(einmal_testkit::Method::SettleMany, 2, einmal_testkit::Fault::ErrorBefore);
     fixture.deliver(["a"]).await;

@@ -1,4 +1,4 @@
-//! Groups, filters, and what workers report.
+//! Tests of the operator's read-only queries: dead-letter groups, filters, and worker reports.
 
 use einmal::Clock;
 use einmal::store::{RecordQuery, State};
@@ -61,7 +61,7 @@ async fn worker_writes_reports_only_while_an_operator_requests_them() {
     assert_eq!(
         queue.queue().unwrap().look().await.unwrap().len(),
         1,
-        "but for its letter it has left nothing"
+        "the worker must leave nothing in the store except its dead letter"
     );
 
     fixture.kill().await;

@@ -1,4 +1,4 @@
-//! Letters go back through the claim.
+//! Tests that a redrive runs each dead letter once, through the claim of its key.
 
 use einmal::jobs::{Job, Jobs};
 use einmal::operator::{LetterKind, RedriveState};
@@ -21,13 +21,13 @@ async fn redriven_message_reaches_the_handler_unchanged_and_is_never_late() {
     fixture.set_fixed(true);
     let redrive = fixture.redrive_all().await;
     assert_eq!((redrive.state, counts(&redrive)), (RedriveState::Done, [1, 0, 0, 0, 0, 0, 0]));
-    let [got] = &fixture.deliveries.lock().unwrap().clone()[..] else { panic!("it ran once") };
+    let [got] = &fixture.deliveries.lock().unwrap().clone()[..] else { panic!("the handler must run once") };
     assert_eq!((got.payload(), got.key(), got.position()), (sent.payload(), sent.key(), sent.position()));
     assert_eq!((got.sent_at(), &got.headers()[..2]), (sent.sent_at(), sent.headers()));
     assert_eq!(got.headers()[2], header("einmal-redrives", "1"));
-    assert_eq!(fixture.operator.overview().await.unwrap().queues, [], "neither letter nor entry is left");
+    assert_eq!(fixture.operator.overview().await.unwrap().queues, [], "no dead letter or entry may remain");
     assert!(fixture.operator.key(&key("a")).await.unwrap().unwrap().expires_at.is_some());
-    assert_eq!(fixture.operator.overview().await.unwrap().records, Some(1), "nor the plan's key");
+    assert_eq!(fixture.operator.overview().await.unwrap().records, Some(1), "the redrive's own key must be removed");
 }
 
 #[tokio::test]
@@ -56,7 +56,7 @@ async fn redrive_skips_completed_keys_and_refuses_stale_dead_letters() {
     assert_eq!(
         left,
         ["forced", "anew", "anew"].map(key),
-        "the refused stay, and so does what came after the selection"
+        "refused dead letters must remain, as must those created after the selection"
     );
 }
 
@@ -86,7 +86,7 @@ async fn redrive_halts_after_its_first_step_if_the_handler_still_fails() {
     assert_eq!(
         (dead_letters.len(), fixture.broker.arrived().len()),
         (50, 50),
-        "they are back, and not at the broker"
+        "a repeated failure is stored, but not published to the broker again"
     );
     let again = dead_letters.iter().find(|dead_letter| dead_letter.key == Some(key("m-0"))).unwrap();
     assert_eq!((again.redrives, again.failed_before.as_deref()), (1, Some("rejected: no rate for m-0")));
@@ -114,7 +114,7 @@ async fn redrive_respects_its_ramp_and_rate_and_can_be_stopped() {
     fixture.gates.open("m-2");
     let began = fixture.clock.monotonic();
     drive(&fixture.clock, fixture.effects.wait_len(64)).await;
-    assert!(fixture.clock.monotonic() - began >= 5 * SECOND, "60 at 10 a second");
+    assert!(fixture.clock.monotonic() - began >= 5 * SECOND, "60 messages at a rate of 10 per second");
     assert!(fixture.operator.stop_redrive(&fixture.status(&id).await, &ada()).await.unwrap());
     let redrive = fixture.wait_for_end(&id).await;
     advance_time(&fixture.clock, 10 * SECOND).await;
@@ -123,7 +123,7 @@ async fn redrive_respects_its_ramp_and_rate_and_can_be_stopped() {
     assert_eq!((fixture.dead_letters().await.len(), fixture.effects.lines().len()), (left, 1 + 200 - left));
 }
 
-/// The store fails at each call of a redrive in turn, before it is applied or after, and then the process dies too.
+/// Each store call of the redrive hangs in turn, before or after it is applied, and then the worker is killed.
 #[tokio::test]
 async fn interrupted_redrive_runs_each_dead_letter_once() {
     for (method, fault) in [
@@ -148,7 +148,7 @@ async fn interrupted_redrive_runs_each_dead_letter_once() {
                     break;
                 }
             }
-            // A handler's effect that is cut off before its outcome runs again, as ever.
+            // As always, a handler runs again if it was interrupted between its effect and its outcome.
             let mut interrupted = Vec::new();
             for id in fixture.effects.lines() {
                 let record = fixture.store.inner().get(&key(&id)).await.unwrap().unwrap();
@@ -186,7 +186,7 @@ async fn dead_letter_without_its_own_record_is_redriven_only_under_a_new_id() {
     let conflict = Filter { reason: Some("conflict".into()), ..Filter::default() };
     let conflict = fixture.operator.select(&conflict).await.unwrap();
     let taken = fixture.wait_for_end(&fixture.begin(&conflict, under("a")).await).await;
-    assert_eq!(counts(&taken), [0, 0, 0, 1, 0, 0, 0], "another message's outcome does not answer it");
+    assert_eq!(counts(&taken), [0, 0, 0, 1, 0, 0, 0], "the ID of another message must be refused");
     assert_eq!(counts(&fixture.wait_for_end(&fixture.begin(&conflict, under("b")).await).await), [1, 0, 0, 0, 0, 0, 0]);
     fixture.assert_once(&["a", "b"].map(String::from));
 }
@@ -219,7 +219,7 @@ async fn redriven_message_in_flight_during_a_mode_switch_waits_for_enforce() {
     let mut fixture = Fixture::with_settings(|settings| settings.mode(mode.clone()));
     fixture.deliver(["a"]).await;
     fixture.set_fixed(true);
-    // Its first claim fails, so that it waits in the worker.
+    // The first claim fails, so that the message waits inside the worker.
     let faults = fixture.store.faults();
     faults.at(Method::ClaimMany, 1, Fault::ErrorBefore);
     let id = fixture.begin(&fixture.select_all().await, RedriveOptions::default()).await;
@@ -247,7 +247,7 @@ async fn dead_letters_of_jobs_and_relays_return_to_their_queues() {
     drive(&fixture.clock, jobs.wait("job", 60 * SECOND)).await.unwrap();
 
     let entry = jobs.entry(Job::new("any", "")).unwrap();
-    // A message without key, headers and payload.
+    // The body encodes a message without a key, headers or payload.
     let entry = Entry {
         queue: QueueName::new("hooks").unwrap(),
         body: vec![1, 0, 0, 0, 0, 0, 0, 0, 0].into(),
