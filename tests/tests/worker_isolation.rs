@@ -18,8 +18,8 @@ mod common;
 use common::*;
 use einmal::claim::{ClaimAnswer, ClaimRequest, Counters, Token};
 use einmal::jobs::{Job, Jobs};
-use einmal::worker::{Lanes, Limits};
-use einmal::{Context, DedupStore, DedupStoreExt, Failure, Fingerprint, Mode};
+use einmal::worker::{Lanes, Limits, Worker};
+use einmal::{Answers, Context, DedupStore, DedupStoreExt, Failure, Fingerprint, Idempotent, Mode, Reply};
 use einmal_testkit::{Fate, Fault, ManualClock};
 use einmal_tests::logs::Logs;
 use tokio::sync::Mutex;
@@ -225,6 +225,48 @@ async fn observed_handler_waits_for_an_isolated_handler() {
         assert_eq!(journal.count("run neighbour"), 0, "{lanes:?}");
         gates.open("poison");
         drive(&clock, journal.wait_count("end neighbour", 1)).await;
+    }
+}
+
+/// A crash interrupts every message of the running batch.
+#[tokio::test]
+async fn batch_interrupted_twice_runs_each_message_in_isolation() {
+    let _serial = SERIAL.lock().await;
+    for lanes in [Lanes::Partition, Lanes::None] {
+        let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
+        let store = store(&clock);
+        let start_with = |ids: [&str; 4]| {
+            let (journal, gates) = (journal.clone(), gates.clone());
+            let handler = move |batch: Vec<Context>| {
+                let name = Vec::from_iter(batch.iter().map(|context| context.key().id().as_str())).join(" ");
+                journal.append(&name);
+                let gates = gates.clone();
+                async move {
+                    gates.wait(&name).await;
+                    Ok::<Answers, Failure>(batch.iter().map(|_| Ok(Reply::none())).collect())
+                }
+            };
+            let policy = policy().batch(4, SECOND).build().unwrap();
+            let settings = settings(&clock, &Letters::default()).policy(policy);
+            let idempotent = Idempotent::batch(store.clone(), handler, settings).unwrap();
+            let mut running = run(Worker::new(&idempotent, config(lanes)).unwrap());
+            (0..).zip(ids).for_each(|(offset, id)| drop(running.source.push(delivery(offset, id))));
+            running
+        };
+        gates.close("b c");
+        for crashes in 1..=2 {
+            let running = start_with(["b", "c", "b", "c"]);
+            journal.wait_len(crashes).await;
+            running.kill().await;
+            advance_time(&clock, LEASE).await;
+        }
+        let running = start_with(["b", "c", "d", "e"]);
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 4]);
+        assert_counters_add_up(running.worker.summary());
+        assert_eq!(["b", "c", "d e"].map(|batch| journal.count(batch)), [1; 3], "{:?}", journal.lines());
+        for (id, attempts) in [("b", 2), ("c", 2), ("d", 0)] {
+            assert_eq!(counters(&store, id).await.attempts(), attempts, "{id}");
+        }
     }
 }
 

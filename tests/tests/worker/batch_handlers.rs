@@ -214,23 +214,6 @@ async fn cancelled_batch_is_released_without_counting_an_attempt() {
 }
 
 #[tokio::test]
-async fn batch_interrupted_twice_runs_each_message_in_isolation() {
-    for lanes in LANES {
-        let fixture = Fixture::new();
-        fixture.handler.gates.close("b c");
-        for deaths in 1..=2 {
-            let running = fixture.plain(lanes, "b c b c");
-            fixture.handler.journal.wait_len(deaths).await;
-            running.kill().await;
-            advance_time(&fixture.clock, LEASE).await;
-        }
-        let batches = fixture.batches(&fixture.plain(lanes, "b c d e")).await;
-        assert_eq!(["b", "c", "d e"].map(|batch| fixture.handler.journal.count(batch)), [1; 3], "{batches:?}");
-        assert_eq!(fixture.attempts("b c d").await, [2, 2, 0]);
-    }
-}
-
-#[tokio::test]
 async fn writes_of_a_failed_message_are_not_committed_with_its_batch() {
     for lanes in LANES {
         let (fixture, ids) = (Fixture::new(), "a fails rejects b");
