@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use einmal::claim::ClaimAnswer;
 use einmal::{DedupStore, DedupStoreExt, Durability, FjallStore, SledStore, StoreError, StoreErrorKind};
+use einmal_services::wait::until;
 use einmal_tests::failing_disk::{Fault, Patient};
 use einmal_tests::power::acks::{self, Acks};
 use einmal_tests::power::cell;
@@ -22,16 +23,7 @@ use einmal_tests::power::writer::load;
 use einmal_tests::trial::{Trial, wait, wait_while};
 use einmal_tests::witness::{Lines, Tail, lines};
 
-/// Waits for a condition, on real time and never for long.
-async fn until(argument: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..30_000 {
-        if condition() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-    panic!("never came: {argument}");
-}
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn count(acks: &Path) -> u64 {
     acks::read(acks).unwrap().values().sum()
@@ -44,7 +36,7 @@ async fn fail_under_load<S: Embedded>(disk: &Patient, acks: &Path) -> (S, Vec<St
     let store = S::open_in(&disk.path().join("store"), Durability::Fsync).await.unwrap();
     let written = Arc::new(Lines::append_to(acks).unwrap());
     let mut load = load(&store, &Acks::new(), &written);
-    until("work", || count(acks) > WORK).await;
+    until("acknowledged writes", TIMEOUT, || count(acks) > WORK).await;
     disk.strike().unwrap();
     let mut errors = Vec::new();
     while let Some(ended) = load.join_next().await {
@@ -81,7 +73,7 @@ async fn assert_recovered<S: Embedded>(disk: &Patient, acks: &Path) {
     let before = count(acks);
     let written = Arc::new(Lines::append_to(acks).unwrap());
     let mut load = load(&store, &acks::read(acks).unwrap(), &written);
-    until("work after the restart", || count(acks) > before + 100).await;
+    until("writes after the restart", TIMEOUT, || count(acks) > before + 100).await;
     load.shutdown().await;
     store.end().await.unwrap();
 }
@@ -172,7 +164,10 @@ fn check_worker(fault: Fault, lanes: &'static str, test: &str) {
     assert!(output.iter().any(names), "{output:?}");
     let stopped = |line: &String| line.starts_with("Error: the worker stopped") && fault.is_named_by(line);
     assert!(output.iter().any(stopped), "{output:?}");
-    assert!(!output.iter().any(|line| line.contains("could not be given back")), "these warnings would hide the cause");
+    assert!(
+        !output.iter().any(|line| line.contains("could not be given back")),
+        "these warnings would hide the cause"
+    );
 
     disk.mend().unwrap();
     let interrupted = trial.after(worker.id()).unwrap();

@@ -73,10 +73,7 @@ fn sled_opens_after_a_power_loss_during_creation() {
 
 #[test]
 fn fjall_opens_after_a_power_loss_during_creation() {
-    assert_opens(
-        "fjall_opens_after_a_power_loss_during_creation",
-        "fjall:fsync",
-    );
+    assert_opens("fjall_opens_after_a_power_loss_during_creation", "fjall:fsync");
 }
 
 /// Confirms the documented risk of `Durability::Flush`: the database fails to open, or acknowledged keys are missing.

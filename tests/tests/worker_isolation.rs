@@ -39,8 +39,8 @@ async fn interrupt(store: &TestStore, clock: &ManualClock, id: &str, times: u32)
             started: true,
             group: None,
         };
-        let answer = store.claim(request).await.unwrap();
-        assert!(matches!(answer, ClaimAnswer::Acquired(_)));
+        let response = store.claim(request).await.unwrap();
+        assert!(matches!(response, ClaimAnswer::Acquired(_)));
         clock.advance(LEASE);
     }
 }
@@ -64,7 +64,7 @@ async fn key_interrupted_twice_runs_in_isolation() {
         let mut running = start(
             store.clone(),
             gated_handler(&journal, &gates),
-            settings(&clock, &Letters::default()),
+            settings(&clock, &MemoryDeadLetters::default()),
             with_limits(lanes, limits),
         );
         running.source.push(delivery_from(0, 0, "neighbour"));
@@ -80,7 +80,11 @@ async fn key_interrupted_twice_runs_in_isolation() {
         }
         with_timeout(running.source.wait_taken(6)).await;
         advance_time(&clock, 2 * LEASE).await;
-        assert_eq!(journal.lines(), ["run neighbour", "end neighbour", "run poison"], "must run in isolation: {lanes:?}");
+        assert_eq!(
+            journal.lines(),
+            ["run neighbour", "end neighbour", "run poison"],
+            "must run in isolation: {lanes:?}"
+        );
         gates.open("poison");
         assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 6]);
         assert_eq!(counters(&store, "poison").await, Counters { failures: 0, interruptions: 2, crashes: 0 });
@@ -97,7 +101,8 @@ async fn isolation_lasts_until_the_outcome_is_stored() {
         interrupt(&store, &clock, "poison", 2).await;
         store.inner().stall(true);
         let handler = gated_handler(&journal, &gates);
-        let mut running = start(store.clone(), handler, settings(&clock, &Letters::default()), config(lanes));
+        let mut running =
+            start(store.clone(), handler, settings(&clock, &MemoryDeadLetters::default()), config(lanes));
         running.source.push(delivery_from(0, 0, "poison"));
         journal.wait_count("end poison", 1).await;
         running.source.push(delivery_from(1, 0, "neighbour"));
@@ -114,7 +119,7 @@ async fn crashes_in_isolation_count_only_against_the_isolated_key() {
     let _serial = SERIAL.lock().await;
     for lanes in [Lanes::Partition, Lanes::Key, Lanes::None] {
         let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
-        let (store, dead_letters) = (store(&clock), Letters::default());
+        let (store, dead_letters) = (store(&clock), MemoryDeadLetters::default());
         interrupt(&store, &clock, "poison", 2).await;
         gates.close("poison");
         let begin = || {
@@ -140,9 +145,9 @@ async fn crashes_in_isolation_count_only_against_the_isolated_key() {
         }
         assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 6]);
         assert_eq!(journal.count("run poison"), 5, "must not run again at the crash limit: {lanes:?}");
-        let arrived = dead_letters.arrived();
-        assert_eq!(arrived.len(), 1);
-        assert_eq!(arrived[0].reason.code(), "crash_loop");
+        let published = dead_letters.published();
+        assert_eq!(published.len(), 1);
+        assert_eq!(published[0].reason.code(), "crash_loop");
         for partition in 1..6 {
             let counters = counters(&store, &format!("neighbour {partition}")).await;
             assert_eq!(counters, Counters::default(), "{lanes:?}");
@@ -165,7 +170,7 @@ async fn wait_for_isolation_ends_when_the_assignment_is_lost() {
         let mut running = start(
             store.clone(),
             gated_handler(&journal, &gates),
-            settings(&clock, &Letters::default()),
+            settings(&clock, &MemoryDeadLetters::default()),
             config(lanes),
         );
         running.source.push(delivery_from(0, 0, "neighbour"));
@@ -186,7 +191,8 @@ async fn wait_for_isolation_ends_when_the_assignment_is_lost() {
 #[tokio::test]
 async fn other_messages_run_between_the_retries_of_an_isolated_key() {
     let _serial = SERIAL.lock().await;
-    let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
+    let (clock, journal, dead_letters) =
+        (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
     let store = store(&clock);
     interrupt(&store, &clock, "poison", 2).await;
     let handler = {
@@ -202,7 +208,7 @@ async fn other_messages_run_between_the_retries_of_an_isolated_key() {
     }
     assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 3]);
     assert_eq!((journal.count("poison"), journal.count("a"), journal.count("b")), (5, 1, 1));
-    assert_eq!(dead_letters.arrived()[0].reason.code(), "attempts");
+    assert_eq!(dead_letters.published()[0].reason.code(), "attempts");
 }
 
 #[tokio::test]
@@ -214,7 +220,7 @@ async fn observed_handler_waits_for_an_isolated_handler() {
         interrupt(&store, &clock, "poison", 2).await;
         gates.close("poison");
         let start_in = |mode| {
-            let settings = settings(&clock, &Letters::default()).mode(mode);
+            let settings = settings(&clock, &MemoryDeadLetters::default()).mode(mode);
             start(store.clone(), gated_handler(&journal, &gates), settings, config(lanes))
         };
         let (mut enforced, mut observed) = (start_in(Mode::Enforce), start_in(Mode::Observe));
@@ -247,7 +253,7 @@ async fn batch_interrupted_twice_runs_each_message_in_isolation() {
                 }
             };
             let policy = policy().batch(4, SECOND).build().unwrap();
-            let settings = settings(&clock, &Letters::default()).policy(policy);
+            let settings = settings(&clock, &MemoryDeadLetters::default()).policy(policy);
             let idempotent = Idempotent::batch(store.clone(), handler, settings).unwrap();
             let mut running = run(Worker::new(&idempotent, config(lanes)).unwrap());
             (0..).zip(ids).for_each(|(offset, id)| drop(running.source.push(delivery(offset, id))));
@@ -279,8 +285,11 @@ fn spawn_job_worker(
     gates: &Gates,
 ) -> (Jobs, JoinSet<()>) {
     let jobs = Jobs::builder(store.clone(), name).clock(clock.shared()).build().unwrap();
-    let worker =
-        jobs.worker().policy(policy().build().unwrap()).build(store.clone(), gated_handler(journal, gates)).unwrap();
+    let worker = jobs
+        .worker()
+        .policy(policy().build().unwrap())
+        .build(store.clone(), gated_handler(journal, gates))
+        .unwrap();
     let mut task = JoinSet::new();
     task.spawn(async move { _ = worker.run(CancellationToken::new()).await.unwrap() });
     (jobs, task)

@@ -19,8 +19,8 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use common::trace_capture::{Fields, TraceCapture, scripted_handler};
 use common::recording_store::WriteFault;
+use common::trace_capture::{Fields, TraceCapture};
 use common::*;
 use einmal::worker::{Assignment, Incoming, Lanes};
 use einmal::{
@@ -77,7 +77,10 @@ fn assert_identifies_message(event: &Fields) {
     assert!(named || has_none, "no key: {event:?}");
     let attempt =
         ["attempt", "attempts", "answered_by_attempt"].iter().any(|field| event.contains_key(*field));
-    assert!(attempt || EVENTS_WITHOUT_ATTEMPT.iter().any(|text| message.starts_with(text)), "no attempt: {event:?}");
+    assert!(
+        attempt || EVENTS_WITHOUT_ATTEMPT.iter().any(|text| message.starts_with(text)),
+        "no attempt: {event:?}"
+    );
 }
 
 #[tokio::test]
@@ -87,9 +90,10 @@ async fn logs_identify_the_message_and_never_show_its_content() {
         [Lanes::Partition, Lanes::None].into_iter().flat_map(|lanes| levels.map(|level| (lanes, level)))
     {
         let capture = TraceCapture::start_at_level(level);
-        let (clock, gates, dead_letters) = (ManualClock::new(), Gates::default(), Letters::default());
+        let (clock, gates, dead_letters) =
+            (ManualClock::new(), Gates::default(), MemoryDeadLetters::default());
         let store = store(&clock);
-        dead_letters.fail(1);
+        dead_letters.fail_next(1);
         let slow = Backoff { initial: SECOND, factor: 2.0, max: 10 * SECOND };
         let policy = policy().max_run(60 * SECOND).backoff(slow).build().unwrap();
         let settings = settings(&clock, &dead_letters).policy(policy);
@@ -204,7 +208,7 @@ async fn panic_outside_the_handler_is_logged_with_its_message() {
             assert!(delivery.position().offset() != Some(0), "no id can be found");
             None
         });
-        let settings = settings(&clock, &Letters::default())
+        let settings = settings(&clock, &MemoryDeadLetters::default())
             .identify(Identify::new([id, IdSource::header("message-id")]))
             .dead_letters(PanicsOnce(AtomicBool::new(false)))
             .on_span(|span, _| {
@@ -246,7 +250,7 @@ async fn fatal_error_is_logged_with_the_message_that_caused_it() {
         let store = store(&clock);
         store.inner().unreadable("unreadable");
         let identify = Identify::new([IdSource::header("message-id")]).or(MissingIdPolicy::Fail);
-        let settings = settings(&clock, &Letters::default()).identify(identify);
+        let settings = settings(&clock, &MemoryDeadLetters::default()).identify(identify);
         let mut running = start(store, scripted_handler(&Gates::default()), settings, config(lanes));
         let unreadable = running.source.push(secret(0, "unreadable"));
         assert_eq!(drive(&clock, unreadable.wait()).await, Fate::Settled);
@@ -277,15 +281,16 @@ async fn debug_output_shows_no_message_content() {
     let clock = ManualClock::new();
     let message = || secret(0, "id");
     let contexts: Arc<Mutex<Vec<String>>> = Arc::default();
-    let seen = Arc::clone(&contexts);
+    let recorded = Arc::clone(&contexts);
     let handler = move |context: Context| {
-        let seen = Arc::clone(&seen);
+        let recorded = Arc::clone(&recorded);
         async move {
-            seen.lock().unwrap().push(format!("{context:?} {:?}", Reply::bytes("PAYLOAD-SECRET")));
+            recorded.lock().unwrap().push(format!("{context:?} {:?}", Reply::bytes("PAYLOAD-SECRET")));
             Ok::<_, Failure>(Reply::bytes("PAYLOAD-SECRET"))
         }
     };
-    let idempotent = Idempotent::new(store(&clock), handler, settings(&clock, &Letters::default())).unwrap();
+    let idempotent =
+        Idempotent::new(store(&clock), handler, settings(&clock, &MemoryDeadLetters::default())).unwrap();
     let cancel = CancellationToken::new();
     let ran = idempotent.process(&message(), &cancel).await;
     assert!(matches!(ran, Disposition::Settle(Settled::Ran { result: Some(_) })));
@@ -314,7 +319,7 @@ async fn each_attempt_has_a_span_and_a_duplicate_span_names_the_original_attempt
             delivery(offset, id).with_headers(headers)
         };
         let shown: Arc<Mutex<Vec<String>>> = Arc::default();
-        let (dead_letters, notes) = (Letters::default(), Arc::clone(&shown));
+        let (dead_letters, notes) = (MemoryDeadLetters::default(), Arc::clone(&shown));
         let settings = settings(&clock, &dead_letters).on_span(move |span, delivery| {
             let name = span.metadata().unwrap().name();
             notes.lock().unwrap().push(format!(
@@ -352,11 +357,15 @@ async fn each_attempt_has_a_span_and_a_duplicate_span_names_the_original_attempt
         let handle = running.source.push(with(7, "reject", context));
         assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
         let dead_letter = capture.spans("einmal.dead_letter").pop().unwrap();
-        let fields =
-            ["scope", "id", "position", "attempts", "reason", "traceparent"].map(|field| &*dead_letter[field]);
+        let fields = ["scope", "id", "position", "attempts", "reason", "traceparent"]
+            .map(|field| &*dead_letter[field]);
         assert_eq!(fields, [SCOPE, "reject", "topic[0]@7", "1", "rejected", context]);
-        let arrived = dead_letters.arrived().pop().unwrap();
-        assert_eq!(arrived.delivery.traceparent(), Some(context), "the dead letter must carry the trace context");
+        let published = dead_letters.published().pop().unwrap();
+        assert_eq!(
+            published.delivery.traceparent(),
+            Some(context),
+            "the dead letter must carry the trace context"
+        );
 
         // The `on_span` hook sees each span once, before any work happens in the span.
         let expected = [

@@ -15,7 +15,7 @@ mod common;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use common::trace_capture::{TraceCapture, scripted_handler};
+use common::trace_capture::TraceCapture;
 use common::*;
 use einmal::relay::Undelivered;
 use einmal::worker::{Lanes, Limits, WorkerConfig};
@@ -29,14 +29,16 @@ async fn counters_add_up_for_every_kind_of_result() {
         let recorder = DebuggingRecorder::new();
         let snapshotter = recorder.snapshotter();
         let _metrics = metrics::set_default_local_recorder(&recorder);
-        let (clock, gates, dead_letters) = (ManualClock::new(), Gates::default(), Letters::default());
+        let (clock, gates, dead_letters) =
+            (ManualClock::new(), Gates::default(), MemoryDeadLetters::default());
         let store = store(&clock);
         store.faults().seeded(1, 0.1, &Fault::ALL);
-        dead_letters.fail(3);
+        dead_letters.fail_next(3);
         gates.close("held0");
         let limits = Limits { handlers: 4, deliveries: 40, ..Limits::default() };
         let new_settings = || settings(&clock, &dead_letters);
-        let mut running = start(store.clone(), scripted_handler(&gates), new_settings(), with_limits(lanes, limits));
+        let mut running =
+            start(store.clone(), scripted_handler(&gates), new_settings(), with_limits(lanes, limits));
         let kinds = ["ok", "retry", "fails", "reject", "park", "ignore", "panic", "slow", "long", "ok"];
         let mut handles = Vec::new();
         for round in 0..2 {
@@ -71,7 +73,8 @@ async fn counters_add_up_for_every_kind_of_result() {
         // it.
         store.faults().clear();
         let held = running.source.push(delivery(100, "held0"));
-        let duplicates = [running.source.push(delivery(101, "held0")), running.source.push(delivery(102, "held0"))];
+        let duplicates =
+            [running.source.push(delivery(101, "held0")), running.source.push(delivery(102, "held0"))];
         drive(&clock, running.source.wait_taken(handles.len() + 3)).await;
         run_until_idle().await;
         running.shutdown.cancel();
@@ -111,7 +114,7 @@ async fn stalled_delivery_is_reported_while_the_purge_hangs() {
     (1..=100).for_each(|nth| store.faults().at(Method::PurgeExpired, nth, Fault::HangBefore));
     gates.close("stuck");
     let config = WorkerConfig { stalled_after: 60 * SECOND, ..config(Lanes::None) };
-    let settings = settings(&clock, &Letters::default());
+    let settings = settings(&clock, &MemoryDeadLetters::default());
     let mut running = start(store.clone(), gated_handler(&journal, &gates), settings, config);
     let handle = running.source.push(delivery(7, "stuck"));
     journal.wait_count("run stuck", 1).await;
@@ -125,7 +128,10 @@ async fn stalled_delivery_is_reported_while_the_purge_hangs() {
     assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
     advance_time(&clock, 30 * SECOND).await;
     assert!(running.worker.health().read().ready);
-    assert!(store.faults().injected(Method::PurgeExpired, Fault::HangBefore) > 1, "the purge must be retried");
+    assert!(
+        store.faults().injected(Method::PurgeExpired, Fault::HangBefore) > 1,
+        "the purge must be retried"
+    );
 }
 
 #[tokio::test]
@@ -149,7 +155,8 @@ async fn missing_relay_is_logged_and_a_relay_emits_metrics_and_spans_without_con
     assert_eq!(lines().matches("no relay runs for them").count(), 1);
 
     let destination = outbox::ScriptedDestination::new(&clock);
-    destination.respond_with(|text| if text.ends_with("bad") { Err(Undelivered::failed("no")) } else { Ok(()) });
+    destination
+        .respond_with(|text| if text.ends_with("bad") { Err(Undelivered::failed("no")) } else { Ok(()) });
     let _relay = outbox::RunningRelay::for_destination(&store, &clock, &destination);
     outbox::run_for(&clock, 60 * SECOND).await;
     assert_eq!(lines().matches("no relay runs for them").count(), 1);
@@ -178,7 +185,8 @@ async fn missing_relay_is_logged_and_a_relay_emits_metrics_and_spans_without_con
 #[tokio::test]
 async fn missing_relay_is_logged_after_a_single_run_sending_call() {
     let (capture, clock) = (TraceCapture::start(), ManualClock::new());
-    let idempotent = einmal::Idempotent::without_handler(outbox::store(&clock), outbox::outbox_settings(&clock)).unwrap();
+    let idempotent =
+        einmal::Idempotent::without_handler(outbox::store(&clock), outbox::outbox_settings(&clock)).unwrap();
     let work = async |sender: einmal::outbox::Sender| sender.send(outbox::message("a")).map(drop);
     let _ = idempotent.run_sending(&key("a"), None, work).await.unwrap();
     outbox::run_for(&clock, 16 * SECOND).await;

@@ -95,7 +95,9 @@ fn exported() -> Exported {
 }
 
 fn has_value(metric: &str, label: &str, value: &str) -> bool {
-    let mut locations = VALUES.into_iter().filter(|[known_metric, known_label, ..]| (*known_metric, *known_label) == (metric, label));
+    let mut locations = VALUES
+        .into_iter()
+        .filter(|[known_metric, known_label, ..]| (*known_metric, *known_label) == (metric, label));
     locations.any(|[_, _, file, from, to]| {
         between(&read(&root().join(file)), from, to)
             .flat_map(quoted)
@@ -108,7 +110,8 @@ fn problems(exported: &Exported, query: &str, shown: &[&str]) -> Vec<String> {
     let (mut problems, mut metrics, mut grouped) = (Vec::new(), Vec::new(), Vec::new());
     let mut rest = query;
     while let Some(index) = rest.find(is_word) {
-        let (word, after) = rest[index..].split_at(rest[index..].find(|c| !is_word(c)).unwrap_or(rest.len() - index));
+        let (word, after) =
+            rest[index..].split_at(rest[index..].find(|c| !is_word(c)).unwrap_or(rest.len() - index));
         let is_variable = rest[..index].ends_with('$');
         rest = after.trim_start();
         if ["by", "on"].contains(&word) {
@@ -159,7 +162,11 @@ fn dashboard_problems(exported: &Exported, text: &str) -> Vec<String> {
     let mut all = Vec::new();
     for target in targets {
         let legend = text_at(target, "/legendFormat");
-        all.extend(problems(exported, &text_at(target, "/expr"), &between(&legend, "{{", "}}").collect::<Vec<_>>()));
+        all.extend(problems(
+            exported,
+            &text_at(target, "/expr"),
+            &between(&legend, "{{", "}}").collect::<Vec<_>>(),
+        ));
     }
     let scopes = text_at(&dashboard, "/templating/list/1/query");
     for metric in quoted(&scopes).flat_map(words) {

@@ -53,7 +53,11 @@ async fn postgres_and_worker_faults_lose_and_duplicate_nothing() {
     };
     match einmal_tests::chaos::inbox::run(settings, brokers).await.unwrap() {
         Some(report) => assert!(report.ok, "{report:#?}"),
-        None => skip(test, Service::Postgres, ": this test starts its own server, so install the PostgreSQL programs"),
+        None => skip(
+            test,
+            Service::Postgres,
+            ": this test starts its own server, so install the PostgreSQL programs",
+        ),
     }
 }
 

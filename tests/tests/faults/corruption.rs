@@ -115,9 +115,9 @@ fn damage(kind: usize, content: &[u8], random: &mut StdRng) -> Option<Vec<u8>> {
             0 => bytes.truncate(offset),
             1 => bytes[offset..end].fill(0),
             2 => random.fill(&mut bytes[offset..end]),
-            _ => {
-                bytes[offset..end.min(offset + 1)].iter_mut().for_each(|byte| *byte ^= 1 << random.random_range(0..8))
-            }
+            _ => bytes[offset..end.min(offset + 1)]
+                .iter_mut()
+                .for_each(|byte| *byte ^= 1 << random.random_range(0..8)),
         },
     }
     Some(bytes)
@@ -177,7 +177,9 @@ async fn corrupt_file_is_reported_or_loses_no_data() {
     let mut random = StdRng::seed_from_u64(seed);
     let directory = tempfile::tempdir().unwrap();
     let (mut opened, mut refused) = (0, 0);
-    for (state, files) in ["closed", "killed"].into_iter().zip(intact_files(&directory.path().join("whole")).await) {
+    for (state, files) in
+        ["closed", "killed"].into_iter().zip(intact_files(&directory.path().join("whole")).await)
+    {
         let kinds = ["conf", "db", "einmal.aside.", "einmal.started", "snap."];
         assert!(
             kinds.iter().all(|kind| files.keys().any(|name| name.starts_with(kind))),
@@ -239,6 +241,8 @@ async fn fjall_file_format_does_not_depend_on_cargo_features() {
     store.close().await.unwrap();
 
     let store = open().await.unwrap();
-    let ClaimAnswer::Completed(outcome) = store.claim(request(1)).await.unwrap() else { panic!("the outcome is lost") };
+    let ClaimAnswer::Completed(outcome) = store.claim(request(1)).await.unwrap() else {
+        panic!("the outcome is lost")
+    };
     assert_eq!(outcome.result, StoredResult::Kept(result));
 }

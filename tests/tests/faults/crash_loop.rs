@@ -24,7 +24,10 @@ async fn crash_loop(death: Death, lanes: &'static str, store: &'static str) {
     let dead_letters: Vec<Value> =
         lines(&trial.place.letters()).unwrap().iter().map(|line| line.parse().unwrap()).collect();
     let payload = format!("payload of {POISON}");
-    assert_eq!(dead_letters, [json!({"reason": "crash_loop", "id": POISON, "payload": payload, "attempts": 7})]);
+    assert_eq!(
+        dead_letters,
+        [json!({"reason": "crash_loop", "id": POISON, "payload": payload, "attempts": 7})]
+    );
 }
 
 macro_rules! crash_loop_tests {
@@ -57,7 +60,8 @@ async fn five_kills_by_an_operator_dead_letter_no_message() {
     let (mut interrupted_runs, mut max_interrupted) = (0, 0);
     for _ in 0..KILLS {
         let interrupted_now = trial.kill_at_random(&mut random).unwrap();
-        (interrupted_runs, max_interrupted) = (interrupted_runs + interrupted_now, max_interrupted.max(interrupted_now));
+        (interrupted_runs, max_interrupted) =
+            (interrupted_runs + interrupted_now, max_interrupted.max(interrupted_now));
     }
     assert!(max_interrupted > 1, "a kill must interrupt several handlers");
     assert!(trial.spawn(None).unwrap().wait().unwrap().success());

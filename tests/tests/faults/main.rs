@@ -11,8 +11,8 @@
 #[cfg(target_os = "linux")]
 mod accept;
 mod chaos;
-mod crash_loop;
 mod corruption;
+mod crash_loop;
 mod kill;
 mod proxy;
 mod relay;

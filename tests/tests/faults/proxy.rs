@@ -1,12 +1,12 @@
-//! The proxy does what tests of broken networks count on.
+//! Tests of the fault-injecting TCP proxy that the network fault tests rely on.
 
 use std::io::ErrorKind;
 
-use einmal_tests::proxy::{Direction, Flow, Proxy};
+use einmal_services::proxy::{Direction, Flow, Proxy};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// A client and a broker, with the proxy between.
+/// A client and a broker that are connected through the proxy.
 struct Pair {
     proxy: Proxy,
     listener: TcpListener,
@@ -35,19 +35,19 @@ async fn read(stream: &mut TcpStream, length: usize) -> Vec<u8> {
     bytes
 }
 
-/// Bytes there, and as many back, so that all before them has gone through.
+/// Sends a few bytes and waits for them, which proves that all earlier bytes in this direction have been forwarded.
 async fn ping(from: &mut TcpStream, to: &mut TcpStream) {
     from.write_all(b"ping").await.unwrap();
     assert_eq!(read(to, 4).await, b"ping");
 }
 
-async fn is_reset(stream: &mut TcpStream) {
+async fn assert_reset(stream: &mut TcpStream) {
     let error = stream.read(&mut [0; 8]).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
 
 #[tokio::test]
-async fn forwards_both_ways_and_counts() {
+async fn proxy_forwards_and_counts_bytes_in_both_directions() {
     let mut pair = Pair::new().await;
     ping(&mut pair.client, &mut pair.broker).await;
     pair.broker.write_all(b"and back").await.unwrap();
@@ -55,7 +55,7 @@ async fn forwards_both_ways_and_counts() {
     assert_eq!((pair.proxy.accepted(), pair.proxy.open(), pair.proxy.refused()), (1, 1, 0));
 
     drop(pair.client);
-    // The end passes too, and so do both counts before it.
+    // The proxy forwards the close too, and has updated both byte counts by then.
     assert_eq!(pair.broker.read(&mut [0; 8]).await.unwrap(), 0);
     drop(pair.broker);
     pair.proxy.wait_for_open(0).await;
@@ -64,7 +64,7 @@ async fn forwards_both_ways_and_counts() {
 }
 
 #[tokio::test]
-async fn large_amounts_arrive_whole() {
+async fn large_transfer_arrives_intact() {
     let mut pair = Pair::new().await;
     let sent: Vec<u8> = (0..4_000_000u32).map(|number| number.to_le_bytes()[0]).collect();
     let expected = sent.clone();
@@ -77,12 +77,12 @@ async fn large_amounts_arrive_whole() {
 }
 
 #[tokio::test]
-async fn a_cut_resets_both_sides_and_lets_new_ones_in() {
+async fn cut_resets_both_sides_and_accepts_new_connections() {
     let mut pair = Pair::new().await;
     ping(&mut pair.client, &mut pair.broker).await;
     pair.proxy.cut();
-    is_reset(&mut pair.client).await;
-    is_reset(&mut pair.broker).await;
+    assert_reset(&mut pair.client).await;
+    assert_reset(&mut pair.broker).await;
     pair.proxy.wait_for_open(0).await;
 
     let (mut client, mut broker) = connect(&pair.proxy, &pair.listener).await;
@@ -91,40 +91,41 @@ async fn a_cut_resets_both_sides_and_lets_new_ones_in() {
 }
 
 #[tokio::test]
-async fn a_cut_ends_a_stalled_connection() {
+async fn cut_resets_a_stalled_connection() {
     let mut pair = Pair::new().await;
     ping(&mut pair.client, &mut pair.broker).await;
     pair.proxy.stall();
     pair.proxy.cut();
-    is_reset(&mut pair.client).await;
-    is_reset(&mut pair.broker).await;
+    assert_reset(&mut pair.client).await;
+    assert_reset(&mut pair.broker).await;
 }
 
 #[tokio::test]
-async fn refuses_new_ones_and_keeps_the_old() {
+async fn refuse_new_keeps_existing_connections() {
     let mut pair = Pair::new().await;
     pair.proxy.refuse_new();
-    // The system may tell of the reset at any of the two.
+    // The operating system can report the reset either on connect or on the first read.
     if let Ok(mut refused) = TcpStream::connect(pair.proxy.address()).await {
-        is_reset(&mut refused).await;
+        assert_reset(&mut refused).await;
     }
     assert_eq!((pair.proxy.accepted(), pair.proxy.refused()), (1, 1));
     ping(&mut pair.client, &mut pair.broker).await;
 
     pair.proxy.down();
-    is_reset(&mut pair.client).await;
+    assert_reset(&mut pair.client).await;
     pair.proxy.resume();
     let (mut client, mut broker) = connect(&pair.proxy, &pair.listener).await;
     ping(&mut client, &mut broker).await;
 }
 
 #[tokio::test]
-async fn a_stall_holds_one_direction_back_and_loses_nothing() {
+async fn stall_holds_back_one_direction_and_loses_nothing() {
     let mut pair = Pair::new().await;
     ping(&mut pair.client, &mut pair.broker).await;
     pair.proxy.set(Direction::ToBroker, Flow::Stall);
     pair.client.write_all(b"held").await.unwrap();
-    // The other direction goes on: by then the held bytes would have come.
+    // The other direction keeps working. After ten pings, the stalled bytes would have arrived if they were
+    // forwarded.
     for _ in 0..10 {
         ping(&mut pair.broker, &mut pair.client).await;
     }
@@ -136,7 +137,7 @@ async fn a_stall_holds_one_direction_back_and_loses_nothing() {
 }
 
 #[tokio::test]
-async fn the_end_of_a_stalled_connection_waits_behind_its_bytes() {
+async fn close_of_a_stalled_connection_arrives_after_its_bytes() {
     let mut pair = Pair::new().await;
     pair.proxy.stall();
     pair.client.write_all(b"last words").await.unwrap();
@@ -148,7 +149,7 @@ async fn the_end_of_a_stalled_connection_waits_behind_its_bytes() {
 }
 
 #[tokio::test]
-async fn swallowed_bytes_never_come() {
+async fn swallowed_bytes_are_never_delivered() {
     let mut pair = Pair::new().await;
     ping(&mut pair.client, &mut pair.broker).await;
     pair.proxy.set(Direction::ToClient, Flow::Swallow);
@@ -156,7 +157,7 @@ async fn swallowed_bytes_never_come() {
     while pair.proxy.swallowed() < 9 {
         tokio::task::yield_now().await;
     }
-    // The request still arrives; only the answer is lost.
+    // Requests still arrive, and only the responses are lost.
     ping(&mut pair.client, &mut pair.broker).await;
     pair.proxy.resume();
     pair.broker.write_all(b"later").await.unwrap();
@@ -165,7 +166,7 @@ async fn swallowed_bytes_never_come() {
 }
 
 #[tokio::test]
-async fn a_half_close_ends_one_direction_of_what_is_open() {
+async fn half_close_ends_one_direction_of_open_connections() {
     let mut pair = Pair::new().await;
     ping(&mut pair.client, &mut pair.broker).await;
     pair.proxy.half_close(Direction::ToClient);
@@ -178,22 +179,22 @@ async fn a_half_close_ends_one_direction_of_what_is_open() {
 }
 
 #[tokio::test]
-async fn a_broker_that_is_away_resets_the_client() {
+async fn unreachable_broker_resets_the_client() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy = Proxy::start(listener.local_addr().unwrap().to_string()).await.unwrap();
     drop(listener);
     let mut client = TcpStream::connect(proxy.address()).await.unwrap();
-    is_reset(&mut client).await;
+    assert_reset(&mut client).await;
     proxy.wait_for_open(0).await;
 }
 
 #[tokio::test]
-async fn a_dropped_proxy_listens_no_more_and_lets_go() {
+async fn dropped_proxy_stops_listening_and_closes_its_connections() {
     let mut pair = Pair::new().await;
     ping(&mut pair.client, &mut pair.broker).await;
     let address = pair.proxy.address();
     drop(pair.proxy);
-    // Reset or ended, as the connection's task was met.
+    // The connection is either reset or closed, depending on when its task was aborted.
     assert!(matches!(pair.client.read(&mut [0; 8]).await, Ok(0) | Err(_)));
     while TcpStream::connect(address).await.is_ok() {
         tokio::task::yield_now().await;

@@ -26,15 +26,18 @@ const MESSAGES: i64 = 500;
 
 async fn fill(store: Arc<dyn DedupStore>) {
     let scope = Scope::new("relay").unwrap();
-    let idempotent = Idempotent::without_handler(store, Settings::new(scope.clone()).outbox(Outbox::new(["next"])))
-        .unwrap();
+    let idempotent =
+        Idempotent::without_handler(store, Settings::new(scope.clone()).outbox(Outbox::new(["next"])))
+            .unwrap();
     let send = async |sender: Sender| {
         (0..MESSAGES).try_for_each(|number| {
             sender.send(Message::to("next").in_order_of(key_of(number)).json(&number)?).map(drop)
         })
     };
-    let _ =
-        idempotent.run_sending(&DedupKey::new(scope, MessageId::new("all").unwrap()), None, send).await.unwrap();
+    let _ = idempotent
+        .run_sending(&DedupKey::new(scope, MessageId::new("all").unwrap()), None, send)
+        .await
+        .unwrap();
 }
 
 fn spawn(store: &str, topic: &Topic, step: &str) -> Child {
@@ -60,7 +63,11 @@ async fn waiting(store: &dyn DedupStore) -> usize {
 }
 
 /// Runs a relay in this process until `work` completes.
-async fn with_relay<T>(store: &Arc<dyn DedupStore>, to: impl Destination, work: impl Future<Output = T>) -> T {
+async fn with_relay<T>(
+    store: &Arc<dyn DedupStore>,
+    to: impl Destination,
+    work: impl Future<Output = T>,
+) -> T {
     let (relay, stop) = (
         Relay::builder(Arc::clone(store)).destination("next", to).build().unwrap(),
         CancellationToken::new(),
@@ -137,7 +144,10 @@ async fn relay_killed_at_any_step_loses_nothing_and_duplicates_keep_their_id() {
         let left = waiting(&*store).await;
         assert!(left > 0 && (step != "removed" || left < 500), "{kind}, {step}: {left} are left");
         let duplicates = deliver_remaining(&store, &topic).await;
-        assert!(step != "confirmed" || duplicates > 0, "{kind}: a confirmed entry that was not removed must be sent again");
+        assert!(
+            step != "confirmed" || duplicates > 0,
+            "{kind}: a confirmed entry that was not removed must be sent again"
+        );
         drop_schema(&location).await;
     };
     for kind in ["sled", "fjall", "postgres"] {
@@ -183,6 +193,9 @@ async fn suspended_relay_cannot_remove_entries_after_a_takeover() {
     with_relay(&store, UnavailableDestination(Arc::clone(&attempts)), late).await;
     old.kill().unwrap();
     old.wait().unwrap();
-    assert!(deliver_remaining(&store, &topic).await > 0, "the entries that the old relay could not remove must be sent again");
+    assert!(
+        deliver_remaining(&store, &topic).await > 0,
+        "the entries that the old relay could not remove must be sent again"
+    );
     drop_schema(&location).await;
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{Context, Failure, MemoryStore, Policy};
 use einmal_amqp::{AmqpConfig, AmqpWorker, Queues};
+use einmal_services::proxy::Proxy;
 use einmal_services::{Service, address_or_skip};
 use einmal_tests::amqp::{Queue, declare, properties};
 use einmal_tests::logs::Logs;
-use einmal_tests::proxy::Proxy;
 use einmal_tests::running::{Running, Runs, until};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::uri::AMQPUri;
@@ -41,7 +41,8 @@ async fn warnings(address: &str, arguments: Arguments<'_>, has_dead_letter_queue
     let config = AmqpConfig::builder(address, &queue).build().unwrap();
     let worker = AmqpWorker::builder(config).policy(policy);
     let running = Running::start(worker.build(MemoryStore::default(), Runs::default().counter()).unwrap());
-    let checked = until("the queue check", || Ok(!logs.lines(&[&queue, "looked at the queue"]).is_empty())).await;
+    let checked =
+        until("the queue check", || Ok(!logs.lines(&[&queue, "looked at the queue"]).is_empty())).await;
     checked.unwrap_or_else(|error| panic!("{error:#}: {:#?}", logs.lines(&["einmal_amqp", &queue])));
     running.stop().await.unwrap();
     logs.lines(&["WARN", &queue])

@@ -20,7 +20,8 @@ async fn broker(test: &str, secure: &Secure) -> Option<OwnBroker> {
     address_or_skip(Service::Kafka, test)?;
     let broker = OwnBroker::start_with(Some(secure)).await.unwrap();
     if broker.is_none() {
-        let reason = ": this test starts its own broker, which needs `cargo xtask services up --from programs`";
+        let reason =
+            ": this test starts its own broker, which needs `cargo xtask services up --from programs`";
         skip(test, Service::Kafka, reason);
     }
     broker
@@ -49,7 +50,12 @@ async fn assert_consumes(broker: &OwnBroker, name: &str, settings: impl FnOnce(&
 }
 
 /// Asserts that the worker stays live, runs no handler, and fails readiness with a reason that contains `expected`.
-async fn assert_refused(broker: &OwnBroker, name: &str, expected: &str, settings: impl FnOnce(&mut ClientConfig)) {
+async fn assert_refused(
+    broker: &OwnBroker,
+    name: &str,
+    expected: &str,
+    settings: impl FnOnce(&mut ClientConfig),
+) {
     let topic = topic(broker, name).await;
     let (worker, runs) = member(&topic, settings);
     let reason = worker.until_trouble(expected).await.unwrap();
@@ -150,7 +156,9 @@ async fn passwords_are_verified_and_never_logged() {
     let work = tokio::spawn(async move { running.run(stop).await });
     // Some IDs are duplicates, so there are fewer than ten new dead letters.
     let all = 10 + ids_of(0..10).len();
-    until("the dead letters", || Ok(dead_letters.bounds(0)?.1 == all && topic.committed()? == [10])).await.unwrap();
+    until("the dead letters", || Ok(dead_letters.bounds(0)?.1 == all && topic.committed()? == [10]))
+        .await
+        .unwrap();
     until("the retention", || Ok(!logs.lines(&["WARN", "keeps messages", &topic.name]).is_empty()))
         .await
         .unwrap();

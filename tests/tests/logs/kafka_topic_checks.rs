@@ -159,12 +159,17 @@ async fn retention_warning_covers_topics_subscribed_by_pattern() {
 async fn worker_keeps_running_if_the_broker_reports_no_topic_settings() {
     let logs = Logs::keep();
     let mock = MockCluster::new(1).unwrap();
-    let name = format!("worker_keeps_running_if_the_broker_reports_no_topic_settings-{:016x}", rand::random::<u64>());
+    let name = format!(
+        "worker_keeps_running_if_the_broker_reports_no_topic_settings-{:016x}",
+        rand::random::<u64>()
+    );
     mock.create_topic(&name, 1, 1).unwrap();
     let mut client = ClientConfig::new();
     client.set("bootstrap.servers", mock.bootstrap_servers()).set("group.id", "g");
     let worker = start_worker(KafkaConfig::builder(client).topics([&name]).build().unwrap());
-    until("the log line", || Ok(!logs.lines(&["INFO", "does not tell how long", &name]).is_empty())).await.unwrap();
+    until("the log line", || Ok(!logs.lines(&["INFO", "does not tell how long", &name]).is_empty()))
+        .await
+        .unwrap();
     assert!(worker.worker().health().read().live);
     worker.stop().await.unwrap();
 }

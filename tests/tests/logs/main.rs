@@ -12,7 +12,7 @@
 mod amqp_queue_checks;
 #[cfg(feature = "amqp-tls")]
 mod amqp_secure;
-mod kafka_topic_checks;
 #[cfg(feature = "secure")]
 mod kafka_secure;
+mod kafka_topic_checks;
 mod origins;

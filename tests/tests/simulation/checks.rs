@@ -235,7 +235,8 @@ pub(crate) async fn monitor(world: &World) {
             // A stall that was reported starts again when its issue clears, because recovery takes a moment.
             if !has_work || process.state().running_handlers > 0 || !worker_issues(process).is_empty() {
                 process.made_progress(world);
-            } else if world.now() > process.state().last_progress + STALL_LIMIT && process.sender().is_some() {
+            } else if world.now() > process.state().last_progress + STALL_LIMIT && process.sender().is_some()
+            {
                 world.violation(format!("the worker of {process} is stalled without a health issue"));
             }
         }

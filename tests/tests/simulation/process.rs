@@ -90,7 +90,8 @@ pub(crate) fn start(world: &Arc<World>, slot: usize) {
         let connection =
             Connection { world: Arc::clone(world), process: process.clone(), local: LocalState::default() };
         let store = FaultyStore::new(connection);
-        let (faults, state) = (store.faults(), ProcessState { store: Some(store), ..ProcessState::default() });
+        let (faults, state) =
+            (store.faults(), ProcessState { store: Some(store), ..ProcessState::default() });
         Process { number, faults, clock: world.process_clock(), state: Mutex::new(state) }
     });
     world.log(format_args!("{process} starts"));

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::common::{TRACE, continue_trace, exported, trace_and_parent, spans, traceparent};
+use crate::common::{TRACE, continue_trace, exported, spans, trace_and_parent, traceparent};
 use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{Context, Failure, FingerprintPolicy, MemoryStore};
 use einmal_amqp::Queues;

@@ -2,7 +2,9 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::common::{PARENT, TRACE, attribute, continue_trace, exported, trace_and_parent, spans, traceparent};
+use crate::common::{
+    PARENT, TRACE, attribute, continue_trace, exported, spans, trace_and_parent, traceparent,
+};
 use einmal::{Context, Failure, FingerprintPolicy, MemoryStore};
 use einmal_kafka::{DeadLetterTopic, KafkaWorker};
 use einmal_tests::kafka::{PATIENCE, Topic, until};
@@ -162,7 +164,8 @@ async fn producer_ids_are_recognized_and_traces_continue_through_kafka() {
     }
 
     let dead_letters = headers_in(&dead_letters, 2);
-    for (dead_letter, (offset, expected)) in dead_letters.iter().zip([(6, "no `source`"), (7, "no message id was found")])
+    for (dead_letter, (offset, expected)) in
+        dead_letters.iter().zip([(6, "no `source`"), (7, "no message id was found")])
     {
         let value = |name: &str| dead_letter.iter().find(|header| header.0 == name).unwrap().1.as_str();
         assert_eq!(value("einmal-reason"), "bad_id");

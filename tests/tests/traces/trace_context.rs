@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use crate::common::{
-    PARENT, TRACE, attribute, continue_or_link, continue_trace, exported, trace_and_parent, spans, traceparent,
+    PARENT, TRACE, attribute, continue_or_link, continue_trace, exported, spans, trace_and_parent,
+    traceparent,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -25,7 +26,8 @@ struct TracingDeadLetters;
 impl DeadLetters for TracingDeadLetters {
     async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
         let _inner =
-            tracing::info_span!("dead-letter queue span", position = %dead_letter.delivery.position()).entered();
+            tracing::info_span!("dead-letter queue span", position = %dead_letter.delivery.position())
+                .entered();
         Ok(())
     }
 }
@@ -97,7 +99,10 @@ async fn attempt_span_is_a_child_of_the_producer_span() {
         let inner = spans("handler span", &format!("{topic}[0]@0"));
         assert_eq!(inner.len(), 2);
         for (inner, attempt) in inner.iter().zip(&attempts) {
-            assert_eq!(trace_and_parent(inner), (TRACE.to_owned(), attempt.span_context.span_id().to_string()));
+            assert_eq!(
+                trace_and_parent(inner),
+                (TRACE.to_owned(), attempt.span_context.span_id().to_string())
+            );
         }
 
         let duplicate = spans("einmal.duplicate", &format!("{topic}[0]@1")).pop().unwrap();
@@ -105,12 +110,20 @@ async fn attempt_span_is_a_child_of_the_producer_span() {
         assert_eq!(attribute(&duplicate, "answered_by_attempt").as_deref(), Some("2"));
 
         for name in ["einmal.attempt", "einmal.dead_letter"] {
-            assert_eq!(trace_and_parent(&spans(name, &format!("{topic}[0]@2"))[0]), parent(), "{name}, {topic}");
+            assert_eq!(
+                trace_and_parent(&spans(name, &format!("{topic}[0]@2"))[0]),
+                parent(),
+                "{name}, {topic}"
+            );
         }
         // The dead-letter queue's own spans are children of the dead-letter span.
         let (dead_letter, inner) = ("einmal.dead_letter", "dead-letter queue span");
-        let [dead_letter, inner] = [dead_letter, inner].map(|name| spans(name, &format!("{topic}[0]@2"))[0].clone());
-        assert_eq!(trace_and_parent(&inner), (TRACE.to_owned(), dead_letter.span_context.span_id().to_string()));
+        let [dead_letter, inner] =
+            [dead_letter, inner].map(|name| spans(name, &format!("{topic}[0]@2"))[0].clone());
+        assert_eq!(
+            trace_and_parent(&inner),
+            (TRACE.to_owned(), dead_letter.span_context.span_id().to_string())
+        );
         // An invalid `traceparent` starts a new trace.
         let (trace, parent) = trace_and_parent(&spans("einmal.attempt", &format!("{topic}[0]@3"))[0]);
         assert!(trace != TRACE && trace != "0".repeat(32), "{trace}");

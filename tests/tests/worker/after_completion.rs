@@ -33,7 +33,8 @@ async fn after_completion_hook_runs_once_after_the_outcome_is_durable() {
         let store = store(&clock);
         store.inner().stall(true);
         let handler = recording_handler(&journal);
-        let mut running = start(store.clone(), handler, settings(&clock, &Letters::default()), config(lanes));
+        let mut running =
+            start(store.clone(), handler, settings(&clock, &MemoryDeadLetters::default()), config(lanes));
         let handle = running.source.push(delivery(0, "a"));
         journal.wait_count("run", 1).await;
         run_until_idle().await;
@@ -61,7 +62,7 @@ async fn after_completion_hook_does_not_run_if_the_outcome_is_not_stored() {
             store.inner().fail_next_write("a", fault);
             let handler = recording_handler(&journal);
             let mut running =
-                start(store.clone(), handler, settings(&clock, &Letters::default()), config(lanes));
+                start(store.clone(), handler, settings(&clock, &MemoryDeadLetters::default()), config(lanes));
             let handle = running.source.push(delivery(0, "a"));
             journal.wait_count("run", 1).await;
             run_until_idle().await;

@@ -10,7 +10,7 @@ use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
 
 use crate::common::fixture::counting_handler;
-use crate::common::recording_store::{WriteFault, RecordingStore};
+use crate::common::recording_store::{RecordingStore, WriteFault};
 use crate::common::*;
 
 const IDS: [&str; 4] = ["a", "b", "c", "d"];
@@ -19,17 +19,19 @@ struct Fixture {
     clock: ManualClock,
     store: TestStore,
     journal: Journal,
-    dead_letters: Letters,
+    dead_letters: MemoryDeadLetters,
 }
 
 impl Fixture {
     /// Creates a shared store that grants claims but fails all writes.
     fn in_outage() -> Self {
         let clock = ManualClock::new();
-        let store =
-            FaultyStore::new(RecordingStore::shared(MemoryStore::new(MemoryConfig::default(), clock.shared())));
+        let store = FaultyStore::new(RecordingStore::shared(MemoryStore::new(
+            MemoryConfig::default(),
+            clock.shared(),
+        )));
         store.faults().settles_down(true);
-        Self { clock, store, journal: Journal::default(), dead_letters: Letters::default() }
+        Self { clock, store, journal: Journal::default(), dead_letters: MemoryDeadLetters::default() }
     }
 
     fn idempotent(&self) -> Idempotent<TestStore, impl Handler> {
@@ -136,7 +138,7 @@ async fn message_that_was_parked_or_rejected_during_an_outage_does_not_run_again
         fixture.handle_all(&mut running, &["a", id]).await;
         running.source.lose();
         fixture.redeliver(&mut running, &["a", id]).await;
-        assert_eq!(fixture.dead_letters.arrived().len(), 1);
+        assert_eq!(fixture.dead_letters.published().len(), 1);
     }
 }
 
@@ -207,7 +209,7 @@ async fn full_backlog_refuses_new_work_and_drops_no_outcome() {
 async fn dead_letter_is_published_once_while_the_store_accepts_claims_but_no_writes() {
     let fixture = Fixture::in_outage();
     fixture.store.faults().clear();
-    fixture.dead_letters.fail(1);
+    fixture.dead_letters.fail_next(1);
     let mut running = fixture.worker(Lanes::Partition, false);
     fixture.handle_all(&mut running, &["rejects"]).await;
     fixture.store.faults().settles_down(true);
@@ -217,7 +219,7 @@ async fn dead_letter_is_published_once_while_the_store_accepts_claims_but_no_wri
     }
     fixture.store.faults().clear();
     assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled]);
-    assert_eq!(fixture.dead_letters.arrived().len(), 1);
+    assert_eq!(fixture.dead_letters.published().len(), 1);
 }
 
 #[tokio::test]

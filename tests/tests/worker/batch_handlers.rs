@@ -36,7 +36,7 @@ impl BatchHandler for ScriptedBatchHandler {
         let mut results = Vec::new();
         for context in &batch {
             match (id(context), context.attempt()) {
-                ("panics", 1) => panic!("the handler's fault"),
+                ("panics", 1) => panic!("the handler panics"),
                 ("breaks", 1) => return Err(Failure::retry("a bulk statement")),
                 ("hangs", 1) => std::future::pending().await,
                 ("skipped", 1) => {}
@@ -72,7 +72,7 @@ impl BatchTxHandler<FjallStore> for ScriptedBatchHandler {
 struct Fixture {
     clock: ManualClock,
     store: MemoryInbox,
-    dead_letters: Letters,
+    dead_letters: MemoryDeadLetters,
     handler: ScriptedBatchHandler,
 }
 
@@ -89,15 +89,25 @@ fn begin(idempotent: &Idempotent<impl DedupStore, impl Run>, lanes: Lanes, ids: 
 impl Fixture {
     fn new() -> Self {
         let clock = ManualClock::new();
-        Self { store: MemoryInbox::new(&clock), clock, dead_letters: Letters::default(), handler: ScriptedBatchHandler::default() }
+        Self {
+            store: MemoryInbox::new(&clock),
+            clock,
+            dead_letters: MemoryDeadLetters::default(),
+            handler: ScriptedBatchHandler::default(),
+        }
     }
 
     fn settings(&self) -> Settings {
-        settings(&self.clock, &self.dead_letters).policy(policy().batch(4, SECOND).shared_tx(4).build().unwrap())
+        settings(&self.clock, &self.dead_letters)
+            .policy(policy().batch(4, SECOND).shared_tx(4).build().unwrap())
     }
 
     fn plain(&self, lanes: Lanes, ids: &str) -> RunningWorker {
-        begin(&Idempotent::batch(self.store.clone(), self.handler.clone(), self.settings()).unwrap(), lanes, ids)
+        begin(
+            &Idempotent::batch(self.store.clone(), self.handler.clone(), self.settings()).unwrap(),
+            lanes,
+            ids,
+        )
     }
 
     fn in_tx(&self, lanes: Lanes, ids: &str) -> RunningWorker {
@@ -110,7 +120,9 @@ impl Fixture {
 
     /// Waits until all deliveries are settled, and returns the batches that ran.
     async fn batches(&self, running: &RunningWorker) -> Vec<String> {
-        assert!(drive(&self.clock, running.source.wait_all()).await.iter().all(|fate| *fate == Fate::Settled));
+        assert!(
+            drive(&self.clock, running.source.wait_all()).await.iter().all(|fate| *fate == Fate::Settled)
+        );
         assert_counters_add_up(running.worker.summary());
         self.handler.journal.lines()
     }
@@ -165,7 +177,7 @@ async fn failed_message_does_not_affect_the_rest_of_its_batch() {
         let running = fixture.plain(lanes, ids);
         assert_eq!(fixture.batches(&running).await, [ids, "fails"]);
         assert_eq!(fixture.attempts(ids).await, [0, 0, 1, 0]);
-        assert_eq!((running.worker.summary().ran_ok, fixture.dead_letters.arrived().len()), (3, 1));
+        assert_eq!((running.worker.summary().ran_ok, fixture.dead_letters.published().len()), (3, 1));
     }
 }
 
@@ -235,7 +247,7 @@ async fn failed_batch_commit_leaves_each_row_exactly_once() {
         (CommitFault::HangBefore, &[ids, ids]),
     ] {
         let fixture = Fixture::new();
-        fixture.store.plan(&[commit]);
+        fixture.store.fail_commits(&[commit]);
         assert_eq!(fixture.batches(&fixture.in_tx(Lanes::Partition, ids)).await, batches, "{commit:?}");
         fixture.assert_rows(ids);
         assert_eq!(fixture.attempts(ids).await, [0; 4]);
@@ -255,7 +267,10 @@ async fn shared_transaction_is_bisected_on_a_store_without_savepoints() {
             ))
             .await;
         fixture.assert_rows(ids);
-        assert_eq!((fixture.attempts(ids).await, fixture.handler.journal.count("run a")), (vec![0, 1, 1, 0], 3));
+        assert_eq!(
+            (fixture.attempts(ids).await, fixture.handler.journal.count("run a")),
+            (vec![0, 1, 1, 0], 3)
+        );
     }
 }
 
@@ -263,8 +278,11 @@ async fn shared_transaction_is_bisected_on_a_store_without_savepoints() {
 async fn observe_mode_runs_each_message_as_its_own_batch() {
     for lanes in LANES {
         let fixture = Fixture::new();
-        let idempotent =
-            Idempotent::batch(fixture.store.clone(), fixture.handler.clone(), fixture.settings().mode(Mode::Observe));
+        let idempotent = Idempotent::batch(
+            fixture.store.clone(),
+            fixture.handler.clone(),
+            fixture.settings().mode(Mode::Observe),
+        );
         assert_eq!(fixture.batches(&begin(&idempotent.unwrap(), lanes, "a a")).await, ["a", "a"]);
     }
 }
@@ -273,7 +291,8 @@ async fn observe_mode_runs_each_message_as_its_own_batch() {
 async fn embedded_store_commits_a_batch_atomically() {
     let (fixture, folder) = (Fixture::new(), tempfile::tempdir().unwrap());
     let store = FjallStore::open(FjallConfig::new(folder.path().join("store")).unwrap()).await.unwrap();
-    let idempotent = Idempotent::batch_in_tx(store.clone(), fixture.handler.clone(), fixture.settings()).unwrap();
+    let idempotent =
+        Idempotent::batch_in_tx(store.clone(), fixture.handler.clone(), fixture.settings()).unwrap();
     assert_eq!(
         with_timeout(begin(&idempotent, Lanes::Partition, "a b rejects c").source.wait_all()).await,
         [Fate::Settled; 4]

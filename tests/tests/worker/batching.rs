@@ -10,7 +10,8 @@ use einmal_testkit::{Fate, Fault, ManualClock, Method, hand_source};
 use tokio_util::sync::CancellationToken;
 
 fn worker(clock: &ManualClock, store: &TestStore, handler: impl Handler, handlers: usize) -> Worker {
-    let idempotent = Idempotent::new(store.clone(), handler, settings(clock, &Letters::default())).unwrap();
+    let idempotent =
+        Idempotent::new(store.clone(), handler, settings(clock, &MemoryDeadLetters::default())).unwrap();
     Worker::new(&idempotent, with_limits(Lanes::None, Limits { handlers, ..Limits::default() })).unwrap()
 }
 
@@ -71,7 +72,11 @@ async fn handlers_that_block_their_threads_run_concurrently() {
                     .unwrap()
                     .0
             };
-            let arrived = if hands_over_its_thread { tokio::task::block_in_place(wait_for_all) } else { wait_for_all() };
+            let arrived = if hands_over_its_thread {
+                tokio::task::block_in_place(wait_for_all)
+            } else {
+                wait_for_all()
+            };
             std::future::ready(if arrived == count { Ok(()) } else { Err(Failure::ignore()) })
         };
         let (clock, (mut hand, source)) = (ManualClock::new(), hand_source());
@@ -104,8 +109,9 @@ async fn dropped_claim_is_released_unless_its_handler_has_started() {
     let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
     let store = store(&clock);
     let begin = || {
-        let settings = settings(&clock, &Letters::default());
-        let mut running = start(store.clone(), gated_handler(&journal, &gates), settings, config(Lanes::Partition));
+        let settings = settings(&clock, &MemoryDeadLetters::default());
+        let mut running =
+            start(store.clone(), gated_handler(&journal, &gates), settings, config(Lanes::Partition));
         running.source.push(delivery(0, "started"));
         running.source.push(delivery(1, "behind"));
         running
@@ -133,7 +139,7 @@ async fn panic_in_a_worker_task_stops_the_worker() {
     }
     impl Drop for Panics {
         fn drop(&mut self) {
-            panic!("the adapter's fault");
+            panic!("the adapter panics");
         }
     }
     let (clock, assignment) = (ManualClock::new(), Assignment::default());
@@ -161,7 +167,10 @@ async fn blocking_handler_does_not_delay_other_outcomes_or_slots() {
         hand.end();
         let worker = worker(&clock, &store(&clock), handler, 2);
         let (summary, ()) = tokio::join!(worker.run(source, CancellationToken::new()), async {
-            assert_eq!([with_timeout(before.wait()).await, with_timeout(after.wait()).await], [Fate::Settled; 2]);
+            assert_eq!(
+                [with_timeout(before.wait()).await, with_timeout(after.wait()).await],
+                [Fate::Settled; 2]
+            );
             drop(sender);
         });
         assert_eq!(summary.unwrap().ran_ok, 3);
@@ -173,8 +182,12 @@ async fn messages_without_a_record_key_run_before_lanes_that_arrive_later() {
     let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
     gates.close("first");
     let config = with_limits(Lanes::Key, Limits { handlers: 1, ..Limits::default() });
-    let mut running =
-        start(store(&clock), gated_handler(&journal, &gates), settings(&clock, &Letters::default()), config);
+    let mut running = start(
+        store(&clock),
+        gated_handler(&journal, &gates),
+        settings(&clock, &MemoryDeadLetters::default()),
+        config,
+    );
     for (offset, id) in (0..).zip(["first", "a", "b", "c", "keyed"]) {
         running.source.push(delivery(offset, id).with_key((id == "keyed").then(|| id.into())));
         run_until_idle().await;
@@ -190,7 +203,8 @@ async fn write_that_times_out_is_split_into_smaller_writes() {
         let clock = ManualClock::new();
         let store = store(&clock);
         store.inner().hang_above(10);
-        let mut running = start(store, succeed, settings(&clock, &Letters::default()), config(lanes));
+        let mut running =
+            start(store, succeed, settings(&clock, &MemoryDeadLetters::default()), config(lanes));
         for offset in 0..30 {
             running.source.push(delivery(offset, &offset.to_string()));
         }
@@ -205,8 +219,12 @@ async fn lane_settles_stored_outcomes_while_its_next_claim_is_in_flight() {
     let store = store(&clock);
     store.inner().stall(true);
     store.faults().at(Method::ClaimMany, 2, Fault::HangBefore);
-    let mut running =
-        start(store.clone(), succeed, settings(&clock, &Letters::default()), config(Lanes::Partition));
+    let mut running = start(
+        store.clone(),
+        succeed,
+        settings(&clock, &MemoryDeadLetters::default()),
+        config(Lanes::Partition),
+    );
     let first = running.source.push(delivery(0, "a"));
     run_until_idle().await;
     running.source.push(delivery(1, "b"));

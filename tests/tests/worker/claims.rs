@@ -20,7 +20,7 @@ async fn duplicate_waits_for_the_running_original_and_settles_with_its_outcome()
     let mut running = start(
         store.clone(),
         gated_handler(&journal, &gates),
-        settings(&clock, &Letters::default()),
+        settings(&clock, &MemoryDeadLetters::default()),
         with_limits(Lanes::None, limits),
     );
     let first = running.source.push(delivery(0, "a"));
@@ -36,7 +36,10 @@ async fn duplicate_waits_for_the_running_original_and_settles_with_its_outcome()
     running.source.push(delivery(4, "a"));
     let late = running.source.push(delivery(5, "c"));
     advance_time(&clock, 20 * SECOND).await;
-    assert_eq!((first.fate(), duplicates[0].fate(), third.fate()), (Fate::Pending, Fate::Pending, Fate::Pending));
+    assert_eq!(
+        (first.fate(), duplicates[0].fate(), third.fate()),
+        (Fate::Pending, Fate::Pending, Fate::Pending)
+    );
     assert_eq!(running.source.taken(), 5, "the `waiting` limit must apply backpressure");
 
     gates.open("a");
@@ -67,8 +70,12 @@ async fn check_stale_claim_holder(lanes: Lanes) {
     let (journal, gates) = (Journal::default(), Gates::default());
     let store = store(&clock);
     gates.close("a");
-    let mut first =
-        start(store.clone(), gated_handler(&journal, &gates), settings(&blocked, &Letters::default()), config(lanes));
+    let mut first = start(
+        store.clone(),
+        gated_handler(&journal, &gates),
+        settings(&blocked, &MemoryDeadLetters::default()),
+        config(lanes),
+    );
     let stale = first.source.push(delivery(0, "a"));
     journal.wait_len(1).await;
     clock.advance(LEASE + SECOND);
@@ -77,7 +84,7 @@ async fn check_stale_claim_holder(lanes: Lanes) {
     let mut second = start(
         store.clone(),
         gated_handler(&done, &Gates::default()),
-        settings(&clock, &Letters::default()),
+        settings(&clock, &MemoryDeadLetters::default()),
         config(lanes),
     );
     let taken_over = second.source.push(delivery(0, "a"));
@@ -109,7 +116,8 @@ async fn lease_is_renewed_while_a_long_handler_runs() {
         let store = store(&clock);
         gates.close("a");
         let handler = gated_handler(&journal, &gates);
-        let mut running = start(store.clone(), handler, settings(&clock, &Letters::default()), config(lanes));
+        let mut running =
+            start(store.clone(), handler, settings(&clock, &MemoryDeadLetters::default()), config(lanes));
         let handle = running.source.push(delivery(0, "a"));
         journal.wait_len(1).await;
         // One renewal hangs and another fails. Neither may cost the lease.
@@ -132,7 +140,7 @@ async fn failed_renewals_cancel_the_handler_and_leave_one_outcome() {
         let mut running = start(
             store.clone(),
             gated_handler(&journal, &gates),
-            settings(&clock, &Letters::default()),
+            settings(&clock, &MemoryDeadLetters::default()),
             config(Lanes::Partition),
         );
         let handle = running.source.push(delivery(0, "a"));
@@ -159,7 +167,7 @@ async fn lost_write_response_is_not_mistaken_for_a_lost_lease() {
     let mut running = start(
         store.clone(),
         gated_handler(&journal, &gates),
-        settings(&clock, &Letters::default()),
+        settings(&clock, &MemoryDeadLetters::default()),
         config(Lanes::Partition),
     );
     // The claim of "a" already marks it as started, so the first write is its outcome.
@@ -203,8 +211,12 @@ async fn postponed_message_runs_on_redelivery() {
     let store = store(&clock);
     let handler = || failing(&journal, 1, || Failure::retry_after(10 * SECOND));
     let first_handler = handler();
-    let mut first =
-        start(store.clone(), first_handler, settings(&clock, &Letters::default()), config(Lanes::None));
+    let mut first = start(
+        store.clone(),
+        first_handler,
+        settings(&clock, &MemoryDeadLetters::default()),
+        config(Lanes::None),
+    );
     let handle = first.source.push(delivery(0, "bad"));
     journal.wait_len(1).await;
     run_until_idle().await;
@@ -215,7 +227,7 @@ async fn postponed_message_runs_on_redelivery() {
     let mut second = start(
         store,
         failing(&journal, 0, Failure::ignore),
-        settings(&clock, &Letters::default()),
+        settings(&clock, &MemoryDeadLetters::default()),
         config(Lanes::None),
     );
     let again = second.source.push(delivery(0, "bad"));
@@ -227,7 +239,8 @@ async fn postponed_message_runs_on_redelivery() {
 #[tokio::test]
 async fn message_is_dead_lettered_at_the_failure_limit() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
+        let (clock, journal, dead_letters) =
+            (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
         let store = store(&clock);
         let handler = failing(&journal, usize::MAX, || Failure::retry("no"));
         let mut running = start(store.clone(), handler, settings(&clock, &dead_letters), config(lanes));
@@ -235,9 +248,9 @@ async fn message_is_dead_lettered_at_the_failure_limit() {
         running.source.push(delivery(1, "good"));
         assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 2]);
         assert_eq!(journal.lines().iter().filter(|line| line.starts_with("bad")).count(), 5);
-        let arrived = dead_letters.arrived();
-        assert_eq!(arrived.len(), 1);
-        assert_eq!((arrived[0].reason.code(), arrived[0].attempts), ("attempts", 5));
+        let published = dead_letters.published();
+        assert_eq!(published.len(), 1);
+        assert_eq!((published[0].reason.code(), published[0].attempts), ("attempts", 5));
         let duplicate = running.source.push(delivery(2, "bad"));
         assert_eq!(drive(&clock, duplicate.wait()).await, Fate::Settled);
         let summary = running.worker.summary();
@@ -248,9 +261,10 @@ async fn message_is_dead_lettered_at_the_failure_limit() {
 #[tokio::test]
 async fn handler_panic_fails_only_its_own_message() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
+        let (clock, journal, dead_letters) =
+            (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
         let store = store(&clock);
-        let handler = failing(&journal, 2, || panic!("the handler's fault"));
+        let handler = failing(&journal, 2, || panic!("the handler panics"));
         let mut running = start(store.clone(), handler, settings(&clock, &dead_letters), config(lanes));
         let bad = running.source.push(delivery(0, "bad"));
         let good = running.source.push(delivery(1, "good"));
@@ -260,7 +274,7 @@ async fn handler_panic_fails_only_its_own_message() {
         assert_eq!((record.counters.failures, record.counters.interruptions), (2, 0));
         let record = store.inner().get(&key("good")).await.unwrap().unwrap();
         assert_eq!(record.counters.failures, 0);
-        assert!(dead_letters.arrived().is_empty());
+        assert!(dead_letters.published().is_empty());
     }
 }
 
@@ -273,7 +287,7 @@ async fn handler_that_exceeds_max_run_is_cancelled_and_counts_as_a_failure() {
     let mut running = start(
         store.clone(),
         gated_handler(&journal, &gates),
-        settings(&clock, &Letters::default()).policy(policy),
+        settings(&clock, &MemoryDeadLetters::default()).policy(policy),
         config(Lanes::Partition),
     );
     let handle = running.source.push(delivery(0, "a"));
@@ -305,7 +319,7 @@ async fn handler_error_after_a_lost_lease_does_not_count_as_a_failure() {
         }
     };
     let mut running =
-        start(store.clone(), handler, settings(&clock, &Letters::default()), config(Lanes::None));
+        start(store.clone(), handler, settings(&clock, &MemoryDeadLetters::default()), config(Lanes::None));
     let handle = running.source.push(delivery(0, "a"));
     journal.wait_len(1).await;
     // Only the renewals before the cancellation fail, so the store would accept a wrongly counted failure afterwards.

@@ -32,43 +32,48 @@ fn rejecting_handler(
 async fn crash_during_dead_lettering_keeps_the_dead_letter_id_and_does_not_rerun_the_handler() {
     // The first worker dies before the dead letter is published, after it is published, before the publication is
     // recorded, or after the publication has failed.
-    for (lanes, crash_point) in [Lanes::Partition, Lanes::None]
-        .into_iter()
-        .flat_map(|lanes| ["before", "after", "unrecorded", "not confirmed"].map(|crash_point| (lanes, crash_point)))
-    {
-        let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
+    for (lanes, crash_point) in [Lanes::Partition, Lanes::None].into_iter().flat_map(|lanes| {
+        ["before", "after", "unrecorded", "not confirmed"].map(|crash_point| (lanes, crash_point))
+    }) {
+        let (clock, journal, dead_letters) =
+            (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
         let store = store(&clock);
         match crash_point {
-            "before" => dead_letters.hang(true),
-            "after" => dead_letters.hang_after(true),
+            "before" => dead_letters.hang_before_publish(true),
+            "after" => dead_letters.hang_after_publish(true),
             // `Fail` is the first write, and `DeadLettered` is the second.
             "unrecorded" => store.faults().at(Method::SettleMany, 2, Fault::HangBefore),
-            _ => dead_letters.fail(1),
+            _ => dead_letters.fail_next(1),
         }
         let connection = FaultyStore::new(store.clone());
-        let mut first =
-            start(connection.clone(), rejecting_handler(&journal), settings(&clock, &dead_letters), config(lanes));
+        let mut first = start(
+            connection.clone(),
+            rejecting_handler(&journal),
+            settings(&clock, &dead_letters),
+            config(lanes),
+        );
         let handle = first.source.push(delivery(7, "bad"));
-        yield_until(|| dead_letters.tried() > 0).await;
+        yield_until(|| dead_letters.attempts() > 0).await;
         run_until_idle().await;
         assert_eq!(handle.fate(), Fate::Pending, "settled before the dead letter is recorded: {crash_point}");
         // A dead process stores nothing in the background.
         connection.faults().down(true);
         first.kill().await;
-        dead_letters.hang(false);
-        dead_letters.hang_after(false);
+        dead_letters.hang_before_publish(false);
+        dead_letters.hang_after_publish(false);
         store.faults().clear();
 
-        let mut second = start(store.clone(), rejecting_handler(&journal), settings(&clock, &dead_letters), config(lanes));
+        let mut second =
+            start(store.clone(), rejecting_handler(&journal), settings(&clock, &dead_letters), config(lanes));
         let again = second.source.push(delivery(7, "bad"));
         let next = second.source.push(delivery(8, "good"));
         assert_eq!(drive(&clock, again.wait()).await, Fate::Settled, "{crash_point}");
         assert_eq!(drive(&clock, next.wait()).await, Fate::Settled);
         assert_eq!(journal.count("bad"), 1, "the handler ran again: {crash_point}");
-        let arrived = dead_letters.arrived();
-        let ids: HashSet<_> = arrived.iter().map(|dead_letter| dead_letter.id.as_str()).collect();
+        let published = dead_letters.published();
+        let ids: HashSet<_> = published.iter().map(|dead_letter| dead_letter.id.as_str()).collect();
         assert_eq!(ids.len(), 1, "all dead letters must have the same ID: {crash_point}");
-        for dead_letter in &arrived {
+        for dead_letter in &published {
             assert_eq!(dead_letter.attempts, 1, "a later publication must not add an attempt: {crash_point}");
         }
         let record = store.inner().get(&key("bad")).await.unwrap().unwrap();
@@ -82,21 +87,23 @@ async fn crash_during_dead_lettering_keeps_the_dead_letter_id_and_does_not_rerun
 #[tokio::test]
 async fn message_is_not_settled_until_its_dead_letter_is_confirmed() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
+        let (clock, journal, dead_letters) =
+            (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
         let store = store(&clock);
-        dead_letters.fail(6);
-        let mut running = start(store.clone(), rejecting_handler(&journal), settings(&clock, &dead_letters), config(lanes));
+        dead_letters.fail_next(6);
+        let mut running =
+            start(store.clone(), rejecting_handler(&journal), settings(&clock, &dead_letters), config(lanes));
         let handle = running.source.push(delivery(0, "bad"));
         let no_id = running.source.push(Delivery::new(Position::in_log("topic", 1, 0), None));
         let tried = async {
-            yield_until(|| dead_letters.tried() >= 4).await;
+            yield_until(|| dead_letters.attempts() >= 4).await;
         };
         drive(&clock, tried).await;
         assert_eq!((handle.fate(), no_id.fate()), (Fate::Pending, Fate::Pending));
         assert!(running.worker.health().read().is_degraded());
         assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
         assert_eq!(drive(&clock, no_id.wait()).await, Fate::Settled);
-        assert_eq!((journal.count("bad"), dead_letters.arrived().len()), (1, 2), "{lanes:?}");
+        assert_eq!((journal.count("bad"), dead_letters.published().len()), (1, 2), "{lanes:?}");
         assert!(running.worker.health().read().reasons.is_empty(), "{lanes:?}");
     }
 }
@@ -104,7 +111,7 @@ async fn message_is_not_settled_until_its_dead_letter_is_confirmed() {
 #[tokio::test]
 async fn unparsable_payload_is_dead_lettered_and_consumption_continues() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, dead_letters) = (ManualClock::new(), Letters::default());
+        let (clock, dead_letters) = (ManualClock::new(), MemoryDeadLetters::default());
         let handler = |context: Context| async move {
             let _: serde::de::IgnoredAny = context.json()?;
             Ok::<_, Failure>(())
@@ -117,11 +124,11 @@ async fn unparsable_payload_is_dead_lettered_and_consumption_continues() {
         running.source.push(payload(0, "broken", "{\"card\": \"4111"));
         running.source.push(payload(1, "fine", "{}"));
         assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 2]);
-        let arrived = dead_letters.arrived();
-        assert_eq!(arrived.len(), 1);
-        assert_eq!(arrived[0].delivery.payload().unwrap().as_ref(), b"{\"card\": \"4111");
-        assert_eq!(arrived[0].reason.code(), "rejected");
-        let detail = arrived[0].reason.detail().unwrap();
+        let published = dead_letters.published();
+        assert_eq!(published.len(), 1);
+        assert_eq!(published[0].delivery.payload().unwrap().as_ref(), b"{\"card\": \"4111");
+        assert_eq!(published[0].reason.code(), "rejected");
+        let detail = published[0].reason.detail().unwrap();
         assert!(detail.contains("line 1") && !detail.contains("4111"), "{detail}");
         let summary = running.worker.summary();
         assert_eq!((summary.ran_ok, summary.ran_failed), (1, 1));
@@ -130,7 +137,8 @@ async fn unparsable_payload_is_dead_lettered_and_consumption_continues() {
 
 #[tokio::test]
 async fn dead_letter_contains_the_original_message_and_its_failure_details() {
-    let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
+    let (clock, journal, dead_letters) =
+        (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
     let policy = policy().max_failures(3).build().unwrap();
     let handler = {
         let journal = journal.clone();
@@ -149,7 +157,7 @@ async fn dead_letter_contains_the_original_message_and_its_failure_details() {
     let handle = running.source.push(message);
     let began = einmal::Clock::wall(&clock);
     assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
-    let dead_letter = dead_letters.arrived().pop().unwrap();
+    let dead_letter = dead_letters.published().pop().unwrap();
     assert_eq!(dead_letter.delivery.payload(), None, "a null payload stays null");
     assert_eq!(dead_letter.delivery.key().unwrap().as_ref(), b"the key");
     assert_eq!(dead_letter.delivery.headers(), headers);
@@ -173,7 +181,8 @@ async fn oversized_result_is_not_stored_and_its_duplicate_does_not_run() {
                 async { Ok::<_, Failure>(Reply::bytes(vec![b'x'; 8 * 1024 + 1])) }
             }
         };
-        let mut running = start(store.clone(), handler, settings(&clock, &Letters::default()), config(lanes));
+        let mut running =
+            start(store.clone(), handler, settings(&clock, &MemoryDeadLetters::default()), config(lanes));
         running.source.push(delivery(0, "a"));
         running.source.push(delivery(1, "a"));
         assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 2]);
@@ -187,8 +196,10 @@ async fn oversized_result_is_not_stored_and_its_duplicate_does_not_run() {
 #[tokio::test]
 async fn same_id_with_different_content_is_dead_lettered_as_a_conflict() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
-        let mut running = start(store(&clock), rejecting_handler(&journal), settings(&clock, &dead_letters), config(lanes));
+        let (clock, journal, dead_letters) =
+            (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
+        let mut running =
+            start(store(&clock), rejecting_handler(&journal), settings(&clock, &dead_letters), config(lanes));
         let with = |offset, payload: &'static str| {
             Delivery::new(delivery(offset, "").position().clone(), Some(Bytes::from(payload)))
                 .with_headers(vec![header("message-id", "good")])
@@ -198,11 +209,11 @@ async fn same_id_with_different_content_is_dead_lettered_as_a_conflict() {
             assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
         }
         assert_eq!(journal.count("good"), 1);
-        let arrived = dead_letters.arrived();
-        assert_eq!(arrived.len(), 1);
-        let named = arrived[0].key.as_ref().map(|key| key.id().as_str());
-        assert_eq!((arrived[0].reason.code(), named), ("conflict", Some("good")));
-        assert_eq!(arrived[0].delivery.payload().unwrap().as_ref(), b"pay 1000");
+        let published = dead_letters.published();
+        assert_eq!(published.len(), 1);
+        let named = published[0].key.as_ref().map(|key| key.id().as_str());
+        assert_eq!((published[0].reason.code(), named), ("conflict", Some("good")));
+        assert_eq!(published[0].delivery.payload().unwrap().as_ref(), b"pay 1000");
         let summary = running.worker.summary();
         assert_eq!((summary.ran_ok, summary.conflict, summary.duplicate), (1, 1, 1), "{lanes:?}");
     }
@@ -211,19 +222,25 @@ async fn same_id_with_different_content_is_dead_lettered_as_a_conflict() {
 #[tokio::test]
 async fn message_without_an_id_is_dead_lettered_and_creates_no_record() {
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
+        let (clock, journal, dead_letters) =
+            (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
         let store = store(&clock);
-        let mut running = start(store.clone(), rejecting_handler(&journal), settings(&clock, &dead_letters), config(lanes));
+        let mut running =
+            start(store.clone(), rejecting_handler(&journal), settings(&clock, &dead_letters), config(lanes));
         let bare = || Delivery::new(Position::in_log("topic", 0, 5), Some(Bytes::from("x")));
         running.source.push(bare());
         running.source.push(bare().with_headers(vec![header("message-id", "")]));
         running.source.push(bare().with_headers(vec![header("message-id", "line\nfeed")]));
         running.source.push(delivery(6, "good"));
         assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 4]);
-        let arrived = dead_letters.arrived();
-        assert_eq!(arrived.len(), 3);
-        assert!(arrived.iter().all(|dead_letter| dead_letter.reason.code() == "bad_id" && dead_letter.key.is_none()));
-        assert_eq!(arrived[0].id, arrived[1].id, "the dead letter's ID is derived from the position");
+        let published = dead_letters.published();
+        assert_eq!(published.len(), 3);
+        assert!(
+            published
+                .iter()
+                .all(|dead_letter| dead_letter.reason.code() == "bad_id" && dead_letter.key.is_none())
+        );
+        assert_eq!(published[0].id, published[1].id, "the dead letter's ID is derived from the position");
         assert_eq!(store.inner().stats().await.unwrap().keys, 1, "{lanes:?}");
         assert_eq!(running.worker.summary().rejected_before_claim, 3);
     }
@@ -234,7 +251,7 @@ async fn missing_id_stops_the_worker_under_the_fail_policy() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (clock, journal) = (ManualClock::new(), Journal::default());
         let identify = Identify::new([IdSource::header("message-id")]).or(MissingIdPolicy::Fail);
-        let settings = settings(&clock, &Letters::default()).identify(identify);
+        let settings = settings(&clock, &MemoryDeadLetters::default()).identify(identify);
         let mut running = start(store(&clock), rejecting_handler(&journal), settings, config(lanes));
         let handle = running.source.push(Delivery::new(Position::in_log("topic", 0, 5), None));
         let error = drive(&clock, running.ended()).await.unwrap_err();
@@ -247,13 +264,13 @@ async fn missing_id_stops_the_worker_under_the_fail_policy() {
 async fn worker_stays_degraded_while_a_failed_dead_letter_is_retried() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let mut fixture = crate::common::fixture::Fixture::new(lanes, einmal::Mode::Enforce);
-        fixture.dead_letters.fail(1);
+        fixture.dead_letters.fail_next(1);
         fixture.push("rejects");
         run_until_idle().await;
-        fixture.dead_letters.hang(true);
+        fixture.dead_letters.hang_before_publish(true);
         advance_time(&fixture.clock, 2 * SECOND).await;
         assert_eq!(
-            (fixture.dead_letters.tried(), fixture.running.worker.health().read().is_degraded()),
+            (fixture.dead_letters.attempts(), fixture.running.worker.health().read().is_degraded()),
             (2, true),
             "{lanes:?}"
         );

@@ -64,11 +64,12 @@ fn has_logged_chain(capture: &TraceCapture, message: &str) -> bool {
 
 #[tokio::test]
 async fn handler_error_reaches_log_and_dead_letter_with_each_cause_once() {
-    let (capture, clock, dead_letters) = (TraceCapture::start(), ManualClock::new(), Letters::default());
+    let (capture, clock, dead_letters) =
+        (TraceCapture::start(), ManualClock::new(), MemoryDeadLetters::default());
     let mut running = start(store(&clock), failing, settings(&clock, &dead_letters), config(Lanes::None));
     for id in ["anyhow", "question mark", "prints its cause", "rejected", "long"] {
         assert_eq!(drive(&clock, running.source.push(delivery(0, id)).wait()).await, Fate::Settled);
-        let error = dead_letters.arrived().pop().unwrap().last_error.unwrap();
+        let error = dead_letters.published().pop().unwrap().last_error.unwrap();
         if id == "long" {
             assert!(error.starts_with("order 7: ää") && error.ends_with(CHAIN), "{error}");
             assert!(error.len() <= MAX_REASON_LEN);
@@ -82,7 +83,7 @@ async fn handler_error_reaches_log_and_dead_letter_with_each_cause_once() {
 #[tokio::test]
 async fn stored_dead_letter_of_a_rejection_has_the_reason_and_the_causes() {
     let (clock, store) = (ManualClock::new(), MemoryStore::default());
-    let settings = settings(&clock, &Letters::default()).keep_letters();
+    let settings = settings(&clock, &MemoryDeadLetters::default()).keep_letters();
     let mut running = start(store.clone(), failing, settings, config(Lanes::None));
     drive(&clock, running.source.push(delivery(0, "rejected")).wait()).await;
     let queue = QueueName::new(format!("consumer:{SCOPE}")).unwrap();
@@ -99,13 +100,17 @@ async fn error_of_a_whole_batch_is_logged_with_its_causes() {
             Err(Failure::retry(charging()))
         }
     }
-    let (capture, clock, dead_letters) = (TraceCapture::start(), ManualClock::new(), Letters::default());
+    let (capture, clock, dead_letters) =
+        (TraceCapture::start(), ManualClock::new(), MemoryDeadLetters::default());
     let idempotent = Idempotent::batch(store(&clock), Failing, settings(&clock, &dead_letters)).unwrap();
     let mut running = run(Worker::new(&idempotent, config(Lanes::Partition)).unwrap());
-    let [_, _, last] = [(0, "a"), (1, "b"), (2, "c")].map(|(offset, id)| running.source.push(delivery(offset, id)));
+    let [_, _, last] =
+        [(0, "a"), (1, "b"), (2, "c")].map(|(offset, id)| running.source.push(delivery(offset, id)));
     drive(&clock, last.wait()).await;
     assert!(has_logged_chain(&capture, "batch"));
-    assert!(dead_letters.arrived().iter().all(|dead_letter| dead_letter.last_error.as_deref() == Some(CHAIN)));
+    assert!(
+        dead_letters.published().iter().all(|dead_letter| dead_letter.last_error.as_deref() == Some(CHAIN))
+    );
 }
 
 #[tokio::test]
@@ -147,7 +152,8 @@ async fn store_outage_wrapped_in_context_does_not_count_as_an_attempt() {
 
     let clock = ManualClock::new();
     let idempotent =
-        Idempotent::in_tx(MemoryInbox::new(&clock), Wraps, settings(&clock, &Letters::default())).unwrap();
+        Idempotent::in_tx(MemoryInbox::new(&clock), Wraps, settings(&clock, &MemoryDeadLetters::default()))
+            .unwrap();
     let result = idempotent.process(&delivery(0, "a"), &CancellationToken::new()).await;
     let Disposition::Unsettled(Unsettled::Store(error)) = result else { panic!("{result:?}") };
     assert!(error.to_string().starts_with("booking the payment: the connection was lost"), "{error}");

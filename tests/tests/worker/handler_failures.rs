@@ -7,7 +7,7 @@ use einmal::worker::Lanes;
 use einmal::{Backoff, Clock, Context, Failure, MAX_REASON_LEN, Policy};
 use einmal_testkit::{Fate, ManualClock};
 
-async fn scripted_handler(context: Context) -> Result<(), Failure> {
+async fn failing_handler(context: Context) -> Result<(), Failure> {
     match context.payload() {
         b"panics" => panic!("no such account"),
         b"hangs" => std::future::pending().await,
@@ -23,9 +23,9 @@ async fn scripted_handler(context: Context) -> Result<(), Failure> {
 async fn dead_letter_contains_the_last_handler_error() {
     let cut = format!("{} … {}", "ä".repeat(126), "ä".repeat(127));
     for lanes in [Lanes::Partition, Lanes::None] {
-        let (clock, dead_letters) = (ManualClock::new(), Letters::default());
+        let (clock, dead_letters) = (ManualClock::new(), MemoryDeadLetters::default());
         let settings = settings(&clock, &dead_letters).policy(policy().max_run(SECOND).build().unwrap());
-        let mut running = start(store(&clock), scripted_handler, settings, config(lanes));
+        let mut running = start(store(&clock), failing_handler, settings, config(lanes));
         for (id, not_confirmed, expected) in [
             ("bad", 0, "503 at attempt 5"),
             ("bad, and its dead letter is late", 2, "503 at attempt 5"),
@@ -33,9 +33,9 @@ async fn dead_letter_contains_the_last_handler_error() {
             ("hangs", 0, "the handler ran for longer than max_run, 1s"),
             ("talks", 0, &cut),
         ] {
-            dead_letters.fail(not_confirmed);
+            dead_letters.fail_next(not_confirmed);
             assert_eq!(drive(&clock, running.source.push(delivery(0, id)).wait()).await, Fate::Settled);
-            let headers = dead_letters.arrived().pop().unwrap().headers();
+            let headers = dead_letters.published().pop().unwrap().headers();
             assert!(headers.contains(&("einmal-last-error", expected.to_owned())), "{id}: {headers:?}");
         }
     }
@@ -43,9 +43,9 @@ async fn dead_letter_contains_the_last_handler_error() {
 
 #[tokio::test]
 async fn consecutive_failures_raise_a_health_issue_while_they_block_their_lane() {
-    let (clock, dead_letters) = (ManualClock::new(), Letters::default());
+    let (clock, dead_letters) = (ManualClock::new(), MemoryDeadLetters::default());
     let settings = settings(&clock, &dead_letters).policy(Policy::default());
-    let mut running = start(store(&clock), scripted_handler, settings, config(Lanes::Partition));
+    let mut running = start(store(&clock), failing_handler, settings, config(Lanes::Partition));
     let health = running.worker.health().clone();
     let [first, second, _, good, _] =
         ["bad 1", "bad 2", "bad 3", "good", "bad 4"].map(|id| running.source.push(delivery(7, id)));
@@ -74,12 +74,12 @@ async fn backoff_is_shortened_after_consecutive_failures_only_with_fail_fast() {
         (usual, [true, true, true, true, false, true]),
         (usual.fail_fast(2, Duration::ZERO), [true, true, false, false, false, true]),
     ] {
-        let (clock, dead_letters) = (ManualClock::new(), Letters::default());
+        let (clock, dead_letters) = (ManualClock::new(), MemoryDeadLetters::default());
         let settings = settings(&clock, &dead_letters).policy(policy.build().unwrap());
-        let mut running = start(store(&clock), scripted_handler, settings, config(Lanes::Partition));
+        let mut running = start(store(&clock), failing_handler, settings, config(Lanes::Partition));
         let mut waited = Vec::new();
-        for message in
-            ["bad 1", "bad 2", "bad 3", "bad 4", "good", "bad 5"].map(|id| running.source.push(delivery(0, id)))
+        for message in ["bad 1", "bad 2", "bad 3", "bad 4", "good", "bad 5"]
+            .map(|id| running.source.push(delivery(0, id)))
         {
             let before = clock.monotonic();
             run_until_idle().await;
@@ -87,6 +87,6 @@ async fn backoff_is_shortened_after_consecutive_failures_only_with_fail_fast() {
             waited.push(clock.monotonic() > before);
         }
         assert_eq!(waited, expected);
-        assert!(dead_letters.arrived().iter().all(|dead_letter| dead_letter.attempts == 5));
+        assert!(dead_letters.published().iter().all(|dead_letter| dead_letter.attempts == 5));
     }
 }

@@ -20,7 +20,7 @@ impl Fixture {
     fn new() -> Self {
         let clock = ManualClock::new();
         let store = store(&clock);
-        let settings = settings(&clock, &Letters::default());
+        let settings = settings(&clock, &MemoryDeadLetters::default());
         let idempotent = Idempotent::without_handler(store.clone(), settings).unwrap();
         Self { clock, store, idempotent, runs: Arc::default() }
     }
@@ -107,7 +107,7 @@ async fn error_or_panic_releases_the_key_without_counting_an_attempt() {
     assert_eq!((fixture.phase().await, fixture.counters().await), ("released", Counters::default()));
 
     let panics = std::panic::AssertUnwindSafe(async {
-        let work = || async { panic!("the work's fault") };
+        let work = || async { panic!("the work panics") };
         let _ = fixture.idempotent.run::<Value, (), _, _>(&key("a"), None, work).await;
     });
     assert!(futures_util::FutureExt::catch_unwind(panics).await.is_err(), "the panic must reach the caller");
@@ -115,7 +115,7 @@ async fn error_or_panic_releases_the_key_without_counting_an_attempt() {
 
     // The same applies to a closure that panics before it returns its future.
     let panics = std::panic::AssertUnwindSafe(async {
-        let work = || -> std::future::Ready<Result<Value, ()>> { panic!("the work's fault") };
+        let work = || -> std::future::Ready<Result<Value, ()>> { panic!("the work panics") };
         let _ = fixture.idempotent.run(&key("a"), None, work).await;
     });
     assert!(futures_util::FutureExt::catch_unwind(panics).await.is_err());
@@ -159,7 +159,7 @@ async fn dropped_calls_count_no_attempts() {
         let key = key("a");
         tokio::select! {
             biased;
-            answer = fixture.idempotent.run(&key, None, hanging) => panic!("{answer:?}"),
+            result = fixture.idempotent.run(&key, None, hanging) => panic!("{result:?}"),
             () = tokio::task::yield_now() => {}
         }
         fixture.clock.advance(LEASE);
@@ -173,7 +173,7 @@ async fn call_dropped_after_its_work_still_stores_the_outcome() {
     let fixture = Fixture::new();
     fixture.store.faults().at(Method::SettleMany, 1, Fault::HangBefore);
     tokio::select! {
-        answer = fixture.run(Ok(json!(7))) => panic!("{answer:?}"),
+        result = fixture.run(Ok(json!(7))) => panic!("{result:?}"),
         () = async { fixture.store.faults().wait_hanging(1).await } => {}
     }
     advance_time(&fixture.clock, 2 * LEASE).await;
@@ -222,8 +222,8 @@ async fn finished_work_does_not_run_again_after_an_outage_longer_than_its_lease(
         fixture.store.faults().down(true);
         async { Ok::<_, ()>(json!(1)) }
     };
-    let answer = drive(&fixture.clock, fixture.idempotent.run(&key("a"), None, work)).await;
-    assert!(matches!(answer, Err(RunError::Unsettled(Unsettled::OutcomeUnknown(None)))), "{answer:?}");
+    let result = drive(&fixture.clock, fixture.idempotent.run(&key("a"), None, work)).await;
+    assert!(matches!(result, Err(RunError::Unsettled(Unsettled::OutcomeUnknown(None)))), "{result:?}");
     advance_time(&fixture.clock, 2 * LEASE).await;
     fixture.store.faults().down(false);
     advance_time(&fixture.clock, 2 * SECOND).await;
@@ -240,7 +240,7 @@ async fn lost_lease_cancels_the_work_and_returns_an_error() {
         fixture.store.faults().down(true);
         std::future::pending::<Result<Value, ()>>()
     };
-    let answer = drive(&fixture.clock, fixture.idempotent.run(&key("a"), None, work)).await;
-    assert!(matches!(answer, Err(RunError::Unsettled(Unsettled::LeaseLost))), "{answer:?}");
+    let result = drive(&fixture.clock, fixture.idempotent.run(&key("a"), None, work)).await;
+    assert!(matches!(result, Err(RunError::Unsettled(Unsettled::LeaseLost))), "{result:?}");
     assert_eq!(began.load(Ordering::SeqCst), 1);
 }

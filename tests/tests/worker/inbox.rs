@@ -36,7 +36,7 @@ impl Fixture {
 
     fn start_in(&self, mode: Mode, lanes: Lanes, clock: &ManualClock) -> RunningWorker {
         let handler = RowWriter { journal: self.journal.clone(), gates: self.gates.clone() };
-        let settings = settings(clock, &Letters::default()).mode(mode);
+        let settings = settings(clock, &MemoryDeadLetters::default()).mode(mode);
         let idempotent = Idempotent::in_tx(self.inbox.clone(), handler, settings).unwrap();
         run(Worker::new(&idempotent, config(lanes)).unwrap())
     }
@@ -71,7 +71,7 @@ const LANES: [Lanes; 2] = [Lanes::Partition, Lanes::None];
 async fn transaction_conflict_reruns_the_handler_without_counting_an_attempt() {
     for lanes in LANES {
         let fixture = Fixture::new();
-        fixture.inbox.plan(&[CommitFault::Conflict; 12]);
+        fixture.inbox.fail_commits(&[CommitFault::Conflict; 12]);
         let mut running = fixture.start(lanes);
         let handle = running.source.push(delivery(0, "a"));
         assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled);
@@ -93,14 +93,18 @@ async fn failed_commit_is_resolved_by_reading_the_record() {
             for read_fails in [false, true] {
                 let case = format!("{lanes:?}, {fault:?}, the read fails: {read_fails}");
                 let fixture = Fixture::new();
-                fixture.inbox.plan(&[fault]);
+                fixture.inbox.fail_commits(&[fault]);
                 if read_fails {
                     fixture.inbox.dedup.faults().at(Method::Get, 1, Fault::ErrorBefore);
                 }
                 let mut running = fixture.start(lanes);
                 running.source.push(delivery(0, "a"));
                 running.source.push(delivery(1, "b"));
-                assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled; 2], "{case}");
+                assert_eq!(
+                    drive(&fixture.clock, running.source.wait_all()).await,
+                    [Fate::Settled; 2],
+                    "{case}"
+                );
                 let rows: Vec<_> = fixture.inbox.rows().into_iter().collect();
                 assert_eq!(rows, [("a".to_owned(), 1), ("b".to_owned(), 1)], "{case}");
                 assert_eq!(fixture.journal.lines().len(), runs + 1, "{case}");
@@ -130,7 +134,7 @@ async fn failed_commit_is_not_confirmed_by_the_outcome_of_another_claim() {
         assert!(matches!(response, TxAnswer::Settled(SettleAnswer::Applied(_))));
 
         // After its failed commit, the first worker reads a record that another claim has completed.
-        fixture.inbox.plan(&[CommitFault::ErrorBefore]);
+        fixture.inbox.fail_commits(&[CommitFault::ErrorBefore]);
         fixture.gates.open("a");
         yield_until(|| fixture.inbox.dedup.faults().calls(Method::Get) > 0).await;
         run_until_idle().await;
@@ -200,7 +204,7 @@ async fn failure_to_begin_a_transaction_counts_no_attempt() {
 #[tokio::test]
 async fn next_handler_in_a_lane_waits_for_the_previous_commit() {
     let fixture = Fixture::new();
-    fixture.inbox.plan(&[CommitFault::HangAfter]);
+    fixture.inbox.fail_commits(&[CommitFault::HangAfter]);
     let mut running = fixture.start(Lanes::Partition);
     running.source.push(delivery(0, "a"));
     running.source.push(delivery(1, "b"));
@@ -218,7 +222,7 @@ async fn observe_mode_commits_every_duplicate_but_stores_only_the_first_outcome(
         let mut running = fixture.start_in(Mode::Observe, lanes, &fixture.clock);
         for offset in 0..3 {
             if offset == 2 {
-                fixture.inbox.plan(&[CommitFault::Conflict, CommitFault::Conflict]);
+                fixture.inbox.fail_commits(&[CommitFault::Conflict, CommitFault::Conflict]);
             }
             let handle = running.source.push(delivery(offset, "a"));
             assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{lanes:?}");
@@ -271,12 +275,20 @@ async fn failed_transaction_is_retried_in_observe_and_off_modes() {
             (Mode::Off, CommitFault::HangBefore),
         ] {
             let fixture = Fixture::new();
-            fixture.inbox.plan(&[fault]);
+            fixture.inbox.fail_commits(&[fault]);
             fixture.inbox.begin_errors.lock().unwrap().push_back(StoreErrorKind::Poisoned);
             let mut running = fixture.start_in(mode, lanes, &fixture.clock);
             let handle = running.source.push(delivery(0, "a"));
-            assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{lanes:?} {mode} {fault:?}");
-            assert_eq!((fixture.inbox.rows()["a"], fixture.journal.count("run a")), (1, 2), "{lanes:?} {mode}");
+            assert_eq!(
+                drive(&fixture.clock, handle.wait()).await,
+                Fate::Settled,
+                "{lanes:?} {mode} {fault:?}"
+            );
+            assert_eq!(
+                (fixture.inbox.rows()["a"], fixture.journal.count("run a")),
+                (1, 2),
+                "{lanes:?} {mode}"
+            );
             let passed = u64::from(mode == Mode::Off);
             assert_eq!(running.worker.summary().passed, passed);
             assert_eq!(fixture.inbox.dedup.faults().calls(Method::ClaimMany) == 0, mode == Mode::Off);
@@ -298,8 +310,8 @@ async fn run_claimed_commits_writes_and_result_atomically() {
             (Some(CommitFault::Conflict), "outrun", 0),
         ] {
             let fixture = Fixture::new();
-            fixture.inbox.plan(fault.as_slice());
-            let settings = settings(&fixture.clock, &Letters::default()).mode(mode);
+            fixture.inbox.fail_commits(fault.as_slice());
+            let settings = settings(&fixture.clock, &MemoryDeadLetters::default()).mode(mode);
             let idempotent = Idempotent::without_handler(fixture.inbox.clone(), settings).unwrap();
             let run = async || {
                 let work = async |claim: Claim| {
@@ -333,8 +345,9 @@ async fn waiting_for_a_transaction_does_not_count_against_max_run() {
         inbox.gates.close("begin");
         gates.close("a");
         let policy = policy().max_run(4 * SECOND).shared_tx(shared_tx).build().unwrap();
-        let settings = settings(&clock, &Letters::default()).policy(policy);
-        let idempotent = Idempotent::in_tx(inbox.clone(), RowWriter { journal: journal.clone(), gates }, settings);
+        let settings = settings(&clock, &MemoryDeadLetters::default()).policy(policy);
+        let idempotent =
+            Idempotent::in_tx(inbox.clone(), RowWriter { journal: journal.clone(), gates }, settings);
         let mut running = run(Worker::new(&idempotent.unwrap(), config(Lanes::Partition)).unwrap());
         let _handles = [(0, "a"), (1, "b")].map(|(offset, id)| running.source.push(delivery(offset, id)));
         advance_time(&clock, 7 * SECOND).await;
@@ -366,7 +379,7 @@ async fn short_outage_neither_waits_for_the_lease_nor_counts_an_attempt() {
         let mut running = fixture.start(lanes);
         let handle = running.source.push(delivery(0, "a"));
         fixture.journal.wait_len(1).await;
-        fixture.inbox.plan(&[CommitFault::ErrorBefore]);
+        fixture.inbox.fail_commits(&[CommitFault::ErrorBefore]);
         fixture.inbox.dedup.faults().settles_down(true);
         fixture.gates.open("a");
         advance_time(&fixture.clock, 8 * SECOND).await;

@@ -17,7 +17,9 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::common::outbox::{Store, is_empty, run_for, run_until, store};
-use crate::common::{Gates, Journal, LEASE, Letters, SECOND, drive, gated_handler, policy, settings, with_timeout};
+use crate::common::{
+    Gates, Journal, LEASE, MemoryDeadLetters, SECOND, drive, gated_handler, policy, settings, with_timeout,
+};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -192,9 +194,14 @@ async fn failed_job_is_stored_as_a_dead_letter_and_can_be_redriven_once() {
     let failing = fixture.start(async |_: Context| Err::<(), _>(Failure::retry("no\0line")));
     fixture.drained().await;
     drive(&fixture.clock, failing.stop()).await;
-    let [dead_letter] = &fixture.jobs.dead_letters(10).await.unwrap()[..] else { panic!("expected one dead letter") };
+    let [dead_letter] = &fixture.jobs.dead_letters(10).await.unwrap()[..] else {
+        panic!("expected one dead letter")
+    };
     assert_eq!((&*dead_letter.reason, dead_letter.history.failures), ("attempts", 5));
-    assert_eq!((dead_letter.history.last_error.as_deref(), &dead_letter.key), (Some("no line"), &Some(key("a"))));
+    assert_eq!(
+        (dead_letter.history.last_error.as_deref(), &dead_letter.key),
+        (Some("no line"), &Some(key("a")))
+    );
     assert_eq!(dead_letter.delivery.as_ref().unwrap().header("kind").flatten().next().unwrap(), "mail");
 
     // A plain resend bypasses the redrive, so the claim finds the key failed. The job must become a dead letter
@@ -204,7 +211,9 @@ async fn failed_job_is_stored_as_a_dead_letter_and_can_be_redriven_once() {
     assert_eq!(queue.resend(&name, vec![number]).await.unwrap(), 1);
     let _job_worker = fixture.start_gated();
     fixture.drained().await;
-    let [dead_letter] = &fixture.jobs.dead_letters(10).await.unwrap()[..] else { panic!("the job must be a dead letter again") };
+    let [dead_letter] = &fixture.jobs.dead_letters(10).await.unwrap()[..] else {
+        panic!("the job must be a dead letter again")
+    };
     assert!(fixture.journal.lines().is_empty());
 
     assert!(fixture.jobs.redrive(dead_letter).await.unwrap());
@@ -223,21 +232,23 @@ async fn redriven_dead_letter_cannot_redrive_a_later_failure() {
     assert!(fixture.jobs.redrive(&first).await.unwrap());
     fixture.drained().await;
     assert!(!fixture.jobs.redrive(&first).await.unwrap());
-    let [second] = &fixture.jobs.dead_letters(10).await.unwrap()[..] else { panic!("expected one dead letter") };
+    let [second] = &fixture.jobs.dead_letters(10).await.unwrap()[..] else {
+        panic!("expected one dead letter")
+    };
     assert!(fixture.jobs.redrive(second).await.unwrap());
 }
 
 #[tokio::test]
 async fn failed_job_stays_queued_until_its_dead_letter_is_confirmed() {
-    let (fixture, dead_letters) = (Fixture::new(), Letters::default());
-    dead_letters.fail(3);
+    let (fixture, dead_letters) = (Fixture::new(), MemoryDeadLetters::default());
+    dead_letters.fail_next(3);
     let worker = fixture.worker().dead_letters(Some(JobLetters::To(Arc::new(dead_letters.clone()))));
     let _job_worker = RunningJobWorker::spawn(
         worker.build(fixture.store.clone(), async |_: Context| Err::<(), _>(Failure::reject("no"))).unwrap(),
     );
     fixture.enqueue("a").await;
     fixture.drained().await;
-    assert_eq!((dead_letters.tried(), dead_letters.arrived().len()), (4, 1));
+    assert_eq!((dead_letters.attempts(), dead_letters.published().len()), (4, 1));
 }
 
 #[tokio::test]
@@ -297,7 +308,8 @@ async fn cancelled_job_is_left_out_of_its_batch() {
         journal.append(batch.iter().map(|context| context.key().id().as_str()).collect::<String>());
         std::future::ready(Ok(batch.iter().map(|_| Ok(Reply::none())).collect::<Answers>()))
     };
-    let _job_worker = RunningJobWorker::spawn(fixture.worker().build_batch(fixture.store.clone(), handler).unwrap());
+    let _job_worker =
+        RunningJobWorker::spawn(fixture.worker().build_batch(fixture.store.clone(), handler).unwrap());
     fixture.drained().await;
     assert_eq!(
         (fixture.journal.lines(), fixture.status("b").await),

@@ -31,8 +31,8 @@ enum Blocker {
 async fn claims_behind_a_blocked_lane_head_are_released_immediately() {
     for blocker in [Blocker::Retry, Blocker::UnconfirmedDeadLetter, Blocker::UnknownEarlierOutcome] {
         let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
-        let (store, dead_letters) = (Arc::new(store(&clock)), Letters::default());
-        dead_letters.fail(1);
+        let (store, dead_letters) = (Arc::new(store(&clock)), MemoryDeadLetters::default());
+        dead_letters.fail_next(1);
         gates.close("head");
         let handler = {
             let (journal, gates) = (journal.clone(), gates.clone());
@@ -80,7 +80,7 @@ async fn claims_behind_a_blocked_lane_head_are_released_immediately() {
         assert_eq!(other.worker.summary().ran_ok, 1);
 
         gates.open("head");
-        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 3], "{stops:?}");
+        assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled; 3], "{blocker:?}");
         assert_eq!((journal.count("run behind"), running.worker.summary().duplicate), (1, 1), "{blocker:?}");
     }
 }
@@ -94,7 +94,7 @@ async fn each_claim_is_marked_as_started_only_when_its_handler_starts() {
     let mut running = start(
         store.clone(),
         gated_handler(&journal, &gates),
-        settings(&clock, &Letters::default()),
+        settings(&clock, &MemoryDeadLetters::default()),
         config(Lanes::Partition),
     );
     for (offset, id) in (0..).zip(ids) {
@@ -121,7 +121,7 @@ async fn claims_behind_a_slow_message_are_released_when_it_finishes() {
     let ids = ["first", "slow", "next", "fourth", "last"];
     ["slow", "next"].iter().for_each(|id| gates.close(id));
     let handler = gated_handler(&journal, &gates);
-    let settings = settings(&clock, &Letters::default());
+    let settings = settings(&clock, &MemoryDeadLetters::default());
     let mut running = start(Arc::clone(&store), handler, settings, config(Lanes::Partition));
     for (offset, id) in (0..).zip(ids) {
         running.source.push(delivery(offset, id));
@@ -131,7 +131,11 @@ async fn claims_behind_a_slow_message_are_released_when_it_finishes() {
     advance_time(&clock, 2 * SECOND).await;
     gates.open("slow");
     journal.wait_count("run next", 1).await;
-    assert_eq!(record(&store, "slow").await.phase_name(), "completed", "stored before the next handler starts");
+    assert_eq!(
+        record(&store, "slow").await.phase_name(),
+        "completed",
+        "stored before the next handler starts"
+    );
     // The next batch claims only as many messages as ran within one second.
     assert_eq!(is_started(&record(&store, "fourth").await), Some(false), "claimed but not started");
     let last = record(&store, "last").await;
@@ -155,7 +159,7 @@ async fn claim_batches_grow_again_after_a_slow_message() {
     let store = Arc::new(store(&clock));
     gates.close("slow");
     let handler = gated_handler(&journal, &gates);
-    let settings = settings(&clock, &Letters::default());
+    let settings = settings(&clock, &MemoryDeadLetters::default());
     let mut running = start(Arc::clone(&store), handler, settings, config(Lanes::Partition));
     running.source.push(delivery(0, "slow"));
     journal.wait_count("run slow", 1).await;

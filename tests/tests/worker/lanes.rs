@@ -17,7 +17,7 @@ struct Fixture {
     clock: ManualClock,
     journal: Journal,
     gates: Gates,
-    dead_letters: Letters,
+    dead_letters: MemoryDeadLetters,
 }
 
 impl Fixture {
@@ -55,7 +55,8 @@ async fn lanes_with_duplicates_of_each_others_messages_do_not_deadlock() {
 
 #[tokio::test]
 async fn lane_is_replayed_in_order_after_a_failed_outcome_write() {
-    let faults = [WriteFault::Unknown, WriteFault::UnknownApplied, WriteFault::Refused(Refusal::AlreadyEnded)];
+    let faults =
+        [WriteFault::Unknown, WriteFault::UnknownApplied, WriteFault::Refused(Refusal::AlreadyEnded)];
     for (fault, second_runs) in faults.into_iter().flat_map(|fault| [(fault, true), (fault, false)]) {
         let clock = ManualClock::new();
         let (journal, gates) = (Journal::default(), Gates::default());
@@ -83,7 +84,7 @@ async fn lane_is_replayed_in_order_after_a_failed_outcome_write() {
         let mut running = start(
             Arc::clone(&store),
             handler,
-            settings(&clock, &Letters::default()),
+            settings(&clock, &MemoryDeadLetters::default()),
             config(Lanes::Partition),
         );
         for (offset, status) in [(1, "pending"), (2, "paid"), (3, "shipped")] {
@@ -109,7 +110,11 @@ async fn lane_is_replayed_in_order_after_a_failed_outcome_write() {
         assert_eq!(ran[after..], ["run 2", "run 3"], "{ran:?}");
         for id in ["1", "2", "3"] {
             let counters = store.get(&key(id)).await.unwrap().unwrap().counters;
-            assert_eq!((counters.failures, counters.interruptions), (0, 0), "{fault:?} must not count as an attempt");
+            assert_eq!(
+                (counters.failures, counters.interruptions),
+                (0, 0),
+                "{fault:?} must not count as an attempt"
+            );
         }
         let summary = drive(&clock, running.ended()).await.unwrap();
         assert_counters_add_up(summary);
@@ -127,7 +132,7 @@ async fn durable_outcomes_are_a_prefix_of_their_lane() {
             match (number * 7 + seed) % 11 {
                 0 if context.attempt() == 1 => Err(Failure::retry("first")),
                 1 => Err(Failure::reject("no")),
-                2 if context.attempt() == 1 => panic!("the handler's fault"),
+                2 if context.attempt() == 1 => panic!("the handler panics"),
                 3 => {
                     tokio::task::yield_now().await;
                     Ok(())
@@ -138,7 +143,7 @@ async fn durable_outcomes_are_a_prefix_of_their_lane() {
         let mut running = start(Arc::clone(&store), handler, fixture.settings(), config(Lanes::Partition));
         let mut random = StdRng::seed_from_u64(seed);
         store.faults().seeded(seed, 0.15, &Fault::ALL);
-        fixture.dead_letters.fail(2);
+        fixture.dead_letters.fail_next(2);
         let mut injected = 0;
         for number in 0..60 {
             let partition = number % 2;
@@ -148,7 +153,11 @@ async fn durable_outcomes_are_a_prefix_of_their_lane() {
                 store.inner().fail_next_write(&format!("{partition}.{number}"), WriteFault::Unknown);
             }
         }
-        assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled; 60], "seed {seed}");
+        assert_eq!(
+            drive(&fixture.clock, running.source.wait_all()).await,
+            [Fate::Settled; 60],
+            "seed {seed}"
+        );
         for partition in 0..2 {
             let lane: Vec<String> =
                 (0..60).filter(|n| n % 2 == partition).map(|n| format!("{partition}.{n}")).collect();
@@ -183,11 +192,11 @@ async fn message_that_arrives_while_its_lane_is_rewound_is_not_lost() {
 async fn pending_dead_letter_is_recorded_after_earlier_outcomes_of_its_lane() {
     let fixture = Fixture::new();
     let store = Arc::new(store(&fixture.clock));
-    fixture.dead_letters.fail(1);
+    fixture.dead_letters.fail_next(1);
     let rejecting = |_: Context| async { Err::<(), _>(Failure::reject("no")) };
     let mut first = start(Arc::clone(&store), rejecting, fixture.settings(), config(Lanes::Partition));
     first.source.push(delivery(1, "pending"));
-    yield_until(|| fixture.dead_letters.tried() > 0).await;
+    yield_until(|| fixture.dead_letters.attempts() > 0).await;
     run_until_idle().await;
     first.kill().await;
 
@@ -198,7 +207,7 @@ async fn pending_dead_letter_is_recorded_after_earlier_outcomes_of_its_lane() {
     second.source.push(delivery(1, "pending"));
     assert_eq!(drive(&fixture.clock, second.source.wait_all()).await, [Fate::Settled; 2]);
     assert_eq!(store.inner().outcomes(), ["a", "pending"]);
-    assert_eq!(fixture.dead_letters.arrived().len(), 1);
+    assert_eq!(fixture.dead_letters.published().len(), 1);
 }
 
 #[tokio::test]
@@ -251,7 +260,7 @@ async fn consecutive_duplicates_settle_without_delay() {
     for (offset, id) in ["a", "a", "b", "a", "b", "c"].into_iter().enumerate() {
         running.source.push(delivery(offset as i64, id));
     }
-    // No time passes.
+    // The clock does not advance, so any timed wait would fail this assertion.
     assert_eq!(with_timeout(running.source.wait_all()).await, [Fate::Settled; 6]);
     assert_eq!(running.worker.summary().duplicate, 3);
 }
@@ -367,6 +376,6 @@ async fn lane_in_backoff_holds_no_handler_slot() {
     with_timeout(running.source.wait_idle()).await;
     run_until_idle().await;
     let other = running.source.push(delivery_from(1, 0, "other"));
-    // No time passes.
+    // The clock does not advance, so any timed wait would fail this assertion.
     assert_eq!(with_timeout(other.wait()).await, Fate::Settled);
 }

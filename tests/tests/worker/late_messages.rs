@@ -17,7 +17,8 @@ use tokio_util::sync::CancellationToken;
 use crate::common::inbox::{CommitFault, MemoryInbox, RowWriter};
 use crate::common::outbox::{self, is_empty, run_until};
 use crate::common::{
-    Gates, Journal, Letters, SECOND, assert_counters_add_up, config, delivery, drive, gated_handler, policy, run, settings,
+    Gates, Journal, MemoryDeadLetters, SECOND, assert_counters_add_up, config, delivery, drive,
+    gated_handler, policy, run, settings,
 };
 use crate::jobs::RunningJobWorker;
 
@@ -48,7 +49,7 @@ const PATHS: [Path; 8] = [
 struct Fixture {
     clock: ManualClock,
     store: MemoryInbox,
-    dead_letters: Letters,
+    dead_letters: MemoryDeadLetters,
     journal: Journal,
     policy: PolicyBuilder,
     mode: Mode,
@@ -86,7 +87,8 @@ fn counted(metrics: &Snapshotter) -> u64 {
 
 impl Fixture {
     fn new(on_late: OnLate) -> Self {
-        let (clock, dead_letters, journal) = (ManualClock::new(), Letters::default(), Journal::default());
+        let (clock, dead_letters, journal) =
+            (ManualClock::new(), MemoryDeadLetters::default(), Journal::default());
         let policy = policy().retention(RETENTION).max_failures(3).batch(8, SECOND).on_late(on_late);
         Self { store: MemoryInbox::new(&clock), clock, dead_letters, journal, policy, mode: Mode::Enforce }
     }
@@ -169,7 +171,7 @@ impl Fixture {
                     .collect(),
             )
         };
-        let parked = self.dead_letters.arrived().into_iter().map(|dead_letter| {
+        let parked = self.dead_letters.published().into_iter().map(|dead_letter| {
             assert_eq!((dead_letter.reason.code(), dead_letter.reason.detail()), ("parked", Some(PARKED)));
             dead_letter.key.unwrap().id().as_str().to_owned()
         });
@@ -191,14 +193,22 @@ async fn on_late_policy_applies_to_every_processing_path() {
             OnUnknown::RunAgain,
             effects("new1 new2 new3 new4 old unknown", "done old unknown", "", 3),
         ),
-        (OnLate::Recover, OnUnknown::Park, effects("new1 new2 new3 new4 old", "done old unknown", "unknown", 3)),
+        (
+            OnLate::Recover,
+            OnUnknown::Park,
+            effects("new1 new2 new3 new4 old", "done old unknown", "unknown", 3),
+        ),
     ];
     for (on_late, on_unknown, expected) in cases {
         for path in PATHS {
             let mut fixture = Fixture::new(on_late);
             fixture.policy = fixture.policy.on_unknown(on_unknown);
             let messages = fixture.messages("done new1 new2 old new3 new4 unknown");
-            assert_eq!(fixture.handle(path, messages).await, expected, "{on_late:?}, {on_unknown:?}, {path:?}");
+            assert_eq!(
+                fixture.handle(path, messages).await,
+                expected,
+                "{on_late:?}, {on_unknown:?}, {path:?}"
+            );
         }
     }
 }
@@ -208,9 +218,9 @@ async fn late_message_is_counted_once_even_if_it_runs_again() {
     for path in PATHS {
         let fixture = Fixture::new(OnLate::Run);
         // After a conflict, the transaction runs again under the same claim.
-        fixture.store.plan(&[CommitFault::Conflict, CommitFault::Conflict]);
+        fixture.store.fail_commits(&[CommitFault::Conflict, CommitFault::Conflict]);
         let actual = fixture.handle(path, fixture.messages("a b retry")).await;
-        assert!(actual.ran.ends_with("retry retry") && actual.counted == 3, "{way:?}: {seen:?}");
+        assert!(actual.ran.ends_with("retry retry") && actual.counted == 3, "{path:?}: {actual:?}");
     }
 }
 
@@ -255,7 +265,8 @@ async fn implausible_timestamps_are_not_late_and_millisecond_mixups_are_correcte
         sent(6, "millis-old", fixture.ago(OLD) * 1000),
         sent(7, "just-late", fixture.ago(RETENTION) - 1),
     ];
-    let expected = effects("ahead max millis-new none seconds-for-millis zero", "", "just-late millis-old", 2);
+    let expected =
+        effects("ahead max millis-new none seconds-for-millis zero", "", "just-late millis-old", 2);
     assert_eq!(fixture.handle(Path::Process, messages).await, expected);
 }
 
@@ -280,7 +291,9 @@ async fn job_is_never_late() {
     jobs.enqueue(Job::new("a", Bytes::from("a"))).await.unwrap();
     clock.advance(OLD);
     let worker = jobs.worker().policy(policy.build().unwrap());
-    let _job_worker = RunningJobWorker::spawn(worker.build(store.clone(), gated_handler(&journal, &Gates::default())).unwrap());
+    let _job_worker = RunningJobWorker::spawn(
+        worker.build(store.clone(), gated_handler(&journal, &Gates::default())).unwrap(),
+    );
     run_until(&clock, async || is_empty(&store).await).await;
     assert_eq!(journal.lines(), ["run a", "end a"]);
 }

@@ -34,12 +34,17 @@ async fn lease_is_counted_from_before_the_claim_request_was_sent() {
         store.faults().at(Method::ClaimMany, 1, Fault::ReplyLost);
         fail_all_renewals(&store);
         let handler = gated_handler(&journal, &gates);
-        let mut running = start(store.clone(), handler, settings(&clock, &Letters::default()), config(lanes));
+        let mut running =
+            start(store.clone(), handler, settings(&clock, &MemoryDeadLetters::default()), config(lanes));
         let handle = running.source.push(delivery(0, "a"));
         respond_late(&clock, &store).await;
         journal.wait_len(1).await;
         advance_time(&clock, TICK).await;
-        assert_eq!(store.faults().calls(Method::SettleMany), 1, "{lanes:?}: a renewal is due after a third of the lease");
+        assert_eq!(
+            store.faults().calls(Method::SettleMany),
+            1,
+            "{lanes:?}: a renewal is due after a third of the lease"
+        );
 
         // The store lets the lease expire in one second. By now, the holder must have cancelled the handler.
         advance_time(&clock, LEASE - SECOND - RESPONSE_DELAY - TICK).await;
@@ -59,7 +64,8 @@ async fn lease_is_counted_from_before_the_renewal_request_was_sent() {
         let store = store(&clock);
         gates.close("a");
         let handler = gated_handler(&journal, &gates);
-        let mut running = start(store.clone(), handler, settings(&clock, &Letters::default()), config(lanes));
+        let mut running =
+            start(store.clone(), handler, settings(&clock, &MemoryDeadLetters::default()), config(lanes));
         let handle = running.source.push(delivery(0, "a"));
         journal.wait_len(1).await;
         fail_all_renewals(&store);
@@ -83,7 +89,7 @@ async fn lease_of_a_run_call_is_counted_from_before_the_claim_request_was_sent()
     store.faults().at(Method::ClaimMany, 1, Fault::ReplyLost);
     fail_all_renewals(&store);
     let idempotent =
-        Idempotent::without_handler(store.clone(), settings(&clock, &Letters::default())).unwrap();
+        Idempotent::without_handler(store.clone(), settings(&clock, &MemoryDeadLetters::default())).unwrap();
     let run = tokio::spawn({
         let (journal, gates) = (journal.clone(), gates.clone());
         async move {

@@ -21,7 +21,7 @@ async fn byte_limit_is_exceeded_by_at_most_one_delivery() {
         let mut running = start(
             store(&clock),
             gated_handler(&journal, &gates),
-            settings(&clock, &Letters::default()),
+            settings(&clock, &MemoryDeadLetters::default()),
             with_limits(lanes, limits),
         );
         for offset in 0..20 {
@@ -47,7 +47,7 @@ async fn worker_takes_no_more_deliveries_than_its_limit() {
         let mut running = start(
             store(&clock),
             gated_handler(&journal, &gates),
-            settings(&clock, &Letters::default()),
+            settings(&clock, &MemoryDeadLetters::default()),
             with_limits(lanes, limits),
         );
         for offset in 0..20 {
@@ -69,7 +69,7 @@ async fn expired_records_are_purged_and_a_later_duplicate_runs_again() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
     let store = store(&clock);
     let policy = policy().retention(60 * SECOND).build().unwrap();
-    let settings = settings(&clock, &Letters::default()).policy(policy);
+    let settings = settings(&clock, &MemoryDeadLetters::default()).policy(policy);
     let mut running =
         start(store.clone(), gated_handler(&journal, &Gates::default()), settings, config(Lanes::Partition));
     for offset in 0..2500 {
@@ -120,12 +120,16 @@ async fn purge_runs_under_continuous_load() {
     let clock = ManualClock::new();
     let store = store(&clock);
     let handler = |_: Context| async { Ok::<_, Failure>(()) };
-    let settings = settings(&clock, &Letters::default());
+    let settings = settings(&clock, &MemoryDeadLetters::default());
     let idempotent = Idempotent::new(store.clone(), handler, settings).unwrap();
     let worker = Worker::new(&idempotent, config(Lanes::None)).unwrap();
     let purges = Arc::new(AtomicU64::new(0));
-    let source =
-        BusySource { clock: clock.clone(), faults: store.faults(), remaining: 500, purges: Arc::clone(&purges) };
+    let source = BusySource {
+        clock: clock.clone(),
+        faults: store.faults(),
+        remaining: 500,
+        purges: Arc::clone(&purges),
+    };
     let summary = with_timeout(worker.run(source, CancellationToken::new())).await.unwrap();
     assert_eq!(summary.ran_ok, 500);
     assert!(purges.load(Ordering::SeqCst) > 5, "{purges:?} purges in 50 s");
@@ -136,8 +140,9 @@ async fn stalled_delivery_fails_readiness() {
     let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
     gates.close("a");
     let policy = policy().max_run(3600 * SECOND).build().unwrap();
-    let settings = settings(&clock, &Letters::default()).policy(policy);
-    let mut running = start(store(&clock), gated_handler(&journal, &gates), settings, config(Lanes::Partition));
+    let settings = settings(&clock, &MemoryDeadLetters::default()).policy(policy);
+    let mut running =
+        start(store(&clock), gated_handler(&journal, &gates), settings, config(Lanes::Partition));
     let handle = running.source.push(delivery(3, "a"));
     advance_time(&clock, 890 * SECOND).await;
     assert!(running.worker.health().read().ready);

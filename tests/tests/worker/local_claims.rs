@@ -39,7 +39,7 @@ fn recording_handler(journal: &Journal) -> impl einmal::Handler + use<> {
 async fn finished_but_unstored_key_is_in_progress_for_every_caller_in_the_process() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
     let store = shared_store(&clock);
-    let new_settings = || settings(&clock, &Letters::default());
+    let new_settings = || settings(&clock, &MemoryDeadLetters::default());
     let first = Idempotent::without_handler(store.clone(), new_settings()).unwrap();
     let work = || {
         store.faults().down(true);
@@ -62,7 +62,10 @@ async fn finished_but_unstored_key_is_in_progress_for_every_caller_in_the_proces
         .map(|lanes| start(store.clone(), recording_handler(&journal), new_settings(), config(lanes)));
     let duplicates = workers.each_mut().map(|worker| worker.source.push(delivery(0, "a")));
     run_until_idle().await;
-    assert!(duplicates.iter().all(|duplicate| duplicate.wait().now_or_never().is_none()), "the duplicates must wait");
+    assert!(
+        duplicates.iter().all(|duplicate| duplicate.wait().now_or_never().is_none()),
+        "the duplicates must wait"
+    );
 
     for duplicate in duplicates {
         assert_eq!(drive(&clock, duplicate.wait()).await, Fate::Settled);
@@ -76,8 +79,12 @@ async fn finished_but_unstored_key_is_in_progress_for_every_caller_in_the_proces
 async fn second_claim_of_a_key_waits_for_the_response_to_the_first() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
     let store = shared_store(&clock);
-    let idempotent =
-        Idempotent::new(store.clone(), recording_handler(&journal), settings(&clock, &Letters::default())).unwrap();
+    let idempotent = Idempotent::new(
+        store.clone(),
+        recording_handler(&journal),
+        settings(&clock, &MemoryDeadLetters::default()),
+    )
+    .unwrap();
     store.faults().at(Method::ClaimMany, 1, Fault::HangBefore);
     let (delivery, cancel) = (delivery(0, "a"), CancellationToken::new());
     let mut first = Box::pin(idempotent.process(&delivery, &cancel));
@@ -95,8 +102,12 @@ async fn process_reuses_its_claim_after_a_lost_response() {
     for fault in [Fault::ErrorAfter, Fault::ReplyLost] {
         let (clock, journal) = (ManualClock::new(), Journal::default());
         let store = shared_store(&clock);
-        let idempotent =
-            Idempotent::new(store.clone(), recording_handler(&journal), settings(&clock, &Letters::default())).unwrap();
+        let idempotent = Idempotent::new(
+            store.clone(),
+            recording_handler(&journal),
+            settings(&clock, &MemoryDeadLetters::default()),
+        )
+        .unwrap();
         store.faults().at(Method::ClaimMany, 1, fault);
         let (delivery, cancel) = (delivery(0, "a"), CancellationToken::new());
         let lost = drive(&clock, idempotent.process(&delivery, &cancel)).await;
@@ -111,14 +122,15 @@ async fn process_reuses_its_claim_after_a_lost_response() {
 /// Cancelling a handler can leave its effect half done. That is unnecessary if no other process can claim the key.
 #[tokio::test]
 async fn handler_outlives_its_lease_if_no_other_process_can_take_over() {
-    for (shared, only_process, continues) in [(false, false, true), (true, true, true), (true, false, false)] {
+    for (shared, only_process, continues) in [(false, false, true), (true, true, true), (true, false, false)]
+    {
         let clock = ManualClock::new();
         let inner: Arc<dyn DedupStore> =
             if shared { Arc::new(RecordingStore::shared(memory(&clock))) } else { Arc::new(memory(&clock)) };
         let store = FaultyStore::new(inner);
         let (runs, finish) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
         let policy = policy().only_process(only_process).build().unwrap();
-        let settings = settings(&clock, &Letters::default()).policy(policy);
+        let settings = settings(&clock, &MemoryDeadLetters::default()).policy(policy);
         let handler = {
             let (runs, finish) = (Arc::clone(&runs), Arc::clone(&finish));
             move |_: Context| {

@@ -14,8 +14,8 @@ async fn one_purge_task_runs_from_the_first_store_call_until_the_last_user_is_dr
         store.faults().calls(Method::PurgeExpired) - before
     };
     let user = async |id| {
-        let settings =
-            settings(&clock, &Letters::default()).policy(policy().retention(LEASE).build().unwrap());
+        let settings = settings(&clock, &MemoryDeadLetters::default())
+            .policy(policy().retention(LEASE).build().unwrap());
         let user = Idempotent::without_handler(store.clone(), settings).unwrap();
         assert_eq!(user.run(&key(id), None, async || Ok::<_, ()>(7)).await.unwrap(), Answer::Ran(7));
         user

@@ -35,7 +35,11 @@ fn single_use_source(panics: bool) -> IdSource {
 fn recording_handler(journal: &Journal) -> impl einmal::Handler + use<> {
     let journal = journal.clone();
     move |context: Context| {
-        journal.append(format!("{} under {}", String::from_utf8_lossy(context.payload()), context.key().id()));
+        journal.append(format!(
+            "{} under {}",
+            String::from_utf8_lossy(context.payload()),
+            context.key().id()
+        ));
         async { Ok::<_, Failure>(()) }
     }
 }
@@ -45,8 +49,10 @@ fn recording_handler(journal: &Journal) -> impl einmal::Handler + use<> {
 async fn id_source_that_works_only_once_per_delivery_does_not_skip_the_next_message() {
     for (lanes, panics) in LANES.into_iter().flat_map(|lanes| [(lanes, false), (lanes, true)]) {
         let (clock, journal) = (ManualClock::new(), Journal::default());
-        let settings = settings(&clock, &Letters::default()).identify(Identify::new([single_use_source(panics)]));
-        let mut running = start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(lanes));
+        let settings = settings(&clock, &MemoryDeadLetters::default())
+            .identify(Identify::new([single_use_source(panics)]));
+        let mut running =
+            start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(lanes));
         let first = running.source.push(delivery(0, "a"));
         assert_eq!(drive(&clock, first.wait()).await, Fate::Settled);
         running.source.push(delivery(1, "a"));
@@ -62,7 +68,8 @@ async fn id_source_that_works_only_once_per_delivery_does_not_skip_the_next_mess
 #[tokio::test]
 async fn every_message_runs_when_the_id_source_works_only_once_per_delivery() {
     for (seed, lanes) in (0..10).flat_map(|seed| LANES.map(|lanes| (seed, lanes))) {
-        let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
+        let (clock, journal, dead_letters) =
+            (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
         let store = Arc::new(store(&clock));
         store.faults().seeded(seed, 0.05, &Fault::ALL);
         let handler = {
@@ -79,8 +86,8 @@ async fn every_message_runs_when_the_id_source_works_only_once_per_delivery() {
                 }
             }
         };
-        let settings =
-            settings(&clock, &dead_letters).identify(Identify::new([single_use_source(seed.is_multiple_of(2))]));
+        let settings = settings(&clock, &dead_letters)
+            .identify(Identify::new([single_use_source(seed.is_multiple_of(2))]));
         let mut running = start(store, handler, settings, config(lanes));
         let mut random = StdRng::seed_from_u64(seed);
         let mut offset = 0;
@@ -98,7 +105,7 @@ async fn every_message_runs_when_the_id_source_works_only_once_per_delivery() {
                 "{number}: seed {seed}, {lanes:?}"
             );
         }
-        assert!(dead_letters.arrived().is_empty());
+        assert!(dead_letters.published().is_empty());
     }
 }
 
@@ -110,7 +117,8 @@ fn text(dead_letter: &DeadLetter) -> String {
 #[tokio::test]
 async fn flaky_id_source_never_settles_a_message_without_a_run_or_dead_letter() {
     for (lanes, waits) in LANES.into_iter().flat_map(|lanes| [(lanes, false), (lanes, true)]) {
-        let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
+        let (clock, journal, dead_letters) =
+            (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
         let random = Mutex::new(StdRng::seed_from_u64(1));
         let find = move |delivery: &Delivery| {
             let fails = random.lock().unwrap().random_ratio(1, 100);
@@ -125,7 +133,8 @@ async fn flaky_id_source_never_settles_a_message_without_a_run_or_dead_letter() 
             IdSource::custom(find)
         };
         let settings = settings(&clock, &dead_letters).identify(Identify::new([source]));
-        let mut running = start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(lanes));
+        let mut running =
+            start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(lanes));
         // Each message arrives twice, the second time among later messages.
         for offset in 0..2_000_i64 {
             let number = if offset % 2 == 0 { offset } else { (offset - 41).max(0) & !1 };
@@ -134,10 +143,13 @@ async fn flaky_id_source_never_settles_a_message_without_a_run_or_dead_letter() 
         let fates = drive(&clock, running.source.wait_all()).await;
         assert!(fates.iter().all(|fate| *fate == Fate::Settled));
         let lines: HashSet<_> = journal.lines().into_iter().collect();
-        let dead_lettered: HashSet<_> = dead_letters.arrived().iter().map(text).collect();
+        let dead_lettered: HashSet<_> = dead_letters.published().iter().map(text).collect();
         for number in (0..2_000).step_by(2).map(|number| number.to_string()) {
             let ran = lines.contains(&format!("{number} under {number}"));
-            assert!(ran || dead_lettered.contains(&number), "{number} was settled without a run: {lanes:?}, {waits}");
+            assert!(
+                ran || dead_lettered.contains(&number),
+                "{number} was settled without a run: {lanes:?}, {waits}"
+            );
         }
         assert_eq!(lines.len(), journal.lines().len(), "no message may run twice");
         assert_eq!(dead_lettered.is_empty(), waits, "a retried lookup dead-letters nothing");
@@ -177,13 +189,15 @@ impl RemoteLookup {
 #[tokio::test]
 async fn unavailable_id_lookup_delays_only_its_own_lane_and_counts_no_attempt() {
     for (lanes, hangs) in LANES.into_iter().flat_map(|lanes| [(lanes, false), (lanes, true)]) {
-        let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
+        let (clock, journal, dead_letters) =
+            (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
         let (store, remote) = (Arc::new(store(&clock)), RemoteLookup::default());
         remote.hangs.store(hangs, SeqCst);
         let settings = || settings(&clock, &dead_letters).identify(Identify::new([remote.source()]));
         // There is only one handler slot, so a waiting message must not hold it.
         let limits = Limits { handlers: 1, ..Limits::default() };
-        let mut running = start(Arc::clone(&store), recording_handler(&journal), settings(), with_limits(lanes, limits));
+        let mut running =
+            start(Arc::clone(&store), recording_handler(&journal), settings(), with_limits(lanes, limits));
         let awaiting = running.source.push(delivery_from(0, 0, "awaiting"));
         let behind = running.source.push(delivery_from(0, 1, "behind"));
         let other = running.source.push(delivery_from(1, 0, "other"));
@@ -229,7 +243,7 @@ async fn unavailable_id_lookup_delays_only_its_own_lane_and_counts_no_attempt() 
         assert_eq!(lines, ["other under other", "awaiting under awaiting", "behind under behind"]);
         let record = store.get(&key("awaiting")).await.unwrap().unwrap();
         assert_eq!((record.counters.failures, record.counters.interruptions), (0, 0));
-        assert!(dead_letters.arrived().is_empty());
+        assert!(dead_letters.published().is_empty());
     }
 }
 
@@ -238,8 +252,9 @@ async fn unavailable_id_lookup_delays_only_its_own_lane_and_counts_no_attempt() 
 async fn hanging_id_lookup_does_not_block_earlier_messages() {
     let (clock, journal, remote) = (ManualClock::new(), Journal::default(), RemoteLookup::default());
     remote.hangs.store(true, SeqCst);
-    let settings = settings(&clock, &Letters::default()).identify(Identify::new([remote.source()]));
-    let mut running = start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(Lanes::Partition));
+    let settings = settings(&clock, &MemoryDeadLetters::default()).identify(Identify::new([remote.source()]));
+    let mut running =
+        start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(Lanes::Partition));
     let before = running.source.push(delivery(0, "before"));
     let awaiting = running.source.push(delivery(1, "awaiting"));
     run_until_idle().await;
@@ -252,16 +267,18 @@ async fn hanging_id_lookup_does_not_block_earlier_messages() {
 #[tokio::test]
 async fn id_lookup_that_finds_nothing_or_panics_counts_as_a_missing_id() {
     for (lanes, panics) in LANES.into_iter().flat_map(|lanes| [(lanes, false), (lanes, true)]) {
-        let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
+        let (clock, journal, dead_letters) =
+            (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
         let source = IdSource::lookup(move |_| async move {
             assert!(!panics, "the lookup panics");
             Ok(None)
         });
         let settings = settings(&clock, &dead_letters).identify(Identify::new([source]));
-        let mut running = start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(lanes));
+        let mut running =
+            start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(lanes));
         running.source.push(delivery(0, "a"));
         assert_eq!(drive(&clock, running.source.wait_all()).await, [Fate::Settled]);
-        assert_eq!((dead_letters.arrived().len(), journal.lines().len()), (1, 0));
+        assert_eq!((dead_letters.published().len(), journal.lines().len()), (1, 0));
         assert_eq!(running.worker.summary().rejected_before_claim, 1);
     }
 }
@@ -271,9 +288,10 @@ async fn id_lookup_that_finds_nothing_or_panics_counts_as_a_missing_id() {
 async fn observe_mode_does_not_wait_for_an_unavailable_id_lookup() {
     for lanes in LANES {
         let (clock, journal, remote) = (ManualClock::new(), Journal::default(), RemoteLookup::default());
-        let settings = settings(&clock, &Letters::default()).mode(Mode::Observe);
+        let settings = settings(&clock, &MemoryDeadLetters::default()).mode(Mode::Observe);
         let settings = settings.identify(Identify::new([remote.source()]));
-        let mut running = start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(lanes));
+        let mut running =
+            start(Arc::new(store(&clock)), recording_handler(&journal), settings, config(lanes));
         running.source.push(delivery(0, "awaiting"));
         running.source.push(delivery(1, "b"));
         assert_eq!(with_timeout(running.source.wait_all()).await, [Fate::Settled; 2]);
@@ -286,7 +304,7 @@ async fn observe_mode_does_not_wait_for_an_unavailable_id_lookup() {
 #[tokio::test]
 async fn process_returns_unsettled_while_the_id_lookup_is_unavailable() {
     let (clock, journal, remote) = (ManualClock::new(), Journal::default(), RemoteLookup::default());
-    let settings = settings(&clock, &Letters::default()).identify(Identify::new([remote.source()]));
+    let settings = settings(&clock, &MemoryDeadLetters::default()).identify(Identify::new([remote.source()]));
     let idempotent = Idempotent::new(store(&clock), recording_handler(&journal), settings).unwrap();
     let (message, never) = (delivery(0, "awaiting"), CancellationToken::new());
     let process = || idempotent.process(&message, &never);
@@ -300,7 +318,7 @@ async fn different_record_at_a_known_position_is_a_conflict() {
     let by_position = [Identify::new([IdSource::Position]), Identify::new([]).or(MissingIdPolicy::Position)];
     for (identify, lanes) in by_position.into_iter().zip(LANES) {
         let (clock, journal) = (ManualClock::new(), Journal::default());
-        let settings = settings(&clock, &Letters::default()).identify(identify);
+        let settings = settings(&clock, &MemoryDeadLetters::default()).identify(identify);
         let mut running = start(store(&clock), recording_handler(&journal), settings, config(lanes));
         // The columns are offset, payload, timestamp, and the expected totals of runs, duplicates and conflicts.
         for (offset, payload, sent_at, expected) in [

@@ -31,7 +31,7 @@ impl Fixture {
     fn new(lanes: Lanes, mode: Mode) -> Self {
         let (clock, mode) = (ManualClock::new(), ModeSwitch::new(mode));
         let (store, journal, gates) = (store(&clock), Journal::default(), Gates::default());
-        let settings = settings(&clock, &Letters::default()).mode(mode.clone());
+        let settings = settings(&clock, &MemoryDeadLetters::default()).mode(mode.clone());
         let running = start(store.clone(), gated_handler(&journal, &gates), settings, config(lanes));
         Self { clock, store, journal, gates, mode, running }
     }
@@ -120,7 +120,10 @@ async fn switch_to_observe_or_off_unblocks_messages_during_a_store_outage() {
             assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{case}");
         }
         fixture.journal.wait_count("run id 8", 1).await;
-        assert!(fixture.running.worker.health().read().ready, "must be ready while a slow handler runs: {case}");
+        assert!(
+            fixture.running.worker.health().read().ready,
+            "must be ready while a slow handler runs: {case}"
+        );
         fixture.gates.open("id 8");
         assert_eq!(drive(&fixture.clock, handles[8].wait()).await, Fate::Settled, "{case}");
         assert!((0..9).all(|n| fixture.journal.count(&format!("run id {n}")) == 1), "{case}");
@@ -160,10 +163,11 @@ async fn counters_add_up_across_mode_switches() {
         let _metrics = metrics::set_default_local_recorder(&recorder);
         let mut random = StdRng::seed_from_u64(seed);
         let lanes = LANES[usize::try_from(seed % 3).unwrap()];
-        let (clock, dead_letters, mode) = (ManualClock::new(), Letters::default(), ModeSwitch::default());
+        let (clock, dead_letters, mode) =
+            (ManualClock::new(), MemoryDeadLetters::default(), ModeSwitch::default());
         let store = store(&clock);
         store.faults().seeded(seed, 0.1, &Fault::ALL);
-        dead_letters.fail(3);
+        dead_letters.fail_next(3);
         let handler = |context: Context| async move {
             match context.key().id().as_str().trim_end_matches(char::is_numeric) {
                 "fails" => Err(Failure::retry("a cause")),
@@ -236,7 +240,10 @@ async fn counters_add_up_across_mode_switches() {
             assert_eq!(counter("einmal_observed_total", label), count, "{label}: seed {seed}");
         }
     }
-    assert!(passed > 100 && observed_total > 100, "every mode must occur: {passed} passed, {observed_total} observed");
+    assert!(
+        passed > 100 && observed_total > 100,
+        "every mode must occur: {passed} passed, {observed_total} observed"
+    );
 }
 
 #[tokio::test]
@@ -272,7 +279,7 @@ async fn process_in_observe_mode_settles_by_the_handler_result() {
             }
         }
     };
-    let settings = settings(&clock, &Letters::default()).mode(mode.clone());
+    let settings = settings(&clock, &MemoryDeadLetters::default()).mode(mode.clone());
     let idempotent = Idempotent::new(store.clone(), handler, settings).unwrap();
     let cancel = CancellationToken::new();
     for down in [false, false, true] {
@@ -307,7 +314,7 @@ async fn process_in_observe_mode_settles_by_the_handler_result() {
 async fn run_always_executes_in_observe_mode_and_replays_in_enforce_mode() {
     let (clock, mode) = (ManualClock::new(), ModeSwitch::new(Mode::Observe));
     let store = store(&clock);
-    let settings = settings(&clock, &Letters::default()).mode(mode.clone());
+    let settings = settings(&clock, &MemoryDeadLetters::default()).mode(mode.clone());
     let idempotent = Idempotent::without_handler(store.clone(), settings).unwrap();
     let ok = |value: u32| move || async move { Ok::<_, std::io::Error>(value) };
     let failed = idempotent.run(&key("a"), None, || async { Err::<u32, _>("no") }).await;

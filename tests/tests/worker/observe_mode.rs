@@ -109,7 +109,8 @@ async fn observe_runs_and_settles_while_the_store_is_down() {
         for fault in [Fault::ErrorBefore, Fault::ErrorAfter, Fault::HangBefore, Fault::ReplyLost] {
             let mut fixture = Fixture::new(lanes, Mode::Observe);
             fixture.store.faults().seeded(1, 1.0, &[fault]);
-            let handles: Vec<_> = (0..60).map(|n| fixture.push_to(n % 3, &format!("id {}", n % 20))).collect();
+            let handles: Vec<_> =
+                (0..60).map(|n| fixture.push_to(n % 3, &format!("id {}", n % 20))).collect();
             for handle in &handles {
                 assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{lanes:?} {fault:?}");
             }
@@ -139,7 +140,7 @@ async fn observe_continues_after_a_permanent_store_failure() {
         let store = SledStore::open(SledConfig::new(dir.path().join("store")).unwrap()).await.unwrap();
         let (clock, journal, mode) = (ManualClock::new(), Journal::default(), ModeSwitch::new(Mode::Observe));
         let handler = counting_handler(&journal, &Gates::default());
-        let settings = settings(&clock, &Letters::default()).mode(mode.clone());
+        let settings = settings(&clock, &MemoryDeadLetters::default()).mode(mode.clone());
         let mut running = start(store.clone(), handler, settings, config(lanes));
         store.close().await.unwrap();
         for offset in 0..3 {
@@ -171,14 +172,17 @@ async fn observed_failure_backs_off_without_counting_attempts_or_dead_lettering(
             assert_eq!(observed.would_run, 1, "a delivery is counted once: {id}, {lanes:?}");
             let record = fixture.record(id).await;
             assert_eq!((record.phase_name(), record.counters.failures), ("released", 0), "{id}: {lanes:?}");
-            assert_eq!((fixture.dead_letters.tried(), fixture.running.worker.health().read().ready), (0, true));
+            assert_eq!(
+                (fixture.dead_letters.attempts(), fixture.running.worker.health().read().ready),
+                (0, true)
+            );
 
             // The observed failures were not counted, so all five attempts remain.
             fixture.mode.set(Mode::Enforce);
             assert_eq!(drive(&fixture.clock, handle.wait()).await, Fate::Settled, "{id}: {lanes:?}");
             let more = if is_permanent { 1 } else { 5 };
             assert_eq!(fixture.journal.count(id) as u64, runs + more, "{id}: {lanes:?}");
-            assert_eq!((fixture.dead_letters.arrived().len(), fixture.summary().in_flight), (1, 0));
+            assert_eq!((fixture.dead_letters.published().len(), fixture.summary().in_flight), (1, 0));
         }
     }
 }
@@ -245,16 +249,19 @@ async fn observe_runs_the_handler_for_every_claim_response() {
         assert_eq!(fixture.journal.lines(), ["a", "not yet", "pending", "failed", "held", "a"], "{lanes:?}");
 
         let observed = fixture.observed();
-        let seen = (observed.would_run, observed.would_duplicate, observed.would_conflict);
-        assert_eq!(seen, (1, 1, 1), "{lanes:?}");
-        let seen = (observed.would_not_yet, observed.would_dead_letter, observed.would_in_progress);
-        assert_eq!(seen, (1, 1, 1), "{lanes:?}");
-        assert_eq!(fixture.dead_letters.tried(), 0);
+        let counts = (observed.would_run, observed.would_duplicate, observed.would_conflict);
+        assert_eq!(counts, (1, 1, 1), "{lanes:?}");
+        let counts = (observed.would_not_yet, observed.would_dead_letter, observed.would_in_progress);
+        assert_eq!(counts, (1, 1, 1), "{lanes:?}");
+        assert_eq!(fixture.dead_letters.attempts(), 0);
         for (id, before) in before {
             assert_eq!(fixture.record(id).await, before, "{id}: {lanes:?}");
         }
         let pending = fixture.record("pending").await;
-        assert!(matches!(pending.phase, Phase::Owed(_)), "the dead letter must stay pending and unclaimed: {pending:?}");
+        assert!(
+            matches!(pending.phase, Phase::Owed(_)),
+            "the dead letter must stay pending and unclaimed: {pending:?}"
+        );
     }
 }
 
@@ -262,17 +269,17 @@ async fn observe_runs_the_handler_for_every_claim_response() {
 async fn observe_runs_each_message_without_an_id_under_its_own_downstream_key() {
     for lanes in LANES {
         for policy in [MissingIdPolicy::DeadLetter, MissingIdPolicy::Fail] {
-            let (clock, dead_letters) = (ManualClock::new(), Letters::default());
+            let (clock, dead_letters) = (ManualClock::new(), MemoryDeadLetters::default());
             let store = store(&clock);
             let keys = Arc::new(Mutex::new(Vec::new()));
-            let seen = Arc::clone(&keys);
+            let recorded = Arc::clone(&keys);
             let handler = move |context: Context| {
                 let key = context.downstream_key("call", 64).unwrap();
                 let (attempt, fence) = (context.attempt(), context.fence().get());
                 assert_eq!((attempt, fence, context.interrupted()), (1, 0, false));
-                let mut seen = seen.lock().unwrap();
-                seen.push(key);
-                let first = seen.len() == 1;
+                let mut recorded = recorded.lock().unwrap();
+                recorded.push(key);
+                let first = recorded.len() == 1;
                 async move { if first { Err(Failure::retry("once")) } else { Ok(()) } }
             };
             let identify = Identify::new([IdSource::header("message-id")]).or(policy);
@@ -289,7 +296,7 @@ async fn observe_runs_each_message_without_an_id_under_its_own_downstream_key() 
             let summary = running.worker.summary();
             assert_counters_add_up(summary);
             assert_eq!(
-                (summary.passed, summary.observed.would_reject, dead_letters.tried()),
+                (summary.passed, summary.observed.would_reject, dead_letters.attempts()),
                 (2, 2, 0),
                 "{lanes:?}"
             );
@@ -335,9 +342,10 @@ async fn off_mode_never_calls_the_store() {
         assert_eq!((fixture.journal.count("a"), failing.fate()), (2, Fate::Pending), "{lanes:?}");
         let summary = fixture.summary();
         assert_eq!((summary.passed, summary.observed), (5, Observed::default()), "{lanes:?}");
-        let methods = [Method::ClaimMany, Method::SettleMany, Method::Get, Method::PurgeExpired, Method::Stats];
+        let methods =
+            [Method::ClaimMany, Method::SettleMany, Method::Get, Method::PurgeExpired, Method::Stats];
         assert_eq!(methods.map(|method| fixture.store.faults().calls(method)), [0; 5], "{lanes:?}");
-        assert_eq!(fixture.dead_letters.tried(), 0);
+        assert_eq!(fixture.dead_letters.attempts(), 0);
     }
 }
 

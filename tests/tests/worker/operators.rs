@@ -37,7 +37,7 @@ struct Fixture {
     store: FaultyStore<MemoryStore>,
     /// Uses the inner store, so injected faults do not affect it.
     operator: Operator,
-    broker: Letters,
+    broker: MemoryDeadLetters,
     /// The IDs whose handler has succeeded.
     effects: Journal,
     deliveries: Arc<std::sync::Mutex<Vec<Delivery>>>,
@@ -54,7 +54,7 @@ impl Fixture {
     }
 
     fn with_settings(change: impl FnOnce(Settings) -> Settings) -> Self {
-        let (clock, broker) = (ManualClock::new(), Letters::default());
+        let (clock, broker) = (ManualClock::new(), MemoryDeadLetters::default());
         let store = FaultyStore::new(MemoryStore::new(MemoryConfig::default(), clock.shared()));
         let mut fixture = Self {
             operator: Operator::new(store.inner().clone()).with_clock(clock.shared()),
@@ -74,7 +74,8 @@ impl Fixture {
     }
 
     fn start(&mut self) {
-        let (effects, deliveries, gates) = (self.effects.clone(), Arc::clone(&self.deliveries), self.gates.clone());
+        let (effects, deliveries, gates) =
+            (self.effects.clone(), Arc::clone(&self.deliveries), self.gates.clone());
         let is_fixed = Arc::clone(&self.is_fixed);
         let handler = move |context: Context| {
             let (effects, gates, is_fixed) =

@@ -49,7 +49,7 @@ async fn process(store: impl DedupStore, settings: Settings, delivery: &Delivery
 async fn two_topics_of_one_worker_degrade_it_until_the_keys_of_one_have_expired() {
     let (capture, clock) = (TraceCapture::start(), ManualClock::new());
     let policy = policy().retention(100 * SECOND).build().unwrap();
-    let settings = settings(&clock, &Letters::default()).policy(policy);
+    let settings = settings(&clock, &MemoryDeadLetters::default()).policy(policy);
     let mut running = start(store(&clock), succeed, settings, config(Lanes::Partition));
     for name in ["orders", "customers", "orders", "customers"] {
         with_timeout(running.source.push(topic(name)).wait()).await;
@@ -80,7 +80,13 @@ async fn two_handlers_on_one_store_warn_exactly_if_their_keys_can_collide() {
     let other_kind = topic("a").with_origin(Origin::new("Pulsar topic", ["east"]));
     let cases = [
         ("two topics", plain(), topic("a"), topic("b"), Some("set `Identify::per_topic`")),
-        ("a topic and a queue", plain(), topic("a"), delivery_at(Position::in_queue("a")), Some("the queue \"a\"")),
+        (
+            "a topic and a queue",
+            plain(),
+            topic("a"),
+            delivery_at(Position::in_queue("a")),
+            Some("the queue \"a\""),
+        ),
         (
             "two clusters",
             plain(),

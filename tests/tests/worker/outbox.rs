@@ -17,9 +17,12 @@ use einmal_testkit::{Fate, Fault, ManualClock, Method};
 use tokio_util::sync::CancellationToken;
 
 use crate::common::outbox::{
-    RunningRelay, ScriptedDestination, list, message, run_for, run_until, outbox_settings, store, text, waiting, waiting_texts,
+    RunningRelay, ScriptedDestination, list, message, outbox_settings, run_for, run_until, store, text,
+    waiting, waiting_texts,
 };
-use crate::common::{self, Letters, SECOND, config, delivery, drive, header, key, settings, start, with_timeout};
+use crate::common::{
+    self, MemoryDeadLetters, SECOND, config, delivery, drive, header, key, settings, start, with_timeout,
+};
 
 /// Sends a message with the text "{payload}-{attempt}".
 async fn forward(context: Context) -> Result<(), Failure> {
@@ -83,11 +86,11 @@ async fn store_faults_neither_duplicate_nor_reorder_sent_messages() {
 #[tokio::test]
 async fn retries_send_the_same_ids_and_a_forced_run_sends_new_ids() {
     let (clock, ids) = (ManualClock::new(), Arc::new(Mutex::new(Vec::new())));
-    let seen = Arc::clone(&ids);
+    let recorded = Arc::clone(&ids);
     let handler = move |context: Context| {
         let sent = [message("a"), message("a").named("0"), message("a")]
             .map(|message| context.send(message).unwrap());
-        seen.lock().unwrap().push(sent);
+        recorded.lock().unwrap().push(sent);
         std::future::ready(if context.attempt() == 1 { Err(Failure::retry("not now")) } else { Ok(()) })
     };
     let idempotent = Idempotent::new(store(&clock), handler, outbox_settings(&clock)).unwrap();
@@ -142,7 +145,8 @@ async fn invalid_message_is_refused_by_send() {
         assert_eq!(context.send(message("a")), Err(SendError::NoOutbox));
         std::future::ready(Ok::<_, Failure>(()))
     };
-    let idempotent = Idempotent::new(store(&clock), without, settings(&clock, &Letters::default())).unwrap();
+    let idempotent =
+        Idempotent::new(store(&clock), without, settings(&clock, &MemoryDeadLetters::default())).unwrap();
     assert!(matches!(process(&idempotent, "a").await, Disposition::Settle(_)));
 }
 
@@ -151,8 +155,8 @@ fn store_without_a_queue_is_named_in_the_error() {
     let clock = ManualClock::new();
     let error = Idempotent::new(common::store(&clock), forward, outbox_settings(&clock)).err().unwrap();
     assert_eq!(error.to_string(), "outbox needs a store with a queue, and this one (memory) has none");
-    let relay =
-        einmal::relay::Relay::builder(common::store(&clock)).destination("out", ScriptedDestination::new(&clock));
+    let relay = einmal::relay::Relay::builder(common::store(&clock))
+        .destination("out", ScriptedDestination::new(&clock));
     assert!(relay.build().unwrap_err().to_string().contains("(memory) has none"));
 }
 
@@ -167,7 +171,9 @@ async fn sent_message_continues_the_trace_and_debug_output_hides_its_content() {
         context.send(message("own").header("traceparent", "own")).map(drop)
     };
     let hooked = Outbox::new(["out"]).trace(|| [("traceparent".to_owned(), "hook".to_owned())]);
-    for (settings, parent) in [(outbox_settings(&clock), PARENT), (outbox_settings(&clock).outbox(hooked), "hook")] {
+    for (settings, parent) in
+        [(outbox_settings(&clock), PARENT), (outbox_settings(&clock).outbox(hooked), "hook")]
+    {
         let idempotent = Idempotent::new(store(&clock), handler, settings).unwrap();
         let capture =
             delivery(0, "a").with_headers(vec![header("message-id", "a"), header("traceparent", PARENT)]);
@@ -175,8 +181,12 @@ async fn sent_message_continues_the_trace_and_debug_output_hides_its_content() {
         let sent = waiting(idempotent.store()).await;
         assert_eq!(sent.iter().map(Outgoing::traceparent).collect::<Vec<_>>(), [Some(parent), Some("own")]);
         assert!(
-            !format!("{sent:?} {:?} {:?}", list(idempotent.store(), Which::Waiting).await, idempotent.store().inner())
-                .contains("secret")
+            !format!(
+                "{sent:?} {:?} {:?}",
+                list(idempotent.store(), Which::Waiting).await,
+                idempotent.store().inner()
+            )
+            .contains("secret")
         );
     }
 }
@@ -231,7 +241,8 @@ async fn run_sending_stores_messages_with_the_outcome() {
     let clock = ManualClock::new();
     let store = store(&clock);
     let outbox = Outbox::new(["other"]).destination("out", Bound { messages: 1, bytes: 1 << 20 });
-    let idempotent = Idempotent::without_handler(store.clone(), outbox_settings(&clock).outbox(outbox)).unwrap();
+    let idempotent =
+        Idempotent::without_handler(store.clone(), outbox_settings(&clock).outbox(outbox)).unwrap();
     let run = async |id: &str, result: Result<u8, ()>| {
         let work = async |sender: Sender| {
             result
@@ -282,7 +293,8 @@ async fn transaction_commits_effect_outcome_and_messages_atomically() {
         let folder = tempfile::tempdir().unwrap();
         let store = FjallStore::open(FjallConfig::new(folder.path()).unwrap()).await.unwrap();
         let policy = common::policy().shared_tx(if kind == "shared" { 8 } else { 1 }).build().unwrap();
-        let settings = outbox_settings(&ManualClock::new()).clock(Arc::new(einmal::SystemClock)).policy(policy);
+        let settings =
+            outbox_settings(&ManualClock::new()).clock(Arc::new(einmal::SystemClock)).policy(policy);
         let worker = match kind {
             "batch" => Worker::new(
                 &Idempotent::batch_in_tx(store.clone(), Counting, settings).unwrap(),
@@ -332,10 +344,13 @@ async fn messages_attached_to_a_plain_transaction_survive_export_and_import() {
     let (folder, long) = (tempfile::tempdir().unwrap(), "b".repeat(50_000));
     let config = FjallConfig::new(folder.path().join("old")).unwrap();
     let store = FjallStore::open(config.clone()).await.unwrap();
-    let idempotent = Idempotent::without_handler(store.clone(), outbox_settings(&ManualClock::new())).unwrap();
+    let idempotent =
+        Idempotent::without_handler(store.clone(), outbox_settings(&ManualClock::new())).unwrap();
     for (id, commits) in [("a", true), ("dropped", false), (&long[..9], true)] {
-        let (sender, mut tx) =
-            (idempotent.sender_of(key(id)).await.unwrap(), store.begin(&idempotent.unclaimed()).await.unwrap());
+        let (sender, mut tx) = (
+            idempotent.sender_of(key(id)).await.unwrap(),
+            store.begin(&idempotent.unclaimed()).await.unwrap(),
+        );
         sender.send(message(if id.len() == 9 { &long } else { id })).unwrap();
         store.attach(&mut tx, sender.close().into()).await.unwrap();
         assert!(!commits || store.commit_alone(tx).await.unwrap());

@@ -43,7 +43,8 @@ async fn reply_id(context: Context) -> Result<Bytes, Failure> {
 /// Returns, for each delivery, the ID under which it ran or the reason why it did not run.
 async fn results(identify: Identify, fingerprint: FingerprintPolicy, deliveries: &[Delivery]) -> Vec<String> {
     let clock = ManualClock::new();
-    let settings = settings(&clock, &Letters::default()).identify(identify).fingerprint(fingerprint);
+    let settings =
+        settings(&clock, &MemoryDeadLetters::default()).identify(identify).fingerprint(fingerprint);
     let idempotent = Idempotent::new(store(&clock), reply_id, settings).unwrap();
     let mut results = Vec::new();
     for delivery in deliveries {

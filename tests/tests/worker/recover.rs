@@ -15,8 +15,8 @@ use einmal_testkit::{Fate, ManualClock};
 
 use crate::common::outbox::{Store, is_empty, run_until, store};
 use crate::common::{
-    Gates, Journal, Letters, RunningWorker, SECOND, config, delivery, drive, gated_handler, key, policy, run, settings,
-    start,
+    Gates, Journal, MemoryDeadLetters, RunningWorker, SECOND, config, delivery, drive, gated_handler, key,
+    policy, run, settings, start,
 };
 use crate::jobs::RunningJobWorker;
 
@@ -28,7 +28,8 @@ enum Interruption {
     Panic,
 }
 
-const INTERRUPTIONS: [Interruption; 4] = [Interruption::Kill, Interruption::Shutdown, Interruption::MaxRun, Interruption::Panic];
+const INTERRUPTIONS: [Interruption; 4] =
+    [Interruption::Kill, Interruption::Shutdown, Interruption::MaxRun, Interruption::Panic];
 
 /// The successive results of `recover`. `None` is a failure, and the last result repeats.
 type Script = Vec<Option<Recovered>>;
@@ -36,14 +37,15 @@ type Script = Vec<Option<Recovered>>;
 struct Fixture {
     clock: ManualClock,
     store: Store,
-    dead_letters: Letters,
+    dead_letters: MemoryDeadLetters,
     journal: Journal,
     settings: Settings,
 }
 
 impl Fixture {
     fn new(script: Script, on_unknown: OnUnknown) -> Self {
-        let (clock, dead_letters, journal) = (ManualClock::new(), Letters::default(), Journal::default());
+        let (clock, dead_letters, journal) =
+            (ManualClock::new(), MemoryDeadLetters::default(), Journal::default());
         let policy = policy().max_run(100 * SECOND).on_unknown(on_unknown).build().unwrap();
         let mut settings = settings(&clock, &dead_letters).policy(policy);
         if !script.is_empty() {
@@ -87,7 +89,7 @@ impl Fixture {
             running = self.start(interruption, lanes);
         }
         assert_eq!(drive(&self.clock, running.source.wait_all()).await, [Fate::Settled]);
-        match (self.store.get(&key("a")).await.unwrap().unwrap().phase, &self.dead_letters.arrived()[..]) {
+        match (self.store.get(&key("a")).await.unwrap().unwrap().phase, &self.dead_letters.published()[..]) {
             (Phase::Completed(outcome), []) => {
                 String::from_utf8(outcome.result.bytes().unwrap().to_vec()).unwrap()
             }
@@ -121,13 +123,19 @@ async fn recover_and_on_unknown_decide_after_each_kind_of_interruption() {
         (vec![None], OnUnknown::RunAgain, &[], PARKED),
     ];
     for (script, on_unknown, lines, end) in cases {
-        for (interruption, lanes) in INTERRUPTIONS.into_iter().flat_map(|interruption| [(interruption, Lanes::Partition), (interruption, Lanes::None)]) {
+        for (interruption, lanes) in INTERRUPTIONS
+            .into_iter()
+            .flat_map(|interruption| [(interruption, Lanes::Partition), (interruption, Lanes::None)])
+        {
             let fixture = Fixture::new(script.clone(), on_unknown);
             let case = format!("{script:?}, {on_unknown:?}, {interruption:?}, {lanes:?}");
             assert_eq!(fixture.end_after(interruption, lanes).await, end, "{case}");
             match lines {
                 [] => {
-                    assert!(fixture.journal.count("run") == 1 && fixture.journal.count("recover") >= 5, "{case}")
+                    assert!(
+                        fixture.journal.count("run") == 1 && fixture.journal.count("recover") >= 5,
+                        "{case}"
+                    )
                 }
                 lines => assert_eq!(fixture.journal.lines(), lines, "{case}"),
             }
@@ -143,12 +151,15 @@ async fn handler_error_does_not_trigger_recover() {
     let mut running = start(fixture.store.clone(), handler, fixture.settings.clone(), config(Lanes::None));
     running.source.push(delivery(0, "a"));
     assert_eq!(drive(&fixture.clock, running.source.wait_all()).await, [Fate::Settled]);
-    assert!(fixture.journal.lines().is_empty() && fixture.dead_letters.arrived().is_empty());
+    assert!(fixture.journal.lines().is_empty() && fixture.dead_letters.published().is_empty());
 }
 
 #[tokio::test]
 async fn interrupted_batch_is_recovered_instead_of_bisected() {
-    for (interruption, lanes) in INTERRUPTIONS.into_iter().flat_map(|interruption| [(interruption, Lanes::Partition), (interruption, Lanes::None)]) {
+    for (interruption, lanes) in INTERRUPTIONS
+        .into_iter()
+        .flat_map(|interruption| [(interruption, Lanes::Partition), (interruption, Lanes::None)])
+    {
         let fixture = Fixture::new(vec![Some(Recovered::Done(Reply::none()))], OnUnknown::Park);
         let start = || {
             let journal = fixture.journal.clone();
@@ -159,7 +170,8 @@ async fn interrupted_batch_is_recovered_instead_of_bisected() {
                     std::future::pending::<Result<Answers, Failure>>().await
                 }
             };
-            let idempotent = Idempotent::batch(fixture.store.clone(), handler, fixture.settings.clone()).unwrap();
+            let idempotent =
+                Idempotent::batch(fixture.store.clone(), handler, fixture.settings.clone()).unwrap();
             let mut running = run(Worker::new(&idempotent, config(lanes)).unwrap());
             (0..4).for_each(|offset| drop(running.source.push(delivery(offset, &offset.to_string()))));
             running
@@ -188,7 +200,9 @@ async fn cancelled_job_with_an_unknown_effect_ends_as_interrupted() {
     let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
     let store = store(&clock);
     let jobs = Jobs::builder(store.clone(), "q").clock(clock.shared()).build().unwrap();
-    let start = || RunningJobWorker::spawn(jobs.worker().build(store.clone(), gated_handler(&journal, &gates)).unwrap());
+    let start = || {
+        RunningJobWorker::spawn(jobs.worker().build(store.clone(), gated_handler(&journal, &gates)).unwrap())
+    };
     gates.close("a");
     jobs.enqueue(Job::new("a", Bytes::from("a"))).await.unwrap();
     let first = start();

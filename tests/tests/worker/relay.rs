@@ -40,8 +40,9 @@ async fn relay_delivers_keys_concurrently_with_one_message_in_flight_per_key() {
 #[tokio::test]
 async fn local_send_wakes_the_relay_and_an_idle_relay_polls_once_a_second() {
     let (clock, store, destination) = setup();
-    let relay =
-        Relay::builder(store.clone()).clock(clock.shared()).destination("other", ScriptedDestination::new(&clock));
+    let relay = Relay::builder(store.clone())
+        .clock(clock.shared())
+        .destination("other", ScriptedDestination::new(&clock));
     let _relay = RunningRelay::spawn(relay.destination("out", destination.clone()).build().unwrap());
     run_for(&clock, 5 * SECOND).await;
     send(&store, &clock, [message("a")]).await;

@@ -37,7 +37,10 @@ async fn random_faults_preserve_key_order_and_message_ids() {
         let mut relays = [(); 2].map(|()| RunningRelay::for_destination(&store, &clock, &destination));
         for turn in 0..4 {
             run_until(&clock, async || destination.count() > 250 * turn).await;
-            let old = std::mem::replace(&mut relays[turn % 2], RunningRelay::for_destination(&store, &clock, &destination));
+            let old = std::mem::replace(
+                &mut relays[turn % 2],
+                RunningRelay::for_destination(&store, &clock, &destination),
+            );
             if turn < 2 { old.task.abort() } else { old.shutdown.cancel() }
         }
         run_until(&clock, async || is_empty(&store).await).await;

@@ -18,7 +18,7 @@ async fn graceful_shutdown_finishes_running_handlers_and_they_do_not_run_again()
         let mut running = start(
             store.clone(),
             gated_handler(&journal, &gates),
-            settings(&clock, &Letters::default()),
+            settings(&clock, &MemoryDeadLetters::default()),
             with_limits(lanes, limits),
         );
         // When the shutdown starts, the outcome of "a" is being written, "b" is running, and "c" and "d" are waiting.
@@ -43,7 +43,7 @@ async fn graceful_shutdown_finishes_running_handlers_and_they_do_not_run_again()
         let mut next = start(
             store.clone(),
             gated_handler(&journal, &gates),
-            settings(&clock, &Letters::default()),
+            settings(&clock, &MemoryDeadLetters::default()),
             config(lanes),
         );
         for (partition, id) in (0..).zip(["a", "b", "c", "d"]) {
@@ -63,8 +63,9 @@ async fn handler_that_outlasts_the_drain_time_is_released_without_counting_an_at
         let (clock, journal, gates) = (ManualClock::new(), Journal::default(), Gates::default());
         let store = store(&clock);
         gates.close("a");
-        let new_settings = || settings(&clock, &Letters::default());
-        let mut running = start(store.clone(), gated_handler(&journal, &gates), new_settings(), config(lanes));
+        let new_settings = || settings(&clock, &MemoryDeadLetters::default());
+        let mut running =
+            start(store.clone(), gated_handler(&journal, &gates), new_settings(), config(lanes));
         running.source.push(delivery(0, "a"));
         running.source.push(delivery(1, "b"));
         journal.wait_count("run a", 1).await;
@@ -80,7 +81,11 @@ async fn handler_that_outlasts_the_drain_time_is_released_without_counting_an_at
         gates.open("a");
         let mut next = start(store.clone(), gated_handler(&journal, &gates), new_settings(), config(lanes));
         let handle = next.source.push(delivery(0, "a"));
-        assert_eq!(with_timeout(handle.wait()).await, Fate::Settled, "must settle without waiting for a lease");
+        assert_eq!(
+            with_timeout(handle.wait()).await,
+            Fate::Settled,
+            "must settle without waiting for a lease"
+        );
     }
 }
 
@@ -94,7 +99,7 @@ async fn closing_assignment_settles_running_messages_and_starts_no_new_ones() {
         let mut running = start(
             store.clone(),
             gated_handler(&journal, &gates),
-            settings(&clock, &Letters::default()),
+            settings(&clock, &MemoryDeadLetters::default()),
             with_limits(lanes, limits),
         );
         let runs = running.source.push(delivery(0, "a"));
@@ -124,7 +129,7 @@ async fn nothing_is_settled_after_the_assignment_is_lost() {
         let mut running = start(
             store.clone(),
             gated_handler(&journal, &gates),
-            settings(&clock, &Letters::default()),
+            settings(&clock, &MemoryDeadLetters::default()),
             config(lanes),
         );
         // The outcome of "a" is being written, and the handler of "b" is running.
@@ -160,7 +165,8 @@ async fn end_of_the_source_drains_all_messages_without_a_deadline() {
     gates.close("a");
     let store = store(&clock);
     let handler = gated_handler(&journal, &gates);
-    let mut running = start(store, handler, settings(&clock, &Letters::default()), config(Lanes::Partition));
+    let mut running =
+        start(store, handler, settings(&clock, &MemoryDeadLetters::default()), config(Lanes::Partition));
     for (offset, id) in (0..).zip(["a", "b", "c"]) {
         running.source.push(delivery(offset, id));
     }
@@ -254,7 +260,7 @@ async fn permanent_store_failure_stops_the_worker() {
         let mut running = start(
             store.clone(),
             gated_handler(&journal, &gates),
-            settings(&clock, &Letters::default()),
+            settings(&clock, &MemoryDeadLetters::default()),
             config(lanes),
         );
         if when == "completing" {

@@ -40,15 +40,18 @@ impl einmal::TxHandler<MemoryInbox> for CountsRuns {
 }
 
 fn inbox_worker(clock: &ManualClock, inbox: &MemoryInbox, journal: &Journal) -> RunningWorker {
-    let idempotent =
-        Idempotent::in_tx(inbox.clone(), CountsRuns(journal.clone()), settings(clock, &Letters::default()));
+    let idempotent = Idempotent::in_tx(
+        inbox.clone(),
+        CountsRuns(journal.clone()),
+        settings(clock, &MemoryDeadLetters::default()),
+    );
     run(Worker::new(&idempotent.unwrap(), config(Lanes::Partition)).unwrap())
 }
 
 #[tokio::test]
 async fn hanging_dead_letter_is_reported_while_other_lanes_make_progress() {
     let mut fixture = Fixture::new(Lanes::Partition, Mode::Enforce);
-    fixture.dead_letters.hang(true);
+    fixture.dead_letters.hang_before_publish(true);
     fixture.gates.close("slow");
     fixture.push_to(0, "rejects");
     fixture.push_to(1, "slow");
@@ -74,8 +77,10 @@ async fn running_handler_and_scheduled_wait_count_as_progress() {
 async fn store_call_with_a_long_timeout_is_reported_before_it_fails() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
     let store = store(&clock);
-    let settings = settings(&clock, &Letters::default()).policy(policy().lease(60 * MINUTE).build().unwrap());
-    let mut running = start(store.clone(), gated_handler(&journal, &Gates::default()), settings, config(Lanes::None));
+    let settings =
+        settings(&clock, &MemoryDeadLetters::default()).policy(policy().lease(60 * MINUTE).build().unwrap());
+    let mut running =
+        start(store.clone(), gated_handler(&journal, &Gates::default()), settings, config(Lanes::None));
     store.faults().at(Method::ClaimMany, 1, Fault::HangBefore);
     let handle = running.source.push(delivery(0, "a"));
     advance_time(&clock, MINUTE).await;
@@ -102,12 +107,13 @@ async fn wait_for_a_transaction_does_not_count_as_a_running_handler() {
 
 #[tokio::test]
 async fn retries_that_count_no_attempt_back_off_and_are_reported() {
-    for (commit, reason) in
-        [(CommitFault::Conflict, "keeps conflicting"), (CommitFault::ErrorBefore, "without an attempt being counted")]
-    {
+    for (commit, reason) in [
+        (CommitFault::Conflict, "keeps conflicting"),
+        (CommitFault::ErrorBefore, "without an attempt being counted"),
+    ] {
         let (clock, journal) = (ManualClock::new(), Journal::default());
         let inbox = MemoryInbox::new(&clock);
-        inbox.plan(&[commit; 10_000]);
+        inbox.fail_commits(&[commit; 10_000]);
         let mut running = inbox_worker(&clock, &inbox, &journal);
         let handle = running.source.push(delivery(0, "a"));
         run_for(&clock, MINUTE).await;
@@ -116,7 +122,7 @@ async fn retries_that_count_no_attempt_back_off_and_are_reported() {
         run_for(&clock, 2 * MINUTE).await;
         assert!(journal.count("run") - before < 60, "{commit:?}: {} runs", journal.count("run") - before);
 
-        inbox.plan.lock().unwrap().clear();
+        inbox.commit_faults.lock().unwrap().clear();
         assert_eq!(drive(&clock, handle.wait()).await, Fate::Settled);
         advance_time(&clock, SECOND).await;
         assert_healthy(running.worker.health());
@@ -141,7 +147,7 @@ async fn failing_purge_is_counted_and_reported_until_it_works_again() {
     let running = start(
         store,
         gated_handler(&journal, &Gates::default()),
-        settings(&clock, &Letters::default()),
+        settings(&clock, &MemoryDeadLetters::default()),
         config(Lanes::None),
     );
     let value = |name: &str| {
@@ -173,9 +179,10 @@ async fn store_that_will_be_full_within_hours_warns_ahead() {
             MemoryConfig { max_keys, max_keys_per_scope, ..MemoryConfig::default() },
             clock.shared(),
         );
-        let settings =
-            settings(&clock, &Letters::default()).policy(policy().retention(retention).build().unwrap());
-        let mut running = start(store, gated_handler(&journal, &Gates::default()), settings, config(Lanes::None));
+        let settings = settings(&clock, &MemoryDeadLetters::default())
+            .policy(policy().retention(retention).build().unwrap());
+        let mut running =
+            start(store, gated_handler(&journal, &Gates::default()), settings, config(Lanes::None));
         for number in 0..90 {
             running.source.push(delivery(number, &number.to_string()));
             advance_time(&clock, SECOND).await;
@@ -265,8 +272,9 @@ async fn idle_job_worker_is_ready_again_after_a_store_outage() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
     let store: FaultyStore<MemoryStore> = outbox::store(&clock);
     let jobs = Jobs::builder(store.clone(), "q").clock(clock.shared()).build().unwrap();
-    let job_worker =
-        RunningJobWorker::spawn(jobs.worker().build(store.clone(), gated_handler(&journal, &Gates::default())).unwrap());
+    let job_worker = RunningJobWorker::spawn(
+        jobs.worker().build(store.clone(), gated_handler(&journal, &Gates::default())).unwrap(),
+    );
     advance_time(&clock, 2 * SECOND).await;
     // The worker is woken for a job that is not due yet, and its read of the queue fails.
     let _ = jobs.enqueue(Job::new("later", "later").after(60 * MINUTE)).await.unwrap();
@@ -283,10 +291,11 @@ async fn idle_job_worker_is_ready_again_after_a_store_outage() {
 async fn wait_for_the_claim_of_a_failed_commit_does_not_count_as_progress() {
     let (clock, journal) = (ManualClock::new(), Journal::default());
     let inbox = MemoryInbox::new(&clock);
-    inbox.plan(&[CommitFault::ErrorBefore]);
+    inbox.fail_commits(&[CommitFault::ErrorBefore]);
     // The claim can't be released, and its lease is long.
     inbox.dedup.faults().settles_down(true);
-    let settings = settings(&clock, &Letters::default()).policy(policy().lease(2 * MINUTE).build().unwrap());
+    let settings =
+        settings(&clock, &MemoryDeadLetters::default()).policy(policy().lease(2 * MINUTE).build().unwrap());
     let idempotent = Idempotent::in_tx(inbox.clone(), CountsRuns(journal), settings).unwrap();
     let mut running = run(Worker::new(&idempotent, config(Lanes::Partition)).unwrap());
     let handle = running.source.push(delivery(0, "a"));

@@ -25,7 +25,7 @@ async fn worker_settles_nothing_and_applies_backpressure_while_the_store_is_down
         let mut running = start(
             store.clone(),
             gated_handler(&journal, &gates),
-            settings(&clock, &Letters::default()),
+            settings(&clock, &MemoryDeadLetters::default()),
             with_limits(lanes, limits),
         );
         let push = |running: &mut RunningWorker, number: i64| {
@@ -60,7 +60,11 @@ async fn worker_settles_nothing_and_applies_backpressure_while_the_store_is_down
         }
         let mut outcomes = store.inner().outcomes();
         outcomes.sort_by_key(|id| id.parse::<u32>().unwrap());
-        assert_eq!(outcomes, (0..200).map(|id| id.to_string()).collect::<Vec<_>>(), "each message has exactly one outcome");
+        assert_eq!(
+            outcomes,
+            (0..200).map(|id| id.to_string()).collect::<Vec<_>>(),
+            "each message has exactly one outcome"
+        );
         assert!(running.worker.health().read().ready, "the health issue must clear: {lanes:?}");
         for id in 0..200 {
             let record = store.inner().get(&key(&id.to_string())).await.unwrap().unwrap();
@@ -83,7 +87,8 @@ async fn consumption_resumes_after_an_outage_while_a_slow_handler_runs() {
         let store = store(&clock);
         gates.close("long");
         let handler = gated_handler(&journal, &gates);
-        let mut running = start(store.clone(), handler, settings(&clock, &Letters::default()), config(lanes));
+        let mut running =
+            start(store.clone(), handler, settings(&clock, &MemoryDeadLetters::default()), config(lanes));
         store.faults().down(true);
         running.source.push(delivery_from(0, 0, "long"));
         advance_time(&clock, 2 * SECOND).await;
@@ -107,7 +112,8 @@ async fn consumption_resumes_after_an_outage_while_a_duplicate_waits() {
         let store = store(&clock);
         gates.close("long");
         let handler = gated_handler(&journal, &gates);
-        let mut running = start(store.clone(), handler, settings(&clock, &Letters::default()), config(lanes));
+        let mut running =
+            start(store.clone(), handler, settings(&clock, &MemoryDeadLetters::default()), config(lanes));
         running.source.push(delivery_from(0, 0, "long"));
         journal.wait_count("run long", 1).await;
         store.faults().down(true);
@@ -131,7 +137,8 @@ async fn health_issue_clears_when_the_blocked_delivery_is_revoked() {
         let clock = ManualClock::new();
         let store = store(&clock);
         let handler = |_: Context| async { Ok::<_, Failure>(()) };
-        let mut running = start(store.clone(), handler, settings(&clock, &Letters::default()), config(lanes));
+        let mut running =
+            start(store.clone(), handler, settings(&clock, &MemoryDeadLetters::default()), config(lanes));
         store.faults().down(true);
         let handle = running.source.push(delivery(0, "a"));
         advance_time(&clock, 2 * SECOND).await;
@@ -145,7 +152,7 @@ async fn health_issue_clears_when_the_blocked_delivery_is_revoked() {
 }
 
 /// Returns a handler whose result is selected by the ID: `ok`, `retry` (fails once), `reject` or `ignore`.
-fn scripted_handler(
+fn logging_handler(
     journal: &Journal,
 ) -> impl Fn(Context) -> BoxFuture<'static, Result<(), Failure>> + Send + Sync + 'static {
     let journal = journal.clone();
@@ -186,11 +193,13 @@ async fn single_store_fault_causes_no_extra_run_and_counts_no_attempt() {
         {
             for nth in 1..=10 {
                 let case = format!("{lanes:?}, {nth}. {method:?}: {fault:?}");
-                let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
+                let (clock, journal, dead_letters) =
+                    (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
                 let store = store(&clock);
                 store.faults().at(method, nth, fault);
-                let handler = scripted_handler(&journal);
-                let mut running = start(store.clone(), handler, settings(&clock, &dead_letters), config(lanes));
+                let handler = logging_handler(&journal);
+                let mut running =
+                    start(store.clone(), handler, settings(&clock, &dead_letters), config(lanes));
                 for (offset, id) in (0..).zip(ids) {
                     running.source.push(delivery(offset, id));
                 }
@@ -208,7 +217,7 @@ async fn single_store_fault_causes_no_extra_run_and_counts_no_attempt() {
                         "{case}"
                     );
                 }
-                assert_eq!(dead_letters.arrived().len(), 1, "{case}");
+                assert_eq!(dead_letters.published().len(), 1, "{case}");
                 assert_counters_add_up(running.worker.summary());
             }
         }
@@ -222,10 +231,11 @@ async fn random_store_faults_leave_each_message_recorded_or_unsettled() {
     for seed in 0..60 {
         let mut random = StdRng::seed_from_u64(seed);
         let lanes = [Lanes::Partition, Lanes::Key, Lanes::None][usize::try_from(seed % 3).unwrap()];
-        let (clock, journal, dead_letters) = (ManualClock::new(), Journal::default(), Letters::default());
+        let (clock, journal, dead_letters) =
+            (ManualClock::new(), Journal::default(), MemoryDeadLetters::default());
         let store = store(&clock);
         store.faults().seeded(seed, random.random_range(0.05..0.4), &Fault::ALL);
-        dead_letters.fail(random.random_range(0..3));
+        dead_letters.fail_next(random.random_range(0..3));
         let ids: Vec<String> = (0..24)
             .map(|n| format!("{}{n}", ["ok", "retry", "reject", "ignore", "ok"][random.random_range(0..5)]))
             .collect();
@@ -235,7 +245,8 @@ async fn random_store_faults_leave_each_message_recorded_or_unsettled() {
                 running.source.push(delivery_from(partition, offset, id).with_key(Some(id.clone().into())));
             }
         };
-        let mut running = start(store.clone(), scripted_handler(&journal), settings(&clock, &dead_letters), config(lanes));
+        let mut running =
+            start(store.clone(), logging_handler(&journal), settings(&clock, &dead_letters), config(lanes));
         push_all(&mut running);
         let progress = random.random_range(1..30);
         let some_are_settled = async {
@@ -257,7 +268,8 @@ async fn random_store_faults_leave_each_message_recorded_or_unsettled() {
         assert_counters_add_up(summary);
 
         store.faults().clear();
-        let mut next = start(store.clone(), scripted_handler(&journal), settings(&clock, &dead_letters), config(lanes));
+        let mut next =
+            start(store.clone(), logging_handler(&journal), settings(&clock, &dead_letters), config(lanes));
         push_all(&mut next);
         assert_eq!(drive(&clock, next.source.wait_all()).await, [Fate::Settled; 24], "seed {seed}");
         let mut outcomes: HashMap<String, usize> = HashMap::new();

@@ -86,7 +86,8 @@ async fn assert_compares_exactly(store: impl DedupStore + Clone) {
         }
         // A store can take a shortcut for a single key after it has seen duplicates, and another for a batch.
         for batch in [&[("a", stored)][..], &[("a", duplicate)], &[("b", stored), ("a", duplicate)]] {
-            let responses = store.claim_many(batch.iter().map(|(id, text)| request(id, text)).collect()).await;
+            let responses =
+                store.claim_many(batch.iter().map(|(id, text)| request(id, text)).collect()).await;
             for (response, (_, text)) in responses.into_iter().zip(batch) {
                 assert_eq!(
                     response.unwrap() == ClaimAnswer::Conflict,
@@ -154,7 +155,7 @@ async fn cloud_events_and_records_named_by_position_compare_wide_numbers_exactly
             ),
         ] {
             let (clock, cancel) = (ManualClock::new(), CancellationToken::new());
-            let settings = settings(&clock, &Letters::default()).identify(Identify::new([source]));
+            let settings = settings(&clock, &MemoryDeadLetters::default()).identify(Identify::new([source]));
             let handler = |_: Context| async { Ok::<_, Failure>(()) };
             let idempotent =
                 Idempotent::new(store(&clock), handler, settings.fingerprint(fingerprint)).unwrap();

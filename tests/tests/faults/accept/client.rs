@@ -54,7 +54,11 @@ impl Client {
     }
 
     /// Sends `request`, and calls `on_head` with the response before reading its body.
-    pub(super) async fn send(&mut self, request: &str, on_head: impl FnOnce(&HttpResponse)) -> io::Result<HttpResponse> {
+    pub(super) async fn send(
+        &mut self,
+        request: &str,
+        on_head: impl FnOnce(&HttpResponse),
+    ) -> io::Result<HttpResponse> {
         let exchange = async {
             let mut stream = match self.stream.take() {
                 Some(stream) => stream,
@@ -67,7 +71,8 @@ impl Client {
                     return Err(io::ErrorKind::UnexpectedEof.into());
                 }
             }
-            let mut response = HttpResponse { status: head[9..12].parse().unwrap(), head, body: String::new() };
+            let mut response =
+                HttpResponse { status: head[9..12].parse().unwrap(), head, body: String::new() };
             on_head(&response);
             let mut body = vec![0; response.header("content-length").unwrap().parse().unwrap()];
             stream.read_exact(&mut body).await?;
@@ -78,7 +83,13 @@ impl Client {
     }
 
     /// Sends a request to a server that is expected to stay up, and panics on an I/O error.
-    pub(super) async fn call_server(&mut self, method: &str, path: &str, id: &str, body: &str) -> HttpResponse {
+    pub(super) async fn call_server(
+        &mut self,
+        method: &str,
+        path: &str,
+        id: &str,
+        body: &str,
+    ) -> HttpResponse {
         self.send(&request(method, path, id, body), |_| ()).await.unwrap()
     }
 

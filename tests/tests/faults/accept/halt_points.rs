@@ -218,7 +218,12 @@ impl<S: DedupStore> QueueStore for HaltingStore<S> {
         self.inner_queue().hold(by, queues).await
     }
 
-    async fn release(&self, by: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> Result<(), StoreError> {
+    async fn release(
+        &self,
+        by: Token,
+        queue: &QueueName,
+        shards: Option<Vec<u32>>,
+    ) -> Result<(), StoreError> {
         self.inner_queue().release(by, queue, shards).await
     }
 
@@ -226,7 +231,11 @@ impl<S: DedupStore> QueueStore for HaltingStore<S> {
         self.inner_queue().take(take).await
     }
 
-    async fn finish(&self, queue: &QueueName, dispositions: Vec<(Place, Verdict)>) -> Result<Vec<bool>, StoreError> {
+    async fn finish(
+        &self,
+        queue: &QueueName,
+        dispositions: Vec<(Place, Verdict)>,
+    ) -> Result<Vec<bool>, StoreError> {
         self.inner_queue().finish(queue, dispositions).await
     }
 

@@ -4,7 +4,7 @@ use einmal_tests::running::until;
 
 use super::client::Addresses;
 use super::halt_points::Step;
-use super::process::{OnInterruption, StoreLocation, ServerConfig, Server};
+use super::process::{OnInterruption, Server, ServerConfig, StoreLocation};
 use super::server::RECOVERED;
 
 const ID: &str = "halted";
@@ -20,7 +20,12 @@ async fn start_and_halt_in_handler(config: &ServerConfig) -> (Server, Addresses)
 
 /// Kills the server in the handler, and asserts the final status and response, also after a second kill. The handler
 /// must not run again.
-async fn check_result_after_kill(kind: &str, on_interruption: OnInterruption, end: &str, (code, text): (u16, &str)) {
+async fn check_result_after_kill(
+    kind: &str,
+    on_interruption: OnInterruption,
+    end: &str,
+    (code, text): (u16, &str),
+) {
     let folder = tempfile::tempdir().unwrap();
     let Some(location) = StoreLocation::make(kind, folder.path()).await else { return };
     let config = ServerConfig { on_interruption, ..ServerConfig::new(location, folder.path()) };
@@ -43,7 +48,13 @@ async fn check_result_after_kill(kind: &str, on_interruption: OnInterruption, en
 #[tokio::test]
 async fn operation_that_must_not_run_twice_ends_as_interrupted_after_a_kill() {
     for kind in ["sled", "fjall", "postgres"] {
-        check_result_after_kill(kind, OnInterruption::Park, "interrupted", (500, "interrupted: outcome unknown")).await;
+        check_result_after_kill(
+            kind,
+            OnInterruption::Park,
+            "interrupted",
+            (500, "interrupted: outcome unknown"),
+        )
+        .await;
     }
 }
 

@@ -9,9 +9,9 @@ use einmal_tests::running::{LOOK, PATIENCE, until};
 use futures_util::future::join_all;
 use tokio::sync::watch;
 
-use super::client::{Addresses, HttpResponse, Client, request};
-use super::halt_points::{TRUNCATED_HEADER, Step};
-use super::process::{StoreLocation, ServerConfig, Server};
+use super::client::{Addresses, Client, HttpResponse, request};
+use super::halt_points::{Step, TRUNCATED_HEADER};
+use super::process::{Server, ServerConfig, StoreLocation};
 use super::server::{HELD, RETENTION};
 
 /// This environment variable overrides the number of requests for every store.
@@ -23,7 +23,7 @@ const CLIENTS: usize = 48;
 const STEPS: [(Step, Behaviour, &[&str]); 8] = [
     (Step::InBody, Behaviour::Disconnects, &["absent"]),
     (Step::BeforeWrite, Behaviour::Disconnects, &["absent"]),
-    // The worker does not wait for the 202.
+    // The worker can start the request before its 202 has been sent.
     (Step::AfterWrite, Behaviour::Disconnects, &["released", "in_progress", "completed"]),
     (Step::BeforeClaim, Behaviour::Disconnects, &["released"]),
     (Step::InHandler, Behaviour::Disconnects, &["in_progress"]),
@@ -59,7 +59,11 @@ impl Behaviour {
 }
 
 fn request_body(number: usize) -> String {
-    if Behaviour::for_request(number) == Behaviour::ResendsDuringRun { HELD.to_owned() } else { format!("order {number}") }
+    if Behaviour::for_request(number) == Behaviour::ResendsDuringRun {
+        HELD.to_owned()
+    } else {
+        format!("order {number}")
+    }
 }
 
 /// One test run. The requests are split into one round per step, and the server is killed in the middle of each
@@ -96,7 +100,9 @@ impl Trial {
         let observed = self.observed.lock().unwrap();
         match step {
             Step::InBody | Step::BeforeWrite | Step::AfterWrite => !observed.addresses.contains_key(&number),
-            Step::BeforeClaim | Step::InHandler | Step::AfterCommit => observed.addresses.contains_key(&number),
+            Step::BeforeClaim | Step::InHandler | Step::AfterCommit => {
+                observed.addresses.contains_key(&number)
+            }
             Step::InStatus | Step::InResult => observed.truncated.contains(&number),
         }
     }
@@ -117,7 +123,11 @@ impl Trial {
             self.serving.send_replace(None);
             server.kill();
             server = config(round + 1).start().await;
-            assert!(phases.iter().any(|phase| server.initial_phase.starts_with(phase)), "{step:?}: {}", server.initial_phase);
+            assert!(
+                phases.iter().any(|phase| server.initial_phase.starts_with(phase)),
+                "{step:?}: {}",
+                server.initial_phase
+            );
         }
         self.serving.send_replace(Some((STEPS.len(), server.address)));
         server
@@ -138,7 +148,7 @@ impl Trial {
     }
 }
 
-/// The client of one key.
+/// Sends all requests for one idempotency key.
 struct Caller<'a> {
     trial: &'a Trial,
     number: usize,
@@ -157,14 +167,24 @@ impl Caller<'_> {
             let (round, server) = serving.wait_for(has_begun).await.unwrap().unwrap();
             self.connection.take_if(|(opened_in, _)| *opened_in != round);
             let (_, client) = self.connection.get_or_insert_with(|| (round, Client::new(server)));
-            let stalls =
-                STEPS.get(round).is_some_and(|entry| entry.0 == Step::InBody) && number == trial.victim(round);
+            let stalls = STEPS.get(round).is_some_and(|entry| entry.0 == Step::InBody)
+                && number == trial.victim(round);
             let on_head = |response: &HttpResponse| {
-                trial.observed.lock().unwrap().truncated.extend(response.header(TRUNCATED_HEADER).map(|_| number));
+                trial
+                    .observed
+                    .lock()
+                    .unwrap()
+                    .truncated
+                    .extend(response.header(TRUNCATED_HEADER).map(|_| number));
             };
-            match client.send(&whole[..whole.len() - if stalls { body.len() / 2 } else { 0 }], on_head).await {
+            match client.send(&whole[..whole.len() - if stalls { body.len() / 2 } else { 0 }], on_head).await
+            {
                 Ok(response) => return response,
-                Err(error) => assert_ne!(*serving.borrow(), Some((round, server)), "a request failed although the server was not killed: {error}"),
+                Err(error) => assert_ne!(
+                    *serving.borrow(),
+                    Some((round, server)),
+                    "a request failed although the server was not killed: {error}"
+                ),
             }
         }
     }
@@ -174,7 +194,10 @@ impl Caller<'_> {
     fn record(&self, response: &HttpResponse) -> bool {
         let (mut observed, number) = (self.trial.observed.lock().unwrap(), self.number);
         if response.status == 201 {
-            assert_eq!(*observed.results.entry(number).or_insert_with(|| response.body.clone()), response.body);
+            assert_eq!(
+                *observed.results.entry(number).or_insert_with(|| response.body.clone()),
+                response.body
+            );
         } else {
             assert_eq!(
                 *observed.addresses.entry(number).or_insert_with(|| response.addresses()),
@@ -256,7 +279,11 @@ async fn check(server: &Server, observed: &Observations, requests: usize) {
             let (id, body) = (number.to_string(), request_body(number));
             let row = &rows[&id];
             assert_eq!(row.split('|').nth(1), Some(&*body));
-            assert_eq!(observed.results.get(&number).unwrap_or(row), row, "the row must match the client's result");
+            assert_eq!(
+                observed.results.get(&number).unwrap_or(row),
+                row,
+                "the row must match the client's result"
+            );
             let response = match observed.addresses.get(&number) {
                 Some((status, result)) => {
                     let now = client.status(status, |_| true).await;
@@ -289,7 +316,8 @@ async fn trial(kind: &str, requests: usize) {
     let server = ServerConfig { runs_worker: false, ..trial.config.clone() }.start().await;
     let (runs, observed) = (trial.config.runs(), std::mem::take(&mut *trial.observed.lock().unwrap()));
     check(&server, &observed, requests).await;
-    let interrupted = trial.victim(STEPS.iter().position(|entry| entry.0 == Step::InHandler).unwrap()).to_string();
+    let interrupted =
+        trial.victim(STEPS.iter().position(|entry| entry.0 == Step::InHandler).unwrap()).to_string();
     assert!(runs.iter().filter(|(id, _)| *id == interrupted).count() > 1);
     println!("{kind}: {requests} requests, {} with a 202, {} runs", observed.addresses.len(), runs.len());
     server.stop().await;

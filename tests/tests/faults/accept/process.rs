@@ -124,12 +124,18 @@ impl ServerConfig {
     pub(super) async fn start(&self) -> Server {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", "accept::server::serves", "--nocapture"]);
-        command.env(CONFIG_VARIABLE, serde_json::to_string(self).unwrap()).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
+            .env(CONFIG_VARIABLE, serde_json::to_string(self).unwrap())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let listens = move || {
             let mut lines = BufReader::new(child.stdout.as_mut().unwrap()).lines().map_while(Result::ok);
             let line = lines.find_map(|line| Some(line.strip_prefix("listening at ")?.to_owned()));
-            let (address, initial_phase) = line.as_deref().and_then(|line| line.split_once(' ')).expect("the server did not print its address");
+            let (address, initial_phase) = line
+                .as_deref()
+                .and_then(|line| line.split_once(' '))
+                .expect("the server did not print its address");
             Server { address: address.parse().unwrap(), initial_phase: initial_phase.to_owned(), child }
         };
         tokio::task::spawn_blocking(listens).await.unwrap()

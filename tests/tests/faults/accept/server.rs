@@ -26,7 +26,7 @@ use http::StatusCode;
 use tokio_util::sync::CancellationToken;
 
 use super::halt_points::{Halt, HaltingStore, Step, halt_middleware};
-use super::process::{OnInterruption, StoreLocation, CONFIG_VARIABLE, ServerConfig, connect};
+use super::process::{CONFIG_VARIABLE, OnInterruption, ServerConfig, StoreLocation, connect};
 
 /// The handler of a request with this body pauses until the test calls `ServerConfig::resume`.
 pub(super) const HELD: &str = "held";
@@ -44,8 +44,12 @@ async fn serves() {
         .with_writer(std::io::stderr)
         .init();
     match config.location.clone() {
-        StoreLocation::Sled(path) => serve(config, SledStore::open_in(&path, Durability::Fsync).await.unwrap()).await,
-        StoreLocation::Fjall(path) => serve(config, FjallStore::open_in(&path, Durability::Fsync).await.unwrap()).await,
+        StoreLocation::Sled(path) => {
+            serve(config, SledStore::open_in(&path, Durability::Fsync).await.unwrap()).await
+        }
+        StoreLocation::Fjall(path) => {
+            serve(config, FjallStore::open_in(&path, Durability::Fsync).await.unwrap()).await
+        }
         StoreLocation::Postgres { address, schema } => {
             let postgres = PostgresConfig::builder(address).schema(schema).tx_connections(4).build().unwrap();
             serve(config, PostgresStore::connect(postgres).await.unwrap()).await;
@@ -177,7 +181,8 @@ async fn serve<S: Ledger>(config: ServerConfig, store: S) {
     // Read the phase before the worker can change it.
     let initial_phase = record(&store, config.inspect_key.as_deref().unwrap_or("nothing")).await;
     let halt = Arc::new(Halt(config.halt_at.clone(), config.halted_file()));
-    let halting = HaltingStore { store: store.clone(), halt: Arc::clone(&halt), syncs_starts: config.syncs_starts };
+    let halting =
+        HaltingStore { store: store.clone(), halt: Arc::clone(&halt), syncs_starts: config.syncs_starts };
     let layer = IdempotencyLayer::builder_in_tx(halting).unscoped().lease(config.lease).retention(RETENTION);
     let runs = OpenOptions::new().create(true).append(true).open(config.folder.join("runs")).unwrap();
     let app = Arc::new(App { config, store, halt: Arc::clone(&halt), runs });

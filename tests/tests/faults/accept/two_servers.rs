@@ -6,7 +6,7 @@ use einmal_tests::running::{PATIENCE, until};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 
-use super::process::{StoreLocation, ServerConfig};
+use super::process::{ServerConfig, StoreLocation};
 use super::server::HELD;
 
 /// Returns a configuration with a lease of one hour, so that a test fails if a server waits for a lease to expire.
@@ -41,8 +41,9 @@ async fn both_servers_see_an_operation_right_after_its_202_and_share_the_work() 
         }
         sent
     };
-    let sent =
-        tokio::time::timeout(PATIENCE, join_all((0..8).map(client))).await.expect("one server does all the work");
+    let sent = tokio::time::timeout(PATIENCE, join_all((0..8).map(client)))
+        .await
+        .expect("one server does all the work");
     servers[0].wait_until_drained().await;
     let sent: usize = sent.into_iter().sum();
     assert_eq!((servers[0].rows().await.len(), config.runs().len()), (sent, sent));
@@ -93,7 +94,10 @@ async fn progress_and_cancellation_propagate_between_servers() {
         assert_eq!(client.get(&result).await.status, 410);
     }
     frontend.wait_until_drained().await;
-    assert_eq!((config.runs(), frontend.rows().await.len()), (vec![("runs".to_owned(), worker.child.id())], 0));
+    assert_eq!(
+        (config.runs(), frontend.rows().await.len()),
+        (vec![("runs".to_owned(), worker.child.id())], 0)
+    );
     drop((frontend, worker));
     config.location.remove().await;
 }

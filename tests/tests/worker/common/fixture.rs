@@ -13,7 +13,7 @@ use super::*;
 pub struct Fixture {
     pub clock: ManualClock,
     pub store: TestStore,
-    pub dead_letters: Letters,
+    pub dead_letters: MemoryDeadLetters,
     pub journal: Journal,
     pub gates: Gates,
     pub mode: ModeSwitch,
@@ -25,7 +25,8 @@ impl Fixture {
     pub fn new(lanes: Lanes, mode: Mode) -> Self {
         let (journal, gates) = (Journal::default(), Gates::default());
         let handler = counting_handler(&journal, &gates);
-        let (clock, dead_letters, mode) = (ManualClock::new(), Letters::default(), ModeSwitch::new(mode));
+        let (clock, dead_letters, mode) =
+            (ManualClock::new(), MemoryDeadLetters::default(), ModeSwitch::new(mode));
         let store = store(&clock);
         let settings = settings(&clock, &dead_letters).mode(mode.clone());
         let running = start(store.clone(), handler, settings, config(lanes));
@@ -97,7 +98,7 @@ pub fn counting_handler(
                 "waits" => Err(Failure::retry_after(30 * SECOND)),
                 "rejects" => Err(Failure::reject("a reason")),
                 "parks" => Err(Failure::park("a reason")),
-                "panics" => panic!("the handler's fault"),
+                "panics" => panic!("the handler panics"),
                 "ignores" => Err(Failure::ignore()),
                 _ => Ok(Reply::bytes(format!("run {run}"))),
             }

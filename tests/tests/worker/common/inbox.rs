@@ -34,7 +34,7 @@ pub enum CommitFault {
 pub struct MemoryInbox {
     pub dedup: TestStore,
     pub table: Arc<Mutex<BTreeMap<String, u32>>>,
-    pub plan: Arc<Mutex<VecDeque<CommitFault>>>,
+    pub commit_faults: Arc<Mutex<VecDeque<CommitFault>>>,
     pub begin_errors: Arc<Mutex<VecDeque<StoreErrorKind>>>,
     /// A new transaction waits at the gate "begin", after its `max_run` is logged in `max_runs`.
     pub gates: Gates,
@@ -46,15 +46,15 @@ impl MemoryInbox {
         Self {
             dedup: store(clock),
             table: Arc::default(),
-            plan: Arc::default(),
+            commit_faults: Arc::default(),
             begin_errors: Arc::default(),
             gates: Gates::default(),
             max_runs: Journal::default(),
         }
     }
 
-    pub fn plan(&self, commits: &[CommitFault]) {
-        self.plan.lock().unwrap().extend(commits);
+    pub fn fail_commits(&self, commits: &[CommitFault]) {
+        self.commit_faults.lock().unwrap().extend(commits);
     }
 
     pub fn rows(&self) -> BTreeMap<String, u32> {
@@ -89,8 +89,8 @@ impl TransactionalStore for MemoryInbox {
         claim: &Claim,
         result: Option<Bytes>,
     ) -> Result<TxAnswer, StoreError> {
-        let planned = self.plan.lock().unwrap().pop_front();
-        match planned {
+        let fault = self.commit_faults.lock().unwrap().pop_front();
+        match fault {
             Some(CommitFault::Conflict) => return Ok(TxAnswer::Conflict),
             Some(CommitFault::ErrorBefore) => return Err(injected_error(StoreErrorKind::Unavailable)),
             Some(CommitFault::HangBefore) => std::future::pending().await,
@@ -101,7 +101,7 @@ impl TransactionalStore for MemoryInbox {
             let mut table = self.table.lock().unwrap();
             writes.into_iter().for_each(|row| *table.entry(row).or_default() += 1);
         }
-        match planned {
+        match fault {
             Some(CommitFault::ErrorAfter) => Err(injected_error(StoreErrorKind::Unavailable)),
             Some(CommitFault::HangAfter) => std::future::pending().await,
             _ => Ok(TxAnswer::Settled(response)),
@@ -113,12 +113,12 @@ impl TransactionalStore for MemoryInbox {
     }
 
     async fn commit_many(&self, writes: Self::Tx, requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
-        let planned = self.plan.lock().unwrap().front().copied();
+        let fault = self.commit_faults.lock().unwrap().front().copied();
         let is_committed = self.commit_alone(writes).await?;
         if is_committed {
             self.dedup.inner().settle_many(requests).await;
         }
-        if planned == Some(CommitFault::ErrorAfter) {
+        if fault == Some(CommitFault::ErrorAfter) {
             Err(injected_error(StoreErrorKind::Unavailable))
         } else {
             Ok(is_committed)
@@ -126,8 +126,8 @@ impl TransactionalStore for MemoryInbox {
     }
 
     async fn commit_alone(&self, writes: Self::Tx) -> Result<bool, StoreError> {
-        let planned = self.plan.lock().unwrap().pop_front();
-        match planned {
+        let fault = self.commit_faults.lock().unwrap().pop_front();
+        match fault {
             Some(CommitFault::Conflict) => return Ok(false),
             Some(CommitFault::ErrorBefore) => return Err(injected_error(StoreErrorKind::Unavailable)),
             Some(CommitFault::HangBefore) => std::future::pending().await,
@@ -187,7 +187,7 @@ impl TxHandler<MemoryInbox> for RowWriter {
             return Err(Failure::retry("first"));
         }
         if id.starts_with("panic") && context.attempt() == 1 {
-            panic!("the handler's fault");
+            panic!("the handler panics");
         }
         Ok(Reply::bytes(id))
     }

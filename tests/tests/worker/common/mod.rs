@@ -1,6 +1,6 @@
 //! Shared fixtures for the worker tests: deliveries, settings, a running worker, and helpers that advance the clock.
 //!
-//! All tests use a `ManualClock`, so time passes only when a test advances it.
+//! The fixtures use a `ManualClock`, so time passes only when a test advances it.
 
 #![allow(
     dead_code,
@@ -19,32 +19,33 @@
 pub mod fixture;
 pub mod inbox;
 pub mod outbox;
-pub mod trace_capture;
 pub mod recording_store;
+pub mod trace_capture;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::worker::{Lanes, Limits, Summary, Worker, WorkerConfig, WorkerError};
 use einmal::{
-    Backoff, Clock, Context, DeadLetter, DeadLetterError, DeadLetters, DedupKey, DedupStore, Delivery,
-    Failure, Handler, Header, Idempotent, MemoryConfig, MemoryStore, MessageId, Policy, PolicyBuilder,
-    Position, Scope, Settings,
+    Backoff, Clock, Context, DedupKey, DedupStore, Delivery, Failure, Handler, Header, Idempotent,
+    MemoryConfig, MemoryStore, MessageId, Policy, PolicyBuilder, Position, Reply, Scope, Settings,
 };
+use einmal_services::wait::until_yielding;
+pub use einmal_testkit::MemoryDeadLetters;
 use einmal_testkit::{FaultyStore, Hand, ManualClock, hand_source};
 use futures_util::future::BoxFuture;
+use recording_store::RecordingStore;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use recording_store::RecordingStore;
 
 pub const SECOND: Duration = Duration::from_secs(1);
 pub const LEASE: Duration = Duration::from_secs(30);
 pub const SCOPE: &str = "orders";
+/// The real time after which a wait fails, so that a broken test does not hang.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub fn key(id: &str) -> DedupKey {
     DedupKey::new(Scope::new(SCOPE).unwrap(), MessageId::new(id).unwrap())
@@ -77,7 +78,7 @@ pub fn policy() -> PolicyBuilder {
     Policy::builder().lease(LEASE).backoff(backoff)
 }
 
-pub fn settings(clock: &ManualClock, dead_letters: &Letters) -> Settings {
+pub fn settings(clock: &ManualClock, dead_letters: &MemoryDeadLetters) -> Settings {
     Settings::new(Scope::new(SCOPE).unwrap())
         .policy(policy().build().unwrap())
         .clock(clock.shared())
@@ -134,19 +135,14 @@ pub fn run(worker: Worker) -> RunningWorker {
     RunningWorker { source: hand, shutdown, worker, task }
 }
 
-/// Awaits `future`, and panics after 120 s of real time so that a broken test does not hang.
+/// Awaits `future`, and panics if that takes longer than `TIMEOUT`.
 pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(120), future).await.expect("the test timed out")
+    tokio::time::timeout(TIMEOUT, future).await.expect("the test timed out")
 }
 
 /// Yields to other tasks until `condition` is true, without advancing the clock.
 pub async fn yield_until(mut condition: impl FnMut() -> bool) {
-    with_timeout(async {
-        while !condition() {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    until_yielding("a test condition", TIMEOUT, async || condition()).await;
 }
 
 /// Yields often enough for all runnable tasks to finish their work, without advancing the clock.
@@ -260,60 +256,28 @@ pub fn gated_handler(
     }
 }
 
-/// Where dead letters go in a test.
-#[derive(Clone, Debug, Default)]
-pub struct Letters(Arc<Post>);
-
-#[derive(Debug, Default)]
-struct Post {
-    arrived: Mutex<Vec<DeadLetter>>,
-    fails: AtomicUsize,
-    hangs: AtomicBool,
-    hangs_after: AtomicBool,
-    tried: AtomicUsize,
-}
-
-impl Letters {
-    pub fn arrived(&self) -> Vec<DeadLetter> {
-        self.0.arrived.lock().unwrap().clone()
-    }
-
-    pub fn tried(&self) -> usize {
-        self.0.tried.load(Ordering::SeqCst)
-    }
-
-    /// The next `times` are not confirmed.
-    pub fn fail(&self, times: usize) {
-        self.0.fails.store(times, Ordering::SeqCst);
-    }
-
-    /// Publishing does not end, and nothing arrives.
-    pub fn hang(&self, hangs: bool) {
-        self.0.hangs.store(hangs, Ordering::SeqCst);
-    }
-
-    /// Letters arrive, and the confirmation does not.
-    pub fn hang_after(&self, hangs: bool) {
-        self.0.hangs_after.store(hangs, Ordering::SeqCst);
-    }
-}
-
-#[async_trait]
-impl DeadLetters for Letters {
-    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
-        self.0.tried.fetch_add(1, Ordering::SeqCst);
-        if self.0.hangs.load(Ordering::SeqCst) {
-            std::future::pending::<()>().await;
-        }
-        let left = |fails: usize| fails.checked_sub(1);
-        if self.0.fails.fetch_update(Ordering::SeqCst, Ordering::SeqCst, left).is_ok() {
-            return Err(DeadLetterError::new("the broker is not there"));
-        }
-        self.0.arrived.lock().unwrap().push(dead_letter);
-        if self.0.hangs_after.load(Ordering::SeqCst) {
-            std::future::pending::<()>().await;
-        }
-        Ok(())
+/// Returns a handler that waits at the gate named after the message ID, and then succeeds or fails as the ID selects.
+pub fn scripted_handler(
+    gates: &Gates,
+) -> impl Fn(Context) -> BoxFuture<'static, Result<Reply, Failure>> + Send + Sync + 'static {
+    let gates = gates.clone();
+    move |context: Context| {
+        let gates = gates.clone();
+        Box::pin(async move {
+            let id = context.key().id().as_str().to_owned();
+            gates.wait(&id).await;
+            match id.trim_end_matches(|c: char| c.is_numeric() || !c.is_ascii()) {
+                "retry" if context.attempt() == 1 => Err(Failure::retry("a cause")),
+                "fails" => Err(Failure::retry("a cause")),
+                "reject" => Err(Failure::reject("a reason")),
+                "park" => Err(Failure::park("a reason")),
+                "ignore" => Err(Failure::ignore()),
+                "panic" => panic!("the handler panics"),
+                "long" => Ok(Reply::bytes(vec![b'x'; 9000])),
+                "slow" if context.attempt() == 1 => std::future::pending().await,
+                _ => Ok(Reply::bytes(context.payload().to_vec())),
+            }
+        })
     }
 }
 

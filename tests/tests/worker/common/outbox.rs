@@ -14,7 +14,7 @@ use einmal_testkit::{FaultyStore, ManualClock};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::{Letters, key, settings};
+use super::{MemoryDeadLetters, key, settings};
 
 pub type Store = FaultyStore<MemoryStore>;
 
@@ -23,7 +23,7 @@ pub fn store(clock: &ManualClock) -> Store {
 }
 
 pub fn outbox_settings(clock: &ManualClock) -> Settings {
-    settings(clock, &Letters::default()).outbox(Outbox::new(["out", "other"]))
+    settings(clock, &MemoryDeadLetters::default()).outbox(Outbox::new(["out", "other"]))
 }
 
 /// Returns a message for the destination "out". The part of `text` before the first dash is its ordering key.

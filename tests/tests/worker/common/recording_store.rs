@@ -111,7 +111,8 @@ impl<S: DedupStore> DedupStore for RecordingStore<S> {
         let unreadable = self.unreadable.lock().unwrap().clone();
         let keys: Vec<_> = requests.iter().map(|request| request.key.clone()).collect();
         let responses = self.inner.claim_many(requests).await;
-        let response = |(key, response): (DedupKey, _)| match unreadable.as_deref() == Some(key.id().as_str()) {
+        let response = |(key, response): (DedupKey, _)| match unreadable.as_deref() == Some(key.id().as_str())
+        {
             true => Err(StoreError::new(StoreErrorKind::Undecodable, "it can't be decoded").with_key(&key)),
             false => response,
         };
@@ -136,7 +137,8 @@ impl<S: DedupStore> DedupStore for RecordingStore<S> {
             Some((index, fault)) => {
                 let applied = if matches!(fault, WriteFault::UnknownApplied) { index + 1 } else { index };
                 let behind = requests.iter().skip(index + 1).cloned().collect::<Vec<_>>();
-                let mut responses = self.inner.settle_many(requests.into_iter().take(applied).collect()).await;
+                let mut responses =
+                    self.inner.settle_many(requests.into_iter().take(applied).collect()).await;
                 responses.truncate(index);
                 responses.push(match fault {
                     WriteFault::Unknown | WriteFault::UnknownApplied => {

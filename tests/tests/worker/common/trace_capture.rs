@@ -1,19 +1,15 @@
-//! Captures the `tracing` events and spans of a test, and provides a handler that produces every kind of result.
+//! Captures the `tracing` events and spans of a test, so that it can assert on them.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
-use einmal::{Context, Failure, Reply};
-use futures_util::future::BoxFuture;
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id};
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
-use tracing_subscriber::layer::{Context as LayerContext, SubscriberExt};
+use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
-
-use super::Gates;
 
 pub type Fields = BTreeMap<String, String>;
 
@@ -51,11 +47,13 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for Ca
         Interest::sometimes()
     }
 
-    fn enabled(&self, metadata: &Metadata<'_>, _: LayerContext<'_, S>) -> bool {
-        CAPTURE.with(|capture| capture.min_level.lock().unwrap().is_none_or(|min_level| *metadata.level() <= min_level))
+    fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
+        CAPTURE.with(|capture| {
+            capture.min_level.lock().unwrap().is_none_or(|min_level| *metadata.level() <= min_level)
+        })
     }
 
-    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: LayerContext<'_, S>) {
+    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
         let mut fields = Fields::new();
         attributes.record(&mut Visitor(&mut fields));
         let span = (attributes.metadata().name(), fields.clone());
@@ -63,7 +61,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for Ca
         context.span(id).unwrap().extensions_mut().insert(fields);
     }
 
-    fn on_event(&self, event: &Event<'_>, context: LayerContext<'_, S>) {
+    fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let mut fields = Fields::new();
         for span in context.event_scope(event).into_iter().flatten() {
             fields.extend(span.extensions().get::<Fields>().cloned().unwrap_or_default());
@@ -105,30 +103,5 @@ impl TraceCapture {
     pub fn spans(&self, name: &str) -> Vec<Fields> {
         let spans = self.spans.lock().unwrap();
         spans.iter().filter(|(span, _)| *span == name).map(|(_, fields)| fields.clone()).collect()
-    }
-}
-
-/// Returns a handler that waits at the gate named after the message ID, and then succeeds or fails as the ID selects.
-pub fn scripted_handler(
-    gates: &Gates,
-) -> impl Fn(Context) -> BoxFuture<'static, Result<Reply, Failure>> + Send + Sync + 'static {
-    let gates = gates.clone();
-    move |context: Context| {
-        let gates = gates.clone();
-        Box::pin(async move {
-            let id = context.key().id().as_str().to_owned();
-            gates.wait(&id).await;
-            match id.trim_end_matches(|c: char| c.is_numeric() || !c.is_ascii()) {
-                "retry" if context.attempt() == 1 => Err(Failure::retry("a cause")),
-                "fails" => Err(Failure::retry("a cause")),
-                "reject" => Err(Failure::reject("a reason")),
-                "park" => Err(Failure::park("a reason")),
-                "ignore" => Err(Failure::ignore()),
-                "panic" => panic!("the handler's fault"),
-                "long" => Ok(Reply::bytes(vec![b'x'; 9000])),
-                "slow" if context.attempt() == 1 => std::future::pending().await,
-                _ => Ok(Reply::bytes(context.payload().to_vec())),
-            }
-        })
     }
 }

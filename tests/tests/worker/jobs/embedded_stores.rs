@@ -24,7 +24,10 @@ async fn wait_until_done(jobs: &Jobs, id: &str) {
 
 async fn assert_ended(store: &impl DedupStore, id: &str) {
     let key = DedupKey::new(Scope::new("jobs:q").unwrap(), MessageId::new(id).unwrap());
-    assert!(!store.get(&key).await.unwrap().unwrap().is_accepted(), "the record must have the policy's retention");
+    assert!(
+        !store.get(&key).await.unwrap().unwrap().is_accepted(),
+        "the record must have the policy's retention"
+    );
     assert!(store.queue().unwrap().look().await.unwrap().is_empty());
 }
 
@@ -59,7 +62,9 @@ async fn jobs_survive_a_restart_and_are_enqueued_in_a_transaction() {
 
     let (jobs, store) = open().await;
     let worker = jobs.worker().policy(policy().build().unwrap());
-    let job_worker = RunningJobWorker::spawn(worker.build_in_tx(store.clone(), LedgerHandler(store.clone(), jobs.clone())).unwrap());
+    let job_worker = RunningJobWorker::spawn(
+        worker.build_in_tx(store.clone(), LedgerHandler(store.clone(), jobs.clone())).unwrap(),
+    );
     for id in ["first", "large", "next-2"] {
         wait_until_done(&jobs, id).await;
     }
@@ -85,7 +90,8 @@ async fn batch_of_jobs_is_removed_from_the_queue_in_its_transaction() {
     let jobs = Jobs::builder(store.clone(), "q").build().unwrap();
     jobs.enqueue_all((0..50).map(|number| Job::new(number.to_string(), ""))).await.unwrap();
     let worker = jobs.worker().policy(policy().batch(50, Duration::from_secs(60)).build().unwrap());
-    let job_worker = RunningJobWorker::spawn(worker.build_batch_in_tx(store.clone(), BatchLedgerHandler).unwrap());
+    let job_worker =
+        RunningJobWorker::spawn(worker.build_batch_in_tx(store.clone(), BatchLedgerHandler).unwrap());
     wait_until_done(&jobs, "49").await;
     assert_ended(&store, "49").await;
     let worker = std::sync::Arc::clone(&job_worker.worker);

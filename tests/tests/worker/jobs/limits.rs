@@ -35,8 +35,11 @@ async fn full_queue_refuses_batches_with_new_jobs_but_still_recognizes_known_job
 #[tokio::test]
 async fn key_claimed_outside_the_queue_is_not_reported_as_accepted() {
     let fixture = Fixture::new();
-    let idempotent = Idempotent::without_handler(fixture.store.clone(), settings(&fixture.clock, &Letters::default()))
-        .unwrap();
+    let idempotent = Idempotent::without_handler(
+        fixture.store.clone(),
+        settings(&fixture.clock, &MemoryDeadLetters::default()),
+    )
+    .unwrap();
     let work = async || {
         assert_eq!(fixture.enqueue("a").await, Enqueued::InProgress);
         Err::<(), _>("it fails")
@@ -67,7 +70,9 @@ async fn handler_enqueues_jobs_with_its_outcome_even_if_its_own_queue_is_full() 
         }
     };
     let outbox = Outbox::new([""; 0]).destination(fixture.jobs.name(), Bound { messages: 1, bytes: 1 });
-    let _job_worker = RunningJobWorker::spawn(fixture.worker().outbox(outbox).build(fixture.store.clone(), handler).unwrap());
+    let _job_worker = RunningJobWorker::spawn(
+        fixture.worker().outbox(outbox).build(fixture.store.clone(), handler).unwrap(),
+    );
     fixture.enqueue("first").await;
     fixture.drained().await;
     assert_eq!(["first", "sent", "twice", "plain"].map(|line| fixture.journal.count(line)), [2, 1, 1, 1]);
@@ -87,7 +92,10 @@ async fn unreadable_entry_is_dead_lettered_and_does_not_block_other_jobs() {
     let _job_worker = fixture.start_gated();
     fixture.drained().await;
     let dead_letters = fixture.jobs.dead_letters(10).await.unwrap();
-    assert_eq!((&*dead_letters[0].reason, fixture.jobs.redrive(&dead_letters[0]).await.unwrap()), ("unreadable", false));
+    assert_eq!(
+        (&*dead_letters[0].reason, fixture.jobs.redrive(&dead_letters[0]).await.unwrap()),
+        ("unreadable", false)
+    );
     assert_eq!(fixture.journal.count("end a"), 1);
 }
 
@@ -95,8 +103,12 @@ async fn unreadable_entry_is_dead_lettered_and_does_not_block_other_jobs() {
 async fn job_delivery_is_an_ordinary_message_for_another_handler() {
     let fixture = Fixture::new();
     let inner = gated_handler(&fixture.journal, &fixture.gates);
-    let inner =
-        Idempotent::new(fixture.store.clone(), inner, settings(&fixture.clock, &Letters::default())).unwrap();
+    let inner = Idempotent::new(
+        fixture.store.clone(),
+        inner,
+        settings(&fixture.clock, &MemoryDeadLetters::default()),
+    )
+    .unwrap();
     let _job_worker = fixture.start(move |context: Context| {
         let inner = inner.clone();
         async move {
@@ -106,7 +118,10 @@ async fn job_delivery_is_an_ordinary_message_for_another_handler() {
         }
     });
     fixture.jobs.enqueue(Job::new("a", "a").header("message-id", "own")).await.unwrap();
-    assert!(matches!(drive(&fixture.clock, fixture.jobs.wait("a", DAY)).await.unwrap(), Some(Status::Done(_))));
+    assert!(matches!(
+        drive(&fixture.clock, fixture.jobs.wait("a", DAY)).await.unwrap(),
+        Some(Status::Done(_))
+    ));
 }
 
 #[tokio::test]
@@ -121,13 +136,17 @@ async fn invalid_settings_and_jobs_are_refused_with_a_specific_error() {
             .contains("needs a store with a queue")
     );
     assert_eq!(Jobs::builder(fixture.store.clone(), "").build().unwrap_err().field(), "name");
-    let elsewhere = fixture.worker().build(MemoryStore::default(), gated_handler(&fixture.journal, &fixture.gates));
+    let elsewhere =
+        fixture.worker().build(MemoryStore::default(), gated_handler(&fixture.journal, &fixture.gates));
     assert_eq!(elsewhere.unwrap_err().field(), "store");
     assert!(matches!(fixture.jobs.enqueue(Job::new("", "")).await, Err(JobError::Id(_))));
     assert!(matches!(
         fixture.jobs.enqueue(Job::new("a", "").after(4000 * DAY)).await,
         Err(JobError::Invalid(_))
     ));
-    assert!(matches!(fixture.jobs.enqueue(Job::new("a", vec![0; 32 << 20])).await, Err(JobError::Invalid(_))));
+    assert!(matches!(
+        fixture.jobs.enqueue(Job::new("a", vec![0; 32 << 20])).await,
+        Err(JobError::Invalid(_))
+    ));
     assert!(is_empty(&fixture.store).await);
 }

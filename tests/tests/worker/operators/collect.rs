@@ -7,10 +7,11 @@ use super::*;
 
 /// Returns a published dead letter as a consumer of the broker's dead-letter queue would receive it.
 fn read_from_broker(fixture: &Fixture, index: usize) -> Delivery {
-    let dead_letter = &fixture.broker.arrived()[index];
+    let dead_letter = &fixture.broker.published()[index];
     let mut headers = dead_letter.delivery.headers().to_vec();
     headers.extend(dead_letter.headers().into_iter().map(|(name, value)| header(name, &value)));
-    Delivery::new(Position::in_queue("dead-letter"), dead_letter.delivery.payload().cloned()).with_headers(headers)
+    Delivery::new(Position::in_queue("dead-letter"), dead_letter.delivery.payload().cloned())
+        .with_headers(headers)
 }
 
 #[tokio::test]
@@ -39,17 +40,22 @@ async fn dead_letter_redriven_under_one_id_is_refused_under_another() {
         advance_time(&fixture.clock, SECOND).await;
     }
     let (dead_letters, scope) = ([read_from_broker(&fixture, 0)], Scope::new(SCOPE).unwrap());
-    let collect = async || fixture.operator.collect(&dead_letters, Some(&scope), Reading::Moves).await.unwrap();
+    let collect =
+        async || fixture.operator.collect(&dead_letters, Some(&scope), Reading::Moves).await.unwrap();
     collect().await;
     assert_eq!(fixture.operator.remove_copies().await.unwrap(), 1);
-    let [first, second] = &fixture.dead_letters().await[..] else { panic!("expected two dead letters with equal content") };
+    let [first, second] = &fixture.dead_letters().await[..] else {
+        panic!("expected two dead letters with equal content")
+    };
 
     let redrive = async |dead_letter: &Letter, id| {
         let filter = Filter { letter: Some(dead_letter.id.clone()), ..Filter::default() };
         let options =
             RedriveOptions { as_id: Some(MessageId::new(id).unwrap()), ..RedriveOptions::default() };
         counts(
-            &fixture.wait_for_end(&fixture.begin(&fixture.operator.select(&filter).await.unwrap(), options).await).await,
+            &fixture
+                .wait_for_end(&fixture.begin(&fixture.operator.select(&filter).await.unwrap(), options).await)
+                .await,
         )
     };
     assert_eq!(redrive(first, "a").await, [1, 0, 0, 0, 0, 0, 0]);
@@ -78,7 +84,12 @@ async fn worker_identifies_messages_that_the_broker_dead_lettered() {
     .await;
 
     assert_eq!(
-        fixture.operator.preview(&fixture.select_all().await, &RedriveOptions::default()).await.unwrap().foreign,
+        fixture
+            .operator
+            .preview(&fixture.select_all().await, &RedriveOptions::default())
+            .await
+            .unwrap()
+            .foreign,
         5
     );
     assert_eq!(counts(&fixture.redrive_all().await), [2, 1, 0, 2, 0, 0, 0]);

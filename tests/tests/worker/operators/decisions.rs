@@ -21,7 +21,8 @@ impl Fixture {
     /// Creates a fixture in which the message "later" has failed once, and has a backoff of several minutes.
     async fn with_message_in_backoff() -> Self {
         let backoff = einmal::Backoff::default();
-        let mut fixture = Self::with_settings(|settings| settings.policy(policy().backoff(backoff).build().unwrap()));
+        let mut fixture =
+            Self::with_settings(|settings| settings.policy(policy().backoff(backoff).build().unwrap()));
         fixture.running().source.push(delivery(0, "later"));
         run_until_idle().await;
         fixture.kill().await;
@@ -51,13 +52,18 @@ async fn decisions_are_refused_while_a_key_is_claimed() {
     assert_eq!(handle.wait().await, Fate::Settled);
 
     for decision in [Decision::Fail, Decision::Release] {
-        assert!(matches!(fixture.decide("a", decision).await, Decided::Refused(reason) if reason.contains("done")));
+        assert!(
+            matches!(fixture.decide("a", decision).await, Decided::Refused(reason) if reason.contains("done"))
+        );
     }
     assert_eq!(
         (fixture.decide("a", FORCE).await, fixture.state("a").await),
         (Decided::Done, Some(State::Released))
     );
-    assert_eq!((fixture.decide("a", Decision::Forget).await, fixture.state("a").await), (Decided::Done, None));
+    assert_eq!(
+        (fixture.decide("a", Decision::Forget).await, fixture.state("a").await),
+        (Decided::Done, None)
+    );
 }
 
 #[tokio::test]
@@ -134,5 +140,8 @@ async fn message_is_not_settled_until_its_dead_letter_is_stored() {
     let faults = fixture.store.faults();
     faults.at(einmal_testkit::Method::SettleMany, 2, einmal_testkit::Fault::ErrorBefore);
     fixture.deliver(["a"]).await;
-    assert_eq!((faults.total(), fixture.broker.arrived().len(), fixture.dead_letters().await.len()), (1, 2, 1));
+    assert_eq!(
+        (faults.total(), fixture.broker.published().len(), fixture.dead_letters().await.len()),
+        (1, 2, 1)
+    );
 }

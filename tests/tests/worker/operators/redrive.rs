@@ -16,7 +16,10 @@ async fn redriven_message_reaches_the_handler_unchanged_and_is_never_late() {
     let sent = delivery_from(3, 7, "a").with_key(Some("k".into())).with_sent_at(Some(long_ago));
     let sent = sent.with_headers(vec![header("message-id", "a"), ("empty".into(), None)]);
     fixture.push(sent.clone()).await;
-    assert_eq!((fixture.dead_letters().await[0].reason.as_str(), fixture.broker.arrived().len()), ("parked", 1));
+    assert_eq!(
+        (fixture.dead_letters().await[0].reason.as_str(), fixture.broker.published().len()),
+        ("parked", 1)
+    );
 
     fixture.set_fixed(true);
     let redrive = fixture.redrive_all().await;
@@ -27,7 +30,11 @@ async fn redriven_message_reaches_the_handler_unchanged_and_is_never_late() {
     assert_eq!(got.headers()[2], header("einmal-redrives", "1"));
     assert_eq!(fixture.operator.overview().await.unwrap().queues, [], "no dead letter or entry may remain");
     assert!(fixture.operator.key(&key("a")).await.unwrap().unwrap().expires_at.is_some());
-    assert_eq!(fixture.operator.overview().await.unwrap().records, Some(1), "the redrive's own key must be removed");
+    assert_eq!(
+        fixture.operator.overview().await.unwrap().records,
+        Some(1),
+        "the redrive's own key must be removed"
+    );
 }
 
 #[tokio::test]
@@ -42,8 +49,10 @@ async fn redrive_skips_completed_keys_and_refuses_stale_dead_letters() {
     fixture.store.forget(&key("forgotten")).await.unwrap();
 
     let watched = Operator::new(fixture.store.clone());
-    let writes =
-        || [Method::ClaimMany, Method::SettleMany, Method::Force].map(|method| fixture.store.faults().calls(method));
+    let writes = || {
+        [Method::ClaimMany, Method::SettleMany, Method::Force]
+            .map(|method| fixture.store.faults().calls(method))
+    };
     let (before, preview) =
         (writes(), watched.preview(&selection, &RedriveOptions::default()).await.unwrap());
     assert_eq!([preview.run, preview.run_as_new, preview.answered, preview.refused], [2, 1, 1, 2]);
@@ -52,7 +61,8 @@ async fn redrive_skips_completed_keys_and_refuses_stale_dead_letters() {
     let redrive = fixture.wait_for_end(&fixture.begin(&selection, RedriveOptions::default()).await).await;
     assert_eq!(counts(&redrive), [3, 1, 0, 2, 0, 0, 0]);
     fixture.assert_once(&["runs", "done", "forgotten"].map(String::from));
-    let left: Vec<_> = fixture.dead_letters().await.into_iter().map(|dead_letter| dead_letter.key.unwrap()).collect();
+    let left: Vec<_> =
+        fixture.dead_letters().await.into_iter().map(|dead_letter| dead_letter.key.unwrap()).collect();
     assert_eq!(
         left,
         ["forced", "anew", "anew"].map(key),
@@ -84,7 +94,7 @@ async fn redrive_halts_after_its_first_step_if_the_handler_still_fails() {
 
     let dead_letters = fixture.dead_letters().await;
     assert_eq!(
-        (dead_letters.len(), fixture.broker.arrived().len()),
+        (dead_letters.len(), fixture.broker.published().len()),
         (50, 50),
         "a repeated failure is stored, but not published to the broker again"
     );
@@ -102,7 +112,9 @@ async fn redrive_respects_its_ramp_and_rate_and_can_be_stopped() {
     fixture.deliver(ids(200)).await;
     fixture.set_fixed(true);
     fixture.gates.close("m-2");
-    let id = fixture.begin(&fixture.select_all().await, RedriveOptions { rate: 10, ..RedriveOptions::default() }).await;
+    let id = fixture
+        .begin(&fixture.select_all().await, RedriveOptions { rate: 10, ..RedriveOptions::default() })
+        .await;
     advance_time(&fixture.clock, 20 * SECOND).await;
     assert_eq!(
         counts(&fixture.status(&id).await),
@@ -137,8 +149,10 @@ async fn interrupted_redrive_runs_each_dead_letter_once() {
             fixture.set_fixed(true);
             fixture.force_and_deliver("m-1").await;
             fixture.store.forget(&key("m-2")).await.unwrap();
-            let (id, faults) =
-                (fixture.begin(&fixture.select_all().await, RedriveOptions::default()).await, fixture.store.faults());
+            let (id, faults) = (
+                fixture.begin(&fixture.select_all().await, RedriveOptions::default()).await,
+                fixture.store.faults(),
+            );
             faults.at(method, nth, fault);
             tokio::select! {
                 biased;
@@ -160,7 +174,10 @@ async fn interrupted_redrive_runs_each_dead_letter_once() {
             assert_eq!(counts(&redrive), [3, 1, 0, 0, 0, 0, 0], "{method:?} {fault:?} {nth}");
             for id in ids(4) {
                 let max_runs = 1 + usize::from(interrupted.contains(&id));
-                assert!((1..=max_runs).contains(&fixture.effects.count(&id)), "{id}: {method:?} {fault:?} {nth}");
+                assert!(
+                    (1..=max_runs).contains(&fixture.effects.count(&id)),
+                    "{id}: {method:?} {fault:?} {nth}"
+                );
             }
             assert!(fixture.dead_letters().await.is_empty(), "{method:?} {fault:?} {nth}");
         }
@@ -176,8 +193,11 @@ async fn dead_letter_without_its_own_record_is_redriven_only_under_a_new_id() {
     fixture.push(other(8).with_headers(vec![header("message-id", "a")])).await;
     fixture.push(other(9)).await;
     assert!(fixture.dead_letters().await.iter().all(|dead_letter| dead_letter.kind == LetterKind::NeedsId));
-    let started =
-        fixture.operator.redrive(&fixture.select_all().await, &RedriveOptions::default(), &ada()).await.unwrap();
+    let started = fixture
+        .operator
+        .redrive(&fixture.select_all().await, &RedriveOptions::default(), &ada())
+        .await
+        .unwrap();
     assert_eq!((started.left, started.redrives.len()), (2, 0));
 
     let under = |id| RedriveOptions { as_id: Some(MessageId::new(id).unwrap()), ..RedriveOptions::default() };
@@ -187,7 +207,10 @@ async fn dead_letter_without_its_own_record_is_redriven_only_under_a_new_id() {
     let conflict = fixture.operator.select(&conflict).await.unwrap();
     let taken = fixture.wait_for_end(&fixture.begin(&conflict, under("a")).await).await;
     assert_eq!(counts(&taken), [0, 0, 0, 1, 0, 0, 0], "the ID of another message must be refused");
-    assert_eq!(counts(&fixture.wait_for_end(&fixture.begin(&conflict, under("b")).await).await), [1, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(
+        counts(&fixture.wait_for_end(&fixture.begin(&conflict, under("b")).await).await),
+        [1, 0, 0, 0, 0, 0, 0]
+    );
     fixture.assert_once(&["a", "b"].map(String::from));
 }
 
@@ -197,7 +220,8 @@ async fn redrive_runs_only_on_a_worker_of_its_scope_in_enforce_mode() {
     let mut fixture = Fixture::with_settings(|settings| settings.mode(mode.clone()));
     let others = Journal::default();
     let other = settings(&fixture.clock, &fixture.broker).scope(Scope::new("mail").unwrap());
-    let _other = start(fixture.store.clone(), gated_handler(&others, &Gates::default()), other, config(Lanes::None));
+    let _other =
+        start(fixture.store.clone(), gated_handler(&others, &Gates::default()), other, config(Lanes::None));
     fixture.deliver(["a", "later"]).await;
 
     mode.set(Mode::Observe);
@@ -242,7 +266,8 @@ async fn dead_letters_of_jobs_and_relays_return_to_their_queues() {
         let done = is_fixed.load(Ordering::SeqCst).then(|| effects.append(context.key().id().as_str()));
         std::future::ready(done.ok_or(Failure::reject("not yet")))
     };
-    let _job_worker = crate::jobs::RunningJobWorker::spawn(jobs.worker().build(store.clone(), handler).unwrap());
+    let _job_worker =
+        crate::jobs::RunningJobWorker::spawn(jobs.worker().build(store.clone(), handler).unwrap());
     jobs.enqueue(Job::new("job", "")).await.unwrap();
     drive(&fixture.clock, jobs.wait("job", 60 * SECOND)).await.unwrap();
 
@@ -256,8 +281,11 @@ async fn dead_letters_of_jobs_and_relays_return_to_their_queues() {
     queue.bury(entry, "too_old".into(), Default::default()).await.unwrap();
 
     fixture.set_fixed(true);
-    let started =
-        fixture.operator.redrive(&fixture.select_all().await, &RedriveOptions::default(), &ada()).await.unwrap();
+    let started = fixture
+        .operator
+        .redrive(&fixture.select_all().await, &RedriveOptions::default(), &ada())
+        .await
+        .unwrap();
     assert_eq!(
         (started.resent, counts(&fixture.wait_for_end(&started.redrives[0]).await)),
         (1, [1, 0, 0, 0, 0, 0, 0])
