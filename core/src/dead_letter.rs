@@ -128,7 +128,7 @@ impl DeadLetter {
     /// Another: why it had failed.
     pub const FAILED_BEFORE: &'static str = "einmal-failed-before";
 
-    /// What is known of the letter, for a broker's headers beside those of the message: `einmal-letter-id` (equal
+    /// What is known of the letter, for a broker's headers beside those of the message: `einmal-dead_letter-id` (equal
     /// when a letter is published twice), `einmal-reason`, `einmal-detail`, `einmal-last-error`, `einmal-scope`,
     /// `einmal-id`, `einmal-topic` with `einmal-partition` and `einmal-offset`, or `einmal-queue`, `einmal-attempts`,
     /// `einmal-sent-at`, `einmal-first-at` and `einmal-last-at` (microseconds since 1970).
@@ -247,17 +247,17 @@ impl DeadLetterError {
 /// Where dead letters go.
 #[async_trait]
 pub trait DeadLetters: fmt::Debug + Send + Sync + 'static {
-    /// Publishes `letter` and waits until it is confirmed to be kept.
+    /// Publishes `dead_letter` and waits until it is confirmed to be kept.
     ///
     /// # Errors
     /// In every other case, also when it is not known. The letter is then published again, under its id.
-    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError>;
+    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError>;
 }
 
 #[async_trait]
 impl<D: DeadLetters + ?Sized> DeadLetters for Arc<D> {
-    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
-        (**self).publish(letter).await
+    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
+        (**self).publish(dead_letter).await
     }
 }
 
@@ -284,10 +284,10 @@ mod tests {
     }
 
     #[test]
-    fn a_message_in_a_log_has_one_letter_whenever_it_is_published() {
-        let place = || Position::in_log("topic", 3, 7);
-        let letter = of_message(place(), Some("a"), EARLY);
-        assert_eq!(of_message(place(), Some("a"), LATE), letter);
+    fn dead_letter_id_of_log_message_depends_only_on_position() {
+        let position = || Position::in_log("topic", 3, 7);
+        let dead_letter = of_message(position(), Some("a"), EARLY);
+        assert_eq!(of_message(position(), Some("a"), LATE), dead_letter);
         let elsewhere = [
             Position::in_log("topic", 3, 8),
             Position::in_log("topic", 4, 7),
@@ -295,29 +295,29 @@ mod tests {
             Position::in_queue("topic"),
         ];
         for other in elsewhere {
-            assert_ne!(of_message(other.clone(), Some("a"), EARLY), letter, "{other}");
+            assert_ne!(of_message(other.clone(), Some("a"), EARLY), dead_letter, "{other}");
         }
     }
 
     #[test]
-    fn a_message_in_a_queue_is_told_from_another_by_its_bytes() {
-        let letter = |payload, at| of_message(Position::in_queue("queue"), payload, at);
+    fn dead_letter_id_of_queue_message_depends_on_payload() {
+        let dead_letter = |payload, at| of_message(Position::in_queue("queue"), payload, at);
         let all = [Some("a"), Some("b"), Some(""), None];
         for (number, payload) in all.into_iter().enumerate() {
-            assert_eq!(letter(payload, EARLY), letter(payload, LATE));
+            assert_eq!(dead_letter(payload, EARLY), dead_letter(payload, LATE));
             for other in all.into_iter().skip(number + 1) {
-                assert_ne!(letter(payload, EARLY), letter(other, EARLY), "{payload:?}, {other:?}");
+                assert_ne!(dead_letter(payload, EARLY), dead_letter(other, EARLY), "{payload:?}, {other:?}");
             }
         }
-        assert_ne!(of_message(Position::in_queue("other"), Some("a"), EARLY), letter(Some("a"), EARLY));
+        assert_ne!(of_message(Position::in_queue("other"), Some("a"), EARLY), dead_letter(Some("a"), EARLY));
     }
 
     #[test]
-    fn an_operation_has_one_letter_in_each_generation() {
-        let letter = of_operation("a", 1, 0, EARLY);
-        assert_eq!(of_operation("a", 1, 0, LATE), letter);
-        assert_eq!(of_operation("a", 1, 5, LATE), letter, "whichever copy is put aside");
-        assert_ne!(of_operation("a", 2, 0, EARLY), letter);
-        assert_ne!(of_operation("b", 1, 0, EARLY), letter);
+    fn dead_letter_id_of_operation_depends_on_key_and_generation() {
+        let dead_letter = of_operation("a", 1, 0, EARLY);
+        assert_eq!(of_operation("a", 1, 0, LATE), dead_letter);
+        assert_eq!(of_operation("a", 1, 5, LATE), dead_letter, "whichever copy is put aside");
+        assert_ne!(of_operation("a", 2, 0, EARLY), dead_letter);
+        assert_ne!(of_operation("b", 1, 0, EARLY), dead_letter);
     }
 }

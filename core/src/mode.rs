@@ -67,19 +67,19 @@ impl ModeSwitch {
     /// The mode of now.
     #[must_use]
     pub fn get(&self) -> Mode {
-        mode_of(self.0.load(Ordering::Acquire))
+        mode_from_u8(self.0.load(Ordering::Acquire))
     }
 
     /// Sets the mode, for all that is begun from now on.
     pub fn set(&self, mode: Mode) {
-        let before = mode_of(self.0.swap(mode as u8, Ordering::AcqRel));
+        let before = mode_from_u8(self.0.swap(mode as u8, Ordering::AcqRel));
         if before != mode {
             tracing::warn!(%before, now = %mode, "the mode was switched");
         }
     }
 }
 
-const fn mode_of(number: u8) -> Mode {
+const fn mode_from_u8(number: u8) -> Mode {
     match number {
         0 => Mode::Off,
         1 => Mode::Observe,

@@ -114,7 +114,7 @@ impl FailReason {
     #[must_use]
     pub fn detail(&self) -> Option<&str> {
         match self {
-            Self::Rejected(words) | Self::Parked(words) => Some(words),
+            Self::Rejected(message) | Self::Parked(message) => Some(message),
             Self::Attempts | Self::CrashLoop => None,
         }
     }
@@ -135,8 +135,8 @@ impl FailReason {
     #[must_use]
     pub fn cut(self) -> Self {
         match self {
-            Self::Rejected(words) => Self::Rejected(cut(words)),
-            Self::Parked(words) => Self::Parked(cut(words)),
+            Self::Rejected(message) => Self::Rejected(cut(message)),
+            Self::Parked(message) => Self::Parked(cut(message)),
             other => other,
         }
     }
@@ -145,18 +145,18 @@ impl FailReason {
 impl fmt::Display for FailReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.detail() {
-            Some(words) => write!(f, "{}: {}", self.code(), words.escape_debug()),
+            Some(message) => write!(f, "{}: {}", self.code(), message.escape_debug()),
             None => f.write_str(self.code()),
         }
     }
 }
 
-pub(crate) fn cut(mut words: String) -> String {
-    if words.len() > MAX_REASON_LEN {
-        let boundary = (0..=MAX_REASON_LEN).rev().find(|at| words.is_char_boundary(*at));
-        words.truncate(boundary.unwrap_or_default());
+pub(crate) fn cut(mut message: String) -> String {
+    if message.len() > MAX_REASON_LEN {
+        let boundary = (0..=MAX_REASON_LEN).rev().find(|at| message.is_char_boundary(*at));
+        message.truncate(boundary.unwrap_or_default());
     }
-    words
+    message
 }
 
 #[cfg(test)]
@@ -164,19 +164,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_reasons_are_cut_between_characters() {
-        let FailReason::Rejected(words) = FailReason::Rejected("ä".repeat(400)).cut() else {
+    fn long_reasons_are_truncated_at_a_character_boundary() {
+        let FailReason::Rejected(message) = FailReason::Rejected("ä".repeat(400)).cut() else {
             unreachable!()
         };
-        assert_eq!(words.len(), MAX_REASON_LEN);
-        let FailReason::Parked(words) = FailReason::Parked(format!("x{}", "ä".repeat(400))).cut() else {
+        assert_eq!(message.len(), MAX_REASON_LEN);
+        let FailReason::Parked(message) = FailReason::Parked(format!("x{}", "ä".repeat(400))).cut() else {
             unreachable!()
         };
-        assert_eq!(words.len(), MAX_REASON_LEN - 1);
+        assert_eq!(message.len(), MAX_REASON_LEN - 1);
     }
 
     #[test]
-    fn results_over_the_bound_are_not_kept_and_none_is_shown() {
+    fn oversized_result_is_not_stored_and_debug_shows_only_length() {
         let kept = StoredResult::within(Some(Bytes::from_static(b"pin")), 3);
         assert_eq!(format!("{kept:?}"), "Kept(3 bytes)");
         assert_eq!(

@@ -28,12 +28,12 @@
 //! # }
 //! ```
 
-// This file keeps the leases. For each destination a `route` takes entries into its `window`, has each delivered by an
+// This file keeps the leases. For each destination a `dispatcher` takes entries into its `window`, has each delivered by an
 // `attempt`, and stores the verdicts. Nothing is delivered during a `pause`.
 mod attempt;
 mod destination;
 mod pause;
-mod route;
+mod dispatcher;
 mod summary;
 mod watchdog;
 mod window;
@@ -61,10 +61,10 @@ use summary::Counters;
 pub use summary::Summary;
 
 /// So often leases are kept and the queues looked at. An idle relay makes no other call.
-const HOLD_EVERY: Duration = Duration::from_secs(1);
+const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest that the store is waited for; and how long at the end.
-const CALL_MOST: Duration = Duration::from_secs(10);
-const LAST_CALL_MOST: Duration = Duration::from_secs(2);
+const STORE_CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const SHUTDOWN_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 type OnSpan = dyn Fn(&Span, &Outgoing) + Send + Sync;
 
@@ -138,7 +138,7 @@ impl RelayBuilder {
             targets.push(Arc::new(Target { counters: Counters::new(&queue), queue, destination, policy }));
         }
         store.local_state().iter().for_each(|local| health.include(local.health()));
-        Ok(Relay { shared: Arc::new(Shared { store, clock, health, on_span }), targets })
+        Ok(Relay { context: Arc::new(RelayContext { store, clock, health, on_span }), targets })
     }
 }
 
@@ -150,7 +150,7 @@ impl fmt::Debug for RelayBuilder {
 
 /// Delivers the queues of some destinations.
 pub struct Relay {
-    shared: Arc<Shared>,
+    context: Arc<RelayContext>,
     targets: Vec<Arc<Target>>,
 }
 
@@ -160,7 +160,7 @@ impl fmt::Debug for Relay {
     }
 }
 
-struct Shared {
+struct RelayContext {
     store: Arc<dyn DedupStore>,
     clock: Arc<dyn Clock>,
     health: HealthCell,
@@ -176,9 +176,9 @@ struct Target {
 }
 
 /// What the store answered to a `hold` that was sent at this time.
-type Held = Option<(Duration, Holding)>;
+type LeaseUpdate = Option<(Duration, Holding)>;
 
-impl Shared {
+impl RelayContext {
     /// A store whose server expires the records uses its upkeep to check that server, which a relay depends on too. The
     /// upkeep runs for as long as the returned user lives.
     fn watch_server(&self) -> Option<Arc<User>> {
@@ -207,8 +207,8 @@ impl Shared {
     }
 
     /// Notes how a call went, under the trouble's `name`. Only a fatal error is passed on.
-    fn saw<T>(&self, name: &str, answer: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
-        self.health.saw_store(name, answer)
+    fn track_health<T>(&self, name: &str, result: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
+        self.health.saw_store(name, result)
     }
 }
 
@@ -223,7 +223,7 @@ impl Relay {
     /// destination only [degrades](crate::worker::Health::is_degraded) it.
     #[must_use]
     pub fn health(&self) -> &HealthCell {
-        &self.shared.health
+        &self.context.health
     }
 
     /// For each destination, what this relay has done and what waits.
@@ -241,21 +241,21 @@ impl Relay {
     /// # Cancel safety
     /// Nothing is lost when it is dropped. Other relays wait for its leases to end, and deliver again what was under way.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Vec<Summary>, RelayError> {
-        let (holder, mut routes, mut held) = (Token::random(), JoinSet::new(), Vec::new());
-        let _upkeep = self.shared.watch_server();
+        let (holder, mut dispatchers, mut lease_senders) = (Token::random(), JoinSet::new(), Vec::new());
+        let _upkeep = self.context.watch_server();
         for target in &self.targets {
             let (sender, receiver) = watch::channel(None);
-            routes.spawn(route::run(
-                Arc::clone(&self.shared),
+            dispatchers.spawn(dispatcher::run(
+                Arc::clone(&self.context),
                 Arc::clone(target),
                 holder,
                 receiver,
                 shutdown.clone(),
             ));
-            held.push(sender);
+            lease_senders.push(sender);
         }
         let all = async {
-            while let Some(ended) = routes.join_next().await {
+            while let Some(ended) = dispatchers.join_next().await {
                 ended.map_err(RelayError::Panicked)?.map_err(RelayError::Store)?;
             }
             Ok(())
@@ -263,52 +263,52 @@ impl Relay {
         let ended = tokio::select! {
             biased;
             ended = all => ended,
-            error = self.keep_leases(holder, &held) => Err(RelayError::Store(error)),
+            error = self.renew_leases(holder, &lease_senders) => Err(RelayError::Store(error)),
         };
         if let Err(error) = ended {
-            self.shared.health.fatal(error.to_string());
+            self.context.health.fatal(error.to_string());
             return Err(error);
         }
         let release = async {
             for target in &self.targets {
-                self.shared.queue()?.release(holder, &target.queue, None).await?;
+                self.context.queue()?.release(holder, &target.queue, None).await?;
             }
             Ok(())
         };
-        if let Err(error) = self.shared.call(LAST_CALL_MOST, release).await {
+        if let Err(error) = self.context.call(SHUTDOWN_CALL_TIMEOUT, release).await {
             tracing::warn!(%error, "the relay's shards could not be released; the next relay waits for their leases to end");
         }
         Ok(self.summary())
     }
 
     /// Ends only when the store has failed for good.
-    async fn keep_leases(&self, holder: Token, routes: &[watch::Sender<Held>]) -> StoreError {
-        let shared = &*self.shared;
+    async fn renew_leases(&self, holder: Token, dispatchers: &[watch::Sender<LeaseUpdate>]) -> StoreError {
+        let context = &*self.context;
         let queues: Vec<_> =
             self.targets.iter().map(|target| (target.queue.clone(), target.policy.lease())).collect();
-        let every = queues.iter().map(|(_, lease)| *lease / 8).fold(HOLD_EVERY, Duration::min);
+        let interval = queues.iter().map(|(_, lease)| *lease / 8).fold(LEASE_RENEWAL_INTERVAL, Duration::min);
         let label = queues.iter().map(|(queue, _)| queue.as_str()).collect::<Vec<_>>().join(", ");
-        let (trouble, mut gauges) = (format!("relay {label}"), HealthGauges::new(&shared.health, "relay"));
+        let (issue, mut gauges) = (format!("relay {label}"), HealthGauges::new(&context.health, "relay"));
         // The health can be shared with a worker that outlives this relay.
         let _clear = scopeguard::guard((), |()| {
-            shared.health.clear(&trouble);
-            self.targets.iter().for_each(|target| target.counters.clear(&shared.health));
+            context.health.clear(&issue);
+            self.targets.iter().for_each(|target| target.counters.clear(&context.health));
         });
         loop {
-            let sent_at = shared.clock.monotonic();
-            let answer =
-                shared.call(CALL_MOST, async { shared.queue()?.hold(holder, queues.clone()).await }).await;
-            let holdings = match shared.saw(&trouble, answer) {
+            let sent_at = context.clock.monotonic();
+            let result =
+                context.call(STORE_CALL_TIMEOUT, async { context.queue()?.hold(holder, queues.clone()).await }).await;
+            let holdings = match context.track_health(&issue, result) {
                 Ok(holdings) => holdings.unwrap_or_default(),
                 Err(fatal) => return fatal,
             };
-            for ((target, route), holding) in self.targets.iter().zip(routes).zip(holdings) {
-                target.counters.saw(&holding.counts, target.policy.stalled_after, &shared.health);
-                route.send_replace(Some((sent_at, holding)));
+            for ((target, dispatcher), holding) in self.targets.iter().zip(dispatchers).zip(holdings) {
+                target.counters.record_stats(&holding.counts, target.policy.stalled_after, &context.health);
+                dispatcher.send_replace(Some((sent_at, holding)));
             }
             gauges.update();
             // With jitter: relays that began together must not ask together.
-            shared.clock.sleep(jittered(&*shared.clock, every, 1.0..1.1)).await;
+            context.clock.sleep(jittered(&*context.clock, interval, 1.0..1.1)).await;
         }
     }
 }

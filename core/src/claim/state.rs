@@ -13,7 +13,7 @@ use crate::clock::Timestamp;
 use crate::outcome::{FailReason, Failed, Outcome, StoredResult};
 
 /// How often a key may be interrupted among others before it runs alone.
-const INTERRUPTIONS_IN_COMPANY: u32 = 2;
+const INTERRUPTIONS_BEFORE_ISOLATION: u32 = 2;
 
 /// What becomes of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,32 +50,32 @@ pub fn claim(
 ) -> (Change, ClaimAnswer) {
     let Some(old) = record.filter(|record| !record.is_expired(now)) else {
         let fence = record.map_or(next_fence, |record| next_fence.max(record.fence.next()));
-        return acquire(fresh(request, now, fence), request, now, Stage::Run);
+        return acquire(new_record(request, now, fence), request, now, Stage::Run);
     };
-    if let (Some(kept), Some(brought)) = (&old.fingerprint, &request.fingerprint)
-        && kept.conflicts_with(brought)
+    if let (Some(stored), Some(requested)) = (&old.fingerprint, &request.fingerprint)
+        && stored.conflicts_with(requested)
     {
         return (Change::Keep, ClaimAnswer::Conflict);
     }
 
-    let held_again = || Record { fingerprint: old.fingerprint.or(request.fingerprint), ..old.clone() };
+    let with_fingerprint = || Record { fingerprint: old.fingerprint.or(request.fingerprint), ..old.clone() };
     let (mut record, stage) = match &old.phase {
         Phase::Completed(outcome) => return (Change::Keep, ClaimAnswer::Completed(outcome.clone())),
         Phase::Failed(failed) => return (Change::Keep, ClaimAnswer::Failed(failed.clone())),
         Phase::InProgress { token, .. } if *token == request.token => {
-            return same_claim_again(held_again(), request, now);
+            return retried_claim(with_fingerprint(), request, now);
         }
         Phase::InProgress { lease_until, .. } if now < *lease_until => {
             let retry_after = lease_until.since(now).min(request.rules.lease);
             return (Change::Keep, ClaimAnswer::InProgress { retry_after });
         }
         Phase::InProgress { stage: Stage::DeadLetter(reason), .. } | Phase::Owed(reason) => {
-            (held_again(), Stage::DeadLetter(reason.clone()))
+            (with_fingerprint(), Stage::DeadLetter(reason.clone()))
         }
         Phase::InProgress { started, alone, .. } => {
-            let mut record = held_again();
+            let mut record = with_fingerprint();
             charge_interruption(&mut record, *started, *alone);
-            let stage = stage_to_run(&record, request);
+            let stage = next_stage(&record, request);
             (record, stage)
         }
         Phase::Released { not_before } => {
@@ -83,14 +83,14 @@ pub fn claim(
             if now < until {
                 return (Change::Keep, ClaimAnswer::NotYet { until, retry_after: until.since(now) });
             }
-            (held_again(), stage_to_run(old, request))
+            (with_fingerprint(), next_stage(old, request))
         }
     };
     record.fence = next_fence.max(record.fence.next());
     acquire(record, request, now, stage)
 }
 
-fn fresh(request: &ClaimRequest, now: Timestamp, fence: Fence) -> Record {
+fn new_record(request: &ClaimRequest, now: Timestamp, fence: Fence) -> Record {
     Record {
         phase: Phase::Released { not_before: now },
         fingerprint: request.fingerprint,
@@ -112,7 +112,7 @@ pub(crate) const fn charge_interruption(record: &mut Record, started: bool, alon
     }
 }
 
-fn stage_to_run(record: &Record, request: &ClaimRequest) -> Stage {
+fn next_stage(record: &Record, request: &ClaimRequest) -> Stage {
     if record.counters.crashes >= request.rules.max_crashes {
         Stage::DeadLetter(FailReason::CrashLoop)
     } else if record.counters.failures >= request.rules.max_failures {
@@ -129,7 +129,7 @@ fn acquire(
     stage: Stage,
 ) -> (Change, ClaimAnswer) {
     let runs = stage == Stage::Run;
-    let alone = runs && record.counters.interruptions >= INTERRUPTIONS_IN_COMPANY;
+    let alone = runs && record.counters.interruptions >= INTERRUPTIONS_BEFORE_ISOLATION;
     let phase = Phase::InProgress {
         token: request.token,
         lease_until: now.after(request.rules.lease),
@@ -139,20 +139,20 @@ fn acquire(
         alone,
     };
     hold(&mut record, request, now, phase);
-    let answer = acquired(&record, request);
-    (Change::Put(record), answer)
+    let response = acquired(&record, request);
+    (Change::Put(record), response)
 }
 
 /// The call that made this claim, sent again because its answer was lost: the same claim, its lease from
 /// now.
-fn same_claim_again(mut record: Record, request: &ClaimRequest, now: Timestamp) -> (Change, ClaimAnswer) {
+fn retried_claim(mut record: Record, request: &ClaimRequest, now: Timestamp) -> (Change, ClaimAnswer) {
     if let Phase::InProgress { stage, started, alone, .. } = record.phase.clone() {
         let lease_until = now.after(request.rules.lease);
         let phase = Phase::InProgress { token: request.token, lease_until, stage, started, alone };
         hold(&mut record, request, now, phase);
     }
-    let answer = acquired(&record, request);
-    (Change::Put(record), answer)
+    let response = acquired(&record, request);
+    (Change::Put(record), response)
 }
 
 fn hold(record: &mut Record, request: &ClaimRequest, now: Timestamp, phase: Phase) {
@@ -197,7 +197,7 @@ pub fn settle(
         return refuse(Refusal::Superseded);
     }
     if let Some(ended) = old.ended.filter(|ended| ended.token == claim.token && ended.fence == claim.fence)
-        && let Some(standing) = applied_before(old, ended.by, verb, now, max_result)
+        && let Some(standing) = already_applied(old, ended.by, verb, now, max_result)
     {
         return (Change::Keep, SettleAnswer::Applied(standing));
     }
@@ -205,7 +205,7 @@ pub fn settle(
         Phase::InProgress { token, stage, started, alone, .. }
             if *token == claim.token && old.fence == claim.fence =>
         {
-            let held = Held { token: *token, stage, started: *started, alone: *alone };
+            let held = ActiveClaim { token: *token, stage, started: *started, alone: *alone };
             match transition(old, &held, claim, verb, now, max_result) {
                 Some((record, standing)) => (Change::Put(record), SettleAnswer::Applied(standing)),
                 None => refuse(Refusal::AlreadyEnded),
@@ -217,7 +217,7 @@ pub fn settle(
 }
 
 /// How the key stands if `verb` is the very call that ended the claim before.
-fn applied_before(
+fn already_applied(
     record: &Record,
     by: EndedBy,
     verb: &Verb,
@@ -254,7 +254,7 @@ fn applied_before(
     }
 }
 
-struct Held<'a> {
+struct ActiveClaim<'a> {
     token: Token,
     stage: &'a Stage,
     started: bool,
@@ -266,7 +266,7 @@ struct Held<'a> {
 /// A lease that has ended without a take-over does not matter here: nobody else has run meanwhile.
 fn transition(
     old: &Record,
-    held: &Held<'_>,
+    held: &ActiveClaim<'_>,
     claim: &Claim,
     verb: &Verb,
     now: Timestamp,
@@ -281,7 +281,7 @@ fn transition(
         stage,
         started,
     };
-    let free_from = |delay: Duration| now.after(delay.min(rules.max_delay));
+    let claimable_at = |delay: Duration| now.after(delay.min(rules.max_delay));
     let (phase, standing, ended_by) = match (verb, held.stage) {
         (Verb::Started, Stage::Run) => (holding(Stage::Run, true), Standing::Held, None),
         (Verb::Renew, stage) => (holding(stage.clone(), held.started), Standing::Held, None),
@@ -297,7 +297,7 @@ fn transition(
                 let stage = Stage::DeadLetter(FailReason::Attempts);
                 (holding(stage, false), Standing::Owed(FailReason::Attempts), Some(EndedBy::Retry))
             } else {
-                let until = free_from(*delay);
+                let until = claimable_at(*delay);
                 let standing = Standing::Released { until, retry_after: until.since(now) };
                 (Phase::Released { not_before: until }, standing, Some(EndedBy::Retry))
             }
@@ -315,7 +315,7 @@ fn transition(
             (Phase::Failed(failed), Standing::DeadLettered, Some(EndedBy::DeadLettered))
         }
         (Verb::Release { delay }, Stage::Run) => {
-            let until = free_from(*delay);
+            let until = claimable_at(*delay);
             let standing = Standing::Released { until, retry_after: until.since(now) };
             (Phase::Released { not_before: until }, standing, Some(EndedBy::Release))
         }
@@ -326,9 +326,9 @@ fn transition(
         (Verb::Started | Verb::Complete { .. } | Verb::Fail(_), Stage::DeadLetter(_))
         | (Verb::DeadLettered, Stage::Run) => return None,
     };
-    let held_on = matches!(phase, Phase::InProgress { .. });
+    let is_still_held = matches!(phase, Phase::InProgress { .. });
     record.phase = phase;
-    record.expires_at = now.after(if held_on { rules.retention.max(rules.lease) } else { rules.retention });
+    record.expires_at = now.after(if is_still_held { rules.retention.max(rules.lease) } else { rules.retention });
     if let Some(by) = ended_by {
         record.ended = Some(Ended { token: claim.token, fence: claim.fence, by });
     }

@@ -5,11 +5,11 @@ use crate::error::InvalidSetting;
 /// All of an address that is ever printed.
 #[must_use]
 pub fn shown<H: AsRef<str>>(scheme: &str, hosts: impl IntoIterator<Item = (H, u16)>, path: &str) -> String {
-    let place = |(host, port): (H, u16)| match host.as_ref() {
+    let authority = |(host, port): (H, u16)| match host.as_ref() {
         host if host.contains(':') => format!("[{host}]:{port}"),
         host => format!("{host}:{port}"),
     };
-    format!("{scheme}://{}/{path}", hosts.into_iter().map(place).collect::<Vec<_>>().join(","))
+    format!("{scheme}://{}/{path}", hosts.into_iter().map(authority).collect::<Vec<_>>().join(","))
 }
 
 /// Whether a URL's path goes on as `@host:port` or `@host/`. Then it began at a slash in the password.
@@ -60,6 +60,6 @@ pub fn check_start(text: &str, scheme: &str) -> Result<(), InvalidSetting> {
 /// When it can't be read.
 pub fn file(parameter: &str, path: &str) -> Result<String, InvalidSetting> {
     // Not its value: people paste the key itself there.
-    let unread = |error| format!("names a file by `{parameter}` that can't be read as PEM text: {error}");
-    std::fs::read_to_string(path).map_err(|error| InvalidSetting::new("address", unread(error)))
+    let unreadable = |error| format!("names a file by `{parameter}` that can't be read as PEM text: {error}");
+    std::fs::read_to_string(path).map_err(|error| InvalidSetting::new("address", unreadable(error)))
 }

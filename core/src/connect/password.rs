@@ -17,16 +17,16 @@ use crate::error::{ErrorChain, InvalidSetting};
 ///
 /// `Debug` does not show it.
 #[derive(Clone)]
-pub struct Password(Kind);
+pub struct Password(PasswordSource);
 
-type Function = Box<dyn Fn() -> BoxFuture<'static, Result<String, NoPassword>> + Send + Sync>;
+type PasswordFn = Box<dyn Fn() -> BoxFuture<'static, Result<String, NoPassword>> + Send + Sync>;
 
 #[derive(Clone)]
-enum Kind {
+enum PasswordSource {
     Text(String),
     File(PathBuf),
     /// The settings that hold it were unwind-safe before they could.
-    Function(Arc<AssertUnwindSafe<Function>>),
+    Function(Arc<AssertUnwindSafe<PasswordFn>>),
 }
 
 /// The password can't be had now. It is asked for again.
@@ -38,7 +38,7 @@ impl Password {
     /// What this file holds at each login, without the white space around it: for a mounted secret.
     #[must_use]
     pub fn file(path: impl Into<PathBuf>) -> Self {
-        Self(Kind::File(path.into()))
+        Self(PasswordSource::File(path.into()))
     }
 
     /// What `function` answers at each login, without a line break at its end: for a vault, or a cloud's tokens. Its
@@ -51,17 +51,17 @@ impl Password {
         Fut: Future<Output = Result<String, E>> + Send + 'static,
         E: fmt::Display,
     {
-        let function: Function = Box::new(move || {
-            let answer = function();
+        let function: PasswordFn = Box::new(move || {
+            let future = function();
             async {
-                let result = answer.await;
+                let result = future.await;
                 let known = known_error::<Fut>(&result).map(ErrorChain::new);
                 let chain = |error| known.unwrap_or_else(|| ErrorChain::from_display(&error));
                 result.map_err(|error| NoPassword(chain(error).to_string()))
             }
             .boxed()
         });
-        Self(Kind::Function(Arc::new(AssertUnwindSafe(function))))
+        Self(PasswordSource::Function(Arc::new(AssertUnwindSafe(function))))
     }
 
     /// The current one.
@@ -70,9 +70,9 @@ impl Password {
     /// When its file can't be read or is empty, or its function fails.
     pub async fn get(&self) -> Result<String, NoPassword> {
         match &self.0 {
-            Kind::Text(text) => Ok(text.clone()),
-            Kind::File(path) => read(path),
-            Kind::Function(function) => Ok((function.0)().await?.trim_end_matches(['\r', '\n']).to_owned()),
+            PasswordSource::Text(text) => Ok(text.clone()),
+            PasswordSource::File(path) => read(path),
+            PasswordSource::Function(function) => Ok((function.0)().await?.trim_end_matches(['\r', '\n']).to_owned()),
         }
     }
 
@@ -82,9 +82,9 @@ impl Password {
     /// When it is empty, or its file can't be read.
     pub fn check(&self) -> Result<(), InvalidSetting> {
         let problem = match &self.0 {
-            Kind::Text(text) => text.is_empty().then(|| "must not be empty".to_owned()),
-            Kind::File(path) => read(path).err().map(|NoPassword(why)| format!("can't be had: {why}")),
-            Kind::Function(_) => None,
+            PasswordSource::Text(text) => text.is_empty().then(|| "must not be empty".to_owned()),
+            PasswordSource::File(path) => read(path).err().map(|NoPassword(reason)| format!("can't be had: {reason}")),
+            PasswordSource::Function(_) => None,
         };
         problem.map_or(Ok(()), |problem| Err(InvalidSetting::new("password", problem)))
     }
@@ -103,14 +103,14 @@ fn known_error<Fut: Future + 'static>(result: &Fut::Output) -> Option<&(dyn Erro
 }
 
 fn read(path: &Path) -> Result<String, NoPassword> {
-    let problem = |why: String| NoPassword(format!("the file {} {why}", path.display()));
+    let problem = |reason: String| NoPassword(format!("the file {} {reason}", path.display()));
     let text = std::fs::read_to_string(path).map_err(|error| problem(format!("can't be read: {error}")))?;
     Some(trimmed(&text).to_owned()).filter(|text| !text.is_empty()).ok_or_else(|| problem("is empty".into()))
 }
 
 impl<T: AsRef<str>> From<T> for Password {
     fn from(text: T) -> Self {
-        Self(Kind::Text(trimmed(text.as_ref()).to_owned()))
+        Self(PasswordSource::Text(trimmed(text.as_ref()).to_owned()))
     }
 }
 
@@ -125,15 +125,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_file_is_read_anew_and_without_what_editors_add() {
+    async fn password_file_is_reread_and_trimmed() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("secret");
         let password = Password::file(&path);
         assert!(password.check().unwrap_err().to_string().contains("secret can't be read"));
-        for (saved, meant) in [("one\n", "one"), ("\u{feff}t w o\r\n", "t w o"), (" \"3\" ", "\"3\"")] {
+        for (saved, expected) in [("one\n", "one"), ("\u{feff}t w o\r\n", "t w o"), (" \"3\" ", "\"3\"")] {
             std::fs::write(&path, saved).unwrap();
-            assert_eq!(password.get().await.unwrap(), meant);
-            assert_eq!(Password::from(saved).get().await.unwrap(), meant);
+            assert_eq!(password.get().await.unwrap(), expected);
+            assert_eq!(Password::from(saved).get().await.unwrap(), expected);
         }
         std::fs::write(&path, "\n").unwrap();
         assert!(password.get().await.unwrap_err().to_string().ends_with("is empty"));

@@ -69,7 +69,7 @@ impl Tls {
         let (certificate, key) = self.certificate_and_key().unzip();
         let mut certificates = self.authorities.as_deref().into_iter().chain(certificate).peekable();
         let problem = match plain {
-            Some(why) if certificates.peek().is_some() => &format!("is of no use: {why}"),
+            Some(reason) if certificates.peek().is_some() => &format!("is of no use: {reason}"),
             _ if certificates.any(|text| !text.contains("CERTIFICATE-----")) => {
                 "has no certificate in PEM where one is due: give the text that begins with `-----BEGIN CERTIFICATE`, \
                  not a file's name"
@@ -103,7 +103,7 @@ mod tests {
     const PEM: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
 
     #[test]
-    fn only_the_older_word_depends_on_the_adapter() {
+    fn only_trust_depends_on_the_adapter_default() {
         let system = |tls: Tls| [true, false].map(|also| tls.roots(also).system);
         assert_eq!(system(Tls::default()), [true, true]);
         assert_eq!(system(Tls::default().trust_also(PEM)), [true, true]);
@@ -112,16 +112,16 @@ mod tests {
     }
 
     #[test]
-    fn certificates_are_taken_as_people_keep_them() {
-        for kept in [format!("{PEM:?}"), format!("\u{feff}{PEM}"), PEM.replace('\n', "\r\n  ")] {
-            assert_eq!(Tls::default().trust_only(kept).roots(false).own, Some(PEM));
+    fn pem_text_is_normalized_and_invalid_pem_is_refused() {
+        for text in [format!("{PEM:?}"), format!("\u{feff}{PEM}"), PEM.replace('\n', "\r\n  ")] {
+            assert_eq!(Tls::default().trust_only(text).roots(false).own, Some(PEM));
         }
-        let said = |tls: Tls, plain| tls.check(plain).unwrap_err().to_string();
-        assert!(said(Tls::default().trust_only("/etc/ca.pem"), None).contains("not a file's name"));
+        let error_text = |tls: Tls, plain| tls.check(plain).unwrap_err().to_string();
+        assert!(error_text(Tls::default().trust_only("/etc/ca.pem"), None).contains("not a file's name"));
         assert!(
-            said(Tls::default().identity(PEM, "-----BEGIN ENCRYPTED PRIVATE KEY-----"), None)
+            error_text(Tls::default().identity(PEM, "-----BEGIN ENCRYPTED PRIVATE KEY-----"), None)
                 .contains("encrypted")
         );
-        assert_eq!(said(Tls::default().trust_only(PEM), Some("why")), "tls is of no use: why");
+        assert_eq!(error_text(Tls::default().trust_only(PEM), Some("why")), "tls is of no use: why");
     }
 }

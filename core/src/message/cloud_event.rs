@@ -2,7 +2,7 @@
 //!
 //! Version 1.0 of the specification; what is read here is the same in earlier ones.
 
-mod data;
+mod digest;
 mod http;
 
 use std::borrow::Cow;
@@ -10,30 +10,30 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use serde::Deserialize;
 
-pub(crate) use self::data::fingerprint;
+pub(crate) use self::digest::fingerprint;
 use crate::message::delivery::Delivery;
-use crate::message::identify::Flaw;
+use crate::message::identify::IdError;
 use crate::message::payload;
 
 /// How the name of an attribute's header begins, and how its value is written.
-const PREFIXES: [(&str, Spelling); 4] = [
+const PREFIXES: [(&str, ValueEncoding); 4] = [
     // Kafka.
-    ("ce_", Spelling::Plain),
+    ("ce_", ValueEncoding::Plain),
     // HTTP.
-    ("ce-", Spelling::Http),
+    ("ce-", ValueEncoding::Http),
     // AMQP 1.0, in its older and its newer form, which RabbitMQ also shows in the headers of 0-9-1.
-    ("cloudEvents:", Spelling::Plain),
-    ("cloudEvents_", Spelling::Plain),
+    ("cloudEvents:", ValueEncoding::Plain),
+    ("cloudEvents_", ValueEncoding::Plain),
 ];
 
 #[derive(Clone, Copy)]
-enum Spelling {
+enum ValueEncoding {
     Plain,
     Http,
 }
 
 /// Where the attributes of an event are.
-enum Mode<'a> {
+enum ContentMode<'a> {
     /// In headers.
     Binary(Binary<'a>),
     /// In the payload, which is JSON.
@@ -57,33 +57,33 @@ pub(crate) struct Identity<'a> {
 }
 
 /// What identifies the event that `delivery` is; `None` when it is none.
-pub(crate) fn identity(delivery: &Delivery) -> Result<Option<Identity<'_>>, Flaw> {
+pub(crate) fn identity(delivery: &Delivery) -> Result<Option<Identity<'_>>, IdError> {
     /// Members that are given twice are an error of serde's.
     #[derive(Deserialize)]
-    struct Head {
+    struct IdAttributes {
         id: Option<String>,
         source: Option<String>,
     }
     let (source, id) = match mode(delivery)? {
         None => return Ok(None),
-        Some(Mode::Binary(event)) => (event.source, event.id),
-        Some(Mode::Structured(payload)) => {
-            let head: Head = payload::read_as_released(payload).map_err(|_| {
-                Flaw::Malformed("it is no JSON object with one `id` and one `source`, both texts")
+        Some(ContentMode::Binary(event)) => (event.source, event.id),
+        Some(ContentMode::Structured(payload)) => {
+            let attributes: IdAttributes = payload::read_as_released(payload).map_err(|_| {
+                IdError::Malformed("it is no JSON object with one `id` and one `source`, both texts")
             })?;
-            (head.source.map(Cow::Owned), head.id.map(Cow::Owned))
+            (attributes.source.map(Cow::Owned), attributes.id.map(Cow::Owned))
         }
     };
     match (source, id) {
         (Some(source), Some(id)) => Ok(Some(Identity { source, id })),
-        (_, None) => Err(Flaw::Malformed("the event has no `id`")),
-        (None, _) => Err(Flaw::Malformed("the event has an `id` and no `source`, and only both identify it")),
+        (_, None) => Err(IdError::Malformed("the event has no `id`")),
+        (None, _) => Err(IdError::Malformed("the event has an `id` and no `source`, and only both identify it")),
     }
 }
 
 /// Whether its content type says that its payload is an event.
 pub(crate) fn is_structured(delivery: &Delivery) -> bool {
-    matches!(mode(delivery), Ok(Some(Mode::Structured(_))))
+    matches!(mode(delivery), Ok(Some(ContentMode::Structured(_))))
 }
 
 /// Whether its payload is an event, and no header says that it is one.
@@ -95,22 +95,22 @@ pub(crate) fn is_undeclared(delivery: &Delivery) -> bool {
     matches!(mode(delivery), Ok(None)) && delivery.payload().is_some_and(is_event)
 }
 
-fn mode(delivery: &Delivery) -> Result<Option<Mode<'_>>, Flaw> {
-    let mut formats = delivery.header("content-type").flatten().map(|value| Format::of(media_type(value)));
+fn mode(delivery: &Delivery) -> Result<Option<ContentMode<'_>>, IdError> {
+    let mut formats = delivery.header("content-type").flatten().map(|value| Format::from_media_type(media_type(value)));
     let format = formats.next().flatten();
-    if formats.any(|other| other != format) {
-        return Err(Flaw::Ambiguous);
+    if formats.has_attribute(|other| other != format) {
+        return Err(IdError::Ambiguous);
     }
     match (format, delivery.payload()) {
-        (Some(Format::Json), Some(payload)) => Ok(Some(Mode::Structured(payload))),
+        (Some(Format::Json), Some(payload)) => Ok(Some(ContentMode::Structured(payload))),
         (Some(Format::Json), None) => {
-            Err(Flaw::Malformed("the event should be in the payload, and there is none"))
+            Err(IdError::Malformed("the event should be in the payload, and there is none"))
         }
         (Some(Format::Batch), _) => {
-            Err(Flaw::Malformed("it is a batch of events, which has no one id: they must be sent one by one"))
+            Err(IdError::Malformed("it is a batch of events, which has no one id: they must be sent one by one"))
         }
         (Some(Format::Other), _) => {
-            Err(Flaw::Malformed("the event is in a format that is not read; only JSON and binary mode are"))
+            Err(IdError::Malformed("the event is in a format that is not read; only JSON and binary mode are"))
         }
         (None, _) => binary(delivery),
     }
@@ -125,13 +125,13 @@ enum Format {
 }
 
 impl Format {
-    fn of(media_type: &[u8]) -> Option<Self> {
-        let begins =
-            |name: &[u8]| media_type.get(..name.len()).is_some_and(|head| head.eq_ignore_ascii_case(name));
+    fn from_media_type(media_type: &[u8]) -> Option<Self> {
+        let starts_with =
+            |name: &[u8]| media_type.get(..name.len()).is_some_and(|start| start.eq_ignore_ascii_case(name));
         match () {
             () if media_type.eq_ignore_ascii_case(b"application/cloudevents+json") => Some(Self::Json),
-            () if begins(b"application/cloudevents-batch") => Some(Self::Batch),
-            () if begins(b"application/cloudevents") => Some(Self::Other),
+            () if starts_with(b"application/cloudevents-batch") => Some(Self::Batch),
+            () if starts_with(b"application/cloudevents") => Some(Self::Other),
             () => None,
         }
     }
@@ -142,40 +142,40 @@ pub(crate) fn media_type(content_type: &[u8]) -> &[u8] {
     content_type.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii()
 }
 
-fn binary(delivery: &Delivery) -> Result<Option<Mode<'_>>, Flaw> {
-    let (mut event, mut any) = (Binary::default(), false);
+fn binary(delivery: &Delivery) -> Result<Option<ContentMode<'_>>, IdError> {
+    let (mut event, mut has_attribute) = (Binary::default(), false);
     for (name, value) in delivery.headers() {
-        let Some((attribute, spelling)) = attribute(name) else { continue };
-        let place = match attribute.to_ascii_lowercase().as_str() {
+        let Some((attribute, encoding)) = attribute(name) else { continue };
+        let slot = match attribute.to_ascii_lowercase().as_str() {
             "id" => &mut event.id,
             "source" => &mut event.source,
             "type" => &mut event.kind,
             "specversion" => &mut event.specversion,
             _ => continue,
         };
-        let value = read(value.as_ref(), spelling)?;
-        match place {
-            Some(before) if *before != value => return Err(Flaw::Ambiguous),
-            place => *place = Some(value),
+        let value = read(value.as_ref(), encoding)?;
+        match slot {
+            Some(before) if *before != value => return Err(IdError::Ambiguous),
+            slot => *slot = Some(value),
         }
-        any = true;
+        has_attribute = true;
     }
-    Ok(any.then_some(Mode::Binary(event)))
+    Ok(has_attribute.then_some(ContentMode::Binary(event)))
 }
 
-fn attribute(header: &str) -> Option<(&str, Spelling)> {
-    PREFIXES.iter().find_map(|(prefix, spelling)| {
-        let (head, rest) = header.split_at_checked(prefix.len())?;
-        head.eq_ignore_ascii_case(prefix).then_some((rest, *spelling))
+fn attribute(header: &str) -> Option<(&str, ValueEncoding)> {
+    PREFIXES.iter().find_map(|(prefix, encoding)| {
+        let (start, rest) = header.split_at_checked(prefix.len())?;
+        start.eq_ignore_ascii_case(prefix).then_some((rest, *encoding))
     })
 }
 
-fn read(value: Option<&Bytes>, spelling: Spelling) -> Result<Cow<'_, str>, Flaw> {
-    let value = value.ok_or(Flaw::Malformed("an attribute of the event has no value"))?;
+fn read(value: Option<&Bytes>, encoding: ValueEncoding) -> Result<Cow<'_, str>, IdError> {
+    let value = value.ok_or(IdError::Malformed("an attribute of the event has no value"))?;
     let text =
-        std::str::from_utf8(value).map_err(|_| Flaw::Malformed("an attribute of the event is not UTF-8"))?;
-    match spelling {
-        Spelling::Plain => Ok(Cow::Borrowed(text)),
-        Spelling::Http => http::decode(text),
+        std::str::from_utf8(value).map_err(|_| IdError::Malformed("an attribute of the event is not UTF-8"))?;
+    match encoding {
+        ValueEncoding::Plain => Ok(Cow::Borrowed(text)),
+        ValueEncoding::Http => http::decode(text),
     }
 }

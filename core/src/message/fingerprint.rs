@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 
 pub use self::canonical::Canonicalizer;
-use self::canonical::Exact;
+use self::canonical::ExactNumbers;
 use crate::clock::Timestamp;
 use crate::error::InvalidSetting;
 use crate::message::cloud_event;
@@ -54,7 +54,7 @@ impl Fingerprint {
     /// Of the bytes as they are. No payload (a Kafka tombstone) and an empty one differ.
     #[must_use]
     pub fn raw(payload: Option<&[u8]>) -> Self {
-        Self { version: Self::RAW, digest: tagged(payload) }
+        Self { version: Self::RAW, digest: hash_optional_bytes(payload) }
     }
 
     /// Of the JSON value in its canonical form (RFC 8785), so that the order of keys, white space and the
@@ -82,11 +82,11 @@ impl Fingerprint {
         let json = Canonicalizer::default();
         let rounded = compute(&json);
         // The number may be in a member that is left out.
-        if !json.has_seen_wide() || compute(&Canonicalizer::new(Exact::Wide)) == rounded {
+        if !json.has_seen_wide() || compute(&Canonicalizer::new(ExactNumbers::Wide)) == rounded {
             return rounded;
         }
-        let (mut digest, exact) = (rounded.digest, compute(&Canonicalizer::new(Exact::All)));
-        digest.iter_mut().zip(exact.digest).skip(HALF).for_each(|(byte, exact)| *byte = exact);
+        let (mut digest, exact) = (rounded.digest, compute(&Canonicalizer::new(ExactNumbers::All)));
+        digest.iter_mut().zip(exact.digest).skip(HALF_DIGEST_LEN).for_each(|(byte, exact)| *byte = exact);
         Self { version: rounded.version & !Self::FIRST_CUSTOM_VERSION | Self::EXACT, digest }
     }
 
@@ -103,7 +103,7 @@ impl Fingerprint {
         let canonical = payload.and_then(|bytes| canonicalize(bytes, leave_out, json));
         let digest = match canonical {
             Some(bytes) => Sha256::new().chain_update([2]).chain_update(bytes).finalize().into(),
-            None => tagged(payload),
+            None => hash_optional_bytes(payload),
         };
         Self { version: Self::JSON, digest }
     }
@@ -119,7 +119,7 @@ impl Fingerprint {
 
     /// Of a record that is named by its position: a topic that is made anew has others there, with equal `content`
     /// perhaps, but of another time.
-    fn of_record(content: Option<Self>, record: &Delivery, sent_at: Timestamp) -> Self {
+    fn for_record(content: Option<Self>, record: &Delivery, sent_at: Timestamp) -> Self {
         let Self { version, digest } = content.unwrap_or(Self { version: 0, digest: [0; 32] });
         let hash = Sha256::new().chain_update(digest).chain_update(sent_at.as_micros().to_be_bytes());
         let hash = hash.chain_update(record.key().map(AsRef::as_ref).unwrap_or_default());
@@ -127,7 +127,7 @@ impl Fingerprint {
     }
 
     /// Of the type and the message in an envelope of MassTransit, as they are written.
-    fn of_envelope(delivery: &Delivery) -> Option<Self> {
+    fn for_envelope(delivery: &Delivery) -> Option<Self> {
         #[derive(Deserialize)]
         struct Envelope<'a> {
             #[serde(rename = "messageType", default)]
@@ -138,7 +138,7 @@ impl Fingerprint {
         let payload = delivery.payload().filter(|_| is_envelope(delivery))?;
         let digest = match payload::read(payload) {
             Ok(Envelope { types, message }) => Sha256::digest(format!("[{types},{message}]")).into(),
-            Err(_) => tagged(Some(payload)),
+            Err(_) => hash_optional_bytes(Some(payload)),
         };
         Some(Self { version: Self::ENVELOPE, digest })
     }
@@ -163,12 +163,12 @@ impl Fingerprint {
             return self.digest != other.digest;
         }
         self.rounded_version() == other.rounded_version()
-            && self.digest.get(..HALF) != other.digest.get(..HALF)
+            && self.digest.get(..HALF_DIGEST_LEN) != other.digest.get(..HALF_DIGEST_LEN)
     }
 }
 
 /// Of a digest, in bytes.
-const HALF: usize = 16;
+const HALF_DIGEST_LEN: usize = 16;
 
 /// A hash cut from the secret content could be tried against guesses: it is not printed.
 impl fmt::Debug for Fingerprint {
@@ -177,7 +177,7 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-fn tagged(payload: Option<&[u8]>) -> [u8; 32] {
+fn hash_optional_bytes(payload: Option<&[u8]>) -> [u8; 32] {
     let hash = Sha256::new().chain_update([u8::from(payload.is_some())]);
     hash.chain_update(payload.unwrap_or_default()).finalize().into()
 }
@@ -232,14 +232,14 @@ pub enum FingerprintPolicy {
     Custom(CustomFingerprint),
 }
 
-type Content = Box<dyn Fn(&Delivery) -> Option<Vec<u8>> + Send + Sync>;
+type ContentFn = Box<dyn Fn(&Delivery) -> Option<Vec<u8>> + Send + Sync>;
 
 /// See [`FingerprintPolicy::custom`]. It equals its clones only.
 #[derive(Clone)]
 pub struct CustomFingerprint {
     version: u8,
     /// Its panics are caught.
-    content: Arc<AssertUnwindSafe<Content>>,
+    content: Arc<AssertUnwindSafe<ContentFn>>,
 }
 
 impl PartialEq for CustomFingerprint {
@@ -256,7 +256,7 @@ impl fmt::Debug for CustomFingerprint {
     }
 }
 
-pub(crate) const NO_POINTER: &str = "must name members by JSON pointers, as `/event/id`";
+pub(crate) const INVALID_POINTER: &str = "must name members by JSON pointers, as `/event/id`";
 
 /// Whether `text` can name a member: else it names nothing, in any payload, and nobody would hear of that.
 pub(crate) fn is_pointer(text: &str) -> bool {
@@ -284,7 +284,7 @@ impl FingerprintPolicy {
         let Self::CanonicalJson { leave_out } = self else { return Ok(()) };
         match leave_out.iter().find(|pointer| !is_pointer(pointer)) {
             Some(pointer) => {
-                Err(InvalidSetting::new("fingerprint", format!("{NO_POINTER}, not {pointer:?}")))
+                Err(InvalidSetting::new("fingerprint", format!("{INVALID_POINTER}, not {pointer:?}")))
             }
             None => Ok(()),
         }
@@ -297,13 +297,13 @@ impl FingerprintPolicy {
         match self {
             Self::RawPayload => Some(Fingerprint::raw(payload)),
             Self::CanonicalJson { .. } | Self::CloudEvent => {
-                Some(Fingerprint::from_json(|json| self.of_json(delivery, json)))
+                Some(Fingerprint::from_json(|json| self.json_fingerprint(delivery, json)))
             }
             Self::Unchecked => None,
-            Self::Message => Fingerprint::of_envelope(delivery).or_else(|| Some(Fingerprint::raw(payload))),
+            Self::Message => Fingerprint::for_envelope(delivery).or_else(|| Some(Fingerprint::raw(payload))),
             Self::Custom(CustomFingerprint { version, content }) => {
-                let own = caught_at(delivery.position(), || (content.0)(delivery)).flatten();
-                let digest = tagged(own.as_deref().or(payload));
+                let extracted = caught_at(delivery.position(), || (content.0)(delivery)).flatten();
+                let digest = hash_optional_bytes(extracted.as_deref().or(payload));
                 Some(Fingerprint { version: Fingerprint::FIRST_CUSTOM_VERSION | version, digest })
             }
         }
@@ -312,15 +312,15 @@ impl FingerprintPolicy {
     /// The fingerprint of a record whose position is its ID, given that of its `content`. `None` if it has no timestamp.
     pub(crate) fn of_record(&self, content: Option<Fingerprint>, record: &Delivery) -> Option<Fingerprint> {
         let sent_at = record.sent_at()?;
-        let of_record = |content| Fingerprint::of_record(content, record, sent_at);
+        let for_record = |content| Fingerprint::for_record(content, record, sent_at);
         Some(match content.is_some_and(|content| content.rounded_version() != content.version) {
-            true => Fingerprint::from_json(|json| of_record(Some(self.of_json(record, json)))),
-            false => of_record(content),
+            true => Fingerprint::from_json(|json| for_record(Some(self.json_fingerprint(record, json)))),
+            false => for_record(content),
         })
     }
 
     /// For the two policies that read JSON.
-    fn of_json(&self, delivery: &Delivery, json: &Canonicalizer) -> Fingerprint {
+    fn json_fingerprint(&self, delivery: &Delivery, json: &Canonicalizer) -> Fingerprint {
         let payload = delivery.payload().map(AsRef::as_ref);
         if let Self::CanonicalJson { leave_out } = self {
             return Fingerprint::canonicalized(payload, leave_out, json);

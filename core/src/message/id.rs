@@ -4,7 +4,7 @@
 //! are printed escaped everywhere.
 
 mod map;
-mod text;
+mod serialize;
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -168,7 +168,7 @@ impl MessageId {
 #[derive(Clone)]
 pub struct DedupKey {
     /// Together, so that no clone counts in the scope: it is in all its keys, and threads would meet there.
-    of: Arc<(Scope, MessageId)>,
+    parts: Arc<(Scope, MessageId)>,
     /// Of both. On its way a key is looked up a dozen times, and its text is hashed once.
     hash: u64,
 }
@@ -181,19 +181,19 @@ impl DedupKey {
     #[must_use]
     pub fn new(scope: Scope, id: MessageId) -> Self {
         let hash = HASHER.hash_one((&scope, &id));
-        Self { of: Arc::new((scope, id)), hash }
+        Self { parts: Arc::new((scope, id)), hash }
     }
 
     /// Who must not repeat the work.
     #[must_use]
     pub fn scope(&self) -> &Scope {
-        &self.of.0
+        &self.parts.0
     }
 
     /// Which operation.
     #[must_use]
     pub fn id(&self) -> &MessageId {
-        &self.of.1
+        &self.parts.1
     }
 
     pub(crate) fn hash(&self) -> u64 {
@@ -210,7 +210,7 @@ impl DedupKey {
     }
 
     pub(crate) fn encoded_len(&self) -> usize {
-        5 + self.of.0.0.len() + self.of.1.0.len()
+        5 + self.parts.0.0.len() + self.parts.1.0.len()
     }
 
     pub(crate) fn encode_to(&self, bytes: &mut Vec<u8>) {
@@ -219,7 +219,7 @@ impl DedupKey {
 
     pub(crate) fn encode_with(&self, mut write: impl FnMut(&[u8])) {
         write(&[FORMAT]);
-        for part in [&self.of.0.0, &self.of.1.0] {
+        for part in [&self.parts.0.0, &self.parts.1.0] {
             // Both parts are at most 287 bytes long by construction.
             let len = u16::try_from(part.len()).unwrap_or(u16::MAX);
             write(&len.to_be_bytes());
@@ -261,7 +261,7 @@ impl DedupKey {
 
 impl PartialEq for DedupKey {
     fn eq(&self, other: &Self) -> bool {
-        self.hash == other.hash && (Arc::ptr_eq(&self.of, &other.of) || self.of == other.of)
+        self.hash == other.hash && (Arc::ptr_eq(&self.parts, &other.parts) || self.parts == other.parts)
     }
 }
 
@@ -281,7 +281,7 @@ impl PartialOrd for DedupKey {
 
 impl Ord for DedupKey {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.of.cmp(&other.of)
+        self.parts.cmp(&other.parts)
     }
 }
 
@@ -332,14 +332,14 @@ mod tests {
 
     /// The bytes on disk. A change here is a new format: raise `FORMAT` and keep reading the old one.
     #[test]
-    fn golden_encoding() {
+    fn key_encoding_matches_golden_bytes() {
         assert_eq!(key("pay", "evt_1").encode(), b"\x01\x00\x03pay\x00\x05evt_1");
         assert_eq!(key("a", "bc").encode(), b"\x01\x00\x01a\x00\x02bc");
         assert_ne!(key("a", "bc").encode(), key("ab", "c").encode());
     }
 
     #[test]
-    fn full_lengths_are_accepted_together_and_one_more_is_not() {
+    fn maximum_lengths_are_accepted_and_longer_ones_refused() {
         let full = "x".repeat(MAX_LEN);
         let prefixed = Scope::with_prefix(&"p".repeat(MAX_PREFIX_LEN), &full).unwrap();
         let key = DedupKey::new(prefixed, MessageId::new(&full).unwrap());
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_identities_are_refused() {
+    fn empty_control_character_and_non_utf8_ids_are_refused() {
         assert!(matches!(MessageId::new(""), Err(InvalidId::Empty { .. })));
         assert!(matches!(MessageId::new("a\nb"), Err(InvalidId::ControlCharacter { at: 1, .. })));
         assert!(matches!(MessageId::new("a\u{85}"), Err(InvalidId::ControlCharacter { .. })));
@@ -366,19 +366,19 @@ mod tests {
     }
 
     #[test]
-    fn printing_escapes() {
+    fn display_escapes_special_characters() {
         assert_eq!(key("s", "\u{202e}x\"").to_string(), "s/\\u{202e}x\\\"");
     }
 
     proptest! {
         #[test]
-        fn every_key_is_read_back(scope in "\\PC{1,60}", id in "\\PC{1,60}") {
+        fn encoded_key_round_trips(scope in "\\PC{1,60}", id in "\\PC{1,60}") {
             let key = key(&scope, &id);
             prop_assert_eq!(DedupKey::decode(&key.encode()), Some(key));
         }
 
         #[test]
-        fn garbage_is_no_key_and_no_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
             if let Some(key) = DedupKey::decode(&bytes) {
                 prop_assert_eq!(key.encode(), bytes);
             }

@@ -5,23 +5,23 @@ mod identity;
 mod lookup;
 mod no_id;
 mod qualify;
-mod reading;
+mod payload_reader;
 mod search;
 mod source;
-mod spelling;
-mod text;
+mod normalize;
+mod frameworks;
 
 use futures_util::FutureExt;
 
 pub(crate) use self::identity::{Identified, Identifier, Identity};
 pub use self::lookup::{Decode, LookupId, NotNow, Undecoded};
-pub(crate) use self::no_id::Flaw;
+pub(crate) use self::no_id::IdError;
 pub use self::no_id::NoId;
 pub use self::source::{CustomId, IdSource};
-pub(crate) use self::text::is_envelope;
+pub(crate) use self::frameworks::is_envelope;
 use crate::error::InvalidSetting;
 use crate::message::delivery::Delivery;
-use crate::message::fingerprint::{NO_POINTER, is_pointer};
+use crate::message::fingerprint::{INVALID_POINTER, is_pointer};
 use crate::message::id::MessageId;
 
 /// What to do with a record that has no value, by which Kafka deletes its key.
@@ -61,7 +61,7 @@ pub enum MissingIdPolicy {
 pub struct Identify {
     sources: Vec<IdSource>,
     /// Only for the [second look](search).
-    last: Option<IdSource>,
+    fallback: Option<IdSource>,
     missing: MissingIdPolicy,
     per_topic: bool,
     shared_across_origins: bool,
@@ -84,13 +84,13 @@ pub struct Identify {
 /// A message with none of these becomes a dead letter ([`MissingIdPolicy::DeadLetter`]).
 impl Default for Identify {
     fn default() -> Self {
-        let places = Self::new([
+        let defaults = Self::new([
             IdSource::cloud_events(),
             IdSource::header("message-id"),
             IdSource::mass_transit(),
             IdSource::debezium_outbox(),
         ]);
-        Self { last: Some(IdSource::header("NServiceBus.MessageId")), ..places }
+        Self { fallback: Some(IdSource::header("NServiceBus.MessageId")), ..defaults }
     }
 }
 
@@ -100,7 +100,7 @@ impl Identify {
     pub fn new(sources: impl IntoIterator<Item = IdSource>) -> Self {
         Self {
             sources: sources.into_iter().collect(),
-            last: None,
+            fallback: None,
             missing: MissingIdPolicy::default(),
             per_topic: false,
             shared_across_origins: false,
@@ -187,7 +187,7 @@ impl Identify {
                 IdSource::JsonPointer(pointer) | IdSource::Decoded(pointer, _)
                     if !pointer.is_empty() && !is_pointer(pointer) =>
                 {
-                    return problem(format!("{NO_POINTER}, not {pointer:?}"));
+                    return problem(format!("{INVALID_POINTER}, not {pointer:?}"));
                 }
                 _ => {}
             }

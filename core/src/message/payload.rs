@@ -33,29 +33,29 @@ pub(crate) fn read_as_released<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> ser
 /// The error ends the sentence "the payload can't be read: ".
 pub(crate) fn json<T: DeserializeOwned>(payload: Option<&[u8]>) -> Result<T, String> {
     let payload = without_mark(payload.ok_or("there is none (a tombstone): see `Tombstones`")?);
-    read_as_released(payload).map_err(|error| match encoding(payload) {
+    read_as_released(payload).map_err(|error| match detect_encoding(payload) {
         Some(encoding) => format!("it {encoding}"),
         None if payload.trim_ascii().is_empty() => "it is empty".to_owned(),
-        None => format!("{}, at line {} column {}", fault(payload, &error), error.line(), error.column()),
+        None => format!("{}, at line {} column {}", describe_error(payload, &error), error.line(), error.column()),
     })
 }
 
 /// The same error, where the payload is known to be wrapped or broken JSON, and not just something else.
 #[must_use]
 pub fn hidden_json(payload: Option<&[u8]>) -> Option<String> {
-    let is_meant =
-        |bytes| encoding(bytes).is_some() || without_mark(bytes).trim_ascii_start().starts_with(b"{");
-    payload.is_none_or(is_meant).then(|| json::<IgnoredAny>(payload).err())?
+    let looks_like_json =
+        |bytes| detect_encoding(bytes).is_some() || without_mark(bytes).trim_ascii_start().starts_with(b"{");
+    payload.is_none_or(looks_like_json).then(|| json::<IgnoredAny>(payload).err())?
 }
 
 /// Of what a serializer has been through twice.
-pub(crate) const TWICE: &str = "it is a JSON string that holds JSON: its producer encodes it twice";
+pub(crate) const DOUBLE_ENCODED: &str = "it is a JSON string that holds JSON: its producer encodes it twice";
 
 pub(crate) fn is_encoded_twice(value: &Value) -> bool {
     value.as_str().is_some_and(|text| text.starts_with('{'))
 }
 
-fn encoding(payload: &[u8]) -> Option<&'static str> {
+fn detect_encoding(payload: &[u8]) -> Option<&'static str> {
     Some(match payload {
         [0x1f, 0x8b, ..] => "is compressed with gzip: unpack it first",
         [0x78, 0x01 | 0x9c | 0xda, ..] => "is compressed with zlib: unpack it first",
@@ -75,25 +75,25 @@ fn encoding(payload: &[u8]) -> Option<&'static str> {
     })
 }
 
-fn fault(payload: &[u8], error: &serde_json::Error) -> String {
+fn describe_error(payload: &[u8], error: &serde_json::Error) -> String {
     let line = payload.split(|byte| *byte == b'\n').nth(error.line().saturating_sub(1)).unwrap_or_default();
-    let here = line.get(error.column().saturating_sub(1)..).unwrap_or_default();
-    let said = error.to_string();
-    let said = said.rsplit_once(" at line ").map_or(said.as_str(), |(words, _)| words);
+    let at_error = line.get(error.column().saturating_sub(1)..).unwrap_or_default();
+    let message = error.to_string();
+    let message = message.rsplit_once(" at line ").map_or(message.as_str(), |(text, _)| text);
     match error.classify() {
         Category::Eof => "its JSON breaks off",
-        Category::Data if payload.starts_with(b"\"{") => TWICE,
+        Category::Data if payload.starts_with(b"\"{") => DOUBLE_ENCODED,
         // These name a field of the type. Others repeat a value.
-        Category::Data if said.starts_with("missing field `") || said.starts_with("duplicate field `") => {
-            said
+        Category::Data if message.starts_with("missing field `") || message.starts_with("duplicate field `") => {
+            message
         }
         Category::Data => "a value is not of the type that is wanted",
-        _ if here.starts_with(b"NaN") => "it has NaN, which JSON does not know",
-        _ if here.starts_with(b"Infinity") => "it has Infinity, which JSON does not know",
-        _ if here.starts_with(b"'") => "it has single quotes, where JSON has double ones",
-        _ if here.starts_with(b"<") => "it is XML or HTML, not JSON",
+        _ if at_error.starts_with(b"NaN") => "it has NaN, which JSON does not know",
+        _ if at_error.starts_with(b"Infinity") => "it has Infinity, which JSON does not know",
+        _ if at_error.starts_with(b"'") => "it has single quotes, where JSON has double ones",
+        _ if at_error.starts_with(b"<") => "it is XML or HTML, not JSON",
         _ if std::str::from_utf8(payload).is_err() => "it is not UTF-8",
-        _ => return format!("it is no JSON: {said}"),
+        _ => return format!("it is no JSON: {message}"),
     }
     .to_owned()
 }

@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use crate::message::delivery::Delivery;
 
 /// `version-trace id-parent id-flags`. Later versions may have more, which nobody knows how to read.
-const KNOWN: usize = 55;
+const TRACEPARENT_LEN: usize = 55;
 /// What the recommendation asks everybody to carry of `tracestate`, in bytes. What is longer is left out.
-const MAX_STATE: usize = 512;
+const MAX_TRACESTATE_LEN: usize = 512;
 
 /// `traceparent`, cut to what is known of its form.
 pub(crate) fn parent(delivery: &Delivery) -> Option<&str> {
@@ -17,15 +17,15 @@ pub(crate) fn parent(delivery: &Delivery) -> Option<&str> {
     if values.any(|other| other != first) {
         return None;
     }
-    let (known, more) = first.split_at_checked(KNOWN)?;
+    let (known, more) = first.split_at_checked(TRACEPARENT_LEN)?;
     let known = std::str::from_utf8(known).ok()?;
     let mut parts = known.split('-');
     let mut part =
         |len: usize| parts.next().filter(|part| part.len() == len && part.bytes().all(is_lower_hex));
     let (version, trace, parent, _flags) = (part(2)?, part(32)?, part(16)?, part(2)?);
     let is_zero = |id: &str| id.bytes().all(|digit| digit == b'0');
-    let ends_well = more.is_empty() || version != "00" && more.starts_with(b"-");
-    Some(known).filter(|_| ends_well && version != "ff" && !is_zero(trace) && !is_zero(parent))
+    let has_valid_end = more.is_empty() || version != "00" && more.starts_with(b"-");
+    Some(known).filter(|_| has_valid_end && version != "ff" && !is_zero(trace) && !is_zero(parent))
 }
 
 /// `tracestate`, of several headers one text. Worth nothing without a `traceparent`.
@@ -39,7 +39,7 @@ pub(crate) fn state(delivery: &Delivery) -> Option<String> {
             state.push(',');
         }
         state.push_str(value.trim());
-        if state.len() > MAX_STATE {
+        if state.len() > MAX_TRACESTATE_LEN {
             return None;
         }
     }
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
     use crate::message::delivery::{Header, Position};
 
-    const GOOD: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+    const VALID: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     fn with(headers: &[(&str, &[u8])]) -> Delivery {
         let headers =
@@ -77,10 +77,10 @@ mod tests {
     }
 
     #[test]
-    fn only_what_has_the_form_of_a_trace_context_is_one() {
-        assert_eq!(parent_of(GOOD).as_deref(), Some(GOOD));
-        let sampled_not = GOOD.replace("-01", "-00");
-        assert_eq!(parent_of(&sampled_not), Some(sampled_not));
+    fn malformed_traceparent_is_ignored() {
+        assert_eq!(parent_of(VALID).as_deref(), Some(VALID));
+        let not_sampled = VALID.replace("-01", "-00");
+        assert_eq!(parent_of(&not_sampled), Some(not_sampled));
         for bad in [
             "",
             "password",
@@ -102,27 +102,27 @@ mod tests {
     }
 
     #[test]
-    fn of_a_later_version_what_is_known_is_read() {
-        let later = GOOD.replacen("00", "cc", 1);
+    fn future_traceparent_version_is_truncated_to_known_fields() {
+        let later = VALID.replacen("00", "cc", 1);
         assert_eq!(parent_of(&later).as_deref(), Some(&*later));
         assert_eq!(parent_of(&format!("{later}-what the future will be like")), Some(later));
     }
 
     #[test]
-    fn two_that_differ_are_none() {
-        let other = GOOD.replace("4bf", "5bf");
+    fn conflicting_traceparent_headers_are_ignored() {
+        let other = VALID.replace("4bf", "5bf");
         let twice =
-            |second: &str| with(&[("traceparent", GOOD.as_bytes()), ("traceparent", second.as_bytes())]);
-        assert_eq!(twice(GOOD).traceparent(), Some(GOOD));
+            |second: &str| with(&[("traceparent", VALID.as_bytes()), ("traceparent", second.as_bytes())]);
+        assert_eq!(twice(VALID).traceparent(), Some(VALID));
         assert_eq!(twice(&other).traceparent(), None);
     }
 
     #[test]
-    fn the_state_is_carried_with_its_parent_and_never_alone() {
-        let parent = ("traceparent", GOOD.as_bytes());
+    fn tracestate_is_propagated_only_with_a_traceparent() {
+        let parent = ("traceparent", VALID.as_bytes());
         let two = with(&[("tracestate", b"a=1"), parent, ("tracestate", b""), ("tracestate", b" b=2 ")]);
         assert_eq!(two.tracestate().as_deref(), Some("a=1,b=2"));
-        let carried = [("traceparent", GOOD), ("tracestate", "a=1,b=2")];
+        let carried = [("traceparent", VALID), ("tracestate", "a=1,b=2")];
         let carried = carried.map(|(name, value)| (name.to_owned(), value.to_owned()));
         assert_eq!(two.trace_context(), HashMap::from(carried));
         assert_eq!(with(&[("tracestate", b"a=1")]).tracestate(), None);
@@ -135,7 +135,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn bytes_of_any_kind_are_no_trace_context_and_no_panic(
+        fn arbitrary_bytes_yield_no_trace_context(
             value in proptest::collection::vec(any::<u8>(), 0..70), state in proptest::collection::vec(any::<u8>(), 0..9),
         ) {
             let delivery = with(&[("traceparent", &value), ("tracestate", &state)]);

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use tracing::{Instrument, error_span};
 
-use super::window::Item;
-use super::{Blame, Outgoing, Shared, Target, Undelivered};
+use super::window::WindowEntry;
+use super::{Blame, Outgoing, RelayContext, Target, Undelivered};
 use crate::clock::{Clock, jittered, timeout};
 use crate::store::queue::{History, Taken, Verdict};
 use crate::unwind::{Caught, caught, drop_caught, panic_text};
 
-pub(super) async fn deliver(shared: &Shared, target: &Target, taken: &Taken) -> Result<(), Undelivered> {
+pub(super) async fn deliver(context: &RelayContext, target: &Target, taken: &Taken) -> Result<(), Undelivered> {
     let Some(message) = Outgoing::decode(taken.id, &taken.body) else {
         return Err(Undelivered::rejected(
             "it was stored by a later release: upgrade the relay, and resend it",
@@ -23,14 +23,14 @@ pub(super) async fn deliver(shared: &Shared, target: &Target, taken: &Taken) -> 
         attempt = taken.history.failures.saturating_add(1),
         traceparent = message.traceparent(),
     );
-    if let Some(hook) = shared.on_span.as_ref().filter(|_| !span.is_disabled()) {
+    if let Some(hook) = context.on_span.as_ref().filter(|_| !span.is_disabled()) {
         caught(|| hook(&span, &message));
     }
     let limit = target.policy.time_limit;
-    match timeout(&*shared.clock, limit, Caught::new(target.destination.deliver(&message)).instrument(span))
+    match timeout(&*context.clock, limit, Caught::new(target.destination.deliver(&message)).instrument(span))
         .await
     {
-        Some(Ok(answer)) => answer,
+        Some(Ok(result)) => result,
         Some(Err(panic)) => {
             let failed = Undelivered::failed(format!("the destination panicked: {}", panic_text(&*panic)));
             drop_caught(panic);
@@ -41,10 +41,10 @@ pub(super) async fn deliver(shared: &Shared, target: &Target, taken: &Taken) -> 
 }
 
 /// Of a message that was not delivered, while its destination goes on.
-pub(super) fn verdict(target: &Target, item: &Item, undelivered: Undelivered, clock: &dyn Clock) -> Verdict {
+pub(super) fn verdict(target: &Target, item: &WindowEntry, undelivered: Undelivered, clock: &dyn Clock) -> Verdict {
     let now = clock.monotonic();
-    let (Undelivered { blame, why, retry_after }, policy) = (undelivered, &target.policy);
-    let mut history = History { last_error: Some(why), ..item.taken.history.clone() };
+    let (Undelivered { blame, message, retry_after }, policy) = (undelivered, &target.policy);
+    let mut history = History { last_error: Some(message), ..item.taken.history.clone() };
     let count = if matches!(blame, Blame::Failed | Blame::Rejected) {
         &mut history.failures
     } else {
@@ -52,10 +52,10 @@ pub(super) fn verdict(target: &Target, item: &Item, undelivered: Undelivered, cl
     };
     *count = count.saturating_add(1);
     if blame == Blame::Rejected {
-        return bury(target, &item.taken, "rejected", history);
+        return dead_letter(target, &item.taken, "rejected", history);
     }
     if history.failures >= policy.max_attempts {
-        return bury(target, &item.taken, "attempts", history);
+        return dead_letter(target, &item.taken, "attempts", history);
     }
     // At least half of it: attempts that follow each other at once would be spent for nothing.
     let backoff = |count| jittered(clock, policy.backoff.ceiling(count), 0.5..1.0);
@@ -69,16 +69,16 @@ pub(super) fn verdict(target: &Target, item: &Item, undelivered: Undelivered, cl
     let delay =
         delay.min(policy.max_age.saturating_sub(item.age(now))).min(Duration::from_secs(u32::MAX.into()));
     let delay = Duration::from_millis(u64::try_from(delay.as_micros().div_ceil(1000)).unwrap_or(u64::MAX));
-    let (destination, id, why) = (target.queue.as_str(), item.taken.id, history.last_error.as_deref());
+    let (destination, id, message) = (target.queue.as_str(), item.taken.id, history.last_error.as_deref());
     if target.counters.may_warn(now) {
-        tracing::warn!(destination, %id, why, failures = history.failures, ?delay, "not delivered; it waits with its ordering key");
+        tracing::warn!(destination, %id, why = message, failures = history.failures, ?delay, "not delivered; it waits with its ordering key");
     }
     Verdict::Wait { delay, history }
 }
 
-pub(super) fn bury(target: &Target, taken: &Taken, reason: &'static str, history: History) -> Verdict {
+pub(super) fn dead_letter(target: &Target, taken: &Taken, reason: &'static str, history: History) -> Verdict {
     let (destination, last_error) = (target.queue.as_str(), history.last_error.as_deref());
     tracing::error!(destination, id = %taken.id, reason, last_error, "the message becomes a dead letter in the store");
-    target.counters.buried(reason);
+    target.counters.dead_lettered(reason);
     Verdict::Bury { reason: reason.to_owned(), history }
 }

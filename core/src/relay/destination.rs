@@ -99,10 +99,10 @@ impl DeliveryPolicy {
 ///
 /// An `anyhow` error is recorded with its causes. Pass any other error as [`ErrorChain::new(&error)`](crate::ErrorChain).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{why}")]
+#[error("{message}")]
 pub struct Undelivered {
     pub(super) blame: Blame,
-    pub(super) why: String,
+    pub(super) message: String,
     pub(super) retry_after: Option<Duration>,
 }
 
@@ -121,29 +121,29 @@ pub enum Blame {
 }
 
 impl Undelivered {
-    fn new(blame: Blame, why: impl fmt::Display) -> Self {
-        let why = crate::ErrorChain::from_display(&why).shortened().replace(char::is_control, " ");
-        Self { blame, why, retry_after: None }
+    fn new(blame: Blame, message: impl fmt::Display) -> Self {
+        let message = crate::ErrorChain::from_display(&message).shortened().replace(char::is_control, " ");
+        Self { blame, message, retry_after: None }
     }
 
     /// The destination takes nothing now. It is paused, and no message is charged.
-    pub fn down(why: impl fmt::Display) -> Self {
-        Self::new(Blame::Down, why)
+    pub fn down(message: impl fmt::Display) -> Self {
+        Self::new(Blame::Down, message)
     }
 
     /// A part of the destination takes nothing now, such as one endpoint. The message waits with its key, uncharged.
-    pub fn postponed(why: impl fmt::Display) -> Self {
-        Self::new(Blame::Postponed, why)
+    pub fn postponed(message: impl fmt::Display) -> Self {
+        Self::new(Blame::Postponed, message)
     }
 
     /// The message was refused. It is charged, and waits with its key. At the limit it becomes a dead letter.
-    pub fn failed(why: impl fmt::Display) -> Self {
-        Self::new(Blame::Failed, why)
+    pub fn failed(message: impl fmt::Display) -> Self {
+        Self::new(Blame::Failed, message)
     }
 
     /// The message will never be taken. It becomes a dead letter at once.
-    pub fn rejected(why: impl fmt::Display) -> Self {
-        Self::new(Blame::Rejected, why)
+    pub fn rejected(message: impl fmt::Display) -> Self {
+        Self::new(Blame::Rejected, message)
     }
 
     /// The next attempt is not made before `delay` is over.
@@ -220,7 +220,7 @@ impl Outgoing {
     }
 
     /// The sender's own headers, and those of the trace.
-    pub fn headers(&self) -> impl Iterator<Item = (&str, &Bytes)> {
+    pub fn headers(&self) -> impl Iterator<WindowEntry = (&str, &Bytes)> {
         self.content.headers.iter().map(|(name, value)| (&**name, value))
     }
 

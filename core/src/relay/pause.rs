@@ -8,10 +8,10 @@ use crate::policy::Backoff;
 use crate::store::queue::QueueName;
 use crate::worker::HealthCell;
 
-const BETWEEN_PROBES: Backoff =
+const PROBE_BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(100), factor: 2.0, max: Duration::from_secs(10) };
 /// Whatever the other side asks for.
-const MOST: Duration = Duration::from_secs(24 * 3600);
+const MAX_PAUSE: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) struct Pause<'a> {
     queue: &'a QueueName,
@@ -31,7 +31,7 @@ impl<'a> Pause<'a> {
     }
 
     /// A delivery that `began` then has found the destination down.
-    pub(super) fn down(&mut self, why: &Undelivered, began: Duration, now: Duration) {
+    pub(super) fn down(&mut self, message: &Undelivered, began: Duration, now: Duration) {
         let destination = self.queue.as_str();
         let (until, probes) = match self.paused {
             // It was under way when the pause began.
@@ -39,40 +39,40 @@ impl<'a> Pause<'a> {
             before => {
                 let probes = before.map_or(0, |(_, probes)| probes.saturating_add(1));
                 if before.is_none() {
-                    tracing::warn!(destination, %why, "the destination is down; its messages wait, uncharged");
+                    tracing::warn!(destination, why = %message, "the destination is down; its messages wait, uncharged");
                 }
                 self.health.degrade_quietly(
-                    self.trouble(),
-                    format!("the destination {destination:?} is down: {why}"),
+                    self.issue_name(),
+                    format!("the destination {destination:?} is down: {message}"),
                 );
-                (now + jittered(self.clock, BETWEEN_PROBES.ceiling(probes + 1), 0.5..1.0), probes)
+                (now + jittered(self.clock, PROBE_BACKOFF.ceiling(probes + 1), 0.5..1.0), probes)
             }
         };
-        self.paused = Some((until.max(now + why.retry_after.unwrap_or_default().min(MOST)), probes));
+        self.paused = Some((until.max(now + message.retry_after.unwrap_or_default().min(MAX_PAUSE)), probes));
     }
 
     /// The destination has answered a delivery that `began` then.
     pub(super) fn up(&mut self, began: Duration) {
         if self.paused.take_if(|(until, _)| began >= *until).is_some() {
             tracing::info!(destination = self.queue.as_str(), "the destination is back");
-            self.health.clear(&self.trouble());
+            self.health.clear(&self.issue_name());
         }
     }
 
     /// Nothing is left to try it with.
     pub(super) fn idle(&mut self, now: Duration) {
-        if self.paused.take_if(|(until, _)| now >= *until + BETWEEN_PROBES.max).is_some() {
-            self.health.clear(&self.trouble());
+        if self.paused.take_if(|(until, _)| now >= *until + PROBE_BACKOFF.max).is_some() {
+            self.health.clear(&self.issue_name());
         }
     }
 
-    fn trouble(&self) -> String {
+    fn issue_name(&self) -> String {
         format!("destination {}", self.queue)
     }
 }
 
 impl Drop for Pause<'_> {
     fn drop(&mut self) {
-        self.health.clear(&self.trouble());
+        self.health.clear(&self.issue_name());
     }
 }

@@ -69,7 +69,7 @@ impl Counters {
             .increment(1);
     }
 
-    pub(super) fn buried(&self, reason: &'static str) {
+    pub(super) fn dead_lettered(&self, reason: &'static str) {
         self.lock().buried += 1;
         metrics::counter!(names::RELAY_BURIED, "destination" => self.queue.label(), "reason" => reason)
             .increment(1);
@@ -90,17 +90,17 @@ impl Counters {
         health.clear(&self.stalled_issue());
     }
 
-    pub(super) fn saw(&self, counts: &Counts, stalled_after: Option<Duration>, health: &HealthCell) {
+    pub(super) fn record_stats(&self, counts: &Counts, stalled_after: Option<Duration>, health: &HealthCell) {
         let (queue, oldest) = (&self.queue, counts.oldest.unwrap_or_default());
         counts.show();
-        let trouble = self.stalled_issue();
+        let issue = self.stalled_issue();
         if stalled_after.is_some_and(|limit| oldest > limit) {
             health.trouble(
-                trouble,
+                issue,
                 format!("a message has waited for {:?} for {} s", queue.as_str(), oldest.as_secs()),
             );
         } else {
-            health.clear(&trouble);
+            health.clear(&issue);
         }
         self.lock().queue = counts.clone();
     }

@@ -13,21 +13,21 @@ const MAX_BYTES: usize = 32 << 20;
 
 /// An entry, and when it was taken.
 #[derive(Clone)]
-pub(super) struct Item {
+pub(super) struct WindowEntry {
     pub(super) taken: Taken,
-    at: Duration,
+    taken_at: Duration,
     /// When its destination was down for it last.
     pub(super) down_at: Option<Duration>,
 }
 
-impl Item {
+impl WindowEntry {
     pub(super) fn age(&self, now: Duration) -> Duration {
-        self.taken.age.saturating_add(now.saturating_sub(self.at))
+        self.taken.age.saturating_add(now.saturating_sub(self.taken_at))
     }
 }
 
 struct Chain {
-    items: VecDeque<Item>,
+    items: VecDeque<WindowEntry>,
     is_stopped: bool,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Window {
 }
 
 /// What the next call of the store says, and what it may bring.
-pub(super) struct Exchange {
+pub(super) struct StoreBatch {
     pub(super) verdicts: Vec<(Place, Verdict)>,
     pub(super) skip: Vec<u64>,
     pub(super) limit: usize,
@@ -61,7 +61,7 @@ impl Window {
     }
 
     pub(super) fn add(&mut self, taken: Taken, now: Duration) {
-        let (order, item) = (taken.place.order, Item { taken, at: now, down_at: None });
+        let (order, item) = (taken.place.order, WindowEntry { taken, taken_at: now, down_at: None });
         match self.chains.entry(order) {
             Entry::Occupied(chain) => chain.into_mut().items.push_back(item),
             Entry::Vacant(free) => {
@@ -75,8 +75,8 @@ impl Window {
         !self.ready.is_empty()
     }
 
-    /// The next head. It must come back by [`end`](Self::end) or [`again`](Self::again).
-    pub(super) fn next(&mut self) -> Option<Item> {
+    /// The next head. It must come back by [`end`](Self::end) or [`requeue`](Self::requeue).
+    pub(super) fn next(&mut self) -> Option<WindowEntry> {
         self.chains.get(&self.ready.pop_front()?)?.items.front().cloned()
     }
 
@@ -85,12 +85,12 @@ impl Window {
     pub(super) fn choose_probe(&mut self) {
         let down_at = |order: &u64| self.chains.get(order)?.items.front()?.down_at;
         let best =
-            self.ready.iter().enumerate().rev().min_by_key(|(_, order)| down_at(order)).map(|(at, _)| at);
+            self.ready.iter().enumerate().rev().min_by_key(|(_, order)| down_at(order)).map(|(index, _)| index);
         self.ready.rotate_left(best.unwrap_or_default());
     }
 
     /// Takes out the heads that wait and are `wanted`, as [`next`](Self::next) would.
-    pub(super) fn extract(&mut self, wanted: impl Fn(&Item) -> bool) -> Vec<Item> {
+    pub(super) fn extract(&mut self, wanted: impl Fn(&WindowEntry) -> bool) -> Vec<WindowEntry> {
         let mut found = Vec::new();
         self.ready.retain(|order| {
             let head =
@@ -102,7 +102,7 @@ impl Window {
     }
 
     /// It has found its destination down.
-    pub(super) fn again(&mut self, head: Place, now: Duration) {
+    pub(super) fn requeue(&mut self, head: Place, now: Duration) {
         if let Some(item) = self.chains.get_mut(&head.order).and_then(|chain| chain.items.front_mut()) {
             item.down_at = Some(now);
         }
@@ -123,16 +123,16 @@ impl Window {
         self.verdicts.extend(verdict.map(|verdict| (head, verdict)));
     }
 
-    /// Whether an [`exchange`](Self::exchange) has anything to say or to let go.
-    pub(super) fn has_news(&self) -> bool {
+    /// Whether an [`next_batch`](Self::next_batch) has anything to say or to let go.
+    pub(super) fn needs_store_call(&self) -> bool {
         self.any_stopped || !self.verdicts.is_empty()
     }
 
-    pub(super) fn has_any_of(&self, shard: Shard) -> bool {
+    pub(super) fn has_entries_in(&self, shard: Shard) -> bool {
         self.items().any(|item| item.taken.place.shard == shard)
     }
 
-    fn items(&self) -> impl Iterator<Item = &Item> {
+    fn items(&self) -> impl Iterator<WindowEntry = &WindowEntry> {
         self.chains.values().flat_map(|chain| &chain.items)
     }
 
@@ -141,7 +141,7 @@ impl Window {
     }
 
     /// Only while no call is under way. Nothing may be taken before these verdicts are stored.
-    pub(super) fn exchange(&mut self) -> Exchange {
+    pub(super) fn next_batch(&mut self) -> StoreBatch {
         if std::mem::take(&mut self.any_stopped) {
             self.chains.retain(|_, chain| !chain.is_stopped);
         }
@@ -149,20 +149,20 @@ impl Window {
         if self.items().count() > self.size / 2 {
             for Chain { items, .. } in self.chains.values_mut().filter(|chain| chain.items.len() > MAX_RUN) {
                 items.truncate(1);
-                let aside = |Item { taken, .. }: &Item| {
+                let defer = |WindowEntry { taken, .. }: &WindowEntry| {
                     (taken.place, Verdict::Wait { delay: Duration::ZERO, history: taken.history.clone() })
                 };
-                self.verdicts.extend(items.front().map(aside));
+                self.verdicts.extend(items.front().map(defer));
             }
         }
         let mut skip: Vec<_> = self.items().map(|item| item.taken.place.number).collect();
         skip.sort_unstable();
         let (limit, bytes) = (self.size.saturating_sub(skip.len()), MAX_BYTES.saturating_sub(self.bytes()));
-        Exchange { verdicts: std::mem::take(&mut self.verdicts), skip, limit, bytes }
+        StoreBatch { verdicts: std::mem::take(&mut self.verdicts), skip, limit, bytes }
     }
 
     /// Verdicts that were not stored, or may not have been.
-    pub(super) fn put_back(&mut self, verdicts: Vec<(Place, Verdict)>) {
+    pub(super) fn restore_verdicts(&mut self, verdicts: Vec<(Place, Verdict)>) {
         self.verdicts.splice(..0, verdicts);
     }
 }

@@ -8,7 +8,7 @@ use einmal::{Delivery, FingerprintPolicy, Header, IdSource, Identify, Position};
 
 /// A step of a scenario: its words, and the text or the table that belongs to it.
 struct Step {
-    words: String,
+    phrase: String,
     text: String,
     table: Vec<Vec<String>>,
 }
@@ -52,14 +52,14 @@ fn steps(scenario: &str) -> (String, Vec<Step>) {
         } else if line.trim_start().starts_with('|') {
             steps.last_mut().unwrap().table.extend(table(line));
         } else if !line.trim().is_empty() {
-            steps.push(Step { words: line.trim().to_owned(), text: String::new(), table: Vec::new() });
+            steps.push(Step { phrase: line.trim().to_owned(), text: String::new(), table: Vec::new() });
         }
     }
     (title.trim_start_matches(" Outline").trim_matches([':', ' ']).to_owned(), steps)
 }
 
-fn step<'a>(steps: &'a [Step], words: &str) -> &'a Step {
-    steps.iter().find(|step| step.words.contains(words)).unwrap_or_else(|| panic!("no step \"{words}\""))
+fn step<'a>(steps: &'a [Step], phrase: &str) -> &'a Step {
+    steps.iter().find(|step| step.phrase.contains(phrase)).unwrap_or_else(|| panic!("no step \"{phrase}\""))
 }
 
 fn header(name: &str, value: &str) -> Header {
@@ -97,7 +97,7 @@ fn run(file: &str, message: fn(&[Step]) -> Delivery) -> usize {
             assert_eq!(identify.identify(&delivery).unwrap().as_str(), expected, "{file}: {title}");
         }
         // What the case says of type and data, as the plainest of events.
-        let plain = delivery_of(attributes["type"], &step(steps, "the data is equal to").text);
+        let plain = minimal_event(attributes["type"], &step(steps, "the data is equal to").text);
         let fingerprint = |delivery| FingerprintPolicy::CloudEvent.of(delivery).unwrap();
         assert_eq!(fingerprint(&delivery), fingerprint(&plain), "{file}: {title}");
         assert_ne!(fingerprint(&delivery), FingerprintPolicy::RawPayload.of(&delivery).unwrap());
@@ -105,16 +105,16 @@ fn run(file: &str, message: fn(&[Step]) -> Delivery) -> usize {
     scenarios.len()
 }
 
-fn delivery_of(kind: &str, data: &str) -> Delivery {
+fn minimal_event(kind: &str, data: &str) -> Delivery {
     delivery(data, vec![header("ce_type", kind), header("content-type", "application/json")])
 }
 
 #[test]
-fn the_cases_of_the_kafka_binding() {
+fn kafka_binding_conformance_scenarios_pass() {
     assert_eq!(run("kafka-protocol-binding.feature", kafka), 3);
 }
 
 #[test]
-fn the_cases_of_the_http_binding() {
+fn http_binding_conformance_scenarios_pass() {
     assert_eq!(run("http-protocol-binding.feature", http), 4);
 }

@@ -10,6 +10,6 @@
 
 mod cloud_events;
 mod panics;
-mod spellings;
+mod producer_formats;
 mod state_model;
 mod worker;

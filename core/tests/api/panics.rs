@@ -18,13 +18,13 @@ use tokio_util::sync::CancellationToken;
 const POISON: &[u8] = b"poison";
 
 #[derive(Debug)]
-struct Letters {
+struct PanickingDeadLetters {
     /// How often publishing panics before it works.
     panics: AtomicUsize,
 }
 
 #[async_trait]
-impl DeadLetters for Letters {
+impl DeadLetters for PanickingDeadLetters {
     async fn publish(&self, _: DeadLetter) -> Result<(), DeadLetterError> {
         let left = self.panics.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
         assert!(left.is_err(), "the destination panics");
@@ -49,26 +49,26 @@ impl Drop for PanicsWhenDropped {
 }
 
 #[derive(Debug)]
-struct Unspeakable;
+struct PanicsInDisplay;
 
-impl fmt::Display for Unspeakable {
+impl fmt::Display for PanicsInDisplay {
     fn fmt(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
         panic!("the error panics when it is shown")
     }
 }
 
-impl std::error::Error for Unspeakable {}
+impl std::error::Error for PanicsInDisplay {}
 
 fn is_poison(context: &Context) -> bool {
     context.payload() == POISON
 }
 
-async fn plain(_: Context) -> Result<(), Failure> {
+async fn succeeds(_: Context) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn fails_unspeakably(context: Context) -> Result<(), Failure> {
-    if is_poison(&context) { Err(Unspeakable.into()) } else { Ok(()) }
+async fn fails_with_error_that_panics(context: Context) -> Result<(), Failure> {
+    if is_poison(&context) { Err(PanicsInDisplay.into()) } else { Ok(()) }
 }
 
 async fn never_ends_and_panics_when_dropped(context: Context) -> Result<(), Failure> {
@@ -87,18 +87,18 @@ async fn panics_with_a_payload_that_panics(context: Context) -> Result<(), Failu
 }
 
 /// Two good messages around one that makes the user's code panic.
-async fn around<H: einmal::Handler>(
+async fn run_with_poison_message<H: einmal::Handler>(
     handler: H,
     lanes: Lanes,
     ids: IdSource,
-    letters: usize,
+    publish_panics: usize,
     ack: bool,
 ) -> Summary {
     let policy = Policy::builder().max_failures(1).max_run(Duration::from_millis(20)).build().unwrap();
     let settings = Settings::new(Scope::new("panics").unwrap())
         .identify(Identify::new([ids]))
         .policy(policy)
-        .dead_letters(Arc::new(Letters { panics: AtomicUsize::new(letters) }));
+        .dead_letters(Arc::new(PanickingDeadLetters { panics: AtomicUsize::new(publish_panics) }));
     let idempotent = Idempotent::new(MemoryStore::default(), handler, settings).unwrap();
     let worker = Worker::new(&idempotent, WorkerConfig { lanes, ..WorkerConfig::default() }).unwrap();
     let (send, receive) = mpsc::channel(4);
@@ -112,61 +112,61 @@ async fn around<H: einmal::Handler>(
     worker.run(receive, CancellationToken::new()).await.unwrap()
 }
 
-async fn in_both<H: einmal::Handler + Copy>(
+async fn run_ordered_and_unordered<H: einmal::Handler + Copy>(
     handler: H,
     ids: IdSource,
-    letters: usize,
+    publish_panics: usize,
     ack: bool,
 ) -> [Summary; 2] {
     [
-        around(handler, Lanes::Partition, ids.clone(), letters, ack).await,
-        around(handler, Lanes::None, ids, letters, ack).await,
+        run_with_poison_message(handler, Lanes::Partition, ids.clone(), publish_panics, ack).await,
+        run_with_poison_message(handler, Lanes::None, ids, publish_panics, ack).await,
     ]
 }
 
 #[tokio::test]
-async fn in_an_errors_display() {
-    for summary in in_both(fails_unspeakably, IdSource::Position, 0, false).await {
+async fn panic_in_error_display_fails_only_its_message() {
+    for summary in run_ordered_and_unordered(fails_with_error_that_panics, IdSource::Position, 0, false).await {
         assert_eq!((summary.ran_ok, summary.ran_failed, summary.received), (2, 1, 3));
     }
 }
 
 #[tokio::test]
-async fn in_the_drop_of_a_handler_that_is_cut_off() {
-    for summary in in_both(never_ends_and_panics_when_dropped, IdSource::Position, 0, false).await {
+async fn panic_in_drop_of_timed_out_handler_fails_only_its_message() {
+    for summary in run_ordered_and_unordered(never_ends_and_panics_when_dropped, IdSource::Position, 0, false).await {
         assert_eq!((summary.ran_ok, summary.ran_failed, summary.received), (2, 1, 3));
     }
 }
 
 #[tokio::test]
-async fn in_the_drop_of_a_panics_payload() {
-    for summary in in_both(panics_with_a_payload_that_panics, IdSource::Position, 0, false).await {
+async fn panic_in_drop_of_panic_payload_fails_only_its_message() {
+    for summary in run_ordered_and_unordered(panics_with_a_payload_that_panics, IdSource::Position, 0, false).await {
         assert_eq!((summary.ran_ok, summary.ran_failed, summary.received), (2, 1, 3));
     }
 }
 
 #[tokio::test]
-async fn in_the_function_that_finds_ids() {
+async fn panic_in_id_function_rejects_only_its_message() {
     let ids = IdSource::custom(|delivery| {
         assert!(delivery.payload().is_some_and(|payload| &payload[..] != POISON), "no id");
         Some(delivery.position().to_string())
     });
-    for summary in in_both(plain, ids, 0, false).await {
+    for summary in run_ordered_and_unordered(succeeds, ids, 0, false).await {
         assert_eq!((summary.ran_ok, summary.rejected_before_claim, summary.received), (2, 1, 3));
     }
 }
 
 #[tokio::test]
-async fn in_the_destination_of_dead_letters() {
-    for summary in in_both(fails_unspeakably, IdSource::Position, 1, false).await {
+async fn panic_in_dead_letter_publish_is_retried() {
+    for summary in run_ordered_and_unordered(fails_with_error_that_panics, IdSource::Position, 1, false).await {
         // Published at the second try, and not run again for it.
         assert_eq!((summary.ran_ok, summary.dead_lettered_without_run, summary.received), (2, 1, 3));
     }
 }
 
 #[tokio::test]
-async fn in_an_ack() {
-    for summary in in_both(plain, IdSource::Position, 0, true).await {
+async fn panic_in_ack_does_not_stop_the_worker() {
+    for summary in run_ordered_and_unordered(succeeds, IdSource::Position, 0, true).await {
         assert_eq!((summary.ran_ok, summary.received, summary.in_flight), (3, 3, 0));
     }
 }

@@ -23,8 +23,8 @@ fn seconds(n: u64) -> Duration {
 
 /// Three policies, as three versions of a program would bring them. In the last one the retention is shorter
 /// than the lease.
-fn rules(which: u8) -> Rules {
-    let (lease, retention, max_failures, max_crashes, max_delay) = match which {
+fn rules(index: u8) -> Rules {
+    let (lease, retention, max_failures, max_crashes, max_delay) = match index {
         0 => (30, 100, 3, 2, 20),
         1 => (10, 200, 2, 1, 5),
         _ => (30, 10, 3, 2, 20),
@@ -43,14 +43,14 @@ enum Step {
     ClaimAgain(Index),
     /// `recent` asks for one of the last claims, which more often still hold the key.
     Settle {
-        which: Index,
+        index: Index,
         recent: bool,
         verb: Verb,
     },
     SettleAgain(Index),
     /// With the fence of a claim, and a token that no claim ever had.
-    SettleWithAGuess {
-        which: Index,
+    SettleWithUnknownToken {
+        index: Index,
         verb: Verb,
     },
     Forget,
@@ -87,13 +87,13 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         started,
     });
     let settle = (any::<Index>(), prop::bool::weighted(0.7), verbs())
-        .prop_map(|(which, recent, verb)| Step::Settle { which, recent, verb });
+        .prop_map(|(index, recent, verb)| Step::Settle { index, recent, verb });
     let step = prop_oneof![
         10 => claim,
         2 => any::<Index>().prop_map(Step::ClaimAgain),
         12 => settle,
         3 => any::<Index>().prop_map(Step::SettleAgain),
-        1 => (any::<Index>(), verbs()).prop_map(|(which, verb)| Step::SettleWithAGuess { which, verb }),
+        1 => (any::<Index>(), verbs()).prop_map(|(index, verb)| Step::SettleWithUnknownToken { index, verb }),
         1 => Just(Step::Forget),
         1 => Just(Step::Force),
         1 => Just(Step::Purge),
@@ -128,48 +128,48 @@ impl Run {
 
     fn take(&mut self, step: Step) -> Result<(), TestCaseError> {
         match step {
-            Step::Claim { content, rules: which, started } => {
+            Step::Claim { content, rules: index, started } => {
                 self.tokens += 1;
                 let request = ClaimRequest {
                     key: DedupKey::new(Scope::new("s").unwrap(), MessageId::new("m").unwrap()),
                     token: Token::from_bytes([self.tokens; 16]),
                     fingerprint: content.map(|content| Fingerprint::raw(Some(&[content]))),
-                    rules: rules(which),
+                    rules: rules(index),
                     started,
                     group: None,
                 };
                 self.requests.push((request.clone(), content));
                 self.claim(&request, content)?;
             }
-            Step::ClaimAgain(which) if !self.requests.is_empty() => {
-                let (request, content) = which.get(&self.requests).clone();
+            Step::ClaimAgain(index) if !self.requests.is_empty() => {
+                let (request, content) = index.get(&self.requests).clone();
                 self.claim(&request, content)?;
             }
-            Step::Settle { which, recent, verb } if !self.claims.is_empty() => {
+            Step::Settle { index, recent, verb } if !self.claims.is_empty() => {
                 let from = if recent { self.claims.len().saturating_sub(2) } else { 0 };
-                let claim = which.get(&self.claims[from..]).clone();
+                let claim = index.get(&self.claims[from..]).clone();
                 self.settles.push((claim.clone(), verb.clone()));
                 self.settle(&claim, &verb)?;
             }
-            Step::SettleAgain(which) if !self.settles.is_empty() => {
-                let (claim, verb) = which.get(&self.settles).clone();
+            Step::SettleAgain(index) if !self.settles.is_empty() => {
+                let (claim, verb) = index.get(&self.settles).clone();
                 self.settle(&claim, &verb)?;
             }
-            Step::SettleWithAGuess { which, verb } if !self.claims.is_empty() => {
-                let mut claim = which.get(&self.claims).clone();
+            Step::SettleWithUnknownToken { index, verb } if !self.claims.is_empty() => {
+                let mut claim = index.get(&self.claims).clone();
                 claim.token = Token::from_bytes([0; 16]);
                 self.settle(&claim, &verb)?;
             }
             Step::Forget => {
-                let (change, answer) = state::forget(self.slot.as_ref(), self.now);
-                prop_assert_eq!(answer, self.model.forget(self.now));
+                let (change, response) = state::forget(self.slot.as_ref(), self.now);
+                prop_assert_eq!(response, self.model.forget(self.now));
                 change.apply_to(&mut self.slot);
             }
             Step::Force => {
                 let retention = seconds(50);
-                let (change, answer) =
+                let (change, response) =
                     state::force(self.slot.as_ref(), self.now, self.next_fence(), retention);
-                prop_assert_eq!(answer, self.model.force(self.now, retention));
+                prop_assert_eq!(response, self.model.force(self.now, retention));
                 change.apply_to(&mut self.slot);
             }
             Step::Purge if self.slot.as_ref().is_some_and(|record| record.is_expired(self.now)) => {
@@ -190,17 +190,17 @@ impl Run {
         let (now, next_fence) = (self.now, self.next_fence());
         let live_before = self.model.live(now);
         let highest_before = self.model.highest_fence;
-        let (change, answer) = state::claim(self.slot.as_ref(), request, now, next_fence);
+        let (change, response) = state::claim(self.slot.as_ref(), request, now, next_fence);
         let expected = self.model.claim(request, content, now);
-        prop_assert_eq!(told(&answer), expected);
+        prop_assert_eq!(to_expected(&response), expected);
 
-        match &answer {
+        match &response {
             ClaimAnswer::Acquired(claim) => {
-                let again = self.claims.iter().any(|old| Owner::of(old) == Owner::of(claim));
+                let again = self.claims.iter().any(|old| Owner::from_claim(old) == Owner::from_claim(claim));
                 let new = claim.fence.get() > highest_before;
                 prop_assert!(again != new, "a claim is new with a higher fence, or the same one again");
                 prop_assert!(
-                    live_before.is_none_or(|owner| owner == Owner::of(claim)),
+                    live_before.is_none_or(|owner| owner == Owner::from_claim(claim)),
                     "two live claims for one key"
                 );
                 self.claims.push(claim.clone());
@@ -215,7 +215,7 @@ impl Run {
             ClaimAnswer::Completed(_) | ClaimAnswer::Failed(_) | ClaimAnswer::Conflict => {}
             ClaimAnswer::Behind => prop_assert!(false, "a single claim has nothing before it"),
         }
-        if !matches!(answer, ClaimAnswer::Acquired(_)) {
+        if !matches!(response, ClaimAnswer::Acquired(_)) {
             prop_assert_eq!(&change, &state::Change::Keep, "a claim that is not acquired writes nothing");
         }
         change.apply_to(&mut self.slot);
@@ -223,15 +223,15 @@ impl Run {
     }
 
     fn settle(&mut self, claim: &Claim, verb: &Verb) -> Result<(), TestCaseError> {
-        let (change, answer) = state::settle(self.slot.as_ref(), claim, verb, self.now, MAX_RESULT);
-        match (self.model.settle(claim, verb, self.now), answer) {
+        let (change, response) = state::settle(self.slot.as_ref(), claim, verb, self.now, MAX_RESULT);
+        match (self.model.settle(claim, verb, self.now), response) {
             (Ok(expected), SettleAnswer::Applied(standing)) => prop_assert_eq!(standing, expected),
             (Err(expected), SettleAnswer::Refused(refusal)) => {
                 prop_assert_eq!(refusal, expected);
                 prop_assert_eq!(&change, &state::Change::Keep, "a refused owner changes nothing");
             }
-            (expected, answer) => {
-                return Err(TestCaseError::fail(format!("{answer:?} to {verb:?}, expected {expected:?}")));
+            (expected, response) => {
+                return Err(TestCaseError::fail(format!("{response:?} to {verb:?}, expected {expected:?}")));
             }
         }
         change.apply_to(&mut self.slot);
@@ -256,7 +256,7 @@ impl Run {
         prop_assert_eq!(record.is_live(self.now), self.model.live(self.now).is_some());
         if let Some(operation) = self.model.operation.as_ref().filter(|_| !record.is_expired(self.now)) {
             prop_assert_eq!(record.counters, operation.counters());
-            prop_assert_eq!(record.expires_at, operation.forgotten_at);
+            prop_assert_eq!(record.expires_at, operation.expires_at);
             prop_assert!(record.counters.crashes <= record.counters.interruptions);
         }
         Ok(())
@@ -264,12 +264,12 @@ impl Run {
 }
 
 /// An answer in the model's terms.
-fn told(answer: &ClaimAnswer) -> Expected {
-    match answer {
+fn to_expected(response: &ClaimAnswer) -> Expected {
+    match response {
         ClaimAnswer::Acquired(claim) => {
             assert_eq!(claim.interrupted, claim.counters.interruptions > 0);
             Expected::Acquired {
-                owner: Owner::of(claim),
+                owner: Owner::from_claim(claim),
                 generation: claim.generation.get(),
                 stage: claim.stage.clone(),
                 counters: claim.counters,
@@ -289,7 +289,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2_500, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_sequence_of_calls_is_answered_as_the_model_says(steps in steps()) {
+    fn state_machine_matches_the_model_for_any_call_sequence(steps in steps()) {
         let mut run = Run::new();
         for step in steps {
             run.take(step)?;
@@ -299,28 +299,28 @@ proptest! {
     /// The store's counter may be behind a record's fence (a new epoch after a restore, a server whose clock
     /// was set back): the record's own fence holds then.
     #[test]
-    fn a_low_fence_from_the_store_is_raised(given in 0..20u64, kept in 1..20u64) {
+    fn low_fencing_token_from_the_store_is_raised(given in 0..20u64, stored in 1..20u64) {
         let mut run = Run::new();
-        run.model.highest_fence = kept - 1;
+        run.model.highest_fence = stored - 1;
         run.take(Step::Claim { content: None, rules: 0, started: false })?;
         let mut request = run.requests[0].0.clone();
         request.token = Token::from_bytes([99; 16]);
         let later = run.now.after(seconds(31));
-        let (_, answer) = state::claim(run.slot.as_ref(), &request, later, Fence::new(given));
-        let ClaimAnswer::Acquired(claim) = answer else { panic!("{answer:?}") };
-        prop_assert_eq!(claim.fence.get(), given.max(kept + 1));
+        let (_, response) = state::claim(run.slot.as_ref(), &request, later, Fence::new(given));
+        let ClaimAnswer::Acquired(claim) = response else { panic!("{response:?}") };
+        prop_assert_eq!(claim.fence.get(), given.max(stored + 1));
         let (_, forced) = state::force(run.slot.as_ref(), later, Fence::new(given), seconds(1));
-        prop_assert_eq!(forced, ForceAnswer::Forced(Fence::new(given.max(kept + 1))));
+        prop_assert_eq!(forced, ForceAnswer::Forced(Fence::new(given.max(stored + 1))));
     }
 }
 
 /// The walk to a crash loop, told once in full: two interruptions in company, then each one alone counts, but
 /// only once its handler has started, which who must run alone does not with its claim.
 #[test]
-fn two_interruptions_in_company_then_crashes_alone_up_to_the_limit() {
+fn two_interruptions_lead_to_isolation_and_then_to_a_crash_loop() {
     let mut slot = None;
     let mut now = Timestamp::from_micros(1);
-    let mut claim = |tell: bool| {
+    let mut claim = |record_start: bool| {
         let request = ClaimRequest {
             key: DedupKey::new(Scope::new("s").unwrap(), MessageId::new("m").unwrap()),
             token: Token::random(),
@@ -329,18 +329,18 @@ fn two_interruptions_in_company_then_crashes_alone_up_to_the_limit() {
             started: true,
             group: None,
         };
-        let (change, answer) = state::claim(slot.as_ref(), &request, now, Fence::new(1));
+        let (change, response) = state::claim(slot.as_ref(), &request, now, Fence::new(1));
         change.apply_to(&mut slot);
-        let ClaimAnswer::Acquired(claim) = answer else { panic!("{answer:?}") };
-        if tell {
+        let ClaimAnswer::Acquired(claim) = response else { panic!("{response:?}") };
+        if record_start {
             let (change, _) = state::settle(slot.as_ref(), &claim, &Verb::Started, now, usize::MAX);
             change.apply_to(&mut slot);
         }
         now = now.after(request.rules.lease);
         claim
     };
-    let company = [claim(false), claim(false)];
-    assert!(company.iter().all(|claim| !claim.alone && claim.stage == Stage::Run));
+    let shared_runs = [claim(false), claim(false)];
+    assert!(shared_runs.iter().all(|claim| !claim.alone && claim.stage == Stage::Run));
     // Cut off while they wait for the others: nobody's fault.
     let waiting = [claim(false), claim(false), claim(false)];
     assert!(waiting.iter().all(|claim| claim.alone && claim.counters.crashes == 0));

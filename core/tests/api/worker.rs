@@ -19,9 +19,9 @@ use einmal::{
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-struct Count(Arc<AtomicUsize>);
+struct CountingAck(Arc<AtomicUsize>);
 
-impl Ack for Count {
+impl Ack for CountingAck {
     fn settle(self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
@@ -33,8 +33,8 @@ fn delivery(partition: i32, offset: i64, id: u64) -> Delivery {
         .with_headers(vec![("message-id".into(), Some(Bytes::from(id.to_string())))])
 }
 
-const fn id_of(at: u64) -> u64 {
-    if at % 10 < 3 { at / 2 } else { at }
+const fn message_id(index: u64) -> u64 {
+    if index % 10 < 3 { index / 2 } else { index }
 }
 
 async fn every_id_runs_once(lanes: Lanes) {
@@ -57,15 +57,15 @@ async fn every_id_runs_once(lanes: Lanes) {
     let settled = Arc::new(AtomicUsize::new(0));
     let acks = Arc::clone(&settled);
     let producer = tokio::spawn(async move {
-        for at in 0..COUNT {
-            let delivery = delivery((at % 5) as i32, (at / 5) as i64, id_of(at));
-            let ack = Count(Arc::clone(&acks));
+        for index in 0..COUNT {
+            let delivery = delivery((index % 5) as i32, (index / 5) as i64, message_id(index));
+            let ack = CountingAck(Arc::clone(&acks));
             send.send(Incoming { delivery, assignment: Assignment::default(), ack }).await.unwrap();
         }
     });
     let summary = worker.run(receive, CancellationToken::new()).await.unwrap();
     producer.await.unwrap();
-    let distinct = (0..COUNT).map(id_of).collect::<HashSet<_>>().len() as u64;
+    let distinct = (0..COUNT).map(message_id).collect::<HashSet<_>>().len() as u64;
     let runs = runs.lock().unwrap();
     assert_eq!(runs.len() as u64, distinct);
     assert!(runs.values().all(|count| *count == 1));
@@ -75,16 +75,16 @@ async fn every_id_runs_once(lanes: Lanes) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_id_runs_once_by_partition() {
+async fn every_id_runs_once_with_partition_lanes() {
     every_id_runs_once(Lanes::Partition).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_id_runs_once_by_key() {
+async fn every_id_runs_once_with_key_lanes() {
     every_id_runs_once(Lanes::Key).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_id_runs_once_without_order() {
+async fn every_id_runs_once_without_lanes() {
     every_id_runs_once(Lanes::None).await;
 }

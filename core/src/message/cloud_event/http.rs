@@ -2,13 +2,13 @@
 
 use std::borrow::Cow;
 
-use crate::message::identify::Flaw;
+use crate::message::identify::IdError;
 
-const QUOTES: Flaw = Flaw::Malformed("an attribute of the event has a quote that does not end");
-const PERCENT: Flaw = Flaw::Malformed("an attribute of the event is not percent-encoded");
+const BAD_QUOTING: IdError = IdError::Malformed("an attribute of the event has a quote that does not end");
+const BAD_PERCENT_ENCODING: IdError = IdError::Malformed("an attribute of the event is not percent-encoded");
 
 /// First the quotes, which older senders write, then one round of percent-decoding.
-pub(super) fn decode(value: &str) -> Result<Cow<'_, str>, Flaw> {
+pub(super) fn decode(value: &str) -> Result<Cow<'_, str>, IdError> {
     let value = match value.strip_prefix('"') {
         Some(quoted) => Cow::Owned(unquote(quoted)?),
         None => Cow::Borrowed(value),
@@ -24,25 +24,25 @@ pub(super) fn decode(value: &str) -> Result<Cow<'_, str>, Flaw> {
             other => decoded.push(other),
         }
     }
-    String::from_utf8(decoded).map(Cow::Owned).map_err(|_| PERCENT)
+    String::from_utf8(decoded).map(Cow::Owned).map_err(|_| BAD_PERCENT_ENCODING)
 }
 
-fn unquote(quoted: &str) -> Result<String, Flaw> {
+fn unquote(quoted: &str) -> Result<String, IdError> {
     let (mut text, mut characters) = (String::with_capacity(quoted.len()), quoted.chars());
     loop {
-        match characters.next().ok_or(QUOTES)? {
+        match characters.next().ok_or(BAD_QUOTING)? {
             '"' => break,
-            '\\' => text.push(characters.next().ok_or(QUOTES)?),
+            '\\' => text.push(characters.next().ok_or(BAD_QUOTING)?),
             other => text.push(other),
         }
     }
     // Nothing may follow: whoever cuts it off makes one id of two.
-    characters.next().map_or(Ok(text), |_| Err(QUOTES))
+    characters.next().map_or(Ok(text), |_| Err(BAD_QUOTING))
 }
 
-fn digit(byte: Option<u8>) -> Result<u8, Flaw> {
-    let digit = byte.and_then(|byte| char::from(byte).to_digit(16)).ok_or(PERCENT)?;
-    u8::try_from(digit).map_err(|_| PERCENT)
+fn digit(byte: Option<u8>) -> Result<u8, IdError> {
+    let digit = byte.and_then(|byte| char::from(byte).to_digit(16)).ok_or(BAD_PERCENT_ENCODING)?;
+    u8::try_from(digit).map_err(|_| BAD_PERCENT_ENCODING)
 }
 
 #[cfg(test)]
@@ -50,9 +50,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_read_as_the_binding_says() {
+    fn header_values_are_decoded_as_the_http_binding_specifies() {
         // The first is the specification's own example.
-        for (written, meant) in [
+        for (encoded, expected) in [
             ("Euro%20%E2%82%AC%20%F0%9F%98%80", "Euro € 😀"),
             ("%e2%82%ac%41", "€A"),
             ("/plain/1", "/plain/1"),
@@ -61,11 +61,11 @@ mod tests {
             ("", ""),
             (r#""""#, ""),
         ] {
-            assert_eq!(decode(written).unwrap(), meant, "{written}");
+            assert_eq!(decode(encoded).unwrap(), expected, "{encoded}");
         }
         // The overlong space must be refused, says the specification.
         for broken in ["%C0%A0", "%", "%4", "%zz", "%+1", "%ff", r#"""#, r#""a"#, r#""a\"#, r#""a"b"#] {
-            assert!(matches!(decode(broken), Err(Flaw::Malformed(_))), "{broken}");
+            assert!(matches!(decode(broken), Err(IdError::Malformed(_))), "{broken}");
         }
     }
 }

@@ -13,13 +13,13 @@ const MAX_SAFE_INTEGER: f64 = 9_007_199_254_740_991.0;
 /// Reads JSON for a fingerprint: see [`Fingerprint::from_json`](super::Fingerprint::from_json).
 #[derive(Debug, Default)]
 pub struct Canonicalizer {
-    exact: Exact,
+    exact: ExactNumbers,
     has_seen_wide: Cell<bool>,
 }
 
 /// Which numbers are read as strings, so that they keep all their digits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Exact {
+pub(super) enum ExactNumbers {
     #[default]
     None,
     /// Those that a double can't hold.
@@ -28,7 +28,7 @@ pub(super) enum Exact {
 }
 
 impl Canonicalizer {
-    pub(super) fn new(exact: Exact) -> Self {
+    pub(super) fn new(exact: ExactNumbers) -> Self {
         Self { exact, has_seen_wide: Cell::new(false) }
     }
 
@@ -44,14 +44,14 @@ impl Canonicalizer {
 
     pub(crate) fn read<T: DeserializeOwned>(&self, json: &[u8]) -> Option<T> {
         let rounded = payload::read_as_released(json).ok()?;
-        if self.exact == Exact::None {
+        if self.exact == ExactNumbers::None {
             self.has_seen_wide
                 .set(self.has_seen_wide() || Tokens(json).any(|token| number(token).is_some_and(is_wide)));
             return Some(rounded);
         }
         let mut rewritten = Vec::with_capacity(json.len());
         for token in Tokens(json) {
-            match number(token).filter(|number| self.exact == Exact::All || is_wide(number)) {
+            match number(token).filter(|number| self.exact == ExactNumbers::All || is_wide(number)) {
                 Some(number) => rewritten.extend(format!("\"{}\"", decimal(number)).bytes()),
                 None => rewritten.extend(token),
             }

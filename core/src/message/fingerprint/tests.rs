@@ -6,25 +6,25 @@ fn json(text: &str, leave_out: &[&str]) -> Fingerprint {
 }
 
 #[test]
-fn a_tombstone_is_not_an_empty_payload() {
+fn tombstone_conflicts_with_empty_payload() {
     assert!(Fingerprint::raw(None).conflicts_with(&Fingerprint::raw(Some(b""))));
     assert!(!Fingerprint::raw(Some(b"x")).conflicts_with(&Fingerprint::raw(Some(b"x"))));
 }
 
 #[test]
-fn versions_are_not_compared_with_each_other() {
+fn fingerprints_of_different_versions_do_not_conflict() {
     assert!(!Fingerprint::raw(Some(b"1")).conflicts_with(&json("2", &[])));
     assert!(Fingerprint::custom(128, b"1").conflicts_with(&Fingerprint::custom(1, b"2")));
 }
 
 #[test]
-fn scenario_35_spelling_does_not_matter() {
+fn canonical_json_ignores_formatting_and_key_order() {
     assert_eq!(json(r#"{"b":1.0,"a":"x"}"#, &[]), json("{ \"a\" : \"\\u0078\", \"b\": 1e0 }", &[]));
     assert!(json(r#"{"a":1}"#, &[]).conflicts_with(&json(r#"{"a":2}"#, &[])));
 }
 
 #[test]
-fn members_are_left_out_on_request() {
+fn canonical_json_ignores_excluded_members() {
     let (one, two) = (r#"{"id":7,"m":{"sent/at":1,"x":2}}"#, r#"{"id":7,"m":{"sent/at":9,"x":2}}"#);
     assert_ne!(json(one, &[]), json(two, &[]));
     assert_eq!(json(one, &["/m/sent~1at"]), json(two, &["/m/sent~1at"]));
@@ -34,7 +34,7 @@ fn members_are_left_out_on_request() {
 }
 
 #[test]
-fn garbage_is_compared_as_it_is() {
+fn invalid_json_is_compared_byte_for_byte() {
     assert_eq!(json("{no", &[]), json("{no", &[]));
     assert!(json("{no", &[]).conflicts_with(&json("{yes", &[])));
     assert!(json("{no", &[]).conflicts_with(&json("1", &[])));
@@ -42,7 +42,7 @@ fn garbage_is_compared_as_it_is() {
 
 /// The published vectors of RFC 8785; where they come from is said beside them.
 #[test]
-fn the_vectors_of_rfc_8785_come_out_as_published() {
+fn canonical_form_matches_rfc_8785_test_vectors() {
     let vectors = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/data/jcs");
     let mut compared = 0;
     for entry in std::fs::read_dir(vectors.join("input")).unwrap() {

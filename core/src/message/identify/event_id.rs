@@ -41,38 +41,38 @@ mod tests {
 
     use super::*;
 
-    fn of(source: &str, id: &str) -> MessageId {
+    fn id_for(source: &str, id: &str) -> MessageId {
         event_id(&Identity { source: Cow::Borrowed(source), id: Cow::Borrowed(id) }).unwrap()
     }
 
     /// What is stored under these is looked for under these: a change runs old events again.
     #[test]
-    fn golden_ids_of_events() {
-        assert_eq!(of("/orders", "42").as_str(), "ce:7:/orders:42");
-        assert_eq!(of("é", ":").as_str(), "ce:2:é::");
-        let long = of(&"é".repeat(120), &"x".repeat(20));
+    fn event_ids_match_golden_values() {
+        assert_eq!(id_for("/orders", "42").as_str(), "ce:7:/orders:42");
+        assert_eq!(id_for("é", ":").as_str(), "ce:2:é::");
+        let long = id_for(&"é".repeat(120), &"x".repeat(20));
         let hash = "4d027b4644b7cd639b6072d60da3a1d7258bd3c551919ce49b08b366e8a6b045";
         assert_eq!(long.as_str(), format!("ce-sha256:{hash}:{}", "é".repeat(90)));
         assert_eq!(long.as_str().len(), 255);
     }
 
     #[test]
-    fn the_longest_short_form_is_as_long_as_an_id_may_be() {
-        let short = of("s", &"x".repeat(255 - 7));
+    fn event_id_is_hashed_only_above_the_length_limit() {
+        let short = id_for("s", &"x".repeat(255 - 7));
         assert_eq!((short.as_str().len(), &short.as_str()[..6]), (255, "ce:1:s"));
-        assert!(of("s", &"x".repeat(256 - 7)).as_str().starts_with("ce-sha256:"));
+        assert!(id_for("s", &"x".repeat(256 - 7)).as_str().starts_with("ce-sha256:"));
     }
 
     proptest! {
         /// Of few characters, among them those of the encoding, so that near misses are common.
         #[test]
-        fn no_two_events_have_one_id(
+        fn distinct_events_get_distinct_ids(
             one in ("[1:é]{1,4}", "[1:é]{1,4}"), two in ("[1:é]{1,4}", "[1:é]{1,4}"), pad in 0_usize..200,
         ) {
             let pad = "x".repeat(pad);
-            let id = |(source, id): &(String, String)| of(&format!("{source}{pad}"), &format!("{id}{pad}"));
+            let id = |(source, id): &(String, String)| id_for(&format!("{source}{pad}"), &format!("{id}{pad}"));
             prop_assert_eq!(one == two, id(&one) == id(&two));
-            prop_assert_eq!(of(&one.0, &format!("{}{}", one.1, two.1)) == of(&format!("{}{}", one.0, one.1), &two.1), false);
+            prop_assert_eq!(id_for(&one.0, &format!("{}{}", one.1, two.1)) == id_for(&format!("{}{}", one.0, one.1), &two.1), false);
         }
     }
 }

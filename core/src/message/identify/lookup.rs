@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 
-use super::{Flaw, source};
+use super::{IdError, source};
 use crate::error::ErrorChain;
 use crate::message::delivery::Delivery;
 use crate::message::id::MessageId;
@@ -55,38 +55,38 @@ pub enum Undecoded {
     NotNow(NotNow),
 }
 
-type Looked = Result<Result<Option<MessageId>, Flaw>, NotNow>;
+type LookupResult = Result<Result<Option<MessageId>, IdError>, NotNow>;
 
 /// What `function` finds.
-pub(super) async fn look_up(function: &LookupId, delivery: &Delivery) -> Looked {
-    let Some(found) = ask(&**function, delivery).await else { return Ok(Err(Flaw::Panicked)) };
-    Ok(found?.map(MessageId::new).transpose().map_err(Flaw::from))
+pub(super) async fn look_up(function: &LookupId, delivery: &Delivery) -> LookupResult {
+    let Some(found) = call_catching_panics(&**function, delivery).await else { return Ok(Err(IdError::Panicked)) };
+    Ok(found?.map(MessageId::new).transpose().map_err(IdError::from))
 }
 
 /// What is at `pointer`, in what `function` makes of the payload.
-pub(super) async fn decode(function: &Decode, pointer: &str, delivery: &Delivery) -> Looked {
+pub(super) async fn decode(function: &Decode, pointer: &str, delivery: &Delivery) -> LookupResult {
     if delivery.payload().is_none() {
         return Ok(Ok(None));
     }
-    match ask(&**function, delivery).await {
-        Some(Ok(value)) => Ok(source::member(&value, pointer)),
-        Some(Err(Undecoded::Unreadable(why))) => {
-            Ok(Err(Flaw::Unreadable(ErrorChain::from_display(&why).shortened())))
+    match call_catching_panics(&**function, delivery).await {
+        Some(Ok(value)) => Ok(source::id_at_pointer(&value, pointer)),
+        Some(Err(Undecoded::Unreadable(reason))) => {
+            Ok(Err(IdError::Unreadable(ErrorChain::from_display(&reason).shortened())))
         }
         Some(Err(Undecoded::NotNow(not_now))) => Err(not_now),
-        None => Ok(Err(Flaw::Panicked)),
+        None => Ok(Err(IdError::Panicked)),
     }
 }
 
 /// `None` after a panic. That is an answer: the next look at the same message would end in it too.
-async fn ask<T>(
+async fn call_catching_panics<T>(
     function: &(dyn Fn(Delivery) -> BoxFuture<'static, T> + Send + Sync),
     delivery: &Delivery,
 ) -> Option<T> {
     let position = delivery.position();
-    let answer = caught_at(position, || function(delivery.clone()))?;
-    match Caught::new(answer).await {
-        Ok(answer) => Some(answer),
+    let result = caught_at(position, || function(delivery.clone()))?;
+    match Caught::new(result).await {
+        Ok(result) => Some(result),
         Err(panic) => {
             tracing::error!(%position, panic = panic_text(&*panic), "the look-up of a message id panicked");
             drop_caught(panic);

@@ -57,7 +57,7 @@ pub enum NoId {
 
 /// What is wrong with the id in a place.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Flaw {
+pub(crate) enum IdError {
     Invalid(InvalidId),
     Malformed(&'static str),
     Unreadable(String),
@@ -65,11 +65,11 @@ pub(crate) enum Flaw {
     Ambiguous,
 }
 
-impl Flaw {
+impl IdError {
     /// Something is there, and it is empty.
     pub(crate) const EMPTY: Self = Self::Invalid(InvalidId::Empty { what: "message id", max: MAX_LEN });
 
-    pub(super) fn at(self, place: String) -> NoId {
+    pub(super) fn into_no_id(self, place: String) -> NoId {
         match self {
             Self::Invalid(problem) => NoId::Invalid { place, problem },
             Self::Malformed(problem) => NoId::Malformed { place, problem },
@@ -80,7 +80,7 @@ impl Flaw {
     }
 }
 
-impl From<InvalidId> for Flaw {
+impl From<InvalidId> for IdError {
     fn from(problem: InvalidId) -> Self {
         Self::Invalid(problem)
     }

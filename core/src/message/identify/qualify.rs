@@ -4,43 +4,43 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::IdSource;
-use super::reading::Reading;
-use super::text::is_envelope;
+use super::payload_reader::PayloadReader;
+use super::frameworks::is_envelope;
 use crate::dead_letter::hex;
 use crate::message::delivery::Delivery;
 use crate::message::id::{InvalidId, MAX_LEN, MessageId};
 
 /// Frameworks that want another run send a message again under its id, and count that beside it. The first keeps the
 /// bare id. An id that is not the framework's own stays as it is.
-pub(super) fn by_retry(
+pub(super) fn with_retry_count(
     id: MessageId,
     source: &IdSource,
     delivery: &Delivery,
-    reading: &mut Reading,
+    reader: &mut PayloadReader,
 ) -> Result<MessageId, InvalidId> {
     let count = match source {
-        IdSource::MassTransit => mass_transit(delivery, reading),
+        IdSource::MassTransit => mass_transit_retry_count(delivery, reader),
         IdSource::Header(name) | IdSource::DebeziumOutbox(name) => {
             // On RabbitMQ MassTransit's id is the property too, which is looked at first.
             let is_property = name.eq_ignore_ascii_case("message-id");
-            celery(&id, delivery).or_else(|| is_property.then(|| mass_transit(delivery, reading))?)
+            celery_retry_count(&id, delivery).or_else(|| is_property.then(|| mass_transit_retry_count(delivery, reader))?)
         }
         _ => None,
     };
     match count {
         None | Some(0) => Ok(id),
-        Some(count) => fitted(&format!("{}#retry-{count}", id.as_str())),
+        Some(count) => hash_if_too_long(&format!("{}#retry-{count}", id.as_str())),
     }
 }
 
 /// The length tells where the name ends, so that no two pairs have one id.
-pub(super) fn by_topic(id: &MessageId, delivery: &Delivery) -> Result<MessageId, InvalidId> {
+pub(super) fn with_topic(id: &MessageId, delivery: &Delivery) -> Result<MessageId, InvalidId> {
     let position = delivery.position();
     let kind = if position.offset().is_some() { "topic" } else { "queue" };
-    fitted(&format!("{kind}:{}:{}:{}", position.source().len(), position.source(), id.as_str()))
+    hash_if_too_long(&format!("{kind}:{}:{}:{}", position.source().len(), position.source(), id.as_str()))
 }
 
-fn fitted(id: &str) -> Result<MessageId, InvalidId> {
+fn hash_if_too_long(id: &str) -> Result<MessageId, InvalidId> {
     if id.len() <= MAX_LEN {
         MessageId::new(id)
     } else {
@@ -48,14 +48,14 @@ fn fitted(id: &str) -> Result<MessageId, InvalidId> {
     }
 }
 
-fn celery(id: &MessageId, delivery: &Delivery) -> Option<u64> {
+fn celery_retry_count(id: &MessageId, delivery: &Delivery) -> Option<u64> {
     header(delivery, "task")?;
     header(delivery, "id").filter(|task| *task == id.as_str())?;
     header(delivery, "retries")?.parse().ok()
 }
 
 /// None where it has given the message a new id for that, and keeps the old one beside it.
-fn mass_transit(delivery: &Delivery, reading: &mut Reading) -> Option<u64> {
+fn mass_transit_retry_count(delivery: &Delivery, reader: &mut PayloadReader) -> Option<u64> {
     #[derive(serde::Deserialize)]
     struct Envelope {
         #[serde(default)]
@@ -69,7 +69,7 @@ fn mass_transit(delivery: &Delivery, reading: &mut Reading) -> Option<u64> {
     };
     let by_headers = count(&Value::Null);
     let differing = |envelope: Envelope| Some(count(&envelope.headers)).filter(|count| *count != by_headers);
-    is_envelope(delivery).then(|| reading.find(delivery, differing)).flatten().unwrap_or(by_headers)
+    is_envelope(delivery).then(|| reader.find(delivery, differing)).flatten().unwrap_or(by_headers)
 }
 
 fn header<'a>(delivery: &'a Delivery, name: &'a str) -> Option<&'a str> {
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeat_on_purpose_is_another_operation() {
+    fn framework_retry_gets_a_new_id() {
         let (task, count) = (("task", "shop.charge"), "MT-Redelivery-Count");
         let envelope = ("content-type", "application/vnd.masstransit+json");
         let table: [(Headers<'_>, &str, &str); 11] = [
@@ -109,24 +109,24 @@ mod tests {
             (&[envelope], r#"{"messageId":"a","headers":{"MT-Redelivery-Count":3}}"#, "a#retry-3"),
             (&[envelope], r#"{"messageId":"a","headers":{}}"#, "a"),
         ];
-        for (headers, payload, wanted) in table {
+        for (headers, payload, expected) in table {
             assert_eq!(
                 id(&Identify::default(), Position::in_queue("q"), headers, payload),
-                wanted,
+                expected,
                 "{headers:?}"
             );
         }
     }
 
     #[test]
-    fn ids_that_are_counted_in_each_topic_are_kept_apart_on_request() {
+    fn per_topic_separates_equal_ids_from_different_topics() {
         let identify = Identify::new([IdSource::header("nr"), IdSource::Position]).per_topic();
-        let of = |position, nr: &str| id(&identify, position, &[("nr", nr)], "");
+        let id_at = |position, nr: &str| id(&identify, position, &[("nr", nr)], "");
         let topic = |name| Position::in_log(name, 3, 7);
-        assert_eq!(of(topic("orders"), "1"), "topic:6:orders:1");
-        assert_eq!(of(Position::in_queue("orders"), "1"), "queue:6:orders:1");
+        assert_eq!(id_at(topic("orders"), "1"), "topic:6:orders:1");
+        assert_eq!(id_at(Position::in_queue("orders"), "1"), "queue:6:orders:1");
         let long = "x".repeat(255);
-        assert_ne!(of(topic("orders"), &long), of(topic("customers"), &long));
+        assert_ne!(id_at(topic("orders"), &long), id_at(topic("customers"), &long));
         assert_eq!(id(&identify, topic("orders"), &[], ""), "orders[3]@7", "it has its topic");
     }
 }

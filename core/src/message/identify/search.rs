@@ -1,7 +1,7 @@
 //! The search for an id, in two looks.
 //!
 //! The first takes the delivery as it is. Only where that finds no id, the second takes it
-//! [unwrapped](spelling::unwrapped). New places and spellings belong to the second: a message whose id changed with an
+//! [unwrapped](normalize::unwrapped). New places and spellings belong to the second: a message whose id changed with an
 //! upgrade would run again.
 //!
 //! A place that holds half an id ends the search for one. The next place could make another operation of the message,
@@ -13,16 +13,16 @@
 
 use serde_json::Value;
 
-use super::reading::Reading;
-use super::source::{at_position, look};
+use super::payload_reader::PayloadReader;
+use super::source::{id_from_position, extract_id};
 use super::{
-    Flaw, IdSource, Identify, MissingIdPolicy, NoId, NotNow, is_envelope, lookup, qualify, spelling,
+    IdError, IdSource, Identify, MissingIdPolicy, NoId, NotNow, is_envelope, lookup, qualify, normalize,
 };
 use crate::message::delivery::Delivery;
 use crate::message::id::MessageId;
 use crate::message::{cloud_event, payload};
 
-pub(super) struct Found {
+pub(super) struct FoundId {
     pub(super) id: MessageId,
     pub(super) is_position: bool,
     /// What the second look found it in.
@@ -38,10 +38,10 @@ impl Identify {
         &self,
         original: &Delivery,
         missing: MissingIdPolicy,
-    ) -> Result<Result<Found, NoId>, NotNow> {
-        let mut reading = Reading::new(self.strict_json);
-        Ok(self.search(original, missing, &mut reading).await?.and_then(|mut found| {
-            found.overlooked = found.overlooked.or(reading.overlooked.filter(|_| !found.is_from_payload));
+    ) -> Result<Result<FoundId, NoId>, NotNow> {
+        let mut reader = PayloadReader::new(self.strict_json);
+        Ok(self.search(original, missing, &mut reader).await?.and_then(|mut found| {
+            found.overlooked = found.overlooked.or(reader.overlooked.filter(|_| !found.is_from_payload));
             match found.overlooked {
                 Some(problem) if self.strict_json => {
                     Err(NoId::Unreadable { looked_in: self.looked_in(), problem })
@@ -55,36 +55,36 @@ impl Identify {
         &self,
         original: &Delivery,
         missing: MissingIdPolicy,
-        reading: &mut Reading,
-    ) -> Result<Result<Found, NoId>, NotNow> {
-        let respelled = self.normalized.then(|| spelling::respelled(original));
-        let delivery = respelled.as_ref().unwrap_or(original);
-        let mut flawed = None;
+        reader: &mut PayloadReader,
+    ) -> Result<Result<FoundId, NoId>, NotNow> {
+        let normalized = self.normalized.then(|| normalize::normalize_headers(original));
+        let delivery = normalized.as_ref().unwrap_or(original);
+        let mut failed = None;
         for source in &self.sources {
-            let looked = match source {
+            let result = match source {
                 IdSource::Lookup(function) => lookup::look_up(function, original).await?,
                 IdSource::Decoded(pointer, function) => lookup::decode(function, pointer, original).await?,
-                IdSource::Custom(_) => look(source, original, false),
-                IdSource::JsonPointer(pointer) => reading.at_pointer(delivery, pointer),
-                source => look(source, delivery, self.normalized),
+                IdSource::Custom(_) => extract_id(source, original, false),
+                IdSource::JsonPointer(pointer) => reader.at_pointer(delivery, pointer),
+                source => extract_id(source, delivery, self.normalized),
             };
-            match self.found(looked, source, delivery) {
+            match self.qualify_id(result, source, delivery) {
                 Ok(Some(found)) => {
                     // As after a second look, so that the strict mode leaves this fingerprint as it is.
-                    let unwrapped = reading.has_unwrapped.then(|| spelling::unwrapped(delivery));
-                    return Ok(Ok(Found { unwrapped, ..found }));
+                    let unwrapped = reader.has_unwrapped.then(|| normalize::unwrapped(delivery));
+                    return Ok(Ok(FoundId { unwrapped, ..found }));
                 }
                 Ok(None) => continue,
-                Err(flaw) => flawed = Some((source, flaw)),
+                Err(error) => failed = Some((source, error)),
             }
             break;
         }
-        let is_missing = flawed.as_ref().is_none_or(|(_, flaw)| *flaw == Flaw::EMPTY);
+        let is_missing = failed.as_ref().is_none_or(|(_, error)| *error == IdError::EMPTY);
         if is_missing
             && missing == MissingIdPolicy::Position
-            && let Some(Ok(id)) = at_position(delivery)
+            && let Some(Ok(id)) = id_from_position(delivery)
         {
-            return Ok(Ok(Found {
+            return Ok(Ok(FoundId {
                 id,
                 is_position: true,
                 unwrapped: None,
@@ -92,54 +92,54 @@ impl Identify {
                 is_from_payload: false,
             }));
         }
-        Ok(self.look_again(delivery, flawed))
+        Ok(self.second_pass(delivery, failed))
     }
 
     /// In the place that ended the first look, or else in all.
-    fn look_again(&self, delivery: &Delivery, flawed: Option<(&IdSource, Flaw)>) -> Result<Found, NoId> {
-        let unwrapped = spelling::unwrapped(delivery);
-        let sources = match &flawed {
+    fn second_pass(&self, delivery: &Delivery, failed: Option<(&IdSource, IdError)>) -> Result<FoundId, NoId> {
+        let unwrapped = normalize::unwrapped(delivery);
+        let sources = match &failed {
             Some((source, _)) => vec![*source],
-            None => self.sources.iter().chain(&self.last).collect(),
+            None => self.sources.iter().chain(&self.fallback).collect(),
         };
         for source in sources.into_iter().filter(|source| !source.is_function()) {
-            match self.found(look(source, &unwrapped, self.normalized), source, &unwrapped) {
-                Ok(Some(found)) => return Ok(Found { unwrapped: Some(unwrapped), ..found }),
+            match self.qualify_id(extract_id(source, &unwrapped, self.normalized), source, &unwrapped) {
+                Ok(Some(found)) => return Ok(FoundId { unwrapped: Some(unwrapped), ..found }),
                 Ok(None) => {}
-                Err(flaw) => return Err(why(source, flaw, &unwrapped)),
+                Err(error) => return Err(explain_error(source, error, &unwrapped)),
             }
         }
-        Err(flawed.map_or_else(|| self.why_missing(delivery), |(source, flaw)| why(source, flaw, delivery)))
+        Err(failed.map_or_else(|| self.missing_id_error(delivery), |(source, error)| explain_error(source, error, delivery)))
     }
 
-    fn found(
+    fn qualify_id(
         &self,
-        looked: Result<Option<MessageId>, Flaw>,
+        result: Result<Option<MessageId>, IdError>,
         source: &IdSource,
         delivery: &Delivery,
-    ) -> Result<Option<Found>, Flaw> {
-        let Some(id) = looked? else { return Ok(None) };
+    ) -> Result<Option<FoundId>, IdError> {
+        let Some(id) = result? else { return Ok(None) };
         let is_position = matches!(source, IdSource::Position);
-        let id = if self.normalized { MessageId::new(spelling::normal(id.as_str()))? } else { id };
-        let mut reading = Reading::new(self.strict_json);
-        let id = qualify::by_retry(id, source, delivery, &mut reading)?;
-        let id = if self.per_topic && !is_position { qualify::by_topic(&id, delivery)? } else { id };
+        let id = if self.normalized { MessageId::new(normalize::normalize_id(id.as_str()))? } else { id };
+        let mut reader = PayloadReader::new(self.strict_json);
+        let id = qualify::with_retry_count(id, source, delivery, &mut reader)?;
+        let id = if self.per_topic && !is_position { qualify::with_topic(&id, delivery)? } else { id };
         let is_from_payload = matches!(source, IdSource::JsonPointer(_) | IdSource::Decoded(..));
-        Ok(Some(Found { id, is_position, unwrapped: None, overlooked: reading.overlooked, is_from_payload }))
+        Ok(Some(FoundId { id, is_position, unwrapped: None, overlooked: reader.overlooked, is_from_payload }))
     }
 
     fn looked_in(&self) -> String {
-        format!("{:?}", self.sources.iter().chain(&self.last).collect::<Vec<_>>())
+        format!("{:?}", self.sources.iter().chain(&self.fallback).collect::<Vec<_>>())
     }
 
-    fn why_missing(&self, delivery: &Delivery) -> NoId {
+    fn missing_id_error(&self, delivery: &Delivery) -> NoId {
         let bytes = delivery.payload().map(AsRef::as_ref);
-        let has = |place: fn(&IdSource) -> bool| self.sources.iter().any(place);
+        let has = |predicate: fn(&IdSource) -> bool| self.sources.iter().any(predicate);
         let problem = if bytes.is_some() && has(|source| matches!(source, IdSource::Decoded(..))) {
             None
         } else if bytes.is_none() || has(|source| matches!(source, IdSource::JsonPointer(_))) {
             match payload::json::<Value>(bytes) {
-                Ok(value) if payload::is_encoded_twice(&value) => Some(payload::TWICE.to_owned()),
+                Ok(value) if payload::is_encoded_twice(&value) => Some(payload::DOUBLE_ENCODED.to_owned()),
                 read => read.err(),
             }
         } else if has(|source| matches!(source, IdSource::CloudEvents | IdSource::Custom(_))) {
@@ -155,12 +155,12 @@ impl Identify {
     }
 }
 
-fn why(source: &IdSource, flaw: Flaw, delivery: &Delivery) -> NoId {
-    let is_in_payload = match (source, &flaw) {
-        (IdSource::CloudEvents, Flaw::Malformed(_)) => cloud_event::is_structured(delivery),
-        (IdSource::MassTransit, Flaw::Malformed(_)) => is_envelope(delivery),
+fn explain_error(source: &IdSource, error: IdError, delivery: &Delivery) -> NoId {
+    let is_in_payload = match (source, &error) {
+        (IdSource::CloudEvents, IdError::Malformed(_)) => cloud_event::is_structured(delivery),
+        (IdSource::MassTransit, IdError::Malformed(_)) => is_envelope(delivery),
         _ => false,
     };
     let hidden = is_in_payload.then(|| payload::hidden_json(delivery.payload().map(AsRef::as_ref)));
-    hidden.flatten().map_or(flaw, Flaw::Unreadable).at(format!("{source:?}"))
+    hidden.flatten().map_or(error, IdError::Unreadable).into_no_id(format!("{source:?}"))
 }

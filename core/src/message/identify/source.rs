@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use serde_json::Value;
 
-use super::{Decode, Flaw, LookupId, NotNow, Undecoded, event_id, spelling, text};
+use super::{Decode, IdError, LookupId, NotNow, Undecoded, event_id, normalize, frameworks};
 use crate::message::delivery::Delivery;
 use crate::message::id::MessageId;
 use crate::message::{cloud_event, payload};
@@ -168,15 +168,15 @@ impl IdSource {
     }
 }
 
-pub(super) fn look(
+pub(super) fn extract_id(
     source: &IdSource,
     delivery: &Delivery,
     normalized: bool,
-) -> Result<Option<MessageId>, Flaw> {
+) -> Result<Option<MessageId>, IdError> {
     match source {
         IdSource::CloudEvents => match cloud_event::identity(delivery)? {
             Some(event) if normalized => {
-                let (source, id) = (spelling::normal(&event.source), spelling::normal(&event.id));
+                let (source, id) = (normalize::normalize_id(&event.source), normalize::normalize_id(&event.id));
                 Ok(Some(event_id::event_id(&cloud_event::Identity { source, id })?))
             }
             Some(event) => Ok(Some(event_id::event_id(&event)?)),
@@ -187,17 +187,17 @@ pub(super) fn look(
             let mut values = delivery.header(name);
             let first = values.next();
             if values.any(|other| Some(other) != first) {
-                return Err(Flaw::Ambiguous);
+                return Err(IdError::Ambiguous);
             }
-            of_bytes(first.flatten().map(AsRef::as_ref))
+            id_from_bytes(first.flatten().map(AsRef::as_ref))
         }
-        IdSource::DebeziumOutbox(name) => text::debezium(delivery, name),
-        IdSource::MassTransit => text::mass_transit(delivery),
-        IdSource::JsonPointer(pointer) => in_json(delivery, pointer),
-        IdSource::RecordKey => of_bytes(delivery.key().map(AsRef::as_ref)),
-        IdSource::Position => at_position(delivery).transpose(),
+        IdSource::DebeziumOutbox(name) => frameworks::debezium(delivery, name),
+        IdSource::MassTransit => frameworks::mass_transit(delivery),
+        IdSource::JsonPointer(pointer) => id_from_json(delivery, pointer),
+        IdSource::RecordKey => id_from_bytes(delivery.key().map(AsRef::as_ref)),
+        IdSource::Position => id_from_position(delivery).transpose(),
         IdSource::Custom(function) => {
-            let found = caught_at(delivery.position(), || function(delivery)).ok_or(Flaw::Panicked)?;
+            let found = caught_at(delivery.position(), || function(delivery)).ok_or(IdError::Panicked)?;
             Ok(found.map(MessageId::new).transpose()?)
         }
         // Waited for, where that can be done.
@@ -205,16 +205,16 @@ pub(super) fn look(
     }
 }
 
-fn of_bytes(bytes: Option<&[u8]>) -> Result<Option<MessageId>, Flaw> {
+fn id_from_bytes(bytes: Option<&[u8]>) -> Result<Option<MessageId>, IdError> {
     Ok(bytes.map(MessageId::from_bytes).transpose()?)
 }
 
-fn in_json(delivery: &Delivery, pointer: &str) -> Result<Option<MessageId>, Flaw> {
+fn id_from_json(delivery: &Delivery, pointer: &str) -> Result<Option<MessageId>, IdError> {
     let payload = delivery.payload().map(AsRef::as_ref).unwrap_or_default();
-    payload::read_as_released(payload).map_or(Ok(None), |value| member(&value, pointer))
+    payload::read_as_released(payload).map_or(Ok(None), |value| id_at_pointer(&value, pointer))
 }
 
-pub(super) fn member(value: &Value, pointer: &str) -> Result<Option<MessageId>, Flaw> {
+pub(super) fn id_at_pointer(value: &Value, pointer: &str) -> Result<Option<MessageId>, IdError> {
     match value.pointer(pointer) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(MessageId::new(text)?)),
@@ -222,13 +222,13 @@ pub(super) fn member(value: &Value, pointer: &str) -> Result<Option<MessageId>, 
         Some(Value::Number(number)) if number.is_u64() || number.is_i64() => {
             Ok(Some(MessageId::new(number.to_string())?))
         }
-        Some(_) => Err(Flaw::Malformed("it is neither a text nor a whole number of at most 64 bits")),
+        Some(_) => Err(IdError::Malformed("it is neither a text nor a whole number of at most 64 bits")),
     }
 }
 
-pub(super) fn at_position(delivery: &Delivery) -> Option<Result<MessageId, Flaw>> {
+pub(super) fn id_from_position(delivery: &Delivery) -> Option<Result<MessageId, IdError>> {
     let position = delivery.position();
     position.offset()?;
     // Escaped as it is printed, a topic's name can't forge another's place.
-    Some(MessageId::new(position.to_string()).map_err(Flaw::from))
+    Some(MessageId::new(position.to_string()).map_err(IdError::from))
 }

@@ -17,12 +17,12 @@ fn delivery(payload: &'static str, headers: &[(&str, Option<&'static [u8]>)]) ->
         .with_headers(headers.collect::<Vec<Header>>())
 }
 
-fn id(of: &Identify, delivery: &Delivery) -> Result<String, NoId> {
-    of.identify(delivery).map(|id| id.as_str().to_owned())
+fn id(identify: &Identify, delivery: &Delivery) -> Result<String, NoId> {
+    identify.identify(delivery).map(|id| id.as_str().to_owned())
 }
 
 #[test]
-fn the_first_place_that_holds_one_decides() {
+fn first_source_with_an_id_wins() {
     let chain = Identify::new([IdSource::header("Event-Id"), IdSource::json_pointer("/id")]);
     assert_eq!(id(&chain, &delivery(r#"{"id":"b"}"#, &[("event-id", Some(b"a"))])).unwrap(), "a");
     assert_eq!(id(&chain, &delivery(r#"{"id":42}"#, &[("event-id", None)])).unwrap(), "42");
@@ -32,7 +32,7 @@ fn the_first_place_that_holds_one_decides() {
 
 /// Every message would become a dead letter, or every repeat a conflict.
 #[test]
-fn places_that_can_hold_nothing_are_refused_when_building() {
+fn sources_that_can_never_match_are_refused_at_build_time() {
     let built = |identify: Identify, leave_out: &[&str]| {
         let leave_out = leave_out.iter().map(ToString::to_string).collect();
         let settings = Settings::new(Scope::new("s").unwrap()).identify(identify);
@@ -61,7 +61,7 @@ fn places_that_can_hold_nothing_are_refused_when_building() {
 }
 
 #[test]
-fn a_place_with_garbage_is_not_passed_over() {
+fn invalid_id_does_not_fall_through_to_the_next_source() {
     let chain = Identify::new([IdSource::header("id"), IdSource::Position]);
     let error = id(&chain, &delivery("", &[("id", Some(b"a\xffhidden"))])).unwrap_err();
     assert!(matches!(error, NoId::Invalid { .. }));
@@ -74,7 +74,7 @@ fn a_place_with_garbage_is_not_passed_over() {
 }
 
 #[test]
-fn messages_without_an_id_go_to_the_policy() {
+fn missing_id_follows_the_missing_id_policy() {
     let none = delivery("", &[]);
     let header = || Identify::new([IdSource::header("id"), IdSource::RecordKey]);
     assert!(matches!(id(&header(), &none), Err(NoId::Missing { .. })));
@@ -82,39 +82,39 @@ fn messages_without_an_id_go_to_the_policy() {
     assert_eq!(id(&header(), &none.with_key(Some(Bytes::from_static(b"k")))).unwrap(), "k");
 }
 
-fn of(source: IdSource, payload: &'static str, headers: &[(&str, &'static str)]) -> Result<String, NoId> {
+fn id_from(source: IdSource, payload: &'static str, headers: &[(&str, &'static str)]) -> Result<String, NoId> {
     let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, Some(value.as_bytes()))).collect();
     // Behind it stands a place that always has one, so that what is passed over shows.
     id(&Identify::new([source, IdSource::Position]), &delivery(payload, &headers))
 }
 
-const NEXT: &str = "t[2]@9";
+const POSITION_ID: &str = "t[2]@9";
 
 #[test]
-fn an_empty_id_is_not_passed_over_and_goes_to_the_policy() {
+fn empty_id_skips_later_sources_and_follows_the_missing_id_policy() {
     let empty = delivery(r#"{"id":"b"}"#, &[("id", Some(b""))]);
     for source in
         [IdSource::header("id"), IdSource::debezium_outbox(), IdSource::custom(|_| Some(String::new()))]
     {
         let chain = Identify::new([source, IdSource::json_pointer("/id")]);
         assert!(matches!(id(&chain, &empty), Err(NoId::Invalid { problem: InvalidId::Empty { .. }, .. })));
-        assert_eq!(id(&chain.or(MissingIdPolicy::Position), &empty).unwrap(), NEXT);
+        assert_eq!(id(&chain.or(MissingIdPolicy::Position), &empty).unwrap(), POSITION_ID);
     }
 }
 
 #[test]
-fn an_event_with_an_empty_part_goes_to_the_policy_too() {
+fn cloud_event_with_empty_attribute_follows_the_missing_id_policy() {
     for (event_id, source) in [("", "s"), ("1", "")] {
         let headers = [("ce_id", Some(event_id.as_bytes())), ("ce_source", Some(source.as_bytes()))];
         let (chain, event) = (Identify::default(), delivery("", &headers));
         let error = id(&chain, &event).unwrap_err().to_string();
         assert!(error.contains("is empty; it must have 1 to 255 bytes"), "{error}");
-        assert_eq!(id(&chain.or(MissingIdPolicy::Position), &event).unwrap(), NEXT);
+        assert_eq!(id(&chain.or(MissingIdPolicy::Position), &event).unwrap(), POSITION_ID);
     }
 }
 
 #[test]
-fn an_event_has_one_id_under_the_names_of_every_binding() {
+fn cloud_event_has_the_same_id_in_every_binding() {
     for (id, source) in [
         ("ce_id", "ce_source"),
         ("ce-id", "ce-source"),
@@ -123,24 +123,24 @@ fn an_event_has_one_id_under_the_names_of_every_binding() {
         ("cloudEvents_id", "cloudEvents_source"),
     ] {
         let event = [(id, "42"), (source, "/orders"), ("content-type", "application/json")];
-        assert_eq!(of(IdSource::CloudEvents, "{}", &event).unwrap(), "ce:7:/orders:42", "{id}");
+        assert_eq!(id_from(IdSource::CloudEvents, "{}", &event).unwrap(), "ce:7:/orders:42", "{id}");
     }
-    let whole = r#"{"specversion":"1.0","id":"42","source":"/orders","data":{"id":"other"}}"#;
+    let structured = r#"{"specversion":"1.0","id":"42","source":"/orders","data":{"id":"other"}}"#;
     for content_type in ["application/cloudevents+json", "Application/CloudEvents+JSON ; charset=utf-8"] {
         // In structured mode the headers may say it again. What counts is in the payload.
         let headers = [("content-type", content_type), ("ce_id", "another"), ("ce_source", "/orders")];
-        assert_eq!(of(IdSource::CloudEvents, whole, &headers).unwrap(), "ce:7:/orders:42");
+        assert_eq!(id_from(IdSource::CloudEvents, structured, &headers).unwrap(), "ce:7:/orders:42");
     }
     // Only HTTP's values are percent-encoded.
     let euro = [("ce-id", "%E2%82%AC"), ("ce-source", "\"/a\"")];
-    assert_eq!(of(IdSource::CloudEvents, "", &euro).unwrap(), "ce:2:/a:€");
+    assert_eq!(id_from(IdSource::CloudEvents, "", &euro).unwrap(), "ce:2:/a:€");
     let percent = [("ce_id", "%41"), ("ce_source", "\"/a\"")];
-    assert_eq!(of(IdSource::CloudEvents, "", &percent).unwrap(), "ce:4:\"/a\":%41");
+    assert_eq!(id_from(IdSource::CloudEvents, "", &percent).unwrap(), "ce:4:\"/a\":%41");
 }
 
 #[test]
-fn half_an_event_has_no_id_and_is_not_passed_over() {
-    const WHOLE: (&str, &str) = ("content-type", "application/cloudevents+json");
+fn incomplete_cloud_event_has_no_id_and_does_not_fall_through() {
+    const STRUCTURED: (&str, &str) = ("content-type", "application/cloudevents+json");
     let malformed: [(&'static str, &[(&str, &'static str)]); 15] = [
         ("", &[("ce_id", "42")]),
         ("", &[("ce_source", "/orders")]),
@@ -148,27 +148,27 @@ fn half_an_event_has_no_id_and_is_not_passed_over() {
         ("", &[("ce-type", "t"), ("ce-id", "42")]),
         ("", &[("ce-id", "%4"), ("ce-source", "s")]),
         ("", &[("ce-id", "%ff"), ("ce-source", "s")]),
-        ("", &[WHOLE]),
-        ("no JSON", &[WHOLE]),
-        ("[]", &[WHOLE]),
-        (r#"{"id":"42"}"#, &[WHOLE, ("ce_id", "42"), ("ce_source", "s")]),
-        (r#"{"source":"s"}"#, &[WHOLE]),
-        (r#"{"id":42,"source":"s"}"#, &[WHOLE]),
-        (r#"{"id":"1","source":"s","id":"2"}"#, &[WHOLE]),
+        ("", &[STRUCTURED]),
+        ("no JSON", &[STRUCTURED]),
+        ("[]", &[STRUCTURED]),
+        (r#"{"id":"42"}"#, &[STRUCTURED, ("ce_id", "42"), ("ce_source", "s")]),
+        (r#"{"source":"s"}"#, &[STRUCTURED]),
+        (r#"{"id":42,"source":"s"}"#, &[STRUCTURED]),
+        (r#"{"id":"1","source":"s","id":"2"}"#, &[STRUCTURED]),
         (r#"[{"id":"1","source":"s"}]"#, &[("content-type", "application/cloudevents-batch+json")]),
         (r#"{"id":"1","source":"s"}"#, &[("content-type", "application/cloudevents+avro")]),
     ];
     for (payload, headers) in malformed {
-        let found = of(IdSource::CloudEvents, payload, headers);
+        let found = id_from(IdSource::CloudEvents, payload, headers);
         assert!(matches!(found, Err(NoId::Malformed { .. })), "{payload} {headers:?} {found:?}");
     }
     let ambiguous: [&[(&str, &'static str)]; 3] = [
         &[("ce_id", "1"), ("ce_id", "2"), ("ce_source", "s")],
         &[("ce_id", "1"), ("ce-id", "2"), ("ce_source", "s")],
-        &[WHOLE, ("content-type", "application/json")],
+        &[STRUCTURED, ("content-type", "application/json")],
     ];
     for headers in ambiguous {
-        let found = of(IdSource::CloudEvents, r#"{"id":"1","source":"s"}"#, headers);
+        let found = id_from(IdSource::CloudEvents, r#"{"id":"1","source":"s"}"#, headers);
         assert!(matches!(found, Err(NoId::Ambiguous { .. })), "{headers:?} {found:?}");
     }
     let chain = Identify::new([IdSource::CloudEvents, IdSource::Position]);
@@ -178,19 +178,19 @@ fn half_an_event_has_no_id_and_is_not_passed_over() {
     }
     for bad in ["", "a\nb"] {
         for event in [[("ce_id", bad), ("ce_source", "s")], [("ce_id", "1"), ("ce_source", bad)]] {
-            let found = of(IdSource::CloudEvents, "", &event);
+            let found = id_from(IdSource::CloudEvents, "", &event);
             assert!(matches!(found, Err(NoId::Invalid { .. })), "{event:?} {found:?}");
         }
     }
     // What is known to be none is passed over.
     for headers in [&[("content-type", "application/json")][..], &[("ce_traceparent", "x")], &[("ce", "x")]] {
-        assert_eq!(of(IdSource::CloudEvents, r#"{"id":"1","source":"s"}"#, headers).unwrap(), NEXT);
+        assert_eq!(id_from(IdSource::CloudEvents, r#"{"id":"1","source":"s"}"#, headers).unwrap(), POSITION_ID);
     }
 }
 
 #[test]
-fn debeziums_id_is_the_same_however_it_is_converted() {
-    let debezium = |value: &'static str| of(IdSource::debezium_outbox(), "", &[("id", value)]);
+fn debezium_id_is_the_same_for_every_header_converter() {
+    let debezium = |value: &'static str| id_from(IdSource::debezium_outbox(), "", &[("id", value)]);
     for value in [
         "b9b34a4b-1c3b",
         r#""b9b34a4b-1c3b""#,
@@ -208,23 +208,23 @@ fn debeziums_id_is_the_same_however_it_is_converted() {
     for value in [r#"""#, r#""a"#, r#""a"b"#, "{", "{}x", r#"{"payload":{"a":1}}"#, r#"{"payload":1.5}"#] {
         assert!(matches!(debezium(value), Err(NoId::Malformed { .. })), "{value}");
     }
-    let named = |headers| of(IdSource::DebeziumOutbox("eventId".into()), "", headers);
+    let named = |headers| id_from(IdSource::DebeziumOutbox("eventId".into()), "", headers);
     assert_eq!(named(&[("id", "1"), ("eventId", "2")]).unwrap(), "2");
     assert_eq!(named(&[("eventid", "2"), ("eventId", r#""2""#)]).unwrap(), "2");
     assert!(matches!(named(&[("eventId", "1"), ("eventId", "2")]), Err(NoId::Ambiguous { .. })));
-    assert_eq!(named(&[("id", "1")]).unwrap(), NEXT);
+    assert_eq!(named(&[("id", "1")]).unwrap(), POSITION_ID);
     let bytes = delivery("", &[("id", Some(b"\x01\xff"))]);
     assert!(matches!(id(&Identify::default(), &bytes), Err(NoId::Invalid { .. })));
 }
 
 #[test]
-fn mass_transits_id_is_in_the_header_or_in_the_envelope() {
+fn mass_transit_id_is_read_from_header_or_envelope() {
     const ENVELOPE: (&str, &str) = ("Content-Type", "application/vnd.masstransit+json; charset=utf-8");
-    let found = |payload, headers: &[_]| of(IdSource::mass_transit(), payload, headers);
+    let found = |payload, headers: &[_]| id_from(IdSource::mass_transit(), payload, headers);
     assert_eq!(found("", &[("MessageId", "0c2a-1")]).unwrap(), "0c2a-1");
     assert_eq!(found("", &[("messageId", r#""0c2a-1""#)]).unwrap(), "0c2a-1");
     assert_eq!(found(r#"{"messageId":"0c2a-1","message":{}}"#, &[ENVELOPE]).unwrap(), "0c2a-1");
-    assert_eq!(found(r#"{"messageId":"0c2a-1"}"#, &[]).unwrap(), NEXT);
+    assert_eq!(found(r#"{"messageId":"0c2a-1"}"#, &[]).unwrap(), POSITION_ID);
     for payload in ["{}", "", r#"{"messageId":1}"#, r#"{"messageId":"1","messageId":"2"}"#] {
         assert!(matches!(found(payload, &[ENVELOPE]), Err(NoId::Malformed { .. })), "{payload}");
     }
@@ -234,7 +234,7 @@ fn mass_transits_id_is_in_the_header_or_in_the_envelope() {
 }
 
 #[test]
-fn the_default_places_in_their_order() {
+fn default_sources_are_tried_in_the_documented_order() {
     let all = [
         ("ce_id", "42"),
         ("ce_source", "/orders"),
@@ -276,13 +276,13 @@ proptest! {
         headers in proptest::collection::vec(
             (proptest::sample::select(vec![
                 "ce_id", "ce-id", "ce_source", "ce-source", "cloudEvents:type", "id", "MessageId", "message-id",
-            ]), proptest::option::of(bytes())),
+            ]), proptest::option::id_from(bytes())),
             0..6,
         ),
         content_type in proptest::sample::select(vec![
             "", "application/json", "application/cloudevents+json", "application/vnd.masstransit+json",
         ]),
-        payload in proptest::option::of(bytes()),
+        payload in proptest::option::id_from(bytes()),
     ) {
         let content_type = ("content-type", Some(content_type.as_bytes().to_vec()));
         let headers = headers.into_iter().chain([content_type]);

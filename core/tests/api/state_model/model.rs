@@ -20,18 +20,18 @@ pub(crate) struct Operation {
     pub(crate) failures: u32,
     pub(crate) interruptions: u32,
     pub(crate) crashes: u32,
-    pub(crate) forgotten_at: Timestamp,
-    pub(crate) place: Place,
+    pub(crate) expires_at: Timestamp,
+    pub(crate) state: ModelState,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Place {
+pub(crate) enum ModelState {
     Running { owner: Owner, until: Timestamp, started: bool, alone: bool },
     Waiting { not_before: Timestamp },
-    OwedBy { owner: Owner, until: Timestamp, reason: FailReason },
-    OwedByNobody { reason: FailReason },
+    PublishingDeadLetter { owner: Owner, until: Timestamp, reason: FailReason },
+    DeadLetterPending { reason: FailReason },
     Done { result: StoredResult, attempt: u32 },
-    Buried { reason: FailReason },
+    DeadLettered { reason: FailReason },
 }
 
 /// A claim, as a settle must prove it.
@@ -42,7 +42,7 @@ pub(crate) struct Owner {
 }
 
 impl Owner {
-    pub(crate) fn of(claim: &Claim) -> Self {
+    pub(crate) fn from_claim(claim: &Claim) -> Self {
         Self { token: claim.token, fence: claim.fence.get() }
     }
 }
@@ -68,8 +68,8 @@ pub(crate) enum Expected {
 
 impl Model {
     pub(crate) fn live(&self, now: Timestamp) -> Option<Owner> {
-        match self.operation.as_ref()?.place {
-            Place::Running { owner, until, .. } | Place::OwedBy { owner, until, .. } if now < until => {
+        match self.operation.as_ref()?.state {
+            ModelState::Running { owner, until, .. } | ModelState::PublishingDeadLetter { owner, until, .. } if now < until => {
                 Some(owner)
             }
             _ => None,
@@ -77,15 +77,15 @@ impl Model {
     }
 
     /// A record that has ended is no record; a live claim keeps its own alive.
-    pub(crate) fn forget_what_expired(&mut self, now: Timestamp) {
-        let expired = self.operation.as_ref().is_some_and(|operation| operation.forgotten_at <= now);
+    pub(crate) fn remove_if_expired(&mut self, now: Timestamp) {
+        let expired = self.operation.as_ref().is_some_and(|operation| operation.expires_at <= now);
         if expired && self.live(now).is_none() {
             (self.operation, self.last_end) = (None, None);
         }
     }
 
     pub(crate) fn claim(&mut self, request: &ClaimRequest, content: Option<u8>, now: Timestamp) -> Expected {
-        self.forget_what_expired(now);
+        self.remove_if_expired(now);
         let rules = &request.rules;
         let operation = self.operation.get_or_insert_with(|| Operation {
             generation: self.highest_fence + 1,
@@ -93,55 +93,55 @@ impl Model {
             failures: 0,
             interruptions: 0,
             crashes: 0,
-            forgotten_at: now,
-            place: Place::Waiting { not_before: now },
+            expires_at: now,
+            state: ModelState::Waiting { not_before: now },
         });
         if content.is_some() && operation.content.is_some() && content != operation.content {
             return Expected::Conflict;
         }
-        let mut owed = None;
+        let mut dead_letter_reason = None;
         let mut again = None;
-        match &operation.place {
-            Place::Done { result, attempt } => return Expected::Completed(result.clone(), *attempt),
-            Place::Buried { reason } => return Expected::Failed(reason.clone()),
-            Place::Running { owner, .. } | Place::OwedBy { owner, .. } if owner.token == request.token => {
+        match &operation.state {
+            ModelState::Done { result, attempt } => return Expected::Completed(result.clone(), *attempt),
+            ModelState::DeadLettered { reason } => return Expected::Failed(reason.clone()),
+            ModelState::Running { owner, .. } | ModelState::PublishingDeadLetter { owner, .. } if owner.token == request.token => {
                 again = Some(*owner);
             }
-            Place::Running { until, .. } | Place::OwedBy { until, .. } if now < *until => {
+            ModelState::Running { until, .. } | ModelState::PublishingDeadLetter { until, .. } if now < *until => {
                 return Expected::InProgress(until.since(now).min(rules.lease));
             }
-            Place::Running { started, alone, .. } => {
+            ModelState::Running { started, alone, .. } => {
                 operation.interruptions += u32::from(*started);
                 operation.crashes += u32::from(*started && *alone);
             }
-            Place::Waiting { not_before } if now < *not_before => {
+            ModelState::Waiting { not_before } if now < *not_before => {
                 return Expected::NotYet(not_before.since(now).min(rules.max_delay));
             }
-            Place::Waiting { .. } => {}
-            Place::OwedBy { reason, .. } | Place::OwedByNobody { reason } => owed = Some(reason.clone()),
+            ModelState::Waiting { .. } => {}
+            ModelState::PublishingDeadLetter { reason, .. } | ModelState::DeadLetterPending { reason } => dead_letter_reason = Some(reason.clone()),
         }
         operation.content = operation.content.or(content);
-        operation.forgotten_at = now.after(rules.retention.max(rules.lease));
-        let until_when = now.after(rules.lease);
+        operation.expires_at = now.after(rules.retention.max(rules.lease));
+        let lease_until = now.after(rules.lease);
         if let Some(owner) = again {
-            match &mut operation.place {
-                Place::Running { until, .. } | Place::OwedBy { until, .. } => *until = until_when,
+            match &mut operation.state {
+                ModelState::Running { until, .. } | ModelState::PublishingDeadLetter { until, .. } => *until = lease_until,
                 _ => {}
             }
             return self.acquired(owner);
         }
         if operation.crashes >= rules.max_crashes {
-            owed = owed.or(Some(FailReason::CrashLoop));
+            dead_letter_reason = dead_letter_reason.or(Some(FailReason::CrashLoop));
         } else if operation.failures >= rules.max_failures {
-            owed = owed.or(Some(FailReason::Attempts));
+            dead_letter_reason = dead_letter_reason.or(Some(FailReason::Attempts));
         }
         self.highest_fence += 1;
         let owner = Owner { token: request.token, fence: self.highest_fence };
-        operation.place = match owed {
-            Some(reason) => Place::OwedBy { owner, until: until_when, reason },
+        operation.state = match dead_letter_reason {
+            Some(reason) => ModelState::PublishingDeadLetter { owner, until: lease_until, reason },
             None => {
                 let alone = operation.interruptions >= 2;
-                Place::Running { owner, until: until_when, started: request.started && !alone, alone }
+                ModelState::Running { owner, until: lease_until, started: request.started && !alone, alone }
             }
         };
         self.last_end = None;
@@ -150,9 +150,9 @@ impl Model {
 
     pub(crate) fn acquired(&self, owner: Owner) -> Expected {
         let operation = self.operation.as_ref().unwrap();
-        let (stage, alone) = match &operation.place {
-            Place::OwedBy { reason, .. } => (Stage::DeadLetter(reason.clone()), false),
-            Place::Running { alone, .. } => (Stage::Run, *alone),
+        let (stage, alone) = match &operation.state {
+            ModelState::PublishingDeadLetter { reason, .. } => (Stage::DeadLetter(reason.clone()), false),
+            ModelState::Running { alone, .. } => (Stage::Run, *alone),
             other => panic!("{other:?} is held by nobody"),
         };
         let counters = operation.counters();
@@ -161,13 +161,13 @@ impl Model {
 
     /// `Ok` with the standing, or `Err` when it must be refused.
     pub(crate) fn settle(&mut self, claim: &Claim, verb: &Verb, now: Timestamp) -> Result<Standing, Refusal> {
-        self.forget_what_expired(now);
-        let me = Owner::of(claim);
+        self.remove_if_expired(now);
+        let caller = Owner::from_claim(claim);
         let Some(operation) = &mut self.operation else { return Err(Refusal::Superseded) };
         if operation.generation != claim.generation.get() {
             return Err(Refusal::Superseded);
         }
-        if self.last_end.as_ref().is_some_and(|(owner, last)| *owner == me && same_call(last, verb))
+        if self.last_end.as_ref().is_some_and(|(owner, last)| *owner == caller && same_call(last, verb))
             && let Some(standing) = operation.standing(now)
         {
             return Ok(standing);
@@ -175,67 +175,67 @@ impl Model {
         let rules = &claim.rules;
         let held_until = now.after(rules.lease);
         let free_from = |delay: &Duration| now.after((*delay).min(rules.max_delay));
-        let mut kept_for = rules.retention.max(rules.lease);
+        let mut retention = rules.retention.max(rules.lease);
         let mut ends = true;
-        let place = match (&operation.place, verb) {
-            (Place::Running { owner, started, alone, .. }, _) if *owner == me => match verb {
+        let state = match (&operation.state, verb) {
+            (ModelState::Running { owner, started, alone, .. }, _) if *owner == caller => match verb {
                 Verb::Started | Verb::Renew => {
                     ends = false;
                     let started = *started || *verb == Verb::Started;
-                    Place::Running { owner: me, until: held_until, started, alone: *alone }
+                    ModelState::Running { owner: caller, until: held_until, started, alone: *alone }
                 }
-                Verb::Complete { result } => Place::Done {
+                Verb::Complete { result } => ModelState::Done {
                     result: StoredResult::within(result.clone(), MAX_RESULT),
                     attempt: operation.failures + operation.interruptions + 1,
                 },
                 Verb::Fail(Failing::ForGood(reason)) => {
-                    Place::OwedBy { owner: me, until: held_until, reason: reason.clone() }
+                    ModelState::PublishingDeadLetter { owner: caller, until: held_until, reason: reason.clone() }
                 }
                 Verb::Fail(Failing::Retry { delay }) => {
                     operation.failures += 1;
                     if operation.failures >= rules.max_failures {
-                        Place::OwedBy { owner: me, until: held_until, reason: FailReason::Attempts }
+                        ModelState::PublishingDeadLetter { owner: caller, until: held_until, reason: FailReason::Attempts }
                     } else {
-                        Place::Waiting { not_before: free_from(delay) }
+                        ModelState::Waiting { not_before: free_from(delay) }
                     }
                 }
-                Verb::Release { delay } => Place::Waiting { not_before: free_from(delay) },
+                Verb::Release { delay } => ModelState::Waiting { not_before: free_from(delay) },
                 Verb::DeadLettered => return Err(Refusal::AlreadyEnded),
             },
-            (Place::OwedBy { owner, reason, .. }, _) if *owner == me => match verb {
+            (ModelState::PublishingDeadLetter { owner, reason, .. }, _) if *owner == caller => match verb {
                 Verb::Renew => {
                     ends = false;
-                    Place::OwedBy { owner: me, until: held_until, reason: reason.clone() }
+                    ModelState::PublishingDeadLetter { owner: caller, until: held_until, reason: reason.clone() }
                 }
-                Verb::DeadLettered => Place::Buried { reason: reason.clone() },
-                Verb::Release { .. } => Place::OwedByNobody { reason: reason.clone() },
+                Verb::DeadLettered => ModelState::DeadLettered { reason: reason.clone() },
+                Verb::Release { .. } => ModelState::DeadLetterPending { reason: reason.clone() },
                 Verb::Started | Verb::Complete { .. } | Verb::Fail(_) => {
                     return Err(Refusal::AlreadyEnded);
                 }
             },
-            _ if me.fence < self.highest_fence => return Err(Refusal::TakenOver),
+            _ if caller.fence < self.highest_fence => return Err(Refusal::TakenOver),
             _ => return Err(Refusal::AlreadyEnded),
         };
-        if !matches!(place, Place::Running { .. } | Place::OwedBy { .. }) {
-            kept_for = rules.retention;
+        if !matches!(state, ModelState::Running { .. } | ModelState::PublishingDeadLetter { .. }) {
+            retention = rules.retention;
         }
-        operation.place = place;
-        operation.forgotten_at = now.after(kept_for);
+        operation.state = state;
+        operation.expires_at = now.after(retention);
         if !ends {
             return Ok(Standing::Held);
         }
-        self.last_end = Some((me, verb.clone()));
+        self.last_end = Some((caller, verb.clone()));
         Ok(operation.standing(now).unwrap_or(Standing::Held))
     }
 
     pub(crate) fn forget(&mut self, now: Timestamp) -> ForgetAnswer {
-        self.forget_what_expired(now);
+        self.remove_if_expired(now);
         if self.live(now).is_some() {
             return ForgetAnswer::RefusedLive;
         }
-        match self.operation.as_ref().map(|operation| &operation.place) {
+        match self.operation.as_ref().map(|operation| &operation.state) {
             None => ForgetAnswer::Absent,
-            Some(Place::OwedBy { .. } | Place::OwedByNobody { .. }) => ForgetAnswer::RefusedOwed,
+            Some(ModelState::PublishingDeadLetter { .. } | ModelState::DeadLetterPending { .. }) => ForgetAnswer::RefusedOwed,
             Some(_) => {
                 (self.operation, self.last_end) = (None, None);
                 ForgetAnswer::Forgotten
@@ -244,7 +244,7 @@ impl Model {
     }
 
     pub(crate) fn force(&mut self, now: Timestamp, retention: Duration) -> ForceAnswer {
-        self.forget_what_expired(now);
+        self.remove_if_expired(now);
         if self.live(now).is_some() {
             return ForceAnswer::RefusedLive;
         }
@@ -256,8 +256,8 @@ impl Model {
             failures: 0,
             interruptions: 0,
             crashes: 0,
-            forgotten_at: now.after(retention),
-            place: Place::Waiting { not_before: now },
+            expires_at: now.after(retention),
+            state: ModelState::Waiting { not_before: now },
         };
         self.last_end = None;
         ForceAnswer::Forced(Fence::new(self.highest_fence))
@@ -272,15 +272,15 @@ impl Operation {
 
     /// How the place is told to the one who brought the key there; `None` while a handler holds it.
     pub(crate) fn standing(&self, now: Timestamp) -> Option<Standing> {
-        Some(match &self.place {
-            Place::Running { .. } => return None,
-            Place::Waiting { not_before } => {
+        Some(match &self.state {
+            ModelState::Running { .. } => return None,
+            ModelState::Waiting { not_before } => {
                 Standing::Released { until: *not_before, retry_after: not_before.since(now) }
             }
-            Place::OwedBy { reason, .. } => Standing::Owed(reason.clone()),
-            Place::OwedByNobody { reason } => Standing::OwedUnclaimed(reason.clone()),
-            Place::Done { .. } => Standing::Completed,
-            Place::Buried { .. } => Standing::DeadLettered,
+            ModelState::PublishingDeadLetter { reason, .. } => Standing::Owed(reason.clone()),
+            ModelState::DeadLetterPending { reason } => Standing::OwedUnclaimed(reason.clone()),
+            ModelState::Done { .. } => Standing::Completed,
+            ModelState::DeadLettered { .. } => Standing::DeadLettered,
         })
     }
 }

@@ -6,14 +6,14 @@
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{Flaw, source};
+use super::{IdError, source};
 use crate::message::delivery::Delivery;
 use crate::message::id::MessageId;
 use crate::message::payload;
 
 const WRAPPED: &str = "its JSON is behind a byte order mark or inside a form";
 
-pub(super) struct Reading {
+pub(super) struct PayloadReader {
     is_strict: bool,
     /// Why the payload was passed over. It ends the sentence "the payload can't be read: ".
     pub(super) overlooked: Option<String>,
@@ -21,7 +21,7 @@ pub(super) struct Reading {
     pub(super) has_unwrapped: bool,
 }
 
-impl Reading {
+impl PayloadReader {
     pub(super) const fn new(is_strict: bool) -> Self {
         Self { is_strict, overlooked: None, has_unwrapped: false }
     }
@@ -52,14 +52,14 @@ impl Reading {
         &mut self,
         delivery: &Delivery,
         pointer: &str,
-    ) -> Result<Option<MessageId>, Flaw> {
+    ) -> Result<Option<MessageId>, IdError> {
         let pick = |value: Value| {
             let is_encoded_twice = || payload::is_encoded_twice(&value);
-            let twice = || is_encoded_twice().then(|| Err(Flaw::Unreadable(payload::TWICE.to_owned())));
-            source::member(&value, pointer).transpose().or_else(twice)
+            let twice = || is_encoded_twice().then(|| Err(IdError::Unreadable(payload::DOUBLE_ENCODED.to_owned())));
+            source::id_at_pointer(&value, pointer).transpose().or_else(twice)
         };
         match self.find(delivery, pick) {
-            Some(Err(Flaw::Unreadable(problem))) => {
+            Some(Err(IdError::Unreadable(problem))) => {
                 self.overlooked = Some(problem);
                 Ok(None)
             }

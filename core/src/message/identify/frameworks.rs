@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use serde::Deserialize;
 
-use super::Flaw;
+use super::IdError;
 use crate::message::cloud_event::media_type;
 use crate::message::delivery::Delivery;
 use crate::message::id::{InvalidId, MessageId};
@@ -12,34 +12,34 @@ use crate::message::payload;
 
 /// The id in the header of Debezium's outbox router: text, a JSON string, or the value within its schema, as
 /// the header converters of Kafka Connect write it.
-pub(super) fn debezium(delivery: &Delivery, header: &str) -> Result<Option<MessageId>, Flaw> {
-    one(delivery, header, |text| match text {
+pub(super) fn debezium(delivery: &Delivery, header: &str) -> Result<Option<MessageId>, IdError> {
+    unique_header_id(delivery, header, |text| match text {
         // What a converter makes of a value that is missing. All such messages would share it.
-        "null" => Err(Flaw::EMPTY),
-        text if text.starts_with('{') && super::spelling::guid(text).is_none() => {
-            in_schema(text).map(Cow::Owned)
+        "null" => Err(IdError::EMPTY),
+        text if text.starts_with('{') && super::normalize::guid(text).is_none() => {
+            schema_payload(text).map(Cow::Owned)
         }
         text => unquoted(text),
     })
 }
 
 /// `MessageId` in the headers, or `messageId` in the envelope.
-pub(super) fn mass_transit(delivery: &Delivery) -> Result<Option<MessageId>, Flaw> {
+pub(super) fn mass_transit(delivery: &Delivery) -> Result<Option<MessageId>, IdError> {
     #[derive(Deserialize)]
     struct Envelope {
         #[serde(rename = "messageId")]
         message_id: Option<String>,
     }
-    if let Some(id) = one(delivery, "MessageId", unquoted)? {
+    if let Some(id) = unique_header_id(delivery, "MessageId", unquoted)? {
         return Ok(Some(id));
     }
     if !is_envelope(delivery) {
         return Ok(None);
     }
-    let payload = delivery.payload().ok_or(Flaw::Malformed("the envelope is missing"))?;
+    let payload = delivery.payload().ok_or(IdError::Malformed("the envelope is missing"))?;
     let envelope: Envelope = payload::read_as_released(payload)
-        .map_err(|_| Flaw::Malformed("the envelope is no JSON object with one `messageId`, a text"))?;
-    let id = envelope.message_id.ok_or(Flaw::Malformed("the envelope has no `messageId`"))?;
+        .map_err(|_| IdError::Malformed("the envelope is no JSON object with one `messageId`, a text"))?;
+    let id = envelope.message_id.ok_or(IdError::Malformed("the envelope has no `messageId`"))?;
     Ok(Some(MessageId::new(id)?))
 }
 
@@ -50,36 +50,36 @@ pub(crate) fn is_envelope(delivery: &Delivery) -> bool {
 }
 
 /// The one id in the headers of this name. A header without a value is none.
-fn one<'a>(
+fn unique_header_id<'a>(
     delivery: &'a Delivery,
     header: &'a str,
-    read: impl Fn(&'a str) -> Result<Cow<'a, str>, Flaw>,
-) -> Result<Option<MessageId>, Flaw> {
+    read: impl Fn(&'a str) -> Result<Cow<'a, str>, IdError>,
+) -> Result<Option<MessageId>, IdError> {
     let mut found: Option<MessageId> = None;
     for value in delivery.header(header).flatten() {
         let text = std::str::from_utf8(value)
             .map_err(|error| InvalidId::NotUtf8 { what: "message id", at: error.valid_up_to() })?;
         let id = MessageId::new(read(text)?)?;
         if found.as_ref().is_some_and(|before| *before != id) {
-            return Err(Flaw::Ambiguous);
+            return Err(IdError::Ambiguous);
         }
         found = Some(id);
     }
     Ok(found)
 }
 
-fn unquoted(text: &str) -> Result<Cow<'_, str>, Flaw> {
+fn unquoted(text: &str) -> Result<Cow<'_, str>, IdError> {
     if !text.starts_with('"') {
         return Ok(Cow::Borrowed(text));
     }
     let text = serde_json::from_str(text)
-        .map_err(|_| Flaw::Malformed("it begins like a JSON string and is none"))?;
+        .map_err(|_| IdError::Malformed("it begins like a JSON string and is none"))?;
     Ok(Cow::Owned(text))
 }
 
-fn in_schema(text: &str) -> Result<String, Flaw> {
+fn schema_payload(text: &str) -> Result<String, IdError> {
     #[derive(Deserialize)]
-    struct InSchema {
+    struct SchemaEnvelope {
         payload: Option<Payload>,
     }
     #[derive(Deserialize)]
@@ -88,12 +88,12 @@ fn in_schema(text: &str) -> Result<String, Flaw> {
         Text(String),
         Number(i64),
     }
-    let value: InSchema = serde_json::from_str(text).map_err(|_| {
-        Flaw::Malformed("it begins like a JSON object and is none with a `payload`, a text or a whole number")
+    let value: SchemaEnvelope = serde_json::from_str(text).map_err(|_| {
+        IdError::Malformed("it begins like a JSON object and is none with a `payload`, a text or a whole number")
     })?;
     match value.payload {
         Some(Payload::Text(text)) => Ok(text),
         Some(Payload::Number(number)) => Ok(number.to_string()),
-        None => Err(Flaw::EMPTY),
+        None => Err(IdError::EMPTY),
     }
 }

@@ -45,8 +45,8 @@ async fn nothing(_: Context) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn fate<H: einmal::Run>(once: &Idempotent<Arc<MemoryStore>, H>, delivery: &Delivery) -> String {
-    match once.process(delivery, &CancellationToken::new()).await {
+async fn process<H: einmal::Run>(idempotent: &Idempotent<Arc<MemoryStore>, H>, delivery: &Delivery) -> String {
+    match idempotent.process(delivery, &CancellationToken::new()).await {
         Disposition::Settle(Settled::Ran { .. }) => "ran",
         Disposition::Settle(Settled::Passed { .. }) => "passed",
         Disposition::Settle(Settled::Duplicate(_)) => "duplicate",
@@ -58,20 +58,20 @@ async fn fate<H: einmal::Run>(once: &Idempotent<Arc<MemoryStore>, H>, delivery: 
     .to_owned()
 }
 
-fn gzip(text: &str, at: u32) -> Vec<u8> {
-    let mut packed = flate2::GzBuilder::new().mtime(at).write(Vec::new(), flate2::Compression::fast());
+fn gzip(text: &str, time: u32) -> Vec<u8> {
+    let mut packed = flate2::GzBuilder::new().mtime(time).write(Vec::new(), flate2::Compression::fast());
     packed.write_all(text.as_bytes()).unwrap();
     packed.finish().unwrap()
 }
 
 #[test]
-fn the_spellings_of_a_guid_are_one_id_on_request_only() {
+fn guid_formats_are_one_id_only_when_normalized() {
     let (upper, plain) = (GUID.to_uppercase(), GUID.replace('-', ""));
     let wrapped =
         [("{", "}"), ("(", ")"), ("\"", "\""), ("\"{", "}\""), ("urn:uuid:", ""), (" ", " "), ("", "")];
     let (by_header, in_json) = (Identify::default(), Identify::new([IdSource::json_pointer("/id")]));
     for written in
-        wrapped.map(|(before, behind)| format!("{before}{upper}{behind}")).into_iter().chain([plain])
+        wrapped.map(|(before, after)| format!("{before}{upper}{after}")).into_iter().chain([plain])
     {
         let (normalized, bytes) = (by_header.clone().normalized(), written.as_bytes());
         for name in ["message-id", "MessageId", "id", "NServiceBus.MessageId"] {
@@ -81,8 +81,8 @@ fn the_spellings_of_a_guid_are_one_id_on_request_only() {
                 "{written}"
             );
         }
-        let of_spring = message("", &[("ce_id", bytes), ("ce_source", b"\"shop\"")]);
-        assert_eq!(id(&normalized, &of_spring), format!("ce:4:shop:{GUID}"));
+        let from_spring = message("", &[("ce_id", bytes), ("ce_source", b"\"shop\"")]);
+        assert_eq!(id(&normalized, &from_spring), format!("ce:4:shop:{GUID}"));
         let json = message(serde_json::json!({ "id": written }).to_string(), &[("message-id", bytes)]);
         assert_eq!(id(&in_json.clone().normalized(), &json), GUID);
         assert_eq!([id(&in_json, &json), id(&by_header, &json)], [&*written; 2]);
@@ -91,7 +91,7 @@ fn the_spellings_of_a_guid_are_one_id_on_request_only() {
 }
 
 #[test]
-fn new_places_are_looked_at_only_where_the_old_ones_have_no_id() {
+fn second_pass_runs_only_if_the_first_finds_no_id() {
     let marked = format!("\u{feff}{EVENT}");
     let table: [(&str, Headers<'_>, &str); 15] = [
         (EVENT, &[], "ce:4:shop:7"),
@@ -110,8 +110,8 @@ fn new_places_are_looked_at_only_where_the_old_ones_have_no_id() {
         ("", &[("NServiceBus.MessageId", b"n"), ("id", b"old")], "old"),
         ("", &[("message-id", b"q1234")], "q1234"),
     ];
-    for (payload, headers, wanted) in table {
-        assert_eq!(id(&Identify::default(), &message(payload, headers)), wanted, "{payload} {headers:?}");
+    for (payload, headers, expected) in table {
+        assert_eq!(id(&Identify::default(), &message(payload, headers)), expected, "{payload} {headers:?}");
     }
     assert!(Identify::default().identify(&message("", &[("message-id", b"\xa1\x02abc")])).is_err());
     let or_position = Identify::default().or(MissingIdPolicy::Position);
@@ -122,7 +122,7 @@ fn new_places_are_looked_at_only_where_the_old_ones_have_no_id() {
 }
 
 #[tokio::test]
-async fn a_payload_that_is_no_json_is_named_and_not_repeated() {
+async fn error_for_non_json_payload_names_the_format_and_hides_the_content() {
     #[derive(serde::Deserialize)]
     struct Order {
         #[serde(rename = "id")]
@@ -148,14 +148,14 @@ async fn a_payload_that_is_no_json_is_named_and_not_repeated() {
     let in_json = Identify::new([IdSource::json_pointer("/id")]);
     let read = async |payload: &[u8]| {
         let handler = |context: Context| async move { context.json::<Order>().map(drop) };
-        let once = Idempotent::new(Arc::default(), handler, settings()).unwrap();
-        fate(&once, &message(payload, &[("message-id", b"1")])).await
+        let idempotent = Idempotent::new(Arc::default(), handler, settings()).unwrap();
+        process(&idempotent, &message(payload, &[("message-id", b"1")])).await
     };
-    for (payload, words) in table {
-        for said in [id(&in_json, &message(&payload, &[])), read(&payload).await] {
+    for (payload, expected) in table {
+        for error in [id(&in_json, &message(&payload, &[])), read(&payload).await] {
             assert!(
-                said.contains(words) && !said.contains("hush") && !said.contains("no message id"),
-                "{said}"
+                error.contains(expected) && !error.contains("hush") && !error.contains("no message id"),
+                "{error}"
             );
         }
     }
@@ -169,74 +169,74 @@ async fn a_payload_that_is_no_json_is_named_and_not_repeated() {
 }
 
 #[tokio::test]
-async fn tombstones_run_are_passed_over_or_become_dead_letters() {
+async fn tombstones_follow_the_tombstone_policy() {
     let bare = Delivery::new(Position::in_log("t", 2, 9), None);
     let named = bare.clone().with_headers(vec![("message-id".into(), Some("1".into()))]);
-    for (policy, wanted) in [
+    for (policy, expected) in [
         (Tombstones::RunWithId, ["ran", "`Tombstones`", "`Tombstones`"]),
         (Tombstones::Run, ["ran", "ran", "duplicate"]),
         (Tombstones::PassOver, ["passed"; 3]),
         (Tombstones::DeadLetter, ["tombstone"; 3]),
     ] {
-        let once = Idempotent::new(Arc::default(), nothing, settings().tombstones(policy)).unwrap();
-        for (delivery, wanted) in [&named, &bare, &bare].into_iter().zip(wanted) {
-            let fate = fate(&once, delivery).await;
-            assert!(fate == wanted || wanted.starts_with('`') && fate.contains(wanted), "{policy:?}: {fate}");
+        let idempotent = Idempotent::new(Arc::default(), nothing, settings().tombstones(policy)).unwrap();
+        for (delivery, expected) in [&named, &bare, &bare].into_iter().zip(expected) {
+            let result = process(&idempotent, delivery).await;
+            assert!(result == expected || expected.starts_with('`') && result.contains(expected), "{policy:?}: {result}");
         }
-        assert!(fate(&once, &message("", &[])).await.starts_with("no message id"), "empty is no tombstone");
+        assert!(process(&idempotent, &message("", &[])).await.starts_with("no message id"), "empty is no tombstone");
     }
     for mode in [Mode::Off, Mode::Observe] {
         let never = |_: Context| async { Err::<(), _>(Failure::reject("it ran")) };
         let settings = settings().tombstones(Tombstones::PassOver).mode(mode);
-        assert_eq!(fate(&Idempotent::new(Arc::default(), never, settings).unwrap(), &named).await, "passed");
+        assert_eq!(process(&Idempotent::new(Arc::default(), never, settings).unwrap(), &named).await, "passed");
     }
 }
 
 #[tokio::test]
-async fn an_envelope_that_is_published_again_is_no_conflict() {
-    let sent = |id: &str, at: u32, cents: u32| {
-        let beside = format!(r#""messageId":"{id}","sentTime":"{at}","host":{{"processId":{at}}}"#);
+async fn republished_mass_transit_envelope_is_a_duplicate() {
+    let sent = |id: &str, time: u32, cents: u32| {
+        let metadata = format!(r#""messageId":"{id}","sentTime":"{time}","host":{{"processId":{time}}}"#);
         message(
-            format!(r#"{{{beside},"messageType":["urn:Paid"],"message":{{"cents":{cents}}}}}"#),
+            format!(r#"{{{metadata},"messageType":["urn:Paid"],"message":{{"cents":{cents}}}}}"#),
             &[ENVELOPE],
         )
     };
     let store = Arc::<MemoryStore>::default();
     let released =
         Idempotent::new(store.clone(), nothing, settings().fingerprint(FingerprintPolicy::RawPayload));
-    assert_eq!(fate(&released.unwrap(), &sent("old", 1, 5)).await, "ran");
-    let once = Idempotent::new(store, nothing, settings()).unwrap();
-    for (id, at, cents, wanted) in [
+    assert_eq!(process(&released.unwrap(), &sent("old", 1, 5)).await, "ran");
+    let idempotent = Idempotent::new(store, nothing, settings()).unwrap();
+    for (id, time, cents, expected) in [
         ("new", 1, 5, "ran"),
         ("new", 2, 5, "duplicate"),
         ("new", 1, 6, "conflict"),
         ("old", 1, 5, "duplicate"),
         ("old", 1, 6, "conflict"),
     ] {
-        assert_eq!(fate(&once, &sent(id, at, cents)).await, wanted, "{id} {at} {cents}");
+        assert_eq!(process(&idempotent, &sent(id, time, cents)).await, expected, "{id} {time} {cents}");
     }
 }
 
 #[tokio::test]
-async fn a_payload_that_was_packed_anew_is_no_conflict_by_a_function_of_ones_own() {
+async fn recompressed_payload_is_a_duplicate_with_a_custom_fingerprint() {
     let unpacked = FingerprintPolicy::custom(0, |delivery| {
         let mut content = Vec::new();
         flate2::read::GzDecoder::new(&delivery.payload()?[..]).read_to_end(&mut content).unwrap();
         Some(content)
     });
-    let once = Idempotent::new(Arc::default(), nothing, settings().fingerprint(unpacked)).unwrap();
-    for (payload, wanted) in [
+    let idempotent = Idempotent::new(Arc::default(), nothing, settings().fingerprint(unpacked)).unwrap();
+    for (payload, expected) in [
         (gzip("a", 1), "ran"),
         (gzip("a", 2), "duplicate"),
         (gzip("b", 1), "conflict"),
         ("the function panics".into(), "conflict"),
     ] {
-        assert_eq!(fate(&once, &message(payload, &[("message-id", b"1")])).await, wanted);
+        assert_eq!(process(&idempotent, &message(payload, &[("message-id", b"1")])).await, expected);
     }
 }
 
 #[test]
-fn a_retention_that_spells_out_the_default_equals_it_and_is_not_raised() {
+fn explicit_default_retention_is_not_overridden() {
     let default = einmal::Policy::default();
     let week = default.rules().retention;
     let chosen = einmal::Policy::builder().retention(week).build().unwrap();

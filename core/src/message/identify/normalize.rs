@@ -11,7 +11,7 @@ use crate::message::id::MessageId;
 use crate::message::{cloud_event, payload};
 
 /// See [`Identify::normalized`](super::Identify::normalized).
-pub(super) fn normal(id: &str) -> Cow<'_, str> {
+pub(super) fn normalize_id(id: &str) -> Cow<'_, str> {
     let id = serde_json::from_str::<String>(id).map_or(Cow::Borrowed(unquoted(id)), Cow::Owned);
     guid(&id).map_or(id, |guid| Cow::Owned(guid.to_string()))
 }
@@ -21,17 +21,17 @@ pub(super) fn guid(text: &str) -> Option<Uuid> {
     Uuid::try_parse(inside('{', '}').or_else(|| inside('(', ')')).unwrap_or(text)).ok()
 }
 
-/// With the value of each header in its [`normal`] spelling.
-pub(super) fn respelled(delivery: &Delivery) -> Delivery {
-    let normal = |value: &Bytes| Some(normal(std::str::from_utf8(value).ok()?).into_owned().into());
-    delivery.clone().with_headers(changed(delivery, normal))
+/// With the value of each header in its [`normalize_id`] spelling.
+pub(super) fn normalize_headers(delivery: &Delivery) -> Delivery {
+    let normalize = |value: &Bytes| Some(normalize_id(std::str::from_utf8(value).ok()?).into_owned().into());
+    delivery.clone().with_headers(map_headers(delivery, normalize))
 }
 
 /// Without a byte order mark and AMQP's type bytes, and with the content type of an event that lacks it.
 pub(super) fn unwrapped(delivery: &Delivery) -> Delivery {
     let payload = delivery.payload().map(|bytes| bytes.slice_ref(payload::without_mark(bytes)));
     let mut headers =
-        changed(delivery, |value| MessageId::from_bytes(value).is_err().then(|| untyped(value))?);
+        map_headers(delivery, |value| MessageId::from_bytes(value).is_err().then(|| decode_amqp_value(value))?);
     let bare = delivery.clone().with_payload(payload).with_headers(headers.clone());
     if !cloud_event::is_undeclared(&bare) {
         return bare;
@@ -41,14 +41,14 @@ pub(super) fn unwrapped(delivery: &Delivery) -> Delivery {
     bare.with_headers(headers)
 }
 
-fn changed(delivery: &Delivery, change: impl Fn(&Bytes) -> Option<Bytes>) -> Vec<Header> {
-    let one =
+fn map_headers(delivery: &Delivery, change: impl Fn(&Bytes) -> Option<Bytes>) -> Vec<Header> {
+    let map_header =
         |(name, value): &Header| (name.clone(), value.as_ref().and_then(&change).or_else(|| value.clone()));
-    delivery.headers().iter().map(one).collect()
+    delivery.headers().iter().map(map_header).collect()
 }
 
 /// The text of a value in the encoding of AMQP 1.0, in which Azure Event Hubs hands properties to Kafka's clients.
-fn untyped(value: &Bytes) -> Option<Bytes> {
+fn decode_amqp_value(value: &Bytes) -> Option<Bytes> {
     let text = |len: u32, text: &[u8]| (u32::try_from(text.len()) == Ok(len)).then(|| value.slice_ref(text));
     let number: i128 = match *value.as_ref() {
         // Binary, string and symbol.

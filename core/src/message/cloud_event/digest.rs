@@ -4,11 +4,11 @@ use serde::Deserialize;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::{Mode, media_type, mode};
+use super::{ContentMode, media_type, mode};
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Canonicalizer;
 
-enum Data {
+enum EventData {
     Nothing,
     Json(Vec<u8>),
     Bytes(Vec<u8>),
@@ -17,31 +17,31 @@ enum Data {
 /// A digest of the type and the data of the event that `delivery` is; `None` when it is none that can be read.
 pub(crate) fn fingerprint(delivery: &Delivery, json: &Canonicalizer) -> Option<[u8; 32]> {
     let (kind, data) = match mode(delivery).ok()?? {
-        Mode::Binary(event) => {
+        ContentMode::Binary(event) => {
             let content_type = delivery.header("content-type").flatten().next();
             let data = match delivery.payload() {
                 // An empty payload is how a binding without a null says that there is no data.
                 Some(payload) if !payload.is_empty() => {
-                    of_bytes(payload, content_type.map(AsRef::as_ref), json)
+                    data_from_bytes(payload, content_type.map(AsRef::as_ref), json)
                 }
-                _ => Data::Nothing,
+                _ => EventData::Nothing,
             };
             (event.kind.map(String::from), data)
         }
-        Mode::Structured(payload) => structured(payload, json)?,
+        ContentMode::Structured(payload) => structured(payload, json)?,
     };
     let kind = kind.unwrap_or_default();
     let len = u64::try_from(kind.len()).unwrap_or(u64::MAX).to_be_bytes();
     let hash = Sha256::new().chain_update(len).chain_update(kind);
     let hash = match data {
-        Data::Nothing => hash.chain_update([0]),
-        Data::Json(canonical) => hash.chain_update([1]).chain_update(canonical),
-        Data::Bytes(bytes) => hash.chain_update([2]).chain_update(bytes),
+        EventData::Nothing => hash.chain_update([0]),
+        EventData::Json(canonical) => hash.chain_update([1]).chain_update(canonical),
+        EventData::Bytes(bytes) => hash.chain_update([2]).chain_update(bytes),
     };
     Some(hash.finalize().into())
 }
 
-fn structured(payload: &[u8], json: &Canonicalizer) -> Option<(Option<String>, Data)> {
+fn structured(payload: &[u8], json: &Canonicalizer) -> Option<(Option<String>, EventData)> {
     #[derive(Deserialize)]
     struct Event {
         r#type: Option<String>,
@@ -52,19 +52,19 @@ fn structured(payload: &[u8], json: &Canonicalizer) -> Option<(Option<String>, D
     let event: Event = json.read(payload)?;
     let content_type = event.datacontenttype.as_deref().map(str::as_bytes);
     let data = match (event.data, event.data_base64) {
-        (None, None) => Data::Nothing,
-        (None, Some(text)) => of_bytes(&base64(&text)?, content_type, json),
-        (Some(Value::String(text)), None) if !is_json(content_type) => Data::Bytes(text.into_bytes()),
-        (Some(value), None) => Data::Json(serde_json_canonicalizer::to_vec(&value).ok()?),
+        (None, None) => EventData::Nothing,
+        (None, Some(text)) => data_from_bytes(&base64(&text)?, content_type, json),
+        (Some(Value::String(text)), None) if !is_json(content_type) => EventData::Bytes(text.into_bytes()),
+        (Some(value), None) => EventData::Json(serde_json_canonicalizer::to_vec(&value).ok()?),
         // The format forbids both.
         (Some(_), Some(_)) => return None,
     };
     Some((event.r#type, data))
 }
 
-fn of_bytes(bytes: &[u8], content_type: Option<&[u8]>, json: &Canonicalizer) -> Data {
+fn data_from_bytes(bytes: &[u8], content_type: Option<&[u8]>, json: &Canonicalizer) -> EventData {
     let canonical = if is_json(content_type) { json.canonical(bytes) } else { None };
-    canonical.map_or_else(|| Data::Bytes(bytes.to_vec()), Data::Json)
+    canonical.map_or_else(|| EventData::Bytes(bytes.to_vec()), EventData::Json)
 }
 
 /// JSON is what data without a content type is.
@@ -78,7 +78,7 @@ fn is_json(content_type: Option<&[u8]>) -> bool {
 /// The standard alphabet, with or without its padding.
 fn base64(text: &str) -> Option<Vec<u8>> {
     let digits = text.trim_end_matches('=');
-    let (mut bytes, mut bits, mut held) = (Vec::with_capacity(digits.len()), 0_u32, 0_u32);
+    let (mut bytes, mut bits, mut bit_count) = (Vec::with_capacity(digits.len()), 0_u32, 0_u32);
     for digit in digits.bytes() {
         let value = match digit {
             b'A'..=b'Z' => digit - b'A',
@@ -88,10 +88,10 @@ fn base64(text: &str) -> Option<Vec<u8>> {
             b'/' => 63,
             _ => return None,
         };
-        (bits, held) = ((bits & 0xff) << 6 | u32::from(value), held + 6);
-        if held >= 8 {
-            held -= 8;
-            bytes.push(u8::try_from(bits >> held & 0xff).ok()?);
+        (bits, bit_count) = ((bits & 0xff) << 6 | u32::from(value), bit_count + 6);
+        if bit_count >= 8 {
+            bit_count -= 8;
+            bytes.push(u8::try_from(bits >> bit_count & 0xff).ok()?);
         }
     }
     Some(bytes)
@@ -112,7 +112,7 @@ mod tests {
         fingerprint(&delivery.with_headers(headers.collect::<Vec<Header>>()), &Canonicalizer::default())
     }
 
-    fn whole(payload: &'static str) -> Option<[u8; 32]> {
+    fn structured_event(payload: &'static str) -> Option<[u8; 32]> {
         event(Some(payload), &[("content-type", "application/cloudevents+json")])
     }
 
@@ -121,33 +121,33 @@ mod tests {
     }
 
     #[test]
-    fn both_modes_have_one_fingerprint() {
+    fn binary_and_structured_mode_have_the_same_fingerprint() {
         let json = binary(Some(r#"{"b": 1.0, "a": "x"}"#), "application/json; charset=utf-8");
         assert!(json.is_some());
-        assert_eq!(json, whole(r#"{"type":"t","data":{"a":"x","b":1}}"#));
-        assert_eq!(json, whole(r#"{"type":"t","data_base64":"eyJhIjoieCIsImIiOjF9"}"#));
+        assert_eq!(json, structured_event(r#"{"type":"t","data":{"a":"x","b":1}}"#));
+        assert_eq!(json, structured_event(r#"{"type":"t","data_base64":"eyJhIjoieCIsImIiOjF9"}"#));
         let text = binary(Some("hello"), "text/plain");
-        assert_eq!(text, whole(r#"{"type":"t","datacontenttype":"text/plain","data":"hello"}"#));
-        assert_eq!(text, whole(r#"{"type":"t","datacontenttype":"text/plain","data_base64":"aGVsbG8="}"#));
+        assert_eq!(text, structured_event(r#"{"type":"t","datacontenttype":"text/plain","data":"hello"}"#));
+        assert_eq!(text, structured_event(r#"{"type":"t","datacontenttype":"text/plain","data_base64":"aGVsbG8="}"#));
         let nothing = binary(None, "application/json");
-        assert_eq!(nothing, whole(r#"{"type":"t"}"#));
+        assert_eq!(nothing, structured_event(r#"{"type":"t"}"#));
         assert_eq!(nothing, binary(Some(""), "application/json"));
     }
 
     #[test]
-    fn another_type_or_other_data_is_another_event() {
-        let event = whole(r#"{"type":"t","data":1}"#);
-        assert_ne!(event, whole(r#"{"type":"u","data":1}"#));
-        assert_ne!(event, whole(r#"{"type":"t","data":2}"#));
-        assert_ne!(event, whole(r#"{"type":"t"}"#));
-        assert_eq!(event, whole(r#"{"type":"t","data":1,"time":"2018-04-05T03:56:24Z","id":"1"}"#));
+    fn fingerprint_depends_only_on_type_and_data() {
+        let event = structured_event(r#"{"type":"t","data":1}"#);
+        assert_ne!(event, structured_event(r#"{"type":"u","data":1}"#));
+        assert_ne!(event, structured_event(r#"{"type":"t","data":2}"#));
+        assert_ne!(event, structured_event(r#"{"type":"t"}"#));
+        assert_eq!(event, structured_event(r#"{"type":"t","data":1,"time":"2018-04-05T03:56:24Z","id":"1"}"#));
     }
 
     #[test]
-    fn what_is_no_event_has_none() {
+    fn non_event_or_malformed_event_has_no_fingerprint() {
         assert_eq!(event(Some("{}"), &[]), None);
-        assert_eq!(whole("no JSON"), None);
-        assert_eq!(whole(r#"{"type":"t","data_base64":"%"}"#), None);
-        assert_eq!(whole(r#"{"type":"t","data":1,"data_base64":"MQ=="}"#), None);
+        assert_eq!(structured_event("no JSON"), None);
+        assert_eq!(structured_event(r#"{"type":"t","data_base64":"%"}"#), None);
+        assert_eq!(structured_event(r#"{"type":"t","data":1,"data_base64":"MQ=="}"#), None);
     }
 }

@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::pause::Pause;
 use super::watchdog::Watchdog;
-use super::window::{Exchange, Item, Window};
-use super::{Blame, CALL_MOST, HOLD_EVERY, Held, LAST_CALL_MOST, Shared, Target, Undelivered, attempt};
+use super::window::{StoreBatch, WindowEntry, Window};
+use super::{Blame, STORE_CALL_TIMEOUT, LEASE_RENEWAL_INTERVAL, LeaseUpdate, SHUTDOWN_CALL_TIMEOUT, RelayContext, Target, Undelivered, attempt};
 use crate::claim::Token;
 use crate::clock::timeout;
 use crate::error::StoreError;
@@ -20,96 +20,96 @@ use crate::store::queue::{History, Holding, Place, QueueName, Shard, ShardLease,
 
 /// Between two calls of the store, so that each carries a batch. After a call that found nothing, the next look comes twice as
 /// late each time, until the keeping of the leases is sooner. That is how what other processes store is found.
-const BETWEEN_CALLS: Duration = Duration::from_millis(5);
-const AFTER_ERROR: Duration = Duration::from_millis(250);
+const MIN_CALL_INTERVAL: Duration = Duration::from_millis(5);
+const ERROR_BACKOFF: Duration = Duration::from_millis(250);
 
-struct Delivered {
-    item: Item,
+struct DeliveryResult {
+    item: WindowEntry,
     began: Duration,
-    answer: Result<(), Undelivered>,
+    result: Result<(), Undelivered>,
 }
 
 /// What a call has taken, if it had room; or why it failed, with the verdicts that are left.
-type Answer = Result<Option<Takings>, (StoreError, Vec<(Place, Verdict)>)>;
+type CallResult = Result<Option<Takings>, (StoreError, Vec<(Place, Verdict)>)>;
 
-struct Route<'a> {
-    shared: &'a Shared,
+struct Dispatcher<'a> {
+    context: &'a RelayContext,
     target: &'a Target,
     holder: Token,
     /// With when they were asked for.
     leases: (Duration, Vec<ShardLease>),
-    stands_by: bool,
+    is_standby: bool,
     window: Window,
-    under_way: FuturesUnordered<BoxFuture<'a, Delivered>>,
+    in_flight: FuturesUnordered<BoxFuture<'a, DeliveryResult>>,
     pause: Pause<'a>,
     watchdog: Watchdog<'a>,
     last_confirmed: Option<Duration>,
     /// Why it is paused, for the dead letters of that time.
-    last_down: Option<String>,
-    call: Option<BoxFuture<'a, Answer>>,
+    last_outage_error: Option<String>,
+    call: Option<BoxFuture<'a, CallResult>>,
     no_call_before: Duration,
     /// When to look for entries, and how long after the last time.
-    look_at: Option<Duration>,
-    look_after: Duration,
+    poll_at: Option<Duration>,
+    poll_interval: Duration,
 }
 
 pub(super) async fn run(
-    shared: Arc<Shared>,
+    context: Arc<RelayContext>,
     target: Arc<Target>,
     holder: Token,
-    mut held: watch::Receiver<Held>,
+    mut lease_updates: watch::Receiver<LeaseUpdate>,
     shutdown: CancellationToken,
 ) -> Result<(), StoreError> {
-    let (clock, trouble) = (&*shared.clock, format!("queue {}", target.queue));
-    let _clear = scopeguard::guard((), |()| shared.health.clear(&trouble));
-    let arrivals = shared.store.local_state().map(|local| local.arrivals(&target.queue)).unwrap_or_default();
-    let mut route = Route {
-        shared: &shared,
+    let (clock, issue) = (&*context.clock, format!("queue {}", target.queue));
+    let _clear = scopeguard::guard((), |()| context.health.clear(&issue));
+    let arrivals = context.store.local_state().map(|local| local.arrivals(&target.queue)).unwrap_or_default();
+    let mut dispatcher = Dispatcher {
+        context: &context,
         target: &target,
         holder,
         leases: Default::default(),
-        stands_by: false,
+        is_standby: false,
         window: Window::new(target.policy.at_once),
-        under_way: FuturesUnordered::new(),
-        pause: Pause::new(&target.queue, &shared.health, clock),
-        watchdog: Watchdog::new(&target.queue, &shared.health, clock.monotonic()),
+        in_flight: FuturesUnordered::new(),
+        pause: Pause::new(&target.queue, &context.health, clock),
+        watchdog: Watchdog::new(&target.queue, &context.health, clock.monotonic()),
         last_confirmed: None,
-        last_down: None,
+        last_outage_error: None,
         call: None,
         no_call_before: Duration::ZERO,
-        look_at: None,
-        look_after: BETWEEN_CALLS,
+        poll_at: None,
+        poll_interval: MIN_CALL_INTERVAL,
     };
     while !shutdown.is_cancelled() {
         let now = clock.monotonic();
-        route.start_deliveries(now);
-        let wake_at = route.start_call(now).into_iter().chain(route.probe_at()).min();
-        let is_looking = route.look_at.is_some_and(|at| at <= now);
+        dispatcher.start_deliveries(now);
+        let wake_at = dispatcher.start_call(now).into_iter().chain(dispatcher.probe_at()).min();
+        let is_poll_due = dispatcher.poll_at.is_some_and(|at| at <= now);
         tokio::select! {
             biased;
-            Some(answer) = OptionFuture::from(route.call.as_mut()) => route.answered(answer, &trouble)?,
-            Ok(()) = held.changed() => route.holds(held.borrow_and_update().as_ref(), clock.monotonic()),
-            Some(first) = route.under_way.next() => {
-                route.delivered(first);
-                while let Some(Some(next)) = route.under_way.next().now_or_never() {
-                    route.delivered(next);
+            Some(result) = OptionFuture::from(dispatcher.call.as_mut()) => dispatcher.on_call_result(result, &issue)?,
+            Ok(()) = lease_updates.changed() => dispatcher.on_lease_update(lease_updates.borrow_and_update().as_ref(), clock.monotonic()),
+            Some(first) = dispatcher.in_flight.next() => {
+                dispatcher.delivered(first);
+                while let Some(Some(next)) = dispatcher.in_flight.next().now_or_never() {
+                    dispatcher.delivered(next);
                 }
             }
-            () = arrivals.notified(), if !is_looking => route.look_at = Some(now),
+            () = arrivals.notified(), if !is_poll_due => dispatcher.poll_at = Some(now),
             Some(()) = OptionFuture::from(wake_at.map(|at| clock.sleep(at.saturating_sub(now)))) => {}
             () = shutdown.cancelled() => {}
         }
         tokio::task::coop::consume_budget().await;
     }
-    route.end(&trouble).await
+    dispatcher.end(&issue).await
 }
 
-impl<'a> Route<'a> {
-    fn holds(&mut self, held: Option<&(Duration, Holding)>, now: Duration) {
-        let Some((asked_at, holding)) = held else { return };
+impl<'a> Dispatcher<'a> {
+    fn on_lease_update(&mut self, lease_updates: Option<&(Duration, Holding)>, now: Duration) {
+        let Some((requested_at, holding)) = lease_updates else { return };
         let (destination, waiting) = (self.target.queue.as_str(), holding.counts.waiting);
-        let stands_by = holding.leases.is_empty();
-        if stands_by && !self.stands_by {
+        let is_standby = holding.leases.is_empty();
+        if is_standby && !self.is_standby {
             let lease = self.target.policy.lease();
             tracing::info!(
                 destination,
@@ -118,15 +118,15 @@ impl<'a> Route<'a> {
                 "another relay holds the queue; this one joins it, or takes over after its lease"
             );
         }
-        self.stands_by = stands_by;
-        self.leases = (*asked_at, holding.leases.clone());
+        self.is_standby = is_standby;
+        self.leases = (*requested_at, holding.leases.clone());
         if holding.due || holding.leases.iter().any(|lease| lease.surplus) {
-            self.look_at = Some(now);
+            self.poll_at = Some(now);
         }
-        if !self.window.has_ready() && self.under_way.is_empty() {
+        if !self.window.has_ready() && self.in_flight.is_empty() {
             self.pause.idle(now);
         }
-        if !holding.due || !self.under_way.is_empty() || self.pause.until().is_some() {
+        if !holding.due || !self.in_flight.is_empty() || self.pause.until().is_some() {
             self.watchdog.progressed(now);
         }
         let has_lease = self.usable(now).next().is_some();
@@ -134,29 +134,29 @@ impl<'a> Route<'a> {
     }
 
     /// Those whose lease outlasts a delivery that begins now. A fence stops late removals, but not late deliveries.
-    fn usable(&self, now: Duration) -> impl Iterator<Item = Shard> {
-        let (asked_at, leases) = &self.leases;
+    fn usable(&self, now: Duration) -> impl Iterator<WindowEntry = Shard> {
+        let (requested_at, leases) = &self.leases;
         let ends = now + self.target.policy.time_limit;
         leases
             .iter()
-            .filter(move |lease| !lease.surplus && ends < *asked_at + lease.left)
+            .filter(move |lease| !lease.surplus && ends < *requested_at + lease.left)
             .map(|lease| lease.shard)
     }
 
     fn probe_at(&self) -> Option<Duration> {
-        self.pause.until().filter(|_| self.window.has_ready() && self.under_way.is_empty())
+        self.pause.until().filter(|_| self.window.has_ready() && self.in_flight.is_empty())
     }
 
     fn start_deliveries(&mut self, now: Duration) {
-        let (shared, target) = (self.shared, self.target);
-        let is_old = |item: &Item| item.age(now) >= target.policy.max_age;
-        let mut most = target.policy.at_once;
+        let (context, target) = (self.context, self.target);
+        let is_old = |item: &WindowEntry| item.age(now) >= target.policy.max_age;
+        let mut max_in_flight = target.policy.at_once;
         if let Some(until) = self.pause.until() {
             self.window.extract(is_old).into_iter().for_each(|item| self.expire(&item));
             self.window.choose_probe();
-            most = usize::from(until <= now);
+            max_in_flight = usize::from(until <= now);
         }
-        while self.under_way.len() < most
+        while self.in_flight.len() < max_in_flight
             && let Some(item) = self.window.next()
         {
             if !self.usable(now).any(|shard| shard == item.taken.place.shard) {
@@ -164,28 +164,28 @@ impl<'a> Route<'a> {
             } else if is_old(&item) {
                 self.expire(&item);
             } else {
-                self.under_way.push(Box::pin(async move {
-                    let answer = attempt::deliver(shared, target, &item.taken).await;
-                    Delivered { item, began: now, answer }
+                self.in_flight.push(Box::pin(async move {
+                    let result = attempt::deliver(context, target, &item.taken).await;
+                    DeliveryResult { item, began: now, result }
                 }));
             }
         }
     }
 
-    fn expire(&mut self, Item { taken, .. }: &Item) {
-        let down = self.last_down.clone().filter(|_| self.pause.until().is_some());
+    fn expire(&mut self, WindowEntry { taken, .. }: &WindowEntry) {
+        let down = self.last_outage_error.clone().filter(|_| self.pause.until().is_some());
         let history = History {
             last_error: down.or_else(|| taken.history.last_error.clone()),
             ..taken.history.clone()
         };
         self.watchdog.finished(taken.id);
-        self.window.end(taken.place, Some(attempt::bury(self.target, taken, "too_old", history)));
+        self.window.end(taken.place, Some(attempt::dead_letter(self.target, taken, "too_old", history)));
     }
 
-    fn delivered(&mut self, Delivered { item, began, answer }: Delivered) {
-        let (now, place) = (self.shared.clock.monotonic(), item.taken.place);
+    fn delivered(&mut self, DeliveryResult { item, began, result }: DeliveryResult) {
+        let (now, place) = (self.context.clock.monotonic(), item.taken.place);
         self.watchdog.progressed(now);
-        let Err(undelivered) = answer else {
+        let Err(undelivered) = result else {
             self.watchdog.finished(item.taken.id);
             self.target.counters.sent(item.age(now));
             self.last_confirmed = Some(now);
@@ -196,16 +196,16 @@ impl<'a> Route<'a> {
         if undelivered.blame != Blame::Down {
             self.pause.up(began);
         } else {
-            let is_whole = undelivered.retry_after.is_some() || !self.others_pass(&item, began, now);
-            if is_whole || self.pause.until().is_some() {
+            let is_full_outage = undelivered.retry_after.is_some() || !self.others_succeeded(&item, began, now);
+            if is_full_outage || self.pause.until().is_some() {
                 self.pause.down(&undelivered, began, now);
-                self.last_down = Some(undelivered.why.clone());
+                self.last_outage_error = Some(undelivered.message.clone());
             }
-            if is_whole {
-                return self.window.again(place, now);
+            if is_full_outage {
+                return self.window.requeue(place, now);
             }
         }
-        let verdict = attempt::verdict(self.target, &item, undelivered, &*self.shared.clock);
+        let verdict = attempt::verdict(self.target, &item, undelivered, &*self.context.clock);
         match &verdict {
             Verdict::Wait { delay, history } => self.watchdog.deferred(item.taken.id, history, now + *delay),
             _ => self.watchdog.finished(item.taken.id),
@@ -215,18 +215,18 @@ impl<'a> Route<'a> {
 
     /// Whether others were confirmed late in this attempt, or since its last one. Then only a part is down, such as one
     /// partition, or the message itself brings it about.
-    fn others_pass(&self, item: &Item, began: Duration, now: Duration) -> bool {
+    fn others_succeeded(&self, item: &WindowEntry, began: Duration, now: Duration) -> bool {
         let since = match (item.down_at, item.taken.history.postponed) {
             (Some(at), _) => at,
             (None, 0) => began + (now - began) / 2,
-            (None, times) => began.saturating_sub(self.target.policy.backoff.ceiling(times) + HOLD_EVERY),
+            (None, times) => began.saturating_sub(self.target.policy.backoff.ceiling(times) + LEASE_RENEWAL_INTERVAL),
         };
         self.last_confirmed.is_some_and(|at| at > since)
     }
 
     /// When it is to be asked again, if it is too early for a call.
     fn start_call(&mut self, now: Duration) -> Option<Duration> {
-        let wanted_at = if self.window.has_news() { Some(now) } else { self.look_at };
+        let wanted_at = if self.window.needs_store_call() { Some(now) } else { self.poll_at };
         let at = wanted_at.filter(|_| self.call.is_none())?.max(self.no_call_before);
         if now < at {
             return Some(at);
@@ -236,10 +236,10 @@ impl<'a> Route<'a> {
         for item in self.window.extract(|item| !shards.contains(&item.taken.place.shard)) {
             self.window.end(item.taken.place, None);
         }
-        let Exchange { verdicts, skip, limit, bytes } = self.window.exchange();
-        let is_free = |lease: &mut ShardLease| lease.surplus && !self.window.has_any_of(lease.shard);
+        let StoreBatch { verdicts, skip, limit, bytes } = self.window.next_batch();
+        let is_free = |lease: &mut ShardLease| lease.surplus && !self.window.has_entries_in(lease.shard);
         let surplus: Vec<_> = self.leases.1.extract_if(.., is_free).map(|lease| lease.shard.number).collect();
-        let (shared, queue, holder) = (self.shared, &self.target.queue, self.holder);
+        let (context, queue, holder) = (self.context, &self.target.queue, self.holder);
         let take = (limit > 0 && bytes > 0 && !shards.is_empty()).then(|| Take {
             queue: queue.clone(),
             shards,
@@ -247,71 +247,71 @@ impl<'a> Route<'a> {
             limit,
             bytes,
         });
-        self.look_at = None;
+        self.poll_at = None;
         self.call = Some(Box::pin(async move {
-            if let Err(error) = finish(shared, queue, verdicts.clone(), CALL_MOST).await {
+            if let Err(error) = finish(context, queue, verdicts.clone(), STORE_CALL_TIMEOUT).await {
                 return Err((error, verdicts));
             }
             let rest = async {
                 if !surplus.is_empty() {
-                    shared.queue()?.release(holder, queue, Some(surplus)).await?;
+                    context.queue()?.release(holder, queue, Some(surplus)).await?;
                 }
                 let Some(take) = take else { return Ok(None) };
-                shared.queue()?.take(take).await.map(Some)
+                context.queue()?.take(take).await.map(Some)
             };
-            shared.call(CALL_MOST, rest).await.map_err(|error| (error, Vec::new()))
+            context.call(STORE_CALL_TIMEOUT, rest).await.map_err(|error| (error, Vec::new()))
         }));
         None
     }
 
-    fn answered(&mut self, answer: Answer, trouble: &str) -> Result<(), StoreError> {
-        let now = self.shared.clock.monotonic();
-        let answer = answer.map_err(|(error, verdicts)| {
-            self.window.put_back(verdicts);
+    fn on_call_result(&mut self, result: CallResult, issue: &str) -> Result<(), StoreError> {
+        let now = self.context.clock.monotonic();
+        let result = result.map_err(|(error, verdicts)| {
+            self.window.restore_verdicts(verdicts);
             error
         });
-        (self.call, self.no_call_before) = (None, now + BETWEEN_CALLS);
-        let look_at = match self.shared.saw(trouble, answer)? {
+        (self.call, self.no_call_before) = (None, now + MIN_CALL_INTERVAL);
+        let poll_at = match self.context.track_health(issue, result)? {
             None => {
-                self.no_call_before = now + AFTER_ERROR;
+                self.no_call_before = now + ERROR_BACKOFF;
                 Some(now)
             }
             Some(None) => None,
             Some(Some(Takings { entries, more })) => {
                 self.watchdog.progressed(now);
-                self.look_after = if more || !entries.is_empty() {
-                    BETWEEN_CALLS
+                self.poll_interval = if more || !entries.is_empty() {
+                    MIN_CALL_INTERVAL
                 } else {
-                    (2 * self.look_after).min(HOLD_EVERY)
+                    (2 * self.poll_interval).min(LEASE_RENEWAL_INTERVAL)
                 };
                 entries.into_iter().for_each(|taken| self.window.add(taken, now));
-                (self.look_after < HOLD_EVERY).then(|| now + self.look_after)
+                (self.poll_interval < LEASE_RENEWAL_INTERVAL).then(|| now + self.poll_interval)
             }
         };
-        self.look_at = self.look_at.or(look_at);
+        self.poll_at = self.poll_at.or(poll_at);
         Ok(())
     }
 
     /// Waits for what is under way, and tries once to store what came of it.
-    async fn end(mut self, trouble: &str) -> Result<(), StoreError> {
-        let call = self.call.take().map(|call| timeout(&*self.shared.clock, LAST_CALL_MOST, call));
-        let (answer, delivered) =
-            tokio::join!(OptionFuture::from(call), self.under_way.by_ref().collect::<Vec<_>>());
+    async fn end(mut self, issue: &str) -> Result<(), StoreError> {
+        let call = self.call.take().map(|call| timeout(&*self.context.clock, SHUTDOWN_CALL_TIMEOUT, call));
+        let (result, delivered) =
+            tokio::join!(OptionFuture::from(call), self.in_flight.by_ref().collect::<Vec<_>>());
         delivered.into_iter().for_each(|delivered| self.delivered(delivered));
-        match answer {
+        match result {
             // Its verdicts may be missing, and later ones must not pass them.
             Some(None) => return Ok(()),
-            Some(Some(Err((_, verdicts)))) => self.window.put_back(verdicts),
+            Some(Some(Err((_, verdicts)))) => self.window.restore_verdicts(verdicts),
             _ => {}
         }
         let finished =
-            finish(self.shared, &self.target.queue, self.window.exchange().verdicts, LAST_CALL_MOST).await;
-        self.shared.saw(trouble, finished).map(drop)
+            finish(self.context, &self.target.queue, self.window.next_batch().verdicts, SHUTDOWN_CALL_TIMEOUT).await;
+        self.context.track_health(issue, finished).map(drop)
     }
 }
 
 async fn finish(
-    shared: &Shared,
+    context: &RelayContext,
     queue: &QueueName,
     verdicts: Vec<(Place, Verdict)>,
     limit: Duration,
@@ -319,7 +319,7 @@ async fn finish(
     if verdicts.is_empty() {
         return Ok(());
     }
-    let applied = shared.call(limit, shared.queue()?.finish(queue, verdicts)).await?;
+    let applied = context.call(limit, context.queue()?.finish(queue, verdicts)).await?;
     let late = applied.iter().filter(|applied| !**applied).count();
     if late > 0 {
         tracing::warn!(
