@@ -1,6 +1,7 @@
-//! The right to run the handler for a key: what is asked for, what is answered.
+//! Claims: the exclusive right to run the handler for a key. This module defines the requests and responses of a
+//! store.
 //!
-//! [`state`] says how a key's record changes; it is the one place that knows.
+//! [`state`] contains the state machine that defines how these requests change a key's [`Record`].
 
 mod record;
 pub mod state;
@@ -18,39 +19,39 @@ use crate::outcome::{FailReason, Failed, Outcome};
 
 pub use record::{Counters, Ended, EndedBy, Phase, Record};
 
-/// Names one claim. Random, new for every claim, and reused only when the same call is sent again because
-/// its answer was lost.
+/// Identifies one claim. Every claim has a new random token, which is reused only to retry a request whose response
+/// was lost.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Token([u8; 16]);
 
 impl Token {
-    /// A token that no other claim has: 96 random bits, and 32 that are the same in all of this process.
+    /// Creates a unique token from 96 random bits and 32 bits that identify this process.
     #[must_use]
     pub fn random() -> Self {
         static PROCESS: std::sync::LazyLock<u32> = std::sync::LazyLock::new(rand::random);
         Self((rand::random::<u128>() << 32 | u128::from(*PROCESS)).to_be_bytes())
     }
 
-    /// Names the process that made it, for operators.
+    /// Returns the ID of the process that created the token, for display to operators.
     pub(crate) fn process(&self) -> String {
         let [.., a, b, c, d] = self.0;
         format!("{:08x}", u32::from_be_bytes([a, b, c, d]))
     }
 
-    /// A token of chosen bytes, for tests that must be repeatable.
+    /// Creates a token from fixed bytes, for reproducible tests.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(bytes)
     }
 
-    /// Its bytes.
+    /// Returns the token's bytes.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 16] {
         &self.0
     }
 }
 
-/// Shown in part: enough to tell two claims apart in a log, too little to settle with.
+/// Shows only a prefix, which is enough to distinguish claims in a log but not enough to write to the record.
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [a, b, ..] = self.0;
@@ -58,21 +59,23 @@ impl fmt::Debug for Token {
     }
 }
 
-/// A number that only grows for a key: across restarts, forgetting, expiry and forced re-runs.
+/// A fencing token: a number that only increases for a key, even across restarts, forgetting, expiry and forced
+/// reruns.
 ///
-/// A callee that remembers the highest fence it has seen can refuse an owner that lost its claim. It is
-/// no part of an idempotency key: that must be the same on every attempt.
+/// A downstream system that remembers the highest fencing token can refuse an owner that has lost its claim. Do not
+/// include it in an idempotency key, which must be the same on every attempt.
+#[doc(alias = "FencingToken")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Fence(u64);
 
 impl Fence {
-    /// The fence with this number.
+    /// Creates a fencing token from its number.
     #[must_use]
     pub const fn new(number: u64) -> Self {
         Self(number)
     }
 
-    /// Its number.
+    /// Returns the token's number.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0
@@ -90,155 +93,162 @@ impl fmt::Display for Fence {
     }
 }
 
-/// The times and limits that a claim is judged by. They travel with the claim, so that a store has no
-/// policy of its own. Made, and checked, by [`Policy`](crate::Policy).
+/// The durations and limits that apply to a claim. They are sent with each request, so a store has no policy of its
+/// own. [`Policy`](crate::Policy) creates and validates them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rules {
-    /// How long a claim lives without renewal.
+    /// How long a claim remains valid without renewal.
     pub lease: Duration,
-    /// How long an outcome, or an unfinished record that nobody touches, is remembered.
+    /// How long a store retains an outcome, or an unfinished record after its last update.
     pub retention: Duration,
-    /// The number of failures at which an operation is given up.
+    /// The number of failures at which an operation fails permanently.
     pub max_failures: u32,
-    /// The number of crashes at which an operation is given up.
+    /// The number of crashes at which an operation fails permanently.
     pub max_crashes: u32,
-    /// The longest time that a record may ask to be left alone.
+    /// The maximum delay before a released key can be claimed again.
     pub max_delay: Duration,
-    /// The longest result that is kept, in bytes. A store may keep less.
+    /// The maximum size of a stored result, in bytes. A store may have a lower limit.
     pub max_result: usize,
 }
 
-/// What a claim is for.
+/// The purpose of a claim.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
-    /// To run the handler.
+    /// The owner runs the handler.
     Run,
-    /// The operation has been given up for this reason: to publish its dead letter, and not to run the
+    /// The operation has failed permanently for this reason. The owner publishes the dead letter and does not run the
     /// handler.
     DeadLetter(FailReason),
 }
 
-/// Asks for a key.
+/// A request to claim a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimRequest {
-    /// Which operation.
+    /// The key to claim.
     pub key: DedupKey,
-    /// Names the claim. The same call sent again carries the same token.
+    /// Identifies the claim. A retry of the same request carries the same token.
     pub token: Token,
-    /// What must be equal in a true repeat; `None` is not compared.
+    /// The fingerprint of the message's content. `None` disables the conflict check.
     pub fingerprint: Option<Fingerprint>,
-    /// The times and limits it is judged by.
+    /// The durations and limits that apply to the claim.
     pub rules: Rules,
-    /// The handler starts as soon as the claim is acquired, so that no separate `started` is needed. A claim
-    /// whose handler must run [alone](Claim::alone) needs one all the same: it has to wait for the others.
+    /// Whether the handler starts as soon as the claim is acquired, which saves a separate [`Verb::Started`]. A claim
+    /// that must run [in isolation](Claim::alone) still needs that transition, because it first waits for the other
+    /// handlers.
     pub started: bool,
-    /// The ordered group of the batch that this item belongs to.
+    /// The ordered group within the batch that this request belongs to.
     pub group: Option<u32>,
 }
 
-/// A held key. Needed for every settle of it.
+/// An acquired claim. Every later write to the key must present it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
-    /// Which operation.
+    /// The claimed key.
     pub key: DedupKey,
-    /// Names this claim.
+    /// Identifies this claim.
     pub token: Token,
-    /// This claim's fence.
+    /// The fencing token of this claim.
     pub fence: Fence,
-    /// The fence of the operation's first, or forced, claim.
+    /// The fencing token with which the operation began: that of its first claim, or of the last forced rerun.
     pub generation: Fence,
-    /// What it is for.
+    /// The purpose of the claim.
     pub stage: Stage,
-    /// The key's history.
+    /// The key's earlier failures, interruptions and crashes.
     pub counters: Counters,
-    /// An earlier attempt started and was cut off: its effect may have happened.
+    /// Whether an earlier attempt was interrupted after it had started, so that its effect may have happened.
     pub interrupted: bool,
-    /// The handler must run alone in its process, because this key has been cut off before.
+    /// Whether the handler must run in isolation in its process, because this key has been interrupted repeatedly.
+    #[doc(alias = "isolated")]
     pub alone: bool,
     /// When the operation was first claimed, in the store's time.
     pub first_at: Timestamp,
-    /// The times and limits it was claimed under.
+    /// The durations and limits that the key was claimed with.
     pub rules: Rules,
 }
 
 impl Claim {
-    /// Which attempt this is, from 1.
+    /// Returns the number of this attempt, starting at 1.
     #[must_use]
     pub const fn attempt(&self) -> u32 {
         self.counters.attempts().saturating_add(1)
     }
 }
 
-/// Answers a [`ClaimRequest`].
+/// The response to a [`ClaimRequest`].
+#[doc(alias = "ClaimResponse")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClaimAnswer {
-    /// The key is yours until the lease ends.
+    /// The caller owns the key until the lease expires.
     Acquired(Claim),
-    /// Another claim is live. It is not done on the holder's strength: ask again.
+    /// Another claim is live. Its handler may still fail, so the caller must retry instead of settling the message.
     InProgress {
-        /// When the holder's lease ends if it is not renewed; above zero, at most the lease.
+        /// The time until the owner's lease expires, unless it is renewed. It is above zero and at most the request's
+        /// lease.
         retry_after: Duration,
     },
-    /// Done before.
+    /// The operation has already completed.
     Completed(Outcome),
-    /// Given up before, and dead-lettered.
+    /// The operation has already failed permanently, and its dead letter was published.
     Failed(Failed),
-    /// The same key with another fingerprint: not a repeat.
+    /// The key is known with a different fingerprint, so the message is not a duplicate.
     Conflict,
-    /// The operation is waiting for its next attempt.
+    /// The operation is backing off before its next attempt.
     NotYet {
-        /// Until when, in the store's time.
+        /// When the key can be claimed again, in the store's time.
         until: Timestamp,
-        /// The same, from now.
+        /// The time remaining until then.
         retry_after: Duration,
     },
-    /// An earlier item of the same group stopped the group; nothing was looked up.
+    /// The request was skipped, because an earlier request stopped its group. The key was not read.
     Behind,
 }
 
-/// Asks for a change of a held key.
+/// A request to apply a state transition to a claimed key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettleRequest {
-    /// The claim that is held.
+    /// The caller's claim.
     pub claim: Claim,
-    /// The change.
+    /// The transition to apply.
     pub verb: Verb,
-    /// The ordered group of the batch that this item belongs to.
+    /// The ordered group within the batch that this request belongs to.
     pub group: Option<u32>,
 }
 
-/// What the owner of a claim can do with it.
+/// A state transition that the owner of a claim can request.
+#[doc(alias = "Transition")]
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verb {
-    /// The handler is about to run: from here on a lapse is an interruption.
+    /// The handler is about to run. From now on, an expired lease counts as an interruption.
     Started,
-    /// Go on holding, for another lease.
+    /// Renew the lease.
     Renew,
-    /// The operation is done.
+    /// The operation has completed.
     Complete {
-        /// What repeats are answered with.
+        /// The result that is replayed to duplicates.
         result: Option<Bytes>,
     },
     /// The attempt failed.
     Fail(Failing),
-    /// The owed dead letter is published.
+    /// The pending dead letter has been published.
     DeadLettered,
-    /// Give the key back. No attempt is charged.
+    /// Release the claim without counting an attempt.
     Release {
-        /// How long nobody may claim it, clamped to the rules' maximum.
+        /// How long the key cannot be claimed. It is capped at [`Rules::max_delay`].
         delay: Duration,
     },
 }
 
-/// How an attempt failed.
+/// The kind of failure: retryable or permanent.
+#[doc(alias = "FailureKind")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Failing {
-    /// It may be tried again. Charged; at the limit the operation is given up.
+    /// A retryable failure. It counts as an attempt, and at the limit the operation fails permanently.
     Retry {
-        /// How long nobody may claim it, clamped to the rules' maximum.
+        /// How long the key cannot be claimed. It is capped at [`Rules::max_delay`].
         delay: Duration,
     },
-    /// The operation is given up for this reason.
+    /// A permanent failure, with its reason.
+    #[doc(alias = "Permanent")]
     ForGood(FailReason),
 }
 
@@ -257,47 +267,51 @@ impl fmt::Debug for Verb {
     }
 }
 
-/// Answers a [`SettleRequest`].
+/// The response to a [`SettleRequest`].
+#[doc(alias = "SettleResponse")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SettleAnswer {
-    /// It holds, now or because the same call was applied before.
+    /// The transition was applied, either now or by an earlier copy of the same request.
     Applied(Standing),
-    /// Nothing was changed.
+    /// The record was not changed.
     Refused(Refusal),
 }
 
-/// How a key stands after an applied settle.
+/// The state of a key after a transition was applied.
+#[doc(alias = "KeyState")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Standing {
-    /// Still held, until a lease from now.
+    /// The claim is still held, and its lease has been renewed.
     Held,
-    /// Done.
+    /// The operation has completed.
     Completed,
-    /// Free again, after a time.
+    /// The claim was released. The key can be claimed again after a delay.
     Released {
-        /// From when on it can be claimed, in the store's time.
+        /// When the key can be claimed again, in the store's time.
         until: Timestamp,
-        /// The same, from now.
+        /// The time remaining until then.
         retry_after: Duration,
     },
-    /// Given up. The same claim goes on holding it, to publish its dead letter.
+    /// The dead letter is pending after a permanent failure. The same claim still holds the key in order to publish
+    /// it.
+    #[doc(alias = "DeadLetterPending")]
     Owed(FailReason),
-    /// Given up, and its dead letter still owed; the claim has ended.
+    /// The dead letter is pending after a permanent failure, and the claim has been released.
     OwedUnclaimed(FailReason),
-    /// Given up, and its dead letter published.
+    /// The operation has failed permanently, and its dead letter was published.
     DeadLettered,
 }
 
-/// Why a settle changed nothing.
+/// The reason why a transition was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The record is gone (forgotten, expired) or belongs to a later generation.
+    /// The record was forgotten, has expired, or belongs to a later generation.
     Superseded,
-    /// A later claim of the same operation holds the key or held it.
+    /// A later claim of the same operation has taken over the key.
     TakenOver,
-    /// This claim has been ended in another way, or is not in the stage that the verb needs.
+    /// The claim has already ended in another way, or its stage does not allow the transition.
     AlreadyEnded,
-    /// An earlier item of the same group was not applied; nothing was looked up.
+    /// The request was skipped, because an earlier request of its group was not applied. The key was not read.
     Behind,
 }
 
@@ -312,26 +326,26 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Answers a request to forget a key.
+/// The response to a request to forget a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ForgetAnswer {
-    /// There is no record any more: the next delivery is a new operation.
+    /// The record was removed. The next delivery is a new operation.
     Forgotten,
-    /// There was none.
+    /// The key had no record.
     Absent,
-    /// A claim is live: its handler may be running.
+    /// Refused, because a claim is live and its handler may be running.
     RefusedLive,
-    /// Its dead letter is not published yet.
+    /// Refused, because the key's dead letter is still pending.
     RefusedOwed,
 }
 
-/// Answers a request to run an operation again.
+/// The response to a request to force an operation to run again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ForceAnswer {
-    /// The next claim runs it, as this generation, with its counters at zero.
+    /// The next claim runs the operation as this generation, with its counters reset to zero.
     Forced(Fence),
-    /// There is no record: the next delivery runs anyway.
+    /// The key has no record, so the next delivery runs anyway.
     Absent,
-    /// A claim is live: its handler may be running.
+    /// Refused, because a claim is live and its handler may be running.
     RefusedLive,
 }

@@ -1,4 +1,4 @@
-//! Time enters Einmal here and nowhere else, so that a test can hold it still or push it on.
+//! The [`Clock`] trait and [`Timestamp`]. Einmal reads time only through a clock, so that tests can control it.
 
 use std::fmt;
 use std::ops::Range;
@@ -7,37 +7,37 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-/// A point of a store's time: microseconds since 1970-01-01T00:00:00Z.
+/// A point in a store's time, in microseconds since 1970-01-01T00:00:00Z.
 ///
-/// Arithmetic saturates: a broken clock can make a time wrong, never a panic.
+/// Arithmetic saturates, so a broken clock can cause a wrong time but never a panic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Timestamp(u64);
 
 impl Timestamp {
-    /// The first and the last point that can be told.
+    /// The earliest representable timestamp.
     pub const MIN: Self = Self(0);
-    /// See [`Timestamp::MIN`].
+    /// The latest representable timestamp.
     pub const MAX: Self = Self(u64::MAX);
 
-    /// The point `micros` microseconds after 1970.
+    /// Creates a timestamp from microseconds since the Unix epoch.
     #[must_use]
     pub const fn from_micros(micros: u64) -> Self {
         Self(micros)
     }
 
-    /// Microseconds since 1970.
+    /// Returns the microseconds since the Unix epoch.
     #[must_use]
     pub const fn as_micros(self) -> u64 {
         self.0
     }
 
-    /// This point, `by` later.
+    /// Returns the timestamp that is `by` later.
     #[must_use]
     pub fn after(self, by: Duration) -> Self {
         Self(self.0.saturating_add(micros(by)))
     }
 
-    /// How long from `earlier` to this point; zero when `earlier` is not earlier.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than this timestamp.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
@@ -48,39 +48,39 @@ fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The source of time.
+/// A source of time.
 ///
-/// Two readings, because they answer two questions: [`wall`](Clock::wall) may be set forth and back by
-/// its administrator and says what date it is; [`monotonic`](Clock::monotonic) never goes back and says
-/// how long something took.
+/// A clock has two readings. [`wall`](Clock::wall) gives the date, and an administrator can set it forwards or
+/// backwards. [`monotonic`](Clock::monotonic) never goes backwards, and measures elapsed time.
 pub trait Clock: fmt::Debug + Send + Sync + 'static {
-    /// What the machine believes the date to be. It may be wrong and may step either way.
+    /// Returns the system's date and time. It may be wrong, and may jump in either direction.
     fn wall(&self) -> Timestamp;
 
-    /// Time since some fixed moment of this process. Never goes back.
+    /// Returns the time since a fixed moment in this process. It never decreases.
     fn monotonic(&self) -> Duration;
 
-    /// Ends when [`monotonic`](Clock::monotonic) has advanced by `duration`. Dropping it is safe.
+    /// Returns a future that completes when [`monotonic`](Clock::monotonic) has advanced by `duration`. The future is
+    /// safe to drop.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
 
-    /// A random number from 0 to 1 that spreads retries and polls over time. A simulation draws it from its seed, so
-    /// that a run can be reproduced.
+    /// Returns a random number from 0 to 1 that spreads retries and polls over time. A simulation derives it from a
+    /// seed, so that a run can be reproduced.
     fn jitter(&self) -> f64 {
         rand::random()
     }
 }
 
-/// `duration` multiplied by a random factor within `factor`.
+/// Multiplies `duration` by a random number in the range `factor`.
 pub(crate) fn jittered(clock: &dyn Clock, duration: Duration, factor: Range<f64>) -> Duration {
     let factor = factor.start + (factor.end - factor.start) * clock.jitter();
     Duration::try_from_secs_f64(duration.as_secs_f64() * factor).unwrap_or(duration)
 }
 
-/// The machine's clock, sleeping on Tokio's timer.
+/// The system clock. It sleeps on Tokio's timer.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 
-#[allow(clippy::disallowed_methods, reason = "this is the one place")]
+#[allow(clippy::disallowed_methods, reason = "the only code that may read the system's time")]
 impl Clock for SystemClock {
     fn wall(&self) -> Timestamp {
         let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
@@ -98,12 +98,12 @@ impl Clock for SystemClock {
     }
 }
 
-/// Ends with `None` when `future` has not ended within `limit` of `clock`.
+/// Awaits `future`, or returns `None` if it does not complete within `limit` on `clock`.
 pub(crate) async fn timeout<F: Future>(clock: &dyn Clock, limit: Duration, future: F) -> Option<F::Output> {
     tokio::select! {
         biased;
         output = future => Some(output),
-        // Made only when it is needed: most calls end at once.
+        // The timer is created lazily, because most futures complete on their first poll.
         () = async { clock.sleep(limit).await } => None,
     }
 }

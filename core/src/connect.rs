@@ -1,5 +1,6 @@
-//! How a client gets into its server, in the same words for every adapter and store.
+//! Connection settings that all adapters and stores share: passwords and TLS certificates.
 
+#[doc(hidden)]
 pub mod address;
 mod password;
 mod tls;
@@ -7,13 +8,15 @@ mod tls;
 pub use password::{NoPassword, Password};
 pub use tls::{Roots, Tls};
 
-/// `text` without the white space and the byte order mark that a file leaves around it.
+/// Trims the whitespace and byte order mark that often surround a value read from a file.
+#[doc(hidden)]
 #[must_use]
 pub fn trimmed(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
 }
 
-/// The same, and without the quotes that an env file leaves.
+/// Like [`trimmed`], but also removes the quotes that an env file can leave around a value.
+#[doc(hidden)]
 #[must_use]
 pub fn unquoted(text: &str) -> &str {
     let text = trimmed(text);

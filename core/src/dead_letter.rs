@@ -1,8 +1,8 @@
-//! Messages that are not tried any more, and where they go.
+//! Dead letters, which are messages that are no longer retried, and the [`DeadLetters`] trait that publishes them.
 //!
-//! The order is what keeps them: the store says "dead letter owed" (durable), the letter is published and
-//! confirmed, the store says "dead-lettered", and only then is the message settled. A crash in between can
-//! publish it twice, under the same id, and never lose it.
+//! The order of the steps ensures that none is lost. First the store durably records that the dead letter is pending.
+//! Then the dead letter is published and confirmed, and the store records that. Only then is the message settled. A
+//! crash between these steps can publish a dead letter twice, with the same ID, but cannot lose it.
 
 use std::error::Error;
 use std::fmt;
@@ -18,26 +18,26 @@ use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::outcome::FailReason;
 
-/// Why a message became a dead letter.
+/// The reason why a message was dead-lettered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeadLetterReason {
-    /// Its operation was given up.
+    /// The operation failed permanently.
     Failed(FailReason),
-    /// Its id came back with another content.
+    /// The message reuses a known ID with different content.
     Conflict,
-    /// It has no message id, or none that is allowed; the text says which and why, and not the id.
+    /// The message's ID is missing or invalid. The text explains the problem and does not include the ID.
     BadId(String),
-    /// The store's record of its key can't be read.
+    /// The store's record for the message's key cannot be decoded.
     Undecodable,
-    /// The broker's client can't read it, so that nothing can be known of it.
+    /// The broker's client cannot read the message, so nothing is known about it.
     Unreadable,
-    /// It has no payload, and [that is not wanted](crate::Tombstones::DeadLetter).
+    /// The message has no payload, and the policy is to [dead-letter tombstones](crate::Tombstones::DeadLetter).
     Tombstone,
 }
 
 impl DeadLetterReason {
-    /// The reason's code, as in metrics and headers.
+    /// Returns the code that identifies the reason in metrics and headers.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -50,7 +50,7 @@ impl DeadLetterReason {
         }
     }
 
-    /// What more is known, in words.
+    /// Returns a human-readable explanation, if there is one.
     #[must_use]
     pub fn detail(&self) -> Option<&str> {
         match self {
@@ -61,32 +61,33 @@ impl DeadLetterReason {
     }
 }
 
-/// A message to put aside, with all that is needed to look into it and to send it again.
+/// A message for the dead-letter queue, with the information that is needed to investigate and redrive it.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct DeadLetter {
-    /// The letter's own id: the same each time that this letter is published.
+    /// The ID of the dead letter. It is the same each time that this dead letter is published.
     pub id: String,
-    /// The message as it came: bytes, key, headers, position.
+    /// The original message, with its payload, key, headers and position.
     pub delivery: Delivery,
-    /// Its operation, if it has one; of a [conflict](DeadLetterReason::Conflict), and of an
-    /// [undecodable](DeadLetterReason::Undecodable) record, the key that the message names.
+    /// The key of the failed operation. For a [conflict](DeadLetterReason::Conflict) or an
+    /// [undecodable](DeadLetterReason::Undecodable) record, this is the key that the message refers to.
     pub key: Option<DedupKey>,
-    /// Why.
+    /// Why the message was dead-lettered.
     pub reason: DeadLetterReason,
-    /// The error of its handler's last attempt with its causes, [shortened](ErrorChain::shortened) if necessary. Only the process
-    /// that ran that attempt knows it.
+    /// The error of the last attempt, with its causes, [shortened](ErrorChain::shortened) if necessary. It is known
+    /// only to the process that ran that attempt.
     pub last_error: Option<String>,
-    /// The attempts that the operation was given.
+    /// The number of attempts that were made.
     pub attempts: u32,
     /// When the operation was first claimed, in the store's time.
     pub first_at: Option<Timestamp>,
-    /// When it was given up, by this machine's clock.
+    /// When the message was dead-lettered, by this machine's clock.
     pub last_at: Timestamp,
 }
 
 impl DeadLetter {
-    /// The letter of an operation that was given up: its id is made of key and generation.
+    /// Creates the dead letter for an operation that failed permanently. Its ID is derived from the key and the
+    /// generation.
     #[must_use]
     pub fn of_operation(
         delivery: Delivery,
@@ -108,30 +109,32 @@ impl DeadLetter {
         }
     }
 
-    /// The letter of a message that has no operation of its own: its id is made of its position, and of its
-    /// bytes where that is not stable.
+    /// Creates the dead letter for a message that has no operation of its own. Its ID is derived from the message's
+    /// position, and also from its payload if the position has no offset.
     #[must_use]
     pub fn of_message(delivery: Delivery, reason: DeadLetterReason, at: Timestamp) -> Self {
         let id = message_id(&delivery);
         Self { id, delivery, key: None, reason, last_error: None, attempts: 0, first_at: None, last_at: at }
     }
 
-    /// All headers of Einmal's own begin so. Those that an earlier letter left in a message that was sent again are
-    /// not for the next one.
+    /// The prefix of all headers that Einmal adds. If a redriven message fails again, such headers from its earlier
+    /// dead letter must not be copied to the new one.
     pub const HEADER_PREFIX: &'static str = "einmal-";
 
     pub(crate) const ID_HEADER: &'static str = "einmal-letter-id";
 
-    /// A header of a message that was [given back](crate::operator): how often that was done.
+    /// The header that counts how often a message has been [redriven](crate::operator).
     pub const REDRIVES: &'static str = "einmal-redrives";
 
-    /// Another: why it had failed.
+    /// The header that records why a redriven message had failed.
     pub const FAILED_BEFORE: &'static str = "einmal-failed-before";
 
-    /// What is known of the letter, for a broker's headers beside those of the message: `einmal-dead_letter-id` (equal
-    /// when a letter is published twice), `einmal-reason`, `einmal-detail`, `einmal-last-error`, `einmal-scope`,
-    /// `einmal-id`, `einmal-topic` with `einmal-partition` and `einmal-offset`, or `einmal-queue`, `einmal-attempts`,
-    /// `einmal-sent-at`, `einmal-first-at` and `einmal-last-at` (microseconds since 1970).
+    /// Returns the dead letter's metadata as headers, to be published with the message's own headers.
+    ///
+    /// The headers are `einmal-letter-id` (equal if a dead letter is published twice), `einmal-reason`,
+    /// `einmal-detail`, `einmal-last-error`, `einmal-scope`, `einmal-id`, either `einmal-topic` with
+    /// `einmal-partition` and `einmal-offset` or `einmal-queue`, `einmal-attempts`, `einmal-sent-at`,
+    /// `einmal-first-at` and `einmal-last-at`. Times are in microseconds since the Unix epoch.
     #[must_use]
     pub fn headers(&self) -> Vec<(&'static str, String)> {
         let position = self.delivery.position();
@@ -155,21 +158,22 @@ impl DeadLetter {
         all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
     }
 
-    /// The handler's reason, followed by its last error.
+    /// Returns the reason's explanation, followed by the handler's last error.
     pub(crate) fn words(&self) -> Option<String> {
         let mut parts = self.reason.detail().into_iter().chain(self.last_error.as_deref());
         let first = ErrorChain::from_display(parts.next()?);
         Some(parts.map(str::to_owned).fold(first, ErrorChain::then).shortened())
     }
 
-    /// With the key that the message names.
+    /// Sets the key that the message refers to.
+    #[doc(alias = "with_key")]
     #[must_use]
     pub fn naming(mut self, key: Option<DedupKey>) -> Self {
         self.key = key;
         self
     }
 
-    /// With what is known of its attempts.
+    /// Sets the number of attempts and the time of the first claim.
     #[must_use]
     pub const fn with_history(mut self, attempts: u32, first_at: Timestamp) -> Self {
         self.attempts = attempts;
@@ -204,7 +208,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// A dead letter could not be published, or it is not known whether it was.
+/// A dead letter could not be published, or its publication was not confirmed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("the dead letter was not confirmed: {message}; its message stays unsettled")]
 pub struct DeadLetterError {
@@ -215,7 +219,7 @@ pub struct DeadLetterError {
 }
 
 impl DeadLetterError {
-    /// An error that says what happened.
+    /// Creates an error with the given message.
     #[must_use]
     pub fn new(message: impl Into<String>) -> Self {
         Self { message: message.into(), without_destination: None, source: None }
@@ -228,13 +232,14 @@ impl DeadLetterError {
         }
     }
 
-    /// The letter's reason, if no destination is set for it: then trying again does not help.
+    /// Returns the dead letter's reason if the error is that no destination is configured. Retrying does not help in
+    /// that case.
     #[must_use]
     pub fn without_destination(&self) -> Option<&DeadLetterReason> {
         self.without_destination.as_deref()
     }
 
-    /// With its cause, whose text and [whole chain](ErrorChain) become part of this error's text.
+    /// Sets the cause, and appends its [whole error chain](ErrorChain) to this error's message.
     #[must_use]
     pub fn with_source(mut self, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         let source = source.into();
@@ -244,13 +249,15 @@ impl DeadLetterError {
     }
 }
 
-/// Where dead letters go.
+/// A dead-letter queue, or any other destination for dead letters.
+#[doc(alias = "DLQ", alias = "DeadLetterQueue")]
 #[async_trait]
 pub trait DeadLetters: fmt::Debug + Send + Sync + 'static {
-    /// Publishes `dead_letter` and waits until it is confirmed to be kept.
+    /// Publishes `dead_letter` and waits for confirmation that it is stored.
     ///
     /// # Errors
-    /// In every other case, also when it is not known. The letter is then published again, under its id.
+    /// Must fail unless the dead letter was confirmed, even if the result is unknown. Einmal then publishes it again
+    /// with the same ID.
     async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError>;
 }
 
@@ -316,7 +323,7 @@ mod tests {
     fn dead_letter_id_of_operation_depends_on_key_and_generation() {
         let dead_letter = of_operation("a", 1, 0, EARLY);
         assert_eq!(of_operation("a", 1, 0, LATE), dead_letter);
-        assert_eq!(of_operation("a", 1, 5, LATE), dead_letter, "whichever copy is put aside");
+        assert_eq!(of_operation("a", 1, 5, LATE), dead_letter, "duplicates share one dead letter");
         assert_ne!(of_operation("a", 2, 0, EARLY), dead_letter);
         assert_ne!(of_operation("b", 1, 0, EARLY), dead_letter);
     }

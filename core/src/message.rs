@@ -1,4 +1,4 @@
-//! A delivery gets its key and fingerprint: once, before it is claimed.
+//! Messages and their identity. Each delivery is assigned a key and a fingerprint exactly once, before it is claimed.
 
 pub(crate) mod cloud_event;
 pub(crate) mod delivery;
@@ -17,13 +17,13 @@ use delivery::Delivery;
 use id::DedupKey;
 use identify::{Identified, Identifier, Identity, NoId, NotNow};
 
-/// A delivery, and what it was found to be.
+/// A delivery together with its cached identity.
 pub(crate) struct Message {
     pub(crate) delivery: Delivery,
-    /// Set once. `None` while a look-up has no answer.
+    /// Set once. `None` until the delivery is identified, for example while an ID lookup is unavailable.
     identified: Option<Identified>,
     observed: AtomicBool,
-    /// False for a stored dead letter, whose position says nothing about what feeds the scope.
+    /// False for a stored dead letter, whose position does not show which topics or queues feed the scope.
     is_delivered: bool,
 }
 
@@ -36,7 +36,7 @@ impl Message {
         Self { delivery, identified: None, observed: AtomicBool::new(false), is_delivered: false }
     }
 
-    /// Finds out what it is, unless that is known.
+    /// Determines the message's identity, unless it is already known.
     pub(crate) async fn identify(&mut self, identifier: &Identifier) -> Result<(), NotNow> {
         if self.identified.is_none() {
             self.identified = Some(identifier.ask(&self.delivery, self.is_delivered).await?);
@@ -44,7 +44,8 @@ impl Message {
         Ok(())
     }
 
-    /// The same where nothing is looked up. Whether it is known now.
+    /// Identifies the message synchronously if no async lookup is configured. Returns whether identification has
+    /// finished.
     pub(crate) fn try_identify(&mut self, identifier: &Identifier) -> bool {
         if self.identified.is_none() && !identifier.looks_up() {
             let _ = self.identify(identifier).now_or_never();
@@ -60,12 +61,13 @@ impl Message {
         self.identity().map(|identity| &identity.key)
     }
 
-    /// Why it has no key, where that is final.
+    /// Returns why the message has no key, if identification has finished without finding an ID.
     pub(crate) fn no_id(&self) -> Option<&NoId> {
         self.identified.as_ref()?.as_ref().err()
     }
 
-    /// True once: the mode `Observe` counts a delivery once, however often its handler is tried.
+    /// Returns true on the first call only, so that `Observe` mode counts a delivery once even if its handler is
+    /// retried.
     pub(crate) fn first_observed(&self) -> bool {
         !self.observed.swap(true, Ordering::Relaxed)
     }

@@ -1,4 +1,5 @@
-//! Metrics that are touched for every message. The macros of `metrics` make and hash their key anew each time.
+//! Metrics with precomputed keys, for values that are updated for every message. The macros of the `metrics` crate
+//! would build and hash the key on each call.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use metrics::{Key, Label, Level, Metadata, with_recorder};
 
 static METADATA: Metadata<'static> = Metadata::new(module_path!(), Level::INFO, Some(module_path!()));
 
-/// Keeps a key and no handle, so that a recorder can be installed at any time.
+/// A counter or histogram. It caches its key but not its handle, so that a recorder can be installed at any time.
 #[derive(Debug)]
 pub(crate) struct Metric(Key);
 

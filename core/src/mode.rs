@@ -1,39 +1,40 @@
-//! How far the answers of the store are obeyed: for a roll-out in stages, switchable while it runs.
+//! The deduplication [`Mode`], which supports a staged rollout, and the [`ModeSwitch`] that changes it at run time.
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// How far the answers of the store are obeyed.
+/// Controls whether deduplication is enforced, only measured, or off.
 ///
-/// `Observe` and `Off` leave the loop that you have as it is: every copy of a message runs, also while
-/// another runs, and **a repeat's effect happens again**. What settles a message there is its handler alone:
+/// `Observe` and `Off` leave your consumer's behaviour unchanged. Every duplicate runs, even concurrently with
+/// another, and **its effect happens again**. In these modes, only the handler's result decides whether a message is
+/// settled:
 ///
-/// | the handler | the message |
+/// | The handler | The message |
 /// |---|---|
 /// | returns `Ok` or `Failure::ignore` | is settled |
-/// | returns another [`Failure`](crate::Failure), panics or runs past `max_run` | stays unsettled and is tried again, without limit, back-off or dead letter; after `retry_after` when it asked for that. The worker pauses up to a second in between |
+/// | returns another [`Failure`](crate::Failure), panics or exceeds `max_run` | stays unsettled and is retried, without a limit, backoff or dead letter. The worker pauses for up to a second between attempts, or for the `retry_after` that the handler requested |
 ///
-/// So a message that the handler rejects, parks or always fails on holds its lane, as it would without
-/// Einmal, until its handler ignores it or the mode is `Enforce`.
+/// A message that the handler rejects, parks or always fails on therefore blocks its lane, as it would without
+/// Einmal. It does so until the handler ignores it or the mode is switched to `Enforce`.
 ///
-/// An unclaimed run's [`Context`](crate::Context) says attempt 1, not interrupted, fence 0.
+/// For a run without a claim, the [`Context`](crate::Context) reports attempt 1, no interruption and fencing token 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Mode {
-    /// The store is not asked at all. With a [`TxHandler`](crate::TxHandler) only its own transaction is made.
+    /// The store is not used for deduplication. A [`TxHandler`](crate::TxHandler) still gets its own transaction.
     Off,
-    /// The store is asked, and counted is what `Enforce` would have done ([`Observed`](crate::Observed)). The
-    /// first copy to come is claimed and its outcome stored, so that it answers repeats once the mode is
-    /// `Enforce`; the others write nothing. A store that fails is counted and stops nothing.
+    /// The store is queried, and Einmal counts what `Enforce` would have done ([`Observed`](crate::Observed)). The
+    /// first delivery of a key is claimed and its outcome is stored, so that its duplicates are recognized once the
+    /// mode is `Enforce`. Later deliveries write nothing. Store errors are counted and do not stop processing.
     Observe,
-    /// All that Einmal promises. The default.
+    /// All of Einmal's guarantees apply. This is the default.
     #[default]
     Enforce,
 }
 
 impl Mode {
-    /// Its name, as logs show it.
+    /// Returns the mode's name, as shown in logs.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -50,27 +51,27 @@ impl fmt::Display for Mode {
     }
 }
 
-/// A [`Mode`] that can be set while messages are processed. Cloning gives another handle of the same.
+/// A [`Mode`] that can be changed while messages are being processed. Clones share the same mode.
 ///
-/// Each attempt at a message is judged under one mode, read when it begins: what was claimed under `Enforce`
-/// ends under `Enforce`, and what waits meets the new mode when it is tried again.
+/// Each attempt reads the mode once, when it starts. An attempt that was claimed under `Enforce` finishes under
+/// `Enforce`. A waiting message uses the new mode on its next attempt.
 #[derive(Clone, Debug)]
 pub struct ModeSwitch(Arc<AtomicU8>);
 
 impl ModeSwitch {
-    /// A switch that begins in `mode`.
+    /// Creates a switch that is set to `mode`.
     #[must_use]
     pub fn new(mode: Mode) -> Self {
         Self(Arc::new(AtomicU8::new(mode as u8)))
     }
 
-    /// The mode of now.
+    /// Returns the current mode.
     #[must_use]
     pub fn get(&self) -> Mode {
         mode_from_u8(self.0.load(Ordering::Acquire))
     }
 
-    /// Sets the mode, for all that is begun from now on.
+    /// Sets the mode for all attempts that start from now on.
     pub fn set(&self, mode: Mode) {
         let before = mode_from_u8(self.0.swap(mode as u8, Ordering::AcqRel));
         if before != mode {

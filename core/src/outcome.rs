@@ -1,4 +1,4 @@
-//! What is remembered of an operation that has ended.
+//! The stored outcome of an operation: an [`Outcome`] if it completed, or [`Failed`] if it failed permanently.
 
 use std::fmt;
 
@@ -7,42 +7,45 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::Timestamp;
 
-/// The longest reason that is kept, in bytes. A longer one is cut.
+/// The maximum length of a stored failure message, in bytes. Longer messages are truncated.
 pub const MAX_REASON_LEN: usize = 512;
 
-/// Records have no reasons of their own for these, so that older workers can read them. A stored format.
+/// These reasons are stored as messages instead of new [`FailReason`] variants, so that older workers can read them.
+/// The texts are part of the stored format.
 pub(crate) const CANCELLED: &str = "cancelled on request";
 const INTERRUPTED: &str = "interrupted: outcome unknown";
 const LATE: &str = "late: older than the retention";
 
-/// An operation that was done: the handler ran to its end and said so.
+/// The outcome of an operation whose handler completed successfully.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
-    /// What the handler returned for repeats.
+    /// The handler's result, which is replayed to duplicates.
     pub result: StoredResult,
     /// When the outcome was stored, in the store's time.
     pub at: Timestamp,
-    /// The attempt that did it, from 1.
+    /// The number of the successful attempt, starting at 1.
     pub attempt: u32,
 }
 
-/// The result that a handler left for the repeats.
+/// A handler's result as the store holds it for duplicates.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StoredResult {
-    /// The handler returned none.
+    /// The handler returned no result.
     None,
-    /// These bytes.
+    /// The result was stored.
+    #[doc(alias = "Stored")]
     Kept(Bytes),
-    /// The handler returned more bytes than the store or the policy takes. The operation is done and is
-    /// not run again; repeats get no result.
+    /// The result exceeded the size limit of the store or the policy. The operation has completed and does not run
+    /// again, but duplicates get no result.
+    #[doc(alias = "TooLarge")]
     NotKept {
-        /// How many bytes it had.
+        /// The size of the result, in bytes.
         len: u64,
     },
 }
 
 impl StoredResult {
-    /// `result`, unless it has more than `max` bytes.
+    /// Wraps `result`, or records only its length if it is longer than `max` bytes.
     #[must_use]
     pub fn within(result: Option<Bytes>, max: usize) -> Self {
         match result {
@@ -52,7 +55,7 @@ impl StoredResult {
         }
     }
 
-    /// The bytes, if any were kept.
+    /// Returns the result's bytes, if they were stored.
     #[must_use]
     pub const fn bytes(&self) -> Option<&Bytes> {
         match self {
@@ -62,7 +65,7 @@ impl StoredResult {
     }
 }
 
-/// A result can hold what the payload held: only its length is shown.
+/// Shows only the length, because a result can contain data from the payload.
 impl fmt::Debug for StoredResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -73,33 +76,33 @@ impl fmt::Debug for StoredResult {
     }
 }
 
-/// An operation that was given up, and whose message lies with the dead letters.
+/// The outcome of an operation that failed permanently and whose message was dead-lettered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failed {
-    /// Why.
+    /// Why the operation failed.
     pub reason: FailReason,
-    /// When its dead letter was recorded as published, in the store's time.
+    /// When the dead letter was recorded as published, in the store's time.
     pub at: Timestamp,
-    /// The attempts that it was given.
+    /// The number of attempts that were made.
     pub attempts: u32,
 }
 
-/// Why an operation is not tried any more.
+/// The reason why an operation failed permanently.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum FailReason {
-    /// Its retryable failures reached the limit.
+    /// The number of retryable failures reached the limit.
     Attempts,
-    /// It took its process with it each time that it ran alone.
+    /// The process crashed each time that the handler ran in isolation.
     CrashLoop,
-    /// The handler refused it, in these words.
+    /// The handler rejected the message, with this explanation.
     Rejected(String),
-    /// The handler or an operator put it aside, in these words.
+    /// The handler or an operator parked the message for manual review, with this explanation.
     Parked(String),
 }
 
 impl FailReason {
-    /// The reason's code, as in metrics and dead letters.
+    /// Returns the code that identifies the reason in metrics and dead letters.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -110,7 +113,7 @@ impl FailReason {
         }
     }
 
-    /// The handler's words, if it had any.
+    /// Returns the explanation of a rejected or parked message.
     #[must_use]
     pub fn detail(&self) -> Option<&str> {
         match self {
@@ -131,7 +134,8 @@ impl FailReason {
         Self::Parked(LATE.to_owned())
     }
 
-    /// As a store keeps it: with at most [`MAX_REASON_LEN`] bytes of its words.
+    /// Truncates the explanation to [`MAX_REASON_LEN`] bytes, as a store does.
+    #[doc(alias = "truncate")]
     #[must_use]
     pub fn cut(self) -> Self {
         match self {
@@ -151,9 +155,10 @@ impl fmt::Display for FailReason {
     }
 }
 
+/// Truncates `message` to [`MAX_REASON_LEN`] bytes, at a character boundary.
 pub(crate) fn cut(mut message: String) -> String {
     if message.len() > MAX_REASON_LEN {
-        let boundary = (0..=MAX_REASON_LEN).rev().find(|at| message.is_char_boundary(*at));
+        let boundary = (0..=MAX_REASON_LEN).rev().find(|index| message.is_char_boundary(*index));
         message.truncate(boundary.unwrap_or_default());
     }
     message

@@ -1,7 +1,8 @@
-//! Delivers what handlers have [sent](crate::outbox), until its destination has confirmed it.
+//! The outbox relay, which delivers the messages that handlers have [sent](crate::outbox) and retries each until its
+//! destination confirms it.
 //!
-//! A relay runs beside the worker of an embedded store. On a shared store any number of relays run, in any process, and
-//! share the work. A message can be delivered more than once, always under the same id.
+//! With an embedded store, the relay runs in the worker's process. With a shared store, any number of relays can run
+//! in any process, and they share the work. A message can be delivered more than once, always with the same ID.
 //!
 //! ```
 //! use einmal::MemoryStore;
@@ -28,8 +29,9 @@
 //! # }
 //! ```
 
-// This file keeps the leases. For each destination a `dispatcher` takes entries into its `window`, has each delivered by an
-// `attempt`, and stores the verdicts. Nothing is delivered during a `pause`.
+// This file renews the shard leases. Each destination has a `dispatcher`, which reads entries into its `window`,
+// delivers each in an `attempt`, and stores the results. While a destination is down, `pause` limits deliveries to
+// single probes.
 mod attempt;
 mod destination;
 mod pause;
@@ -60,22 +62,23 @@ pub use destination::{Blame, DeliveryPolicy, Destination, Outgoing, Undelivered}
 use summary::Counters;
 pub use summary::Summary;
 
-/// So often leases are kept and the queues looked at. An idle relay makes no other call.
+/// How often the leases are renewed and the queue statistics are read. An idle relay makes no other store calls.
 const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest that the store is waited for; and how long at the end.
+/// The timeout of a store call.
 const STORE_CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of a store call during shutdown.
 const SHUTDOWN_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 type OnSpan = dyn Fn(&Span, &Outgoing) + Send + Sync;
 
-/// Why a relay stopped by itself. What it has not delivered stays in the store.
+/// An error that stopped a relay. Undelivered messages remain in the store.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RelayError {
-    /// The store has failed for good.
+    /// The store failed permanently.
     #[error("the relay stopped: {0}")]
     Store(#[source] StoreError),
-    /// A fault of Einmal's, or of the store's.
+    /// A task panicked because of a bug in Einmal or in the store.
     #[error("a task of the relay panicked: {0}")]
     Panicked(#[source] JoinError),
 }
@@ -91,34 +94,37 @@ pub struct RelayBuilder {
 }
 
 impl RelayBuilder {
-    /// Delivers what is sent [to](crate::outbox::Message::to) `name`.
+    /// Adds a destination for the messages that are sent [to](crate::outbox::Message::to) `name`.
     pub fn destination(mut self, name: impl Into<String>, destination: impl Destination) -> Self {
         self.destinations.push((name.into(), Arc::new(destination)));
         self
     }
 
-    /// Notes its troubles there, such as in a worker's, so that one probe tells of both.
+    /// Reports health issues to `health`. Pass a worker's health cell, so that one probe covers both the worker and
+    /// the relay.
     pub fn health(mut self, health: HealthCell) -> Self {
         self.health = health;
         self
     }
 
-    /// Shows the span `einmal.deliver` of each delivery to `hook`, as [`Settings::on_span`](crate::Settings::on_span) does.
+    /// Calls `hook` with the `einmal.deliver` span of each delivery, like
+    /// [`Settings::on_span`](crate::Settings::on_span).
     pub fn on_span(mut self, hook: impl Fn(&Span, &Outgoing) + Send + Sync + 'static) -> Self {
         self.on_span = Some(Arc::new(hook));
         self
     }
 
-    /// Where time comes from.
+    /// Sets the clock. The default is the system clock.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
         self
     }
 
-    /// A relay that has not begun.
+    /// Builds the relay. It does nothing until [`Relay::run`] is called.
     ///
     /// # Errors
-    /// When the store has no queue, there is no destination, a name is wrong or taken twice, or a policy is out of bounds.
+    /// Fails if the store has no queue, no destination was added, a name is invalid or used twice, or a delivery
+    /// policy is out of range.
     pub fn build(self) -> Result<Relay, InvalidSetting> {
         let Self { store, destinations, clock, health, on_span } = self;
         crate::store::queue_of(&*store, "a relay")?;
@@ -132,7 +138,7 @@ impl RelayBuilder {
             if targets.iter().any(|target| target.queue == queue) {
                 return Err(InvalidSetting::new(
                     "destination",
-                    format!("{name:?} is there twice: give each a name of its own"),
+                    format!("{name:?} is registered twice: give each destination a unique name"),
                 ));
             }
             targets.push(Arc::new(Target { counters: Counters::new(&queue), queue, destination, policy }));
@@ -148,7 +154,7 @@ impl fmt::Debug for RelayBuilder {
     }
 }
 
-/// Delivers the queues of some destinations.
+/// Delivers the messages in the store's queues to their destinations.
 pub struct Relay {
     context: Arc<RelayContext>,
     targets: Vec<Arc<Target>>,
@@ -160,6 +166,7 @@ impl fmt::Debug for Relay {
     }
 }
 
+/// The dependencies that all tasks of a relay share.
 struct RelayContext {
     store: Arc<dyn DedupStore>,
     clock: Arc<dyn Clock>,
@@ -167,7 +174,7 @@ struct RelayContext {
     on_span: Option<Arc<OnSpan>>,
 }
 
-/// A destination, with its queue.
+/// A destination with its queue, policy and counters.
 struct Target {
     queue: QueueName,
     destination: Arc<dyn Destination>,
@@ -175,12 +182,12 @@ struct Target {
     counters: Counters,
 }
 
-/// What the store answered to a `hold` that was sent at this time.
+/// The latest response to [`QueueStore::hold`], with the monotonic time at which the request was sent.
 type LeaseUpdate = Option<(Duration, Holding)>;
 
 impl RelayContext {
-    /// A store whose server expires the records uses its upkeep to check that server, which a relay depends on too. The
-    /// upkeep runs for as long as the returned user lives.
+    /// Starts the store's background maintenance if its server expires the records. For such a store, maintenance
+    /// checks the server, which a relay depends on too. It runs until the returned handle is dropped.
     fn watch_server(&self) -> Option<Arc<User>> {
         (!self.store.capabilities().counts_keys).then(|| {
             let user = User::new(
@@ -206,40 +213,44 @@ impl RelayContext {
         timeout(&*self.clock, limit, call).await.unwrap_or_else(|| Err(no_answer(limit)))
     }
 
-    /// Notes how a call went, under the trouble's `name`. Only a fatal error is passed on.
+    /// Raises or clears the health issue `name` according to the result of a store call. Only a fatal error is
+    /// returned. Other errors become `Ok(None)`.
     fn track_health<T>(&self, name: &str, result: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
         self.health.saw_store(name, result)
     }
 }
 
 impl Relay {
-    /// For the queues in `store`. An embedded store is opened once: give a clone of it.
+    /// Creates a builder for a relay that reads the queues in `store`. An embedded store can be opened only once, so
+    /// pass a clone of it.
     pub fn builder(store: impl DedupStore) -> RelayBuilder {
         let (store, clock) = (Arc::new(store), Arc::new(SystemClock));
         RelayBuilder { store, destinations: Vec::new(), clock, health: HealthCell::default(), on_span: None }
     }
 
-    /// The relay is not ready while its store fails or a message is [too old](DeliveryPolicy::stalled_after). An unavailable
-    /// destination only [degrades](crate::worker::Health::is_degraded) it.
+    /// Returns the relay's health. The relay is not ready while its store is failing or a message is [too
+    /// old](DeliveryPolicy::stalled_after). An unavailable destination only
+    /// [degrades](crate::worker::Health::is_degraded) it.
     #[must_use]
     pub fn health(&self) -> &HealthCell {
         &self.context.health
     }
 
-    /// For each destination, what this relay has done and what waits.
+    /// Returns the delivery counts and queue statistics of each destination.
     #[must_use]
     pub fn summary(&self) -> Vec<Summary> {
         self.targets.iter().map(|target| target.counters.summary()).collect()
     }
 
-    /// Delivers until `shutdown` is cancelled. Then it waits for what is under way, for a [time
-    /// limit](DeliveryPolicy::time_limit) at most, and leaves the rest to the next relay.
+    /// Delivers messages until `shutdown` is cancelled. It then waits for the deliveries in flight, for at most their
+    /// [time limit](DeliveryPolicy::time_limit), and leaves the remaining messages to the next relay.
     ///
     /// # Errors
-    /// When the store has failed for good.
+    /// Fails if the store fails permanently or a task of the relay panics.
     ///
     /// # Cancel safety
-    /// Nothing is lost when it is dropped. Other relays wait for its leases to end, and deliver again what was under way.
+    /// Dropping the future loses no message. Other relays wait for its leases to expire, and then redeliver the
+    /// messages that were in flight.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<Vec<Summary>, RelayError> {
         let (holder, mut dispatchers, mut lease_senders) = (Token::random(), JoinSet::new(), Vec::new());
         let _upkeep = self.context.watch_server();
@@ -276,12 +287,12 @@ impl Relay {
             Ok(())
         };
         if let Err(error) = self.context.call(SHUTDOWN_CALL_TIMEOUT, release).await {
-            tracing::warn!(%error, "the relay's shards could not be released; the next relay waits for their leases to end");
+            tracing::warn!(%error, "the relay's shards could not be released; the next relay must wait for their leases to expire");
         }
         Ok(self.summary())
     }
 
-    /// Ends only when the store has failed for good.
+    /// Renews the shard leases and passes them to the dispatchers. Returns only if the store fails permanently.
     async fn renew_leases(&self, holder: Token, dispatchers: &[watch::Sender<LeaseUpdate>]) -> StoreError {
         let context = &*self.context;
         let queues: Vec<_> =
@@ -289,7 +300,7 @@ impl Relay {
         let interval = queues.iter().map(|(_, lease)| *lease / 8).fold(LEASE_RENEWAL_INTERVAL, Duration::min);
         let label = queues.iter().map(|(queue, _)| queue.as_str()).collect::<Vec<_>>().join(", ");
         let (issue, mut gauges) = (format!("relay {label}"), HealthGauges::new(&context.health, "relay"));
-        // The health can be shared with a worker that outlives this relay.
+        // Clear the issues on exit, because the health cell may be shared with a worker that outlives this relay.
         let _clear = scopeguard::guard((), |()| {
             context.health.clear(&issue);
             self.targets.iter().for_each(|target| target.counters.clear(&context.health));
@@ -307,7 +318,7 @@ impl Relay {
                 dispatcher.send_replace(Some((sent_at, holding)));
             }
             gauges.update();
-            // With jitter: relays that began together must not ask together.
+            // The jitter prevents relays that started together from polling the store at the same moment.
             context.clock.sleep(jittered(&*context.clock, interval, 1.0..1.1)).await;
         }
     }

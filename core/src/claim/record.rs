@@ -1,4 +1,4 @@
-//! What a store keeps of a key.
+//! [`Record`]: the state that a store persists for each key.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,104 +7,106 @@ use crate::clock::Timestamp;
 use crate::message::fingerprint::Fingerprint;
 use crate::outcome::{FailReason, Failed, Outcome};
 
-/// What a store keeps of a key. Its serde form is what durable stores write: fields and variants are only
-/// ever added at their ends, under a new version byte of the store's.
+/// The stored state of a key. Durable stores write its serde form, so fields and variants may only be appended, and
+/// the store must then use a new version byte.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Where the operation stands.
+    /// The operation's current phase.
     pub phase: Phase,
-    /// The fingerprint of the first claim that brought one.
+    /// The fingerprint of the first claim that had one.
     pub fingerprint: Option<Fingerprint>,
-    /// The key's history since its generation began.
+    /// The failures, interruptions and crashes of the current generation.
     pub counters: Counters,
-    /// The fence of the first, or forced, claim.
+    /// The fencing token with which the operation began: that of its first claim, or of the last forced rerun.
     pub generation: Fence,
-    /// The highest fence given for this key.
+    /// The highest fencing token issued for this key.
     pub fence: Fence,
     /// When the generation began.
     pub first_at: Timestamp,
-    /// When the record ends, unless a claim is live then.
+    /// When the record expires, unless a claim is live at that time.
     pub expires_at: Timestamp,
-    /// The last claim that its own holder ended, so that the same call sent again is told so.
+    /// The last claim that was ended by its owner. It lets the store recognize a retry of that request.
     pub ended: Option<Ended>,
 }
 
-/// Where an operation stands.
+/// The phase of an operation's life cycle.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// Held by a claim, live or lapsed.
+    /// A claim holds the key. Its lease may have expired.
     InProgress {
-        /// The holder.
+        /// The token of the claim.
         token: Token,
-        /// Lives until then.
+        /// When the lease expires.
         lease_until: Timestamp,
-        /// What it is held for.
+        /// The purpose of the claim.
         stage: Stage,
-        /// The handler has been started under this claim.
+        /// Whether the handler has started under this claim.
         started: bool,
-        /// The handler runs alone in its process.
+        /// Whether the handler runs in isolation in its process.
         alone: bool,
     },
-    /// Held by nobody.
+    /// No claim holds the key.
     Released {
-        /// Nobody may claim it before.
+        /// The earliest time at which the key can be claimed.
         not_before: Timestamp,
     },
-    /// Given up, its dead letter not published yet, held by nobody.
+    /// The dead letter is pending after a permanent failure, and no claim holds the key.
+    #[doc(alias = "DeadLetterPending")]
     Owed(FailReason),
-    /// Done.
+    /// The operation has completed.
     Completed(Outcome),
-    /// Given up, its dead letter published.
+    /// The operation has failed permanently, and its dead letter was published.
     Failed(Failed),
 }
 
-/// A key's history. Survives release and restart.
+/// The counts of a key's unsuccessful attempts. They survive releases and restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
-    /// Retryable errors, panics, and attempts over `max_run`.
+    /// Retryable errors, panics, and attempts that exceeded `max_run`.
     pub failures: u32,
-    /// Claims that lapsed after the handler had started.
+    /// Claims whose lease expired after the handler had started.
     pub interruptions: u32,
-    /// Interruptions while the handler ran alone in its process.
+    /// Interruptions that happened while the handler ran in isolation.
     pub crashes: u32,
 }
 
 impl Counters {
-    /// The attempts that came to some end.
+    /// Returns the number of attempts that failed or were interrupted.
     #[must_use]
     pub const fn attempts(&self) -> u32 {
         self.failures.saturating_add(self.interruptions)
     }
 }
 
-/// A claim that was ended by its own holder, and how.
+/// A claim that was ended by its owner, and the transition that ended it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ended {
-    /// The claim.
+    /// The claim's token.
     pub token: Token,
-    /// Its fence.
+    /// The claim's fencing token.
     pub fence: Fence,
-    /// How.
+    /// The transition that ended the claim.
     pub by: EndedBy,
 }
 
-/// How a claim, or its `Run` stage, was ended.
+/// The transition that ended a claim or its `Run` stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EndedBy {
-    /// `Complete`.
+    /// The operation completed.
     Complete,
-    /// `Fail`, to be tried again.
+    /// The attempt failed with a retryable error.
     Retry,
-    /// `Fail`, for good.
+    /// The operation failed permanently.
+    #[doc(alias = "Permanent")]
     ForGood,
-    /// `DeadLettered`.
+    /// The dead letter was published.
     DeadLettered,
-    /// `Release`.
+    /// The claim was released.
     Release,
 }
 
 impl Record {
-    /// The phase's name, as in logs and gauges.
+    /// Returns the name of the phase, as used in logs and gauges.
     #[must_use]
     pub const fn phase_name(&self) -> &'static str {
         match self.phase {
@@ -116,25 +118,25 @@ impl Record {
         }
     }
 
-    /// Whether a claim holds the key and its lease has not ended.
+    /// Returns whether a claim holds the key and its lease has not expired.
     #[must_use]
     pub fn is_live(&self, now: Timestamp) -> bool {
         matches!(self.phase, Phase::InProgress { lease_until, .. } if now < lease_until)
     }
 
-    /// Whether a claim holds the key though its lease has ended.
+    /// Returns whether a claim holds the key although its lease has expired.
     #[must_use]
     pub fn is_lapsed(&self, now: Timestamp) -> bool {
         matches!(self.phase, Phase::InProgress { lease_until, .. } if lease_until <= now)
     }
 
-    /// Whether it was [accepted](crate::store::queue::accept) and waits for its outcome.
+    /// Returns whether the key was [accepted](crate::store::queue::accept) and is waiting for its outcome.
     #[must_use]
     pub fn is_accepted(&self) -> bool {
         self.expires_at.since(self.first_at) >= crate::store::queue::UNTIL_OUTCOME
     }
 
-    /// Whether the record counts as absent. A live claim never does.
+    /// Returns whether the record has expired and counts as absent. A record with a live claim never expires.
     #[must_use]
     pub fn is_expired(&self, now: Timestamp) -> bool {
         self.expires_at <= now && !self.is_live(now)

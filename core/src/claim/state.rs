@@ -1,7 +1,8 @@
-//! How a key's record changes: pure functions of record, request and time.
+//! The state machine of a key, as pure functions of record, request and time.
 //!
-//! Every store runs these, or their translation, atomically: look-up, decision and write are one critical
-//! section. They touch neither clock nor disk, so a small model can check them over any sequence of calls.
+//! Every store runs these functions, or a translation of them, atomically: the read, the decision and the write form
+//! one critical section. The functions use no clock and no I/O, so tests can compare them with a small model for any
+//! sequence of calls.
 
 use std::time::Duration;
 
@@ -12,22 +13,22 @@ use super::{
 use crate::clock::Timestamp;
 use crate::outcome::{FailReason, Failed, Outcome, StoredResult};
 
-/// How often a key may be interrupted among others before it runs alone.
+/// The number of interruptions after which a key runs in isolation.
 const INTERRUPTIONS_BEFORE_ISOLATION: u32 = 2;
 
-/// What becomes of a record.
+/// The change that the store must make to a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// It stays as it was.
+    /// Leave the record unchanged.
     Keep,
-    /// It is replaced, or made.
+    /// Insert or replace the record.
     Put(Record),
-    /// It is taken away.
+    /// Delete the record.
     Remove,
 }
 
 impl Change {
-    /// Applies the change to a slot.
+    /// Applies the change to the record in `slot`.
     pub fn apply_to(self, slot: &mut Option<Record>) {
         match self {
             Self::Keep => {}
@@ -37,10 +38,9 @@ impl Change {
     }
 }
 
-/// The claim of a key.
+/// Handles a claim request. Returns the change to the record and the response.
 ///
-/// `next_fence` is used only when the key is acquired, and raised above the record's own fence if it is
-/// not already.
+/// `next_fence` is used only if the key is acquired. If necessary, it is raised above the record's fencing token.
 #[must_use]
 pub fn claim(
     record: Option<&Record>,
@@ -134,7 +134,7 @@ fn acquire(
         token: request.token,
         lease_until: now.after(request.rules.lease),
         stage,
-        // Who must run alone waits until the others have ended, and starts after that only.
+        // An isolated handler must first wait for the other handlers, so it has not started yet.
         started: runs && request.started && !alone,
         alone,
     };
@@ -143,8 +143,8 @@ fn acquire(
     (Change::Put(record), response)
 }
 
-/// The call that made this claim, sent again because its answer was lost: the same claim, its lease from
-/// now.
+/// Handles a retry of the request that created the current claim, whose response was lost. Returns the same claim
+/// with a renewed lease.
 fn retried_claim(mut record: Record, request: &ClaimRequest, now: Timestamp) -> (Change, ClaimAnswer) {
     if let Phase::InProgress { stage, started, alone, .. } = record.phase.clone() {
         let lease_until = now.after(request.rules.lease);
@@ -179,7 +179,8 @@ fn acquired(record: &Record, request: &ClaimRequest) -> ClaimAnswer {
     })
 }
 
-/// A settle by the holder of `claim`. `max_result` is the longest result that the store keeps, in bytes.
+/// Handles a transition requested by the owner of `claim`. `max_result` is the store's limit on the size of a result,
+/// in bytes.
 #[must_use]
 pub fn settle(
     record: Option<&Record>,
@@ -216,7 +217,7 @@ pub fn settle(
     }
 }
 
-/// How the key stands if `verb` is the very call that ended the claim before.
+/// Returns the key's state if `verb` is a retry of the request that ended the claim.
 fn already_applied(
     record: &Record,
     by: EndedBy,
@@ -239,7 +240,7 @@ fn already_applied(
         (Phase::Owed(reason), EndedBy::Release, Verb::Release { .. }) => {
             Some(Standing::OwedUnclaimed(reason.clone()))
         }
-        // Said only to the one who goes on holding the key: after a take-over the dead letter is another's.
+        // Only if the same claim still holds the key. After a takeover, the new owner publishes the dead letter.
         (
             Phase::InProgress { stage: Stage::DeadLetter(reason), .. },
             EndedBy::Retry,
@@ -261,9 +262,9 @@ struct ActiveClaim<'a> {
     alone: bool,
 }
 
-/// The change that the holder asks for; `None` when the claim's stage does not allow it.
+/// Applies the owner's transition. Returns `None` if the claim's stage does not allow it.
 ///
-/// A lease that has ended without a take-over does not matter here: nobody else has run meanwhile.
+/// An expired lease does not matter here. The key has not been taken over, so no other handler has run.
 fn transition(
     old: &Record,
     held: &ActiveClaim<'_>,
@@ -308,7 +309,7 @@ fn transition(
             (holding(stage, false), Standing::Owed(reason), Some(EndedBy::ForGood))
         }
         (Verb::DeadLettered, Stage::DeadLetter(reason)) => {
-            // The attempt that ended in these words is in no counter: it was not charged.
+            // The attempt that rejected or parked the message is not included in the counters.
             let uncounted = u32::from(matches!(reason, FailReason::Rejected(_) | FailReason::Parked(_)));
             let attempts = record.counters.attempts().saturating_add(uncounted);
             let failed = Failed { reason: reason.clone(), at: now, attempts };
@@ -335,7 +336,7 @@ fn transition(
     Some((record, standing))
 }
 
-/// Takes a key's record away, unless that could double an effect or lose a dead letter.
+/// Deletes a key's record, unless that could duplicate an effect or lose a dead letter.
 #[must_use]
 pub fn forget(record: Option<&Record>, now: Timestamp) -> (Change, ForgetAnswer) {
     let Some(old) = record.filter(|record| !record.is_expired(now)) else {
@@ -351,9 +352,9 @@ pub fn forget(record: Option<&Record>, now: Timestamp) -> (Change, ForgetAnswer)
     }
 }
 
-/// Makes a key ready to run again as a new generation: done or failed, owed or waiting.
+/// Resets a key so that it runs again as a new generation. This works in every phase, unless a claim is live.
 ///
-/// The fingerprint stays: a forced run is of the same operation.
+/// The fingerprint is retained, because a forced run is still the same operation.
 #[must_use]
 pub fn force(
     record: Option<&Record>,

@@ -1,4 +1,4 @@
-//! A password that can change while the program runs.
+//! [`Password`]: a fixed password, or a file or function that is read at each login so that it can be rotated.
 
 use std::any::Any;
 use std::error::Error;
@@ -13,9 +13,10 @@ use futures_util::future::BoxFuture;
 use super::trimmed;
 use crate::error::{ErrorChain, InvalidSetting};
 
-/// A password, or where the current one is. A text converts into one, without the white space around it.
+/// A password, or the source of the current password. Any string converts into a `Password`, with surrounding
+/// whitespace removed.
 ///
-/// `Debug` does not show it.
+/// `Debug` does not show the password.
 #[derive(Clone)]
 pub struct Password(PasswordSource);
 
@@ -25,25 +26,28 @@ type PasswordFn = Box<dyn Fn() -> BoxFuture<'static, Result<String, NoPassword>>
 enum PasswordSource {
     Text(String),
     File(PathBuf),
-    /// The settings that hold it were unwind-safe before they could.
+    /// Wrapped in `AssertUnwindSafe`, so that the configuration types that contain a password remain unwind-safe.
     Function(Arc<AssertUnwindSafe<PasswordFn>>),
 }
 
-/// The password can't be had now. It is asked for again.
+/// The password is currently unavailable. The adapter requests it again later.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("there is no password now: {0}")]
+#[error("the password is unavailable: {0}")]
 pub struct NoPassword(String);
 
 impl Password {
-    /// What this file holds at each login, without the white space around it: for a mounted secret.
+    /// Reads the password from a file at each login, and removes surrounding whitespace. Use this for a mounted
+    /// secret.
     #[must_use]
     pub fn file(path: impl Into<PathBuf>) -> Self {
         Self(PasswordSource::File(path.into()))
     }
 
-    /// What `function` answers at each login, without a line break at its end: for a vault, or a cloud's tokens. Its
-    /// errors go into logs: an `anyhow::Error`, `io::Error` or `Box<dyn Error + Send + Sync>` with its causes. Map an error
-    /// of another type to an [`ErrorChain`] to have its causes logged too.
+    /// Calls `function` at each login, and removes a trailing line break from its result. Use this for a vault or for
+    /// cloud access tokens.
+    ///
+    /// The function's errors are logged. The causes of an `anyhow::Error`, `io::Error` or `Box<dyn Error + Send +
+    /// Sync>` are included. To log the causes of another error type, map it to an [`ErrorChain`].
     #[must_use]
     pub fn from_fn<F, Fut, E>(function: F) -> Self
     where
@@ -64,10 +68,10 @@ impl Password {
         Self(PasswordSource::Function(Arc::new(AssertUnwindSafe(function))))
     }
 
-    /// The current one.
+    /// Returns the current password.
     ///
     /// # Errors
-    /// When its file can't be read or is empty, or its function fails.
+    /// Fails if the file is unreadable or empty, or if the function fails.
     pub async fn get(&self) -> Result<String, NoPassword> {
         match &self.0 {
             PasswordSource::Text(text) => Ok(text.clone()),
@@ -76,21 +80,23 @@ impl Password {
         }
     }
 
-    /// For an adapter, when it is built.
+    /// Validates the password. Adapters call this when they are built.
     ///
     /// # Errors
-    /// When it is empty, or its file can't be read.
+    /// Fails if the password is empty or its file cannot be read.
+    #[doc(hidden)]
     pub fn check(&self) -> Result<(), InvalidSetting> {
         let problem = match &self.0 {
             PasswordSource::Text(text) => text.is_empty().then(|| "must not be empty".to_owned()),
-            PasswordSource::File(path) => read(path).err().map(|NoPassword(reason)| format!("can't be had: {reason}")),
+            PasswordSource::File(path) => read(path).err().map(|NoPassword(reason)| format!("is unavailable: {reason}")),
             PasswordSource::Function(_) => None,
         };
         problem.map_or(Ok(()), |problem| Err(InvalidSetting::new("password", problem)))
     }
 }
 
-/// `from_fn` only requires `Display` of an error, so `source()` is available only for types that are known here.
+/// Downcasts the error to a known type. `from_fn` only requires `Display`, so this is the only way to reach
+/// `source()`.
 fn known_error<Fut: Future + 'static>(result: &Fut::Output) -> Option<&(dyn Error + 'static)> {
     let result: &dyn Any = result;
     if let Some(Err(boxed)) = result.downcast_ref::<Result<String, Box<dyn Error + Send + Sync>>>() {

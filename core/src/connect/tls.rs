@@ -1,81 +1,88 @@
-//! What an encrypted connection is trusted by, and what the client shows.
+//! [`Tls`]: the trusted certificate authorities and the client certificate of an encrypted connection.
 
 use std::fmt;
 
 use super::unquoted;
 use crate::error::InvalidSetting;
 
-/// Certificates of an encrypted connection; it needs the adapter's feature `tls`. By default the system's roots are
-/// trusted, and the client shows no certificate.
+/// TLS certificates for a connection. They require the adapter's `tls` feature. By default, the system's root
+/// certificates are trusted and the client presents no certificate.
 ///
-/// `Debug` shows no key.
+/// `Debug` does not show the private key.
 #[derive(Clone, Default)]
 #[must_use]
 pub struct Tls {
     authorities: Option<String>,
-    /// `None` leaves it to the adapter.
+    /// Whether the system's roots are trusted too. `None` uses the adapter's default.
     with_system: Option<bool>,
     identity: Option<(String, String)>,
 }
 
-/// For adapters: who vouches for a server.
+/// The root certificates that an adapter must trust.
+#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Roots<'a> {
-    /// The user's own, in PEM.
+    /// The user's certificates, in PEM format.
     pub own: Option<&'a str>,
-    /// Whether the system's do.
+    /// Whether the system's root certificates are trusted.
     pub system: bool,
 }
 
 impl Tls {
-    /// Trusts these certificates, in PEM, and not the system's.
+    /// Trusts these PEM certificates instead of the system's roots.
     pub fn trust_only(self, authorities: impl Into<String>) -> Self {
         Self { with_system: Some(false), ..self.trust(authorities) }
     }
 
-    /// Trusts these certificates, in PEM, beside the system's.
+    /// Trusts these PEM certificates in addition to the system's roots.
     pub fn trust_also(self, authorities: impl Into<String>) -> Self {
         Self { with_system: Some(true), ..self.trust(authorities) }
     }
 
-    /// The older word: [`trust_also`](Self::trust_also) for RabbitMQ, [`trust_only`](Self::trust_only) elsewhere.
+    /// Behaves like [`trust_also`](Self::trust_also) for RabbitMQ, and like [`trust_only`](Self::trust_only) for
+    /// other adapters. Prefer those two methods.
     pub fn trust(self, authorities: impl Into<String>) -> Self {
         Self { authorities: Some(pem(&authorities.into())), with_system: None, ..self }
     }
 
-    /// Shows this certificate (or chain), with its unencrypted key, both in PEM.
+    /// Sets the client certificate (or chain) and its unencrypted private key, both in PEM format.
     pub fn identity(self, certificate: impl Into<String>, key: impl Into<String>) -> Self {
         Self { identity: Some((pem(&certificate.into()), pem(&key.into()))), ..self }
     }
 
-    /// For adapters: who is trusted. `also` is what [`trust`](Self::trust) means there.
+    /// Returns the roots to trust. `also` is whether [`trust`](Self::trust) includes the system's roots for the
+    /// calling adapter.
+    #[doc(hidden)]
     #[must_use]
     pub fn roots(&self, also: bool) -> Roots<'_> {
         let own = self.authorities.as_deref();
         Roots { own, system: own.is_none() || self.with_system.unwrap_or(also) }
     }
 
-    /// For adapters: the client's certificate and key.
+    /// Returns the client certificate and its private key.
+    #[doc(hidden)]
     #[must_use]
     pub fn certificate_and_key(&self) -> Option<(&str, &str)> {
         self.identity.as_ref().map(|(certificate, key)| (certificate.as_str(), key.as_str()))
     }
 
-    /// For adapters, when they are built. `plain` says why the connection is not encrypted, if it is not.
+    /// Validates the settings. Adapters call this when they are built. If the connection is not encrypted, `plain`
+    /// gives the reason.
     ///
     /// # Errors
-    /// When something is set that is of no use, or is no PEM.
+    /// Fails if certificates are set for an unencrypted connection, or if a certificate or key is not in PEM format.
+    #[doc(hidden)]
     pub fn check(&self, plain: Option<&str>) -> Result<(), InvalidSetting> {
         let (certificate, key) = self.certificate_and_key().unzip();
         let mut certificates = self.authorities.as_deref().into_iter().chain(certificate).peekable();
         let problem = match plain {
-            Some(reason) if certificates.peek().is_some() => &format!("is of no use: {reason}"),
+            Some(reason) if certificates.peek().is_some() => &format!("has no effect: {reason}"),
             _ if certificates.any(|text| !text.contains("CERTIFICATE-----")) => {
-                "has no certificate in PEM where one is due: give the text that begins with `-----BEGIN CERTIFICATE`, \
-                 not a file's name"
+                "has a certificate that is not in PEM format: pass the text that begins with `-----BEGIN CERTIFICATE`, \
+                 not a file name"
             }
             _ if key.is_some_and(|key| !key.contains("PRIVATE KEY-----") || key.contains("ENCRYPTED")) => {
-                "has a key that is none in PEM, or is encrypted: `openssl pkey` writes one that is not"
+                "has a key that is encrypted or not in PEM format: convert it with `openssl pkey`"
             }
             _ => return Ok(()),
         };
@@ -83,7 +90,7 @@ impl Tls {
     }
 }
 
-/// In a variable of the environment its line breaks often stand as `\n`.
+/// Normalizes PEM text. In an environment variable, its line breaks are often written as a literal `\n`.
 fn pem(text: &str) -> String {
     let text = unquoted(text).replace("\\r\\n", "\n").replace("\\n", "\n");
     text.lines().flat_map(|line| [line.trim(), "\n"]).collect()
@@ -117,11 +124,11 @@ mod tests {
             assert_eq!(Tls::default().trust_only(text).roots(false).own, Some(PEM));
         }
         let error_text = |tls: Tls, plain| tls.check(plain).unwrap_err().to_string();
-        assert!(error_text(Tls::default().trust_only("/etc/ca.pem"), None).contains("not a file's name"));
+        assert!(error_text(Tls::default().trust_only("/etc/ca.pem"), None).contains("not a file name"));
         assert!(
             error_text(Tls::default().identity(PEM, "-----BEGIN ENCRYPTED PRIVATE KEY-----"), None)
                 .contains("encrypted")
         );
-        assert_eq!(error_text(Tls::default().trust_only(PEM), Some("why")), "tls is of no use: why");
+        assert_eq!(error_text(Tls::default().trust_only(PEM), Some("why")), "tls has no effect: why");
     }
 }

@@ -1,6 +1,7 @@
-//! A delivery that is a CloudEvent, in either content mode and under the names of every binding.
+//! Reads the `source` and `id` attributes of a CloudEvent, in binary or structured content mode, for the Kafka, HTTP
+//! and AMQP protocol bindings.
 //!
-//! Version 1.0 of the specification; what is read here is the same in earlier ones.
+//! This follows version 1.0 of the specification. The attributes that are read here are the same in earlier versions.
 
 mod digest;
 mod http;
@@ -15,13 +16,13 @@ use crate::message::delivery::Delivery;
 use crate::message::identify::IdError;
 use crate::message::payload;
 
-/// How the name of an attribute's header begins, and how its value is written.
+/// The header name prefix and the value encoding of each protocol binding.
 const PREFIXES: [(&str, ValueEncoding); 4] = [
     // Kafka.
     ("ce_", ValueEncoding::Plain),
     // HTTP.
     ("ce-", ValueEncoding::Http),
-    // AMQP 1.0, in its older and its newer form, which RabbitMQ also shows in the headers of 0-9-1.
+    // AMQP 1.0, in its old and new form. RabbitMQ also exposes these as AMQP 0-9-1 headers.
     ("cloudEvents:", ValueEncoding::Plain),
     ("cloudEvents_", ValueEncoding::Plain),
 ];
@@ -32,16 +33,15 @@ enum ValueEncoding {
     Http,
 }
 
-/// Where the attributes of an event are.
+/// The content mode of an event, which determines where its attributes are.
 enum ContentMode<'a> {
-    /// In headers.
+    /// The attributes are in headers.
     Binary(Binary<'a>),
-    /// In the payload, which is JSON.
+    /// The attributes are in the JSON payload.
     Structured(&'a [u8]),
 }
 
-/// The attributes that are looked at. Each is required of an event, so that one of them tells that the message
-/// is one.
+/// The required attributes of a binary-mode event. A message that has any of them is treated as an event.
 #[derive(Default)]
 struct Binary<'a> {
     id: Option<Cow<'a, str>>,
@@ -50,15 +50,15 @@ struct Binary<'a> {
     specversion: Option<Cow<'a, str>>,
 }
 
-/// What identifies an event, both parts as their producer wrote them.
+/// The two attributes that together identify an event, as the producer wrote them.
 pub(crate) struct Identity<'a> {
     pub(crate) source: Cow<'a, str>,
     pub(crate) id: Cow<'a, str>,
 }
 
-/// What identifies the event that `delivery` is; `None` when it is none.
+/// Returns the identity of the event in `delivery`, or `None` if the delivery is not a CloudEvent.
 pub(crate) fn identity(delivery: &Delivery) -> Result<Option<Identity<'_>>, IdError> {
-    /// Members that are given twice are an error of serde's.
+    /// Deserialization fails if either member appears twice.
     #[derive(Deserialize)]
     struct IdAttributes {
         id: Option<String>,
@@ -69,7 +69,7 @@ pub(crate) fn identity(delivery: &Delivery) -> Result<Option<Identity<'_>>, IdEr
         Some(ContentMode::Binary(event)) => (event.source, event.id),
         Some(ContentMode::Structured(payload)) => {
             let attributes: IdAttributes = payload::read_as_released(payload).map_err(|_| {
-                IdError::Malformed("it is no JSON object with one `id` and one `source`, both texts")
+                IdError::Malformed("the event is not a JSON object with exactly one `id` and one `source`, both strings")
             })?;
             (attributes.source.map(Cow::Owned), attributes.id.map(Cow::Owned))
         }
@@ -77,16 +77,16 @@ pub(crate) fn identity(delivery: &Delivery) -> Result<Option<Identity<'_>>, IdEr
     match (source, id) {
         (Some(source), Some(id)) => Ok(Some(Identity { source, id })),
         (_, None) => Err(IdError::Malformed("the event has no `id`")),
-        (None, _) => Err(IdError::Malformed("the event has an `id` and no `source`, and only both identify it")),
+        (None, _) => Err(IdError::Malformed("the event has an `id` but no `source`; both are required")),
     }
 }
 
-/// Whether its content type says that its payload is an event.
+/// Returns whether the content type declares the payload to be a structured-mode event.
 pub(crate) fn is_structured(delivery: &Delivery) -> bool {
     matches!(mode(delivery), Ok(Some(ContentMode::Structured(_))))
 }
 
-/// Whether its payload is an event, and no header says that it is one.
+/// Returns whether the payload is an event (it has a `specversion`) although no header declares it as one.
 pub(crate) fn is_undeclared(delivery: &Delivery) -> bool {
     let is_event = |payload: &Bytes| {
         payload::read_as_released(payload)
@@ -104,19 +104,19 @@ fn mode(delivery: &Delivery) -> Result<Option<ContentMode<'_>>, IdError> {
     match (format, delivery.payload()) {
         (Some(Format::Json), Some(payload)) => Ok(Some(ContentMode::Structured(payload))),
         (Some(Format::Json), None) => {
-            Err(IdError::Malformed("the event should be in the payload, and there is none"))
+            Err(IdError::Malformed("the content type declares a structured event, but there is no payload"))
         }
         (Some(Format::Batch), _) => {
-            Err(IdError::Malformed("it is a batch of events, which has no one id: they must be sent one by one"))
+            Err(IdError::Malformed("the message is a batch of events; send each event as a separate message"))
         }
         (Some(Format::Other), _) => {
-            Err(IdError::Malformed("the event is in a format that is not read; only JSON and binary mode are"))
+            Err(IdError::Malformed("the event is in an unsupported format; use JSON or binary mode"))
         }
         (None, _) => binary(delivery),
     }
 }
 
-/// A format of whole events, as the content type names it.
+/// The event format that a structured-mode content type declares.
 #[derive(PartialEq, Eq)]
 enum Format {
     Json,
@@ -137,7 +137,7 @@ impl Format {
     }
 }
 
-/// A content type without its parameters.
+/// Returns a content type without its parameters.
 pub(crate) fn media_type(content_type: &[u8]) -> &[u8] {
     content_type.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii()
 }

@@ -1,7 +1,7 @@
-//! What must be equal in a true repeat.
+//! Fingerprints: content hashes that distinguish a duplicate from a different message that reuses an ID.
 //!
-//! An id that comes back with another content is not a repeat: answering it with the old outcome would
-//! lose the new content in silence. A record therefore keeps a hash of the content it was claimed with.
+//! A message with a known ID but different content is not a duplicate. Replaying the old outcome would silently lose
+//! the new content. Each record therefore stores a hash of the content that its key was claimed with.
 
 mod canonical;
 
@@ -24,10 +24,10 @@ use crate::message::identify::is_envelope;
 use crate::message::payload;
 use crate::unwind::caught_at;
 
-/// A SHA-256 of what must be equal in a true repeat, with the version of the rule that chose it.
+/// A SHA-256 hash of the content that duplicates must share, with the version of the rule that selected that content.
 ///
-/// Fingerprints of different versions are not compared: after a change of the rule the records of the
-/// old one still answer, without the check, until their retention ends. The one exception is described at
+/// Fingerprints of different versions are not compared. After the rule changes, records written under the old rule
+/// still deduplicate, without a content check, until their retention ends. The only exception is described at
 /// [`conflicts_with`](Fingerprint::conflicts_with).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fingerprint {
@@ -44,44 +44,46 @@ impl Fingerprint {
     const CLOUD_EVENT: u8 = 3;
     /// Version of [`FingerprintPolicy::Message`], for an envelope.
     const ENVELOPE: u8 = 4;
-    /// Added to the version in [`Fingerprint::from_json`]. It stands alone for [`Fingerprint::FIRST_CUSTOM_VERSION`].
+    /// A flag that [`Fingerprint::from_json`] adds to the version. The flag by itself is the exact form of
+    /// [`Fingerprint::FIRST_CUSTOM_VERSION`].
     const EXACT: u8 = 32;
-    /// Added to the version of its content in [`Fingerprint::of_record`].
+    /// A flag that [`Fingerprint::for_record`] adds to the version of the content's fingerprint.
     const RECORD: u8 = 64;
-    /// Versions from here on are the user's: see [`Fingerprint::custom`].
+    /// The lowest version available for user-defined rules. See [`Fingerprint::custom`].
     pub const FIRST_CUSTOM_VERSION: u8 = 128;
 
-    /// Of the bytes as they are. No payload (a Kafka tombstone) and an empty one differ.
+    /// Hashes the payload's bytes unchanged. A missing payload (a Kafka tombstone) differs from an empty payload.
     #[must_use]
     pub fn raw(payload: Option<&[u8]>) -> Self {
         Self { version: Self::RAW, digest: hash_optional_bytes(payload) }
     }
 
-    /// Of the JSON value in its canonical form (RFC 8785), so that the order of keys, white space and the
-    /// spelling of numbers don't matter; without the members that `leave_out` points at (JSON pointers,
-    /// RFC 6901), such as a time of sending.
+    /// Hashes the payload as canonical JSON (RFC 8785), so that key order, whitespace and number formatting do not
+    /// matter. `leave_out` lists JSON pointers (RFC 6901) to members that are ignored, such as a send timestamp.
     ///
-    /// Unlike in RFC 8785, a number that a double can't hold is compared with all its digits: an integer from 2^53 on, or
-    /// a decimal with more digits than a double has. A payload with such a number has a version of its own.
+    /// Unlike in RFC 8785, a number that a double cannot represent is compared with all its digits. This applies to
+    /// integers from 2^53 upwards, and to decimals with more digits than a double has. A payload with such a number
+    /// gets a separate fingerprint version.
     ///
-    /// A payload that is not JSON is hashed as it is: the same garbage again is a repeat, other garbage a
+    /// A payload that is not JSON is hashed unchanged, so identical bytes are a duplicate and different bytes are a
     /// conflict.
     #[must_use]
     pub fn canonical_json(payload: Option<&[u8]>, leave_out: &[String]) -> Self {
         Self::from_json(|json| Self::canonicalized(payload, leave_out, json))
     }
 
-    /// For adapters: the fingerprint that `compute` makes of canonical JSON, with exact numbers where that matters.
+    /// Returns the fingerprint that `compute` derives from canonical JSON, using exact numbers where rounding
+    /// matters. For use by adapters.
     ///
-    /// If `compute` depends on a number that a double can't hold, the result has another version. The first half of its
-    /// digest is that of the fingerprint with rounded numbers, which the releases stored, and the second half is exact.
-    /// `compute` must return a built-in version, or the first custom one.
+    /// If `compute` depends on a number that a double cannot represent, the result has a separate version. The first
+    /// half of its digest comes from the fingerprint with rounded numbers, which versions up to 0.1.1 stored, and the
+    /// second half is exact. `compute` must return a built-in version or the first custom version.
     #[doc(hidden)]
     #[must_use]
     pub fn from_json(compute: impl Fn(&Canonicalizer) -> Self) -> Self {
         let json = Canonicalizer::default();
         let rounded = compute(&json);
-        // The number may be in a member that is left out.
+        // The wide number may be in a member that is ignored.
         if !json.has_seen_wide() || compute(&Canonicalizer::new(ExactNumbers::Wide)) == rounded {
             return rounded;
         }
@@ -90,7 +92,7 @@ impl Fingerprint {
         Self { version: rounded.version & !Self::FIRST_CUSTOM_VERSION | Self::EXACT, digest }
     }
 
-    /// The version that it would have with rounded numbers.
+    /// Returns the version that this fingerprint would have with rounded numbers.
     const fn rounded_version(self) -> u8 {
         match self.version {
             Self::EXACT => Self::FIRST_CUSTOM_VERSION,
@@ -108,17 +110,17 @@ impl Fingerprint {
         Self { version: Self::JSON, digest }
     }
 
-    /// Of bytes that the caller has chosen under a rule of its own.
+    /// Hashes bytes that the caller has selected by a custom rule.
     ///
-    /// `version` is taken as at least [`Fingerprint::FIRST_CUSTOM_VERSION`]; give a new one when the rule
+    /// `version` is raised to at least [`Fingerprint::FIRST_CUSTOM_VERSION`]. Use a new version whenever the rule
     /// changes.
     #[must_use]
     pub fn custom(version: u8, bytes: &[u8]) -> Self {
         Self { version: version.max(Self::FIRST_CUSTOM_VERSION), digest: Sha256::digest(bytes).into() }
     }
 
-    /// Of a record that is named by its position: a topic that is made anew has others there, with equal `content`
-    /// perhaps, but of another time.
+    /// Hashes a record whose ID is its position. The timestamp and key are included, because a recreated topic reuses
+    /// positions for other records, which may have equal `content`.
     fn for_record(content: Option<Self>, record: &Delivery, sent_at: Timestamp) -> Self {
         let Self { version, digest } = content.unwrap_or(Self { version: 0, digest: [0; 32] });
         let hash = Sha256::new().chain_update(digest).chain_update(sent_at.as_micros().to_be_bytes());
@@ -126,7 +128,7 @@ impl Fingerprint {
         Self { version: Self::RECORD | version, digest: hash.finalize().into() }
     }
 
-    /// Of the type and the message in an envelope of MassTransit, as they are written.
+    /// Hashes the message type and the verbatim message of a MassTransit envelope.
     fn for_envelope(delivery: &Delivery) -> Option<Self> {
         #[derive(Deserialize)]
         struct Envelope<'a> {
@@ -147,16 +149,16 @@ impl Fingerprint {
         self.version == Self::ENVELOPE
     }
 
-    /// The version of the rule.
+    /// Returns the version of the rule that produced this fingerprint.
     #[must_use]
     pub const fn version(&self) -> u8 {
         self.version
     }
 
-    /// Whether the two are of one version and differ.
+    /// Returns whether the two fingerprints have the same version and different digests.
     ///
-    /// A payload with a number that a double can't hold has a version of its own. It conflicts with a fingerprint of the
-    /// ordinary version of its rule if the two differ even with rounded numbers.
+    /// A payload with a number that a double cannot represent has a separate version. It conflicts with a fingerprint
+    /// of its rule's ordinary version if the two differ even with rounded numbers.
     #[must_use]
     pub fn conflicts_with(&self, other: &Self) -> bool {
         if self.version == other.version {
@@ -167,10 +169,10 @@ impl Fingerprint {
     }
 }
 
-/// Of a digest, in bytes.
+/// Half the length of a digest, in bytes.
 const HALF_DIGEST_LEN: usize = 16;
 
-/// A hash cut from the secret content could be tried against guesses: it is not printed.
+/// Omits the digest, because it could be used to confirm guesses about a secret payload.
 impl fmt::Debug for Fingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Fingerprint(v{})", self.version)
@@ -190,7 +192,8 @@ fn canonicalize(payload: &[u8], leave_out: &[String], json: &Canonicalizer) -> O
     serde_json_canonicalizer::to_vec(&value).ok()
 }
 
-/// Takes out what `pointer` names. An element of an array becomes null: its neighbours keep their places.
+/// Removes the member at `pointer`. An array element is set to null instead, so that the other elements keep their
+/// indexes.
 fn remove(value: &mut Value, pointer: &str) {
     let Some((parent, last)) = pointer.rsplit_once('/') else { return };
     match value.pointer_mut(parent) {
@@ -206,39 +209,40 @@ fn remove(value: &mut Value, pointer: &str) {
     }
 }
 
-/// Which part of a delivery must be equal in a true repeat.
+/// Selects the part of a delivery that must be equal for two messages with the same ID to be duplicates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FingerprintPolicy {
     /// The payload's bytes.
     #[default]
     RawPayload,
-    /// The payload as canonical JSON, see [`Fingerprint::canonical_json`].
+    /// The payload as canonical JSON. See [`Fingerprint::canonical_json`].
     CanonicalJson {
-        /// JSON pointers of members that may differ.
+        /// JSON pointers to the members that may differ between duplicates.
         leave_out: Vec<String>,
     },
-    /// Type and data of a CloudEvent, as canonical JSON if its data is JSON: the same in binary and in structured
-    /// mode, so that an event may change its mode on its way, and its other attributes with it. Of what is no
-    /// CloudEvent, the payload's bytes.
+    /// The type and data of a CloudEvent, with JSON data in canonical form. The fingerprint is the same in binary and
+    /// structured mode, so an event may change its mode and its other attributes in transit. For a message that is
+    /// not a CloudEvent, the payload's bytes are used.
     CloudEvent,
-    /// Nothing: an id that comes back with another content gets the old outcome in silence. For producers
+    /// No content check: a known ID with different content silently gets the old outcome. Use this for producers
     /// whose payload differs on every attempt.
     Unchecked,
-    /// The payload's bytes; of an envelope of MassTransit only its message and that one's type, for `sentTime` and `host`
-    /// differ when it is published again. What a worker and [`Settings`](crate::Settings) have unless told otherwise.
+    /// The payload's bytes, except for a MassTransit envelope. There only the message and its type are used, because
+    /// `sentTime` and `host` change when a message is published again. This is the default for workers and
+    /// [`Settings`](crate::Settings).
     Message,
-    /// What a function says: see [`FingerprintPolicy::custom`].
+    /// The bytes that a user-defined function returns. See [`FingerprintPolicy::custom`].
     Custom(CustomFingerprint),
 }
 
 type ContentFn = Box<dyn Fn(&Delivery) -> Option<Vec<u8>> + Send + Sync>;
 
-/// See [`FingerprintPolicy::custom`]. It equals its clones only.
+/// A user-defined fingerprint rule, created by [`FingerprintPolicy::custom`]. It is equal only to its clones.
 #[derive(Clone)]
 pub struct CustomFingerprint {
     version: u8,
-    /// Its panics are caught.
+    /// Panics in this function are caught.
     content: Arc<AssertUnwindSafe<ContentFn>>,
 }
 
@@ -256,18 +260,19 @@ impl fmt::Debug for CustomFingerprint {
     }
 }
 
-pub(crate) const INVALID_POINTER: &str = "must name members by JSON pointers, as `/event/id`";
+pub(crate) const INVALID_POINTER: &str = "must use JSON pointers such as `/event/id`";
 
-/// Whether `text` can name a member: else it names nothing, in any payload, and nobody would hear of that.
+/// Returns whether `text` is a valid JSON pointer to a member. An invalid pointer would silently match nothing.
 pub(crate) fn is_pointer(text: &str) -> bool {
     text.starts_with('/') && text.split('~').skip(1).all(|rest| rest.starts_with(['0', '1']))
 }
 
 impl FingerprintPolicy {
-    /// The bytes that `content` makes of a delivery, such as its payload unpacked. Where it answers `None` or panics, the
-    /// payload's own.
+    /// Hashes the bytes that `content` derives from a delivery, such as the decompressed payload. If the function
+    /// returns `None` or panics, the payload's bytes are used.
     ///
-    /// Count `version` up, from 0 to 63, whenever the function changes: older records then answer without the check.
+    /// Increment `version` (0 to 63) whenever the function changes. Older records then deduplicate without a content
+    /// check.
     #[must_use]
     pub fn custom(
         version: u8,
@@ -276,7 +281,7 @@ impl FingerprintPolicy {
         Self::Custom(CustomFingerprint { version, content: Arc::new(AssertUnwindSafe(Box::new(content))) })
     }
 
-    /// Finds what would leave nothing out: each repeat would be a conflict.
+    /// Validates the policy. An invalid pointer would exclude nothing, so every duplicate would become a conflict.
     pub(crate) fn check(&self) -> Result<(), InvalidSetting> {
         if let Self::Custom(custom) = self {
             return InvalidSetting::unless_within("fingerprint version", &custom.version, 0..=63);
@@ -290,7 +295,8 @@ impl FingerprintPolicy {
         }
     }
 
-    /// The fingerprint of `delivery`.
+    /// Returns the fingerprint of `delivery`, or `None` for [`Unchecked`](Self::Unchecked).
+    #[doc(alias = "fingerprint")]
     #[must_use]
     pub fn of(&self, delivery: &Delivery) -> Option<Fingerprint> {
         let payload = delivery.payload().map(AsRef::as_ref);
@@ -309,7 +315,8 @@ impl FingerprintPolicy {
         }
     }
 
-    /// The fingerprint of a record whose position is its ID, given that of its `content`. `None` if it has no timestamp.
+    /// Extends the fingerprint of `content` for a record whose ID is its position. Returns `None` if the record has
+    /// no timestamp.
     pub(crate) fn of_record(&self, content: Option<Fingerprint>, record: &Delivery) -> Option<Fingerprint> {
         let sent_at = record.sent_at()?;
         let for_record = |content| Fingerprint::for_record(content, record, sent_at);
@@ -319,7 +326,7 @@ impl FingerprintPolicy {
         })
     }
 
-    /// For the two policies that read JSON.
+    /// Computes the fingerprint for `CanonicalJson` and `CloudEvent`, the two policies that parse JSON.
     fn json_fingerprint(&self, delivery: &Delivery, json: &Canonicalizer) -> Fingerprint {
         let payload = delivery.payload().map(AsRef::as_ref);
         if let Self::CanonicalJson { leave_out } = self {

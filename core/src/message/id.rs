@@ -1,7 +1,6 @@
-//! Who must not repeat which work: scope, message id, and the key made of both.
+//! The identifiers used for deduplication: [`Scope`], [`MessageId`], and [`DedupKey`], which combines the two.
 //!
-//! Identities come from outside and are hostile until shown otherwise: they are checked here, once, and
-//! are printed escaped everywhere.
+//! IDs are untrusted input. They are validated here, once, and are always escaped when printed.
 
 mod map;
 mod serialize;
@@ -16,52 +15,52 @@ use sha2::{Digest, Sha256};
 pub(crate) use self::map::KeyMap;
 use crate::error::InvalidSetting;
 
-/// The longest scope and the longest message id, in bytes.
+/// The maximum length of a scope or a message ID, in bytes.
 pub const MAX_LEN: usize = 255;
 
-/// The longest prefix that an adapter may fix in front of a scope, in bytes. It is not counted against
-/// [`MAX_LEN`], so that a user's scope of full length works behind every adapter.
+/// The maximum length of the prefix that an adapter may add to a scope, in bytes. The prefix does not count towards
+/// [`MAX_LEN`], so a scope of maximum length works with every adapter.
 pub const MAX_PREFIX_LEN: usize = 32;
 
-/// The first byte of every encoded key.
+/// The format version, which is the first byte of every encoded key.
 const FORMAT: u8 = 1;
 
-/// Why a text can't be a scope or a message id. It never repeats the text.
+/// The reason why a string is not a valid scope or message ID. The error never includes the string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidId {
-    /// Nothing is not an identity: it would make one key of all messages that have none.
+    /// The string is empty. Accepting it would give all messages without an ID the same key.
     #[error("the {what} is empty; it must have 1 to {max} bytes")]
     Empty {
-        /// "scope", "message id" or "scope prefix".
+        /// The kind of identifier: "scope", "message id" or "scope prefix".
         what: &'static str,
-        /// The bound, in bytes.
+        /// The maximum length, in bytes.
         max: usize,
     },
-    /// More bytes than [`MAX_LEN`].
+    /// The string is longer than [`MAX_LEN`], or than [`MAX_PREFIX_LEN`] for a prefix.
     #[error("the {what} has {len} bytes; at most {max} are allowed")]
     TooLong {
-        /// "scope", "message id" or "scope prefix".
+        /// The kind of identifier: "scope", "message id" or "scope prefix".
         what: &'static str,
-        /// Its length, in bytes.
+        /// The actual length, in bytes.
         len: usize,
-        /// The bound, in bytes.
+        /// The maximum length, in bytes.
         max: usize,
     },
-    /// A control character, which could forge a log line or end a header.
+    /// The string contains a control character, which could forge a log line or terminate a header.
     #[error("the {what} has a control character at byte {at}")]
     ControlCharacter {
-        /// "scope", "message id" or "scope prefix".
+        /// The kind of identifier: "scope", "message id" or "scope prefix".
         what: &'static str,
-        /// Where, counted in bytes from 0.
+        /// The byte offset of the control character.
         at: usize,
     },
-    /// Bytes that are not UTF-8.
-    #[error("the {what} is not UTF-8 from byte {at} on")]
+    /// The bytes are not valid UTF-8.
+    #[error("the {what} is not valid UTF-8 at byte {at}")]
     NotUtf8 {
-        /// "scope", "message id" or "scope prefix".
+        /// The kind of identifier: "scope", "message id" or "scope prefix".
         what: &'static str,
-        /// Where, counted in bytes from 0.
+        /// The offset of the first invalid byte.
         at: usize,
     },
 }
@@ -73,7 +72,7 @@ pub(crate) fn check(what: &'static str, text: &str, max: usize) -> Result<(), In
     if text.len() > max {
         return Err(InvalidId::TooLong { what, len: text.len(), max });
     }
-    // Nearly every id is printable ASCII, and this takes many bytes at once.
+    // Fast path: nearly every ID is printable ASCII, and this branch-free fold can be vectorized.
     if text.bytes().fold(true, |plain, byte| plain & (0x20..0x7f).contains(&byte)) {
         return Ok(());
     }
@@ -90,26 +89,29 @@ fn utf8<'a>(what: &'static str, bytes: &'a [u8], max: usize) -> Result<&'a str, 
     std::str::from_utf8(bytes).map_err(|error| InvalidId::NotUtf8 { what, at: error.valid_up_to() })
 }
 
-/// Who must not repeat the work: a consumer group, a queue, a tenant, an endpoint.
+/// The namespace in which work is deduplicated, such as a consumer group, a queue, a tenant or an endpoint.
 ///
-/// UTF-8 without control characters, 1 to 255 bytes, and in front of it at most 32 bytes of a prefix
-/// that an adapter fixes. No scope ever sees the outcome of another.
+/// A scope is 1 to 255 bytes of UTF-8 without control characters. An adapter may add a prefix of up to 32 bytes. No
+/// scope ever sees the outcomes of another scope.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Scope(Arc<str>);
 
 impl Scope {
+    /// Creates a scope.
+    ///
     /// # Errors
-    /// When `scope` is empty, longer than 255 bytes, or has a control character.
+    /// Fails if `scope` is empty, is longer than 255 bytes, or contains a control character.
     pub fn new(scope: impl AsRef<str>) -> Result<Self, InvalidId> {
         let scope = scope.as_ref();
         check("scope", scope, MAX_LEN)?;
         Ok(Self(scope.into()))
     }
 
-    /// A scope behind a fixed prefix such as `http:`, which is not counted against the 255 bytes.
+    /// Creates a scope with a fixed prefix such as `http:`. The prefix does not count towards the 255 bytes.
     ///
     /// # Errors
-    /// As for [`Scope::new`]; also when `prefix` is longer than 32 bytes or has a control character.
+    /// Fails if `scope` is invalid (see [`Scope::new`]), or if `prefix` is empty, is longer than 32 bytes, or
+    /// contains a control character.
     pub fn with_prefix(prefix: &str, scope: impl AsRef<str>) -> Result<Self, InvalidId> {
         let scope = scope.as_ref();
         check("scope prefix", prefix, MAX_PREFIX_LEN)?;
@@ -117,80 +119,86 @@ impl Scope {
         Ok(Self(format!("{prefix}{scope}").into()))
     }
 
-    /// A scope as a store has written it, its prefix included; `None` when it can't be one.
+    /// Parses a scope that was read from a store, including its prefix. Returns `None` if it is invalid.
     #[must_use]
     pub fn stored(scope: &str) -> Option<Self> {
         check("scope", scope, MAX_LEN + MAX_PREFIX_LEN).ok()?;
         Some(Self(scope.into()))
     }
 
-    /// The scope's text.
+    /// Returns the scope as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-/// The identity of an *operation*, chosen by its producer: the same on every delivery and every attempt.
+/// The producer's identifier for an *operation*. It is the same on every delivery and every attempt.
 ///
-/// UTF-8 without control characters, 1 to 255 bytes.
+/// A message ID is 1 to 255 bytes of UTF-8 without control characters.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct MessageId(Arc<str>);
 
 impl MessageId {
+    /// Creates a message ID.
+    ///
     /// # Errors
-    /// When `id` is empty, longer than 255 bytes, or has a control character.
+    /// Fails if `id` is empty, is longer than 255 bytes, or contains a control character.
     pub fn new(id: impl AsRef<str>) -> Result<Self, InvalidId> {
         let id = id.as_ref();
         check("message id", id, MAX_LEN)?;
         Ok(Self(id.into()))
     }
 
-    /// An id that no message can bring along: it begins with a control character.
+    /// Creates an ID for internal use. It starts with a control character, so it cannot collide with the ID of a real
+    /// message.
     pub(crate) fn stand_in(name: &str) -> Self {
         Self(format!("\u{1}{name}").into())
     }
 
+    /// Creates a message ID from bytes.
+    ///
     /// # Errors
-    /// As for [`MessageId::new`]; also when `id` is not UTF-8.
+    /// Fails if `id` is not UTF-8, and in the same cases as [`MessageId::new`].
     pub fn from_bytes(id: &[u8]) -> Result<Self, InvalidId> {
         Self::new(utf8("message id", id, MAX_LEN)?)
     }
 
-    /// The id's text.
+    /// Returns the ID as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-/// Scope and message id: what a store keys its records by. A clone is another handle of the same text.
+/// The key of a record in a store, consisting of a scope and a message ID. Cloning is cheap.
 #[derive(Clone)]
 pub struct DedupKey {
-    /// Together, so that no clone counts in the scope: it is in all its keys, and threads would meet there.
+    /// One `Arc` for both parts, so that cloning a key does not touch the scope's reference count. All keys of a
+    /// scope share that count, and threads would contend on it.
     parts: Arc<(Scope, MessageId)>,
-    /// Of both. On its way a key is looked up a dozen times, and its text is hashed once.
+    /// The cached hash of both parts. A key is looked up about a dozen times while its message is processed.
     hash: u64,
 }
 
-/// The keys of hash maps come from outside: whoever chooses them must not know where they go.
+/// Randomly seeded, because keys are untrusted input and could otherwise be chosen to collide.
 static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 impl DedupKey {
-    /// The key of `id` in `scope`.
+    /// Creates the key for `id` in `scope`.
     #[must_use]
     pub fn new(scope: Scope, id: MessageId) -> Self {
         let hash = HASHER.hash_one((&scope, &id));
         Self { parts: Arc::new((scope, id)), hash }
     }
 
-    /// Who must not repeat the work.
+    /// Returns the scope.
     #[must_use]
     pub fn scope(&self) -> &Scope {
         &self.parts.0
     }
 
-    /// Which operation.
+    /// Returns the message ID.
     #[must_use]
     pub fn id(&self) -> &MessageId {
         &self.parts.1
@@ -200,8 +208,8 @@ impl DedupKey {
         self.hash
     }
 
-    /// The bytes that stores use: `01`, then scope and id, each behind its length in two bytes, big end
-    /// first. The lengths see to it that no two pairs collide; the first byte is the format's version.
+    /// Encodes the key as stores write it: the format version `01`, then the scope and the ID, each preceded by its
+    /// length as a big-endian `u16`. The lengths ensure that different keys never have the same encoding.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.encoded_len());
@@ -227,24 +235,25 @@ impl DedupKey {
         }
     }
 
-    /// An idempotency key for a call that this operation makes: the same on every attempt, and another for every
-    /// `label`. At most `max_len` hexadecimal digits of a SHA-256 over key and label.
+    /// Derives an idempotency key for a downstream call that this operation makes. The result is the same on every
+    /// attempt and different for every `label`. It consists of up to `max_len` hexadecimal digits of a SHA-256 hash
+    /// of key and label.
     ///
     /// # Errors
-    /// When `max_len` is below 32, which would leave less than 128 bits.
+    /// Fails if `max_len` is below 32, which would leave fewer than 128 bits.
     pub fn downstream_key(&self, label: &str, max_len: usize) -> Result<String, InvalidSetting> {
         if max_len < 32 {
             return Err(InvalidSetting::new("max_len", format!("must be at least 32, not {max_len}")));
         }
-        // Without the generation: on an embedded store the attempt after a death can be a new one.
-        // The encoded key says how long it is, so the label can't be taken for a part of it.
+        // The generation is not included, because on an embedded store the attempt after a crash can start a new
+        // generation. The encoded key is length-prefixed, so the label cannot be confused with part of it.
         let hash = Sha256::new().chain_update(self.encode()).chain_update(label).finalize();
         let mut text = crate::dead_letter::hex(&hash);
         text.truncate(max_len);
         Ok(text)
     }
 
-    /// The key that [`encode`](DedupKey::encode) made `bytes` of; `None` when it made none such.
+    /// Decodes the output of [`encode`](DedupKey::encode). Returns `None` if `bytes` is not a valid encoded key.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (&version, rest) = bytes.split_first()?;
@@ -291,7 +300,8 @@ fn part(bytes: &[u8]) -> Option<(&str, &[u8])> {
     Some((std::str::from_utf8(part).ok()?, rest))
 }
 
-// Printed escaped: an id can hold quotes, bidirectional overrides and the like, and a log must show them.
+// IDs are escaped when printed. They can contain quotes, bidirectional overrides and similar characters, which must
+// be visible in a log.
 macro_rules! escaped {
     ($($type:ty),*) => {$(
         impl fmt::Display for $type {
@@ -330,7 +340,7 @@ mod tests {
         DedupKey::new(Scope::new(scope).unwrap(), MessageId::new(id).unwrap())
     }
 
-    /// The bytes on disk. A change here is a new format: raise `FORMAT` and keep reading the old one.
+    /// Pins the on-disk encoding. To change it, increment `FORMAT` and keep reading the old format.
     #[test]
     fn key_encoding_matches_golden_bytes() {
         assert_eq!(key("pay", "evt_1").encode(), b"\x01\x00\x03pay\x00\x05evt_1");
@@ -358,7 +368,7 @@ mod tests {
         assert!(matches!(MessageId::new("a\u{85}"), Err(InvalidId::ControlCharacter { .. })));
         assert!(matches!(MessageId::from_bytes(b"ok\xff"), Err(InvalidId::NotUtf8 { at: 2, .. })));
         assert!(matches!(Scope::new("\0"), Err(InvalidId::ControlCharacter { at: 0, .. })));
-        // Whether it is alone or among what is looked at quickly, each is found, and no other is taken for one.
+        // The ASCII fast path must reject every control character and accept every other byte.
         for byte in 0..0x80_u8 {
             let text = format!("before {} after", char::from(byte));
             assert_eq!(MessageId::new(&text).is_ok(), !byte.is_ascii_control(), "{byte:#x}");

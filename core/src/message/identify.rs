@@ -1,4 +1,4 @@
-//! Where a message's id is found.
+//! Message ID extraction. [`Identify`] holds an ordered list of ID sources and the policy for messages without an ID.
 
 mod event_id;
 mod identity;
@@ -24,43 +24,44 @@ use crate::message::delivery::Delivery;
 use crate::message::fingerprint::{INVALID_POINTER, is_pointer};
 use crate::message::id::MessageId;
 
-/// What to do with a record that has no value, by which Kafka deletes its key.
+/// The policy for tombstones: records without a value, which Kafka uses to delete a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Tombstones {
-    /// It runs if it has an id, and else goes to the [policy for missing ids](MissingIdPolicy). The default.
+    /// Run the handler if the tombstone has an ID, and otherwise apply the [`MissingIdPolicy`]. This is the default.
     #[default]
     RunWithId,
-    /// It runs. Where it has no id, its position is it.
+    /// Always run the handler. A tombstone without an ID uses its position as its ID.
     Run,
-    /// It is settled without a run, and counted as passed.
+    /// Skip the tombstone: settle it without running the handler, and count it as `passed`.
+    #[doc(alias = "Skip")]
     PassOver,
-    /// It becomes a dead letter, without a run.
+    /// Dead-letter the tombstone without running the handler.
     DeadLetter,
 }
 
-/// What to do with a message that has no id.
+/// The policy for messages that have no ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MissingIdPolicy {
-    /// It becomes a dead letter, without a run. The default.
+    /// Dead-letter the message without running the handler. This is the default.
     #[default]
     DeadLetter,
-    /// Its position is its id: see [`IdSource::Position`] for what that can't do.
+    /// Use the message's position as its ID. See [`IdSource::Position`] for the limitations.
     Position,
-    /// The worker stops with an error, and the message stays unsettled.
+    /// Stop the worker with an error, and leave the message unsettled.
     Fail,
 }
 
-/// Finds message ids: the first place that holds one decides.
+/// Extracts message IDs by trying a list of sources in order. The first source that contains an ID is used.
 ///
-/// A place that holds something which is no usable id decides as well: the message then has none. The next
-/// place could make another operation of it, and so could a default that many messages share. Where the id is
-/// there and empty, the policy for missing ids decides.
+/// If a source contains an unusable ID, the search stops and the message has no ID. Falling back to the next source,
+/// or to a default that many messages share, could treat the message as a different operation. If the ID is present
+/// but empty, the [`MissingIdPolicy`] applies.
 #[derive(Clone, Debug)]
 pub struct Identify {
     sources: Vec<IdSource>,
-    /// Only for the [second look](search).
+    /// A source that is tried only in the [second pass](search).
     fallback: Option<IdSource>,
     missing: MissingIdPolicy,
     per_topic: bool,
@@ -69,19 +70,21 @@ pub struct Identify {
     strict_json: bool,
 }
 
-/// The places where producers put an id without being asked to, and nothing else:
+/// Uses the locations where common producers put an ID by default:
 ///
-/// 1. [CloudEvents](IdSource::cloud_events): a standard says that these two are the identity.
-/// 2. The header `message-id`: a name that means nothing else.
-/// 3. [MassTransit](IdSource::mass_transit), which means the same by its own name.
-/// 4. [Debezium's outbox](IdSource::debezium_outbox): last, for a header called `id` can be anything. Should it
-///    name a customer rather than a message, the second message of that customer is a conflict, which is loud.
-///    Celery has its task's id there. A task that it tries again is another operation: `<id>#retry-1`.
-/// 5. The header `NServiceBus.MessageId`, unless the position stands in for missing ids.
+/// 1. [CloudEvents](IdSource::cloud_events), whose specification defines `source` and `id` as the identity.
+/// 2. The header `message-id`, whose name is unambiguous.
+/// 3. [MassTransit's](IdSource::mass_transit) message ID.
+/// 4. The header `id` of [Debezium's outbox](IdSource::debezium_outbox). It comes late because a header named `id`
+///    can mean anything. If it identifies a customer instead of a message, that customer's second message is reported
+///    as a conflict, so the mistake is visible. Celery puts its task ID in this header. A retry of a Celery task is a
+///    separate operation with the ID `<id>#retry-1`.
+/// 5. The header `NServiceBus.MessageId`, unless the policy for missing IDs is to use the position.
 ///
-/// A record's key and position are never taken: the one orders messages, and the other is new when a producer
-/// sends again. Nor is `idempotency-key`: services pass a request's key on to every message that it causes.
-/// A message with none of these becomes a dead letter ([`MissingIdPolicy::DeadLetter`]).
+/// A record's key is never used, because its purpose is ordering. Its position is not used, because it changes when a
+/// producer resends. The header `idempotency-key` is not used, because services copy a request's key to every message
+/// that the request causes. A message without any of the IDs above is dead-lettered
+/// ([`MissingIdPolicy::DeadLetter`]).
 impl Default for Identify {
     fn default() -> Self {
         let defaults = Self::new([
@@ -95,7 +98,7 @@ impl Default for Identify {
 }
 
 impl Identify {
-    /// Looks in `sources`, in their order.
+    /// Creates an extractor that tries `sources` in order.
     #[must_use]
     pub fn new(sources: impl IntoIterator<Item = IdSource>) -> Self {
         Self {
@@ -109,18 +112,19 @@ impl Identify {
         }
     }
 
-    /// With a policy for messages that have none.
+    /// Sets the policy for messages that have no ID.
     #[must_use]
     pub const fn or(mut self, missing: MissingIdPolicy) -> Self {
         self.missing = missing;
         self
     }
 
-    /// Makes the topic, or the queue, a part of each id: for ids that are counted in each, as order 1 and customer 1.
+    /// Includes the topic or queue name in each ID. Use this if IDs are unique only within a topic, such as order 1
+    /// and customer 1.
     ///
-    /// The id is then `topic:6:orders:1` or `queue:6:orders:1`, with the length of the name; `sha256:` and the hash of
-    /// that where it is too long. These are new ids: what was done before this was set runs again if it is delivered
-    /// again.
+    /// The ID becomes `topic:6:orders:1` or `queue:6:orders:1`, where 6 is the length of the name. If that is too
+    /// long, the ID is `sha256:` followed by its hash. Enabling this changes the IDs, so a message that was processed
+    /// earlier runs again if it is redelivered.
     #[must_use]
     pub const fn per_topic(mut self) -> Self {
         self.per_topic = true;
@@ -129,30 +133,30 @@ impl Identify {
 
     /// Declares that an ID means the same operation in every topic, queue and cluster that feeds the scope, as UUIDs do.
     ///
-    /// Without it, Einmal warns when it sees two such [origins](crate::Origin) in one scope. It changes no key. To separate
-    /// the origins instead, see [`per_topic`](Self::per_topic).
+    /// Without this setting, Einmal warns when it sees two such [origins](crate::Origin) in one scope. The setting
+    /// does not change any key. To separate the origins instead, see [`per_topic`](Self::per_topic).
     #[must_use]
     pub const fn shared_across_origins(mut self) -> Self {
         self.shared_across_origins = true;
         self
     }
 
-    /// Makes one id of its spellings: quotes and white space around it are taken off, and a GUID in braces, in
-    /// capitals or without dashes is written in small letters with dashes.
+    /// Normalizes IDs, so that different formats of the same ID are equal. Surrounding quotes and whitespace are
+    /// removed. A GUID in braces, in upper case or without dashes is converted to lower case with dashes.
     ///
-    /// Ids that were spelled otherwise are new ids: what was done under them before this was set runs again if it is
-    /// delivered again.
+    /// Enabling this changes every ID that was not already in normal form. A message that was processed under such an
+    /// ID runs again if it is redelivered.
     #[must_use]
     pub const fn normalized(mut self) -> Self {
         self.normalized = true;
         self
     }
 
-    /// Never passes over a payload that might hold the ID. JSON behind a byte order mark is read wherever JSON is, and a
-    /// message whose payload can't be read has no ID, instead of the ID from the next source.
+    /// Never skips a payload that might contain the ID. JSON with a byte order mark is parsed like any other JSON. A
+    /// message whose payload cannot be parsed has no ID, instead of getting its ID from the next source.
     ///
-    /// Without it, such a message keeps the ID that earlier releases gave it, and a warning is logged. With it, a message
-    /// that was handled under that ID runs again if it is delivered again. Set it in new programs.
+    /// Without this setting, such a message keeps the ID that earlier versions gave it, and a warning is logged. With
+    /// it, a message that was processed under that ID runs again if it is redelivered. Enable it in new programs.
     #[must_use]
     pub const fn strict_json(mut self) -> Self {
         self.strict_json = true;
@@ -167,22 +171,22 @@ impl Identify {
         self.per_topic
     }
 
-    /// What to do with a message that has none.
+    /// Returns the policy for messages that have no ID.
     #[must_use]
     pub const fn missing(&self) -> MissingIdPolicy {
         self.missing
     }
 
-    /// Finds places where no message can have an id: each message would become a dead letter.
+    /// Rejects sources that can never yield an ID, because every message would be dead-lettered.
     pub(crate) fn check(&self) -> Result<(), InvalidSetting> {
         let problem = |problem: String| Err(InvalidSetting::new("identify", problem));
         if self.sources.is_empty() && self.missing != MissingIdPolicy::Position {
-            return problem("must have a place to look for message ids in".to_owned());
+            return problem("must have at least one source of message IDs".to_owned());
         }
         for source in &self.sources {
             match source {
                 IdSource::Header(name) | IdSource::DebeziumOutbox(name) if name.is_empty() => {
-                    return problem("must name the header that holds the message id".to_owned());
+                    return problem("must name the header that holds the message ID".to_owned());
                 }
                 IdSource::JsonPointer(pointer) | IdSource::Decoded(pointer, _)
                     if !pointer.is_empty() && !is_pointer(pointer) =>
@@ -195,16 +199,16 @@ impl Identify {
         Ok(())
     }
 
-    /// The id of `delivery`.
+    /// Returns the ID of `delivery`.
     ///
     /// # Errors
-    /// When no place holds one and the policy is not the position, or when a place holds one that can't be
-    /// used; also when a [look-up](IdSource::lookup) does not answer at once.
+    /// Fails if no source contains an ID and the policy is not to use the position, if a source contains an unusable
+    /// ID, or if a [lookup](IdSource::lookup) does not complete immediately.
     pub fn identify(&self, delivery: &Delivery) -> Result<MessageId, NoId> {
         match self.find(delivery, self.missing).now_or_never() {
             Some(Ok(found)) => found.map(|found| found.id),
             Some(Err(not_now)) => Err(NoId::NotNow(not_now)),
-            None => Err(NoId::NotNow(NotNow::new("it takes its time"))),
+            None => Err(NoId::NotNow(NotNow::new("the lookup did not complete immediately"))),
         }
     }
 }

@@ -1,14 +1,16 @@
-//! The system that a delivery comes from.
+//! [`Origin`] identifies the system that a delivery comes from, so that Einmal can warn when two systems feed one
+//! scope.
 
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The system that a [delivery](crate::Delivery::with_origin) comes from, such as a Kafka cluster. It tells apart topics or
-/// queues that have the same name.
+/// The system that a [delivery](crate::Delivery::with_origin) comes from, such as a Kafka cluster. It distinguishes
+/// topics or queues that have the same name.
 ///
-/// It is never part of a key. Einmal uses it only to warn when one scope is fed from two origins. The adapters set it, and
-/// a consumer loop of your own can. It is logged and stored, so keep secrets out of it. Cloning is cheap.
+/// The origin is never part of a key. Einmal uses it only to warn when one scope is fed from two origins. The
+/// adapters set it, and your own consumer loop can too. It is logged and stored, so keep secrets out of it. Cloning
+/// is cheap.
 ///
 /// ```
 /// let origin = einmal::Origin::new("SQS queue", ["account 123456789012 in eu-west-1"]);
@@ -22,13 +24,13 @@ pub(crate) struct Parts {
     pub(crate) kind: String,
     pub(crate) locations: Vec<String>,
     pub(crate) separated_by: Option<&'static str>,
-    /// Of kind and locations, so that no message has to compare them.
+    /// A hash of `kind` and `locations`, which avoids comparing them for every message.
     pub(crate) hash: u64,
 }
 
 impl Origin {
-    /// `kind` says what the source in a delivery's [position](crate::Position) is, such as "Kafka topic". `locations` are the
-    /// names by which its system is known, of which the first is shown.
+    /// Creates an origin. `kind` describes the source in a delivery's [position](crate::Position), such as "Kafka
+    /// topic". `locations` are the names or addresses of the system. The first location is the one that is displayed.
     ///
     /// Two origins of one kind are the same system if they have a location in common, or if one of them has none.
     #[must_use]
@@ -39,7 +41,7 @@ impl Origin {
         Self(Arc::new(Parts { kind, locations, separated_by: None, hash }))
     }
 
-    /// For an adapter without a `scope` setting: what the warning tells the user to do instead.
+    /// Sets the advice that the warning gives, for an adapter that has no `scope` setting.
     #[doc(hidden)]
     #[must_use]
     pub fn separated_by(mut self, advice: &'static str) -> Self {

@@ -1,38 +1,40 @@
-//! The one place where a payload is read as JSON, or is found to be something else. No error repeats its content.
+//! Parses payloads as JSON, and diagnoses payloads that are not JSON. The diagnoses never include the payload's
+//! content.
 
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 use serde_json::error::Category;
 
-/// Without the byte order mark that .NET and Windows put before UTF-8.
+/// Strips the UTF-8 byte order mark that .NET and Windows programs add.
 #[must_use]
 pub fn without_mark(payload: &[u8]) -> &[u8] {
     payload.strip_prefix(b"\xef\xbb\xbf").unwrap_or(payload)
 }
 
-/// Whether it begins with that mark.
+/// Returns whether the payload starts with a UTF-8 byte order mark.
 #[must_use]
 pub fn has_mark(payload: &[u8]) -> bool {
     without_mark(payload).len() < payload.len()
 }
 
-/// Reads a payload, which may begin with a byte order mark.
+/// Parses a JSON payload, which may start with a byte order mark.
 ///
 /// # Errors
-/// When it is not JSON of this type. The error's text can repeat the content.
+/// Fails if the payload is not JSON of type `T`. The error message can include the payload's content.
 pub fn read<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> serde_json::Result<T> {
     read_as_released(without_mark(payload))
 }
 
-/// Fails at a byte order mark. Only for the IDs and fingerprints that the releases computed in this way.
+/// Parses JSON and fails on a byte order mark. Use this only for IDs and fingerprints that must match those of
+/// earlier versions.
 pub(crate) fn read_as_released<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> serde_json::Result<T> {
     serde_json::from_slice(payload)
 }
 
-/// The error ends the sentence "the payload can't be read: ".
+/// Parses a JSON payload. The error is a diagnosis that completes the sentence "the payload can't be read: ".
 pub(crate) fn json<T: DeserializeOwned>(payload: Option<&[u8]>) -> Result<T, String> {
-    let payload = without_mark(payload.ok_or("there is none (a tombstone): see `Tombstones`")?);
+    let payload = without_mark(payload.ok_or("the message has no payload (it is a tombstone); see `Tombstones`")?);
     read_as_released(payload).map_err(|error| match detect_encoding(payload) {
         Some(encoding) => format!("it {encoding}"),
         None if payload.trim_ascii().is_empty() => "it is empty".to_owned(),
@@ -40,7 +42,8 @@ pub(crate) fn json<T: DeserializeOwned>(payload: Option<&[u8]>) -> Result<T, Str
     })
 }
 
-/// The same error, where the payload is known to be wrapped or broken JSON, and not just something else.
+/// Returns a diagnosis if the payload is missing, is in a recognized encoding, or is a broken JSON object. Returns
+/// `None` for valid JSON and for unrelated content.
 #[must_use]
 pub fn hidden_json(payload: Option<&[u8]>) -> Option<String> {
     let looks_like_json =
@@ -48,7 +51,7 @@ pub fn hidden_json(payload: Option<&[u8]>) -> Option<String> {
     payload.is_none_or(looks_like_json).then(|| json::<IgnoredAny>(payload).err())?
 }
 
-/// Of what a serializer has been through twice.
+/// The diagnosis for a payload that was serialized twice.
 pub(crate) const DOUBLE_ENCODED: &str = "it is a JSON string that holds JSON: its producer encodes it twice";
 
 pub(crate) fn is_encoded_twice(value: &Value) -> bool {
@@ -66,7 +69,7 @@ fn detect_encoding(payload: &[u8]) -> Option<&'static str> {
             "is UTF-16: JSON must be UTF-8"
         }
         [0, _, _, _, _, _, ..] => {
-            "begins with a schema registry's prefix: read it with the feature `schema-registry` of einmal-kafka"
+            "begins with a schema registry prefix: read it with the feature `schema-registry` of einmal-kafka"
         }
         [b'O', b'b', b'j', 1, ..] => "is an Avro container, not JSON",
         [0xac, 0xed, ..] => "is a serialized Java object, not JSON",
@@ -81,19 +84,19 @@ fn describe_error(payload: &[u8], error: &serde_json::Error) -> String {
     let message = error.to_string();
     let message = message.rsplit_once(" at line ").map_or(message.as_str(), |(text, _)| text);
     match error.classify() {
-        Category::Eof => "its JSON breaks off",
+        Category::Eof => "its JSON is truncated",
         Category::Data if payload.starts_with(b"\"{") => DOUBLE_ENCODED,
-        // These name a field of the type. Others repeat a value.
+        // These two messages contain only a field name. Serde's other messages can contain a value from the payload.
         Category::Data if message.starts_with("missing field `") || message.starts_with("duplicate field `") => {
             message
         }
-        Category::Data => "a value is not of the type that is wanted",
-        _ if at_error.starts_with(b"NaN") => "it has NaN, which JSON does not know",
-        _ if at_error.starts_with(b"Infinity") => "it has Infinity, which JSON does not know",
-        _ if at_error.starts_with(b"'") => "it has single quotes, where JSON has double ones",
+        Category::Data => "a value has the wrong type",
+        _ if at_error.starts_with(b"NaN") => "it has NaN, which is not valid JSON",
+        _ if at_error.starts_with(b"Infinity") => "it has Infinity, which is not valid JSON",
+        _ if at_error.starts_with(b"'") => "it has single quotes, but JSON requires double quotes",
         _ if at_error.starts_with(b"<") => "it is XML or HTML, not JSON",
         _ if std::str::from_utf8(payload).is_err() => "it is not UTF-8",
-        _ => return format!("it is no JSON: {message}"),
+        _ => return format!("it is not valid JSON: {message}"),
     }
     .to_owned()
 }

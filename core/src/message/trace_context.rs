@@ -1,19 +1,20 @@
-//! The producer's trace context (W3C), as far as it has the form of one: a header is not to be trusted.
+//! Reads and validates the producer's W3C trace context. Headers are untrusted, so malformed values are ignored.
 
 use std::collections::HashMap;
 
 use crate::message::delivery::Delivery;
 
-/// `version-trace id-parent id-flags`. Later versions may have more, which nobody knows how to read.
+/// The length of `version-traceid-parentid-flags`. Future versions may append fields, which are ignored.
 const TRACEPARENT_LEN: usize = 55;
-/// What the recommendation asks everybody to carry of `tracestate`, in bytes. What is longer is left out.
+/// The length of `tracestate` that the W3C recommendation requires to be propagated, in bytes. A longer value is
+/// dropped.
 const MAX_TRACESTATE_LEN: usize = 512;
 
-/// `traceparent`, cut to what is known of its form.
+/// Returns a valid `traceparent` header, truncated to its known fields.
 pub(crate) fn parent(delivery: &Delivery) -> Option<&str> {
     let mut values = delivery.header("traceparent").flatten();
     let first = values.next()?;
-    // Two that differ are none.
+    // Conflicting headers are treated as no header.
     if values.any(|other| other != first) {
         return None;
     }
@@ -28,7 +29,7 @@ pub(crate) fn parent(delivery: &Delivery) -> Option<&str> {
     Some(known).filter(|_| has_valid_end && version != "ff" && !is_zero(trace) && !is_zero(parent))
 }
 
-/// `tracestate`, of several headers one text. Worth nothing without a `traceparent`.
+/// Returns all `tracestate` headers joined into one value. They are ignored without a valid `traceparent`.
 pub(crate) fn state(delivery: &Delivery) -> Option<String> {
     parent(delivery)?;
     let mut state = String::new();

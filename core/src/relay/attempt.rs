@@ -1,4 +1,4 @@
-//! One delivery, and the verdict that follows from it.
+//! A single delivery attempt, and the decision to retry or dead-letter the message if the attempt fails.
 
 use std::time::Duration;
 
@@ -10,10 +10,11 @@ use crate::clock::{Clock, jittered, timeout};
 use crate::store::queue::{History, Taken, Verdict};
 use crate::unwind::{Caught, caught, drop_caught, panic_text};
 
+/// Sends one queue entry to the destination, enforcing the time limit and catching panics.
 pub(super) async fn deliver(context: &RelayContext, target: &Target, taken: &Taken) -> Result<(), Undelivered> {
     let Some(message) = Outgoing::decode(taken.id, &taken.body) else {
         return Err(Undelivered::rejected(
-            "it was stored by a later release: upgrade the relay, and resend it",
+            "the message was stored by a newer version of Einmal: upgrade the relay, then resend the message",
         ));
     };
     let span = error_span!(
@@ -40,7 +41,8 @@ pub(super) async fn deliver(context: &RelayContext, target: &Target, taken: &Tak
     }
 }
 
-/// Of a message that was not delivered, while its destination goes on.
+/// Decides whether an undelivered message is retried after a delay or dead-lettered. It is not called if the whole
+/// destination is down.
 pub(super) fn verdict(target: &Target, item: &WindowEntry, undelivered: Undelivered, clock: &dyn Clock) -> Verdict {
     let now = clock.monotonic();
     let (Undelivered { blame, message, retry_after }, policy) = (undelivered, &target.policy);
@@ -57,21 +59,21 @@ pub(super) fn verdict(target: &Target, item: &WindowEntry, undelivered: Undelive
     if history.failures >= policy.max_attempts {
         return dead_letter(target, &item.taken, "attempts", history);
     }
-    // At least half of it: attempts that follow each other at once would be spent for nothing.
+    // Wait at least half of the backoff, because immediate retries would only waste attempts.
     let backoff = |count| jittered(clock, policy.backoff.ceiling(count), 0.5..1.0);
     let delay = match (blame, retry_after) {
         (Blame::Failed, _) => backoff(history.failures).max(retry_after.unwrap_or_default()),
-        // Who is busy, and says until when, must not be left alone for hours.
+        // Follow a busy destination's `retry_after` instead of the exponential backoff, which can grow to hours.
         (_, Some(asked)) => asked.max(backoff(1)),
         (_, None) => backoff(history.postponed),
     };
-    // It comes back in time to be buried.
+    // Cap the delay, so that the message is due again when it reaches `max_age` and can be dead-lettered.
     let delay =
         delay.min(policy.max_age.saturating_sub(item.age(now))).min(Duration::from_secs(u32::MAX.into()));
     let delay = Duration::from_millis(u64::try_from(delay.as_micros().div_ceil(1000)).unwrap_or(u64::MAX));
     let (destination, id, message) = (target.queue.as_str(), item.taken.id, history.last_error.as_deref());
     if target.counters.may_warn(now) {
-        tracing::warn!(destination, %id, why = message, failures = history.failures, ?delay, "not delivered; it waits with its ordering key");
+        tracing::warn!(destination, %id, why = message, failures = history.failures, ?delay, "delivery failed; the message will be retried and blocks its ordering key until then");
     }
     Verdict::Wait { delay, history }
 }

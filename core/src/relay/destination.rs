@@ -1,4 +1,4 @@
-//! What a relay delivers to.
+//! The [`Destination`] trait that a relay delivers to, with its policy, error and message types.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,21 +15,23 @@ use crate::store::queue::{EntryId, Listed};
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// A topic, an exchange, a webhook, or whatever else confirms messages.
+/// A receiver that confirms messages, such as a topic, an exchange or a webhook.
 #[async_trait]
 pub trait Destination: Send + Sync + 'static {
-    /// Asked once, when the relay is built.
+    /// Returns the delivery policy. It is called once, when the relay is built.
     fn policy(&self) -> DeliveryPolicy {
         DeliveryPolicy::default()
     }
 
-    /// Delivers one message, with its [id](Outgoing::id). `Ok` means that the other side has it for good.
+    /// Delivers one message together with its [ID](Outgoing::id). `Ok` means that the receiver has durably accepted
+    /// it.
     ///
-    /// Many calls run at once, on one task, but never two of one ordering key. Nothing may be sent any more once the policy's
-    /// [time limit](DeliveryPolicy::time_limit) is over: the future is dropped then.
+    /// Many calls run concurrently on one task, but never two with the same ordering key. The future is dropped when
+    /// the policy's [time limit](DeliveryPolicy::time_limit) expires, and the implementation must not send anything
+    /// after that.
     ///
     /// # Errors
-    /// See [`Undelivered`]. A panic is a failure of the message.
+    /// See [`Undelivered`]. A panic counts as a failed attempt.
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered>;
 }
 
@@ -44,21 +46,21 @@ impl<D: Destination + ?Sized> Destination for Arc<D> {
     }
 }
 
-/// Times and limits of one destination.
+/// The timeouts and limits for one destination.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct DeliveryPolicy {
-    /// The longest that one delivery takes; past it, the destination counts as down. A shard's lease is three times this, so
-    /// that is how long messages wait for a relay that has died. 100 ms to 10 min, default 10 s.
+    /// The timeout of one delivery, after which the destination counts as down. A shard's lease is three times as
+    /// long, which is how long messages wait after a relay has crashed. 100 ms to 10 min, default 10 s.
     pub time_limit: Duration,
-    /// Deliveries at once. 1 to 10,000, default 1,024.
+    /// The maximum number of concurrent deliveries. 1 to 10,000, default 1,024.
     pub at_once: usize,
-    /// The failures at which a message becomes a dead letter. From 1, default 5.
+    /// The number of failed attempts at which a message is dead-lettered. At least 1, default 5.
     pub max_attempts: u32,
-    /// The age at which it becomes one, charged or not. From 1 s, default 7 days.
+    /// The age at which a message is dead-lettered, regardless of its attempts. At least 1 s, default 7 days.
     pub max_age: Duration,
-    /// How long a message and its key wait after a failure. Up to a day.
+    /// How long a message and its ordering key wait after a failure. At most one day.
     pub backoff: Backoff,
-    /// The relay is not ready while a message is older than this. By default 15 min.
+    /// The relay is not ready while a waiting message is older than this. The default is 15 min.
     pub stalled_after: Option<Duration>,
 }
 
@@ -76,10 +78,10 @@ impl Default for DeliveryPolicy {
 }
 
 impl DeliveryPolicy {
-    /// Whether all is within its bounds.
+    /// Validates the policy.
     ///
     /// # Errors
-    /// Names the first setting that is not.
+    /// Returns an error for the first setting that is out of range.
     pub fn check(&self) -> Result<(), InvalidSetting> {
         within("time_limit", &self.time_limit, SECOND / 10..=600 * SECOND)?;
         within("at_once", &self.at_once, 1..=10_000)?;
@@ -95,9 +97,11 @@ impl DeliveryPolicy {
     }
 }
 
-/// Why a message is not delivered, by who is to blame. The words go into logs and dead letters: keep payloads and secrets out.
+/// A delivery error. Its constructor determines whether the relay pauses, retries or dead-letters the message.
 ///
-/// An `anyhow` error is recorded with its causes. Pass any other error as [`ErrorChain::new(&error)`](crate::ErrorChain).
+/// The error's text appears in logs and dead letters, so keep payloads and secrets out of it. An `anyhow` error is
+/// recorded with its causes. Pass any other error as [`ErrorChain::new(&error)`](crate::ErrorChain).
+#[doc(alias = "DeliveryError")]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Undelivered {
@@ -106,7 +110,8 @@ pub struct Undelivered {
     pub(super) retry_after: Option<Duration>,
 }
 
-/// Who is to blame for a message that is not delivered.
+/// The error class of a failed delivery.
+#[doc(alias = "ErrorClass", alias = "ErrorKind")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Blame {
@@ -126,41 +131,43 @@ impl Undelivered {
         Self { blame, message, retry_after: None }
     }
 
-    /// The destination takes nothing now. It is paused, and no message is charged.
+    /// The whole destination is unavailable. The relay pauses it, and no attempt is counted.
     pub fn down(message: impl fmt::Display) -> Self {
         Self::new(Blame::Down, message)
     }
 
-    /// A part of the destination takes nothing now, such as one endpoint. The message waits with its key, uncharged.
+    /// Part of the destination, such as one endpoint, is unavailable. The message is retried later and blocks its
+    /// ordering key until then. No attempt is counted.
     pub fn postponed(message: impl fmt::Display) -> Self {
         Self::new(Blame::Postponed, message)
     }
 
-    /// The message was refused. It is charged, and waits with its key. At the limit it becomes a dead letter.
+    /// The destination refused the message. This counts as an attempt. The message blocks its ordering key until it
+    /// is retried, and is dead-lettered at the attempt limit.
     pub fn failed(message: impl fmt::Display) -> Self {
         Self::new(Blame::Failed, message)
     }
 
-    /// The message will never be taken. It becomes a dead letter at once.
+    /// The destination will never accept the message. It is dead-lettered immediately.
     pub fn rejected(message: impl fmt::Display) -> Self {
         Self::new(Blame::Rejected, message)
     }
 
-    /// The next attempt is not made before `delay` is over.
+    /// Sets the minimum delay before the next attempt.
     #[must_use]
     pub const fn retry_after(mut self, delay: Duration) -> Self {
         self.retry_after = Some(delay);
         self
     }
 
-    /// Who is to blame.
+    /// Returns the error class.
     #[must_use]
     pub const fn blame(&self) -> Blame {
         self.blame
     }
 }
 
-/// A message on its way to its destination. `Debug` shows its id and its size.
+/// A message to be delivered to a destination. `Debug` shows only its ID and size.
 #[derive(Clone)]
 pub struct Outgoing {
     pub(super) id: EntryId,
@@ -168,70 +175,72 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// The header in which brokers' destinations send the [id](Outgoing::id).
+    /// The header in which broker destinations send the [ID](Outgoing::id).
     pub const ID_HEADER: &str = "message-id";
 
-    /// The message of an entry's `body`; `None` when this release can't read it.
+    /// Decodes the message in a queue entry's `body`. Returns `None` if this version of Einmal cannot read it.
     #[must_use]
     pub fn decode(id: EntryId, body: &[u8]) -> Option<Self> {
         Some(Self { id, content: Content::decode(body)? })
     }
 
-    /// The same of a dead letter, or of an entry that waits.
+    /// Decodes the message of a listed dead letter or waiting entry, like [`decode`](Self::decode).
+    #[doc(alias = "from_listed")]
     #[must_use]
     pub fn of_listed(listed: &Listed) -> Option<Self> {
         Self::decode(listed.id, &listed.body)
     }
 
-    /// The same for every delivery of this message.
+    /// Returns the message's ID, which is the same on every delivery.
     #[must_use]
     pub const fn id(&self) -> EntryId {
         self.id
     }
 
-    /// `None` for a tombstone.
+    /// Returns the payload, or `None` for a tombstone.
     #[must_use]
     pub const fn payload(&self) -> Option<&Bytes> {
         self.content.payload.as_ref()
     }
 
-    /// What kind of payload it has.
+    /// Returns the payload's content type.
     #[must_use]
     pub fn content_type(&self) -> Option<&str> {
         self.content.content_type.as_deref()
     }
 
-    /// Its [key](crate::outbox::Message::key), or else its ordering key.
+    /// Returns the message's [key](crate::outbox::Message::key), or its ordering key if no key was set.
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
         self.content.key.as_ref().or(self.content.ordering_key.as_ref())
     }
 
-    /// See [`Message::partition`](crate::outbox::Message::partition).
+    /// Returns the partition that was set with [`Message::partition`](crate::outbox::Message::partition).
     #[must_use]
     pub const fn partition(&self) -> Option<i32> {
         self.content.partition
     }
 
-    /// See [`Message::address`](crate::outbox::Message::address).
+    /// Returns the address that was set with [`Message::address`](crate::outbox::Message::address).
     #[must_use]
     pub fn address(&self) -> Option<&str> {
         self.content.address.as_deref()
     }
 
-    /// The sender's own headers, and those of the trace.
+    /// Returns the sender's headers and the trace context headers.
     pub fn headers(&self) -> impl Iterator<WindowEntry = (&str, &Bytes)> {
         self.content.headers.iter().map(|(name, value)| (&**name, value))
     }
 
-    /// The header `traceparent`.
+    /// Returns the `traceparent` header, if it is safe to log.
     #[must_use]
     pub fn traceparent(&self) -> Option<&str> {
         let (_, value) = self.headers().find(|(name, _)| name.eq_ignore_ascii_case("traceparent"))?;
         std::str::from_utf8(value).ok().filter(|text| text.len() <= 128 && !text.contains(char::is_control))
     }
 
-    /// All attributes of its CloudEvent, without a prefix. Empty when it is none.
+    /// Returns all CloudEvent attributes, with unprefixed names. The list is empty if the message is not a
+    /// CloudEvent.
     #[must_use]
     pub fn cloud_event(&self) -> Vec<(String, String)> {
         if self.content.attributes.is_empty() {

@@ -1,4 +1,6 @@
-//! The way of one queue to its destination: take, deliver, store the verdicts. One call of the store is under way at a time.
+//! The delivery loop for one destination. It reads entries from the queue, delivers them, and stores the results.
+//!
+//! Deliveries run concurrently, but only one store call is in flight at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +20,8 @@ use crate::clock::timeout;
 use crate::error::StoreError;
 use crate::store::queue::{History, Holding, Place, QueueName, Shard, ShardLease, Take, Takings, Verdict};
 
-/// Between two calls of the store, so that each carries a batch. After a call that found nothing, the next look comes twice as
-/// late each time, until the keeping of the leases is sooner. That is how what other processes store is found.
+/// The minimum time between store calls, so that each call carries a batch. Polling finds the entries that other
+/// processes store. After each empty poll the interval doubles, until it reaches the lease renewal interval.
 const MIN_CALL_INTERVAL: Duration = Duration::from_millis(5);
 const ERROR_BACKOFF: Duration = Duration::from_millis(250);
 
@@ -29,14 +31,15 @@ struct DeliveryResult {
     result: Result<(), Undelivered>,
 }
 
-/// What a call has taken, if it had room; or why it failed, with the verdicts that are left.
+/// The entries that a store call read, or `None` if it read none for lack of capacity or leases. An error comes with
+/// the verdicts that were not stored.
 type CallResult = Result<Option<Takings>, (StoreError, Vec<(Place, Verdict)>)>;
 
 struct Dispatcher<'a> {
     context: &'a RelayContext,
     target: &'a Target,
     holder: Token,
-    /// With when they were asked for.
+    /// The current shard leases, and the time at which they were requested.
     leases: (Duration, Vec<ShardLease>),
     is_standby: bool,
     window: Window,
@@ -44,11 +47,11 @@ struct Dispatcher<'a> {
     pause: Pause<'a>,
     watchdog: Watchdog<'a>,
     last_confirmed: Option<Duration>,
-    /// Why it is paused, for the dead letters of that time.
+    /// The error that paused the destination. It is recorded in messages that expire during the pause.
     last_outage_error: Option<String>,
     call: Option<BoxFuture<'a, CallResult>>,
     no_call_before: Duration,
-    /// When to look for entries, and how long after the last time.
+    /// When to poll for entries next.
     poll_at: Option<Duration>,
     poll_interval: Duration,
 }
@@ -115,7 +118,7 @@ impl<'a> Dispatcher<'a> {
                 destination,
                 waiting,
                 ?lease,
-                "another relay holds the queue; this one joins it, or takes over after its lease"
+                "another relay holds the queue; this relay will share its shards, or take over when its lease expires"
             );
         }
         self.is_standby = is_standby;
@@ -133,7 +136,8 @@ impl<'a> Dispatcher<'a> {
         self.watchdog.check(now, has_lease);
     }
 
-    /// Those whose lease outlasts a delivery that begins now. A fence stops late removals, but not late deliveries.
+    /// Returns the shards whose lease outlasts a delivery that starts now. A fencing token prevents a late removal
+    /// from the queue, but not a late delivery.
     fn usable(&self, now: Duration) -> impl Iterator<WindowEntry = Shard> {
         let (requested_at, leases) = &self.leases;
         let ends = now + self.target.policy.time_limit;
@@ -213,8 +217,9 @@ impl<'a> Dispatcher<'a> {
         self.window.end(place, Some(verdict));
     }
 
-    /// Whether others were confirmed late in this attempt, or since its last one. Then only a part is down, such as one
-    /// partition, or the message itself brings it about.
+    /// Returns whether other messages were confirmed in the second half of this attempt, or since this message's
+    /// previous attempt. If so, only part of the destination is down, such as one partition, or the message itself
+    /// causes the error.
     fn others_succeeded(&self, item: &WindowEntry, began: Duration, now: Duration) -> bool {
         let since = match (item.down_at, item.taken.history.postponed) {
             (Some(at), _) => at,
@@ -224,7 +229,7 @@ impl<'a> Dispatcher<'a> {
         self.last_confirmed.is_some_and(|at| at > since)
     }
 
-    /// When it is to be asked again, if it is too early for a call.
+    /// Starts a store call if one is needed. If it is too early for that, returns the time at which to try again.
     fn start_call(&mut self, now: Duration) -> Option<Duration> {
         let wanted_at = if self.window.needs_store_call() { Some(now) } else { self.poll_at };
         let at = wanted_at.filter(|_| self.call.is_none())?.max(self.no_call_before);
@@ -232,7 +237,7 @@ impl<'a> Dispatcher<'a> {
             return Some(at);
         }
         let shards: Vec<_> = self.usable(now).collect();
-        // During a pause nothing else would let go of them.
+        // Drop the entries of shards that are no longer usable. During a pause, nothing else would remove them.
         for item in self.window.extract(|item| !shards.contains(&item.taken.place.shard)) {
             self.window.end(item.taken.place, None);
         }
@@ -292,14 +297,14 @@ impl<'a> Dispatcher<'a> {
         Ok(())
     }
 
-    /// Waits for what is under way, and tries once to store what came of it.
+    /// Waits for the store call and the deliveries in flight, then makes one attempt to store their results.
     async fn end(mut self, issue: &str) -> Result<(), StoreError> {
         let call = self.call.take().map(|call| timeout(&*self.context.clock, SHUTDOWN_CALL_TIMEOUT, call));
         let (result, delivered) =
             tokio::join!(OptionFuture::from(call), self.in_flight.by_ref().collect::<Vec<_>>());
         delivered.into_iter().for_each(|delivered| self.delivered(delivered));
         match result {
-            // Its verdicts may be missing, and later ones must not pass them.
+            // The call timed out, so its verdicts may not be stored. Later verdicts must not overtake them.
             Some(None) => return Ok(()),
             Some(Some(Err((_, verdicts)))) => self.window.restore_verdicts(verdicts),
             _ => {}
@@ -310,6 +315,7 @@ impl<'a> Dispatcher<'a> {
     }
 }
 
+/// Stores `verdicts`, and warns about those that were refused because another relay has taken over.
 async fn finish(
     context: &RelayContext,
     queue: &QueueName,
@@ -325,7 +331,7 @@ async fn finish(
         tracing::warn!(
             destination = queue.as_str(),
             late,
-            "another relay has taken over; it delivers these messages again"
+            "another relay has taken over; it will deliver these messages again"
         );
     }
     Ok(())

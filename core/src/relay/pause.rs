@@ -1,4 +1,5 @@
-//! A destination that is down gets one message at a time, ever more seldom, until it takes one.
+//! A circuit breaker for a destination that is down. It allows one probe at a time, with exponential backoff, until
+//! the destination responds.
 
 use std::time::Duration;
 
@@ -10,14 +11,14 @@ use crate::worker::HealthCell;
 
 const PROBE_BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(100), factor: 2.0, max: Duration::from_secs(10) };
-/// Whatever the other side asks for.
+/// The upper limit for a `retry_after` that the destination requests.
 const MAX_PAUSE: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) struct Pause<'a> {
     queue: &'a QueueName,
     health: &'a HealthCell,
     clock: &'a dyn Clock,
-    /// Until when, and after how many failed probes.
+    /// While paused: the time of the next probe, and the number of failed probes.
     paused: Option<(Duration, u32)>,
 }
 
@@ -30,16 +31,16 @@ impl<'a> Pause<'a> {
         self.paused.map(|(until, _)| until)
     }
 
-    /// A delivery that `began` then has found the destination down.
+    /// Records that a delivery that started at `began` found the destination down.
     pub(super) fn down(&mut self, message: &Undelivered, began: Duration, now: Duration) {
         let destination = self.queue.as_str();
         let (until, probes) = match self.paused {
-            // It was under way when the pause began.
+            // The delivery was already in flight when the pause began, so it does not count as a probe.
             Some((until, probes)) if began < until => (until, probes),
             before => {
                 let probes = before.map_or(0, |(_, probes)| probes.saturating_add(1));
                 if before.is_none() {
-                    tracing::warn!(destination, why = %message, "the destination is down; its messages wait, uncharged");
+                    tracing::warn!(destination, why = %message, "the destination is down; deliveries are paused and no attempts are counted");
                 }
                 self.health.degrade_quietly(
                     self.issue_name(),
@@ -51,15 +52,15 @@ impl<'a> Pause<'a> {
         self.paused = Some((until.max(now + message.retry_after.unwrap_or_default().min(MAX_PAUSE)), probes));
     }
 
-    /// The destination has answered a delivery that `began` then.
+    /// Records that the destination responded to a delivery that started at `began`.
     pub(super) fn up(&mut self, began: Duration) {
         if self.paused.take_if(|(until, _)| began >= *until).is_some() {
-            tracing::info!(destination = self.queue.as_str(), "the destination is back");
+            tracing::info!(destination = self.queue.as_str(), "the destination is available again");
             self.health.clear(&self.issue_name());
         }
     }
 
-    /// Nothing is left to try it with.
+    /// Ends a long overdue pause when no message is left to probe the destination with.
     pub(super) fn idle(&mut self, now: Duration) {
         if self.paused.take_if(|(until, _)| now >= *until + PROBE_BACKOFF.max).is_some() {
             self.health.clear(&self.issue_name());

@@ -1,4 +1,4 @@
-//! What a relay counts, for its summary, its metrics and its health.
+//! Per-destination counters of a relay. They feed its [`Summary`], its metrics and its health.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -9,17 +9,19 @@ use crate::names;
 use crate::store::queue::{Counts, QueueName};
 use crate::worker::HealthCell;
 
-/// Of one destination.
+/// The delivery counts and queue statistics of one destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Summary {
-    /// Deliveries of this relay that were confirmed.
+    /// The number of this relay's deliveries that were confirmed.
     pub sent: u64,
-    /// Those that were not, charged or not.
+    /// The number of deliveries that were not confirmed, whether or not they counted as attempts.
     pub failed: u64,
-    /// Messages that this relay made dead letters.
+    /// The number of messages that this relay dead-lettered.
+    #[doc(alias = "dead_lettered")]
     pub buried: u64,
-    /// What the store held when it last answered. It is asked about once a second; while it is away, this stays as it was.
+    /// The latest queue statistics. They are refreshed about once a second, and remain unchanged while the store is
+    /// unavailable.
     pub queue: Counts,
 }
 
@@ -75,7 +77,8 @@ impl Counters {
             .increment(1);
     }
 
-    /// Once a second: one cause befalls many messages at once. Each has its own in its history.
+    /// Limits warnings to one per second, because one cause often affects many messages. Each message's error is
+    /// still stored in its history.
     pub(super) fn may_warn(&self, now: Duration) -> bool {
         let mut at = self.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
         at.take_if(|at| now >= *at + Duration::from_secs(1));
@@ -90,6 +93,8 @@ impl Counters {
         health.clear(&self.stalled_issue());
     }
 
+    /// Publishes the queue statistics, and reports a health issue while the oldest message is older than
+    /// `stalled_after`.
     pub(super) fn record_stats(&self, counts: &Counts, stalled_after: Option<Duration>, health: &HealthCell) {
         let (queue, oldest) = (&self.queue, counts.oldest.unwrap_or_default());
         counts.show();
@@ -97,7 +102,7 @@ impl Counters {
         if stalled_after.is_some_and(|limit| oldest > limit) {
             health.trouble(
                 issue,
-                format!("a message has waited for {:?} for {} s", queue.as_str(), oldest.as_secs()),
+                format!("a message for the destination {:?} has waited for {} s", queue.as_str(), oldest.as_secs()),
             );
         } else {
             health.clear(&issue);

@@ -11,7 +11,7 @@ use crate::worker::HealthCell;
 const UNCOUNTED_LIMIT: u32 = 3;
 const MAX_TRACKED: usize = 1024;
 
-/// Dropping it clears its issues.
+/// Detects stalls for one destination. Dropping it clears its health issues.
 pub(super) struct Watchdog<'a> {
     queue: &'a QueueName,
     health: &'a HealthCell,
@@ -25,12 +25,12 @@ impl<'a> Watchdog<'a> {
         Self { queue, health, last_progress: now, retried: BTreeMap::new() }
     }
 
-    /// The relay has read the queue, is delivering, is waiting as scheduled, or has nothing to do.
+    /// Records that the relay has read the queue, is delivering, is waiting as scheduled, or has nothing to do.
     pub(super) const fn progressed(&mut self, now: Duration) {
         self.last_progress = now;
     }
 
-    /// The message is retried at `retry_at`.
+    /// Records that the message will be retried at `retry_at`.
     pub(super) fn deferred(&mut self, id: EntryId, history: &History, retry_at: Duration) {
         if history.postponed >= UNCOUNTED_LIMIT
             && (self.retried.len() < MAX_TRACKED || self.retried.contains_key(&id))
@@ -39,12 +39,13 @@ impl<'a> Watchdog<'a> {
         }
     }
 
-    /// The message was confirmed or dead-lettered.
+    /// Records that the message was confirmed or dead-lettered.
     pub(super) fn finished(&mut self, id: EntryId) {
         self.retried.remove(&id);
     }
 
-    /// Call this about once a second. `has_lease` says whether a shard's lease is long enough for a delivery.
+    /// Updates the health issues, and should be called about once a second. `has_lease` is whether a shard's lease is
+    /// long enough for a delivery.
     pub(super) fn check(&mut self, now: Duration, has_lease: bool) {
         let (queue, idle) = (self.queue.as_str(), now.saturating_sub(self.last_progress));
         let stall = (idle >= STALL_AFTER).then(|| {

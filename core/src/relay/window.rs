@@ -1,7 +1,9 @@
-//! The entries that a route has taken, as one chain for each ordering key. Only the head of a chain is ever under way.
+//! A dispatcher's buffer of queue entries, organized as one chain per ordering key. Only the head of a chain is ever
+//! in flight.
 //!
-//! A chain that can't go on is stopped, and leaves only as the next call of the store begins. A call that is under way skips
-//! its entries, and can bring later ones of its key: these must not become a chain of their own.
+//! A chain that cannot continue is marked as stopped, and is removed only when the next store call starts. A call
+//! that is already in flight skips the chain's entries and can return later entries with the same key. Those must not
+//! start a new chain.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -11,12 +13,12 @@ use crate::store::queue::{MAX_RUN, Place, Shard, Taken, Verdict};
 
 const MAX_BYTES: usize = 32 << 20;
 
-/// An entry, and when it was taken.
+/// A queue entry, and the time at which it was read.
 #[derive(Clone)]
 pub(super) struct WindowEntry {
     pub(super) taken: Taken,
     taken_at: Duration,
-    /// When its destination was down for it last.
+    /// When a delivery of this entry last found the destination down.
     pub(super) down_at: Option<Duration>,
 }
 
@@ -34,13 +36,13 @@ struct Chain {
 pub(super) struct Window {
     size: usize,
     chains: BTreeMap<u64, Chain>,
-    /// Chains whose heads wait for their turn.
+    /// The chains whose heads are ready for delivery.
     ready: VecDeque<u64>,
     verdicts: Vec<(Place, Verdict)>,
     any_stopped: bool,
 }
 
-/// What the next call of the store says, and what it may bring.
+/// The verdicts that the next store call writes, and the limits for the entries that it reads.
 pub(super) struct StoreBatch {
     pub(super) verdicts: Vec<(Place, Verdict)>,
     pub(super) skip: Vec<u64>,
@@ -75,13 +77,14 @@ impl Window {
         !self.ready.is_empty()
     }
 
-    /// The next head. It must come back by [`end`](Self::end) or [`requeue`](Self::requeue).
+    /// Returns the next ready head. The caller must hand it back with [`end`](Self::end) or
+    /// [`requeue`](Self::requeue).
     pub(super) fn next(&mut self) -> Option<WindowEntry> {
         self.chains.get(&self.ready.pop_front()?)?.items.front().cloned()
     }
 
-    /// The next is the newest head that has not found its destination down, or else the one that did so longest ago: one that
-    /// fails each time must not be the only one that is tried.
+    /// Moves the best probe to the front. That is the newest head that has never found the destination down, or else
+    /// the head that did so longest ago. This prevents a message that always fails from being the only probe.
     pub(super) fn choose_probe(&mut self) {
         let down_at = |order: &u64| self.chains.get(order)?.items.front()?.down_at;
         let best =
@@ -89,7 +92,7 @@ impl Window {
         self.ready.rotate_left(best.unwrap_or_default());
     }
 
-    /// Takes out the heads that wait and are `wanted`, as [`next`](Self::next) would.
+    /// Returns all ready heads that match `wanted`. They must be handed back like those from [`next`](Self::next).
     pub(super) fn extract(&mut self, wanted: impl Fn(&WindowEntry) -> bool) -> Vec<WindowEntry> {
         let mut found = Vec::new();
         self.ready.retain(|order| {
@@ -101,7 +104,7 @@ impl Window {
         found
     }
 
-    /// It has found its destination down.
+    /// Makes a head ready again after its delivery found the destination down.
     pub(super) fn requeue(&mut self, head: Place, now: Duration) {
         if let Some(item) = self.chains.get_mut(&head.order).and_then(|chain| chain.items.front_mut()) {
             item.down_at = Some(now);
@@ -109,7 +112,8 @@ impl Window {
         self.ready.push_back(head.order);
     }
 
-    /// Only `Done` lets the chain go on: any other verdict must be durable first. Without one the head is taken anew.
+    /// Records the verdict for a head. Only `Done` lets the chain continue, because any other verdict must be durable
+    /// first. Without a verdict, the head is read from the store again.
     pub(super) fn end(&mut self, head: Place, verdict: Option<Verdict>) {
         let Entry::Occupied(mut chain) = self.chains.entry(head.order) else { return };
         if verdict != Some(Verdict::Done) {
@@ -123,7 +127,7 @@ impl Window {
         self.verdicts.extend(verdict.map(|verdict| (head, verdict)));
     }
 
-    /// Whether an [`next_batch`](Self::next_batch) has anything to say or to let go.
+    /// Returns whether [`next_batch`](Self::next_batch) has verdicts to store or stopped chains to remove.
     pub(super) fn needs_store_call(&self) -> bool {
         self.any_stopped || !self.verdicts.is_empty()
     }
@@ -140,12 +144,14 @@ impl Window {
         self.items().map(|item| item.taken.body.len()).sum()
     }
 
-    /// Only while no call is under way. Nothing may be taken before these verdicts are stored.
+    /// Prepares the next store call. No other call may be in flight, and the verdicts must be stored before new
+    /// entries are read.
     pub(super) fn next_batch(&mut self) -> StoreBatch {
         if std::mem::take(&mut self.any_stopped) {
             self.chains.retain(|_, chain| !chain.is_stopped);
         }
-        // A key with a backlog goes one by one, and would fill the window. From aside it comes in short runs.
+        // A key with a backlog is delivered one entry at a time and would fill the window. Defer the key, so that the
+        // store returns its entries in short runs.
         if self.items().count() > self.size / 2 {
             for Chain { items, .. } in self.chains.values_mut().filter(|chain| chain.items.len() > MAX_RUN) {
                 items.truncate(1);
@@ -161,7 +167,7 @@ impl Window {
         StoreBatch { verdicts: std::mem::take(&mut self.verdicts), skip, limit, bytes }
     }
 
-    /// Verdicts that were not stored, or may not have been.
+    /// Restores verdicts that a failed store call may not have stored.
     pub(super) fn restore_verdicts(&mut self, verdicts: Vec<(Place, Verdict)>) {
         self.verdicts.splice(..0, verdicts);
     }

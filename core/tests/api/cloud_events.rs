@@ -1,4 +1,4 @@
-//! The conformance cases of CloudEvents, read from their feature files: see `tests/data/cloudevents`.
+//! Runs the CloudEvents conformance scenarios from the Gherkin feature files in `tests/data/cloudevents`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,14 +6,14 @@ use std::path::Path;
 use bytes::Bytes;
 use einmal::{Delivery, FingerprintPolicy, Header, IdSource, Identify, Position};
 
-/// A step of a scenario: its words, and the text or the table that belongs to it.
+/// A step of a scenario, with its attached text block or table.
 struct Step {
     phrase: String,
     text: String,
     table: Vec<Vec<String>>,
 }
 
-/// The scenarios of a feature file, those with examples once for each.
+/// Parses the scenarios of a feature file. A scenario with examples is expanded once per example.
 fn scenarios(feature: &str) -> Vec<(String, Vec<Step>)> {
     let mut scenarios = Vec::new();
     let blocks: Vec<&str> = feature.split("\n    Scenario").collect();
@@ -83,7 +83,7 @@ fn http(steps: &[Step]) -> Delivery {
     delivery(body, lines.map(|(name, value)| header(name, value.trim())).collect())
 }
 
-/// Runs the cases of a file, and says how many there were.
+/// Runs the scenarios of a file and returns their number.
 fn run(file: &str, message: fn(&[Step]) -> Delivery) -> usize {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/data/cloudevents").join(file);
     let scenarios = scenarios(&std::fs::read_to_string(path).unwrap());
@@ -96,7 +96,7 @@ fn run(file: &str, message: fn(&[Step]) -> Delivery) -> usize {
         for identify in [Identify::default(), Identify::new([IdSource::cloud_events()])] {
             assert_eq!(identify.identify(&delivery).unwrap().as_str(), expected, "{file}: {title}");
         }
-        // What the case says of type and data, as the plainest of events.
+        // The fingerprint must equal that of a minimal event with the expected type and data.
         let plain = minimal_event(attributes["type"], &step(steps, "the data is equal to").text);
         let fingerprint = |delivery| FingerprintPolicy::CloudEvent.of(delivery).unwrap();
         assert_eq!(fingerprint(&delivery), fingerprint(&plain), "{file}: {title}");

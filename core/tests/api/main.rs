@@ -1,11 +1,11 @@
-//! The core, through its public functions.
+//! Integration tests that use only the public API of the `einmal` crate.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test says what is wrong by failing"
+    reason = "tests report failures by panicking"
 )]
 
 mod cloud_events;

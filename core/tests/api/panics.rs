@@ -1,4 +1,5 @@
-//! The user's code panics where nobody expects it, and the worker goes on with the others (rule 15).
+//! A panic in user code outside the handler's body affects only its own message. The worker continues with the
+//! others.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ const POISON: &[u8] = b"poison";
 
 #[derive(Debug)]
 struct PanickingDeadLetters {
-    /// How often publishing panics before it works.
+    /// The number of `publish` calls that panic before one succeeds.
     panics: AtomicUsize,
 }
 
@@ -53,7 +54,7 @@ struct PanicsInDisplay;
 
 impl fmt::Display for PanicsInDisplay {
     fn fmt(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
-        panic!("the error panics when it is shown")
+        panic!("the error panics when it is formatted")
     }
 }
 
@@ -86,7 +87,7 @@ async fn panics_with_a_payload_that_panics(context: Context) -> Result<(), Failu
     Ok(())
 }
 
-/// Two good messages around one that makes the user's code panic.
+/// Runs a worker over three messages, of which the second makes the user's code panic.
 async fn run_with_poison_message<H: einmal::Handler>(
     handler: H,
     lanes: Lanes,
@@ -159,7 +160,7 @@ async fn panic_in_id_function_rejects_only_its_message() {
 #[tokio::test]
 async fn panic_in_dead_letter_publish_is_retried() {
     for summary in run_ordered_and_unordered(fails_with_error_that_panics, IdSource::Position, 1, false).await {
-        // Published at the second try, and not run again for it.
+        // The second publish succeeds, and the handler does not run again.
         assert_eq!((summary.ran_ok, summary.dead_lettered_without_run, summary.received), (2, 1, 3));
     }
 }

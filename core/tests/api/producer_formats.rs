@@ -1,4 +1,4 @@
-//! Ids and payloads as producers really write them.
+//! ID extraction and fingerprints for the ID and payload formats that real producers send.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -133,12 +133,12 @@ async fn error_for_non_json_payload_names_the_format_and_hides_the_content() {
         (gzip(text, 0), "gzip"),
         (text.encode_utf16().flat_map(u16::to_le_bytes).collect(), "UTF-16"),
         (format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_be_bytes).collect(), "UTF-16"),
-        ([b"\0\0\0\0\x07", text.as_bytes()].concat(), "schema registry's prefix"),
-        ("{\"id\":\"hush\",\n \"x\": NaN}".into(), "NaN, which JSON does not know, at line 2 column 7"),
+        ([b"\0\0\0\0\x07", text.as_bytes()].concat(), "schema registry prefix"),
+        ("{\"id\":\"hush\",\n \"x\": NaN}".into(), "NaN, which is not valid JSON, at line 2 column 7"),
         (r#"{"id":"hush","x":-Infinity}"#.into(), "Infinity"),
         ("{'id': 'hush'}".into(), "single quotes"),
         (r#"{"id":"hush",}"#.into(), "trailing comma, at line 1 column 14"),
-        (r#"{"id":"hush"#.into(), "breaks off"),
+        (r#"{"id":"hush"#.into(), "is truncated"),
         (b"{\"id\":\"hush\xe4\"}".into(), "not UTF-8"),
         (format!("{text:?}").into(), "encodes it twice"),
         ("eyJpZCI6Imh1c2gifQ==".into(), "base64"),
@@ -183,7 +183,7 @@ async fn tombstones_follow_the_tombstone_policy() {
             let result = process(&idempotent, delivery).await;
             assert!(result == expected || expected.starts_with('`') && result.contains(expected), "{policy:?}: {result}");
         }
-        assert!(process(&idempotent, &message("", &[])).await.starts_with("no message id"), "empty is no tombstone");
+        assert!(process(&idempotent, &message("", &[])).await.starts_with("no message id"), "an empty payload is not a tombstone");
     }
     for mode in [Mode::Off, Mode::Observe] {
         let never = |_: Context| async { Err::<(), _>(Failure::reject("it ran")) };

@@ -1,7 +1,7 @@
-//! The state of a key against a model of it, over any sequence of calls.
+//! Property tests that compare the claim state machine with an independent model, for random sequences of calls.
 //!
-//! Several owners claim, keep their claims long after they ended, and send calls again; time passes, records
-//! are purged. The model is independent of `claim/state.rs`: see there.
+//! Several owners claim one key, reuse their claims long after they have ended, and retry requests. Time passes and
+//! records are purged. The model shares no code with `claim/state.rs`.
 mod model;
 
 use std::time::Duration;
@@ -21,7 +21,7 @@ fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
-/// Three policies, as three versions of a program would bring them. In the last one the retention is shorter
+/// Returns one of three policies, as three versions of a program might use. In the last, the retention is shorter
 /// than the lease.
 fn rules(index: u8) -> Rules {
     let (lease, retention, max_failures, max_crashes, max_delay) = match index {
@@ -41,14 +41,14 @@ enum Step {
         started: bool,
     },
     ClaimAgain(Index),
-    /// `recent` asks for one of the last claims, which more often still hold the key.
+    /// `recent` selects one of the latest claims, which are more likely to still hold the key.
     Settle {
         index: Index,
         recent: bool,
         verb: Verb,
     },
     SettleAgain(Index),
-    /// With the fence of a claim, and a token that no claim ever had.
+    /// Uses a real claim's fencing token with a claim token that was never issued.
     SettleWithUnknownToken {
         index: Index,
         verb: Verb,
@@ -102,7 +102,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 40)
 }
 
-/// The key under test, and everything that its owners remember.
+/// The key under test, its model, and all requests and claims so far.
 struct Run {
     slot: Option<Record>,
     model: Model,
@@ -181,7 +181,7 @@ impl Run {
         self.check_record()
     }
 
-    /// What a store would give: above every fence that it gave before.
+    /// Returns the fencing token that a store would issue, which is higher than all earlier ones.
     fn next_fence(&self) -> Fence {
         Fence::new(self.model.highest_fence + 1)
     }
@@ -198,7 +198,7 @@ impl Run {
             ClaimAnswer::Acquired(claim) => {
                 let again = self.claims.iter().any(|old| Owner::from_claim(old) == Owner::from_claim(claim));
                 let new = claim.fence.get() > highest_before;
-                prop_assert!(again != new, "a claim is new with a higher fence, or the same one again");
+                prop_assert!(again != new, "a claim must be either a retry or have a higher fencing token");
                 prop_assert!(
                     live_before.is_none_or(|owner| owner == Owner::from_claim(claim)),
                     "two live claims for one key"
@@ -213,7 +213,7 @@ impl Run {
                 prop_assert_eq!(*until, now.after(*retry_after));
             }
             ClaimAnswer::Completed(_) | ClaimAnswer::Failed(_) | ClaimAnswer::Conflict => {}
-            ClaimAnswer::Behind => prop_assert!(false, "a single claim has nothing before it"),
+            ClaimAnswer::Behind => prop_assert!(false, "a claim outside a batch can't be skipped"),
         }
         if !matches!(response, ClaimAnswer::Acquired(_)) {
             prop_assert_eq!(&change, &state::Change::Keep, "a claim that is not acquired writes nothing");
@@ -238,18 +238,18 @@ impl Run {
         if matches!(verb, Verb::Started | Verb::Renew) {
             return Ok(());
         }
-        // Whatever it was answered: sent again at once, it must be answered the same and change nothing.
+        // An immediate retry must get the same response and change nothing.
         let (change, again) = state::settle(self.slot.as_ref(), claim, verb, self.now, MAX_RESULT);
         let expected = self.model.settle(claim, verb, self.now);
         prop_assert_eq!(matches!(again, SettleAnswer::Applied(_)), expected.is_ok());
-        prop_assert_eq!(change, state::Change::Keep, "a call that is sent again changes nothing");
+        prop_assert_eq!(change, state::Change::Keep, "a retried request must change nothing");
         Ok(())
     }
 
-    /// What must hold of every record at every time.
+    /// Checks the invariants that must hold for every record at all times.
     fn check_record(&self) -> Result<(), TestCaseError> {
         let Some(record) = &self.slot else { return Ok(()) };
-        prop_assert!(record.expires_at < Timestamp::MAX, "no record is without an expiry");
+        prop_assert!(record.expires_at < Timestamp::MAX, "every record must expire");
         prop_assert!(!(record.is_live(self.now) && record.is_expired(self.now)), "a live claim expired");
         prop_assert!(record.generation <= record.fence);
         prop_assert!(record.fence.get() <= self.model.highest_fence);
@@ -263,7 +263,7 @@ impl Run {
     }
 }
 
-/// An answer in the model's terms.
+/// Converts a response into the model's representation.
 fn to_expected(response: &ClaimAnswer) -> Expected {
     match response {
         ClaimAnswer::Acquired(claim) => {
@@ -281,7 +281,7 @@ fn to_expected(response: &ClaimAnswer) -> Expected {
         ClaimAnswer::Failed(failed) => Expected::Failed(failed.reason.clone()),
         ClaimAnswer::Conflict => Expected::Conflict,
         ClaimAnswer::NotYet { retry_after, .. } => Expected::NotYet(*retry_after),
-        ClaimAnswer::Behind => panic!("a single claim has nothing before it"),
+        ClaimAnswer::Behind => panic!("a claim outside a batch can't be skipped"),
     }
 }
 
@@ -296,8 +296,8 @@ proptest! {
         }
     }
 
-    /// The store's counter may be behind a record's fence (a new epoch after a restore, a server whose clock
-    /// was set back): the record's own fence holds then.
+    /// The store's counter may be lower than a record's fencing token, for example after a restore or after the
+    /// server's clock was set back. The new token must still be higher than the record's.
     #[test]
     fn low_fencing_token_from_the_store_is_raised(given in 0..20u64, stored in 1..20u64) {
         let mut run = Run::new();
@@ -314,8 +314,8 @@ proptest! {
     }
 }
 
-/// The walk to a crash loop, told once in full: two interruptions in company, then each one alone counts, but
-/// only once its handler has started, which who must run alone does not with its claim.
+/// Walks through a crash loop. After two interruptions the key runs in isolation. From then on an interruption counts
+/// as a crash, but only if the handler had started, which an isolated claim must record separately.
 #[test]
 fn two_interruptions_lead_to_isolation_and_then_to_a_crash_loop() {
     let mut slot = None;
@@ -341,7 +341,7 @@ fn two_interruptions_lead_to_isolation_and_then_to_a_crash_loop() {
     };
     let shared_runs = [claim(false), claim(false)];
     assert!(shared_runs.iter().all(|claim| !claim.alone && claim.stage == Stage::Run));
-    // Cut off while they wait for the others: nobody's fault.
+    // An interruption while the claim waits for the other handlers is not a crash.
     let waiting = [claim(false), claim(false), claim(false)];
     assert!(waiting.iter().all(|claim| claim.alone && claim.counters.crashes == 0));
     let alone = [claim(true), claim(true)];

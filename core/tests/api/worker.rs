@@ -1,10 +1,10 @@
-//! The worker over a channel and the reference store.
+//! A worker that reads from a channel and uses the in-memory store runs each ID once, in every lane mode.
 
 #![allow(
     clippy::unwrap_used,
     clippy::cast_possible_truncation,
     clippy::panic,
-    reason = "a test says what is wrong by failing"
+    reason = "tests report failures by panicking"
 )]
 
 use std::collections::{HashMap, HashSet};
@@ -33,6 +33,7 @@ fn delivery(partition: i32, offset: i64, id: u64) -> Delivery {
         .with_headers(vec![("message-id".into(), Some(Bytes::from(id.to_string())))])
 }
 
+/// Returns the ID of the message at `index`. About three in ten messages reuse an earlier ID.
 const fn message_id(index: u64) -> u64 {
     if index % 10 < 3 { index / 2 } else { index }
 }

@@ -1,4 +1,5 @@
-//! What must be equal in two deliveries of one event, whatever carried them.
+//! Computes a CloudEvent's fingerprint from its type and data, so that it is independent of content mode and protocol
+//! binding.
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -14,13 +15,13 @@ enum EventData {
     Bytes(Vec<u8>),
 }
 
-/// A digest of the type and the data of the event that `delivery` is; `None` when it is none that can be read.
+/// Returns a digest of the event's type and data, or `None` if `delivery` is not a readable CloudEvent.
 pub(crate) fn fingerprint(delivery: &Delivery, json: &Canonicalizer) -> Option<[u8; 32]> {
     let (kind, data) = match mode(delivery).ok()?? {
         ContentMode::Binary(event) => {
             let content_type = delivery.header("content-type").flatten().next();
             let data = match delivery.payload() {
-                // An empty payload is how a binding without a null says that there is no data.
+                // Bindings that have no null payload use an empty payload for "no data".
                 Some(payload) if !payload.is_empty() => {
                     data_from_bytes(payload, content_type.map(AsRef::as_ref), json)
                 }
@@ -56,7 +57,7 @@ fn structured(payload: &[u8], json: &Canonicalizer) -> Option<(Option<String>, E
         (None, Some(text)) => data_from_bytes(&base64(&text)?, content_type, json),
         (Some(Value::String(text)), None) if !is_json(content_type) => EventData::Bytes(text.into_bytes()),
         (Some(value), None) => EventData::Json(serde_json_canonicalizer::to_vec(&value).ok()?),
-        // The format forbids both.
+        // The JSON event format forbids having both `data` and `data_base64`.
         (Some(_), Some(_)) => return None,
     };
     Some((event.r#type, data))
@@ -67,7 +68,7 @@ fn data_from_bytes(bytes: &[u8], content_type: Option<&[u8]>, json: &Canonicaliz
     canonical.map_or_else(|| EventData::Bytes(bytes.to_vec()), EventData::Json)
 }
 
-/// JSON is what data without a content type is.
+/// Returns whether the data is JSON, which is the default if there is no content type.
 fn is_json(content_type: Option<&[u8]>) -> bool {
     content_type.is_none_or(|value| {
         let name = media_type(value).to_ascii_lowercase();
@@ -75,7 +76,7 @@ fn is_json(content_type: Option<&[u8]>) -> bool {
     })
 }
 
-/// The standard alphabet, with or without its padding.
+/// Decodes base64 in the standard alphabet, with or without padding.
 fn base64(text: &str) -> Option<Vec<u8>> {
     let digits = text.trim_end_matches('=');
     let (mut bytes, mut bits, mut bit_count) = (Vec::with_capacity(digits.len()), 0_u32, 0_u32);

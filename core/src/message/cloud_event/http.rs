@@ -1,13 +1,13 @@
-//! How the HTTP binding writes an attribute's value into a header (its section 3.1.3.2).
+//! Decodes CloudEvent attribute values from HTTP headers (section 3.1.3.2 of the HTTP protocol binding).
 
 use std::borrow::Cow;
 
 use crate::message::identify::IdError;
 
-const BAD_QUOTING: IdError = IdError::Malformed("an attribute of the event has a quote that does not end");
-const BAD_PERCENT_ENCODING: IdError = IdError::Malformed("an attribute of the event is not percent-encoded");
+const BAD_QUOTING: IdError = IdError::Malformed("an attribute of the event is not a valid quoted string");
+const BAD_PERCENT_ENCODING: IdError = IdError::Malformed("an attribute of the event has invalid percent-encoding");
 
-/// First the quotes, which older senders write, then one round of percent-decoding.
+/// Removes the quotes that older senders add, then applies one round of percent-decoding.
 pub(super) fn decode(value: &str) -> Result<Cow<'_, str>, IdError> {
     let value = match value.strip_prefix('"') {
         Some(quoted) => Cow::Owned(unquote(quoted)?),
@@ -36,7 +36,7 @@ fn unquote(quoted: &str) -> Result<String, IdError> {
             other => text.push(other),
         }
     }
-    // Nothing may follow: whoever cuts it off makes one id of two.
+    // Reject text after the closing quote. Ignoring it would map two different values to the same ID.
     characters.next().map_or(Ok(text), |_| Err(BAD_QUOTING))
 }
 
@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn header_values_are_decoded_as_the_http_binding_specifies() {
-        // The first is the specification's own example.
+        // The first case is the example from the specification.
         for (encoded, expected) in [
             ("Euro%20%E2%82%AC%20%F0%9F%98%80", "Euro € 😀"),
             ("%e2%82%ac%41", "€A"),
@@ -63,7 +63,7 @@ mod tests {
         ] {
             assert_eq!(decode(encoded).unwrap(), expected, "{encoded}");
         }
-        // The overlong space must be refused, says the specification.
+        // The specification requires the overlong encoding of a space (`%C0%A0`) to be rejected.
         for broken in ["%C0%A0", "%", "%4", "%zz", "%+1", "%ff", r#"""#, r#""a"#, r#""a\"#, r#""a"b"#] {
             assert!(matches!(decode(broken), Err(IdError::Malformed(_))), "{broken}");
         }

@@ -1,4 +1,4 @@
-//! Canonical JSON (RFC 8785), and the numbers that it rounds.
+//! Converts JSON to its canonical form (RFC 8785) for fingerprints, and detects numbers that this form would round.
 
 use std::cell::Cell;
 
@@ -7,22 +7,22 @@ use serde_json::Value;
 
 use crate::message::payload;
 
-/// From here on, a double does not hold every integer.
+/// Above this value, a double cannot distinguish neighbouring integers.
 const MAX_SAFE_INTEGER: f64 = 9_007_199_254_740_991.0;
 
-/// Reads JSON for a fingerprint: see [`Fingerprint::from_json`](super::Fingerprint::from_json).
+/// Parses JSON for a fingerprint. See [`Fingerprint::from_json`](super::Fingerprint::from_json).
 #[derive(Debug, Default)]
 pub struct Canonicalizer {
     exact: ExactNumbers,
     has_seen_wide: Cell<bool>,
 }
 
-/// Which numbers are read as strings, so that they keep all their digits.
+/// Selects the numbers that are parsed as strings, so that they keep all their digits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum ExactNumbers {
     #[default]
     None,
-    /// Those that a double can't hold.
+    /// Only "wide" numbers, which a double cannot represent exactly.
     Wide,
     All,
 }
@@ -36,7 +36,7 @@ impl Canonicalizer {
         self.has_seen_wide.get()
     }
 
-    /// The canonical form of `json`; `None` if it is not JSON.
+    /// Returns the canonical form of `json`, or `None` if it is not valid JSON.
     #[must_use]
     pub fn canonical(&self, json: &[u8]) -> Option<Vec<u8>> {
         serde_json_canonicalizer::to_vec(&self.read::<Value>(json)?).ok()
@@ -60,8 +60,8 @@ impl Canonicalizer {
     }
 }
 
-/// Splits valid JSON into strings, numbers and single bytes. `serde_json` has rounded a number before it shows it, unless a
-/// feature is set that would change it for the whole program.
+/// Splits valid JSON into strings, numbers and single bytes. `serde_json` cannot be used for this, because it rounds
+/// numbers while parsing. Its feature that prevents this would change its behaviour for the whole program.
 struct Tokens<'a>(&'a [u8]);
 
 impl<'a> Iterator for Tokens<'a> {
@@ -91,10 +91,11 @@ fn number(token: &[u8]) -> Option<&str> {
     matches!(token, [b'-' | b'0'..=b'9', ..]).then(|| std::str::from_utf8(token).ok())?
 }
 
-/// Whether the canonical form has another value than `number`, or would have this value for a neighbouring integer too.
+/// Returns whether canonicalization would change the value of `number`, or map a neighbouring integer to the same
+/// value.
 fn is_wide(number: &str) -> bool {
     let has_exponent = number.contains(['e', 'E']);
-    // Fifteen digits always survive.
+    // A double always preserves 15 decimal digits.
     if number.len() <= 15 && !has_exponent {
         return false;
     }
@@ -103,7 +104,8 @@ fn is_wide(number: &str) -> bool {
     })
 }
 
-/// The one spelling of a number's exact value: its significant digits and their exponent. It is hashed into fingerprints.
+/// Returns a unique text for a number's exact value: its significant digits and exponent. This text is hashed into
+/// stored fingerprints, so it must not change.
 fn decimal(number: &str) -> String {
     let (mantissa, written_exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
     let (sign, mantissa) = mantissa.strip_prefix('-').map_or(("", mantissa), |mantissa| ("-", mantissa));

@@ -1,3 +1,5 @@
+//! Tests of fingerprint comparison and JSON canonicalization.
+
 use super::*;
 
 fn json(text: &str, leave_out: &[&str]) -> Fingerprint {
@@ -40,7 +42,7 @@ fn invalid_json_is_compared_byte_for_byte() {
     assert!(json("{no", &[]).conflicts_with(&json("1", &[])));
 }
 
-/// The published vectors of RFC 8785; where they come from is said beside them.
+/// Uses the published test vectors of RFC 8785. Their origin is documented in `tests/data/jcs`.
 #[test]
 fn canonical_form_matches_rfc_8785_test_vectors() {
     let vectors = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/data/jcs");

@@ -1,14 +1,14 @@
-//! Maps whose keys are hashed already.
+//! A hash map keyed by [`DedupKey`] that reuses the hash cached in each key.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
 use super::DedupKey;
 
-/// A map by key, which does not hash again what a key has hashed.
+/// A map from [`DedupKey`] to `V` that does not hash the key's text again.
 pub(crate) type KeyMap<V> = HashMap<DedupKey, V, BuildHasherDefault<PassThroughHasher>>;
 
-/// Takes a key's hash as it is. It is of no use for anything else.
+/// Returns a key's cached hash unchanged. It is not suitable for other key types.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PassThroughHasher(u64);
 

@@ -1,4 +1,4 @@
-//! Scopes, ids and keys for serde: as text, and checked when they are read.
+//! Serde support for scopes, message IDs and keys. They are serialized as strings and validated when deserialized.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

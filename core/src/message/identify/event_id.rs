@@ -1,4 +1,4 @@
-//! One message id of the two attributes that identify a CloudEvent.
+//! Combines a CloudEvent's `source` and `id` attributes into one message ID.
 
 use sha2::{Digest, Sha256};
 
@@ -6,15 +6,15 @@ use crate::dead_letter::hex;
 use crate::message::cloud_event::Identity;
 use crate::message::id::{InvalidId, MAX_LEN, MessageId, check};
 
-/// `ce:`, the length of the source in bytes, `:`, the source, `:`, the id. The length tells where the source
-/// ends, so that no two pairs have one id.
+/// Returns `ce:<length of source in bytes>:<source>:<id>`. The length marks where the source ends, so that different
+/// pairs never get the same ID.
 ///
-/// A pair that is too long for it becomes `ce-sha256:`, the hash of the pair, `:`, and the source as far as
-/// there is room, for people to read. No short form begins like that.
+/// If that is too long, the ID is `ce-sha256:<hash of the pair>:` followed by as much of the source as fits, for
+/// readability. No short ID starts with that prefix.
 pub(super) fn event_id(event: &Identity<'_>) -> Result<MessageId, InvalidId> {
     let (source, id) = (event.source.as_ref(), event.id.as_ref());
     for part in [source, id] {
-        // An attribute may be longer than an id, but not empty, nor a danger to a log.
+        // An attribute may be longer than a message ID, but must not be empty or contain control characters.
         check("message id", part, part.len().max(MAX_LEN))?;
     }
     let short = format!("ce:{}:{source}:{id}", source.len());
@@ -45,7 +45,7 @@ mod tests {
         event_id(&Identity { source: Cow::Borrowed(source), id: Cow::Borrowed(id) }).unwrap()
     }
 
-    /// What is stored under these is looked for under these: a change runs old events again.
+    /// These IDs are stored. Changing them would make events that were already processed run again.
     #[test]
     fn event_ids_match_golden_values() {
         assert_eq!(id_for("/orders", "42").as_str(), "ce:7:/orders:42");
@@ -64,7 +64,7 @@ mod tests {
     }
 
     proptest! {
-        /// Of few characters, among them those of the encoding, so that near misses are common.
+        /// Uses a small alphabet that includes the encoding's own characters, so that near misses are common.
         #[test]
         fn distinct_events_get_distinct_ids(
             one in ("[1:é]{1,4}", "[1:é]{1,4}"), two in ("[1:é]{1,4}", "[1:é]{1,4}"), pad in 0_usize..200,

@@ -1,4 +1,4 @@
-//! Ids that a framework writes as text, and that a converter may have put into JSON on their way.
+//! Reads the message IDs of Debezium and MassTransit, including values that a converter has wrapped in JSON.
 
 use std::borrow::Cow;
 
@@ -10,11 +10,11 @@ use crate::message::delivery::Delivery;
 use crate::message::id::{InvalidId, MessageId};
 use crate::message::payload;
 
-/// The id in the header of Debezium's outbox router: text, a JSON string, or the value within its schema, as
-/// the header converters of Kafka Connect write it.
+/// Reads the ID from the header of Debezium's outbox router. Depending on Kafka Connect's header converter, the value
+/// is plain text, a JSON string, or a JSON object with `schema` and `payload`.
 pub(super) fn debezium(delivery: &Delivery, header: &str) -> Result<Option<MessageId>, IdError> {
     unique_header_id(delivery, header, |text| match text {
-        // What a converter makes of a value that is missing. All such messages would share it.
+        // Converters write a missing value as `null`. All such messages would share that ID.
         "null" => Err(IdError::EMPTY),
         text if text.starts_with('{') && super::normalize::guid(text).is_none() => {
             schema_payload(text).map(Cow::Owned)
@@ -23,7 +23,7 @@ pub(super) fn debezium(delivery: &Delivery, header: &str) -> Result<Option<Messa
     })
 }
 
-/// `MessageId` in the headers, or `messageId` in the envelope.
+/// Reads the header `MessageId`, or else `messageId` in the envelope.
 pub(super) fn mass_transit(delivery: &Delivery) -> Result<Option<MessageId>, IdError> {
     #[derive(Deserialize)]
     struct Envelope {
@@ -38,18 +38,18 @@ pub(super) fn mass_transit(delivery: &Delivery) -> Result<Option<MessageId>, IdE
     }
     let payload = delivery.payload().ok_or(IdError::Malformed("the envelope is missing"))?;
     let envelope: Envelope = payload::read_as_released(payload)
-        .map_err(|_| IdError::Malformed("the envelope is no JSON object with one `messageId`, a text"))?;
+        .map_err(|_| IdError::Malformed("the envelope is not a JSON object with exactly one string `messageId`"))?;
     let id = envelope.message_id.ok_or(IdError::Malformed("the envelope has no `messageId`"))?;
     Ok(Some(MessageId::new(id)?))
 }
 
-/// Whether the payload is an envelope of MassTransit.
+/// Returns whether the content type declares the payload to be a MassTransit envelope.
 pub(crate) fn is_envelope(delivery: &Delivery) -> bool {
     let mut types = delivery.header("content-type").flatten();
     types.any(|value| media_type(value).eq_ignore_ascii_case(b"application/vnd.masstransit+json"))
 }
 
-/// The one id in the headers of this name. A header without a value is none.
+/// Returns the ID in the headers with this name, which must all agree. Headers without a value are ignored.
 fn unique_header_id<'a>(
     delivery: &'a Delivery,
     header: &'a str,
@@ -73,7 +73,7 @@ fn unquoted(text: &str) -> Result<Cow<'_, str>, IdError> {
         return Ok(Cow::Borrowed(text));
     }
     let text = serde_json::from_str(text)
-        .map_err(|_| IdError::Malformed("it begins like a JSON string and is none"))?;
+        .map_err(|_| IdError::Malformed("the value starts with a quote but is not a valid JSON string"))?;
     Ok(Cow::Owned(text))
 }
 
@@ -89,7 +89,7 @@ fn schema_payload(text: &str) -> Result<String, IdError> {
         Number(i64),
     }
     let value: SchemaEnvelope = serde_json::from_str(text).map_err(|_| {
-        IdError::Malformed("it begins like a JSON object and is none with a `payload`, a text or a whole number")
+        IdError::Malformed("the value starts with `{` but is not a JSON object with a string or integer `payload`")
     })?;
     match value.payload {
         Some(Payload::Text(text)) => Ok(text),

@@ -1,4 +1,4 @@
-//! Ids that are looked up elsewhere: in a database, in a service.
+//! Async ID sources: lookups in a database or service, and payload decoders.
 
 use std::error::Error;
 use std::fmt;
@@ -13,18 +13,19 @@ use crate::message::delivery::Delivery;
 use crate::message::id::MessageId;
 use crate::unwind::{Caught, caught_at, drop_caught, panic_text};
 
-/// See [`IdSource::Lookup`](crate::IdSource::Lookup).
+/// The function type of [`IdSource::Lookup`](crate::IdSource::Lookup).
 pub type LookupId = Arc<dyn Fn(Delivery) -> BoxFuture<'static, Result<Option<String>, NotNow>> + Send + Sync>;
 
-/// A look-up can't say now what a message's id is, and may later.
+/// A transient error from an ID lookup. The lookup is retried later.
 ///
-/// Every error converts into one, so that `?` works; it is deliberately no `Error` itself. Its text goes into logs and
-/// into the health: keep payloads and secrets out of your errors.
+/// Every error type converts into `NotNow`, so that `?` works. For that reason it does not implement `Error` itself.
+/// Its message appears in logs and health issues, so keep payloads and secrets out of your errors.
+#[doc(alias = "TransientError", alias = "Unavailable")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotNow(String);
 
 impl NotNow {
-    /// For this reason.
+    /// Creates an error with the given reason.
     #[must_use]
     pub fn new(reason: impl Into<String>) -> Self {
         Self(reason.into())
@@ -43,27 +44,29 @@ impl fmt::Display for NotNow {
     }
 }
 
-/// See [`IdSource::Decoded`](crate::IdSource::Decoded).
+/// The function type of [`IdSource::Decoded`](crate::IdSource::Decoded).
 pub type Decode = Arc<dyn Fn(Delivery) -> BoxFuture<'static, Result<Value, Undecoded>> + Send + Sync>;
 
-/// Why a payload was not [decoded](crate::IdSource::decoded). Its words go into logs: keep the payload out of them.
+/// The error of a payload [decoder](crate::IdSource::decoded). Its message is logged, so keep the payload out of it.
+#[doc(alias = "DecodeError")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Undecoded {
-    /// It never will be, for this reason: its message has no id.
+    /// The payload can never be decoded, for the given reason. The message has no ID.
     Unreadable(String),
-    /// Somebody is away who is needed for it: its message waits, as for a [look-up](crate::IdSource::lookup).
+    /// A service that the decoder needs is unavailable. The message waits, as it does for a failed
+    /// [lookup](crate::IdSource::lookup).
     NotNow(NotNow),
 }
 
 type LookupResult = Result<Result<Option<MessageId>, IdError>, NotNow>;
 
-/// What `function` finds.
+/// Calls the lookup `function` and validates the ID that it returns.
 pub(super) async fn look_up(function: &LookupId, delivery: &Delivery) -> LookupResult {
     let Some(found) = call_catching_panics(&**function, delivery).await else { return Ok(Err(IdError::Panicked)) };
     Ok(found?.map(MessageId::new).transpose().map_err(IdError::from))
 }
 
-/// What is at `pointer`, in what `function` makes of the payload.
+/// Decodes the payload with `function` and returns the ID at `pointer`.
 pub(super) async fn decode(function: &Decode, pointer: &str, delivery: &Delivery) -> LookupResult {
     if delivery.payload().is_none() {
         return Ok(Ok(None));
@@ -78,7 +81,7 @@ pub(super) async fn decode(function: &Decode, pointer: &str, delivery: &Delivery
     }
 }
 
-/// `None` after a panic. That is an answer: the next look at the same message would end in it too.
+/// Returns `None` if `function` panics. A panic is final, because a retry with the same message would panic again.
 async fn call_catching_panics<T>(
     function: &(dyn Fn(Delivery) -> BoxFuture<'static, T> + Send + Sync),
     delivery: &Delivery,
@@ -88,7 +91,7 @@ async fn call_catching_panics<T>(
     match Caught::new(result).await {
         Ok(result) => Some(result),
         Err(panic) => {
-            tracing::error!(%position, panic = panic_text(&*panic), "the look-up of a message id panicked");
+            tracing::error!(%position, panic = panic_text(&*panic), "the message ID lookup panicked");
             drop_caught(panic);
             None
         }

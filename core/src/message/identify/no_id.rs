@@ -1,61 +1,62 @@
-//! Why a message has no usable id.
+//! The errors for a message that has no usable ID.
 
 use super::NotNow;
 use crate::message::id::{InvalidId, MAX_LEN};
 
-/// Why a message has no usable id. It never repeats the id.
+/// The reason why a message has no usable ID. The error never includes the ID.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NoId {
-    /// No place held one.
+    /// No source contained an ID.
     #[error("no message id was found in {looked_in}")]
     Missing {
-        /// The places.
+        /// The sources that were tried.
         looked_in: String,
     },
-    /// A place held something that can't be an id. It is not passed over in silence: the next place could
-    /// make another operation of it.
+    /// A source contained an invalid ID. Later sources are not tried, because they could identify the message as a
+    /// different operation.
     #[error("the message id in {place} can't be used: {problem}")]
     Invalid {
-        /// The place.
+        /// The source that contained the ID.
         place: String,
-        /// What is wrong with it.
+        /// Why the ID is invalid.
         problem: InvalidId,
     },
-    /// A place held only a part of an id, or something that can't be read as one.
+    /// A source contained only part of an ID, or a value that cannot be parsed as an ID.
     #[error("the message id in {place} can't be read: {problem}")]
     Malformed {
-        /// The place.
+        /// The source that contained the value.
         place: String,
-        /// What is wrong with it.
+        /// Why the value cannot be parsed.
         problem: &'static str,
     },
-    /// The function that looks for one panicked on this message.
+    /// The user's ID function panicked on this message.
     #[error("the function that finds the message id panicked")]
     Panicked,
-    /// A header is given more than once, with different values.
+    /// A header appears more than once, with different values.
     #[error("the message id in {place} is given more than once, with different values")]
     Ambiguous {
-        /// The place.
+        /// The source that contained the conflicting values.
         place: String,
     },
-    /// A look-up has not answered, and was not waited for. A worker waits: there this is no reason.
-    #[error("the look-up of the message id has no answer now: {0}")]
+    /// A lookup failed temporarily or has not completed, and the caller did not wait. A worker waits instead of
+    /// reporting this error.
+    #[error("the message ID lookup is unavailable: {0}")]
     NotNow(NotNow),
-    /// The payload may hold one, and is not what it was taken for.
-    #[error("the payload can't be read: {problem} (its id was looked for in {looked_in})")]
+    /// The payload may contain the ID, but is not in the expected format.
+    #[error("the payload can't be read: {problem} (ID sources: {looked_in})")]
     Unreadable {
-        /// The places.
+        /// The sources that were tried.
         looked_in: String,
-        /// What it is instead, and where.
+        /// The payload's actual format, or the parse error and its location.
         problem: String,
     },
-    /// It is a tombstone, and [these](crate::Tombstones) are not to run.
-    #[error("it is a tombstone")]
+    /// The message is a tombstone, and the [tombstone policy](crate::Tombstones) does not run tombstones.
+    #[error("the message is a tombstone")]
     Tombstone,
 }
 
-/// What is wrong with the id in a place.
+/// An error from a single ID source. It becomes a [`NoId`] once the source's name is added.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum IdError {
     Invalid(InvalidId),
@@ -66,7 +67,7 @@ pub(crate) enum IdError {
 }
 
 impl IdError {
-    /// Something is there, and it is empty.
+    /// The ID is present but empty.
     pub(crate) const EMPTY: Self = Self::Invalid(InvalidId::Empty { what: "message id", max: MAX_LEN });
 
     pub(super) fn into_no_id(self, place: String) -> NoId {

@@ -1,4 +1,4 @@
-//! The same message as other producers and bridges write it.
+//! Normalizes the different ways in which producers and bridges encode the same ID or message.
 
 use std::borrow::Cow;
 
@@ -10,7 +10,7 @@ use crate::message::delivery::{Delivery, Header};
 use crate::message::id::MessageId;
 use crate::message::{cloud_event, payload};
 
-/// See [`Identify::normalized`](super::Identify::normalized).
+/// Returns the normal form of `id`. See [`Identify::normalized`](super::Identify::normalized).
 pub(super) fn normalize_id(id: &str) -> Cow<'_, str> {
     let id = serde_json::from_str::<String>(id).map_or(Cow::Borrowed(unquoted(id)), Cow::Owned);
     guid(&id).map_or(id, |guid| Cow::Owned(guid.to_string()))
@@ -21,13 +21,14 @@ pub(super) fn guid(text: &str) -> Option<Uuid> {
     Uuid::try_parse(inside('{', '}').or_else(|| inside('(', ')')).unwrap_or(text)).ok()
 }
 
-/// With the value of each header in its [`normalize_id`] spelling.
+/// Returns a copy of `delivery` with [`normalize_id`] applied to each header value.
 pub(super) fn normalize_headers(delivery: &Delivery) -> Delivery {
     let normalize = |value: &Bytes| Some(normalize_id(std::str::from_utf8(value).ok()?).into_owned().into());
     delivery.clone().with_headers(map_headers(delivery, normalize))
 }
 
-/// Without a byte order mark and AMQP's type bytes, and with the content type of an event that lacks it.
+/// Returns a copy of `delivery` without a byte order mark and without AMQP 1.0 type tags in its headers. An
+/// undeclared CloudEvent gets its content type.
 pub(super) fn unwrapped(delivery: &Delivery) -> Delivery {
     let payload = delivery.payload().map(|bytes| bytes.slice_ref(payload::without_mark(bytes)));
     let mut headers =
@@ -47,7 +48,7 @@ fn map_headers(delivery: &Delivery, change: impl Fn(&Bytes) -> Option<Bytes>) ->
     delivery.headers().iter().map(map_header).collect()
 }
 
-/// The text of a value in the encoding of AMQP 1.0, in which Azure Event Hubs hands properties to Kafka's clients.
+/// Decodes an AMQP 1.0 value to text. Azure Event Hubs passes message properties to Kafka clients in this encoding.
 fn decode_amqp_value(value: &Bytes) -> Option<Bytes> {
     let text = |len: u32, text: &[u8]| (u32::try_from(text.len()) == Ok(len)).then(|| value.slice_ref(text));
     let number: i128 = match *value.as_ref() {

@@ -1,7 +1,8 @@
-//! Payloads that the first look for an ID can't read.
+//! Parses a JSON payload during ID extraction, and records why a payload had to be skipped.
 //!
-//! The releases passed over such a payload, and took the ID from the next source. That ID is in users' stores, so it stays
-//! unless [`Identify::strict_json`](super::Identify::strict_json) is set. What was overlooked is noted for a warning.
+//! Versions up to 0.1.1 skipped a payload that they could not parse, and took the ID from the next source. Those IDs
+//! are in users' stores, so this behaviour remains unless [`Identify::strict_json`](super::Identify::strict_json) is
+//! set. The reason for skipping is recorded for a warning.
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -15,9 +16,9 @@ const WRAPPED: &str = "its JSON is behind a byte order mark or inside a form";
 
 pub(super) struct PayloadReader {
     is_strict: bool,
-    /// Why the payload was passed over. It ends the sentence "the payload can't be read: ".
+    /// Why the payload was skipped. The text completes the sentence "the payload can't be read: ".
     pub(super) overlooked: Option<String>,
-    /// The strict mode has found something that the first look of the releases did not.
+    /// Whether strict mode found a value that the first pass of earlier versions would have missed.
     pub(super) has_unwrapped: bool,
 }
 
@@ -26,7 +27,7 @@ impl PayloadReader {
         Self { is_strict, overlooked: None, has_unwrapped: false }
     }
 
-    /// What `pick` finds in the payload. A message without a payload has nothing to overlook.
+    /// Parses the payload and applies `pick` to it. A missing or blank payload is not recorded as skipped.
     pub(super) fn find<T: DeserializeOwned, R>(
         &mut self,
         delivery: &Delivery,

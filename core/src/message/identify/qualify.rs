@@ -1,4 +1,4 @@
-//! Where the id that a producer wrote names more than one operation: what tells them apart becomes a part of it.
+//! Extends an ID that its producer uses for several operations with the retry count or topic that distinguishes them.
 
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -10,8 +10,9 @@ use crate::dead_letter::hex;
 use crate::message::delivery::Delivery;
 use crate::message::id::{InvalidId, MAX_LEN, MessageId};
 
-/// Frameworks that want another run send a message again under its id, and count that beside it. The first keeps the
-/// bare id. An id that is not the framework's own stays as it is.
+/// Appends `#retry-<count>` to the ID of a Celery or MassTransit retry. These frameworks request another run by
+/// resending a message with the same ID and a retry count. The first attempt keeps the plain ID, and so does an ID
+/// that the framework did not assign.
 pub(super) fn with_retry_count(
     id: MessageId,
     source: &IdSource,
@@ -21,7 +22,7 @@ pub(super) fn with_retry_count(
     let count = match source {
         IdSource::MassTransit => mass_transit_retry_count(delivery, reader),
         IdSource::Header(name) | IdSource::DebeziumOutbox(name) => {
-            // On RabbitMQ MassTransit's id is the property too, which is looked at first.
+            // On RabbitMQ, MassTransit also puts its ID into the `message-id` property, which is tried first.
             let is_property = name.eq_ignore_ascii_case("message-id");
             celery_retry_count(&id, delivery).or_else(|| is_property.then(|| mass_transit_retry_count(delivery, reader))?)
         }
@@ -33,7 +34,8 @@ pub(super) fn with_retry_count(
     }
 }
 
-/// The length tells where the name ends, so that no two pairs have one id.
+/// Prefixes the ID with the topic or queue name. The length marks where the name ends, so that different pairs never
+/// get the same ID.
 pub(super) fn with_topic(id: &MessageId, delivery: &Delivery) -> Result<MessageId, InvalidId> {
     let position = delivery.position();
     let kind = if position.offset().is_some() { "topic" } else { "queue" };
@@ -54,7 +56,8 @@ fn celery_retry_count(id: &MessageId, delivery: &Delivery) -> Option<u64> {
     header(delivery, "retries")?.parse().ok()
 }
 
-/// None where it has given the message a new id for that, and keeps the old one beside it.
+/// Returns MassTransit's redelivery count, or `None` if it has already given the retry a new ID
+/// (`MT-OriginalMessageId` is set).
 fn mass_transit_retry_count(delivery: &Delivery, reader: &mut PayloadReader) -> Option<u64> {
     #[derive(serde::Deserialize)]
     struct Envelope {
@@ -99,7 +102,7 @@ mod tests {
             (&[task, ("id", "a"), ("retries", "0")], "", "a"),
             (&[task, ("id", "a")], "", "a"),
             (&[task, ("id", "a"), ("retries", "2")], "", "a#retry-2"),
-            // Not Celery's message, and not its id.
+            // The first is not a Celery message. The second has an ID that Celery did not assign.
             (&[("id", "a"), ("retries", "2")], "", "a"),
             (&[task, ("id", "a"), ("retries", "2"), ("message-id", "own")], "", "own"),
             (&[("MessageId", "a"), (count, "0")], "", "a"),
@@ -127,6 +130,6 @@ mod tests {
         assert_eq!(id_at(Position::in_queue("orders"), "1"), "queue:6:orders:1");
         let long = "x".repeat(255);
         assert_ne!(id_at(topic("orders"), &long), id_at(topic("customers"), &long));
-        assert_eq!(id(&identify, topic("orders"), &[], ""), "orders[3]@7", "it has its topic");
+        assert_eq!(id(&identify, topic("orders"), &[], ""), "orders[3]@7", "a position already includes the topic");
     }
 }

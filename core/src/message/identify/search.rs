@@ -1,15 +1,13 @@
-//! The search for an id, in two looks.
+//! The search for a message's ID across the configured sources, in two passes.
 //!
-//! The first takes the delivery as it is. Only where that finds no id, the second takes it
-//! [unwrapped](normalize::unwrapped). New places and spellings belong to the second: a message whose id changed with an
-//! upgrade would run again.
+//! The first pass reads the delivery unchanged. Only if it finds no ID does the second pass read the
+//! [unwrapped](normalize::unwrapped) delivery. Support for new sources and encodings must go into the second pass,
+//! because a message whose ID changed in an upgrade would run again.
 //!
-//! A place that holds half an id ends the search for one. The next place could make another operation of the message,
-//! and its repeat, whole this time, would run again.
+//! A source that contains an incomplete ID ends the search. The next source could identify the message as a different
+//! operation, and a later duplicate with the complete ID would then run again.
 //!
-//! A header `idempotency-key` is no id by default: services pass a request's key on to every message that it causes.
-//! `id` is one, for Debezium writes it, and comes last; where it means something else, the second message is a
-//! conflict, which is loud.
+//! The documentation of `Identify::default` explains which headers are used by default, and why.
 
 use serde_json::Value;
 
@@ -25,11 +23,11 @@ use crate::message::{cloud_event, payload};
 pub(super) struct FoundId {
     pub(super) id: MessageId,
     pub(super) is_position: bool,
-    /// What the second look found it in.
+    /// The unwrapped delivery, if the ID was found in the second pass.
     pub(super) unwrapped: Option<Delivery>,
-    /// Why the payload, which might have given it another ID, was passed over.
+    /// Why the payload, which might have given a different ID, was skipped.
     pub(super) overlooked: Option<String>,
-    /// Its source has read the payload after all.
+    /// Whether the ID came from the payload, in which case the payload was not skipped after all.
     is_from_payload: bool,
 }
 
@@ -70,7 +68,7 @@ impl Identify {
             };
             match self.qualify_id(result, source, delivery) {
                 Ok(Some(found)) => {
-                    // As after a second look, so that the strict mode leaves this fingerprint as it is.
+                    // Unwrap as the second pass would, so that enabling strict mode does not change the fingerprint.
                     let unwrapped = reader.has_unwrapped.then(|| normalize::unwrapped(delivery));
                     return Ok(Ok(FoundId { unwrapped, ..found }));
                 }
@@ -95,7 +93,7 @@ impl Identify {
         Ok(self.second_pass(delivery, failed))
     }
 
-    /// In the place that ended the first look, or else in all.
+    /// Searches the unwrapped delivery. If a source failed in the first pass, only that source is tried.
     fn second_pass(&self, delivery: &Delivery, failed: Option<(&IdSource, IdError)>) -> Result<FoundId, NoId> {
         let unwrapped = normalize::unwrapped(delivery);
         let sources = match &failed {

@@ -1,4 +1,4 @@
-//! The places where a message's id can be.
+//! [`IdSource`]: the locations that a message ID can be read from, and the code that reads each of them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,36 +12,36 @@ use crate::message::id::MessageId;
 use crate::message::{cloud_event, payload};
 use crate::unwind::caught_at;
 
-/// A place to look for a message's id.
+/// A location that may contain a message's ID.
 #[derive(Clone)]
 #[non_exhaustive]
 pub enum IdSource {
-    /// `source` and `id` of a CloudEvent, in either content mode: see [`IdSource::cloud_events`].
+    /// The `source` and `id` of a CloudEvent, in either content mode. See [`IdSource::cloud_events`].
     CloudEvents,
-    /// The header of this name, letter case ignored, as it is. Given more than once, its values must be equal.
+    /// The value of the header with this case-insensitive name. If the header appears more than once, all its values
+    /// must be equal.
     Header(Arc<str>),
-    /// The id that Debezium's outbox router puts into the header of this name: see
-    /// [`IdSource::debezium_outbox`].
+    /// The ID that Debezium's outbox router puts into the header with this name. See [`IdSource::debezium_outbox`].
     DebeziumOutbox(Arc<str>),
-    /// MassTransit's id: see [`IdSource::mass_transit`].
+    /// MassTransit's message ID. See [`IdSource::mass_transit`].
     MassTransit,
-    /// The member of a JSON payload that this pointer (RFC 6901) names: a string or an integer.
+    /// The string or integer at this JSON pointer (RFC 6901) in the payload.
     JsonPointer(Arc<str>),
-    /// The record's key. Only where every message has a key of its own.
+    /// The record's key. Use this only if every message has a unique key.
     RecordKey,
-    /// Topic, partition and offset. It answers redeliveries only: a producer that sends the same operation
-    /// twice gives it two places. A topic that is deleted and made again, or mirrored, gives old places to new
-    /// messages: their timestamps and keys tell, and they are conflicts.
+    /// The topic, partition and offset. This detects only redeliveries, because an operation that a producer sends
+    /// twice has two positions. A recreated or mirrored topic reuses positions for new messages. Einmal detects this
+    /// from their timestamps and keys, and reports them as conflicts.
     Position,
-    /// A function of the delivery; `None` when it finds none. It is asked once: its first answer stays.
+    /// A user-defined function, which returns `None` if it finds no ID. It is called once per delivery.
     Custom(CustomId),
-    /// A look-up elsewhere: see [`IdSource::lookup`].
+    /// An async lookup in another system. See [`IdSource::lookup`].
     Lookup(LookupId),
-    /// The member at a pointer, in what a function makes of the payload: see [`IdSource::decoded`].
+    /// The member at a JSON pointer, after a function has decoded the payload. See [`IdSource::decoded`].
     Decoded(Arc<str>, Decode),
 }
 
-/// See [`IdSource::Custom`].
+/// The function type of [`IdSource::Custom`].
 pub type CustomId = Arc<dyn Fn(&Delivery) -> Option<String> + Send + Sync>;
 
 impl fmt::Debug for IdSource {
@@ -62,24 +62,25 @@ impl fmt::Debug for IdSource {
 }
 
 impl IdSource {
-    /// `source` and `id` of a [CloudEvent](https://cloudevents.io), which only together identify it.
+    /// Uses the `source` and `id` attributes of a [CloudEvent](https://cloudevents.io), which together identify it.
     ///
-    /// In **binary** mode they are headers: `ce_id` (Kafka), `ce-id` (HTTP, percent-decoded),
-    /// `cloudEvents:id` or `cloudEvents_id` (AMQP), and `…source` likewise. In **structured** mode, which is
-    /// known by the content type `application/cloudevents+json`, they are in the payload, and headers that say
-    /// the same or something else don't count. An event has one id in both modes. Without that content type (Dapr)
-    /// an event is known by its `specversion`, where no place has an id.
+    /// In **binary** mode the attributes are headers: `ce_id` (Kafka), `ce-id` (HTTP, percent-decoded),
+    /// `cloudEvents:id` or `cloudEvents_id` (AMQP), and likewise for `source`. In **structured** mode, which has the
+    /// content type `application/cloudevents+json`, they are in the payload and the attribute headers are ignored. An
+    /// event has the same ID in both modes. An event without that content type, as Dapr sends it, is recognized by
+    /// its `specversion` if no source yields an ID.
     ///
-    /// A message that is an event and has not both (or twice, or unreadable, or in a batch, or in a format
-    /// other than JSON) has no id, and no other place is looked at. What is known to be no event is passed over.
+    /// An event has no ID if either attribute is missing, ambiguous or unreadable, or if the event is a batch or in a
+    /// format other than JSON. No other source is tried in that case. For a message that is not an event, the next
+    /// source is tried.
     ///
-    /// The message id is `ce:`, the length of the source in bytes, `:`, the source, `:`, the id, as in
-    /// `ce:7:/orders:42`; of a pair that is too long for 255 bytes, `ce-sha256:` with its hash, `:`, and as much
-    /// of the source as there is room for. No two events have one. A producer that writes the same text into
-    /// another header that is looked at means the same operation: an id is always what its producer says.
+    /// The message ID is `ce:<length of source in bytes>:<source>:<id>`, for example `ce:7:/orders:42`. If that
+    /// exceeds 255 bytes, it is `ce-sha256:<hash>:` followed by as much of the source as fits. Different events never
+    /// get the same ID. IDs are not namespaced by their source, so the same text in another configured header
+    /// identifies the same operation.
     ///
-    /// An event that can arrive in either mode needs [`FingerprintPolicy::CloudEvent`]: its payload's bytes
-    /// differ from one to the other, which is a conflict otherwise.
+    /// Use [`FingerprintPolicy::CloudEvent`] if an event can arrive in either mode. Its payload differs between the
+    /// modes, which would otherwise be a conflict.
     ///
     /// [`FingerprintPolicy::CloudEvent`]: crate::FingerprintPolicy::CloudEvent
     #[must_use]
@@ -87,12 +88,11 @@ impl IdSource {
         Self::CloudEvents
     }
 
-    /// The header `id` of [Debezium's outbox event router][router]: the key of the outbox's row.
+    /// Uses the header `id` of [Debezium's outbox event router][router], which contains the key of the outbox row.
     ///
-    /// Text, or what the header converters of Kafka Connect make of text: a JSON string, or
-    /// `{"schema":…,"payload":…}`. All are the same id. A key that is written as bytes (`BINARY(16)`) is not
-    /// text: look for it with [`IdSource::custom`]. For a header of another name there is
-    /// [`IdSource::DebeziumOutbox`].
+    /// The value may be plain text, or text as Kafka Connect's header converters encode it: a JSON string or
+    /// `{"schema":…,"payload":…}`. All three forms give the same ID. For a binary key (`BINARY(16)`), use
+    /// [`IdSource::custom`]. For a header with another name, use [`IdSource::DebeziumOutbox`].
     ///
     /// [router]: https://debezium.io/documentation/reference/stable/transformations/outbox-event-router.html
     #[must_use]
@@ -100,38 +100,38 @@ impl IdSource {
         Self::DebeziumOutbox("id".into())
     }
 
-    /// MassTransit's header `MessageId`, or else `messageId` in an envelope, which is known by the content type
-    /// `application/vnd.masstransit+json`. New for each publish. What MassTransit itself sends again
-    /// (`MT-Redelivery-Count`) is another operation: `<id>#retry-1`.
+    /// Uses MassTransit's header `MessageId`, or else `messageId` in an envelope with the content type
+    /// `application/vnd.masstransit+json`. This ID is new for each publish. A message that MassTransit itself
+    /// redelivers (`MT-Redelivery-Count`) is a separate operation with the ID `<id>#retry-1`.
     #[must_use]
     pub const fn mass_transit() -> Self {
         Self::MassTransit
     }
 
-    /// The header called `name`.
+    /// Uses the header called `name`.
     #[must_use]
     pub fn header(name: impl Into<Arc<str>>) -> Self {
         Self::Header(name.into())
     }
 
-    /// The member of a JSON payload at `pointer`, such as `/event/id`.
+    /// Uses the member at `pointer` in a JSON payload, such as `/event/id`.
     #[must_use]
     pub fn json_pointer(pointer: impl Into<Arc<str>>) -> Self {
         Self::JsonPointer(pointer.into())
     }
 
-    /// What `function` finds.
+    /// Uses the ID that `function` returns.
     #[must_use]
     pub fn custom(function: impl Fn(&Delivery) -> Option<String> + Send + Sync + 'static) -> Self {
         Self::Custom(Arc::new(function))
     }
 
-    /// What an async `function` finds elsewhere, as in a database.
+    /// Uses the ID that an async `function` looks up, for example in a database.
     ///
-    /// `Ok` is its answer for good, also `Ok(None)`: there is none. With an error, or after a third of the lease, it
-    /// has not answered: the message is neither claimed nor charged nor a dead letter, but waits and is asked again,
-    /// longer each time (up to 10 s). An ordered lane waits with it; the other lanes go on, and the worker's health
-    /// says why.
+    /// An `Ok` result is final, including `Ok(None)`, which means that there is no ID. If the function returns an
+    /// error or takes longer than a third of the lease, the lookup is retried with a growing delay of up to 10 s.
+    /// Meanwhile the message is not claimed or dead-lettered, and no attempt is counted. Its ordered lane waits with
+    /// it, the other lanes continue, and the worker reports a health issue.
     ///
     /// ```
     /// # async fn find(_: &[u8]) -> std::io::Result<Option<String>> { Ok(None) }
@@ -151,8 +151,8 @@ impl IdSource {
         Self::Lookup(Arc::new(move |delivery| function(delivery).boxed()))
     }
 
-    /// The member at `pointer` of a payload that is no plain JSON: `decode` makes JSON of it, or says
-    /// [why not](Undecoded).
+    /// Uses the member at `pointer` in a payload that is not plain JSON. `decode` converts the payload to JSON or
+    /// returns an [error](Undecoded).
     #[must_use]
     pub fn decoded<F, Fut>(pointer: impl Into<Arc<str>>, decode: F) -> Self
     where
@@ -162,12 +162,14 @@ impl IdSource {
         Self::Decoded(pointer.into(), Arc::new(move |delivery| decode(delivery).boxed()))
     }
 
-    /// Whether it is a function of the user's, which is asked once, and of the delivery as it came.
+    /// Returns whether this source is a user's function. Such a source is called only once, with the original
+    /// delivery.
     pub(super) const fn is_function(&self) -> bool {
         matches!(self, Self::Custom(_) | Self::Lookup(_) | Self::Decoded(..))
     }
 }
 
+/// Reads the ID from a synchronous source. Returns `Ok(None)` if the source contains no ID.
 pub(super) fn extract_id(
     source: &IdSource,
     delivery: &Delivery,
@@ -183,7 +185,7 @@ pub(super) fn extract_id(
             None => Ok(None),
         },
         IdSource::Header(name) => {
-            // One without a value is another value, too.
+            // A header without a value also counts as a different value.
             let mut values = delivery.header(name);
             let first = values.next();
             if values.any(|other| Some(other) != first) {
@@ -200,7 +202,7 @@ pub(super) fn extract_id(
             let found = caught_at(delivery.position(), || function(delivery)).ok_or(IdError::Panicked)?;
             Ok(found.map(MessageId::new).transpose()?)
         }
-        // Waited for, where that can be done.
+        // Async sources are awaited in `Identify::search`.
         IdSource::Lookup(_) | IdSource::Decoded(..) => Ok(None),
     }
 }
@@ -218,17 +220,17 @@ pub(super) fn id_at_pointer(value: &Value, pointer: &str) -> Result<Option<Messa
     match value.pointer(pointer) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(MessageId::new(text)?)),
-        // Only whole numbers: 1.0 and 1 would be two ids of one number.
+        // Accept only integers, because 1.0 and 1 would be two IDs for the same number.
         Some(Value::Number(number)) if number.is_u64() || number.is_i64() => {
             Ok(Some(MessageId::new(number.to_string())?))
         }
-        Some(_) => Err(IdError::Malformed("it is neither a text nor a whole number of at most 64 bits")),
+        Some(_) => Err(IdError::Malformed("the value is neither a string nor an integer of at most 64 bits")),
     }
 }
 
 pub(super) fn id_from_position(delivery: &Delivery) -> Option<Result<MessageId, IdError>> {
     let position = delivery.position();
     position.offset()?;
-    // Escaped as it is printed, a topic's name can't forge another's place.
+    // `Display` escapes the topic name, so a crafted name cannot forge a position in another topic.
     Some(MessageId::new(position.to_string()).map_err(IdError::from))
 }

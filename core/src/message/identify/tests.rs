@@ -1,4 +1,4 @@
-//! Ids are found where they are, and never made up.
+//! Tests of ID extraction: each source finds the right ID, and none invents an ID.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -30,7 +30,7 @@ fn first_source_with_an_id_wins() {
     assert!(matches!(id(&chain, &delivery("not json", &[])), Err(NoId::Unreadable { .. })));
 }
 
-/// Every message would become a dead letter, or every repeat a conflict.
+/// With these settings, every message would be dead-lettered or every duplicate would be a conflict.
 #[test]
 fn sources_that_can_never_match_are_refused_at_build_time() {
     let built = |identify: Identify, leave_out: &[&str]| {
@@ -52,7 +52,7 @@ fn sources_that_can_never_match_are_refused_at_build_time() {
     }
     assert_eq!(built(Identify::new([]), &[]).unwrap_err().field(), "identify");
     built(Identify::new([]).or(MissingIdPolicy::Position), &[]).unwrap();
-    // The whole payload, and a name with a slash and a tilde in it.
+    // Both are valid pointers: the whole payload, and a member name that contains a slash and a tilde.
     built(Identify::new([IdSource::json_pointer(""), IdSource::json_pointer("/a~1b~0c/0")]), &["/a"])
         .unwrap();
     for nothing in ["sent_at", ""] {
@@ -84,7 +84,7 @@ fn missing_id_follows_the_missing_id_policy() {
 
 fn id_from(source: IdSource, payload: &'static str, headers: &[(&str, &'static str)]) -> Result<String, NoId> {
     let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, Some(value.as_bytes()))).collect();
-    // Behind it stands a place that always has one, so that what is passed over shows.
+    // The position always yields an ID, which shows when `source` falls through.
     id(&Identify::new([source, IdSource::Position]), &delivery(payload, &headers))
 }
 
@@ -127,11 +127,11 @@ fn cloud_event_has_the_same_id_in_every_binding() {
     }
     let structured = r#"{"specversion":"1.0","id":"42","source":"/orders","data":{"id":"other"}}"#;
     for content_type in ["application/cloudevents+json", "Application/CloudEvents+JSON ; charset=utf-8"] {
-        // In structured mode the headers may say it again. What counts is in the payload.
+        // In structured mode, the attributes in the payload take precedence over the headers.
         let headers = [("content-type", content_type), ("ce_id", "another"), ("ce_source", "/orders")];
         assert_eq!(id_from(IdSource::CloudEvents, structured, &headers).unwrap(), "ce:7:/orders:42");
     }
-    // Only HTTP's values are percent-encoded.
+    // Only the HTTP binding percent-encodes its values.
     let euro = [("ce-id", "%E2%82%AC"), ("ce-source", "\"/a\"")];
     assert_eq!(id_from(IdSource::CloudEvents, "", &euro).unwrap(), "ce:2:/a:€");
     let percent = [("ce_id", "%41"), ("ce_source", "\"/a\"")];
@@ -182,7 +182,7 @@ fn incomplete_cloud_event_has_no_id_and_does_not_fall_through() {
             assert!(matches!(found, Err(NoId::Invalid { .. })), "{event:?} {found:?}");
         }
     }
-    // What is known to be none is passed over.
+    // A message that is not an event falls through to the next source.
     for headers in [&[("content-type", "application/json")][..], &[("ce_traceparent", "x")], &[("ce", "x")]] {
         assert_eq!(id_from(IdSource::CloudEvents, r#"{"id":"1","source":"s"}"#, headers).unwrap(), POSITION_ID);
     }
@@ -255,13 +255,13 @@ fn default_sources_are_tried_in_the_documented_order() {
     assert_eq!(found(2).unwrap(), "named");
     assert_eq!(found(3).unwrap(), "transit");
     assert_eq!(found(4).unwrap(), "outbox");
-    // Neither the record's key nor its position, nor what a request left behind.
+    // The record's key, its position and `idempotency-key` are never used.
     assert!(matches!(found(5), Err(NoId::Missing { .. })));
     assert!(matches!(found(6), Err(NoId::Missing { .. })));
-    assert!(matches!(found(1), Err(NoId::Malformed { .. })), "half an event is not passed over");
+    assert!(matches!(found(1), Err(NoId::Malformed { .. })), "an incomplete event must not fall through");
 }
 
-/// Bytes as they come, and those that make parsers go further.
+/// Generates arbitrary bytes, and sequences of tokens that get further into the parsers.
 fn bytes() -> impl Strategy<Value = Vec<u8>> {
     let likely =
         proptest::sample::select(vec!["\"", "{", "}", "%", "\\", "id", ":", "payload", "é", "\0", "1", ","]);
@@ -270,7 +270,7 @@ fn bytes() -> impl Strategy<Value = Vec<u8>> {
 }
 
 proptest! {
-    /// Whatever comes, it is an id that may be printed and stored, or an error that shows nothing of it.
+    /// Any input yields either a valid ID or an error that does not include the input.
     #[test]
     fn arbitrary_headers_and_payloads_make_an_id_or_an_error(
         headers in proptest::collection::vec(

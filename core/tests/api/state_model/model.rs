@@ -1,5 +1,5 @@
-//! The model, written from the design's words: it keeps who owns the key, what is owed and what was counted,
-//! and says what each call must be answered.
+//! A reference model of the claim state machine, written independently from its specification. It tracks a key's
+//! owner, counters and pending dead letter, and predicts the response to each call.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use einmal::claim::{
 };
 use einmal::{FailReason, StoredResult, Timestamp};
 
-/// The longest result that is kept in this test, in bytes.
+/// The maximum size of a stored result in this test, in bytes.
 pub(crate) const MAX_RESULT: usize = 4;
 
-/// What a key has been through, and who has it.
+/// The history and current state of a key.
 #[derive(Clone, Debug)]
 pub(crate) struct Operation {
     pub(crate) generation: u64,
@@ -34,7 +34,7 @@ pub(crate) enum ModelState {
     DeadLettered { reason: FailReason },
 }
 
-/// A claim, as a settle must prove it.
+/// The two tokens that a write must present to prove ownership.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Owner {
     pub(crate) token: Token,
@@ -51,11 +51,11 @@ impl Owner {
 pub(crate) struct Model {
     pub(crate) operation: Option<Operation>,
     pub(crate) highest_fence: u64,
-    /// The settle that ended a claim last, as long as nobody else has touched the key since.
+    /// The transition that last ended a claim, until another call changes the key.
     pub(crate) last_end: Option<(Owner, Verb)>,
 }
 
-/// What the model expects of a claim.
+/// The response that the model predicts for a claim request.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Expected {
     Acquired { owner: Owner, generation: u64, stage: Stage, counters: Counters, alone: bool },
@@ -76,7 +76,7 @@ impl Model {
         }
     }
 
-    /// A record that has ended is no record; a live claim keeps its own alive.
+    /// Removes an expired record, unless its claim is still live.
     pub(crate) fn remove_if_expired(&mut self, now: Timestamp) {
         let expired = self.operation.as_ref().is_some_and(|operation| operation.expires_at <= now);
         if expired && self.live(now).is_none() {
@@ -153,13 +153,13 @@ impl Model {
         let (stage, alone) = match &operation.state {
             ModelState::PublishingDeadLetter { reason, .. } => (Stage::DeadLetter(reason.clone()), false),
             ModelState::Running { alone, .. } => (Stage::Run, *alone),
-            other => panic!("{other:?} is held by nobody"),
+            other => panic!("{other:?} has no owner"),
         };
         let counters = operation.counters();
         Expected::Acquired { owner, generation: operation.generation, stage, counters, alone }
     }
 
-    /// `Ok` with the standing, or `Err` when it must be refused.
+    /// Returns the key's state after the transition, or the reason why the transition must be refused.
     pub(crate) fn settle(&mut self, claim: &Claim, verb: &Verb, now: Timestamp) -> Result<Standing, Refusal> {
         self.remove_if_expired(now);
         let caller = Owner::from_claim(claim);
@@ -270,7 +270,8 @@ impl Operation {
         Counters { failures, interruptions, crashes }
     }
 
-    /// How the place is told to the one who brought the key there; `None` while a handler holds it.
+    /// Returns the state that is reported to the caller of the last transition, or `None` while a handler holds the
+    /// key.
     pub(crate) fn standing(&self, now: Timestamp) -> Option<Standing> {
         Some(match &self.state {
             ModelState::Running { .. } => return None,
@@ -285,8 +286,8 @@ impl Operation {
     }
 }
 
-/// Whether a call is another one sent again. A delay or a reason that differs makes no other call of it: it
-/// is answered with what holds.
+/// Returns whether one transition is a retry of the other. A different delay or reason still counts as a retry, and
+/// gets the stored state as its response.
 fn same_call(one: &Verb, other: &Verb) -> bool {
     match (one, other) {
         (Verb::Complete { result: one }, Verb::Complete { result: other }) => {
