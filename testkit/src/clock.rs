@@ -18,13 +18,13 @@ pub const START: Timestamp = Timestamp::from_micros(4_102_444_800_000_000);
 /// [`step_wall`](ManualClock::step_wall) the wall's only, as an administrator would.
 #[derive(Clone, Debug)]
 pub struct ManualClock {
-    hands: Arc<Mutex<Hands>>,
+    state: Arc<Mutex<ClockState>>,
     /// How many sleep. Sent by everything that changes it.
     sleepers: watch::Sender<usize>,
 }
 
 #[derive(Debug)]
-struct Hands {
+struct ClockState {
     wall: Timestamp,
     monotonic: Duration,
     /// By the time at which they wake, then by the order in which they fell asleep.
@@ -35,8 +35,8 @@ struct Hands {
 impl Default for ManualClock {
     fn default() -> Self {
         let (wall, monotonic) = (START, Duration::from_secs(1));
-        let hands = Hands { wall, monotonic, sleepers: BTreeMap::new(), next: 0 };
-        Self { hands: Arc::new(Mutex::new(hands)), sleepers: watch::Sender::new(0) }
+        let state = ClockState { wall, monotonic, sleepers: BTreeMap::new(), next: 0 };
+        Self { state: Arc::new(Mutex::new(state)), sleepers: watch::Sender::new(0) }
     }
 }
 
@@ -56,30 +56,30 @@ impl ManualClock {
     /// Moves both readings on by `by`, and wakes who slept until then: first who was due first, and of two
     /// due at once who fell asleep first.
     pub fn advance(&self, by: Duration) {
-        let mut hands = self.lock();
-        hands.monotonic = hands.monotonic.saturating_add(by);
-        hands.wall = hands.wall.after(by);
-        hands.wake(&self.sleepers);
+        let mut state = self.lock();
+        state.monotonic = state.monotonic.saturating_add(by);
+        state.wall = state.wall.after(by);
+        state.wake(&self.sleepers);
     }
 
     /// Moves on to the time at which the next sleeper is due, and says by how much; `None` when nobody
     /// sleeps.
     #[allow(clippy::must_use_candidate, reason = "it is called for what it does")]
     pub fn advance_to_next(&self) -> Option<Duration> {
-        let mut hands = self.lock();
-        let (due, _) = *hands.sleepers.keys().next()?;
-        let by = due.saturating_sub(hands.monotonic);
-        hands.monotonic = hands.monotonic.saturating_add(by);
-        hands.wall = hands.wall.after(by);
-        hands.wake(&self.sleepers);
+        let mut state = self.lock();
+        let (due, _) = *state.sleepers.keys().next()?;
+        let by = due.saturating_sub(state.monotonic);
+        state.monotonic = state.monotonic.saturating_add(by);
+        state.wall = state.wall.after(by);
+        state.wake(&self.sleepers);
         Some(by)
     }
 
     /// Sets the wall clock forth by `seconds`, or back if they are negative. No time passes.
     pub fn step_wall(&self, seconds: i64) {
-        let mut hands = self.lock();
+        let mut state = self.lock();
         let micros = seconds.saturating_mul(1_000_000);
-        hands.wall = Timestamp::from_micros(hands.wall.as_micros().saturating_add_signed(micros));
+        state.wall = Timestamp::from_micros(state.wall.as_micros().saturating_add_signed(micros));
     }
 
     /// Sets the wall clock. No time passes.
@@ -101,12 +101,12 @@ impl ManualClock {
         let _ = sleepers.wait_for(|now| *now >= count).await;
     }
 
-    fn lock(&self) -> MutexGuard<'_, Hands> {
-        self.hands.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, ClockState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Hands {
+impl ClockState {
     fn wake(&mut self, count: &watch::Sender<usize>) {
         let later = self.sleepers.split_off(&(self.monotonic.saturating_add(Duration::from_nanos(1)), 0));
         for (_, due) in std::mem::replace(&mut self.sleepers, later) {
@@ -131,31 +131,31 @@ impl Clock for ManualClock {
             return Box::pin(std::future::ready(()));
         }
         let (wake, woken) = oneshot::channel();
-        let mut hands = self.lock();
-        let place = (hands.monotonic.saturating_add(duration), hands.next);
-        hands.next += 1;
-        hands.sleepers.insert(place, wake);
-        self.sleepers.send_replace(hands.sleepers.len());
-        drop(hands);
-        let bed = Bed { clock: self.clone(), place };
+        let mut state = self.lock();
+        let key = (state.monotonic.saturating_add(duration), state.next);
+        state.next += 1;
+        state.sleepers.insert(key, wake);
+        self.sleepers.send_replace(state.sleepers.len());
+        drop(state);
+        let guard = SleepGuard { clock: self.clone(), key };
         Box::pin(async move {
             let _ = woken.await;
-            drop(bed);
+            drop(guard);
         })
     }
 }
 
 /// A sleeper that is dropped does not sleep any more.
-struct Bed {
+struct SleepGuard {
     clock: ManualClock,
-    place: (Duration, u64),
+    key: (Duration, u64),
 }
 
-impl Drop for Bed {
+impl Drop for SleepGuard {
     fn drop(&mut self) {
-        let mut hands = self.clock.lock();
-        if hands.sleepers.remove(&self.place).is_some() {
-            self.clock.sleepers.send_replace(hands.sleepers.len());
+        let mut state = self.clock.lock();
+        if state.sleepers.remove(&self.key).is_some() {
+            self.clock.sleepers.send_replace(state.sleepers.len());
         }
     }
 }
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_sleeper_is_none() {
+    fn dropped_sleep_is_no_longer_counted() {
         let clock = ManualClock::new();
         let sleep = clock.sleep(SECOND);
         assert_eq!(clock.sleepers(), 1);
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_of_the_wall_is_no_passing_of_time() {
+    fn wall_clock_jump_does_not_advance_monotonic_time() {
         let clock = ManualClock::new();
         let before = clock.monotonic();
         let mut sleep = clock.sleep(SECOND);

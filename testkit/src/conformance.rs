@@ -49,7 +49,7 @@ pub mod claim;
 pub mod complete;
 pub mod concurrency;
 pub mod dead_letter;
-mod desk;
+mod fixture;
 pub mod durability;
 pub mod expiry;
 pub mod fail;

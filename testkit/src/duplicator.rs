@@ -73,10 +73,10 @@ impl Duplicator {
         let mut random = StdRng::seed_from_u64(self.seed);
         // A rate outside 0 to 1 is taken as the nearest one inside.
         let mut happens = |rate: f64| random.random::<f64>() < rate;
-        let mut places = StdRng::seed_from_u64(self.seed.wrapping_add(1));
+        let mut offsets = StdRng::seed_from_u64(self.seed.wrapping_add(1));
         let (mut stream, mut distinct, mut seen) = (Vec::new(), Vec::new(), HashSet::new());
         let mut waiting: Vec<(usize, T)> = Vec::new();
-        for (at, message) in messages.into_iter().enumerate() {
+        for (index, message) in messages.into_iter().enumerate() {
             let id = id(&message);
             if seen.insert(id.clone()) {
                 distinct.push(id);
@@ -85,8 +85,8 @@ impl Duplicator {
                 + if happens(self.repeated.0) { self.repeated.1 } else { 0 };
             let far = happens(self.far.0) && self.far.1 > 0;
             stream.extend(std::iter::repeat_n(message.clone(), 1 + copies));
-            waiting.extend(waiting_until(at, far, self.far.1, &mut places).map(|due| (due, message)));
-            let (due, later) = waiting.into_iter().partition(|(due, _)| *due <= at);
+            waiting.extend(redelivery_index(index, far, self.far.1, &mut offsets).map(|due| (due, message)));
+            let (due, later) = waiting.into_iter().partition(|(due, _)| *due <= index);
             waiting = later;
             stream.extend(Vec::into_iter(due).map(|(_, message)| message));
         }
@@ -95,8 +95,8 @@ impl Duplicator {
     }
 }
 
-fn waiting_until(at: usize, far: bool, distance: usize, random: &mut StdRng) -> Option<usize> {
-    far.then(|| at + random.random_range(1..=distance))
+fn redelivery_index(index: usize, far: bool, distance: usize, random: &mut StdRng) -> Option<usize> {
+    far.then(|| index + random.random_range(1..=distance))
 }
 
 #[cfg(test)]
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_gives_one_stream_and_another_seed_another() {
+    fn stream_is_determined_by_the_seed() {
         let stream = |seed| all_kinds(seed).apply(0..1000, |n| *n).stream;
         assert_eq!(stream(1), stream(1));
         assert_ne!(stream(1), stream(2));
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_does_what_it_says() {
+    fn each_kind_of_duplicate_has_its_documented_pattern() {
         let adjacent = Duplicator::new(1).adjacent(1.0).apply([1, 2], |n| *n);
         assert_eq!(adjacent.stream, [1, 1, 2, 2]);
         let repeated = Duplicator::new(1).repeated(1.0, 3).apply([1, 2], |n| *n);

@@ -70,9 +70,9 @@ impl<S: DedupStore> FaultyStore<S> {
                 call.await
             }
             Fault::ReplyLost => {
-                let answer = call.await;
+                let result = call.await;
                 self.faults.hang().await;
-                answer
+                result
             }
         }
     }
@@ -90,12 +90,12 @@ impl<S: DedupStore> FaultyStore<S> {
         F: Future<Output = Vec<Result<A, StoreError>>> + Send,
     {
         let Some(fault) = self.faults.next(method, settles) else { return call(items).await };
-        let asked = items.len();
-        let errors = || (0..asked).map(|_| Err(injected(method, fault))).collect();
+        let count = items.len();
+        let errors = || (0..count).map(|_| Err(injected(method, fault))).collect();
         match fault {
             Fault::ErrorBefore => errors(),
             Fault::ErrorDuring => {
-                items.truncate(asked.div_ceil(2));
+                items.truncate(count.div_ceil(2));
                 let _ = call(items).await;
                 errors()
             }
@@ -108,9 +108,9 @@ impl<S: DedupStore> FaultyStore<S> {
                 call(items).await
             }
             Fault::ReplyLost => {
-                let answers = call(items).await;
+                let results = call(items).await;
                 self.faults.hang().await;
-                answers
+                results
             }
         }
     }

@@ -12,7 +12,7 @@ pub mod conformance;
 mod dead_letters;
 mod duplicator;
 mod faulty;
-mod hand;
+mod manual_source;
 pub mod mutants;
 pub mod sources;
 
@@ -20,4 +20,4 @@ pub use clock::{ManualClock, START};
 pub use dead_letters::MemoryDeadLetters;
 pub use duplicator::{Duplicator, Redelivered};
 pub use faulty::{Fault, Faults, FaultyStore, Method};
-pub use hand::{Fate, Hand, HandAck, HandSource, Handle, hand_source};
+pub use manual_source::{Fate, Hand, HandAck, HandSource, Handle, hand_source};

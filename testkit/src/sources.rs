@@ -69,16 +69,16 @@ pub trait Broker: Sized {
 macro_rules! source_conformance {
     ($broker:ty) => {
         $crate::source_conformance!($broker;
-            repeats_run_once_and_all_is_settled
-            a_lane_runs_in_the_order_of_its_source
-            scenario_10_nothing_is_settled_while_outcomes_cant_be_stored
-            scenario_17_what_is_done_before_a_stop_is_not_delivered_again
-            scenario_20_time_in_a_local_buffer_uses_up_no_lease
-            scenario_23_a_message_to_be_retried_later_runs_on_its_next_delivery
-            scenario_37_a_rejected_payload_reaches_the_dead_letters_as_it_came
-            scenario_39_a_result_over_the_bound_is_not_kept_and_its_message_not_run_again
-            scenario_40_one_slow_key_holds_back_no_other
-            scenario_41_the_counters_add_up
+            duplicates_run_once_and_are_all_settled
+            lane_runs_in_source_order
+            nothing_is_settled_while_outcomes_cannot_be_stored
+            messages_completed_before_shutdown_are_not_redelivered
+            time_in_a_local_buffer_does_not_consume_the_lease
+            delayed_retry_runs_on_redelivery
+            rejected_payload_is_dead_lettered_unchanged
+            oversized_result_is_dropped_and_its_message_does_not_run_again
+            slow_key_does_not_block_other_keys
+            counters_add_up
         );
     };
     ($broker:ty; $($case:ident)*) => {$(

@@ -19,15 +19,15 @@ use tokio_util::sync::CancellationToken;
 /// `fault` is the name of its case.
 #[derive(Clone, Debug)]
 struct Queue {
-    state: watch::Sender<State>,
+    state: watch::Sender<QueueState>,
     fault: Arc<str>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct QueueState {
     published: usize,
     unsettled: BTreeMap<usize, Delivery>,
-    letters: Vec<Vec<u8>>,
+    dead_letters: Vec<Vec<u8>>,
 }
 
 /// With the number from which it reads on.
@@ -39,7 +39,7 @@ impl Source for Consumer {
 
     async fn next(&mut self) -> Option<Incoming<Tag>> {
         let Self(queue, from) = self;
-        let next = |state: &State| {
+        let next = |state: &QueueState| {
             state.unsettled.range(*from..).next().map(|(number, delivery)| (*number, delivery.clone()))
         };
         let (number, delivery) =
@@ -64,9 +64,9 @@ impl Ack for Tag {
 
 #[async_trait]
 impl DeadLetters for Queue {
-    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
+    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
         if &*self.fault != "loses letters" {
-            self.state.send_modify(|state| state.letters.push(letter.delivery.payload().unwrap().to_vec()));
+            self.state.send_modify(|state| state.dead_letters.push(dead_letter.delivery.payload().unwrap().to_vec()));
         }
         Ok(())
     }
@@ -115,7 +115,7 @@ impl Broker for Queue {
     }
 
     async fn dead_letters(&self) -> Vec<Vec<u8>> {
-        self.state.borrow().letters.clone()
+        self.state.borrow().dead_letters.clone()
     }
 
     fn builder(&self) -> WorkerBuilder<Self> {
@@ -135,22 +135,22 @@ einmal_testkit::source_conformance!(Queue);
 
 #[test]
 #[should_panic(expected = "unsettled at the broker")]
-fn one_that_acknowledges_at_once_fails() {
-    block_on(cases::scenario_10_nothing_is_settled_while_outcomes_cant_be_stored::<Queue>(
+fn adapter_that_acknowledges_on_receipt_fails_the_suite() {
+    block_on(cases::nothing_is_settled_while_outcomes_cannot_be_stored::<Queue>(
         "acknowledges at once",
     ));
 }
 
 #[test]
 #[should_panic(expected = "unsettled at the broker")]
-fn one_that_never_acknowledges_fails() {
-    block_on(cases::repeats_run_once_and_all_is_settled::<Queue>("never acknowledges"));
+fn adapter_that_never_acknowledges_fails_the_suite() {
+    block_on(cases::duplicates_run_once_and_are_all_settled::<Queue>("never acknowledges"));
 }
 
 #[test]
 #[should_panic(expected = "dead letters")]
-fn one_that_loses_letters_fails() {
-    block_on(cases::scenario_37_a_rejected_payload_reaches_the_dead_letters_as_it_came::<Queue>(
+fn adapter_that_loses_dead_letters_fails_the_suite() {
+    block_on(cases::rejected_payload_is_dead_lettered_unchanged::<Queue>(
         "loses letters",
     ));
 }

@@ -9,7 +9,7 @@ use futures_util::future::{join_all, poll_immediate};
 use tokio::sync::Barrier;
 
 use super::Harness;
-use super::desk::*;
+use super::fixture::*;
 
 const TASKS: usize = 16;
 const IDS: usize = 32;
@@ -18,23 +18,23 @@ const ROUNDS: usize = 8;
 /// Scenario 7: many tasks claim the same ids at once; each id is acquired once, and all others are told that
 /// it is in progress.
 pub async fn claim_is_atomic<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    let rounds = (0..TASKS).map(|_| (0..IDS).map(|n| vec![desk.request(&n.to_string())]).collect());
+    let test = Fixture::open(harness).await;
+    let rounds = (0..TASKS).map(|_| (0..IDS).map(|n| vec![test.request(&n.to_string())]).collect());
     let rounds: Vec<Vec<_>> = rounds.collect();
-    count_acquired(desk.store, rounds, IDS).await;
+    count_acquired(test.store, rounds, IDS).await;
 }
 
 /// The same with batches, each task's in another order: each id is acquired once, and no two batches wait
 /// for each other for ever.
-pub async fn claim_of_a_batch_is_atomic<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
+pub async fn batch_claim_is_atomic<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
     let batch = |round: usize, task: usize| {
-        let places = (0..IDS).map(|n| (n * (2 * task + 1) + task) % IDS);
-        places.map(|n| desk.request(&format!("{round} {n}"))).collect()
+        let indexes = (0..IDS).map(|n| (n * (2 * task + 1) + task) % IDS);
+        indexes.map(|n| test.request(&format!("{round} {n}"))).collect()
     };
     let rounds = (0..TASKS).map(|task| (0..ROUNDS).map(|round| batch(round, task)).collect());
     let rounds: Vec<Vec<_>> = rounds.collect();
-    count_acquired(desk.store, rounds, ROUNDS * IDS).await;
+    count_acquired(test.store, rounds, ROUNDS * IDS).await;
 }
 
 /// Each task sends its batches one after the other; all tasks begin each of theirs together.
@@ -49,24 +49,24 @@ async fn count_acquired<S: DedupStore>(
         let (store, barrier) = (Arc::clone(&store), Arc::clone(&barrier));
         tokio::spawn(async move {
             // No panic in here: the others would wait at the barrier for ever.
-            let (mut acquired, mut wrong) = (Vec::new(), Vec::new());
+            let (mut acquired, mut unexpected) = (Vec::new(), Vec::new());
             for batch in batches {
                 barrier.wait().await;
-                for answer in store.claim_many(batch).await {
-                    match answer {
+                for response in store.claim_many(batch).await {
+                    match response {
                         Ok(ClaimAnswer::Acquired(claim)) => acquired.push(claim.key),
                         Ok(ClaimAnswer::InProgress { .. }) => {}
-                        other => wrong.push(other),
+                        other => unexpected.push(other),
                     }
                 }
             }
-            (acquired, wrong)
+            (acquired, unexpected)
         })
     });
     let mut times = BTreeMap::new();
     for task in join_all(tasks).await {
-        let (acquired, wrong) = task.unwrap();
-        assert!(wrong.is_empty(), "expected Acquired or InProgress, not {wrong:?}");
+        let (acquired, unexpected) = task.unwrap();
+        assert!(unexpected.is_empty(), "expected Acquired or InProgress, not {unexpected:?}");
         for key in acquired {
             *times.entry(key).or_insert(0) += 1;
         }
@@ -79,14 +79,14 @@ async fn count_acquired<S: DedupStore>(
 
 /// A lapsed claim is taken over by one, and charged once.
 pub async fn take_over_is_atomic<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
+    let test = Fixture::open(harness).await;
     let ids: Vec<String> = (0..IDS).map(|n| n.to_string()).collect();
-    let claims = desk.store.claim_many(ids.iter().map(|id| desk.starting(id)).collect()).await;
+    let claims = test.store.claim_many(ids.iter().map(|id| test.starting(id)).collect()).await;
     claims.into_iter().for_each(|claim| drop(acquired(claim.unwrap())));
-    desk.lapse().await;
-    let rounds = (0..TASKS).map(|_| ids.iter().map(|id| vec![desk.request(id)]).collect());
+    test.expire_leases().await;
+    let rounds = (0..TASKS).map(|_| ids.iter().map(|id| vec![test.request(id)]).collect());
     let rounds: Vec<Vec<_>> = rounds.collect();
-    let store = count_acquired(desk.store, rounds, IDS).await;
+    let store = count_acquired(test.store, rounds, IDS).await;
     for id in ids {
         let record = store.get(&key("scope", &id)).await.unwrap().unwrap();
         assert_eq!(record.counters.interruptions, 1);
@@ -94,18 +94,18 @@ pub async fn take_over_is_atomic<H: Harness>(harness: &H) {
 }
 
 /// A completion sent many times at once is applied once and answered alike.
-pub async fn same_settle_at_once<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    let claims = [desk.start("completed").await, desk.start("failed").await];
-    let verbs = [complete("r"), retry(desk.delay())];
-    let store = Arc::new(desk.store);
+pub async fn concurrent_identical_writes_are_applied_once<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
+    let claims = [test.start("completed").await, test.start("failed").await];
+    let verbs = [complete("r"), retry(test.delay())];
+    let store = Arc::new(test.store);
     for (claim, verb) in claims.iter().zip(verbs) {
         let tasks = (0..TASKS).map(|_| {
             let (store, claim, verb) = (Arc::clone(&store), claim.clone(), verb.clone());
             tokio::spawn(async move { store.settle(&claim, verb).await.unwrap() })
         });
-        for answer in join_all(tasks).await {
-            let standing = applied(answer.unwrap());
+        for response in join_all(tasks).await {
+            let standing = applied(response.unwrap());
             assert!(matches!(standing, Standing::Completed | Standing::Released { .. }), "{standing:?}");
         }
     }
@@ -114,33 +114,33 @@ pub async fn same_settle_at_once<H: Harness>(harness: &H) {
 }
 
 /// Of a completion and a release of one claim, sent at once, one is applied and the other refused.
-pub async fn two_settles_at_once_have_one_winner<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
+pub async fn concurrent_conflicting_writes_have_one_winner<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
     for n in 0..IDS {
-        let claim = desk.start(&n.to_string()).await;
-        let (done, free) = tokio::join!(desk.settle(&claim, complete("r")), desk.settle(&claim, release()));
-        let applied = |answer: &SettleAnswer| matches!(answer, SettleAnswer::Applied(_));
+        let claim = test.start(&n.to_string()).await;
+        let (done, free) = tokio::join!(test.settle(&claim, complete("r")), test.settle(&claim, release()));
+        let applied = |response: &SettleAnswer| matches!(response, SettleAnswer::Applied(_));
         assert!(applied(&done) != applied(&free), "{done:?} and {free:?}");
-        let phase = desk.phase(&n.to_string()).await;
+        let phase = test.phase(&n.to_string()).await;
         assert_eq!(phase, if applied(&done) { "completed" } else { "released" });
     }
 }
 
 /// Scenario 7, for stores that several processes share: what one has claimed is in progress for the other.
 pub async fn two_processes_share_one_claim<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    let another = harness.another(&desk.store).await;
-    assert_eq!(another.is_some(), desk.store.capabilities().shared, "a shared store is opened twice");
+    let test = Fixture::open(harness).await;
+    let another = harness.another(&test.store).await;
+    assert_eq!(another.is_some(), test.store.capabilities().shared, "a shared store is opened twice");
     let Some(other) = another else { return };
-    let claim = desk.start("m").await;
-    in_progress(other.claim(desk.request("m")).await.unwrap());
-    desk.apply(&claim, complete("r")).await;
-    completed(other.claim(desk.request("m")).await.unwrap());
+    let claim = test.start("m").await;
+    in_progress(other.claim(test.request("m")).await.unwrap());
+    test.apply(&claim, complete("r")).await;
+    completed(other.claim(test.request("m")).await.unwrap());
     let ids = 0..IDS;
-    let batches = || ids.clone().map(|n| desk.request(&format!("both {n}"))).collect::<Vec<_>>();
-    let (ours, theirs) = tokio::join!(desk.store.claim_many(batches()), other.claim_many(batches()));
+    let batches = || ids.clone().map(|n| test.request(&format!("both {n}"))).collect::<Vec<_>>();
+    let (ours, theirs) = tokio::join!(test.store.claim_many(batches()), other.claim_many(batches()));
     for (ours, theirs) in ours.into_iter().zip(theirs) {
-        let got = |answer| matches!(answer, ClaimAnswer::Acquired(_));
+        let got = |response| matches!(response, ClaimAnswer::Acquired(_));
         assert!(got(ours.unwrap()) != got(theirs.unwrap()));
     }
 }
@@ -148,10 +148,10 @@ pub async fn two_processes_share_one_claim<H: Harness>(harness: &H) {
 /// A call that is dropped at any point, as by a time-out, leaves no key that can't be claimed once the lease
 /// has ended, and no half of a settle.
 pub async fn dropped_call_leaves_no_stuck_key<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
+    let test = Fixture::open(harness).await;
     for polls in 0..6 {
         let id = format!("claim {polls}");
-        let mut call = Box::pin(desk.store.claim(desk.request(&id)));
+        let mut call = Box::pin(test.store.claim(test.request(&id)));
         for _ in 0..polls {
             if poll_immediate(&mut call).await.is_some() {
                 break;
@@ -159,10 +159,10 @@ pub async fn dropped_call_leaves_no_stuck_key<H: Harness>(harness: &H) {
             tokio::task::yield_now().await;
         }
         drop(call);
-        desk.lapse().await;
-        let claim = desk.start(&id).await;
+        test.expire_leases().await;
+        let claim = test.start(&id).await;
 
-        let mut call = Box::pin(desk.store.settle(&claim, complete("r")));
+        let mut call = Box::pin(test.store.settle(&claim, complete("r")));
         for _ in 0..polls {
             if poll_immediate(&mut call).await.is_some() {
                 break;
@@ -171,8 +171,8 @@ pub async fn dropped_call_leaves_no_stuck_key<H: Harness>(harness: &H) {
         }
         drop(call);
         // Sent again it is applied, whether or not it was before.
-        assert_eq!(desk.apply(&claim, complete("r")).await, Standing::Completed);
-        completed(desk.claim(&id).await);
-        assert!(matches!(desk.settle(&claim, Verb::Renew).await, SettleAnswer::Refused(_)));
+        assert_eq!(test.apply(&claim, complete("r")).await, Standing::Completed);
+        completed(test.claim(&id).await);
+        assert!(matches!(test.settle(&claim, Verb::Renew).await, SettleAnswer::Refused(_)));
     }
 }

@@ -7,125 +7,125 @@ use einmal::{DedupStore, DedupStoreExt, FailReason};
 use futures_util::future::poll_immediate;
 
 use super::Harness;
-use super::desk::*;
+use super::fixture::*;
 
 /// What was answered as applied is still so after the process was killed: every outcome, every counter,
 /// every back-off, every dead letter that is owed.
-pub async fn answers_after_the_sync<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    if !desk.store.capabilities().durable {
+pub async fn acknowledged_writes_survive_a_crash<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
+    if !test.store.capabilities().durable {
         return;
     }
-    desk.done("completed", "r").await;
-    desk.bury("failed").await;
-    let owing = desk.owe("owed").await;
-    desk.apply(&owing, release()).await;
-    let last = super::fail::fail_times(&desk, "attempts", desk.rules.max_failures - 1).await;
-    desk.apply(&last, retry(desk.delay())).await;
-    desk.apply(&last, release()).await;
-    let twice = super::fail::fail_times(&desk, "waiting", 1).await;
-    let wait = released(desk.apply(&twice, retry(desk.rules.max_delay)).await);
-    let content = acquired(desk.send(desk.with_content("content", "mine")).await);
-    desk.apply(&content, release()).await;
-    let forgotten = desk.done("forgotten", "r").await;
-    assert_eq!(desk.store.forget(&forgotten.key).await.unwrap(), ForgetAnswer::Forgotten);
-    let done = desk.done("forced", "r").await;
-    let forced = desk.store.force(&done.key, desk.rules.retention).await.unwrap();
+    test.done("completed", "r").await;
+    test.dead_lettered("failed").await;
+    let pending = test.pending_dead_letter("owed").await;
+    test.apply(&pending, release()).await;
+    let last = super::fail::fail_times(&test, "attempts", test.rules.max_failures - 1).await;
+    test.apply(&last, retry(test.delay())).await;
+    test.apply(&last, release()).await;
+    let twice = super::fail::fail_times(&test, "waiting", 1).await;
+    let wait = released(test.apply(&twice, retry(test.rules.max_delay)).await);
+    let content = acquired(test.send(test.with_content("content", "mine")).await);
+    test.apply(&content, release()).await;
+    let forgotten = test.done("forgotten", "r").await;
+    assert_eq!(test.store.forget(&forgotten.key).await.unwrap(), ForgetAnswer::Forgotten);
+    let done = test.done("forced", "r").await;
+    let forced = test.store.force(&done.key, test.rules.retention).await.unwrap();
     let ForceAnswer::Forced(generation) = forced else { panic!("{forced:?}") };
 
-    let Some(desk) = desk.crash().await else { return };
-    assert_eq!(completed(desk.claim("completed").await).result.bytes().unwrap(), "r");
-    assert_eq!(failed(desk.claim("failed").await).reason, FailReason::Rejected("no".into()));
-    assert_eq!(desk.start("owed").await.stage, Stage::DeadLetter(FailReason::Rejected("no".into())));
-    assert_eq!(desk.start("attempts").await.stage, Stage::DeadLetter(FailReason::Attempts));
-    assert!(not_yet(desk.claim("waiting").await) <= wait);
-    desk.advance(wait).await;
-    let waited = desk.start("waiting").await;
+    let Some(test) = test.crash().await else { return };
+    assert_eq!(completed(test.claim("completed").await).result.bytes().unwrap(), "r");
+    assert_eq!(failed(test.claim("failed").await).reason, FailReason::Rejected("no".into()));
+    assert_eq!(test.start("owed").await.stage, Stage::DeadLetter(FailReason::Rejected("no".into())));
+    assert_eq!(test.start("attempts").await.stage, Stage::DeadLetter(FailReason::Attempts));
+    assert!(not_yet(test.claim("waiting").await) <= wait);
+    test.advance(wait).await;
+    let waited = test.start("waiting").await;
     assert_eq!(waited.counters, Counters { failures: 2, interruptions: 0, crashes: 0 });
-    assert_eq!(desk.send(desk.with_content("content", "other")).await, ClaimAnswer::Conflict);
-    assert_eq!(desk.start("forgotten").await.counters, Counters::default());
-    assert_eq!(desk.start("forced").await.generation, generation);
+    assert_eq!(test.send(test.with_content("content", "other")).await, ClaimAnswer::Conflict);
+    assert_eq!(test.start("forgotten").await.counters, Counters::default());
+    assert_eq!(test.start("forced").await.generation, generation);
 }
 
 /// A claim whose process was killed: in a store that only one process can have open, the owner is gone, and
 /// the key is free at once; in a shared one its lease counts. If the handler had started it is an
 /// interruption either way (scenarios 1 and 36).
 pub async fn killed_claim_is_an_interruption<H: Harness>(harness: &H) {
-    let mut desk = Desk::open(harness).await;
-    let shared = desk.store.capabilities().shared;
-    desk.start("started").await;
-    desk.acquire("claimed").await;
-    let told_later = desk.acquire("told later").await;
-    desk.apply(&told_later, Verb::Started).await;
+    let mut test = Fixture::open(harness).await;
+    let shared = test.store.capabilities().shared;
+    test.start("started").await;
+    test.acquire("claimed").await;
+    let started_later = test.acquire("told later").await;
+    test.apply(&started_later, Verb::Started).await;
     for interruptions in 1..=3 {
-        let Some(again) = desk.crash().await else { return };
-        desk = again;
+        let Some(again) = test.crash().await else { return };
+        test = again;
         if shared {
-            in_progress(desk.claim("started").await);
-            desk.lapse().await;
+            in_progress(test.claim("started").await);
+            test.expire_leases().await;
         }
         for id in ["started", "told later"] {
-            let claim = desk.start(id).await;
+            let claim = test.start(id).await;
             assert_eq!(claim.counters.interruptions, interruptions, "{id}");
             assert!(claim.interrupted);
         }
-        let claim = desk.acquire("claimed").await;
+        let claim = test.acquire("claimed").await;
         assert_eq!((claim.counters, claim.interrupted), (Counters::default(), false));
     }
 }
 
 /// A crash loop ends, though each crash takes the whole process with it (rule 6, scenario 36).
 pub async fn crash_loop_ends_across_kills<H: Harness>(harness: &H) {
-    let mut desk = Desk::open(harness).await;
+    let mut test = Fixture::open(harness).await;
     for run in 1.. {
-        let claim = desk.start("m").await;
+        let claim = test.start("m").await;
         if let Stage::DeadLetter(reason) = claim.stage {
-            assert_eq!((reason, run), (FailReason::CrashLoop, 2 + desk.rules.max_crashes + 1));
+            assert_eq!((reason, run), (FailReason::CrashLoop, 2 + test.rules.max_crashes + 1));
             return;
         }
         assert_eq!(claim.alone, run > 2, "run {run}");
         assert!(run < 20, "it never ends");
-        let Some(again) = desk.crash().await else { return };
-        desk = again;
-        desk.lapse().await;
+        let Some(again) = test.crash().await else { return };
+        test = again;
+        test.expire_leases().await;
     }
 }
 
 /// A claim of before a restart that is gone can't settle against a later one; against none it may, as nobody
 /// has run meanwhile.
-pub async fn owner_of_before_a_restart_is_stale<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    let old = desk.start("m").await;
-    let Some(desk) = desk.crash().await else { return };
-    desk.lapse().await;
-    let new = desk.start("m").await;
+pub async fn owner_from_before_a_restart_is_stale<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
+    let old = test.start("m").await;
+    let Some(test) = test.crash().await else { return };
+    test.expire_leases().await;
+    let new = test.start("m").await;
     assert!(new.fence > old.fence);
-    desk.refuse(&old, complete("old")).await;
-    assert_eq!(desk.apply(&new, complete("new")).await, Standing::Completed);
+    test.refuse(&old, complete("old")).await;
+    assert_eq!(test.apply(&new, complete("new")).await, Standing::Completed);
 }
 
 /// A restart in good order keeps everything, and what ends still ends.
-pub async fn restart_keeps_outcomes_until_they_end<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    desk.done("m", "r").await;
-    desk.advance(desk.rules.retention / 2).await;
-    let Some(desk) = desk.reopen().await else { return };
-    assert_eq!(completed(desk.claim("m").await).result.bytes().unwrap(), "r");
-    desk.advance(desk.rules.retention / 2).await;
-    assert_eq!(desk.phase("m").await, "absent");
-    assert_eq!(desk.store.purge_expired(10).await.unwrap().removed, u64::from(desk.counts_keys()));
-    desk.has_keys(0).await;
+pub async fn outcomes_survive_a_restart_and_still_expire<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
+    test.done("m", "r").await;
+    test.advance(test.rules.retention / 2).await;
+    let Some(test) = test.reopen().await else { return };
+    assert_eq!(completed(test.claim("m").await).result.bytes().unwrap(), "r");
+    test.advance(test.rules.retention / 2).await;
+    assert_eq!(test.phase("m").await, "absent");
+    assert_eq!(test.store.purge_expired(10).await.unwrap().removed, u64::from(test.counts_keys()));
+    test.assert_key_count(0).await;
 }
 
 /// What a reader sees as completed is durable: while a completion waits for its sync, it is not answered,
 /// and the key is in progress and can't be taken over, also when its lease ends meanwhile.
 pub async fn completion_is_not_seen_before_its_sync<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    let claim = desk.start("m").await;
-    if !harness.hold_sync(&desk.store).await {
+    let test = Fixture::open(harness).await;
+    let claim = test.start("m").await;
+    if !harness.hold_sync(&test.store).await {
         return;
     }
-    let Desk { store, rules, .. } = desk;
+    let Fixture { store, rules, .. } = test;
     let store = Arc::new(store);
     let mut call = tokio::spawn({
         let (store, claim) = (Arc::clone(&store), claim.clone());
@@ -133,7 +133,7 @@ pub async fn completion_is_not_seen_before_its_sync<H: Harness>(harness: &H) {
     });
     tokio::select! {
         () = harness.wait_held(&store) => {}
-        answer = &mut call => panic!("{answer:?} before the sync"),
+        response = &mut call => panic!("{response:?} before the sync"),
     }
     for _ in 0..2 {
         assert!(poll_immediate(&mut call).await.is_none(), "answered before the sync");
@@ -162,14 +162,14 @@ pub async fn completion_is_not_seen_before_its_sync<H: Harness>(harness: &H) {
 /// Rule 9: the outcomes of a group become durable as a prefix. However far a batch of completions had come
 /// when the process was killed, there is no later one without the earlier.
 pub async fn group_is_durable_as_a_prefix<H: Harness>(harness: &H) {
-    let mut desk = Desk::open(harness).await;
+    let mut test = Fixture::open(harness).await;
     for polls in 0..8 {
         let id = |n: usize| format!("{polls} {n}");
         let mut batch = Vec::new();
         for n in 0..8 {
-            batch.push(settle_request(&desk.start(&id(n)).await, complete("r"), Some(1)));
+            batch.push(settle_request(&test.start(&id(n)).await, complete("r"), Some(1)));
         }
-        let mut call = desk.store.settle_many(batch);
+        let mut call = test.store.settle_many(batch);
         for _ in 0..polls {
             if poll_immediate(&mut call).await.is_some() {
                 break;
@@ -177,11 +177,11 @@ pub async fn group_is_durable_as_a_prefix<H: Harness>(harness: &H) {
             tokio::task::yield_now().await;
         }
         drop(call);
-        let Some(again) = desk.crash().await else { return };
-        desk = again;
+        let Some(again) = test.crash().await else { return };
+        test = again;
         let mut stored = Vec::new();
         for n in 0..8 {
-            stored.push(desk.phase(&id(n)).await == "completed");
+            stored.push(test.phase(&id(n)).await == "completed");
         }
         assert!(stored.is_sorted_by(|earlier, later| earlier >= later), "{stored:?}");
     }

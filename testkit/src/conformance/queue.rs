@@ -19,7 +19,7 @@ use einmal::store::queue::{
 };
 
 use super::Harness;
-use super::desk::Desk;
+use super::fixture::Fixture;
 
 /// Makes a test of each case of the [suite for queues](mod@crate::conformance::queue), as [`conformance!`](crate::conformance!)
 /// does.
@@ -29,30 +29,30 @@ macro_rules! queue_conformance {
         $crate::queue_conformance! {
             [$harness]
             outcome::entries_are_stored_with_their_outcome,
-            outcome::a_refused_outcome_stores_no_entry,
-            outcome::an_outcome_sent_again_stores_its_entries_once,
+            outcome::refused_outcome_stores_no_entry,
+            outcome::retried_outcome_stores_its_entries_once,
             outcome::entries_of_a_group_are_a_prefix,
-            outcome::an_entry_leaves_with_its_outcome,
-            outcome::bodies_of_any_size_come_back_whole,
-            order::what_is_not_finished_is_taken_again,
-            order::take_keeps_its_bounds,
-            order::a_key_waits_as_a_whole_and_alone,
-            order::a_key_that_is_aside_comes_in_runs,
-            order::a_delayed_entry_takes_its_place_when_due,
-            order::queues_are_apart,
-            shards::a_shard_has_one_holder,
-            shards::late_verdicts_change_nothing,
+            outcome::entry_is_removed_with_its_outcome,
+            outcome::bodies_of_any_size_round_trip,
+            order::unfinished_entries_are_taken_again,
+            order::take_respects_count_and_byte_limits,
+            order::deferred_entry_blocks_only_its_ordering_key,
+            order::blocked_key_is_returned_in_limited_runs,
+            order::delayed_entry_joins_the_queue_when_due,
+            order::queues_are_isolated,
+            shards::shard_has_one_holder_at_a_time,
+            shards::stale_holder_changes_nothing,
             shards::holders_share_the_shards,
-            shards::due_says_whether_there_is_work,
-            dead::a_dead_letter_keeps_all_and_frees_its_key,
+            shards::due_flag_reports_available_work,
+            dead::dead_letter_retains_the_message_and_unblocks_its_key,
             dead::dead_letters_are_resent_or_discarded,
-            dead::lists_come_in_pages,
-            accept::an_accepted_key_has_one_entry,
-            accept::an_accepted_key_does_not_expire,
+            dead::queue_listing_is_paginated,
+            accept::accepted_key_has_one_entry,
+            accept::accepted_key_does_not_expire,
             accept::keys_are_accepted_all_or_none,
-            accept::a_key_that_was_left_is_accepted,
-            accept::a_redrive_reopens_only_its_own_failure,
-            accept::of_many_at_once_one_is_accepted,
+            accept::abandoned_key_can_be_accepted,
+            accept::redrive_reopens_only_the_failed_generation,
+            accept::concurrent_accepts_of_a_key_create_one_entry,
             accept::notes_live_as_long_as_their_entry,
             model::any_sequence_of_calls_keeps_order_and_counts,
         }
@@ -104,7 +104,7 @@ fn wait(delay: Duration) -> Verdict {
     Verdict::Wait { delay, history: history(1) }
 }
 
-fn bury(reason: &str) -> Verdict {
+fn dead_letter(reason: &str) -> Verdict {
     Verdict::Bury { reason: reason.to_owned(), history: history(2) }
 }
 
@@ -116,7 +116,7 @@ struct Holder<'a> {
     shards: Vec<Shard>,
 }
 
-impl<H: Harness> Desk<'_, H> {
+impl<H: Harness> Fixture<'_, H> {
     fn queue(&self) -> &dyn QueueStore {
         self.store.queue().expect("a store with a queue")
     }
@@ -126,10 +126,10 @@ impl<H: Harness> Desk<'_, H> {
     }
 
     async fn holder(&self) -> Holder<'_> {
-        self.holder_of("q").await
+        self.holder_for("q").await
     }
 
-    async fn holder_of(&self, queue: &str) -> Holder<'_> {
+    async fn holder_for(&self, queue: &str) -> Holder<'_> {
         let mut holder =
             Holder { queue: self.queue(), name: name(queue), token: Token::random(), shards: Vec::new() };
         holder.hold().await;
@@ -167,32 +167,32 @@ impl Holder<'_> {
         holding
     }
 
-    async fn leave(self) {
+    async fn release_shards(self) {
         self.queue.release(self.token, &self.name, None).await.unwrap();
     }
 
-    fn asking(&self, have: &[Taken], limit: usize) -> Take {
-        let mut skip: Vec<_> = have.iter().map(|taken| taken.place.number).collect();
+    fn take_request(&self, buffered: &[Taken], limit: usize) -> Take {
+        let mut skip: Vec<_> = buffered.iter().map(|taken| taken.place.number).collect();
         skip.sort_unstable();
         Take { queue: self.name.clone(), shards: self.shards.clone(), skip, limit, bytes: usize::MAX }
     }
 
-    /// All that can be had beside `have`.
-    async fn take_beside(&self, have: &[Taken]) -> Vec<Taken> {
-        let mut all = have.to_vec();
+    /// All that can be had beside `buffered`.
+    async fn take_skipping(&self, buffered: &[Taken]) -> Vec<Taken> {
+        let mut all = buffered.to_vec();
         for _ in 0..1000 {
-            let takings = self.queue.take(self.asking(&all, 1000)).await.unwrap();
+            let takings = self.queue.take(self.take_request(&all, 1000)).await.unwrap();
             let is_end = takings.entries.is_empty() && !takings.more;
             all.extend(takings.entries);
             if is_end {
-                return all.split_off(have.len());
+                return all.split_off(buffered.len());
             }
         }
         panic!("there is always more");
     }
 
     async fn take(&self) -> Vec<Taken> {
-        self.take_beside(&[]).await
+        self.take_skipping(&[]).await
     }
 
     async fn finish(&self, taken: &[Taken], verdict: Verdict) -> Vec<bool> {

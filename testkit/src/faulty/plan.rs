@@ -67,12 +67,12 @@ struct Plan {
     at: BTreeMap<(Method, u64), Fault>,
     down: bool,
     settles_down: bool,
-    chance: Option<Chance>,
+    chance: Option<RandomFaults>,
     injected: BTreeMap<(Method, Fault), u64>,
 }
 
 #[derive(Debug)]
-struct Chance {
+struct RandomFaults {
     random: StdRng,
     rate: f64,
     faults: Vec<Fault>,
@@ -101,7 +101,7 @@ impl Faults {
     /// same seed, as long as they are made in the same order.
     pub fn seeded(&self, seed: u64, rate: f64, faults: &[Fault]) {
         let random = StdRng::seed_from_u64(seed);
-        self.lock().chance = Some(Chance { random, rate, faults: faults.to_vec() });
+        self.lock().chance = Some(RandomFaults { random, rate, faults: faults.to_vec() });
     }
 
     /// No call fails any more: takes back all plans, puts the store up, and releases what hangs. The
@@ -183,7 +183,7 @@ impl Faults {
 
 impl Plan {
     fn chance(&mut self) -> Option<Fault> {
-        let Chance { random, rate, faults } = self.chance.as_mut()?;
+        let RandomFaults { random, rate, faults } = self.chance.as_mut()?;
         // Drawn in either case, so that the calls after this one don't depend on it.
         let (hit, fault) = (random.random::<f64>() < *rate, faults.choose(random).copied());
         fault.filter(|_| hit)

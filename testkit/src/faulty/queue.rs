@@ -16,7 +16,7 @@ use super::{FaultyStore, Method};
 type Result<T> = std::result::Result<T, StoreError>;
 
 impl<S: DedupStore> FaultyStore<S> {
-    fn below(&self) -> Result<&dyn QueueStore> {
+    fn inner_queue(&self) -> Result<&dyn QueueStore> {
         self.inner
             .queue()
             .ok_or_else(|| StoreError::new(StoreErrorKind::Misuse, "the store below has no queue"))
@@ -26,7 +26,7 @@ impl<S: DedupStore> FaultyStore<S> {
 #[async_trait]
 impl<S: DedupStore> QueueStore for FaultyStore<S> {
     async fn settle_with(&self, requests: Vec<(SettleRequest, Attached)>) -> Vec<Result<SettleAnswer>> {
-        match self.below() {
+        match self.inner_queue() {
             Ok(queue) => {
                 self.batch(Method::SettleMany, true, requests, |requests| queue.settle_with(requests)).await
             }
@@ -35,39 +35,39 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
     }
 
     async fn push(&self, entries: Vec<Entry>) -> Result<()> {
-        self.single(Method::SettleMany, self.below()?.push(entries)).await
+        self.single(Method::SettleMany, self.inner_queue()?.push(entries)).await
     }
 
     async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>> {
-        self.single(Method::SettleMany, self.below()?.accept(requests)).await
+        self.single(Method::SettleMany, self.inner_queue()?.accept(requests)).await
     }
 
     async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<Holding>> {
-        self.single(Method::Get, self.below()?.hold(holder, queues)).await
+        self.single(Method::Get, self.inner_queue()?.hold(holder, queues)).await
     }
 
     async fn release(&self, holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> Result<()> {
-        self.single(Method::Get, self.below()?.release(holder, queue, shards)).await
+        self.single(Method::Get, self.inner_queue()?.release(holder, queue, shards)).await
     }
 
     async fn take(&self, take: Take) -> Result<Takings> {
-        self.single(Method::Get, self.below()?.take(take)).await
+        self.single(Method::Get, self.inner_queue()?.take(take)).await
     }
 
     async fn finish(&self, queue: &QueueName, verdicts: Vec<(Place, Verdict)>) -> Result<Vec<bool>> {
-        self.single(Method::SettleMany, self.below()?.finish(queue, verdicts)).await
+        self.single(Method::SettleMany, self.inner_queue()?.finish(queue, verdicts)).await
     }
 
     async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
-        self.single(Method::Get, self.below()?.note(id, noting)).await
+        self.single(Method::Get, self.inner_queue()?.note(id, noting)).await
     }
 
     async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<()> {
-        self.single(Method::SettleMany, self.below()?.bury(entry, reason, history)).await
+        self.single(Method::SettleMany, self.inner_queue()?.bury(entry, reason, history)).await
     }
 
     async fn look(&self) -> Result<Vec<Counts>> {
-        self.single(Method::Get, self.below()?.look()).await
+        self.single(Method::Get, self.inner_queue()?.look()).await
     }
 
     async fn list(
@@ -77,14 +77,14 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {
-        self.single(Method::Get, self.below()?.list(queue, which, after, limit)).await
+        self.single(Method::Get, self.inner_queue()?.list(queue, which, after, limit)).await
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
-        self.single(Method::SettleMany, self.below()?.resend(queue, numbers)).await
+        self.single(Method::SettleMany, self.inner_queue()?.resend(queue, numbers)).await
     }
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
-        self.single(Method::SettleMany, self.below()?.discard(queue, numbers)).await
+        self.single(Method::SettleMany, self.inner_queue()?.discard(queue, numbers)).await
     }
 }

@@ -85,7 +85,7 @@ pub enum Breach {
     TrustsTheWallClock,
 }
 
-const FOR_EVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 impl Breach {
     /// All but [`None`](Breach::None).
@@ -145,8 +145,8 @@ impl Breach {
     /// The rules that hold instead.
     pub(super) const fn rules(self, mut rules: Rules) -> Rules {
         match self {
-            Self::NeverExpires => rules.retention = FOR_EVER,
-            Self::NeverLapses => rules.lease = FOR_EVER,
+            Self::NeverExpires => rules.retention = FOREVER,
+            Self::NeverLapses => rules.lease = FOREVER,
             Self::NeverGivesUp => (rules.max_failures, rules.max_crashes) = (u32::MAX, u32::MAX),
             Self::IgnoresDelays => rules.max_delay = Duration::ZERO,
             _ => {}
@@ -181,7 +181,7 @@ impl Breach {
     }
 
     /// The record that `forget` and `force` see.
-    pub(super) fn idle(self, mut record: Record) -> Record {
+    pub(super) fn seen_by_operator(self, mut record: Record) -> Record {
         if self == Self::InterferesWithTheLiving
             && let Phase::InProgress { lease_until, .. } = &mut record.phase
         {
@@ -216,7 +216,7 @@ impl Breach {
     }
 
     /// The record that `verb` meets.
-    pub(super) fn met(self, mut record: Record, claim: &Claim, verb: &Verb, now: Timestamp) -> Record {
+    pub(super) fn seen_by_write(self, mut record: Record, claim: &Claim, verb: &Verb, now: Timestamp) -> Record {
         let own = record.ended.is_some_and(|ended| ended.token == claim.token);
         if self == Self::KeepsTheLastResult
             && own

@@ -16,8 +16,8 @@ use einmal::{
 use tokio::task::yield_now;
 
 use super::Breach;
-use super::gate::Gate;
-use super::platter::{Platter, Write};
+use super::gate::SyncGate;
+use super::platter::{DiskState, Write};
 use crate::conformance::Bounds;
 
 const MAX_VALUE: usize = 1024;
@@ -28,29 +28,29 @@ const MAX_VALUE: usize = 1024;
 /// Claims are on the disk at once; settles first wait for a sync, which can be held back.
 #[derive(Clone, Debug)]
 pub struct Disk {
-    platter: Arc<Mutex<Platter>>,
+    disk: Arc<Mutex<DiskState>>,
     time: StoreTime,
     bounds: Bounds,
     breach: Breach,
     /// One settle after the other, so that each decides on what the one before has written.
     settling: Arc<tokio::sync::Mutex<()>>,
-    gate: Gate,
+    gate: SyncGate,
 }
 
 impl Disk {
     /// An empty store that breaks this rule.
     #[must_use]
     pub fn new(breach: Breach, bounds: Bounds, clock: Arc<dyn Clock>) -> Self {
-        let (time, platter) = (StoreTime::begin(clock), Arc::default());
-        Self { platter, time, bounds, breach, settling: Arc::default(), gate: Gate::default() }
+        let (time, disk) = (StoreTime::begin(clock), Arc::default());
+        Self { disk, time, bounds, breach, settling: Arc::default(), gate: SyncGate::default() }
     }
 
     /// Kills the process and opens the store again: what was not synced is gone, and so is every owner.
     #[must_use]
     pub fn crash(self) -> Self {
-        let mut platter = self.lock();
-        platter.table = platter.synced.clone();
-        drop(platter);
+        let mut disk = self.lock();
+        disk.table = disk.synced.clone();
+        drop(disk);
         self.reopen()
     }
 
@@ -58,20 +58,20 @@ impl Disk {
     #[must_use]
     pub fn reopen(mut self) -> Self {
         let now = self.now();
-        let mut platter = self.lock();
-        platter.pending.clear();
+        let mut disk = self.lock();
+        disk.pending.clear();
         if self.breach == Breach::ForgetsClaimsAtARestart {
-            platter.table.retain(|_, record| !matches!(record.phase, Phase::InProgress { .. }));
+            disk.table.retain(|_, record| !matches!(record.phase, Phase::InProgress { .. }));
         }
-        for record in platter.table.values_mut() {
+        for record in disk.table.values_mut() {
             // Leases live in memory only: who held one is gone.
             if let Phase::InProgress { lease_until, .. } = &mut record.phase {
                 *lease_until = (*lease_until).min(now);
             }
         }
-        platter.synced = platter.table.clone();
-        drop(platter);
-        self.gate = Gate::default();
+        disk.synced = disk.table.clone();
+        drop(disk);
+        self.gate = SyncGate::default();
         self.settling = Arc::default();
         self
     }
@@ -92,8 +92,8 @@ impl Disk {
         self.lock().damaged.insert(slot);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Platter> {
-        self.platter.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
+        self.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn now(&self) -> Timestamp {
@@ -103,56 +103,56 @@ impl Disk {
         }
     }
 
-    fn seen(&self, platter: &Platter, slot: &DedupKey, now: Timestamp) -> Result<Option<Record>, StoreError> {
-        if platter.damaged.contains(slot) {
+    fn seen(&self, disk: &DiskState, slot: &DedupKey, now: Timestamp) -> Result<Option<Record>, StoreError> {
+        if disk.damaged.contains(slot) {
             let error = StoreError::new(StoreErrorKind::Undecodable, "the record can't be read");
             return Err(error.with_key(slot));
         }
-        Ok(platter.table.get(slot).cloned().map(|record| self.breach.seen(record, now)))
+        Ok(disk.table.get(slot).cloned().map(|record| self.breach.seen(record, now)))
     }
 
-    fn put(&self, platter: &mut Platter, slot: &DedupKey, record: Record) {
+    fn put(&self, disk: &mut DiskState, slot: &DedupKey, record: Record) {
         if self.breach != Breach::AnswersBeforeTheSync {
-            platter.synced.insert(slot.clone(), record.clone());
+            disk.synced.insert(slot.clone(), record.clone());
         }
-        platter.table.insert(slot.clone(), record);
+        disk.table.insert(slot.clone(), record);
     }
 
-    fn change(&self, platter: &mut Platter, slot: &DedupKey, change: state::Change) {
+    fn change(&self, disk: &mut DiskState, slot: &DedupKey, change: state::Change) {
         match change {
             state::Change::Keep => {}
-            state::Change::Put(record) => self.put(platter, slot, record),
+            state::Change::Put(record) => self.put(disk, slot, record),
             state::Change::Remove => {
-                platter.table.remove(slot);
+                disk.table.remove(slot);
                 if self.breach != Breach::AnswersBeforeTheSync {
-                    platter.synced.remove(slot);
+                    disk.synced.remove(slot);
                 }
             }
         }
     }
 
-    fn next_fence(&self, platter: &mut Platter, record: Option<&Record>) -> Fence {
+    fn next_fence(&self, disk: &mut DiskState, record: Option<&Record>) -> Fence {
         if self.breach == Breach::RestartsItsFences {
             return Fence::new(record.map_or(1, |record| record.fence.get().saturating_add(1)));
         }
-        platter.last_fence += 1;
-        Fence::new(platter.last_fence)
+        disk.last_fence += 1;
+        Fence::new(disk.last_fence)
     }
 
-    fn make_room(&self, platter: &mut Platter, slot: &DedupKey, now: Timestamp) -> Result<(), StoreError> {
-        if platter.table.contains_key(slot) {
+    fn ensure_capacity(&self, disk: &mut DiskState, slot: &DedupKey, now: Timestamp) -> Result<(), StoreError> {
+        if disk.table.contains_key(slot) {
             return Ok(());
         }
         let full = |bound: &str, max: usize| {
             Err(StoreError::new(StoreErrorKind::Full, format!("{bound} is reached: {max} keys")))
         };
-        let of_scope = platter.table.keys().filter(|key| key.scope() == slot.scope());
-        if of_scope.count() >= self.bounds.max_keys_per_scope {
-            let expired = platter.expired(now).into_iter().filter(|key| key.scope() == slot.scope());
-            expired.for_each(|key| self.change(platter, &key, state::Change::Remove));
+        let keys_in_scope = disk.table.keys().filter(|key| key.scope() == slot.scope());
+        if keys_in_scope.count() >= self.bounds.max_keys_per_scope {
+            let expired = disk.expired(now).into_iter().filter(|key| key.scope() == slot.scope());
+            expired.for_each(|key| self.change(disk, &key, state::Change::Remove));
         }
         let mut per_scope = BTreeMap::<_, usize>::new();
-        for key in platter.table.keys() {
+        for key in disk.table.keys() {
             *per_scope.entry(key.scope()).or_default() += 1;
         }
         let in_scope = match self.breach {
@@ -162,21 +162,21 @@ impl Disk {
         if in_scope.unwrap_or_default() >= self.bounds.max_keys_per_scope {
             return full("max_keys_per_scope", self.bounds.max_keys_per_scope);
         }
-        if platter.table.len() < self.bounds.max_keys {
+        if disk.table.len() < self.bounds.max_keys {
             return Ok(());
         }
-        match platter.table.keys().next().cloned() {
+        match disk.table.keys().next().cloned() {
             Some(first) if self.breach == Breach::EvictsTheLiving => {
-                self.change(platter, &first, state::Change::Remove);
+                self.change(disk, &first, state::Change::Remove);
                 Ok(())
             }
             _ => full("max_keys", self.bounds.max_keys),
         }
     }
 
-    async fn claim(&self, asked: &ClaimRequest) -> Result<ClaimAnswer, StoreError> {
-        let (now, slot) = (self.now(), self.breach.slot(&asked.key));
-        let request = self.breach.request(asked.clone());
+    async fn claim(&self, original: &ClaimRequest) -> Result<ClaimAnswer, StoreError> {
+        let (now, slot) = (self.now(), self.breach.slot(&original.key));
+        let request = self.breach.request(original.clone());
         let mut early = None;
         if self.breach == Breach::ClaimsInTwoSteps {
             early = Some(self.seen(&self.lock(), &slot, now)?);
@@ -186,35 +186,35 @@ impl Disk {
             }
         }
         let mut guard = self.lock();
-        let platter = &mut *guard;
+        let disk = &mut *guard;
         let seen = match early {
             Some(seen) => seen,
-            None => self.seen(platter, &slot, now)?,
+            None => self.seen(disk, &slot, now)?,
         };
         let held_by = match seen.as_ref().map(|record| &record.phase) {
             Some(Phase::InProgress { token, .. }) => Some(*token),
             _ => None,
         };
         let forgotten = self.breach == Breach::ForgetsItsClaims && held_by == Some(request.token);
-        if platter.pending.contains(&slot) || forgotten {
+        if disk.pending.contains(&slot) || forgotten {
             return Ok(ClaimAnswer::InProgress { retry_after: request.rules.lease });
         }
-        self.make_room(platter, &slot, now)?;
-        let fence = self.next_fence(platter, seen.as_ref());
+        self.ensure_capacity(disk, &slot, now)?;
+        let fence = self.next_fence(disk, seen.as_ref());
         match state::claim(seen.as_ref(), &request, now, fence) {
             (state::Change::Put(record), ClaimAnswer::Acquired(mut claim)) => {
                 let record = self.breach.acquired(record, &mut claim, now);
-                self.put(platter, &slot, record);
-                claim.rules = asked.rules;
+                self.put(disk, &slot, record);
+                claim.rules = original.rules;
                 Ok(ClaimAnswer::Acquired(claim))
             }
-            (_, answer) => Ok(answer),
+            (_, response) => Ok(response),
         }
     }
 
     fn settle(
         &self,
-        platter: &Platter,
+        disk: &DiskState,
         writes: &[Write],
         request: &SettleRequest,
     ) -> Result<(Option<Write>, SettleAnswer), StoreError> {
@@ -222,19 +222,19 @@ impl Disk {
         let earlier = writes.iter().rev().find(|(written, _)| *written == slot);
         let old = match earlier {
             Some((_, record)) => Some(self.breach.seen(record.clone(), now)),
-            None => self.seen(platter, &slot, now)?,
+            None => self.seen(disk, &slot, now)?,
         };
         let claim = self.breach.owner(request.claim.clone(), old.as_ref());
-        let old = old.map(|record| self.breach.met(record, &claim, &request.verb, now));
+        let old = old.map(|record| self.breach.seen_by_write(record, &claim, &request.verb, now));
         let max = if self.breach == Breach::KeepsAnyResult { usize::MAX } else { MAX_VALUE };
-        let (change, answer) = state::settle(old.as_ref(), &claim, &request.verb, now, max);
+        let (change, response) = state::settle(old.as_ref(), &claim, &request.verb, now, max);
         let write = match change {
             state::Change::Put(new) => {
                 Some((slot, self.breach.written(old.as_ref(), new, &claim, &request.verb, now)))
             }
             state::Change::Keep | state::Change::Remove => None,
         };
-        Ok((write, answer))
+        Ok((write, response))
     }
 }
 
@@ -243,9 +243,9 @@ struct Pending<'a>(&'a Disk, Vec<DedupKey>);
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
-        let mut platter = self.0.lock();
+        let mut disk = self.0.lock();
         for key in &self.1 {
-            platter.pending.remove(key);
+            disk.pending.remove(key);
         }
     }
 }
@@ -258,46 +258,46 @@ impl DedupStore for Disk {
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
         let mut groups = Groups::default();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for request in requests {
             if groups.is_behind(request.group) && self.breach != Breach::IgnoresGroups {
-                answers.push(Ok(ClaimAnswer::Behind));
+                responses.push(Ok(ClaimAnswer::Behind));
                 continue;
             }
-            let answer = self.claim(&request).await;
-            groups.saw_claim(request.group, &answer);
-            answers.push(answer);
+            let response = self.claim(&request).await;
+            groups.saw_claim(request.group, &response);
+            responses.push(response);
         }
-        let bad = answers.iter().find_map(|answer| answer.as_ref().err()).cloned();
+        let bad = responses.iter().find_map(|response| response.as_ref().err()).cloned();
         match bad.filter(|_| self.breach == Breach::FailsAllForOne) {
-            Some(error) => answers.iter().map(|_| Err(error.clone())).collect(),
-            None => answers,
+            Some(error) => responses.iter().map(|_| Err(error.clone())).collect(),
+            None => responses,
         }
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
         let _one_at_a_time = self.settling.lock().await;
         let mut groups = Groups::default();
-        let (mut answers, mut writes) = (Vec::new(), Vec::<Write>::new());
+        let (mut responses, mut writes) = (Vec::new(), Vec::<Write>::new());
         let pending = {
-            let mut platter = self.lock();
+            let mut disk = self.lock();
             for request in &requests {
                 if groups.is_behind(request.group) && self.breach != Breach::IgnoresGroups {
-                    answers.push(Ok(SettleAnswer::Refused(Refusal::Behind)));
+                    responses.push(Ok(SettleAnswer::Refused(Refusal::Behind)));
                     continue;
                 }
-                let answer = self.settle(&platter, &writes, request).map(|(write, answer)| {
+                let response = self.settle(&disk, &writes, request).map(|(write, response)| {
                     writes.extend(write);
-                    answer
+                    response
                 });
-                groups.saw_settle(request.group, &answer);
-                answers.push(answer);
+                groups.saw_settle(request.group, &response);
+                responses.push(response);
             }
             let slots: Vec<DedupKey> = writes.iter().map(|(slot, _)| slot.clone()).collect();
             match self.breach {
                 Breach::AnswersBeforeTheSync => {}
-                Breach::ShowsBeforeTheSync => platter.table.extend(writes.iter().cloned()),
-                _ => platter.pending.extend(slots.iter().cloned()),
+                Breach::ShowsBeforeTheSync => disk.table.extend(writes.iter().cloned()),
+                _ => disk.pending.extend(slots.iter().cloned()),
             }
             Pending(self, slots)
         };
@@ -315,13 +315,13 @@ impl DedupStore for Disk {
             }
             _ => self.gate.pass().await,
         }
-        let mut platter = self.lock();
+        let mut disk = self.lock();
         for (slot, record) in writes {
-            self.put(&mut platter, &slot, record);
+            self.put(&mut disk, &slot, record);
         }
-        drop(platter);
+        drop(disk);
         drop(pending);
-        answers
+        responses
     }
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
@@ -332,55 +332,55 @@ impl DedupStore for Disk {
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
         let (now, slot) = (self.now(), self.breach.slot(key));
-        let mut platter = self.lock();
-        if platter.pending.contains(&slot) {
+        let mut disk = self.lock();
+        if disk.pending.contains(&slot) {
             return Ok(ForgetAnswer::RefusedLive);
         }
-        let seen = self.seen(&platter, &slot, now)?.map(|record| self.breach.idle(record));
-        let (change, answer) = state::forget(seen.as_ref(), now);
-        self.change(&mut platter, &slot, change);
-        Ok(answer)
+        let seen = self.seen(&disk, &slot, now)?.map(|record| self.breach.seen_by_operator(record));
+        let (change, response) = state::forget(seen.as_ref(), now);
+        self.change(&mut disk, &slot, change);
+        Ok(response)
     }
 
     async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {
         let (now, slot) = (self.now(), self.breach.slot(key));
-        let mut platter = self.lock();
-        if platter.pending.contains(&slot) {
+        let mut disk = self.lock();
+        if disk.pending.contains(&slot) {
             return Ok(ForceAnswer::RefusedLive);
         }
-        let seen = self.seen(&platter, &slot, now)?.map(|record| self.breach.idle(record));
-        let fence = self.next_fence(&mut platter, seen.as_ref());
-        let (change, answer) = state::force(seen.as_ref(), now, fence, retention);
-        self.change(&mut platter, &slot, change);
-        Ok(answer)
+        let seen = self.seen(&disk, &slot, now)?.map(|record| self.breach.seen_by_operator(record));
+        let fence = self.next_fence(&mut disk, seen.as_ref());
+        let (change, response) = state::force(seen.as_ref(), now, fence, retention);
+        self.change(&mut disk, &slot, change);
+        Ok(response)
     }
 
     async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>, StoreError> {
         let now = self.now();
-        let platter = self.lock();
-        let lapsed = platter.table.iter().filter(|(_, record)| record.is_lapsed(now));
+        let disk = self.lock();
+        let lapsed = disk.table.iter().filter(|(_, record)| record.is_lapsed(now));
         Ok(lapsed.take(limit).map(|(key, record)| (key.clone(), record.clone())).collect())
     }
 
     async fn purge_expired(&self, limit: usize) -> Result<Purged, StoreError> {
         let now = self.now();
-        let mut platter = self.lock();
-        let mut keys = platter.expired(now);
+        let mut disk = self.lock();
+        let mut keys = disk.expired(now);
         let limit = if self.breach == Breach::PurgesWithoutLimit { usize::MAX } else { limit };
         let more = keys.len() > limit;
         keys.truncate(limit);
         for key in &keys {
-            self.change(&mut platter, key, state::Change::Remove);
+            self.change(&mut disk, key, state::Change::Remove);
         }
         Ok(Purged { removed: keys.len() as u64, more })
     }
 
     async fn stats(&self) -> Result<Stats, StoreError> {
-        let platter = self.lock();
+        let disk = self.lock();
         let held = |record: &&Record| matches!(record.phase, Phase::InProgress { .. });
         let mut stats = Stats::default();
-        stats.keys = platter.table.len() as u64;
-        stats.claims = Some(platter.table.values().filter(held).count() as u64);
+        stats.keys = disk.table.len() as u64;
+        stats.claims = Some(disk.table.values().filter(held).count() as u64);
         Ok(stats)
     }
 }

@@ -4,28 +4,28 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 
 #[derive(Clone, Debug)]
-pub(super) struct Gate(watch::Sender<State>);
+pub(super) struct SyncGate(watch::Sender<GateState>);
 
 #[derive(Clone, Copy, Debug, Default)]
-struct State {
+struct GateState {
     closed: bool,
     waiting: usize,
 }
 
-impl Default for Gate {
+impl Default for SyncGate {
     fn default() -> Self {
-        Self(watch::Sender::new(State::default()))
+        Self(watch::Sender::new(GateState::default()))
     }
 }
 
-impl Gate {
+impl SyncGate {
     pub(super) fn close(&self, close: bool) {
         self.0.send_modify(|state| state.closed = close);
     }
 
     /// Ends when what was decided may be called durable.
     pub(super) async fn pass(&self) {
-        struct Waiting<'a>(&'a watch::Sender<State>);
+        struct Waiting<'a>(&'a watch::Sender<GateState>);
         impl Drop for Waiting<'_> {
             fn drop(&mut self) {
                 self.0.send_modify(|state| state.waiting -= 1);

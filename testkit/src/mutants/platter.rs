@@ -6,7 +6,7 @@ use einmal::claim::Record;
 use einmal::{DedupKey, Timestamp};
 
 #[derive(Debug, Default)]
-pub(super) struct Platter {
+pub(super) struct DiskState {
     pub(super) table: BTreeMap<DedupKey, Record>,
     /// What a crash goes back to.
     pub(super) synced: BTreeMap<DedupKey, Record>,
@@ -20,7 +20,7 @@ pub(super) struct Platter {
 /// A decided settle on its way to the disk.
 pub(super) type Write = (DedupKey, Record);
 
-impl Platter {
+impl DiskState {
     /// What a purge may take away.
     pub(super) fn expired(&self, now: Timestamp) -> Vec<DedupKey> {
         let due =

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use einmal::worker::{Lanes, Summary};
 
-use super::fixture::{Fixture, SECOND, answered, message, until};
+use super::fixture::{Fixture, SECOND, finished, message, until};
 use super::{Broker, Message};
 
-const ALL: [Lanes; 3] = [Lanes::Partition, Lanes::Key, Lanes::None];
-const BOTH: [Lanes; 2] = [Lanes::Partition, Lanes::None];
+const ALL_LANE_MODES: [Lanes; 3] = [Lanes::Partition, Lanes::Key, Lanes::None];
+const ORDERED_AND_UNORDERED: [Lanes; 2] = [Lanes::Partition, Lanes::None];
 
 /// `id` among ordinary ones.
 fn around(id: &str, before: usize, after: usize) -> Vec<String> {
@@ -18,57 +18,57 @@ fn around(id: &str, before: usize, after: usize) -> Vec<String> {
 }
 
 /// Three in ten messages repeat an id.
-pub async fn repeats_run_once_and_all_is_settled<B: Broker>(case: &str) {
-    for lanes in ALL {
+pub async fn duplicates_run_once_and_are_all_settled<B: Broker>(case: &str) {
+    for lanes in ALL_LANE_MODES {
         let ids = (0..1000).map(|number| format!("m{}", if number % 10 < 7 { number } else { number - 7 }));
         let Some(test) = Fixture::<B>::new(case, lanes, ids).await else { return };
-        let summary = test.work_off(1000).await;
+        let summary = test.process_all(1000).await;
         assert_eq!((test.runs().len(), summary.ran_ok, summary.duplicate), (700, 700, 300), "{lanes:?}");
     }
 }
 
 /// A retry holds its lane.
-pub async fn a_lane_runs_in_the_order_of_its_source<B: Broker>(case: &str) {
+pub async fn lane_runs_in_source_order<B: Broker>(case: &str) {
     let Some(test) = Fixture::<B>::new(case, Lanes::Partition, around("flaky", 100, 100)).await else {
         return;
     };
-    test.work_off(201).await;
-    let mut wanted = around("flaky", 100, 100);
-    wanted.insert(100, "flaky".to_owned());
-    assert_eq!(test.runs(), wanted);
+    test.process_all(201).await;
+    let mut expected = around("flaky", 100, 100);
+    expected.insert(100, "flaky".to_owned());
+    assert_eq!(test.runs(), expected);
 }
 
 /// Its handler is done, and the next worker gets the message all the same. That worker is in the same process, which still
 /// has the outcome, so the handler does not run again.
-pub async fn scenario_10_nothing_is_settled_while_outcomes_cant_be_stored<B: Broker>(case: &str) {
-    for lanes in BOTH {
+pub async fn nothing_is_settled_while_outcomes_cannot_be_stored<B: Broker>(case: &str) {
+    for lanes in ORDERED_AND_UNORDERED {
         let Some(mut test) = Fixture::<B>::new(case, lanes, ["a"]).await else { return };
         (test.policy, test.config.drain) = (test.policy.lease(SECOND), Duration::ZERO);
         test.store.faults().settles_down(true);
-        test.work(1, async |_| until("the run", || test.runs().len() == 1).await).await;
+        test.run_worker(1, async |_| until("the run", || test.runs().len() == 1).await).await;
         test.store.faults().settles_down(false);
-        assert_eq!((test.work_off(1).await.duplicate, test.runs().len()), (1, 1));
+        assert_eq!((test.process_all(1).await.duplicate, test.runs().len()), (1, 1));
     }
 }
 
 /// What was cut off, and all behind it, goes to the next worker.
-pub async fn scenario_17_what_is_done_before_a_stop_is_not_delivered_again<B: Broker>(case: &str) {
+pub async fn messages_completed_before_shutdown_are_not_redelivered<B: Broker>(case: &str) {
     let Some(mut test) = Fixture::<B>::new(case, Lanes::Partition, around("stuck", 100, 50)).await else {
         return;
     };
     test.config.drain = Duration::ZERO;
-    test.work(51, async |summary| until("the first ones", || summary().ran_ok == 100).await).await;
+    test.run_worker(51, async |summary| until("the first ones", || summary().ran_ok == 100).await).await;
     test.release.cancel();
-    assert_eq!(test.work_off(51).await.ran_ok, 51);
+    assert_eq!(test.process_all(51).await.ran_ok, 51);
 }
 
 /// Ten messages wait behind one that takes longer than a lease.
-pub async fn scenario_20_time_in_a_local_buffer_uses_up_no_lease<B: Broker>(case: &str) {
+pub async fn time_in_a_local_buffer_does_not_consume_the_lease<B: Broker>(case: &str) {
     let Some(mut test) = Fixture::<B>::new(case, Lanes::Partition, around("slow", 0, 10)).await else {
         return;
     };
     test.policy = test.policy.lease(SECOND);
-    assert_eq!(test.work_off(11).await.ran_ok, 11);
+    assert_eq!(test.process_all(11).await.ran_ok, 11);
     assert_eq!(test.runs(), around("slow", 0, 10));
     for id in test.runs() {
         assert_eq!(test.record(&id).await.counters.attempts(), 0, "{id} was charged");
@@ -76,68 +76,68 @@ pub async fn scenario_20_time_in_a_local_buffer_uses_up_no_lease<B: Broker>(case
 }
 
 /// Also when that is a delivery to another worker.
-pub async fn scenario_23_a_message_to_be_retried_later_runs_on_its_next_delivery<B: Broker>(case: &str) {
-    for lanes in BOTH {
+pub async fn delayed_retry_runs_on_redelivery<B: Broker>(case: &str) {
+    for lanes in ORDERED_AND_UNORDERED {
         let Some(test) = Fixture::<B>::new(case, lanes, ["later"]).await else { return };
-        let summary = test.work(1, async |_| until("two runs", || test.runs().len() == 2).await).await;
+        let summary = test.run_worker(1, async |_| until("two runs", || test.runs().len() == 2).await).await;
         assert_eq!((summary.ran_ok, summary.unsettled), (0, 1));
-        assert_eq!((test.work_off(1).await.ran_ok, test.runs().len()), (1, 3));
+        assert_eq!((test.process_all(1).await.ran_ok, test.runs().len()), (1, 3));
     }
 }
 
 /// Every byte of it.
-pub async fn scenario_37_a_rejected_payload_reaches_the_dead_letters_as_it_came<B: Broker>(case: &str) {
+pub async fn rejected_payload_is_dead_lettered_unchanged<B: Broker>(case: &str) {
     let Some(test) = Fixture::<B>::new(case, Lanes::Partition, ["before"]).await else { return };
     let payload: Vec<u8> = (0..=255).cycle().take(1000).collect();
     test.broker
         .publish(&[Message { payload: payload.clone(), ..message("rejected") }, message("after")])
         .await;
-    assert_eq!(test.work_off(3).await.ran_ok, 2);
+    assert_eq!(test.process_all(3).await.ran_ok, 2);
     assert_eq!(test.broker.dead_letters().await, [payload], "dead letters");
 }
 
 /// One at the bound is kept.
-pub async fn scenario_39_a_result_over_the_bound_is_not_kept_and_its_message_not_run_again<B: Broker>(
+pub async fn oversized_result_is_dropped_and_its_message_does_not_run_again<B: Broker>(
     case: &str,
 ) {
-    for lanes in BOTH {
+    for lanes in ORDERED_AND_UNORDERED {
         let Some(test) = Fixture::<B>::new(case, lanes, ["large", "small", "large"]).await else { return };
-        let summary = test.work_off(3).await;
+        let summary = test.process_all(3).await;
         assert_eq!((test.runs().len(), summary.ran_ok, summary.duplicate), (2, 2, 1));
-        for (id, kept) in [("large", "NotKept"), ("small", "Kept(8192 bytes)")] {
+        for (id, stored) in [("large", "NotKept"), ("small", "Kept(8192 bytes)")] {
             let shown = format!("{:?}", test.record(id).await.phase);
-            assert!(shown.contains("Completed") && shown.contains(kept), "{shown}");
+            assert!(shown.contains("Completed") && shown.contains(stored), "{shown}");
         }
     }
 }
 
 /// Many more pass it than can be in flight.
-pub async fn scenario_40_one_slow_key_holds_back_no_other<B: Broker>(case: &str) {
+pub async fn slow_key_does_not_block_other_keys<B: Broker>(case: &str) {
     for lanes in [Lanes::Key, Lanes::None] {
         let Some(test) = Fixture::<B>::new(case, lanes, around("stuck", 0, 5000)).await else { return };
         let meanwhile = async |summary: &dyn Fn() -> Summary| {
             until("all others", || summary().ran_ok == 5000).await;
             test.release.cancel();
         };
-        assert_eq!((test.work(0, meanwhile).await.ran_ok, test.runs().len()), (5001, 5001));
+        assert_eq!((test.run_worker(0, meanwhile).await.ran_ok, test.runs().len()), (5001, 5001));
     }
 }
 
 /// Every ending that a message can have, and each is counted once.
-pub async fn scenario_41_the_counters_add_up<B: Broker>(case: &str) {
-    for lanes in ALL {
+pub async fn counters_add_up<B: Broker>(case: &str) {
+    for lanes in ALL_LANE_MODES {
         let kinds = ["done", "rejected", "parked", "ignored", "failing", "flaky"];
         let ids = (0..50).flat_map(|number| kinds.map(|kind| format!("{kind}{number}")));
         let Some(test) = Fixture::<B>::new(case, lanes, ids.clone().chain(ids)).await else { return };
         let meanwhile = async |summary: &dyn Fn() -> Summary| {
             // Without order the other content could come first, and both copies would be conflicts.
-            until("each and its copy", || answered(summary()) == 600).await;
+            until("each and its copy", || finished(summary()) == 600).await;
             let other = |number| Message { payload: b"second".to_vec(), ..message(format!("done{number}")) };
             let more: Vec<_> = (0..50).flat_map(|number| [other(number), Message::default()]).collect();
             test.broker.publish(&more).await;
-            until("all answers", || answered(summary()) == 700).await;
+            until("all answers", || finished(summary()) == 700).await;
         };
-        let summary = test.work(0, meanwhile).await;
+        let summary = test.run_worker(0, meanwhile).await;
         assert_eq!((summary.received, summary.ran_ok, summary.ran_failed), (700, 100, 100), "{summary:?}");
         // What is ignored leaves no outcome: its copy is ignored as well.
         assert_eq!((summary.ignored, summary.parked, summary.duplicate), (100, 50, 250), "{summary:?}");

@@ -16,7 +16,7 @@ use super::{Broker, Message};
 use crate::FaultyStore;
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const SCOPE: &str = "conformance";
 
 pub(super) struct Fixture<B> {
@@ -34,13 +34,13 @@ pub(super) fn message(id: impl Into<String>) -> Message {
     Message { id: Some(id.clone()), key: id, payload: b"first".to_vec() }
 }
 
-pub(super) async fn until(what: &str, condition: impl Fn() -> bool) {
+pub(super) async fn until(description: &str, condition: impl Fn() -> bool) {
     let wait = async {
         while !condition() {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    assert!(timeout(120 * SECOND, wait).await.is_ok(), "never came: {what}");
+    assert!(timeout(120 * SECOND, wait).await.is_ok(), "never came: {description}");
 }
 
 impl<B: Broker> Fixture<B> {
@@ -72,16 +72,16 @@ impl<B: Broker> Fixture<B> {
         self.store.inner().get(&key).await.unwrap().unwrap()
     }
 
-    /// Runs a new worker until `meanwhile` has ended, and stops it in order. The broker must then have so many `left`.
-    pub(super) async fn work(
+    /// Runs a new worker until `meanwhile` has ended, and stops it in order. The broker must then have so many `expected_unsettled`.
+    pub(super) async fn run_worker(
         &self,
-        left: usize,
+        expected_unsettled: usize,
         meanwhile: impl AsyncFnOnce(&dyn Fn() -> Summary),
     ) -> Summary {
         let (runs, release) = (Arc::clone(&self.runs), self.release.clone());
         let handler = move |context: Context| {
             runs.lock().unwrap().push(context.key().id().as_str().to_owned());
-            obey(context, release.clone())
+            scripted_handler(context, release.clone())
         };
         let builder = self.broker.builder().scope(Scope::new(SCOPE).unwrap()).worker(self.config);
         let worker = builder.policy(self.policy.build().unwrap()).build(self.store.clone(), handler).unwrap();
@@ -91,29 +91,29 @@ impl<B: Broker> Fixture<B> {
             shutdown.cancel();
         });
         let mut waited = Duration::ZERO;
-        while self.broker.unsettled().await != left && waited < B::LAG {
-            sleep(LOOK_EVERY).await;
-            waited += LOOK_EVERY;
+        while self.broker.unsettled().await != expected_unsettled && waited < B::LAG {
+            sleep(POLL_INTERVAL).await;
+            waited += POLL_INTERVAL;
         }
-        assert_eq!(self.broker.unsettled().await, left, "unsettled at the broker, after {:?}", summary());
+        assert_eq!(self.broker.unsettled().await, expected_unsettled, "unsettled at the broker, after {:?}", summary());
         assert_eq!(summary().in_flight, 0);
         summary()
     }
 
     /// Runs a new worker, which must get `count` deliveries and settle them all.
-    pub(super) async fn work_off(&self, count: u64) -> Summary {
+    pub(super) async fn process_all(&self, count: u64) -> Summary {
         let summary =
-            self.work(0, async |summary| until("all answers", || answered(summary()) >= count).await).await;
+            self.run_worker(0, async |summary| until("all answers", || finished(summary()) >= count).await).await;
         assert_eq!((summary.received, summary.unsettled), (count, 0), "{summary:?}");
         summary
     }
 }
 
-pub(super) const fn answered(summary: Summary) -> u64 {
+pub(super) const fn finished(summary: Summary) -> u64 {
     summary.received - summary.in_flight
 }
 
-async fn obey(context: Context, release: CancellationToken) -> Result<Reply, Failure> {
+async fn scripted_handler(context: Context, release: CancellationToken) -> Result<Reply, Failure> {
     match (context.key().id().as_str().trim_end_matches(char::is_numeric), context.attempt()) {
         ("rejected", _) => return Err(Failure::reject("no")),
         ("parked", _) => return Err(Failure::park("look at it")),

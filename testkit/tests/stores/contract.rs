@@ -7,7 +7,7 @@ use einmal_testkit::mutants::DiskHarness;
 
 /// Every case that the contract of `DedupStore` names in brackets is in the suite.
 #[test]
-fn every_case_of_the_contract_is_in_the_suite() {
+fn every_case_named_in_the_contract_exists() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../core/src/store.rs");
     // Outside of the repository the source of the contract is not at hand.
     let Ok(source) = std::fs::read_to_string(path) else { return };

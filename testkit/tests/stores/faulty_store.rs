@@ -42,8 +42,8 @@ async fn errors_before_during_and_after_differ_in_what_was_applied() {
     for (fault, applied) in [(Fault::ErrorBefore, 0), (Fault::ErrorDuring, 2), (Fault::ErrorAfter, 3)] {
         faults.at(Method::ClaimMany, 1, fault);
         let ids = [1, 2, 3].map(|n| format!("{fault:?}{n}"));
-        let answers = store.claim_many(ids.iter().map(|id| request(id)).collect()).await;
-        let errors = answers.into_iter().map(Result::unwrap_err);
+        let responses = store.claim_many(ids.iter().map(|id| request(id)).collect()).await;
+        let errors = responses.into_iter().map(Result::unwrap_err);
         assert!(errors.map(|error| error.kind()).eq([StoreErrorKind::Unavailable; 3]));
         for (n, id) in ids.iter().enumerate() {
             assert_eq!(is_known(&store, id).await, n < applied, "{id}");
@@ -54,13 +54,13 @@ async fn errors_before_during_and_after_differ_in_what_was_applied() {
 }
 
 #[tokio::test]
-async fn a_lost_reply_is_applied_and_the_call_sent_again_finds_it() {
+async fn call_with_lost_reply_is_applied_and_its_retry_succeeds() {
     let store = FaultyStore::new(MemoryStore::default());
     let claim = acquire(&store, "m").await;
     let faults = store.faults();
     faults.at(Method::SettleMany, 1, Fault::ReplyLost);
     tokio::select! {
-        answer = store.complete(&claim, None) => panic!("{answer:?}"),
+        response = store.complete(&claim, None) => panic!("{response:?}"),
         () = faults.wait_hanging(1) => {}
     }
     assert_eq!(faults.hanging(), 0, "the call was dropped");
@@ -69,12 +69,12 @@ async fn a_lost_reply_is_applied_and_the_call_sent_again_finds_it() {
 }
 
 #[tokio::test]
-async fn a_hanging_call_goes_on_when_released_and_is_not_applied_when_dropped() {
+async fn hanging_call_resumes_on_release_and_is_not_applied_if_dropped() {
     let store = FaultyStore::new(MemoryStore::default());
     let faults = store.faults();
     faults.at(Method::ClaimMany, 1, Fault::HangBefore);
     tokio::select! {
-        answer = store.claim(request("dropped")) => panic!("{answer:?}"),
+        response = store.claim(request("dropped")) => panic!("{response:?}"),
         () = faults.wait_hanging(1) => {}
     }
     assert!(!is_known(&store, "dropped").await);
@@ -91,7 +91,7 @@ async fn a_hanging_call_goes_on_when_released_and_is_not_applied_when_dropped() 
 }
 
 #[tokio::test]
-async fn down_fails_everything_until_it_is_up() {
+async fn every_call_fails_while_the_store_is_down() {
     let store = FaultyStore::new(MemoryStore::default());
     let key = request("m").key;
     store.faults().down(true);
@@ -108,7 +108,7 @@ async fn down_fails_everything_until_it_is_up() {
 }
 
 #[tokio::test]
-async fn without_settles_handlers_start_and_nothing_is_stored() {
+async fn settles_down_allows_starts_but_fails_outcomes() {
     let store = FaultyStore::new(MemoryStore::default());
     store.faults().settles_down(true);
     let claim = acquire(&store, "m").await;
@@ -119,7 +119,7 @@ async fn without_settles_handlers_start_and_nothing_is_stored() {
 }
 
 #[tokio::test]
-async fn a_seed_fails_the_same_calls() {
+async fn same_seed_fails_the_same_calls() {
     let run = async |seed| {
         let store = FaultyStore::new(MemoryStore::default());
         store.faults().seeded(seed, 0.3, &Fault::ERRORS);
@@ -138,7 +138,7 @@ async fn a_seed_fails_the_same_calls() {
 }
 
 #[tokio::test]
-async fn clear_takes_everything_back() {
+async fn clear_removes_all_faults() {
     let store = FaultyStore::new(MemoryStore::default());
     let faults = store.faults();
     faults.down(true);
@@ -152,7 +152,7 @@ async fn clear_takes_everything_back() {
 /// Scenario 34, as far as a store can show it: over a store that fails before, during and after its calls, a
 /// caller that sends the same call again until it is answered runs each message of a redelivered stream once.
 #[tokio::test]
-async fn same_calls_again_run_each_message_once() {
+async fn retrying_failed_calls_runs_each_message_once() {
     for seed in 0..20 {
         let store = FaultyStore::new(MemoryStore::default());
         store.faults().seeded(seed, 0.3, &Fault::ERRORS);
@@ -162,23 +162,23 @@ async fn same_calls_again_run_each_message_once() {
         let mut ran = Vec::new();
         for id in &messages.stream {
             let request = request(id);
-            let answer = loop {
-                if let Ok(answer) = store.claim(request.clone()).await {
-                    break answer;
+            let response = loop {
+                if let Ok(response) = store.claim(request.clone()).await {
+                    break response;
                 }
             };
-            let claim = match answer {
+            let claim = match response {
                 ClaimAnswer::Acquired(claim) => claim,
                 ClaimAnswer::Completed(_) => continue,
                 other => panic!("{other:?}"),
             };
             ran.push(id.clone());
-            let answer = loop {
-                if let Ok(answer) = store.complete(&claim, None).await {
-                    break answer;
+            let response = loop {
+                if let Ok(response) = store.complete(&claim, None).await {
+                    break response;
                 }
             };
-            assert_eq!(answer, SettleAnswer::Applied(Standing::Completed));
+            assert_eq!(response, SettleAnswer::Applied(Standing::Completed));
         }
         assert_eq!(ran, messages.distinct, "seed {seed}");
     }

@@ -27,20 +27,20 @@ fn check(breach: Breach, expected: &BTreeSet<&'static str>) {
     let failed = failing(|| DiskHarness::new(breach));
     let names: BTreeSet<&str> = failed.keys().copied().collect();
     let missed: Vec<_> = expected.difference(&names).collect();
-    let surprises: BTreeMap<_, _> = failed.iter().filter(|(name, _)| !expected.contains(*name)).collect();
+    let unexpected: BTreeMap<_, _> = failed.iter().filter(|(name, _)| !expected.contains(*name)).collect();
     assert!(
-        missed.is_empty() && surprises.is_empty(),
-        "{breach:?}: should have failed and did not: {missed:#?}; failed and should not: {surprises:#?}"
+        missed.is_empty() && unexpected.is_empty(),
+        "{breach:?}: should have failed and did not: {missed:#?}; failed and should not: {unexpected:#?}"
     );
 }
 
 macro_rules! mutants {
-    ($($test:ident: $breach:ident fails $how:ident [$($case:ident),* $(,)?];)*) => {
+    ($($test:ident: $breach:ident fails $selector:ident [$($case:ident),* $(,)?];)*) => {
         const LISTED: &[Breach] = &[$(Breach::$breach),*];
 
         fn expected(breach: Breach) -> BTreeSet<&'static str> {
             match breach {
-                $(Breach::$breach => $how(&[$(stringify!($case)),*]),)*
+                $(Breach::$breach => $selector(&[$(stringify!($case)),*]),)*
                 Breach::None => BTreeSet::new(),
             }
         }
@@ -55,158 +55,158 @@ macro_rules! mutants {
 }
 
 mutants! {
-    forgets_the_fence: ForgetsTheFence fails exactly [
-        forced_key_runs_as_a_new_generation, forgotten_holder_is_superseded, group_stops_settles,
-        own_second_claim_gets_a_new_fence, owner_of_before_a_restart_is_stale, released_claim_has_ended,
-        renewal_stopped_is_taken_over, stale_owner_changes_nothing, stale_publisher_changes_nothing,
+    suite_detects_missing_fencing_check: ForgetsTheFence fails exactly [
+        forced_key_runs_as_a_new_generation, forgotten_holder_is_superseded, refused_write_stops_its_group,
+        second_claim_by_same_worker_gets_a_new_fence, owner_from_before_a_restart_is_stale, released_claim_refuses_further_writes,
+        claim_is_taken_over_after_renewal_stops, stale_owner_changes_nothing, stale_publisher_changes_nothing,
         token_and_fence_are_both_compared,
     ];
-    marks_before_the_handler: MarksBeforeTheHandler fails all_but [
+    suite_detects_completion_at_claim_time: MarksBeforeTheHandler fails all_but [
         // The pretended disk can't list.
-        records_are_listed_by_state, pages_have_every_record, lists_are_of_their_scope_and_id,
-        long_and_damaged_records_do_not_end_a_list, lists_go_by_the_stores_time,
-        absent_key_is_acquired, settle_of_nothing_is_superseded, two_processes_share_one_claim,
+        records_are_listed_by_state, pagination_returns_every_record, listing_filters_by_exact_scope_and_id,
+        listing_continues_past_large_and_corrupt_records, listing_uses_the_store_clock,
+        absent_key_is_acquired, write_to_unknown_key_is_superseded, two_processes_share_one_claim,
         group_is_durable_as_a_prefix,
     ];
-    never_expires: NeverExpires fails exactly [
-        full_scope_purges_its_own_expired, scenario_29_every_record_ends, expired_history_is_forgotten, expired_is_absent_at_once, fence_grows_after_expiry,
-        purge_is_bounded, restart_keeps_outcomes_until_they_end, retention_counts_from_the_settle,
-        room_comes_back, unfinished_records_end_after_their_last_touch,
+    suite_detects_records_that_never_expire: NeverExpires fails exactly [
+        full_scope_purges_its_expired_records, records_expire_in_every_state, expired_history_is_forgotten, expired_record_is_absent_before_purge, fence_grows_after_expiry,
+        purge_is_bounded, outcomes_survive_a_restart_and_still_expire, retention_starts_at_the_last_write,
+        forget_and_expiry_free_capacity, unfinished_records_expire_after_their_last_update,
     ];
-    never_lapses: NeverLapses fails exactly [
-        completion_is_not_seen_before_its_sync, counters_survive_release, crashes_alone_end_in_a_crash_loop,
-        dropped_call_leaves_no_stuck_key, scenario_29_every_record_ends, expired_claims_are_the_lapsed_ones,
-        failures_and_crashes_are_counted_apart, failures_at_the_limit_are_owed, fence_grows,
-        forced_key_runs_as_a_new_generation, forgotten_holder_is_superseded, full_refuses_only_new_keys,
-        group_stops_settles, interrupted_then_completed_is_completed, interruption_is_counted_once,
-        lapse_after_the_start_is_an_interruption, lapse_before_the_start_costs_nothing,
-        lapsed_claim_is_taken_over, lapsed_dead_letter_is_published_by_the_next,
-        live_and_owed_are_not_forgotten, live_claim_answers_in_progress, own_second_claim_gets_a_new_fence,
-        rejected_is_owed_in_its_words, renewal_keeps_started, renewal_stopped_is_taken_over,
-        retry_after_is_at_most_the_own_lease, stale_owner_changes_nothing, stale_publisher_changes_nothing,
-        started_can_be_told_later, steps_of_the_wall_clock_take_nothing_over, take_over_is_atomic,
-        twice_interrupted_runs_alone, unfinished_records_end_after_their_last_touch,
-        waiting_to_run_alone_is_no_start, zero_lease_is_not_for_ever,
+    suite_detects_leases_that_never_expire: NeverLapses fails exactly [
+        completion_is_not_seen_before_its_sync, counters_survive_release, crashes_in_isolation_end_as_a_crash_loop,
+        dropped_call_leaves_no_stuck_key, records_expire_in_every_state, expired_claims_lists_only_expired_leases,
+        failures_and_crashes_are_counted_separately, failure_limit_makes_dead_letter_pending, fence_grows,
+        forced_key_runs_as_a_new_generation, forgotten_holder_is_superseded, full_store_refuses_only_new_keys,
+        refused_write_stops_its_group, interrupted_key_can_still_complete, interruption_is_counted_once,
+        lease_expiry_after_start_is_an_interruption, lease_expiry_before_start_is_not_counted,
+        expired_lease_is_taken_over, pending_dead_letter_passes_to_the_next_claim,
+        forget_refuses_live_claim_and_pending_dead_letter, live_claim_returns_in_progress, second_claim_by_same_worker_gets_a_new_fence,
+        rejection_makes_dead_letter_pending_with_its_reason, renewal_preserves_the_started_flag, claim_is_taken_over_after_renewal_stops,
+        retry_after_is_capped_at_the_requested_lease, stale_owner_changes_nothing, stale_publisher_changes_nothing,
+        start_can_be_recorded_after_the_claim, wall_clock_jump_does_not_expire_a_lease, take_over_is_atomic,
+        twice_interrupted_key_runs_in_isolation, unfinished_records_expire_after_their_last_update,
+        waiting_for_isolation_does_not_count_as_started, zero_lease_does_not_mean_infinite,
     ];
-    serves_the_expired: ServesTheExpired fails exactly [
-        expired_history_is_forgotten, expired_is_absent_at_once, fence_grows_after_expiry,
-        restart_keeps_outcomes_until_they_end, retention_counts_from_the_settle,
-        scenario_29_every_record_ends,
-        unfinished_records_end_after_their_last_touch,
+    suite_detects_reads_of_expired_records: ServesTheExpired fails exactly [
+        expired_history_is_forgotten, expired_record_is_absent_before_purge, fence_grows_after_expiry,
+        outcomes_survive_a_restart_and_still_expire, retention_starts_at_the_last_write,
+        records_expire_in_every_state,
+        unfinished_records_expire_after_their_last_update,
     ];
-    purges_without_limit: PurgesWithoutLimit fails exactly [purge_is_bounded];
-    ignores_the_fingerprint: IgnoresTheFingerprint fails exactly [
-        answers_after_the_sync, batch_answers_in_order, conflict_in_every_state,
-        fingerprint_survives_release_and_take_over, first_fingerprint_is_kept,
+    suite_detects_unlimited_purge: PurgesWithoutLimit fails exactly [purge_is_bounded];
+    suite_detects_ignored_fingerprint: IgnoresTheFingerprint fails exactly [
+        acknowledged_writes_survive_a_crash, batch_responses_are_in_request_order, conflict_in_every_state,
+        fingerprint_survives_release_and_take_over, first_fingerprint_is_stored,
         forced_key_keeps_its_fingerprint, get_shows_the_record, outcomes_do_not_stop_a_group,
     ];
-    claims_in_two_steps: ClaimsInTwoSteps fails exactly [
-        claim_is_atomic, claim_of_a_batch_is_atomic, take_over_is_atomic,
+    suite_detects_non_atomic_claim: ClaimsInTwoSteps fails exactly [
+        claim_is_atomic, batch_claim_is_atomic, take_over_is_atomic,
     ];
-    answers_before_the_sync: AnswersBeforeTheSync fails exactly [
-        answers_after_the_sync, completion_is_not_seen_before_its_sync, crash_loop_ends_across_kills,
+    suite_detects_response_before_sync: AnswersBeforeTheSync fails exactly [
+        acknowledged_writes_survive_a_crash, completion_is_not_seen_before_its_sync, crash_loop_ends_across_kills,
         killed_claim_is_an_interruption,
     ];
-    shows_before_the_sync: ShowsBeforeTheSync fails exactly [completion_is_not_seen_before_its_sync];
-    writes_the_last_first: WritesTheLastFirst fails exactly [group_is_durable_as_a_prefix];
-    drops_completions: DropsCompletions fails exactly [
-        answers_after_the_sync, batch_answers_in_order, bounds_hold_after_a_restart,
-        completed_answers_with_its_result, completed_claim_has_ended, completed_never_runs_again,
+    suite_detects_reads_before_sync: ShowsBeforeTheSync fails exactly [completion_is_not_seen_before_its_sync];
+    suite_detects_out_of_order_group_writes: WritesTheLastFirst fails exactly [group_is_durable_as_a_prefix];
+    suite_detects_dropped_completions: DropsCompletions fails exactly [
+        acknowledged_writes_survive_a_crash, batch_responses_are_in_request_order, limits_apply_after_a_restart,
+        completed_key_replays_its_result, completed_claim_refuses_further_writes, completed_never_runs_again,
         completion_is_not_seen_before_its_sync, dropped_call_leaves_no_stuck_key, ended_claim_is_not_renewed,
-        expired_claims_are_the_lapsed_ones, expired_is_absent_at_once, failed_attempt_is_no_duplicate,
+        expired_claims_lists_only_expired_leases, expired_record_is_absent_before_purge, redelivery_after_failure_runs_again,
         fence_grows_after_force, fence_grows_after_forget, fingerprints_of_two_versions_are_not_compared,
         forced_key_keeps_its_fingerprint, forced_key_runs_as_a_new_generation, forgotten_holder_is_superseded,
-        forgotten_key_is_new, full_batch_serves_what_it_has, full_lengths_are_accepted_together,
-        full_refuses_only_new_keys, full_scope_refuses_only_its_own, interrupted_then_completed_is_completed,
-        late_settle_without_a_take_over_is_applied, no_result_and_an_empty_one_differ, no_two_keys_are_one,
-        other_completion_is_refused, outcomes_do_not_stop_a_group, purge_is_bounded,
-        purge_leaves_what_was_touched, renewal_stopped_is_taken_over, renewed_claim_stays_live,
-        restart_keeps_outcomes_until_they_end, result_over_the_bound_is_not_kept,
-        retention_counts_from_the_settle, room_comes_back, same_claim_again_after_its_end,
-        same_key_twice_in_a_batch, scopes_are_apart, stale_owner_changes_nothing, stats_count,
-        two_settles_at_once_have_one_winner, undecodable_record_fails_alone,
+        forgotten_key_is_new, full_store_serves_existing_keys_in_a_batch, maximum_length_keys_are_accepted,
+        full_store_refuses_only_new_keys, full_scope_does_not_affect_other_scopes, interrupted_key_can_still_complete,
+        late_write_is_applied_if_not_taken_over, missing_and_empty_results_differ, distinct_keys_never_collide,
+        second_completion_with_different_result_is_refused, outcomes_do_not_stop_a_group, purge_is_bounded,
+        purge_skips_a_record_that_was_updated, claim_is_taken_over_after_renewal_stops, renewed_claim_stays_live,
+        outcomes_survive_a_restart_and_still_expire, oversized_result_is_not_stored,
+        retention_starts_at_the_last_write, forget_and_expiry_free_capacity, retried_claim_returns_the_outcome_after_completion,
+        repeated_key_in_a_batch_is_handled_sequentially, scopes_are_isolated, stale_owner_changes_nothing, stats_count_keys_and_claims,
+        concurrent_conflicting_writes_have_one_winner, undecodable_record_fails_only_its_own_key,
     ];
-    forgets_its_settles: ForgetsItsSettles fails exactly [
-        dropped_call_leaves_no_stuck_key, last_failure_again, result_over_the_bound_is_not_kept,
-        same_key_twice_in_a_batch, same_settle_again, same_settle_at_once,
+    suite_detects_non_idempotent_writes: ForgetsItsSettles fails exactly [
+        dropped_call_leaves_no_stuck_key, retried_final_failure_is_counted_once, oversized_result_is_not_stored,
+        repeated_key_in_a_batch_is_handled_sequentially, retried_write_is_idempotent, concurrent_identical_writes_are_applied_once,
     ];
-    forgets_its_claims: ForgetsItsClaims fails exactly [
-        interruption_is_counted_once, same_claim_again, same_key_twice_in_a_batch,
+    suite_detects_non_idempotent_claims: ForgetsItsClaims fails exactly [
+        interruption_is_counted_once, retried_claim_returns_the_same_claim, repeated_key_in_a_batch_is_handled_sequentially,
     ];
-    forgets_claims_at_a_restart: ForgetsClaimsAtARestart fails exactly [
+    suite_detects_claims_lost_on_restart: ForgetsClaimsAtARestart fails exactly [
         crash_loop_ends_across_kills, killed_claim_is_an_interruption,
     ];
-    restarts_its_fences: RestartsItsFences fails exactly [
+    suite_detects_reused_fencing_tokens: RestartsItsFences fails exactly [
         fence_grows_after_a_restart, fence_grows_after_expiry, fence_grows_after_forget,
         forgotten_holder_is_superseded,
     ];
-    takes_failed_for_done: TakesFailedForDone fails exactly [
-        answers_after_the_sync, back_off_answers_not_yet, back_off_is_clamped, batch_answers_in_order,
-        counters_survive_release, dead_lettered_answers_failed, failed_attempt_is_no_duplicate,
-        failures_and_crashes_are_counted_apart, failures_at_the_limit_are_owed, fence_grows,
+    suite_detects_failure_stored_as_completion: TakesFailedForDone fails exactly [
+        acknowledged_writes_survive_a_crash, claim_during_backoff_returns_not_yet, back_off_is_clamped, batch_responses_are_in_request_order,
+        counters_survive_release, dead_lettered_key_returns_failed, redelivery_after_failure_runs_again,
+        failures_and_crashes_are_counted_separately, failure_limit_makes_dead_letter_pending, fence_grows,
         fingerprint_survives_release_and_take_over, forced_key_runs_as_a_new_generation,
-        full_refuses_only_new_keys, group_stops_claims, last_failure_again, lowered_limit_gives_up,
-        not_yet_is_at_most_the_own_delay, same_settle_again, same_settle_at_once,
+        full_store_refuses_only_new_keys, blocked_claim_stops_its_group, retried_final_failure_is_counted_once, lowered_failure_limit_applies_to_earlier_failures,
+        not_yet_is_capped_at_the_requested_max_delay, retried_write_is_idempotent, concurrent_identical_writes_are_applied_once,
     ];
-    loses_counters_at_a_release: LosesCountersAtARelease fails exactly [
-        counters_survive_release, lowered_limit_gives_up,
+    suite_detects_counters_reset_on_release: LosesCountersAtARelease fails exactly [
+        counters_survive_release, lowered_failure_limit_applies_to_earlier_failures,
     ];
-    charges_innocents: ChargesInnocents fails exactly [
-        killed_claim_is_an_interruption, lapse_before_the_start_costs_nothing,
-        waiting_to_run_alone_is_no_start,
+    suite_detects_interruption_counted_before_start: ChargesInnocents fails exactly [
+        killed_claim_is_an_interruption, lease_expiry_before_start_is_not_counted,
+        waiting_for_isolation_does_not_count_as_started,
     ];
-    loses_dead_letters: LosesDeadLetters fails exactly [
-        answers_after_the_sync, conflict_in_every_state, dead_letter_claim_is_renewed, scenario_29_every_record_ends,
-        fence_grows, forced_key_runs_as_a_new_generation, full_refuses_only_new_keys, get_shows_the_record,
-        group_stops_claims, lapsed_dead_letter_is_published_by_the_next, live_and_owed_are_not_forgotten,
-        live_key_is_not_forced, owed_is_not_failed_before_it_is_published, released_dead_letter_stays_owed,
-        retention_counts_from_the_settle, same_settle_again, stages_are_kept_apart,
-        stale_publisher_changes_nothing, unfinished_records_end_after_their_last_touch,
+    suite_detects_lost_dead_letters: LosesDeadLetters fails exactly [
+        acknowledged_writes_survive_a_crash, conflict_in_every_state, dead_letter_claim_is_renewed, records_expire_in_every_state,
+        fence_grows, forced_key_runs_as_a_new_generation, full_store_refuses_only_new_keys, get_shows_the_record,
+        blocked_claim_stops_its_group, pending_dead_letter_passes_to_the_next_claim, forget_refuses_live_claim_and_pending_dead_letter,
+        live_key_is_not_forced, key_is_not_failed_until_dead_letter_is_published, released_dead_letter_stays_pending,
+        retention_starts_at_the_last_write, retried_write_is_idempotent, transition_of_the_wrong_stage_is_refused,
+        stale_publisher_changes_nothing, unfinished_records_expire_after_their_last_update,
     ];
-    keeps_any_result: KeepsAnyResult fails exactly [result_over_the_bound_is_not_kept];
-    ignores_groups: IgnoresGroups fails exactly [
-        group_stops_claims, group_stops_settles, undecodable_record_fails_alone,
+    suite_detects_ignored_result_limit: KeepsAnyResult fails exactly [oversized_result_is_not_stored];
+    suite_detects_ignored_groups: IgnoresGroups fails exactly [
+        blocked_claim_stops_its_group, refused_write_stops_its_group, undecodable_record_fails_only_its_own_key,
     ];
-    fails_all_for_one: FailsAllForOne fails exactly [
-        full_batch_serves_what_it_has, undecodable_record_fails_alone,
+    suite_detects_batch_failed_by_one_error: FailsAllForOne fails exactly [
+        full_store_serves_existing_keys_in_a_batch, undecodable_record_fails_only_its_own_key,
     ];
-    evicts_the_living: EvictsTheLiving fails exactly [
-        full_batch_serves_what_it_has, full_refuses_only_new_keys,
+    suite_detects_eviction_of_live_records: EvictsTheLiving fails exactly [
+        full_store_serves_existing_keys_in_a_batch, full_store_refuses_only_new_keys,
     ];
-    lets_a_scope_shut_out_all: LetsAScopeShutOutAll fails exactly [full_scope_refuses_only_its_own];
-    mixes_scopes: MixesScopes fails exactly [
-        full_scope_purges_its_own_expired, full_scope_refuses_only_its_own, no_two_keys_are_one, scopes_are_apart,
+    suite_detects_full_scope_blocking_others: LetsAScopeShutOutAll fails exactly [full_scope_does_not_affect_other_scopes];
+    suite_detects_mixed_scopes: MixesScopes fails exactly [
+        full_scope_purges_its_expired_records, full_scope_does_not_affect_other_scopes, distinct_keys_never_collide, scopes_are_isolated,
     ];
-    cuts_long_ids: CutsLongIds fails exactly [full_lengths_are_accepted_together];
-    renews_nothing: RenewsNothing fails exactly [
+    suite_detects_truncated_ids: CutsLongIds fails exactly [maximum_length_keys_are_accepted];
+    suite_detects_dropped_renewals: RenewsNothing fails exactly [
         dead_letter_claim_is_renewed, live_claim_never_expires, renewed_claim_stays_live,
     ];
-    ignores_the_start: IgnoresTheStart fails exactly [
-        crash_loop_ends_across_kills, crashes_alone_end_in_a_crash_loop, killed_claim_is_an_interruption,
-        started_can_be_told_later,
+    suite_detects_dropped_starts: IgnoresTheStart fails exactly [
+        crash_loop_ends_across_kills, crashes_in_isolation_end_as_a_crash_loop, killed_claim_is_an_interruption,
+        start_can_be_recorded_after_the_claim,
     ];
-    runs_nothing_alone: RunsNothingAlone fails exactly [
-        crash_loop_ends_across_kills, crashes_alone_end_in_a_crash_loop, killed_claim_is_an_interruption,
-        twice_interrupted_runs_alone,
+    suite_detects_missing_isolation: RunsNothingAlone fails exactly [
+        crash_loop_ends_across_kills, crashes_in_isolation_end_as_a_crash_loop, killed_claim_is_an_interruption,
+        twice_interrupted_key_runs_in_isolation,
     ];
-    never_gives_up: NeverGivesUp fails exactly [
-        answers_after_the_sync, crash_loop_ends_across_kills, crashes_alone_end_in_a_crash_loop,
-        dead_lettered_answers_failed, failures_at_the_limit_are_owed, lowered_limit_gives_up,
+    suite_detects_ignored_attempt_limits: NeverGivesUp fails exactly [
+        acknowledged_writes_survive_a_crash, crash_loop_ends_across_kills, crashes_in_isolation_end_as_a_crash_loop,
+        dead_lettered_key_returns_failed, failure_limit_makes_dead_letter_pending, lowered_failure_limit_applies_to_earlier_failures,
     ];
-    ignores_delays: IgnoresDelays fails exactly [
-        answers_after_the_sync, back_off_answers_not_yet, back_off_is_clamped, batch_answers_in_order,
-        group_stops_claims, not_yet_is_at_most_the_own_delay, release_with_a_delay_answers_not_yet,
+    suite_detects_ignored_backoff: IgnoresDelays fails exactly [
+        acknowledged_writes_survive_a_crash, claim_during_backoff_returns_not_yet, back_off_is_clamped, batch_responses_are_in_request_order,
+        blocked_claim_stops_its_group, not_yet_is_capped_at_the_requested_max_delay, claim_after_delayed_release_returns_not_yet,
     ];
-    touches_nothing: TouchesNothing fails exactly [retention_counts_from_the_settle];
-    keeps_the_last_result: KeepsTheLastResult fails exactly [other_completion_is_refused];
-    interferes_with_the_living: InterferesWithTheLiving fails exactly [
-        live_and_owed_are_not_forgotten, live_key_is_not_forced, scopes_are_apart,
+    suite_detects_expiry_not_extended_by_writes: TouchesNothing fails exactly [retention_starts_at_the_last_write];
+    suite_detects_overwritten_results: KeepsTheLastResult fails exactly [second_completion_with_different_result_is_refused];
+    suite_detects_forget_or_force_of_live_claims: InterferesWithTheLiving fails exactly [
+        forget_refuses_live_claim_and_pending_dead_letter, live_key_is_not_forced, scopes_are_isolated,
     ];
-    trusts_the_wall_clock: TrustsTheWallClock fails exactly [steps_of_the_wall_clock_take_nothing_over];
+    suite_detects_dependence_on_the_wall_clock: TrustsTheWallClock fails exactly [wall_clock_jump_does_not_expire_a_lease];
 }
 
 #[test]
-fn the_kept_contract_fails_nothing() {
+fn correct_store_passes_every_case() {
     check(Breach::None, &BTreeSet::new());
 }
 
@@ -216,19 +216,19 @@ fn every_breach_is_listed_and_fails_something() {
     assert!(LISTED.iter().all(|breach| !expected(*breach).is_empty()));
 }
 
-const OF_LISTS: [&str; 5] = [
+const LISTING_CASES: [&str; 5] = [
     "records_are_listed_by_state",
-    "pages_have_every_record",
-    "lists_are_of_their_scope_and_id",
-    "long_and_damaged_records_do_not_end_a_list",
-    "lists_go_by_the_stores_time",
+    "pagination_returns_every_record",
+    "listing_filters_by_exact_scope_and_id",
+    "listing_continues_past_large_and_corrupt_records",
+    "listing_uses_the_store_clock",
 ];
 
 /// Says that the pretended disk lists.
-struct Boasts(DiskHarness);
+struct RequiresListing(DiskHarness);
 
 #[async_trait::async_trait]
-impl Harness for Boasts {
+impl Harness for RequiresListing {
     type Store = Disk;
 
     async fn open(&self, bounds: Bounds) -> Disk {
@@ -245,23 +245,23 @@ impl Harness for Boasts {
 }
 
 #[test]
-fn a_store_that_must_list_and_can_not_fails_the_cases_of_lists() {
-    let failed = failing(|| Boasts(DiskHarness::new(Breach::None)));
-    assert!(OF_LISTS.iter().all(|case| failed[case].contains("can't list")), "{failed:#?}");
+fn store_without_required_listing_fails_the_listing_cases() {
+    let failed = failing(|| RequiresListing(DiskHarness::new(Breach::None)));
+    assert!(LISTING_CASES.iter().all(|case| failed[case].contains("can't list")), "{failed:#?}");
 }
 
 /// Which cases no breach fails; each with the reason why.
 #[test]
 fn every_case_fails_for_some_breach() {
-    let held: BTreeSet<&str> = LISTED.iter().flat_map(|breach| expected(*breach)).chain(OF_LISTS).collect();
-    let idle: Vec<_> = all().difference(&held).copied().collect();
-    let reasons = [
+    let covered: BTreeSet<&str> = LISTED.iter().flat_map(|breach| expected(*breach)).chain(LISTING_CASES).collect();
+    let uncovered: Vec<_> = all().difference(&covered).copied().collect();
+    let exempt = [
         // What it asks for is what every other case begins with.
         "absent_key_is_acquired",
         // A disk store that breaks it would have to invent records.
-        "settle_of_nothing_is_superseded",
+        "write_to_unknown_key_is_superseded",
         // The pretended disk is not shared.
         "two_processes_share_one_claim",
     ];
-    assert_eq!(idle, reasons);
+    assert_eq!(uncovered, exempt);
 }

@@ -45,7 +45,7 @@ impl Device {
         Self { clock, store: SledStore::open(config).await.unwrap() }
     }
 
-    async fn off(self) {
+    async fn shut_down(self) {
         self.store.close().await.unwrap();
     }
 
@@ -77,7 +77,7 @@ impl Device {
     }
 
     /// How long until `id`, which failed, may run.
-    async fn waits(&self, id: &str) -> Duration {
+    async fn remaining_backoff(&self, id: &str) -> Duration {
         match self.claim(id).await {
             ClaimAnswer::NotYet { retry_after, .. } => retry_after,
             other => panic!("{id}: {other:?}"),
@@ -85,7 +85,7 @@ impl Device {
     }
 
     /// How long until `id`, which runs, may be taken over.
-    async fn runs(&self, id: &str) -> Duration {
+    async fn remaining_lease(&self, id: &str) -> Duration {
         match self.claim(id).await {
             ClaimAnswer::InProgress { retry_after } => retry_after,
             other => panic!("{id}: {other:?}"),
@@ -98,7 +98,7 @@ impl Device {
 }
 
 #[tokio::test]
-async fn steps_of_the_clock_while_running_expire_nothing_and_hold_up_nobody() {
+async fn clock_jumps_while_running_neither_expire_records_nor_extend_waits() {
     for boot in [YEAR_1970, today(HOUR)] {
         let dir = tempfile::tempdir().unwrap();
         let device = Device::boot(dir.path(), boot).await;
@@ -109,8 +109,8 @@ async fn steps_of_the_clock_while_running_expire_nothing_and_hold_up_nobody() {
             device.clock.set_wall(wall);
             device.clock.advance(SECOND);
             assert!(device.is_remembered("done").await);
-            assert!((4 * MINUTE..5 * MINUTE).contains(&device.waits("failed").await));
-            assert!((20 * SECOND..30 * SECOND).contains(&device.runs("running").await));
+            assert!((4 * MINUTE..5 * MINUTE).contains(&device.remaining_backoff("failed").await));
+            assert!((20 * SECOND..30 * SECOND).contains(&device.remaining_lease("running").await));
             assert_eq!(device.purged().await, 0);
         }
         device.clock.advance(30 * SECOND);
@@ -124,7 +124,7 @@ async fn steps_of_the_clock_while_running_expire_nothing_and_hold_up_nobody() {
 
 /// The first boots of a device that learns the date from the network, if at all.
 #[tokio::test]
-async fn from_1970_to_today_and_back_across_restarts_nothing_expires_in_bulk() {
+async fn clock_reset_to_1970_across_restarts_causes_no_mass_expiry() {
     for learns_while_running in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let device = Device::boot(dir.path(), YEAR_1970).await;
@@ -137,7 +137,7 @@ async fn from_1970_to_today_and_back_across_restarts_nothing_expires_in_bulk() {
         device.clock.advance(MINUTE);
         // The time is written down with what is written anyway.
         device.complete("another").await;
-        device.off().await;
+        device.shut_down().await;
 
         let device = Device::boot(dir.path(), today(2 * HOUR)).await;
         assert!(device.is_remembered("first").await, "nobody knows how long it was off");
@@ -145,21 +145,21 @@ async fn from_1970_to_today_and_back_across_restarts_nothing_expires_in_bulk() {
         if learns_while_running {
             device.start("failed").await;
         } else {
-            assert_eq!(device.waits("failed").await, 4 * MINUTE);
+            assert_eq!(device.remaining_backoff("failed").await, 4 * MINUTE);
             device.clock.advance(4 * MINUTE);
             device.start("failed").await;
         }
         assert!(device.start("running").await.interrupted, "a lease does not outlive its process");
         device.complete("second").await;
-        device.off().await;
+        device.shut_down().await;
 
         let device = Device::boot(dir.path(), YEAR_1970).await;
         assert!(device.is_remembered("first").await && device.is_remembered("second").await);
         device.fail("late").await;
-        assert_eq!(device.waits("late").await, 5 * MINUTE);
+        assert_eq!(device.remaining_backoff("late").await, 5 * MINUTE);
         device.clock.advance(20 * HOUR);
         device.complete("third").await;
-        device.off().await;
+        device.shut_down().await;
 
         // It was on for all that time.
         let device = Device::boot(dir.path(), today(22 * HOUR + 5 * MINUTE)).await;
@@ -170,7 +170,7 @@ async fn from_1970_to_today_and_back_across_restarts_nothing_expires_in_bulk() {
         device.clock.advance(4 * HOUR);
         assert!(!device.is_remembered("first").await && !device.is_remembered("second").await);
         assert!(device.is_remembered("third").await);
-        device.off().await;
+        device.shut_down().await;
 
         let device = Device::boot(dir.path(), today(48 * HOUR)).await;
         assert!(!device.is_remembered("third").await, "it was off for a day, and both clocks were right");
@@ -179,26 +179,26 @@ async fn from_1970_to_today_and_back_across_restarts_nothing_expires_in_bulk() {
 
 /// A date in the future can't be told from having been off until then. But it happens once.
 #[tokio::test]
-async fn a_boot_in_the_future_ends_what_was_there_and_after_it_nothing_ends_early_or_waits_for_it() {
+async fn boot_with_future_date_expires_existing_records_only_once() {
     let dir = tempfile::tempdir().unwrap();
     let device = Device::boot(dir.path(), today(Duration::ZERO)).await;
     device.complete("before").await;
     device.fail("failed").await;
-    device.off().await;
+    device.shut_down().await;
 
     let device = Device::boot(dir.path(), YEAR_2200).await;
     assert_eq!(device.purged().await, 2);
     assert_eq!(device.start("failed").await.counters.failures, 0, "forgotten");
     device.complete("then").await;
     device.fail("failed then").await;
-    device.off().await;
+    device.shut_down().await;
 
     for later in [HOUR, 2 * HOUR] {
         let device = Device::boot(dir.path(), today(later)).await;
         assert!(device.is_remembered("then").await);
-        assert_eq!(device.waits("failed then").await, 5 * MINUTE, "no time off is counted before that date");
+        assert_eq!(device.remaining_backoff("failed then").await, 5 * MINUTE, "no time off is counted before that date");
         assert_eq!(device.purged().await, 0);
-        device.off().await;
+        device.shut_down().await;
     }
     let device = Device::boot(dir.path(), today(3 * HOUR)).await;
     device.clock.advance(5 * MINUTE);

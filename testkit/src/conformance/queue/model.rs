@@ -7,14 +7,14 @@ use einmal::store::queue::{EntryId, Taken, Verdict};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::{Desk, Harness, MINUTE, bury, entry, wait};
+use super::{Fixture, Harness, MINUTE, dead_letter, entry, wait};
 
 /// What a relay has of a key is always the beginning of that key's list. In the end all has come out.
 pub async fn any_sequence_of_calls_keeps_order_and_counts<H: Harness>(harness: &H) {
-    let (mut desk, mut random) = (Desk::open(harness).await, StdRng::seed_from_u64(20));
+    let (mut test, mut random) = (Fixture::open(harness).await, StdRng::seed_from_u64(20));
     let (mut lists, mut dead) = (BTreeMap::<u64, VecDeque<EntryId>>::new(), 0);
     for is_last in [false, false, true] {
-        let (holder, mut have) = (desk.holder().await, Vec::<Taken>::new());
+        let (holder, mut buffered) = (test.holder().await, Vec::<Taken>::new());
         for step in 0.. {
             let is_ending = step >= 60;
             if is_ending && (!is_last || lists.values().all(VecDeque::is_empty)) {
@@ -25,27 +25,27 @@ pub async fn any_sequence_of_calls_keeps_order_and_counts<H: Harness>(harness: &
             let new: Vec<_> =
                 (0..count).map(|_| entry(random.random_range(0..9_u64).pow(2) / 8, "a")).collect();
             new.iter().for_each(|entry| lists.entry(entry.order).or_default().push_back(entry.id));
-            desk.push(new).await;
+            test.push(new).await;
 
             let limit = random.random_range(1..40);
-            have.extend(desk.queue().take(holder.asking(&have, limit)).await.unwrap().entries);
+            buffered.extend(test.queue().take(holder.take_request(&buffered, limit)).await.unwrap().entries);
             for (order, list) in &lists {
-                let of_key: Vec<_> =
-                    have.iter().filter(|taken| taken.place.order == *order).map(|taken| taken.id).collect();
-                assert!(list.iter().take(of_key.len()).eq(&of_key), "step {step}");
+                let buffered_ids: Vec<_> =
+                    buffered.iter().filter(|taken| taken.place.order == *order).map(|taken| taken.id).collect();
+                assert!(list.iter().take(buffered_ids.len()).eq(&buffered_ids), "step {step}");
             }
 
-            let (mut verdicts, mut held_up, mut dropped) = (Vec::new(), HashSet::new(), HashSet::new());
-            have.retain(|taken| {
+            let (mut verdicts, mut blocked, mut dropped) = (Vec::new(), HashSet::new(), HashSet::new());
+            buffered.retain(|taken| {
                 let order = taken.place.order;
-                if held_up.contains(&order) {
+                if blocked.contains(&order) {
                     return !dropped.contains(&order);
                 }
                 let choice = if is_ending { 99 } else { random.random_range(0..20) };
                 match choice {
                     0 => verdicts.push((taken.place, wait(Duration::ZERO))),
                     1 => verdicts.push((taken.place, wait(MINUTE))),
-                    2 => verdicts.push((taken.place, bury("attempts"))),
+                    2 => verdicts.push((taken.place, dead_letter("attempts"))),
                     3..8 => {}
                     _ => verdicts.push((taken.place, Verdict::Done)),
                 }
@@ -53,23 +53,23 @@ pub async fn any_sequence_of_calls_keeps_order_and_counts<H: Harness>(harness: &
                     lists.entry(order).or_default().pop_front();
                 }
                 dead += u64::from(choice == 2);
-                held_up.extend((choice < 8).then_some(order));
+                blocked.extend((choice < 8).then_some(order));
                 dropped.extend((choice < 4).then_some(order));
                 (4..8).contains(&choice)
             });
             assert!(
-                desk.queue().finish(&holder.name, verdicts).await.unwrap().iter().all(|applied| *applied)
+                test.queue().finish(&holder.name, verdicts).await.unwrap().iter().all(|applied| *applied)
             );
             let (counts, waiting) =
-                (desk.counts().await, lists.values().map(VecDeque::len).sum::<usize>() as u64);
+                (test.counts().await, lists.values().map(VecDeque::len).sum::<usize>() as u64);
             assert_eq!((counts.waiting, counts.bytes, counts.dead_letters()), (waiting, waiting, dead));
             assert_eq!(counts.oldest.is_some(), waiting > 0);
             if step % 5 == 0 {
-                desk.advance(MINUTE).await;
+                test.advance(MINUTE).await;
             }
         }
-        holder.leave().await;
-        desk = desk.crash_if_durable().await;
+        holder.release_shards().await;
+        test = test.crash_if_durable().await;
     }
-    assert_eq!(desk.holder().await.take().await, []);
+    assert_eq!(test.holder().await.take().await, []);
 }

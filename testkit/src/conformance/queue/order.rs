@@ -4,118 +4,118 @@ use std::time::Duration;
 
 use einmal::store::queue::{Entry, MAX_RUN, Take, Verdict};
 
-use super::{Desk, Harness, MINUTE, entry, history, name, texts, wait};
+use super::{Fixture, Harness, MINUTE, entry, history, name, texts, wait};
 
 /// Unless it is skipped. What is done is gone for good.
-pub async fn what_is_not_finished_is_taken_again<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    desk.push(["a", "b", "c"].map(|text| entry(1, text))).await;
-    let holder = desk.holder().await;
+pub async fn unfinished_entries_are_taken_again<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
+    test.push(["a", "b", "c"].map(|text| entry(1, text))).await;
+    let holder = test.holder().await;
     let taken = holder.take().await;
     assert_eq!(texts(&holder.take().await), ["a", "b", "c"]);
-    assert_eq!(texts(&holder.take_beside(&taken[..2]).await), ["c"]);
+    assert_eq!(texts(&holder.take_skipping(&taken[..2]).await), ["c"]);
     for _ in 0..2 {
         holder.apply(&taken[..1], Verdict::Done).await;
-        assert_eq!(desk.counts().await.waiting, 2);
+        assert_eq!(test.counts().await.waiting, 2);
     }
-    holder.leave().await;
-    let desk = desk.crash_if_durable().await;
-    desk.push([entry(1, "d")]).await;
-    let again = desk.holder().await.take().await;
+    holder.release_shards().await;
+    let test = test.crash_if_durable().await;
+    test.push([entry(1, "d")]).await;
+    let again = test.holder().await.take().await;
     assert_eq!(texts(&again), ["b", "c", "d"]);
     assert!(taken.iter().all(|old| old.place.number != again[2].place.number));
 }
 
 /// By count and by bytes; and it says that there is more.
-pub async fn take_keeps_its_bounds<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    desk.push((0..200).map(|number| entry(number, "0123456789"))).await;
-    let holder = desk.holder().await;
-    for (limit, bytes, most) in [(1, usize::MAX, 1), (7, usize::MAX, 7), (100, 25, 3), (100, 1, 1)] {
-        let takings = desk.queue().take(Take { bytes, ..holder.asking(&[], limit) }).await.unwrap();
-        assert!((1..=most).contains(&takings.entries.len()) && takings.more, "{limit}, {bytes}: {takings:?}");
+pub async fn take_respects_count_and_byte_limits<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
+    test.push((0..200).map(|number| entry(number, "0123456789"))).await;
+    let holder = test.holder().await;
+    for (limit, bytes, max) in [(1, usize::MAX, 1), (7, usize::MAX, 7), (100, 25, 3), (100, 1, 1)] {
+        let takings = test.queue().take(Take { bytes, ..holder.take_request(&[], limit) }).await.unwrap();
+        assert!((1..=max).contains(&takings.entries.len()) && takings.more, "{limit}, {bytes}: {takings:?}");
     }
     assert_eq!(holder.take().await.len(), 200);
 }
 
 /// Also what comes for it meanwhile. It comes back in order, with its history.
-pub async fn a_key_waits_as_a_whole_and_alone<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    desk.push([entry(1, "a"), entry(1, "b")]).await;
-    let holder = desk.holder().await;
+pub async fn deferred_entry_blocks_only_its_ordering_key<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
+    test.push([entry(1, "a"), entry(1, "b")]).await;
+    let holder = test.holder().await;
     let head = holder.take().await.remove(0);
     for _ in 0..2 {
         holder.apply(std::slice::from_ref(&head), wait(10 * MINUTE)).await;
     }
-    desk.push([entry(1, "c")].into_iter().chain((2..50).map(|key| entry(key, "other")))).await;
+    test.push([entry(1, "c")].into_iter().chain((2..50).map(|key| entry(key, "other")))).await;
     let others = holder.take().await;
     assert_eq!(texts(&others), ["other"; 48]);
     holder.apply(&others, Verdict::Done).await;
-    holder.leave().await;
-    let desk = desk.crash_if_durable().await;
-    desk.advance(5 * MINUTE).await;
-    desk.push([entry(1, "d")]).await;
-    let holder = desk.holder().await;
+    holder.release_shards().await;
+    let test = test.crash_if_durable().await;
+    test.advance(5 * MINUTE).await;
+    test.push([entry(1, "d")]).await;
+    let holder = test.holder().await;
     assert_eq!(holder.take().await, []);
-    let counts = desk.counts().await;
+    let counts = test.counts().await;
     assert!(counts.waiting == 4 && counts.oldest.is_some_and(|oldest| oldest >= 5 * MINUTE), "{counts:?}");
 
-    desk.advance(5 * MINUTE).await;
-    desk.push([entry(1, "e")]).await;
+    test.advance(5 * MINUTE).await;
+    test.push([entry(1, "e")]).await;
     let back = holder.take().await;
     assert_eq!(texts(&back), ["a", "b", "c", "d", "e"]);
     assert_eq!((back[0].place.number, &back[0].history), (head.place.number, &history(1)));
     holder.apply(&back, Verdict::Done).await;
-    desk.push([entry(1, "f")]).await;
+    test.push([entry(1, "f")]).await;
     assert_eq!(texts(&holder.take().await), ["f"]);
 }
 
 /// So that its backlog leaves room for other keys.
-pub async fn a_key_that_is_aside_comes_in_runs<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
+pub async fn blocked_key_is_returned_in_limited_runs<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
     let all: Vec<_> = (0..3 * MAX_RUN).map(|number| number.to_string()).collect();
-    desk.push(all.iter().map(|text| entry(1, text))).await;
-    let holder = desk.holder().await;
+    test.push(all.iter().map(|text| entry(1, text))).await;
+    let holder = test.holder().await;
     holder.apply(&holder.take().await[..1], wait(Duration::ZERO)).await;
     for run in all.chunks(MAX_RUN) {
         let taken = holder.take().await;
         assert_eq!(texts(&taken), run);
         holder.apply(&taken, Verdict::Done).await;
     }
-    assert_eq!(desk.queue().look().await.unwrap(), []);
+    assert_eq!(test.queue().look().await.unwrap(), []);
 }
 
 /// It holds up nothing before that, and its age begins then.
-pub async fn a_delayed_entry_takes_its_place_when_due<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
+pub async fn delayed_entry_joins_the_queue_when_due<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
     let delayed = |minutes: u32, text| Entry { delay: minutes * MINUTE, ..entry(1, text) };
-    desk.push([delayed(20, "second"), delayed(10, "first"), delayed(40, "last")]).await;
-    let counts = desk.counts().await;
+    test.push([delayed(20, "second"), delayed(10, "first"), delayed(40, "last")]).await;
+    let counts = test.counts().await;
     assert_eq!((counts.waiting, counts.oldest), (3, None));
-    let desk = desk.crash_if_durable().await;
-    desk.push([entry(1, "at once")]).await;
-    let holder = desk.holder().await;
+    let test = test.crash_if_durable().await;
+    test.push([entry(1, "at once")]).await;
+    let holder = test.holder().await;
     assert_eq!(texts(&holder.take().await), ["at once"]);
-    desk.advance(20 * MINUTE).await;
+    test.advance(20 * MINUTE).await;
     let taken = holder.take().await;
     assert_eq!(texts(&taken), ["at once", "first", "second"]);
     assert!((10 * MINUTE..15 * MINUTE).contains(&taken[1].age), "{:?}", taken[1].age);
-    desk.push([entry(1, "later")]).await;
-    desk.advance(20 * MINUTE).await;
-    assert_eq!(texts(&holder.take_beside(&taken).await), ["later", "last"]);
+    test.push([entry(1, "later")]).await;
+    test.advance(20 * MINUTE).await;
+    assert_eq!(texts(&holder.take_skipping(&taken).await), ["later", "last"]);
 }
 
 /// Whatever their names, and though their keys are the same.
-pub async fn queues_are_apart<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
+pub async fn queues_are_isolated<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
     let long = "ä".repeat(127);
     let mut names = ["q", "qr", "Q", "it's \"q\" \\ {,} %_", &long];
-    desk.push(names.map(|queue| Entry { queue: name(queue), ..entry(1, queue) })).await;
+    test.push(names.map(|queue| Entry { queue: name(queue), ..entry(1, queue) })).await;
     names.sort_unstable();
-    let counts = desk.queue().look().await.unwrap();
+    let counts = test.queue().look().await.unwrap();
     assert_eq!(counts.iter().map(|counts| counts.queue.as_str()).collect::<Vec<_>>(), names);
     for queue in names {
-        let holder = desk.holder_of(queue).await;
+        let holder = test.holder_for(queue).await;
         let taken = holder.take().await;
         assert_eq!(texts(&taken), [queue]);
         holder.apply(&taken, wait(MINUTE)).await;

@@ -4,69 +4,69 @@ use bytes::Bytes;
 use einmal::claim::{Claim, Refusal, SettleAnswer, Standing};
 use einmal::store::queue::{Attached, Entry, Verdict};
 
-use super::{Desk, Harness, MINUTE, entry, name, texts, wait};
-use crate::conformance::desk::{applied, complete, refused, settle_request};
+use super::{Fixture, Harness, MINUTE, entry, name, texts, wait};
+use crate::conformance::fixture::{applied, complete, refused, settle_request};
 
 async fn complete_with<H: Harness>(
-    desk: &Desk<'_, H>,
+    test: &Fixture<'_, H>,
     claim: &Claim,
     attached: impl Into<Attached>,
 ) -> SettleAnswer {
     let request = (settle_request(claim, complete("done"), None), attached.into());
-    desk.queue().settle_with(vec![request]).await.remove(0).unwrap()
+    test.queue().settle_with(vec![request]).await.remove(0).unwrap()
 }
 
 /// Both are there after a kill, the entries in their order and as they were given.
 pub async fn entries_are_stored_with_their_outcome<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    let (claim, sent) = (desk.start("a").await, vec![entry(1, "first"), entry(1, "second"), entry(1, "")]);
-    assert_eq!(applied(complete_with(&desk, &claim, sent.clone()).await), Standing::Completed);
-    let desk = desk.crash_if_durable().await;
-    desk.advance(MINUTE).await;
-    assert_eq!(desk.phase("a").await, "completed");
-    let taken = desk.holder().await.take().await;
+    let test = Fixture::open(harness).await;
+    let (claim, sent) = (test.start("a").await, vec![entry(1, "first"), entry(1, "second"), entry(1, "")]);
+    assert_eq!(applied(complete_with(&test, &claim, sent.clone()).await), Standing::Completed);
+    let test = test.crash_if_durable().await;
+    test.advance(MINUTE).await;
+    assert_eq!(test.phase("a").await, "completed");
+    let taken = test.holder().await.take().await;
     assert_eq!(texts(&taken), ["first", "second", ""]);
     for (taken, sent) in taken.iter().zip(&sent) {
         assert_eq!((taken.id, taken.place.order, &taken.history), (sent.id, sent.order, &Default::default()));
         assert!((MINUTE..10 * MINUTE).contains(&taken.age), "{:?}", taken.age);
     }
-    let counts = desk.counts().await;
+    let counts = test.counts().await;
     assert_eq!((counts.waiting, counts.bytes, counts.dead_letters()), (3, 11, 0));
     assert!(counts.oldest.is_some_and(|oldest| oldest >= MINUTE), "{counts:?}");
 }
 
 /// A stale owner sends nothing.
-pub async fn a_refused_outcome_stores_no_entry<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    let stale = desk.start("a").await;
-    desk.lapse().await;
-    let heir = desk.start("a").await;
-    assert_eq!(refused(complete_with(&desk, &stale, vec![entry(1, "stale")]).await), Refusal::TakenOver);
-    applied(complete_with(&desk, &heir, vec![entry(1, "heir")]).await);
-    assert_eq!(texts(&desk.holder().await.take().await), ["heir"]);
+pub async fn refused_outcome_stores_no_entry<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
+    let stale = test.start("a").await;
+    test.expire_leases().await;
+    let new_owner = test.start("a").await;
+    assert_eq!(refused(complete_with(&test, &stale, vec![entry(1, "stale")]).await), Refusal::TakenOver);
+    applied(complete_with(&test, &new_owner, vec![entry(1, "heir")]).await);
+    assert_eq!(texts(&test.holder().await.take().await), ["heir"]);
 }
 
 /// Also when they have been delivered meanwhile.
-pub async fn an_outcome_sent_again_stores_its_entries_once<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    let (claim, sent, holder) = (desk.start("a").await, vec![entry(1, "once")], desk.holder().await);
+pub async fn retried_outcome_stores_its_entries_once<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
+    let (claim, sent, holder) = (test.start("a").await, vec![entry(1, "once")], test.holder().await);
     for _ in 0..2 {
-        assert_eq!(applied(complete_with(&desk, &claim, sent.clone()).await), Standing::Completed);
+        assert_eq!(applied(complete_with(&test, &claim, sent.clone()).await), Standing::Completed);
     }
     let taken = holder.take().await;
     assert_eq!(texts(&taken), ["once"]);
     holder.apply(&taken, Verdict::Done).await;
-    applied(complete_with(&desk, &claim, sent).await);
+    applied(complete_with(&test, &claim, sent).await);
     assert_eq!(holder.take().await, []);
-    assert_eq!(desk.queue().look().await.unwrap(), []);
+    assert_eq!(test.queue().look().await.unwrap(), []);
 }
 
 /// They are in the order of the requests, whatever the order of their keys, and end where the group stops.
 pub async fn entries_of_a_group_are_a_prefix<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    let stale = desk.start("stale").await;
-    desk.lapse().await;
-    desk.start("stale").await;
+    let test = Fixture::open(harness).await;
+    let stale = test.start("stale").await;
+    test.expire_leases().await;
+    test.start("stale").await;
     let mut requests = Vec::new();
     for (id, group) in [
         ("z", Some(1)),
@@ -76,54 +76,54 @@ pub async fn entries_of_a_group_are_a_prefix<H: Harness>(harness: &H) {
         ("behind", Some(1)),
         ("free", None),
     ] {
-        let claim = if id == "stale" { stale.clone() } else { desk.start(id).await };
+        let claim = if id == "stale" { stale.clone() } else { test.start(id).await };
         let attached =
             if id == "m" { Attached::default() } else { vec![entry(u64::from(group.is_some()), id)].into() };
         requests.push((settle_request(&claim, complete("done"), group), attached));
     }
-    let answers = desk.queue().settle_with(requests).await;
+    let responses = test.queue().settle_with(requests).await;
     let is_applied: Vec<_> =
-        answers.into_iter().map(|answer| matches!(answer.unwrap(), SettleAnswer::Applied(_))).collect();
+        responses.into_iter().map(|response| matches!(response.unwrap(), SettleAnswer::Applied(_))).collect();
     assert_eq!(is_applied, [true, true, true, false, false, true]);
-    let taken = desk.holder().await.take().await;
+    let taken = test.holder().await.take().await;
     assert_eq!(texts(&taken).into_iter().filter(|text| *text != "free").collect::<Vec<_>>(), ["z", "b"]);
     assert_eq!(taken.len(), 3);
 }
 
 /// Ready or aside, under any fence; and not when the outcome is refused.
-pub async fn an_entry_leaves_with_its_outcome<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    desk.push([entry(1, "ready"), entry(2, "aside")]).await;
-    let holder = desk.holder().await;
+pub async fn entry_is_removed_with_its_outcome<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
+    test.push([entry(1, "ready"), entry(2, "aside")]).await;
+    let holder = test.holder().await;
     let mut taken = holder.take().await;
     taken.sort_by_key(|taken| taken.body.clone());
     holder.apply(&taken[..1], wait(MINUTE)).await;
-    holder.leave().await;
-    let stale = desk.start("a").await;
-    desk.lapse().await;
-    let leaves = |at: usize| Attached { done: Some((name("q"), taken[at].place)), ..Attached::default() };
-    let heir = desk.start("a").await;
-    refused(complete_with(&desk, &stale, leaves(0)).await);
-    assert_eq!(desk.counts().await.waiting, 2);
-    applied(complete_with(&desk, &heir, leaves(0)).await);
-    applied(complete_with(&desk, &desk.start("b").await, leaves(1)).await);
-    assert_eq!(desk.queue().look().await.unwrap(), []);
-    desk.advance(MINUTE).await;
-    assert_eq!(desk.holder().await.take().await, []);
+    holder.release_shards().await;
+    let stale = test.start("a").await;
+    test.expire_leases().await;
+    let removes = |index: usize| Attached { done: Some((name("q"), taken[index].place)), ..Attached::default() };
+    let new_owner = test.start("a").await;
+    refused(complete_with(&test, &stale, removes(0)).await);
+    assert_eq!(test.counts().await.waiting, 2);
+    applied(complete_with(&test, &new_owner, removes(0)).await);
+    applied(complete_with(&test, &test.start("b").await, removes(1)).await);
+    assert_eq!(test.queue().look().await.unwrap(), []);
+    test.advance(MINUTE).await;
+    assert_eq!(test.holder().await.take().await, []);
 }
 
 /// Also from aside, and after a kill.
-pub async fn bodies_of_any_size_come_back_whole<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
+pub async fn bodies_of_any_size_round_trip<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
     let body = |len: usize| (0..=250_u8).cycle().take(len).collect::<Bytes>();
     let bodies = [0, 1, 7 * 1024, 7 * 1024 + 1, 14 * 1024, 300_000].map(body);
-    desk.push(bodies.iter().map(|body| Entry { body: body.clone(), ..entry(1, "") })).await;
-    let holder = desk.holder().await;
+    test.push(bodies.iter().map(|body| Entry { body: body.clone(), ..entry(1, "") })).await;
+    let holder = test.holder().await;
     holder.apply(&holder.take().await[..1], wait(MINUTE)).await;
     assert_eq!(holder.take().await, []);
-    holder.leave().await;
-    let desk = desk.crash_if_durable().await;
-    desk.advance(MINUTE).await;
-    let taken = desk.holder().await.take().await;
+    holder.release_shards().await;
+    let test = test.crash_if_durable().await;
+    test.advance(MINUTE).await;
+    let taken = test.holder().await.take().await;
     assert!(taken.iter().map(|taken| &taken.body).eq(&bodies));
 }

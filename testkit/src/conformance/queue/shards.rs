@@ -4,16 +4,16 @@ use std::collections::HashSet;
 
 use einmal::store::queue::{Entry, Verdict};
 
-use super::{Desk, Harness, LEASE, MINUTE, bury, entry, texts, wait};
+use super::{Fixture, Harness, LEASE, MINUTE, dead_letter, entry, texts, wait};
 
 /// For as long as it keeps its lease, with one fence. The next has a higher one.
-pub async fn a_shard_has_one_holder<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    let mut first = desk.holder().await;
+pub async fn shard_has_one_holder_at_a_time<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
+    let mut first = test.holder().await;
     let shards = first.shards.clone();
     assert!(!shards.is_empty());
     for _ in 0..5 {
-        desk.advance(LEASE / 2).await;
+        test.advance(LEASE / 2).await;
         let holding = first.hold().await;
         assert!(
             holding
@@ -24,15 +24,15 @@ pub async fn a_shard_has_one_holder<H: Harness>(harness: &H) {
         );
         assert_eq!(first.shards, shards);
     }
-    let other = desk.holder().await;
+    let other = test.holder().await;
     assert_eq!(other.shards, []);
     // It frees only its own.
-    other.leave().await;
-    let other = desk.holder().await;
+    other.release_shards().await;
+    let other = test.holder().await;
     assert_eq!(other.shards, []);
-    other.leave().await;
-    first.leave().await;
-    let next = desk.holder().await;
+    other.release_shards().await;
+    first.release_shards().await;
+    let next = test.holder().await;
     assert_eq!(next.shards.len(), shards.len());
     assert!(
         shards
@@ -42,36 +42,36 @@ pub async fn a_shard_has_one_holder<H: Harness>(harness: &H) {
 }
 
 /// After a take-over the old holder removes nothing and gets nothing.
-pub async fn late_verdicts_change_nothing<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    desk.push([entry(1, "a")]).await;
-    let mut old = desk.holder().await;
+pub async fn stale_holder_changes_nothing<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
+    test.push([entry(1, "a")]).await;
+    let mut old = test.holder().await;
     let taken = old.take().await;
-    assert!(desk.counts().await.is_held);
-    desk.advance(LEASE).await;
-    assert!(!desk.counts().await.is_held);
-    let heir = desk.holder().await;
-    for verdict in [Verdict::Done, wait(MINUTE), bury("late")] {
+    assert!(test.counts().await.is_held);
+    test.advance(LEASE).await;
+    assert!(!test.counts().await.is_held);
+    let new_owner = test.holder().await;
+    for verdict in [Verdict::Done, wait(MINUTE), dead_letter("late")] {
         assert_eq!(old.finish(&taken, verdict).await, [false]);
     }
     assert_eq!(old.take().await, []);
     assert_eq!(old.hold().await.leases, []);
-    let again = heir.take().await;
+    let again = new_owner.take().await;
     assert_eq!((texts(&again), again[0].id, &again[0].history), (vec!["a"], taken[0].id, &taken[0].history));
 }
 
 /// Each entry is then in the shards of exactly one, and none has more than its share.
 pub async fn holders_share_the_shards<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    desk.push((0..300).map(|key| entry(key, "a"))).await;
-    let mut holders = vec![desk.holder().await];
+    let test = Fixture::open(harness).await;
+    test.push((0..300).map(|key| entry(key, "a"))).await;
+    let mut holders = vec![test.holder().await];
     let all = holders[0].shards.len();
-    holders.extend([desk.holder().await, desk.holder().await]);
+    holders.extend([test.holder().await, test.holder().await]);
     for _ in 0..3 {
         for holder in &mut holders {
             let leases = holder.hold().await.leases;
             let surplus = leases.iter().filter(|lease| lease.surplus).map(|lease| lease.shard.number);
-            desk.queue().release(holder.token, &holder.name, Some(surplus.collect())).await.unwrap();
+            test.queue().release(holder.token, &holder.name, Some(surplus.collect())).await.unwrap();
         }
     }
     let (mut shards, mut ids) = (HashSet::new(), HashSet::new());
@@ -84,19 +84,19 @@ pub async fn holders_share_the_shards<H: Harness>(harness: &H) {
 }
 
 /// An idle relay asks for nothing else, so it must hear of each kind of work.
-pub async fn due_says_whether_there_is_work<H: Harness>(harness: &H) {
-    let desk = Desk::open(harness).await;
-    let mut holder = desk.holder().await;
+pub async fn due_flag_reports_available_work<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
+    let mut holder = test.holder().await;
     assert!(!holder.hold().await.due);
-    desk.push([Entry { delay: MINUTE, ..entry(1, "a") }]).await;
+    test.push([Entry { delay: MINUTE, ..entry(1, "a") }]).await;
     for verdict in [wait(MINUTE), Verdict::Done] {
-        desk.advance(MINUTE).await;
+        test.advance(MINUTE).await;
         let holding = holder.hold().await;
         assert!(holding.due && holding.counts.waiting == 1, "{holding:?}");
         holder.apply(&holder.take().await, verdict).await;
     }
     assert_eq!(holder.take().await, []);
     assert!(!holder.hold().await.due);
-    desk.push([entry(1, "b")]).await;
+    test.push([entry(1, "b")]).await;
     assert!(holder.hold().await.due);
 }

@@ -14,7 +14,7 @@ use einmal::{
 use super::{Bounds, Harness};
 
 /// A store under test, with its harness.
-pub(super) struct Desk<'h, H: Harness> {
+pub(super) struct Fixture<'h, H: Harness> {
     pub(super) harness: &'h H,
     pub(super) store: H::Store,
     pub(super) rules: Rules,
@@ -24,7 +24,7 @@ pub(super) fn key(scope: &str, id: &str) -> DedupKey {
     DedupKey::new(Scope::new(scope).unwrap(), MessageId::new(id).unwrap())
 }
 
-pub(super) fn print_of(content: &str) -> Fingerprint {
+pub(super) fn fingerprint_of(content: &str) -> Fingerprint {
     Fingerprint::raw(Some(content.as_bytes()))
 }
 
@@ -32,8 +32,8 @@ pub(super) fn retry(delay: Duration) -> Verb {
     Verb::Fail(Failing::Retry { delay })
 }
 
-pub(super) fn reject(words: &str) -> Verb {
-    Verb::Fail(Failing::ForGood(FailReason::Rejected(words.to_owned())))
+pub(super) fn reject(reason: &str) -> Verb {
+    Verb::Fail(Failing::ForGood(FailReason::Rejected(reason.to_owned())))
 }
 
 pub(super) fn complete(result: &str) -> Verb {
@@ -44,7 +44,7 @@ pub(super) const fn release() -> Verb {
     Verb::Release { delay: Duration::ZERO }
 }
 
-impl<'h, H: Harness> Desk<'h, H> {
+impl<'h, H: Harness> Fixture<'h, H> {
     pub(super) async fn open(harness: &'h H) -> Self {
         Self::open_bounded(harness, Bounds::default()).await
     }
@@ -90,7 +90,7 @@ impl<'h, H: Harness> Desk<'h, H> {
     }
 
     pub(super) fn with_content(&self, id: &str, content: &str) -> ClaimRequest {
-        ClaimRequest { fingerprint: Some(print_of(content)), ..self.request(id) }
+        ClaimRequest { fingerprint: Some(fingerprint_of(content)), ..self.request(id) }
     }
 
     pub(super) async fn send(&self, request: ClaimRequest) -> ClaimAnswer {
@@ -129,9 +129,9 @@ impl<'h, H: Harness> Desk<'h, H> {
     }
 
     /// A key that was given up and whose dead letter is still owed, held by the claim that gave it up.
-    pub(super) async fn owe(&self, id: &str) -> Claim {
+    pub(super) async fn pending_dead_letter(&self, id: &str) -> Claim {
         let claim = self.start(id).await;
-        owed(self.apply(&claim, reject("no")).await);
+        dead_letter_reason(self.apply(&claim, reject("no")).await);
         claim
     }
 
@@ -143,8 +143,8 @@ impl<'h, H: Harness> Desk<'h, H> {
     }
 
     /// A key that was given up and dead-lettered.
-    pub(super) async fn bury(&self, id: &str) -> Claim {
-        let claim = self.owe(id).await;
+    pub(super) async fn dead_lettered(&self, id: &str) -> Claim {
+        let claim = self.pending_dead_letter(id).await;
         assert_eq!(self.apply(&claim, Verb::DeadLettered).await, Standing::DeadLettered);
         claim
     }
@@ -166,7 +166,7 @@ impl<'h, H: Harness> Desk<'h, H> {
         self.store.capabilities().counts_keys
     }
 
-    pub(super) async fn has_keys(&self, keys: u64) {
+    pub(super) async fn assert_key_count(&self, keys: u64) {
         if self.counts_keys() {
             assert_eq!(self.stats().await.keys, keys);
         }
@@ -182,12 +182,12 @@ impl<'h, H: Harness> Desk<'h, H> {
     }
 
     /// Lets every lease end that is not renewed.
-    pub(super) async fn lapse(&self) {
+    pub(super) async fn expire_leases(&self) {
         self.advance(self.rules.lease).await;
     }
 
     /// Lets every record end that is not touched.
-    pub(super) async fn outlive(&self) {
+    pub(super) async fn expire_records(&self) {
         self.advance(self.rules.retention.max(self.rules.lease)).await;
     }
 
@@ -202,63 +202,63 @@ pub(super) fn settle_request(claim: &Claim, verb: Verb, group: Option<u32>) -> S
 }
 
 #[track_caller]
-pub(super) fn acquired(answer: ClaimAnswer) -> Claim {
-    match answer {
+pub(super) fn acquired(response: ClaimAnswer) -> Claim {
+    match response {
         ClaimAnswer::Acquired(claim) => claim,
         other => panic!("expected Acquired, not {other:?}"),
     }
 }
 
 #[track_caller]
-pub(super) fn in_progress(answer: ClaimAnswer) -> Duration {
-    match answer {
+pub(super) fn in_progress(response: ClaimAnswer) -> Duration {
+    match response {
         ClaimAnswer::InProgress { retry_after } => retry_after,
         other => panic!("expected InProgress, not {other:?}"),
     }
 }
 
 #[track_caller]
-pub(super) fn not_yet(answer: ClaimAnswer) -> Duration {
-    match answer {
+pub(super) fn not_yet(response: ClaimAnswer) -> Duration {
+    match response {
         ClaimAnswer::NotYet { retry_after, .. } => retry_after,
         other => panic!("expected NotYet, not {other:?}"),
     }
 }
 
 #[track_caller]
-pub(super) fn completed(answer: ClaimAnswer) -> Outcome {
-    match answer {
+pub(super) fn completed(response: ClaimAnswer) -> Outcome {
+    match response {
         ClaimAnswer::Completed(outcome) => outcome,
         other => panic!("expected Completed, not {other:?}"),
     }
 }
 
 #[track_caller]
-pub(super) fn failed(answer: ClaimAnswer) -> Failed {
-    match answer {
+pub(super) fn failed(response: ClaimAnswer) -> Failed {
+    match response {
         ClaimAnswer::Failed(failed) => failed,
         other => panic!("expected Failed, not {other:?}"),
     }
 }
 
 #[track_caller]
-pub(super) fn applied(answer: SettleAnswer) -> Standing {
-    match answer {
+pub(super) fn applied(response: SettleAnswer) -> Standing {
+    match response {
         SettleAnswer::Applied(standing) => standing,
         SettleAnswer::Refused(refusal) => panic!("expected Applied, not Refused({refusal:?})"),
     }
 }
 
 #[track_caller]
-pub(super) fn refused(answer: SettleAnswer) -> Refusal {
-    match answer {
+pub(super) fn refused(response: SettleAnswer) -> Refusal {
+    match response {
         SettleAnswer::Refused(refusal) => refusal,
         SettleAnswer::Applied(standing) => panic!("expected Refused, not Applied({standing:?})"),
     }
 }
 
 #[track_caller]
-pub(super) fn owed(standing: Standing) -> FailReason {
+pub(super) fn dead_letter_reason(standing: Standing) -> FailReason {
     match standing {
         Standing::Owed(reason) => reason,
         other => panic!("expected Owed, not {other:?}"),

@@ -25,40 +25,40 @@ pub enum Fate {
 #[must_use]
 pub fn hand_source() -> (Hand, HandSource) {
     let (push, queue) = mpsc::unbounded_channel();
-    let shared = Arc::new(Shared { state: Mutex::default(), changed: watch::Sender::new(()) });
-    let source = HandSource { queue, shared: Arc::clone(&shared) };
-    (Hand { push: Some(push), shared, assignment: Assignment::default(), pushed: 0 }, source)
+    let tracker = Arc::new(Tracker { state: Mutex::default(), changed: watch::Sender::new(()) });
+    let source = HandSource { queue, tracker: Arc::clone(&tracker) };
+    (Hand { push: Some(push), tracker, assignment: Assignment::default(), pushed: 0 }, source)
 }
 
 #[derive(Debug)]
-struct Shared {
-    state: Mutex<State>,
+struct Tracker {
+    state: Mutex<SourceState>,
     /// Sent after every change of the state.
     changed: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SourceState {
     fates: Vec<Fate>,
     settled: Vec<usize>,
     taken: usize,
     waiting: bool,
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl Tracker {
+    fn lock(&self) -> MutexGuard<'_, SourceState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, change: impl FnOnce(&mut State)) {
+    fn change(&self, change: impl FnOnce(&mut SourceState)) {
         change(&mut self.lock());
         self.changed.send_replace(());
     }
 
-    async fn until<T>(&self, look: impl Fn(&State) -> Option<T>) -> T {
+    async fn wait_for<T>(&self, check: impl Fn(&SourceState) -> Option<T>) -> T {
         let mut changed = self.changed.subscribe();
         loop {
-            let found = look(&self.lock());
+            let found = check(&self.lock());
             if let Some(found) = found {
                 return found;
             }
@@ -72,7 +72,7 @@ impl Shared {
 #[derive(Debug)]
 pub struct Hand {
     push: Option<mpsc::UnboundedSender<Incoming<HandAck>>>,
-    shared: Arc<Shared>,
+    tracker: Arc<Tracker>,
     assignment: Assignment,
     pushed: usize,
 }
@@ -83,14 +83,14 @@ impl Hand {
     pub fn push(&mut self, delivery: Delivery) -> Handle {
         let number = self.pushed;
         self.pushed += 1;
-        self.shared.change(|state| state.fates.push(Fate::Pending));
+        self.tracker.change(|state| state.fates.push(Fate::Pending));
         let assignment = self.assignment.clone();
-        let ack = HandAck { number, shared: Arc::clone(&self.shared), assignment: assignment.clone() };
+        let ack = HandAck { number, tracker: Arc::clone(&self.tracker), assignment: assignment.clone() };
         if let Some(push) = &self.push {
             // A worker that is gone drops what it is sent; the acknowledgement tells so.
             let _ = push.send(Incoming { delivery, assignment, ack });
         }
-        Handle { number, shared: Arc::clone(&self.shared) }
+        Handle { number, tracker: Arc::clone(&self.tracker) }
     }
 
     /// The assignment is about to end: nothing more should be started, what runs may be settled.
@@ -118,31 +118,31 @@ impl Hand {
     /// settling. Those settled too late are not among them.
     #[must_use]
     pub fn settled(&self) -> Vec<usize> {
-        self.shared.lock().settled.clone()
+        self.tracker.lock().settled.clone()
     }
 
     /// How many deliveries the worker has taken.
     #[must_use]
     pub fn taken(&self) -> usize {
-        self.shared.lock().taken
+        self.tracker.lock().taken
     }
 
     /// Waits until the worker has taken at least `count` deliveries.
     pub async fn wait_taken(&self, count: usize) {
-        self.shared.until(|state| (state.taken >= count).then_some(())).await;
+        self.tracker.wait_for(|state| (state.taken >= count).then_some(())).await;
     }
 
     /// Waits until the worker asks for a delivery and there is none: it has taken all, and has room for
     /// more.
     pub async fn wait_idle(&self) {
         let pushed = self.pushed;
-        self.shared.until(|state| (state.waiting && state.taken == pushed).then_some(())).await;
+        self.tracker.wait_for(|state| (state.waiting && state.taken == pushed).then_some(())).await;
     }
 
     /// Waits until no delivery is pending, and says what became of each.
     pub async fn wait_all(&self) -> Vec<Fate> {
-        let done = |state: &State| (!state.fates.contains(&Fate::Pending)).then(|| state.fates.clone());
-        self.shared.until(done).await
+        let done = |state: &SourceState| (!state.fates.contains(&Fate::Pending)).then(|| state.fates.clone());
+        self.tracker.wait_for(done).await
     }
 }
 
@@ -150,7 +150,7 @@ impl Hand {
 #[derive(Clone, Debug)]
 pub struct Handle {
     number: usize,
-    shared: Arc<Shared>,
+    tracker: Arc<Tracker>,
 }
 
 impl Handle {
@@ -163,23 +163,23 @@ impl Handle {
     /// What has become of it by now.
     #[must_use]
     pub fn fate(&self) -> Fate {
-        self.shared.lock().fates.get(self.number).copied().unwrap_or(Fate::Pending)
+        self.tracker.lock().fates.get(self.number).copied().unwrap_or(Fate::Pending)
     }
 
     /// Waits until it is pending no more, and says what became of it.
     pub async fn wait(&self) -> Fate {
-        let look = |state: &State| {
+        let check = |state: &SourceState| {
             let fate = state.fates.get(self.number).copied()?;
             (fate != Fate::Pending).then_some(fate)
         };
-        self.shared.until(look).await
+        self.tracker.wait_for(check).await
     }
 }
 
 /// A source for a worker, driven by a [`Hand`].
 pub struct HandSource {
     queue: mpsc::UnboundedReceiver<Incoming<HandAck>>,
-    shared: Arc<Shared>,
+    tracker: Arc<Tracker>,
 }
 
 impl fmt::Debug for HandSource {
@@ -194,25 +194,25 @@ impl Source for HandSource {
 
     async fn next(&mut self) -> Option<Incoming<HandAck>> {
         // Unset also when this future is dropped while it waits.
-        let asking = Asking(Arc::clone(&self.shared));
+        let guard = WaitingGuard(Arc::clone(&self.tracker));
         let incoming = match self.queue.try_recv() {
             Ok(incoming) => Some(incoming),
             Err(_) => {
-                self.shared.change(|state| state.waiting = true);
+                self.tracker.change(|state| state.waiting = true);
                 self.queue.recv().await
             }
         };
-        drop(asking);
+        drop(guard);
         if incoming.is_some() {
-            self.shared.change(|state| state.taken += 1);
+            self.tracker.change(|state| state.taken += 1);
         }
         incoming
     }
 }
 
-struct Asking(Arc<Shared>);
+struct WaitingGuard(Arc<Tracker>);
 
-impl Drop for Asking {
+impl Drop for WaitingGuard {
     fn drop(&mut self) {
         self.0.change(|state| state.waiting = false);
     }
@@ -222,13 +222,13 @@ impl Drop for Asking {
 #[derive(Debug)]
 pub struct HandAck {
     number: usize,
-    shared: Arc<Shared>,
+    tracker: Arc<Tracker>,
     assignment: Assignment,
 }
 
 impl HandAck {
-    fn meet(&self, fate: Fate) {
-        self.shared.change(|state| {
+    fn record(&self, fate: Fate) {
+        self.tracker.change(|state| {
             if let Some(slot) = state.fates.get_mut(self.number).filter(|slot| **slot == Fate::Pending) {
                 *slot = fate;
                 if fate == Fate::Settled {
@@ -242,13 +242,13 @@ impl HandAck {
 impl Ack for HandAck {
     fn settle(self) {
         let lost = self.assignment.lost.is_cancelled();
-        self.meet(if lost { Fate::SettledTooLate } else { Fate::Settled });
+        self.record(if lost { Fate::SettledTooLate } else { Fate::Settled });
     }
 }
 
 impl Drop for HandAck {
     fn drop(&mut self) {
-        self.meet(Fate::Dropped);
+        self.record(Fate::Dropped);
     }
 }
 
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn fates_and_their_order_are_told() {
+    async fn fates_and_settle_order_are_reported() {
         let (mut hand, mut source) = hand_source();
         let handles = [hand.push(delivery()), hand.push(delivery()), hand.push(delivery())];
         assert_eq!(hand.taken(), 0);
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn settling_after_the_loss_is_told_apart() {
+    async fn settling_after_assignment_loss_is_reported_as_too_late() {
         let (mut hand, mut source) = hand_source();
         let (old, new);
         old = hand.push(delivery());
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_gone_worker_had_not_taken_is_dropped() {
+    async fn deliveries_are_dropped_when_the_source_is_dropped() {
         let (mut hand, source) = hand_source();
         let handle = hand.push(delivery());
         drop(source);
