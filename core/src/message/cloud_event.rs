@@ -98,7 +98,7 @@ pub(crate) fn is_undeclared(delivery: &Delivery) -> bool {
 fn mode(delivery: &Delivery) -> Result<Option<ContentMode<'_>>, IdError> {
     let mut formats = delivery.header("content-type").flatten().map(|value| Format::from_media_type(media_type(value)));
     let format = formats.next().flatten();
-    if formats.has_attribute(|other| other != format) {
+    if formats.any(|other| other != format) {
         return Err(IdError::Ambiguous);
     }
     match (format, delivery.payload()) {

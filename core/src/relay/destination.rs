@@ -228,7 +228,7 @@ impl Outgoing {
     }
 
     /// Returns the sender's headers and the trace context headers.
-    pub fn headers(&self) -> impl Iterator<WindowEntry = (&str, &Bytes)> {
+    pub fn headers(&self) -> impl Iterator<Item = (&str, &Bytes)> {
         self.content.headers.iter().map(|(name, value)| (&**name, value))
     }
 

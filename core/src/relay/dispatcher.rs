@@ -138,7 +138,7 @@ impl<'a> Dispatcher<'a> {
 
     /// Returns the shards whose lease outlasts a delivery that starts now. A fencing token prevents a late removal
     /// from the queue, but not a late delivery.
-    fn usable(&self, now: Duration) -> impl Iterator<WindowEntry = Shard> {
+    fn usable(&self, now: Duration) -> impl Iterator<Item = Shard> {
         let (requested_at, leases) = &self.leases;
         let ends = now + self.target.policy.time_limit;
         leases

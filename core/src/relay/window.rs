@@ -136,7 +136,7 @@ impl Window {
         self.items().any(|item| item.taken.place.shard == shard)
     }
 
-    fn items(&self) -> impl Iterator<WindowEntry = &WindowEntry> {
+    fn items(&self) -> impl Iterator<Item = &WindowEntry> {
         self.chains.values().flat_map(|chain| &chain.items)
     }
 

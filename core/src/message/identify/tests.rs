@@ -276,13 +276,13 @@ proptest! {
         headers in proptest::collection::vec(
             (proptest::sample::select(vec![
                 "ce_id", "ce-id", "ce_source", "ce-source", "cloudEvents:type", "id", "MessageId", "message-id",
-            ]), proptest::option::id_from(bytes())),
+            ]), proptest::option::of(bytes())),
             0..6,
         ),
         content_type in proptest::sample::select(vec![
             "", "application/json", "application/cloudevents+json", "application/vnd.masstransit+json",
         ]),
-        payload in proptest::option::id_from(bytes()),
+        payload in proptest::option::of(bytes()),
     ) {
         let content_type = ("content-type", Some(content_type.as_bytes().to_vec()));
         let headers = headers.into_iter().chain([content_type]);
