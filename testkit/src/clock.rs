@@ -1,4 +1,4 @@
-//! A clock that stands still until it is told to go on.
+//! [`ManualClock`]: a clock that advances only when a test advances it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,18 +8,18 @@ use einmal::{Clock, Timestamp};
 use futures_util::future::BoxFuture;
 use tokio::sync::{oneshot, watch};
 
-/// 2100-01-01T00:00:00Z: later than any day on which the code under test was built, as a store believes no
-/// wall time before that.
+/// The initial wall time of a [`ManualClock`], 2100-01-01T00:00:00Z. It is far in the future because a store
+/// distrusts any wall time before the date on which it was built.
 pub const START: Timestamp = Timestamp::from_micros(4_102_444_800_000_000);
 
-/// A clock that stands still until it is told to go on. Cloning gives another handle of the same clock.
+/// A clock that advances only when a test advances it. Clones share the same time.
 ///
-/// It starts at [`START`]. [`advance`](ManualClock::advance) moves both of its readings,
-/// [`step_wall`](ManualClock::step_wall) the wall's only, as an administrator would.
+/// It starts at [`START`]. [`advance`](ManualClock::advance) moves both the wall time and the monotonic time.
+/// [`step_wall`](ManualClock::step_wall) moves only the wall time, as an administrator would.
 #[derive(Clone, Debug)]
 pub struct ManualClock {
     state: Arc<Mutex<ClockState>>,
-    /// How many sleep. Sent by everything that changes it.
+    /// The number of pending sleeps, published on every change.
     sleepers: watch::Sender<usize>,
 }
 
@@ -27,7 +27,7 @@ pub struct ManualClock {
 struct ClockState {
     wall: Timestamp,
     monotonic: Duration,
-    /// By the time at which they wake, then by the order in which they fell asleep.
+    /// Pending sleeps, ordered by deadline and then by creation.
     sleepers: BTreeMap<(Duration, u64), oneshot::Sender<()>>,
     next: u64,
 }
@@ -41,20 +41,20 @@ impl Default for ManualClock {
 }
 
 impl ManualClock {
-    /// A clock at [`START`].
+    /// Creates a clock that is set to [`START`].
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A handle of this clock as stores and workers take it.
+    /// Returns this clock as the trait object that stores and workers accept.
     #[must_use]
     pub fn shared(&self) -> Arc<dyn Clock> {
         Arc::new(self.clone())
     }
 
-    /// Moves both readings on by `by`, and wakes who slept until then: first who was due first, and of two
-    /// due at once who fell asleep first.
+    /// Advances both times by `by`, and wakes the sleeps that are due. They wake in deadline order, and in creation
+    /// order if their deadlines are equal.
     pub fn advance(&self, by: Duration) {
         let mut state = self.lock();
         state.monotonic = state.monotonic.saturating_add(by);
@@ -62,9 +62,8 @@ impl ManualClock {
         state.wake(&self.sleepers);
     }
 
-    /// Moves on to the time at which the next sleeper is due, and says by how much; `None` when nobody
-    /// sleeps.
-    #[allow(clippy::must_use_candidate, reason = "it is called for what it does")]
+    /// Advances to the deadline of the next sleep. Returns the time that passed, or `None` if no sleep is pending.
+    #[allow(clippy::must_use_candidate, reason = "it is called for its side effect")]
     pub fn advance_to_next(&self) -> Option<Duration> {
         let mut state = self.lock();
         let (due, _) = *state.sleepers.keys().next()?;
@@ -75,29 +74,29 @@ impl ManualClock {
         Some(by)
     }
 
-    /// Sets the wall clock forth by `seconds`, or back if they are negative. No time passes.
+    /// Moves the wall clock forwards by `seconds`, or backwards if negative. Monotonic time does not change.
     pub fn step_wall(&self, seconds: i64) {
         let mut state = self.lock();
         let micros = seconds.saturating_mul(1_000_000);
         state.wall = Timestamp::from_micros(state.wall.as_micros().saturating_add_signed(micros));
     }
 
-    /// Sets the wall clock. No time passes.
+    /// Sets the wall clock. Monotonic time does not change.
     pub fn set_wall(&self, to: Timestamp) {
         self.lock().wall = to;
     }
 
-    /// How many sleep now.
+    /// Returns the number of pending sleeps.
     #[must_use]
     pub fn sleepers(&self) -> usize {
         self.lock().sleepers.len()
     }
 
-    /// Waits until at least `count` sleep. Whoever tests "it waits, and goes on after a second" waits for
-    /// the sleeper here, and then advances: no real time is involved.
+    /// Waits until at least `count` sleeps are pending. To test a delay without using real time, wait here until the
+    /// code under test sleeps, and then advance the clock.
     pub async fn wait_for_sleepers(&self, count: usize) {
         let mut sleepers = self.sleepers.subscribe();
-        // It ends in an error only when the clock is gone, and this is a handle of it.
+        // This fails only if the sender is dropped, and `self` holds the sender.
         let _ = sleepers.wait_for(|now| *now >= count).await;
     }
 
@@ -110,7 +109,7 @@ impl ClockState {
     fn wake(&mut self, count: &watch::Sender<usize>) {
         let later = self.sleepers.split_off(&(self.monotonic.saturating_add(Duration::from_nanos(1)), 0));
         for (_, due) in std::mem::replace(&mut self.sleepers, later) {
-            // Who is not there any more needs no waking.
+            // The receiver is gone if the sleep was dropped.
             let _ = due.send(());
         }
         count.send_replace(self.sleepers.len());
@@ -145,7 +144,7 @@ impl Clock for ManualClock {
     }
 }
 
-/// A sleeper that is dropped does not sleep any more.
+/// Unregisters a sleep when its future is dropped.
 struct SleepGuard {
     clock: ManualClock,
     key: (Duration, u64),

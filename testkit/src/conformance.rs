@@ -1,8 +1,8 @@
-//! The suite that every store runs: one case for each thing that the contract of
-//! [`DedupStore`](einmal::DedupStore) demands.
+//! The conformance suite for stores. It has a test case for each requirement in the contract of
+//! [`DedupStore`](einmal::DedupStore).
 //!
-//! A store's tests say how it is opened, and how time passes for it, in a [`Harness`]; the macro
-//! [`conformance!`](crate::conformance!) makes a test of each case. Each case opens a store of its own.
+//! Implement [`Harness`] to define how your store is opened and how its time advances. The macro
+//! [`conformance!`](crate::conformance!) then generates a test for each case. Every case opens its own store.
 //!
 //! ```
 //! use std::time::Duration;
@@ -40,7 +40,7 @@
     clippy::panic,
     clippy::indexing_slicing,
     clippy::missing_panics_doc,
-    reason = "cases are tests that live in a library: to panic is how they fail"
+    reason = "the cases are tests, which report failures by panicking"
 )]
 
 pub mod batch;
@@ -65,6 +65,9 @@ pub mod release;
 pub mod renew;
 mod run;
 
+#[doc(hidden)]
+pub use crate::released_names::case_name;
+pub use crate::released_names::test_name;
 pub use harness::{Bounds, Harness};
 pub use list::{Case, cases};
 pub use run::{block_on, failing};

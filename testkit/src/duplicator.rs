@@ -1,4 +1,4 @@
-//! Turns a list of messages into what an at-least-once broker may make of it.
+//! [`Duplicator`] simulates at-least-once delivery by adding duplicates to a list of messages.
 
 use std::collections::HashSet;
 use std::hash::Hash;
@@ -6,11 +6,15 @@ use std::hash::Hash;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// Turns a list of messages into a redelivered stream of them, the same one for the same seed.
+/// Adds duplicates to a list of messages. The same seed always produces the same stream.
 ///
-/// Three kinds of repeats, each with its own rate: *adjacent* (a producer's retry: the copy follows at
-/// once), *far* (a rebalance: the copy comes up to `distance` messages later) and *repeated* (a consumer
-/// that never acknowledges: many copies in a row). First arrivals keep their order, and nothing is lost.
+/// There are three kinds of duplicates, each with its own rate:
+///
+/// - *adjacent*: the duplicate follows immediately, as after a producer's retry.
+/// - *far*: the duplicate arrives up to `distance` messages later, as after a rebalance.
+/// - *repeated*: many duplicates arrive in a row, as for a consumer that never acknowledges.
+///
+/// First deliveries keep their order, and no message is lost.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Duplicator {
     seed: u64,
@@ -19,17 +23,18 @@ pub struct Duplicator {
     repeated: (f64, usize),
 }
 
-/// What a [`Duplicator`] made.
+/// The output of a [`Duplicator`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Redelivered<T, I> {
-    /// The messages as they arrive.
+    /// The messages in delivery order, including duplicates.
     pub stream: Vec<T>,
-    /// Their distinct ids, in the order of their first arrival: what must have run once each.
+    /// The distinct IDs, in the order of their first delivery. Each of them should run exactly once.
     pub distinct: Vec<I>,
 }
 
 impl<T, I> Redelivered<T, I> {
-    /// How many arrivals are repeats.
+    /// Returns the number of duplicates in the stream.
+    #[doc(alias = "duplicates")]
     #[must_use]
     pub const fn repeats(&self) -> usize {
         self.stream.len().saturating_sub(self.distinct.len())
@@ -37,41 +42,41 @@ impl<T, I> Redelivered<T, I> {
 }
 
 impl Duplicator {
-    /// One that repeats nothing yet.
+    /// Creates a duplicator with all rates set to zero.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self { seed, adjacent: 0.0, far: (0.0, 0), repeated: (0.0, 0) }
     }
 
-    /// A message in `rate` (0 to 1) of all cases is followed by its copy.
+    /// Sets the probability (0 to 1) that a message is immediately followed by a duplicate.
     #[must_use]
     pub const fn adjacent(mut self, rate: f64) -> Self {
         self.adjacent = rate;
         self
     }
 
-    /// A message in `rate` of all cases comes again 1 to `distance` messages later.
+    /// Sets the probability that a message is delivered again 1 to `distance` messages later.
     #[must_use]
     pub const fn far(mut self, rate: f64, distance: usize) -> Self {
         self.far = (rate, distance);
         self
     }
 
-    /// A message in `rate` of all cases is followed by `times` copies.
+    /// Sets the probability that a message is followed by `times` duplicates.
     #[must_use]
     pub const fn repeated(mut self, rate: f64, times: usize) -> Self {
         self.repeated = (rate, times);
         self
     }
 
-    /// The redelivered stream of `messages`. `id` tells which of them are the same operation.
+    /// Returns `messages` with duplicates added. `id` returns a message's ID.
     pub fn apply<T: Clone, I: Eq + Hash + Clone>(
         &self,
         messages: impl IntoIterator<Item = T>,
         id: impl Fn(&T) -> I,
     ) -> Redelivered<T, I> {
         let mut random = StdRng::seed_from_u64(self.seed);
-        // A rate outside 0 to 1 is taken as the nearest one inside.
+        // A rate below 0 acts like 0, and a rate above 1 acts like 1.
         let mut happens = |rate: f64| random.random::<f64>() < rate;
         let mut offsets = StdRng::seed_from_u64(self.seed.wrapping_add(1));
         let (mut stream, mut distinct, mut seen) = (Vec::new(), Vec::new(), HashSet::new());

@@ -1,4 +1,4 @@
-//! A store that fails on demand.
+//! [`FaultyStore`]: a store wrapper that injects errors and hangs.
 
 mod plan;
 mod queue;
@@ -16,7 +16,7 @@ use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, Stor
 
 pub use plan::{Fault, Faults, Method};
 
-/// Wraps a store, and lets its calls fail as its [`Faults`] say.
+/// Wraps a store and injects faults into its calls, as configured through [`Faults`].
 ///
 /// ```
 /// use einmal::MemoryStore;
@@ -24,8 +24,8 @@ pub use plan::{Fault, Faults, Method};
 ///
 /// let store = FaultyStore::new(MemoryStore::default());
 /// let faults = store.faults();
-/// faults.at(Method::SettleMany, 2, Fault::ErrorAfter); // the second settle from here on
-/// faults.down(true); // and until it is up again, everything
+/// faults.at(Method::SettleMany, 2, Fault::ErrorAfter); // Fail the second write from now.
+/// faults.down(true); // Fail every call until `down(false)`.
 /// ```
 #[derive(Clone, Debug)]
 pub struct FaultyStore<S> {
@@ -34,19 +34,19 @@ pub struct FaultyStore<S> {
 }
 
 impl<S: DedupStore> FaultyStore<S> {
-    /// A store that behaves as `inner` until told otherwise.
+    /// Wraps `inner`. No faults are injected until they are configured.
     #[must_use]
     pub fn new(inner: S) -> Self {
         Self { inner, faults: Faults::default() }
     }
 
-    /// The store below, to look at what really happened.
+    /// Returns the wrapped store, so that a test can inspect its real state.
     #[must_use]
     pub const fn inner(&self) -> &S {
         &self.inner
     }
 
-    /// Says when and how calls fail.
+    /// Returns the handle that controls the faults.
     #[must_use]
     pub fn faults(&self) -> Faults {
         self.faults.clone()
@@ -61,7 +61,7 @@ impl<S: DedupStore> FaultyStore<S> {
         match fault {
             Fault::ErrorBefore => Err(injected(method, fault)),
             Fault::ErrorDuring | Fault::ErrorAfter => {
-                // What it answered is what gets lost.
+                // The call is applied, but its response is lost.
                 let _ = call.await;
                 Err(injected(method, fault))
             }
@@ -181,7 +181,7 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
     }
 }
 
-/// A faulty store can be shared like any other.
+/// Converts to a trait object, like any other store.
 impl<S: DedupStore> From<FaultyStore<S>> for Arc<dyn DedupStore> {
     fn from(store: FaultyStore<S>) -> Self {
         Arc::new(store)

@@ -1,11 +1,12 @@
-//! Test kit of Einmal, for who writes a store, an adapter or a handler.
+//! Tools for testing Einmal stores, adapters and handlers.
 //!
-//! - For a store: the [suite](mod@conformance) that holds every store to its contract, and stores that break
-//!   a rule each ([`mutants`]) to hold the suite to its own. Its queue has [a suite too](conformance::queue).
-//! - For an adapter: the [suite for sources](sources).
-//! - For a worker: [`FaultyStore`], a store that fails on demand; [`hand_source`], a source
-//!   driven by hand; [`Duplicator`], which makes of messages what an at-least-once broker may.
-//! - For all of them: [`ManualClock`], so that no test waits for real time.
+//! - For stores: the [conformance suite](mod@conformance) checks a store against its contract, and the [queue
+//!   suite](conformance::queue) checks its queue. [`mutants`] has deliberately broken stores that test the suite
+//!   itself.
+//! - For adapters: the [conformance suite for sources](sources).
+//! - For workers and handlers: [`FaultyStore`] injects store faults, [`hand_source`] creates a source that the test
+//!   controls, and [`Duplicator`] simulates at-least-once delivery.
+//! - For all tests: [`ManualClock`] replaces real time.
 
 mod clock;
 pub mod conformance;
@@ -14,6 +15,7 @@ mod duplicator;
 mod faulty;
 mod manual_source;
 pub mod mutants;
+mod released_names;
 pub mod sources;
 
 pub use clock::{ManualClock, START};

@@ -1,4 +1,4 @@
-//! A source that is driven by hand, for tests of a worker without a broker.
+//! A message source that a test controls directly, for testing a worker without a broker.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,20 +8,23 @@ use einmal::Delivery;
 use einmal::worker::{Ack, Assignment, Incoming, Source};
 use tokio::sync::{mpsc, watch};
 
-/// What became of a delivery.
+/// The state of a delivery that was pushed to a [`HandSource`].
+#[doc(alias = "DeliveryState")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Fate {
-    /// Not yet taken, or taken and still held.
+    /// The worker has not received the delivery yet, or is still processing it.
     Pending,
-    /// Settled.
+    /// The worker settled the delivery.
     Settled,
-    /// Settled although its assignment was lost before: a broker would refuse it, a worker must not do it.
+    /// The worker settled the delivery after its assignment was lost. A broker would refuse this, so a worker must
+    /// not do it.
     SettledTooLate,
-    /// Given back unsettled: it will be delivered again.
+    /// The delivery was dropped without being settled. A broker would redeliver it.
     Dropped,
 }
 
-/// Makes a [`HandSource`] for a worker, and the [`Hand`] that drives it.
+/// Creates a manually controlled source: a [`HandSource`] for the worker, and the [`Hand`] that controls it.
+#[doc(alias = "manual_source", alias = "mock_source")]
 #[must_use]
 pub fn hand_source() -> (Hand, HandSource) {
     let (push, queue) = mpsc::unbounded_channel();
@@ -30,10 +33,11 @@ pub fn hand_source() -> (Hand, HandSource) {
     (Hand { push: Some(push), tracker, assignment: Assignment::default(), pushed: 0 }, source)
 }
 
+/// The state that a source shares with its controller, acknowledgements and handles.
 #[derive(Debug)]
 struct Tracker {
     state: Mutex<SourceState>,
-    /// Sent after every change of the state.
+    /// Signalled after every change of `state`.
     changed: watch::Sender<()>,
 }
 
@@ -62,13 +66,14 @@ impl Tracker {
             if let Some(found) = found {
                 return found;
             }
-            // It ends in an error only when the sender is gone, and `self` holds it.
+            // This fails only if the sender is dropped, and `self` holds the sender.
             let _ = changed.changed().await;
         }
     }
 }
 
-/// Drives a [`HandSource`].
+/// The controller of a [`HandSource`]. It pushes deliveries, simulates rebalances, and reports what the worker did.
+#[doc(alias = "SourceController")]
 #[derive(Debug)]
 pub struct Hand {
     push: Option<mpsc::UnboundedSender<Incoming<HandAck>>>,
@@ -78,8 +83,8 @@ pub struct Hand {
 }
 
 impl Hand {
-    /// Hands a delivery to the source, in the assignment of now. Without effect after [`end`](Hand::end):
-    /// the delivery is dropped.
+    /// Pushes a delivery to the source, under the current assignment. After [`end`](Hand::end), the delivery is
+    /// dropped.
     pub fn push(&mut self, delivery: Delivery) -> Handle {
         let number = self.pushed;
         self.pushed += 1;
@@ -87,66 +92,66 @@ impl Hand {
         let assignment = self.assignment.clone();
         let ack = HandAck { number, tracker: Arc::clone(&self.tracker), assignment: assignment.clone() };
         if let Some(push) = &self.push {
-            // A worker that is gone drops what it is sent; the acknowledgement tells so.
+            // If the source is gone, the delivery is dropped and its acknowledgement records `Fate::Dropped`.
             let _ = push.send(Incoming { delivery, assignment, ack });
         }
         Handle { number, tracker: Arc::clone(&self.tracker) }
     }
 
-    /// The assignment is about to end: nothing more should be started, what runs may be settled.
+    /// Signals that the assignment is being revoked. The worker should start no more handlers, but may settle running
+    /// ones.
     pub fn close(&self) {
         self.assignment.closing.cancel();
     }
 
-    /// The assignment has ended: nothing can be settled any more.
+    /// Signals that the assignment is lost. Its deliveries can no longer be settled.
     pub fn lose(&self) {
         self.assignment.closing.cancel();
         self.assignment.lost.cancel();
     }
 
-    /// What is pushed from now on belongs to a new assignment.
+    /// Starts a new assignment for all later deliveries.
     pub fn reassign(&mut self) {
         self.assignment = Assignment::default();
     }
 
-    /// There will be no more deliveries: the source ends after those pushed before.
+    /// Ends the source after the deliveries that were already pushed.
     pub fn end(&mut self) {
         self.push = None;
     }
 
-    /// The deliveries settled so far, by their number (from 0, in the order of pushes), in the order of
-    /// settling. Those settled too late are not among them.
+    /// Returns the [numbers](Handle::number) of the settled deliveries, in the order in which they were settled.
+    /// Deliveries that were settled too late are omitted.
     #[must_use]
     pub fn settled(&self) -> Vec<usize> {
         self.tracker.lock().settled.clone()
     }
 
-    /// How many deliveries the worker has taken.
+    /// Returns the number of deliveries that the worker has received.
     #[must_use]
     pub fn taken(&self) -> usize {
         self.tracker.lock().taken
     }
 
-    /// Waits until the worker has taken at least `count` deliveries.
+    /// Waits until the worker has received at least `count` deliveries.
     pub async fn wait_taken(&self, count: usize) {
         self.tracker.wait_for(|state| (state.taken >= count).then_some(())).await;
     }
 
-    /// Waits until the worker asks for a delivery and there is none: it has taken all, and has room for
-    /// more.
+    /// Waits until the worker has received all deliveries and is asking for more.
     pub async fn wait_idle(&self) {
         let pushed = self.pushed;
         self.tracker.wait_for(|state| (state.waiting && state.taken == pushed).then_some(())).await;
     }
 
-    /// Waits until no delivery is pending, and says what became of each.
+    /// Waits until no delivery is pending, and returns the final state of each.
     pub async fn wait_all(&self) -> Vec<Fate> {
         let done = |state: &SourceState| (!state.fates.contains(&Fate::Pending)).then(|| state.fates.clone());
         self.tracker.wait_for(done).await
     }
 }
 
-/// One pushed delivery. Dropping it changes nothing.
+/// Tracks one pushed delivery. Dropping the handle does not affect the delivery.
 #[derive(Clone, Debug)]
 pub struct Handle {
     number: usize,
@@ -154,19 +159,19 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Which delivery this is, from 0, in the order of pushes.
+    /// Returns the delivery's index in push order, starting at 0.
     #[must_use]
     pub const fn number(&self) -> usize {
         self.number
     }
 
-    /// What has become of it by now.
+    /// Returns the delivery's current state.
     #[must_use]
     pub fn fate(&self) -> Fate {
         self.tracker.lock().fates.get(self.number).copied().unwrap_or(Fate::Pending)
     }
 
-    /// Waits until it is pending no more, and says what became of it.
+    /// Waits until the delivery is no longer pending, and returns its final state.
     pub async fn wait(&self) -> Fate {
         let check = |state: &SourceState| {
             let fate = state.fates.get(self.number).copied()?;
@@ -176,7 +181,7 @@ impl Handle {
     }
 }
 
-/// A source for a worker, driven by a [`Hand`].
+/// A source for a worker that is controlled manually, through a [`Hand`].
 pub struct HandSource {
     queue: mpsc::UnboundedReceiver<Incoming<HandAck>>,
     tracker: Arc<Tracker>,
@@ -193,7 +198,7 @@ impl Source for HandSource {
     type Ack = HandAck;
 
     async fn next(&mut self) -> Option<Incoming<HandAck>> {
-        // Unset also when this future is dropped while it waits.
+        // The guard clears `waiting` even if this future is dropped.
         let guard = WaitingGuard(Arc::clone(&self.tracker));
         let incoming = match self.queue.try_recv() {
             Ok(incoming) => Some(incoming),
@@ -218,7 +223,7 @@ impl Drop for WaitingGuard {
     }
 }
 
-/// The right to settle one delivery of a [`HandSource`].
+/// The acknowledgement for one delivery of a [`HandSource`].
 #[derive(Debug)]
 pub struct HandAck {
     number: usize,
@@ -277,7 +282,7 @@ mod tests {
         assert_eq!(hand.settled(), [2, 0]);
         assert_eq!(handles[1].wait().await, Fate::Dropped);
         assert_eq!(hand.wait_all().await, [Fate::Settled, Fate::Dropped, Fate::Settled]);
-        assert_eq!(hand.wait_idle().now_or_never(), None, "nobody asks");
+        assert_eq!(hand.wait_idle().now_or_never(), None, "the source is not being polled");
         let mut next = source.next();
         assert!(next.as_mut().now_or_never().is_none());
         assert_eq!(hand.wait_idle().now_or_never(), Some(()));

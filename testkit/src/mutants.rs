@@ -1,11 +1,10 @@
-//! Stores that break one rule each, to test the tests: the [suite](mod@crate::conformance) must fail on every
-//! one of them, in exactly the cases that hold the broken rule.
+//! Mutation testing for the [conformance suite](mod@crate::conformance). Each mutant is a store with one deliberate
+//! bug, and must fail exactly the cases that cover that bug.
 
 mod breach;
 mod disk;
 mod gate;
 mod harness;
-mod platter;
 
 pub use breach::Breach;
 pub use disk::Disk;

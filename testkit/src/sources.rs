@@ -1,12 +1,12 @@
-//! The conformance suite for sources: what every adapter must do with its broker.
+//! The conformance suite for sources, which tests an adapter against its broker.
 //!
-//! Implement [`Broker`], and call [`source_conformance!`](crate::source_conformance) in a test file. Time is real here, for
-//! a broker's is.
+//! Implement [`Broker`], and call [`source_conformance!`](crate::source_conformance) in a test file. The suite runs
+//! in real time, because a broker does.
 
 #![allow(
     clippy::unwrap_used,
     clippy::missing_panics_doc,
-    reason = "cases are tests that live in a library: to panic is how they fail"
+    reason = "the cases are tests, which report failures by panicking"
 )]
 
 pub mod cases;
@@ -18,53 +18,55 @@ use std::time::Duration;
 use einmal::worker::{Adapter, Summary, WorkerBuilder};
 use tokio_util::sync::CancellationToken;
 
-/// A message for a broker.
+/// A message for the suite to publish.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Message {
-    /// To be put where the adapter's worker finds ids by default.
+    /// The message ID. Put it where the adapter's worker reads IDs by default.
     pub id: Option<String>,
-    /// To become the delivery's [key](einmal::Delivery::key).
+    /// The value that must become the delivery's [key](einmal::Delivery::key).
     pub key: String,
-    /// Its bytes.
+    /// The payload.
     pub payload: Vec<u8>,
 }
 
-/// The worker of a broker's adapter.
+/// The worker type of a broker's adapter.
 pub type WorkerOf<B> = <<B as Broker>::Adapter as Adapter>::Worker;
 
-/// One queue, or a topic of one partition, with a place for its dead letters. Its methods panic when they fail.
+/// A test fixture for one queue or single-partition topic, with its dead-letter queue. Its methods should panic on
+/// failure.
 pub trait Broker: Sized {
-    /// What is tested.
+    /// The adapter under test.
     type Adapter: Adapter<Error: Debug>;
 
-    /// For how long its counts may lag behind what has happened.
+    /// How long the broker's message counts may lag behind its actual state.
     const LAG: Duration = Duration::from_secs(120);
 
-    /// A new and empty one; `None` skips the case.
+    /// Creates an empty queue or topic. Return `None` to skip the case. `case` is the case's name, which is stable
+    /// across versions. [`test_name`](crate::conformance::test_name) converts it to the name of the test.
     fn create(case: &str) -> impl Future<Output = Option<Self>>;
 
-    /// Publishes these in their order, and waits until the broker has them.
+    /// Publishes `messages` in order, and waits until the broker has confirmed them.
     fn publish(&self, messages: &[Message]) -> impl Future<Output = ()>;
 
-    /// How many messages the next consumer would get. Asked only while there is none.
+    /// Returns how many messages the next consumer would receive. It is called only while there is no consumer.
     fn unsettled(&self) -> impl Future<Output = usize>;
 
-    /// The payloads of the dead letters. Asked once.
+    /// Returns the payloads of the dead letters. It is called at most once.
     fn dead_letters(&self) -> impl Future<Output = Vec<Vec<u8>>>;
 
-    /// Of a worker that consumes it.
+    /// Returns a builder for a worker that consumes this queue or topic.
     fn builder(&self) -> WorkerBuilder<Self::Adapter>;
 
     /// Runs `worker` until `shutdown`, and closes its consumer.
     fn run(worker: &WorkerOf<Self>, shutdown: CancellationToken) -> impl Future<Output = ()>;
 
-    /// What `worker` has answered so far.
+    /// Returns the current counters of `worker`.
     fn summary(worker: &WorkerOf<Self>) -> Summary;
 }
 
-/// Makes a test of each [case](crate::sources::cases) for a type that is a [`Broker`](crate::sources::Broker):
-/// `source_conformance!(MyQueue);`.
+/// Generates a test for each [case](crate::sources::cases) of the source suite. The argument is a type that
+/// implements [`Broker`](crate::sources::Broker), as in `source_conformance!(MyQueue);`.
 #[macro_export]
 macro_rules! source_conformance {
     ($broker:ty) => {
@@ -84,7 +86,8 @@ macro_rules! source_conformance {
     ($broker:ty; $($case:ident)*) => {$(
         #[test]
         fn $case() {
-            $crate::conformance::block_on($crate::sources::cases::$case::<$broker>(stringify!($case)));
+            let name = $crate::conformance::case_name(stringify!($case));
+            $crate::conformance::block_on($crate::sources::cases::$case::<$broker>(name));
         }
     )*};
 }

@@ -1,6 +1,7 @@
-//! A third adapter, on a queue in memory, passes the suite for sources. With a fault it does not.
+//! Tests the source suite with an adapter for an in-memory queue. The correct adapter passes, and adapters with
+//! deliberate bugs fail.
 
-#![allow(clippy::unwrap_used, reason = "a test says what is wrong by failing")]
+#![allow(clippy::unwrap_used, reason = "tests report failures by panicking")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use einmal_testkit::sources::{Broker, Message, WorkerOf, cases};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// `fault` is the name of its case.
+/// An in-memory broker. `fault` is the case name, which the negative tests use to select a bug.
 #[derive(Clone, Debug)]
 struct Queue {
     state: watch::Sender<QueueState>,
@@ -30,7 +31,7 @@ struct QueueState {
     dead_letters: Vec<Vec<u8>>,
 }
 
-/// With the number from which it reads on.
+/// A consumer of the queue, with the number of the next message to read.
 struct Consumer(Queue, usize);
 
 #[async_trait]
@@ -45,7 +46,7 @@ impl Source for Consumer {
         let (number, delivery) =
             next(&*queue.state.subscribe().wait_for(|state| next(state).is_some()).await.ok()?)?;
         *from = number + 1;
-        if &*queue.fault == "acknowledges at once" {
+        if &*queue.fault == "acknowledges on receipt" {
             Tag(queue.clone(), number).settle();
         }
         Some(Incoming { delivery, assignment: Assignment::default(), ack: Tag(queue.clone(), number) })
@@ -65,7 +66,7 @@ impl Ack for Tag {
 #[async_trait]
 impl DeadLetters for Queue {
     async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
-        if &*self.fault != "loses letters" {
+        if &*self.fault != "loses dead letters" {
             self.state.send_modify(|state| state.dead_letters.push(dead_letter.delivery.payload().unwrap().to_vec()));
         }
         Ok(())
@@ -137,7 +138,7 @@ einmal_testkit::source_conformance!(Queue);
 #[should_panic(expected = "unsettled at the broker")]
 fn adapter_that_acknowledges_on_receipt_fails_the_suite() {
     block_on(cases::nothing_is_settled_while_outcomes_cannot_be_stored::<Queue>(
-        "acknowledges at once",
+        "acknowledges on receipt",
     ));
 }
 
@@ -151,6 +152,6 @@ fn adapter_that_never_acknowledges_fails_the_suite() {
 #[should_panic(expected = "dead letters")]
 fn adapter_that_loses_dead_letters_fails_the_suite() {
     block_on(cases::rejected_payload_is_dead_lettered_unchanged::<Queue>(
-        "loses letters",
+        "loses dead letters",
     ));
 }

@@ -1,12 +1,14 @@
-//! Batches, and the ordered groups in them.
+//! Cases for batched requests, and for the ordered groups within a batch.
 
 use einmal::claim::{ClaimAnswer, ClaimRequest, Refusal, SettleAnswer, Standing, Verb};
 use einmal::{DedupStore, StoreErrorKind};
 
 use super::Harness;
 use super::fixture::*;
+#[doc(hidden)]
+pub use crate::released_names::batch::*;
 
-/// One answer an item, in the items' order; also of none.
+/// A batch returns one response per request, in request order. An empty batch returns no responses.
 pub async fn batch_responses_are_in_request_order<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     assert_eq!(test.store.claim_many(vec![]).await.len(), 0);
@@ -44,7 +46,7 @@ pub async fn batch_responses_are_in_request_order<H: Harness>(harness: &H) {
     released(applied(third));
 }
 
-/// The same key twice in a batch is handled as two calls, in their order.
+/// Requests for the same key in one batch are handled like separate calls, in order.
 pub async fn repeated_key_in_a_batch_is_handled_sequentially<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let request = test.request("m");
@@ -54,7 +56,7 @@ pub async fn repeated_key_in_a_batch_is_handled_sequentially<H: Harness>(harness
     let [first, second, third, fourth] = responses.try_into().unwrap();
     let claim = acquired(first);
     in_progress(second);
-    assert_eq!(acquired(third), claim, "the same call again");
+    assert_eq!(acquired(third), claim, "a retried request must return the same claim");
     in_progress(fourth);
 
     let verbs = [Verb::Renew, complete("r"), complete("r"), retry(test.delay()), Verb::Renew];
@@ -72,16 +74,16 @@ fn grouped(mut request: ClaimRequest, group: u32) -> ClaimRequest {
     request
 }
 
-/// After the first item of a group that must wait, the rest of the group is not claimed and not looked at;
-/// other groups, and items without one, go on.
+/// Once a claim in a group has to wait, the rest of that group is skipped and not claimed. Other groups and ungrouped
+/// requests are unaffected.
 pub async fn blocked_claim_stops_its_group<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.start("live").await;
     let waiting = test.start("waiting").await;
     test.apply(&waiting, retry(test.delay())).await;
-    let pending = test.pending_dead_letter("owed").await;
+    let pending = test.pending_dead_letter("pending").await;
     test.apply(&pending, release()).await;
-    for stop in ["live", "waiting", "owed"] {
+    for stop in ["live", "waiting", "pending"] {
         let id = |name: &str| format!("{stop} {name}");
         let batch = vec![
             grouped(test.request(&id("a1")), 1),
@@ -103,7 +105,7 @@ pub async fn blocked_claim_stops_its_group<H: Harness>(harness: &H) {
     }
 }
 
-/// What is decided does not stop its group: a lane goes on past outcomes and conflicts.
+/// A stored outcome or a conflict does not stop its group, so a lane continues past both.
 pub async fn outcomes_do_not_stop_a_group<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.done("completed", "r").await;
@@ -122,8 +124,7 @@ pub async fn outcomes_do_not_stop_a_group<H: Harness>(harness: &H) {
     assert_eq!(responses.pop(), Some(ClaimAnswer::Conflict));
 }
 
-/// After the first settle of a group that is refused, the rest of the group is refused as `Behind` and not
-/// applied.
+/// Once a write in a group is refused, the rest of that group is refused as `Behind` and not applied.
 pub async fn refused_write_stops_its_group<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let stale = test.start("stale").await;
@@ -154,11 +155,11 @@ pub async fn refused_write_stops_its_group<H: Harness>(harness: &H) {
     }
     in_progress(test.claim("2").await);
     assert_eq!(test.record("3").await.unwrap().counters.failures, 0);
-    assert_eq!(test.apply(&two, complete("r")).await, Standing::Completed, "it is still held");
+    assert_eq!(test.apply(&two, complete("r")).await, Standing::Completed, "the skipped claim must still be held");
 }
 
-/// Scenario 32: a record that can't be read fails its own key, with a typed error, again and again; it stays,
-/// and stops no other item of the batch, except those of its group.
+/// An undecodable record fails every request for its key with a typed error, and is not deleted. It stops only its
+/// own group, not the rest of the batch.
 pub async fn undecodable_record_fails_only_its_own_key<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.done("bad", "r").await;

@@ -1,24 +1,26 @@
-//! Rule 10: at a bound a store refuses new keys, and nothing else.
+//! Cases for a store's key limits. A full store refuses new keys, and otherwise works normally.
 
 use einmal::claim::{Stage, Verb};
 use einmal::{DedupStore, DedupStoreExt, StoreErrorKind};
 
 use super::fixture::*;
 use super::{Bounds, Harness};
+#[doc(hidden)]
+pub use crate::released_names::bounds::*;
 
 async fn assert_full<H: Harness>(test: &Fixture<'_, H>, scope: &str, id: &str, bound: usize) {
     let error = test.store.claim(test.request_in(scope, id)).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Full, "{error}");
-    assert!(error.to_string().contains(&bound.to_string()), "it names no bound: {error}");
+    assert!(error.to_string().contains(&bound.to_string()), "the error does not name the limit: {error}");
     assert_eq!(test.store.get(&key(scope, id)).await.unwrap(), None);
 }
 
-/// A full store refuses new keys, goes on serving those that it has, and evicts none of them.
+/// A full store refuses new keys, keeps serving its existing keys, and evicts none of them.
 pub async fn full_store_refuses_only_new_keys<H: Harness>(harness: &H) {
     let bounds = Bounds { max_keys: 4, ..Bounds::default() };
     let Some(test) = Fixture::open_if_bounded(harness, bounds).await else { return };
     test.done("completed", "r").await;
-    let pending = test.pending_dead_letter("owed").await;
+    let pending = test.pending_dead_letter("pending").await;
     let live = test.start("live").await;
     let free = test.start("released").await;
     test.apply(&free, release()).await;
@@ -28,7 +30,7 @@ pub async fn full_store_refuses_only_new_keys<H: Harness>(harness: &H) {
     }
     completed(test.claim("completed").await);
     in_progress(test.claim("live").await);
-    in_progress(test.claim("owed").await);
+    in_progress(test.claim("pending").await);
     test.apply(&live, Verb::Renew).await;
     test.apply(&live, retry(std::time::Duration::ZERO)).await;
     let live = test.start("live").await;
@@ -40,7 +42,7 @@ pub async fn full_store_refuses_only_new_keys<H: Harness>(harness: &H) {
     assert_eq!(test.stats().await.keys, 4);
 }
 
-/// In a batch, too, only the new keys are refused.
+/// In a batch, a full store refuses only the new keys.
 pub async fn full_store_serves_existing_keys_in_a_batch<H: Harness>(harness: &H) {
     let bounds = Bounds { max_keys: 2, ..Bounds::default() };
     let Some(test) = Fixture::open_if_bounded(harness, bounds).await else { return };
@@ -53,7 +55,7 @@ pub async fn full_store_serves_existing_keys_in_a_batch<H: Harness>(harness: &H)
     in_progress(again.unwrap());
 }
 
-/// A full scope refuses only its own new keys: it can't shut out the others.
+/// A full scope refuses only its own new keys, so it cannot block other scopes.
 pub async fn full_scope_does_not_affect_other_scopes<H: Harness>(harness: &H) {
     let bounds = Bounds { max_keys_per_scope: 2, ..Bounds::default() };
     let Some(test) = Fixture::open_if_bounded(harness, bounds).await else { return };
@@ -71,8 +73,8 @@ pub async fn full_scope_does_not_affect_other_scopes<H: Harness>(harness: &H) {
     acquired(test.send(test.request_in("full", "3")).await);
 }
 
-/// A full scope gets room from its own records that have expired, though no purge has met them and other scopes have
-/// many that expired before.
+/// A full scope frees capacity by deleting its own expired records. This works without a purge, even if other scopes
+/// have many records that expired earlier.
 pub async fn full_scope_purges_its_expired_records<H: Harness>(harness: &H) {
     let bounds = Bounds { max_keys_per_scope: 2, ..Bounds::default() };
     let Some(test) = Fixture::open_if_bounded(harness, bounds).await else { return };
@@ -95,8 +97,7 @@ pub async fn full_scope_purges_its_expired_records<H: Harness>(harness: &H) {
     assert_full(&test, "full", "5", 2).await;
 }
 
-/// Room comes back when records are forgotten or have expired, and a refused call leaves nothing behind that
-/// would take room.
+/// Forgotten and expired records free capacity, and a refused request uses none.
 pub async fn forget_and_expiry_free_capacity<H: Harness>(harness: &H) {
     let Some(test) = Fixture::open_if_bounded(harness, Bounds { max_keys: 2, max_keys_per_scope: 2 }).await
     else {
@@ -116,7 +117,7 @@ pub async fn forget_and_expiry_free_capacity<H: Harness>(harness: &H) {
     completed(test.claim("4").await);
 }
 
-/// The bound is of the store: it holds after a restart, for the keys of before.
+/// Keys that were stored before a restart still count towards the limits.
 pub async fn limits_apply_after_a_restart<H: Harness>(harness: &H) {
     let Some(test) = Fixture::open_if_bounded(harness, Bounds { max_keys: 2, max_keys_per_scope: 2 }).await
     else {

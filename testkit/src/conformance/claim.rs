@@ -1,12 +1,14 @@
-//! Claims: who gets a key, and what the others are told.
+//! Cases for claiming a key: which request acquires it, and how the store responds to the others.
 
 use einmal::Fingerprint;
 use einmal::claim::{ClaimAnswer, ClaimRequest, Counters, Refusal, Stage, Standing, Verb};
 
 use super::Harness;
 use super::fixture::*;
+#[doc(hidden)]
+pub use crate::released_names::claim::*;
 
-/// A key that nobody has claimed is acquired, to run for the first time.
+/// An unknown key is acquired for its first attempt.
 pub async fn absent_key_is_acquired<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let request = test.request("m");
@@ -17,8 +19,8 @@ pub async fn absent_key_is_acquired<H: Harness>(harness: &H) {
     assert_eq!((claim.attempt(), claim.generation), (1, claim.fence));
 }
 
-/// Rule 3: a copy that meets a live claim is told to ask again, after more than nothing and at most the
-/// lease; never that it is done.
+/// A duplicate that meets a live claim gets `InProgress`, never `Completed`. Its `retry_after` is above zero and at
+/// most the lease.
 pub async fn live_claim_returns_in_progress<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.acquire("m").await;
@@ -30,7 +32,7 @@ pub async fn live_claim_returns_in_progress<H: Harness>(harness: &H) {
     assert_eq!(test.phase("m").await, "in_progress");
 }
 
-/// A copy with a shorter lease of its own is not told to wait longer than that.
+/// A request with a shorter lease than the owner's is not asked to wait longer than its own lease.
 pub async fn retry_after_is_capped_at_the_requested_lease<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.acquire("m").await;
@@ -40,8 +42,8 @@ pub async fn retry_after_is_capped_at_the_requested_lease<H: Harness>(harness: &
     assert!(!retry_after.is_zero() && retry_after <= request.rules.lease, "{retry_after:?}");
 }
 
-/// Scenario 9: a claim whose answer was lost, sent again by its owner, finds itself: the same fence, no
-/// second claim, nothing charged; and its lease counts from now.
+/// If the response to a claim is lost, a retry with the same token returns the same claim and fencing token. No
+/// attempt is counted, and the lease is renewed.
 pub async fn retried_claim_returns_the_same_claim<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let request = test.starting("m");
@@ -51,12 +53,12 @@ pub async fn retried_claim_returns_the_same_claim<H: Harness>(harness: &H) {
     test.advance(test.rules.lease / 2).await;
     in_progress(test.claim("m").await);
     test.expire_leases().await;
-    assert_eq!(acquired(test.send(request).await), first, "lapsed, but nobody has taken it over");
+    assert_eq!(acquired(test.send(request).await), first, "the lease has expired, but the key was not taken over");
     assert_eq!(test.record("m").await.unwrap().counters, Counters::default());
     assert_eq!(test.apply(&first, complete("r")).await, Standing::Completed);
 }
 
-/// A claim that was ended is not found again by the call that made it: the outcome is.
+/// If a claim request is retried after the claim has completed, it returns the outcome.
 pub async fn retried_claim_returns_the_outcome_after_completion<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let request = test.starting("m");
@@ -65,8 +67,8 @@ pub async fn retried_claim_returns_the_outcome_after_completion<H: Harness>(harn
     completed(test.send(request).await);
 }
 
-/// Scenario 1: a claim that its holder does not renew is taken over when its lease has ended, and not
-/// before; nobody waits for the retention.
+/// A claim that is not renewed can be taken over as soon as its lease expires, and no earlier. The retention does not
+/// matter.
 pub async fn expired_lease_is_taken_over<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let first = test.acquire("m").await;
@@ -78,8 +80,8 @@ pub async fn expired_lease_is_taken_over<H: Harness>(harness: &H) {
     assert_eq!((second.generation, second.stage), (first.generation, Stage::Run));
 }
 
-/// Scenario 5: the same worker that claims again, under a new token, gets a new fence once its lease has
-/// ended; with the old one it can do nothing any more.
+/// A worker that claims a key again with a new token, after its lease has expired, gets a new fencing token. Its old
+/// claim can no longer write.
 pub async fn second_claim_by_same_worker_gets_a_new_fence<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let first = test.acquire("m").await;
@@ -91,8 +93,8 @@ pub async fn second_claim_by_same_worker_gets_a_new_fence<H: Harness>(harness: &
     assert_eq!(test.apply(&second, complete("new")).await, Standing::Completed);
 }
 
-/// Rule 4, scenario 4: an owner whose claim was taken over can neither complete, fail, renew, start nor
-/// release it, and every refusal leaves the record as it was.
+/// After a takeover, the previous owner cannot complete, fail, renew, start or release the key. Each refusal leaves
+/// the record unchanged.
 pub async fn stale_owner_changes_nothing<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let stale = test.start("m").await;
@@ -110,7 +112,7 @@ pub async fn stale_owner_changes_nothing<H: Harness>(harness: &H) {
     assert_eq!(completed(test.claim("m").await).result.bytes().unwrap(), "owner");
 }
 
-/// A settle must bring the token *and* the fence of the claim.
+/// A write must present both the claim's token *and* its fencing token.
 pub async fn token_and_fence_are_both_compared<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.acquire("m").await;
@@ -125,8 +127,7 @@ pub async fn token_and_fence_are_both_compared<H: Harness>(harness: &H) {
     assert_eq!(test.apply(&claim, complete("r")).await, Standing::Completed);
 }
 
-/// A lease that has ended matters only once another has claimed: until then its holder may still settle, as
-/// nobody else has run.
+/// The owner of an expired lease can still write until the key is taken over, because no other handler has run.
 pub async fn late_write_is_applied_if_not_taken_over<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
@@ -135,7 +136,7 @@ pub async fn late_write_is_applied_if_not_taken_over<H: Harness>(harness: &H) {
     assert_eq!(completed(test.claim("m").await).attempt, 1);
 }
 
-/// A claim that was never made can't settle.
+/// A write for a key that was never claimed is refused.
 pub async fn write_to_unknown_key_is_superseded<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let mut claim = test.acquire("m").await;
@@ -144,22 +145,21 @@ pub async fn write_to_unknown_key_is_superseded<H: Harness>(harness: &H) {
     assert_eq!(test.phase("other").await, "absent");
 }
 
-/// Rule 5: the same key with another fingerprint is a conflict, in every state that a key can be in, and
-/// changes nothing.
+/// A claim with a different fingerprint is a conflict in every state of a key, and leaves the record unchanged.
 pub async fn conflict_in_every_state<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let states = ["live", "lapsed", "released", "completed", "owed", "publishing", "failed"];
+    let states = ["live", "lapsed", "released", "completed", "pending", "publishing", "failed"];
     for state in states {
         let claim = acquired(test.send(test.with_content(state, "mine")).await);
         match state {
             "released" => drop(test.apply(&claim, release()).await),
             "completed" => drop(test.apply(&claim, complete("r")).await),
-            "owed" | "publishing" | "failed" => drop(test.apply(&claim, reject("no")).await),
+            "pending" | "publishing" | "failed" => drop(test.apply(&claim, reject("no")).await),
             _ => {}
         }
         match state {
             "lapsed" => test.expire_leases().await,
-            "owed" => drop(test.apply(&claim, release()).await),
+            "pending" => drop(test.apply(&claim, release()).await),
             "failed" => drop(test.apply(&claim, Verb::DeadLettered).await),
             _ => {}
         }
@@ -171,7 +171,7 @@ pub async fn conflict_in_every_state<H: Harness>(harness: &H) {
     }
 }
 
-/// A claim without a fingerprint compares nothing; the first that brings one sets it.
+/// A claim without a fingerprint is not checked. The first claim that has a fingerprint stores it.
 pub async fn first_fingerprint_is_stored<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.acquire("m").await;
@@ -184,8 +184,7 @@ pub async fn first_fingerprint_is_stored<H: Harness>(harness: &H) {
     assert_eq!(test.send(test.with_content("m", "other")).await, ClaimAnswer::Conflict);
 }
 
-/// Rule 5: the fingerprint survives release and take-over, so that an attempt can't run with other content
-/// than the one before.
+/// The fingerprint survives releases and takeovers, so a later attempt cannot run with different content.
 pub async fn fingerprint_survives_release_and_take_over<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = acquired(test.send(test.with_content("m", "mine")).await);
@@ -197,8 +196,8 @@ pub async fn fingerprint_survives_release_and_take_over<H: Harness>(harness: &H)
     assert_eq!(test.send(test.with_content("m", "other")).await, ClaimAnswer::Conflict);
 }
 
-/// Scenario 35: fingerprints of another version of the rule are not compared: after a change of the rule the
-/// old records go on answering.
+/// Fingerprints of different versions are not compared, so old records still deduplicate after the fingerprint rule
+/// changes.
 pub async fn fingerprints_of_two_versions_are_not_compared<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let versioned = |version| ClaimRequest {
@@ -210,7 +209,7 @@ pub async fn fingerprints_of_two_versions_are_not_compared<H: Harness>(harness: 
     completed(test.send(versioned(201)).await);
 }
 
-/// Scenario 8: steps of a host's wall clock, either way, take no claim over and make no wait longer.
+/// A jump of the host's wall clock, in either direction, neither expires a lease nor extends a wait.
 pub async fn wall_clock_jump_does_not_expire_a_lease<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.acquire("m").await;
@@ -225,8 +224,8 @@ pub async fn wall_clock_jump_does_not_expire_a_lease<H: Harness>(harness: &H) {
     test.acquire("m").await;
 }
 
-/// Scenario 2: a lease of zero, should one get past the checks of the policy, is refused or ends at once; it
-/// never means "no end".
+/// A lease of zero that gets past the policy's validation is refused or expires immediately. It never means "no
+/// expiry".
 pub async fn zero_lease_does_not_mean_infinite<H: Harness>(harness: &H) {
     use einmal::DedupStoreExt;
     let test = Fixture::open(harness).await;

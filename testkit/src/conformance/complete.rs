@@ -1,4 +1,4 @@
-//! Completion: the outcome answers every repeat.
+//! Cases for completing an operation, and for replaying its outcome to duplicates.
 
 use bytes::Bytes;
 use einmal::claim::{Refusal, Standing, Verb};
@@ -6,8 +6,10 @@ use einmal::{DedupStore, StoredResult};
 
 use super::Harness;
 use super::fixture::*;
+#[doc(hidden)]
+pub use crate::released_names::complete::*;
 
-/// A repeat gets the result as it was, byte for byte, with the attempt that made it.
+/// A duplicate gets the exact bytes of the result, and the number of the attempt that produced it.
 pub async fn completed_key_replays_its_result<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
@@ -20,7 +22,7 @@ pub async fn completed_key_replays_its_result<H: Harness>(harness: &H) {
     assert_eq!(test.phase("m").await, "completed");
 }
 
-/// No result is not the same as an empty one.
+/// A missing result and an empty result are stored as different values.
 pub async fn missing_and_empty_results_differ<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let none = test.start("none").await;
@@ -30,7 +32,7 @@ pub async fn missing_and_empty_results_differ<H: Harness>(harness: &H) {
     assert_eq!(completed(test.claim("empty").await).result, StoredResult::Kept(Bytes::new()));
 }
 
-/// A completed key never runs again before its retention ends, whoever asks and however often.
+/// A completed key does not run again during its retention, however often it is claimed.
 pub async fn completed_never_runs_again<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.done("m", "r").await;
@@ -42,7 +44,7 @@ pub async fn completed_never_runs_again<H: Harness>(harness: &H) {
     completed(test.claim("m").await);
 }
 
-/// A settle that is sent again, because its answer was lost, is answered as the first, and has one effect.
+/// A write that is retried after a lost response gets the same response and has no additional effect.
 pub async fn retried_write_is_idempotent<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let delay = test.delay();
@@ -62,14 +64,14 @@ pub async fn retried_write_is_idempotent<H: Harness>(harness: &H) {
             "{verb:?}"
         );
     }
-    let claim = test.dead_lettered("buried").await;
+    let claim = test.dead_lettered("failed").await;
     assert_eq!(test.apply(&claim, Verb::DeadLettered).await, Standing::DeadLettered);
-    let claim = test.pending_dead_letter("owed").await;
+    let claim = test.pending_dead_letter("pending").await;
     test.apply(&claim, release()).await;
     assert!(matches!(test.apply(&claim, release()).await, Standing::OwedUnclaimed(_)));
 }
 
-/// Without the times, of which a server's have moved on.
+/// Formats a state without `retry_after`, which decreases between calls if the store uses real time.
 fn kind(standing: &Standing) -> String {
     match standing {
         Standing::Released { until, .. } => format!("released until {until:?}"),
@@ -77,7 +79,7 @@ fn kind(standing: &Standing) -> String {
     }
 }
 
-/// The failure that reaches the limit, sent again, is counted once and answered as owed both times.
+/// A retry of the write that reaches the failure limit is counted once. Both responses report a pending dead letter.
 pub async fn retried_final_failure_is_counted_once<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = super::fail::fail_times(&test, "m", test.rules.max_failures - 1).await;
@@ -86,7 +88,7 @@ pub async fn retried_final_failure_is_counted_once<H: Harness>(harness: &H) {
     assert_eq!(test.record("m").await.unwrap().counters.failures, test.rules.max_failures);
 }
 
-/// A second completion with another result is not the same call: it is refused, and the first result stays.
+/// A second completion with a different result is not a retry. It is refused, and the first result remains.
 pub async fn second_completion_with_different_result_is_refused<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.done("m", "first").await;
@@ -95,7 +97,7 @@ pub async fn second_completion_with_different_result_is_refused<H: Harness>(harn
     assert_eq!(completed(test.claim("m").await).result.bytes().unwrap(), "first");
 }
 
-/// A claim that has completed can do nothing else any more.
+/// After completion, the claim's other transitions are refused.
 pub async fn completed_claim_refuses_further_writes<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.done("m", "r").await;
@@ -106,8 +108,8 @@ pub async fn completed_claim_refuses_further_writes<H: Harness>(harness: &H) {
     assert_eq!(test.record("m").await, before);
 }
 
-/// Scenario 39: a result up to the store's bound is kept; a longer one is not, but the operation is done,
-/// never run again, and the repeats are told.
+/// A result is stored up to the store's size limit. A larger result is dropped, but the operation still completes and
+/// does not run again. Duplicates see that the result was dropped.
 pub async fn oversized_result_is_not_stored<H: Harness>(harness: &H) {
     let mut test = Fixture::open(harness).await;
     let max = test.store.capabilities().max_value;
@@ -116,17 +118,17 @@ pub async fn oversized_result_is_not_stored<H: Harness>(harness: &H) {
         let claim = test.start(id).await;
         let verb = Verb::Complete { result: Some(result.clone()) };
         assert_eq!(test.apply(&claim, verb.clone()).await, Standing::Completed);
-        assert_eq!(test.apply(&claim, verb).await, Standing::Completed, "sent again");
+        assert_eq!(test.apply(&claim, verb).await, Standing::Completed, "retried write");
     }
     assert_eq!(completed(test.claim("fits").await).result, StoredResult::Kept(fits));
     let not_kept = StoredResult::NotKept { len: too_long.len() as u64 };
     assert_eq!(completed(test.claim("too long").await).result, not_kept);
 
-    // The rules' own bound counts too, where it is the lower one.
+    // The limit in the claim's rules applies if it is lower than the store's.
     test.rules.max_result = 3;
-    for (id, kept) in [("123", true), ("1234", false)] {
+    for (id, is_stored) in [("123", true), ("1234", false)] {
         let claim = test.start(id).await;
         test.apply(&claim, Verb::Complete { result: Some(Bytes::from(id)) }).await;
-        assert_eq!(completed(test.claim(id).await).result.bytes().is_some(), kept);
+        assert_eq!(completed(test.claim(id).await).result.bytes().is_some(), is_stored);
     }
 }

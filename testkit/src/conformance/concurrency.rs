@@ -1,4 +1,4 @@
-//! Rule 3: look-up, decision and write are one critical section.
+//! Cases for concurrent requests. A store's read, decision and write must form one critical section.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,13 +10,14 @@ use tokio::sync::Barrier;
 
 use super::Harness;
 use super::fixture::*;
+#[doc(hidden)]
+pub use crate::released_names::concurrency::*;
 
 const TASKS: usize = 16;
 const IDS: usize = 32;
 const ROUNDS: usize = 8;
 
-/// Scenario 7: many tasks claim the same ids at once; each id is acquired once, and all others are told that
-/// it is in progress.
+/// When many tasks claim the same IDs concurrently, each ID is acquired once. All other requests get `InProgress`.
 pub async fn claim_is_atomic<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let rounds = (0..TASKS).map(|_| (0..IDS).map(|n| vec![test.request(&n.to_string())]).collect());
@@ -24,8 +25,8 @@ pub async fn claim_is_atomic<H: Harness>(harness: &H) {
     count_acquired(test.store, rounds, IDS).await;
 }
 
-/// The same with batches, each task's in another order: each id is acquired once, and no two batches wait
-/// for each other for ever.
+/// When many tasks claim batches of the same IDs in different orders, each ID is acquired once and no batches
+/// deadlock.
 pub async fn batch_claim_is_atomic<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let batch = |round: usize, task: usize| {
@@ -37,7 +38,8 @@ pub async fn batch_claim_is_atomic<H: Harness>(harness: &H) {
     count_acquired(test.store, rounds, ROUNDS * IDS).await;
 }
 
-/// Each task sends its batches one after the other; all tasks begin each of theirs together.
+/// Runs the tasks concurrently and asserts that each of `ids` keys is acquired exactly once. The tasks start each
+/// batch together.
 async fn count_acquired<S: DedupStore>(
     store: S,
     tasks: Vec<Vec<Vec<einmal::claim::ClaimRequest>>>,
@@ -48,7 +50,7 @@ async fn count_acquired<S: DedupStore>(
     let tasks = tasks.into_iter().map(|batches| {
         let (store, barrier) = (Arc::clone(&store), Arc::clone(&barrier));
         tokio::spawn(async move {
-            // No panic in here: the others would wait at the barrier for ever.
+            // Do not panic here, because the other tasks would wait at the barrier forever.
             let (mut acquired, mut unexpected) = (Vec::new(), Vec::new());
             for batch in batches {
                 barrier.wait().await;
@@ -77,7 +79,7 @@ async fn count_acquired<S: DedupStore>(
     store
 }
 
-/// A lapsed claim is taken over by one, and charged once.
+/// Exactly one request takes over an expired lease, and the interruption is counted once.
 pub async fn take_over_is_atomic<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let ids: Vec<String> = (0..IDS).map(|n| n.to_string()).collect();
@@ -93,7 +95,7 @@ pub async fn take_over_is_atomic<H: Harness>(harness: &H) {
     }
 }
 
-/// A completion sent many times at once is applied once and answered alike.
+/// Concurrent copies of the same write all succeed, and are applied once.
 pub async fn concurrent_identical_writes_are_applied_once<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claims = [test.start("completed").await, test.start("failed").await];
@@ -113,7 +115,7 @@ pub async fn concurrent_identical_writes_are_applied_once<H: Harness>(harness: &
     assert_eq!(failed.counters.failures, 1);
 }
 
-/// Of a completion and a release of one claim, sent at once, one is applied and the other refused.
+/// If a claim is completed and released concurrently, one write is applied and the other is refused.
 pub async fn concurrent_conflicting_writes_have_one_winner<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     for n in 0..IDS {
@@ -126,11 +128,11 @@ pub async fn concurrent_conflicting_writes_have_one_winner<H: Harness>(harness: 
     }
 }
 
-/// Scenario 7, for stores that several processes share: what one has claimed is in progress for the other.
+/// In a shared store, a key that one process has claimed is in progress for another process.
 pub async fn two_processes_share_one_claim<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let another = harness.another(&test.store).await;
-    assert_eq!(another.is_some(), test.store.capabilities().shared, "a shared store is opened twice");
+    assert_eq!(another.is_some(), test.store.capabilities().shared, "`Harness::another` must return a store if and only if the store is shared");
     let Some(other) = another else { return };
     let claim = test.start("m").await;
     in_progress(other.claim(test.request("m")).await.unwrap());
@@ -145,8 +147,8 @@ pub async fn two_processes_share_one_claim<H: Harness>(harness: &H) {
     }
 }
 
-/// A call that is dropped at any point, as by a time-out, leaves no key that can't be claimed once the lease
-/// has ended, and no half of a settle.
+/// A call can be cancelled at any point, for example by a timeout. The key must be claimable after its lease expires,
+/// and a write must not be partially applied.
 pub async fn dropped_call_leaves_no_stuck_key<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     for polls in 0..6 {
@@ -170,7 +172,7 @@ pub async fn dropped_call_leaves_no_stuck_key<H: Harness>(harness: &H) {
             tokio::task::yield_now().await;
         }
         drop(call);
-        // Sent again it is applied, whether or not it was before.
+        // The retry succeeds whether or not the cancelled call was applied.
         assert_eq!(test.apply(&claim, complete("r")).await, Standing::Completed);
         completed(test.claim(&id).await);
         assert!(matches!(test.settle(&claim, Verb::Renew).await, SettleAnswer::Refused(_)));

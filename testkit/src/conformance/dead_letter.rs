@@ -1,13 +1,15 @@
-//! Rule 7: dead letters are not lost.
+//! Cases for pending and published dead letters. A dead letter must never be lost.
 
 use einmal::FailReason;
 use einmal::claim::{Counters, Refusal, Stage, Standing, Verb};
 
 use super::Harness;
 use super::fixture::*;
+#[doc(hidden)]
+pub use crate::released_names::dead_letter::*;
 
-/// A given-up operation answers `Failed` only once its dead letter is published; until then a copy is told
-/// to come again, or gets the dead letter to publish. It is never told that all is done.
+/// A permanently failed operation returns `Failed` only after its dead letter is published. Until then, a duplicate
+/// either gets `InProgress` or acquires the key in order to publish the dead letter.
 pub async fn key_is_not_failed_until_dead_letter_is_published<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.pending_dead_letter("m").await;
@@ -21,7 +23,7 @@ pub async fn key_is_not_failed_until_dead_letter_is_published<H: Harness>(harnes
     failed(test.claim("m").await);
 }
 
-/// Every repeat of a dead-lettered operation is told why and after how many attempts.
+/// Every duplicate of a dead-lettered operation gets the reason and the number of attempts.
 pub async fn dead_lettered_key_returns_failed<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.dead_lettered("rejected").await;
@@ -37,8 +39,8 @@ pub async fn dead_lettered_key_returns_failed<H: Harness>(harness: &H) {
     }
 }
 
-/// Scenario 36b: a publisher that dies leaves the dead letter to the next, under the same key and
-/// generation, and that costs no attempt; the handler is not run again.
+/// If the publisher's lease expires, the next claim takes over the pending dead letter with the same generation. No
+/// attempt is counted, and the handler does not run again.
 pub async fn pending_dead_letter_passes_to_the_next_claim<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let first = test.pending_dead_letter("m").await;
@@ -51,7 +53,7 @@ pub async fn pending_dead_letter_passes_to_the_next_claim<H: Harness>(harness: &
     }
 }
 
-/// A dead letter that could not be published is given back, and can be claimed at once.
+/// If a publisher releases its claim, the dead letter remains pending and can be claimed immediately.
 pub async fn released_dead_letter_stays_pending<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.pending_dead_letter("m").await;
@@ -60,7 +62,7 @@ pub async fn released_dead_letter_stays_pending<H: Harness>(harness: &H) {
     assert_eq!(test.acquire("m").await.stage, Stage::DeadLetter(FailReason::Rejected("no".into())));
 }
 
-/// Who publishes renews as who runs.
+/// A claim that publishes a dead letter can be renewed like a claim that runs a handler.
 pub async fn dead_letter_claim_is_renewed<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.pending_dead_letter("m").await;
@@ -72,7 +74,8 @@ pub async fn dead_letter_claim_is_renewed<H: Harness>(harness: &H) {
     assert_eq!(test.apply(&claim, Verb::DeadLettered).await, Standing::DeadLettered);
 }
 
-/// A claim to publish can neither start, complete nor fail; a claim to run has no dead letter to confirm.
+/// A claim that publishes a dead letter cannot start, complete or fail. A claim that runs a handler cannot confirm a
+/// dead letter.
 pub async fn transition_of_the_wrong_stage_is_refused<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.pending_dead_letter("m").await;
@@ -87,7 +90,8 @@ pub async fn transition_of_the_wrong_stage_is_refused<H: Harness>(harness: &H) {
     assert_eq!(test.apply(&runner, complete("r")).await, Standing::Completed);
 }
 
-/// Rule 4, for dead letters: whose dead letter was taken over is told so, also when it sends its fail again.
+/// After a pending dead letter is taken over, all writes of the previous owner are refused, including a retry of its
+/// failure.
 pub async fn stale_publisher_changes_nothing<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let stale = test.pending_dead_letter("m").await;

@@ -1,4 +1,4 @@
-//! Rule 1: nothing is answered before it is durable. For durable stores only.
+//! Cases for durable stores. A write must be durable before it is acknowledged or visible.
 
 use std::sync::Arc;
 
@@ -8,9 +8,10 @@ use futures_util::future::poll_immediate;
 
 use super::Harness;
 use super::fixture::*;
+#[doc(hidden)]
+pub use crate::released_names::durability::*;
 
-/// What was answered as applied is still so after the process was killed: every outcome, every counter,
-/// every back-off, every dead letter that is owed.
+/// Every acknowledged write survives a crash, including outcomes, counters, backoffs and pending dead letters.
 pub async fn acknowledged_writes_survive_a_crash<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     if !test.store.capabilities().durable {
@@ -18,7 +19,7 @@ pub async fn acknowledged_writes_survive_a_crash<H: Harness>(harness: &H) {
     }
     test.done("completed", "r").await;
     test.dead_lettered("failed").await;
-    let pending = test.pending_dead_letter("owed").await;
+    let pending = test.pending_dead_letter("pending").await;
     test.apply(&pending, release()).await;
     let last = super::fail::fail_times(&test, "attempts", test.rules.max_failures - 1).await;
     test.apply(&last, retry(test.delay())).await;
@@ -36,7 +37,7 @@ pub async fn acknowledged_writes_survive_a_crash<H: Harness>(harness: &H) {
     let Some(test) = test.crash().await else { return };
     assert_eq!(completed(test.claim("completed").await).result.bytes().unwrap(), "r");
     assert_eq!(failed(test.claim("failed").await).reason, FailReason::Rejected("no".into()));
-    assert_eq!(test.start("owed").await.stage, Stage::DeadLetter(FailReason::Rejected("no".into())));
+    assert_eq!(test.start("pending").await.stage, Stage::DeadLetter(FailReason::Rejected("no".into())));
     assert_eq!(test.start("attempts").await.stage, Stage::DeadLetter(FailReason::Attempts));
     assert!(not_yet(test.claim("waiting").await) <= wait);
     test.advance(wait).await;
@@ -47,15 +48,14 @@ pub async fn acknowledged_writes_survive_a_crash<H: Harness>(harness: &H) {
     assert_eq!(test.start("forced").await.generation, generation);
 }
 
-/// A claim whose process was killed: in a store that only one process can have open, the owner is gone, and
-/// the key is free at once; in a shared one its lease counts. If the handler had started it is an
-/// interruption either way (scenarios 1 and 36).
+/// A claim whose process crashed after the handler had started counts as an interruption. A single-process store
+/// frees the key immediately, because its owner must be gone. A shared store waits for the lease to expire.
 pub async fn killed_claim_is_an_interruption<H: Harness>(harness: &H) {
     let mut test = Fixture::open(harness).await;
     let shared = test.store.capabilities().shared;
     test.start("started").await;
     test.acquire("claimed").await;
-    let started_later = test.acquire("told later").await;
+    let started_later = test.acquire("started later").await;
     test.apply(&started_later, Verb::Started).await;
     for interruptions in 1..=3 {
         let Some(again) = test.crash().await else { return };
@@ -64,7 +64,7 @@ pub async fn killed_claim_is_an_interruption<H: Harness>(harness: &H) {
             in_progress(test.claim("started").await);
             test.expire_leases().await;
         }
-        for id in ["started", "told later"] {
+        for id in ["started", "started later"] {
             let claim = test.start(id).await;
             assert_eq!(claim.counters.interruptions, interruptions, "{id}");
             assert!(claim.interrupted);
@@ -74,7 +74,7 @@ pub async fn killed_claim_is_an_interruption<H: Harness>(harness: &H) {
     }
 }
 
-/// A crash loop ends, though each crash takes the whole process with it (rule 6, scenario 36).
+/// A crash loop ends in a dead letter, even though every crash kills the whole process.
 pub async fn crash_loop_ends_across_kills<H: Harness>(harness: &H) {
     let mut test = Fixture::open(harness).await;
     for run in 1.. {
@@ -84,15 +84,14 @@ pub async fn crash_loop_ends_across_kills<H: Harness>(harness: &H) {
             return;
         }
         assert_eq!(claim.alone, run > 2, "run {run}");
-        assert!(run < 20, "it never ends");
+        assert!(run < 20, "the crash loop does not end");
         let Some(again) = test.crash().await else { return };
         test = again;
         test.expire_leases().await;
     }
 }
 
-/// A claim of before a restart that is gone can't settle against a later one; against none it may, as nobody
-/// has run meanwhile.
+/// A claim from before a restart cannot write once the key has a new claim.
 pub async fn owner_from_before_a_restart_is_stale<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let old = test.start("m").await;
@@ -104,7 +103,7 @@ pub async fn owner_from_before_a_restart_is_stale<H: Harness>(harness: &H) {
     assert_eq!(test.apply(&new, complete("new")).await, Standing::Completed);
 }
 
-/// A restart in good order keeps everything, and what ends still ends.
+/// Outcomes survive a graceful restart, and still expire on time.
 pub async fn outcomes_survive_a_restart_and_still_expire<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.done("m", "r").await;
@@ -117,8 +116,8 @@ pub async fn outcomes_survive_a_restart_and_still_expire<H: Harness>(harness: &H
     test.assert_key_count(0).await;
 }
 
-/// What a reader sees as completed is durable: while a completion waits for its sync, it is not answered,
-/// and the key is in progress and can't be taken over, also when its lease ends meanwhile.
+/// A completion is invisible until it is durable. While it waits for its sync, the call does not return, and the key
+/// stays in progress. The key cannot be taken over, even if its lease expires meanwhile.
 pub async fn completion_is_not_seen_before_its_sync<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
@@ -136,7 +135,7 @@ pub async fn completion_is_not_seen_before_its_sync<H: Harness>(harness: &H) {
         response = &mut call => panic!("{response:?} before the sync"),
     }
     for _ in 0..2 {
-        assert!(poll_immediate(&mut call).await.is_none(), "answered before the sync");
+        assert!(poll_immediate(&mut call).await.is_none(), "the call returned before the sync");
         let mut request = einmal::claim::ClaimRequest {
             key: claim.key.clone(),
             token: einmal::claim::Token::random(),
@@ -159,8 +158,8 @@ pub async fn completion_is_not_seen_before_its_sync<H: Harness>(harness: &H) {
     assert_eq!(record.phase_name(), "completed");
 }
 
-/// Rule 9: the outcomes of a group become durable as a prefix. However far a batch of completions had come
-/// when the process was killed, there is no later one without the earlier.
+/// The outcomes of a group become durable in order. After a crash at any point in a batch, no outcome is stored
+/// without all earlier ones.
 pub async fn group_is_durable_as_a_prefix<H: Harness>(harness: &H) {
     let mut test = Fixture::open(harness).await;
     for polls in 0..8 {

@@ -1,4 +1,4 @@
-//! Rule 11: what ends when, and the purge.
+//! Cases for the expiry and purging of records.
 
 use std::collections::BTreeSet;
 
@@ -7,8 +7,10 @@ use einmal::claim::{Counters, ForceAnswer, ForgetAnswer, Refusal, Stage, Standin
 
 use super::Harness;
 use super::fixture::*;
+#[doc(hidden)]
+pub use crate::released_names::expiry::*;
 
-/// An expired record is absent from the moment on, though no purge has met it; and not a moment earlier.
+/// A record reads as absent from the moment that it expires, even before it is purged.
 pub async fn expired_record_is_absent_before_purge<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let old = test.done("m", "r").await;
@@ -24,7 +26,7 @@ pub async fn expired_record_is_absent_before_purge<H: Harness>(harness: &H) {
     assert!(claim.first_at > old.first_at);
 }
 
-/// After its retention an operation is new in every way: its counters and its content are forgotten too.
+/// After its retention, a key is a new operation. Its counters and fingerprint are gone too.
 pub async fn expired_history_is_forgotten<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = acquired(test.send(test.with_content("m", "mine")).await);
@@ -34,7 +36,7 @@ pub async fn expired_history_is_forgotten<H: Harness>(harness: &H) {
     assert_eq!(claim.counters, Counters::default());
 }
 
-/// A live claim never ends by its retention: the lease alone counts, also when it is the longer of the two.
+/// A record with a live claim does not expire, even if its retention is shorter than its lease.
 pub async fn live_claim_never_expires<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let mut request = test.starting("m");
@@ -51,34 +53,34 @@ pub async fn live_claim_never_expires<H: Harness>(harness: &H) {
     assert_eq!(test.apply(&claim, complete("r")).await, Standing::Completed);
 }
 
-/// Released, lapsed and owed records end at their last touch plus retention; each attempt to publish
-/// touches, so that a dead letter that can't be published is not lost while it is tried.
+/// An unfinished record (released, with an expired lease, or with a pending dead letter) expires one retention after
+/// its last update. Each attempt to publish is an update, so a dead letter is not lost while it is being retried.
 pub async fn unfinished_records_expire_after_their_last_update<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let step = test.rules.retention * 6 / 10;
     let free = test.start("released").await;
     test.apply(&free, release()).await;
     test.start("lapsed").await;
-    let pending = test.pending_dead_letter("owed").await;
+    let pending = test.pending_dead_letter("pending").await;
     test.apply(&pending, release()).await;
     for touched in 0..3 {
         test.advance(step).await;
-        for id in ["released", "lapsed", "owed"] {
+        for id in ["released", "lapsed", "pending"] {
             assert!(test.record(id).await.is_some(), "{id}, touched {touched} times");
             let claim = test.acquire(id).await;
-            assert_eq!(matches!(claim.stage, Stage::DeadLetter(_)), id == "owed");
+            assert_eq!(matches!(claim.stage, Stage::DeadLetter(_)), id == "pending");
             if id != "lapsed" {
                 test.apply(&claim, release()).await;
             }
         }
     }
     test.expire_records().await;
-    for id in ["released", "lapsed", "owed"] {
+    for id in ["released", "lapsed", "pending"] {
         assert_eq!(test.phase(id).await, "absent", "{id}");
     }
 }
 
-/// Whatever state a key is left in, its record ends and is purged.
+/// A record expires and is purged, whichever state it was left in.
 pub async fn records_expire_in_every_state<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.acquire("claimed").await;
@@ -86,23 +88,22 @@ pub async fn records_expire_in_every_state<H: Harness>(harness: &H) {
     let free = test.start("released").await;
     test.apply(&free, Verb::Release { delay: test.delay() }).await;
     test.done("completed", "r").await;
-    test.pending_dead_letter("owing").await;
-    let pending = test.pending_dead_letter("owed").await;
+    test.pending_dead_letter("publishing").await;
+    let pending = test.pending_dead_letter("pending").await;
     test.apply(&pending, release()).await;
     test.dead_lettered("failed").await;
     let done = test.done("forced", "r").await;
     test.store.force(&done.key, test.rules.retention).await.unwrap();
     test.assert_key_count(8).await;
     test.expire_records().await;
-    for id in ["claimed", "started", "released", "completed", "owing", "owed", "failed", "forced"] {
+    for id in ["claimed", "started", "released", "completed", "publishing", "pending", "failed", "forced"] {
         assert_eq!(test.phase(id).await, "absent", "{id}");
     }
     assert_eq!(test.store.purge_expired(100).await.unwrap().removed, if test.counts_keys() { 8 } else { 0 });
     test.assert_key_count(0).await;
 }
 
-/// A purge takes away as many as it is told to, says whether there are more, and touches nothing that has
-/// not expired.
+/// A purge deletes no more records than its limit, reports whether more remain, and deletes only expired records.
 pub async fn purge_is_bounded<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     if !test.counts_keys() {
@@ -122,7 +123,7 @@ pub async fn purge_is_bounded<H: Harness>(harness: &H) {
         if !purged.more {
             break;
         }
-        assert!(removed.len() < 10, "it never ends: {removed:?}");
+        assert!(removed.len() < 10, "the purge does not finish: {removed:?}");
     }
     assert_eq!(removed.iter().sum::<u64>(), 10);
     assert_eq!(test.store.purge_expired(4).await.unwrap(), einmal::Purged::default());
@@ -131,16 +132,16 @@ pub async fn purge_is_bounded<H: Harness>(harness: &H) {
     in_progress(test.claim("live").await);
 }
 
-/// Retention counts from the settle, not from the claim: an outcome, a failure and a release are remembered
-/// for their whole retention, however late in it they came.
+/// The retention starts at the last write, not at the claim. A late completion, failure or release is still retained
+/// for the full period.
 pub async fn retention_starts_at_the_last_write<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let ends = [("completed", complete("r")), ("released", release()), ("owed", reject("no"))];
+    let ends = [("completed", complete("r")), ("released", release()), ("pending", reject("no"))];
     let mut claims = Vec::new();
     for (id, _) in &ends {
         claims.push(test.start(id).await);
     }
-    // Late, but nobody has taken them over.
+    // The leases have expired, but the keys were not taken over.
     test.advance(test.rules.retention * 8 / 10).await;
     for (claim, (_, verb)) in claims.iter().zip(ends) {
         test.apply(claim, verb).await;
@@ -156,7 +157,7 @@ pub async fn retention_starts_at_the_last_write<H: Harness>(harness: &H) {
     }
 }
 
-/// Touching a record moves its end: a purge at the old one leaves it.
+/// An update extends a record's expiry, so a purge at the old expiry time does not delete it.
 pub async fn purge_skips_a_record_that_was_updated<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
@@ -168,8 +169,8 @@ pub async fn purge_skips_a_record_that_was_updated<H: Harness>(harness: &H) {
     completed(test.claim("m").await);
 }
 
-/// Lapsed claims that nobody has taken over can be listed, up to a limit; live, ended and taken-over ones
-/// are not among them.
+/// `expired_claims` lists claims whose lease has expired, up to a limit. It omits claims that are live, have ended or
+/// were taken over.
 pub async fn expired_claims_lists_only_expired_leases<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     for id in ["a", "b", "c", "taken over"] {
@@ -189,7 +190,7 @@ pub async fn expired_claims_lists_only_expired_leases<H: Harness>(harness: &H) {
     assert_eq!(test.store.expired_claims(2).await.unwrap().len(), 2);
 }
 
-/// The gauges count: records, and where it is known claims held.
+/// The statistics count the records, and also the held claims if the store tracks them.
 pub async fn stats_count_keys_and_claims<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     if !test.counts_keys() {

@@ -1,12 +1,14 @@
-//! Failures: tried again, or given up.
+//! Cases for retryable and permanent failures.
 
 use einmal::claim::{Claim, Counters, Failing, Stage, Verb};
 use einmal::{FailReason, MAX_REASON_LEN};
 
 use super::Harness;
 use super::fixture::*;
+#[doc(hidden)]
+pub use crate::released_names::fail::*;
 
-/// The claim of the attempt after so many failures, each waited out.
+/// Fails `id` the given number of times, waiting for each backoff, and returns the claim for the next attempt.
 pub(super) async fn fail_times<H: Harness>(test: &Fixture<'_, H>, id: &str, times: u32) -> Claim {
     for _ in 0..times {
         let claim = test.start(id).await;
@@ -15,7 +17,7 @@ pub(super) async fn fail_times<H: Harness>(test: &Fixture<'_, H>, id: &str, time
     test.start(id).await
 }
 
-/// Rule 2, scenario 23: a failed handler's next delivery runs it again. It is no duplicate.
+/// After a failed attempt, a redelivery runs the handler again instead of being treated as a duplicate.
 pub async fn redelivery_after_failure_runs_again<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let first = test.start("m").await;
@@ -23,13 +25,13 @@ pub async fn redelivery_after_failure_runs_again<H: Harness>(harness: &H) {
     let second = test.start("m").await;
     assert_eq!((second.stage.clone(), second.attempt()), (Stage::Run, 2));
     assert_eq!(second.counters, Counters { failures: 1, interruptions: 0, crashes: 0 });
-    assert!(!second.interrupted, "a failure is no interruption");
+    assert!(!second.interrupted, "a failure must not count as an interruption");
     assert_eq!(second.generation, first.generation);
     test.apply(&second, complete("r")).await;
     assert_eq!(completed(test.claim("m").await).attempt, 2);
 }
 
-/// Until its back-off has ended a key answers `NotYet`, with a time within the back-off.
+/// A claim during the backoff returns `NotYet`, with a `retry_after` that is within the backoff.
 pub async fn claim_during_backoff_returns_not_yet<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
@@ -43,7 +45,7 @@ pub async fn claim_during_backoff_returns_not_yet<H: Harness>(harness: &H) {
     test.acquire("m").await;
 }
 
-/// A back-off is never longer than the rules' longest delay, whatever was asked for.
+/// A backoff is capped at the rules' `max_delay`.
 pub async fn back_off_is_clamped<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let max = test.rules.max_delay;
@@ -57,7 +59,7 @@ pub async fn back_off_is_clamped<H: Harness>(harness: &H) {
     test.acquire("release").await;
 }
 
-/// A copy with a shorter longest delay is not told to wait longer than that.
+/// A request with a lower `max_delay` is not asked to wait longer than that.
 pub async fn not_yet_is_capped_at_the_requested_max_delay<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
@@ -67,8 +69,8 @@ pub async fn not_yet_is_capped_at_the_requested_max_delay<H: Harness>(harness: &
     assert!(not_yet(test.send(request.clone()).await) <= request.rules.max_delay);
 }
 
-/// At the limit of failures the operation is given up: its dead letter is owed, the same claim holds it, and
-/// the handler is not run again.
+/// At the failure limit, the operation fails permanently. The same claim holds its pending dead letter, and the
+/// handler does not run again.
 pub async fn failure_limit_makes_dead_letter_pending<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let last = fail_times(&test, "m", test.rules.max_failures - 1).await;
@@ -82,7 +84,7 @@ pub async fn failure_limit_makes_dead_letter_pending<H: Harness>(harness: &H) {
     assert_eq!(claim.counters.failures, test.rules.max_failures);
 }
 
-/// A limit that was lowered meanwhile holds for what failed before: the next claim gives it up.
+/// If the failure limit is lowered, the next claim applies it to the earlier failures and dead-letters the message.
 pub async fn lowered_failure_limit_applies_to_earlier_failures<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = fail_times(&test, "m", test.rules.max_failures - 1).await;
@@ -92,7 +94,7 @@ pub async fn lowered_failure_limit_applies_to_earlier_failures<H: Harness>(harne
     assert_eq!(acquired(test.send(request).await).stage, Stage::DeadLetter(FailReason::Attempts));
 }
 
-/// Failures and interruptions have their own limits: neither eats up the other's.
+/// Failures and interruptions count towards separate limits.
 pub async fn failures_and_crashes_are_counted_separately<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let failures = test.rules.max_failures - 1;
@@ -106,7 +108,7 @@ pub async fn failures_and_crashes_are_counted_separately<H: Harness>(harness: &H
     assert_eq!(claim.attempt(), failures + 3);
 }
 
-/// What the handler refuses is given up at once, in its words.
+/// A rejected or parked message fails permanently and immediately, with the handler's reason.
 pub async fn rejection_makes_dead_letter_pending_with_its_reason<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let rejected = test.start("rejected").await;
@@ -120,7 +122,7 @@ pub async fn rejection_makes_dead_letter_pending_with_its_reason<H: Harness>(har
     assert_eq!(test.start("parked").await.stage, Stage::DeadLetter(reason));
 }
 
-/// Words of any length are taken, and cut.
+/// A failure reason of any length is accepted, and is truncated.
 pub async fn long_failure_reason_is_truncated<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;

@@ -1,4 +1,4 @@
-//! Fences grow, whatever happens to a key.
+//! Cases for fencing tokens, which must increase whatever happens to a key.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use einmal::claim::{Claim, ForceAnswer, ForgetAnswer};
 use super::Harness;
 use super::fixture::*;
 
-/// Each claim of a key has a higher fence than all before: after a lapse, a failure and a release.
+/// Each claim has a higher fencing token than all earlier claims, whether they expired, failed or were released.
 pub async fn fence_grows<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let mut last = test.acquire("m").await;
@@ -29,7 +29,7 @@ pub async fn fence_grows<H: Harness>(harness: &H) {
     grows(test.start("m").await);
 }
 
-/// A forgotten key begins a new generation, above all fences before.
+/// A forgotten key starts a new generation, with a higher fencing token than before.
 pub async fn fence_grows_after_forget<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let mut last = test.acquire("m").await;
@@ -43,7 +43,7 @@ pub async fn fence_grows_after_forget<H: Harness>(harness: &H) {
     }
 }
 
-/// So does an expired key, whether it was purged or not.
+/// An expired key starts a new generation with a higher fencing token, whether or not it was purged.
 pub async fn fence_grows_after_expiry<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let mut last = test.acquire("m").await;
@@ -60,7 +60,7 @@ pub async fn fence_grows_after_expiry<H: Harness>(harness: &H) {
     }
 }
 
-/// So does a forced one; its claims are above its generation.
+/// A forced key starts a new generation with a higher fencing token. The tokens of its claims are higher still.
 pub async fn fence_grows_after_force<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let mut last = test.acquire("m").await;
@@ -76,7 +76,7 @@ pub async fn fence_grows_after_force<H: Harness>(harness: &H) {
     }
 }
 
-/// So does a key of a store that was opened again, killed or closed, forgotten or not.
+/// Fencing tokens keep increasing after a crash or a graceful restart, even for a forgotten key.
 pub async fn fence_grows_after_a_restart<H: Harness>(harness: &H) {
     let mut test = Fixture::open(harness).await;
     let mut last = test.acquire("m").await;

@@ -1,4 +1,6 @@
-//! Short words for what the cases do and expect.
+//! The fixture and the assertion helpers that the store cases share.
+//!
+//! The assertion helpers at the end of this file unwrap a response of the expected kind, and panic on any other.
 
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use einmal::{
 
 use super::{Bounds, Harness};
 
-/// A store under test, with its harness.
+/// A store under test, with its harness and the rules for its claims.
 pub(super) struct Fixture<'h, H: Harness> {
     pub(super) harness: &'h H,
     pub(super) store: H::Store,
@@ -53,19 +55,19 @@ impl<'h, H: Harness> Fixture<'h, H> {
         Self { harness, store: harness.open(bounds).await, rules: harness.rules() }
     }
 
-    /// The same store after a kill of its process; `None` when nothing of it is durable.
+    /// Reopens the store after a simulated crash. Returns `None` if the store is not durable.
     pub(super) async fn crash(self) -> Option<Self> {
         let durable = self.store.capabilities().durable;
         let store = self.harness.crash(self.store).await;
-        assert_eq!(store.is_some(), durable, "a durable store, and only that, can be opened again");
+        assert_eq!(store.is_some(), durable, "the harness must reopen a store if and only if it is durable");
         Some(Self { harness: self.harness, store: store?, rules: self.rules })
     }
 
-    /// The same store after a restart of its program; `None` when nothing of it is durable.
+    /// Reopens the store after a graceful shutdown. Returns `None` if the store is not durable.
     pub(super) async fn reopen(self) -> Option<Self> {
         let durable = self.store.capabilities().durable;
         let store = self.harness.reopen(self.store).await;
-        assert_eq!(store.is_some(), durable, "a durable store, and only that, can be opened again");
+        assert_eq!(store.is_some(), durable, "the harness must reopen a store if and only if it is durable");
         Some(Self { harness: self.harness, store: store?, rules: self.rules })
     }
 
@@ -84,7 +86,7 @@ impl<'h, H: Harness> Fixture<'h, H> {
         ClaimRequest { key: key(scope, id), ..self.request(id) }
     }
 
-    /// A claim whose handler starts at once.
+    /// Returns a claim request whose handler starts immediately.
     pub(super) fn starting(&self, id: &str) -> ClaimRequest {
         ClaimRequest { started: true, ..self.request(id) }
     }
@@ -108,7 +110,7 @@ impl<'h, H: Harness> Fixture<'h, H> {
     pub(super) async fn start(&self, id: &str) -> Claim {
         let claim = acquired(self.send(self.starting(id)).await);
         if claim.alone {
-            // The claim itself does not start what has to wait for others.
+            // An isolated claim must record its start separately.
             assert_eq!(self.apply(&claim, Verb::Started).await, Standing::Held);
         }
         claim
@@ -118,31 +120,31 @@ impl<'h, H: Harness> Fixture<'h, H> {
         self.store.settle(claim, verb).await.unwrap()
     }
 
-    /// Settles, and must not be refused.
+    /// Requests a transition and asserts that it is applied.
     pub(super) async fn apply(&self, claim: &Claim, verb: Verb) -> Standing {
         applied(self.settle(claim, verb).await)
     }
 
-    /// Settles, and must be refused.
+    /// Requests a transition and asserts that it is refused.
     pub(super) async fn refuse(&self, claim: &Claim, verb: Verb) -> Refusal {
         refused(self.settle(claim, verb).await)
     }
 
-    /// A key that was given up and whose dead letter is still owed, held by the claim that gave it up.
+    /// Claims `id` and rejects it. Returns the claim, which now holds the pending dead letter.
     pub(super) async fn pending_dead_letter(&self, id: &str) -> Claim {
         let claim = self.start(id).await;
         dead_letter_reason(self.apply(&claim, reject("no")).await);
         claim
     }
 
-    /// A key that was completed with this result.
+    /// Claims `id` and completes it with `result`.
     pub(super) async fn done(&self, id: &str, result: &str) -> Claim {
         let claim = self.start(id).await;
         assert_eq!(self.apply(&claim, complete(result)).await, Standing::Completed);
         claim
     }
 
-    /// A key that was given up and dead-lettered.
+    /// Claims `id`, rejects it, and records its dead letter as published.
     pub(super) async fn dead_lettered(&self, id: &str) -> Claim {
         let claim = self.pending_dead_letter(id).await;
         assert_eq!(self.apply(&claim, Verb::DeadLettered).await, Standing::DeadLettered);
@@ -161,7 +163,7 @@ impl<'h, H: Harness> Fixture<'h, H> {
         self.store.stats().await.unwrap()
     }
 
-    /// Whether counts, bounds and purges can be asked of it.
+    /// Returns whether the store counts its keys, which limits and purges depend on.
     pub(super) fn counts_keys(&self) -> bool {
         self.store.capabilities().counts_keys
     }
@@ -172,7 +174,7 @@ impl<'h, H: Harness> Fixture<'h, H> {
         }
     }
 
-    /// `None` for a store that has no bounds of its own.
+    /// Opens a store with these limits. Returns `None` if the store does not enforce limits itself.
     pub(super) async fn open_if_bounded(harness: &'h H, bounds: Bounds) -> Option<Self> {
         Some(Self::open_bounded(harness, bounds).await).filter(Self::counts_keys)
     }
@@ -181,17 +183,17 @@ impl<'h, H: Harness> Fixture<'h, H> {
         self.harness.advance(by).await;
     }
 
-    /// Lets every lease end that is not renewed.
+    /// Advances time until all current leases have expired.
     pub(super) async fn expire_leases(&self) {
         self.advance(self.rules.lease).await;
     }
 
-    /// Lets every record end that is not touched.
+    /// Advances time until all current records have expired.
     pub(super) async fn expire_records(&self) {
         self.advance(self.rules.retention.max(self.rules.lease)).await;
     }
 
-    /// A delay well below the longest.
+    /// Returns a backoff that is well below the maximum.
     pub(super) fn delay(&self) -> Duration {
         self.rules.max_delay / 2
     }
@@ -265,7 +267,7 @@ pub(super) fn dead_letter_reason(standing: Standing) -> FailReason {
     }
 }
 
-/// How long until a released key can be claimed.
+/// Asserts that the key was released, and returns the time until it can be claimed.
 #[track_caller]
 pub(super) fn released(standing: Standing) -> Duration {
     match standing {

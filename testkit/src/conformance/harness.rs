@@ -1,4 +1,4 @@
-//! What the suite must know of a store to test it.
+//! The [`Harness`] trait, through which the suite opens and controls the store under test.
 
 use std::time::Duration;
 
@@ -6,42 +6,43 @@ use async_trait::async_trait;
 use einmal::claim::Rules;
 use einmal::{DedupKey, DedupStore};
 
-/// The bounds that a store is opened with.
+/// The key limits that a store is opened with.
+#[doc(alias = "Limits")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// The most records in the store.
+    /// The maximum number of records in the store.
     pub max_keys: usize,
-    /// The most records in one scope.
+    /// The maximum number of records in one scope.
     pub max_keys_per_scope: usize,
 }
 
 impl Default for Bounds {
-    /// More than any case needs.
+    /// Returns limits that no case reaches.
     fn default() -> Self {
         Self { max_keys: 1_000_000, max_keys_per_scope: 1_000_000 }
     }
 }
 
-/// How a store is opened, how time passes for it, and what else can be done to it.
+/// Opens a store, advances its time, and optionally injects crashes and other faults.
 ///
-/// Each case gets a harness of its own. What a store can't do has a default that says so, and the cases that
-/// need it pass without a look; but a store that [says](einmal::Capabilities) that it is durable must be
-/// [reopened](Harness::reopen), and one that says that it is shared must be opened by
-/// [another](Harness::another).
+/// Each case gets its own harness. The optional methods default to "unsupported", and a case that needs such a method
+/// passes without checking anything. There are two exceptions, based on the store's
+/// [capabilities](einmal::Capabilities). A durable store must implement [`reopen`](Harness::reopen), and a shared
+/// store must implement [`another`](Harness::another).
 #[async_trait]
 pub trait Harness: Send + Sync + 'static {
     /// The store under test.
     type Store: DedupStore;
 
-    /// Opens a new, empty store with these bounds.
+    /// Opens a new, empty store with these limits.
     async fn open(&self, bounds: Bounds) -> Self::Store;
 
-    /// Lets time pass for all stores of this harness. Where the time is a server's, waits for real.
+    /// Advances time for all stores of this harness. If the store uses a server's clock, this has to sleep.
     async fn advance(&self, by: Duration);
 
-    /// The rules that the cases claim under. All they wait is made of these times, so that a harness whose
-    /// time is real can choose short ones; the retention should be at least forty leases and forty times
-    /// the longest delay, as most cases must end within it.
+    /// Returns the rules for the cases' claims. Every wait in the suite derives from these durations, so a harness
+    /// that uses real time can choose short ones. Most cases must finish within the retention, so it should be at
+    /// least 40 times the lease and 40 times the maximum delay.
     fn rules(&self) -> Rules {
         Rules {
             lease: Duration::from_secs(30),
@@ -53,55 +54,54 @@ pub trait Harness: Send + Sync + 'static {
         }
     }
 
-    /// Whether the store must [list its records](DedupStore::list_records). If not, it may answer that it can't.
+    /// Returns whether the store must support [listing records](DedupStore::list_records). Otherwise it may return an
+    /// error.
     fn lists(&self) -> bool {
         false
     }
 
-    /// Sets the wall clock of the store's host by so many seconds, without time passing. `false` when it
-    /// can't be done.
+    /// Moves the wall clock of the store's host by `seconds`, without advancing time. Returns `false` if unsupported.
     async fn step_wall(&self, seconds: i64) -> bool {
         let _ = seconds;
         false
     }
 
-    /// Closes the store in good order and opens it again, as a restart of the program does. `None` when it
-    /// is not durable.
+    /// Closes the store gracefully and opens it again, as a restart does. Returns `None` if the store is not durable.
     async fn reopen(&self, store: Self::Store) -> Option<Self::Store> {
         drop(store);
         None
     }
 
-    /// Opens the store again after its process was killed: what was not durable by then is gone. Without a
-    /// way to do so, [`reopen`](Harness::reopen).
+    /// Simulates a crash and opens the store again, losing everything that was not durable. The default
+    /// implementation calls [`reopen`](Harness::reopen).
     async fn crash(&self, store: Self::Store) -> Option<Self::Store> {
         self.reopen(store).await
     }
 
-    /// Opens the store a second time, as another process would. `None` when it is not shared.
+    /// Opens the store a second time, as another process would. Returns `None` if the store is not shared.
     async fn another(&self, store: &Self::Store) -> Option<Self::Store> {
         let _ = store;
         None
     }
 
-    /// From here on holds back every write on its way to the disk. `false` when it can't be done.
+    /// Blocks all further writes before they are synced to disk. Returns `false` if unsupported.
     async fn hold_sync(&self, store: &Self::Store) -> bool {
         let _ = store;
         false
     }
 
-    /// Waits until a write is held back. Called only after [`hold_sync`](Harness::hold_sync) said yes.
+    /// Waits until a write is blocked. It is called only after [`hold_sync`](Harness::hold_sync) has returned `true`.
     async fn wait_held(&self, store: &Self::Store) {
         let _ = store;
     }
 
-    /// Lets go what is held back.
+    /// Unblocks the writes.
     async fn release_sync(&self, store: &Self::Store) {
         let _ = store;
     }
 
-    /// Spoils the record of `key`, as a damaged disk or an unknown format would. `false` when it can't be
-    /// done.
+    /// Makes the record of `key` undecodable, as disk corruption or an unknown format would. Returns `false` if
+    /// unsupported.
     async fn damage(&self, store: &Self::Store, key: &DedupKey) -> bool {
         let _ = (store, key);
         false

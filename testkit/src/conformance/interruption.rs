@@ -1,12 +1,14 @@
-//! Rule 6: interruptions and crashes. Poison ends, innocents don't.
+//! Cases for interruptions and crashes. A poison message must end as a dead letter without affecting other messages.
 
 use einmal::FailReason;
 use einmal::claim::{Claim, Counters, Stage, Standing, Verb};
 
 use super::Harness;
 use super::fixture::*;
+#[doc(hidden)]
+pub use crate::released_names::interruption::*;
 
-/// A claim that lapses before its handler has started costs nothing, however often.
+/// A lease that expires before the handler has started does not count as an attempt, however often that happens.
 pub async fn lease_expiry_before_start_is_not_counted<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     for _ in 0..10 {
@@ -16,7 +18,7 @@ pub async fn lease_expiry_before_start_is_not_counted<H: Harness>(harness: &H) {
     }
 }
 
-/// A claim that lapses after its handler has started is an interruption, and the next attempt is told.
+/// A lease that expires after the handler has started counts as an interruption, and the next claim reports it.
 pub async fn lease_expiry_after_start_is_an_interruption<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.start("m").await;
@@ -26,17 +28,18 @@ pub async fn lease_expiry_after_start_is_an_interruption<H: Harness>(harness: &H
     assert!(claim.interrupted && claim.attempt() == 2);
 }
 
-/// `started`, told apart from the claim, counts as told with it.
+/// A separate `Started` transition has the same effect as `started` in the claim request.
 pub async fn start_can_be_recorded_after_the_claim<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.acquire("m").await;
     assert_eq!(test.apply(&claim, Verb::Started).await, Standing::Held);
-    assert_eq!(test.apply(&claim, Verb::Started).await, Standing::Held, "sent again");
+    assert_eq!(test.apply(&claim, Verb::Started).await, Standing::Held, "retried write");
     test.expire_leases().await;
     assert_eq!(test.acquire("m").await.counters.interruptions, 1);
 }
 
-/// A copy that only asks charges nothing: an interruption is counted once, by who takes the key over.
+/// An interruption is counted once, by the claim that takes over the key. Requests that get `InProgress` count
+/// nothing.
 pub async fn interruption_is_counted_once<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.start("m").await;
@@ -52,8 +55,8 @@ pub async fn interruption_is_counted_once<H: Harness>(harness: &H) {
     }
 }
 
-/// Who must run alone has to wait, and has not started with its claim: what it waits for can take the process
-/// with it, and that is not its crash.
+/// An isolated claim has not started when it is acquired, because it first waits for the other handlers. If one of
+/// them crashes the process, that does not count against this key.
 pub async fn waiting_for_isolation_does_not_count_as_started<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     interrupt(&test, 2).await;
@@ -71,7 +74,7 @@ async fn interrupt<H: Harness>(test: &Fixture<'_, H>, times: u32) -> Claim {
     test.start("m").await
 }
 
-/// A key interrupted twice runs alone, and an interruption before that is no crash.
+/// A key runs in isolation after two interruptions. Those two do not count as crashes.
 pub async fn twice_interrupted_key_runs_in_isolation<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     assert!(!interrupt(&test, 1).await.alone);
@@ -81,8 +84,8 @@ pub async fn twice_interrupted_key_runs_in_isolation<H: Harness>(harness: &H) {
     assert_eq!(claim.counters, Counters { failures: 0, interruptions: 2, crashes: 0 });
 }
 
-/// Only an interruption of a key that ran alone is a crash; at the limit it is given up as a crash loop,
-/// and the handler is not run again.
+/// Only an interruption in isolation counts as a crash. At the crash limit, the operation fails as a crash loop and
+/// the handler does not run again.
 pub async fn crashes_in_isolation_end_as_a_crash_loop<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let limit = test.rules.max_crashes;
@@ -92,13 +95,13 @@ pub async fn crashes_in_isolation_end_as_a_crash_loop<H: Harness>(harness: &H) {
     let claim = test.start("m").await;
     assert_eq!(claim.stage, Stage::DeadLetter(FailReason::CrashLoop));
     assert_eq!(claim.counters, Counters { failures: 0, interruptions: 2 + limit, crashes: limit });
-    assert!(!claim.alone, "to publish is no reason to be alone");
+    assert!(!claim.alone, "publishing a dead letter needs no isolation");
     test.expire_leases().await;
     assert_eq!(test.start("m").await.stage, Stage::DeadLetter(FailReason::CrashLoop));
     in_progress(test.claim("m").await);
 }
 
-/// A handler that was interrupted and then ends well is done; its outcome tells the attempt.
+/// An interrupted operation can still complete, and its outcome records the attempt number.
 pub async fn interrupted_key_can_still_complete<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = interrupt(&test, 2).await;

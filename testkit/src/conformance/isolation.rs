@@ -1,12 +1,14 @@
-//! Rule 13: no scope sees another's, and no two keys are one.
+//! Cases for the separation of keys. Scopes must be isolated, and different keys must never collide.
 
 use einmal::claim::{ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer};
 use einmal::{DedupKey, DedupStore, MAX_LEN, MAX_PREFIX_LEN, MessageId, Scope};
 
 use super::Harness;
 use super::fixture::*;
+#[doc(hidden)]
+pub use crate::released_names::isolation::*;
 
-/// The same id in two scopes is two operations: claimed, completed, forgotten and forced each for itself.
+/// The same ID in two scopes is two operations, which are claimed, completed, forgotten and forced independently.
 pub async fn scopes_are_isolated<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let ours = ClaimRequest { fingerprint: Some(fingerprint_of("ours")), ..test.request_in("ours", "m") };
@@ -24,8 +26,8 @@ pub async fn scopes_are_isolated<H: Harness>(harness: &H) {
     assert!(test.store.get(&theirs.key).await.unwrap().is_some());
 }
 
-/// Scopes and ids that would run together, or that mean something to a store's language, are all different
-/// keys.
+/// Keys remain distinct even if their scopes and IDs concatenate to the same text, or contain characters that are
+/// special to a store's query language.
 pub async fn distinct_keys_never_collide<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let pairs = [
@@ -59,8 +61,7 @@ pub async fn distinct_keys_never_collide<H: Harness>(harness: &H) {
     }
 }
 
-/// Rule 10: scope and id of full length, behind a prefix of full length, are accepted together, and differ
-/// in their last byte.
+/// A key with a prefix, scope and ID of maximum length is accepted, and is compared up to its last byte.
 pub async fn maximum_length_keys_are_accepted<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let prefix = "p".repeat(MAX_PREFIX_LEN);

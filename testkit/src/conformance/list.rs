@@ -1,5 +1,4 @@
-//! The one list of all cases. The tests that a store gets and the suite that is run as a whole are both made
-//! of it.
+//! The list of all store cases. Both the `conformance!` macro and [`cases`] are generated from it.
 
 use std::sync::Arc;
 
@@ -7,16 +6,17 @@ use futures_util::future::LocalBoxFuture;
 
 use super::Harness;
 
-/// One case, for stores of one harness.
+/// A test case for the stores that the harness `H` opens.
 #[derive(Debug)]
 pub struct Case<H> {
-    /// Its name, as in the contract of [`DedupStore`](einmal::DedupStore).
+    /// The case's name, which is stable across versions. [`test_name`](super::test_name) returns the name of its
+    /// function.
     pub name: &'static str,
-    /// Runs it; it panics when the store breaks the rule.
+    /// Runs the case, and panics if the store violates the contract.
     pub run: fn(Arc<H>) -> LocalBoxFuture<'static, ()>,
 }
 
-/// Hands the list of all cases to another macro, behind what that is given.
+/// Invokes another macro with the given arguments, followed by the list of all cases.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __conformance_cases {
@@ -140,10 +140,10 @@ macro_rules! __conformance_cases {
     };
 }
 
-/// Makes a test of each case of the [suite](mod@crate::conformance), for the stores of a harness.
+/// Generates a test for each case of the [store suite](mod@crate::conformance).
 ///
-/// The harness is an expression, evaluated once a case, inside an async block. All tests land where the
-/// macro stands: put it into a module of its own where there are others.
+/// The argument is an expression that creates a harness. It is evaluated once per test, inside an async block. The
+/// tests are generated in the current module, so use a separate module for each harness.
 #[macro_export]
 macro_rules! conformance {
     ($harness:expr $(,)?) => {
@@ -168,13 +168,13 @@ macro_rules! __conformance_tests {
 macro_rules! listed {
     ([] $($group:ident::$case:ident,)*) => {
         vec![$(Case {
-            name: stringify!($case),
+            name: super::case_name(stringify!($case)),
             run: |harness: Arc<H>| Box::pin(async move { super::$group::$case(&*harness).await }),
         }),*]
     };
 }
 
-/// All cases, in the order of the list.
+/// Returns all cases of the store suite.
 #[must_use]
 pub fn cases<H: Harness>() -> Vec<Case<H>> {
     crate::__conformance_cases! { listed, }

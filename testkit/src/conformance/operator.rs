@@ -1,10 +1,12 @@
-//! What people and tools do to a key: look, forget, force.
+//! Cases for the operations that operators and tools use: `get`, `forget` and `force`.
 
 use einmal::DedupStore;
 use einmal::claim::{Claim, ClaimAnswer, Counters, ForceAnswer, ForgetAnswer, Refusal, Stage};
 
 use super::Harness;
 use super::fixture::*;
+#[doc(hidden)]
+pub use crate::released_names::operator::*;
 
 async fn forget<H: Harness>(test: &Fixture<'_, H>, id: &str) -> ForgetAnswer {
     test.store.forget(&key("scope", id)).await.unwrap()
@@ -14,7 +16,7 @@ async fn force<H: Harness>(test: &Fixture<'_, H>, id: &str) -> ForceAnswer {
     test.store.force(&key("scope", id), test.rules.retention).await.unwrap()
 }
 
-/// What is looked at is what was written, in every state, and looking changes nothing.
+/// `get` returns the stored record in every state, and does not change it.
 pub async fn get_shows_the_record<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     assert_eq!(test.record("m").await, None);
@@ -34,7 +36,7 @@ pub async fn get_shows_the_record<H: Harness>(harness: &H) {
     failed(test.claim("m").await);
 }
 
-/// After forgetting, the next delivery is a new operation.
+/// After a key is forgotten, its next delivery is a new operation.
 pub async fn forgotten_key_is_new<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     assert_eq!(forget(&test, "m").await, ForgetAnswer::Absent);
@@ -48,7 +50,7 @@ pub async fn forgotten_key_is_new<H: Harness>(harness: &H) {
     test.acquire("failed").await;
 }
 
-/// Neither a live claim nor an owed dead letter is forgotten: it would double an effect, or lose the letter.
+/// `forget` refuses a live claim, which could duplicate an effect, and a pending dead letter, which would be lost.
 pub async fn forget_refuses_live_claim_and_pending_dead_letter<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
@@ -62,7 +64,7 @@ pub async fn forget_refuses_live_claim_and_pending_dead_letter<H: Harness>(harne
     test.acquire("m").await;
 }
 
-/// A lapsed claim can be forgotten, and its holder is told when it comes late; it changes nothing of the new
+/// A key with an expired lease can be forgotten. A late write by its old owner is refused and does not affect the new
 /// operation.
 pub async fn forgotten_holder_is_superseded<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
@@ -86,8 +88,8 @@ async fn assert_forced<H: Harness>(test: &Fixture<'_, H>, old: &Claim, id: &str)
     claim
 }
 
-/// Scenario 24: a forced run goes through a claim, as a new generation, with its counters at zero; from
-/// whatever state that is not live. The fence of the old generation is worth nothing.
+/// A key can be forced in any state without a live claim. It is then claimed as a new generation with its counters at
+/// zero, and claims of the old generation are refused.
 pub async fn forced_key_runs_as_a_new_generation<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     assert_eq!(force(&test, "m").await, ForceAnswer::Absent);
@@ -98,9 +100,9 @@ pub async fn forced_key_runs_as_a_new_generation<H: Harness>(harness: &H) {
 
     let old = test.dead_lettered("failed").await;
     assert_forced(&test, &old, "failed").await;
-    let old = test.pending_dead_letter("owed").await;
+    let old = test.pending_dead_letter("pending").await;
     test.apply(&old, release()).await;
-    assert_forced(&test, &old, "owed").await;
+    assert_forced(&test, &old, "pending").await;
     let old = super::fail::fail_times(&test, "released", 1).await;
     test.apply(&old, retry(test.delay())).await;
     assert_forced(&test, &old, "released").await;
@@ -109,7 +111,7 @@ pub async fn forced_key_runs_as_a_new_generation<H: Harness>(harness: &H) {
     assert_forced(&test, &old, "lapsed").await;
 }
 
-/// A live claim is not forced: its handler may be running.
+/// `force` refuses a live claim, because its handler may be running.
 pub async fn live_key_is_not_forced<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
@@ -118,7 +120,7 @@ pub async fn live_key_is_not_forced<H: Harness>(harness: &H) {
     assert_eq!(force(&test, "m").await, ForceAnswer::RefusedLive);
 }
 
-/// A forced run is of the same operation: other content is still a conflict.
+/// A forced run is still the same operation, so different content is still a conflict.
 pub async fn forced_key_keeps_its_fingerprint<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = acquired(test.send(test.with_content("m", "mine")).await);

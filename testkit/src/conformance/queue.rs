@@ -1,5 +1,6 @@
-//! The suite for the [queue](einmal::store::queue) of a store. [`queue_conformance!`](crate::queue_conformance!) makes a test of
-//! each case, with the [`Harness`] of the store's own suite.
+//! The conformance suite for a store's [queue](einmal::store::queue).
+//! [`queue_conformance!`](crate::queue_conformance!) generates a test for each case, using the same [`Harness`] as
+//! the store suite.
 
 pub mod accept;
 pub mod dead;
@@ -21,8 +22,8 @@ use einmal::store::queue::{
 use super::Harness;
 use super::fixture::Fixture;
 
-/// Makes a test of each case of the [suite for queues](mod@crate::conformance::queue), as [`conformance!`](crate::conformance!)
-/// does.
+/// Generates a test for each case of the [queue suite](mod@crate::conformance::queue). It is used like
+/// [`conformance!`](crate::conformance!).
 #[macro_export]
 macro_rules! queue_conformance {
     ($harness:expr $(,)?) => {
@@ -75,7 +76,7 @@ fn name(name: &str) -> QueueName {
     QueueName::new(name).unwrap()
 }
 
-/// An entry of the queue `q`, whose body is `text`. Keys are spread as their hashes would be.
+/// Creates an entry for the queue `q` with the body `text`. The ordering key is scrambled to resemble a real hash.
 fn entry(key: u64, text: &str) -> Entry {
     let (id, order) =
         (EntryId::from_bytes(*Token::random().as_bytes()), (key + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
@@ -108,7 +109,7 @@ fn dead_letter(reason: &str) -> Verdict {
     Verdict::Bury { reason: reason.to_owned(), history: history(2) }
 }
 
-/// One who works on a queue.
+/// A consumer that holds shard leases on a queue, as a relay does.
 struct Holder<'a> {
     queue: &'a dyn QueueStore,
     name: QueueName,
@@ -118,7 +119,7 @@ struct Holder<'a> {
 
 impl<H: Harness> Fixture<'_, H> {
     fn queue(&self) -> &dyn QueueStore {
-        self.store.queue().expect("a store with a queue")
+        self.store.queue().expect("the store must have a queue")
     }
 
     async fn push(&self, entries: impl IntoIterator<Item = Entry>) {
@@ -154,7 +155,7 @@ impl<H: Harness> Fixture<'_, H> {
         }
     }
 
-    /// After a kill, where the store survives one.
+    /// Crashes and reopens the store if it is durable.
     async fn crash_if_durable(self) -> Self {
         if self.store.capabilities().durable { self.crash().await.unwrap() } else { self }
     }
@@ -177,7 +178,7 @@ impl Holder<'_> {
         Take { queue: self.name.clone(), shards: self.shards.clone(), skip, limit, bytes: usize::MAX }
     }
 
-    /// All that can be had beside `buffered`.
+    /// Takes all available entries except those in `buffered`.
     async fn take_skipping(&self, buffered: &[Taken]) -> Vec<Taken> {
         let mut all = buffered.to_vec();
         for _ in 0..1000 {
@@ -188,7 +189,7 @@ impl Holder<'_> {
                 return all.split_off(buffered.len());
             }
         }
-        panic!("there is always more");
+        panic!("`take` never stops reporting more entries");
     }
 
     async fn take(&self) -> Vec<Taken> {

@@ -1,7 +1,7 @@
-//! Lists of records, and the store's time.
+//! Cases for listing records and reading the store's time.
 //!
-//! A store may answer that it can't list, and then passes without a look, unless its harness says that it
-//! [lists](Harness::lists).
+//! Listing is optional. A store that does not support it passes these cases, unless its harness [requires
+//! listing](Harness::lists).
 
 use std::collections::BTreeMap;
 
@@ -12,6 +12,8 @@ use einmal::{DedupKey, DedupStore, MessageId, Scope, StoreErrorKind, StoredResul
 
 use super::Harness;
 use super::fixture::*;
+#[doc(hidden)]
+pub use crate::released_names::records::*;
 
 async fn open_if_listing_is_supported<H: Harness>(harness: &H) -> Option<Fixture<'_, H>> {
     let test = Fixture::open(harness).await;
@@ -21,7 +23,7 @@ async fn open_if_listing_is_supported<H: Harness>(harness: &H) -> Option<Fixture
     }
 }
 
-/// All pages.
+/// Reads all pages of a query.
 async fn list<H: Harness>(test: &Fixture<'_, H>, mut query: RecordQuery) -> BTreeMap<DedupKey, Record> {
     let mut all = BTreeMap::new();
     loop {
@@ -29,7 +31,7 @@ async fn list<H: Harness>(test: &Fixture<'_, H>, mut query: RecordQuery) -> BTre
         assert!(page.records.len() <= 2 * query.limit + 20, "a page is far longer than its limit");
         all.extend(page.records);
         let Some(next) = page.next else { return all };
-        assert_ne!(query.after.as_ref(), Some(&next), "the pages don't go on");
+        assert_ne!(query.after.as_ref(), Some(&next), "the cursor does not advance");
         query.after = Some(next);
     }
 }
@@ -48,22 +50,23 @@ fn query(scope: Option<&str>, id: Option<&str>, state: Option<State>) -> RecordQ
     RecordQuery { scope, id, state, after: None, limit: 2 }
 }
 
-/// Each record is listed under its state and no other, as `get` shows it.
+/// Each record is listed under exactly one state, and equals the record that `get` returns.
 pub async fn records_are_listed_by_state<H: Harness>(harness: &H) {
     let Some(test) = open_if_listing_is_supported(harness).await else { return };
     test.done("completed", "r").await;
     test.dead_lettered("failed").await;
-    test.pending_dead_letter("owed, held").await;
-    test.apply(&test.pending_dead_letter("owed, free").await, release()).await;
+    test.pending_dead_letter("pending, held").await;
+    test.apply(&test.pending_dead_letter("pending, free").await, release()).await;
     test.apply(&test.start("released").await, release()).await;
     test.start("interrupted").await;
-    // What was written of these two is older than their claims.
+    // A store may hold claims only in memory. These two keys then have a stored record that is older than their
+    // claim.
     for id in ["again", "interrupted again"] {
         test.apply(&test.start(id).await, release()).await;
     }
     test.start("interrupted again").await;
     test.expire_leases().await;
-    // Where time is real, they must outlast the looks.
+    // Use long leases, so that these claims stay live during the listing if the store uses real time.
     for id in ["again", "running"] {
         let mut request = test.starting(id);
         request.rules.lease = test.rules.retention;
@@ -73,7 +76,7 @@ pub async fn records_are_listed_by_state<H: Harness>(harness: &H) {
         (State::InProgress, &["again", "running"]),
         (State::Interrupted, &["interrupted", "interrupted again"]),
         (State::Released, &["released"]),
-        (State::Owed, &["owed, free", "owed, held"]),
+        (State::Owed, &["pending, free", "pending, held"]),
         (State::Failed, &["failed"]),
         (State::Completed, &["completed"]),
     ];
@@ -89,7 +92,7 @@ pub async fn records_are_listed_by_state<H: Harness>(harness: &H) {
     assert_eq!(list(&test, query(None, None, None)).await, all);
 }
 
-/// Whatever the limit, and though others come and go between the pages, each record that stays is found.
+/// Pagination returns every record for any page size, even if listed records are deleted between pages.
 pub async fn pagination_returns_every_record<H: Harness>(harness: &H) {
     let Some(test) = open_if_listing_is_supported(harness).await else { return };
     let requests = (0..60).map(|n| test.request(&n.to_string())).collect();
@@ -105,7 +108,7 @@ pub async fn pagination_returns_every_record<H: Harness>(harness: &H) {
         assert!(listed.keys().eq(keys.keys().copied()), "{} of 60 with a limit of {limit}", listed.len());
     }
 
-    // As a tool does that works its way through a list.
+    // Delete a record after each page, as a cleanup tool would.
     let (mut left, mut query) = (keys, RecordQuery { limit: 7, ..RecordQuery::default() });
     loop {
         let page = test.store.list_records(query.clone()).await.unwrap();
@@ -121,7 +124,7 @@ pub async fn pagination_returns_every_record<H: Harness>(harness: &H) {
     assert!(left.is_empty(), "{left:?}");
 }
 
-/// Scope and id are compared whole, and no character in them is a pattern.
+/// The scope and ID filters match whole values, and treat no character as a wildcard.
 pub async fn listing_filters_by_exact_scope_and_id<H: Harness>(harness: &H) {
     let Some(test) = open_if_listing_is_supported(harness).await else { return };
     let special = r"[ä]*?\%_";
@@ -145,7 +148,7 @@ pub async fn listing_filters_by_exact_scope_and_id<H: Harness>(harness: &H) {
     assert_eq!(names(Some("*"), None, None).await, "");
 }
 
-/// A long result is there, or its length. A record that can't be decoded hides no other.
+/// A large result is listed either in full or as its length. An undecodable record does not hide other records.
 pub async fn listing_continues_past_large_and_corrupt_records<H: Harness>(harness: &H) {
     let Some(test) = open_if_listing_is_supported(harness).await else { return };
     let long = "x".repeat(20_000);
@@ -163,11 +166,11 @@ pub async fn listing_continues_past_large_and_corrupt_records<H: Harness>(harnes
     }
 }
 
-/// The store tells the time of its records, and by that time what has expired is in no list.
+/// `store_time` uses the same clock as the records, and records that have expired by that clock are not listed.
 pub async fn listing_uses_the_store_clock<H: Harness>(harness: &H) {
     let Some(mut test) = open_if_listing_is_supported(harness).await else { return };
     test.done("stays", "r").await;
-    // So that little real time has to pass.
+    // Use a short retention, in case the store uses real time.
     test.rules.retention = test.rules.lease;
     let before = test.store.store_time().await.unwrap();
     let first_at = test.start("lapses").await.first_at;

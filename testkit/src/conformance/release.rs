@@ -1,11 +1,13 @@
-//! Release: a key is given back, uncharged.
+//! Cases for releasing a claim, which does not count as an attempt.
 
 use einmal::claim::{Counters, Refusal, Stage, Verb};
 
 use super::Harness;
 use super::fixture::*;
+#[doc(hidden)]
+pub use crate::released_names::release::*;
 
-/// A released key can be claimed at once, and nothing was charged, though the handler had started.
+/// A released key can be claimed immediately. No attempt is counted, even if the handler had started.
 pub async fn release_does_not_count_as_an_attempt<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     for _ in 0..10 {
@@ -16,7 +18,7 @@ pub async fn release_does_not_count_as_an_attempt<H: Harness>(harness: &H) {
     }
 }
 
-/// A release may ask that the key be left alone for a while.
+/// A release can delay the next claim.
 pub async fn claim_after_delayed_release_returns_not_yet<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
@@ -27,7 +29,7 @@ pub async fn claim_after_delayed_release_returns_not_yet<H: Harness>(harness: &H
     test.acquire("m").await;
 }
 
-/// Rule 6: what was counted is still counted after a release.
+/// A release does not reset the counts of failures and interruptions.
 pub async fn counters_survive_release<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     super::fail::fail_times(&test, "m", 1).await;
@@ -41,7 +43,7 @@ pub async fn counters_survive_release<H: Harness>(harness: &H) {
     assert!(next.interrupted);
 }
 
-/// A claim that was released can do nothing any more, before and after the key has a new holder.
+/// A released claim can no longer write, whether or not the key has a new owner.
 pub async fn released_claim_refuses_further_writes<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;

@@ -1,11 +1,13 @@
-//! Renewal: a holder goes on holding.
+//! Cases for renewing a lease.
 
 use einmal::claim::{Refusal, Standing, Verb};
 
 use super::Harness;
 use super::fixture::*;
+#[doc(hidden)]
+pub use crate::released_names::renew::*;
 
-/// Scenario 6: a handler that takes many leases and renews keeps its key.
+/// A handler that runs for several lease periods keeps its key as long as it renews.
 pub async fn renewed_claim_stays_live<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
@@ -18,7 +20,7 @@ pub async fn renewed_claim_stays_live<H: Harness>(harness: &H) {
     assert_eq!(completed(test.claim("m").await).attempt, 1);
 }
 
-/// Scenario 6: renewal stopped, the key is taken over; there is one recorded completion.
+/// Once renewals stop, the key is taken over, and only the new owner's completion is recorded.
 pub async fn claim_is_taken_over_after_renewal_stops<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let slow = test.start("m").await;
@@ -31,7 +33,7 @@ pub async fn claim_is_taken_over_after_renewal_stops<H: Harness>(harness: &H) {
     assert_eq!(completed(test.claim("m").await).result.bytes().unwrap(), "next");
 }
 
-/// Renewal does not hide that the handler has started.
+/// A renewal does not clear the record that the handler has started.
 pub async fn renewal_preserves_the_started_flag<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let claim = test.start("m").await;
@@ -40,7 +42,7 @@ pub async fn renewal_preserves_the_started_flag<H: Harness>(harness: &H) {
     assert_eq!(test.acquire("m").await.counters.interruptions, 1);
 }
 
-/// A claim that was ended can't be renewed.
+/// A claim cannot be renewed after it was completed or released.
 pub async fn ended_claim_is_not_renewed<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let done = test.done("done", "r").await;

@@ -1,4 +1,4 @@
-//! When and how the calls of a faulty store fail.
+//! The fault plan of a `FaultyStore`: which calls fail, and how.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,10 +8,10 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::{Notify, watch};
 
-/// A method of [`DedupStore`](einmal::DedupStore). Calls of its queue count as `SettleMany` where they change entries, and
-/// else as `Get`, as do `list_records` and `store_time`.
+/// A method of [`DedupStore`](einmal::DedupStore). Queue calls count as `SettleMany` if they change entries, and as
+/// `Get` otherwise. `list_records` and `store_time` also count as `Get`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[allow(missing_docs, reason = "each is the method of its name")]
+#[allow(missing_docs, reason = "each variant is named after its method")]
 pub enum Method {
     ClaimMany,
     SettleMany,
@@ -23,41 +23,43 @@ pub enum Method {
     Stats,
 }
 
-/// How a call fails.
+/// The way in which a call fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
-    /// An error, and nothing was applied.
+    /// The call returns an error without being applied.
     ErrorBefore,
-    /// An error, and the first half of the batch (rounded up, so that one item is applied) was applied.
+    /// The call returns an error after the first half of its batch was applied. The half is rounded up, so a single
+    /// request is applied.
     ErrorDuring,
-    /// An error, and everything was applied.
+    /// The call returns an error after being fully applied.
     ErrorAfter,
-    /// Nothing happens until [released](Faults::release); dropped before, it was not applied.
+    /// The call hangs until it is [released](Faults::release), and is applied only then. If it is dropped first, it
+    /// is not applied.
     HangBefore,
-    /// Applied, and answered only when [released](Faults::release).
+    /// The call is applied, but its response is withheld until it is [released](Faults::release).
     ReplyLost,
 }
 
 impl Fault {
-    /// All of them.
+    /// All faults.
     pub const ALL: [Self; 5] =
         [Self::ErrorBefore, Self::ErrorDuring, Self::ErrorAfter, Self::HangBefore, Self::ReplyLost];
 
-    /// Those that end by themselves.
+    /// The faults that return an error instead of hanging.
     pub const ERRORS: [Self; 3] = [Self::ErrorBefore, Self::ErrorDuring, Self::ErrorAfter];
 }
 
-/// Says when and how the calls of a [`FaultyStore`](crate::FaultyStore) fail. Cloning gives another handle
-/// of the same.
+/// Controls which calls of a [`FaultyStore`](crate::FaultyStore) fail, and how. Clones share the same plan.
 ///
-/// What was planned [at](Faults::at) a call comes first, then being [down](Faults::down), whole or
-/// [in part](Faults::settles_down), then [chance](Faults::seeded).
+/// A fault that is scheduled with [`at`](Faults::at) takes precedence. Next come the outages of
+/// [`down`](Faults::down) and [`settles_down`](Faults::settles_down), and then the random faults of
+/// [`seeded`](Faults::seeded).
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
     plan: Arc<Mutex<Plan>>,
-    /// How many calls hang.
+    /// The number of calls that are hanging.
     hanging: watch::Sender<usize>,
-    /// Not a `watch`, which wakes its receivers in a random order: a seeded run must be reproducible.
+    /// Wakes the hanging calls. A `watch` would wake them in random order, but a seeded run must be reproducible.
     released: Arc<Notify>,
 }
 
@@ -79,33 +81,33 @@ struct RandomFaults {
 }
 
 impl Faults {
-    /// The `nth` call of `method` from here on (1 is the next) fails so.
+    /// Injects `fault` into the `nth` call of `method` from now, where 1 is the next call.
     pub fn at(&self, method: Method, nth: u64, fault: Fault) {
         let mut plan = self.lock();
         let nth = plan.calls.get(&method).copied().unwrap_or_default() + nth;
         plan.at.insert((method, nth), fault);
     }
 
-    /// While down, every call fails before anything is applied.
+    /// Starts or ends an outage, during which every call fails without being applied.
     pub fn down(&self, down: bool) {
         self.lock().down = down;
     }
 
-    /// While down, handlers start, and nothing of what they did is stored: every settle fails before anything is
-    /// applied, but for those that only note a start.
+    /// Starts or ends a write outage, during which handlers can start but their outcomes cannot be stored. Every
+    /// write fails without being applied, unless it only records a start.
     pub fn settles_down(&self, down: bool) {
         self.lock().settles_down = down;
     }
 
-    /// From here on a call in `rate` (0 to 1) of all cases fails, as one of `faults`: the same calls for the
-    /// same seed, as long as they are made in the same order.
+    /// Fails each later call with probability `rate` (0 to 1), using one of `faults`. The same seed fails the same
+    /// calls, provided that they are made in the same order.
     pub fn seeded(&self, seed: u64, rate: f64, faults: &[Fault]) {
         let random = StdRng::seed_from_u64(seed);
         self.lock().chance = Some(RandomFaults { random, rate, faults: faults.to_vec() });
     }
 
-    /// No call fails any more: takes back all plans, puts the store up, and releases what hangs. The
-    /// counters stay.
+    /// Removes all scheduled and random faults, ends any outage, and releases hanging calls. The counters are not
+    /// reset.
     pub fn clear(&self) {
         let mut plan = self.lock();
         (plan.down, plan.settles_down, plan.chance) = (false, false, None);
@@ -114,42 +116,43 @@ impl Faults {
         self.release();
     }
 
-    /// Lets every call that hangs now go on.
+    /// Resumes all calls that are currently hanging.
     pub fn release(&self) {
         self.released.notify_waiters();
     }
 
-    /// How many calls hang now.
+    /// Returns the number of calls that are currently hanging.
     #[must_use]
     pub fn hanging(&self) -> usize {
         *self.hanging.borrow()
     }
 
-    /// Waits until at least `count` calls hang.
+    /// Waits until at least `count` calls are hanging.
     pub async fn wait_hanging(&self, count: usize) {
-        // It ends in an error only when the sender is gone, and `self` holds it.
+        // This fails only if the sender is dropped, and `self` holds the sender.
         let _ = self.hanging.subscribe().wait_for(|hanging| *hanging >= count).await;
     }
 
-    /// How many calls of `method` there were, failed ones included.
+    /// Returns the number of calls of `method`, including failed calls.
     #[must_use]
     pub fn calls(&self, method: Method) -> u64 {
         self.lock().calls.get(&method).copied().unwrap_or_default()
     }
 
-    /// How often `fault` was injected into `method`.
+    /// Returns how often `fault` was injected into `method`.
     #[must_use]
     pub fn injected(&self, method: Method, fault: Fault) -> u64 {
         self.lock().injected.get(&(method, fault)).copied().unwrap_or_default()
     }
 
-    /// How many faults were injected in all.
+    /// Returns the total number of injected faults.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.lock().injected.values().sum()
     }
 
-    /// How the call of `method` that begins now fails. `settles` when it does more than note a start.
+    /// Counts a call of `method` and returns the fault to inject. `settles` is whether the call is a write that does
+    /// more than record a start.
     pub(super) fn next(&self, method: Method, settles: bool) -> Option<Fault> {
         let mut plan = self.lock();
         let call = plan.calls.entry(method).or_default();
@@ -162,7 +165,7 @@ impl Faults {
         Some(fault)
     }
 
-    /// Ends at the next release.
+    /// Waits until the next call of `release`.
     pub(super) async fn hang(&self) {
         struct Hung<'a>(&'a watch::Sender<usize>);
         impl Drop for Hung<'_> {
@@ -184,7 +187,7 @@ impl Faults {
 impl Plan {
     fn chance(&mut self) -> Option<Fault> {
         let RandomFaults { random, rate, faults } = self.chance.as_mut()?;
-        // Drawn in either case, so that the calls after this one don't depend on it.
+        // Always draw both values, so that later calls do not depend on whether this call fails.
         let (hit, fault) = (random.random::<f64>() < *rate, faults.choose(random).copied());
         fault.filter(|_| hit)
     }

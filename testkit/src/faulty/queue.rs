@@ -1,4 +1,5 @@
-//! The queue of a faulty store. Calls that change entries fail as [`Method::SettleMany`] does, the others as [`Method::Get`].
+//! Fault injection for a `FaultyStore`'s queue. Calls that change entries count as [`Method::SettleMany`], and all
+//! others as [`Method::Get`].
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ impl<S: DedupStore> FaultyStore<S> {
     fn inner_queue(&self) -> Result<&dyn QueueStore> {
         self.inner
             .queue()
-            .ok_or_else(|| StoreError::new(StoreErrorKind::Misuse, "the store below has no queue"))
+            .ok_or_else(|| StoreError::new(StoreErrorKind::Misuse, "the wrapped store has no queue"))
     }
 }
 

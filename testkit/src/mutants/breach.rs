@@ -1,4 +1,4 @@
-//! The rules that a store can be made to break.
+//! The deliberate bugs that a mutant store can have, and the hooks that inject them.
 
 use std::time::Duration;
 
@@ -6,89 +6,90 @@ use einmal::FailReason;
 use einmal::claim::{Claim, ClaimRequest, Failing, Phase, Record, Rules, Verb, state};
 use einmal::{DedupKey, MessageId, Scope, Timestamp};
 
-/// The rule that a [`Disk`](super::Disk) breaks.
+/// A deliberate contract violation by a [`Disk`](super::Disk).
+#[doc(alias = "Mutation", alias = "Bug")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Breach {
-    /// None: the store keeps its contract.
+    /// No bug: the store follows the contract.
     None,
-    /// Whoever comes may settle a held key.
+    /// Does not check the claim token or the fencing token, so any caller can write to a claimed key.
     ForgetsTheFence,
-    /// A claim makes its key completed at once, as a plain "seen" set does.
+    /// Marks a key as completed when it is claimed, as a plain "seen" set does.
     MarksBeforeTheHandler,
-    /// No record ends.
+    /// Records never expire.
     NeverExpires,
-    /// No lease ends.
+    /// Leases never expire.
     NeverLapses,
-    /// A record is absent only once it has been purged.
+    /// An expired record remains visible until it is purged.
     ServesTheExpired,
-    /// A purge takes all that it finds.
+    /// A purge ignores its limit.
     PurgesWithoutLimit,
-    /// The same key with other content is taken for a repeat.
+    /// Treats the same key with different content as a duplicate.
     IgnoresTheFingerprint,
-    /// Looks up, and writes later, as if nothing could have happened meanwhile.
+    /// Does not read and write atomically when claiming.
     ClaimsInTwoSteps,
-    /// Answers first and syncs later.
+    /// Acknowledges a write before it is synced.
     AnswersBeforeTheSync,
-    /// Answers after the sync, but lets readers see what is not synced yet.
+    /// Acknowledges a write after it is synced, but makes it visible to readers earlier.
     ShowsBeforeTheSync,
-    /// Writes the outcomes of a group last to first.
+    /// Writes the outcomes of a group in reverse order.
     WritesTheLastFirst,
-    /// Answers a completion as applied, and writes nothing.
+    /// Acknowledges a completion without writing it.
     DropsCompletions,
-    /// Does not know a settle again that it has applied.
+    /// Does not recognize the retry of a write that it has applied.
     ForgetsItsSettles,
-    /// Does not know a claim again that it has made.
+    /// Does not recognize the retry of a claim that it has granted.
     ForgetsItsClaims,
-    /// After a restart, knows nothing of the claims of before.
+    /// Loses all claims in a restart.
     ForgetsClaimsAtARestart,
-    /// Counts a key's fences from 1, whenever it has no record of it.
+    /// Restarts a key's fencing tokens at 1 whenever the key has no record.
     RestartsItsFences,
-    /// A failed attempt is taken for done, and its redelivery for a duplicate.
+    /// Stores a failed attempt as completed, so that its redelivery is treated as a duplicate.
     TakesFailedForDone,
-    /// A release begins the key's history anew.
+    /// Resets a key's counters when its claim is released.
     LosesCountersAtARelease,
-    /// A lapse is an interruption though the handler had not started.
+    /// Counts an expired lease as an interruption even if the handler had not started.
     ChargesInnocents,
-    /// A dead letter is taken for published when it is owed.
+    /// Marks a pending dead letter as published.
     LosesDeadLetters,
-    /// Keeps results that are longer than it says.
+    /// Stores results that exceed its declared size limit.
     KeepsAnyResult,
-    /// Goes on in a group after an item that must wait.
+    /// Continues a group after a request that should have stopped it.
     IgnoresGroups,
-    /// Fails a batch for one record that it can't read.
+    /// Fails a whole batch because of one undecodable record.
     FailsAllForOne,
-    /// Makes room by taking away what has not expired.
+    /// Evicts unexpired records when it is full.
     EvictsTheLiving,
-    /// One full scope shuts out all.
+    /// Refuses new keys in all scopes when one scope is full.
     LetsAScopeShutOutAll,
-    /// Keys its records by the message id alone.
+    /// Keys records by message ID only, ignoring the scope.
     MixesScopes,
-    /// Cuts long ids.
+    /// Truncates long IDs.
     CutsLongIds,
-    /// Answers a renewal, and writes nothing.
+    /// Acknowledges a renewal without writing it.
     RenewsNothing,
-    /// Answers that the handler has started, and writes nothing.
+    /// Acknowledges the start of a handler without writing it.
     IgnoresTheStart,
-    /// Runs nothing alone, so that it can't tell a crash from an interruption.
+    /// Never isolates a key, so it cannot distinguish a crash from an interruption.
     RunsNothingAlone,
-    /// Knows no limits of failures and crashes.
+    /// Ignores the limits on failures and crashes.
     NeverGivesUp,
-    /// A key can be claimed at once, whatever back-off was asked for.
+    /// Ignores backoffs, so that a key can be claimed again immediately.
     IgnoresDelays,
-    /// A settle doesn't move the time at which the record ends.
+    /// Does not extend a record's expiry when the record is written.
     TouchesNothing,
-    /// Another completion replaces the first.
+    /// Lets a second completion overwrite the first.
     KeepsTheLastResult,
-    /// Forgets and forces live claims.
+    /// Forgets and forces keys that have a live claim.
     InterferesWithTheLiving,
-    /// Judges by its host's wall clock.
+    /// Uses the host's wall clock for leases and expiry.
     TrustsTheWallClock,
 }
 
 const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 impl Breach {
-    /// All but [`None`](Breach::None).
+    /// All bugs, which is every variant except [`None`](Breach::None).
     pub const ALL: [Self; 36] = [
         Self::ForgetsTheFence,
         Self::MarksBeforeTheHandler,
@@ -128,7 +129,7 @@ impl Breach {
         Self::TrustsTheWallClock,
     ];
 
-    /// Where the record of `key` is kept.
+    /// Returns the key under which the record of `key` is stored.
     pub(super) fn slot(self, key: &DedupKey) -> DedupKey {
         let (mut scope, mut id) = (key.scope().clone(), key.id().clone());
         if self == Self::MixesScopes {
@@ -142,7 +143,7 @@ impl Breach {
         DedupKey::new(scope, id)
     }
 
-    /// The rules that hold instead.
+    /// Returns the rules that the store applies in place of `rules`.
     pub(super) const fn rules(self, mut rules: Rules) -> Rules {
         match self {
             Self::NeverExpires => rules.retention = FOREVER,
@@ -154,7 +155,7 @@ impl Breach {
         rules
     }
 
-    /// What is made of a claim's request.
+    /// Alters a claim request before it is handled.
     pub(super) fn request(self, mut request: ClaimRequest) -> ClaimRequest {
         request.rules = self.rules(request.rules);
         if self == Self::IgnoresTheFingerprint {
@@ -163,7 +164,7 @@ impl Breach {
         request
     }
 
-    /// The record that is seen instead of the one that is there.
+    /// Alters a record whenever it is read.
     pub(super) fn seen(self, mut record: Record, now: Timestamp) -> Record {
         if self == Self::ServesTheExpired && record.is_expired(now) {
             record.expires_at = Timestamp::MAX;
@@ -180,7 +181,7 @@ impl Breach {
         record
     }
 
-    /// The record that `forget` and `force` see.
+    /// Alters a record before `forget` or `force` evaluates it.
     pub(super) fn seen_by_operator(self, mut record: Record) -> Record {
         if self == Self::InterferesWithTheLiving
             && let Phase::InProgress { lease_until, .. } = &mut record.phase
@@ -190,7 +191,7 @@ impl Breach {
         record
     }
 
-    /// What is written instead of the record of a key that was just acquired.
+    /// Alters the record of a newly acquired key before it is written.
     pub(super) fn acquired(self, mut record: Record, claim: &mut Claim, now: Timestamp) -> Record {
         if self == Self::MarksBeforeTheHandler {
             return settled(record, claim, &Verb::Complete { result: None }, now);
@@ -204,7 +205,7 @@ impl Breach {
         record
     }
 
-    /// The claim that a settle is judged by.
+    /// Alters the claim that a write presents.
     pub(super) fn owner(self, mut claim: Claim, held: Option<&Record>) -> Claim {
         claim.rules = self.rules(claim.rules);
         if self == Self::ForgetsTheFence
@@ -215,7 +216,7 @@ impl Breach {
         claim
     }
 
-    /// The record that `verb` meets.
+    /// Alters a record before the transition `verb` is applied to it.
     pub(super) fn seen_by_write(self, mut record: Record, claim: &Claim, verb: &Verb, now: Timestamp) -> Record {
         let own = record.ended.is_some_and(|ended| ended.token == claim.token);
         if self == Self::KeepsTheLastResult
@@ -234,7 +235,7 @@ impl Breach {
         record
     }
 
-    /// What is written instead of `new`, to which `verb` turned `old`.
+    /// Alters `new`, which is the result of applying `verb` to `old`, before it is written.
     pub(super) fn written(
         self,
         old: Option<&Record>,
@@ -264,7 +265,7 @@ impl Breach {
     }
 }
 
-/// `record` after a settle.
+/// Returns `record` after applying `verb` to it.
 fn settled(record: Record, claim: &Claim, verb: &Verb, now: Timestamp) -> Record {
     let (change, _) = state::settle(Some(&record), claim, verb, now, usize::MAX);
     let mut slot = Some(record.clone());

@@ -1,6 +1,6 @@
-//! A small store on a pretended disk.
+//! [`Disk`]: a small store on a simulated disk, which can have one deliberate bug.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -17,35 +17,59 @@ use tokio::task::yield_now;
 
 use super::Breach;
 use super::gate::SyncGate;
-use super::platter::{DiskState, Write};
 use crate::conformance::Bounds;
 
 const MAX_VALUE: usize = 1024;
 
-/// A small store on a pretended disk, durable as far as a pretended crash can tell. It keeps its contract,
-/// or breaks one rule of it.
+/// The contents of the simulated disk.
+#[derive(Debug, Default)]
+struct DiskState {
+    table: BTreeMap<DedupKey, Record>,
+    /// The records that survive a crash.
+    synced: BTreeMap<DedupKey, Record>,
+    /// The keys whose new records are waiting to be synced.
+    pending: BTreeSet<DedupKey>,
+    damaged: BTreeSet<DedupKey>,
+    /// Survives crashes, like an epoch that a real store syncs when it is opened.
+    last_fence: u64,
+}
+
+impl DiskState {
+    /// Returns the keys that a purge may delete.
+    fn expired(&self, now: Timestamp) -> Vec<DedupKey> {
+        let due =
+            |(key, record): &(&DedupKey, &Record)| record.is_expired(now) && !self.pending.contains(*key);
+        self.table.iter().filter(due).map(|(key, _)| key.clone()).collect()
+    }
+}
+
+/// A write that has been decided but not yet synced.
+type Write = (DedupKey, Record);
+
+/// A small store on a simulated disk, which is durable across simulated crashes. It either follows the contract or
+/// has one [deliberate bug](Breach).
 ///
-/// Claims are on the disk at once; settles first wait for a sync, which can be held back.
+/// Claims are durable immediately. Other writes first wait for a sync, which a test can block.
 #[derive(Clone, Debug)]
 pub struct Disk {
     disk: Arc<Mutex<DiskState>>,
     time: StoreTime,
     bounds: Bounds,
     breach: Breach,
-    /// One settle after the other, so that each decides on what the one before has written.
+    /// Serializes writes, so that each one sees the result of the previous one.
     settling: Arc<tokio::sync::Mutex<()>>,
     gate: SyncGate,
 }
 
 impl Disk {
-    /// An empty store that breaks this rule.
+    /// Creates an empty store with the given bug.
     #[must_use]
     pub fn new(breach: Breach, bounds: Bounds, clock: Arc<dyn Clock>) -> Self {
         let (time, disk) = (StoreTime::begin(clock), Arc::default());
         Self { disk, time, bounds, breach, settling: Arc::default(), gate: SyncGate::default() }
     }
 
-    /// Kills the process and opens the store again: what was not synced is gone, and so is every owner.
+    /// Simulates a crash and reopens the store. Unsynced writes are lost, and all leases expire.
     #[must_use]
     pub fn crash(self) -> Self {
         let mut disk = self.lock();
@@ -54,7 +78,7 @@ impl Disk {
         self.reopen()
     }
 
-    /// Closes the store in good order and opens it again.
+    /// Closes the store gracefully and reopens it.
     #[must_use]
     pub fn reopen(mut self) -> Self {
         let now = self.now();
@@ -64,7 +88,7 @@ impl Disk {
             disk.table.retain(|_, record| !matches!(record.phase, Phase::InProgress { .. }));
         }
         for record in disk.table.values_mut() {
-            // Leases live in memory only: who held one is gone.
+            // The owner of a lease does not survive a restart.
             if let Phase::InProgress { lease_until, .. } = &mut record.phase {
                 *lease_until = (*lease_until).min(now);
             }
@@ -76,12 +100,12 @@ impl Disk {
         self
     }
 
-    /// Holds back the syncs of settles from here on, or lets them go.
+    /// Blocks or unblocks the syncs of writes.
     pub fn hold_sync(&self, hold: bool) {
         self.gate.close(hold);
     }
 
-    /// Waits until a settle waits for a sync that is held back.
+    /// Waits until a write is blocked on its sync.
     pub async fn wait_held(&self) {
         self.gate.wait_held().await;
     }
@@ -180,7 +204,7 @@ impl Disk {
         let mut early = None;
         if self.breach == Breach::ClaimsInTwoSteps {
             early = Some(self.seen(&self.lock(), &slot, now)?);
-            // Long enough for every other task to look, too.
+            // Yield long enough for every other task to read the record too.
             for _ in 0..64 {
                 yield_now().await;
             }
@@ -238,7 +262,7 @@ impl Disk {
     }
 }
 
-/// Takes the marks of pending keys away, also when the call is dropped.
+/// Removes keys from the pending set when a call finishes or is dropped.
 struct Pending<'a>(&'a Disk, Vec<DedupKey>);
 
 impl Drop for Pending<'_> {

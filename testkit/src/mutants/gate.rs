@@ -1,4 +1,4 @@
-//! Holds back the syncs of a pretended disk.
+//! A gate that lets a test block the syncs of the simulated disk.
 
 use tokio::sync::watch;
 use tokio::task::yield_now;
@@ -23,7 +23,7 @@ impl SyncGate {
         self.0.send_modify(|state| state.closed = close);
     }
 
-    /// Ends when what was decided may be called durable.
+    /// Simulates a sync. It completes as soon as the gate is open.
     pub(super) async fn pass(&self) {
         struct Waiting<'a>(&'a watch::Sender<GateState>);
         impl Drop for Waiting<'_> {
@@ -33,12 +33,12 @@ impl SyncGate {
         }
         self.0.send_modify(|state| state.waiting += 1);
         let _waiting = Waiting(&self.0);
-        // No disk is at once: a call can be dropped here.
+        // A real sync is never instant. Yielding gives the caller a point at which to cancel the call.
         yield_now().await;
         let _ = self.0.subscribe().wait_for(|state| !state.closed).await;
     }
 
-    /// Ends when something waits at the closed gate.
+    /// Waits until a sync is blocked at the closed gate.
     pub(super) async fn wait_held(&self) {
         let _ = self.0.subscribe().wait_for(|state| state.closed && state.waiting > 0).await;
     }

@@ -1,4 +1,4 @@
-//! The suite's harness for the pretended disk.
+//! The conformance harness for the store on the simulated disk.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::{Breach, Disk};
 use crate::ManualClock;
 use crate::conformance::{Bounds, Harness};
 
-/// Opens [`Disk`]s that break one rule.
+/// A harness that opens [`Disk`] stores with one deliberate bug.
 #[derive(Clone, Debug)]
 pub struct DiskHarness {
     clock: ManualClock,
@@ -17,7 +17,7 @@ pub struct DiskHarness {
 }
 
 impl DiskHarness {
-    /// For stores that break this rule.
+    /// Creates a harness for stores with the given bug.
     #[must_use]
     pub fn new(breach: Breach) -> Self {
         Self { clock: ManualClock::new(), breach }

@@ -1,4 +1,4 @@
-//! The cases. Each is given its name, for [`Broker::create`].
+//! The cases of the source suite. Each takes its own name, which it passes to [`Broker::create`].
 
 use std::time::Duration;
 
@@ -6,18 +6,20 @@ use einmal::worker::{Lanes, Summary};
 
 use super::fixture::{Fixture, SECOND, finished, message, until};
 use super::{Broker, Message};
+#[doc(hidden)]
+pub use crate::released_names::sources::*;
 
 const ALL_LANE_MODES: [Lanes; 3] = [Lanes::Partition, Lanes::Key, Lanes::None];
 const ORDERED_AND_UNORDERED: [Lanes; 2] = [Lanes::Partition, Lanes::None];
 
-/// `id` among ordinary ones.
+/// Returns `id` with the given numbers of ordinary IDs before and after it.
 fn around(id: &str, before: usize, after: usize) -> Vec<String> {
     let mut ids: Vec<_> = (0..before + after).map(|number| format!("m{number}")).collect();
     ids.insert(before, id.to_owned());
     ids
 }
 
-/// Three in ten messages repeat an id.
+/// Each ID runs once and every message is settled, when three in ten messages are duplicates.
 pub async fn duplicates_run_once_and_are_all_settled<B: Broker>(case: &str) {
     for lanes in ALL_LANE_MODES {
         let ids = (0..1000).map(|number| format!("m{}", if number % 10 < 7 { number } else { number - 7 }));
@@ -27,7 +29,7 @@ pub async fn duplicates_run_once_and_are_all_settled<B: Broker>(case: &str) {
     }
 }
 
-/// A retry holds its lane.
+/// A lane runs its messages in source order, and a retry blocks the messages behind it.
 pub async fn lane_runs_in_source_order<B: Broker>(case: &str) {
     let Some(test) = Fixture::<B>::new(case, Lanes::Partition, around("flaky", 100, 100)).await else {
         return;
@@ -38,31 +40,31 @@ pub async fn lane_runs_in_source_order<B: Broker>(case: &str) {
     assert_eq!(test.runs(), expected);
 }
 
-/// Its handler is done, and the next worker gets the message all the same. That worker is in the same process, which still
-/// has the outcome, so the handler does not run again.
+/// A message whose outcome cannot be stored is redelivered to the next worker, although its handler has finished.
+/// That worker is in the same process, which still has the outcome, so the handler does not run again.
 pub async fn nothing_is_settled_while_outcomes_cannot_be_stored<B: Broker>(case: &str) {
     for lanes in ORDERED_AND_UNORDERED {
         let Some(mut test) = Fixture::<B>::new(case, lanes, ["a"]).await else { return };
         (test.policy, test.config.drain) = (test.policy.lease(SECOND), Duration::ZERO);
         test.store.faults().settles_down(true);
-        test.run_worker(1, async |_| until("the run", || test.runs().len() == 1).await).await;
+        test.run_worker(1, async |_| until("the handler to run", || test.runs().len() == 1).await).await;
         test.store.faults().settles_down(false);
         assert_eq!((test.process_all(1).await.duplicate, test.runs().len()), (1, 1));
     }
 }
 
-/// What was cut off, and all behind it, goes to the next worker.
+/// After a shutdown, the next worker receives only the interrupted message and the messages behind it.
 pub async fn messages_completed_before_shutdown_are_not_redelivered<B: Broker>(case: &str) {
     let Some(mut test) = Fixture::<B>::new(case, Lanes::Partition, around("stuck", 100, 50)).await else {
         return;
     };
     test.config.drain = Duration::ZERO;
-    test.run_worker(51, async |summary| until("the first ones", || summary().ran_ok == 100).await).await;
+    test.run_worker(51, async |summary| until("the first 100 messages", || summary().ran_ok == 100).await).await;
     test.release.cancel();
     assert_eq!(test.process_all(51).await.ran_ok, 51);
 }
 
-/// Ten messages wait behind one that takes longer than a lease.
+/// Ten messages wait behind a handler that runs for longer than a lease. None of them loses its lease or an attempt.
 pub async fn time_in_a_local_buffer_does_not_consume_the_lease<B: Broker>(case: &str) {
     let Some(mut test) = Fixture::<B>::new(case, Lanes::Partition, around("slow", 0, 10)).await else {
         return;
@@ -71,11 +73,11 @@ pub async fn time_in_a_local_buffer_does_not_consume_the_lease<B: Broker>(case: 
     assert_eq!(test.process_all(11).await.ran_ok, 11);
     assert_eq!(test.runs(), around("slow", 0, 10));
     for id in test.runs() {
-        assert_eq!(test.record(&id).await.counters.attempts(), 0, "{id} was charged");
+        assert_eq!(test.record(&id).await.counters.attempts(), 0, "an attempt was counted for {id}");
     }
 }
 
-/// Also when that is a delivery to another worker.
+/// A message whose handler requested a delayed retry runs when it is redelivered, even to another worker.
 pub async fn delayed_retry_runs_on_redelivery<B: Broker>(case: &str) {
     for lanes in ORDERED_AND_UNORDERED {
         let Some(test) = Fixture::<B>::new(case, lanes, ["later"]).await else { return };
@@ -85,7 +87,7 @@ pub async fn delayed_retry_runs_on_redelivery<B: Broker>(case: &str) {
     }
 }
 
-/// Every byte of it.
+/// The dead letter of a rejected message contains every byte of its payload.
 pub async fn rejected_payload_is_dead_lettered_unchanged<B: Broker>(case: &str) {
     let Some(test) = Fixture::<B>::new(case, Lanes::Partition, ["before"]).await else { return };
     let payload: Vec<u8> = (0..=255).cycle().take(1000).collect();
@@ -96,7 +98,7 @@ pub async fn rejected_payload_is_dead_lettered_unchanged<B: Broker>(case: &str) 
     assert_eq!(test.broker.dead_letters().await, [payload], "dead letters");
 }
 
-/// One at the bound is kept.
+/// A result at the size limit is stored. A larger result is dropped, but its duplicates are still recognized.
 pub async fn oversized_result_is_dropped_and_its_message_does_not_run_again<B: Broker>(
     case: &str,
 ) {
@@ -111,44 +113,45 @@ pub async fn oversized_result_is_dropped_and_its_message_does_not_run_again<B: B
     }
 }
 
-/// Many more pass it than can be in flight.
+/// While one key is stuck, the worker processes many more messages with other keys than can be in flight together.
 pub async fn slow_key_does_not_block_other_keys<B: Broker>(case: &str) {
     for lanes in [Lanes::Key, Lanes::None] {
         let Some(test) = Fixture::<B>::new(case, lanes, around("stuck", 0, 5000)).await else { return };
         let meanwhile = async |summary: &dyn Fn() -> Summary| {
-            until("all others", || summary().ran_ok == 5000).await;
+            until("all other messages", || summary().ran_ok == 5000).await;
             test.release.cancel();
         };
         assert_eq!((test.run_worker(0, meanwhile).await.ran_ok, test.runs().len()), (5001, 5001));
     }
 }
 
-/// Every ending that a message can have, and each is counted once.
+/// Produces every kind of final result, and checks that each delivery is counted exactly once.
 pub async fn counters_add_up<B: Broker>(case: &str) {
     for lanes in ALL_LANE_MODES {
         let kinds = ["done", "rejected", "parked", "ignored", "failing", "flaky"];
         let ids = (0..50).flat_map(|number| kinds.map(|kind| format!("{kind}{number}")));
         let Some(test) = Fixture::<B>::new(case, lanes, ids.clone().chain(ids)).await else { return };
         let meanwhile = async |summary: &dyn Fn() -> Summary| {
-            // Without order the other content could come first, and both copies would be conflicts.
-            until("each and its copy", || finished(summary()) == 600).await;
+            // Publish the conflicting payloads later. Without ordering they could run first, which would make both
+            // originals conflicts.
+            until("all messages and their duplicates", || finished(summary()) == 600).await;
             let other = |number| Message { payload: b"second".to_vec(), ..message(format!("done{number}")) };
             let more: Vec<_> = (0..50).flat_map(|number| [other(number), Message::default()]).collect();
             test.broker.publish(&more).await;
-            until("all answers", || finished(summary()) == 700).await;
+            until("all deliveries to finish", || finished(summary()) == 700).await;
         };
         let summary = test.run_worker(0, meanwhile).await;
         assert_eq!((summary.received, summary.ran_ok, summary.ran_failed), (700, 100, 100), "{summary:?}");
-        // What is ignored leaves no outcome: its copy is ignored as well.
+        // An ignored message leaves no outcome, so its duplicate runs and is ignored too.
         assert_eq!((summary.ignored, summary.parked, summary.duplicate), (100, 50, 250), "{summary:?}");
         assert_eq!(
             (summary.conflict, summary.rejected_before_claim, summary.unsettled),
             (50, 50, 0),
             "{summary:?}"
         );
-        // Done, rejected and parked once; ignored and flaky twice; failing three times.
+        // Per ID: done, rejected and parked run once, ignored and flaky run twice, and failing runs three times.
         assert_eq!(test.runs().len(), 500);
-        // Rejected, parked, failing, in conflict, without an id.
+        // 50 each of rejected, parked, failing, conflicting and without an ID.
         assert_eq!(test.broker.dead_letters().await.len(), 250, "dead letters");
     }
 }

@@ -1,4 +1,4 @@
-//! What every case works with: a broker, a store, and a handler that does what its message's id says.
+//! The fixture of the source suite: a broker, a store, and a handler whose behaviour is selected by the message ID.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub(super) struct Fixture<B> {
     pub(super) store: FaultyStore<MemoryStore>,
     pub(super) policy: PolicyBuilder,
     pub(super) config: WorkerConfig,
-    /// Cancelled, it lets the handler of `stuck` end.
+    /// Cancelling this token lets the handler of the message `stuck` finish.
     pub(super) release: CancellationToken,
     runs: Arc<Mutex<Vec<String>>>,
 }
@@ -40,7 +40,7 @@ pub(super) async fn until(description: &str, condition: impl Fn() -> bool) {
             sleep(POLL_INTERVAL).await;
         }
     };
-    assert!(timeout(120 * SECOND, wait).await.is_ok(), "never came: {description}");
+    assert!(timeout(120 * SECOND, wait).await.is_ok(), "timed out waiting for {description}");
 }
 
 impl<B: Broker> Fixture<B> {
@@ -62,7 +62,7 @@ impl<B: Broker> Fixture<B> {
         })
     }
 
-    /// The ids of the handler's runs, as they began.
+    /// Returns the message ID of each handler run, in start order.
     pub(super) fn runs(&self) -> Vec<String> {
         self.runs.lock().unwrap().clone()
     }
@@ -72,7 +72,8 @@ impl<B: Broker> Fixture<B> {
         self.store.inner().get(&key).await.unwrap().unwrap()
     }
 
-    /// Runs a new worker until `meanwhile` has ended, and stops it in order. The broker must then have so many `expected_unsettled`.
+    /// Runs a new worker until `meanwhile` completes, and shuts it down gracefully. Then asserts the number of
+    /// unsettled messages at the broker.
     pub(super) async fn run_worker(
         &self,
         expected_unsettled: usize,
@@ -100,10 +101,10 @@ impl<B: Broker> Fixture<B> {
         summary()
     }
 
-    /// Runs a new worker, which must get `count` deliveries and settle them all.
+    /// Runs a new worker, and asserts that it receives and settles exactly `count` deliveries.
     pub(super) async fn process_all(&self, count: u64) -> Summary {
         let summary =
-            self.run_worker(0, async |summary| until("all answers", || finished(summary()) >= count).await).await;
+            self.run_worker(0, async |summary| until("all deliveries to finish", || finished(summary()) >= count).await).await;
         assert_eq!((summary.received, summary.unsettled), (count, 0), "{summary:?}");
         summary
     }
@@ -116,7 +117,7 @@ pub(super) const fn finished(summary: Summary) -> u64 {
 async fn scripted_handler(context: Context, release: CancellationToken) -> Result<Reply, Failure> {
     match (context.key().id().as_str().trim_end_matches(char::is_numeric), context.attempt()) {
         ("rejected", _) => return Err(Failure::reject("no")),
-        ("parked", _) => return Err(Failure::park("look at it")),
+        ("parked", _) => return Err(Failure::park("needs review")),
         ("ignored", _) => return Err(Failure::ignore()),
         ("failing", _) | ("flaky" | "later", 1) => return Err(Failure::retry("again")),
         ("later", 2) => return Err(Failure::retry_after(3 * SECOND)),

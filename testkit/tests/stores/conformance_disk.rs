@@ -1,6 +1,6 @@
-//! The suite against the pretended disk that keeps its contract. This store offers every hook of a harness,
-//! so that no case passes here without a look, but those of shared stores and of lists: it can't list, as
-//! a store of the first release can't.
+//! Runs the store suite against the simulated disk without a bug. Its harness supports every fault hook, so only the
+//! cases for shared stores and for listing are skipped. Like a store written for version 0.1.0, it cannot list
+//! records.
 
 use einmal_testkit::mutants::{Breach, DiskHarness};
 

@@ -1,4 +1,4 @@
-//! The embedded store on fjall against the suite.
+//! Runs the store and queue suites against the embedded store on fjall.
 use crate::embedded;
 
 einmal_testkit::conformance!(embedded::Embedded::<einmal::store::fjall::Fjall>::default());

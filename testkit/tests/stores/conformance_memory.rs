@@ -1,5 +1,5 @@
-//! The reference store against the suite: by its own type, behind a trait object, and below a faulty store
-//! that injects nothing.
+//! Runs the conformance suites against the in-memory store: directly, as a trait object, and wrapped in a
+//! `FaultyStore` that injects no faults.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use einmal::{DedupStore, MemoryConfig, MemoryStore};
 use einmal_testkit::conformance::{Bounds, Harness};
 use einmal_testkit::{FaultyStore, ManualClock};
 
-/// `S` is how the memory store is wrapped.
+/// A harness for a `MemoryStore` that is wrapped as an `S`.
 struct Memory<S> {
     clock: ManualClock,
     wrap: fn(MemoryStore) -> S,

@@ -1,4 +1,4 @@
-//! The embedded store on sled against the suite.
+//! Runs the store and queue suites against the embedded store on sled.
 use crate::embedded;
 
 einmal_testkit::conformance!(embedded::Embedded::<einmal::store::sled::Sled>::default());

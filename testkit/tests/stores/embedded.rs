@@ -1,4 +1,4 @@
-//! The suite's harness for embedded stores, on whatever database.
+//! The conformance harness for the embedded stores, generic over their storage engine.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,8 +13,8 @@ use einmal_testkit::ManualClock;
 use einmal_testkit::conformance::{Bounds, Harness};
 use tempfile::TempDir;
 
-/// Stores in directories of their own. A case opens one store, so that the last one made is the one that it
-/// opens again.
+/// Opens each store in its own temporary directory. A case uses only one store, so a reopen always refers to the last
+/// directory.
 #[derive(Debug)]
 pub(crate) struct Embedded<E> {
     clock: ManualClock,
@@ -77,12 +77,11 @@ impl<E: Engine> Harness for Embedded<E> {
         Some(self.open_in(directory, bounds).await)
     }
 
-    /// A kill leaves the files as they are at some moment: so does a copy of them, made while the store is
-    /// open. What the store does after it is in the old files only.
+    /// Simulates a crash by copying the files while the store is open. Later writes affect only the original files.
     async fn crash(&self, store: EmbeddedStore<E>) -> Option<EmbeddedStore<E>> {
         let (old, bounds) = self.take_last();
         let new = TempDir::new().unwrap();
-        // Of one moment are only files that were still the same after they had all been read.
+        // Read until two consecutive reads agree, so that the copy is a consistent snapshot.
         let mut files = read(old.path());
         loop {
             let again = read(old.path());
@@ -101,7 +100,7 @@ impl<E: Engine> Harness for Embedded<E> {
     }
 }
 
-/// All files below `directory`, by their paths in it.
+/// Reads all files under `directory`, keyed by their relative paths.
 fn read(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     let mut directories = vec![directory.to_owned()];
@@ -111,7 +110,7 @@ fn read(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
             if path.is_dir() {
                 directories.push(path);
             } else if let Ok(bytes) = fs::read(&path) {
-                // A file that has gone meanwhile is told by the next reading.
+                // A file that is deleted meanwhile is skipped. The caller's next read detects the change.
                 files.insert(path.strip_prefix(directory).unwrap().to_owned(), bytes);
             }
         }

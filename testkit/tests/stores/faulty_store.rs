@@ -1,4 +1,4 @@
-//! Each fault of the faulty store does what it says, and is counted.
+//! Tests that each fault of `FaultyStore` has its documented effect and is counted.
 use std::time::Duration;
 
 use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Rules, SettleAnswer, Standing, Token};
@@ -149,8 +149,8 @@ async fn clear_removes_all_faults() {
     assert_eq!(faults.total(), 0);
 }
 
-/// Scenario 34, as far as a store can show it: over a store that fails before, during and after its calls, a
-/// caller that sends the same call again until it is answered runs each message of a redelivered stream once.
+/// The store fails before, during and after its calls. A caller that retries each request until it succeeds still
+/// runs each message exactly once, despite duplicates.
 #[tokio::test]
 async fn retrying_failed_calls_runs_each_message_once() {
     for seed in 0..20 {

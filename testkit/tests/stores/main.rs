@@ -1,11 +1,11 @@
-//! The stores against the conformance suite, and the suite against stores that break a rule.
+//! Runs the conformance suites against the built-in stores, and tests the test kit itself.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test says what is wrong by failing"
+    reason = "tests report failures by panicking"
 )]
 
 mod conformance_disk;

@@ -1,15 +1,15 @@
-//! Tests of the suite: a store that breaks a rule fails exactly the cases that hold this rule.
+//! Mutation tests for the store suite: a store with a deliberate bug must fail exactly the listed cases.
 //!
-//! The lists say both what each case is for and what it is not: a case that fails for one more breach has
-//! come to test two things, one that fails for none tests nothing.
+//! The lists define what each case covers. A case that fails for an additional bug has started to test two things,
+//! and a case that fails for no bug tests nothing.
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use einmal_testkit::conformance::{Bounds, Harness, cases, failing};
+use einmal_testkit::conformance::{Bounds, Harness, cases, failing, test_name};
 use einmal_testkit::mutants::{Breach, Disk, DiskHarness};
 
 fn all() -> BTreeSet<&'static str> {
-    cases::<DiskHarness>().iter().map(|case| case.name).collect()
+    cases::<DiskHarness>().iter().map(|case| test_name(case.name)).collect()
 }
 
 fn exactly(listed: &[&'static str]) -> BTreeSet<&'static str> {
@@ -23,14 +23,19 @@ fn all_but(listed: &[&'static str]) -> BTreeSet<&'static str> {
     all().difference(&exactly(listed)).copied().collect()
 }
 
+/// Runs the suite, and returns the message of each failure by test name.
+fn failures<H: Harness>(make: impl Fn() -> H) -> BTreeMap<&'static str, String> {
+    failing(make).into_iter().map(|(case, message)| (test_name(case), message)).collect()
+}
+
 fn check(breach: Breach, expected: &BTreeSet<&'static str>) {
-    let failed = failing(|| DiskHarness::new(breach));
+    let failed = failures(|| DiskHarness::new(breach));
     let names: BTreeSet<&str> = failed.keys().copied().collect();
     let missed: Vec<_> = expected.difference(&names).collect();
     let unexpected: BTreeMap<_, _> = failed.iter().filter(|(name, _)| !expected.contains(*name)).collect();
     assert!(
         missed.is_empty() && unexpected.is_empty(),
-        "{breach:?}: should have failed and did not: {missed:#?}; failed and should not: {unexpected:#?}"
+        "{breach:?}: unexpectedly passed: {missed:#?}; unexpectedly failed: {unexpected:#?}"
     );
 }
 
@@ -56,82 +61,97 @@ macro_rules! mutants {
 
 mutants! {
     suite_detects_missing_fencing_check: ForgetsTheFence fails exactly [
-        forced_key_runs_as_a_new_generation, forgotten_holder_is_superseded, refused_write_stops_its_group,
-        second_claim_by_same_worker_gets_a_new_fence, owner_from_before_a_restart_is_stale, released_claim_refuses_further_writes,
-        claim_is_taken_over_after_renewal_stops, stale_owner_changes_nothing, stale_publisher_changes_nothing,
-        token_and_fence_are_both_compared,
+        claim_is_taken_over_after_renewal_stops, forced_key_runs_as_a_new_generation,
+        forgotten_holder_is_superseded, owner_from_before_a_restart_is_stale, refused_write_stops_its_group,
+        released_claim_refuses_further_writes, second_claim_by_same_worker_gets_a_new_fence,
+        stale_owner_changes_nothing, stale_publisher_changes_nothing, token_and_fence_are_both_compared,
     ];
     suite_detects_completion_at_claim_time: MarksBeforeTheHandler fails all_but [
-        // The pretended disk can't list.
-        records_are_listed_by_state, pagination_returns_every_record, listing_filters_by_exact_scope_and_id,
-        listing_continues_past_large_and_corrupt_records, listing_uses_the_store_clock,
-        absent_key_is_acquired, write_to_unknown_key_is_superseded, two_processes_share_one_claim,
-        group_is_durable_as_a_prefix,
+        // The simulated disk cannot list records.
+        listing_continues_past_large_and_corrupt_records, listing_filters_by_exact_scope_and_id,
+        listing_uses_the_store_clock, pagination_returns_every_record, records_are_listed_by_state,
+        absent_key_is_acquired, group_is_durable_as_a_prefix, two_processes_share_one_claim,
+        write_to_unknown_key_is_superseded,
     ];
     suite_detects_records_that_never_expire: NeverExpires fails exactly [
-        full_scope_purges_its_expired_records, records_expire_in_every_state, expired_history_is_forgotten, expired_record_is_absent_before_purge, fence_grows_after_expiry,
-        purge_is_bounded, outcomes_survive_a_restart_and_still_expire, retention_starts_at_the_last_write,
-        forget_and_expiry_free_capacity, unfinished_records_expire_after_their_last_update,
+        expired_history_is_forgotten, expired_record_is_absent_before_purge, fence_grows_after_expiry,
+        forget_and_expiry_free_capacity, full_scope_purges_its_expired_records,
+        outcomes_survive_a_restart_and_still_expire, purge_is_bounded, records_expire_in_every_state,
+        retention_starts_at_the_last_write, unfinished_records_expire_after_their_last_update,
     ];
     suite_detects_leases_that_never_expire: NeverLapses fails exactly [
-        completion_is_not_seen_before_its_sync, counters_survive_release, crashes_in_isolation_end_as_a_crash_loop,
-        dropped_call_leaves_no_stuck_key, records_expire_in_every_state, expired_claims_lists_only_expired_leases,
-        failures_and_crashes_are_counted_separately, failure_limit_makes_dead_letter_pending, fence_grows,
-        forced_key_runs_as_a_new_generation, forgotten_holder_is_superseded, full_store_refuses_only_new_keys,
-        refused_write_stops_its_group, interrupted_key_can_still_complete, interruption_is_counted_once,
-        lease_expiry_after_start_is_an_interruption, lease_expiry_before_start_is_not_counted,
-        expired_lease_is_taken_over, pending_dead_letter_passes_to_the_next_claim,
-        forget_refuses_live_claim_and_pending_dead_letter, live_claim_returns_in_progress, second_claim_by_same_worker_gets_a_new_fence,
-        rejection_makes_dead_letter_pending_with_its_reason, renewal_preserves_the_started_flag, claim_is_taken_over_after_renewal_stops,
-        retry_after_is_capped_at_the_requested_lease, stale_owner_changes_nothing, stale_publisher_changes_nothing,
-        start_can_be_recorded_after_the_claim, wall_clock_jump_does_not_expire_a_lease, take_over_is_atomic,
+        claim_is_taken_over_after_renewal_stops, completion_is_not_seen_before_its_sync,
+        counters_survive_release, crashes_in_isolation_end_as_a_crash_loop, dropped_call_leaves_no_stuck_key,
+        expired_claims_lists_only_expired_leases, expired_lease_is_taken_over,
+        failure_limit_makes_dead_letter_pending, failures_and_crashes_are_counted_separately, fence_grows,
+        forced_key_runs_as_a_new_generation, forget_refuses_live_claim_and_pending_dead_letter,
+        forgotten_holder_is_superseded, full_store_refuses_only_new_keys, interrupted_key_can_still_complete,
+        interruption_is_counted_once, lease_expiry_after_start_is_an_interruption,
+        lease_expiry_before_start_is_not_counted, live_claim_returns_in_progress,
+        pending_dead_letter_passes_to_the_next_claim, records_expire_in_every_state,
+        refused_write_stops_its_group, rejection_makes_dead_letter_pending_with_its_reason,
+        renewal_preserves_the_started_flag, retry_after_is_capped_at_the_requested_lease,
+        second_claim_by_same_worker_gets_a_new_fence, stale_owner_changes_nothing,
+        stale_publisher_changes_nothing, start_can_be_recorded_after_the_claim, take_over_is_atomic,
         twice_interrupted_key_runs_in_isolation, unfinished_records_expire_after_their_last_update,
-        waiting_for_isolation_does_not_count_as_started, zero_lease_does_not_mean_infinite,
+        waiting_for_isolation_does_not_count_as_started, wall_clock_jump_does_not_expire_a_lease,
+        zero_lease_does_not_mean_infinite,
     ];
     suite_detects_reads_of_expired_records: ServesTheExpired fails exactly [
         expired_history_is_forgotten, expired_record_is_absent_before_purge, fence_grows_after_expiry,
-        outcomes_survive_a_restart_and_still_expire, retention_starts_at_the_last_write,
-        records_expire_in_every_state,
-        unfinished_records_expire_after_their_last_update,
+        outcomes_survive_a_restart_and_still_expire, records_expire_in_every_state,
+        retention_starts_at_the_last_write, unfinished_records_expire_after_their_last_update,
     ];
-    suite_detects_unlimited_purge: PurgesWithoutLimit fails exactly [purge_is_bounded];
+    suite_detects_unlimited_purge: PurgesWithoutLimit fails exactly [
+        purge_is_bounded,
+    ];
     suite_detects_ignored_fingerprint: IgnoresTheFingerprint fails exactly [
         acknowledged_writes_survive_a_crash, batch_responses_are_in_request_order, conflict_in_every_state,
         fingerprint_survives_release_and_take_over, first_fingerprint_is_stored,
         forced_key_keeps_its_fingerprint, get_shows_the_record, outcomes_do_not_stop_a_group,
     ];
     suite_detects_non_atomic_claim: ClaimsInTwoSteps fails exactly [
-        claim_is_atomic, batch_claim_is_atomic, take_over_is_atomic,
+        batch_claim_is_atomic, claim_is_atomic, take_over_is_atomic,
     ];
     suite_detects_response_before_sync: AnswersBeforeTheSync fails exactly [
-        acknowledged_writes_survive_a_crash, completion_is_not_seen_before_its_sync, crash_loop_ends_across_kills,
-        killed_claim_is_an_interruption,
+        acknowledged_writes_survive_a_crash, completion_is_not_seen_before_its_sync,
+        crash_loop_ends_across_kills, killed_claim_is_an_interruption,
     ];
-    suite_detects_reads_before_sync: ShowsBeforeTheSync fails exactly [completion_is_not_seen_before_its_sync];
-    suite_detects_out_of_order_group_writes: WritesTheLastFirst fails exactly [group_is_durable_as_a_prefix];
+    suite_detects_reads_before_sync: ShowsBeforeTheSync fails exactly [
+        completion_is_not_seen_before_its_sync,
+    ];
+    suite_detects_out_of_order_group_writes: WritesTheLastFirst fails exactly [
+        group_is_durable_as_a_prefix,
+    ];
     suite_detects_dropped_completions: DropsCompletions fails exactly [
-        acknowledged_writes_survive_a_crash, batch_responses_are_in_request_order, limits_apply_after_a_restart,
-        completed_key_replays_its_result, completed_claim_refuses_further_writes, completed_never_runs_again,
-        completion_is_not_seen_before_its_sync, dropped_call_leaves_no_stuck_key, ended_claim_is_not_renewed,
-        expired_claims_lists_only_expired_leases, expired_record_is_absent_before_purge, redelivery_after_failure_runs_again,
+        acknowledged_writes_survive_a_crash, batch_responses_are_in_request_order,
+        claim_is_taken_over_after_renewal_stops, completed_claim_refuses_further_writes,
+        completed_key_replays_its_result, completed_never_runs_again, completion_is_not_seen_before_its_sync,
+        concurrent_conflicting_writes_have_one_winner, distinct_keys_never_collide,
+        dropped_call_leaves_no_stuck_key, ended_claim_is_not_renewed,
+        expired_claims_lists_only_expired_leases, expired_record_is_absent_before_purge,
         fence_grows_after_force, fence_grows_after_forget, fingerprints_of_two_versions_are_not_compared,
-        forced_key_keeps_its_fingerprint, forced_key_runs_as_a_new_generation, forgotten_holder_is_superseded,
-        forgotten_key_is_new, full_store_serves_existing_keys_in_a_batch, maximum_length_keys_are_accepted,
-        full_store_refuses_only_new_keys, full_scope_does_not_affect_other_scopes, interrupted_key_can_still_complete,
-        late_write_is_applied_if_not_taken_over, missing_and_empty_results_differ, distinct_keys_never_collide,
-        second_completion_with_different_result_is_refused, outcomes_do_not_stop_a_group, purge_is_bounded,
-        purge_skips_a_record_that_was_updated, claim_is_taken_over_after_renewal_stops, renewed_claim_stays_live,
-        outcomes_survive_a_restart_and_still_expire, oversized_result_is_not_stored,
-        retention_starts_at_the_last_write, forget_and_expiry_free_capacity, retried_claim_returns_the_outcome_after_completion,
-        repeated_key_in_a_batch_is_handled_sequentially, scopes_are_isolated, stale_owner_changes_nothing, stats_count_keys_and_claims,
-        concurrent_conflicting_writes_have_one_winner, undecodable_record_fails_only_its_own_key,
+        forced_key_keeps_its_fingerprint, forced_key_runs_as_a_new_generation,
+        forget_and_expiry_free_capacity, forgotten_holder_is_superseded, forgotten_key_is_new,
+        full_scope_does_not_affect_other_scopes, full_store_refuses_only_new_keys,
+        full_store_serves_existing_keys_in_a_batch, interrupted_key_can_still_complete,
+        late_write_is_applied_if_not_taken_over, limits_apply_after_a_restart,
+        maximum_length_keys_are_accepted, missing_and_empty_results_differ, outcomes_do_not_stop_a_group,
+        outcomes_survive_a_restart_and_still_expire, oversized_result_is_not_stored, purge_is_bounded,
+        purge_skips_a_record_that_was_updated, redelivery_after_failure_runs_again, renewed_claim_stays_live,
+        repeated_key_in_a_batch_is_handled_sequentially, retention_starts_at_the_last_write,
+        retried_claim_returns_the_outcome_after_completion, scopes_are_isolated,
+        second_completion_with_different_result_is_refused, stale_owner_changes_nothing,
+        stats_count_keys_and_claims, undecodable_record_fails_only_its_own_key,
     ];
     suite_detects_non_idempotent_writes: ForgetsItsSettles fails exactly [
-        dropped_call_leaves_no_stuck_key, retried_final_failure_is_counted_once, oversized_result_is_not_stored,
-        repeated_key_in_a_batch_is_handled_sequentially, retried_write_is_idempotent, concurrent_identical_writes_are_applied_once,
+        concurrent_identical_writes_are_applied_once, dropped_call_leaves_no_stuck_key,
+        oversized_result_is_not_stored, repeated_key_in_a_batch_is_handled_sequentially,
+        retried_final_failure_is_counted_once, retried_write_is_idempotent,
     ];
     suite_detects_non_idempotent_claims: ForgetsItsClaims fails exactly [
-        interruption_is_counted_once, retried_claim_returns_the_same_claim, repeated_key_in_a_batch_is_handled_sequentially,
+        interruption_is_counted_once, repeated_key_in_a_batch_is_handled_sequentially,
+        retried_claim_returns_the_same_claim,
     ];
     suite_detects_claims_lost_on_restart: ForgetsClaimsAtARestart fails exactly [
         crash_loop_ends_across_kills, killed_claim_is_an_interruption,
@@ -141,12 +161,15 @@ mutants! {
         forgotten_holder_is_superseded,
     ];
     suite_detects_failure_stored_as_completion: TakesFailedForDone fails exactly [
-        acknowledged_writes_survive_a_crash, claim_during_backoff_returns_not_yet, back_off_is_clamped, batch_responses_are_in_request_order,
-        counters_survive_release, dead_lettered_key_returns_failed, redelivery_after_failure_runs_again,
-        failures_and_crashes_are_counted_separately, failure_limit_makes_dead_letter_pending, fence_grows,
-        fingerprint_survives_release_and_take_over, forced_key_runs_as_a_new_generation,
-        full_store_refuses_only_new_keys, blocked_claim_stops_its_group, retried_final_failure_is_counted_once, lowered_failure_limit_applies_to_earlier_failures,
-        not_yet_is_capped_at_the_requested_max_delay, retried_write_is_idempotent, concurrent_identical_writes_are_applied_once,
+        acknowledged_writes_survive_a_crash, back_off_is_clamped, batch_responses_are_in_request_order,
+        blocked_claim_stops_its_group, claim_during_backoff_returns_not_yet,
+        concurrent_identical_writes_are_applied_once, counters_survive_release,
+        dead_lettered_key_returns_failed, failure_limit_makes_dead_letter_pending,
+        failures_and_crashes_are_counted_separately, fence_grows, fingerprint_survives_release_and_take_over,
+        forced_key_runs_as_a_new_generation, full_store_refuses_only_new_keys,
+        lowered_failure_limit_applies_to_earlier_failures, not_yet_is_capped_at_the_requested_max_delay,
+        redelivery_after_failure_runs_again, retried_final_failure_is_counted_once,
+        retried_write_is_idempotent,
     ];
     suite_detects_counters_reset_on_release: LosesCountersAtARelease fails exactly [
         counters_survive_release, lowered_failure_limit_applies_to_earlier_failures,
@@ -156,53 +179,71 @@ mutants! {
         waiting_for_isolation_does_not_count_as_started,
     ];
     suite_detects_lost_dead_letters: LosesDeadLetters fails exactly [
-        acknowledged_writes_survive_a_crash, conflict_in_every_state, dead_letter_claim_is_renewed, records_expire_in_every_state,
-        fence_grows, forced_key_runs_as_a_new_generation, full_store_refuses_only_new_keys, get_shows_the_record,
-        blocked_claim_stops_its_group, pending_dead_letter_passes_to_the_next_claim, forget_refuses_live_claim_and_pending_dead_letter,
-        live_key_is_not_forced, key_is_not_failed_until_dead_letter_is_published, released_dead_letter_stays_pending,
-        retention_starts_at_the_last_write, retried_write_is_idempotent, transition_of_the_wrong_stage_is_refused,
-        stale_publisher_changes_nothing, unfinished_records_expire_after_their_last_update,
+        acknowledged_writes_survive_a_crash, blocked_claim_stops_its_group, conflict_in_every_state,
+        dead_letter_claim_is_renewed, fence_grows, forced_key_runs_as_a_new_generation,
+        forget_refuses_live_claim_and_pending_dead_letter, full_store_refuses_only_new_keys,
+        get_shows_the_record, key_is_not_failed_until_dead_letter_is_published, live_key_is_not_forced,
+        pending_dead_letter_passes_to_the_next_claim, records_expire_in_every_state,
+        released_dead_letter_stays_pending, retention_starts_at_the_last_write, retried_write_is_idempotent,
+        stale_publisher_changes_nothing, transition_of_the_wrong_stage_is_refused,
+        unfinished_records_expire_after_their_last_update,
     ];
-    suite_detects_ignored_result_limit: KeepsAnyResult fails exactly [oversized_result_is_not_stored];
+    suite_detects_ignored_result_limit: KeepsAnyResult fails exactly [
+        oversized_result_is_not_stored,
+    ];
     suite_detects_ignored_groups: IgnoresGroups fails exactly [
-        blocked_claim_stops_its_group, refused_write_stops_its_group, undecodable_record_fails_only_its_own_key,
+        blocked_claim_stops_its_group, refused_write_stops_its_group,
+        undecodable_record_fails_only_its_own_key,
     ];
     suite_detects_batch_failed_by_one_error: FailsAllForOne fails exactly [
         full_store_serves_existing_keys_in_a_batch, undecodable_record_fails_only_its_own_key,
     ];
     suite_detects_eviction_of_live_records: EvictsTheLiving fails exactly [
-        full_store_serves_existing_keys_in_a_batch, full_store_refuses_only_new_keys,
+        full_store_refuses_only_new_keys, full_store_serves_existing_keys_in_a_batch,
     ];
-    suite_detects_full_scope_blocking_others: LetsAScopeShutOutAll fails exactly [full_scope_does_not_affect_other_scopes];
+    suite_detects_full_scope_blocking_others: LetsAScopeShutOutAll fails exactly [
+        full_scope_does_not_affect_other_scopes,
+    ];
     suite_detects_mixed_scopes: MixesScopes fails exactly [
-        full_scope_purges_its_expired_records, full_scope_does_not_affect_other_scopes, distinct_keys_never_collide, scopes_are_isolated,
+        distinct_keys_never_collide, full_scope_does_not_affect_other_scopes,
+        full_scope_purges_its_expired_records, scopes_are_isolated,
     ];
-    suite_detects_truncated_ids: CutsLongIds fails exactly [maximum_length_keys_are_accepted];
+    suite_detects_truncated_ids: CutsLongIds fails exactly [
+        maximum_length_keys_are_accepted,
+    ];
     suite_detects_dropped_renewals: RenewsNothing fails exactly [
         dead_letter_claim_is_renewed, live_claim_never_expires, renewed_claim_stays_live,
     ];
     suite_detects_dropped_starts: IgnoresTheStart fails exactly [
-        crash_loop_ends_across_kills, crashes_in_isolation_end_as_a_crash_loop, killed_claim_is_an_interruption,
-        start_can_be_recorded_after_the_claim,
+        crash_loop_ends_across_kills, crashes_in_isolation_end_as_a_crash_loop,
+        killed_claim_is_an_interruption, start_can_be_recorded_after_the_claim,
     ];
     suite_detects_missing_isolation: RunsNothingAlone fails exactly [
-        crash_loop_ends_across_kills, crashes_in_isolation_end_as_a_crash_loop, killed_claim_is_an_interruption,
-        twice_interrupted_key_runs_in_isolation,
+        crash_loop_ends_across_kills, crashes_in_isolation_end_as_a_crash_loop,
+        killed_claim_is_an_interruption, twice_interrupted_key_runs_in_isolation,
     ];
     suite_detects_ignored_attempt_limits: NeverGivesUp fails exactly [
-        acknowledged_writes_survive_a_crash, crash_loop_ends_across_kills, crashes_in_isolation_end_as_a_crash_loop,
-        dead_lettered_key_returns_failed, failure_limit_makes_dead_letter_pending, lowered_failure_limit_applies_to_earlier_failures,
+        acknowledged_writes_survive_a_crash, crash_loop_ends_across_kills,
+        crashes_in_isolation_end_as_a_crash_loop, dead_lettered_key_returns_failed,
+        failure_limit_makes_dead_letter_pending, lowered_failure_limit_applies_to_earlier_failures,
     ];
     suite_detects_ignored_backoff: IgnoresDelays fails exactly [
-        acknowledged_writes_survive_a_crash, claim_during_backoff_returns_not_yet, back_off_is_clamped, batch_responses_are_in_request_order,
-        blocked_claim_stops_its_group, not_yet_is_capped_at_the_requested_max_delay, claim_after_delayed_release_returns_not_yet,
+        acknowledged_writes_survive_a_crash, back_off_is_clamped, batch_responses_are_in_request_order,
+        blocked_claim_stops_its_group, claim_after_delayed_release_returns_not_yet,
+        claim_during_backoff_returns_not_yet, not_yet_is_capped_at_the_requested_max_delay,
     ];
-    suite_detects_expiry_not_extended_by_writes: TouchesNothing fails exactly [retention_starts_at_the_last_write];
-    suite_detects_overwritten_results: KeepsTheLastResult fails exactly [second_completion_with_different_result_is_refused];
+    suite_detects_expiry_not_extended_by_writes: TouchesNothing fails exactly [
+        retention_starts_at_the_last_write,
+    ];
+    suite_detects_overwritten_results: KeepsTheLastResult fails exactly [
+        second_completion_with_different_result_is_refused,
+    ];
     suite_detects_forget_or_force_of_live_claims: InterferesWithTheLiving fails exactly [
         forget_refuses_live_claim_and_pending_dead_letter, live_key_is_not_forced, scopes_are_isolated,
     ];
-    suite_detects_dependence_on_the_wall_clock: TrustsTheWallClock fails exactly [wall_clock_jump_does_not_expire_a_lease];
+    suite_detects_dependence_on_the_wall_clock: TrustsTheWallClock fails exactly [
+        wall_clock_jump_does_not_expire_a_lease,
+    ];
 }
 
 #[test]
@@ -224,7 +265,7 @@ const LISTING_CASES: [&str; 5] = [
     "listing_uses_the_store_clock",
 ];
 
-/// Says that the pretended disk lists.
+/// A harness that requires listing, which the simulated disk does not support.
 struct RequiresListing(DiskHarness);
 
 #[async_trait::async_trait]
@@ -246,22 +287,22 @@ impl Harness for RequiresListing {
 
 #[test]
 fn store_without_required_listing_fails_the_listing_cases() {
-    let failed = failing(|| RequiresListing(DiskHarness::new(Breach::None)));
+    let failed = failures(|| RequiresListing(DiskHarness::new(Breach::None)));
     assert!(LISTING_CASES.iter().all(|case| failed[case].contains("can't list")), "{failed:#?}");
 }
 
-/// Which cases no breach fails; each with the reason why.
+/// Each case detects at least one bug, apart from the exemptions that are explained below.
 #[test]
 fn every_case_fails_for_some_breach() {
     let covered: BTreeSet<&str> = LISTED.iter().flat_map(|breach| expected(*breach)).chain(LISTING_CASES).collect();
     let uncovered: Vec<_> = all().difference(&covered).copied().collect();
     let exempt = [
-        // What it asks for is what every other case begins with.
+        // Every other case starts with this behaviour.
         "absent_key_is_acquired",
-        // A disk store that breaks it would have to invent records.
-        "write_to_unknown_key_is_superseded",
-        // The pretended disk is not shared.
+        // The simulated disk is not shared.
         "two_processes_share_one_claim",
+        // To violate this case, a store would have to invent records.
+        "write_to_unknown_key_is_superseded",
     ];
     assert_eq!(uncovered, exempt);
 }

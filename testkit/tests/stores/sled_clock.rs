@@ -1,5 +1,5 @@
-//! A device whose clock says 1970, then today, then 1970 again, or a day in the future: what its store forgets, across restarts
-//! (rule 14).
+//! Tests record expiry in the sled store on a device with an unreliable wall clock. The clock resets to 1970 or jumps
+//! into the future, both while the store is running and across restarts.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,14 +14,14 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 const YEAR_1970: Timestamp = Timestamp::MIN;
-/// "Today" is 2100 here, see [`START`].
+/// A date in the future. In these tests, "today" is in 2100: see [`START`].
 const YEAR_2200: Timestamp = Timestamp::from_micros(7_258_118_400_000_000);
 
 fn today(later: Duration) -> Timestamp {
     START.after(later)
 }
 
-/// The defaults: a lease of 30 s, a retention of 24 h, back-offs up to 5 min.
+/// Returns the default rules: a lease of 30 s, a retention of 24 h, and backoffs of up to 5 min.
 fn rules() -> Rules {
     Policy::default().rules()
 }
@@ -30,14 +30,14 @@ fn key(id: &str) -> DedupKey {
     DedupKey::new(Scope::new("sensors").unwrap(), MessageId::new(id).unwrap())
 }
 
-/// A device that is on.
+/// A running device with its clock and store.
 struct Device {
     clock: ManualClock,
     store: SledStore,
 }
 
 impl Device {
-    /// Its clock says `wall`, and has counted nothing yet.
+    /// Opens the store with the wall clock set to `wall` and a fresh monotonic clock.
     async fn boot(path: &Path, wall: Timestamp) -> Self {
         let clock = ManualClock::new();
         clock.set_wall(wall);
@@ -66,7 +66,7 @@ impl Device {
         self.store.complete(&self.start(id).await, None).await.unwrap();
     }
 
-    /// It may run again in five minutes.
+    /// Fails `id` with a backoff of five minutes.
     async fn fail(&self, id: &str) {
         let failing = Failing::Retry { delay: 5 * MINUTE };
         self.store.fail(&self.start(id).await, failing).await.unwrap();
@@ -76,7 +76,7 @@ impl Device {
         matches!(self.claim(id).await, ClaimAnswer::Completed(_))
     }
 
-    /// How long until `id`, which failed, may run.
+    /// Returns the time until the failed key `id` can run again.
     async fn remaining_backoff(&self, id: &str) -> Duration {
         match self.claim(id).await {
             ClaimAnswer::NotYet { retry_after, .. } => retry_after,
@@ -84,7 +84,7 @@ impl Device {
         }
     }
 
-    /// How long until `id`, which runs, may be taken over.
+    /// Returns the time until the running key `id` can be taken over.
     async fn remaining_lease(&self, id: &str) -> Duration {
         match self.claim(id).await {
             ClaimAnswer::InProgress { retry_after } => retry_after,
@@ -114,7 +114,7 @@ async fn clock_jumps_while_running_neither_expire_records_nor_extend_waits() {
             assert_eq!(device.purged().await, 0);
         }
         device.clock.advance(30 * SECOND);
-        assert!(device.start("running").await.interrupted, "its lease is over");
+        assert!(device.start("running").await.interrupted, "the lease has expired");
         device.clock.advance(5 * MINUTE);
         device.start("failed").await;
         device.clock.advance(24 * HOUR);
@@ -122,7 +122,7 @@ async fn clock_jumps_while_running_neither_expire_records_nor_extend_waits() {
     }
 }
 
-/// The first boots of a device that learns the date from the network, if at all.
+/// Simulates the first boots of a device that gets its date from the network, or never gets it.
 #[tokio::test]
 async fn clock_reset_to_1970_across_restarts_causes_no_mass_expiry() {
     for learns_while_running in [false, true] {
@@ -135,12 +135,12 @@ async fn clock_reset_to_1970_across_restarts_causes_no_mass_expiry() {
         device.fail("failed").await;
         device.start("running").await;
         device.clock.advance(MINUTE);
-        // The time is written down with what is written anyway.
+        // The store persists its time only as part of another write.
         device.complete("another").await;
         device.shut_down().await;
 
         let device = Device::boot(dir.path(), today(2 * HOUR)).await;
-        assert!(device.is_remembered("first").await, "nobody knows how long it was off");
+        assert!(device.is_remembered("first").await, "the downtime is unknown, so it must not count");
         assert_eq!(device.purged().await, 0);
         if learns_while_running {
             device.start("failed").await;
@@ -161,7 +161,7 @@ async fn clock_reset_to_1970_across_restarts_causes_no_mass_expiry() {
         device.complete("third").await;
         device.shut_down().await;
 
-        // It was on for all that time.
+        // The wall clock is correct again, and the device was running for almost all of the elapsed time.
         let device = Device::boot(dir.path(), today(22 * HOUR + 5 * MINUTE)).await;
         for id in ["first", "second", "third"] {
             assert!(device.is_remembered(id).await, "{id}");
@@ -173,11 +173,12 @@ async fn clock_reset_to_1970_across_restarts_causes_no_mass_expiry() {
         device.shut_down().await;
 
         let device = Device::boot(dir.path(), today(48 * HOUR)).await;
-        assert!(!device.is_remembered("third").await, "it was off for a day, and both clocks were right");
+        assert!(!device.is_remembered("third").await, "the device was off for a day, with a correct clock before and after");
     }
 }
 
-/// A date in the future can't be told from having been off until then. But it happens once.
+/// A wrong date in the future looks like a long shutdown, so existing records expire. Records that are written
+/// afterwards neither expire early nor wait for that date.
 #[tokio::test]
 async fn boot_with_future_date_expires_existing_records_only_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -188,7 +189,7 @@ async fn boot_with_future_date_expires_existing_records_only_once() {
 
     let device = Device::boot(dir.path(), YEAR_2200).await;
     assert_eq!(device.purged().await, 2);
-    assert_eq!(device.start("failed").await.counters.failures, 0, "forgotten");
+    assert_eq!(device.start("failed").await.counters.failures, 0, "the record has expired");
     device.complete("then").await;
     device.fail("failed then").await;
     device.shut_down().await;
@@ -196,7 +197,7 @@ async fn boot_with_future_date_expires_existing_records_only_once() {
     for later in [HOUR, 2 * HOUR] {
         let device = Device::boot(dir.path(), today(later)).await;
         assert!(device.is_remembered("then").await);
-        assert_eq!(device.remaining_backoff("failed then").await, 5 * MINUTE, "no time off is counted before that date");
+        assert_eq!(device.remaining_backoff("failed then").await, 5 * MINUTE, "downtime must not count until the future date is reached");
         assert_eq!(device.purged().await, 0);
         device.shut_down().await;
     }

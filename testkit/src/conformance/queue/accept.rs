@@ -1,4 +1,4 @@
-//! Work that is accepted first.
+//! Cases for accepted work, whose key and queue entry are stored in one write before the handler runs.
 
 use bytes::Bytes;
 use einmal::claim::{ClaimRequest, Fence, Rules};
@@ -9,6 +9,8 @@ use futures_util::future::join_all;
 use super::{Fixture, Harness, MINUTE, dead_letter, entry, texts, wait};
 use crate::conformance::Bounds;
 use crate::conformance::fixture::{acquired, complete, key, fingerprint_of, retry};
+#[doc(hidden)]
+pub use crate::released_names::queue_accept::*;
 
 fn request(id: &str) -> AcceptRequest {
     AcceptRequest {
@@ -35,7 +37,7 @@ fn known(response: AcceptAnswer) -> &'static str {
     record.phase_name()
 }
 
-/// Whatever comes later is told how the key stands.
+/// Accepting a key again adds no entry, and returns the key's current state.
 pub async fn accepted_key_has_one_entry<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let mut twice = test.queue().accept(vec![request("a"), request("a")]).await.unwrap();
@@ -54,7 +56,8 @@ pub async fn accepted_key_has_one_entry<H: Harness>(harness: &H) {
     test.assert_key_count(1).await;
 }
 
-/// Also after a failed attempt. Its retention begins with its outcome, and then it is purged.
+/// An accepted key does not expire, even after a failed attempt. Its retention starts at its outcome, and it is then
+/// purged.
 pub async fn accepted_key_does_not_expire<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     accepted(accept(&test, request("a")).await);
@@ -78,7 +81,7 @@ pub async fn accepted_key_does_not_expire<H: Harness>(harness: &H) {
     test.assert_key_count(0).await;
 }
 
-/// A key without room leaves nothing of the others.
+/// If one key of a request exceeds the store's limit, none of its keys is accepted.
 pub async fn keys_are_accepted_all_or_none<H: Harness>(harness: &H) {
     let Some(test) = Fixture::open_if_bounded(harness, Bounds { max_keys: 2, max_keys_per_scope: 2 }).await
     else {
@@ -92,16 +95,16 @@ pub async fn keys_are_accepted_all_or_none<H: Harness>(harness: &H) {
     assert_eq!(texts(&test.holder().await.take().await), ["b", "a"]);
 }
 
-/// One that has failed or lapsed without an entry, with its counters.
+/// A key without an entry can be accepted after a failed attempt or an expired lease. It retains its counters.
 pub async fn abandoned_key_can_be_accepted<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let (failed, lapsed) = (test.start("failed").await, test.start("lapsed").await);
     test.apply(&failed, retry(test.delay())).await;
-    test.pending_dead_letter("owed").await;
+    test.pending_dead_letter("pending").await;
     test.expire_leases().await;
     assert_eq!(accepted(accept(&test, request("failed")).await), failed.generation);
     assert_eq!(accepted(accept(&test, request("lapsed")).await), lapsed.generation);
-    assert_eq!(known(accept(&test, request("owed")).await), "owed");
+    assert_eq!(known(accept(&test, request("pending")).await), "owed");
     test.refuse(&lapsed, complete("late")).await;
     test.expire_records().await;
     assert_eq!(test.start("failed").await.counters.failures, 1);
@@ -109,7 +112,7 @@ pub async fn abandoned_key_can_be_accepted<H: Harness>(harness: &H) {
     assert_eq!(test.counts().await.waiting, 2);
 }
 
-/// As a new generation, and once.
+/// A redrive is accepted once, and only if the key failed in the given generation. It starts a new generation.
 pub async fn redrive_reopens_only_the_failed_generation<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let (failed, done) = (test.dead_lettered("a").await, test.done("b", "done").await);
@@ -124,7 +127,7 @@ pub async fn redrive_reopens_only_the_failed_generation<H: Harness>(harness: &H)
     assert_eq!(test.counts().await.waiting, 1);
 }
 
-/// Also where they name their keys in other orders.
+/// Concurrent requests accept each key exactly once, even if they list the keys in different orders.
 pub async fn concurrent_accepts_of_a_key_create_one_entry<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let call = |index: usize| {
@@ -136,7 +139,7 @@ pub async fn concurrent_accepts_of_a_key_create_one_entry<H: Harness>(harness: &
     test.assert_key_count(2).await;
 }
 
-/// A wish to cancel stays.
+/// A progress note exists until its entry is finished. Writing a note does not clear a cancellation request.
 pub async fn notes_live_as_long_as_their_entry<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let (requests, plain) = (["a", "b"].map(request), entry(1, "plain"));

@@ -1,4 +1,4 @@
-//! Dead letters, and lists.
+//! Cases for a queue's dead letters, and for listing its entries.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,11 +6,14 @@ use std::time::Duration;
 use einmal::store::queue::{Entry, History, Which};
 
 use super::{Fixture, Harness, MINUTE, dead_letter, entry, history, name, text, texts, wait};
+#[doc(hidden)]
+pub use crate::released_names::queue_dead::*;
 
-/// The whole message, its reason and its history.
+/// A dead letter retains the whole message, its reason and its history. Later entries with its ordering key can be
+/// taken.
 pub async fn dead_letter_retains_the_message_and_unblocks_its_key<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let sent = ["ready", "aside", "next"].map(|text| entry(1, text));
+    let sent = ["ready", "defer", "next"].map(|text| entry(1, text));
     test.push(sent.clone()).await;
     let holder = test.holder().await;
     let taken = holder.take().await;
@@ -31,7 +34,7 @@ pub async fn dead_letter_retains_the_message_and_unblocks_its_key<H: Harness>(ha
         seen,
         [
             (sent[0].id, "ready", "attempts"),
-            (sent[1].id, "aside", "too_old"),
+            (sent[1].id, "defer", "too_old"),
             (foreign.id, "foreign", "attempts")
         ]
     );
@@ -41,7 +44,7 @@ pub async fn dead_letter_retains_the_message_and_unblocks_its_key<H: Harness>(ha
     assert_eq!((counts.waiting, counts.bytes, counts.dead_bytes), (1, 4, 17));
 }
 
-/// Each once.
+/// A dead letter can be resent or discarded, but only once.
 pub async fn dead_letters_are_resent_or_discarded<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let long = "b".repeat(20_000);
@@ -64,7 +67,7 @@ pub async fn dead_letters_are_resent_or_discarded<H: Harness>(harness: &H) {
     assert_eq!((counts.waiting, counts.bytes, counts.dead.len(), counts.dead_bytes), (3, 20_004, 0, 0));
 }
 
-/// With each entry once, wherever it waits.
+/// Paging through a queue returns each entry once, whether it is ready, delayed, blocked or dead-lettered.
 pub async fn queue_listing_is_paginated<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     assert_eq!(test.list(Which::Waiting, 3).await, []);

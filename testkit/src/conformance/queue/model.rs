@@ -1,4 +1,4 @@
-//! Calls at random, against a list for each key.
+//! Compares a queue with a model of one FIFO list per ordering key, for a random sequence of calls.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -9,7 +9,8 @@ use rand::{RngExt, SeedableRng};
 
 use super::{Fixture, Harness, MINUTE, dead_letter, entry, wait};
 
-/// What a relay has of a key is always the beginning of that key's list. In the end all has come out.
+/// The entries that a relay has taken for a key are always a prefix of that key's list, and every entry is eventually
+/// taken.
 pub async fn any_sequence_of_calls_keeps_order_and_counts<H: Harness>(harness: &H) {
     let (mut test, mut random) = (Fixture::open(harness).await, StdRng::seed_from_u64(20));
     let (mut lists, mut dead) = (BTreeMap::<u64, VecDeque<EntryId>>::new(), 0);

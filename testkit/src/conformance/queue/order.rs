@@ -1,12 +1,14 @@
-//! What is taken, and in which order.
+//! Cases for which entries `take` returns, and in which order.
 
 use std::time::Duration;
 
 use einmal::store::queue::{Entry, MAX_RUN, Take, Verdict};
 
 use super::{Fixture, Harness, MINUTE, entry, history, name, texts, wait};
+#[doc(hidden)]
+pub use crate::released_names::queue_order::*;
 
-/// Unless it is skipped. What is done is gone for good.
+/// An unfinished entry is returned again unless the request skips it. A finished entry is removed permanently.
 pub async fn unfinished_entries_are_taken_again<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.push(["a", "b", "c"].map(|text| entry(1, text))).await;
@@ -26,7 +28,7 @@ pub async fn unfinished_entries_are_taken_again<H: Harness>(harness: &H) {
     assert!(taken.iter().all(|old| old.place.number != again[2].place.number));
 }
 
-/// By count and by bytes; and it says that there is more.
+/// `take` respects its limits on entries and bytes, and reports that more entries are available.
 pub async fn take_respects_count_and_byte_limits<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.push((0..200).map(|number| entry(number, "0123456789"))).await;
@@ -38,7 +40,8 @@ pub async fn take_respects_count_and_byte_limits<H: Harness>(harness: &H) {
     assert_eq!(holder.take().await.len(), 200);
 }
 
-/// Also what comes for it meanwhile. It comes back in order, with its history.
+/// A deferred entry blocks all entries with its ordering key, including new ones, and no other key. After the delay
+/// they are returned in order, with their history.
 pub async fn deferred_entry_blocks_only_its_ordering_key<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.push([entry(1, "a"), entry(1, "b")]).await;
@@ -70,7 +73,8 @@ pub async fn deferred_entry_blocks_only_its_ordering_key<H: Harness>(harness: &H
     assert_eq!(texts(&holder.take().await), ["f"]);
 }
 
-/// So that its backlog leaves room for other keys.
+/// The backlog of a key that was blocked is returned in runs of `MAX_RUN` entries, which leaves capacity for other
+/// keys.
 pub async fn blocked_key_is_returned_in_limited_runs<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let all: Vec<_> = (0..3 * MAX_RUN).map(|number| number.to_string()).collect();
@@ -85,7 +89,7 @@ pub async fn blocked_key_is_returned_in_limited_runs<H: Harness>(harness: &H) {
     assert_eq!(test.queue().look().await.unwrap(), []);
 }
 
-/// It holds up nothing before that, and its age begins then.
+/// A delayed entry blocks nothing before it is due. Its position and its age count from its due time.
 pub async fn delayed_entry_joins_the_queue_when_due<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let delayed = |minutes: u32, text| Entry { delay: minutes * MINUTE, ..entry(1, text) };
@@ -93,19 +97,19 @@ pub async fn delayed_entry_joins_the_queue_when_due<H: Harness>(harness: &H) {
     let counts = test.counts().await;
     assert_eq!((counts.waiting, counts.oldest), (3, None));
     let test = test.crash_if_durable().await;
-    test.push([entry(1, "at once")]).await;
+    test.push([entry(1, "immediate")]).await;
     let holder = test.holder().await;
-    assert_eq!(texts(&holder.take().await), ["at once"]);
+    assert_eq!(texts(&holder.take().await), ["immediate"]);
     test.advance(20 * MINUTE).await;
     let taken = holder.take().await;
-    assert_eq!(texts(&taken), ["at once", "first", "second"]);
+    assert_eq!(texts(&taken), ["immediate", "first", "second"]);
     assert!((10 * MINUTE..15 * MINUTE).contains(&taken[1].age), "{:?}", taken[1].age);
     test.push([entry(1, "later")]).await;
     test.advance(20 * MINUTE).await;
     assert_eq!(texts(&holder.take_skipping(&taken).await), ["later", "last"]);
 }
 
-/// Whatever their names, and though their keys are the same.
+/// Queues are independent, even with unusual names and equal ordering keys.
 pub async fn queues_are_isolated<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let long = "ä".repeat(127);

@@ -1,4 +1,4 @@
-//! Entries and outcomes are one write.
+//! Cases for the outbox guarantee: queue entries are stored in the same write as the outcome.
 
 use bytes::Bytes;
 use einmal::claim::{Claim, Refusal, SettleAnswer, Standing};
@@ -6,6 +6,8 @@ use einmal::store::queue::{Attached, Entry, Verdict};
 
 use super::{Fixture, Harness, MINUTE, entry, name, texts, wait};
 use crate::conformance::fixture::{applied, complete, refused, settle_request};
+#[doc(hidden)]
+pub use crate::released_names::queue_outcome::*;
 
 async fn complete_with<H: Harness>(
     test: &Fixture<'_, H>,
@@ -16,7 +18,7 @@ async fn complete_with<H: Harness>(
     test.queue().settle_with(vec![request]).await.remove(0).unwrap()
 }
 
-/// Both are there after a kill, the entries in their order and as they were given.
+/// Both the outcome and its entries survive a crash. The entries are unchanged and in order.
 pub async fn entries_are_stored_with_their_outcome<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let (claim, sent) = (test.start("a").await, vec![entry(1, "first"), entry(1, "second"), entry(1, "")]);
@@ -35,18 +37,18 @@ pub async fn entries_are_stored_with_their_outcome<H: Harness>(harness: &H) {
     assert!(counts.oldest.is_some_and(|oldest| oldest >= MINUTE), "{counts:?}");
 }
 
-/// A stale owner sends nothing.
+/// The entries of a stale owner are not stored.
 pub async fn refused_outcome_stores_no_entry<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let stale = test.start("a").await;
     test.expire_leases().await;
     let new_owner = test.start("a").await;
     assert_eq!(refused(complete_with(&test, &stale, vec![entry(1, "stale")]).await), Refusal::TakenOver);
-    applied(complete_with(&test, &new_owner, vec![entry(1, "heir")]).await);
-    assert_eq!(texts(&test.holder().await.take().await), ["heir"]);
+    applied(complete_with(&test, &new_owner, vec![entry(1, "new owner")]).await);
+    assert_eq!(texts(&test.holder().await.take().await), ["new owner"]);
 }
 
-/// Also when they have been delivered meanwhile.
+/// A retried outcome does not store its entries again, even if they have already been delivered.
 pub async fn retried_outcome_stores_its_entries_once<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let (claim, sent, holder) = (test.start("a").await, vec![entry(1, "once")], test.holder().await);
@@ -61,7 +63,8 @@ pub async fn retried_outcome_stores_its_entries_once<H: Harness>(harness: &H) {
     assert_eq!(test.queue().look().await.unwrap(), []);
 }
 
-/// They are in the order of the requests, whatever the order of their keys, and end where the group stops.
+/// A group's entries are stored in request order, regardless of the order of their keys, up to the first refused
+/// request.
 pub async fn entries_of_a_group_are_a_prefix<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let stale = test.start("stale").await;
@@ -90,10 +93,11 @@ pub async fn entries_of_a_group_are_a_prefix<H: Harness>(harness: &H) {
     assert_eq!(taken.len(), 3);
 }
 
-/// Ready or aside, under any fence; and not when the outcome is refused.
+/// An outcome removes the entry that its handler worked on, whether that entry is ready or blocked, and without a
+/// shard lease. A refused outcome does not.
 pub async fn entry_is_removed_with_its_outcome<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    test.push([entry(1, "ready"), entry(2, "aside")]).await;
+    test.push([entry(1, "ready"), entry(2, "blocked")]).await;
     let holder = test.holder().await;
     let mut taken = holder.take().await;
     taken.sort_by_key(|taken| taken.body.clone());
@@ -112,7 +116,7 @@ pub async fn entry_is_removed_with_its_outcome<H: Harness>(harness: &H) {
     assert_eq!(test.holder().await.take().await, []);
 }
 
-/// Also from aside, and after a kill.
+/// Bodies of any size are returned unchanged, even after their key was blocked and the store crashed.
 pub async fn bodies_of_any_size_round_trip<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let body = |len: usize| (0..=250_u8).cycle().take(len).collect::<Bytes>();

@@ -1,12 +1,14 @@
-//! Who may work on a queue.
+//! Cases for shard leases, which determine the consumer that may take a queue's entries.
 
 use std::collections::HashSet;
 
 use einmal::store::queue::{Entry, Verdict};
 
 use super::{Fixture, Harness, LEASE, MINUTE, dead_letter, entry, texts, wait};
+#[doc(hidden)]
+pub use crate::released_names::queue_shards::*;
 
-/// For as long as it keeps its lease, with one fence. The next has a higher one.
+/// A holder keeps its shards and their fencing tokens while it renews its leases. The next holder gets higher tokens.
 pub async fn shard_has_one_holder_at_a_time<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let mut first = test.holder().await;
@@ -26,7 +28,7 @@ pub async fn shard_has_one_holder_at_a_time<H: Harness>(harness: &H) {
     }
     let other = test.holder().await;
     assert_eq!(other.shards, []);
-    // It frees only its own.
+    // Releasing affects only the caller's own shards.
     other.release_shards().await;
     let other = test.holder().await;
     assert_eq!(other.shards, []);
@@ -41,7 +43,7 @@ pub async fn shard_has_one_holder_at_a_time<H: Harness>(harness: &H) {
     );
 }
 
-/// After a take-over the old holder removes nothing and gets nothing.
+/// After a takeover, the previous holder can neither finish nor take entries.
 pub async fn stale_holder_changes_nothing<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.push([entry(1, "a")]).await;
@@ -60,7 +62,7 @@ pub async fn stale_holder_changes_nothing<H: Harness>(harness: &H) {
     assert_eq!((texts(&again), again[0].id, &again[0].history), (vec!["a"], taken[0].id, &taken[0].history));
 }
 
-/// Each entry is then in the shards of exactly one, and none has more than its share.
+/// Several holders divide the shards fairly, and each entry belongs to exactly one holder.
 pub async fn holders_share_the_shards<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     test.push((0..300).map(|key| entry(key, "a"))).await;
@@ -83,7 +85,7 @@ pub async fn holders_share_the_shards<H: Harness>(harness: &H) {
     assert_eq!((shards.len(), ids.len()), (all, 300));
 }
 
-/// An idle relay asks for nothing else, so it must hear of each kind of work.
+/// `hold` reports every kind of due entry, because an idle relay makes no other call.
 pub async fn due_flag_reports_available_work<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let mut holder = test.holder().await;
