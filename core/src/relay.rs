@@ -34,8 +34,8 @@
 // single probes.
 mod attempt;
 mod destination;
-mod pause;
 mod dispatcher;
+mod pause;
 mod summary;
 mod watchdog;
 mod window;
@@ -307,8 +307,9 @@ impl Relay {
         });
         loop {
             let sent_at = context.clock.monotonic();
-            let result =
-                context.call(STORE_CALL_TIMEOUT, async { context.queue()?.hold(holder, queues.clone()).await }).await;
+            let result = context
+                .call(STORE_CALL_TIMEOUT, async { context.queue()?.hold(holder, queues.clone()).await })
+                .await;
             let holdings = match context.track_health(&issue, result) {
                 Ok(holdings) => holdings.unwrap_or_default(),
                 Err(fatal) => return fatal,

@@ -6,7 +6,7 @@
 //! - For adapters: the [conformance suite for sources](sources).
 //! - For workers and handlers: [`FaultyStore`] injects store faults, [`hand_source`] creates a source that the test
 //!   controls, and [`Duplicator`] simulates at-least-once delivery.
-//! - For all tests: [`ManualClock`] replaces real time.
+//! - For all tests: [`ManualClock`] replaces real time, and [`MemoryDeadLetters`] records dead letters.
 
 mod clock;
 pub mod conformance;

@@ -67,7 +67,9 @@ impl Ack for Tag {
 impl DeadLetters for Queue {
     async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
         if &*self.fault != "loses dead letters" {
-            self.state.send_modify(|state| state.dead_letters.push(dead_letter.delivery.payload().unwrap().to_vec()));
+            self.state.send_modify(|state| {
+                state.dead_letters.push(dead_letter.delivery.payload().unwrap().to_vec())
+            });
         }
         Ok(())
     }
@@ -137,9 +139,7 @@ einmal_testkit::source_conformance!(Queue);
 #[test]
 #[should_panic(expected = "unsettled at the broker")]
 fn adapter_that_acknowledges_on_receipt_fails_the_suite() {
-    block_on(cases::nothing_is_settled_while_outcomes_cannot_be_stored::<Queue>(
-        "acknowledges on receipt",
-    ));
+    block_on(cases::nothing_is_settled_while_outcomes_cannot_be_stored::<Queue>("acknowledges on receipt"));
 }
 
 #[test]
@@ -151,7 +151,5 @@ fn adapter_that_never_acknowledges_fails_the_suite() {
 #[test]
 #[should_panic(expected = "dead letters")]
 fn adapter_that_loses_dead_letters_fails_the_suite() {
-    block_on(cases::rejected_payload_is_dead_lettered_unchanged::<Queue>(
-        "loses dead letters",
-    ));
+    block_on(cases::rejected_payload_is_dead_lettered_unchanged::<Queue>("loses dead letters"));
 }

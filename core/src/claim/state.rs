@@ -329,7 +329,8 @@ fn transition(
     };
     let is_still_held = matches!(phase, Phase::InProgress { .. });
     record.phase = phase;
-    record.expires_at = now.after(if is_still_held { rules.retention.max(rules.lease) } else { rules.retention });
+    record.expires_at =
+        now.after(if is_still_held { rules.retention.max(rules.lease) } else { rules.retention });
     if let Some(by) = ended_by {
         record.ended = Some(Ended { token: claim.token, fence: claim.fence, by });
     }

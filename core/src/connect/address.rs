@@ -36,8 +36,7 @@ pub fn check_name(name: &str) -> Result<(), InvalidSetting> {
     let name = name.to_ascii_lowercase().replace(' ', "");
     if ["password=", "passwd=", "pass=", "pwd=", "sslmode="].iter().any(|parameter| name.contains(parameter))
     {
-        let problem =
-            "has a parameter within a name: separate parameters with `?` and `&` in a URL, and with spaces otherwise";
+        let problem = "has a parameter within a name: separate parameters with `?` and `&` in a URL, and with spaces otherwise";
         return Err(InvalidSetting::new("address", problem));
     }
     Ok(())

@@ -76,7 +76,9 @@ impl Password {
         match &self.0 {
             PasswordSource::Text(text) => Ok(text.clone()),
             PasswordSource::File(path) => read(path),
-            PasswordSource::Function(function) => Ok((function.0)().await?.trim_end_matches(['\r', '\n']).to_owned()),
+            PasswordSource::Function(function) => {
+                Ok((function.0)().await?.trim_end_matches(['\r', '\n']).to_owned())
+            }
         }
     }
 
@@ -88,7 +90,9 @@ impl Password {
     pub fn check(&self) -> Result<(), InvalidSetting> {
         let problem = match &self.0 {
             PasswordSource::Text(text) => text.is_empty().then(|| "must not be empty".to_owned()),
-            PasswordSource::File(path) => read(path).err().map(|NoPassword(reason)| format!("is unavailable: {reason}")),
+            PasswordSource::File(path) => {
+                read(path).err().map(|NoPassword(reason)| format!("is unavailable: {reason}"))
+            }
             PasswordSource::Function(_) => None,
         };
         problem.map_or(Ok(()), |problem| Err(InvalidSetting::new("password", problem)))

@@ -69,7 +69,9 @@ pub(crate) fn identity(delivery: &Delivery) -> Result<Option<Identity<'_>>, IdEr
         Some(ContentMode::Binary(event)) => (event.source, event.id),
         Some(ContentMode::Structured(payload)) => {
             let attributes: IdAttributes = payload::read_as_released(payload).map_err(|_| {
-                IdError::Malformed("the event is not a JSON object with exactly one `id` and one `source`, both strings")
+                IdError::Malformed(
+                    "the event is not a JSON object with exactly one `id` and one `source`, both strings",
+                )
             })?;
             (attributes.source.map(Cow::Owned), attributes.id.map(Cow::Owned))
         }
@@ -96,7 +98,8 @@ pub(crate) fn is_undeclared(delivery: &Delivery) -> bool {
 }
 
 fn mode(delivery: &Delivery) -> Result<Option<ContentMode<'_>>, IdError> {
-    let mut formats = delivery.header("content-type").flatten().map(|value| Format::from_media_type(media_type(value)));
+    let mut formats =
+        delivery.header("content-type").flatten().map(|value| Format::from_media_type(media_type(value)));
     let format = formats.next().flatten();
     if formats.any(|other| other != format) {
         return Err(IdError::Ambiguous);
@@ -172,8 +175,8 @@ fn attribute(header: &str) -> Option<(&str, ValueEncoding)> {
 
 fn read(value: Option<&Bytes>, encoding: ValueEncoding) -> Result<Cow<'_, str>, IdError> {
     let value = value.ok_or(IdError::Malformed("an attribute of the event has no value"))?;
-    let text =
-        std::str::from_utf8(value).map_err(|_| IdError::Malformed("an attribute of the event is not UTF-8"))?;
+    let text = std::str::from_utf8(value)
+        .map_err(|_| IdError::Malformed("an attribute of the event is not UTF-8"))?;
     match encoding {
         ValueEncoding::Plain => Ok(Cow::Borrowed(text)),
         ValueEncoding::Http => http::decode(text),

@@ -1,24 +1,24 @@
 //! Message ID extraction. [`Identify`] holds an ordered list of ID sources and the policy for messages without an ID.
 
 mod event_id;
+mod frameworks;
 mod identity;
 mod lookup;
 mod no_id;
-mod qualify;
+mod normalize;
 mod payload_reader;
+mod qualify;
 mod search;
 mod source;
-mod normalize;
-mod frameworks;
 
 use futures_util::FutureExt;
 
+pub(crate) use self::frameworks::is_envelope;
 pub(crate) use self::identity::{Identified, Identifier, Identity};
 pub use self::lookup::{Decode, LookupId, NotNow, Undecoded};
 pub(crate) use self::no_id::IdError;
 pub use self::no_id::NoId;
 pub use self::source::{CustomId, IdSource};
-pub(crate) use self::frameworks::is_envelope;
 use crate::error::InvalidSetting;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::{INVALID_POINTER, is_pointer};

@@ -34,11 +34,14 @@ pub(crate) fn read_as_released<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> ser
 
 /// Parses a JSON payload. The error is a diagnosis that completes the sentence "the payload can't be read: ".
 pub(crate) fn json<T: DeserializeOwned>(payload: Option<&[u8]>) -> Result<T, String> {
-    let payload = without_mark(payload.ok_or("the message has no payload (it is a tombstone); see `Tombstones`")?);
+    let payload =
+        without_mark(payload.ok_or("the message has no payload (it is a tombstone); see `Tombstones`")?);
     read_as_released(payload).map_err(|error| match detect_encoding(payload) {
         Some(encoding) => format!("it {encoding}"),
         None if payload.trim_ascii().is_empty() => "it is empty".to_owned(),
-        None => format!("{}, at line {} column {}", describe_error(payload, &error), error.line(), error.column()),
+        None => {
+            format!("{}, at line {} column {}", describe_error(payload, &error), error.line(), error.column())
+        }
     })
 }
 
@@ -87,7 +90,9 @@ fn describe_error(payload: &[u8], error: &serde_json::Error) -> String {
         Category::Eof => "its JSON is truncated",
         Category::Data if payload.starts_with(b"\"{") => DOUBLE_ENCODED,
         // These two messages contain only a field name. Serde's other messages can contain a value from the payload.
-        Category::Data if message.starts_with("missing field `") || message.starts_with("duplicate field `") => {
+        Category::Data
+            if message.starts_with("missing field `") || message.starts_with("duplicate field `") =>
+        {
             message
         }
         Category::Data => "a value has the wrong type",

@@ -11,7 +11,11 @@ use crate::store::queue::{History, Taken, Verdict};
 use crate::unwind::{Caught, caught, drop_caught, panic_text};
 
 /// Sends one queue entry to the destination, enforcing the time limit and catching panics.
-pub(super) async fn deliver(context: &RelayContext, target: &Target, taken: &Taken) -> Result<(), Undelivered> {
+pub(super) async fn deliver(
+    context: &RelayContext,
+    target: &Target,
+    taken: &Taken,
+) -> Result<(), Undelivered> {
     let Some(message) = Outgoing::decode(taken.id, &taken.body) else {
         return Err(Undelivered::rejected(
             "the message was stored by a newer version of Einmal: upgrade the relay, then resend the message",
@@ -43,7 +47,12 @@ pub(super) async fn deliver(context: &RelayContext, target: &Target, taken: &Tak
 
 /// Decides whether an undelivered message is retried after a delay or dead-lettered. It is not called if the whole
 /// destination is down.
-pub(super) fn verdict(target: &Target, item: &WindowEntry, undelivered: Undelivered, clock: &dyn Clock) -> Verdict {
+pub(super) fn verdict(
+    target: &Target,
+    item: &WindowEntry,
+    undelivered: Undelivered,
+    clock: &dyn Clock,
+) -> Verdict {
     let now = clock.monotonic();
     let (Undelivered { blame, message, retry_after }, policy) = (undelivered, &target.policy);
     let mut history = History { last_error: Some(message), ..item.taken.history.clone() };

@@ -13,8 +13,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::pause::Pause;
 use super::watchdog::Watchdog;
-use super::window::{StoreBatch, WindowEntry, Window};
-use super::{Blame, STORE_CALL_TIMEOUT, LEASE_RENEWAL_INTERVAL, LeaseUpdate, SHUTDOWN_CALL_TIMEOUT, RelayContext, Target, Undelivered, attempt};
+use super::window::{StoreBatch, Window, WindowEntry};
+use super::{
+    Blame, LEASE_RENEWAL_INTERVAL, LeaseUpdate, RelayContext, SHUTDOWN_CALL_TIMEOUT, STORE_CALL_TIMEOUT,
+    Target, Undelivered, attempt,
+};
 use crate::claim::Token;
 use crate::clock::timeout;
 use crate::error::StoreError;
@@ -200,7 +203,8 @@ impl<'a> Dispatcher<'a> {
         if undelivered.blame != Blame::Down {
             self.pause.up(began);
         } else {
-            let is_full_outage = undelivered.retry_after.is_some() || !self.others_succeeded(&item, began, now);
+            let is_full_outage =
+                undelivered.retry_after.is_some() || !self.others_succeeded(&item, began, now);
             if is_full_outage || self.pause.until().is_some() {
                 self.pause.down(&undelivered, began, now);
                 self.last_outage_error = Some(undelivered.message.clone());
@@ -224,7 +228,9 @@ impl<'a> Dispatcher<'a> {
         let since = match (item.down_at, item.taken.history.postponed) {
             (Some(at), _) => at,
             (None, 0) => began + (now - began) / 2,
-            (None, times) => began.saturating_sub(self.target.policy.backoff.ceiling(times) + LEASE_RENEWAL_INTERVAL),
+            (None, times) => {
+                began.saturating_sub(self.target.policy.backoff.ceiling(times) + LEASE_RENEWAL_INTERVAL)
+            }
         };
         self.last_confirmed.is_some_and(|at| at > since)
     }
@@ -309,8 +315,13 @@ impl<'a> Dispatcher<'a> {
             Some(Some(Err((_, verdicts)))) => self.window.restore_verdicts(verdicts),
             _ => {}
         }
-        let finished =
-            finish(self.context, &self.target.queue, self.window.next_batch().verdicts, SHUTDOWN_CALL_TIMEOUT).await;
+        let finished = finish(
+            self.context,
+            &self.target.queue,
+            self.window.next_batch().verdicts,
+            SHUTDOWN_CALL_TIMEOUT,
+        )
+        .await;
         self.context.track_health(issue, finished).map(drop)
     }
 }

@@ -102,7 +102,11 @@ impl Counters {
         if stalled_after.is_some_and(|limit| oldest > limit) {
             health.trouble(
                 issue,
-                format!("a message for the destination {:?} has waited for {} s", queue.as_str(), oldest.as_secs()),
+                format!(
+                    "a message for the destination {:?} has waited for {} s",
+                    queue.as_str(),
+                    oldest.as_secs()
+                ),
             );
         } else {
             health.clear(&issue);

@@ -1,4 +1,5 @@
-//! Reports a queue whose messages are due but are not delivered, and messages that are retried without counting attempts.
+//! Stall detection for a relay. It raises a health issue if due messages are not delivered, or if messages are retried
+//! repeatedly without counting attempts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -51,8 +51,8 @@ pub(super) struct StoreBatch {
 }
 
 impl Window {
-    pub(super) fn new(at_once: usize) -> Self {
-        let size = (2 * at_once).max(1024);
+    pub(super) fn new(concurrency: usize) -> Self {
+        let size = (2 * concurrency).max(1024);
         Self {
             size,
             chains: BTreeMap::new(),
@@ -87,8 +87,13 @@ impl Window {
     /// the head that did so longest ago. This prevents a message that always fails from being the only probe.
     pub(super) fn choose_probe(&mut self) {
         let down_at = |order: &u64| self.chains.get(order)?.items.front()?.down_at;
-        let best =
-            self.ready.iter().enumerate().rev().min_by_key(|(_, order)| down_at(order)).map(|(index, _)| index);
+        let best = self
+            .ready
+            .iter()
+            .enumerate()
+            .rev()
+            .min_by_key(|(_, order)| down_at(order))
+            .map(|(index, _)| index);
         self.ready.rotate_left(best.unwrap_or_default());
     }
 

@@ -127,21 +127,26 @@ async fn run_ordered_and_unordered<H: einmal::Handler + Copy>(
 
 #[tokio::test]
 async fn panic_in_error_display_fails_only_its_message() {
-    for summary in run_ordered_and_unordered(fails_with_error_that_panics, IdSource::Position, 0, false).await {
+    for summary in run_ordered_and_unordered(fails_with_error_that_panics, IdSource::Position, 0, false).await
+    {
         assert_eq!((summary.ran_ok, summary.ran_failed, summary.received), (2, 1, 3));
     }
 }
 
 #[tokio::test]
 async fn panic_in_drop_of_timed_out_handler_fails_only_its_message() {
-    for summary in run_ordered_and_unordered(never_ends_and_panics_when_dropped, IdSource::Position, 0, false).await {
+    for summary in
+        run_ordered_and_unordered(never_ends_and_panics_when_dropped, IdSource::Position, 0, false).await
+    {
         assert_eq!((summary.ran_ok, summary.ran_failed, summary.received), (2, 1, 3));
     }
 }
 
 #[tokio::test]
 async fn panic_in_drop_of_panic_payload_fails_only_its_message() {
-    for summary in run_ordered_and_unordered(panics_with_a_payload_that_panics, IdSource::Position, 0, false).await {
+    for summary in
+        run_ordered_and_unordered(panics_with_a_payload_that_panics, IdSource::Position, 0, false).await
+    {
         assert_eq!((summary.ran_ok, summary.ran_failed, summary.received), (2, 1, 3));
     }
 }
@@ -159,7 +164,8 @@ async fn panic_in_id_function_rejects_only_its_message() {
 
 #[tokio::test]
 async fn panic_in_dead_letter_publish_is_retried() {
-    for summary in run_ordered_and_unordered(fails_with_error_that_panics, IdSource::Position, 1, false).await {
+    for summary in run_ordered_and_unordered(fails_with_error_that_panics, IdSource::Position, 1, false).await
+    {
         // The second publish succeeds, and the handler does not run again.
         assert_eq!((summary.ran_ok, summary.dead_lettered_without_run, summary.received), (2, 1, 3));
     }

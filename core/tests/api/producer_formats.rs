@@ -28,24 +28,27 @@ fn id(identify: &Identify, delivery: &Delivery) -> String {
 }
 
 #[derive(Debug)]
-struct Bin;
+struct DiscardDeadLetters;
 
 #[async_trait::async_trait]
-impl DeadLetters for Bin {
+impl DeadLetters for DiscardDeadLetters {
     async fn publish(&self, _: DeadLetter) -> Result<(), DeadLetterError> {
         Ok(())
     }
 }
 
 fn settings() -> Settings {
-    Settings::new(Scope::new("s").unwrap()).dead_letters(Bin)
+    Settings::new(Scope::new("s").unwrap()).dead_letters(DiscardDeadLetters)
 }
 
 async fn nothing(_: Context) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn process<H: einmal::Run>(idempotent: &Idempotent<Arc<MemoryStore>, H>, delivery: &Delivery) -> String {
+async fn process<H: einmal::Run>(
+    idempotent: &Idempotent<Arc<MemoryStore>, H>,
+    delivery: &Delivery,
+) -> String {
     match idempotent.process(delivery, &CancellationToken::new()).await {
         Disposition::Settle(Settled::Ran { .. }) => "ran",
         Disposition::Settle(Settled::Passed { .. }) => "passed",
@@ -70,8 +73,7 @@ fn guid_formats_are_one_id_only_when_normalized() {
     let wrapped =
         [("{", "}"), ("(", ")"), ("\"", "\""), ("\"{", "}\""), ("urn:uuid:", ""), (" ", " "), ("", "")];
     let (by_header, in_json) = (Identify::default(), Identify::new([IdSource::json_pointer("/id")]));
-    for written in
-        wrapped.map(|(before, after)| format!("{before}{upper}{after}")).into_iter().chain([plain])
+    for written in wrapped.map(|(before, after)| format!("{before}{upper}{after}")).into_iter().chain([plain])
     {
         let (normalized, bytes) = (by_header.clone().normalized(), written.as_bytes());
         for name in ["message-id", "MessageId", "id", "NServiceBus.MessageId"] {
@@ -181,14 +183,23 @@ async fn tombstones_follow_the_tombstone_policy() {
         let idempotent = Idempotent::new(Arc::default(), nothing, settings().tombstones(policy)).unwrap();
         for (delivery, expected) in [&named, &bare, &bare].into_iter().zip(expected) {
             let result = process(&idempotent, delivery).await;
-            assert!(result == expected || expected.starts_with('`') && result.contains(expected), "{policy:?}: {result}");
+            assert!(
+                result == expected || expected.starts_with('`') && result.contains(expected),
+                "{policy:?}: {result}"
+            );
         }
-        assert!(process(&idempotent, &message("", &[])).await.starts_with("no message id"), "an empty payload is not a tombstone");
+        assert!(
+            process(&idempotent, &message("", &[])).await.starts_with("no message id"),
+            "an empty payload is not a tombstone"
+        );
     }
     for mode in [Mode::Off, Mode::Observe] {
         let never = |_: Context| async { Err::<(), _>(Failure::reject("it ran")) };
         let settings = settings().tombstones(Tombstones::PassOver).mode(mode);
-        assert_eq!(process(&Idempotent::new(Arc::default(), never, settings).unwrap(), &named).await, "passed");
+        assert_eq!(
+            process(&Idempotent::new(Arc::default(), never, settings).unwrap(), &named).await,
+            "passed"
+        );
     }
 }
 

@@ -155,7 +155,11 @@ pub async fn refused_write_stops_its_group<H: Harness>(harness: &H) {
     }
     in_progress(test.claim("2").await);
     assert_eq!(test.record("3").await.unwrap().counters.failures, 0);
-    assert_eq!(test.apply(&two, complete("r")).await, Standing::Completed, "the skipped claim must still be held");
+    assert_eq!(
+        test.apply(&two, complete("r")).await,
+        Standing::Completed,
+        "the skipped claim must still be held"
+    );
 }
 
 /// An undecodable record fails every request for its key with a typed error, and is not deleted. It stops only its

@@ -53,7 +53,11 @@ pub async fn retried_claim_returns_the_same_claim<H: Harness>(harness: &H) {
     test.advance(test.rules.lease / 2).await;
     in_progress(test.claim("m").await);
     test.expire_leases().await;
-    assert_eq!(acquired(test.send(request).await), first, "the lease has expired, but the key was not taken over");
+    assert_eq!(
+        acquired(test.send(request).await),
+        first,
+        "the lease has expired, but the key was not taken over"
+    );
     assert_eq!(test.record("m").await.unwrap().counters, Counters::default());
     assert_eq!(test.apply(&first, complete("r")).await, Standing::Completed);
 }

@@ -132,7 +132,11 @@ pub async fn concurrent_conflicting_writes_have_one_winner<H: Harness>(harness: 
 pub async fn two_processes_share_one_claim<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let another = harness.another(&test.store).await;
-    assert_eq!(another.is_some(), test.store.capabilities().shared, "`Harness::another` must return a store if and only if the store is shared");
+    assert_eq!(
+        another.is_some(),
+        test.store.capabilities().shared,
+        "`Harness::another` must return a store if and only if the store is shared"
+    );
     let Some(other) = another else { return };
     let claim = test.start("m").await;
     in_progress(other.claim(test.request("m")).await.unwrap());

@@ -12,7 +12,8 @@ pub use crate::released_names::isolation::*;
 pub async fn scopes_are_isolated<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let ours = ClaimRequest { fingerprint: Some(fingerprint_of("ours")), ..test.request_in("ours", "m") };
-    let theirs = ClaimRequest { fingerprint: Some(fingerprint_of("theirs")), ..test.request_in("theirs", "m") };
+    let theirs =
+        ClaimRequest { fingerprint: Some(fingerprint_of("theirs")), ..test.request_in("theirs", "m") };
     let claim = acquired(test.send(ours.clone()).await);
     acquired(test.send(theirs.clone()).await);
     test.apply(&claim, complete("our secret")).await;

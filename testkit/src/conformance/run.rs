@@ -14,7 +14,11 @@ const CASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn runtime() -> Runtime {
     // Several threads are needed to expose a claim that is not atomic.
-    Builder::new_multi_thread().worker_threads(4).enable_all().build().expect("failed to build a Tokio runtime")
+    Builder::new_multi_thread()
+        .worker_threads(4)
+        .enable_all()
+        .build()
+        .expect("failed to build a Tokio runtime")
 }
 
 /// Runs a case to completion on a multi-threaded runtime.

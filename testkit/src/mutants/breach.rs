@@ -217,7 +217,13 @@ impl Breach {
     }
 
     /// Alters a record before the transition `verb` is applied to it.
-    pub(super) fn seen_by_write(self, mut record: Record, claim: &Claim, verb: &Verb, now: Timestamp) -> Record {
+    pub(super) fn seen_by_write(
+        self,
+        mut record: Record,
+        claim: &Claim,
+        verb: &Verb,
+        now: Timestamp,
+    ) -> Record {
         let own = record.ended.is_some_and(|ended| ended.token == claim.token);
         if self == Self::KeepsTheLastResult
             && own

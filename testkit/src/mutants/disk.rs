@@ -163,7 +163,12 @@ impl Disk {
         Fence::new(disk.last_fence)
     }
 
-    fn ensure_capacity(&self, disk: &mut DiskState, slot: &DedupKey, now: Timestamp) -> Result<(), StoreError> {
+    fn ensure_capacity(
+        &self,
+        disk: &mut DiskState,
+        slot: &DedupKey,
+        now: Timestamp,
+    ) -> Result<(), StoreError> {
         if disk.table.contains_key(slot) {
             return Ok(());
         }

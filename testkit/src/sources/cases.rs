@@ -59,7 +59,8 @@ pub async fn messages_completed_before_shutdown_are_not_redelivered<B: Broker>(c
         return;
     };
     test.config.drain = Duration::ZERO;
-    test.run_worker(51, async |summary| until("the first 100 messages", || summary().ran_ok == 100).await).await;
+    test.run_worker(51, async |summary| until("the first 100 messages", || summary().ran_ok == 100).await)
+        .await;
     test.release.cancel();
     assert_eq!(test.process_all(51).await.ran_ok, 51);
 }
@@ -99,9 +100,7 @@ pub async fn rejected_payload_is_dead_lettered_unchanged<B: Broker>(case: &str) 
 }
 
 /// A result at the size limit is stored. A larger result is dropped, but its duplicates are still recognized.
-pub async fn oversized_result_is_dropped_and_its_message_does_not_run_again<B: Broker>(
-    case: &str,
-) {
+pub async fn oversized_result_is_dropped_and_its_message_does_not_run_again<B: Broker>(case: &str) {
     for lanes in ORDERED_AND_UNORDERED {
         let Some(test) = Fixture::<B>::new(case, lanes, ["large", "small", "large"]).await else { return };
         let summary = test.process_all(3).await;

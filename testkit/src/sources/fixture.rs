@@ -96,15 +96,23 @@ impl<B: Broker> Fixture<B> {
             sleep(POLL_INTERVAL).await;
             waited += POLL_INTERVAL;
         }
-        assert_eq!(self.broker.unsettled().await, expected_unsettled, "unsettled at the broker, after {:?}", summary());
+        assert_eq!(
+            self.broker.unsettled().await,
+            expected_unsettled,
+            "unsettled at the broker, after {:?}",
+            summary()
+        );
         assert_eq!(summary().in_flight, 0);
         summary()
     }
 
     /// Runs a new worker, and asserts that it receives and settles exactly `count` deliveries.
     pub(super) async fn process_all(&self, count: u64) -> Summary {
-        let summary =
-            self.run_worker(0, async |summary| until("all deliveries to finish", || finished(summary()) >= count).await).await;
+        let summary = self
+            .run_worker(0, async |summary| {
+                until("all deliveries to finish", || finished(summary()) >= count).await
+            })
+            .await;
         assert_eq!((summary.received, summary.unsettled), (count, 0), "{summary:?}");
         summary
     }

@@ -25,7 +25,6 @@ fn every_case_named_in_the_contract_exists() {
     let suite: BTreeSet<&str> = cases::<DiskHarness>().iter().map(|case| test_name(case.name)).collect();
     assert!(named.len() > 15, "{named:?}");
     assert_eq!(named.difference(&suite).collect::<Vec<_>>(), Vec::<&&str>::new());
-
 }
 
 /// Users select and skip cases by name, so a case keeps its name when its function is renamed.

@@ -294,7 +294,8 @@ fn store_without_required_listing_fails_the_listing_cases() {
 /// Each case detects at least one bug, apart from the exemptions that are explained below.
 #[test]
 fn every_case_fails_for_some_breach() {
-    let covered: BTreeSet<&str> = LISTED.iter().flat_map(|breach| expected(*breach)).chain(LISTING_CASES).collect();
+    let covered: BTreeSet<&str> =
+        LISTED.iter().flat_map(|breach| expected(*breach)).chain(LISTING_CASES).collect();
     let uncovered: Vec<_> = all().difference(&covered).copied().collect();
     let exempt = [
         // Every other case starts with this behaviour.

@@ -173,7 +173,10 @@ async fn clock_reset_to_1970_across_restarts_causes_no_mass_expiry() {
         device.shut_down().await;
 
         let device = Device::boot(dir.path(), today(48 * HOUR)).await;
-        assert!(!device.is_remembered("third").await, "the device was off for a day, with a correct clock before and after");
+        assert!(
+            !device.is_remembered("third").await,
+            "the device was off for a day, with a correct clock before and after"
+        );
     }
 }
 
@@ -197,7 +200,11 @@ async fn boot_with_future_date_expires_existing_records_only_once() {
     for later in [HOUR, 2 * HOUR] {
         let device = Device::boot(dir.path(), today(later)).await;
         assert!(device.is_remembered("then").await);
-        assert_eq!(device.remaining_backoff("failed then").await, 5 * MINUTE, "downtime must not count until the future date is reached");
+        assert_eq!(
+            device.remaining_backoff("failed then").await,
+            5 * MINUTE,
+            "downtime must not count until the future date is reached"
+        );
         assert_eq!(device.purged().await, 0);
         device.shut_down().await;
     }

@@ -129,7 +129,10 @@ mod tests {
         assert_eq!(json, structured_event(r#"{"type":"t","data_base64":"eyJhIjoieCIsImIiOjF9"}"#));
         let text = binary(Some("hello"), "text/plain");
         assert_eq!(text, structured_event(r#"{"type":"t","datacontenttype":"text/plain","data":"hello"}"#));
-        assert_eq!(text, structured_event(r#"{"type":"t","datacontenttype":"text/plain","data_base64":"aGVsbG8="}"#));
+        assert_eq!(
+            text,
+            structured_event(r#"{"type":"t","datacontenttype":"text/plain","data_base64":"aGVsbG8="}"#)
+        );
         let nothing = binary(None, "application/json");
         assert_eq!(nothing, structured_event(r#"{"type":"t"}"#));
         assert_eq!(nothing, binary(Some(""), "application/json"));
@@ -141,7 +144,10 @@ mod tests {
         assert_ne!(event, structured_event(r#"{"type":"u","data":1}"#));
         assert_ne!(event, structured_event(r#"{"type":"t","data":2}"#));
         assert_ne!(event, structured_event(r#"{"type":"t"}"#));
-        assert_eq!(event, structured_event(r#"{"type":"t","data":1,"time":"2018-04-05T03:56:24Z","id":"1"}"#));
+        assert_eq!(
+            event,
+            structured_event(r#"{"type":"t","data":1,"time":"2018-04-05T03:56:24Z","id":"1"}"#)
+        );
     }
 
     #[test]

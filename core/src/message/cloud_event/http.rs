@@ -5,7 +5,8 @@ use std::borrow::Cow;
 use crate::message::identify::IdError;
 
 const BAD_QUOTING: IdError = IdError::Malformed("an attribute of the event is not a valid quoted string");
-const BAD_PERCENT_ENCODING: IdError = IdError::Malformed("an attribute of the event has invalid percent-encoding");
+const BAD_PERCENT_ENCODING: IdError =
+    IdError::Malformed("an attribute of the event has invalid percent-encoding");
 
 /// Removes the quotes that older senders add, then applies one round of percent-decoding.
 pub(super) fn decode(value: &str) -> Result<Cow<'_, str>, IdError> {

@@ -37,8 +37,9 @@ pub(super) fn mass_transit(delivery: &Delivery) -> Result<Option<MessageId>, IdE
         return Ok(None);
     }
     let payload = delivery.payload().ok_or(IdError::Malformed("the envelope is missing"))?;
-    let envelope: Envelope = payload::read_as_released(payload)
-        .map_err(|_| IdError::Malformed("the envelope is not a JSON object with exactly one string `messageId`"))?;
+    let envelope: Envelope = payload::read_as_released(payload).map_err(|_| {
+        IdError::Malformed("the envelope is not a JSON object with exactly one string `messageId`")
+    })?;
     let id = envelope.message_id.ok_or(IdError::Malformed("the envelope has no `messageId`"))?;
     Ok(Some(MessageId::new(id)?))
 }
@@ -89,7 +90,9 @@ fn schema_payload(text: &str) -> Result<String, IdError> {
         Number(i64),
     }
     let value: SchemaEnvelope = serde_json::from_str(text).map_err(|_| {
-        IdError::Malformed("the value starts with `{` but is not a JSON object with a string or integer `payload`")
+        IdError::Malformed(
+            "the value starts with `{` but is not a JSON object with a string or integer `payload`",
+        )
     })?;
     match value.payload {
         Some(Payload::Text(text)) => Ok(text),

@@ -62,7 +62,9 @@ type LookupResult = Result<Result<Option<MessageId>, IdError>, NotNow>;
 
 /// Calls the lookup `function` and validates the ID that it returns.
 pub(super) async fn look_up(function: &LookupId, delivery: &Delivery) -> LookupResult {
-    let Some(found) = call_catching_panics(&**function, delivery).await else { return Ok(Err(IdError::Panicked)) };
+    let Some(found) = call_catching_panics(&**function, delivery).await else {
+        return Ok(Err(IdError::Panicked));
+    };
     Ok(found?.map(MessageId::new).transpose().map_err(IdError::from))
 }
 

@@ -31,8 +31,9 @@ pub(super) fn normalize_headers(delivery: &Delivery) -> Delivery {
 /// undeclared CloudEvent gets its content type.
 pub(super) fn unwrapped(delivery: &Delivery) -> Delivery {
     let payload = delivery.payload().map(|bytes| bytes.slice_ref(payload::without_mark(bytes)));
-    let mut headers =
-        map_headers(delivery, |value| MessageId::from_bytes(value).is_err().then(|| decode_amqp_value(value))?);
+    let mut headers = map_headers(delivery, |value| {
+        MessageId::from_bytes(value).is_err().then(|| decode_amqp_value(value))?
+    });
     let bare = delivery.clone().with_payload(payload).with_headers(headers.clone());
     if !cloud_event::is_undeclared(&bare) {
         return bare;

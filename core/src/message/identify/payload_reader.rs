@@ -56,7 +56,8 @@ impl PayloadReader {
     ) -> Result<Option<MessageId>, IdError> {
         let pick = |value: Value| {
             let is_encoded_twice = || payload::is_encoded_twice(&value);
-            let twice = || is_encoded_twice().then(|| Err(IdError::Unreadable(payload::DOUBLE_ENCODED.to_owned())));
+            let twice =
+                || is_encoded_twice().then(|| Err(IdError::Unreadable(payload::DOUBLE_ENCODED.to_owned())));
             source::id_at_pointer(&value, pointer).transpose().or_else(twice)
         };
         match self.find(delivery, pick) {

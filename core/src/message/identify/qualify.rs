@@ -4,8 +4,8 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::IdSource;
-use super::payload_reader::PayloadReader;
 use super::frameworks::is_envelope;
+use super::payload_reader::PayloadReader;
 use crate::dead_letter::hex;
 use crate::message::delivery::Delivery;
 use crate::message::id::{InvalidId, MAX_LEN, MessageId};
@@ -24,7 +24,8 @@ pub(super) fn with_retry_count(
         IdSource::Header(name) | IdSource::DebeziumOutbox(name) => {
             // On RabbitMQ, MassTransit also puts its ID into the `message-id` property, which is tried first.
             let is_property = name.eq_ignore_ascii_case("message-id");
-            celery_retry_count(&id, delivery).or_else(|| is_property.then(|| mass_transit_retry_count(delivery, reader))?)
+            celery_retry_count(&id, delivery)
+                .or_else(|| is_property.then(|| mass_transit_retry_count(delivery, reader))?)
         }
         _ => None,
     };
@@ -130,6 +131,10 @@ mod tests {
         assert_eq!(id_at(Position::in_queue("orders"), "1"), "queue:6:orders:1");
         let long = "x".repeat(255);
         assert_ne!(id_at(topic("orders"), &long), id_at(topic("customers"), &long));
-        assert_eq!(id(&identify, topic("orders"), &[], ""), "orders[3]@7", "a position already includes the topic");
+        assert_eq!(
+            id(&identify, topic("orders"), &[], ""),
+            "orders[3]@7",
+            "a position already includes the topic"
+        );
     }
 }

@@ -12,9 +12,9 @@
 use serde_json::Value;
 
 use super::payload_reader::PayloadReader;
-use super::source::{id_from_position, extract_id};
+use super::source::{extract_id, id_from_position};
 use super::{
-    IdError, IdSource, Identify, MissingIdPolicy, NoId, NotNow, is_envelope, lookup, qualify, normalize,
+    IdError, IdSource, Identify, MissingIdPolicy, NoId, NotNow, is_envelope, lookup, normalize, qualify,
 };
 use crate::message::delivery::Delivery;
 use crate::message::id::MessageId;
@@ -94,7 +94,11 @@ impl Identify {
     }
 
     /// Searches the unwrapped delivery. If a source failed in the first pass, only that source is tried.
-    fn second_pass(&self, delivery: &Delivery, failed: Option<(&IdSource, IdError)>) -> Result<FoundId, NoId> {
+    fn second_pass(
+        &self,
+        delivery: &Delivery,
+        failed: Option<(&IdSource, IdError)>,
+    ) -> Result<FoundId, NoId> {
         let unwrapped = normalize::unwrapped(delivery);
         let sources = match &failed {
             Some((source, _)) => vec![*source],
@@ -107,7 +111,10 @@ impl Identify {
                 Err(error) => return Err(explain_error(source, error, &unwrapped)),
             }
         }
-        Err(failed.map_or_else(|| self.missing_id_error(delivery), |(source, error)| explain_error(source, error, delivery)))
+        Err(failed.map_or_else(
+            || self.missing_id_error(delivery),
+            |(source, error)| explain_error(source, error, delivery),
+        ))
     }
 
     fn qualify_id(

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use serde_json::Value;
 
-use super::{Decode, IdError, LookupId, NotNow, Undecoded, event_id, normalize, frameworks};
+use super::{Decode, IdError, LookupId, NotNow, Undecoded, event_id, frameworks, normalize};
 use crate::message::delivery::Delivery;
 use crate::message::id::MessageId;
 use crate::message::{cloud_event, payload};
@@ -178,7 +178,8 @@ pub(super) fn extract_id(
     match source {
         IdSource::CloudEvents => match cloud_event::identity(delivery)? {
             Some(event) if normalized => {
-                let (source, id) = (normalize::normalize_id(&event.source), normalize::normalize_id(&event.id));
+                let (source, id) =
+                    (normalize::normalize_id(&event.source), normalize::normalize_id(&event.id));
                 Ok(Some(event_id::event_id(&cloud_event::Identity { source, id })?))
             }
             Some(event) => Ok(Some(event_id::event_id(&event)?)),

@@ -82,7 +82,11 @@ fn missing_id_follows_the_missing_id_policy() {
     assert_eq!(id(&header(), &none.with_key(Some(Bytes::from_static(b"k")))).unwrap(), "k");
 }
 
-fn id_from(source: IdSource, payload: &'static str, headers: &[(&str, &'static str)]) -> Result<String, NoId> {
+fn id_from(
+    source: IdSource,
+    payload: &'static str,
+    headers: &[(&str, &'static str)],
+) -> Result<String, NoId> {
     let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, Some(value.as_bytes()))).collect();
     // The position always yields an ID, which shows when `source` falls through.
     id(&Identify::new([source, IdSource::Position]), &delivery(payload, &headers))
@@ -184,7 +188,10 @@ fn incomplete_cloud_event_has_no_id_and_does_not_fall_through() {
     }
     // A message that is not an event falls through to the next source.
     for headers in [&[("content-type", "application/json")][..], &[("ce_traceparent", "x")], &[("ce", "x")]] {
-        assert_eq!(id_from(IdSource::CloudEvents, r#"{"id":"1","source":"s"}"#, headers).unwrap(), POSITION_ID);
+        assert_eq!(
+            id_from(IdSource::CloudEvents, r#"{"id":"1","source":"s"}"#, headers).unwrap(),
+            POSITION_ID
+        );
     }
 }
 

@@ -69,7 +69,10 @@ pub(crate) enum Expected {
 impl Model {
     pub(crate) fn live(&self, now: Timestamp) -> Option<Owner> {
         match self.operation.as_ref()?.state {
-            ModelState::Running { owner, until, .. } | ModelState::PublishingDeadLetter { owner, until, .. } if now < until => {
+            ModelState::Running { owner, until, .. }
+            | ModelState::PublishingDeadLetter { owner, until, .. }
+                if now < until =>
+            {
                 Some(owner)
             }
             _ => None,
@@ -104,10 +107,14 @@ impl Model {
         match &operation.state {
             ModelState::Done { result, attempt } => return Expected::Completed(result.clone(), *attempt),
             ModelState::DeadLettered { reason } => return Expected::Failed(reason.clone()),
-            ModelState::Running { owner, .. } | ModelState::PublishingDeadLetter { owner, .. } if owner.token == request.token => {
+            ModelState::Running { owner, .. } | ModelState::PublishingDeadLetter { owner, .. }
+                if owner.token == request.token =>
+            {
                 again = Some(*owner);
             }
-            ModelState::Running { until, .. } | ModelState::PublishingDeadLetter { until, .. } if now < *until => {
+            ModelState::Running { until, .. } | ModelState::PublishingDeadLetter { until, .. }
+                if now < *until =>
+            {
                 return Expected::InProgress(until.since(now).min(rules.lease));
             }
             ModelState::Running { started, alone, .. } => {
@@ -118,14 +125,18 @@ impl Model {
                 return Expected::NotYet(not_before.since(now).min(rules.max_delay));
             }
             ModelState::Waiting { .. } => {}
-            ModelState::PublishingDeadLetter { reason, .. } | ModelState::DeadLetterPending { reason } => dead_letter_reason = Some(reason.clone()),
+            ModelState::PublishingDeadLetter { reason, .. } | ModelState::DeadLetterPending { reason } => {
+                dead_letter_reason = Some(reason.clone())
+            }
         }
         operation.content = operation.content.or(content);
         operation.expires_at = now.after(rules.retention.max(rules.lease));
         let lease_until = now.after(rules.lease);
         if let Some(owner) = again {
             match &mut operation.state {
-                ModelState::Running { until, .. } | ModelState::PublishingDeadLetter { until, .. } => *until = lease_until,
+                ModelState::Running { until, .. } | ModelState::PublishingDeadLetter { until, .. } => {
+                    *until = lease_until
+                }
                 _ => {}
             }
             return self.acquired(owner);
@@ -188,13 +199,19 @@ impl Model {
                     result: StoredResult::within(result.clone(), MAX_RESULT),
                     attempt: operation.failures + operation.interruptions + 1,
                 },
-                Verb::Fail(Failing::ForGood(reason)) => {
-                    ModelState::PublishingDeadLetter { owner: caller, until: held_until, reason: reason.clone() }
-                }
+                Verb::Fail(Failing::ForGood(reason)) => ModelState::PublishingDeadLetter {
+                    owner: caller,
+                    until: held_until,
+                    reason: reason.clone(),
+                },
                 Verb::Fail(Failing::Retry { delay }) => {
                     operation.failures += 1;
                     if operation.failures >= rules.max_failures {
-                        ModelState::PublishingDeadLetter { owner: caller, until: held_until, reason: FailReason::Attempts }
+                        ModelState::PublishingDeadLetter {
+                            owner: caller,
+                            until: held_until,
+                            reason: FailReason::Attempts,
+                        }
                     } else {
                         ModelState::Waiting { not_before: free_from(delay) }
                     }
@@ -205,7 +222,11 @@ impl Model {
             (ModelState::PublishingDeadLetter { owner, reason, .. }, _) if *owner == caller => match verb {
                 Verb::Renew => {
                     ends = false;
-                    ModelState::PublishingDeadLetter { owner: caller, until: held_until, reason: reason.clone() }
+                    ModelState::PublishingDeadLetter {
+                        owner: caller,
+                        until: held_until,
+                        reason: reason.clone(),
+                    }
                 }
                 Verb::DeadLettered => ModelState::DeadLettered { reason: reason.clone() },
                 Verb::Release { .. } => ModelState::DeadLetterPending { reason: reason.clone() },
@@ -235,7 +256,9 @@ impl Model {
         }
         match self.operation.as_ref().map(|operation| &operation.state) {
             None => ForgetAnswer::Absent,
-            Some(ModelState::PublishingDeadLetter { .. } | ModelState::DeadLetterPending { .. }) => ForgetAnswer::RefusedOwed,
+            Some(ModelState::PublishingDeadLetter { .. } | ModelState::DeadLetterPending { .. }) => {
+                ForgetAnswer::RefusedOwed
+            }
             Some(_) => {
                 (self.operation, self.last_end) = (None, None);
                 ForgetAnswer::Forgotten

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 
 use super::{Fixture, Harness, MINUTE, dead_letter, entry, texts, wait};
 use crate::conformance::Bounds;
-use crate::conformance::fixture::{acquired, complete, key, fingerprint_of, retry};
+use crate::conformance::fixture::{acquired, complete, fingerprint_of, key, retry};
 #[doc(hidden)]
 pub use crate::released_names::queue_accept::*;
 

@@ -31,8 +31,11 @@ pub async fn any_sequence_of_calls_keeps_order_and_counts<H: Harness>(harness: &
             let limit = random.random_range(1..40);
             buffered.extend(test.queue().take(holder.take_request(&buffered, limit)).await.unwrap().entries);
             for (order, list) in &lists {
-                let buffered_ids: Vec<_> =
-                    buffered.iter().filter(|taken| taken.place.order == *order).map(|taken| taken.id).collect();
+                let buffered_ids: Vec<_> = buffered
+                    .iter()
+                    .filter(|taken| taken.place.order == *order)
+                    .map(|taken| taken.id)
+                    .collect();
                 assert!(list.iter().take(buffered_ids.len()).eq(&buffered_ids), "step {step}");
             }
 

@@ -105,7 +105,8 @@ pub async fn entry_is_removed_with_its_outcome<H: Harness>(harness: &H) {
     holder.release_shards().await;
     let stale = test.start("a").await;
     test.expire_leases().await;
-    let removes = |index: usize| Attached { done: Some((name("q"), taken[index].place)), ..Attached::default() };
+    let removes =
+        |index: usize| Attached { done: Some((name("q"), taken[index].place)), ..Attached::default() };
     let new_owner = test.start("a").await;
     refused(complete_with(&test, &stale, removes(0)).await);
     assert_eq!(test.counts().await.waiting, 2);
