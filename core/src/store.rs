@@ -4,18 +4,18 @@
 //! checked by the conformance suite of `einmal-testkit` under the name in brackets. [`DedupStoreExt`] is
 //! for those who use one: a single claim, a single settle.
 
-mod batch;
+mod groups;
 mod capabilities;
-mod counts;
+mod key_counts;
 #[cfg(any(feature = "sled", feature = "fjall"))]
 pub mod embedded;
 #[cfg(feature = "fjall")]
 pub mod fjall;
-mod listing;
+mod pagination;
 pub(crate) mod local;
 pub mod memory;
 pub mod queue;
-mod records;
+mod record_query;
 #[cfg(feature = "sled")]
 pub mod sled;
 mod time;
@@ -38,11 +38,11 @@ use crate::clock::{Clock, SystemClock, Timestamp};
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 
-pub use batch::Groups;
+pub use groups::Groups;
 pub use capabilities::Capabilities;
 pub use local::LocalState;
 use queue::QueueStore;
-pub use records::{RecordPage, RecordQuery, State};
+pub use record_query::{RecordPage, RecordQuery, State};
 pub use time::{StoreTime, TimeMark};
 
 /// What a store holds. Counted, not scanned, so that it can be asked often.
@@ -212,8 +212,8 @@ pub trait DedupStoreExt: DedupStore {
     /// # Errors
     /// When the store failed; the claim may have been made. Send the same request again.
     fn claim(&self, request: ClaimRequest) -> impl Future<Output = Result<ClaimAnswer, StoreError>> + Send {
-        let answers = self.claim_many(vec![request]);
-        async { only(answers.await) }
+        let responses = self.claim_many(vec![request]);
+        async { only(responses.await) }
     }
 
     /// Changes one held key.
@@ -225,8 +225,8 @@ pub trait DedupStoreExt: DedupStore {
         claim: &Claim,
         verb: Verb,
     ) -> impl Future<Output = Result<SettleAnswer, StoreError>> + Send {
-        let answers = self.settle_many(vec![SettleRequest { claim: claim.clone(), verb, group: None }]);
-        async { only(answers.await) }
+        let responses = self.settle_many(vec![SettleRequest { claim: claim.clone(), verb, group: None }]);
+        async { only(responses.await) }
     }
 
     /// The handler is about to run.
@@ -277,8 +277,8 @@ pub trait DedupStoreExt: DedupStore {
 
 impl<S: DedupStore + ?Sized> DedupStoreExt for S {}
 
-pub(crate) fn only<T>(answers: Vec<Result<T, StoreError>>) -> Result<T, StoreError> {
-    answers.into_iter().next().unwrap_or_else(|| Err(missing_answer()))
+pub(crate) fn only<T>(responses: Vec<Result<T, StoreError>>) -> Result<T, StoreError> {
+    responses.into_iter().next().unwrap_or_else(|| Err(missing_answer()))
 }
 
 pub(crate) fn missing_answer() -> StoreError {
@@ -299,7 +299,7 @@ pub(crate) fn no_queue() -> StoreError {
     StoreError::new(StoreErrorKind::Misuse, "this store has no queue")
 }
 
-type Answers<'a, T> = Pin<Box<dyn Future<Output = Vec<Result<T, StoreError>>> + Send + 'a>>;
+type BatchFuture<'a, T> = Pin<Box<dyn Future<Output = Vec<Result<T, StoreError>>> + Send + 'a>>;
 
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
@@ -317,7 +317,7 @@ impl<S: DedupStore + ?Sized> DedupStore for Arc<S> {
     }
 
     // These two as the macro would write them, but for its second box around the store's own future.
-    fn claim_many<'a, 'b>(&'a self, requests: Vec<ClaimRequest>) -> Answers<'b, ClaimAnswer>
+    fn claim_many<'a, 'b>(&'a self, requests: Vec<ClaimRequest>) -> BatchFuture<'b, ClaimAnswer>
     where
         'a: 'b,
         Self: 'b,
@@ -325,7 +325,7 @@ impl<S: DedupStore + ?Sized> DedupStore for Arc<S> {
         (**self).claim_many(requests)
     }
 
-    fn settle_many<'a, 'b>(&'a self, requests: Vec<SettleRequest>) -> Answers<'b, SettleAnswer>
+    fn settle_many<'a, 'b>(&'a self, requests: Vec<SettleRequest>) -> BatchFuture<'b, SettleAnswer>
     where
         'a: 'b,
         Self: 'b,
@@ -378,7 +378,7 @@ mod tests {
 
     /// Both ways to use a store compile: as a trait object and as a type parameter.
     #[test]
-    fn object_and_generic() {
+    fn store_works_as_trait_object_and_as_type_parameter() {
         let erased: Arc<dyn DedupStore> = Arc::new(memory::MemoryStore::default());
         generic(&erased);
         generic(&memory::MemoryStore::default());

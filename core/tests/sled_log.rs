@@ -19,7 +19,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 static WARNINGS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-struct Listener;
+struct WarningRecorder;
 
 struct Line(String);
 
@@ -29,7 +29,7 @@ impl Visit for Line {
     }
 }
 
-impl Subscriber for Listener {
+impl Subscriber for WarningRecorder {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() == Level::WARN && metadata.target().starts_with("einmal")
     }
@@ -47,14 +47,14 @@ impl Subscriber for Listener {
     fn exit(&self, _: &Id) {}
 }
 
-fn listen() {
+fn install_subscriber() {
     static ONCE: Once = Once::new();
-    ONCE.call_once(|| tracing::subscriber::set_global_default(Listener).unwrap());
+    ONCE.call_once(|| tracing::subscriber::set_global_default(WarningRecorder).unwrap());
 }
 
-/// The warnings that hold `what`, which is one test's own.
-fn warnings(what: &str) -> Vec<String> {
-    WARNINGS.lock().unwrap().iter().filter(|line| line.contains(what)).cloned().collect()
+/// The warnings that hold `detail`, which is one test's own.
+fn warnings(detail: &str) -> Vec<String> {
+    WARNINGS.lock().unwrap().iter().filter(|line| line.contains(detail)).cloned().collect()
 }
 
 fn key(id: &str) -> DedupKey {
@@ -79,8 +79,8 @@ async fn complete(store: &dyn DedupStore, key: &DedupKey) {
 }
 
 /// Rule 7: what runs a message again on purpose leaves a trace, and what doesn't leaves none.
-async fn a_forced_run_is_logged(store: &dyn DedupStore, id: &str) {
-    listen();
+async fn assert_forced_run_is_logged(store: &dyn DedupStore, id: &str) {
+    install_subscriber();
     let key = key(id);
     assert_eq!(store.force(&key, HOUR).await.unwrap(), ForceAnswer::Absent);
     complete(store, &key).await;
@@ -88,10 +88,10 @@ async fn a_forced_run_is_logged(store: &dyn DedupStore, id: &str) {
     let ForceAnswer::Forced(generation) = store.force(&key, HOUR).await.unwrap() else {
         panic!("not forced")
     };
-    let said = warnings(id);
-    assert_eq!(said.len(), 1, "{said:?}");
+    let logged = warnings(id);
+    assert_eq!(logged.len(), 1, "{logged:?}");
     let generation = format!("generation={generation} ");
-    assert!(said.iter().all(|line| line.contains("forced") && line.contains(&generation)), "{said:?}");
+    assert!(logged.iter().all(|line| line.contains("forced") && line.contains(&generation)), "{logged:?}");
 }
 
 async fn open(path: &Path) -> SledStore {
@@ -99,19 +99,19 @@ async fn open(path: &Path) -> SledStore {
 }
 
 #[tokio::test]
-async fn a_forced_run_is_logged_by_the_store_in_memory() {
-    a_forced_run_is_logged(&MemoryStore::default(), "in-memory").await;
+async fn memory_store_logs_a_forced_run() {
+    assert_forced_run_is_logged(&MemoryStore::default(), "in-memory").await;
 }
 
 #[tokio::test]
-async fn a_forced_run_is_logged_by_the_store_on_disk() {
+async fn sled_store_logs_a_forced_run() {
     let dir = tempfile::tempdir().unwrap();
-    a_forced_run_is_logged(&open(dir.path()).await, "on-disk").await;
+    assert_forced_run_is_logged(&open(dir.path()).await, "on-disk").await;
 }
 
 #[tokio::test]
-async fn a_forced_run_that_was_not_made_is_not_logged() {
-    listen();
+async fn failed_force_is_not_logged() {
+    install_subscriber();
     let dir = tempfile::tempdir().unwrap();
     let fail = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
     let probe = {
@@ -127,8 +127,8 @@ async fn a_forced_run_that_was_not_made_is_not_logged() {
 }
 
 #[tokio::test]
-async fn what_is_set_aside_or_gone_without_is_logged() {
-    listen();
+async fn quarantined_snapshot_and_empty_journal_are_logged() {
+    install_subscriber();
     let dir = tempfile::tempdir().unwrap();
     open(dir.path()).await.close().await.unwrap();
     let path = dir.path().to_str().unwrap();
@@ -136,8 +136,8 @@ async fn what_is_set_aside_or_gone_without_is_logged() {
     std::fs::write(dir.path().join("snap.0FFFFFFFFFFFFFFF.generating"), "").unwrap();
     std::fs::write(dir.path().join("einmal.started"), "").unwrap();
     open(dir.path()).await;
-    let said = warnings(path);
-    assert_eq!(said.len(), 2, "{said:?}");
-    assert!(said[0].contains("aside=einmal.aside.snap.0FFFFFFFFFFFFFFF.generating"), "{said:?}");
-    assert!(said[1].contains("einmal.started is empty"), "{said:?}");
+    let logged = warnings(path);
+    assert_eq!(logged.len(), 2, "{logged:?}");
+    assert!(logged[0].contains("aside=einmal.aside.snap.0FFFFFFFFFFFFFFF.generating"), "{logged:?}");
+    assert!(logged[1].contains("einmal.started is empty"), "{logged:?}");
 }

@@ -2,7 +2,7 @@
 //!
 //! The parts, in reading order: `record` (what is on the disk), `table` (what is in memory), `shared` (what
 //! happens to one key, under its lock), `handle` (a call from its decision to its durable end), `writer` (the
-//! one thread that writes), `wal` (where to: a log in front of the database), `space` (what the files take),
+//! one thread that writes), `wal` (where to: a log in front of the database), `disk_usage` (what the files take),
 //! `journal` (which handlers ran when the process died), `purge`, `tx` and `view` (the inbox), `queue` and `accept`, `open`, `config`,
 //! `socket` (how tools reach an open store). What a database must do is `disk` and `engine`; `store/sled` and `store/fjall` do it.
 //!
@@ -19,16 +19,16 @@ mod handle;
 pub(crate) mod journal;
 mod offline;
 pub(crate) mod open;
-mod parts;
+mod chunks;
 mod purge;
 mod queue;
-pub(crate) mod record;
-mod records;
-mod shared;
+pub(crate) mod encoding;
+mod listing;
+mod shared_state;
 #[cfg(unix)]
 mod socket;
-mod space;
-mod table;
+mod disk_usage;
+mod key_table;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tx;
@@ -45,8 +45,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
-use self::handle::Handle;
-use self::writer::{Job, QUEUE, Writer};
+use self::handle::StoreHandle;
+use self::writer::{WriterJob, MAX_QUEUED_JOBS, Writer};
 use super::queue::QueueStore;
 use super::{Capabilities, DedupStore, Groups, LocalState, Purged, Stats};
 use crate::claim::{
@@ -55,7 +55,7 @@ use crate::claim::{
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 
-pub(crate) use self::config::Base;
+pub(crate) use self::config::BaseConfig;
 pub use self::config::{Durability, EmbeddedConfig, EmbeddedConfigBuilder, WritePoint};
 pub use self::engine::Engine;
 pub use self::offline::{Exported, Imported, Incomplete, Reset, Verified};
@@ -88,7 +88,7 @@ pub use self::view::EmbeddedView;
 /// else from a file. Writes and syncs are made by one thread of the store's own.
 #[derive(Clone)]
 pub struct EmbeddedStore<E: Engine> {
-    handle: Arc<Handle>,
+    handle: Arc<StoreHandle>,
     engine: PhantomData<E>,
 }
 
@@ -129,16 +129,16 @@ impl<E: Engine> EmbeddedStore<E> {
     }
 
     /// On this thread.
-    pub(super) fn open_here(config: EmbeddedConfig<E>) -> Result<Self, StoreError> {
+    pub(super) fn open_on_current_thread(config: EmbeddedConfig<E>) -> Result<Self, StoreError> {
         open::open(config, |disk| disk).and_then(Self::start)
     }
 
     fn start(writer: Writer) -> Result<Self, StoreError> {
         let shared = Arc::clone(&writer.shared);
-        let (jobs, queue) = mpsc::channel(QUEUE);
+        let (jobs, queue) = mpsc::channel(MAX_QUEUED_JOBS);
         let thread = thread("einmal-writer", move || writer.run(queue))?;
         let thread = Mutex::new(Some(thread));
-        let handle = Handle {
+        let handle = StoreHandle {
             #[cfg(unix)]
             socket: std::sync::OnceLock::new(),
             shared,
@@ -149,7 +149,7 @@ impl<E: Engine> EmbeddedStore<E> {
         };
         let store = Self { handle: Arc::new(handle), engine: PhantomData };
         #[cfg(unix)]
-        socket::Listening::begin(&store);
+        socket::SocketServer::begin(&store);
         Ok(store)
     }
 
@@ -166,7 +166,7 @@ impl<E: Engine> EmbeddedStore<E> {
         }
         if thread.is_some() {
             let (done, ended) = oneshot::channel();
-            if self.handle.jobs.send(Job::Close { done }).await.is_ok() {
+            if self.handle.jobs.send(WriterJob::Close { done }).await.is_ok() {
                 let _ = ended.await;
             }
         }
@@ -220,17 +220,17 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
         let mut groups = Groups::default();
-        let mut answers = Vec::with_capacity(requests.len());
+        let mut responses = Vec::with_capacity(requests.len());
         for request in &requests {
             if groups.is_behind(request.group) {
-                answers.push(Ok(ClaimAnswer::Behind));
+                responses.push(Ok(ClaimAnswer::Behind));
                 continue;
             }
-            let answer = self.handle.claim(request).await;
-            groups.saw_claim(request.group, &answer);
-            answers.push(answer);
+            let response = self.handle.claim(request).await;
+            groups.saw_claim(request.group, &response);
+            responses.push(response);
         }
-        answers
+        responses
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
@@ -262,7 +262,7 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
     }
 
     async fn list_records(&self, query: super::RecordQuery) -> Result<super::RecordPage, StoreError> {
-        records::list(&self.handle.shared, query).await
+        listing::list(&self.handle.shared, query).await
     }
 
     async fn store_time(&self) -> Result<crate::Timestamp, StoreError> {

@@ -3,7 +3,7 @@
 //! What shapes it: a write is durable when the journal is synced; the rest happens on threads of fjall's own,
 //! where a failure shows only at the next write.
 
-mod check;
+mod integrity;
 mod disk;
 mod open;
 #[cfg(test)]
@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use super::embedded::disk::Database;
 use super::embedded::engine::Sealed;
-use super::embedded::{Base, EmbeddedConfig, EmbeddedConfigBuilder, EmbeddedStore, EmbeddedTx, EmbeddedView};
+use super::embedded::{BaseConfig, EmbeddedConfig, EmbeddedConfigBuilder, EmbeddedStore, EmbeddedTx, EmbeddedView};
 use crate::error::StoreError;
 
 pub use super::embedded::{Durability, WritePoint};
@@ -51,15 +51,15 @@ impl Sealed for Fjall {
 
     const LOG_BYTES: u64 = 16 << 20;
 
-    fn is_there(path: &Path) -> bool {
-        open::is_there(path)
+    fn exists(path: &Path) -> bool {
+        open::exists(path)
     }
 
-    fn open(base: &Base) -> Result<Arc<dyn Database>, StoreError> {
+    fn open(base: &BaseConfig) -> Result<Arc<dyn Database>, StoreError> {
         Ok(Arc::new(open::open(base)?))
     }
 
     fn open_store(config: FjallConfig) -> Result<FjallStore, StoreError> {
-        EmbeddedStore::open_here(config)
+        EmbeddedStore::open_on_current_thread(config)
     }
 }

@@ -5,8 +5,8 @@ mod records;
 #[cfg(test)]
 mod tests;
 
-use std::cmp::Ordering as Order;
-use std::collections::hash_map::Entry as Slot;
+use std::cmp::Ordering as CmpOrdering;
+use std::collections::hash_map::Entry as MapEntry;
 use std::collections::{BinaryHeap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::counts::{Counts, make_room};
+use super::key_counts::{KeyCounts, purge_batch_sizes};
 use super::queue::QueueStore;
 use super::time::StoreTime;
 use super::{Capabilities, DedupStore, Groups, LocalState, Purged, RecordPage, RecordQuery, Stats};
@@ -48,8 +48,8 @@ impl Default for MemoryConfig {
 /// Cloning gives another handle of the same store.
 #[derive(Clone, Debug)]
 pub struct MemoryStore {
-    keys: Arc<Keys>,
-    queues: Arc<queue::InMemory>,
+    keys: Arc<ShardedRecords>,
+    queues: Arc<queue::MemoryQueues>,
     time: StoreTime,
     config: MemoryConfig,
     local: LocalState,
@@ -57,56 +57,56 @@ pub struct MemoryStore {
 
 /// In parts, so that calls at once are seldom in each other's way.
 #[derive(Debug)]
-struct Keys {
-    parts: [Mutex<Part>; PARTS],
-    counts: Counts,
+struct ShardedRecords {
+    shards: [Mutex<Shard>; SHARDS],
+    counts: KeyCounts,
     last_fence: AtomicU64,
 }
 
-const PARTS: usize = 16;
+const SHARDS: usize = 16;
 
 #[derive(Debug, Default)]
-struct Part {
+struct Shard {
     records: KeyMap<Entry>,
     /// When to look at which key. A heap, because nearly every time is later than all before it: such a one
     /// goes in at its end.
-    due: BinaryHeap<Due>,
+    expiry_checks: BinaryHeap<ExpiryCheck>,
     claims: usize,
 }
 
 /// When to look at a key. The earliest is the greatest, and so the first of a heap.
 #[derive(Debug)]
-struct Due {
+struct ExpiryCheck {
     at: Timestamp,
     key: DedupKey,
 }
 
-impl Ord for Due {
-    fn cmp(&self, other: &Self) -> Order {
+impl Ord for ExpiryCheck {
+    fn cmp(&self, other: &Self) -> CmpOrdering {
         other.at.cmp(&self.at)
     }
 }
 
-impl PartialOrd for Due {
-    fn partial_cmp(&self, other: &Self) -> Option<Order> {
+impl PartialOrd for ExpiryCheck {
+    fn partial_cmp(&self, other: &Self) -> Option<CmpOrdering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Due {
+impl PartialEq for ExpiryCheck {
     fn eq(&self, other: &Self) -> bool {
         self.at == other.at
     }
 }
 
-impl Eq for Due {}
+impl Eq for ExpiryCheck {}
 
 #[derive(Debug)]
 struct Entry {
     record: Box<Record>,
     /// When the key is looked at: when its record expires, or before. A record is touched several times, and
     /// each time it lives longer; it is in the heap once.
-    look_at: Timestamp,
+    check_at: Timestamp,
 }
 
 impl Default for MemoryStore {
@@ -119,8 +119,8 @@ impl MemoryStore {
     /// An empty store.
     #[must_use]
     pub fn new(config: MemoryConfig, clock: Arc<dyn Clock>) -> Self {
-        let counts = Counts::new(config.max_keys, config.max_keys_per_scope, HashMap::new());
-        let keys = Keys { parts: Default::default(), counts, last_fence: AtomicU64::new(0) };
+        let counts = KeyCounts::new(config.max_keys, config.max_keys_per_scope, HashMap::new());
+        let keys = ShardedRecords { shards: Default::default(), counts, last_fence: AtomicU64::new(0) };
         Self {
             keys: Arc::new(keys),
             queues: Arc::default(),
@@ -131,49 +131,49 @@ impl MemoryStore {
     }
 
     fn claim_one(&self, request: &ClaimRequest, now: Timestamp) -> Result<ClaimAnswer, StoreError> {
-        let mut answer = self.keys.claim(request, now);
-        for step in make_room() {
-            if !answer.as_ref().is_err_and(|error| error.kind() == StoreErrorKind::Full) {
+        let mut response = self.keys.claim(request, now);
+        for step in purge_batch_sizes() {
+            if !response.as_ref().is_err_and(|error| error.kind() == StoreErrorKind::Full) {
                 break;
             }
             let more = self.keys.purge(now, step).more;
-            answer = self.keys.claim(request, now);
+            response = self.keys.claim(request, now);
             if !more {
                 break;
             }
         }
-        answer
+        response
     }
 
-    /// `changed` is told of each request that changes its record.
+    /// `on_change` is told of each request that changes its record.
     fn settle_all(
         &self,
         requests: &[SettleRequest],
-        mut changed: impl FnMut(usize) -> Result<(), StoreError>,
+        mut on_change: impl FnMut(usize) -> Result<(), StoreError>,
     ) -> Vec<Result<SettleAnswer, StoreError>> {
         let (now, mut groups) = (self.time.now(), Groups::default());
-        let mut answers = Vec::with_capacity(requests.len());
+        let mut responses = Vec::with_capacity(requests.len());
         for (at, SettleRequest { claim, verb, group }) in requests.iter().enumerate() {
-            let answer = if groups.is_behind(*group) {
+            let response = if groups.is_behind(*group) {
                 Ok(SettleAnswer::Refused(Refusal::Behind))
             } else {
-                let mut part = self.keys.lock(&claim.key);
-                let (change, answer) =
-                    state::settle(part.record(&claim.key), claim, verb, now, self.config.max_value);
-                let beside = if matches!(change, state::Change::Keep) { Ok(()) } else { changed(at) };
-                beside.map(|()| part.change(&claim.key, change, &self.keys)).map(|()| answer)
+                let mut shard = self.keys.lock(&claim.key);
+                let (change, response) =
+                    state::settle(shard.record(&claim.key), claim, verb, now, self.config.max_value);
+                let side_write = if matches!(change, state::Change::Keep) { Ok(()) } else { on_change(at) };
+                side_write.map(|()| shard.change(&claim.key, change, &self.keys)).map(|()| response)
             };
-            groups.saw_settle(*group, &answer);
-            answers.push(answer);
+            groups.saw_settle(*group, &response);
+            responses.push(response);
         }
-        answers
+        responses
     }
 }
 
-impl Keys {
-    fn lock(&self, key: &DedupKey) -> MutexGuard<'_, Part> {
-        let [first, ..] = &self.parts;
-        lock(self.parts.get(part_of(key)).unwrap_or(first))
+impl ShardedRecords {
+    fn lock(&self, key: &DedupKey) -> MutexGuard<'_, Shard> {
+        let [first, ..] = &self.shards;
+        lock(self.shards.get(shard_index(key)).unwrap_or(first))
     }
 
     fn next_fence(&self) -> Fence {
@@ -182,21 +182,21 @@ impl Keys {
 
     fn claim(&self, request: &ClaimRequest, now: Timestamp) -> Result<ClaimAnswer, StoreError> {
         let key = &request.key;
-        let mut part = self.lock(key);
-        let old = part.record(key);
+        let mut shard = self.lock(key);
+        let old = shard.record(key);
         if old.is_none() {
             self.counts.add(key.scope())?;
         }
-        let (change, answer) = state::claim(old, request, now, self.next_fence());
-        part.change(key, change, self);
-        Ok(answer)
+        let (change, response) = state::claim(old, request, now, self.next_fence());
+        shard.change(key, change, self);
+        Ok(response)
     }
 
     fn purge(&self, now: Timestamp, limit: usize) -> Purged {
         let mut purged = Purged { removed: 0, more: false };
-        for part in &self.parts {
+        for shard in &self.shards {
             let left = limit.saturating_sub(usize::try_from(purged.removed).unwrap_or(usize::MAX));
-            let Purged { removed, more } = lock(part).purge(now, left, self);
+            let Purged { removed, more } = lock(shard).purge(now, left, self);
             purged.removed += removed;
             purged.more |= more;
         }
@@ -205,21 +205,21 @@ impl Keys {
 }
 
 /// By the middle of its hash: a part's own places are chosen by both its ends.
-fn part_of(key: &DedupKey) -> usize {
-    usize::try_from((key.hash() >> 32) % PARTS as u64).unwrap_or_default()
+fn shard_index(key: &DedupKey) -> usize {
+    usize::try_from((key.hash() >> 32) % SHARDS as u64).unwrap_or_default()
 }
 
-fn lock(part: &Mutex<Part>) -> MutexGuard<'_, Part> {
+fn lock(shard: &Mutex<Shard>) -> MutexGuard<'_, Shard> {
     // Nothing panics while it holds the lock, so there is no half-done change to be afraid of.
-    part.lock().unwrap_or_else(PoisonError::into_inner)
+    shard.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Part {
+impl Shard {
     fn record(&self, key: &DedupKey) -> Option<&Record> {
         self.records.get(key).map(|entry| &*entry.record)
     }
 
-    fn change(&mut self, key: &DedupKey, change: state::Change, keys: &Keys) {
+    fn change(&mut self, key: &DedupKey, change: state::Change, keys: &ShardedRecords) {
         match change {
             state::Change::Keep => {}
             state::Change::Put(record) => {
@@ -230,24 +230,24 @@ impl Part {
                 self.claims += usize::from(is_claimed(&record));
                 let expires_at = record.expires_at;
                 match self.records.entry(key.clone()) {
-                    Slot::Occupied(mut slot) => {
+                    MapEntry::Occupied(mut slot) => {
                         let entry = slot.get_mut();
                         self.claims -= usize::from(is_claimed(&entry.record));
                         *entry.record = record;
-                        if expires_at >= entry.look_at {
+                        if expires_at >= entry.check_at {
                             return;
                         }
-                        entry.look_at = expires_at;
+                        entry.check_at = expires_at;
                     }
-                    Slot::Vacant(slot) => {
-                        slot.insert(Entry { record: Box::new(record), look_at: expires_at });
+                    MapEntry::Vacant(slot) => {
+                        slot.insert(Entry { record: Box::new(record), check_at: expires_at });
                     }
                 }
-                self.due.push(Due { at: expires_at, key: key.clone() });
-                if self.due.len() > 2 * self.records.len() + PASSED {
+                self.expiry_checks.push(ExpiryCheck { at: expires_at, key: key.clone() });
+                if self.expiry_checks.len() > 2 * self.records.len() + MIN_STALE_CHECKS {
                     // What was removed is still in there: gone before it is as much again as what is kept.
-                    let due = |(key, entry): (&DedupKey, &Entry)| Due { at: entry.look_at, key: key.clone() };
-                    self.due = self.records.iter().map(due).collect();
+                    let expiry_checks = |(key, entry): (&DedupKey, &Entry)| ExpiryCheck { at: entry.check_at, key: key.clone() };
+                    self.expiry_checks = self.records.iter().map(expiry_checks).collect();
                 }
             }
             state::Change::Remove => {
@@ -258,24 +258,24 @@ impl Part {
         }
     }
 
-    fn purge(&mut self, now: Timestamp, limit: usize, keys: &Keys) -> Purged {
-        let (mut removed, mut passed) = (0, 0);
-        while self.is_due(now) && passed <= limit.max(PASSED) {
-            let Some(Due { at, key }) = self.due.pop() else { break };
-            match self.records.get_mut(&key).filter(|entry| entry.look_at == at) {
+    fn purge(&mut self, now: Timestamp, limit: usize, keys: &ShardedRecords) -> Purged {
+        let (mut removed, mut stale) = (0, 0);
+        while self.is_due(now) && stale <= limit.max(MIN_STALE_CHECKS) {
+            let Some(ExpiryCheck { at, key }) = self.expiry_checks.pop() else { break };
+            match self.records.get_mut(&key).filter(|entry| entry.check_at == at) {
                 // Removed since then.
-                None => passed += 1,
+                None => stale += 1,
                 Some(entry) if entry.record.expires_at > now => {
-                    entry.look_at = entry.record.expires_at;
-                    self.due.push(Due { at: entry.look_at, key });
-                    passed += 1;
+                    entry.check_at = entry.record.expires_at;
+                    self.expiry_checks.push(ExpiryCheck { at: entry.check_at, key });
+                    stale += 1;
                 }
                 Some(_) if removed < limit => {
                     self.change(&key, state::Change::Remove, keys);
                     removed += 1;
                 }
                 Some(_) => {
-                    self.due.push(Due { at, key });
+                    self.expiry_checks.push(ExpiryCheck { at, key });
                     break;
                 }
             }
@@ -284,7 +284,7 @@ impl Part {
     }
 
     fn is_due(&self, now: Timestamp) -> bool {
-        self.due.peek().is_some_and(|due| due.at <= now)
+        self.expiry_checks.peek().is_some_and(|expiry_checks| expiry_checks.at <= now)
     }
 }
 
@@ -293,7 +293,7 @@ const fn is_claimed(record: &Record) -> bool {
 }
 
 /// How many keys a purge of a part looks at in vain, at least.
-const PASSED: usize = 16;
+const MIN_STALE_CHECKS: usize = 16;
 
 #[async_trait]
 impl DedupStore for MemoryStore {
@@ -312,17 +312,17 @@ impl DedupStore for MemoryStore {
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
         let now = self.time.now();
         let mut groups = Groups::default();
-        let mut answers = Vec::with_capacity(requests.len());
+        let mut responses = Vec::with_capacity(requests.len());
         for request in &requests {
-            let answer = if groups.is_behind(request.group) {
+            let response = if groups.is_behind(request.group) {
                 Ok(ClaimAnswer::Behind)
             } else {
                 self.claim_one(request, now)
             };
-            groups.saw_claim(request.group, &answer);
-            answers.push(answer);
+            groups.saw_claim(request.group, &response);
+            responses.push(response);
         }
-        answers
+        responses
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
@@ -344,30 +344,30 @@ impl DedupStore for MemoryStore {
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
         let now = self.time.now();
-        let mut part = self.keys.lock(key);
-        let (change, answer) = state::forget(part.record(key), now);
-        part.change(key, change, &self.keys);
-        Ok(answer)
+        let mut shard = self.keys.lock(key);
+        let (change, response) = state::forget(shard.record(key), now);
+        shard.change(key, change, &self.keys);
+        Ok(response)
     }
 
     async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError> {
         let now = self.time.now();
-        let mut part = self.keys.lock(key);
-        let (change, answer) = state::force(part.record(key), now, self.keys.next_fence(), retention);
-        part.change(key, change, &self.keys);
-        drop(part);
-        if let ForceAnswer::Forced(generation) = answer {
+        let mut shard = self.keys.lock(key);
+        let (change, response) = state::force(shard.record(key), now, self.keys.next_fence(), retention);
+        shard.change(key, change, &self.keys);
+        drop(shard);
+        if let ForceAnswer::Forced(generation) = response {
             tracing::warn!(%key, %generation, "forced to run again");
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>, StoreError> {
         let now = self.time.now();
         let mut found = Vec::new();
-        for part in &self.keys.parts {
-            let part = lock(part);
-            let lapsed = part.records.iter().filter(|(_, entry)| entry.record.is_lapsed(now));
+        for shard in &self.keys.shards {
+            let shard = lock(shard);
+            let lapsed = shard.records.iter().filter(|(_, entry)| entry.record.is_lapsed(now));
             let lapsed = lapsed.map(|(key, entry)| (key.clone(), (*entry.record).clone()));
             found.extend(lapsed.take(limit - found.len()));
         }
@@ -380,7 +380,7 @@ impl DedupStore for MemoryStore {
     }
 
     async fn stats(&self) -> Result<Stats, StoreError> {
-        let claims: usize = self.keys.parts.iter().map(|part| lock(part).claims).sum();
+        let claims: usize = self.keys.shards.iter().map(|shard| lock(shard).claims).sum();
         Ok(Stats {
             keys: self.keys.counts.keys() as u64,
             claims: Some(claims as u64),

@@ -3,18 +3,18 @@
 //! The rule that shapes it: sled's `insert` is not durable, and its `flush` is not a sync.
 
 mod disk;
-mod flipped;
+mod repair;
 mod open;
 #[cfg(test)]
 mod tests;
-mod watch;
+mod watchdog;
 
 use std::path::Path;
 use std::sync::Arc;
 
 use super::embedded::disk::Database;
 use super::embedded::engine::Sealed;
-use super::embedded::{Base, EmbeddedConfig, EmbeddedConfigBuilder, EmbeddedStore, EmbeddedTx, EmbeddedView};
+use super::embedded::{BaseConfig, EmbeddedConfig, EmbeddedConfigBuilder, EmbeddedStore, EmbeddedTx, EmbeddedView};
 use crate::error::StoreError;
 
 pub use super::embedded::{Durability, WritePoint};
@@ -49,19 +49,19 @@ impl Sealed for Sled {
 
     const LOG_BYTES: u64 = 1 << 20;
 
-    fn is_there(path: &Path) -> bool {
+    fn exists(path: &Path) -> bool {
         path.join("db").is_file() && path.join("conf").is_file()
     }
 
-    fn mend(path: &Path) -> std::io::Result<u64> {
-        open::mend(path)
+    fn repair(path: &Path) -> std::io::Result<u64> {
+        open::repair(path)
     }
 
-    fn open(base: &Base) -> Result<Arc<dyn Database>, StoreError> {
+    fn open(base: &BaseConfig) -> Result<Arc<dyn Database>, StoreError> {
         Ok(Arc::new(open::open(base)?))
     }
 
     fn open_store(config: SledConfig) -> Result<SledStore, StoreError> {
-        EmbeddedStore::open_here(config)
+        EmbeddedStore::open_on_current_thread(config)
     }
 }

@@ -41,7 +41,7 @@ impl StoreTime {
     /// The time of a store that has never been open before.
     #[must_use]
     pub fn begin(clock: Arc<dyn Clock>) -> Self {
-        let wall = believed(&*clock);
+        let wall = plausible_wall_time(&*clock);
         let store_time = wall.unwrap_or_else(build_date);
         Self::from_mark(clock, TimeMark { store_time, highest_wall: wall.unwrap_or_default() })
     }
@@ -49,7 +49,7 @@ impl StoreTime {
     /// The time of a store that wrote `mark` when it was open last.
     #[must_use]
     pub fn resume(clock: Arc<dyn Clock>, mark: TimeMark) -> Self {
-        let wall = believed(&*clock).unwrap_or(mark.highest_wall);
+        let wall = plausible_wall_time(&*clock).unwrap_or(mark.highest_wall);
         let closed_for = match mark.highest_wall {
             Timestamp::MIN => Duration::ZERO,
             highest => wall.since(highest),
@@ -85,7 +85,7 @@ impl StoreTime {
             Timestamp::MIN => Timestamp::MIN,
             highest => highest.after(self.open_for()),
         };
-        let wall = believed(&*self.clock).unwrap_or_default();
+        let wall = plausible_wall_time(&*self.clock).unwrap_or_default();
         TimeMark { store_time: self.now(), highest_wall: wall.max(reached) }
     }
 
@@ -96,7 +96,7 @@ impl StoreTime {
     }
 }
 
-fn believed(clock: &dyn Clock) -> Option<Timestamp> {
+fn plausible_wall_time(clock: &dyn Clock) -> Option<Timestamp> {
     Some(clock.wall()).filter(|wall| *wall >= build_date())
 }
 
@@ -109,9 +109,9 @@ mod tests {
     use super::*;
 
     #[derive(Debug)]
-    struct Hands(Mutex<(Timestamp, Duration)>);
+    struct ManualClock(Mutex<(Timestamp, Duration)>);
 
-    impl Clock for Hands {
+    impl Clock for ManualClock {
         fn wall(&self) -> Timestamp {
             self.0.lock().unwrap().0
         }
@@ -126,8 +126,8 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
     const YEAR_1970: Timestamp = Timestamp::MIN;
 
-    fn clock(wall: Timestamp) -> Arc<Hands> {
-        Arc::new(Hands(Mutex::new((wall, HOUR))))
+    fn clock(wall: Timestamp) -> Arc<ManualClock> {
+        Arc::new(ManualClock(Mutex::new((wall, HOUR))))
     }
 
     fn today() -> Timestamp {
@@ -135,9 +135,9 @@ mod tests {
     }
 
     #[test]
-    fn steps_while_running_are_ignored() {
+    fn wall_clock_steps_while_open_are_ignored() {
         let clock = clock(today());
-        let time = StoreTime::begin(Arc::<Hands>::clone(&clock));
+        let time = StoreTime::begin(Arc::<ManualClock>::clone(&clock));
         *clock.0.lock().unwrap() = (today().after(1000 * HOUR), 2 * HOUR);
         assert_eq!(time.now(), today().after(HOUR));
         *clock.0.lock().unwrap() = (YEAR_1970, 3 * HOUR);
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_closed_is_added_when_the_wall_clock_can_be_believed() {
+    fn downtime_is_added_only_when_the_wall_clock_is_plausible() {
         let mark = TimeMark { store_time: today(), highest_wall: today() };
         let open = |wall| StoreTime::resume(clock(wall), mark).now();
         assert_eq!(open(today().after(5 * HOUR)), today().after(5 * HOUR));
@@ -154,9 +154,9 @@ mod tests {
     }
 
     #[test]
-    fn a_step_seen_while_running_is_not_added_at_the_next_opening() {
+    fn wall_clock_step_while_open_is_not_counted_as_downtime() {
         let clock = clock(YEAR_1970);
-        let time = StoreTime::begin(Arc::<Hands>::clone(&clock));
+        let time = StoreTime::begin(Arc::<ManualClock>::clone(&clock));
         assert_eq!(time.now(), build_date());
         assert_eq!(time.mark().highest_wall, Timestamp::MIN, "1970 is not stored");
         *clock.0.lock().unwrap() = (today().after(9000 * HOUR), 2 * HOUR);
@@ -167,22 +167,22 @@ mod tests {
     }
 
     #[test]
-    fn who_has_never_seen_a_date_does_not_know_how_long_it_was_closed() {
+    fn store_that_never_saw_a_plausible_date_adds_no_downtime() {
         let clock = clock(YEAR_1970);
-        let time = StoreTime::begin(Arc::<Hands>::clone(&clock));
+        let time = StoreTime::begin(Arc::<ManualClock>::clone(&clock));
         clock.0.lock().unwrap().1 = 3 * HOUR;
         let mark = time.mark();
         *clock.0.lock().unwrap() = (today().after(9000 * HOUR), HOUR);
-        let time = StoreTime::resume(Arc::<Hands>::clone(&clock), mark);
+        let time = StoreTime::resume(Arc::<ManualClock>::clone(&clock), mark);
         assert_eq!(time.now(), build_date().after(2 * HOUR));
         assert_eq!(time.mark().highest_wall, today().after(9000 * HOUR), "from now on it does");
     }
 
     #[test]
-    fn what_passed_without_a_date_is_not_added_again_when_there_is_one() {
+    fn uptime_without_a_plausible_date_is_not_counted_twice() {
         let mark = TimeMark { store_time: today(), highest_wall: today() };
         let clock = clock(YEAR_1970);
-        let time = StoreTime::resume(Arc::<Hands>::clone(&clock), mark);
+        let time = StoreTime::resume(Arc::<ManualClock>::clone(&clock), mark);
         clock.0.lock().unwrap().1 = 21 * HOUR;
         let mark = time.mark();
         assert_eq!(

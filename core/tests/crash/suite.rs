@@ -54,14 +54,14 @@ async fn is_completed(store: &Store, id: &str) -> bool {
 fn child(role: &str, path: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     // Its path in this binary has no crate in front.
-    let test = concat!(module_path!(), "::the_child").split_once("::").unwrap().1;
+    let test = concat!(module_path!(), "::child_process").split_once("::").unwrap().1;
     command.args(["--exact", test, "--nocapture"]).env(ROLE, role).env(PATH, path);
     command.stdout(Stdio::piped()).stderr(Stdio::null());
     command
 }
 
 /// Runs a child that aborts by itself.
-fn run_to_its_death(role: &str, path: &Path) -> Vec<String> {
+fn run_until_abort(role: &str, path: &Path) -> Vec<String> {
     let output = child(role, path).output().unwrap();
     assert!(!output.status.success(), "it was to die");
     acknowledged(output.stdout.lines().map(Result::unwrap))
@@ -71,29 +71,29 @@ fn run_to_its_death(role: &str, path: &Path) -> Vec<String> {
 fn run_and_kill(role: &str, path: &Path, enough: usize) -> Vec<String> {
     let mut child = child(role, path).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
-    let mut said = Vec::new();
-    while said.len() < enough {
-        said.push(lines.next().expect("it goes on until it is killed"));
+    let mut output = Vec::new();
+    while output.len() < enough {
+        output.push(lines.next().expect("it goes on until it is killed"));
     }
     child.kill().unwrap();
-    said.extend(lines);
+    output.extend(lines);
     child.wait().unwrap();
-    acknowledged(said.into_iter())
+    acknowledged(output.into_iter())
 }
 
 fn acknowledged(lines: impl Iterator<Item = String>) -> Vec<String> {
     lines.filter_map(|line| line.strip_prefix("did ").map(str::to_owned)).collect()
 }
 
-fn acknowledge(what: &str) {
+fn acknowledge(detail: &str) {
     let mut out = std::io::stdout().lock();
     // One write: the last line must not be half a line.
-    out.write_all(format!("did {what}\n").as_bytes()).unwrap();
+    out.write_all(format!("did {detail}\n").as_bytes()).unwrap();
     out.flush().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_child() {
+async fn child_process() {
     let (Ok(role), Ok(path)) = (std::env::var(ROLE), std::env::var(PATH)) else { return };
     println!();
     let store = open(Path::new(&path)).await;
@@ -120,7 +120,7 @@ async fn the_child() {
             std::process::abort();
         }
         "complete many" => {
-            forever(move |id| {
+            run_forever(move |id| {
                 let store = store.clone();
                 async move {
                     let claim = acquire(&store, &id).await;
@@ -130,33 +130,33 @@ async fn the_child() {
             .await;
         }
         "commit many" => {
-            forever(move |id| {
+            run_forever(move |id| {
                 let store = store.clone();
                 async move {
                     let claim = acquire(&store, &id).await;
                     let mut tx = store.begin(&claim).await.unwrap();
                     tx.put("by id", id.as_bytes(), "done").unwrap();
                     tx.append("log", id).unwrap();
-                    let answer = store.commit(tx, &claim, None).await.unwrap();
-                    assert!(matches!(answer, TxAnswer::Settled(SettleAnswer::Applied(_))));
+                    let response = store.commit(tx, &claim, None).await.unwrap();
+                    assert!(matches!(response, TxAnswer::Settled(SettleAnswer::Applied(_))));
                 }
             })
             .await;
         }
         "complete groups" => {
-            forever(move |id| {
+            run_forever(move |id| {
                 let store = store.clone();
                 async move {
-                    let grouped = |at| ClaimRequest { group: Some(1), ..request(key(format!("{id}-{at}"))) };
+                    let grouped = |index| ClaimRequest { group: Some(1), ..request(key(format!("{id}-{index}"))) };
                     let claims = store.claim_many((0..GROUP).map(grouped).collect()).await;
-                    let complete = |answer| match answer {
+                    let complete = |response| match response {
                         Ok(ClaimAnswer::Acquired(claim)) => {
                             SettleRequest { claim, verb: Verb::Complete { result: None }, group: Some(1) }
                         }
                         other => panic!("{other:?}"),
                     };
-                    let answers = store.settle_many(claims.into_iter().map(complete).collect()).await;
-                    assert!(answers.iter().all(|answer| matches!(answer, Ok(SettleAnswer::Applied(_)))));
+                    let responses = store.settle_many(claims.into_iter().map(complete).collect()).await;
+                    assert!(responses.iter().all(|response| matches!(response, Ok(SettleAnswer::Applied(_)))));
                 }
             })
             .await;
@@ -166,14 +166,14 @@ async fn the_child() {
 }
 
 /// 16 tasks, each of which does one thing after the other and says what it did.
-async fn forever<F: Future<Output = ()> + Send>(one: impl Fn(String) -> F + Clone + Send + 'static) {
+async fn run_forever<F: Future<Output = ()> + Send>(operation: impl Fn(String) -> F + Clone + Send + 'static) {
     let run = std::process::id();
     let tasks = (0..16).map(|task| {
-        let one = one.clone();
+        let operation = operation.clone();
         tokio::spawn(async move {
             for number in 0u64.. {
                 let id = format!("{run}-{task}-{number}");
-                one(id.clone()).await;
+                operation(id.clone()).await;
                 acknowledge(&id);
             }
         })
@@ -184,21 +184,21 @@ async fn forever<F: Future<Output = ()> + Send>(one: impl Fn(String) -> F + Clon
 }
 
 #[tokio::test]
-async fn a_completion_survives_an_abort_right_after_its_answer() {
+async fn completion_survives_an_abort_right_after_it_returns() {
     let dir = tempfile::tempdir().unwrap();
-    run_to_its_death("complete one", dir.path());
+    run_until_abort("complete one", dir.path());
     assert!(is_completed(&open(dir.path()).await, "one").await);
 }
 
 #[tokio::test]
-async fn with_flush_a_completion_survives_an_abort_too() {
+async fn completion_with_flush_durability_survives_an_abort() {
     let dir = tempfile::tempdir().unwrap();
-    run_to_its_death("complete one, flushed", dir.path());
+    run_until_abort("complete one, flushed", dir.path());
     assert!(is_completed(&open(dir.path()).await, "one").await);
 }
 
 #[tokio::test]
-async fn every_answered_completion_survives_a_kill() {
+async fn every_acknowledged_completion_survives_a_kill() {
     let dir = tempfile::tempdir().unwrap();
     let mut all = Vec::new();
     for _ in 0..3 {
@@ -248,17 +248,17 @@ async fn a_group_is_durable_as_a_prefix_across_a_kill() {
         // Those that were answered, and those that were on their way.
         let run = groups[0].split('-').next().unwrap().to_owned();
         let last = |task: u32| {
-            let of_task = groups.iter().filter_map(|id| id.strip_prefix(&format!("{run}-{task}-")));
-            of_task.map(|number| number.parse().unwrap()).max().map_or(0, |last: u64| last + 1)
+            let task_ids = groups.iter().filter_map(|id| id.strip_prefix(&format!("{run}-{task}-")));
+            task_ids.map(|number| number.parse().unwrap()).max().map_or(0, |last: u64| last + 1)
         };
-        let on_their_way: Vec<_> = (0..16).map(|task| format!("{run}-{task}-{}", last(task))).collect();
+        let in_flight: Vec<_> = (0..16).map(|task| format!("{run}-{task}-{}", last(task))).collect();
         for id in &groups {
             assert!(is_completed(&store, &format!("{id}-{}", GROUP - 1)).await, "{id} was answered");
         }
-        for id in groups.iter().chain(&on_their_way) {
+        for id in groups.iter().chain(&in_flight) {
             let mut durable = Vec::new();
-            for at in 0..GROUP {
-                durable.push(is_completed(&store, &format!("{id}-{at}")).await);
+            for index in 0..GROUP {
+                durable.push(is_completed(&store, &format!("{id}-{index}")).await);
             }
             assert!(durable.is_sorted_by(|a, b| a >= b), "{id} has a gap: {durable:?}");
         }
@@ -270,7 +270,7 @@ async fn a_group_is_durable_as_a_prefix_across_a_kill() {
 #[tokio::test]
 async fn a_message_that_kills_its_process_ends_as_a_crash_loop() {
     let dir = tempfile::tempdir().unwrap();
-    let runs: Vec<_> = (0..4).map(|_| run_to_its_death("start and die", dir.path()).join("")).collect();
+    let runs: Vec<_> = (0..4).map(|_| run_until_abort("start and die", dir.path()).join("")).collect();
     assert_eq!(runs, ["0 false", "1 false", "2 true", "3 true"]);
     let store = open(dir.path()).await;
     assert_eq!(store.expired_claims(9).await.unwrap().len(), 1);

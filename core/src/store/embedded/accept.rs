@@ -2,74 +2,74 @@
 
 use tokio::sync::oneshot;
 
-use super::handle::Handle;
-use super::queue::Beside;
-use super::shared::{Shared, Write};
-use super::table::Entry;
-use super::writer::Job;
+use super::handle::StoreHandle;
+use super::queue::QueueChange;
+use super::shared_state::{SharedState, Write};
+use super::key_table::TableEntry;
+use super::writer::WriterJob;
 use crate::claim::Record;
 use crate::claim::state::Change;
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::store::counts::make_room;
+use crate::store::key_counts::purge_batch_sizes;
 use crate::store::queue::{AcceptAnswer, AcceptRequest, accept};
 
 /// A key that is kept from others until its write has ended.
-struct Accepted {
+struct AcceptedKey {
     write: Write,
     record: Record,
     is_new: bool,
 }
 
-enum Stopped {
+enum AcceptFailure {
     Wait(oneshot::Receiver<()>),
     Error(StoreError),
 }
 
-impl From<StoreError> for Stopped {
+impl From<StoreError> for AcceptFailure {
     fn from(error: StoreError) -> Self {
         Self::Error(error)
     }
 }
 
-impl Handle {
+impl StoreHandle {
     pub(super) async fn accept(&self, requests: &[AcceptRequest]) -> Result<Vec<AcceptAnswer>, StoreError> {
-        let (mut steps, mut more) = (make_room(), true);
+        let (mut batch_sizes, mut more) = (purge_batch_sizes(), true);
         loop {
             let (permit, now, mut accepted) = (self.permit().await?, self.shared.time.now(), Vec::new());
-            let answers = requests.iter().map(|request| self.shared.accept(request, now, &mut accepted));
-            let stopped = match answers.collect() {
-                Ok(answers) if accepted.is_empty() => return Ok(answers),
-                Ok(answers) => {
-                    let (done, verdict) = oneshot::channel();
-                    permit.send(Job::Write {
+            let responses = requests.iter().map(|request| self.shared.accept(request, now, &mut accepted));
+            let failure = match responses.collect() {
+                Ok(responses) if accepted.is_empty() => return Ok(responses),
+                Ok(responses) => {
+                    let (done, write_status) = oneshot::channel();
+                    permit.send(WriterJob::Write {
                         writes: accepted.into_iter().map(|key| key.write).collect(),
                         done,
                     });
-                    return self.verdict(verdict).await.map(|_| answers);
+                    return self.write_status(write_status).await.map(|_| responses);
                 }
-                Err(stopped) => stopped,
+                Err(failure) => failure,
             };
             drop(permit);
-            accepted.into_iter().for_each(|key| self.shared.give_back(&key));
-            match stopped {
-                Stopped::Wait(ended) => drop(ended.await),
-                Stopped::Error(error) => {
-                    let step = steps.next().filter(|_| more && error.kind() == StoreErrorKind::Full);
-                    more = self.purge(step.ok_or(error)?).await?.more;
+            accepted.into_iter().for_each(|key| self.shared.undo_accept(&key));
+            match failure {
+                AcceptFailure::Wait(write_finished) => drop(write_finished.await),
+                AcceptFailure::Error(error) => {
+                    let batch_size = batch_sizes.next().filter(|_| more && error.kind() == StoreErrorKind::Full);
+                    more = self.purge(batch_size.ok_or(error)?).await?.more;
                 }
             }
         }
     }
 }
 
-impl Shared {
+impl SharedState {
     fn accept(
         &self,
         request: &AcceptRequest,
         now: Timestamp,
-        accepted: &mut Vec<Accepted>,
-    ) -> Result<AcceptAnswer, Stopped> {
+        accepted: &mut Vec<AcceptedKey>,
+    ) -> Result<AcceptAnswer, AcceptFailure> {
         self.check()?;
         let (key, fence) = (&request.key, self.fences.next()?);
         if let Some(earlier) = accepted.iter().find(|earlier| earlier.write.key == *key) {
@@ -77,34 +77,34 @@ impl Shared {
         }
         let mut shard = self.table.lock(key);
         let old = match shard.get_mut(key) {
-            Some(Entry { write: Some(waiters), .. }) => return Err(Stopped::Wait(waiters.join())),
+            Some(TableEntry { write: Some(waiters), .. }) => return Err(AcceptFailure::Wait(waiters.join())),
             Some(entry) => Some(entry.record.clone()),
             None => self.read(key)?.map(|(record, _)| record),
         };
-        let (record, answer) = match accept(old.as_ref(), request, now, fence) {
-            (Change::Put(record), answer) => (record, answer),
-            (_, answer) => return Ok(answer),
+        let (record, response) = match accept(old.as_ref(), request, now, fence) {
+            (Change::Put(record), response) => (record, response),
+            (_, response) => return Ok(response),
         };
         let is_new = old.is_none();
         if is_new {
-            self.space.check(|| self.counts.keys()).map_err(|error| error.with_scope(key.scope()))?;
+            self.disk_usage.check(|| self.counts.keys()).map_err(|error| error.with_scope(key.scope()))?;
             self.counts.add(key.scope())?;
             // Readers see an expired record, which is none. Claims wait for its write.
             let record = Record { expires_at: Timestamp::MIN, ..record.clone() };
-            shard.insert(key.clone(), Entry { record, on_disk: None, slot: None, write: None });
+            shard.insert(key.clone(), TableEntry { record, on_disk: None, slot: None, write: None });
         }
         let mut write = self.begin_write(&mut shard, key, Change::Put(record.clone()))?;
-        write.beside = Some(Beside::Accepted(Box::new(request.entry.clone())));
-        accepted.push(Accepted { write, record, is_new });
-        Ok(answer)
+        write.queue_change = Some(QueueChange::Accepted(Box::new(request.entry.clone())));
+        accepted.push(AcceptedKey { write, record, is_new });
+        Ok(response)
     }
 
-    fn give_back(&self, Accepted { write, is_new, .. }: &Accepted) {
+    fn undo_accept(&self, AcceptedKey { write, is_new, .. }: &AcceptedKey) {
         if *is_new {
             self.table.lock(&write.key).remove(&write.key);
             self.counts.subtract(write.key.scope());
         } else {
-            self.not_written(&write.key);
+            self.abort_write(&write.key);
         }
     }
 }

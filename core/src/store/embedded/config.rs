@@ -10,9 +10,9 @@ use crate::clock::{Clock, SystemClock};
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind, within};
 
 /// The longest result that is kept, unless it is set: what the HTTP layer keeps of a response.
-const MAX_VALUE: usize = 256 * 1024;
+const DEFAULT_MAX_VALUE: usize = 256 * 1024;
 /// What it can be raised to.
-const LONGEST_VALUE: usize = 1 << 20;
+const MAX_VALUE_LIMIT: usize = 1 << 20;
 
 /// What an answered call survives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl fmt::Debug for Probe {
 
 /// What is set of every embedded store.
 #[derive(Clone, Debug)]
-pub struct Base {
+pub struct BaseConfig {
     pub(crate) path: PathBuf,
     pub(crate) durability: Durability,
     pub(crate) cache_bytes: u64,
@@ -77,17 +77,17 @@ pub struct Base {
     pub(crate) probe: Probe,
 }
 
-impl Base {
+impl BaseConfig {
     /// An error that names the store.
-    pub(crate) fn error(&self, kind: StoreErrorKind, what: &str) -> StoreError {
-        StoreError::new(kind, format!("the store {}: {what}", self.path.display()))
+    pub(crate) fn error(&self, kind: StoreErrorKind, detail: &str) -> StoreError {
+        StoreError::new(kind, format!("the store {}: {detail}", self.path.display()))
     }
 }
 
 /// The settings of an [`EmbeddedStore`](super::EmbeddedStore).
 #[derive(Clone, Debug)]
 pub struct EmbeddedConfig<E: Engine> {
-    pub(crate) base: Base,
+    pub(crate) base: BaseConfig,
     engine: PhantomData<E>,
 }
 
@@ -97,7 +97,7 @@ impl<E: Engine> EmbeddedConfig<E> {
     pub fn builder(path: impl AsRef<Path>) -> EmbeddedConfigBuilder<E> {
         EmbeddedConfigBuilder {
             config: Self {
-                base: Base {
+                base: BaseConfig {
                     path: path.as_ref().to_owned(),
                     durability: Durability::default(),
                     cache_bytes: 64 << 20,
@@ -105,7 +105,7 @@ impl<E: Engine> EmbeddedConfig<E> {
                     max_keys: 1_000_000,
                     max_keys_per_scope: 1_000_000,
                     max_bytes: 16 << 30,
-                    max_value: MAX_VALUE,
+                    max_value: DEFAULT_MAX_VALUE,
                     socket: true,
                     clock: Arc::new(SystemClock),
                     probe: Probe::default(),
@@ -222,9 +222,9 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
         within("log_bytes", &base.log_bytes, 64 << 10..=256 << 20)?;
         within("max_keys", &base.max_keys, 1..=MAX_KEYS)?;
         within("max_keys_per_scope", &base.max_keys_per_scope, 1..=MAX_KEYS)?;
-        let least = base.log_bytes.saturating_mul(8).max(16 << 20);
-        within("max_bytes", &base.max_bytes, least..=16 << 40)?;
-        within("max_value", &base.max_value, 0..=LONGEST_VALUE)?;
+        let min_bytes = base.log_bytes.saturating_mul(8).max(16 << 20);
+        within("max_bytes", &base.max_bytes, min_bytes..=16 << 40)?;
+        within("max_value", &base.max_value, 0..=MAX_VALUE_LIMIT)?;
         Ok(self.config)
     }
 }

@@ -35,10 +35,10 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
 pub trait Database: Disk {
     /// Makes many writes durable, in any order, but that of the key `last` not before the others. After a crash or an
     /// error any of them can be there.
-    fn fill(&self, writes: Vec<Change<'_>>, last: &[u8]) -> Result<(), StoreError>;
+    fn write_durably(&self, writes: Vec<Change<'_>>, last: &[u8]) -> Result<(), StoreError>;
 
     /// The key as [`Disk::scan`] shows it.
-    fn place<'a>(&self, key: &'a [u8]) -> Cow<'a, [u8]> {
+    fn physical_key<'a>(&self, key: &'a [u8]) -> Cow<'a, [u8]> {
         Cow::Borrowed(key)
     }
 }
@@ -61,7 +61,7 @@ pub(crate) fn changes(batch: &Batch) -> Vec<Change<'_>> {
 }
 
 /// Databases panic on some damaged files; their panics end here.
-pub(crate) fn guarded<T>(
+pub(crate) fn catch_panic<T>(
     engine: &str,
     call: impl FnOnce() -> Result<T, StoreError>,
 ) -> Result<T, StoreError> {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::EmbeddedStore;
-use super::config::{Base, EmbeddedConfig};
+use super::config::{BaseConfig, EmbeddedConfig};
 use super::disk::Database;
 use crate::error::StoreError;
 
@@ -23,17 +23,17 @@ pub trait Sealed: Clone + Copy + fmt::Debug + Send + Sync + 'static {
     const LOG_BYTES: u64;
 
     /// Whether the directory has the files without which there is no database of this kind.
-    fn is_there(path: &Path) -> bool;
+    fn exists(path: &Path) -> bool;
 
     /// Sets right the damaged bytes of which a checksum tells what they were; how many.
-    fn mend(_: &Path) -> std::io::Result<u64> {
+    fn repair(_: &Path) -> std::io::Result<u64> {
         Ok(0)
     }
 
     /// Opens the database, or makes it. One try: [`Locked`](crate::StoreErrorKind::Locked) when somebody else
     /// has it open.
-    fn open(base: &Base) -> Result<Arc<dyn Database>, StoreError>;
+    fn open(base: &BaseConfig) -> Result<Arc<dyn Database>, StoreError>;
 
-    /// Calls `EmbeddedStore::open_here`. By that an unoptimised program finds the store compiled, and does not do it again.
+    /// Calls `EmbeddedStore::open_on_current_thread`. By that an unoptimised program finds the store compiled, and does not do it again.
     fn open_store(config: EmbeddedConfig<Self>) -> Result<EmbeddedStore<Self>, StoreError>;
 }

@@ -6,26 +6,26 @@ use std::thread::JoinHandle;
 
 use tokio::sync::{Mutex, mpsc, oneshot};
 
-use super::purge::Plan;
-use super::queue::Beside;
-use super::shared::{Shared, Step, Write, closed};
-use super::writer::{Job, MAX_BYTES, MAX_WRITES, Verdict};
+use super::purge::PurgePlan;
+use super::queue::QueueChange;
+use super::shared_state::{SharedState, Step, Write, closed};
+use super::writer::{WriterJob, MAX_BYTES, MAX_WRITES, WriteStatus};
 use crate::claim::{ClaimAnswer, ClaimRequest, Refusal, SettleAnswer, SettleRequest, Verb};
 use crate::error::{StoreError, StoreErrorKind};
-use crate::store::counts::make_room;
+use crate::store::key_counts::purge_batch_sizes;
 use crate::store::queue::Attached;
 use crate::store::{Groups, LocalState, Purged};
 
 /// The most records that one purge takes away, whatever it was asked: they are one batch.
 const MAX_PURGE: usize = 4096;
 
-pub(super) struct Handle {
+pub(super) struct StoreHandle {
     /// Dropped first, while the database is still locked.
     #[cfg(unix)]
-    pub(super) socket: std::sync::OnceLock<super::socket::Listening>,
+    pub(super) socket: std::sync::OnceLock<super::socket::SocketServer>,
     // Dropped in this order: the writer's share is then the last, and the database is closed on its thread.
-    pub(super) shared: Arc<Shared>,
-    pub(super) jobs: mpsc::Sender<Job>,
+    pub(super) shared: Arc<SharedState>,
+    pub(super) jobs: mpsc::Sender<WriterJob>,
     pub(super) thread: Mutex<Option<JoinHandle<()>>>,
     /// Held by the one purge that runs.
     pub(super) purging: Mutex<()>,
@@ -33,46 +33,46 @@ pub(super) struct Handle {
 }
 
 /// Writes that were decided together and wait together.
-struct Sent {
+struct SentWrites {
     items: Vec<usize>,
-    verdict: oneshot::Receiver<Result<Verdict, StoreError>>,
+    write_status: oneshot::Receiver<Result<WriteStatus, StoreError>>,
 }
 
 /// A place in the writer's queue, and what will go there. No future is waited for while it holds writes:
 /// their keys would be kept from everybody if the caller were dropped there.
-struct Drafted<'a> {
-    permit: mpsc::Permit<'a, Job>,
+struct UnsentWrites<'a> {
+    permit: mpsc::Permit<'a, WriterJob>,
     writes: Vec<Write>,
     items: Vec<usize>,
     /// Of entries.
     bytes: usize,
 }
 
-impl Drafted<'_> {
+impl UnsentWrites<'_> {
     fn is_full(&self) -> bool {
         self.writes.len() >= MAX_WRITES || self.bytes >= MAX_BYTES
     }
 
-    fn send(self) -> Sent {
-        let (done, verdict) = oneshot::channel();
-        self.permit.send(Job::Write { writes: self.writes, done });
-        Sent { items: self.items, verdict }
+    fn send(self) -> SentWrites {
+        let (done, write_status) = oneshot::channel();
+        self.permit.send(WriterJob::Write { writes: self.writes, done });
+        SentWrites { items: self.items, write_status }
     }
 }
 
-impl Handle {
-    pub(super) async fn permit(&self) -> Result<mpsc::Permit<'_, Job>, StoreError> {
+impl StoreHandle {
+    pub(super) async fn permit(&self) -> Result<mpsc::Permit<'_, WriterJob>, StoreError> {
         match self.jobs.reserve().await {
             Ok(permit) => Ok(permit),
             Err(_) => Err(self.shared.check().err().unwrap_or_else(closed)),
         }
     }
 
-    pub(super) async fn verdict(
+    pub(super) async fn write_status(
         &self,
-        verdict: oneshot::Receiver<Result<Verdict, StoreError>>,
-    ) -> Result<Verdict, StoreError> {
-        verdict.await.unwrap_or_else(|_| {
+        write_status: oneshot::Receiver<Result<WriteStatus, StoreError>>,
+    ) -> Result<WriteStatus, StoreError> {
+        write_status.await.unwrap_or_else(|_| {
             let gone = || StoreError::new(StoreErrorKind::Poisoned, "the writer is gone");
             Err(self.shared.check().err().unwrap_or_else(gone))
         })
@@ -86,34 +86,34 @@ impl Handle {
         loop {
             let permit = self.permit().await?;
             match step()? {
-                Step::Done(answer) => return Ok(answer),
-                Step::Wait(ended) => {
+                Step::Done(response) => return Ok(response),
+                Step::Wait(write_finished) => {
                     drop(permit);
-                    let _ = ended.await;
+                    let _ = write_finished.await;
                 }
-                Step::Write(answer, write) => {
-                    let sent = Drafted { permit, writes: vec![write], items: Vec::new(), bytes: 0 }.send();
-                    self.verdict(sent.verdict).await?;
-                    return Ok(answer);
+                Step::Write(response, write) => {
+                    let sent = UnsentWrites { permit, writes: vec![write], items: Vec::new(), bytes: 0 }.send();
+                    self.write_status(sent.write_status).await?;
+                    return Ok(response);
                 }
             }
         }
     }
 
     pub(super) async fn claim(&self, request: &ClaimRequest) -> Result<ClaimAnswer, StoreError> {
-        let (mut steps, mut more) = (None, true);
+        let (mut batch_sizes, mut more) = (None, true);
         loop {
             match self.shared.claim(request, self.shared.time.now()) {
-                Ok(Step::Done(answer) | Step::Write(answer, _)) => return Ok(answer),
-                Ok(Step::Wait(ended)) => {
-                    let _ = ended.await;
+                Ok(Step::Done(response) | Step::Write(response, _)) => return Ok(response),
+                Ok(Step::Wait(write_finished)) => {
+                    let _ = write_finished.await;
                 }
                 Err(error) if error.kind() == StoreErrorKind::Full => {
-                    let step = steps.get_or_insert_with(make_room).next().filter(|_| more);
+                    let step = batch_sizes.get_or_insert_with(purge_batch_sizes).next().filter(|_| more);
                     let Some(step) = step else { return Err(error) };
                     // Apart, for it is rare, and would make each claim twice as large.
                     more = Box::pin(self.purge(step)).await?.more;
-                    self.shared.space.look(&*self.shared.disk()?, self.shared.counts.keys());
+                    self.shared.disk_usage.measure(&*self.shared.disk()?, self.shared.counts.keys());
                 }
                 Err(error) => return Err(error),
             }
@@ -127,73 +127,73 @@ impl Handle {
         attached: Vec<Attached>,
     ) -> Vec<Result<SettleAnswer, StoreError>> {
         let mut groups = Groups::default();
-        let mut answers = Vec::with_capacity(requests.len());
-        let (mut drafted, mut sent, mut attached) = (None, Vec::new(), attached.into_iter());
+        let mut responses = Vec::with_capacity(requests.len());
+        let (mut unsent, mut sent, mut attached) = (None, Vec::new(), attached.into_iter());
         for (item, request) in requests.iter().enumerate() {
             let attached = attached.next().filter(|attached| !attached.is_empty());
-            let answer = if groups.is_behind(request.group) {
+            let response = if groups.is_behind(request.group) {
                 Ok(SettleAnswer::Refused(Refusal::Behind))
             } else {
-                let at = (item, requests.len() - item);
-                self.settle(at, request, attached, &mut drafted, &mut sent).await
+                let position = (item, requests.len() - item);
+                self.settle(position, request, attached, &mut unsent, &mut sent).await
             };
-            groups.saw_settle(request.group, &answer);
-            answers.push(answer);
+            groups.saw_settle(request.group, &response);
+            responses.push(response);
         }
-        sent.extend(drafted.map(Drafted::send));
-        for Sent { items, verdict } in sent {
-            if let Err(error) = self.verdict(verdict).await {
+        sent.extend(unsent.map(UnsentWrites::send));
+        for SentWrites { items, write_status } in sent {
+            if let Err(error) = self.write_status(write_status).await {
                 for item in items {
-                    if let Some(answer) = answers.get_mut(item) {
-                        *answer = Err(error.clone());
+                    if let Some(response) = responses.get_mut(item) {
+                        *response = Err(error.clone());
                     }
                 }
             }
         }
-        answers
+        responses
     }
 
-    /// Decides one item of a batch, after which so many are `left` with it; what it writes goes with its neighbours'
+    /// Decides one item of a batch, after which so many are `remaining` with it; what it writes goes with its neighbours'
     /// writes.
     async fn settle<'a>(
         &'a self,
-        (item, left): (usize, usize),
+        (item, remaining): (usize, usize),
         request: &SettleRequest,
         attached: Option<Attached>,
-        drafted: &mut Option<Drafted<'a>>,
-        sent: &mut Vec<Sent>,
+        unsent: &mut Option<UnsentWrites<'a>>,
+        sent: &mut Vec<SentWrites>,
     ) -> Result<SettleAnswer, StoreError> {
         // These two are of the memory, and must not wait behind the disk: a lease depends on them.
         let writes = !matches!(request.verb, Verb::Started | Verb::Renew);
         loop {
-            sent.extend(drafted.take_if(|drafted| drafted.is_full()).map(Drafted::send));
-            if writes && drafted.is_none() {
-                let (permit, most) = (self.permit().await?, left.min(MAX_WRITES));
-                let (writes, items) = (Vec::with_capacity(most), Vec::with_capacity(most));
-                *drafted = Some(Drafted { permit, writes, items, bytes: 0 });
+            sent.extend(unsent.take_if(|unsent| unsent.is_full()).map(UnsentWrites::send));
+            if writes && unsent.is_none() {
+                let (permit, capacity) = (self.permit().await?, remaining.min(MAX_WRITES));
+                let (writes, items) = (Vec::with_capacity(capacity), Vec::with_capacity(capacity));
+                *unsent = Some(UnsentWrites { permit, writes, items, bytes: 0 });
             }
             match self.shared.settle(&request.claim, &request.verb, self.shared.time.now())? {
-                Step::Done(answer) => return Ok(answer),
-                Step::Wait(ended) => {
+                Step::Done(response) => return Ok(response),
+                Step::Wait(write_finished) => {
                     // It may be one of ours that is waited for.
-                    sent.extend(drafted.take().map(Drafted::send));
-                    let _ = ended.await;
+                    sent.extend(unsent.take().map(UnsentWrites::send));
+                    let _ = write_finished.await;
                 }
-                Step::Write(answer, mut write) => {
-                    if let Some(drafted) = drafted {
-                        drafted.bytes += attached.as_ref().map_or(0, Attached::bytes);
-                        write.beside = attached.map(Beside::of);
-                        drafted.writes.push(write);
-                        drafted.items.push(item);
+                Step::Write(response, mut write) => {
+                    if let Some(unsent) = unsent {
+                        unsent.bytes += attached.as_ref().map_or(0, Attached::bytes);
+                        write.queue_change = attached.map(QueueChange::from_attached);
+                        unsent.writes.push(write);
+                        unsent.items.push(item);
                     }
-                    return Ok(answer);
+                    return Ok(response);
                 }
             }
         }
     }
 
     pub(super) async fn purge(&self, limit: usize) -> Result<Purged, StoreError> {
-        let _only = self.purging.lock().await;
+        let _guard = self.purging.lock().await;
         let permit = self.permit().await?;
         self.shared.check()?;
         // Here, because a worker purges every second.
@@ -203,13 +203,13 @@ impl Handle {
                 StoreError::new(StoreErrorKind::Unavailable, deleted.to_string()).with_source(deleted);
             return Err(self.shared.poison(cause));
         }
-        let mut plan = Plan::make(&self.shared, limit.min(MAX_PURGE), self.shared.time.now());
+        let mut plan = PurgePlan::make(&self.shared, limit.min(MAX_PURGE), self.shared.time.now());
         let purged = Purged { removed: plan.writes.len() as u64, more: plan.more };
         let failed = plan.failed.take();
         if !plan.is_empty() {
-            let (done, verdict) = oneshot::channel();
-            permit.send(Job::Purge { plan, done });
-            self.verdict(verdict).await?;
+            let (done, write_status) = oneshot::channel();
+            permit.send(WriterJob::Purge { plan, done });
+            self.write_status(write_status).await?;
         }
         failed.map_or(Ok(purged), Err)
     }

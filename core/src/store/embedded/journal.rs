@@ -25,7 +25,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::record;
+use super::encoding;
 use crate::claim::Record;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
@@ -34,13 +34,13 @@ pub(super) const FILE_NAME: &str = "einmal.started";
 
 /// The head: this, then the number of the last durable batch, then how often the store has been opened.
 const MAGIC: &[u8; 8] = b"EINMAL\0\x02";
-const HEAD: usize = 4096;
+const HEADER_LEN: usize = 4096;
 /// A key has at most 547 bytes encoded, and a started record, which has neither result nor reason, at
 /// most 150.
-const SLOT: usize = 1024;
+const SLOT_LEN: usize = 1024;
 const USED: u8 = 1;
 /// What notes are cleared with, many by one write.
-static ZEROES: [u8; 32 * SLOT] = [0; 32 * SLOT];
+static ZEROES: [u8; 32 * SLOT_LEN] = [0; 32 * SLOT_LEN];
 
 /// A place in the file.
 #[derive(Debug, PartialEq, Eq)]
@@ -49,18 +49,18 @@ pub(super) struct Slot(u32);
 #[derive(Debug)]
 pub(super) struct Journal {
     file: File,
-    free: Mutex<Free>,
+    free: Mutex<FreeSlots>,
 }
 
 #[derive(Debug, Default)]
-struct Free {
+struct FreeSlots {
     slots: Vec<u32>,
     next: u32,
 }
 
 /// What a journal said when it was opened.
 #[derive(Debug, Default)]
-pub(crate) struct Noted {
+pub(crate) struct JournalContents {
     pub(crate) batch: u64,
     /// Only for a store whose database can't tell it any more; 0 when it is not there either.
     pub(super) epoch: u64,
@@ -70,39 +70,39 @@ pub(crate) struct Noted {
 impl Journal {
     /// Opens the file and reads what it says. What it says stays in it until [cleared](Journal::clear).
     /// While the store is being made the file is made too, whatever is there.
-    pub(super) fn open(directory: &Path, being_made: bool) -> Result<(Self, Noted), StoreError> {
+    pub(super) fn open(directory: &Path, creating: bool) -> Result<(Self, JournalContents), StoreError> {
         let path = directory.join(FILE_NAME);
-        let failed = |kind, what: &str| {
-            StoreError::new(kind, format!("the store {}: {FILE_NAME} {what}", directory.display()))
+        let failed = |kind, detail: &str| {
+            StoreError::new(kind, format!("the store {}: {FILE_NAME} {detail}", directory.display()))
         };
         let io = |error: io::Error| {
-            let what = format!("can't be read or written ({error})");
-            failed(StoreErrorKind::Unavailable, &what).with_source(error)
+            let detail = format!("can't be read or written ({error})");
+            failed(StoreErrorKind::Unavailable, &detail).with_source(error)
         };
-        let opened = OpenOptions::new().read(true).write(true).create(being_made).truncate(false).open(path);
+        let opened = OpenOptions::new().read(true).write(true).create(creating).truncate(false).open(path);
         let mut file = match opened {
-            Err(error) if error.kind() == io::ErrorKind::NotFound && !being_made => {
-                let what = "is missing. With an empty file of that name the store goes on without its notes: \
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !creating => {
+                let detail = "is missing. With an empty file of that name the store goes on without its notes: \
                             it forgets which handlers were interrupted, and can't tell whether its last \
                             batches are there";
-                return Err(failed(StoreErrorKind::Corrupt, what));
+                return Err(failed(StoreErrorKind::Corrupt, detail));
             }
             opened => opened.map_err(io)?,
         };
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).map_err(io)?;
-        let (noted, free) = match read(&bytes) {
+        let (contents, free) = match read(&bytes) {
             Some(found) => found,
-            None if being_made || bytes.is_empty() => {
-                if !being_made {
+            None if creating || bytes.is_empty() => {
+                if !creating {
                     tracing::warn!(path = %directory.display(), "{FILE_NAME} is empty: going on without notes");
                 }
-                file.set_len(0).and_then(|()| write_at(&file, &head(0), 0)).map_err(io)?;
+                file.set_len(0).and_then(|()| write_at(&file, &header(0), 0)).map_err(io)?;
                 Default::default()
             }
             None => return Err(failed(StoreErrorKind::Corrupt, "has another content than notes")),
         };
-        Ok((Self { file, free: Mutex::new(free) }, noted))
+        Ok((Self { file, free: Mutex::new(free) }, contents))
     }
 
     /// Makes what it says survive a power loss too.
@@ -117,17 +117,17 @@ impl Journal {
     }
 
     /// Batch `number` is durable.
-    pub(super) fn note_batch(&self, number: u64) -> io::Result<()> {
+    pub(super) fn record_batch(&self, number: u64) -> io::Result<()> {
         write_at(&self.file, &number.to_be_bytes(), MAGIC.len() as u64)
     }
 
     /// The store is opened for the `epoch`th time.
-    pub(super) fn note_epoch(&self, epoch: u64) -> io::Result<()> {
+    pub(super) fn record_epoch(&self, epoch: u64) -> io::Result<()> {
         write_at(&self.file, &epoch.to_be_bytes(), MAGIC.len() as u64 + 8)
     }
 
     /// The handler of `record`'s claim is about to run, or its lease has changed.
-    pub(super) fn note(
+    pub(super) fn mark_started(
         &self,
         slot: Option<&Slot>,
         key: &DedupKey,
@@ -135,7 +135,7 @@ impl Journal {
     ) -> Result<Slot, StoreError> {
         let number = match slot {
             Some(slot) => slot.0,
-            None => self.take(),
+            None => self.allocate_slot(),
         };
         let bytes = slot_bytes(key, record)?;
         write_at(&self.file, &bytes, offset(number)).map_err(|error| {
@@ -150,8 +150,8 @@ impl Journal {
         slots.sort_unstable_by_key(|slot| slot.0);
         // Neighbours are cleared by one write: it costs a tenth of one for each.
         for run in slots.chunk_by(|slot, next| slot.0 + 1 == next.0) {
-            for slots in run.chunks(ZEROES.len() / SLOT) {
-                let (Some(first), len) = (slots.first(), (slots.len() - 1) * SLOT + 1) else { continue };
+            for slots in run.chunks(ZEROES.len() / SLOT_LEN) {
+                let (Some(first), len) = (slots.first(), (slots.len() - 1) * SLOT_LEN + 1) else { continue };
                 let zeroes = ZEROES.get(..len).unwrap_or(&ZEROES);
                 // If this fails the notes stay; the records on disk have fences that are not lower, and show them
                 // to be of the past.
@@ -164,11 +164,11 @@ impl Journal {
         self.free().slots.extend(slots.iter().rev().map(|slot| slot.0));
     }
 
-    fn free(&self) -> MutexGuard<'_, Free> {
+    fn free(&self) -> MutexGuard<'_, FreeSlots> {
         self.free.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn take(&self) -> u32 {
+    fn allocate_slot(&self) -> u32 {
         let mut free = self.free();
         free.slots.pop().unwrap_or_else(|| {
             let number = free.next;
@@ -180,14 +180,14 @@ impl Journal {
 
 /// What the journal in `directory` says, which stays as it is. A missing one is an error, and an empty one says
 /// nothing.
-pub(crate) fn look(directory: &Path) -> Result<Noted, StoreError> {
-    let failed = |kind, what: &str| {
-        StoreError::new(kind, format!("the store {}: {FILE_NAME} {what}", directory.display()))
+pub(crate) fn read_only(directory: &Path) -> Result<JournalContents, StoreError> {
+    let failed = |kind, detail: &str| {
+        StoreError::new(kind, format!("the store {}: {FILE_NAME} {detail}", directory.display()))
     };
     match std::fs::read(directory.join(FILE_NAME)) {
-        Ok(bytes) if bytes.is_empty() => Ok(Noted::default()),
+        Ok(bytes) if bytes.is_empty() => Ok(JournalContents::default()),
         Ok(bytes) => match read(&bytes) {
-            Some((noted, _)) => Ok(noted),
+            Some((contents, _)) => Ok(contents),
             None => Err(failed(StoreErrorKind::Corrupt, "has another content than notes")),
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -199,38 +199,38 @@ pub(crate) fn look(directory: &Path) -> Result<Noted, StoreError> {
     }
 }
 
-fn head(batch: u64) -> Vec<u8> {
+fn header(batch: u64) -> Vec<u8> {
     [MAGIC.as_slice(), &batch.to_be_bytes()].concat()
 }
 
 fn offset(slot: u32) -> u64 {
-    HEAD as u64 + u64::from(slot) * SLOT as u64
+    HEADER_LEN as u64 + u64::from(slot) * SLOT_LEN as u64
 }
 
 fn slot_bytes(key: &DedupKey, record: &Record) -> Result<Vec<u8>, StoreError> {
     /// Used, length and sum of the rest.
-    const FRONT: usize = 11;
-    let mut bytes = Vec::with_capacity(SLOT / 4);
-    bytes.resize(FRONT, 0);
-    bytes.extend_from_slice(&record::key_len(key));
+    const SLOT_HEADER_LEN: usize = 11;
+    let mut bytes = Vec::with_capacity(SLOT_LEN / 4);
+    bytes.resize(SLOT_HEADER_LEN, 0);
+    bytes.extend_from_slice(&encoding::key_len(key));
     key.encode_to(&mut bytes);
-    let mut bytes = record::append(bytes, record)?;
-    if let Some((front, body)) = bytes.split_first_chunk_mut::<FRONT>() {
-        // See `SLOT`: it fits.
+    let mut bytes = encoding::append(bytes, record)?;
+    if let Some((slot_header, body)) = bytes.split_first_chunk_mut::<SLOT_HEADER_LEN>() {
+        // See `SLOT_LEN`: it fits.
         let len = u16::try_from(body.len()).unwrap_or(u16::MAX).to_be_bytes();
-        let [used, first, second, of_body @ ..] = front;
-        (*used, [*first, *second], *of_body) = (USED, len, sum(body));
+        let [used, first, second, body_checksum @ ..] = slot_header;
+        (*used, [*first, *second], *body_checksum) = (USED, len, checksum(body));
     }
     Ok(bytes)
 }
 
-fn sum(body: &[u8]) -> [u8; 8] {
+fn checksum(body: &[u8]) -> [u8; 8] {
     xxh3_64(body).to_be_bytes()
 }
 
 /// What the file says, and which slots are free; `None` when it is not one of ours, or empty. A torn slot is
 /// a free one.
-fn read(bytes: &[u8]) -> Option<(Noted, Free)> {
+fn read(bytes: &[u8]) -> Option<(JournalContents, FreeSlots)> {
     let (magic, rest) = bytes.split_first_chunk::<8>()?;
     let batch = u64::from_be_bytes(*rest.first_chunk::<8>()?);
     if magic != MAGIC {
@@ -238,28 +238,28 @@ fn read(bytes: &[u8]) -> Option<(Noted, Free)> {
     }
     let epoch =
         rest.get(8..).and_then(<[u8]>::first_chunk::<8>).map_or(0, |epoch| u64::from_be_bytes(*epoch));
-    let (mut noted, mut free) = (Noted { batch, epoch, started: Vec::new() }, Free::default());
-    for slot in bytes.get(HEAD..).unwrap_or_default().chunks(SLOT) {
+    let (mut contents, mut free) = (JournalContents { batch, epoch, started: Vec::new() }, FreeSlots::default());
+    for slot in bytes.get(HEADER_LEN..).unwrap_or_default().chunks(SLOT_LEN) {
         match read_slot(slot) {
-            Some((key, record)) => noted.started.push((Slot(free.next), key, record)),
+            Some((key, record)) => contents.started.push((Slot(free.next), key, record)),
             None => free.slots.push(free.next),
         }
         free.next = free.next.saturating_add(1);
     }
-    Some((noted, free))
+    Some((contents, free))
 }
 
 fn read_slot(slot: &[u8]) -> Option<(DedupKey, Record)> {
     let (&USED, rest) = slot.split_first()? else { return None };
     let (len, rest) = rest.split_first_chunk::<2>()?;
-    let (noted, rest) = rest.split_first_chunk::<8>()?;
+    let (contents, rest) = rest.split_first_chunk::<8>()?;
     let body = rest.get(..usize::from(u16::from_be_bytes(*len)))?;
-    if *noted != sum(body) {
+    if *contents != checksum(body) {
         return None;
     }
     let (key_len, rest) = body.split_first_chunk::<2>()?;
     let (key, record) = rest.split_at_checked(usize::from(u16::from_be_bytes(*key_len)))?;
-    Some((DedupKey::decode(key)?, record::decode(record)?))
+    Some((DedupKey::decode(key)?, encoding::decode(record)?))
 }
 
 /// Where it can be: on other systems an open file can't be deleted.

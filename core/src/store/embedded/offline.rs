@@ -7,18 +7,18 @@
 
 mod export;
 mod import;
-mod making;
+mod new_store;
 mod reset;
-mod stream;
+mod format;
 mod verify;
-mod walk;
+mod scanner;
 
 use std::sync::Arc;
 
 use super::config::EmbeddedConfig;
 use super::disk::Database;
 use super::engine::Engine;
-use super::open::{BEING_MADE, UNFINISHED, names, open_database};
+use super::open::{CREATING_MARKER, UNFINISHED_MARKER, file_names, open_database};
 use super::wal;
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
@@ -34,13 +34,13 @@ fn open<E: Engine>(
     config: &EmbeddedConfig<E>,
 ) -> Result<(Arc<dyn Database>, Option<StoreError>), StoreError> {
     let base = &config.base;
-    if !names(&base.path).is_ok_and(|names| !names.is_empty()) {
+    if !file_names(&base.path).is_ok_and(|file_names| !file_names.is_empty()) {
         return Err(base.error(StoreErrorKind::Misuse, "there is none, or its directory can't be read"));
     }
-    let marked = [BEING_MADE, UNFINISHED].iter().any(|mark| base.path.join(mark).exists());
-    if marked || !E::is_there(&base.path) {
-        let what = format!("there is no whole {} database", E::NAME);
-        return Err(base.error(StoreErrorKind::Corrupt, &what));
+    let marked = [CREATING_MARKER, UNFINISHED_MARKER].iter().any(|mark| base.path.join(mark).exists());
+    if marked || !E::exists(&base.path) {
+        let detail = format!("there is no whole {} database", E::NAME);
+        return Err(base.error(StoreErrorKind::Corrupt, &detail));
     }
     let disk = open_database::<E>(base)?;
     let recovered = wal::recover(&base.path, &*disk);
@@ -49,6 +49,6 @@ fn open<E: Engine>(
 
 /// An epoch for a store that has lost its own: the tens of minutes since 1970. A store that was opened more often
 /// than that must know it itself. They fit an epoch's 24 bits until the year 2288.
-fn epoch_of_now(now: Timestamp) -> u64 {
+fn epoch_from_wall_time(now: Timestamp) -> u64 {
     now.as_micros() / 600_000_000
 }

@@ -8,40 +8,40 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock, RwLock};
 use std::time::Duration;
 
-use super::config::{Base, EmbeddedConfig};
+use super::config::{BaseConfig, EmbeddedConfig};
 use super::disk::{Batch, Database, Disk, Log, changes};
 use super::engine::Engine;
-use super::fences::{Fences, MAX_EPOCH};
-use super::journal::{self, Journal, Noted};
-use super::queue::Drafted;
-use super::record::{self, State};
-use super::shared::Shared;
-use super::space::Space;
-use super::table::{Entry, Table};
-use super::wal::{self, WriteAhead};
+use super::fences::{FenceAllocator, MAX_EPOCH};
+use super::journal::{self, Journal, JournalContents};
+use super::queue::BatchOverlay;
+use super::encoding::{self, StoreMetadata};
+use super::shared_state::SharedState;
+use super::disk_usage::DiskUsage;
+use super::key_table::{TableEntry, KeyTable};
+use super::wal::{self, WriteAheadLog};
 use super::writer::Writer;
 use crate::claim::{Fence, Phase};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::{DedupKey, Scope};
 use crate::store::StoreTime;
-use crate::store::counts::Counts;
+use crate::store::key_counts::KeyCounts;
 use crate::store::queue::ordered::Queues;
 
 /// There from before the database makes its first file until the store's own first batch is durable: a store
 /// whose making was cut off holds nothing yet and may be made again; any other one without a format is
 /// damaged.
-pub(crate) const BEING_MADE: &str = "einmal.creating";
+pub(crate) const CREATING_MARKER: &str = "einmal.creating";
 
 /// There while a store is filled by an import or made by a reset: one that was cut off is not opened.
-pub(super) const UNFINISHED: &str = "einmal.unfinished";
+pub(super) const UNFINISHED_MARKER: &str = "einmal.unfinished";
 
 /// Where an open store listens, and the directory in which that socket is made.
 pub(super) const SOCKET: &str = "einmal.sock";
-pub(super) const SOCKET_BEING_MADE: &str = "einmal.sock.d";
+pub(super) const SOCKET_STAGING_DIR: &str = "einmal.sock.d";
 
 /// How often, and how long apart, a lock is tried: another handle of this process may just be closing.
 const LOCK_TRIES: u32 = 40;
-const LOCK_PAUSE: Duration = Duration::from_millis(50);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Opens the store and makes its writer. Blocks; a database may panic on damaged files, and on a thread of
 /// its own nothing else is harmed by that.
@@ -50,106 +50,106 @@ pub(super) fn open<E: Engine>(
     wrap: impl FnOnce(Arc<dyn Log>) -> Arc<dyn Log>,
 ) -> Result<Writer, StoreError> {
     let EmbeddedConfig { base, .. } = config;
-    let io = |what: &'static str| {
+    let io = |detail: &'static str| {
         let base = &base;
         move |error: io::Error| {
-            base.error(StoreErrorKind::Unavailable, &format!("{what} ({error})")).with_source(error)
+            base.error(StoreErrorKind::Unavailable, &format!("{detail} ({error})")).with_source(error)
         }
     };
     let failed =
-        |what: &str, e: StoreError| base.error(e.kind(), &format!("{what}: {}", e.message())).with_source(e);
-    if base.path.join(UNFINISHED).exists() {
-        let what = "an import or a reset was cut off here: empty the directory and begin it again";
-        return Err(base.error(StoreErrorKind::Corrupt, what));
+        |detail: &str, e: StoreError| base.error(e.kind(), &format!("{detail}: {}", e.message())).with_source(e);
+    if base.path.join(UNFINISHED_MARKER).exists() {
+        let detail = "an import or a reset was cut off here: empty the directory and begin it again";
+        return Err(base.error(StoreErrorKind::Corrupt, detail));
     }
     fs::create_dir_all(&base.path).map_err(io("its directory can't be made or read"))?;
-    let alone = lock_making(&base)?;
-    let being_made = prepare::<E>(&base.path).map_err(io("its directory can't be made or read"))?;
-    let Some(being_made) = being_made else {
-        let what = format!("the directory has files but no whole {} database", E::NAME);
-        return Err(base.error(StoreErrorKind::Corrupt, &what));
+    let directory_lock = lock_for_creation(&base)?;
+    let creating = prepare_directory::<E>(&base.path).map_err(io("its directory can't be made or read"))?;
+    let Some(creating) = creating else {
+        let detail = format!("the directory has files but no whole {} database", E::NAME);
+        return Err(base.error(StoreErrorKind::Corrupt, &detail));
     };
-    let making = if being_made { alone } else { None };
+    let creation_lock = if creating { directory_lock } else { None };
     let disk = open_database::<E>(&base)?;
     wal::recover(&base.path, &*disk).map_err(|e| base.error(e.kind(), e.message()).with_source(e))?;
 
-    let found = read_state(&*disk).map_err(|e| failed("can't be read", e))?;
-    let mut state = match found {
-        Found::Ours(state) => state,
-        Found::Nothing if being_made => State::default(),
-        Found::Nothing => {
+    let found = read_metadata(&*disk).map_err(|e| failed("can't be read", e))?;
+    let mut metadata = match found {
+        MetadataLookup::Valid(metadata) => metadata,
+        MetadataLookup::Empty if creating => StoreMetadata::default(),
+        MetadataLookup::Empty => {
             return Err(base.error(StoreErrorKind::Corrupt, "the database has no format of ours"));
         }
-        Found::Other => {
-            let what = "the database has a format that is not known here";
-            return Err(base.error(StoreErrorKind::Corrupt, what));
+        MetadataLookup::UnknownFormat => {
+            let detail = "the database has a format that is not known here";
+            return Err(base.error(StoreErrorKind::Corrupt, detail));
         }
     };
     let counts = read_counts(&*disk)?
         .ok_or_else(|| base.error(StoreErrorKind::Corrupt, "the number of its keys can't be read"))?;
-    let (journal, noted) = Journal::open(&base.path, being_made)?;
+    let (journal, journaled) = Journal::open(&base.path, creating)?;
     // Notes of a making that was cut off say nothing: fjall's files are begun anew then, and nobody had an answer.
-    if !being_made && noted.batch > state.batch {
-        let what = format!("batch {} was durable, and the last one is {}", noted.batch, state.batch);
-        return Err(base.error(StoreErrorKind::Corrupt, &what));
+    if !creating && journaled.batch > metadata.batch {
+        let detail = format!("batch {} was durable, and the last one is {}", journaled.batch, metadata.batch);
+        return Err(base.error(StoreErrorKind::Corrupt, &detail));
     }
-    if state.epoch >= MAX_EPOCH {
+    if metadata.epoch >= MAX_EPOCH {
         return Err(base.error(StoreErrorKind::Misuse, "opened 2^24 times: its fences are used up"));
     }
 
-    let time = if state.epoch == 0 {
+    let time = if metadata.epoch == 0 {
         StoreTime::begin(Arc::clone(&base.clock))
     } else {
-        StoreTime::resume(Arc::clone(&base.clock), state.mark)
+        StoreTime::resume(Arc::clone(&base.clock), metadata.mark)
     };
-    state = State { epoch: state.epoch + 1, batch: state.batch + 1, mark: time.mark() };
+    metadata = StoreMetadata { epoch: metadata.epoch + 1, batch: metadata.batch + 1, mark: time.mark() };
     let first = Batch::from([
-        (record::FORMAT_KEY.to_vec(), Some(vec![record::FORMAT])),
-        (record::STATE_KEY.to_vec(), Some(record::encode(&state)?)),
+        (encoding::FORMAT_KEY.to_vec(), Some(vec![encoding::FORMAT])),
+        (encoding::METADATA_KEY.to_vec(), Some(encoding::encode(&metadata)?)),
     ]);
     // Fences must not come back.
-    disk.fill(changes(&first), record::STATE_KEY)
+    disk.write_durably(changes(&first), encoding::METADATA_KEY)
         .map_err(|e| failed("its first batch can't be written", e))?;
     journal
-        .note_batch(state.batch)
-        .and_then(|()| journal.note_epoch(state.epoch))
+        .record_batch(metadata.batch)
+        .and_then(|()| journal.record_epoch(metadata.epoch))
         .and_then(|()| journal.sync())
         .map_err(io("its notes can't be written"))?;
-    if being_made {
-        finish(&base.path).map_err(io("its directory can't be synced"))?;
+    if creating {
+        finish_creation(&base.path).map_err(io("its directory can't be synced"))?;
     }
-    drop(making);
+    drop(creation_lock);
 
     let keys = counts.iter().map(|(scope, count)| (scope.clone(), usize::try_from(*count).unwrap_or(0)));
-    let in_memory = Counts::new(base.max_keys, base.max_keys_per_scope, keys.collect());
-    let queues = Queues::open(&Drafted(&*disk, &mut Batch::new()), Fence::new(state.epoch << 40))
+    let in_memory = KeyCounts::new(base.max_keys, base.max_keys_per_scope, keys.collect());
+    let queues = Queues::open(&BatchOverlay(&*disk, &mut Batch::new()), Fence::new(metadata.epoch << 40))
         .map_err(|e| base.error(e.kind(), e.message()).with_source(e))?;
-    let ahead = WriteAhead::start(&base, disk).map_err(io("its log can't be begun"))?;
-    let disk = wrap(Arc::new(ahead));
-    let shared = Shared {
+    let log = WriteAheadLog::start(&base, disk).map_err(io("its log can't be begun"))?;
+    let disk = wrap(Arc::new(log));
+    let shared = SharedState {
         engine: E::NAME,
-        space: Space::new(base.max_bytes, &*disk, in_memory.keys()),
+        disk_usage: DiskUsage::new(base.max_bytes, &*disk, in_memory.keys()),
         counts: in_memory,
-        table: Table::new(),
+        table: KeyTable::new(),
         journal,
         time,
-        fences: Fences::of(state.epoch),
+        fences: FenceAllocator::new(metadata.epoch),
         disk: RwLock::new(Some(Arc::clone(&disk))),
-        ended: OnceLock::new(),
+        fatal_error: OnceLock::new(),
         base,
     };
-    take_over(&shared, noted)?;
-    let lists = state.epoch << 40;
-    Ok(Writer { shared: Arc::new(shared), disk, state, counts, appended: HashMap::new(), lists, queues })
+    restore_interrupted_claims(&shared, journaled)?;
+    let last_list_id = metadata.epoch << 40;
+    Ok(Writer { shared: Arc::new(shared), disk, metadata, counts, appended: HashMap::new(), last_list_id, queues })
 }
 
-pub(super) fn open_database<E: Engine>(base: &Base) -> Result<Arc<dyn Database>, StoreError> {
+pub(super) fn open_database<E: Engine>(base: &BaseConfig) -> Result<Arc<dyn Database>, StoreError> {
     let mut tries = 0;
     loop {
         match E::open(base) {
             Err(error) if error.kind() == StoreErrorKind::Locked && tries < LOCK_TRIES => {
                 tries += 1;
-                std::thread::sleep(LOCK_PAUSE);
+                std::thread::sleep(LOCK_RETRY_DELAY);
             }
             opened => return opened,
         }
@@ -158,12 +158,12 @@ pub(super) fn open_database<E: Engine>(base: &Base) -> Result<Arc<dyn Database>,
 
 /// Who makes a store holds the directory until it is made, so that nobody else takes it for one in the making, whose
 /// files are begun anew. `None` where a directory can't be locked, as on some file systems of a network.
-fn lock_making(base: &Base) -> Result<Option<File>, StoreError> {
+fn lock_for_creation(base: &BaseConfig) -> Result<Option<File>, StoreError> {
     let Ok(directory) = File::open(&base.path) else { return Ok(None) };
     for _ in 0..LOCK_TRIES {
         match directory.try_lock() {
             Ok(()) => return Ok(Some(directory)),
-            Err(TryLockError::WouldBlock) => std::thread::sleep(LOCK_PAUSE),
+            Err(TryLockError::WouldBlock) => std::thread::sleep(LOCK_RETRY_DELAY),
             Err(TryLockError::Error(_)) => return Ok(None),
         }
     }
@@ -171,39 +171,39 @@ fn lock_making(base: &Base) -> Result<Option<File>, StoreError> {
 }
 
 /// What is in a store's directory, but for its socket: a kill leaves that behind, and it holds nothing.
-pub(super) fn names(path: &Path) -> io::Result<Vec<OsString>> {
-    let mut names =
+pub(super) fn file_names(path: &Path) -> io::Result<Vec<OsString>> {
+    let mut file_names =
         fs::read_dir(path)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
-    names.retain(|name| name != SOCKET && name != SOCKET_BEING_MADE);
-    Ok(names)
+    file_names.retain(|name| name != SOCKET && name != SOCKET_STAGING_DIR);
+    Ok(file_names)
 }
 
 /// `Some(true)` when the store is to be made in it, `None` when something
 /// else is there.
-fn prepare<E: Engine>(path: &Path) -> io::Result<Option<bool>> {
+fn prepare_directory<E: Engine>(path: &Path) -> io::Result<Option<bool>> {
     let mut others = false;
-    for name in names(path)? {
+    for name in file_names(path)? {
         // The last one is what a new volume has at its root.
-        others |= name != BEING_MADE && name != journal::FILE_NAME && name != "lost+found";
+        others |= name != CREATING_MARKER && name != journal::FILE_NAME && name != "lost+found";
     }
-    if path.join(BEING_MADE).try_exists()? {
+    if path.join(CREATING_MARKER).try_exists()? {
         return Ok(Some(true));
     }
     if others || path.join(journal::FILE_NAME).try_exists()? {
-        return Ok(E::is_there(path).then_some(false));
+        return Ok(E::exists(path).then_some(false));
     }
-    File::create_new(path.join(BEING_MADE))?.sync_all()?;
+    File::create_new(path.join(CREATING_MARKER))?.sync_all()?;
     sync_directory(path)?;
     Ok(Some(true))
 }
 
 /// The store's first batch is durable: so are the files' names from now on.
-pub(super) fn finish(path: &Path) -> io::Result<()> {
+pub(super) fn finish_creation(path: &Path) -> io::Result<()> {
     sync_directory(path)?;
     if let Some(parent) = path.canonicalize()?.parent() {
         sync_directory(parent)?;
     }
-    fs::remove_file(path.join(BEING_MADE))?;
+    fs::remove_file(path.join(CREATING_MARKER))?;
     sync_directory(path)
 }
 
@@ -218,21 +218,21 @@ pub(crate) fn sync_directory(_: &Path) -> io::Result<()> {
     Ok(())
 }
 
-pub(super) enum Found {
-    Nothing,
-    Ours(State),
-    Other,
+pub(super) enum MetadataLookup {
+    Empty,
+    Valid(StoreMetadata),
+    UnknownFormat,
 }
 
-pub(super) fn read_state(disk: &dyn Disk) -> Result<Found, StoreError> {
-    let format = disk.get(record::FORMAT_KEY)?;
-    let state = disk.get(record::STATE_KEY)?;
-    Ok(match (format.as_deref(), state) {
-        (Some([record::FORMAT]), Some(state)) => record::decode(&state).map_or(Found::Other, Found::Ours),
+pub(super) fn read_metadata(disk: &dyn Disk) -> Result<MetadataLookup, StoreError> {
+    let format = disk.get(encoding::FORMAT_KEY)?;
+    let metadata = disk.get(encoding::METADATA_KEY)?;
+    Ok(match (format.as_deref(), metadata) {
+        (Some([encoding::FORMAT]), Some(metadata)) => encoding::decode(&metadata).map_or(MetadataLookup::UnknownFormat, MetadataLookup::Valid),
         // Cut off in its making.
-        (Some([record::FORMAT]), None) => Found::Nothing,
-        (None, None) if disk.scan(&[], &[], 1)?.is_empty() => Found::Nothing,
-        _ => Found::Other,
+        (Some([encoding::FORMAT]), None) => MetadataLookup::Empty,
+        (None, None) if disk.scan(&[], &[], 1)?.is_empty() => MetadataLookup::Empty,
+        _ => MetadataLookup::UnknownFormat,
     })
 }
 
@@ -241,26 +241,26 @@ fn read_counts(disk: &dyn Disk) -> Result<Option<HashMap<Scope, u64>>, StoreErro
     const PAGE: usize = 1000;
     let (mut counts, mut after) = (HashMap::new(), Vec::new());
     loop {
-        let page = disk.scan(&[record::COUNT], &after, PAGE)?;
+        let page = disk.scan(&[encoding::COUNT], &after, PAGE)?;
         let Some((last, _)) = page.last() else { return Ok(Some(counts)) };
         after = last.to_vec();
         for (key, value) in page {
-            let Some(scope) = key.get(1..).and_then(scope_of) else { return Ok(None) };
-            let Some(count) = record::decode(&value) else { return Ok(None) };
+            let Some(scope) = key.get(1..).and_then(decode_scope) else { return Ok(None) };
+            let Some(count) = encoding::decode(&value) else { return Ok(None) };
             counts.insert(scope, count);
         }
     }
 }
 
-pub(super) fn scope_of(bytes: &[u8]) -> Option<Scope> {
+pub(super) fn decode_scope(bytes: &[u8]) -> Option<Scope> {
     Scope::stored(std::str::from_utf8(bytes).ok()?)
 }
 
 /// Takes in what the process before left running: its claims have lapsed, since the lock shows it to be gone.
-fn take_over(shared: &Shared, noted: Noted) -> Result<(), StoreError> {
+fn restore_interrupted_claims(shared: &SharedState, journaled: JournalContents) -> Result<(), StoreError> {
     let now = shared.time.now();
-    for (slot, key, mut record) in noted.started {
-        let on_disk = match shared.head(&key) {
+    for (slot, key, mut record) in journaled.started {
+        let on_disk = match shared.read_without_chunks(&key) {
             Ok(on_disk) => on_disk,
             // The record is left alone, and so is the note.
             Err(error) if error.kind() == StoreErrorKind::Undecodable => continue,
@@ -275,16 +275,16 @@ fn take_over(shared: &Shared, noted: Noted) -> Result<(), StoreError> {
             shared.journal.clear(vec![slot]);
             continue;
         }
-        adopt(
+        restore_claim(
             shared,
             key,
-            Entry { record, on_disk: on_disk.map(|(_, parts)| parts), slot: Some(slot), write: None },
+            TableEntry { record, on_disk: on_disk.map(|(_, chunks)| chunks), slot: Some(slot), write: None },
         );
     }
     Ok(())
 }
 
-fn adopt(shared: &Shared, key: DedupKey, entry: Entry) {
+fn restore_claim(shared: &SharedState, key: DedupKey, entry: TableEntry) {
     let is_new = entry.on_disk.is_none();
     let before = shared.table.lock(&key).insert(key.clone(), entry);
     match before.and_then(|before| before.slot) {

@@ -13,11 +13,11 @@ use tokio::sync::oneshot;
 use super::EmbeddedStore;
 use super::disk::{Batch, Disk};
 use super::engine::Engine;
-use super::shared::closed;
-use super::writer::Job;
+use super::shared_state::closed;
+use super::writer::WriterJob;
 use crate::claim::{SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
-use crate::store::queue::ordered::{self, Access, Rows};
+use crate::store::queue::ordered::{self, QueueAccess, Rows};
 use crate::store::queue::{
     AcceptAnswer, AcceptRequest, Attached, Counts, Entry, EntryId, History, Holding, Noting, Page, Place,
     Progress, QueueName, QueueStore, Take, Takings, Verdict, Which,
@@ -27,15 +27,15 @@ type Result<T> = std::result::Result<T, StoreError>;
 
 /// What goes into a queue with the write of a key.
 #[derive(Debug)]
-pub(super) enum Beside {
+pub(super) enum QueueChange {
     /// By far the most usual, and so without a box.
     Sent(Arc<[Entry]>),
     Attached(Box<Attached>),
     Accepted(Box<Entry>),
 }
 
-impl Beside {
-    pub(super) fn of(attached: Attached) -> Self {
+impl QueueChange {
+    pub(super) fn from_attached(attached: Attached) -> Self {
         if attached.done.is_none() {
             Self::Sent(attached.entries)
         } else {
@@ -51,7 +51,7 @@ impl Beside {
         }
     }
 
-    pub(super) fn stage(self, access: &mut Access<'_>) -> Result<()> {
+    pub(super) fn stage(self, access: &mut QueueAccess<'_>) -> Result<()> {
         match self {
             Self::Sent(entries) => access.attach(Attached { entries, done: None }),
             Self::Attached(attached) => access.attach(*attached),
@@ -60,21 +60,21 @@ impl Beside {
     }
 }
 
-type Run = dyn FnOnce(&mut Access<'_>) -> Result<()> + Send;
+type QueueFn = dyn FnOnce(&mut QueueAccess<'_>) -> Result<()> + Send;
 
 /// A call for the writer's thread, and the bytes that it writes. An error poisons the store.
-pub(super) struct Call(pub(super) Box<Run>, pub(super) usize);
+pub(super) struct QueueCall(pub(super) Box<QueueFn>, pub(super) usize);
 
-impl fmt::Debug for Call {
+impl fmt::Debug for QueueCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Call({} bytes)", self.1)
     }
 }
 
 /// The disk as it will be after a batch.
-pub(super) struct Drafted<'a>(pub(super) &'a dyn Disk, pub(super) &'a mut Batch);
+pub(super) struct BatchOverlay<'a>(pub(super) &'a dyn Disk, pub(super) &'a mut Batch);
 
-impl Rows for Drafted<'_> {
+impl Rows for BatchOverlay<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         match self.1.get(key) {
             Some(value) => Ok(value.as_deref().map(Bytes::copy_from_slice)),
@@ -115,13 +115,13 @@ impl<E: Engine> EmbeddedStore<E> {
     async fn access<T: Send + 'static>(
         &self,
         bytes: usize,
-        call: impl FnOnce(&mut Access<'_>) -> Result<T> + Send + 'static,
+        call: impl FnOnce(&mut QueueAccess<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let ((done, verdict), (answer, answered)) = (oneshot::channel(), oneshot::channel());
-        let call = Call(Box::new(move |access| call(access).map(|value| drop(answer.send(value)))), bytes);
-        self.handle.permit().await?.send(Job::Queue { call, done });
-        self.handle.verdict(verdict).await?;
-        answered.await.map_err(|_| closed())
+        let ((done, write_status), (response, receiver)) = (oneshot::channel(), oneshot::channel());
+        let call = QueueCall(Box::new(move |access| call(access).map(|value| drop(response.send(value)))), bytes);
+        self.handle.permit().await?.send(WriterJob::Queue { call, done });
+        self.handle.write_status(write_status).await?;
+        receiver.await.map_err(|_| closed())
     }
 }
 
@@ -147,7 +147,7 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
 
     async fn release(&self, holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> Result<()> {
         let queue = queue.clone();
-        let release = move |access: &mut Access<'_>| {
+        let release = move |access: &mut QueueAccess<'_>| {
             access.release(holder, &queue, shards);
             Ok(())
         };
@@ -164,7 +164,7 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
     }
 
     async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
-        ordered::check(&noting)?;
+        ordered::check_note_len(&noting)?;
         self.access(0, move |access| access.note(id, noting)).await
     }
 
@@ -172,16 +172,16 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
     async fn is_cancelled(&self, id: EntryId) -> Result<bool> {
         let shared = &self.handle.shared;
         shared.check()?;
-        let progress = shared.on_disk(|disk| ordered::progress(&Drafted(disk, &mut Batch::new()), id))?;
+        let progress = shared.read_disk(|disk| ordered::progress(&BatchOverlay(disk, &mut Batch::new()), id))?;
         Ok(progress.is_some_and(|progress| progress.cancel))
     }
 
     async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<()> {
-        self.access(entry.body.len(), move |access| access.bury(entry, reason, history)).await
+        self.access(entry.body.len(), move |access| access.push_dead_letter(entry, reason, history)).await
     }
 
     async fn look(&self) -> Result<Vec<Counts>> {
-        self.access(0, |access| access.look()).await.map(Counts::without_origins)
+        self.access(0, |access| access.stats()).await.map(Counts::without_origins)
     }
 
     async fn list(
@@ -197,11 +197,11 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
         let queue = queue.clone();
-        self.access(0, move |access| access.unbury(&queue, numbers, true)).await
+        self.access(0, move |access| access.remove_dead_letter(&queue, numbers, true)).await
     }
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
         let queue = queue.clone();
-        self.access(0, move |access| access.unbury(&queue, numbers, false)).await
+        self.access(0, move |access| access.remove_dead_letter(&queue, numbers, false)).await
     }
 }

@@ -8,7 +8,7 @@ mod file;
 mod server;
 #[cfg(test)]
 mod tests;
-mod wire;
+mod protocol;
 
 pub use client::SocketStore;
-pub(super) use server::Listening;
+pub(super) use server::SocketServer;

@@ -14,9 +14,9 @@ use tokio::sync::oneshot;
 use super::EmbeddedStore;
 use super::disk::Batch;
 use super::engine::Engine;
-use super::record;
-use super::shared::{Shared, Step};
-use super::writer::{Draft, Job, Verdict, Writer};
+use super::encoding;
+use super::shared_state::{SharedState, Step};
+use super::writer::{PendingBatch, WriterJob, WriteStatus, Writer};
 use crate::claim::{Claim, SettleRequest, Token, Verb};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
@@ -43,7 +43,7 @@ const MAX_TREE: usize = 255;
 /// At most 1,024 reads and writes and 1 MiB in all; a key has at most 512 bytes, a value 8 KiB, a tree's
 /// name 1 to 255.
 pub struct EmbeddedTx {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     key: DedupKey,
     token: Token,
     effects: Effects,
@@ -92,9 +92,9 @@ impl EmbeddedTx {
             return Ok(read.clone());
         }
         self.shared.check()?;
-        let found = self.shared.on_disk(|disk| disk.get(&full))?;
+        let found = self.shared.read_disk(|disk| disk.get(&full))?;
         let found = found.map(|value| Bytes::copy_from_slice(&value));
-        self.effects.charge(full.len() + found.as_ref().map_or(0, Bytes::len))?;
+        self.effects.count_operation(full.len() + found.as_ref().map_or(0, Bytes::len))?;
         self.effects.reads.insert(full, found.clone());
         Ok(found)
     }
@@ -106,7 +106,7 @@ impl EmbeddedTx {
     pub fn put(&mut self, tree: &str, key: &[u8], value: impl Into<Vec<u8>>) -> Result<(), StoreError> {
         let (full, value) = (full_key(tree, key)?, value.into());
         check_value(&value)?;
-        self.effects.charge(full.len() + value.len())?;
+        self.effects.count_operation(full.len() + value.len())?;
         self.effects.writes.insert(full, Some(value));
         Ok(())
     }
@@ -117,7 +117,7 @@ impl EmbeddedTx {
     /// When a bound is passed; the transaction is as it was before.
     pub fn remove(&mut self, tree: &str, key: &[u8]) -> Result<(), StoreError> {
         let full = full_key(tree, key)?;
-        self.effects.charge(full.len())?;
+        self.effects.count_operation(full.len())?;
         self.effects.writes.insert(full, None);
         Ok(())
     }
@@ -132,7 +132,7 @@ impl EmbeddedTx {
         check_tree(tree)?;
         let value = value.into();
         check_value(&value)?;
-        self.effects.charge(tree.len() + value.len())?;
+        self.effects.count_operation(tree.len() + value.len())?;
         self.effects.appends.push((tree.to_owned(), value));
         Ok(())
     }
@@ -143,7 +143,7 @@ impl Effects {
         self.bytes + self.attached.iter().map(Attached::bytes).sum::<usize>()
     }
 
-    fn charge(&mut self, bytes: usize) -> Result<(), StoreError> {
+    fn count_operation(&mut self, bytes: usize) -> Result<(), StoreError> {
         let (operations, bytes) = (self.operations + 1, self.bytes + bytes);
         if operations > MAX_OPERATIONS {
             return misuse(format!("a transaction reads and writes at most {MAX_OPERATIONS} keys"));
@@ -157,11 +157,11 @@ impl Effects {
 
     /// Adds the writes to the batch if what was read is still so, in the batch's own eyes. In any other case
     /// the batch stays as it was.
-    pub(super) fn stage(self, writer: &Writer, draft: &mut Draft) -> Result<Verdict, StoreError> {
+    pub(super) fn stage(self, writer: &Writer, pending: &mut PendingBatch) -> Result<WriteStatus, StoreError> {
         let shared = &*writer.shared;
         for (key, seen) in &self.reads {
-            if current(shared, &draft.batch, key)?.as_deref() != seen.as_deref() {
-                return Ok(Verdict::Conflict);
+            if current(shared, &pending.batch, key)?.as_deref() != seen.as_deref() {
+                return Ok(WriteStatus::Conflict);
             }
         }
         let mut writes = self.writes;
@@ -169,7 +169,7 @@ impl Effects {
         for (tree, value) in self.appends {
             let last = appended
                 .get(&tree)
-                .or_else(|| draft.appended.get(&tree))
+                .or_else(|| pending.appended.get(&tree))
                 .or_else(|| writer.appended.get(&tree))
                 .copied();
             let mut number = match last {
@@ -178,9 +178,9 @@ impl Effects {
             };
             let key = loop {
                 number = number.checked_add(1).ok_or_else(|| exhausted(&tree))?;
-                let key = record::user_key(&tree, &number.to_be_bytes());
+                let key = encoding::user_key(&tree, &number.to_be_bytes());
                 // A `put` may have used this key.
-                let taken = writes.contains_key(&key) || current(shared, &draft.batch, &key)?.is_some();
+                let taken = writes.contains_key(&key) || current(shared, &pending.batch, &key)?.is_some();
                 if !taken {
                     break key;
                 }
@@ -189,24 +189,24 @@ impl Effects {
             appended.insert(tree, number);
         }
         for (tree, number) in &appended {
-            writes.insert(record::appended_key(tree), Some(record::encode(number)?));
+            writes.insert(encoding::appended_key(tree), Some(encoding::encode(number)?));
         }
-        draft.batch.extend(writes);
-        draft.appended.extend(appended);
-        Ok(Verdict::Written)
+        pending.batch.extend(writes);
+        pending.appended.extend(appended);
+        Ok(WriteStatus::Written)
     }
 }
 
-fn current(shared: &Shared, batch: &Batch, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+fn current(shared: &SharedState, batch: &Batch, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
     match batch.get(key) {
         Some(value) => Ok(value.clone()),
-        None => Ok(shared.on_disk(|disk| disk.get(key))?.map(Into::into)),
+        None => Ok(shared.read_disk(|disk| disk.get(key))?.map(Into::into)),
     }
 }
 
-fn stored_number(shared: &Shared, tree: &str) -> Result<u64, StoreError> {
-    let Some(bytes) = shared.on_disk(|disk| disk.get(&record::appended_key(tree)))? else { return Ok(0) };
-    record::decode(&bytes).ok_or_else(|| {
+fn stored_number(shared: &SharedState, tree: &str) -> Result<u64, StoreError> {
+    let Some(bytes) = shared.read_disk(|disk| disk.get(&encoding::appended_key(tree)))? else { return Ok(0) };
+    encoding::decode(&bytes).ok_or_else(|| {
         let message = format!("the last number of the tree {tree:?} can't be decoded");
         StoreError::new(StoreErrorKind::Undecodable, message)
     })
@@ -232,7 +232,7 @@ pub(super) fn full_key(tree: &str, key: &[u8]) -> Result<Vec<u8>, StoreError> {
     if key.len() > MAX_KEY {
         return misuse(format!("a key has at most {MAX_KEY} bytes, not {}", key.len()));
     }
-    Ok(record::user_key(tree, key))
+    Ok(encoding::user_key(tree, key))
 }
 
 fn check_value(value: &[u8]) -> Result<(), StoreError> {
@@ -265,20 +265,20 @@ impl<E: Engine> TransactionalStore for EmbeddedStore<E> {
         let verb = Verb::Complete { result };
         loop {
             let permit = self.handle.permit().await?;
-            let (answer, write) = match shared.settle(claim, &verb, shared.time.now())? {
-                Step::Done(answer) => return Ok(TxAnswer::Settled(answer)),
-                Step::Wait(ended) => {
+            let (response, write) = match shared.settle(claim, &verb, shared.time.now())? {
+                Step::Done(response) => return Ok(TxAnswer::Settled(response)),
+                Step::Wait(write_finished) => {
                     drop(permit);
-                    let _ = ended.await;
+                    let _ = write_finished.await;
                     continue;
                 }
-                Step::Write(answer, write) => (answer, write),
+                Step::Write(response, write) => (response, write),
             };
-            let (done, verdict) = oneshot::channel();
-            permit.send(Job::Commit { writes: vec![write], effects: tx.effects, done });
-            return Ok(match self.handle.verdict(verdict).await? {
-                Verdict::Written => TxAnswer::Settled(answer),
-                Verdict::Conflict => TxAnswer::Conflict,
+            let (done, write_status) = oneshot::channel();
+            permit.send(WriterJob::Commit { writes: vec![write], effects: tx.effects, done });
+            return Ok(match self.handle.write_status(write_status).await? {
+                WriteStatus::Written => TxAnswer::Settled(response),
+                WriteStatus::Conflict => TxAnswer::Conflict,
             });
         }
     }
@@ -308,13 +308,13 @@ impl<E: Engine> TransactionalStore for EmbeddedStore<E> {
             match shared.settle(&request.claim, &request.verb, now) {
                 Ok(Step::Write(_, write)) => writes.push(write),
                 other => {
-                    writes.iter().for_each(|write| shared.not_written(&write.key));
+                    writes.iter().for_each(|write| shared.abort_write(&write.key));
                     return other.map(|_| false);
                 }
             }
         }
-        let (done, verdict) = oneshot::channel();
-        permit.send(Job::Commit { writes, effects: tx.effects, done });
-        Ok(self.handle.verdict(verdict).await? == Verdict::Written)
+        let (done, write_status) = oneshot::channel();
+        permit.send(WriterJob::Commit { writes, effects: tx.effects, done });
+        Ok(self.handle.write_status(write_status).await? == WriteStatus::Written)
     }
 }

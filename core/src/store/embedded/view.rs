@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::disk::Entry;
-use super::record;
-use super::shared::Shared;
+use super::encoding;
+use super::shared_state::SharedState;
 use super::tx::{check_tree, full_key};
 use crate::error::StoreError;
 
@@ -17,12 +17,12 @@ const MAX_PAGE: usize = 10_000;
 /// it can see a commit a moment before that is durable.
 #[derive(Clone, Debug)]
 pub struct EmbeddedView {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     tree: String,
 }
 
 impl EmbeddedView {
-    pub(super) fn new(shared: &Arc<Shared>, tree: &str) -> Result<Self, StoreError> {
+    pub(super) fn new(shared: &Arc<SharedState>, tree: &str) -> Result<Self, StoreError> {
         check_tree(tree)?;
         Ok(Self { shared: Arc::clone(shared), tree: tree.to_owned() })
     }
@@ -34,7 +34,7 @@ impl EmbeddedView {
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.shared.check()?;
         let full = full_key(&self.tree, key)?;
-        let found = self.shared.on_disk(|disk| disk.get(&full))?;
+        let found = self.shared.read_disk(|disk| disk.get(&full))?;
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
@@ -45,9 +45,9 @@ impl EmbeddedView {
     /// When the store can't be read.
     pub fn scan(&self, after: Option<&[u8]>, limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.shared.check()?;
-        let prefix = record::user_prefix(&self.tree);
-        let after = after.map(|key| record::user_key(&self.tree, key)).unwrap_or_default();
-        let found = self.shared.on_disk(|disk| disk.scan(&prefix, &after, limit.min(MAX_PAGE)))?;
+        let prefix = encoding::user_prefix(&self.tree);
+        let after = after.map(|key| encoding::user_key(&self.tree, key)).unwrap_or_default();
+        let found = self.shared.read_disk(|disk| disk.scan(&prefix, &after, limit.min(MAX_PAGE)))?;
         let entry = |(key, value): Entry| {
             let key = key.get(prefix.len()..).unwrap_or_default();
             (Bytes::copy_from_slice(key), Bytes::copy_from_slice(&value))

@@ -12,7 +12,7 @@
 //! than the rest of it. The files are written over so that a sync writes no new length.
 
 mod file;
-mod layers;
+mod memtables;
 mod recover;
 mod salvage;
 #[cfg(test)]
@@ -26,89 +26,89 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 
-use self::file::Files;
-use self::layers::{Layer, Layers};
-use super::config::{Base, Durability, Probe, WritePoint};
-use super::disk::{Batch, Database, Disk, Entry, Log, guarded};
-use super::record::{self, State};
+use self::file::LogFiles;
+use self::memtables::{Memtable, Memtables};
+use super::config::{BaseConfig, Durability, Probe, WritePoint};
+use super::disk::{Batch, Database, Disk, Entry, Log, catch_panic};
+use super::encoding::{self, StoreMetadata};
 use crate::error::{StoreError, StoreErrorKind};
 
 pub(super) use self::recover::recover;
-pub(super) use self::salvage::Salvaged;
+pub(super) use self::salvage::SalvagedDisk;
 
 /// How many times [`log_bytes`](super::EmbeddedConfigBuilder::log_bytes) a file may hold before the writer waits for
 /// the database.
-const MOST: u64 = 3;
+const MAX_FILE_SIZE_FACTOR: u64 = 3;
 
 /// The database behind its log.
-pub(super) struct WriteAhead {
-    log: Mutex<Files>,
-    moving: Arc<Moving>,
+pub(super) struct WriteAheadLog {
+    log: Mutex<LogFiles>,
+    flusher: Arc<Flusher>,
     thread: Option<JoinHandle<()>>,
-    turn_at: u64,
+    rotate_at: u64,
     /// What the log takes on the disk.
-    taken: AtomicU64,
+    disk_bytes: AtomicU64,
     probe: Probe,
 }
 
 /// What the writer and the thread that moves share.
-struct Moving {
+struct Flusher {
     disk: Arc<dyn Database>,
-    layers: Layers,
-    work: Mutex<Work>,
+    memtables: Memtables,
+    flush_state: Mutex<FlushState>,
     changed: Condvar,
     probe: Probe,
 }
 
 #[derive(Default)]
-struct Work {
+struct FlushState {
     /// What a file holds that takes no more.
-    full: Option<Arc<Layer>>,
-    ends: bool,
+    full: Option<Arc<Memtable>>,
+    shutting_down: bool,
     failed: Option<StoreError>,
 }
 
-impl fmt::Debug for WriteAhead {
+impl fmt::Debug for WriteAheadLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WriteAhead").field("disk", &self.moving.disk).finish_non_exhaustive()
+        f.debug_struct("WriteAhead").field("disk", &self.flusher.disk).finish_non_exhaustive()
     }
 }
 
-impl WriteAhead {
+impl WriteAheadLog {
     /// Puts an empty log in front of `disk`. What an older one held has been [recovered](recover).
-    pub(super) fn start(base: &Base, disk: Arc<dyn Database>) -> io::Result<Self> {
-        let log = Mutex::new(Files::create(&base.path)?);
-        let (layers, work, changed) = Default::default();
+    pub(super) fn start(base: &BaseConfig, disk: Arc<dyn Database>) -> io::Result<Self> {
+        let log = Mutex::new(LogFiles::create(&base.path)?);
+        let (memtables, flush_state, changed) = Default::default();
         let probe = base.probe.clone();
-        let moving = Arc::new(Moving { disk, layers, work, changed, probe: probe.clone() });
-        let run = Arc::clone(&moving);
+        let flusher = Arc::new(Flusher { disk, memtables, flush_state, changed, probe: probe.clone() });
+        let run = Arc::clone(&flusher);
         let thread = thread::Builder::new().name("einmal-mover".to_owned()).spawn(move || run.run())?;
-        let (thread, turn_at, taken) = (Some(thread), base.log_bytes, AtomicU64::new(0));
-        Ok(Self { log, moving, thread, turn_at, taken, probe })
+        let (thread, rotate_at, disk_bytes) = (Some(thread), base.log_bytes, AtomicU64::new(0));
+        Ok(Self { log, flusher, thread, rotate_at, disk_bytes, probe })
     }
 
     /// Has the other file go on, if it is free. When this one can't take more, it is waited for.
-    fn turn(&self, log: &mut Files) -> Result<(), StoreError> {
-        let mut work = self.moving.work();
-        while work.full.is_some() && work.failed.is_none() {
-            if log.len() < self.turn_at.saturating_mul(MOST) {
+    fn rotate(&self, log: &mut LogFiles) -> Result<(), StoreError> {
+        let mut flush_state = self.flusher.flush_state();
+        while flush_state.full.is_some() && flush_state.failed.is_none() {
+            if log.len() < self.rotate_at.saturating_mul(MAX_FILE_SIZE_FACTOR) {
                 return Ok(());
             }
-            work = self.moving.wait(work);
+            flush_state = self.flusher.wait(flush_state);
         }
-        work.check()?;
+        flush_state.check()?;
         // With `Durability::Flush` it is not yet: and what the database has half of must be whole in the log.
-        log.sync().map_err(recover::unusable)?;
-        work.full = Some(self.moving.layers.turn());
-        log.turn();
-        self.moving.changed.notify_all();
+        log.sync().map_err(recover::log_io_error)?;
+        flush_state.full = Some(self.flusher.memtables.rotate());
+        log.rotate();
+        self.flusher.changed.notify_all();
         Ok(())
     }
 
-    fn synced(&self, log: &mut Files, durability: Durability) -> io::Result<()> {
+    fn write_and_sync(&self, log: &mut LogFiles, durability: Durability) -> io::Result<()> {
         self.probe.pass(WritePoint::BeforeFlush);
         log.write()?;
-        self.taken.store(log.size(), Ordering::Relaxed);
+        self.disk_bytes.store(log.size(), Ordering::Relaxed);
         self.probe.pass(WritePoint::AfterFlush);
         if durability == Durability::Fsync {
             log.sync()?;
@@ -118,46 +118,46 @@ impl WriteAhead {
     }
 }
 
-impl Disk for WriteAhead {
+impl Disk for WriteAheadLog {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         // In this order: what leaves the memory meanwhile is in the database by then.
-        match self.moving.layers.get(key) {
+        match self.flusher.memtables.get(key) {
             Some(value) => Ok(value),
-            None => self.moving.disk.get(key),
+            None => self.flusher.disk.get(key),
         }
     }
 
     fn scan(&self, prefix: &[u8], after: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError> {
-        self.moving.layers.scan(&*self.moving.disk, prefix, after, limit)
+        self.flusher.memtables.scan(&*self.flusher.disk, prefix, after, limit)
     }
 
     fn size(&self) -> Option<u64> {
-        Some(self.moving.disk.size()? + self.taken.load(Ordering::Relaxed))
+        Some(self.flusher.disk.size()? + self.disk_bytes.load(Ordering::Relaxed))
     }
 }
 
-impl Log for WriteAhead {
+impl Log for WriteAheadLog {
     fn apply(&self, batch: Batch) -> Result<(), StoreError> {
-        let state = batch.get(record::STATE_KEY).and_then(|state| record::decode::<State>(state.as_deref()?));
-        let Some(State { batch: number, .. }) = state else {
+        let metadata = batch.get(encoding::METADATA_KEY).and_then(|metadata| encoding::decode::<StoreMetadata>(metadata.as_deref()?));
+        let Some(StoreMetadata { batch: number, .. }) = metadata else {
             return Err(StoreError::new(StoreErrorKind::Misuse, "a batch has no number"));
         };
         let mut log = lock(&self.log);
-        self.moving.work().check()?;
-        if log.len() >= self.turn_at {
-            self.turn(&mut log)?;
+        self.flusher.flush_state().check()?;
+        if log.len() >= self.rotate_at {
+            self.rotate(&mut log)?;
         }
         log.add(number, &batch);
-        self.moving.layers.put(batch);
+        self.flusher.memtables.put(batch);
         Ok(())
     }
 
     fn sync(&self, durability: Durability) -> Result<(), StoreError> {
-        self.synced(&mut lock(&self.log), durability).map_err(|error| {
+        self.write_and_sync(&mut lock(&self.log), durability).map_err(|error| {
             let message = format!("the disk failed ({error})");
             let error = StoreError::new(StoreErrorKind::Unavailable, message).with_source(error);
             // Nobody knows what of this batch is there: the database does not get it before it is read again.
-            self.moving.work().failed.get_or_insert(error).clone()
+            self.flusher.flush_state().failed.get_or_insert(error).clone()
         })
     }
 
@@ -167,74 +167,74 @@ impl Log for WriteAhead {
 }
 
 /// All goes into the database, and the log is empty. What fails stays in the log, for the next opening.
-impl Drop for WriteAhead {
+impl Drop for WriteAheadLog {
     fn drop(&mut self) {
-        self.moving.work().ends = true;
-        self.moving.changed.notify_all();
+        self.flusher.flush_state().shutting_down = true;
+        self.flusher.changed.notify_all();
         let ended = self.thread.take().map(JoinHandle::join);
         let rest = || {
-            self.moving.work().check()?;
-            self.moving.fill(&self.moving.layers.turn())
+            self.flusher.flush_state().check()?;
+            self.flusher.flush_memtable(&self.flusher.memtables.rotate())
         };
-        let emptied = |()| lock(&self.log).clear().map_err(recover::unusable);
+        let emptied = |()| lock(&self.log).clear().map_err(recover::log_io_error);
         if let Some(Ok(())) = ended
-            && let Err(error) = guarded("the database", rest).and_then(emptied)
+            && let Err(error) = catch_panic("the database", rest).and_then(emptied)
         {
             tracing::warn!(%error, "the log was not moved into the database; the next opening does it");
         }
     }
 }
 
-impl Moving {
+impl Flusher {
     fn run(&self) {
-        let mut work = self.work();
+        let mut flush_state = self.flush_state();
         loop {
-            let Some(full) = work.full.clone() else {
-                if work.ends {
+            let Some(full) = flush_state.full.clone() else {
+                if flush_state.shutting_down {
                     return;
                 }
-                work = self.wait(work);
+                flush_state = self.wait(flush_state);
                 continue;
             };
-            drop(work);
-            let moved = guarded("the database", || self.fill(&full));
-            if moved.is_ok() {
-                self.layers.moved();
+            drop(flush_state);
+            let flushed = catch_panic("the database", || self.flush_memtable(&full));
+            if flushed.is_ok() {
+                self.memtables.flushed();
             }
-            work = self.work();
-            match moved {
-                Ok(()) => work.full = None,
-                Err(error) => work.failed = Some(error),
+            flush_state = self.flush_state();
+            match flushed {
+                Ok(()) => flush_state.full = None,
+                Err(error) => flush_state.failed = Some(error),
             }
             self.changed.notify_all();
-            if work.failed.is_some() {
+            if flush_state.failed.is_some() {
                 return;
             }
         }
     }
 
-    fn fill(&self, layer: &Layer) -> Result<(), StoreError> {
-        let changes = layer.changes();
+    fn flush_memtable(&self, memtable: &Memtable) -> Result<(), StoreError> {
+        let changes = memtable.changes();
         if changes.is_empty() {
             return Ok(());
         }
         self.probe.pass(WritePoint::Moving);
         // With the last one in place the rest is not read again.
-        self.disk.fill(changes, record::STATE_KEY)?;
+        self.disk.write_durably(changes, encoding::METADATA_KEY)?;
         self.probe.pass(WritePoint::Moved);
         Ok(())
     }
 
-    fn work(&self) -> MutexGuard<'_, Work> {
-        lock(&self.work)
+    fn flush_state(&self) -> MutexGuard<'_, FlushState> {
+        lock(&self.flush_state)
     }
 
-    fn wait<'a>(&self, work: MutexGuard<'a, Work>) -> MutexGuard<'a, Work> {
-        self.changed.wait(work).unwrap_or_else(PoisonError::into_inner)
+    fn wait<'a>(&self, flush_state: MutexGuard<'a, FlushState>) -> MutexGuard<'a, FlushState> {
+        self.changed.wait(flush_state).unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Work {
+impl FlushState {
     fn check(&self) -> Result<(), StoreError> {
         self.failed.clone().map_or(Ok(()), Err)
     }

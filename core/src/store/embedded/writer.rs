@@ -14,40 +14,40 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::disk::{Batch, Log};
 use super::journal::Slot;
-use super::parts::{self, Stored};
-use super::purge::Plan;
-use super::queue::{Beside, Call, Drafted};
-use super::record::{self, State};
-use super::shared::{Next, Shared, Write, closed};
+use super::chunks::{self, EncodedRecord};
+use super::purge::PurgePlan;
+use super::queue::{QueueChange, QueueCall, BatchOverlay};
+use super::encoding::{self, StoreMetadata};
+use super::shared_state::{NextState, SharedState, Write, closed};
 use super::tx::Effects;
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::{DedupKey, Scope};
 use crate::store::queue::UNTIL_OUTCOME;
-use crate::store::queue::ordered::{Access, Queues};
+use crate::store::queue::ordered::{QueueAccess, Queues};
 
 /// When a batch takes in no more: by its writes, by its bytes.
 pub(super) const MAX_WRITES: usize = 4096;
 pub(super) const MAX_BYTES: usize = 4 << 20;
 /// The most calls that wait for the writer; the next one waits to be let in.
-pub(super) const QUEUE: usize = 4096;
+pub(super) const MAX_QUEUED_JOBS: usize = 4096;
 
 #[derive(Debug)]
-pub(super) enum Job {
+pub(super) enum WriterJob {
     /// Writes of keys, in their order.
-    Write { writes: Vec<Write>, done: oneshot::Sender<Result<Verdict, StoreError>> },
+    Write { writes: Vec<Write>, done: oneshot::Sender<Result<WriteStatus, StoreError>> },
     /// What a purge found.
-    Purge { plan: Plan, done: oneshot::Sender<Result<Verdict, StoreError>> },
+    Purge { plan: PurgePlan, done: oneshot::Sender<Result<WriteStatus, StoreError>> },
     /// Handlers' writes, with their outcomes or alone.
-    Commit { writes: Vec<Write>, effects: Effects, done: oneshot::Sender<Result<Verdict, StoreError>> },
+    Commit { writes: Vec<Write>, effects: Effects, done: oneshot::Sender<Result<WriteStatus, StoreError>> },
     /// A call of the queue.
-    Queue { call: Call, done: oneshot::Sender<Result<Verdict, StoreError>> },
+    Queue { call: QueueCall, done: oneshot::Sender<Result<WriteStatus, StoreError>> },
     /// Nothing any more.
     Close { done: oneshot::Sender<()> },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum WriteStatus {
     Written,
     /// What the handler read has changed; nothing was written.
     Conflict,
@@ -56,25 +56,25 @@ pub(super) enum Verdict {
 /// Where what the disk holds is counted along.
 #[derive(Debug)]
 pub(super) struct Writer {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedState>,
     pub(super) disk: Arc<dyn Log>,
-    pub(super) state: State,
+    pub(super) metadata: StoreMetadata,
     /// Records on disk.
     pub(super) counts: HashMap<Scope, u64>,
     /// The last numbers given to appended values.
     pub(super) appended: HashMap<String, u64>,
-    pub(super) lists: u64,
+    pub(super) last_list_id: u64,
     pub(super) queues: Queues,
 }
 
 /// A batch in the making.
 #[derive(Default)]
-pub(super) struct Draft {
+pub(super) struct PendingBatch {
     pub(super) batch: Batch,
     /// Writes of keys, to be shown in the table once they are durable.
     written: Vec<Vec<Write>>,
     /// Keys that are listed without a write.
-    listed: Vec<(Timestamp, DedupKey)>,
+    relisted_keys: Vec<(Timestamp, DedupKey)>,
     counted: HashMap<Scope, u64>,
     pub(super) appended: HashMap<String, u64>,
     /// A queue could not be read, and nothing of this batch may be written.
@@ -82,11 +82,11 @@ pub(super) struct Draft {
 }
 
 /// Somebody who waits, and what to tell them if the batch becomes durable.
-type Waiting = (oneshot::Sender<Result<Verdict, StoreError>>, Result<Verdict, StoreError>);
+type Waiting = (oneshot::Sender<Result<WriteStatus, StoreError>>, Result<WriteStatus, StoreError>);
 
 impl Writer {
     /// Runs until the last handle is gone or the store is closed.
-    pub(super) fn run(mut self, mut jobs: mpsc::Receiver<Job>) {
+    pub(super) fn run(mut self, mut jobs: mpsc::Receiver<WriterJob>) {
         let mut closing = None;
         while closing.is_none() {
             let Some(first) = jobs.blocking_recv() else { break };
@@ -94,7 +94,7 @@ impl Writer {
             let mut next = Some(first);
             while let Some(job) = next.take() {
                 match job {
-                    Job::Close { done } => closing = Some(done),
+                    WriterJob::Close { done } => closing = Some(done),
                     job => {
                         let (more, len) = job.size();
                         (writes, bytes) = (writes + more, bytes + len);
@@ -105,20 +105,20 @@ impl Writer {
                     }
                 }
             }
-            self.drain(taken);
+            self.process_jobs(taken);
         }
-        self.end(jobs);
+        self.shut_down(jobs);
         if let Some(done) = closing {
             let _ = done.send(());
         }
     }
 
-    fn drain(&mut self, jobs: Vec<Job>) {
+    fn process_jobs(&mut self, jobs: Vec<WriterJob>) {
         if let Err(error) = self.shared.check() {
             jobs.into_iter().for_each(|job| refuse(job, &error));
-            return self.shared.unknown();
+            return self.shared.abandon_writes();
         }
-        let before = self.state.batch;
+        let before = self.metadata.batch;
         let attempt = catch_unwind(AssertUnwindSafe(|| self.write(jobs)));
         let (result, waiting) = attempt.unwrap_or_else(|_| {
             let panicked = StoreError::new(StoreErrorKind::Corrupt, "the writer panicked");
@@ -126,13 +126,13 @@ impl Writer {
         });
         match result {
             Ok(ended) => {
-                for (done, verdict) in waiting {
-                    let _ = done.send(verdict);
+                for (done, write_status) in waiting {
+                    let _ = done.send(write_status);
                 }
                 // Nobody waits for this: beside their records on the disk these notes say nothing.
                 self.shared.journal.clear(ended);
-                if self.state.batch != before
-                    && let Err(error) = self.shared.journal.note_batch(self.state.batch)
+                if self.metadata.batch != before
+                    && let Err(error) = self.shared.journal.record_batch(self.metadata.batch)
                 {
                     // The batch is durable. Only the check at the next opening knows less.
                     tracing::warn!(%error, "the last batch's number could not be noted");
@@ -140,7 +140,7 @@ impl Writer {
             }
             Err(cause) => {
                 let error = self.shared.poison(cause);
-                self.shared.unknown();
+                self.shared.abandon_writes();
                 for (done, _) in waiting {
                     let _ = done.send(Err(error.clone()));
                 }
@@ -150,50 +150,50 @@ impl Writer {
 
     /// Makes the jobs durable; then, and not before, shows them in the table. What is left is to clear the notes of
     /// claims that have ended.
-    fn write(&mut self, jobs: Vec<Job>) -> (Result<Vec<Slot>, StoreError>, Vec<Waiting>) {
-        let (mut draft, mut waiting) = (Draft::default(), Vec::with_capacity(jobs.len()));
+    fn write(&mut self, jobs: Vec<WriterJob>) -> (Result<Vec<Slot>, StoreError>, Vec<Waiting>) {
+        let (mut pending, mut waiting) = (PendingBatch::default(), Vec::with_capacity(jobs.len()));
         for job in jobs {
             match job {
-                Job::Write { writes, done } => {
-                    self.stage(&mut draft, writes);
-                    waiting.push((done, Ok(Verdict::Written)));
+                WriterJob::Write { writes, done } => {
+                    self.stage(&mut pending, writes);
+                    waiting.push((done, Ok(WriteStatus::Written)));
                 }
-                Job::Purge { plan, done } => {
-                    self.stage(&mut draft, plan.writes);
-                    draft.batch.extend(plan.index);
-                    draft.listed.extend(plan.again);
-                    waiting.push((done, Ok(Verdict::Written)));
+                WriterJob::Purge { plan, done } => {
+                    self.stage(&mut pending, plan.writes);
+                    pending.batch.extend(plan.index);
+                    pending.relisted_keys.extend(plan.relisted);
+                    waiting.push((done, Ok(WriteStatus::Written)));
                 }
-                Job::Queue { call, done } => {
-                    self.in_queues(&mut draft, call.0);
-                    waiting.push((done, Ok(Verdict::Written)));
+                WriterJob::Queue { call, done } => {
+                    self.with_queues(&mut pending, call.0);
+                    waiting.push((done, Ok(WriteStatus::Written)));
                 }
-                Job::Commit { writes, mut effects, done } => {
+                WriterJob::Commit { writes, mut effects, done } => {
                     let attached = std::mem::take(&mut effects.attached);
-                    let verdict = effects.stage(self, &mut draft);
-                    if let Ok(Verdict::Written) = verdict {
-                        self.in_queues(&mut draft, |access| {
+                    let write_status = effects.stage(self, &mut pending);
+                    if let Ok(WriteStatus::Written) = write_status {
+                        self.with_queues(&mut pending, |access| {
                             attached.into_iter().try_for_each(|attached| access.attach(attached))
                         });
-                        self.stage(&mut draft, writes);
+                        self.stage(&mut pending, writes);
                     } else {
-                        writes.iter().for_each(|write| self.shared.not_written(&write.key));
+                        writes.iter().for_each(|write| self.shared.abort_write(&write.key));
                     }
-                    waiting.push((done, verdict));
+                    waiting.push((done, write_status));
                 }
-                Job::Close { .. } => {}
+                WriterJob::Close { .. } => {}
             }
         }
-        self.in_queues(&mut draft, |access| access.save());
-        let written = match draft.failed.take() {
+        self.with_queues(&mut pending, |access| access.save());
+        let written = match pending.failed.take() {
             Some(error) => Err(error),
-            None if draft.batch.is_empty() => Ok(Vec::new()),
-            None => self.make_durable(draft),
+            None if pending.batch.is_empty() => Ok(Vec::new()),
+            None => self.make_durable(pending),
         };
-        let show = |written: Vec<Vec<Write>>| {
-            let removes = written.iter().flatten().any(|write| matches!(write.next, Next::Gone));
+        let publish = |written: Vec<Vec<Write>>| {
+            let removes = written.iter().flatten().any(|write| matches!(write.next, NextState::Removed));
             let ended =
-                written.into_iter().flatten().filter_map(|write| self.shared.written(write)).collect();
+                written.into_iter().flatten().filter_map(|write| self.shared.finish_write(write)).collect();
             if removes {
                 // Without a record beside it, a note would bring its claim back.
                 self.shared.journal.clear(ended);
@@ -201,63 +201,63 @@ impl Writer {
             }
             ended
         };
-        (written.map(show), waiting)
+        (written.map(publish), waiting)
     }
 
-    fn in_queues(&mut self, draft: &mut Draft, call: impl FnOnce(&mut Access<'_>) -> Result<(), StoreError>) {
-        if draft.failed.is_none() {
-            let rows = &mut Drafted(&*self.disk, &mut draft.batch);
-            draft.failed =
-                call(&mut Access { queues: &mut self.queues, rows, now: self.shared.time.now() }).err();
+    fn with_queues(&mut self, pending: &mut PendingBatch, call: impl FnOnce(&mut QueueAccess<'_>) -> Result<(), StoreError>) {
+        if pending.failed.is_none() {
+            let rows = &mut BatchOverlay(&*self.disk, &mut pending.batch);
+            pending.failed =
+                call(&mut QueueAccess { queues: &mut self.queues, rows, now: self.shared.time.now() }).err();
         }
     }
 
-    fn stage(&mut self, draft: &mut Draft, mut writes: Vec<Write>) {
-        let mut besides = writes.iter_mut().filter_map(|write| write.beside.take());
-        self.in_queues(draft, |access| besides.try_for_each(|beside| beside.stage(access)));
+    fn stage(&mut self, pending: &mut PendingBatch, mut writes: Vec<Write>) {
+        let mut queue_changes = writes.iter_mut().filter_map(|write| write.queue_change.take());
+        self.with_queues(pending, |access| queue_changes.try_for_each(|queue_change| queue_change.stage(access)));
         for write in &mut writes {
             let value = write.value.take();
             let is_put = value.is_some();
-            parts::stage(&mut draft.batch, &write.key, write.was_on_disk.unwrap_or_default(), value);
+            chunks::stage(&mut pending.batch, &write.key, write.was_on_disk.unwrap_or_default(), value);
             if write.was_on_disk.is_some() == is_put {
                 continue;
             }
             let scope = write.key.scope();
-            if !draft.counted.contains_key(scope) {
+            if !pending.counted.contains_key(scope) {
                 let count = self.counts.get(scope).copied().unwrap_or_default();
-                draft.counted.insert(scope.clone(), count);
+                pending.counted.insert(scope.clone(), count);
             }
-            if let Some(count) = draft.counted.get_mut(scope) {
+            if let Some(count) = pending.counted.get_mut(scope) {
                 *count = if is_put { count.saturating_add(1) } else { count.saturating_sub(1) };
             }
         }
-        draft.written.push(writes);
+        pending.written.push(writes);
     }
 
-    fn make_durable(&mut self, draft: Draft) -> Result<Vec<Vec<Write>>, StoreError> {
-        let Draft { mut batch, written, listed, counted, appended, .. } = draft;
+    fn make_durable(&mut self, pending: PendingBatch) -> Result<Vec<Vec<Write>>, StoreError> {
+        let PendingBatch { mut batch, written, relisted_keys, counted, appended, .. } = pending;
         let due = written.iter().flatten();
         let due = due.filter_map(|write| Some((write.next.expires_at()?, &write.key)));
         // An accepted key is listed with its outcome.
         let never = self.shared.time.now().after(UNTIL_OUTCOME / 4 * 3);
         let due =
-            due.filter(|(at, _)| *at < never).chain(listed.iter().map(|(at, key)| (*at, key))).collect();
-        for (at, list) in record::expiry_lists(due) {
+            due.filter(|(at, _)| *at < never).chain(relisted_keys.iter().map(|(at, key)| (*at, key))).collect();
+        for (at, list) in encoding::expiry_lists(due) {
             batch.insert(self.new_list_key(at), Some(list));
         }
         for (scope, count) in &counted {
-            let value = (*count > 0).then(|| record::encode(count)).transpose()?;
-            batch.insert(record::count_key(scope.as_str()), value);
+            let value = (*count > 0).then(|| encoding::encode(count)).transpose()?;
+            batch.insert(encoding::count_key(scope.as_str()), value);
         }
-        self.state.batch = self.state.batch.saturating_add(1);
-        self.state.mark = self.shared.time.mark();
-        batch.insert(record::STATE_KEY.to_vec(), Some(record::encode(&self.state)?));
+        self.metadata.batch = self.metadata.batch.saturating_add(1);
+        self.metadata.mark = self.shared.time.mark();
+        batch.insert(encoding::METADATA_KEY.to_vec(), Some(encoding::encode(&self.metadata)?));
 
         let len = |value: &Option<Vec<u8>>| value.as_ref().map_or(0, Vec::len);
         let bytes = batch.iter().map(|(key, value)| key.len() + len(value)).sum();
         self.disk.apply(batch)?;
         self.disk.sync(self.shared.base.durability)?;
-        self.shared.space.wrote(bytes, &*self.disk, self.shared.counts.keys());
+        self.shared.disk_usage.wrote(bytes, &*self.disk, self.shared.counts.keys());
 
         for (scope, count) in counted {
             if count == 0 {
@@ -271,19 +271,19 @@ impl Writer {
     }
 
     fn new_list_key(&mut self, at: Timestamp) -> Vec<u8> {
-        self.lists = self.lists.saturating_add(1);
-        record::expiry_key(at, self.lists)
+        self.last_list_id = self.last_list_id.saturating_add(1);
+        encoding::expiry_key(at, self.last_list_id)
     }
 
     /// Refuses what is still waiting and gives the files back.
-    fn end(self, mut jobs: mpsc::Receiver<Job>) {
-        let _ = self.shared.ended.set(closed());
+    fn shut_down(self, mut jobs: mpsc::Receiver<WriterJob>) {
+        let _ = self.shared.fatal_error.set(closed());
         jobs.close();
         let error = self.shared.check().err().unwrap_or_else(closed);
         while let Some(job) = jobs.blocking_recv() {
             refuse(job, &error);
         }
-        self.shared.unknown();
+        self.shared.abandon_writes();
         let Self { shared, disk, .. } = self;
         let held = shared.disk.write().unwrap_or_else(std::sync::PoisonError::into_inner).take();
         // a database's own end flushes and can take a second: it is waited for here and on no other thread.
@@ -295,21 +295,21 @@ impl Writer {
     }
 }
 
-fn refuse(job: Job, error: &StoreError) {
+fn refuse(job: WriterJob, error: &StoreError) {
     match job {
-        Job::Write { done, .. }
-        | Job::Purge { done, .. }
-        | Job::Commit { done, .. }
-        | Job::Queue { done, .. } => {
+        WriterJob::Write { done, .. }
+        | WriterJob::Purge { done, .. }
+        | WriterJob::Commit { done, .. }
+        | WriterJob::Queue { done, .. } => {
             let _ = done.send(Err(error.clone()));
         }
-        Job::Close { done } => {
+        WriterJob::Close { done } => {
             let _ = done.send(());
         }
     }
 }
 
-impl Job {
+impl WriterJob {
     fn writes(&self) -> &[Write] {
         match self {
             Self::Write { writes, .. } | Self::Commit { writes, .. } => writes,
@@ -321,7 +321,7 @@ impl Job {
     fn size(&self) -> (usize, usize) {
         let writes = self.writes();
         let len = |write: &Write| {
-            write.value.as_ref().map_or(0, Stored::len) + write.beside.as_ref().map_or(0, Beside::bytes)
+            write.value.as_ref().map_or(0, EncodedRecord::len) + write.queue_change.as_ref().map_or(0, QueueChange::bytes)
         };
         let records: usize = writes.iter().map(len).sum();
         let more = match self {

@@ -11,19 +11,19 @@ use fjall::PersistMode;
 
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::disk::{self, Change, Database, Disk, Entry, io_cause};
-use crate::store::embedded::record;
+use crate::store::embedded::encoding;
 
 /// What fjall may have to do before the next batch. It stops writers itself at 4 memtables and 20 tables, but
 /// for ever if the thread that should do it has died.
-const MEMTABLES: usize = 2;
-const TABLES: usize = 16;
-const PAUSE: Duration = Duration::from_millis(1);
+const MAX_SEALED_MEMTABLES: usize = 2;
+const MAX_L0_TABLES: usize = 16;
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 pub(super) struct FjallDisk {
     pub(super) db: fjall::Database,
     pub(super) keyspace: fjall::Keyspace,
-    /// Whether the keys of records are [spread](record::spread). In the first stores they were not.
-    pub(super) spreads: bool,
+    /// Whether the keys of records are [spread](record::hash_prefixed). In the first stores they were not.
+    pub(super) has_hash_prefixes: bool,
     pub(super) path: PathBuf,
     /// The last to go: whoever has it next finds fjall closed.
     pub(super) _lock: File,
@@ -37,11 +37,11 @@ impl fmt::Debug for FjallDisk {
 
 impl FjallDisk {
     /// Waits until fjall is ready for another batch, or can never be.
-    fn wait_for_room(&self) -> fjall::Result<()> {
-        while self.keyspace.sealed_memtable_count() >= MEMTABLES || self.keyspace.l0_table_count() >= TABLES {
+    fn wait_for_capacity(&self) -> fjall::Result<()> {
+        while self.keyspace.sealed_memtable_count() >= MAX_SEALED_MEMTABLES || self.keyspace.l0_table_count() >= MAX_L0_TABLES {
             // Writes nothing, and fails once a thread of fjall's has.
             self.db.persist(PersistMode::Buffer)?;
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -49,7 +49,7 @@ impl FjallDisk {
 
 impl Disk for FjallDisk {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        guarded(|| Ok(self.keyspace.get(self.place(key))?.map(Bytes::from_owner)))
+        catch_panic(|| Ok(self.keyspace.get(self.physical_key(key))?.map(Bytes::from_owner)))
     }
 
     fn scan(&self, prefix: &[u8], after: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError> {
@@ -64,7 +64,7 @@ impl Disk for FjallDisk {
             return Ok(Vec::new());
         }
         let end = end.as_deref().map_or(Unbounded, Excluded);
-        guarded(|| {
+        catch_panic(|| {
             let mut found = Vec::new();
             for entry in self.keyspace.range::<&[u8], _>((start, end)).take(limit) {
                 let (key, value) = entry.into_inner()?;
@@ -81,7 +81,7 @@ impl Disk for FjallDisk {
             for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
                 match entry.metadata() {
                     Ok(metadata) if metadata.is_dir() => directories.push(entry.path()),
-                    Ok(metadata) => size += taken(&metadata),
+                    Ok(metadata) => size += allocated_bytes(&metadata),
                     Err(_) => {}
                 }
             }
@@ -91,17 +91,17 @@ impl Disk for FjallDisk {
 }
 
 impl Database for FjallDisk {
-    fn place<'a>(&self, key: &'a [u8]) -> Cow<'a, [u8]> {
-        let spread = if self.spreads { record::spread(key) } else { None };
-        spread.map_or(Cow::Borrowed(key), Cow::Owned)
+    fn physical_key<'a>(&self, key: &'a [u8]) -> Cow<'a, [u8]> {
+        let hash_prefixed = if self.has_hash_prefixes { encoding::hash_prefixed(key) } else { None };
+        hash_prefixed.map_or(Cow::Borrowed(key), Cow::Owned)
     }
 
     /// As a table, which fjall has whole or not at all, and syncs.
-    fn fill(&self, writes: Vec<Change<'_>>, _: &[u8]) -> Result<(), StoreError> {
-        let mut writes: Vec<_> = writes.into_iter().map(|(key, value)| (self.place(key), value)).collect();
+    fn write_durably(&self, writes: Vec<Change<'_>>, _: &[u8]) -> Result<(), StoreError> {
+        let mut writes: Vec<_> = writes.into_iter().map(|(key, value)| (self.physical_key(key), value)).collect();
         writes.sort_unstable();
-        guarded(|| {
-            self.wait_for_room()?;
+        catch_panic(|| {
+            self.wait_for_capacity()?;
             let mut table = self.keyspace.start_ingestion()?;
             for (key, value) in writes {
                 match value {
@@ -116,23 +116,23 @@ impl Database for FjallDisk {
 
 /// A new journal has a length of 64 MiB and takes nothing.
 #[cfg(unix)]
-fn taken(metadata: &fs::Metadata) -> u64 {
+fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
     std::os::unix::fs::MetadataExt::blocks(metadata) * 512
 }
 
 #[cfg(not(unix))]
-fn taken(metadata: &fs::Metadata) -> u64 {
+fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
     metadata.len()
 }
 
-fn guarded<T>(call: impl FnOnce() -> fjall::Result<T>) -> Result<T, StoreError> {
-    disk::guarded("fjall", || call().map_err(failed))
+fn catch_panic<T>(call: impl FnOnce() -> fjall::Result<T>) -> Result<T, StoreError> {
+    disk::catch_panic("fjall", || call().map_err(failed))
 }
 
 pub(super) fn failed(error: fjall::Error) -> StoreError {
     use fjall::Error as Fjall;
     use fjall::LsmError as Tree;
-    let (kind, what) = match &error {
+    let (kind, detail) = match &error {
         Fjall::Locked => (StoreErrorKind::Locked, "fjall's files are locked"),
         Fjall::Io(_) | Fjall::Storage(Tree::Io(_)) => (StoreErrorKind::Unavailable, "the disk failed"),
         Fjall::Poisoned => (
@@ -141,5 +141,5 @@ pub(super) fn failed(error: fjall::Error) -> StoreError {
         ),
         _ => (StoreErrorKind::Corrupt, "the store's files are damaged"),
     };
-    StoreError::new(kind, format!("{what}{}", io_cause(&error))).with_source(error)
+    StoreError::new(kind, format!("{detail}{}", io_cause(&error))).with_source(error)
 }

@@ -8,10 +8,10 @@ use super::*;
 use crate::claim::ClaimAnswer;
 use crate::error::StoreErrorKind;
 use crate::store::DedupStoreExt;
-use crate::store::embedded::record::{self, Kind};
+use crate::store::embedded::encoding::{self, KeyKind};
 use crate::store::embedded::tests::on_fjall::suite::{acquire, complete, is_completed, key, request};
 
-async fn small(path: &Path) -> FjallStore {
+async fn open_small(path: &Path) -> FjallStore {
     let config = FjallConfig::builder(path).log_bytes(1 << 20).build().unwrap();
     FjallStore::open(config).await.unwrap()
 }
@@ -35,8 +35,8 @@ fn files(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// A store with keys in tables and in its journal.
 async fn with_tables(path: &Path, keys: usize) {
-    small(path).await.close().await.unwrap();
-    let store = small(path).await;
+    open_small(path).await.close().await.unwrap();
+    let store = open_small(path).await;
     for id in 0..keys {
         let claim = acquire(&store, &key(id)).await;
         store.complete(&claim, Some(vec![7; 6000].into())).await.unwrap();
@@ -90,9 +90,9 @@ fn damages(content: &[u8]) -> Vec<Option<Vec<u8>>> {
 async fn damaged_files_are_an_error_or_lose_nothing() {
     const KEYS: usize = 250;
     let dir = tempfile::tempdir().unwrap();
-    let (whole, path) = (dir.path().join("whole"), dir.path().join("damaged"));
-    with_tables(&whole, KEYS).await;
-    let all = files(&whole);
+    let (original, path) = (dir.path().join("whole"), dir.path().join("damaged"));
+    with_tables(&original, KEYS).await;
+    let all = files(&original);
     let mut errors = 0;
     for (name, content) in all.iter().filter(|(name, _)| name.starts_with("db")) {
         for (number, damage) in damages(content).into_iter().enumerate() {
@@ -105,25 +105,25 @@ async fn damaged_files_are_an_error_or_lose_nothing() {
                 Some(bytes) => fs::write(path.join(name), bytes).unwrap(),
                 None => fs::remove_file(path.join(name)).unwrap(),
             }
-            let what = format!("{} {number}", name.display());
+            let detail = format!("{} {number}", name.display());
             match FjallStore::open(FjallConfig::new(&path).unwrap()).await {
                 Err(error) => {
                     errors += 1;
-                    assert_eq!(error.kind(), StoreErrorKind::Corrupt, "{what}: {error:?}");
+                    assert_eq!(error.kind(), StoreErrorKind::Corrupt, "{detail}: {error:?}");
                     let tables = path.join("db/keyspaces/1/tables");
                     assert!(
                         fs::read_dir(tables).unwrap().count() >= 1 || name.ends_with("tables/1"),
-                        "{what}"
+                        "{detail}"
                     );
                     let again = FjallStore::open(FjallConfig::new(&path).unwrap()).await.unwrap_err();
-                    assert_eq!(again.kind(), StoreErrorKind::Corrupt, "{what}: {again:?}");
+                    assert_eq!(again.kind(), StoreErrorKind::Corrupt, "{detail}: {again:?}");
                 }
                 Ok(store) => {
                     for id in 0..KEYS {
                         match store.claim(request(&key(id))).await {
                             Ok(ClaimAnswer::Completed(_)) => {}
-                            Err(error) => assert_eq!(error.kind(), StoreErrorKind::Poisoned, "{what}"),
-                            Ok(other) => panic!("{what}: key {id} was forgotten: {other:?}"),
+                            Err(error) => assert_eq!(error.kind(), StoreErrorKind::Poisoned, "{detail}"),
+                            Ok(other) => panic!("{detail}: key {id} was forgotten: {other:?}"),
                         }
                     }
                     let _ = store.close().await;
@@ -138,9 +138,9 @@ async fn damaged_files_are_an_error_or_lose_nothing() {
 /// A table that can't be written is fjall's own thread's failure. It must not be silent, and must not have the
 /// writer wait for ever.
 #[tokio::test]
-async fn a_failed_job_of_fjalls_own_threads_poisons() {
+async fn failure_on_a_fjall_background_thread_poisons_the_store() {
     let dir = tempfile::tempdir().unwrap();
-    let store = small(dir.path()).await;
+    let store = open_small(dir.path()).await;
     complete(&store, "before").await;
     fs::remove_dir_all(dir.path().join("db/keyspaces/1/tables")).unwrap();
     for id in 0.. {
@@ -166,7 +166,7 @@ async fn a_failed_job_of_fjalls_own_threads_poisons() {
 async fn a_writer_does_not_wait_for_a_thread_that_has_died() {
     use ::fjall::AbstractTree;
     let dir = tempfile::tempdir().unwrap();
-    small(dir.path()).await.close().await.unwrap();
+    open_small(dir.path()).await.close().await.unwrap();
     let config = FjallConfig::new(dir.path()).unwrap();
     let disk = open::open(&config.base).unwrap();
     fs::remove_dir_all(dir.path().join("db/keyspaces/1/tables")).unwrap();
@@ -176,22 +176,22 @@ async fn a_writer_does_not_wait_for_a_thread_that_has_died() {
     }
     disk.keyspace.tree.insert("key", "value", 2_000);
     assert!(disk.keyspace.rotate_memtable().unwrap(), "now there is work, and it fails");
-    let (sender, answer) = std::sync::mpsc::channel();
+    let (sender, response) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        sender.send(disk.fill(vec![(b"key", None)], &[])).unwrap();
+        sender.send(disk.write_durably(vec![(b"key", None)], &[])).unwrap();
         // Not here: it would wait for the same.
         std::mem::forget(disk);
     });
-    let error = answer.recv_timeout(std::time::Duration::from_secs(60)).unwrap().unwrap_err();
+    let error = response.recv_timeout(std::time::Duration::from_secs(60)).unwrap().unwrap_err();
     assert!(error.to_string().contains("fjall stopped"), "{error}");
 }
 
 #[tokio::test]
-async fn what_is_left_of_a_store_whose_making_was_cut_off_is_no_hindrance() {
+async fn leftovers_of_an_interrupted_creation_do_not_prevent_opening() {
     let dir = tempfile::tempdir().unwrap();
-    let whole = dir.path().join("whole");
-    small(&whole).await.close().await.unwrap();
-    let database: Vec<_> = files(&whole).into_iter().filter(|(name, _)| name.starts_with("db")).collect();
+    let original = dir.path().join("whole");
+    open_small(&original).await.close().await.unwrap();
+    let database: Vec<_> = files(&original).into_iter().filter(|(name, _)| name.starts_with("db")).collect();
     for left in 0..=database.len() {
         let path = dir.path().join(left.to_string());
         fs::create_dir(&path).unwrap();
@@ -200,7 +200,7 @@ async fn what_is_left_of_a_store_whose_making_was_cut_off_is_no_hindrance() {
             fs::create_dir_all(path.join(name).parent().unwrap()).unwrap();
             fs::write(path.join(name), content).unwrap();
         }
-        let store = small(&path).await;
+        let store = open_small(&path).await;
         complete(&store, "1").await;
         store.close().await.unwrap();
         assert!(!path.join("einmal.creating").exists());
@@ -208,9 +208,9 @@ async fn what_is_left_of_a_store_whose_making_was_cut_off_is_no_hindrance() {
 }
 
 #[tokio::test]
-async fn a_store_that_somebody_else_is_making_is_left_alone() {
+async fn store_being_created_elsewhere_is_left_untouched() {
     let dir = tempfile::tempdir().unwrap();
-    let store = small(dir.path()).await;
+    let store = open_small(dir.path()).await;
     complete(&store, "1").await;
     fs::write(dir.path().join("einmal.creating"), "").unwrap();
     let error = FjallStore::open(FjallConfig::new(dir.path()).unwrap()).await.unwrap_err();
@@ -222,34 +222,34 @@ async fn a_store_that_somebody_else_is_making_is_left_alone() {
 
 /// Whoever opens it without Einmal.
 #[tokio::test]
-async fn fjalls_own_lock_is_locked_too() {
+async fn database_opened_directly_with_fjall_is_reported_as_locked() {
     let dir = tempfile::tempdir().unwrap();
-    small(dir.path()).await.close().await.unwrap();
+    open_small(dir.path()).await.close().await.unwrap();
     let other = ::fjall::Database::builder(dir.path().join("db")).open().unwrap();
     let error = FjallStore::open(FjallConfig::new(dir.path()).unwrap()).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Locked);
     drop(other);
-    small(dir.path()).await;
+    open_small(dir.path()).await;
 }
 
 /// The first stores had the keys of records as they are, in a keyspace of another name.
 #[tokio::test]
-async fn a_store_whose_records_are_not_spread_goes_on() {
+async fn legacy_store_without_hash_prefixes_still_works() {
     use ::fjall::{Database, KeyspaceCreateOptions};
     let dir = tempfile::tempdir().unwrap();
     let (new, old) = (dir.path().join("new"), dir.path().join("old"));
-    let store = small(&new).await;
+    let store = open_small(&new).await;
     complete(&store, "before").await;
     store.close().await.unwrap();
     {
         let (from, to) = (Database::builder(new.join("db")).open(), Database::builder(old.join("db")).open());
         let (from, to) = (from.unwrap(), to.unwrap());
-        let spread = from.keyspace("einmal.2", KeyspaceCreateOptions::default).unwrap();
+        let hash_prefixed = from.keyspace("einmal.2", KeyspaceCreateOptions::default).unwrap();
         let plain = to.keyspace("einmal", KeyspaceCreateOptions::default).unwrap();
-        for entry in spread.iter() {
+        for entry in hash_prefixed.iter() {
             let (key, value) = entry.into_inner().unwrap();
-            let key = match record::kind(&key) {
-                Kind::Record(rest) => [b"r", rest].concat(),
+            let key = match encoding::kind(&key) {
+                KeyKind::Record(rest) => [b"r", rest].concat(),
                 _ => key.to_vec(),
             };
             plain.insert(key, value).unwrap();
@@ -257,7 +257,7 @@ async fn a_store_whose_records_are_not_spread_goes_on() {
     }
     fs::copy(new.join("einmal.started"), old.join("einmal.started")).unwrap();
     for known in [&["before"][..], &["before", "after"]] {
-        let store = small(&old).await;
+        let store = open_small(&old).await;
         for id in known {
             assert!(is_completed(&store, &key(id)).await, "{id}");
         }
@@ -269,7 +269,7 @@ async fn a_store_whose_records_are_not_spread_goes_on() {
 }
 
 #[tokio::test]
-async fn a_database_of_somebody_else_is_left_alone() {
+async fn foreign_database_is_refused_and_left_untouched() {
     let dir = tempfile::tempdir().unwrap();
     let other = ::fjall::Database::builder(dir.path().join("db")).open().unwrap();
     other.keyspace("theirs", ::fjall::KeyspaceCreateOptions::default).unwrap().insert("a", "b").unwrap();
@@ -283,7 +283,7 @@ async fn a_database_of_somebody_else_is_left_alone() {
 }
 
 #[test]
-fn its_own_settings_have_bounds_too() {
+fn max_bytes_below_eight_times_the_default_log_size_is_refused() {
     let field = |builder: FjallConfigBuilder| builder.build().unwrap_err().field();
     assert_eq!(field(FjallConfig::builder("x").max_bytes(127 << 20)), "max_bytes");
 }

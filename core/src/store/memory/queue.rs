@@ -8,11 +8,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::{MemoryStore, lock, part_of};
+use super::{MemoryStore, lock, shard_index};
 use crate::claim::state::Change;
 use crate::claim::{SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
-use crate::store::queue::ordered::{self, Access, Queues};
+use crate::store::queue::ordered::{self, QueueAccess, Queues};
 use crate::store::queue::{
     self, AcceptAnswer, AcceptRequest, Attached, Counts, Entry, EntryId, History, Holding, Noting, Page,
     Place, Progress, QueueName, QueueStore, Take, Takings, Verdict, Which,
@@ -21,49 +21,49 @@ use crate::store::queue::{
 type Result<T> = std::result::Result<T, StoreError>;
 
 #[derive(Default)]
-pub(super) struct InMemory(Mutex<(Queues, BTreeMap<Vec<u8>, Bytes>)>);
+pub(super) struct MemoryQueues(Mutex<(Queues, BTreeMap<Vec<u8>, Bytes>)>);
 
 /// Shows no body.
-impl fmt::Debug for InMemory {
+impl fmt::Debug for MemoryQueues {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("InMemory").finish_non_exhaustive()
     }
 }
 
 impl MemoryStore {
-    fn access<T>(&self, call: impl FnOnce(&mut Access<'_>) -> T) -> T {
+    fn access<T>(&self, call: impl FnOnce(&mut QueueAccess<'_>) -> T) -> T {
         let (queues, rows) = &mut *self.queues.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut access = Access { queues, rows, now: self.time.now() };
-        let answer = call(&mut access);
+        let mut access = QueueAccess { queues, rows, now: self.time.now() };
+        let response = call(&mut access);
         // Numbers always can be encoded.
         let _ = access.save();
-        answer
+        response
     }
 
-    fn accept_all(&self, access: &mut Access<'_>, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>> {
+    fn accept_all(&self, access: &mut QueueAccess<'_>, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>> {
         let keys = &*self.keys;
-        let mut parts: Vec<_> = keys.parts.iter().map(lock).collect();
+        let mut shards: Vec<_> = keys.shards.iter().map(lock).collect();
         let mut new = Vec::new();
         for AcceptRequest { key, .. } in &requests {
-            if parts.get(part_of(key)).is_some_and(|part| part.record(key).is_none()) && !new.contains(&key) {
+            if shards.get(shard_index(key)).is_some_and(|shard| shard.record(key).is_none()) && !new.contains(&key) {
                 keys.counts
                     .add(key.scope())
                     .inspect_err(|_| new.iter().for_each(|key| keys.counts.subtract(key.scope())))?;
                 new.push(key);
             }
         }
-        let mut answers = Vec::with_capacity(requests.len());
+        let mut responses = Vec::with_capacity(requests.len());
         for request in requests {
-            let Some(part) = parts.get_mut(part_of(&request.key)) else { continue };
-            let (change, answer) =
-                queue::accept(part.record(&request.key), &request, access.now, keys.next_fence());
+            let Some(shard) = shards.get_mut(shard_index(&request.key)) else { continue };
+            let (change, response) =
+                queue::accept(shard.record(&request.key), &request, access.now, keys.next_fence());
             if change != Change::Keep {
-                part.change(&request.key, change, keys);
+                shard.change(&request.key, change, keys);
                 access.accept(request.entry)?;
             }
-            answers.push(answer);
+            responses.push(response);
         }
-        Ok(answers)
+        Ok(responses)
     }
 }
 
@@ -72,8 +72,8 @@ impl QueueStore for MemoryStore {
     async fn settle_with(&self, requests: Vec<(SettleRequest, Attached)>) -> Vec<Result<SettleAnswer>> {
         let (requests, mut attached): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
         self.access(|access| {
-            self.settle_all(&requests, |at| {
-                access.attach(attached.get_mut(at).map(std::mem::take).unwrap_or_default())
+            self.settle_all(&requests, |index| {
+                access.attach(attached.get_mut(index).map(std::mem::take).unwrap_or_default())
             })
         })
     }
@@ -107,16 +107,16 @@ impl QueueStore for MemoryStore {
     }
 
     async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
-        ordered::check(&noting)?;
+        ordered::check_note_len(&noting)?;
         self.access(|access| access.note(id, noting))
     }
 
     async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<()> {
-        self.access(|access| access.bury(entry, reason, history))
+        self.access(|access| access.push_dead_letter(entry, reason, history))
     }
 
     async fn look(&self) -> Result<Vec<Counts>> {
-        self.access(|access| access.look()).map(Counts::without_origins)
+        self.access(|access| access.stats()).map(Counts::without_origins)
     }
 
     async fn list(
@@ -130,10 +130,10 @@ impl QueueStore for MemoryStore {
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
-        self.access(|access| access.unbury(queue, numbers, true))
+        self.access(|access| access.remove_dead_letter(queue, numbers, true))
     }
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
-        self.access(|access| access.unbury(queue, numbers, false))
+        self.access(|access| access.remove_dead_letter(queue, numbers, false))
     }
 }

@@ -16,7 +16,7 @@ async fn claim(store: &MemoryStore, id: usize) -> Claim {
 
 /// However often a key is touched or taken away, there is about one time to look at it.
 #[tokio::test]
-async fn times_to_look_at_keys_do_not_gather() {
+async fn expiry_heap_stays_proportional_to_the_number_of_records() {
     let store = MemoryStore::default();
     for _ in 0..1_000 {
         let held = claim(&store, 0).await;
@@ -27,7 +27,7 @@ async fn times_to_look_at_keys_do_not_gather() {
     for id in 0..100 {
         claim(&store, id).await;
     }
-    let times: usize = store.keys.parts.iter().map(|part| lock(part).due.len()).sum();
+    let heap_len: usize = store.keys.shards.iter().map(|shard| lock(shard).expiry_checks.len()).sum();
     assert_eq!(store.stats().await.unwrap().keys, 100);
-    assert!(times <= 2 * 100 + PARTS * PASSED, "{times}");
+    assert!(heap_len <= 2 * 100 + SHARDS * MIN_STALE_CHECKS, "{heap_len}");
 }

@@ -68,14 +68,14 @@ pub fn accept(
     let Some(old) = record.filter(|record| !record.is_expired(now)) else {
         return (Change::Put(new), AcceptAnswer::Accepted(fence));
     };
-    if let (Some(kept), Some(brought)) = (&old.fingerprint, &request.fingerprint)
-        && kept.conflicts_with(brought)
+    if let (Some(stored), Some(requested)) = (&old.fingerprint, &request.fingerprint)
+        && stored.conflicts_with(requested)
     {
         return (Change::Keep, AcceptAnswer::Conflict);
     }
     let new = Record { fingerprint: old.fingerprint.or(request.fingerprint), ..new };
-    let is_left = request.failed_in.is_none() && !old.is_accepted() && !old.is_live(now);
-    let goes_on = |phase, counters| Record {
+    let is_abandoned = request.failed_in.is_none() && !old.is_accepted() && !old.is_live(now);
+    let resume = |phase, counters| Record {
         phase,
         counters,
         generation: old.generation,
@@ -84,9 +84,9 @@ pub fn accept(
     };
     let record = match old.phase {
         Phase::Failed(_) if request.failed_in == Some(old.generation) => new,
-        Phase::Released { not_before } if is_left => goes_on(Phase::Released { not_before }, old.counters),
-        Phase::InProgress { stage: Stage::Run, started, alone, .. } if is_left => {
-            let mut record = goes_on(Phase::Released { not_before: now }, old.counters);
+        Phase::Released { not_before } if is_abandoned => resume(Phase::Released { not_before }, old.counters),
+        Phase::InProgress { stage: Stage::Run, started, alone, .. } if is_abandoned => {
+            let mut record = resume(Phase::Released { not_before: now }, old.counters);
             crate::claim::state::charge_interruption(&mut record, started, alone);
             record
         }

@@ -74,16 +74,16 @@ impl EntryId {
     /// Of the entry that an operation calls `name`.
     #[must_use]
     pub fn named(key: &DedupKey, generation: Fence, name: &str) -> Self {
-        Self::of(key, generation, b'n', name.as_bytes())
+        Self::derive(key, generation, b'n', name.as_bytes())
     }
 
     /// Of an operation's entry without a name, counted from 0.
     #[must_use]
     pub fn counted(key: &DedupKey, generation: Fence, count: u32) -> Self {
-        Self::of(key, generation, b'#', &count.to_be_bytes())
+        Self::derive(key, generation, b'#', &count.to_be_bytes())
     }
 
-    fn of(key: &DedupKey, generation: Fence, kind: u8, name: &[u8]) -> Self {
+    fn derive(key: &DedupKey, generation: Fence, kind: u8, name: &[u8]) -> Self {
         // The encoded key says how long it is, and all but the name has a fixed length.
         let mut hash = Sha256::new();
         key.encode_with(|part| hash.update(part));
@@ -188,7 +188,7 @@ mod tests {
 
     /// Consumers remember these ids, so they are a stored format.
     #[test]
-    fn ids_are_fixed_and_no_counter_is_a_name() {
+    fn entry_ids_are_stable_and_counted_ids_differ_from_named_ids() {
         let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("k").unwrap());
         let named = |generation, name| EntryId::named(&key, Fence::new(generation), name);
         assert_eq!(named(7, "invoice").to_string(), "92993adc-343a-8965-ad88-e03b743bb9ff");

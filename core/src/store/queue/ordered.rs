@@ -1,12 +1,12 @@
 //! Queues on an ordered map with one writer: what the stores in memory, on sled and on fjall share.
 //!
-//! `layout` says what is in the map, `lists` how an entry moves through it, `aside` which keys wait. Leases are in memory only,
+//! `layout` says what is in the map, `lists` how an entry moves through it, `blocked` which keys wait. Leases are in memory only,
 //! and each queue is one shard: nobody outside of this process can hold one.
 //!
 //! A database steps over removed rows one by one, and a queue is made of them. So every scan begins at a row that is known to
 //! be there or behind it, and asks for no more than are counted.
 
-mod aside;
+mod blocked;
 mod layout;
 mod lists;
 #[cfg(any(feature = "sled", feature = "fjall"))]
@@ -20,7 +20,7 @@ use bytes::Bytes;
 #[cfg(any(feature = "sled", feature = "fjall"))]
 pub(crate) use self::layout::PREFIX;
 pub(crate) use self::layout::Rows;
-use self::lists::Lists;
+use self::lists::QueueLists;
 #[cfg(any(feature = "sled", feature = "fjall"))]
 pub(crate) use self::recount::recount;
 use super::{
@@ -36,7 +36,7 @@ type Result<T> = std::result::Result<T, StoreError>;
 /// What is known of the rows without reading them. After an error it is of no use any more.
 #[derive(Debug, Default)]
 pub(crate) struct Queues {
-    lists: BTreeMap<QueueName, Lists>,
+    lists: BTreeMap<QueueName, QueueLists>,
     leases: BTreeMap<QueueName, Lease>,
     last_fence: Fence,
 }
@@ -49,7 +49,7 @@ struct Lease {
 }
 
 /// The queues with their rows, at one moment.
-pub(crate) struct Access<'a> {
+pub(crate) struct QueueAccess<'a> {
     pub(crate) queues: &'a mut Queues,
     pub(crate) rows: &'a mut dyn Rows,
     pub(crate) now: Timestamp,
@@ -60,17 +60,17 @@ impl Queues {
     /// Fences begin behind `last_fence`.
     pub(crate) fn open(rows: &dyn Rows, last_fence: Fence) -> Result<Self> {
         let mut lists = BTreeMap::new();
-        for (name, state) in layout::all(rows, &layout::STATES)? {
+        for (name, counters) in layout::all(rows, &layout::COUNTERS_PREFIX)? {
             let name = std::str::from_utf8(&name).ok().and_then(|name| QueueName::new(name).ok());
             let name = name.ok_or_else(layout::undecodable)?;
-            lists.insert(name.clone(), Lists::open(rows, &name, layout::decode(&state)?)?);
+            lists.insert(name.clone(), QueueLists::open(rows, &name, layout::decode(&counters)?)?);
         }
         Ok(Self { lists, leases: BTreeMap::new(), last_fence })
     }
 }
 
 /// Before a call, so that a wrong one is not taken for a failure of the rows.
-pub(crate) fn check(noting: &Noting) -> Result<()> {
+pub(crate) fn check_note_len(noting: &Noting) -> Result<()> {
     match noting {
         Noting::Write(note) if note.len() > MAX_NOTE => Err(StoreError::new(
             StoreErrorKind::Misuse,
@@ -85,9 +85,9 @@ pub(crate) fn progress(rows: &dyn Rows, id: EntryId) -> Result<Option<Progress>>
     rows.get(&layout::note_key(id))?.map(|found| layout::decode(&found)).transpose()
 }
 
-impl Access<'_> {
-    fn lists(&mut self, queue: &QueueName) -> (&mut Lists, &mut dyn Rows) {
-        (self.queues.lists.entry(queue.clone()).or_insert_with(|| Lists::new(queue)), self.rows)
+impl QueueAccess<'_> {
+    fn lists(&mut self, queue: &QueueName) -> (&mut QueueLists, &mut dyn Rows) {
+        (self.queues.lists.entry(queue.clone()).or_insert_with(|| QueueLists::new(queue)), self.rows)
     }
 
     fn is_held(&self, queue: &QueueName, shard: Shard) -> bool {
@@ -142,8 +142,8 @@ impl Access<'_> {
     }
 
     pub(crate) fn release(&mut self, holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) {
-        let is_meant = shards.is_none_or(|shards| shards.contains(&0));
-        self.queues.leases.retain(|name, lease| !(is_meant && name == queue && lease.holder == holder));
+        let includes_our_shard = shards.is_none_or(|shards| shards.contains(&0));
+        self.queues.leases.retain(|name, lease| !(includes_our_shard && name == queue && lease.holder == holder));
     }
 
     pub(crate) fn take(&mut self, take: &Take) -> Result<Takings> {
@@ -176,12 +176,12 @@ impl Access<'_> {
         Ok(Some(progress))
     }
 
-    pub(crate) fn bury(&mut self, entry: Entry, reason: String, history: History) -> Result<()> {
+    pub(crate) fn push_dead_letter(&mut self, entry: Entry, reason: String, history: History) -> Result<()> {
         let (now, (lists, rows)) = (self.now, self.lists(&entry.queue));
         lists.push_dead(rows, &entry, reason, history, now)
     }
 
-    pub(crate) fn look(&self) -> Result<Vec<Counts>> {
+    pub(crate) fn stats(&self) -> Result<Vec<Counts>> {
         let used = self.queues.lists.iter().filter(|(_, lists)| !lists.is_empty());
         let is_held = |name| self.queues.leases.get(name).is_some_and(|lease| self.now < lease.until);
         used.map(|(name, lists)| lists.counts(self.rows, name.clone(), is_held(name), self.now)).collect()
@@ -199,11 +199,11 @@ impl Access<'_> {
     }
 
     /// Takes dead letters out: to `resend` them, or for good.
-    pub(crate) fn unbury(&mut self, queue: &QueueName, numbers: Vec<u64>, resend: bool) -> Result<u64> {
+    pub(crate) fn remove_dead_letter(&mut self, queue: &QueueName, numbers: Vec<u64>, resend: bool) -> Result<u64> {
         let (now, (lists, rows)) = (self.now, self.lists(queue));
         numbers
             .into_iter()
-            .map(|number| lists.unbury(rows, number, resend.then_some(now)).map(u64::from))
+            .map(|number| lists.remove_dead_letter(rows, number, resend.then_some(now)).map(u64::from))
             .sum()
     }
 }

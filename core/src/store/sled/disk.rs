@@ -10,7 +10,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 use sled::IVec;
 
-use super::watch::Watch;
+use super::watchdog::FlushWatchdog;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::disk::{self, Change, Database, Disk, Entry, io_cause};
 
@@ -21,7 +21,7 @@ pub(super) struct SledDisk {
     /// the file's length nor the drive's cache; measured, a database flushed that way does not open after a
     /// power loss. `sync_data` of any handle of the same file does what `flush` promises.
     pub(super) file: File,
-    pub(super) watch: Watch<sled::Db>,
+    pub(super) watchdog: FlushWatchdog<sled::Db>,
 }
 
 impl fmt::Debug for SledDisk {
@@ -32,13 +32,13 @@ impl fmt::Debug for SledDisk {
 
 impl Disk for SledDisk {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        guarded(|| Ok(self.db.get(key)?.map(Bytes::from_owner)))
+        catch_panic(|| Ok(self.db.get(key)?.map(Bytes::from_owner)))
     }
 
     fn scan(&self, prefix: &[u8], after: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError> {
         use std::ops::Bound::{Excluded, Included, Unbounded};
         let start = if after < prefix { Included(prefix) } else { Excluded(after) };
-        guarded(|| {
+        catch_panic(|| {
             let found = self.db.range::<&[u8], _>((start, Unbounded));
             let ours = found.take_while(|entry| !matches!(entry, Ok((key, _)) if !key.starts_with(prefix)));
             let entry = |(key, value)| (Bytes::from_owner::<IVec>(key), Bytes::from_owner::<IVec>(value));
@@ -47,24 +47,24 @@ impl Disk for SledDisk {
     }
 
     fn size(&self) -> Option<u64> {
-        guarded(|| Ok(self.db.size_on_disk()?)).ok()
+        catch_panic(|| Ok(self.db.size_on_disk()?)).ok()
     }
 }
 
 impl Database for SledDisk {
     /// One by one: sled shuts out all readers while it takes in a batch, and is a fifth to a quarter slower at it.
-    fn fill(&self, mut writes: Vec<Change<'_>>, last: &[u8]) -> Result<(), StoreError> {
+    fn write_durably(&self, mut writes: Vec<Change<'_>>, last: &[u8]) -> Result<(), StoreError> {
         // Neighbours are on one page.
         writes.sort_unstable_by_key(|(key, _)| *key);
         for is_last in [false, true] {
-            guarded(|| {
+            catch_panic(|| {
                 for (key, value) in writes.iter().filter(|(key, _)| (*key == last) == is_last) {
                     match value {
                         Some(value) => self.db.insert(key, *value)?,
                         None => self.db.remove(key)?,
                     };
                 }
-                self.watch.flush(&self.db)?;
+                self.watchdog.flush(&self.db)?;
                 Ok(self.file.sync_data()?)
             })?;
         }
@@ -73,8 +73,8 @@ impl Database for SledDisk {
 }
 
 /// sled panics on some damaged files; its panics end here.
-pub(super) fn guarded<T>(call: impl FnOnce() -> Result<T, DiskError>) -> Result<T, StoreError> {
-    disk::guarded("sled", || Ok(call()?))
+pub(super) fn catch_panic<T>(call: impl FnOnce() -> Result<T, DiskError>) -> Result<T, StoreError> {
+    disk::catch_panic("sled", || Ok(call()?))
 }
 
 pub(super) struct DiskError(Box<dyn Error + Send + Sync>);
@@ -98,12 +98,12 @@ impl From<io::Error> for DiskError {
 impl From<DiskError> for StoreError {
     fn from(DiskError(error): DiskError) -> Self {
         use sled::Error as Sled;
-        let (kind, what) = match error.downcast_ref() {
+        let (kind, detail) = match error.downcast_ref() {
             Some(Sled::Corruption { .. } | Sled::ReportableBug(_) | Sled::CollectionNotFound(_)) => {
                 (StoreErrorKind::Corrupt, "the store's files are damaged")
             }
             _ => (StoreErrorKind::Unavailable, "the disk failed"),
         };
-        Self::new(kind, format!("{what}{}", io_cause(&*error))).with_source(error)
+        Self::new(kind, format!("{detail}{}", io_cause(&*error))).with_source(error)
     }
 }

@@ -15,7 +15,7 @@ use crate::store::embedded::tests::on_sled::suite::{is_completed, key, open, req
 use crate::store::{DedupStore, DedupStoreExt};
 
 #[tokio::test]
-async fn a_database_of_somebody_else_is_left_alone() {
+async fn foreign_database_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let foreign = ::sled::open(dir.path()).unwrap();
     foreign.insert("x", "y").unwrap();
@@ -27,30 +27,30 @@ async fn a_database_of_somebody_else_is_left_alone() {
 /// /dev/null takes every write and can't be synced.
 #[cfg(target_os = "linux")]
 #[test]
-fn sleds_file_is_synced_or_it_is_an_error() {
+fn failed_sync_of_the_sled_file_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let db = ::sled::open(dir.path()).unwrap();
     let file = std::fs::File::options().write(true).open("/dev/null").unwrap();
-    let disk = SledDisk { db, file, watch: super::watch::Watch::start().unwrap() };
-    let error = disk.fill(vec![(b"key", Some(b"value"))], b"key").unwrap_err();
+    let disk = SledDisk { db, file, watchdog: super::watchdog::FlushWatchdog::start().unwrap() };
+    let error = disk.write_durably(vec![(b"key", Some(b"value"))], b"key").unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Unavailable);
     assert!(error.to_string().contains("the disk failed (Invalid argument"), "{error}");
 }
 
 /// The number of the last batch says that all up to it is there: a crash may come after any of the writes.
 #[test]
-fn sled_gets_the_number_of_a_batch_after_all_else() {
+fn batch_number_is_written_after_all_other_keys() {
     let dir = tempfile::tempdir().unwrap();
     let db = ::sled::open(dir.path()).unwrap();
     let file = fs::File::open(dir.path().join("db")).unwrap();
-    let disk = SledDisk { db: db.clone(), file, watch: super::watch::Watch::start().unwrap() };
+    let disk = SledDisk { db: db.clone(), file, watchdog: super::watchdog::FlushWatchdog::start().unwrap() };
     let seen = std::thread::spawn(move || {
         while db.get("mstate").unwrap().is_none() {}
         db.scan_prefix("r").count()
     });
     let keys: Vec<String> = (0..20_000).map(|number| format!("r{number}")).collect();
     let others = keys.iter().map(|key| (key.as_bytes(), Some(&b"value"[..])));
-    disk.fill(others.chain([(&b"mstate"[..], Some(&b"7"[..]))]).collect(), b"mstate").unwrap();
+    disk.write_durably(others.chain([(&b"mstate"[..], Some(&b"7"[..]))]).collect(), b"mstate").unwrap();
     assert_eq!(seen.join().unwrap(), keys.len());
 }
 
@@ -69,22 +69,22 @@ fn contents(path: &Path, prefix: &str) -> BTreeMap<String, Vec<u8>> {
 
 /// sled's temporary file, left behind by a kill or a full disk, counts as a snapshot when it opens again.
 #[tokio::test]
-async fn a_snapshot_that_was_not_finished_is_set_aside() {
+async fn unfinished_snapshot_is_quarantined() {
     const KEYS: usize = 40;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path();
     twice_opened(path, KEYS).await;
-    let (snapshot, whole) = contents(path, "snap.").pop_last().unwrap();
+    let (snapshot, intact) = contents(path, "snap.").pop_last().unwrap();
     let later = "snap.0FFFFFFFFFFFFFFF.generating".to_owned();
-    let half = whole[..whole.len() / 2].to_vec();
-    let left = [Vec::new(), half, whole[..whole.len() - 1].to_vec(), vec![0; 4096], vec![0xa5; 4096]];
+    let half = intact[..intact.len() / 2].to_vec();
+    let left = [Vec::new(), half, intact[..intact.len() - 1].to_vec(), vec![0; 4096], vec![0xa5; 4096]];
     for name in [format!("{snapshot}.generating"), later] {
         for content in &left {
             // sled takes its old snapshots away when it makes a new one.
             for newer in contents(path, "snap.").into_keys().filter(|newer| *newer != snapshot) {
                 fs::remove_file(path.join(newer)).unwrap();
             }
-            fs::write(path.join(&snapshot), &whole).unwrap();
+            fs::write(path.join(&snapshot), &intact).unwrap();
             fs::write(path.join(&name), content).unwrap();
             let store = open(path).await;
             assert_eq!(store.stats().await.unwrap().keys, KEYS as u64);
@@ -93,15 +93,15 @@ async fn a_snapshot_that_was_not_finished_is_set_aside() {
             }
             store.close().await.unwrap();
             assert!(!path.join(&name).exists());
-            let aside = format!("einmal.aside.{name}");
-            assert_eq!(&contents(path, "einmal.aside.")[&aside], content, "it is kept");
+            let quarantined = format!("einmal.aside.{name}");
+            assert_eq!(&contents(path, "einmal.aside.")[&quarantined], content, "it is kept");
         }
     }
     assert_eq!(contents(path, "einmal.aside.").len(), 2, "a later one of the same name replaces it");
 }
 
 #[tokio::test]
-async fn an_unfinished_snapshot_of_whoever_has_the_store_open_is_left_alone() {
+async fn unfinished_snapshot_of_an_open_store_is_left_untouched() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
     let name = "snap.0FFFFFFFFFFFFFFF.generating";
@@ -124,10 +124,10 @@ async fn an_unfinished_snapshot_of_whoever_has_the_store_open_is_left_alone() {
 async fn damaged_files_are_an_error_or_lose_nothing() {
     const KEYS: usize = 300;
     let dir = tempfile::tempdir().unwrap();
-    let whole = dir.path().join("whole");
+    let intact = dir.path().join("whole");
     // sled makes its snapshot when it reads its log: of the first half of it.
-    twice_opened(&whole, KEYS).await;
-    let snapshots = files(&whole).into_keys().filter(|name| name.to_str().unwrap().starts_with("snap."));
+    twice_opened(&intact, KEYS).await;
+    let snapshots = files(&intact).into_keys().filter(|name| name.to_str().unwrap().starts_with("snap."));
     let mut names: Vec<_> = snapshots.map(|name| name.into_string().unwrap()).collect();
     assert!(!names.is_empty());
     names.extend(["db", "conf"].map(str::to_owned));
@@ -137,8 +137,8 @@ async fn damaged_files_are_an_error_or_lose_nothing() {
             let path = dir.path().join(format!("{name}-{damage}"));
             fs::create_dir(&path).unwrap();
             fs::create_dir(path.join("blobs")).unwrap();
-            for (file, _) in files(&whole).into_iter().filter(|(file, _)| file != "blobs") {
-                fs::copy(whole.join(&file), path.join(&file)).unwrap();
+            for (file, _) in files(&intact).into_iter().filter(|(file, _)| file != "blobs") {
+                fs::copy(intact.join(&file), path.join(&file)).unwrap();
             }
             let mut bytes = fs::read(path.join(&name)).unwrap();
             // sled's file goes on with zeroes to the end of its segment.

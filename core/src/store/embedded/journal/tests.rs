@@ -24,64 +24,64 @@ fn longest() -> (DedupKey, Record) {
     let mut record = None;
     change.apply_to(&mut record);
     let mut record = record.unwrap();
-    let most = u32::MAX;
-    record.counters = crate::claim::Counters { failures: most, interruptions: most, crashes: most };
+    let max = u32::MAX;
+    record.counters = crate::claim::Counters { failures: max, interruptions: max, crashes: max };
     record.ended =
         Some(crate::claim::Ended { token, fence: record.fence, by: crate::claim::EndedBy::DeadLettered });
     (key, record)
 }
 
 #[test]
-fn the_longest_note_fits_its_slot_and_is_read_back() {
+fn longest_start_marker_fits_its_slot_and_is_read_back() {
     let dir = tempfile::tempdir().unwrap();
     let (key, record) = longest();
-    assert!(slot_bytes(&key, &record).unwrap().len() <= SLOT);
+    assert!(slot_bytes(&key, &record).unwrap().len() <= SLOT_LEN);
     {
-        let (journal, noted) = Journal::open(dir.path(), true).unwrap();
-        assert!(noted.started.is_empty());
-        let first = journal.note(None, &key, &record).unwrap();
-        let second = journal.note(None, &key, &record).unwrap();
-        assert_eq!(journal.note(Some(&second), &key, &record).unwrap(), second);
+        let (journal, contents) = Journal::open(dir.path(), true).unwrap();
+        assert!(contents.started.is_empty());
+        let first = journal.mark_started(None, &key, &record).unwrap();
+        let second = journal.mark_started(None, &key, &record).unwrap();
+        assert_eq!(journal.mark_started(Some(&second), &key, &record).unwrap(), second);
         journal.clear(vec![first]);
-        journal.note_batch(7).unwrap();
+        journal.record_batch(7).unwrap();
     }
-    let (journal, noted) = Journal::open(dir.path(), false).unwrap();
-    assert_eq!(noted.batch, 7);
-    assert_eq!(noted.started, [(Slot(1), key.clone(), record.clone())]);
-    assert_eq!(journal.note(None, &key, &record).unwrap(), Slot(0), "a cleared slot is used again");
-    assert_eq!(journal.note(None, &key, &record).unwrap(), Slot(2), "one that is in use is not");
+    let (journal, contents) = Journal::open(dir.path(), false).unwrap();
+    assert_eq!(contents.batch, 7);
+    assert_eq!(contents.started, [(Slot(1), key.clone(), record.clone())]);
+    assert_eq!(journal.mark_started(None, &key, &record).unwrap(), Slot(0), "a cleared slot is used again");
+    assert_eq!(journal.mark_started(None, &key, &record).unwrap(), Slot(2), "one that is in use is not");
 }
 
 #[test]
-fn what_is_cleared_together_leaves_its_neighbours() {
+fn clearing_several_slots_leaves_their_neighbours_intact() {
     let dir = tempfile::tempdir().unwrap();
     let (key, record) = longest();
     let (journal, _) = Journal::open(dir.path(), true).unwrap();
-    let mut slots: Vec<Slot> = (0..8).map(|_| journal.note(None, &key, &record).unwrap()).collect();
-    let kept = [slots.remove(3), slots.remove(6)];
+    let mut slots: Vec<Slot> = (0..8).map(|_| journal.mark_started(None, &key, &record).unwrap()).collect();
+    let remaining = [slots.remove(3), slots.remove(6)];
     slots.reverse();
     journal.clear(slots);
-    let noted = Journal::open(dir.path(), false).unwrap().1.started;
-    assert_eq!(noted.into_iter().map(|(slot, ..)| slot).collect::<Vec<_>>(), kept);
-    let again: Vec<Slot> = (0..7).map(|_| journal.note(None, &key, &record).unwrap()).collect();
+    let contents = Journal::open(dir.path(), false).unwrap().1.started;
+    assert_eq!(contents.into_iter().map(|(slot, ..)| slot).collect::<Vec<_>>(), remaining);
+    let again: Vec<Slot> = (0..7).map(|_| journal.mark_started(None, &key, &record).unwrap()).collect();
     assert_eq!(again, [0, 1, 2, 4, 5, 6, 8].map(Slot));
 }
 
 #[test]
-fn a_torn_slot_says_nothing() {
+fn torn_slot_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let (key, record) = longest();
     let (journal, _) = Journal::open(dir.path(), true).unwrap();
-    let slot = journal.note(None, &key, &record).unwrap();
+    let slot = journal.mark_started(None, &key, &record).unwrap();
     write_at(&journal.file, b"torn", offset(slot.0) + 40).unwrap();
     assert!(Journal::open(dir.path(), false).unwrap().1.started.is_empty());
 }
 
 #[test]
-fn another_content_is_replaced_only_while_the_store_is_made() {
+fn invalid_journal_is_replaced_only_while_the_store_is_created() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(FILE_NAME);
-    let cut_short = head(7)[..15].to_vec();
+    let cut_short = header(7)[..15].to_vec();
     for other in [vec![0; 5000], b"mine".to_vec(), cut_short] {
         std::fs::write(&path, &other).unwrap();
         let error = Journal::open(dir.path(), false).unwrap_err();
@@ -89,12 +89,12 @@ fn another_content_is_replaced_only_while_the_store_is_made() {
         assert!(error.to_string().contains(FILE_NAME), "{error}");
         assert_eq!(std::fs::read(&path).unwrap(), other);
         assert_eq!(Journal::open(dir.path(), true).unwrap().1.batch, 0);
-        assert_eq!(std::fs::read(&path).unwrap(), head(0));
+        assert_eq!(std::fs::read(&path).unwrap(), header(0));
     }
 }
 
 #[test]
-fn a_missing_file_is_an_error_and_an_empty_one_a_new_beginning() {
+fn missing_journal_is_an_error_and_an_empty_journal_starts_fresh() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(FILE_NAME);
     let error = Journal::open(dir.path(), false).unwrap_err();
@@ -102,8 +102,8 @@ fn a_missing_file_is_an_error_and_an_empty_one_a_new_beginning() {
     assert!(error.to_string().contains("einmal.started is missing. With an empty file"), "{error}");
     assert!(!path.exists());
     std::fs::write(&path, "").unwrap();
-    let (journal, noted) = Journal::open(dir.path(), false).unwrap();
-    assert_eq!((noted.batch, noted.started.len()), (0, 0));
-    journal.note_batch(9).unwrap();
+    let (journal, contents) = Journal::open(dir.path(), false).unwrap();
+    assert_eq!((contents.batch, contents.started.len()), (0, 0));
+    journal.record_batch(9).unwrap();
     assert_eq!(Journal::open(dir.path(), false).unwrap().1.batch, 9);
 }

@@ -3,16 +3,16 @@
 use std::io::Write;
 use std::sync::Arc;
 
-use super::stream::{self, Counted, Head, Sink};
-use super::walk::Walk;
+use super::format::{self, ExportSummary, ExportHeader, ExportWriter};
+use super::scanner::Scanner;
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::disk::Disk;
 use crate::store::embedded::engine::Engine;
-use crate::store::embedded::open::{Found, read_state};
-use crate::store::embedded::record::{self, Kind};
-use crate::store::embedded::wal::Salvaged;
+use crate::store::embedded::open::{MetadataLookup, read_metadata};
+use crate::store::embedded::encoding::{self, KeyKind};
+use crate::store::embedded::wal::SalvagedDisk;
 use crate::store::embedded::{EmbeddedStore, journal};
 
 /// What an export holds.
@@ -42,70 +42,70 @@ impl<E: Engine> EmbeddedStore<E> {
     /// fails.
     pub fn export(config: &EmbeddedConfig<E>, to: impl Write) -> Result<Exported, StoreError> {
         // What keeps it from that keeps the store from being opened too, which says why.
-        let mended = E::mend(&config.base.path).unwrap_or(0);
+        let mended = E::repair(&config.base.path).unwrap_or(0);
         let (disk, damage) = super::open(config)?;
-        let mut counted = Counted::default();
-        let disk: Arc<dyn Disk> = match damage.map(|_| Salvaged::read(&config.base.path, Arc::clone(&disk))) {
+        let mut counted = ExportSummary::default();
+        let disk: Arc<dyn Disk> = match damage.map(|_| SalvagedDisk::read(&config.base.path, Arc::clone(&disk))) {
             None => disk,
             Some(Ok((salvaged, missing))) => {
-                missing.into_iter().for_each(|batches| counted.miss(batches));
+                missing.into_iter().for_each(|batches| counted.add_missing(batches));
                 Arc::new(salvaged)
             }
             Some(Err(error)) => {
-                counted.miss(error.message().to_owned());
+                counted.add_missing(error.message().to_owned());
                 disk
             }
         };
-        let state = match read_state(&*disk) {
-            Ok(Found::Ours(state)) => Some(state),
-            Ok(Found::Nothing | Found::Other) | Err(_) => {
-                counted.miss("what the store knew of its fences and its time".to_owned());
+        let metadata = match read_metadata(&*disk) {
+            Ok(MetadataLookup::Valid(metadata)) => Some(metadata),
+            Ok(MetadataLookup::Empty | MetadataLookup::UnknownFormat) | Err(_) => {
+                counted.add_missing("what the store knew of its fences and its time".to_owned());
                 None
             }
         };
-        let noted = journal::look(&config.base.path).unwrap_or_else(|error| {
-            counted.miss(format!("which handlers were interrupted: {error}"));
-            journal::Noted::default()
+        let journaled = journal::read_only(&config.base.path).unwrap_or_else(|error| {
+            counted.add_missing(format!("which handlers were interrupted: {error}"));
+            journal::JournalContents::default()
         });
-        if let Some(state) = state.filter(|state| state.batch < noted.batch) {
-            counted.miss(format!("batches {} to {}", state.batch.saturating_add(1), noted.batch));
+        if let Some(metadata) = metadata.filter(|metadata| metadata.batch < journaled.batch) {
+            counted.add_missing(format!("batches {} to {}", metadata.batch.saturating_add(1), journaled.batch));
         }
-        let mut sink = Sink::begin(to, &Head { engine: E::NAME.to_owned(), state })?;
-        let mut walk = Walk::new(&*disk);
-        while let Some(page) = walk.page() {
+        let mut writer = ExportWriter::begin(to, &ExportHeader { engine: E::NAME.to_owned(), metadata })?;
+        let mut scanner = Scanner::new(&*disk);
+        while let Some(page) = scanner.page() {
             for (key, value) in page {
-                match record::kind(&key) {
-                    Kind::Record(key) if DedupKey::decode(key).is_some() => {
+                match encoding::kind(&key) {
+                    KeyKind::Record(key) if DedupKey::decode(key).is_some() => {
                         counted.records += 1;
-                        sink.frame(stream::RECORD, key, &value)?;
+                        writer.frame(format::RECORD, key, &value)?;
                     }
-                    Kind::Part(part) => sink.frame(stream::PART, part, &value)?,
-                    Kind::User(key) => {
+                    KeyKind::Chunk(chunk) => writer.frame(format::CHUNK, chunk, &value)?,
+                    KeyKind::User(key) => {
                         counted.user_entries += 1;
-                        sink.frame(stream::USER, key, &value)?;
+                        writer.frame(format::USER, key, &value)?;
                     }
-                    Kind::Appended(tree) => {
+                    KeyKind::Appended(tree) => {
                         counted.appended += 1;
-                        sink.frame(stream::APPENDED, tree, &value)?;
+                        writer.frame(format::APPENDED, tree, &value)?;
                     }
-                    Kind::Queue(key) => sink.frame(stream::QUEUE, key, &value)?,
+                    KeyKind::Queue(key) => writer.frame(format::QUEUE, key, &value)?,
                     // Made anew of the records.
-                    Kind::Count(_) | Kind::Expiry | Kind::Ours => {}
-                    Kind::Record(_) | Kind::Unknown => {
-                        counted.miss("an entry that is not known here".to_owned());
+                    KeyKind::Count(_) | KeyKind::Expiry | KeyKind::Metadata => {}
+                    KeyKind::Record(_) | KeyKind::Unknown => {
+                        counted.add_missing("an entry that is not known here".to_owned());
                     }
                 }
             }
         }
         let gaps =
-            walk.gaps.iter().map(|error| format!("what lies where the database can't be read: {error}"));
+            scanner.gaps.iter().map(|error| format!("what lies where the database can't be read: {error}"));
         counted.missing.extend(gaps);
-        for (_, key, record) in &noted.started {
+        for (_, key, record) in &journaled.started {
             counted.notes += 1;
-            sink.frame(stream::NOTE, &key.encode(), &record::encode(record)?)?;
+            writer.frame(format::START_MARKER, &key.encode(), &encoding::encode(record)?)?;
         }
-        sink.end(&counted)?;
-        let Counted { records, user_entries, missing, .. } = counted;
+        writer.end(&counted)?;
+        let ExportSummary { records, user_entries, missing, .. } = counted;
         Ok(Exported { records, user_entries, missing, mended })
     }
 }

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::io::Read;
 
-use super::epoch_of_now;
-use super::making::Making;
-use super::stream::{self, Counted, Source, damaged};
+use super::epoch_from_wall_time;
+use super::new_store::NewStore;
+use super::format::{self, ExportSummary, ExportReader, damaged};
 use crate::claim::Record;
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
@@ -15,9 +15,9 @@ use crate::store::embedded::EmbeddedStore;
 use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::disk::{Batch, Database, changes};
 use crate::store::embedded::engine::Engine;
-use crate::store::embedded::parts;
-use crate::store::embedded::queue::Drafted;
-use crate::store::embedded::record::{self, State};
+use crate::store::embedded::chunks;
+use crate::store::embedded::queue::BatchOverlay;
+use crate::store::embedded::encoding::{self, StoreMetadata};
 use crate::store::queue::ordered;
 
 /// How much is handed to the database at once.
@@ -65,50 +65,50 @@ impl<E: Engine> EmbeddedStore<E> {
         from: impl Read,
         incomplete: Incomplete,
     ) -> Result<Imported, StoreError> {
-        let (mut source, head) = Source::begin(from)?;
+        let (mut source, header) = ExportReader::begin(from)?;
         let time = StoreTime::begin(config.base.clock.clone());
-        let state = head.state.unwrap_or_else(|| State {
-            epoch: epoch_of_now(config.base.clock.wall()),
+        let metadata = header.metadata.unwrap_or_else(|| StoreMetadata {
+            epoch: epoch_from_wall_time(config.base.clock.wall()),
             batch: 0,
             mark: time.mark(),
         });
-        let making = Making::begin(config, |name| name == "lost+found")?;
-        let mut filling = Filling::new(&*making.disk, state.mark.store_time);
-        let said = loop {
+        let new_store = NewStore::begin(config, |name| name == "lost+found")?;
+        let mut importer = Importer::new(&*new_store.disk, metadata.mark.store_time);
+        let summary = loop {
             match source.next()? {
-                Ok(frame) => filling.take(frame)?,
-                Err(said) => break said,
+                Ok(frame) => importer.take(frame)?,
+                Err(summary) => break summary,
             }
         };
-        let Filling { ref counted, .. } = filling;
-        let same = |a: &Counted| (a.records, a.user_entries, a.appended, a.notes);
-        if same(counted) != same(&said) {
+        let Importer { ref counted, .. } = importer;
+        let same = |a: &ExportSummary| (a.records, a.user_entries, a.appended, a.notes);
+        if same(counted) != same(&summary) {
             return Err(damaged("does not hold what its end says"));
         }
-        if incomplete == Incomplete::Refuse && !said.missing.is_empty() {
-            let what = format!(
+        if incomplete == Incomplete::Refuse && !summary.missing.is_empty() {
+            let detail = format!(
                 "the export is not whole and was not accepted: {} is missing",
-                said.missing.join("; ")
+                summary.missing.join("; ")
             );
-            return Err(config.base.error(StoreErrorKind::Misuse, &what));
+            return Err(config.base.error(StoreErrorKind::Misuse, &detail));
         }
-        let (notes, mut missing) = (filling.end()?, said.missing);
+        let (notes, mut missing) = (importer.end()?, summary.missing);
         if !missing.is_empty() {
             // With counts that are off, a queue would look for rows that are not there.
             let mut batch = Batch::new();
-            let removed = ordered::recount(&mut Drafted(&*making.disk, &mut batch))?;
-            making.disk.fill(changes(&batch), &[])?;
+            let removed = ordered::recount(&mut BatchOverlay(&*new_store.disk, &mut batch))?;
+            new_store.disk.write_durably(changes(&batch), &[])?;
             missing.extend(
                 (removed > 0).then(|| format!("{removed} entries of queues, of which parts were left")),
             );
         }
-        making.finish(&state, &notes)?;
-        Ok(Imported { records: said.records, user_entries: said.user_entries, missing })
+        new_store.finish(&metadata, &notes)?;
+        Ok(Imported { records: summary.records, user_entries: summary.user_entries, missing })
     }
 }
 
 /// Entries on their way into the database, and what is made anew of them.
-struct Filling<'a> {
+struct Importer<'a> {
     disk: &'a dyn Database,
     /// When a record that can't be decoded is looked at: as soon as can be, like in any other store.
     undecodable_at: Timestamp,
@@ -118,10 +118,10 @@ struct Filling<'a> {
     lists: u64,
     scopes: HashMap<Scope, u64>,
     notes: Vec<(DedupKey, Record)>,
-    counted: Counted,
+    counted: ExportSummary,
 }
 
-impl<'a> Filling<'a> {
+impl<'a> Importer<'a> {
     fn new(disk: &'a dyn Database, undecodable_at: Timestamp) -> Self {
         Self {
             disk,
@@ -132,33 +132,33 @@ impl<'a> Filling<'a> {
             lists: 0,
             scopes: HashMap::new(),
             notes: Vec::new(),
-            counted: Counted::default(),
+            counted: ExportSummary::default(),
         }
     }
 
-    fn take(&mut self, frame: stream::Frame) -> Result<(), StoreError> {
-        let stream::Frame { tag, key, value } = frame;
+    fn take(&mut self, frame: format::Frame) -> Result<(), StoreError> {
+        let format::Frame { tag, key, value } = frame;
         match tag {
-            stream::RECORD => {
+            format::RECORD => {
                 let key = DedupKey::decode(&key).ok_or_else(|| damaged("has a key that is none"))?;
-                let ends = parts::decode(&value).map(|(record, _)| record.expires_at);
+                let ends = chunks::decode(&value).map(|(record, _)| record.expires_at);
                 self.due.push((ends.unwrap_or(self.undecodable_at), key.clone()));
                 *self.scopes.entry(key.scope().clone()).or_default() += 1;
                 self.counted.records += 1;
-                self.put(record::record_key(&key), value)
+                self.put(encoding::record_key(&key), value)
             }
-            stream::PART => self.put(record::of_part(&key), value),
-            stream::QUEUE => self.put(record::of_queue(&key), value),
-            stream::USER => {
+            format::CHUNK => self.put(encoding::chunk_key_from_suffix(&key), value),
+            format::QUEUE => self.put(encoding::queue_key_from_suffix(&key), value),
+            format::USER => {
                 self.counted.user_entries += 1;
-                self.put(record::of_user(&key), value)
+                self.put(encoding::user_key_from_suffix(&key), value)
             }
-            stream::APPENDED => {
+            format::APPENDED => {
                 self.counted.appended += 1;
-                self.put(record::of_appended(&key), value)
+                self.put(encoding::appended_key_from_suffix(&key), value)
             }
-            stream::NOTE => {
-                let note = DedupKey::decode(&key).zip(record::decode(&value));
+            format::START_MARKER => {
+                let note = DedupKey::decode(&key).zip(encoding::decode(&value));
                 self.notes.push(note.ok_or_else(|| damaged("has a note that is none"))?);
                 self.counted.notes += 1;
                 Ok(())
@@ -178,17 +178,17 @@ impl<'a> Filling<'a> {
 
     fn apply(&mut self) -> Result<(), StoreError> {
         let due = std::mem::take(&mut self.due);
-        for (at, list) in record::expiry_lists(due.iter().map(|(at, key)| (*at, key)).collect()) {
+        for (at, list) in encoding::expiry_lists(due.iter().map(|(at, key)| (*at, key)).collect()) {
             self.lists += 1;
-            self.batch.insert(record::expiry_key(at, self.lists), Some(list));
+            self.batch.insert(encoding::expiry_key(at, self.lists), Some(list));
         }
         self.bytes = 0;
-        self.disk.fill(changes(&std::mem::take(&mut self.batch)), &[])
+        self.disk.write_durably(changes(&std::mem::take(&mut self.batch)), &[])
     }
 
     fn end(mut self) -> Result<Vec<(DedupKey, Record)>, StoreError> {
         for (scope, count) in std::mem::take(&mut self.scopes) {
-            self.put(record::count_key(scope.as_str()), record::encode(&count)?)?;
+            self.put(encoding::count_key(scope.as_str()), encoding::encode(&count)?)?;
         }
         self.apply()?;
         Ok(self.notes)

@@ -4,18 +4,18 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::epoch_of_now;
-use super::making::{Making, unmade};
+use super::epoch_from_wall_time;
+use super::new_store::{NewStore, creation_error};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::StoreTime;
 use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::engine::Engine;
-use crate::store::embedded::open::{Found, names, open_database, read_state, sync_directory};
-use crate::store::embedded::record::State;
+use crate::store::embedded::open::{MetadataLookup, file_names, open_database, read_metadata, sync_directory};
+use crate::store::embedded::encoding::StoreMetadata;
 use crate::store::embedded::{EmbeddedStore, journal, wal};
 
 /// What the names of the directories begin with that old files are moved to.
-const OLD: &str = "einmal.reset.";
+const ARCHIVE_PREFIX: &str = "einmal.reset.";
 
 /// What a reset did.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,16 +41,16 @@ impl<E: Engine> EmbeddedStore<E> {
     pub fn reset(config: &EmbeddedConfig<E>) -> Result<Reset, StoreError> {
         let base = &config.base;
         let time = StoreTime::begin(base.clock.clone());
-        let mut state = State { epoch: 0, batch: 0, mark: time.mark() };
-        if E::is_there(&base.path) {
+        let mut metadata = StoreMetadata { epoch: 0, batch: 0, mark: time.mark() };
+        if E::exists(&base.path) {
             match open_database::<E>(base) {
                 Ok(disk) => {
                     // What can't be had of the log is why it is reset.
                     let _ = wal::recover(&base.path, &*disk);
-                    if let Ok(Found::Ours(old)) = read_state(&*disk) {
-                        state.epoch = old.epoch;
-                        state.mark.store_time = state.mark.store_time.max(old.mark.store_time);
-                        state.mark.highest_wall = state.mark.highest_wall.max(old.mark.highest_wall);
+                    if let Ok(MetadataLookup::Valid(old)) = read_metadata(&*disk) {
+                        metadata.epoch = old.epoch;
+                        metadata.mark.store_time = metadata.mark.store_time.max(old.mark.store_time);
+                        metadata.mark.highest_wall = metadata.mark.highest_wall.max(old.mark.highest_wall);
                     }
                 }
                 Err(error) if error.kind() == StoreErrorKind::Locked => return Err(error),
@@ -59,28 +59,28 @@ impl<E: Engine> EmbeddedStore<E> {
             }
         }
         // A synced note of it; the database's own is not older.
-        state.epoch = state.epoch.max(journal::look(&base.path).map_or(0, |noted| noted.epoch));
-        if state.epoch == 0 {
-            state.epoch = epoch_of_now(base.clock.wall());
+        metadata.epoch = metadata.epoch.max(journal::read_only(&base.path).map_or(0, |journaled| journaled.epoch));
+        if metadata.epoch == 0 {
+            metadata.epoch = epoch_from_wall_time(base.clock.wall());
         }
-        let old = move_aside(&base.path).map_err(|error| unmade(config, error))?;
-        Making::begin(config, is_kept)?.finish(&state, &[])?;
+        let old = archive_old_files(&base.path).map_err(|error| creation_error(config, error))?;
+        NewStore::begin(config, survives_reset)?.finish(&metadata, &[])?;
         Ok(Reset { old })
     }
 }
 
-fn is_kept(name: &str) -> bool {
-    name == "lost+found" || name.starts_with(OLD)
+fn survives_reset(name: &str) -> bool {
+    name == "lost+found" || name.starts_with(ARCHIVE_PREFIX)
 }
 
-fn move_aside(path: &Path) -> io::Result<PathBuf> {
+fn archive_old_files(path: &Path) -> io::Result<PathBuf> {
     fs::create_dir_all(path)?;
-    let free = |number: &u32| !path.join(format!("{OLD}{number}")).exists();
+    let free = |number: &u32| !path.join(format!("{ARCHIVE_PREFIX}{number}")).exists();
     let number = (1..=u32::MAX).find(free).ok_or_else(|| io::Error::other("no name is left"))?;
-    let old = path.join(format!("{OLD}{number}"));
+    let old = path.join(format!("{ARCHIVE_PREFIX}{number}"));
     fs::create_dir(&old)?;
-    for name in names(path)? {
-        if !is_kept(&name.to_string_lossy()) {
+    for name in file_names(path)? {
+        if !survives_reset(&name.to_string_lossy()) {
             fs::rename(path.join(&name), old.join(&name))?;
         }
     }

@@ -3,15 +3,15 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
-use super::walk::Walk;
+use super::scanner::Scanner;
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::id::{DedupKey, Scope};
 use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::engine::Engine;
-use crate::store::embedded::open::{Found, read_state, scope_of};
-use crate::store::embedded::parts;
-use crate::store::embedded::record::{self, Kind};
+use crate::store::embedded::open::{MetadataLookup, read_metadata, decode_scope};
+use crate::store::embedded::chunks;
+use crate::store::embedded::encoding::{self, KeyKind};
 use crate::store::embedded::{EmbeddedStore, journal};
 
 /// The most findings that are told in words.
@@ -50,135 +50,135 @@ impl<E: Engine> EmbeddedStore<E> {
     /// When there is no store of this engine, or it is open elsewhere or can't be opened at all.
     pub fn verify(config: &EmbeddedConfig<E>) -> Result<Verified, StoreError> {
         let (disk, damage) = super::open(config)?;
-        let mut look = Look::default();
-        damage.iter().for_each(|damage| look.finding(damage.message().to_owned()));
-        let state = match read_state(&*disk) {
-            Ok(Found::Ours(state)) => Some(state),
-            Ok(Found::Nothing | Found::Other) => {
-                look.finding(
+        let mut verifier = Verifier::default();
+        damage.iter().for_each(|damage| verifier.add_finding(damage.message().to_owned()));
+        let metadata = match read_metadata(&*disk) {
+            Ok(MetadataLookup::Valid(metadata)) => Some(metadata),
+            Ok(MetadataLookup::Empty | MetadataLookup::UnknownFormat) => {
+                verifier.add_finding(
                     "its format, or what it knows of itself, is missing or not known here".to_owned(),
                 );
                 None
             }
             Err(error) => {
-                look.finding(format!("what it knows of itself can't be read: {error}"));
+                verifier.add_finding(format!("what it knows of itself can't be read: {error}"));
                 None
             }
         };
-        match journal::look(&config.base.path) {
-            Ok(noted) => {
-                look.report.notes = noted.started.len() as u64;
-                if let Some(state) = state.filter(|state| state.batch < noted.batch) {
-                    let (known, last) = (state.batch, noted.batch);
-                    look.finding(format!("batch {last} was durable, and the last one there is {known}"));
+        match journal::read_only(&config.base.path) {
+            Ok(journaled) => {
+                verifier.report.notes = journaled.started.len() as u64;
+                if let Some(metadata) = metadata.filter(|metadata| metadata.batch < journaled.batch) {
+                    let (known, last) = (metadata.batch, journaled.batch);
+                    verifier.add_finding(format!("batch {last} was durable, and the last one there is {known}"));
                 }
             }
-            Err(error) => look.finding(error.to_string()),
+            Err(error) => verifier.add_finding(error.to_string()),
         }
-        let mut walk = Walk::new(&*disk);
-        while let Some(page) = walk.page() {
-            page.iter().for_each(|(key, value)| look.at(key, value));
+        let mut scanner = Scanner::new(&*disk);
+        while let Some(page) = scanner.page() {
+            page.iter().for_each(|(key, value)| verifier.check_entry(key, value));
         }
-        if walk.cut_off {
-            look.finding("from some place on nothing can be read".to_owned());
+        if scanner.gave_up {
+            verifier.add_finding("from some place on nothing can be read".to_owned());
         }
-        for error in &walk.gaps {
-            look.finding(format!("a part can't be read: {error}"));
+        for error in &scanner.gaps {
+            verifier.add_finding(format!("a part can't be read: {error}"));
         }
-        let mut report = look.end();
+        let mut report = verifier.finish();
         report.bytes_on_disk = disk.size();
         Ok(report)
     }
 }
 
 #[derive(Default)]
-struct Look {
+struct Verifier {
     report: Verified,
     hasher: RandomState,
     /// By the hash of its key: when a record ends, and until when it is listed.
-    ends: HashMap<u64, Timestamp>,
+    expires_at: HashMap<u64, Timestamp>,
     listed: HashMap<u64, Timestamp>,
     /// How many parts of its result a record has, less those that were met.
-    parts: HashMap<u64, i64>,
-    counted: HashMap<Scope, u64>,
-    there: HashMap<Scope, u64>,
+    chunks: HashMap<u64, i64>,
+    stored_counts: HashMap<Scope, u64>,
+    actual_counts: HashMap<Scope, u64>,
 }
 
-impl Look {
-    fn finding(&mut self, words: String) {
+impl Verifier {
+    fn add_finding(&mut self, message: String) {
         self.report.found += 1;
         if self.report.findings.len() < MAX_FINDINGS {
-            self.report.findings.push(words);
+            self.report.findings.push(message);
         }
     }
 
-    fn at(&mut self, key: &[u8], value: &[u8]) {
-        match record::kind(key) {
-            Kind::Record(bytes) => {
+    fn check_entry(&mut self, key: &[u8], value: &[u8]) {
+        match encoding::kind(key) {
+            KeyKind::Record(bytes) => {
                 let Some(key) = DedupKey::decode(bytes) else {
-                    return self.finding("a record has a key that can't be decoded".to_owned());
+                    return self.add_finding("a record has a key that can't be decoded".to_owned());
                 };
                 self.report.records += 1;
-                *self.there.entry(key.scope().clone()).or_default() += 1;
-                match parts::decode(value) {
-                    Some((record, parts)) => {
+                *self.actual_counts.entry(key.scope().clone()).or_default() += 1;
+                match chunks::decode(value) {
+                    Some((record, chunks)) => {
                         let hash = self.hasher.hash_one(&key);
                         if !record.is_accepted() {
-                            self.ends.insert(hash, record.expires_at);
+                            self.expires_at.insert(hash, record.expires_at);
                         }
-                        if parts > 0 {
-                            *self.parts.entry(hash).or_default() += i64::from(parts);
+                        if chunks > 0 {
+                            *self.chunks.entry(hash).or_default() += i64::from(chunks);
                         }
                     }
-                    None => self.finding(format!("the record of {key} can't be decoded")),
+                    None => self.add_finding(format!("the record of {key} can't be decoded")),
                 }
             }
-            Kind::Part(part) => match part.split_last().and_then(|(_, key)| DedupKey::decode(key)) {
-                Some(key) => *self.parts.entry(self.hasher.hash_one(&key)).or_default() -= 1,
-                None => self.finding("a part of a result has a key that can't be decoded".to_owned()),
+            KeyKind::Chunk(chunk) => match chunk.split_last().and_then(|(_, key)| DedupKey::decode(key)) {
+                Some(key) => *self.chunks.entry(self.hasher.hash_one(&key)).or_default() -= 1,
+                None => self.add_finding("a part of a result has a key that can't be decoded".to_owned()),
             },
-            Kind::Expiry => match (record::due_at(key), record::listed(value)) {
+            KeyKind::Expiry => match (encoding::due_at(key), encoding::decode_list(value)) {
                 (Some(due), Some(keys)) => {
                     for key in keys {
                         let listed = self.listed.entry(self.hasher.hash_one(&key)).or_insert(due);
                         *listed = due.max(*listed);
                     }
                 }
-                _ => self.finding("a list of records that end can't be decoded".to_owned()),
+                _ => self.add_finding("a list of records that end can't be decoded".to_owned()),
             },
-            Kind::Count(scope) => match (scope_of(scope), record::decode(value)) {
+            KeyKind::Count(scope) => match (decode_scope(scope), encoding::decode(value)) {
                 (Some(scope), Some(count)) => {
-                    self.counted.insert(scope, count);
+                    self.stored_counts.insert(scope, count);
                 }
-                _ => self.finding("the number of a scope's records can't be decoded".to_owned()),
+                _ => self.add_finding("the number of a scope's records can't be decoded".to_owned()),
             },
-            Kind::User(_) => self.report.user_entries += 1,
-            Kind::Appended(_) | Kind::Queue(_) | Kind::Ours => {}
-            Kind::Unknown => self.finding("an entry is not known here".to_owned()),
+            KeyKind::User(_) => self.report.user_entries += 1,
+            KeyKind::Appended(_) | KeyKind::Queue(_) | KeyKind::Metadata => {}
+            KeyKind::Unknown => self.add_finding("an entry is not known here".to_owned()),
         }
     }
 
-    fn end(mut self) -> Verified {
+    fn finish(mut self) -> Verified {
         let unlisted =
-            self.ends.iter().filter(|(key, ends)| self.listed.get(key).is_none_or(|due| due < ends));
+            self.expires_at.iter().filter(|(key, expires_at)| self.listed.get(key).is_none_or(|due| due < expires_at));
         let unlisted = unlisted.count();
         if unlisted > 0 {
-            self.finding(format!("no purge would ever meet {unlisted} of the records"));
+            self.add_finding(format!("no purge would ever meet {unlisted} of the records"));
         }
-        let broken = self.parts.values().filter(|missing| **missing != 0).count();
+        let broken = self.chunks.values().filter(|missing| **missing != 0).count();
         if broken > 0 {
-            self.finding(format!("{broken} results have parts that are missing, or too many"));
+            self.add_finding(format!("{broken} results have parts that are missing, or too many"));
         }
-        self.report.scopes = self.there.len() as u64;
-        let (there, counted) = (std::mem::take(&mut self.there), std::mem::take(&mut self.counted));
-        for (scope, count) in &there {
-            let said = counted.get(scope).copied().unwrap_or_default();
-            if said != *count {
-                self.finding(format!("{scope} has {count} records, and counts {said}"));
+        self.report.scopes = self.actual_counts.len() as u64;
+        let (actual_counts, stored_counts) = (std::mem::take(&mut self.actual_counts), std::mem::take(&mut self.stored_counts));
+        for (scope, count) in &actual_counts {
+            let stored = stored_counts.get(scope).copied().unwrap_or_default();
+            if stored != *count {
+                self.add_finding(format!("{scope} has {count} records, and counts {stored}"));
             }
         }
-        for (scope, said) in counted.iter().filter(|(scope, _)| !there.contains_key(*scope)) {
-            self.finding(format!("{scope} has no records, and counts {said}"));
+        for (scope, stored) in stored_counts.iter().filter(|(scope, _)| !actual_counts.contains_key(*scope)) {
+            self.add_finding(format!("{scope} has no records, and counts {stored}"));
         }
         self.report
     }

@@ -13,8 +13,8 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 
 use super::file;
-use super::wire::{
-    Answer, Call, GREETING, Greeting, MAX_FRAME, MAX_GREETING, PATIENCE, Timed, VERSION, Welcome, frame,
+use super::protocol::{
+    Response, Request, GREETING, Greeting, MAX_FRAME, MAX_GREETING, CLIENT_TIMEOUT, DeadlineStream, VERSION, Welcome, frame,
 };
 use crate::claim::{
     Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Token,
@@ -34,7 +34,7 @@ type Result<T> = std::result::Result<T, StoreError>;
 /// The most calls under way. The worker syncs those together that come together.
 const MAX_CALLS: usize = 32;
 /// For a call, with its wait for a turn.
-const TIME_LIMIT: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An [`EmbeddedStore`](crate::store::embedded::EmbeddedStore) that a worker has open, reached through the socket in its
 /// directory. For operators' tools: what only workers and relays do is refused with [`Misuse`](StoreErrorKind::Misuse).
@@ -43,14 +43,14 @@ const TIME_LIMIT: Duration = Duration::from_secs(30);
 /// seconds without an answer, and while no worker has the store open. The next worker is found by itself.
 #[derive(Clone)]
 pub struct SocketStore {
-    line: Arc<Line>,
+    pool: Arc<ConnectionPool>,
     capabilities: Capabilities,
 }
 
-struct Line {
+struct ConnectionPool {
     directory: PathBuf,
     limit: Duration,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// Each with the time of its last use.
     idle: Mutex<Vec<(UnixStream, Duration)>>,
 }
@@ -60,7 +60,7 @@ impl fmt::Debug for SocketStore {
         let mut debug = f.debug_struct("SocketStore");
         debug
             .field("engine", &self.capabilities.name)
-            .field("path", &self.line.directory)
+            .field("path", &self.pool.directory)
             .finish_non_exhaustive()
     }
 }
@@ -73,53 +73,53 @@ impl SocketStore {
     /// [`Misuse`](StoreErrorKind::Misuse) when this user has no right to the socket, or the worker speaks another version;
     /// [`Unavailable`](StoreErrorKind::Unavailable) when it does not answer.
     pub async fn connect(directory: &Path) -> Result<Option<Self>> {
-        Self::connect_within(directory, TIME_LIMIT).await
+        Self::connect_with_timeout(directory, CALL_TIMEOUT).await
     }
 
-    pub(super) async fn connect_within(directory: &Path, limit: Duration) -> Result<Option<Self>> {
+    pub(super) async fn connect_with_timeout(directory: &Path, limit: Duration) -> Result<Option<Self>> {
         let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
-        let turns = Arc::new(Semaphore::new(MAX_CALLS));
-        let line = Arc::new(Line { directory, limit, turns, idle: Mutex::default() });
-        let first = |line: &Line| {
-            let Some((stream, capabilities)) = line.dial()? else { return Ok(None) };
-            line.keep(stream);
+        let permits = Arc::new(Semaphore::new(MAX_CALLS));
+        let pool = Arc::new(ConnectionPool { directory, limit, permits, idle: Mutex::default() });
+        let first = |pool: &ConnectionPool| {
+            let Some((stream, capabilities)) = pool.open_connection()? else { return Ok(None) };
+            pool.put_idle(stream);
             Ok(Some(capabilities))
         };
-        Ok(line.in_turn(first).await?.map(|capabilities| Self { line, capabilities }))
+        Ok(pool.run_blocking(first).await?.map(|capabilities| Self { pool, capabilities }))
     }
 
-    async fn call<T: DeserializeOwned + Send + 'static>(&self, call: Call) -> Result<T> {
-        self.line.in_turn(move |line| line.exchange(&frame(&call)?)).await
+    async fn request<T: DeserializeOwned + Send + 'static>(&self, request: Request) -> Result<T> {
+        self.pool.run_blocking(move |pool| pool.exchange(&frame(&request)?)).await
     }
 
-    async fn call_many<T: DeserializeOwned + Send + 'static>(
+    async fn request_many<T: DeserializeOwned + Send + 'static>(
         &self,
         items: usize,
-        call: Call,
+        request: Request,
     ) -> Vec<Result<T>> {
-        match self.call::<Vec<Answer<T>>>(call).await {
-            Ok(answers) => answers.into_iter().map(|answer| Ok(answer?)).collect(),
+        match self.request::<Vec<Response<T>>>(request).await {
+            Ok(responses) => responses.into_iter().map(|response| Ok(response?)).collect(),
             Err(error) => (0..items).map(|_| Err(error.clone())).collect(),
         }
     }
 
-    fn refuse<T>(&self, call: &str) -> Result<T> {
-        let what = format!("`{call}` is for the worker that has it open, and does not go through its socket");
-        Err(self.line.error(StoreErrorKind::Misuse, &what))
+    fn refuse<T>(&self, request: &str) -> Result<T> {
+        let detail = format!("`{request}` is for the worker that has it open, and does not go through its socket");
+        Err(self.pool.error(StoreErrorKind::Misuse, &detail))
     }
 }
 
-impl Line {
+impl ConnectionPool {
     /// Runs `work` where it may block.
-    async fn in_turn<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let line = Arc::clone(self);
+        let pool = Arc::clone(self);
         let done = async {
-            let turn = Arc::clone(&self.turns).acquire_owned().await.map_err(io::Error::other)?;
+            let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(io::Error::other)?;
             // The turn goes with the work, which a caller that gives up can't stop.
-            let work = move || (work(&line), turn).0;
+            let work = move || (work(&pool), permit).0;
             tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
         };
         let done = tokio::time::timeout(self.limit, done).await.map_err(io::Error::from).flatten();
@@ -130,38 +130,38 @@ impl Line {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn keep(&self, stream: UnixStream) {
+    fn put_idle(&self, stream: UnixStream) {
         self.idle().push((stream, SystemClock.monotonic()));
     }
 
     /// One that the worker is not about to end for its silence.
-    fn kept(&self) -> Option<UnixStream> {
+    fn take_idle(&self) -> Option<UnixStream> {
         let (now, mut idle) = (SystemClock.monotonic(), self.idle());
-        idle.retain(|(_, used)| now.saturating_sub(*used) < PATIENCE / 2);
+        idle.retain(|(_, used)| now.saturating_sub(*used) < CLIENT_TIMEOUT / 2);
         idle.pop().map(|(stream, _)| stream)
     }
 
-    fn exchange<T: DeserializeOwned>(&self, call: &[u8]) -> Result<T> {
-        let nobody = || self.error(StoreErrorKind::Unavailable, "no worker has it open now");
+    fn exchange<T: DeserializeOwned>(&self, request: &[u8]) -> Result<T> {
+        let no_worker = || self.error(StoreErrorKind::Unavailable, "no worker has it open now");
         loop {
-            let (stream, was_kept) = match self.kept() {
+            let (stream, was_reused) = match self.take_idle() {
                 Some(stream) => (stream, true),
-                None => (self.dial()?.ok_or_else(nobody)?.0, false),
+                None => (self.open_connection()?.ok_or_else(no_worker)?.0, false),
             };
-            let mut timed = Timed::new(&stream, self.limit);
-            match timed.write_all(call) {
+            let mut connection = DeadlineStream::new(&stream, self.limit);
+            match connection.write_all(request) {
                 // It was of a worker that has gone. Only a call that nobody got whole is sent again unasked.
-                Err(error) if was_kept && is_cut(&error) => continue,
+                Err(error) if was_reused && is_disconnect(&error) => continue,
                 sent => sent.map_err(|error| self.failed(error))?,
             }
-            let answer: Answer<T> = timed.receive(MAX_FRAME).map_err(|error| self.failed(error))?;
-            self.keep(stream);
-            return Ok(answer?);
+            let response: Response<T> = connection.receive(MAX_FRAME).map_err(|error| self.failed(error))?;
+            self.put_idle(stream);
+            return Ok(response?);
         }
     }
 
     /// `None` when nobody listens.
-    fn dial(&self) -> Result<Option<(UnixStream, Capabilities)>> {
+    fn open_connection(&self) -> Result<Option<(UnixStream, Capabilities)>> {
         let stream = match file::connect(&self.directory) {
             Ok(stream) => stream,
             Err(error) => match error.kind() {
@@ -171,32 +171,32 @@ impl Line {
                 _ => return Err(self.failed(error)),
             },
         };
-        let mut timed = Timed::new(&stream, self.limit);
-        let greeting: Greeting = match timed.receive(MAX_GREETING) {
+        let mut connection = DeadlineStream::new(&stream, self.limit);
+        let greeting: Greeting = match connection.receive(MAX_GREETING) {
             // It was just closing.
-            Err(error) if is_cut(&error) && !self.directory.join(SOCKET).exists() => return Ok(None),
+            Err(error) if is_disconnect(&error) && !self.directory.join(SOCKET).exists() => return Ok(None),
             greeting => greeting.map_err(|error| self.failed(error))?,
         };
         if greeting.magic != GREETING.magic {
             return Err(self.failed(ErrorKind::InvalidData.into()));
         }
         if greeting.version != VERSION {
-            let what = format!(
+            let detail = format!(
                 "its worker speaks version {} of the socket's protocol, and this program version {VERSION}: use a program of the worker's release",
                 greeting.version
             );
-            return Err(self.error(StoreErrorKind::Misuse, &what));
+            return Err(self.error(StoreErrorKind::Misuse, &detail));
         }
         let (engine, max_value) =
-            timed.receive::<Welcome>(MAX_GREETING).map_err(|error| self.failed(error))??;
-        timed.send(&GREETING).map_err(|error| self.failed(error))?;
+            connection.receive::<Welcome>(MAX_GREETING).map_err(|error| self.failed(error))??;
+        connection.send(&GREETING).map_err(|error| self.failed(error))?;
         let name = ["sled", "fjall"].into_iter().find(|name| *name == engine).unwrap_or("embedded");
         Ok(Some((stream, Capabilities::new(name, max_value).durable(true))))
     }
 
     fn failed(&self, error: io::Error) -> StoreError {
         use StoreErrorKind::{Misuse, Unavailable};
-        let (kind, what) = match error.kind() {
+        let (kind, detail) = match error.kind() {
             ErrorKind::PermissionDenied => (
                 Misuse,
                 format!("this user has no right to {SOCKET}: run as the user that the worker runs as"),
@@ -207,18 +207,18 @@ impl Line {
             ErrorKind::TimedOut | ErrorKind::WouldBlock => {
                 (Unavailable, format!("its worker has not answered within {:?}", self.limit))
             }
-            _ if is_cut(&error) => (Unavailable, "its worker went away without an answer".to_owned()),
+            _ if is_disconnect(&error) => (Unavailable, "its worker went away without an answer".to_owned()),
             _ => (Unavailable, format!("its worker can't be reached ({error})")),
         };
-        self.error(kind, &what).with_source(error)
+        self.error(kind, &detail).with_source(error)
     }
 
-    fn error(&self, kind: StoreErrorKind, what: &str) -> StoreError {
-        StoreError::new(kind, format!("the store {}: {what}", self.directory.display()))
+    fn error(&self, kind: StoreErrorKind, detail: &str) -> StoreError {
+        StoreError::new(kind, format!("the store {}: {detail}", self.directory.display()))
     }
 }
 
-fn is_cut(error: &io::Error) -> bool {
+fn is_disconnect(error: &io::Error) -> bool {
     use ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, UnexpectedEof};
     matches!(error.kind(), BrokenPipe | ConnectionReset | NotConnected | UnexpectedEof)
 }
@@ -234,11 +234,11 @@ impl DedupStore for SocketStore {
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer>> {
-        self.call_many(requests.len(), Call::Claim(requests)).await
+        self.request_many(requests.len(), Request::Claim(requests)).await
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer>> {
-        self.call_many(requests.len(), Call::Settle(requests)).await
+        self.request_many(requests.len(), Request::Settle(requests)).await
     }
 
     async fn sync_starts(&self, _: &[Claim]) -> Result<()> {
@@ -246,23 +246,23 @@ impl DedupStore for SocketStore {
     }
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>> {
-        self.call(Call::Get(key.clone())).await
+        self.request(Request::Get(key.clone())).await
     }
 
     async fn list_records(&self, query: RecordQuery) -> Result<RecordPage> {
-        self.call(Call::ListRecords(query)).await
+        self.request(Request::ListRecords(query)).await
     }
 
     async fn store_time(&self) -> Result<Timestamp> {
-        self.call(Call::StoreTime).await
+        self.request(Request::StoreTime).await
     }
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer> {
-        self.call(Call::Forget(key.clone())).await
+        self.request(Request::Forget(key.clone())).await
     }
 
     async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer> {
-        self.call(Call::Force(key.clone(), retention)).await
+        self.request(Request::Force(key.clone(), retention)).await
     }
 
     async fn expired_claims(&self, _: usize) -> Result<Vec<(DedupKey, Record)>> {
@@ -274,7 +274,7 @@ impl DedupStore for SocketStore {
     }
 
     async fn stats(&self) -> Result<Stats> {
-        self.call(Call::Stats).await
+        self.request(Request::Stats).await
     }
 }
 
@@ -289,7 +289,7 @@ impl QueueStore for SocketStore {
     }
 
     async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>> {
-        self.call(Call::Accept(requests)).await
+        self.request(Request::Accept(requests)).await
     }
 
     async fn hold(&self, _: Token, _: Vec<(QueueName, Duration)>) -> Result<Vec<Holding>> {
@@ -309,15 +309,15 @@ impl QueueStore for SocketStore {
     }
 
     async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
-        self.call(Call::Note(id, noting)).await
+        self.request(Request::Note(id, noting)).await
     }
 
     async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<()> {
-        self.call(Call::Bury(entry, reason, history)).await
+        self.request(Request::DeadLetter(entry, reason, history)).await
     }
 
     async fn look(&self) -> Result<Vec<Counts>> {
-        self.call(Call::Look).await
+        self.request(Request::QueueStats).await
     }
 
     async fn list(
@@ -327,14 +327,14 @@ impl QueueStore for SocketStore {
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {
-        self.call(Call::List(queue.clone(), which, after, limit)).await
+        self.request(Request::List(queue.clone(), which, after, limit)).await
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
-        self.call(Call::Resend(queue.clone(), numbers)).await
+        self.request(Request::Resend(queue.clone(), numbers)).await
     }
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
-        self.call(Call::Discard(queue.clone(), numbers)).await
+        self.request(Request::Discard(queue.clone(), numbers)).await
     }
 }

@@ -12,41 +12,41 @@ use std::time::Duration;
 use serde::Serialize;
 use slab::Slab;
 
-use super::file::{self, Bound};
-use super::wire::{
-    Answer, Call, Fault, GREETING, Greeting, MAX_FRAME, MAX_GREETING, PATIENCE, Timed, Welcome, frame,
+use super::file::{self, SocketFile};
+use super::protocol::{
+    Response, Request, WireError, GREETING, Greeting, MAX_FRAME, MAX_GREETING, CLIENT_TIMEOUT, DeadlineStream, Welcome, frame,
 };
 use crate::error::{StoreError, StoreErrorKind};
-use crate::store::embedded::shared::closed;
+use crate::store::embedded::shared_state::closed;
 use crate::store::embedded::{EmbeddedStore, Engine, thread};
 use crate::store::{DedupStore, no_queue};
 
 /// Three clients at their busiest. Each costs the worker a thread and a file descriptor.
 pub(super) const MAX_CONNECTIONS: usize = 96;
 /// After `accept` has failed, as it does while the process has no descriptor left.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Listens until it is stopped or dropped. Either must come while the database is locked: afterwards the socket's name is
 /// the next process's.
-pub(in crate::store::embedded) struct Listening {
+pub(in crate::store::embedded) struct SocketServer {
     server: Arc<Server>,
-    bound: Bound,
+    socket_file: SocketFile,
 }
 
 struct Server {
     store: Box<dyn Fn() -> Option<Box<dyn DedupStore>> + Send + Sync>,
     welcome: Welcome,
     /// `None` once it is stopped.
-    open: Mutex<Option<Open>>,
+    open: Mutex<Option<OpenSockets>>,
 }
 
-struct Open {
+struct OpenSockets {
     /// The listener once more, as the type that has `shutdown`.
     listener: UnixStream,
     connections: Slab<Arc<UnixStream>>,
 }
 
-impl Listening {
+impl SocketServer {
     /// Makes `store` listen, if it is to. A store is of use without, so a failure is only said.
     pub(in crate::store::embedded) fn begin<E: Engine>(store: &EmbeddedStore<E>) {
         let base = &store.handle.shared.base;
@@ -66,16 +66,16 @@ impl Listening {
 
     fn new<E: Engine>(store: &EmbeddedStore<E>) -> io::Result<Self> {
         let (base, weak) = (&store.handle.shared.base, Arc::downgrade(&store.handle));
-        let (listener, bound) = file::bind(&base.path)?;
-        let again = listener.try_clone().inspect_err(|_| bound.remove())?;
+        let (listener, socket_file) = file::bind(&base.path)?;
+        let again = listener.try_clone().inspect_err(|_| socket_file.remove())?;
         let server = Arc::new(Server {
             store: Box::new(move || {
                 Some(Box::new(EmbeddedStore::<E> { handle: weak.upgrade()?, engine: PhantomData }))
             }),
             welcome: Ok((E::NAME.to_owned(), base.max_value)),
-            open: Mutex::new(Some(Open { listener: OwnedFd::from(again).into(), connections: Slab::new() })),
+            open: Mutex::new(Some(OpenSockets { listener: OwnedFd::from(again).into(), connections: Slab::new() })),
         });
-        let listening = Self { server: Arc::clone(&server), bound };
+        let listening = Self { server: Arc::clone(&server), socket_file };
         thread("einmal-socket", move || server.accept(&listener)).map_err(io::Error::other)?;
         Ok(listening)
     }
@@ -85,23 +85,23 @@ impl Listening {
         let Some(open) = self.server.open().take() else { return };
         // On Linux that wakes `accept`, also when the file is gone. Elsewhere it takes a connection.
         if open.listener.shutdown(Shutdown::Both).is_err() {
-            let _ = file::connect(&self.bound.directory);
+            let _ = file::connect(&self.socket_file.directory);
         }
-        self.bound.remove();
+        self.socket_file.remove();
         for (_, connection) in open.connections {
             let _ = connection.shutdown(Shutdown::Read);
         }
     }
 }
 
-impl Drop for Listening {
+impl Drop for SocketServer {
     fn drop(&mut self) {
         self.stop();
     }
 }
 
 impl Server {
-    fn open(&self) -> MutexGuard<'_, Option<Open>> {
+    fn open(&self) -> MutexGuard<'_, Option<OpenSockets>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -109,7 +109,7 @@ impl Server {
         while self.open().is_some() {
             match listener.accept() {
                 Ok((stream, _)) => self.admit(Arc::new(stream)),
-                Err(_) if self.open().is_some() => std::thread::sleep(PAUSE),
+                Err(_) if self.open().is_some() => std::thread::sleep(ACCEPT_RETRY_DELAY),
                 Err(_) => {}
             }
         }
@@ -117,17 +117,17 @@ impl Server {
 
     fn admit(self: &Arc<Self>, stream: Arc<UnixStream>) {
         let slot = match &mut *self.open() {
-            Some(Open { connections, .. }) if connections.len() < MAX_CONNECTIONS => {
+            Some(OpenSockets { connections, .. }) if connections.len() < MAX_CONNECTIONS => {
                 Some(connections.insert(Arc::clone(&stream)))
             }
             Some(_) => None,
             None => return,
         };
         let Some(slot) = slot else {
-            let what = format!("the store's socket has {MAX_CONNECTIONS} connections, and takes no more");
-            let busy: Welcome = Err(StoreError::new(StoreErrorKind::Unavailable, what).into());
+            let detail = format!("the store's socket has {MAX_CONNECTIONS} connections, and takes no more");
+            let busy: Welcome = Err(StoreError::new(StoreErrorKind::Unavailable, detail).into());
             // It fits into the new connection's buffer, so that this thread does not wait.
-            return drop(greet(&mut Timed::new(&stream, PAUSE), &busy));
+            return drop(greet(&mut DeadlineStream::new(&stream, ACCEPT_RETRY_DELAY), &busy));
         };
         // Also after a panic, and when there is no thread to be had.
         let server = scopeguard::guard(Arc::clone(self), move |server| {
@@ -138,56 +138,56 @@ impl Server {
     }
 
     fn serve(&self, stream: &UnixStream) -> io::Result<()> {
-        let mut timed = Timed::new(stream, PATIENCE);
-        greet(&mut timed, &self.welcome)?;
-        if timed.receive::<Greeting>(MAX_GREETING)? != GREETING {
+        let mut connection = DeadlineStream::new(stream, CLIENT_TIMEOUT);
+        greet(&mut connection, &self.welcome)?;
+        if connection.receive::<Greeting>(MAX_GREETING)? != GREETING {
             return Ok(());
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         loop {
-            let call = Timed::new(stream, PATIENCE).receive(MAX_FRAME)?;
+            let request = DeadlineStream::new(stream, CLIENT_TIMEOUT).receive(MAX_FRAME)?;
             let store = (self.store)().ok_or_else(closed);
-            let answer = runtime.block_on(async move { run(&*store?, call).await });
-            let mut timed = Timed::new(stream, PATIENCE);
-            match answer {
-                Ok(frame) => timed.write_all(&frame)?,
-                Err(error) => timed.send(&Answer::<()>::Err(error.into()))?,
+            let response = runtime.block_on(async move { run(&*store?, request).await });
+            let mut connection = DeadlineStream::new(stream, CLIENT_TIMEOUT);
+            match response {
+                Ok(frame) => connection.write_all(&frame)?,
+                Err(error) => connection.send(&Response::<()>::Err(error.into()))?,
             }
         }
     }
 }
 
-fn greet(timed: &mut Timed<'_>, welcome: &Welcome) -> io::Result<()> {
-    timed.send(&GREETING)?;
-    timed.send(welcome)
+fn greet(connection: &mut DeadlineStream<'_>, welcome: &Welcome) -> io::Result<()> {
+    connection.send(&GREETING)?;
+    connection.send(welcome)
 }
 
-/// The frame that answers `call`.
-async fn run(store: &dyn DedupStore, call: Call) -> Result<Vec<u8>, StoreError> {
+/// The frame that answers `request`.
+async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreError> {
     let queue = store.queue().ok_or_else(no_queue)?;
-    match call {
-        Call::Get(key) => one(store.get(&key).await?),
-        Call::ListRecords(query) => one(store.list_records(query).await?),
-        Call::StoreTime => one(store.store_time().await?),
-        Call::Stats => one(store.stats().await?),
-        Call::Forget(key) => one(store.forget(&key).await?),
-        Call::Force(key, retention) => one(store.force(&key, retention).await?),
-        Call::Claim(requests) => each(store.claim_many(requests).await),
-        Call::Settle(requests) => each(store.settle_many(requests).await),
-        Call::Accept(requests) => one(queue.accept(requests).await?),
-        Call::Note(id, noting) => one(queue.note(id, noting).await?),
-        Call::Bury(entry, reason, history) => one(queue.bury(entry, reason, history).await?),
-        Call::Look => one(queue.look().await?),
-        Call::List(name, which, after, limit) => one(queue.list(&name, which, after, limit).await?),
-        Call::Resend(name, numbers) => one(queue.resend(&name, numbers).await?),
-        Call::Discard(name, numbers) => one(queue.discard(&name, numbers).await?),
+    match request {
+        Request::Get(key) => single_response(store.get(&key).await?),
+        Request::ListRecords(query) => single_response(store.list_records(query).await?),
+        Request::StoreTime => single_response(store.store_time().await?),
+        Request::Stats => single_response(store.stats().await?),
+        Request::Forget(key) => single_response(store.forget(&key).await?),
+        Request::Force(key, retention) => single_response(store.force(&key, retention).await?),
+        Request::Claim(requests) => batch_response(store.claim_many(requests).await),
+        Request::Settle(requests) => batch_response(store.settle_many(requests).await),
+        Request::Accept(requests) => single_response(queue.accept(requests).await?),
+        Request::Note(id, noting) => single_response(queue.note(id, noting).await?),
+        Request::DeadLetter(entry, reason, history) => single_response(queue.bury(entry, reason, history).await?),
+        Request::QueueStats => single_response(queue.look().await?),
+        Request::List(name, which, after, limit) => single_response(queue.list(&name, which, after, limit).await?),
+        Request::Resend(name, numbers) => single_response(queue.resend(&name, numbers).await?),
+        Request::Discard(name, numbers) => single_response(queue.discard(&name, numbers).await?),
     }
 }
 
-fn one(value: impl Serialize) -> Result<Vec<u8>, StoreError> {
-    frame(&Answer::Ok(value))
+fn single_response(value: impl Serialize) -> Result<Vec<u8>, StoreError> {
+    frame(&Response::Ok(value))
 }
 
-fn each<T: Serialize>(answers: Vec<Result<T, StoreError>>) -> Result<Vec<u8>, StoreError> {
-    one(answers.into_iter().map(|answer| answer.map_err(Fault::from)).collect::<Vec<_>>())
+fn batch_response<T: Serialize>(responses: Vec<Result<T, StoreError>>) -> Result<Vec<u8>, StoreError> {
+    single_response(responses.into_iter().map(|response| response.map_err(WireError::from)).collect::<Vec<_>>())
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::server::MAX_CONNECTIONS;
-use super::wire::{Call, GREETING, Greeting, MAX_GREETING, Timed, Welcome, frame};
+use super::protocol::{Request, GREETING, Greeting, MAX_GREETING, DeadlineStream, Welcome, frame};
 use super::{SocketStore, file};
 use crate::error::StoreErrorKind;
 use crate::store::DedupStore;
@@ -17,19 +17,19 @@ use crate::store::embedded::tests::on_fjall::suite::{Config, Store, complete, op
 #[cfg(not(feature = "fjall"))]
 use crate::store::embedded::tests::on_sled::suite::{Config, Store, complete, open};
 
-const LONG: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection that the worker has welcomed.
-fn welcomed(path: &Path) -> UnixStream {
+fn connect_raw(path: &Path) -> UnixStream {
     let stream = file::connect(path).unwrap();
-    let mut timed = Timed::new(&stream, LONG);
-    assert_eq!(timed.receive::<Greeting>(MAX_GREETING).unwrap(), GREETING);
-    timed.receive::<Welcome>(MAX_GREETING).unwrap().unwrap();
+    let mut connection = DeadlineStream::new(&stream, TIMEOUT);
+    assert_eq!(connection.receive::<Greeting>(MAX_GREETING).unwrap(), GREETING);
+    connection.receive::<Welcome>(MAX_GREETING).unwrap().unwrap();
     stream
 }
 
 #[tokio::test]
-async fn only_the_owner_has_a_right_to_the_socket_at_any_moment() {
+async fn socket_is_accessible_only_to_its_owner_at_all_times() {
     let dir = tempfile::tempdir().unwrap();
     let _store = open(dir.path()).await;
     let socket = dir.path().join("einmal.sock");
@@ -37,9 +37,9 @@ async fn only_the_owner_has_a_right_to_the_socket_at_any_moment() {
     assert!(found.file_type().is_socket());
     assert_eq!(found.mode() & 0o777, 0o600);
 
-    let hidden = dir.path().join("hidden");
-    file::bind_hidden(&hidden).unwrap();
-    assert_eq!(fs::metadata(hidden).unwrap().mode() & 0o777, 0o700);
+    let staging_dir = dir.path().join("hidden");
+    file::bind_in_staging_dir(&staging_dir).unwrap();
+    assert_eq!(fs::metadata(staging_dir).unwrap().mode() & 0o777, 0o700);
 
     // No mode keeps root out.
     if found.uid() != 0 {
@@ -52,7 +52,7 @@ async fn only_the_owner_has_a_right_to_the_socket_at_any_moment() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn a_path_can_be_longer_than_an_address() {
+async fn socket_works_in_a_directory_with_a_very_long_path() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("long".repeat(50));
     let store = open(&path).await;
@@ -62,7 +62,7 @@ async fn a_path_can_be_longer_than_an_address() {
 }
 
 #[tokio::test]
-async fn a_store_opens_without_a_socket_that_is_off_or_cannot_be_made() {
+async fn store_opens_when_its_socket_is_disabled_or_cannot_be_created() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(Config::builder(dir.path()).socket(false).build().unwrap()).await.unwrap();
     assert!(!dir.path().join("einmal.sock").exists());
@@ -74,7 +74,7 @@ async fn a_store_opens_without_a_socket_that_is_off_or_cannot_be_made() {
 }
 
 #[tokio::test]
-async fn a_store_leaves_the_socket_of_one_that_took_its_place() {
+async fn dropping_a_moved_store_keeps_the_socket_of_its_replacement() {
     let dir = tempfile::tempdir().unwrap();
     let (path, moved) = (dir.path().join("store"), dir.path().join("moved"));
     let old = open(&path).await;
@@ -86,10 +86,10 @@ async fn a_store_leaves_the_socket_of_one_that_took_its_place() {
 }
 
 #[tokio::test]
-async fn rubbish_ends_its_connection_and_a_slow_client_holds_nothing_up() {
+async fn garbage_closes_its_connection_and_slow_clients_block_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
-    let (hello, stats) = (frame(&GREETING).unwrap(), frame(&Call::Stats).unwrap());
+    let (hello, stats) = (frame(&GREETING).unwrap(), frame(&Request::Stats).unwrap());
     let other_version = frame(&Greeting { version: 0, ..GREETING }).unwrap();
     let all: [[&[u8]; 2]; 5] = [
         [b"GET / HTTP/1.1\r\n", b""],
@@ -98,40 +98,40 @@ async fn rubbish_ends_its_connection_and_a_slow_client_holds_nothing_up() {
         [&hello, &[0, 0, 0, 1, 99]],
         [&hello, &[0, 0, 0, 2, 3, 0]],
     ];
-    for rubbish in all {
-        let stream = welcomed(dir.path());
-        let mut timed = Timed::new(&stream, LONG);
-        timed.write_all(&rubbish.concat()).unwrap();
-        let ended = timed.read(&mut [0]).map_err(|error| error.kind());
-        assert!(matches!(ended, Ok(0) | Err(ErrorKind::ConnectionReset)), "{rubbish:?}: {ended:?}");
+    for garbage in all {
+        let stream = connect_raw(dir.path());
+        let mut connection = DeadlineStream::new(&stream, TIMEOUT);
+        connection.write_all(&garbage.concat()).unwrap();
+        let ended = connection.read(&mut [0]).map_err(|error| error.kind());
+        assert!(matches!(ended, Ok(0) | Err(ErrorKind::ConnectionReset)), "{garbage:?}: {ended:?}");
     }
     // One vanishes before its answer, one stops within a call, one reads no answers.
-    welcomed(dir.path()).write_all(&[&*hello, &stats].concat()).unwrap();
-    let (mut stopped, mut deaf) = (welcomed(dir.path()), welcomed(dir.path()));
+    connect_raw(dir.path()).write_all(&[&*hello, &stats].concat()).unwrap();
+    let (mut stopped, mut not_reading) = (connect_raw(dir.path()), connect_raw(dir.path()));
     stopped.write_all(&[&*hello, &[0, 0, 1]].concat()).unwrap();
-    deaf.write_all(&[hello, frame(&Call::StoreTime).unwrap().repeat(1000)].concat()).unwrap();
+    not_reading.write_all(&[hello, frame(&Request::StoreTime).unwrap().repeat(1000)].concat()).unwrap();
 
     complete(&store, 1).await;
     assert_eq!(SocketStore::connect(dir.path()).await.unwrap().unwrap().stats().await.unwrap().keys, 1);
     store.close().await.unwrap();
-    assert_eq!(Timed::new(&stopped, LONG).read(&mut [0]).unwrap(), 0);
+    assert_eq!(DeadlineStream::new(&stopped, TIMEOUT).read(&mut [0]).unwrap(), 0);
     open(dir.path()).await;
 }
 
 #[tokio::test]
-async fn connections_are_bounded() {
+async fn connections_over_the_limit_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let _store = open(dir.path()).await;
-    let mut held: Vec<_> = (0..MAX_CONNECTIONS).map(|_| welcomed(dir.path())).collect();
+    let mut held: Vec<_> = (0..MAX_CONNECTIONS).map(|_| connect_raw(dir.path())).collect();
     let error = SocketStore::connect(dir.path()).await.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains("takes no more"), "{error}");
     held.pop();
-    let room = async { while SocketStore::connect(dir.path()).await.is_err() {} };
-    tokio::time::timeout(LONG, room).await.unwrap();
+    let wait_for_slot = async { while SocketStore::connect(dir.path()).await.is_err() {} };
+    tokio::time::timeout(TIMEOUT, wait_for_slot).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_worker_of_another_version_or_a_silent_one_is_named() {
+async fn version_mismatch_and_unresponsive_worker_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     let listener = UnixListener::bind(dir.path().join("einmal.sock")).unwrap();
     let worker = std::thread::spawn(move || {
@@ -144,6 +144,6 @@ async fn a_worker_of_another_version_or_a_silent_one_is_named() {
     assert!(error.to_string().contains("its worker speaks version 99"), "{error}");
 
     let _silent = worker.join().unwrap();
-    let error = SocketStore::connect_within(dir.path(), Duration::from_millis(50)).await.unwrap_err();
+    let error = SocketStore::connect_with_timeout(dir.path(), Duration::from_millis(50)).await.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains("has not answered within 50ms"), "{error}");
 }

@@ -7,18 +7,18 @@ use crate::store::queue::QueueStore;
 use crate::store::transactional::TransactionalStore;
 
 #[tokio::test]
-async fn no_answer_before_the_sync_and_the_key_is_in_progress_meanwhile() {
+async fn completion_returns_after_the_sync_and_the_key_is_in_progress_until_then() {
     let dir = tempfile::tempdir().unwrap();
-    let clock = Hands::new();
-    let (store, hand) = open_held(dir.path(), |config| config.clock(Arc::<Hands>::clone(&clock)));
-    let (key, before) = (key("a"), hand.syncs());
+    let clock = ManualClock::new();
+    let (store, faults) = open_with_faults(dir.path(), |config| config.clock(Arc::<ManualClock>::clone(&clock)));
+    let (key, before) = (key("a"), faults.syncs());
     let claim = acquire(&store, &key).await;
-    hand.hold();
+    faults.hold();
     let completing = {
         let (store, claim) = (store.clone(), claim.clone());
         tokio::spawn(async move { store.complete(&claim, None).await })
     };
-    until(|| hand.applies() == 1).await;
+    until(|| faults.applies() == 1).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(!completing.is_finished(), "answered before the sync");
 
@@ -26,18 +26,18 @@ async fn no_answer_before_the_sync_and_the_key_is_in_progress_meanwhile() {
     clock.advance(Duration::from_secs(60));
     assert!(matches!(store.claim(request(&key)).await.unwrap(), ClaimAnswer::InProgress { .. }));
     assert_eq!(store.get(&key).await.unwrap().unwrap().phase_name(), "in_progress");
-    let mut again = tokio_task(&store, &claim);
+    let mut again = spawn_complete(&store, &claim);
     assert!(tokio::time::timeout(Duration::from_millis(50), &mut again).await.is_err());
 
-    hand.release();
+    faults.release();
     assert!(applied(&completing.await.unwrap().unwrap()));
     assert!(applied(&again.await.unwrap().unwrap()), "the same settle gets the same answer");
-    assert_eq!(hand.syncs(), before + 1, "and writes nothing of its own");
+    assert_eq!(faults.syncs(), before + 1, "and writes nothing of its own");
     assert!(is_completed(&store, &key).await);
     assert!(store.handle.shared.table.lock(&key).is_empty(), "what is durable leaves the memory");
 }
 
-fn tokio_task(store: &Store, claim: &Claim) -> tokio::task::JoinHandle<Result<SettleAnswer, StoreError>> {
+fn spawn_complete(store: &Store, claim: &Claim) -> tokio::task::JoinHandle<Result<SettleAnswer, StoreError>> {
     let (store, claim) = (store.clone(), claim.clone());
     tokio::spawn(async move { store.complete(&claim, None).await })
 }
@@ -45,15 +45,15 @@ fn tokio_task(store: &Store, claim: &Claim) -> tokio::task::JoinHandle<Result<Se
 /// The entry must still be in memory when the writer is in the sync: sled has the record by then, and a
 /// claim that missed the table would find it there, not yet durable.
 #[tokio::test]
-async fn a_reader_does_not_find_an_unsynced_outcome_on_the_disk() {
+async fn reader_does_not_see_an_unsynced_outcome() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, hand) = open_held(dir.path(), |config| config);
+    let (store, faults) = open_with_faults(dir.path(), |config| config);
     let keys: Vec<_> = (0..50).map(key).collect();
     let mut claims = Vec::new();
     for key in &keys {
         claims.push(acquire(&store, key).await);
     }
-    hand.hold();
+    faults.hold();
     let settles = claims.into_iter().map(|claim| SettleRequest {
         claim,
         verb: Verb::Complete { result: None },
@@ -63,24 +63,24 @@ async fn a_reader_does_not_find_an_unsynced_outcome_on_the_disk() {
         let (store, settles) = (store.clone(), settles.collect());
         tokio::spawn(async move { store.settle_many(settles).await })
     };
-    until(|| hand.applies() == 1 && entries(&store, b'r').len() == 50).await;
+    until(|| faults.applies() == 1 && entries(&store, b'r').len() == 50).await;
     for key in &keys {
         assert!(!is_completed(&store, key).await);
     }
-    hand.release();
-    assert!(settling.await.unwrap().iter().all(|answer| applied(answer.as_ref().unwrap())));
-    assert_eq!(hand.applies(), 1, "one batch, one write");
+    faults.release();
+    assert!(settling.await.unwrap().iter().all(|response| applied(response.as_ref().unwrap())));
+    assert_eq!(faults.applies(), 1, "one batch, one write");
 }
 
 /// sled keeps an error of its own threads for good: who is told to try again would try for ever, and run handlers
 /// whose outcomes can't be stored.
 #[tokio::test]
-async fn a_failed_read_poisons_for_good_whichever_call_meets_it() {
+async fn failed_read_in_any_call_poisons_the_store() {
     const COMMITS: [&str; 3] = ["commit of a read", "commit of a first append", "commit of a later append"];
     const OTHERS: [&str; 9] = ["claim", "get", "forget", "force", "purge", "read", "view", "scan", "queue"];
     for call in COMMITS.into_iter().chain(OTHERS) {
         let dir = tempfile::tempdir().unwrap();
-        let (store, hand) = open_held(dir.path(), |config| config);
+        let (store, faults) = open_with_faults(dir.path(), |config| config);
         let (before, view) = (acquire(&store, &key("before")).await, store.view("log").unwrap());
         let mut tx = store.begin(&before).await.unwrap();
         tx.append("log", "first").unwrap();
@@ -93,7 +93,7 @@ async fn a_failed_read_poisons_for_good_whichever_call_meets_it() {
             _ => tx.append("log", "later").unwrap(),
         }
 
-        hand.fail_reads.store(true, Ordering::SeqCst);
+        faults.fail_reads.store(true, Ordering::SeqCst);
         let error = match call {
             "claim" => store.claim(request(&before.key)).await.err(),
             "get" => store.get(&before.key).await.err(),
@@ -107,40 +107,40 @@ async fn a_failed_read_poisons_for_good_whichever_call_meets_it() {
             _ => store.commit(tx, &claim, None).await.err(),
         };
         assert_eq!(error.map(|error| error.kind()), Some(StoreErrorKind::Poisoned), "{call}");
-        hand.fail_reads.store(false, Ordering::SeqCst);
+        faults.fail_reads.store(false, Ordering::SeqCst);
         assert!(store.claim(request(&before.key)).await.unwrap_err().is_fatal(), "{call}");
     }
 }
 
 #[tokio::test]
-async fn a_failed_write_poisons_for_good() {
+async fn failed_write_poisons_the_store() {
     for failing in 0..3 {
         let dir = tempfile::tempdir().unwrap();
-        let (store, hand) = open_held(dir.path(), |config| config);
+        let (store, faults) = open_with_faults(dir.path(), |config| config);
         complete(&store, "before").await;
         let (one, two) = (acquire(&store, &key("1")).await, acquire(&store, &key("2")).await);
-        let fault = [&hand.fail_apply, &hand.fail_sync, &hand.panic_in_sync][failing];
-        hand.hold();
-        let first = tokio_task(&store, &one);
-        until(|| hand.applies() == 2).await;
-        let same = tokio_task(&store, &one);
-        let behind = tokio_task(&store, &two);
+        let fault = [&faults.fail_apply, &faults.fail_sync, &faults.panic_in_sync][failing];
+        faults.hold();
+        let first = spawn_complete(&store, &one);
+        until(|| faults.applies() == 2).await;
+        let same = spawn_complete(&store, &one);
+        let behind = spawn_complete(&store, &two);
         tokio::time::sleep(Duration::from_millis(20)).await;
         fault.store(true, Ordering::SeqCst);
-        hand.release();
+        faults.release();
         for waiting in [first, same, behind] {
             match waiting.await.unwrap() {
                 // A failing apply meets the later one only: the first was applied before.
                 Ok(_) if failing == 0 => {}
-                answer => assert_eq!(answer.unwrap_err().kind(), StoreErrorKind::Poisoned),
+                response => assert_eq!(response.unwrap_err().kind(), StoreErrorKind::Poisoned),
             }
         }
         fault.store(false, Ordering::SeqCst);
         let poisoned = |error: StoreError| {
             assert_eq!(error.kind(), StoreErrorKind::Poisoned);
             let text = error.to_string();
-            let says_why = cfg!(not(unix)) || text.contains("the disk failed (No space left on device");
-            assert!(says_why || failing == 2, "{text}");
+            let names_cause = cfg!(not(unix)) || text.contains("the disk failed (No space left on device");
+            assert!(names_cause || failing == 2, "{text}");
             assert!(!text.contains("try again"), "{text}");
         };
         poisoned(store.complete(&one, None).await.unwrap_err());
@@ -159,34 +159,34 @@ async fn a_failed_write_poisons_for_good() {
 #[tokio::test]
 async fn starts_and_renewals_do_not_wait_for_the_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, hand) = open_held(dir.path(), |config| config);
+    let (store, faults) = open_with_faults(dir.path(), |config| config);
     let (busy, other) = (acquire(&store, &key("1")).await, acquire(&store, &key("2")).await);
-    hand.hold();
-    let completing = tokio_task(&store, &busy);
-    until(|| hand.applies() == 1).await;
+    faults.hold();
+    let completing = spawn_complete(&store, &busy);
+    until(|| faults.applies() == 1).await;
     assert!(applied(&store.started(&other).await.unwrap()));
     assert!(applied(&store.renew(&other).await.unwrap()));
-    hand.release();
+    faults.release();
     completing.await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn a_settle_whose_caller_has_gone_is_made_all_the_same() {
+async fn completion_is_written_after_its_caller_is_cancelled() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, hand) = open_held(dir.path(), |config| config);
+    let (store, faults) = open_with_faults(dir.path(), |config| config);
     let claim = acquire(&store, &key("1")).await;
-    hand.hold();
-    let completing = tokio_task(&store, &claim);
-    until(|| hand.applies() == 1).await;
+    faults.hold();
+    let completing = spawn_complete(&store, &claim);
+    until(|| faults.applies() == 1).await;
     completing.abort();
     let _ = completing.await;
-    hand.release();
+    faults.release();
     assert!(applied(&store.complete(&claim, None).await.unwrap()));
     assert!(is_completed(&store, &key("1")).await);
 }
 
 #[tokio::test]
-async fn without_the_sync_an_answer_survives_the_process_only() {
+async fn outcome_with_flush_durability_survives_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let config = || Config::builder(dir.path()).durability(Durability::Flush).build().unwrap();
     let store = Store::open(config()).await.unwrap();
@@ -196,46 +196,46 @@ async fn without_the_sync_an_answer_survives_the_process_only() {
 }
 
 #[tokio::test]
-async fn more_settles_than_a_batch_takes_are_several() {
+async fn oversized_settle_call_is_split_into_several_batches() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, hand) = open_held(dir.path(), |config| config);
+    let (store, faults) = open_with_faults(dir.path(), |config| config);
     let claims = store.claim_many((0..5000).map(|id| request(&key(id))).collect()).await;
-    let settles = claims.into_iter().map(|answer| {
-        let Ok(ClaimAnswer::Acquired(claim)) = answer else { panic!("{answer:?}") };
+    let settles = claims.into_iter().map(|response| {
+        let Ok(ClaimAnswer::Acquired(claim)) = response else { panic!("{response:?}") };
         SettleRequest { claim, verb: Verb::Complete { result: None }, group: Some(1) }
     });
-    let answers = store.settle_many(settles.collect()).await;
-    assert_eq!(answers.len(), 5000);
-    assert!(answers.iter().all(|answer| applied(answer.as_ref().unwrap())));
-    assert!(hand.applies() >= 2);
+    let responses = store.settle_many(settles.collect()).await;
+    assert_eq!(responses.len(), 5000);
+    assert!(responses.iter().all(|response| applied(response.as_ref().unwrap())));
+    assert!(faults.applies() >= 2);
     assert_eq!(entries(&store, b'r').len(), 5000);
 }
 
 #[tokio::test]
-async fn a_job_learns_that_it_is_cancelled_without_waiting_for_the_sync_of_others() {
+async fn cancellation_check_does_not_wait_for_other_syncs() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, hand) = open_held(dir.path(), |config| config);
+    let (store, faults) = open_with_faults(dir.path(), |config| config);
     let jobs = Jobs::builder(store.clone(), "orders").build().unwrap().in_scope(key(0).scope().clone());
     jobs.enqueue_all([Job::new("0", ""), Job::new("1", "")]).await.unwrap();
     jobs.cancel("1").await.unwrap();
-    let before = hand.applies();
-    hand.hold();
+    let before = faults.applies();
+    faults.hold();
     let other = tokio::spawn(async move { jobs.enqueue(Job::new("2", "")).await });
-    until(|| hand.applies() > before).await;
-    let at_once = |id| futures_util::FutureExt::now_or_never(store.is_cancelled(entry_id(&key(id))));
-    let answers = [0, 1].map(|id| at_once(id).and_then(Result::ok));
-    hand.release();
+    until(|| faults.applies() > before).await;
+    let without_waiting = |id| futures_util::FutureExt::now_or_never(store.is_cancelled(entry_id(&key(id))));
+    let responses = [0, 1].map(|id| without_waiting(id).and_then(Result::ok));
+    faults.release();
     other.await.unwrap().unwrap();
-    assert_eq!(answers, [Some(false), Some(true)]);
+    assert_eq!(responses, [Some(false), Some(true)]);
 }
 
 /// An idle worker asks its queues every second: that must not wear a flash disk.
 #[tokio::test]
-async fn a_call_that_changes_nothing_writes_no_note() {
+async fn read_only_queue_call_does_not_write_to_the_journal() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, notes) = (open(dir.path()).await, dir.path().join(journal::FILE_NAME));
-    std::fs::write(&notes, "").unwrap();
+    let (store, journal_path) = (open(dir.path()).await, dir.path().join(journal::FILE_NAME));
+    std::fs::write(&journal_path, "").unwrap();
     store.look().await.unwrap();
     store.close().await.unwrap();
-    assert_eq!(std::fs::read(&notes).unwrap(), b"");
+    assert_eq!(std::fs::read(&journal_path).unwrap(), b"");
 }

@@ -4,10 +4,10 @@ use super::*;
 use crate::claim::Failing;
 
 #[tokio::test]
-async fn one_list_a_batch_and_none_after_the_purge() {
+async fn batch_writes_one_expiry_list_and_purge_removes_it() {
     let dir = tempfile::tempdir().unwrap();
-    let clock = Hands::new();
-    let store = open_at(dir.path(), &clock).await;
+    let clock = ManualClock::new();
+    let store = open_with_clock(dir.path(), &clock).await;
     let mut settles = Vec::new();
     for id in 0..20 {
         let claim = acquire(&store, &key(id)).await;
@@ -27,10 +27,10 @@ async fn one_list_a_batch_and_none_after_the_purge() {
 }
 
 #[tokio::test]
-async fn a_record_that_was_written_again_lives_on_by_its_later_list() {
+async fn rewritten_record_expires_by_its_later_list() {
     let dir = tempfile::tempdir().unwrap();
-    let clock = Hands::new();
-    let store = open_at(dir.path(), &clock).await;
+    let clock = ManualClock::new();
+    let store = open_with_clock(dir.path(), &clock).await;
     let claim = acquire(&store, &key("1")).await;
     store.fail(&claim, Failing::Retry { delay: Duration::ZERO }).await.unwrap();
     clock.advance(HOUR / 2);
@@ -45,10 +45,10 @@ async fn a_record_that_was_written_again_lives_on_by_its_later_list() {
 }
 
 #[tokio::test]
-async fn the_record_under_a_live_claim_stays_and_stays_listed() {
+async fn purge_keeps_and_relists_a_record_with_a_live_claim() {
     let dir = tempfile::tempdir().unwrap();
-    let clock = Hands::new();
-    let store = open_at(dir.path(), &clock).await;
+    let clock = ManualClock::new();
+    let store = open_with_clock(dir.path(), &clock).await;
     let claim = acquire(&store, &key("1")).await;
     store.fail(&claim, Failing::Retry { delay: Duration::ZERO }).await.unwrap();
     clock.advance(HOUR - Duration::from_secs(10));
@@ -67,14 +67,14 @@ async fn the_record_under_a_live_claim_stays_and_stays_listed() {
 }
 
 #[tokio::test]
-async fn an_undecodable_record_survives_a_purge_and_the_others_do_not() {
+async fn purge_skips_an_undecodable_record_and_removes_the_others() {
     let dir = tempfile::tempdir().unwrap();
-    let clock = Hands::new();
-    let store = open_at(dir.path(), &clock).await;
+    let clock = ManualClock::new();
+    let store = open_with_clock(dir.path(), &clock).await;
     complete(&store, "good").await;
     complete(&store, "bad").await;
-    let raw = record::record_key(&key("bad"));
-    plant(&store, Batch::from([(raw, Some(vec![9]))]));
+    let raw = encoding::record_key(&key("bad"));
+    write_raw(&store, Batch::from([(raw, Some(vec![9]))]));
     clock.advance(HOUR);
     assert_eq!(store.purge_expired(9).await.unwrap(), Purged { removed: 1, more: false });
     assert_eq!(entries(&store, b'r').len(), 1);
@@ -82,10 +82,10 @@ async fn an_undecodable_record_survives_a_purge_and_the_others_do_not() {
 }
 
 #[tokio::test]
-async fn a_full_store_makes_room_of_what_has_expired() {
+async fn full_store_purges_expired_records_to_accept_a_new_key() {
     let dir = tempfile::tempdir().unwrap();
-    let clock = Hands::new();
-    let (store, _) = open_held(dir.path(), |config| config.max_keys(2).clock(Arc::<Hands>::clone(&clock)));
+    let clock = ManualClock::new();
+    let (store, _) = open_with_faults(dir.path(), |config| config.max_keys(2).clock(Arc::<ManualClock>::clone(&clock)));
     complete(&store, "1").await;
     complete(&store, "2").await;
     assert_eq!(store.claim(request(&key("3"))).await.unwrap_err().kind(), StoreErrorKind::Full);
@@ -94,14 +94,14 @@ async fn a_full_store_makes_room_of_what_has_expired() {
 }
 
 #[tokio::test]
-async fn the_time_goes_on_where_it_stopped() {
+async fn store_time_resumes_after_the_wall_clock_is_reset() {
     let dir = tempfile::tempdir().unwrap();
-    let clock = Hands::new();
-    let store = open_at(dir.path(), &clock).await;
+    let clock = ManualClock::new();
+    let store = open_with_clock(dir.path(), &clock).await;
     complete(&store, "1").await;
     store.close().await.unwrap();
     clock.0.lock().unwrap().0 = Timestamp::MIN;
-    let store = open_at(dir.path(), &clock).await;
+    let store = open_with_clock(dir.path(), &clock).await;
     assert!(
         is_completed(&store, &key("1")).await,
         "a clock set back to 1970 expires nothing and revives nothing"

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use super::*;
-use crate::store::embedded::config::Base;
+use crate::store::embedded::config::BaseConfig;
 use crate::store::embedded::disk;
 use crate::store::embedded::engine::Sealed;
 
@@ -28,7 +28,7 @@ pub(crate) fn files(path: &Path) -> BTreeMap<std::ffi::OsString, u64> {
 }
 
 #[tokio::test]
-async fn a_second_handle_gets_locked_and_a_dropped_one_gives_way() {
+async fn second_open_is_locked_out_until_the_first_is_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
     let begun = SystemClock.monotonic();
@@ -47,7 +47,7 @@ async fn a_second_handle_gets_locked_and_a_dropped_one_gives_way() {
 
 /// As when a service's first workers start together.
 #[test]
-fn a_store_that_many_make_at_once_is_made_once() {
+fn concurrent_opens_create_the_store_once() {
     let dir = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     for round in 0..5 {
@@ -77,7 +77,7 @@ fn a_store_that_many_make_at_once_is_made_once() {
 }
 
 #[tokio::test]
-async fn what_is_not_ours_is_left_alone() {
+async fn foreign_files_are_refused_and_left_untouched() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("notes.txt"), "mine").unwrap();
     assert_eq!(error(dir.path()).await.kind(), StoreErrorKind::Corrupt);
@@ -91,14 +91,14 @@ async fn what_is_not_ours_is_left_alone() {
 async fn an_unknown_format_is_not_opened() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
-    let later = Batch::from([(record::FORMAT_KEY.to_vec(), Some(vec![2]))]);
-    plant(&store, later);
+    let later = Batch::from([(encoding::FORMAT_KEY.to_vec(), Some(vec![2]))]);
+    write_raw(&store, later);
     store.close().await.unwrap();
     assert_eq!(error(dir.path()).await.kind(), StoreErrorKind::Corrupt);
 }
 
 #[tokio::test]
-async fn a_store_whose_making_was_cut_off_is_made_again() {
+async fn interrupted_creation_is_restarted() {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir(dir.path().join("lost+found")).unwrap();
     fs::write(dir.path().join("einmal.creating"), "").unwrap();
@@ -111,10 +111,10 @@ async fn a_store_whose_making_was_cut_off_is_made_again() {
 
 /// Its first batch was durable and noted, and the mark of its making still there.
 #[tokio::test]
-async fn a_making_that_was_cut_off_at_its_very_end_is_no_damage() {
+async fn creation_interrupted_at_its_last_step_is_not_corruption() {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path()).await.close().await.unwrap();
-    fs::write(dir.path().join(opening::BEING_MADE), "").unwrap();
+    fs::write(dir.path().join(opening::CREATING_MARKER), "").unwrap();
     let store = open(dir.path()).await;
     complete(&store, "1").await;
     store.close().await.unwrap();
@@ -122,26 +122,26 @@ async fn a_making_that_was_cut_off_at_its_very_end_is_no_damage() {
 }
 
 #[tokio::test]
-async fn without_its_notes_the_store_opens_only_when_it_is_told_to() {
+async fn store_with_a_lost_journal_opens_only_with_an_empty_replacement() {
     let dir = tempfile::tempdir().unwrap();
-    let notes = dir.path().join("einmal.started");
+    let journal_path = dir.path().join("einmal.started");
     fill(dir.path(), 0..3).await;
-    let ours = fs::read(&notes).unwrap();
+    let ours = fs::read(&journal_path).unwrap();
     for other in [Some(vec![0; ours.len()]), Some(b"garbage".to_vec()), None] {
         match &other {
-            Some(other) => fs::write(&notes, other).unwrap(),
-            None => fs::remove_file(&notes).unwrap(),
+            Some(other) => fs::write(&journal_path, other).unwrap(),
+            None => fs::remove_file(&journal_path).unwrap(),
         }
         for _ in 0..2 {
             let error = error(dir.path()).await;
             assert_eq!(error.kind(), StoreErrorKind::Corrupt);
             assert!(error.to_string().contains("einmal.started"), "{error}");
         }
-        assert_eq!(fs::read(&notes).ok(), other, "nothing was changed");
+        assert_eq!(fs::read(&journal_path).ok(), other, "nothing was changed");
     }
-    fs::write(&notes, &ours).unwrap();
+    fs::write(&journal_path, &ours).unwrap();
     fill(dir.path(), 3..4).await;
-    fs::write(&notes, "").unwrap();
+    fs::write(&journal_path, "").unwrap();
     fill(dir.path(), 4..5).await;
     let store = open(dir.path()).await;
     for id in 0..5 {
@@ -150,23 +150,23 @@ async fn without_its_notes_the_store_opens_only_when_it_is_told_to() {
 }
 
 #[tokio::test]
-async fn a_database_older_than_its_notes_is_not_opened() {
+async fn database_older_than_its_journal_is_not_opened() {
     let dir = tempfile::tempdir().unwrap();
     fill(dir.path(), 0..3).await;
-    let notes = dir.path().join("einmal.started");
-    let mut bytes = fs::read(&notes).unwrap();
+    let journal_path = dir.path().join("einmal.started");
+    let mut bytes = fs::read(&journal_path).unwrap();
     bytes[8..16].copy_from_slice(&1000u64.to_be_bytes());
-    fs::write(&notes, &bytes).unwrap();
+    fs::write(&journal_path, &bytes).unwrap();
     let error = error(dir.path()).await;
     assert_eq!(error.kind(), StoreErrorKind::Corrupt);
     assert!(error.to_string().contains("batch 1000 was durable"), "{error}");
-    assert_eq!(fs::read(&notes).unwrap(), bytes);
+    assert_eq!(fs::read(&journal_path).unwrap(), bytes);
 }
 
 /// What was answered meanwhile is in memory, and gets into the database in an orderly end.
 #[cfg(unix)]
 #[tokio::test]
-async fn a_log_that_is_deleted_under_a_store_poisons_it_and_loses_nothing() {
+async fn deleting_the_log_of_an_open_store_poisons_it_and_loses_nothing() {
     for log in ["einmal.log.0", "einmal.log.1"] {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path()).await;
@@ -184,7 +184,7 @@ async fn a_log_that_is_deleted_under_a_store_poisons_it_and_loses_nothing() {
 
 #[cfg(unix)]
 #[tokio::test]
-async fn files_that_are_deleted_under_a_store_poison_it() {
+async fn deleting_the_directory_of_an_open_store_poisons_it() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("store");
     let store = open(&path).await;
@@ -199,48 +199,48 @@ async fn files_that_are_deleted_under_a_store_poison_it() {
 
 /// An empty database on a full disk.
 #[derive(Clone, Copy, Debug)]
-struct NoRoom<const READS: bool>;
+struct FullDisk<const READS: bool>;
 
-impl<const READS: bool> Disk for NoRoom<READS> {
+impl<const READS: bool> Disk for FullDisk<READS> {
     fn get(&self, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
         Ok(None)
     }
     fn scan(&self, _: &[u8], _: &[u8], _: usize) -> Result<Vec<Entry>, StoreError> {
-        if READS { Ok(Vec::new()) } else { Err(broken()) }
+        if READS { Ok(Vec::new()) } else { Err(disk_full_error()) }
     }
     fn size(&self) -> Option<u64> {
         None
     }
 }
 
-impl<const READS: bool> disk::Database for NoRoom<READS> {
-    fn fill(&self, _: Vec<disk::Change<'_>>, _: &[u8]) -> Result<(), StoreError> {
-        Err(broken())
+impl<const READS: bool> disk::Database for FullDisk<READS> {
+    fn write_durably(&self, _: Vec<disk::Change<'_>>, _: &[u8]) -> Result<(), StoreError> {
+        Err(disk_full_error())
     }
 }
 
-impl<const READS: bool> Sealed for NoRoom<READS> {
+impl<const READS: bool> Sealed for FullDisk<READS> {
     const NAME: &'static str = "no room";
     const LOG_BYTES: u64 = Database::LOG_BYTES;
 
-    fn is_there(_: &Path) -> bool {
+    fn exists(_: &Path) -> bool {
         true
     }
-    fn open(_: &Base) -> Result<Arc<dyn disk::Database>, StoreError> {
+    fn open(_: &BaseConfig) -> Result<Arc<dyn disk::Database>, StoreError> {
         Ok(Arc::new(Self))
     }
     fn open_store(config: EmbeddedConfig<Self>) -> Result<EmbeddedStore<Self>, StoreError> {
-        EmbeddedStore::open_here(config)
+        EmbeddedStore::open_on_current_thread(config)
     }
 }
 
 #[test]
-fn an_opening_that_the_disk_fails_says_how() {
-    fn said<E: Sealed>() -> String {
+fn disk_failure_during_open_reports_its_cause() {
+    fn describe<E: Sealed>() -> String {
         let dir = tempfile::tempdir().unwrap();
         E::open_store(EmbeddedConfig::new(dir.path()).unwrap()).unwrap_err().to_string()
     }
-    for said in [said::<NoRoom<false>>(), said::<NoRoom<true>>()] {
-        assert!(said.ends_with(": no space left; try again"), "{said}");
+    for message in [describe::<FullDisk<false>>(), describe::<FullDisk<true>>()] {
+        assert!(message.ends_with(": no space left; try again"), "{message}");
     }
 }

@@ -3,12 +3,12 @@
 use super::*;
 use crate::store::transactional::{TransactionalStore, TxAnswer};
 
-fn took_effect(answer: &TxAnswer) -> bool {
-    matches!(answer, TxAnswer::Settled(SettleAnswer::Applied(_)))
+fn took_effect(response: &TxAnswer) -> bool {
+    matches!(response, TxAnswer::Settled(SettleAnswer::Applied(_)))
 }
 
 #[tokio::test]
-async fn the_effect_is_there_once_and_only_with_the_outcome() {
+async fn effect_is_stored_once_and_only_with_the_outcome() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
     let claim = acquire(&store, &key("1")).await;
@@ -46,9 +46,9 @@ async fn the_effect_is_there_once_and_only_with_the_outcome() {
 }
 
 #[tokio::test]
-async fn what_was_read_and_has_changed_is_a_conflict() {
+async fn commit_conflicts_when_a_value_it_read_has_changed() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, hand) = open_held(dir.path(), |config| config);
+    let (store, faults) = open_with_faults(dir.path(), |config| config);
     let (one, two) = (acquire(&store, &key("1")).await, acquire(&store, &key("2")).await);
     let (mut first, mut second) = (store.begin(&one).await.unwrap(), store.begin(&two).await.unwrap());
     for tx in [&mut first, &mut second] {
@@ -58,20 +58,20 @@ async fn what_was_read_and_has_changed_is_a_conflict() {
     }
     // Both wait in the queue while the disk is busy, and so are one batch.
     let busy = acquire(&store, &key("3")).await;
-    hand.hold();
+    faults.hold();
     let completing = {
         let store = store.clone();
         tokio::spawn(async move { store.complete(&busy, None).await })
     };
-    until(|| hand.applies() == 1).await;
-    let letting_go = async {
+    until(|| faults.applies() == 1).await;
+    let releasing = async {
         tokio::time::sleep(Duration::from_millis(50)).await;
-        hand.release();
+        faults.release();
     };
     let (first, second) = (store.commit(first, &one, None), store.commit(second, &two, None));
-    let (first, second, ()) = tokio::join!(first, second, letting_go);
+    let (first, second, ()) = tokio::join!(first, second, releasing);
     assert!(applied(&completing.await.unwrap().unwrap()));
-    assert_eq!(hand.applies(), 2, "the two were not one batch");
+    assert_eq!(faults.applies(), 2, "the two were not one batch");
     assert!(took_effect(&first.unwrap()));
     assert_eq!(second.unwrap(), TxAnswer::Conflict);
     assert_eq!(store.view("log").unwrap().len().unwrap(), 1);
@@ -88,34 +88,34 @@ async fn what_was_read_and_has_changed_is_a_conflict() {
 #[tokio::test]
 async fn a_refused_claim_writes_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let clock = Hands::new();
-    let store = open_at(dir.path(), &clock).await;
+    let clock = ManualClock::new();
+    let store = open_with_clock(dir.path(), &clock).await;
     let old = acquire(&store, &key("1")).await;
     let mut tx = store.begin(&old).await.unwrap();
     tx.append("log", "stale").unwrap();
     clock.advance(Duration::from_secs(31));
     let new = acquire(&store, &key("1")).await;
     assert!(new.interrupted);
-    let answer = store.commit(tx, &old, None).await.unwrap();
-    assert_eq!(answer, TxAnswer::Settled(SettleAnswer::Refused(Refusal::TakenOver)));
+    let response = store.commit(tx, &old, None).await.unwrap();
+    assert_eq!(response, TxAnswer::Settled(SettleAnswer::Refused(Refusal::TakenOver)));
     assert!(store.view("log").unwrap().is_empty().unwrap());
     let tx = store.begin(&old).await.unwrap();
     assert_eq!(store.commit(tx, &new, None).await.unwrap_err().kind(), StoreErrorKind::Misuse);
 }
 
 #[tokio::test]
-async fn a_failed_commit_poisons_and_is_no_success() {
+async fn failed_commit_returns_an_error_and_poisons_the_store() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, hand) = open_held(dir.path(), |config| config);
+    let (store, faults) = open_with_faults(dir.path(), |config| config);
     let claim = acquire(&store, &key("1")).await;
     let mut tx = store.begin(&claim).await.unwrap();
     tx.append("log", "x").unwrap();
-    hand.fail_sync.store(true, Ordering::SeqCst);
+    faults.fail_sync.store(true, Ordering::SeqCst);
     assert_eq!(store.commit(tx, &claim, None).await.unwrap_err().kind(), StoreErrorKind::Poisoned);
 }
 
 #[tokio::test]
-async fn a_transaction_has_bounds() {
+async fn transaction_over_a_size_limit_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
     let claim = acquire(&store, &key("1")).await;
@@ -126,8 +126,8 @@ async fn a_transaction_has_bounds() {
     misuse(tx.put(&"t".repeat(256), b"k", "v"));
     misuse(tx.put("t", &[0; 513], "v"));
     misuse(tx.append("t", vec![0; 8193]));
-    for at in 0u64..1024 {
-        tx.put("t", &at.to_be_bytes(), "v").unwrap();
+    for index in 0u64..1024 {
+        tx.put("t", &index.to_be_bytes(), "v").unwrap();
     }
     misuse(tx.put("t", b"one more", "v"));
     assert!(took_effect(&store.commit(tx, &claim, None).await.unwrap()));
@@ -136,14 +136,14 @@ async fn a_transaction_has_bounds() {
 
     let claim = acquire(&store, &key("2")).await;
     let mut tx = store.begin(&claim).await.unwrap();
-    let too_much = (0u64..1024).try_for_each(|at| tx.put("t", &at.to_be_bytes(), vec![0; 8192]));
+    let too_much = (0u64..1024).try_for_each(|index| tx.put("t", &index.to_be_bytes(), vec![0; 8192]));
     misuse(too_much);
     drop(tx);
     assert!(applied(&store.renew(&claim).await.unwrap()), "dropped, it leaves no trace");
 }
 
 #[tokio::test]
-async fn a_transaction_alone_is_durable_writes_no_outcome_and_can_conflict() {
+async fn commit_without_outcome_is_durable_and_can_conflict() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
     let claim = acquire(&store, &key("1")).await;

@@ -3,13 +3,13 @@
 use super::*;
 use crate::claim::{Failing, Standing};
 use crate::outcome::StoredResult;
-use crate::store::embedded::fences::Fences;
+use crate::store::embedded::fences::FenceAllocator;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn of_many_claims_at_once_one_is_acquired() {
+async fn only_one_of_many_concurrent_claims_is_acquired() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, hand) = open_held(dir.path(), |config| config);
-    hand.slow_reads.store(true, Ordering::SeqCst);
+    let (store, faults) = open_with_faults(dir.path(), |config| config);
+    faults.slow_reads.store(true, Ordering::SeqCst);
     for id in 0..10 {
         let claims = (0..8).map(|_| {
             let store = store.clone();
@@ -25,7 +25,7 @@ async fn of_many_claims_at_once_one_is_acquired() {
 }
 
 #[tokio::test]
-async fn everything_is_there_after_reopening() {
+async fn records_in_every_state_survive_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
     complete(&store, "done").await;
@@ -34,8 +34,8 @@ async fn everything_is_there_after_reopening() {
     store.fail(&failing, Failing::Retry { delay }).await.unwrap();
     let lost = acquire(&store, &key("lost")).await;
     let reason = crate::FailReason::Rejected("no".into());
-    let owed = acquire(&store, &key("owed")).await;
-    let standing = store.fail(&owed, Failing::ForGood(reason.clone())).await.unwrap();
+    let pending = acquire(&store, &key("owed")).await;
+    let standing = store.fail(&pending, Failing::ForGood(reason.clone())).await.unwrap();
     assert_eq!(standing, SettleAnswer::Applied(Standing::Owed(reason.clone())));
     assert_eq!(store.stats().await.unwrap().claims, Some(2));
     store.close().await.unwrap();
@@ -45,7 +45,7 @@ async fn everything_is_there_after_reopening() {
     let store = open(dir.path()).await;
     assert!(is_completed(&store, &key("done")).await);
     assert!(matches!(store.claim(request(&failing.key)).await.unwrap(), ClaimAnswer::NotYet { .. }));
-    let again = acquire(&store, &owed.key).await;
+    let again = acquire(&store, &pending.key).await;
     assert_eq!(again.stage, Stage::DeadLetter(reason));
     assert!(applied(&store.dead_lettered(&again).await.unwrap()));
     let again = acquire(&store, &lost.key).await;
@@ -89,8 +89,8 @@ async fn fences_grow_across_reopening_and_forgetting() {
 }
 
 #[test]
-fn used_up_fences_are_an_error() {
-    let fences = Fences::after(3, (1 << 40) - 2);
+fn exhausted_fencing_tokens_are_an_error() {
+    let fences = FenceAllocator::after(3, (1 << 40) - 2);
     assert_eq!(fences.next().unwrap().get(), (4 << 40) - 1);
     for _ in 0..3 {
         assert_eq!(fences.next().unwrap_err().kind(), StoreErrorKind::Poisoned);
@@ -98,7 +98,7 @@ fn used_up_fences_are_an_error() {
 }
 
 #[tokio::test]
-async fn a_group_stops_and_other_items_go_on() {
+async fn stopped_group_does_not_affect_other_batch_items() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
     let grouped = |id: &str, group| ClaimRequest { group, ..request(&key(id)) };
@@ -110,16 +110,16 @@ async fn a_group_stops_and_other_items_go_on() {
         grouped("d", Some(2)),
         grouped("e", None),
     ];
-    let answers = store.claim_many(batch).await;
-    let claim = |at: usize| match answers[at].as_ref().unwrap() {
+    let responses = store.claim_many(batch).await;
+    let claim = |index: usize| match responses[index].as_ref().unwrap() {
         ClaimAnswer::Acquired(claim) => claim.clone(),
         other => panic!("{other:?}"),
     };
-    assert!(matches!(answers[1], Ok(ClaimAnswer::InProgress { .. })));
-    assert_eq!(answers[2].as_ref().unwrap(), &ClaimAnswer::Behind);
+    assert!(matches!(responses[1], Ok(ClaimAnswer::InProgress { .. })));
+    assert_eq!(responses[2].as_ref().unwrap(), &ClaimAnswer::Behind);
     let complete = |claim, group| SettleRequest { claim, verb: Verb::Complete { result: None }, group };
     let stale = Claim { fence: crate::claim::Fence::new(1), ..claim(0) };
-    let answers = store
+    let responses = store
         .settle_many(vec![
             complete(claim(3), Some(7)),
             complete(stale, Some(7)),
@@ -127,29 +127,29 @@ async fn a_group_stops_and_other_items_go_on() {
             complete(claim(4), None),
         ])
         .await;
-    let answers: Vec<_> = answers.into_iter().map(Result::unwrap).collect();
-    assert!(applied(&answers[0]) && applied(&answers[3]));
-    assert!(matches!(answers[1], SettleAnswer::Refused(_)));
-    assert_eq!(answers[2], SettleAnswer::Refused(Refusal::Behind));
+    let responses: Vec<_> = responses.into_iter().map(Result::unwrap).collect();
+    assert!(applied(&responses[0]) && applied(&responses[3]));
+    assert!(matches!(responses[1], SettleAnswer::Refused(_)));
+    assert_eq!(responses[2], SettleAnswer::Refused(Refusal::Behind));
 }
 
 #[tokio::test]
 async fn the_same_key_twice_in_a_batch_is_two_calls() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
-    let answers = store.claim_many(vec![request(&key("1")), request(&key("1"))]).await;
-    let Ok(ClaimAnswer::Acquired(claim)) = &answers[0] else { panic!("{answers:?}") };
-    assert!(matches!(answers[1], Ok(ClaimAnswer::InProgress { .. })));
+    let responses = store.claim_many(vec![request(&key("1")), request(&key("1"))]).await;
+    let Ok(ClaimAnswer::Acquired(claim)) = &responses[0] else { panic!("{responses:?}") };
+    assert!(matches!(responses[1], Ok(ClaimAnswer::InProgress { .. })));
     let settle = |verb| SettleRequest { claim: claim.clone(), verb, group: None };
     let complete = Verb::Complete { result: None };
     let verbs = [complete.clone(), complete, Verb::Release { delay: HOUR }];
-    let answers = store.settle_many(verbs.map(settle).to_vec()).await;
-    assert!(applied(answers[0].as_ref().unwrap()) && applied(answers[1].as_ref().unwrap()));
-    assert_eq!(answers[2].as_ref().unwrap(), &SettleAnswer::Refused(Refusal::AlreadyEnded));
+    let responses = store.settle_many(verbs.map(settle).to_vec()).await;
+    assert!(applied(responses[0].as_ref().unwrap()) && applied(responses[1].as_ref().unwrap()));
+    assert_eq!(responses[2].as_ref().unwrap(), &SettleAnswer::Refused(Refusal::AlreadyEnded));
 }
 
 #[tokio::test]
-async fn bounds_refuse_new_keys_only_and_survive_reopening() {
+async fn key_limits_refuse_only_new_keys_and_survive_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let config = || Config::builder(dir.path()).max_keys(3).max_keys_per_scope(2).build().unwrap();
     let other = |id: &str| DedupKey::new(Scope::new("other").unwrap(), MessageId::new(id).unwrap());
@@ -172,7 +172,7 @@ async fn bounds_refuse_new_keys_only_and_survive_reopening() {
 }
 
 #[tokio::test]
-async fn a_result_over_the_bound_is_not_kept_and_not_run_again() {
+async fn oversized_result_is_dropped_but_the_key_stays_completed() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
     let claim = acquire(&store, &key("1")).await;
@@ -182,18 +182,18 @@ async fn a_result_over_the_bound_is_not_kept_and_not_run_again() {
 }
 
 #[tokio::test]
-async fn an_undecodable_record_is_one_keys_error() {
+async fn undecodable_record_fails_only_its_own_key() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
     complete(&store, "good").await;
     complete(&store, "bad").await;
-    let raw = record::record_key(&key("bad"));
-    plant(&store, Batch::from([(raw.clone(), Some(vec![9, 9]))]));
-    let answers = store.claim_many(vec![request(&key("bad")), request(&key("good"))]).await;
-    let error = answers[0].as_ref().unwrap_err();
+    let raw = encoding::record_key(&key("bad"));
+    write_raw(&store, Batch::from([(raw.clone(), Some(vec![9, 9]))]));
+    let responses = store.claim_many(vec![request(&key("bad")), request(&key("good"))]).await;
+    let error = responses[0].as_ref().unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Undecodable);
     assert!(error.to_string().contains("orders/bad"), "{error}");
-    assert!(matches!(answers[1], Ok(ClaimAnswer::Completed(_))));
+    assert!(matches!(responses[1], Ok(ClaimAnswer::Completed(_))));
     assert_eq!(store.get(&key("bad")).await.unwrap_err().kind(), StoreErrorKind::Undecodable);
     assert_eq!(store.forget(&key("bad")).await.unwrap_err().kind(), StoreErrorKind::Undecodable);
     let left = store.handle.shared.disk().unwrap().get(&raw).unwrap();
@@ -202,12 +202,12 @@ async fn an_undecodable_record_is_one_keys_error() {
 
 /// Every answer is that of the executable reference.
 #[tokio::test]
-async fn a_long_walk_agrees_with_the_reference() {
+async fn random_operations_match_the_memory_store() {
     use rand::{RngExt, SeedableRng};
     let dir = tempfile::tempdir().unwrap();
-    let clock = Hands::new();
-    let store = open_at(dir.path(), &clock).await;
-    let reference = crate::MemoryStore::new(crate::MemoryConfig::default(), Arc::<Hands>::clone(&clock) as _);
+    let clock = ManualClock::new();
+    let store = open_with_clock(dir.path(), &clock).await;
+    let reference = crate::MemoryStore::new(crate::MemoryConfig::default(), Arc::<ManualClock>::clone(&clock) as _);
     let mut random = rand::rngs::StdRng::seed_from_u64(7);
     let mut claims: Vec<(Claim, Claim)> = Vec::new();
     for step in 0..3000 {
@@ -270,12 +270,12 @@ async fn a_long_walk_agrees_with_the_reference() {
 }
 
 #[tokio::test]
-async fn at_the_bound_on_bytes_new_keys_take_the_place_of_old_ones() {
+async fn at_max_bytes_new_keys_are_accepted_only_as_old_keys_are_removed() {
     const MAX: u64 = 1 << 30;
     let dir = tempfile::tempdir().unwrap();
-    let (store, hand) = open_held(dir.path(), |config| config.max_bytes(MAX));
+    let (store, faults) = open_with_faults(dir.path(), |config| config.max_bytes(MAX));
     let held = acquire(&store, &key("held")).await;
-    hand.size.store(MAX, Ordering::SeqCst);
+    faults.size.store(MAX, Ordering::SeqCst);
     // The files are looked at again after a mebibyte.
     let mut known = 0;
     let refused = loop {
@@ -300,12 +300,12 @@ async fn at_the_bound_on_bytes_new_keys_take_the_place_of_old_ones() {
     let new = acquire(&store, &key("new")).await;
     store.claim(request(&key("one too many"))).await.unwrap_err();
     // It turns out that they had no room.
-    hand.size.store(MAX + 1, Ordering::SeqCst);
+    faults.size.store(MAX + 1, Ordering::SeqCst);
     store.forget(&key(1)).await.unwrap();
     store.forget(&key(2)).await.unwrap();
-    store.handle.shared.space.look(&*store.handle.shared.disk().unwrap(), known - 1);
+    store.handle.shared.disk_usage.measure(&*store.handle.shared.disk().unwrap(), known - 1);
     store.claim(request(&key("another"))).await.unwrap_err();
     assert!(applied(&store.complete(&new, None).await.unwrap()));
-    hand.size.store(MAX - 1, Ordering::SeqCst);
+    faults.size.store(MAX - 1, Ordering::SeqCst);
     acquire(&store, &key("another")).await;
 }

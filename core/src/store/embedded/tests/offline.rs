@@ -20,8 +20,8 @@ fn import(path: &Path, bytes: &[u8]) -> Result<u64, StoreError> {
     Store::import(&config(path), bytes, Incomplete::Refuse).map(|imported| imported.records)
 }
 
-/// A store with a record of every kind: `done`, `failing`, `owed`, and `running`, whose process died.
-async fn make(path: &Path) -> Claim {
+/// A store with a record of every kind: `done`, `failing`, `pending`, and `running`, whose process died.
+async fn create_sample_store(path: &Path) -> Claim {
     let store = open(path).await;
     let claim = acquire(&store, &key("done")).await;
     let mut tx = store.begin(&claim).await.unwrap();
@@ -31,14 +31,14 @@ async fn make(path: &Path) -> Claim {
     store.commit(tx, &claim, Some(Bytes::from_static(b"result"))).await.unwrap();
     let failing = acquire(&store, &key("failing")).await;
     store.fail(&failing, Failing::Retry { delay: Duration::from_secs(200) }).await.unwrap();
-    let owed = acquire(&store, &key("owed")).await;
-    store.fail(&owed, Failing::ForGood(crate::FailReason::Rejected("no".into()))).await.unwrap();
+    let pending = acquire(&store, &key("owed")).await;
+    store.fail(&pending, Failing::ForGood(crate::FailReason::Rejected("no".into()))).await.unwrap();
     let running = acquire(&store, &key("running")).await;
     store.close().await.unwrap();
     running
 }
 
-async fn holds_all(path: &Path, running: &Claim) {
+async fn assert_holds_everything(path: &Path, running: &Claim) {
     let verified = Store::verify(&config(path)).unwrap();
     assert_eq!((verified.found, verified.findings), (0, vec![]));
     assert_eq!((verified.records, verified.scopes, verified.user_entries, verified.notes), (3, 1, 3, 1));
@@ -62,23 +62,23 @@ async fn holds_all(path: &Path, running: &Claim) {
 }
 
 #[tokio::test]
-async fn all_of_a_store_goes_through_an_export() {
+async fn export_and_import_preserve_the_whole_store() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let running = make(from.path()).await;
+    let running = create_sample_store(from.path()).await;
     let bytes = exported(from.path());
     assert_eq!(bytes, exported(from.path()), "looking changes nothing");
     assert_eq!(import(to.path(), &bytes).unwrap(), 3);
-    holds_all(to.path(), &running).await;
-    holds_all(from.path(), &running).await;
+    assert_holds_everything(to.path(), &running).await;
+    assert_holds_everything(from.path(), &running).await;
 }
 
 #[tokio::test]
-async fn what_was_imported_expires() {
+async fn imported_records_expire() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    make(from.path()).await;
+    create_sample_store(from.path()).await;
     import(to.path(), &exported(from.path())).unwrap();
-    let clock = Hands::new();
-    let store = open_at(to.path(), &clock).await;
+    let clock = ManualClock::new();
+    let store = open_with_clock(to.path(), &clock).await;
     clock.advance(HOUR * 3);
     while store.purge_expired(1000).await.unwrap().more {}
     assert_eq!(store.stats().await.unwrap().keys, 0);
@@ -90,26 +90,26 @@ async fn what_was_imported_expires() {
 
 /// Whatever byte is lost or changed: the import fails, and what it left can't be opened.
 #[tokio::test]
-async fn an_export_that_is_damaged_is_refused() {
+async fn import_refuses_a_damaged_export() {
     let from = tempfile::tempdir().unwrap();
-    make(from.path()).await;
+    create_sample_store(from.path()).await;
     let bytes = exported(from.path());
     let to = tempfile::tempdir().unwrap();
     let mut tries = 0;
-    let mut refused = |bytes: &[u8], what: &str| {
+    let mut refused = |bytes: &[u8], detail: &str| {
         tries += 1;
         let path = to.path().join(tries.to_string());
         let error = import(&path, bytes).unwrap_err();
-        assert_eq!(error.kind(), StoreErrorKind::Corrupt, "{what}: {error}");
-        assert!(!path.exists() || path.join("einmal.unfinished").exists(), "{what}");
+        assert_eq!(error.kind(), StoreErrorKind::Corrupt, "{detail}: {error}");
+        assert!(!path.exists() || path.join("einmal.unfinished").exists(), "{detail}");
         path
     };
     for len in (0..bytes.len()).step_by(41) {
         refused(&bytes[..len], "cut off");
     }
-    for at in (0..bytes.len()).step_by(29) {
+    for index in (0..bytes.len()).step_by(29) {
         let mut changed = bytes.clone();
-        changed[at] ^= 0x10;
+        changed[index] ^= 0x10;
         refused(&changed, "changed");
     }
     let left = refused(&[&bytes[..], b"z"].concat(), "longer");
@@ -118,9 +118,9 @@ async fn an_export_that_is_damaged_is_refused() {
 }
 
 #[tokio::test]
-async fn a_store_that_is_there_is_never_imported_into_and_an_absent_one_is_not_made() {
+async fn offline_tools_never_overwrite_create_or_share_a_store() {
     let dir = tempfile::tempdir().unwrap();
-    make(dir.path()).await;
+    create_sample_store(dir.path()).await;
     let bytes = exported(dir.path());
     let before = files(dir.path());
     assert_eq!(import(dir.path(), &bytes).unwrap_err().kind(), StoreErrorKind::Misuse);
@@ -143,23 +143,23 @@ async fn a_store_that_is_there_is_never_imported_into_and_an_absent_one_is_not_m
 }
 
 #[tokio::test]
-async fn what_is_wrong_is_found_and_what_is_left_is_exported() {
+async fn verify_reports_damage_and_export_saves_the_rest() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    make(from.path()).await;
+    create_sample_store(from.path()).await;
     let store = open(from.path()).await;
     let lists = entries(&store, b'e');
     let mut batch = Batch::from([
-        (record::record_key(&key("done")), Some(vec![9, 9])),
-        (record::count_key("orders"), Some(record::encode(&7u64).unwrap())),
+        (encoding::record_key(&key("done")), Some(vec![9, 9])),
+        (encoding::count_key("orders"), Some(encoding::encode(&7u64).unwrap())),
         (b"rnokey".to_vec(), Some(vec![1])),
         (b"?".to_vec(), Some(vec![1])),
     ]);
     batch.extend(lists.into_iter().map(|(key, _)| (key.to_vec(), None)));
-    plant(&store, batch);
+    write_raw(&store, batch);
     store.close().await.unwrap();
 
     let verified = Store::verify(&config(from.path())).unwrap();
-    let words = verified.findings.join("\n");
+    let findings = verified.findings.join("\n");
     for expected in [
         "the record of orders/done can't be decoded",
         "orders has 3 records, and counts 7",
@@ -167,9 +167,9 @@ async fn what_is_wrong_is_found_and_what_is_left_is_exported() {
         "an entry is not known here",
         "no purge would ever meet 2 of the records",
     ] {
-        assert!(words.contains(expected), "{expected} in: {words}");
+        assert!(findings.contains(expected), "{expected} in: {findings}");
     }
-    assert_eq!(verified.found, 5, "{words}");
+    assert_eq!(verified.found, 5, "{findings}");
 
     let mut bytes = Vec::new();
     let missing = Store::export(&config(from.path()), &mut bytes).unwrap().missing;
@@ -190,9 +190,9 @@ async fn what_is_wrong_is_found_and_what_is_left_is_exported() {
 }
 
 #[tokio::test]
-async fn a_reset_forgets_keeps_the_old_files_and_fences_grow() {
+async fn reset_empties_the_store_keeps_old_files_and_fences_still_grow() {
     let dir = tempfile::tempdir().unwrap();
-    let old = make(dir.path()).await;
+    let old = create_sample_store(dir.path()).await;
     let reset = Store::reset(&config(dir.path())).unwrap();
     let store = open(dir.path()).await;
     assert_eq!(store.stats().await.unwrap().keys, 0);
@@ -204,9 +204,9 @@ async fn a_reset_forgets_keeps_the_old_files_and_fences_grow() {
     // One that can't even be opened: first its notes tell how often it was, then nothing does but the time.
     let mut last = new.fence;
     for (also, hours) in [(false, 0), (true, 2)] {
-        garble(dir.path(), also);
+        overwrite_with_garbage(dir.path(), also);
         assert_eq!(error(dir.path()).await.kind(), StoreErrorKind::Corrupt);
-        let clock = Hands::new();
+        let clock = ManualClock::new();
         clock.advance(HOUR * hours);
         let later = Config::builder(dir.path()).clock(clock).build().unwrap();
         assert_ne!(Store::reset(&later).unwrap().old, reset.old);
@@ -218,19 +218,19 @@ async fn a_reset_forgets_keeps_the_old_files_and_fences_grow() {
     }
 }
 
-fn garble(path: &Path, notes_too: bool) {
+fn overwrite_with_garbage(path: &Path, including_journal: bool) {
     for entry in std::fs::read_dir(path).unwrap().map(Result::unwrap) {
-        let (is_file, is_notes) = (entry.path().is_file(), entry.file_name() == "einmal.started");
-        if is_file && (notes_too || !is_notes) {
+        let (is_file, is_journal) = (entry.path().is_file(), entry.file_name() == "einmal.started");
+        if is_file && (including_journal || !is_journal) {
             std::fs::write(entry.path(), "garbage").unwrap();
         } else if entry.file_name() == "db" {
-            garble(&entry.path(), notes_too);
+            overwrite_with_garbage(&entry.path(), including_journal);
         }
     }
 }
 
 #[tokio::test]
-async fn a_store_is_made_compact_by_taking_it_out_and_in() {
+async fn export_and_import_compact_a_store() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     fill(from.path(), 0..300).await;
     import(to.path(), &exported(from.path())).unwrap();
@@ -256,7 +256,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn what_is_behind_a_flipped_byte_is_exported() {
+async fn export_recovers_the_records_after_a_flipped_byte() {
     let dir = tempfile::tempdir().unwrap();
     let [closed, killed] = ["closed", "killed"].map(|name| dir.path().join(name));
     let store = open(&closed).await;

@@ -2,17 +2,17 @@
 
 use super::*;
 use crate::outcome::{Outcome, StoredResult};
-use crate::store::embedded::{Incomplete, parts::PART};
+use crate::store::embedded::{Incomplete, chunks::CHUNK};
 
 const LONGEST: usize = 1 << 20;
 
 /// Bytes of which no part is like another.
 fn bytes(len: usize) -> Bytes {
-    (0..len).map(|at| u8::try_from((at / PART * 7 + at) % 251).unwrap()).collect()
+    (0..len).map(|index| u8::try_from((index / CHUNK * 7 + index) % 251).unwrap()).collect()
 }
 
-fn config(path: &Path, clock: &Arc<Hands>) -> Config {
-    let clock: Arc<Hands> = Arc::clone(clock);
+fn config(path: &Path, clock: &Arc<ManualClock>) -> Config {
+    let clock: Arc<ManualClock> = Arc::clone(clock);
     Config::builder(path).clock(clock).max_value(LONGEST).build().unwrap()
 }
 
@@ -29,9 +29,9 @@ async fn result(store: &Store, id: usize) -> StoredResult {
 }
 
 #[tokio::test]
-async fn a_result_of_any_length_is_answered_byte_by_byte_and_leaves_nothing() {
-    let lens = [0, 1, PART - 1, PART, PART + 1, 3 * PART, 100_000, LONGEST];
-    let (dir, clock) = (tempfile::tempdir().unwrap(), Hands::new());
+async fn results_of_any_length_round_trip_and_leave_no_chunks_behind() {
+    let lens = [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK, 100_000, LONGEST];
+    let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new());
     for opened in 0..2 {
         let store = Store::open(config(dir.path(), &clock)).await.unwrap();
         for (id, len) in lens.into_iter().enumerate() {
@@ -44,7 +44,7 @@ async fn a_result_of_any_length_is_answered_byte_by_byte_and_leaves_nothing() {
                 if outcome.result == StoredResult::Kept(bytes(len))));
         }
         assert_eq!(entries(&store, b'p').len(), 2 + 3 + 13 + 128);
-        assert!(entries(&store, b'r').iter().all(|(_, value)| value.len() < PART + 200));
+        assert!(entries(&store, b'r').iter().all(|(_, value)| value.len() < CHUNK + 200));
         store.close().await.unwrap();
     }
     let store = Store::open(config(dir.path(), &clock)).await.unwrap();
@@ -60,20 +60,20 @@ async fn a_result_of_any_length_is_answered_byte_by_byte_and_leaves_nothing() {
 
 /// The record was not purged in time, and its key is used again.
 #[tokio::test]
-async fn a_shorter_result_takes_the_parts_of_the_one_before_it_away() {
-    let (dir, clock) = (tempfile::tempdir().unwrap(), Hands::new());
+async fn shorter_result_removes_the_chunks_of_the_previous_result() {
+    let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new());
     let store = Store::open(config(dir.path(), &clock)).await.unwrap();
-    for (len, parts) in [(5 * PART, 5), (2 * PART, 2), (1, 0), (3 * PART, 3)] {
+    for (len, chunks) in [(5 * CHUNK, 5), (2 * CHUNK, 2), (1, 0), (3 * CHUNK, 3)] {
         complete_with(&store, 1, bytes(len)).await;
-        assert_eq!(entries(&store, b'p').len(), parts);
+        assert_eq!(entries(&store, b'p').len(), chunks);
         assert_eq!(result(&store, 1).await, StoredResult::Kept(bytes(len)));
         clock.advance(2 * HOUR);
     }
 }
 
 #[tokio::test]
-async fn results_in_parts_are_taken_out_and_in_and_looked_through() {
-    let (from, to, clock) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), Hands::new());
+async fn chunked_results_are_exported_imported_and_verified() {
+    let (from, to, clock) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), ManualClock::new());
     let store = Store::open(config(from.path(), &clock)).await.unwrap();
     complete_with(&store, 1, bytes(100_000)).await;
     complete_with(&store, 2, bytes(50_000)).await;
@@ -86,9 +86,9 @@ async fn results_in_parts_are_taken_out_and_in_and_looked_through() {
     let store = Store::open(config(to.path(), &clock)).await.unwrap();
     assert_eq!(result(&store, 1).await, StoredResult::Kept(bytes(100_000)));
     // Damage of one key's result is that key's error, and is found.
-    plant(&store, Batch::from([(record::part_key(&key(1), 4), None)]));
-    let answer = store.claim(request(&key(1))).await;
-    assert_eq!(answer.unwrap_err().kind(), StoreErrorKind::Undecodable);
+    write_raw(&store, Batch::from([(encoding::chunk_key(&key(1), 4), None)]));
+    let response = store.claim(request(&key(1))).await;
+    assert_eq!(response.unwrap_err().kind(), StoreErrorKind::Undecodable);
     assert_eq!(result(&store, 2).await, StoredResult::Kept(bytes(50_000)));
     store.close().await.unwrap();
     let findings = Store::verify(&config(to.path(), &clock)).unwrap().findings;

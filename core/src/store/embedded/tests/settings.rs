@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn settings_outside_their_bounds_are_named() {
+fn out_of_range_setting_is_named_in_the_error() {
     let field = |builder: ConfigBuilder| builder.build().unwrap_err().field();
     let ok = || Config::builder("x");
     assert_eq!(field(Config::builder("")), "path");

@@ -24,7 +24,7 @@ fn entry(name: &str) -> queue::Entry {
 }
 
 /// What a kill leaves, at its worst.
-fn leave_stale(path: &Path) {
+fn create_stale_sockets(path: &Path) {
     fs::create_dir(path.join("einmal.sock.d")).unwrap();
     for name in ["einmal.sock", "einmal.sock.d/s"] {
         UnixListener::bind(path.join(name)).unwrap();
@@ -34,7 +34,7 @@ fn leave_stale(path: &Path) {
 #[tokio::test]
 async fn keys_are_read_and_changed_through_the_socket() {
     let dir = tempfile::tempdir().unwrap();
-    let store = open_at(dir.path(), &Hands::new()).await;
+    let store = open_with_clock(dir.path(), &ManualClock::new()).await;
     let client = connect(dir.path()).await;
     assert_eq!(client.capabilities(), store.capabilities().transactional(false));
     assert_eq!(client.store_time().await.unwrap(), store.store_time().await.unwrap());
@@ -60,14 +60,14 @@ async fn keys_are_read_and_changed_through_the_socket() {
 #[tokio::test]
 async fn the_queue_is_read_and_changed_through_the_socket() {
     let dir = tempfile::tempdir().unwrap();
-    let store = open_at(dir.path(), &Hands::new()).await;
+    let store = open_with_clock(dir.path(), &ManualClock::new()).await;
     let (client, name) = (connect(dir.path()).await, entry("job").queue);
     let job = AcceptRequest { key: key(1), fingerprint: None, failed_in: None, entry: entry("job") };
-    let answers = client.accept(vec![job.clone(), job]).await.unwrap();
-    assert!(matches!(answers[..], [AcceptAnswer::Accepted(_), AcceptAnswer::Known(_)]), "{answers:?}");
+    let responses = client.accept(vec![job.clone(), job]).await.unwrap();
+    assert!(matches!(responses[..], [AcceptAnswer::Accepted(_), AcceptAnswer::Known(_)]), "{responses:?}");
     assert!(client.note(entry("job").id, Noting::Cancel).await.unwrap().unwrap().cancel);
-    for letter in ["a", "b"] {
-        client.bury(entry(letter), "rejected".into(), History::default()).await.unwrap();
+    for id in ["a", "b"] {
+        client.bury(entry(id), "rejected".into(), History::default()).await.unwrap();
     }
     assert_eq!(client.look().await.unwrap(), store.look().await.unwrap());
     let first = client.list(&name, Which::Dead, None, 1).await.unwrap();
@@ -80,54 +80,54 @@ async fn the_queue_is_read_and_changed_through_the_socket() {
     assert_eq!(client.push(vec![entry("c")]).await.unwrap_err().kind(), StoreErrorKind::Misuse);
 
     // A page's place is read on the writer's thread, where an error would poison the store.
-    for (which, place) in
+    for (which, cursor) in
         [Which::Dead, Which::Waiting].into_iter().flat_map(|which| [(which, ""), (which, "rubbish")])
     {
-        let _ = client.list(&name, which, Some(place.into()), usize::MAX).await;
+        let _ = client.list(&name, which, Some(cursor.into()), usize::MAX).await;
     }
     complete(&store, 2).await;
 }
 
 #[tokio::test]
-async fn errors_keep_their_kind_and_text_and_their_item() {
+async fn errors_keep_their_kind_text_and_batch_position_over_the_socket() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, hand) = open_held(dir.path(), |config| config.max_keys(1));
+    let (store, faults) = open_with_faults(dir.path(), |config| config.max_keys(1));
     let client = connect(dir.path()).await;
-    let said = |error: StoreError| (error.kind(), error.to_string());
-    let mut answers = client.claim_many(vec![request(&key(1)), request(&key(2))]).await;
-    assert_eq!(said(answers.remove(1).unwrap_err()), said(store.claim(request(&key(2))).await.unwrap_err()));
-    let ClaimAnswer::Acquired(claim) = answers.remove(0).unwrap() else { panic!() };
-    hand.fail_sync.store(true, Ordering::SeqCst);
+    let describe = |error: StoreError| (error.kind(), error.to_string());
+    let mut responses = client.claim_many(vec![request(&key(1)), request(&key(2))]).await;
+    assert_eq!(describe(responses.remove(1).unwrap_err()), describe(store.claim(request(&key(2))).await.unwrap_err()));
+    let ClaimAnswer::Acquired(claim) = responses.remove(0).unwrap() else { panic!() };
+    faults.fail_sync.store(true, Ordering::SeqCst);
     assert_eq!(client.complete(&claim, None).await.unwrap_err().kind(), StoreErrorKind::Poisoned);
-    assert_eq!(said(client.stats().await.unwrap_err()), said(store.stats().await.unwrap_err()));
+    assert_eq!(describe(client.stats().await.unwrap_err()), describe(store.stats().await.unwrap_err()));
 }
 
 #[tokio::test]
-async fn calls_at_once_are_synced_together() {
+async fn concurrent_socket_calls_share_syncs() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, hand) = open_held(dir.path(), |config| config);
+    let (store, faults) = open_with_faults(dir.path(), |config| config);
     let client = connect(dir.path()).await;
     let claims = join_all((0..40).map(async |id| acquire(&store, &key(id)).await)).await;
-    hand.hold();
+    faults.hold();
     let completed = join_all(claims.iter().map(|claim| client.complete(claim, None)));
-    let gather = async {
+    let release_when_queued = async {
         // Each call that has reached the store holds it.
         until(|| Arc::strong_count(&store.handle) == 1 + 32).await;
-        hand.release();
+        faults.release();
     };
-    let (answers, ()) = tokio::join!(completed, gather);
-    assert!(answers.iter().all(|answer| applied(answer.as_ref().unwrap())));
-    assert!(hand.syncs() < 20, "{}", hand.syncs());
+    let (responses, ()) = tokio::join!(completed, release_when_queued);
+    assert!(responses.iter().all(|response| applied(response.as_ref().unwrap())));
+    assert!(faults.syncs() < 20, "{}", faults.syncs());
 }
 
 #[tokio::test]
-async fn a_client_keeps_no_store_open_and_finds_the_next_worker() {
+async fn client_does_not_keep_the_store_open_and_reconnects_to_the_next_worker() {
     let dir = tempfile::tempdir().unwrap();
     assert!(SocketStore::connect(&dir.path().join("none")).await.unwrap().is_none());
     let mut store = open(dir.path()).await;
     let client = connect(dir.path()).await;
     complete(&store, 1).await;
-    for (closes, asks_meanwhile) in [(true, true), (true, false), (false, true)] {
+    for (closes, calls_while_closed) in [(true, true), (true, false), (false, true)] {
         join_all((0..4).map(async |_| client.stats().await.unwrap())).await;
         if closes {
             store.close().await.unwrap();
@@ -138,7 +138,7 @@ async fn a_client_keeps_no_store_open_and_finds_the_next_worker() {
         }
         assert!(!dir.path().join("einmal.sock").exists());
         assert!(SocketStore::connect(dir.path()).await.unwrap().is_none());
-        if asks_meanwhile {
+        if calls_while_closed {
             assert_eq!(client.stats().await.unwrap_err().kind(), StoreErrorKind::Unavailable);
         }
         // The handle that was closed is dropped after this, and must leave the new socket alone.
@@ -148,21 +148,21 @@ async fn a_client_keeps_no_store_open_and_finds_the_next_worker() {
 }
 
 #[tokio::test]
-async fn a_stale_socket_is_no_part_of_a_store() {
+async fn stale_socket_files_are_ignored() {
     let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let config = Config::new(dir.path()).unwrap();
-    leave_stale(dir.path());
+    create_stale_sockets(dir.path());
     assert_eq!(Store::verify(&config).unwrap_err().kind(), StoreErrorKind::Misuse);
     let store = open(dir.path()).await;
     complete(&store, 1).await;
     store.close().await.unwrap();
 
-    leave_stale(dir.path());
+    create_stale_sockets(dir.path());
     assert!(SocketStore::connect(dir.path()).await.unwrap().is_none());
     assert_eq!(Store::verify(&config).unwrap().found, 0);
     let mut exported = Vec::new();
     Store::export(&config, &mut exported).unwrap();
-    leave_stale(copy.path());
+    create_stale_sockets(copy.path());
     let imported = Store::import(&Config::new(copy.path()).unwrap(), &*exported, Incomplete::Refuse);
     assert_eq!(imported.unwrap().records, 1);
     assert!(!Store::reset(&config).unwrap().old.join("einmal.sock").exists());

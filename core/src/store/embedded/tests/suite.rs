@@ -5,7 +5,7 @@ mod expiry;
 pub(crate) mod files;
 mod inbox;
 mod keys;
-mod lists;
+mod listing;
 mod offline;
 mod results;
 mod settings;
@@ -29,7 +29,7 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::store::embedded::disk::{Batch, Disk, Entry, Log};
 use crate::store::embedded::{
-    Durability, EmbeddedConfig, EmbeddedConfigBuilder, EmbeddedStore, open as opening, record,
+    Durability, EmbeddedConfig, EmbeddedConfigBuilder, EmbeddedStore, open as opening, encoding,
 };
 use crate::store::{DedupStore, DedupStoreExt, Purged};
 
@@ -41,9 +41,9 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// A clock that the test moves.
 #[derive(Debug)]
-struct Hands(StdMutex<(Timestamp, Duration)>);
+struct ManualClock(StdMutex<(Timestamp, Duration)>);
 
-impl Hands {
+impl ManualClock {
     fn new() -> Arc<Self> {
         Arc::new(Self(StdMutex::new((SystemClock.wall(), HOUR))))
     }
@@ -54,7 +54,7 @@ impl Hands {
     }
 }
 
-impl Clock for Hands {
+impl Clock for ManualClock {
     fn wall(&self) -> Timestamp {
         self.0.lock().unwrap().0
     }
@@ -68,7 +68,7 @@ impl Clock for Hands {
 
 /// What the test does to the disk.
 #[derive(Debug, Default)]
-struct Hand {
+struct DiskFaults {
     applies: AtomicUsize,
     syncs: AtomicUsize,
     fail_apply: AtomicBool,
@@ -79,10 +79,10 @@ struct Hand {
     /// What the files seem to take; 0 for what they do.
     size: AtomicU64,
     holding: StdMutex<bool>,
-    let_go: Condvar,
+    released: Condvar,
 }
 
-impl Hand {
+impl DiskFaults {
     /// From now on syncs don't return.
     fn hold(&self) {
         *self.holding.lock().unwrap() = true;
@@ -90,11 +90,11 @@ impl Hand {
 
     fn release(&self) {
         *self.holding.lock().unwrap() = false;
-        self.let_go.notify_all();
+        self.released.notify_all();
     }
 
     fn read(&self) -> Result<(), StoreError> {
-        if self.fail_reads.load(Ordering::SeqCst) { Err(broken()) } else { Ok(()) }
+        if self.fail_reads.load(Ordering::SeqCst) { Err(disk_full_error()) } else { Ok(()) }
     }
 
     fn syncs(&self) -> usize {
@@ -107,57 +107,57 @@ impl Hand {
 }
 
 #[derive(Debug)]
-struct Held {
+struct FaultyDisk {
     disk: Arc<dyn Log>,
-    hand: Arc<Hand>,
+    faults: Arc<DiskFaults>,
 }
 
-fn broken() -> StoreError {
+fn disk_full_error() -> StoreError {
     StoreError::new(StoreErrorKind::Unavailable, "no space left")
         .with_source(std::io::Error::from_raw_os_error(28))
 }
 
-impl Disk for Held {
+impl Disk for FaultyDisk {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.hand.read()?;
+        self.faults.read()?;
         let found = self.disk.get(key);
-        if self.hand.slow_reads.load(Ordering::SeqCst) {
+        if self.faults.slow_reads.load(Ordering::SeqCst) {
             std::thread::sleep(Duration::from_millis(20));
         }
         found
     }
     fn scan(&self, prefix: &[u8], after: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError> {
-        self.hand.read()?;
+        self.faults.read()?;
         self.disk.scan(prefix, after, limit)
     }
     fn size(&self) -> Option<u64> {
-        match self.hand.size.load(Ordering::SeqCst) {
+        match self.faults.size.load(Ordering::SeqCst) {
             0 => self.disk.size(),
             size => Some(size),
         }
     }
 }
 
-impl Log for Held {
+impl Log for FaultyDisk {
     fn apply(&self, batch: Batch) -> Result<(), StoreError> {
-        self.hand.applies.fetch_add(1, Ordering::SeqCst);
-        if self.hand.fail_apply.load(Ordering::SeqCst) {
-            return Err(broken());
+        self.faults.applies.fetch_add(1, Ordering::SeqCst);
+        if self.faults.fail_apply.load(Ordering::SeqCst) {
+            return Err(disk_full_error());
         }
         self.disk.apply(batch)
     }
     fn sync(&self, durability: Durability) -> Result<(), StoreError> {
-        let mut holding = self.hand.holding.lock().unwrap();
+        let mut holding = self.faults.holding.lock().unwrap();
         while *holding {
-            holding = self.hand.let_go.wait(holding).unwrap();
+            holding = self.faults.released.wait(holding).unwrap();
         }
         drop(holding);
-        assert!(!self.hand.panic_in_sync.load(Ordering::SeqCst), "the test asked for it");
-        if self.hand.fail_sync.load(Ordering::SeqCst) {
-            return Err(broken());
+        assert!(!self.faults.panic_in_sync.load(Ordering::SeqCst), "the test asked for it");
+        if self.faults.fail_sync.load(Ordering::SeqCst) {
+            return Err(disk_full_error());
         }
         self.disk.sync(durability)?;
-        self.hand.syncs.fetch_add(1, Ordering::SeqCst);
+        self.faults.syncs.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
     fn is_deleted(&self) -> bool {
@@ -166,19 +166,19 @@ impl Log for Held {
 }
 
 /// A store in `path` whose disk the test has a hand on.
-fn open_held(path: &Path, configure: impl FnOnce(ConfigBuilder) -> ConfigBuilder) -> (Store, Arc<Hand>) {
-    let hand = Arc::<Hand>::default();
-    let (config, ours) = (configure(Config::builder(path)).build().unwrap(), Arc::clone(&hand));
-    let writer = opening::open(config, move |disk| Arc::new(Held { disk, hand: ours })).unwrap();
-    (Store::start(writer).unwrap(), hand)
+fn open_with_faults(path: &Path, configure: impl FnOnce(ConfigBuilder) -> ConfigBuilder) -> (Store, Arc<DiskFaults>) {
+    let faults = Arc::<DiskFaults>::default();
+    let (config, ours) = (configure(Config::builder(path)).build().unwrap(), Arc::clone(&faults));
+    let writer = opening::open(config, move |disk| Arc::new(FaultyDisk { disk, faults: ours })).unwrap();
+    (Store::start(writer).unwrap(), faults)
 }
 
 pub(crate) async fn open(path: &Path) -> Store {
     Store::open(Config::new(path).unwrap()).await.unwrap()
 }
 
-async fn open_at(path: &Path, clock: &Arc<Hands>) -> Store {
-    let clock: Arc<Hands> = Arc::clone(clock);
+async fn open_with_clock(path: &Path, clock: &Arc<ManualClock>) -> Store {
+    let clock: Arc<ManualClock> = Arc::clone(clock);
     Store::open(Config::builder(path).clock(clock).build().unwrap()).await.unwrap()
 }
 
@@ -211,8 +211,8 @@ pub(crate) async fn complete(store: &Store, id: impl ToString) {
     assert!(applied(&store.complete(&claim, Some(Bytes::from_static(b"ok"))).await.unwrap()));
 }
 
-fn applied(answer: &SettleAnswer) -> bool {
-    matches!(answer, SettleAnswer::Applied(_))
+fn applied(response: &SettleAnswer) -> bool {
+    matches!(response, SettleAnswer::Applied(_))
 }
 
 pub(crate) async fn is_completed(store: &Store, key: &DedupKey) -> bool {
@@ -231,10 +231,10 @@ async fn until(done: impl Fn() -> bool) {
 }
 
 /// Puts into the database what no store would.
-fn plant(store: &Store, mut batch: Batch) {
+fn write_raw(store: &Store, mut batch: Batch) {
     let disk = store.handle.shared.disk().unwrap();
-    let state = disk.get(record::STATE_KEY).unwrap();
-    batch.insert(record::STATE_KEY.to_vec(), state.map(Into::into));
+    let state = disk.get(encoding::METADATA_KEY).unwrap();
+    batch.insert(encoding::METADATA_KEY.to_vec(), state.map(Into::into));
     disk.apply(batch).unwrap();
     disk.sync(Durability::Fsync).unwrap();
 }

@@ -15,21 +15,21 @@ use crate::store::embedded::journal::{is_deleted, write_at};
 use crate::store::embedded::open::sync_directory;
 
 /// The mark of the files of one opening.
-pub(super) type Mark = [u8; 8];
-pub(super) const MARK: usize = size_of::<Mark>();
+pub(super) type Nonce = [u8; 8];
+pub(super) const NONCE_LEN: usize = size_of::<Nonce>();
 /// In front of a batch: the mark, the sum of all that follows, the length of its entries, its number.
-const HEAD: usize = MARK + 8 + 4 + 8;
+const HEADER_LEN: usize = NONCE_LEN + 8 + 4 + 8;
 /// In the place of a value's length: the key was removed.
 const REMOVED: u32 = u32::MAX;
 
 /// How much a file grows at once. Tests read all of it thousands of times.
-pub(super) const STEP: usize = if cfg!(test) { 4 << 10 } else { 256 << 10 };
+pub(super) const GROWTH_STEP: usize = if cfg!(test) { 4 << 10 } else { 256 << 10 };
 
-pub(super) struct Files {
-    mark: Mark,
+pub(super) struct LogFiles {
+    nonce: Nonce,
     /// Written to, from its beginning on.
     file: File,
-    at: u64,
+    offset: u64,
     /// Waits for its turn.
     other: File,
     /// Batches on their way into the file.
@@ -38,20 +38,20 @@ pub(super) struct Files {
     sizes: [u64; 2],
 }
 
-impl Files {
+impl LogFiles {
     /// Two empty files.
     pub(super) fn create(directory: &Path) -> io::Result<Self> {
         let [file, other] =
             paths(directory).map(|path| File::options().write(true).create(true).truncate(true).open(path));
         let (file, other) = (file?, other?);
-        let mark: Mark = rand::random();
+        let nonce: Nonce = rand::random();
         for file in [&file, &other] {
-            write_at(file, &mark, 0)?;
+            write_at(file, &nonce, 0)?;
             file.sync_all()?;
         }
         sync_directory(directory)?;
-        let begins = MARK as u64;
-        Ok(Self { mark, file, at: begins, other, next: Vec::new(), sizes: [begins; 2] })
+        let begins = NONCE_LEN as u64;
+        Ok(Self { nonce, file, offset: begins, other, next: Vec::new(), sizes: [begins; 2] })
     }
 
     #[cfg(test)]
@@ -60,7 +60,7 @@ impl Files {
     }
 
     pub(super) const fn len(&self) -> u64 {
-        self.at
+        self.offset
     }
 
     pub(super) const fn size(&self) -> u64 {
@@ -70,7 +70,7 @@ impl Files {
 
     pub(super) fn add(&mut self, number: u64, batch: &Batch) {
         let head = self.next.len();
-        self.next.resize(head + HEAD, 0);
+        self.next.resize(head + HEADER_LEN, 0);
         for (key, value) in batch {
             // A key has at most some hundred bytes, a value at most one MiB.
             self.next.extend_from_slice(&u16::try_from(key.len()).unwrap_or(u16::MAX).to_le_bytes());
@@ -79,31 +79,31 @@ impl Files {
             self.next.extend_from_slice(key);
             self.next.extend_from_slice(value.as_deref().unwrap_or_default());
         }
-        let Some((mark, frame)) = self.next.get_mut(head..).and_then(|frame| frame.split_first_chunk_mut())
+        let Some((nonce, frame)) = self.next.get_mut(head..).and_then(|frame| frame.split_first_chunk_mut())
         else {
             return;
         };
-        *mark = self.mark;
-        let len = u32::try_from(frame.len() + MARK - HEAD).unwrap_or(u32::MAX).to_le_bytes();
-        if let Some((sum, rest)) = frame.split_first_chunk_mut::<8>() {
+        *nonce = self.nonce;
+        let len = u32::try_from(frame.len() + NONCE_LEN - HEADER_LEN).unwrap_or(u32::MAX).to_le_bytes();
+        if let Some((checksum, rest)) = frame.split_first_chunk_mut::<8>() {
             rest.iter_mut()
                 .zip(len.into_iter().chain(number.to_le_bytes()))
                 .for_each(|(to, byte)| *to = byte);
-            *sum = xxh3_64(rest).to_le_bytes();
+            *checksum = xxh3_64(rest).to_le_bytes();
         }
     }
 
     pub(super) fn write(&mut self) -> io::Result<()> {
-        let end = self.at + self.next.len() as u64;
+        let end = self.offset + self.next.len() as u64;
         let [size, _] = &mut self.sizes;
         if end > *size {
             // Then most syncs write no new length, which takes a file system a write to its own journal.
-            let zeroes = vec![0; usize::try_from(end - *size).unwrap_or_default() + STEP];
+            let zeroes = vec![0; usize::try_from(end - *size).unwrap_or_default() + GROWTH_STEP];
             write_at(&self.file, &zeroes, *size)?;
             *size += zeroes.len() as u64;
         }
-        write_at(&self.file, &self.next, self.at)?;
-        self.at = end;
+        write_at(&self.file, &self.next, self.offset)?;
+        self.offset = end;
         self.next.clear();
         Ok(())
     }
@@ -113,10 +113,10 @@ impl Files {
     }
 
     /// From now on the other file is written to, from its beginning.
-    pub(super) fn turn(&mut self) {
+    pub(super) fn rotate(&mut self) {
         std::mem::swap(&mut self.file, &mut self.other);
         self.sizes.reverse();
-        self.at = MARK as u64;
+        self.offset = NONCE_LEN as u64;
     }
 
     /// Whether one of them was deleted while it is open: it goes on taking writes, and nobody will ever read them. To ask
@@ -142,25 +142,25 @@ pub(super) struct Frame<'a> {
 
 impl<'a> Frame<'a> {
     /// The batch that `bytes` begin with, if it is there as it was written.
-    pub(super) fn at(bytes: &'a [u8], mark: Mark) -> Option<Self> {
-        let (sum, rest) = bytes.strip_prefix(&mark)?.split_first_chunk::<8>()?;
+    pub(super) fn at(bytes: &'a [u8], nonce: Nonce) -> Option<Self> {
+        let (checksum, rest) = bytes.strip_prefix(&nonce)?.split_first_chunk::<8>()?;
         let (len, body) = rest.split_first_chunk::<4>()?;
         let (number, entries) = body.split_first_chunk::<8>()?;
         let entries = entries.get(..usize::try_from(u32::from_le_bytes(*len)).ok()?)?;
-        let summed = rest.get(..HEAD - MARK - 8 + entries.len())?;
-        (xxh3_64(summed).to_le_bytes() == *sum).then(|| Self { number: u64::from_le_bytes(*number), entries })
+        let checksummed = rest.get(..HEADER_LEN - NONCE_LEN - 8 + entries.len())?;
+        (xxh3_64(checksummed).to_le_bytes() == *checksum).then(|| Self { number: u64::from_le_bytes(*number), entries })
     }
 
     pub(super) const fn len(&self) -> usize {
-        HEAD + self.entries.len()
+        HEADER_LEN + self.entries.len()
     }
 
     /// All that follow each other from the beginning of a file, and what comes behind them: the rest of an earlier
     /// turn, or of a batch that was not finished.
     pub(super) fn all(file: &'a [u8]) -> (Vec<Self>, &'a [u8]) {
         let mut frames: Vec<Self> = Vec::new();
-        let Some((mark, mut bytes)) = file.split_first_chunk() else { return (frames, file) };
-        while let Some(frame) = Self::at(bytes, *mark)
+        let Some((nonce, mut bytes)) = file.split_first_chunk() else { return (frames, file) };
+        while let Some(frame) = Self::at(bytes, *nonce)
             && frames.last().is_none_or(|last| frame.number == last.number + 1)
         {
             bytes = bytes.get(frame.len()..).unwrap_or_default();
@@ -170,9 +170,9 @@ impl<'a> Frame<'a> {
     }
 
     /// All that are whole anywhere in `bytes`, under either mark.
-    pub(super) fn anywhere(bytes: &'a [u8], marks: [Option<Mark>; 2]) -> impl Iterator<Item = Self> {
-        let [one, other] = marks.map(|mark| mark.map_or(0, |[first, ..]| first));
-        let at = move |at: usize| marks.iter().flatten().find_map(|mark| Self::at(bytes.get(at..)?, *mark));
+    pub(super) fn anywhere(bytes: &'a [u8], nonces: [Option<Nonce>; 2]) -> impl Iterator<Item = Self> {
+        let [one, other] = nonces.map(|nonce| nonce.map_or(0, |[first, ..]| first));
+        let at = move |at: usize| nonces.iter().flatten().find_map(|nonce| Self::at(bytes.get(at..)?, *nonce));
         memchr::memchr2_iter(one, other, bytes).filter_map(at)
     }
 

@@ -7,29 +7,29 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::file::Frame;
-use super::layers::Layers;
-use super::recover::{last_batch, read, unusable};
+use super::memtables::Memtables;
+use super::recover::{last_batch, read, log_io_error};
 use crate::error::StoreError;
 use crate::store::embedded::disk::{Batch, Database, Disk, Entry};
 
 /// A database, and over it every batch of the log that it does not have.
 #[derive(Debug)]
-pub(in super::super) struct Salvaged {
+pub(in super::super) struct SalvagedDisk {
     disk: Arc<dyn Database>,
-    layers: Layers,
+    memtables: Memtables,
 }
 
-impl Salvaged {
+impl SalvagedDisk {
     /// With a sentence for each run of batches that is missing between them.
     pub(in super::super) fn read(
         directory: &Path,
         disk: Arc<dyn Database>,
     ) -> Result<(Self, Vec<String>), StoreError> {
-        let files = read(directory).map_err(unusable)?;
-        let marks = files.each_ref().map(|bytes| bytes.first_chunk().copied());
-        let mut frames: Vec<_> = files.iter().flat_map(|bytes| Frame::anywhere(bytes, marks)).collect();
+        let files = read(directory).map_err(log_io_error)?;
+        let nonces = files.each_ref().map(|bytes| bytes.first_chunk().copied());
+        let mut frames: Vec<_> = files.iter().flat_map(|bytes| Frame::anywhere(bytes, nonces)).collect();
         frames.sort_by_key(|frame| frame.number);
-        let (layers, mut missing) = (Layers::default(), Vec::new());
+        let (memtables, mut missing) = (Memtables::default(), Vec::new());
         // Where the database can't say, only the newest that follow each other: it may have later values than the rest.
         let newest = frames.chunk_by(|one, next| one.number + 1 == next.number).next_back();
         let newest = newest.and_then(<[_]>::first).map_or(1, |frame| frame.number);
@@ -50,20 +50,20 @@ impl Salvaged {
                 1 => missing.push(format!("batch {next} of the log")),
                 _ => missing.push(format!("batches {next} to {} of the log", frame.number - 1)),
             }
-            layers.put(batch);
+            memtables.put(batch);
             next = frame.number + 1;
         }
-        Ok((Self { disk, layers }, missing))
+        Ok((Self { disk, memtables }, missing))
     }
 }
 
-impl Disk for Salvaged {
+impl Disk for SalvagedDisk {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.layers.get(key).map_or_else(|| self.disk.get(key), Ok)
+        self.memtables.get(key).map_or_else(|| self.disk.get(key), Ok)
     }
 
     fn scan(&self, prefix: &[u8], after: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError> {
-        self.layers.scan(&*self.disk, prefix, after, limit)
+        self.memtables.scan(&*self.disk, prefix, after, limit)
     }
 
     fn size(&self) -> Option<u64> {

@@ -18,19 +18,19 @@ type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// It takes nothing while it is held, and only the first half of what it is given when it fails.
 #[derive(Clone, Debug, Default)]
-struct Map(Arc<Inner>);
+struct MapDatabase(Arc<MapState>);
 
 #[derive(Debug, Default)]
-struct Inner {
+struct MapState {
     entries: Mutex<Model>,
     held: Mutex<bool>,
-    let_go: Condvar,
+    released: Condvar,
     fails: AtomicBool,
 }
 
-impl Map {
-    fn of(entries: Model) -> Self {
-        Self(Arc::new(Inner { entries: Mutex::new(entries), ..Inner::default() }))
+impl MapDatabase {
+    fn with_entries(entries: Model) -> Self {
+        Self(Arc::new(MapState { entries: Mutex::new(entries), ..MapState::default() }))
     }
 
     fn entries(&self) -> Model {
@@ -39,27 +39,27 @@ impl Map {
 
     fn hold(&self, held: bool) {
         *lock(&self.0.held) = held;
-        self.0.let_go.notify_all();
+        self.0.released.notify_all();
     }
 }
 
-impl Disk for Map {
+impl Disk for MapDatabase {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         Ok(lock(&self.0.entries).get(key).cloned().map(Into::into))
     }
     fn scan(&self, prefix: &[u8], after: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError> {
         let entries = lock(&self.0.entries);
-        let there = entries.iter().filter(|(key, _)| key.starts_with(prefix) && key.as_slice() > after);
-        Ok(there.take(limit).map(|(key, value)| (key.clone().into(), value.clone().into())).collect())
+        let stored = entries.iter().filter(|(key, _)| key.starts_with(prefix) && key.as_slice() > after);
+        Ok(stored.take(limit).map(|(key, value)| (key.clone().into(), value.clone().into())).collect())
     }
     fn size(&self) -> Option<u64> {
         Some(0)
     }
 }
 
-impl Database for Map {
-    fn fill(&self, mut writes: Vec<Change<'_>>, last: &[u8]) -> Result<(), StoreError> {
-        drop(self.0.let_go.wait_while(lock(&self.0.held), |held| *held).unwrap());
+impl Database for MapDatabase {
+    fn write_durably(&self, mut writes: Vec<Change<'_>>, last: &[u8]) -> Result<(), StoreError> {
+        drop(self.0.released.wait_while(lock(&self.0.held), |held| *held).unwrap());
         let fails = self.0.fails.load(Ordering::SeqCst);
         writes.sort_by_key(|(key, _)| *key == last);
         for (key, value) in writes.iter().take(if fails { writes.len() / 2 } else { writes.len() }) {
@@ -76,37 +76,37 @@ fn change(model: &mut Model, key: &[u8], value: Option<&[u8]>) {
     };
 }
 
-fn base(path: &Path, log_bytes: u64) -> Base {
+fn base(path: &Path, log_bytes: u64) -> BaseConfig {
     let mut base = EmbeddedConfig::<Any>::new(path).unwrap().base;
     base.log_bytes = log_bytes;
     base
 }
 
 /// A log that is written to, and what must be read of it.
-struct Written {
-    wal: Option<WriteAhead>,
-    map: Map,
+struct LogFixture {
+    wal: Option<WriteAheadLog>,
+    map: MapDatabase,
     model: Model,
     number: u64,
     random: StdRng,
 }
 
 /// A test that fails must end, and the log waits for its database.
-impl Drop for Written {
+impl Drop for LogFixture {
     fn drop(&mut self) {
         self.map.hold(false);
     }
 }
 
-impl Written {
+impl LogFixture {
     fn begin(path: &Path, log_bytes: u64, seed: u64) -> Self {
-        let map = Map::default();
-        let wal = WriteAhead::start(&base(path, log_bytes), Arc::new(map.clone())).unwrap();
+        let map = MapDatabase::default();
+        let wal = WriteAheadLog::start(&base(path, log_bytes), Arc::new(map.clone())).unwrap();
         let random = StdRng::seed_from_u64(seed);
         Self { wal: Some(wal), map, model: Model::new(), number: 0, random }
     }
 
-    fn wal(&self) -> &WriteAhead {
+    fn wal(&self) -> &WriteAheadLog {
         self.wal.as_ref().unwrap()
     }
 
@@ -114,10 +114,10 @@ impl Written {
     /// run full meanwhile, and wait for a database that nobody lets go.
     fn hold(&self, held: bool) {
         if held && !*lock(&self.map.0.held) {
-            let moving = &self.wal().moving;
-            let mut work = moving.work();
-            while work.full.is_some() {
-                work = moving.wait(work);
+            let flusher = &self.wal().flusher;
+            let mut flush_state = flusher.flush_state();
+            while flush_state.full.is_some() {
+                flush_state = flusher.wait(flush_state);
             }
         }
         self.map.hold(held);
@@ -140,8 +140,8 @@ impl Written {
 
     fn put(&mut self, mut batch: Batch) -> Result<(), StoreError> {
         self.number += 1;
-        let state = State { batch: self.number, ..State::default() };
-        batch.insert(record::STATE_KEY.to_vec(), Some(record::encode(&state).unwrap()));
+        let metadata = StoreMetadata { batch: self.number, ..StoreMetadata::default() };
+        batch.insert(encoding::METADATA_KEY.to_vec(), Some(encoding::encode(&metadata).unwrap()));
         self.wal().apply(batch.clone())?;
         // The files are read through the same system: what is not synced is there too, and these tests write thousands.
         self.wal().sync(Durability::Flush)?;
@@ -170,82 +170,82 @@ impl Written {
 
 /// What a new process finds after the old one died: the database as it was, and the files.
 fn recovered(path: &Path, entries: Model) -> (Model, Result<(), StoreError>) {
-    let map = Map::of(entries);
+    let map = MapDatabase::with_entries(entries);
     let recovered = recover(path, &map);
     (map.entries(), recovered)
 }
 
 #[test]
-fn what_is_read_is_what_was_written_wherever_it_is() {
+fn reads_see_all_writes_in_memtables_and_database() {
     for seed in 0..20 {
         let dir = tempfile::tempdir().unwrap();
-        let mut written = Written::begin(dir.path(), 2_000, seed);
+        let mut fixture = LogFixture::begin(dir.path(), 2_000, seed);
         for number in 0..200 {
             // Held at times, so that both layers have something.
-            written.hold(number % 20 > 10);
-            written.write().unwrap();
-            written.check();
+            fixture.hold(number % 20 > 10);
+            fixture.write().unwrap();
+            fixture.check();
         }
-        written.map.hold(false);
-        drop(written.wal.take());
-        assert_eq!(written.map.entries(), written.model, "all of it is in the database at the end");
+        fixture.map.hold(false);
+        drop(fixture.wal.take());
+        assert_eq!(fixture.map.entries(), fixture.model, "all of it is in the database at the end");
         assert!(paths(dir.path()).iter().all(|path| fs::metadata(path).unwrap().len() == 0));
     }
 }
 
 #[test]
-fn what_was_synced_is_there_after_a_crash_at_any_moment() {
+fn synced_batches_survive_a_crash_at_any_point() {
     let mut with_both = 0;
     for seed in 0..4 {
         let dir = tempfile::tempdir().unwrap();
         // What is written while the database is held fits into the log, however much it is.
-        let mut written = Written::begin(dir.path(), 3_000, seed);
+        let mut fixture = LogFixture::begin(dir.path(), 3_000, seed);
         for number in 0..200 {
-            written.hold(number % 20 < 17);
-            written.write().unwrap();
+            fixture.hold(number % 20 < 17);
+            fixture.write().unwrap();
             // Files are read slowly without optimization.
             if number % 3 != 0 {
                 continue;
             }
             // The database has some of what is on its way, or all but its number, or nothing of it.
-            let moving = written.wal().moving.work().full.clone();
-            let mut entries = written.map.entries();
-            if let Some(full) = &moving {
+            let flusher = fixture.wal().flusher.flush_state().full.clone();
+            let mut entries = fixture.map.entries();
+            if let Some(full) = &flusher {
                 let mut changes = full.changes();
-                changes.sort_by_key(|(key, _)| *key == record::STATE_KEY);
-                changes.truncate(written.random.random_range(0..=changes.len()));
+                changes.sort_by_key(|(key, _)| *key == encoding::METADATA_KEY);
+                changes.truncate(fixture.random.random_range(0..=changes.len()));
                 changes.iter().for_each(|(key, value)| change(&mut entries, key, *value));
                 with_both += 1;
             }
             let (after, recovered) = recovered(dir.path(), entries);
             recovered.unwrap();
-            assert_eq!(after, written.model);
+            assert_eq!(after, fixture.model);
         }
-        written.map.hold(false);
+        fixture.map.hold(false);
     }
     assert!(with_both > 40, "{with_both}");
 }
 
 /// A store with batches in both files, and where each of them ends in the file that is written to.
-fn in_both_files(path: &Path) -> (Written, Vec<Model>) {
-    let mut written = Written::begin(path, 2_000, 1);
-    written.map.hold(true);
+fn in_both_files(path: &Path) -> (LogFixture, Vec<Model>) {
+    let mut fixture = LogFixture::begin(path, 2_000, 1);
+    fixture.map.hold(true);
     let mut models = vec![Model::new()];
-    while written.wal().moving.work().full.is_none() || lock(&written.wal().log).len() < 1_500 {
-        written.write().unwrap();
-        models.push(written.model.clone());
+    while fixture.wal().flusher.flush_state().full.is_none() || lock(&fixture.wal().log).len() < 1_500 {
+        fixture.write().unwrap();
+        models.push(fixture.model.clone());
     }
-    (written, models)
+    (fixture, models)
 }
 
 #[test]
-fn a_last_batch_that_is_torn_was_never_there_and_any_other_damage_is_told() {
+fn torn_last_batch_is_dropped_and_other_damage_is_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let (written, models) = in_both_files(dir.path());
+    let (fixture, models) = in_both_files(dir.path());
     let [full, current] = paths(dir.path());
     let whole = [&full, &current].map(|path| fs::read(path).unwrap());
     let (frames, _) = Frame::all(&whole[1]);
-    let end = file::MARK + frames.iter().map(Frame::len).sum::<usize>();
+    let end = file::NONCE_LEN + frames.iter().map(Frame::len).sum::<usize>();
     let last = end - frames.last().unwrap().len();
     let [.., before, all] = &models[..] else { panic!("{}", models.len()) };
     let read = || recovered(dir.path(), Model::new());
@@ -254,14 +254,14 @@ fn a_last_batch_that_is_torn_was_never_there_and_any_other_damage_is_told() {
         let mut bytes = whole[1].clone();
         bytes[at] ^= 1;
         fs::write(&current, &bytes).unwrap();
-        let (after, told) = read();
+        let (after, result) = read();
         if at >= last {
-            assert!(told.is_ok() && after == *before, "{at}");
+            assert!(result.is_ok() && after == *before, "{at}");
             bytes.truncate(at);
             fs::write(&current, &bytes).unwrap();
             assert_eq!(read().0, *before, "{at}");
         } else {
-            assert_eq!(told.unwrap_err().kind(), StoreErrorKind::Corrupt, "{at}");
+            assert_eq!(result.unwrap_err().kind(), StoreErrorKind::Corrupt, "{at}");
             assert!(
                 models.contains(&after),
                 "what comes before the damage is there, and nothing of later ones"
@@ -271,36 +271,36 @@ fn a_last_batch_that_is_torn_was_never_there_and_any_other_damage_is_told() {
     // The one with the older batches is gone.
     fs::write(&current, &whole[1]).unwrap();
     fs::write(&full, "").unwrap();
-    let (after, told) = read();
+    let (after, result) = read();
     assert!(after.is_empty());
-    assert!(told.unwrap_err().to_string().contains("batch 1 is missing"));
-    written.map.hold(false);
+    assert!(result.unwrap_err().to_string().contains("batch 1 is missing"));
+    fixture.map.hold(false);
 }
 
 /// A value can hold what looks like a later batch: who sends it may know the form, but not the mark.
 #[test]
-fn what_looks_like_a_batch_in_a_value_is_none() {
+fn forged_frame_inside_a_value_is_ignored_by_recovery() {
     let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let mut log = Files::create(elsewhere.path()).unwrap();
+    let mut log = LogFiles::create(elsewhere.path()).unwrap();
     log.add(1_000, &Batch::from([(b"r".to_vec(), Some(b"forged".to_vec()))]));
     log.write().unwrap();
-    let forged = fs::read(&paths(elsewhere.path())[0]).unwrap()[file::MARK..100].to_vec();
+    let forged = fs::read(&paths(elsewhere.path())[0]).unwrap()[file::NONCE_LEN..100].to_vec();
 
-    let mut written = Written::begin(dir.path(), 2_000, 6);
+    let mut fixture = LogFixture::begin(dir.path(), 2_000, 6);
     for number in 0..100 {
-        written.put(Batch::from([(format!("r{number}").into(), Some(forged.clone()))])).unwrap();
-        let (after, told) = recovered(dir.path(), written.map.entries());
-        told.unwrap();
-        assert_eq!(after, written.model);
+        fixture.put(Batch::from([(format!("r{number}").into(), Some(forged.clone()))])).unwrap();
+        let (after, result) = recovered(dir.path(), fixture.map.entries());
+        result.unwrap();
+        assert_eq!(after, fixture.model);
     }
 }
 
 #[test]
-fn the_writer_waits_when_the_database_can_not_keep_up() {
+fn writer_blocks_when_the_database_cannot_keep_up() {
     let dir = tempfile::tempdir().unwrap();
-    let mut written = Written::begin(dir.path(), 2_000, 3);
-    written.map.hold(true);
-    let (map, waited) = (written.map.clone(), Arc::new(AtomicBool::new(false)));
+    let mut fixture = LogFixture::begin(dir.path(), 2_000, 3);
+    fixture.map.hold(true);
+    let (map, waited) = (fixture.map.clone(), Arc::new(AtomicBool::new(false)));
     let (ended, releases) = (Arc::clone(&waited), map.clone());
     let releasing = thread::spawn(move || {
         thread::sleep(Duration::from_millis(200));
@@ -308,42 +308,42 @@ fn the_writer_waits_when_the_database_can_not_keep_up() {
         releases.hold(false);
     });
     for _ in 0..100 {
-        written.write().unwrap();
+        fixture.write().unwrap();
     }
     waited.store(true, Ordering::SeqCst);
     releasing.join().unwrap();
-    assert!(written.wal().size().unwrap() < 2 * ((MOST + 1) * 2_000 + file::STEP as u64));
-    written.check();
+    assert!(fixture.wal().size().unwrap() < 2 * ((MAX_FILE_SIZE_FACTOR + 1) * 2_000 + file::GROWTH_STEP as u64));
+    fixture.check();
 }
 
 #[test]
-fn a_database_that_fails_stops_the_writer_and_the_log_keeps_it_all() {
+fn database_failure_stops_the_writer_and_the_log_retains_all_batches() {
     let dir = tempfile::tempdir().unwrap();
-    let mut written = Written::begin(dir.path(), 2_000, 4);
-    written.map.0.fails.store(true, Ordering::SeqCst);
+    let mut fixture = LogFixture::begin(dir.path(), 2_000, 4);
+    fixture.map.0.fails.store(true, Ordering::SeqCst);
     let error = loop {
-        if let Err(error) = written.write() {
+        if let Err(error) = fixture.write() {
             break error;
         }
     };
     assert!(error.to_string().contains("no space left"), "{error}");
-    written.check();
-    drop(written.wal.take());
-    let (after, told) = recovered(dir.path(), written.map.entries());
-    told.unwrap();
-    assert_eq!(after, written.model);
+    fixture.check();
+    drop(fixture.wal.take());
+    let (after, result) = recovered(dir.path(), fixture.map.entries());
+    result.unwrap();
+    assert_eq!(after, fixture.model);
 }
 
 /// /dev/null takes every write and can't be synced.
 #[cfg(target_os = "linux")]
 #[test]
-fn the_file_is_synced_or_it_is_an_error() {
+fn failed_sync_of_the_log_file_is_an_error() {
     let sync = |durability| {
         let dir = tempfile::tempdir().unwrap();
-        let written = Written::begin(dir.path(), 2_000, 5);
+        let fixture = LogFixture::begin(dir.path(), 2_000, 5);
         let null = fs::File::options().write(true).open("/dev/null").unwrap();
-        lock(&written.wal().log).write_to(null);
-        written.wal().sync(durability)
+        lock(&fixture.wal().log).write_to(null);
+        fixture.wal().sync(durability)
     };
     let error = sync(Durability::Fsync).unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Unavailable);

@@ -2,7 +2,7 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `qs` name | [`State`] |
+//! | `qs` name | [`QueueCounters`] |
 //! | `qn` id | the progress of an accepted entry |
 //! | `qe` length, name, then: | |
 //! | `a` order, number | an entry that is aside |
@@ -26,17 +26,17 @@ use crate::store::queue::{Entry, EntryId, History, QueueName};
 
 /// What all keys of queues begin with.
 pub(crate) const PREFIX: u8 = b'q';
-pub(super) const STATES: [u8; 2] = [PREFIX, b's'];
-pub(super) const ASIDE: u8 = b'a';
+pub(super) const COUNTERS_PREFIX: [u8; 2] = [PREFIX, b's'];
+pub(super) const BLOCKED: u8 = b'a';
 pub(super) const DELAYED: u8 = b'd';
 pub(super) const READY: u8 = b'r';
 pub(super) const DEAD: u8 = b'x';
-pub(super) const WAIT: u8 = b'w';
-const PART: u8 = b'p';
+pub(super) const BLOCKED_KEY: u8 = b'w';
+const CHUNK: u8 = b'p';
 
 const VERSION: u8 = 1;
 /// A longer body is kept in parts of this length: sled never frees large values. Parts stay where they are when their entry moves.
-const PART_LEN: usize = 7 * 1024;
+const CHUNK_LEN: usize = 7 * 1024;
 
 /// An ordered map. What is set is seen at once.
 pub(crate) trait Rows {
@@ -70,11 +70,11 @@ impl Rows for BTreeMap<Vec<u8>, Bytes> {
 
 /// The counts of a queue.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct State {
+pub(super) struct QueueCounters {
     /// The number that was given last.
     pub(super) last: u64,
     /// No ready entry has this number, or a lower one.
-    pub(super) gone: u64,
+    pub(super) ready_floor: u64,
     pub(super) ready: u64,
     pub(super) waiting: u64,
     pub(super) bytes: u64,
@@ -91,27 +91,27 @@ pub(super) struct Row<B = Bytes> {
     pub(super) at: Timestamp,
     pub(super) len: u64,
     /// Under which number a long body is kept.
-    parts: Option<u64>,
+    chunked_under: Option<u64>,
     pub(super) has_note: bool,
     pub(super) history: History,
     pub(super) reason: Option<String>,
     #[serde(skip)]
-    short: B,
+    inline_body: B,
 }
 
 /// All that it takes to remove an entry whose body is in its row.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Short {
+pub(super) struct InlineEntry {
     pub(super) len: u64,
     pub(super) note: Option<EntryId>,
 }
 
 /// Makes the keys of one queue.
 #[derive(Debug)]
-pub(super) struct Keys(Vec<u8>);
+pub(super) struct KeyBuilder(Vec<u8>);
 
-impl Keys {
-    pub(super) fn of(queue: &QueueName) -> Self {
+impl KeyBuilder {
+    pub(super) fn new(queue: &QueueName) -> Self {
         let name = queue.as_str().as_bytes();
         Self([&[PREFIX, b'e', u8::try_from(name.len()).unwrap_or(u8::MAX)], name].concat())
     }
@@ -141,47 +141,47 @@ impl Keys {
         at: Timestamp,
     ) -> Row<&'a [u8]> {
         let &Entry { id, order, ref body, .. } = entry;
-        let (len, parts) = (body.len() as u64, (body.len() > PART_LEN).then_some(number));
-        for (count, part) in (0..).zip(body.chunks(PART_LEN)).filter(|_| parts.is_some()) {
-            rows.set(self.key(PART, &[number, count]), Some(part.to_vec()));
+        let (len, chunked_under) = (body.len() as u64, (body.len() > CHUNK_LEN).then_some(number));
+        for (count, chunk) in (0..).zip(body.chunks(CHUNK_LEN)).filter(|_| chunked_under.is_some()) {
+            rows.set(self.key(CHUNK, &[number, count]), Some(chunk.to_vec()));
         }
-        let short = if parts.is_some() { &[][..] } else { body };
-        Row { id, order, at, len, parts, has_note: false, history: History::default(), reason: None, short }
+        let inline_body = if chunked_under.is_some() { &[][..] } else { body };
+        Row { id, order, at, len, chunked_under, has_note: false, history: History::default(), reason: None, inline_body }
     }
 
-    fn parts(&self, row: &Row) -> impl Iterator<Item = Vec<u8>> {
-        let counts = 0..row.len.div_ceil(PART_LEN as u64);
-        row.parts
+    fn chunk_keys(&self, row: &Row) -> impl Iterator<Item = Vec<u8>> {
+        let counts = 0..row.len.div_ceil(CHUNK_LEN as u64);
+        row.chunked_under
             .into_iter()
-            .flat_map(move |number| counts.clone().map(move |count| self.key(PART, &[number, count])))
+            .flat_map(move |number| counts.clone().map(move |count| self.key(CHUNK, &[number, count])))
     }
 
     pub(super) fn body(&self, rows: &dyn Rows, row: &Row) -> Result<Bytes> {
-        if row.parts.is_none() {
-            return Ok(row.short.clone());
+        if row.chunked_under.is_none() {
+            return Ok(row.inline_body.clone());
         }
         let mut body = BytesMut::new();
-        for key in self.parts(row) {
+        for key in self.chunk_keys(row) {
             body.extend_from_slice(&rows.get(&key)?.ok_or_else(undecodable)?);
         }
         Ok(body.freeze())
     }
 
     pub(super) fn remove_body(&self, rows: &mut dyn Rows, row: &Row) {
-        self.parts(row).for_each(|key| rows.set(key, None));
+        self.chunk_keys(row).for_each(|key| rows.set(key, None));
     }
 }
 
 impl<B: AsRef<[u8]>> Row<B> {
     pub(super) fn put(&self, rows: &mut dyn Rows, key: Vec<u8>) -> Result<()> {
-        rows.set(key, Some(encode(self, self.short.as_ref())?));
+        rows.set(key, Some(encode(self, self.inline_body.as_ref())?));
         Ok(())
     }
 }
 
 impl Row {
-    pub(super) fn as_short(&self) -> Option<Short> {
-        self.parts.is_none().then(|| Short { len: self.len, note: self.has_note.then_some(self.id) })
+    pub(super) fn as_inline(&self) -> Option<InlineEntry> {
+        self.chunked_under.is_none().then(|| InlineEntry { len: self.len, note: self.has_note.then_some(self.id) })
     }
 
     pub(super) fn get(rows: &dyn Rows, key: &[u8]) -> Result<Option<Self>> {
@@ -189,8 +189,8 @@ impl Row {
     }
 
     pub(super) fn read(value: &Bytes) -> Result<Self> {
-        let (row, short) = split(value)?;
-        Ok(Self { short: value.slice_ref(short), ..row })
+        let (row, inline_body) = split(value)?;
+        Ok(Self { inline_body: value.slice_ref(inline_body), ..row })
     }
 }
 
@@ -199,8 +199,8 @@ pub(super) fn number(key: &[u8]) -> u64 {
     key.last_chunk().copied().map_or(0, u64::from_be_bytes)
 }
 
-pub(super) fn state_key(queue: &QueueName) -> Vec<u8> {
-    [&STATES, queue.as_str().as_bytes()].concat()
+pub(super) fn counters_key(queue: &QueueName) -> Vec<u8> {
+    [&COUNTERS_PREFIX, queue.as_str().as_bytes()].concat()
 }
 
 pub(super) fn note_key(id: EntryId) -> Vec<u8> {
@@ -222,9 +222,9 @@ pub(super) fn all(rows: &dyn Rows, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>>
 pub(super) fn encode(value: &impl Serialize, tail: &[u8]) -> Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(64 + tail.len());
     bytes.push(VERSION);
-    let unfit =
+    let encode_error =
         |error| StoreError::new(StoreErrorKind::Misuse, "an entry can't be encoded").with_source(error);
-    let mut bytes = postcard::to_extend(value, bytes).map_err(unfit)?;
+    let mut bytes = postcard::to_extend(value, bytes).map_err(encode_error)?;
     bytes.extend_from_slice(tail);
     Ok(bytes)
 }

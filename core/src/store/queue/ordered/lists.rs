@@ -1,45 +1,45 @@
 //! One queue: its entries that are delayed, ready, aside and dead.
 
-mod look;
+mod stats;
 mod take;
 
 use std::collections::BTreeMap;
 
 use super::Result;
-use super::aside::{Aside, Wait};
-use super::layout::{self, ASIDE, DEAD, DELAYED, Keys, READY, Row, Rows, Short, State};
+use super::blocked::{BlockedKeys, BlockedKey};
+use super::layout::{self, BLOCKED, DEAD, DELAYED, KeyBuilder, READY, Row, Rows, InlineEntry, QueueCounters};
 use crate::clock::Timestamp;
 use crate::store::queue::{Entry, History, Place, QueueName, Verdict};
 
 /// The most rows that are read at once, and that one `take` moves.
-const AT_ONCE: usize = 1024;
+const MAX_ROWS_PER_STEP: usize = 1024;
 
 #[derive(Debug)]
-pub(super) struct Lists {
-    keys: Keys,
-    state: State,
+pub(super) struct QueueLists {
+    keys: KeyBuilder,
+    counters: QueueCounters,
     is_saved: bool,
     /// Ready entries that were given out. All others come behind `seen`. One with a short body is removed without a
     /// read, which costs a third of the relay's rate behind a large backlog.
-    given: BTreeMap<u64, Option<Short>>,
+    handed_out: BTreeMap<u64, Option<InlineEntry>>,
     seen: u64,
     /// Time and number of the first that is delayed.
     next_due: Option<[u64; 2]>,
-    aside: Aside,
+    blocked: BlockedKeys,
 }
 
-impl Lists {
+impl QueueLists {
     pub(super) fn new(queue: &QueueName) -> Self {
-        let (state, given, aside) = Default::default();
-        Self { keys: Keys::of(queue), state, is_saved: true, given, seen: 0, next_due: None, aside }
+        let (counters, handed_out, blocked) = Default::default();
+        Self { keys: KeyBuilder::new(queue), counters, is_saved: true, handed_out, seen: 0, next_due: None, blocked }
     }
 
     #[cfg(any(feature = "sled", feature = "fjall"))]
-    pub(super) fn open(rows: &dyn Rows, queue: &QueueName, state: State) -> Result<Self> {
-        let mut lists = Self { seen: state.gone, state, ..Self::new(queue) };
-        if lists.state.waiting > lists.state.ready {
-            for (order, wait) in layout::all(rows, &lists.keys.key(layout::WAIT, &[]))? {
-                lists.aside.remember(layout::number(&order), Some(layout::decode(&wait)?));
+    pub(super) fn open(rows: &dyn Rows, queue: &QueueName, counters: QueueCounters) -> Result<Self> {
+        let mut lists = Self { seen: counters.ready_floor, counters, ..Self::new(queue) };
+        if lists.counters.waiting > lists.counters.ready {
+            for (order, wait) in layout::all(rows, &lists.keys.key(layout::BLOCKED_KEY, &[]))? {
+                lists.blocked.update_indexes(layout::number(&order), Some(layout::decode(&wait)?));
             }
             lists.next_due = lists.delayed_after(rows, &[])?;
         }
@@ -48,21 +48,21 @@ impl Lists {
 
     pub(super) fn save(&mut self, rows: &mut dyn Rows, queue: &QueueName) -> Result<()> {
         if !std::mem::replace(&mut self.is_saved, true) {
-            let unseen = if self.state.ready == 0 { self.state.last } else { self.seen };
-            self.state.gone = self.given.keys().next().map_or(unseen, |first| first - 1);
-            rows.set(layout::state_key(queue), Some(layout::encode(&self.state, &[])?));
+            let unseen = if self.counters.ready == 0 { self.counters.last } else { self.seen };
+            self.counters.ready_floor = self.handed_out.keys().next().map_or(unseen, |first| first - 1);
+            rows.set(layout::counters_key(queue), Some(layout::encode(&self.counters, &[])?));
         }
         Ok(())
     }
 
-    const fn state(&mut self) -> &mut State {
+    const fn counters(&mut self) -> &mut QueueCounters {
         self.is_saved = false;
-        &mut self.state
+        &mut self.counters
     }
 
     const fn next_number(&mut self) -> u64 {
-        self.state().last += 1;
-        self.state.last
+        self.counters().last += 1;
+        self.counters.last
     }
 
     pub(super) fn push(
@@ -75,8 +75,8 @@ impl Lists {
         let (number, due) = (self.next_number(), now.after(entry.delay));
         let mut row = self.keys.row(rows, entry, number, due);
         row.has_note = has_note;
-        self.state.waiting += 1;
-        self.state.bytes += row.len;
+        self.counters.waiting += 1;
+        self.counters.bytes += row.len;
         if due == now {
             return self.put_ready(rows, number, &row);
         }
@@ -86,36 +86,36 @@ impl Lists {
     }
 
     fn put_ready(&mut self, rows: &mut dyn Rows, number: u64, row: &Row<impl AsRef<[u8]>>) -> Result<()> {
-        self.state().ready += 1;
+        self.counters().ready += 1;
         row.put(rows, self.keys.key(READY, &[number]))
     }
 
     fn remove_ready(&mut self, rows: &mut dyn Rows, number: u64) {
-        self.state().ready = self.state.ready.saturating_sub(1);
-        self.given.remove(&number);
+        self.counters().ready = self.counters.ready.saturating_sub(1);
+        self.handed_out.remove(&number);
         rows.set(self.keys.key(READY, &[number]), None);
     }
 
-    fn put_aside(&mut self, rows: &mut dyn Rows, number: u64, row: &Row, until: Timestamp) -> Result<()> {
+    fn put_blocked(&mut self, rows: &mut dyn Rows, number: u64, row: &Row, until: Timestamp) -> Result<()> {
         let (first, entries) =
-            self.aside.get(row.order).map_or((number, 0), |wait| (wait.first, wait.entries));
-        self.aside.set(
+            self.blocked.get(row.order).map_or((number, 0), |wait| (wait.first, wait.entries));
+        self.blocked.set(
             rows,
             &self.keys,
             row.order,
-            Wait { until, first: first.min(number), entries: entries + 1 },
+            BlockedKey { until, first: first.min(number), entries: entries + 1 },
         )?;
-        row.put(rows, self.keys.key(ASIDE, &[row.order, number]))
+        row.put(rows, self.keys.key(BLOCKED, &[row.order, number]))
     }
 
-    fn remove_aside(&mut self, rows: &mut dyn Rows, order: u64, number: u64) -> Result<()> {
-        rows.set(self.keys.key(ASIDE, &[order, number]), None);
-        let mut wait = self.aside.get(order).ok_or_else(layout::undecodable)?;
+    fn remove_blocked(&mut self, rows: &mut dyn Rows, order: u64, number: u64) -> Result<()> {
+        rows.set(self.keys.key(BLOCKED, &[order, number]), None);
+        let mut wait = self.blocked.get(order).ok_or_else(layout::undecodable)?;
         wait.entries = wait.entries.saturating_sub(1);
         if wait.entries > 0 && wait.first == number {
-            wait.first = self.first(rows, ASIDE, &[order], number)?.ok_or_else(layout::undecodable)?.0;
+            wait.first = self.first(rows, BLOCKED, &[order], number)?.ok_or_else(layout::undecodable)?.0;
         }
-        self.aside.set(rows, &self.keys, order, wait)
+        self.blocked.set(rows, &self.keys, order, wait)
     }
 
     /// The rows of a list behind the number `after`.
@@ -146,7 +146,7 @@ impl Lists {
     }
 
     pub(super) fn is_due(&self, now: Timestamp) -> bool {
-        self.state.ready > 0 || self.due_delayed(now).is_some() || self.aside.due(now).next().is_some()
+        self.counters.ready > 0 || self.due_delayed(now).is_some() || self.blocked.due(now).next().is_some()
     }
 
     pub(super) fn finish(
@@ -157,15 +157,15 @@ impl Lists {
         now: Timestamp,
     ) -> Result<()> {
         let Place { number, order, .. } = place;
-        if let (Verdict::Done, Some(&Some(Short { len, note }))) = (&verdict, self.given.get(&number)) {
+        if let (Verdict::Done, Some(&Some(InlineEntry { len, note }))) = (&verdict, self.handed_out.get(&number)) {
             self.remove_ready(rows, number);
-            self.count_off(len);
+            self.subtract_waiting(len);
             note.into_iter().for_each(|id| rows.set(layout::note_key(id), None));
             return Ok(());
         }
-        let aside = self.aside.get(order).map(|_| self.keys.key(ASIDE, &[order, number]));
-        let mut row = if let Some(row) = aside.map(|key| Row::get(rows, &key)).transpose()?.flatten() {
-            self.remove_aside(rows, order, number)?;
+        let blocked = self.blocked.get(order).map(|_| self.keys.key(BLOCKED, &[order, number]));
+        let mut row = if let Some(row) = blocked.map(|key| Row::get(rows, &key)).transpose()?.flatten() {
+            self.remove_blocked(rows, order, number)?;
             row
         } else if let Some(row) = Row::get(rows, &self.keys.key(READY, &[number]))? {
             self.remove_ready(rows, number);
@@ -175,9 +175,9 @@ impl Lists {
         };
         if let Verdict::Wait { delay, history } = verdict {
             row.history = history;
-            return self.put_aside(rows, number, &row, now.after(delay));
+            return self.put_blocked(rows, number, &row, now.after(delay));
         }
-        self.count_off(row.len);
+        self.subtract_waiting(row.len);
         if std::mem::take(&mut row.has_note) {
             rows.set(layout::note_key(row.id), None);
         }
@@ -188,9 +188,9 @@ impl Lists {
         Ok(())
     }
 
-    const fn count_off(&mut self, len: u64) {
-        self.state().waiting = self.state.waiting.saturating_sub(1);
-        self.state.bytes = self.state.bytes.saturating_sub(len);
+    const fn subtract_waiting(&mut self, len: u64) {
+        self.counters().waiting = self.counters.waiting.saturating_sub(1);
+        self.counters.bytes = self.counters.bytes.saturating_sub(len);
     }
 
     pub(super) fn push_dead(
@@ -214,14 +214,14 @@ impl Lists {
         reason: String,
         history: History,
     ) -> Result<()> {
-        *self.state().dead.entry(reason.clone()).or_default() += 1;
-        self.state.dead_bytes += row.len;
+        *self.counters().dead.entry(reason.clone()).or_default() += 1;
+        self.counters.dead_bytes += row.len;
         (row.reason, row.history) = (Some(reason), history);
         row.put(rows, self.keys.key(DEAD, &[number]))
     }
 
     /// Whether it was there.
-    pub(super) fn unbury(
+    pub(super) fn remove_dead_letter(
         &mut self,
         rows: &mut dyn Rows,
         number: u64,
@@ -230,9 +230,9 @@ impl Lists {
         let key = self.keys.key(DEAD, &[number]);
         let Some(mut row) = Row::get(rows, &key)? else { return Ok(false) };
         rows.set(key, None);
-        let (reason, state) = (row.reason.take(), self.state());
-        state.dead_bytes = state.dead_bytes.saturating_sub(row.len);
-        state.dead.retain(|of, count| {
+        let (reason, counters) = (row.reason.take(), self.counters());
+        counters.dead_bytes = counters.dead_bytes.saturating_sub(row.len);
+        counters.dead.retain(|of, count| {
             if Some(of) == reason.as_ref() {
                 *count = count.saturating_sub(1);
             }
@@ -242,8 +242,8 @@ impl Lists {
             self.keys.remove_body(rows, &row);
             return Ok(true);
         };
-        state.waiting += 1;
-        state.bytes += row.len;
+        counters.waiting += 1;
+        counters.bytes += row.len;
         (row.at, row.history) = (now, History::default());
         let number = self.next_number();
         self.put_ready(rows, number, &row).map(|()| true)

@@ -5,11 +5,11 @@ use std::collections::{BTreeSet, HashMap};
 use serde::{Deserialize, Serialize};
 
 use super::Result;
-use super::layout::{self, Keys, Rows, WAIT};
+use super::layout::{self, KeyBuilder, Rows, BLOCKED_KEY};
 use crate::clock::Timestamp;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Wait {
+pub(super) struct BlockedKey {
     pub(super) until: Timestamp,
     /// The number of its first entry.
     pub(super) first: u64,
@@ -17,26 +17,26 @@ pub(super) struct Wait {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Aside {
-    keys: HashMap<u64, Wait>,
+pub(super) struct BlockedKeys {
+    keys: HashMap<u64, BlockedKey>,
     by_time: BTreeSet<(Timestamp, u64)>,
     by_age: BTreeSet<(u64, u64)>,
 }
 
-impl Aside {
-    pub(super) fn get(&self, order: u64) -> Option<Wait> {
+impl BlockedKeys {
+    pub(super) fn get(&self, order: u64) -> Option<BlockedKey> {
         self.keys.get(&order).copied()
     }
 
     /// A key without entries is not aside any more.
-    pub(super) fn set(&mut self, rows: &mut dyn Rows, keys: &Keys, order: u64, wait: Wait) -> Result<()> {
+    pub(super) fn set(&mut self, rows: &mut dyn Rows, keys: &KeyBuilder, order: u64, wait: BlockedKey) -> Result<()> {
         let wait = Some(wait).filter(|wait| wait.entries > 0);
-        rows.set(keys.key(WAIT, &[order]), wait.map(|wait| layout::encode(&wait, &[])).transpose()?);
-        self.remember(order, wait);
+        rows.set(keys.key(BLOCKED_KEY, &[order]), wait.map(|wait| layout::encode(&wait, &[])).transpose()?);
+        self.update_indexes(order, wait);
         Ok(())
     }
 
-    pub(super) fn remember(&mut self, order: u64, wait: Option<Wait>) {
+    pub(super) fn update_indexes(&mut self, order: u64, wait: Option<BlockedKey>) {
         if let Some(old) = self.keys.remove(&order) {
             self.by_time.remove(&(old.until, order));
             self.by_age.remove(&(old.first, order));
@@ -48,7 +48,7 @@ impl Aside {
         }
     }
 
-    pub(super) fn due(&self, now: Timestamp) -> impl Iterator<Item = (u64, Wait)> {
+    pub(super) fn due(&self, now: Timestamp) -> impl Iterator<Item = (u64, BlockedKey)> {
         self.by_time.range(..=(now, u64::MAX)).filter_map(|&(_, order)| Some((order, self.get(order)?)))
     }
 

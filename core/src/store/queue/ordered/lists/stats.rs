@@ -3,14 +3,14 @@
 use bytes::Bytes;
 
 use super::super::Result;
-use super::super::layout::{self, ASIDE, DEAD, DELAYED, READY, Row, Rows, State};
-use super::{AT_ONCE, Lists};
+use super::super::layout::{self, BLOCKED, DEAD, DELAYED, READY, Row, Rows, QueueCounters};
+use super::{MAX_ROWS_PER_STEP, QueueLists};
 use crate::clock::Timestamp;
 use crate::store::queue::{Counts, Listed, MAX_BYTES, Page, QueueName, Which};
 
-impl Lists {
+impl QueueLists {
     pub(crate) fn is_empty(&self) -> bool {
-        self.state.waiting == 0 && self.state.dead.is_empty()
+        self.counters.waiting == 0 && self.counters.dead.is_empty()
     }
 
     pub(crate) fn counts(
@@ -20,16 +20,16 @@ impl Lists {
         is_held: bool,
         now: Timestamp,
     ) -> Result<Counts> {
-        let State { ready, waiting, bytes, dead_bytes, gone, .. } = self.state;
-        let ready = match self.given.keys().next() {
+        let QueueCounters { ready, waiting, bytes, dead_bytes, ready_floor, .. } = self.counters;
+        let ready = match self.handed_out.keys().next() {
             Some(&first) => Row::get(rows, &self.keys.key(READY, &[first]))?,
-            None if ready > 0 => self.first(rows, READY, &[], self.seen.max(gone))?.map(|(_, row)| row),
+            None if ready > 0 => self.first(rows, READY, &[], self.seen.max(ready_floor))?.map(|(_, row)| row),
             None => None,
         };
-        let aside =
-            self.aside.oldest().map(|at| Row::get(rows, &self.keys.key(ASIDE, &at))).transpose()?.flatten();
-        let oldest = ready.iter().chain(&aside).map(|row| now.since(row.at)).max();
-        Ok(Counts { queue, waiting, bytes, oldest, dead: self.state.dead.clone(), dead_bytes, is_held })
+        let blocked =
+            self.blocked.oldest().map(|at| Row::get(rows, &self.keys.key(BLOCKED, &at))).transpose()?.flatten();
+        let oldest = ready.iter().chain(&blocked).map(|row| now.since(row.at)).max();
+        Ok(Counts { queue, waiting, bytes, oldest, dead: self.counters.dead.clone(), dead_bytes, is_held })
     }
 
     /// A page begins behind the key that the one before has ended with.
@@ -41,15 +41,15 @@ impl Lists {
         limit: usize,
         now: Timestamp,
     ) -> Result<Page> {
-        let kinds: &[u8] = if which == Which::Dead { &[DEAD] } else { &[ASIDE, DELAYED, READY] };
+        let kinds: &[u8] = if which == Which::Dead { &[DEAD] } else { &[BLOCKED, DELAYED, READY] };
         let (mut page, mut bytes) = (Page { entries: Vec::new(), next: after }, 0);
         for &kind in kinds {
             let prefix = self.keys.key(kind, &[]);
-            let start = self.keys.key(kind, &[if kind == READY { self.state.gone } else { 0 }]);
+            let start = self.keys.key(kind, &[if kind == READY { self.counters.ready_floor } else { 0 }]);
             loop {
                 let after = page.next.as_deref().unwrap_or_default().max(&start);
                 let found =
-                    rows.scan(&prefix, after, limit.saturating_sub(page.entries.len()).clamp(1, AT_ONCE))?;
+                    rows.scan(&prefix, after, limit.saturating_sub(page.entries.len()).clamp(1, MAX_ROWS_PER_STEP))?;
                 if found.is_empty() {
                     break;
                 }

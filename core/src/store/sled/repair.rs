@@ -12,18 +12,18 @@ use std::path::Path;
 
 use super::open::SEGMENT;
 
-const SEGMENT_HEAD: usize = 20;
+const SEGMENT_HEADER_LEN: usize = 20;
 /// The longest head of a message. None begins nearer to its segment's end.
-const MESSAGE_HEAD: usize = 32;
+const MAX_MESSAGE_HEADER_LEN: usize = 32;
 /// Of CRC-32.
 const POLYNOMIAL: u32 = 0xEDB8_8320;
 
 /// From which place on sled reads its log when it opens: its newest snapshot knows the rest.
-pub(super) fn read_from(directory: &Path) -> io::Result<u64> {
-    let place = |name: &str| u64::from_str_radix(name.strip_prefix("snap.")?, 16).ok();
+pub(super) fn replay_start(directory: &Path) -> io::Result<u64> {
+    let log_offset = |name: &str| u64::from_str_radix(name.strip_prefix("snap.")?, 16).ok();
     Ok(fs::read_dir(directory)?
         .flatten()
-        .filter_map(|entry| place(entry.file_name().to_str()?))
+        .filter_map(|entry| log_offset(entry.file_name().to_str()?))
         .max()
         .unwrap_or(0))
 }
@@ -34,45 +34,45 @@ pub(super) fn find(mut file: &File, from: u64) -> io::Result<Vec<(u64, u8)>> {
     for start in (0..file.metadata()?.len()).step_by(SEGMENT) {
         segment.clear();
         file.seek(SeekFrom::Start(start))?;
-        file.take(SEGMENT_HEAD as u64).read_to_end(&mut segment)?;
+        file.take(SEGMENT_HEADER_LEN as u64).read_to_end(&mut segment)?;
         let mut flipped = Vec::new();
-        if place(&segment).is_none() && segment.iter().any(|byte| *byte != 0) {
-            flipped.extend(mend(&mut segment, any_of(SEGMENT_HEAD), |head| place(head).is_some()));
+        if log_offset(&segment).is_none() && segment.iter().any(|byte| *byte != 0) {
+            flipped.extend(repair(&mut segment, all_flips(SEGMENT_HEADER_LEN), |header| log_offset(header).is_some()));
         }
-        let Some(place) = place(&segment).filter(|place| place.saturating_add(len) > from) else { continue };
-        file.take(len - SEGMENT_HEAD as u64).read_to_end(&mut segment)?;
-        let is_read = |at: &usize| place.saturating_add(*at as u64) >= from;
-        flipped.extend(in_messages(&mut segment, place / len).into_iter().filter(is_read));
+        let Some(log_offset) = log_offset(&segment).filter(|log_offset| log_offset.saturating_add(len) > from) else { continue };
+        file.take(len - SEGMENT_HEADER_LEN as u64).read_to_end(&mut segment)?;
+        let is_read = |at: &usize| log_offset.saturating_add(*at as u64) >= from;
+        flipped.extend(repair_messages(&mut segment, log_offset / len).into_iter().filter(is_read));
         found.extend(flipped.into_iter().filter_map(|at| Some((start + at as u64, *segment.get(at)?))));
     }
     Ok(found)
 }
 
 /// Of a segment in the log, if its head is whole.
-fn place(segment: &[u8]) -> Option<u64> {
-    let (sum, rest) = segment.get(..SEGMENT_HEAD)?.split_first_chunk()?;
-    let place = u64::from_le_bytes(*rest.first_chunk()?) ^ (u64::MAX >> 1);
-    (u32::from_le_bytes(*sum) == !crc32fast::hash(rest)).then_some(place)
+fn log_offset(segment: &[u8]) -> Option<u64> {
+    let (checksum, rest) = segment.get(..SEGMENT_HEADER_LEN)?.split_first_chunk()?;
+    let log_offset = u64::from_le_bytes(*rest.first_chunk()?) ^ (u64::MAX >> 1);
+    (u32::from_le_bytes(*checksum) == !crc32fast::hash(rest)).then_some(log_offset)
 }
 
 /// Mends the messages of the segment of this `number`, and says where.
-fn in_messages(segment: &mut [u8], number: u64) -> Vec<usize> {
-    let whole = |bytes: &[u8]| Message::at(bytes, number).filter(|message| message.off_by == 0);
-    let (mut at, mut flipped) = (SEGMENT_HEAD, Vec::new());
+fn repair_messages(segment: &mut [u8], number: u64) -> Vec<usize> {
+    let intact = |bytes: &[u8]| Message::at(bytes, number).filter(|message| message.checksum_diff == 0);
+    let (mut at, mut flipped) = (SEGMENT_HEADER_LEN, Vec::new());
     while let Some(rest) = segment.get_mut(at..) {
-        if let Some(message) = whole(rest) {
+        if let Some(message) = intact(rest) {
             at += message.len;
             continue;
         }
         // What a crash has torn could fit its sum by chance, but has no whole message right behind it.
         let is_followed = |rest: &[u8]| {
-            whole(rest).is_some_and(|Message { len, .. }| {
-                at + len + MESSAGE_HEAD > SEGMENT || rest.get(len..).and_then(whole).is_some()
+            intact(rest).is_some_and(|Message { len, .. }| {
+                at + len + MAX_MESSAGE_HEADER_LEN > SEGMENT || rest.get(len..).and_then(intact).is_some()
             })
         };
         let in_body = Message::at(rest, number).and_then(|message| message.flip_in_body());
-        let Some(mended) = mend(rest, any_of(MESSAGE_HEAD).chain(in_body), is_followed) else { break };
-        flipped.push(at + mended);
+        let Some(repaired) = repair(rest, all_flips(MAX_MESSAGE_HEADER_LEN).chain(in_body), is_followed) else { break };
+        flipped.push(at + repaired);
     }
     flipped
 }
@@ -80,19 +80,19 @@ fn in_messages(segment: &mut [u8], number: u64) -> Vec<usize> {
 /// A place, and the bits that are wrong there.
 type Flip = (usize, u8);
 
-fn any_of(bytes: usize) -> impl Iterator<Item = Flip> {
+fn all_flips(bytes: usize) -> impl Iterator<Item = Flip> {
     (0..bytes).flat_map(|at| (1..=u8::MAX).map(move |bits| (at, bits)))
 }
 
 /// Takes back the first of `flips` that makes `bytes` whole, and says where.
-fn mend(
+fn repair(
     bytes: &mut [u8],
     flips: impl Iterator<Item = Flip>,
-    is_whole: impl Fn(&[u8]) -> bool,
+    is_intact: impl Fn(&[u8]) -> bool,
 ) -> Option<usize> {
     for (at, bits) in flips {
         *bytes.get_mut(at)? ^= bits;
-        if is_whole(bytes) {
+        if is_intact(bytes) {
             return Some(at);
         }
         *bytes.get_mut(at)? ^= bits;
@@ -101,36 +101,36 @@ fn mend(
 }
 
 struct Message {
-    head: usize,
+    header: usize,
     len: usize,
     /// The bits in which its sum differs from that of its bytes.
-    off_by: u32,
+    checksum_diff: u32,
 }
 
 impl Message {
     /// The one that `bytes` begin with, if it says that it is of this segment: others are left of earlier use.
     fn at(bytes: &[u8], segment: u64) -> Option<Self> {
-        let (sum, summed) = bytes.split_first_chunk()?;
-        let (_, rest) = summed.split_first().filter(|(kind, _)| **kind != 0)?;
+        let (checksum, checksummed) = bytes.split_first_chunk()?;
+        let (_, rest) = checksummed.split_first().filter(|(kind, _)| **kind != 0)?;
         let (len, rest) = number(rest)?;
         let (_, rest) = number(rest).filter(|(of, _)| *of == segment)?;
         let (_, rest) = number(rest)?;
-        let (head, body) = (bytes.len() - rest.len(), rest.get(..usize::try_from(len).ok()?)?);
+        let (header, body) = (bytes.len() - rest.len(), rest.get(..usize::try_from(len).ok()?)?);
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(body);
-        hasher.update(bytes.get(sum.len()..head)?);
-        Some(Self { head, len: head + body.len(), off_by: u32::from_le_bytes(*sum) ^ !hasher.finalize() })
+        hasher.update(bytes.get(checksum.len()..header)?);
+        Some(Self { header, len: header + body.len(), checksum_diff: u32::from_le_bytes(*checksum) ^ !hasher.finalize() })
     }
 
     /// A CRC is linear: run backwards, its difference is a single byte at the place that made it. `None` where no place
     /// fits, or more than one.
     fn flip_in_body(&self) -> Option<Flip> {
-        let bit_back = |sum: u32, _| if sum >> 31 == 1 { ((sum ^ POLYNOMIAL) << 1) | 1 } else { sum << 1 };
-        let back = std::iter::successors(Some(self.off_by), |sum| Some((0..8).fold(*sum, bit_back)));
+        let bit_back = |checksum: u32, _| if checksum >> 31 == 1 { ((checksum ^ POLYNOMIAL) << 1) | 1 } else { checksum << 1 };
+        let back = std::iter::successors(Some(self.checksum_diff), |checksum| Some((0..8).fold(*checksum, bit_back)));
         // The head is summed last, without its sum.
-        let back = back.skip(1 + self.head - size_of::<u32>());
+        let back = back.skip(1 + self.header - size_of::<u32>());
         let mut flips =
-            (self.head..self.len).rev().zip(back).filter_map(|(at, sum)| Some((at, u8::try_from(sum).ok()?)));
+            (self.header..self.len).rev().zip(back).filter_map(|(at, checksum)| Some((at, u8::try_from(checksum).ok()?)));
         flips.next().filter(|_| flips.next().is_none())
     }
 }
@@ -160,7 +160,7 @@ mod tests {
     use crate::store::embedded::journal::write_at;
 
     #[test]
-    fn a_flipped_byte_is_found_in_any_segment_and_what_is_torn_is_not_taken_for_one() {
+    fn flipped_byte_is_found_in_any_segment_but_a_torn_write_is_not() {
         let (directory, mut random) = (tempfile::tempdir().unwrap(), StdRng::seed_from_u64(21));
         let db = sled::Config::new()
             .path(directory.path())

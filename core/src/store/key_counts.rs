@@ -8,33 +8,33 @@ use crate::message::id::Scope;
 
 /// How many expired records a claim that meets a bound takes away before it is refused, step by step until there is room
 /// or nothing more has expired: a few make room in a full store, and those of a full scope can stand behind all others.
-pub(crate) fn make_room() -> impl Iterator<Item = usize> + Send {
+pub(crate) fn purge_batch_sizes() -> impl Iterator<Item = usize> + Send {
     std::iter::successors(Some(64), |step| Some((step * 8).min(4096))).take(256)
 }
 
 /// How many keys a store has, against its bounds.
 #[derive(Debug)]
-pub(crate) struct Counts {
+pub(crate) struct KeyCounts {
     max_keys: usize,
     max_keys_per_scope: usize,
-    now: Mutex<Now>,
+    totals: Mutex<Totals>,
 }
 
 #[derive(Debug, Default)]
-struct Now {
+struct Totals {
     keys: usize,
     per_scope: HashMap<Scope, usize>,
 }
 
-impl Counts {
+impl KeyCounts {
     pub(crate) fn new(max_keys: usize, max_keys_per_scope: usize, per_scope: HashMap<Scope, usize>) -> Self {
         let keys = per_scope.values().sum();
-        Self { max_keys, max_keys_per_scope, now: Mutex::new(Now { keys, per_scope }) }
+        Self { max_keys, max_keys_per_scope, totals: Mutex::new(Totals { keys, per_scope }) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Now> {
+    fn lock(&self) -> MutexGuard<'_, Totals> {
         // Nothing panics between two changes that belong together.
-        self.now.lock().unwrap_or_else(PoisonError::into_inner)
+        self.totals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn keys(&self) -> usize {
@@ -43,32 +43,32 @@ impl Counts {
 
     /// How many more keys fit before the store or its fullest scope is full.
     pub(crate) fn keys_left(&self) -> usize {
-        let now = self.lock();
-        let in_store = self.max_keys.saturating_sub(now.keys);
+        let totals = self.lock();
+        let in_store = self.max_keys.saturating_sub(totals.keys);
         if self.max_keys_per_scope >= self.max_keys {
             return in_store;
         }
-        let fullest = now.per_scope.values().max().copied().unwrap_or_default();
+        let fullest = totals.per_scope.values().max().copied().unwrap_or_default();
         in_store.min(self.max_keys_per_scope.saturating_sub(fullest))
     }
 
     /// Counts a new key, if there is room for it.
     pub(crate) fn add(&self, scope: &Scope) -> Result<(), StoreError> {
-        let full = |bound: &str, max: usize| {
-            let message = format!("{bound} is reached: {max} keys");
+        let full = |setting: &str, max: usize| {
+            let message = format!("{setting} is reached: {max} keys");
             Err(StoreError::new(StoreErrorKind::Full, message).with_scope(scope))
         };
-        let mut now = self.lock();
-        let Now { keys, per_scope } = &mut *now;
-        let of_scope = per_scope.get_mut(scope);
-        if of_scope.as_ref().is_some_and(|count| **count >= self.max_keys_per_scope) {
+        let mut totals = self.lock();
+        let Totals { keys, per_scope } = &mut *totals;
+        let scope_count = per_scope.get_mut(scope);
+        if scope_count.as_ref().is_some_and(|count| **count >= self.max_keys_per_scope) {
             return full("max_keys_per_scope", self.max_keys_per_scope);
         }
         if *keys >= self.max_keys {
             return full("max_keys", self.max_keys);
         }
         *keys += 1;
-        match of_scope {
+        match scope_count {
             Some(count) => *count += 1,
             None => {
                 per_scope.insert(scope.clone(), 1);
@@ -78,12 +78,12 @@ impl Counts {
     }
 
     pub(crate) fn subtract(&self, scope: &Scope) {
-        let mut now = self.lock();
-        now.keys = now.keys.saturating_sub(1);
-        if let Some(count) = now.per_scope.get_mut(scope) {
+        let mut totals = self.lock();
+        totals.keys = totals.keys.saturating_sub(1);
+        if let Some(count) = totals.per_scope.get_mut(scope) {
             *count = count.saturating_sub(1);
             if *count == 0 {
-                now.per_scope.remove(scope);
+                totals.per_scope.remove(scope);
             }
         }
     }

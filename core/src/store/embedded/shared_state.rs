@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::config::Base;
+use super::config::BaseConfig;
 use super::disk::{Disk, Log, io_cause};
-use super::fences::Fences;
+use super::fences::FenceAllocator;
 use super::journal::{Journal, Slot};
-use super::parts::{self, Stored};
-use super::queue::Beside;
-use super::record;
-use super::space::Space;
-use super::table::{Entry, Shard, Table, Waiters};
+use super::chunks::{self, EncodedRecord};
+use super::queue::QueueChange;
+use super::encoding;
+use super::disk_usage::DiskUsage;
+use super::key_table::{TableEntry, Shard, KeyTable, Waiters};
 use crate::claim::{
     Claim, ClaimAnswer, ClaimRequest, Fence, ForceAnswer, ForgetAnswer, Phase, Record, SettleAnswer, Verb,
     state,
@@ -23,27 +23,27 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::outcome::{Outcome, StoredResult};
 use crate::store::StoreTime;
-use crate::store::counts::Counts;
+use crate::store::key_counts::KeyCounts;
 
 /// When to ask again for a key whose outcome is on its way to the disk.
-const SOON: Duration = Duration::from_millis(10);
+const RETRY_DURING_WRITE: Duration = Duration::from_millis(10);
 
 /// What the handles and the writer share.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct SharedState {
     /// The database's name.
     pub(super) engine: &'static str,
-    pub(super) base: Base,
-    pub(super) table: Table,
-    pub(super) counts: Counts,
-    pub(super) space: Space,
+    pub(super) base: BaseConfig,
+    pub(super) table: KeyTable,
+    pub(super) counts: KeyCounts,
+    pub(super) disk_usage: DiskUsage,
     pub(super) journal: Journal,
     pub(super) time: StoreTime,
-    pub(super) fences: Fences,
+    pub(super) fences: FenceAllocator,
     /// Gone once the store is closed, so that its files are free.
     pub(super) disk: RwLock<Option<Arc<dyn Log>>>,
     /// Why nothing works any more: poisoned or closed.
-    pub(super) ended: OnceLock<StoreError>,
+    pub(super) fatal_error: OnceLock<StoreError>,
 }
 
 /// What a call for one key came to.
@@ -62,48 +62,48 @@ pub(super) enum Step<A> {
 #[derive(Debug)]
 pub(super) struct Write {
     pub(super) key: DedupKey,
-    pub(super) next: Next,
+    pub(super) next: NextState,
     /// The next record as bytes.
-    pub(super) value: Option<Stored>,
-    /// As [`Entry::on_disk`].
+    pub(super) value: Option<EncodedRecord>,
+    /// As [`TableEntry::on_disk`].
     pub(super) was_on_disk: Option<u8>,
     /// The generation that an operator asked for.
     pub(super) forced: Option<Fence>,
-    pub(super) beside: Option<Beside>,
+    pub(super) queue_change: Option<QueueChange>,
 }
 
 /// How a key stands after a write.
 #[derive(Debug)]
-pub(super) enum Next {
+pub(super) enum NextState {
     /// There is no record any more.
-    Gone,
+    Removed,
     /// Nobody holds it: its record is on the disk only, and ends then.
-    Free(Timestamp),
+    Unclaimed(Timestamp),
     /// A claim holds it, and the table shows this.
-    Held(Box<Record>),
+    Claimed(Box<Record>),
 }
 
-impl Next {
+impl NextState {
     pub(super) fn expires_at(&self) -> Option<Timestamp> {
         match self {
-            Self::Gone => None,
-            Self::Free(at) => Some(*at),
-            Self::Held(record) => Some(record.expires_at),
+            Self::Removed => None,
+            Self::Unclaimed(at) => Some(*at),
+            Self::Claimed(record) => Some(record.expires_at),
         }
     }
 }
 
-impl Shared {
+impl SharedState {
     /// Fails once the store is poisoned or closed.
     pub(super) fn check(&self) -> Result<(), StoreError> {
-        self.ended.get().map_or(Ok(()), |error| Err(error.clone()))
+        self.fatal_error.get().map_or(Ok(()), |error| Err(error.clone()))
     }
 
     pub(super) fn poison(&self, cause: StoreError) -> StoreError {
-        let why = io_cause(&cause);
-        let message = format!("the disk failed{why}, so nothing here can be trusted to be durable");
+        let os_error = io_cause(&cause);
+        let message = format!("the disk failed{os_error}, so nothing here can be trusted to be durable");
         let error = StoreError::new(StoreErrorKind::Poisoned, message).with_source(cause);
-        if self.ended.set(error.clone()).is_ok() {
+        if self.fatal_error.set(error.clone()).is_ok() {
             tracing::error!(path = %self.base.path.display(), ?error, "the store is poisoned");
         }
         error
@@ -116,7 +116,7 @@ impl Shared {
 
     /// Reads the disk. A read that fails poisons the store, as a write does: a database keeps an error of its
     /// own threads for good, and every later call would be told to try again, for ever.
-    pub(super) fn on_disk<T>(
+    pub(super) fn read_disk<T>(
         &self,
         read: impl FnOnce(&dyn Disk) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
@@ -125,21 +125,21 @@ impl Shared {
 
     /// The record on the disk, without a long result, and how many parts that has. On a miss only: whatever is being
     /// changed is in the table.
-    pub(super) fn head(&self, key: &DedupKey) -> Result<Option<(Record, u8)>, StoreError> {
-        let found = self.on_disk(|disk| disk.get(&record::record_key(key)));
+    pub(super) fn read_without_chunks(&self, key: &DedupKey) -> Result<Option<(Record, u8)>, StoreError> {
+        let found = self.read_disk(|disk| disk.get(&encoding::record_key(key)));
         let found = found.map_err(|error| error.with_key(key))?;
         let Some(bytes) = found else { return Ok(None) };
-        parts::decode(&bytes).map(Some).ok_or_else(|| undecodable(key))
+        chunks::decode(&bytes).map(Some).ok_or_else(|| undecodable(key))
     }
 
     /// The same with all of its result.
     pub(super) fn read(&self, key: &DedupKey) -> Result<Option<(Record, u8)>, StoreError> {
-        self.head(key)?.map(|(record, parts)| Ok((self.whole(key, record, parts)?, parts))).transpose()
+        self.read_without_chunks(key)?.map(|(record, chunks)| Ok((self.load_chunks(key, record, chunks)?, chunks))).transpose()
     }
 
-    fn whole(&self, key: &DedupKey, mut record: Record, parts: u8) -> Result<Record, StoreError> {
-        if parts > 0 {
-            let joined = self.on_disk(|disk| parts::join(disk, key, &mut record, parts));
+    fn load_chunks(&self, key: &DedupKey, mut record: Record, chunks: u8) -> Result<Record, StoreError> {
+        if chunks > 0 {
+            let joined = self.read_disk(|disk| chunks::join(disk, key, &mut record, chunks));
             if !joined.map_err(|error| error.with_key(key))? {
                 return Err(undecodable(key));
             }
@@ -158,29 +158,29 @@ impl Shared {
         let mut on_disk = None;
         let read;
         let old = match shard.get_mut(key) {
-            Some(Entry { record, write: Some(waiters), .. }) => {
+            Some(TableEntry { record, write: Some(waiters), .. }) => {
                 if !matches!(record.phase, Phase::InProgress { .. }) {
                     // Being forgotten, purged or forced: nobody holds it, and it can be had in a moment.
                     return Ok(Step::Wait(waiters.join()));
                 }
                 // Being settled: not done before that is durable, and not to be taken over meanwhile.
-                let retry_after = SOON.min(request.rules.lease);
+                let retry_after = RETRY_DURING_WRITE.min(request.rules.lease);
                 return Ok(Step::Done(ClaimAnswer::InProgress { retry_after }));
             }
             Some(entry) => Some(&entry.record),
             None => {
                 read = self.read(key)?;
-                on_disk = read.as_ref().map(|(_, parts)| *parts);
+                on_disk = read.as_ref().map(|(_, chunks)| *chunks);
                 read.as_ref().map(|(record, _)| record)
             }
         };
         let fence = self.fences.next()?;
         let is_new = old.is_none();
         if is_new {
-            self.space.check(|| self.counts.keys()).map_err(|error| error.with_scope(key.scope()))?;
+            self.disk_usage.check(|| self.counts.keys()).map_err(|error| error.with_scope(key.scope()))?;
             self.counts.add(key.scope())?;
         }
-        let (change, answer) = state::claim(old, request, now, fence);
+        let (change, response) = state::claim(old, request, now, fence);
         if let state::Change::Put(record) = change
             && let Err(error) = self.hold(&mut shard, key, record, on_disk)
         {
@@ -189,7 +189,7 @@ impl Shared {
             }
             return Err(error);
         }
-        Ok(Step::Done(answer))
+        Ok(Step::Done(response))
     }
 
     /// Takes a claim's new record into the table, and notes the handler's start. A note that fails poisons the store:
@@ -204,16 +204,16 @@ impl Shared {
         let old = shard.get_mut(key);
         let started = matches!(record.phase, Phase::InProgress { started: true, .. });
         let old_slot = old.as_ref().and_then(|entry| entry.slot.as_ref());
-        let noted = started.then(|| self.journal.note(old_slot, key, &record)).transpose();
-        let noted = noted.map_err(|error| self.poison(error).with_key(key))?;
+        let new_slot = started.then(|| self.journal.mark_started(old_slot, key, &record)).transpose();
+        let new_slot = new_slot.map_err(|error| self.poison(error).with_key(key))?;
         match old {
             Some(entry) => {
                 entry.record = record;
                 // A slot is kept until its claim's end is durable, or its key is started anew.
-                entry.slot = noted.or(entry.slot.take());
+                entry.slot = new_slot.or(entry.slot.take());
             }
             None => {
-                shard.insert(key.clone(), Entry { record, on_disk, slot: noted, write: None });
+                shard.insert(key.clone(), TableEntry { record, on_disk, slot: new_slot, write: None });
             }
         }
         Ok(())
@@ -237,21 +237,21 @@ impl Shared {
         let mut shard = self.table.lock(&claim.key);
         let read;
         let (old, on_disk) = match shard.get_mut(&claim.key) {
-            Some(Entry { write: Some(waiters), .. }) => return Ok(Step::Wait(waiters.join())),
+            Some(TableEntry { write: Some(waiters), .. }) => return Ok(Step::Wait(waiters.join())),
             Some(entry) => (Some(&entry.record), entry.on_disk),
             None => {
                 // A completion that is sent again is known by its result, all of it.
                 let is_completion = matches!(verb, Verb::Complete { .. });
-                read = if is_completion { self.read(&claim.key)? } else { self.head(&claim.key)? };
-                (read.as_ref().map(|(record, _)| record), read.as_ref().map(|(_, parts)| *parts))
+                read = if is_completion { self.read(&claim.key)? } else { self.read_without_chunks(&claim.key)? };
+                (read.as_ref().map(|(record, _)| record), read.as_ref().map(|(_, chunks)| *chunks))
             }
         };
-        let (change, answer) = state::settle(old, claim, verb, now, self.base.max_value);
+        let (change, response) = state::settle(old, claim, verb, now, self.base.max_value);
         match (change, verb) {
-            (state::Change::Keep, _) => Ok(Step::Done(answer)),
+            (state::Change::Keep, _) => Ok(Step::Done(response)),
             (state::Change::Put(record), Verb::Started | Verb::Renew) => {
                 self.hold(&mut shard, &claim.key, record, on_disk)?;
-                Ok(Step::Done(answer))
+                Ok(Step::Done(response))
             }
             (change, _) => {
                 if let state::Change::Put(record) = &change
@@ -261,7 +261,7 @@ impl Shared {
                     let max = self.base.max_value;
                     tracing::warn!(key = %claim.key, len, max, "the result is too long and is not kept");
                 }
-                Ok(Step::Write(answer, self.begin_write(&mut shard, &claim.key, change)?))
+                Ok(Step::Write(response, self.begin_write(&mut shard, &claim.key, change)?))
             }
         }
     }
@@ -301,16 +301,16 @@ impl Shared {
         let mut shard = self.table.lock(key);
         let read;
         let old = match shard.get_mut(key) {
-            Some(Entry { write: Some(waiters), .. }) => return Ok(Step::Wait(waiters.join())),
+            Some(TableEntry { write: Some(waiters), .. }) => return Ok(Step::Wait(waiters.join())),
             Some(entry) => Some(&entry.record),
             None => {
-                read = self.head(key)?;
+                read = self.read_without_chunks(key)?;
                 read.as_ref().map(|(record, _)| record)
             }
         };
         match decide(old) {
-            (state::Change::Keep, answer) => Ok(Step::Done(answer)),
-            (change, answer) => Ok(Step::Write(answer, self.begin_write(&mut shard, key, change)?)),
+            (state::Change::Keep, response) => Ok(Step::Done(response)),
+            (change, response) => Ok(Step::Write(response, self.begin_write(&mut shard, key, change)?)),
         }
     }
 
@@ -323,36 +323,36 @@ impl Shared {
     ) -> Result<Write, StoreError> {
         let (next, value) = match change {
             state::Change::Put(record) => {
-                let value = Stored::of(&record)?;
+                let value = EncodedRecord::from_record(&record)?;
                 let is_held = matches!(record.phase, Phase::InProgress { .. });
-                let next = if is_held { Next::Held(Box::new(record)) } else { Next::Free(record.expires_at) };
+                let next = if is_held { NextState::Claimed(Box::new(record)) } else { NextState::Unclaimed(record.expires_at) };
                 (next, Some(value))
             }
-            state::Change::Keep | state::Change::Remove => (Next::Gone, None),
+            state::Change::Keep | state::Change::Remove => (NextState::Removed, None),
         };
         let (mut was_on_disk, waiters) = (None, Some(Waiters::default()));
         if let Some(entry) = shard.get_mut(key) {
             entry.write = waiters;
             was_on_disk = entry.on_disk;
-        } else if let Some((mut record, parts)) = self.head(key)? {
+        } else if let Some((mut record, chunks)) = self.read_without_chunks(key)? {
             // It is seen until its write has ended. An expired one is not, and a purge takes many.
             if !record.is_expired(self.time.now()) {
-                record = self.whole(key, record, parts)?;
+                record = self.load_chunks(key, record, chunks)?;
             }
-            was_on_disk = Some(parts);
-            shard.insert(key.clone(), Entry { record, on_disk: was_on_disk, slot: None, write: waiters });
+            was_on_disk = Some(chunks);
+            shard.insert(key.clone(), TableEntry { record, on_disk: was_on_disk, slot: None, write: waiters });
         }
-        Ok(Write { key: key.clone(), next, value, was_on_disk, forced: None, beside: None })
+        Ok(Write { key: key.clone(), next, value, was_on_disk, forced: None, queue_change: None })
     }
 
     /// The write is durable: only now do others see it, and only now does the entry leave the memory. What is left
     /// is to clear the note that it had.
-    pub(super) fn written(&self, write: Write) -> Option<Slot> {
+    pub(super) fn finish_write(&self, write: Write) -> Option<Slot> {
         let mut shard = self.table.lock(&write.key);
         let entry = shard.get_mut(&write.key)?;
         let slot = entry.slot.take();
         match write.next {
-            Next::Held(record) => {
+            NextState::Claimed(record) => {
                 entry.record = *record;
                 // What is in progress has no result.
                 entry.on_disk = Some(0);
@@ -360,7 +360,7 @@ impl Shared {
             }
             next => {
                 shard.remove(&write.key);
-                if matches!(next, Next::Gone) {
+                if matches!(next, NextState::Removed) {
                     self.counts.subtract(write.key.scope());
                 }
             }
@@ -374,14 +374,14 @@ impl Shared {
     }
 
     /// The write was not made, and nothing has changed.
-    pub(super) fn not_written(&self, key: &DedupKey) {
+    pub(super) fn abort_write(&self, key: &DedupKey) {
         if let Some(entry) = self.table.lock(key).get_mut(key) {
             entry.write = None;
         }
     }
 
     /// Nobody knows which writes were made: their keys stay as they are for ever, but nobody waits for them.
-    pub(super) fn unknown(&self) {
+    pub(super) fn abandon_writes(&self) {
         for mut shard in self.table.shards() {
             for write in shard.values_mut().filter_map(|entry| entry.write.as_mut()) {
                 *write = Waiters::default();

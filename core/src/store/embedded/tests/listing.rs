@@ -22,11 +22,11 @@ async fn complete_all(store: &Store, ids: std::ops::Range<usize>) {
         let claim = acquire(store, &key(id)).await;
         settles.push(SettleRequest { claim, verb: Verb::Complete { result: None }, group: None });
     }
-    assert!(store.settle_many(settles).await.iter().all(|answer| applied(answer.as_ref().unwrap())));
+    assert!(store.settle_many(settles).await.iter().all(|response| applied(response.as_ref().unwrap())));
 }
 
 #[tokio::test]
-async fn each_record_is_listed_once_wherever_it_is_and_a_call_looks_at_a_part() {
+async fn each_record_is_listed_once_and_each_call_scans_a_limited_range() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
     complete_all(&store, 0..2500).await;
@@ -44,15 +44,15 @@ async fn each_record_is_listed_once_wherever_it_is_and_a_call_looks_at_a_part() 
 #[tokio::test]
 async fn no_outcome_is_listed_before_its_sync() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, hand) = open_held(dir.path(), |config| config);
+    let (store, faults) = open_with_faults(dir.path(), |config| config);
     // The disk has an older record of one, and none of the other.
     store.release(&acquire(&store, &key(0)).await, Duration::ZERO).await.unwrap();
-    let (before, writer) = (hand.applies(), store.clone());
-    hand.hold();
+    let (before, writer) = (faults.applies(), store.clone());
+    faults.hold();
     let completing = tokio::spawn(async move { complete_all(&writer, 0..2).await });
-    until(|| hand.applies() > before).await;
+    until(|| faults.applies() > before).await;
     let (completed, all) = (list(&store, Some(State::Completed)).await.0, list(&store, None).await.0);
-    hand.release();
+    faults.release();
     completing.await.unwrap();
     assert_eq!((completed, all), (vec![], vec![0, 1]));
     assert_eq!(list(&store, Some(State::Completed)).await.0, [0, 1]);

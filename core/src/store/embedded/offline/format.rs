@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::error::{StoreError, StoreErrorKind};
-use crate::store::embedded::record::{self, State};
+use crate::store::embedded::encoding::{self, StoreMetadata};
 
 const MAGIC: &[u8] = b"EINMAL EXPORT";
 const VERSION: u8 = 1;
@@ -22,30 +22,30 @@ const VERSION: u8 = 1;
 const MAX_LEN: u32 = 16 << 20;
 
 /// What the store knew about itself.
-pub(super) const HEAD: u8 = b'h';
+pub(super) const HEADER: u8 = b'h';
 /// Encoded dedup key, record.
 pub(super) const RECORD: u8 = b'r';
 /// Encoded dedup key and a number; that part of a long result.
-pub(super) const PART: u8 = b'p';
+pub(super) const CHUNK: u8 = b'p';
 /// Length and name of a tree, and key; what the user wrote.
 pub(super) const USER: u8 = b'u';
 /// Name of a tree; the last number that an append was given.
 pub(super) const APPENDED: u8 = b'a';
 /// Encoded dedup key; the record of a handler that ran when its process died.
-pub(super) const NOTE: u8 = b'n';
+pub(super) const START_MARKER: u8 = b'n';
 /// The key of a queue's row, without its first byte; the row. The first release knows none, and refuses such an export.
 pub(super) const QUEUE: u8 = b'q';
 const END: u8 = b'z';
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Head {
+pub(super) struct ExportHeader {
     pub(super) engine: String,
     /// None when it could not be read.
-    pub(super) state: Option<State>,
+    pub(super) metadata: Option<StoreMetadata>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Counted {
+pub(super) struct ExportSummary {
     pub(super) records: u64,
     pub(super) user_entries: u64,
     pub(super) appended: u64,
@@ -54,12 +54,12 @@ pub(super) struct Counted {
     pub(super) missing: Vec<String>,
 }
 
-impl Counted {
+impl ExportSummary {
     /// Notes what is missing; of very much, that it is.
-    pub(super) fn miss(&mut self, what: String) {
+    pub(super) fn add_missing(&mut self, detail: String) {
         const MAX: usize = 100;
         if self.missing.len() < MAX {
-            self.missing.push(what);
+            self.missing.push(detail);
         } else if self.missing.len() == MAX {
             self.missing.push("and more".to_owned());
         }
@@ -67,23 +67,23 @@ impl Counted {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct End {
-    counted: Counted,
-    sum: [u8; 32],
+struct ExportTrailer {
+    counted: ExportSummary,
+    checksum: [u8; 32],
 }
 
-pub(super) struct Sink<W> {
+pub(super) struct ExportWriter<W> {
     to: W,
-    sum: Sha256,
+    checksum: Sha256,
 }
 
-impl<W: Write> Sink<W> {
-    pub(super) fn begin(to: W, head: &Head) -> Result<Self, StoreError> {
-        let mut sink = Self { to, sum: Sha256::new() };
-        sink.write(MAGIC)?;
-        sink.write(&[VERSION])?;
-        sink.frame(HEAD, &[], &record::encode(head)?)?;
-        Ok(sink)
+impl<W: Write> ExportWriter<W> {
+    pub(super) fn begin(to: W, header: &ExportHeader) -> Result<Self, StoreError> {
+        let mut writer = Self { to, checksum: Sha256::new() };
+        writer.write(MAGIC)?;
+        writer.write(&[VERSION])?;
+        writer.frame(HEADER, &[], &encoding::encode(header)?)?;
+        Ok(writer)
     }
 
     pub(super) fn frame(&mut self, tag: u8, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
@@ -96,21 +96,21 @@ impl<W: Write> Sink<W> {
         self.write(value)
     }
 
-    pub(super) fn end(mut self, counted: &Counted) -> Result<(), StoreError> {
-        let sum = self.sum.clone().finalize().into();
-        self.frame(END, &[], &record::encode(&End { counted: counted.clone(), sum })?)?;
-        self.to.flush().map_err(unwritten)
+    pub(super) fn end(mut self, counted: &ExportSummary) -> Result<(), StoreError> {
+        let checksum = self.checksum.clone().finalize().into();
+        self.frame(END, &[], &encoding::encode(&ExportTrailer { counted: counted.clone(), checksum })?)?;
+        self.to.flush().map_err(write_error)
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
-        self.sum.update(bytes);
-        self.to.write_all(bytes).map_err(unwritten)
+        self.checksum.update(bytes);
+        self.to.write_all(bytes).map_err(write_error)
     }
 }
 
-fn unwritten(error: io::Error) -> StoreError {
-    let what = format!("the export can't be written ({error})");
-    StoreError::new(StoreErrorKind::Unavailable, what).with_source(error)
+fn write_error(error: io::Error) -> StoreError {
+    let detail = format!("the export can't be written ({error})");
+    StoreError::new(StoreErrorKind::Unavailable, detail).with_source(error)
 }
 
 pub(super) struct Frame {
@@ -119,14 +119,14 @@ pub(super) struct Frame {
     pub(super) value: Vec<u8>,
 }
 
-pub(super) struct Source<R> {
+pub(super) struct ExportReader<R> {
     from: R,
-    sum: Sha256,
+    checksum: Sha256,
 }
 
-impl<R: Read> Source<R> {
-    pub(super) fn begin(from: R) -> Result<(Self, Head), StoreError> {
-        let mut source = Self { from, sum: Sha256::new() };
+impl<R: Read> ExportReader<R> {
+    pub(super) fn begin(from: R) -> Result<(Self, ExportHeader), StoreError> {
+        let mut source = Self { from, checksum: Sha256::new() };
         let mut magic = [0; MAGIC.len() + 1];
         source.read(&mut magic)?;
         match magic.split_last() {
@@ -137,26 +137,26 @@ impl<R: Read> Source<R> {
             _ => return Err(damaged("is none")),
         }
         let frame = source.frame()?;
-        let head = Some(frame).filter(|frame| frame.tag == HEAD).and_then(|head| record::decode(&head.value));
-        Ok((source, head.ok_or_else(|| damaged("has no head"))?))
+        let header = Some(frame).filter(|frame| frame.tag == HEADER).and_then(|header| encoding::decode(&header.value));
+        Ok((source, header.ok_or_else(|| damaged("has no head"))?))
     }
 
     /// The next frame; or, when that was the last, what the export holds.
-    pub(super) fn next(&mut self) -> Result<Result<Frame, Counted>, StoreError> {
-        let before = self.sum.clone();
+    pub(super) fn next(&mut self) -> Result<Result<Frame, ExportSummary>, StoreError> {
+        let before = self.checksum.clone();
         let frame = self.frame()?;
         if frame.tag != END {
             return Ok(Ok(frame));
         }
-        let end: End =
-            record::decode(&frame.value).ok_or_else(|| damaged("has an end that can't be read"))?;
-        if end.sum != <[u8; 32]>::from(before.finalize()) {
+        let end: ExportTrailer =
+            encoding::decode(&frame.value).ok_or_else(|| damaged("has an end that can't be read"))?;
+        if end.checksum != <[u8; 32]>::from(before.finalize()) {
             return Err(damaged("is not what was exported: its checksum differs"));
         }
         match self.from.read(&mut [0]) {
             Ok(0) => Ok(Err(end.counted)),
             Ok(_) => Err(damaged("goes on after its end")),
-            Err(error) => Err(unread(error)),
+            Err(error) => Err(read_error(error)),
         }
     }
 
@@ -180,18 +180,18 @@ impl<R: Read> Source<R> {
     fn read(&mut self, bytes: &mut [u8]) -> Result<(), StoreError> {
         self.from.read_exact(bytes).map_err(|error| match error.kind() {
             ErrorKind::UnexpectedEof => damaged("ends too early"),
-            _ => unread(error),
+            _ => read_error(error),
         })?;
-        self.sum.update(bytes);
+        self.checksum.update(bytes);
         Ok(())
     }
 }
 
-pub(super) fn damaged(what: &str) -> StoreError {
-    StoreError::new(StoreErrorKind::Corrupt, format!("the export {what}"))
+pub(super) fn damaged(detail: &str) -> StoreError {
+    StoreError::new(StoreErrorKind::Corrupt, format!("the export {detail}"))
 }
 
-fn unread(error: io::Error) -> StoreError {
-    let what = format!("the export can't be read ({error})");
-    StoreError::new(StoreErrorKind::Unavailable, what).with_source(error)
+fn read_error(error: io::Error) -> StoreError {
+    let detail = format!("the export can't be read ({error})");
+    StoreError::new(StoreErrorKind::Unavailable, detail).with_source(error)
 }

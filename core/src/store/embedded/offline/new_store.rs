@@ -11,30 +11,30 @@ use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::disk::{Batch, Database, changes};
 use crate::store::embedded::engine::Engine;
 use crate::store::embedded::journal::Journal;
-use crate::store::embedded::open::{BEING_MADE, UNFINISHED, finish, names, open_database, sync_directory};
-use crate::store::embedded::record::{self, State};
+use crate::store::embedded::open::{CREATING_MARKER, UNFINISHED_MARKER, finish_creation, file_names, open_database, sync_directory};
+use crate::store::embedded::encoding::{self, StoreMetadata};
 
-pub(super) struct Making<'a, E: Engine> {
+pub(super) struct NewStore<'a, E: Engine> {
     config: &'a EmbeddedConfig<E>,
     pub(super) disk: Arc<dyn Database>,
 }
 
-impl<'a, E: Engine> Making<'a, E> {
-    /// Begins in a directory that has nothing but what `may_be_there`.
+impl<'a, E: Engine> NewStore<'a, E> {
+    /// Begins in a directory that has nothing but what `is_allowed`.
     pub(super) fn begin(
         config: &'a EmbeddedConfig<E>,
-        may_be_there: impl Fn(&str) -> bool,
+        is_allowed: impl Fn(&str) -> bool,
     ) -> Result<Self, StoreError> {
         let path = &config.base.path;
         let prepared = || -> io::Result<bool> {
             fs::create_dir_all(path)?;
-            for name in names(path)? {
-                if !may_be_there(&name.to_string_lossy()) {
+            for name in file_names(path)? {
+                if !is_allowed(&name.to_string_lossy()) {
                     return Ok(false);
                 }
             }
             // In this order: whoever finds only the second refuses the directory.
-            for mark in [UNFINISHED, BEING_MADE] {
+            for mark in [UNFINISHED_MARKER, CREATING_MARKER] {
                 File::create_new(path.join(mark))?.sync_all()?;
                 sync_directory(path)?;
             }
@@ -43,46 +43,46 @@ impl<'a, E: Engine> Making<'a, E> {
         match prepared() {
             Ok(true) => {}
             Ok(false) => {
-                let what = match path.join(UNFINISHED).exists() {
+                let detail = match path.join(UNFINISHED_MARKER).exists() {
                     true => {
                         "its directory is not empty: an import or a reset was not finished there. Move it away first"
                     }
                     false => "its directory is not empty",
                 };
-                return Err(config.base.error(StoreErrorKind::Misuse, what));
+                return Err(config.base.error(StoreErrorKind::Misuse, detail));
             }
-            Err(error) => return Err(unmade(config, error)),
+            Err(error) => return Err(creation_error(config, error)),
         }
         Ok(Self { config, disk: open_database::<E>(&config.base)? })
     }
 
     /// Makes it whole, as durable as the disk is.
-    pub(super) fn finish(self, state: &State, notes: &[(DedupKey, Record)]) -> Result<(), StoreError> {
+    pub(super) fn finish(self, metadata: &StoreMetadata, notes: &[(DedupKey, Record)]) -> Result<(), StoreError> {
         let Self { config, disk } = self;
         let path = &config.base.path;
         let last = Batch::from([
-            (record::FORMAT_KEY.to_vec(), Some(vec![record::FORMAT])),
-            (record::STATE_KEY.to_vec(), Some(record::encode(state)?)),
+            (encoding::FORMAT_KEY.to_vec(), Some(vec![encoding::FORMAT])),
+            (encoding::METADATA_KEY.to_vec(), Some(encoding::encode(metadata)?)),
         ]);
-        disk.fill(changes(&last), record::STATE_KEY)?;
+        disk.write_durably(changes(&last), encoding::METADATA_KEY)?;
         let (journal, _) = Journal::open(path, true)?;
         for (key, record) in notes {
-            journal.note(None, key, record)?;
+            journal.mark_started(None, key, record)?;
         }
-        let noted = journal.note_batch(state.batch).and_then(|()| journal.note_epoch(state.epoch));
-        noted.and_then(|()| journal.sync()).map_err(|error| unmade(config, error))?;
+        let noted = journal.record_batch(metadata.batch).and_then(|()| journal.record_epoch(metadata.epoch));
+        noted.and_then(|()| journal.sync()).map_err(|error| creation_error(config, error))?;
         // What the database writes when it ends is in place before the marks go.
         drop(disk);
         let unmark = || {
-            finish(path)?;
-            fs::remove_file(path.join(UNFINISHED))?;
+            finish_creation(path)?;
+            fs::remove_file(path.join(UNFINISHED_MARKER))?;
             sync_directory(path)
         };
-        unmark().map_err(|error| unmade(config, error))
+        unmark().map_err(|error| creation_error(config, error))
     }
 }
 
-pub(super) fn unmade<E: Engine>(config: &EmbeddedConfig<E>, error: io::Error) -> StoreError {
-    let what = format!("its files can't be made ({error})");
-    config.base.error(StoreErrorKind::Unavailable, &what).with_source(error)
+pub(super) fn creation_error<E: Engine>(config: &EmbeddedConfig<E>, error: io::Error) -> StoreError {
+    let detail = format!("its files can't be made ({error})");
+    config.base.error(StoreErrorKind::Unavailable, &detail).with_source(error)
 }

@@ -16,7 +16,7 @@ use crate::message::id::{DedupKey, KeyMap};
 const SHARDS: usize = 64;
 
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct TableEntry {
     /// As everyone sees it. While a write is on its way this is still the record before it.
     pub(super) record: Record,
     /// The disk has a record of this key, this one or an older one, whose result has so many parts.
@@ -40,16 +40,16 @@ impl Waiters {
     }
 }
 
-pub(super) type Shard = KeyMap<Entry>;
+pub(super) type Shard = KeyMap<TableEntry>;
 
 #[derive(Debug)]
-pub(super) struct Table {
+pub(super) struct KeyTable {
     shards: Vec<Mutex<Shard>>,
     /// Stands in for a shard that is not there, which does not happen.
     spare: Mutex<Shard>,
 }
 
-impl Table {
+impl KeyTable {
     pub(super) fn new() -> Self {
         let shards = std::iter::repeat_with(Mutex::default).take(SHARDS).collect();
         Self { shards, spare: Mutex::default() }
@@ -57,21 +57,21 @@ impl Table {
 
     pub(super) fn lock(&self, key: &DedupKey) -> MutexGuard<'_, Shard> {
         // The middle of the hash: a shard's own places are chosen by both its ends.
-        let at = usize::try_from((key.hash() >> 32) % SHARDS as u64).unwrap_or_default();
-        lock(self.shards.get(at).unwrap_or(&self.spare))
+        let index = usize::try_from((key.hash() >> 32) % SHARDS as u64).unwrap_or_default();
+        lock(self.shards.get(index).unwrap_or(&self.spare))
     }
 
     pub(super) fn shards(&self) -> impl Iterator<Item = MutexGuard<'_, Shard>> {
         self.shards.iter().map(lock)
     }
 
-    /// At most `limit` keys with no write on its way that `wanted` wants.
-    pub(super) fn find(&self, limit: usize, wanted: impl Fn(&Record) -> bool) -> Vec<(DedupKey, Record)> {
+    /// At most `limit` keys with no write on its way that `predicate` wants.
+    pub(super) fn find(&self, limit: usize, predicate: impl Fn(&Record) -> bool) -> Vec<(DedupKey, Record)> {
         let mut found = Vec::new();
         for shard in self.shards() {
-            let here = shard.iter().filter(|(_, entry)| entry.write.is_none() && wanted(&entry.record));
+            let matching = shard.iter().filter(|(_, entry)| entry.write.is_none() && predicate(&entry.record));
             found.extend(
-                here.take(limit - found.len()).map(|(key, entry)| (key.clone(), entry.record.clone())),
+                matching.take(limit - found.len()).map(|(key, entry)| (key.clone(), entry.record.clone())),
             );
             if found.len() == limit {
                 break;

@@ -18,14 +18,14 @@ use crate::store::queue::ordered;
 /// The version of the whole layout, kept under [`FORMAT_KEY`].
 pub(super) const FORMAT: u8 = 1;
 /// The version of each value.
-const VALUE: u8 = 1;
+const VALUE_VERSION: u8 = 1;
 
 /// `r` + the encoded dedup key: a record.
 pub(crate) const RECORD: u8 = b'r';
-/// The least byte behind it that begins a hash, see [`spread`].
-const SPREAD: u8 = 0x80;
+/// The least byte behind it that begins a hash, see [`hash_prefixed`].
+const HASH_MARKER: u8 = 0x80;
 /// `p` + the encoded dedup key + a number: a part of a long result.
-const PART: u8 = b'p';
+const CHUNK: u8 = b'p';
 /// `e` + time + sequence: a list of the keys to look at then.
 pub(super) const EXPIRY: u8 = b'e';
 /// `c` + scope: how many records it has.
@@ -35,14 +35,14 @@ const USER: u8 = b'u';
 /// `a` + name of a tree: the last number that an append was given.
 const APPENDED: u8 = b'a';
 pub(super) const FORMAT_KEY: &[u8] = b"mformat";
-pub(crate) const STATE_KEY: &[u8] = b"mstate";
+pub(crate) const METADATA_KEY: &[u8] = b"mstate";
 
 /// The longest list of keys in one expiry entry, in bytes: sled is slow to free larger values.
 const MAX_LIST: usize = 8 * 1024;
 
 /// What the store knows about itself. Written with every batch, so it is as old as the newest of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct State {
+pub(crate) struct StoreMetadata {
     /// How often the store has been opened: the upper bits of its fences.
     pub(super) epoch: u64,
     /// The number of the batch that wrote this.
@@ -67,33 +67,33 @@ pub(super) fn record_key(key: &DedupKey) -> Vec<u8> {
 ///
 /// The hash begins with a byte that no encoded dedup key begins with, so that [`kind`] knows both forms.
 #[cfg(feature = "fjall")]
-pub(crate) fn spread(key: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn hash_prefixed(key: &[u8]) -> Option<Vec<u8>> {
     let [RECORD, rest @ ..] = key else { return None };
-    rest.first().filter(|first| **first < SPREAD)?;
+    rest.first().filter(|first| **first < HASH_MARKER)?;
     let mix = |hash: u64, part: &[u8]| {
         let mut bytes = [0; 8];
-        bytes.iter_mut().zip(part).for_each(|(byte, of_part)| *byte = *of_part);
+        bytes.iter_mut().zip(part).for_each(|(byte, source)| *byte = *source);
         (hash.rotate_left(5) ^ u64::from_le_bytes(bytes)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
     };
     let [first, second, third, ..] = rest.chunks(8).fold(0, mix).to_be_bytes();
-    let mut spread = Vec::with_capacity(key.len() + 3);
-    spread.extend_from_slice(&[RECORD, first | SPREAD, second, third]);
-    spread.extend_from_slice(rest);
-    Some(spread)
+    let mut hash_prefixed = Vec::with_capacity(key.len() + 3);
+    hash_prefixed.extend_from_slice(&[RECORD, first | HASH_MARKER, second, third]);
+    hash_prefixed.extend_from_slice(rest);
+    Some(hash_prefixed)
 }
 
 /// The key of a part, from 0.
-pub(super) fn part_key(key: &DedupKey, at: u8) -> Vec<u8> {
+pub(super) fn chunk_key(key: &DedupKey, index: u8) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(2 + key.encoded_len());
-    bytes.push(PART);
+    bytes.push(CHUNK);
     key.encode_to(&mut bytes);
-    bytes.push(at);
+    bytes.push(index);
     bytes
 }
 
-/// The same of a key and a number as [`Kind::Part`] has them.
-pub(super) fn of_part(key_and_number: &[u8]) -> Vec<u8> {
-    prefixed(PART, key_and_number)
+/// The same of a key and a number as [`KeyKind::Chunk`] has them.
+pub(super) fn chunk_key_from_suffix(key_and_number: &[u8]) -> Vec<u8> {
+    prefixed(CHUNK, key_and_number)
 }
 
 pub(super) fn count_key(scope: &str) -> Vec<u8> {
@@ -119,25 +119,25 @@ pub(super) fn user_key(tree: &str, key: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A key of the user's in a tree, both as [`Kind::User`] has them.
-pub(super) fn of_user(tree_and_key: &[u8]) -> Vec<u8> {
+/// A key of the user's in a tree, both as [`KeyKind::User`] has them.
+pub(super) fn user_key_from_suffix(tree_and_key: &[u8]) -> Vec<u8> {
     prefixed(USER, tree_and_key)
 }
 
-/// The key of a tree's last number, its name as [`Kind::Appended`] has it.
-pub(super) fn of_appended(tree: &[u8]) -> Vec<u8> {
+/// The key of a tree's last number, its name as [`KeyKind::Appended`] has it.
+pub(super) fn appended_key_from_suffix(tree: &[u8]) -> Vec<u8> {
     prefixed(APPENDED, tree)
 }
 
-/// The key of a queue's row, as [`Kind::Queue`] has it.
-pub(super) fn of_queue(rest: &[u8]) -> Vec<u8> {
+/// The key of a queue's row, as [`KeyKind::Queue`] has it.
+pub(super) fn queue_key_from_suffix(rest: &[u8]) -> Vec<u8> {
     prefixed(ordered::PREFIX, rest)
 }
 
 /// What an entry is, and what of its key comes behind that.
-pub(crate) enum Kind<'a> {
+pub(crate) enum KeyKind<'a> {
     Record(&'a [u8]),
-    Part(&'a [u8]),
+    Chunk(&'a [u8]),
     Expiry,
     Count(&'a [u8]),
     User(&'a [u8]),
@@ -145,21 +145,21 @@ pub(crate) enum Kind<'a> {
     /// A row of a [queue](ordered).
     Queue(&'a [u8]),
     /// What the store knows about itself.
-    Ours,
+    Metadata,
     Unknown,
 }
 
-pub(crate) fn kind(key: &[u8]) -> Kind<'_> {
+pub(crate) fn kind(key: &[u8]) -> KeyKind<'_> {
     match key {
-        FORMAT_KEY | STATE_KEY => Kind::Ours,
-        [RECORD, SPREAD..=u8::MAX, _, _, rest @ ..] | [RECORD, rest @ ..] => Kind::Record(rest),
-        [PART, rest @ ..] => Kind::Part(rest),
-        [EXPIRY, ..] => Kind::Expiry,
-        [COUNT, rest @ ..] => Kind::Count(rest),
-        [USER, rest @ ..] => Kind::User(rest),
-        [APPENDED, rest @ ..] => Kind::Appended(rest),
-        [ordered::PREFIX, rest @ ..] => Kind::Queue(rest),
-        _ => Kind::Unknown,
+        FORMAT_KEY | METADATA_KEY => KeyKind::Metadata,
+        [RECORD, HASH_MARKER..=u8::MAX, _, _, rest @ ..] | [RECORD, rest @ ..] => KeyKind::Record(rest),
+        [CHUNK, rest @ ..] => KeyKind::Chunk(rest),
+        [EXPIRY, ..] => KeyKind::Expiry,
+        [COUNT, rest @ ..] => KeyKind::Count(rest),
+        [USER, rest @ ..] => KeyKind::User(rest),
+        [APPENDED, rest @ ..] => KeyKind::Appended(rest),
+        [ordered::PREFIX, rest @ ..] => KeyKind::Queue(rest),
+        _ => KeyKind::Unknown,
     }
 }
 
@@ -202,7 +202,7 @@ pub(super) fn expiry_lists(mut due: Vec<(Timestamp, &DedupKey)>) -> Vec<(Timesta
             }
             _ => {
                 let mut list = Vec::with_capacity(3 + key.encoded_len());
-                list.push(VALUE);
+                list.push(VALUE_VERSION);
                 push(&mut list, key);
                 lists.push((at, at, list));
             }
@@ -213,7 +213,7 @@ pub(super) fn expiry_lists(mut due: Vec<(Timestamp, &DedupKey)>) -> Vec<(Timesta
 
 /// The list of `keys`, in their order.
 pub(super) fn list(keys: &[DedupKey]) -> Vec<u8> {
-    let mut list = vec![VALUE];
+    let mut list = vec![VALUE_VERSION];
     for key in keys {
         push(&mut list, key);
     }
@@ -232,8 +232,8 @@ pub(super) fn key_len(key: &DedupKey) -> [u8; 2] {
 }
 
 /// The keys of a list; `None` when it is none of ours.
-pub(super) fn listed(list: &[u8]) -> Option<Vec<DedupKey>> {
-    let (&VALUE, mut rest) = list.split_first()? else { return None };
+pub(super) fn decode_list(list: &[u8]) -> Option<Vec<DedupKey>> {
+    let (&VALUE_VERSION, mut rest) = list.split_first()? else { return None };
     let mut keys = Vec::new();
     while !rest.is_empty() {
         let (len, after) = rest.split_first_chunk::<2>()?;
@@ -245,23 +245,23 @@ pub(super) fn listed(list: &[u8]) -> Option<Vec<DedupKey>> {
 }
 
 /// What a record takes without its result, and what is smaller.
-const ROOM: usize = 128;
+const TYPICAL_RECORD_LEN: usize = 128;
 
 /// The bytes of `value`, behind the version.
 pub(super) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, StoreError> {
-    append(Vec::with_capacity(ROOM), value)
+    append(Vec::with_capacity(TYPICAL_RECORD_LEN), value)
 }
 
 /// The same behind other bytes.
 pub(super) fn append<T: Serialize>(mut bytes: Vec<u8>, value: &T) -> Result<Vec<u8>, StoreError> {
-    bytes.push(VALUE);
+    bytes.push(VALUE_VERSION);
     postcard::to_extend(value, bytes)
         .map_err(|e| StoreError::new(StoreErrorKind::Misuse, "a record can't be encoded").with_source(e))
 }
 
 /// The value that [`encode`] made these bytes of; `None` when it made none such.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    let (&VALUE, rest) = bytes.split_first()? else { return None };
+    let (&VALUE_VERSION, rest) = bytes.split_first()? else { return None };
     match postcard::take_from_bytes(rest) {
         Ok((value, [])) => Some(value),
         _ => None,
@@ -276,7 +276,7 @@ pub(super) fn encode_record(record: &Record) -> Result<Vec<u8>, StoreError> {
             encode(&Record { phase: Phase::Owed(reason.clone()), ..record.clone() })
         }
         Phase::Completed(Outcome { result: StoredResult::Kept(result), .. }) => {
-            append(Vec::with_capacity(ROOM + result.len()), record)
+            append(Vec::with_capacity(TYPICAL_RECORD_LEN + result.len()), record)
         }
         _ => encode(record),
     }
@@ -313,9 +313,9 @@ mod tests {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// The bytes on disk. A change here is a new format: raise `VALUE` and keep reading the old one.
+    /// The bytes on disk. A change here is a new format: raise `VALUE_VERSION` and keep reading the old one.
     #[test]
-    fn golden_record() {
+    fn record_encoding_matches_golden_bytes() {
         let outcome = Outcome {
             result: StoredResult::Kept(Bytes::from_static(b"ok")),
             at: Timestamp::from_micros(300),
@@ -325,31 +325,31 @@ mod tests {
         let bytes = encode_record(&completed).unwrap();
         assert_eq!(hex(&bytes), GOLDEN_COMPLETED);
         assert_eq!(decode(&bytes), Some(completed));
-        let owed = record(Phase::Owed(FailReason::Rejected("no".into())));
-        assert_eq!(hex(&encode_record(&owed).unwrap()), GOLDEN_OWED);
+        let pending = record(Phase::Owed(FailReason::Rejected("no".into())));
+        assert_eq!(hex(&encode_record(&pending).unwrap()), GOLDEN_PENDING_DEAD_LETTER);
     }
 
     const GOLDEN_COMPLETED: &str = "010301026f6bac0202010123c86a8aded0ad81f8111bb07e6ec0ffb00ce5bfef001417c07243f43fd70b2f01020304f403060701090909090909090909090909090909090800";
-    const GOLDEN_OWED: &str = "010202026e6f010123c86a8aded0ad81f8111bb07e6ec0ffb00ce5bfef001417c07243f43fd70b2f01020304f403060701090909090909090909090909090909090800";
+    const GOLDEN_PENDING_DEAD_LETTER: &str = "010202026e6f010123c86a8aded0ad81f8111bb07e6ec0ffb00ce5bfef001417c07243f43fd70b2f01020304f403060701090909090909090909090909090909090800";
 
     /// As fjall has them. A change here is a new format too.
     #[cfg(feature = "fjall")]
     #[test]
-    fn golden_spread() {
+    fn hash_prefixed_key_matches_golden_bytes() {
         let key = DedupKey::new(Scope::new("pay").unwrap(), MessageId::new("evt_1").unwrap());
         let plain = record_key(&key);
-        let spread = spread(&plain).unwrap();
-        assert_eq!(hex(&spread), "72960bc001000370617900056576745f31");
-        for form in [&plain, &spread] {
+        let hash_prefixed = hash_prefixed(&plain).unwrap();
+        assert_eq!(hex(&hash_prefixed), "72960bc001000370617900056576745f31");
+        for form in [&plain, &hash_prefixed] {
             assert!(
-                matches!(kind(form), Kind::Record(bytes) if DedupKey::decode(bytes) == Some(key.clone()))
+                matches!(kind(form), KeyKind::Record(bytes) if DedupKey::decode(bytes) == Some(key.clone()))
             );
         }
-        assert!([STATE_KEY, b"r", b""].into_iter().all(|key| super::spread(key).is_none()));
+        assert!([METADATA_KEY, b"r", b""].into_iter().all(|key| super::hash_prefixed(key).is_none()));
     }
 
     #[test]
-    fn a_held_dead_letter_is_kept_as_owed() {
+    fn claimed_dead_letter_is_stored_as_pending() {
         let held = record(Phase::InProgress {
             token: Token::from_bytes([1; 16]),
             lease_until: Timestamp::MAX,
@@ -357,36 +357,36 @@ mod tests {
             started: false,
             alone: false,
         });
-        let kept: Record = decode(&encode_record(&held).unwrap()).unwrap();
-        assert_eq!(kept, Record { phase: Phase::Owed(FailReason::Attempts), ..held });
+        let stored: Record = decode(&encode_record(&held).unwrap()).unwrap();
+        assert_eq!(stored, Record { phase: Phase::Owed(FailReason::Attempts), ..held });
     }
 
     #[test]
-    fn other_versions_and_rubbish_are_not_read() {
-        let mut bytes = encode(&State::default()).unwrap();
-        assert!(decode::<State>(&bytes).is_some());
+    fn unknown_versions_and_garbage_are_not_decoded() {
+        let mut bytes = encode(&StoreMetadata::default()).unwrap();
+        assert!(decode::<StoreMetadata>(&bytes).is_some());
         bytes.push(0);
-        assert!(decode::<State>(&bytes).is_none(), "bytes are left over");
+        assert!(decode::<StoreMetadata>(&bytes).is_none(), "bytes are left over");
         bytes.pop();
         bytes[0] = 2;
-        assert!(decode::<State>(&bytes).is_none(), "a later version");
-        assert!(decode::<State>(&[]).is_none());
-        assert!(listed(&[VALUE, 0, 9, 1]).is_none());
+        assert!(decode::<StoreMetadata>(&bytes).is_none(), "a later version");
+        assert!(decode::<StoreMetadata>(&[]).is_none());
+        assert!(decode_list(&[VALUE_VERSION, 0, 9, 1]).is_none());
     }
 
     #[test]
-    fn keys_that_end_together_share_a_list() {
+    fn keys_that_expire_together_share_a_list() {
         let key = |id: u32| DedupKey::new(Scope::new("s").unwrap(), MessageId::new(id.to_string()).unwrap());
         let at = Timestamp::from_micros;
         let (one, two, three) = (key(1), key(2), key(3));
         let lists = expiry_lists(vec![(at(2_000_000), &three), (at(10), &one), (at(99_000), &two)]);
         assert_eq!(lists.len(), 2);
         assert_eq!(lists[0].0, at(99_000), "none is listed before it ends");
-        assert_eq!(listed(&lists[0].1).unwrap(), [key(1), key(2)]);
+        assert_eq!(decode_list(&lists[0].1).unwrap(), [key(1), key(2)]);
         let keys: Vec<_> = (0..4096).map(key).collect();
         let many = expiry_lists(keys.iter().map(|key| (at(5), key)).collect());
         assert!(many.iter().all(|(_, list)| list.len() <= MAX_LIST + 547));
-        assert_eq!(many.iter().map(|(_, list)| listed(list).unwrap().len()).sum::<usize>(), 4096);
+        assert_eq!(many.iter().map(|(_, list)| decode_list(list).unwrap().len()).sum::<usize>(), 4096);
         assert_eq!(due_at(&expiry_key(at(77), 3)), Some(at(77)));
     }
 }

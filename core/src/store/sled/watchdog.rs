@@ -12,7 +12,7 @@ use std::time::Duration;
 use std::{io, thread};
 
 /// How long after an error a flush may hang.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What is looked after.
 pub(super) trait Flush: Clone + Send + 'static {
@@ -34,7 +34,7 @@ impl Flush for sled::Db {
 }
 
 /// Looks after the flushes of one thread.
-pub(super) struct Watch<F> {
+pub(super) struct FlushWatchdog<F> {
     flushing: Arc<Flushing<F>>,
     /// Its end is the thread's.
     _alive: mpsc::Sender<()>,
@@ -50,21 +50,21 @@ impl<F> Flushing<F> {
 }
 
 /// The flush has ended, also when sled panics.
-struct Ended<'a, F>(&'a Flushing<F>);
+struct FlushGuard<'a, F>(&'a Flushing<F>);
 
-impl<F> Drop for Ended<'_, F> {
+impl<F> Drop for FlushGuard<'_, F> {
     fn drop(&mut self) {
         *self.0.lock() = None;
     }
 }
 
-impl<F: Flush> Watch<F> {
+impl<F: Flush> FlushWatchdog<F> {
     pub(super) fn start() -> io::Result<Self> {
         let flushing = Arc::new(Flushing(Mutex::new(None::<F>)));
         let (alive, ended) = mpsc::channel();
         let watched = Arc::clone(&flushing);
         thread::Builder::new().name("einmal-sled-watch".to_owned()).spawn(move || {
-            while ended.recv_timeout(LOOK) == Err(RecvTimeoutError::Timeout) {
+            while ended.recv_timeout(CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 // Under the lock: a handle of ours must not outlive the flush, and keep the files from their end.
                 if let Some(db) = &*watched.lock()
                     && db.has_failed()
@@ -78,7 +78,7 @@ impl<F: Flush> Watch<F> {
 
     pub(super) fn flush(&self, db: &F) -> sled::Result<()> {
         *self.flushing.lock() = Some(db.clone());
-        let _ended = Ended(&self.flushing);
+        let _guard = FlushGuard(&self.flushing);
         db.flush()
     }
 }
@@ -92,9 +92,9 @@ mod tests {
 
     /// Its first flush is woken by the second one only, as sled's is.
     #[derive(Clone, Default)]
-    struct Forgetful(Arc<(AtomicUsize, Mutex<bool>, Condvar)>);
+    struct LostWakeup(Arc<(AtomicUsize, Mutex<bool>, Condvar)>);
 
-    impl Flush for Forgetful {
+    impl Flush for LostWakeup {
         fn flush(&self) -> sled::Result<()> {
             let (flushes, failed, changed) = &*self.0;
             let first = flushes.fetch_add(1, Ordering::SeqCst) == 0;
@@ -114,9 +114,9 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_that_nobody_wakes_is_woken_and_fails() {
-        let (watch, db) = (Watch::start().unwrap(), Forgetful::default());
-        assert!(watch.flush(&db).is_err());
+    fn watchdog_wakes_a_hung_flush_which_then_fails() {
+        let (watchdog, db) = (FlushWatchdog::start().unwrap(), LostWakeup::default());
+        assert!(watchdog.flush(&db).is_err());
         assert_eq!(db.0.0.load(Ordering::SeqCst), 2);
         let weak = Arc::downgrade(&db.0);
         drop(db);

@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 /// What the end of a file with sections begins with. Behind it are the checksum, the place and the length of the table
 /// of contents.
-const KIND: [u8; 6] = *b"SFA!\x01\0";
+const TRAILER_MAGIC: [u8; 6] = *b"SFA!\x01\0";
 
 /// Fails unless the folder's root names a state of its tree that is there as it was written, and so are the ends of that
 /// state's tables. Others don't count: a crash may leave some, and fjall takes them away.
@@ -20,9 +20,9 @@ pub(super) fn tree(folder: &Path) -> io::Result<()> {
     let root: [u8; 25] = read("current")?.try_into().map_err(|_| in_file("current", &damaged()))?;
     let mut rest = root.as_slice();
     let name = format!("v{}", u64::from_le_bytes(next(&mut rest)?));
-    let sum = u128::from_le_bytes(next(&mut rest)?);
+    let checksum = u128::from_le_bytes(next(&mut rest)?);
     let state = read(&name)?;
-    if rest != [0] || xxh3_128(&state) != sum {
+    if rest != [0] || xxh3_128(&state) != checksum {
         return Err(in_file(&name, &damaged()));
     }
     for id in tables(&state)? {
@@ -37,16 +37,16 @@ fn contents(mut file: impl Read + Seek) -> io::Result<Vec<u8>> {
     file.seek(SeekFrom::End(-38))?;
     let end: [u8; 38] = next(&mut file)?;
     let mut end = end.as_slice();
-    if next(&mut end)? != KIND {
+    if next(&mut end)? != TRAILER_MAGIC {
         return Err(damaged());
     }
-    let sum = u128::from_le_bytes(next(&mut end)?);
-    let (place, len) = (u64::from_le_bytes(next(&mut end)?), u64::from_le_bytes(next(&mut end)?));
-    file.seek(SeekFrom::Start(place))?;
+    let checksum = u128::from_le_bytes(next(&mut end)?);
+    let (offset, len) = (u64::from_le_bytes(next(&mut end)?), u64::from_le_bytes(next(&mut end)?));
+    file.seek(SeekFrom::Start(offset))?;
     let mut found = Vec::new();
     // Never more than there is, whatever the length says.
     file.take(len).read_to_end(&mut found)?;
-    if xxh3_128(&found) == sum { Ok(found) } else { Err(damaged()) }
+    if xxh3_128(&found) == checksum { Ok(found) } else { Err(damaged()) }
 }
 
 /// The numbers of the tables of a state.
@@ -55,17 +55,17 @@ fn tables(state: &[u8]) -> io::Result<Vec<u64>> {
     let mut sections = contents.as_slice();
     // A mark, and how many there are.
     let _: [u8; 8] = next(&mut sections)?;
-    let place = loop {
-        let (place, _) = (u64::from_le_bytes(next(&mut sections)?), next::<8>(&mut sections)?);
+    let offset = loop {
+        let (offset, _) = (u64::from_le_bytes(next(&mut sections)?), next::<8>(&mut sections)?);
         let len = u16::from_le_bytes(next(&mut sections)?);
         let (name, rest) = sections.split_at_checked(len.into()).ok_or_else(damaged)?;
         if name == b"tables" {
-            break place;
+            break offset;
         }
         sections = rest;
     };
     let mut state = Cursor::new(state);
-    state.set_position(place);
+    state.set_position(offset);
     let mut ids = Vec::new();
     let [levels] = next(&mut state)?;
     for _ in 0..levels {
@@ -120,36 +120,36 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_flipped_bit_of_a_trees_root_goes_unnoticed() {
+    async fn every_flipped_bit_in_a_tree_root_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let [_, folder] = trees(dir.path()).await;
         tree(&folder).unwrap();
         for file in [folder.join("current"), state(&folder)] {
-            let whole = fs::read(&file).unwrap();
-            for at in 0..whole.len() {
-                let mut bytes = whole.clone();
+            let original = fs::read(&file).unwrap();
+            for at in 0..original.len() {
+                let mut bytes = original.clone();
                 bytes[at] ^= 1 << (at % 8);
                 fs::write(&file, &bytes).unwrap();
                 assert!(tree(&folder).is_err(), "{} {at}", file.display());
             }
-            fs::write(file, whole).unwrap();
+            fs::write(file, original).unwrap();
         }
         open(dir.path()).await.close().await.unwrap();
     }
 
     /// Some of these bytes are a length. fjall would ask for 160 GiB, and end the process.
     #[tokio::test]
-    async fn no_damaged_byte_at_the_end_of_a_table_goes_unnoticed() {
+    async fn every_damaged_byte_in_a_table_trailer_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         for folder in trees(dir.path()).await {
             let tables = tables(&fs::read(state(&folder)).unwrap()).unwrap();
             assert!(!tables.is_empty());
             for id in tables {
                 let file = folder.join(format!("tables/{id}"));
-                let whole = fs::read(&file).unwrap();
-                let contents = whole.windows(4).rposition(|bytes| bytes == b"TOC!").unwrap();
-                for at in contents..whole.len() {
-                    let mut bytes = whole.clone();
+                let original = fs::read(&file).unwrap();
+                let contents = original.windows(4).rposition(|bytes| bytes == b"TOC!").unwrap();
+                for at in contents..original.len() {
+                    let mut bytes = original.clone();
                     bytes[at] ^= 0xff;
                     fs::write(&file, &bytes).unwrap();
                     let config = FjallConfig::new(dir.path()).unwrap();
@@ -157,14 +157,14 @@ mod tests {
                     assert_eq!(error.kind(), StoreErrorKind::Corrupt, "{at}: {error}");
                     assert!(error.to_string().contains(&format!("tables/{id}")), "{at}: {error}");
                 }
-                fs::write(file, whole).unwrap();
+                fs::write(file, original).unwrap();
             }
         }
         open(dir.path()).await.close().await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_table_that_a_crash_left_is_taken_away() {
+    async fn orphaned_table_from_a_crash_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         for folder in trees(dir.path()).await {
             let left = folder.join("tables/1000000");

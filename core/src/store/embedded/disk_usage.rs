@@ -17,50 +17,50 @@ use crate::error::{StoreError, StoreErrorKind};
 
 /// How much is written before the files are looked at again. The bound can be passed by this and by what is in
 /// flight.
-const STEP: u64 = 1 << 20;
+const MEASURE_EVERY_BYTES: u64 = 1 << 20;
 
 #[derive(Debug)]
-pub(super) struct Space {
+pub(super) struct DiskUsage {
     max_bytes: u64,
-    taken: AtomicU64,
+    used_bytes: AtomicU64,
     /// Keys when the files grew last.
-    filled_by: AtomicUsize,
+    keys_at_last_growth: AtomicUsize,
     /// Written since the files were looked at.
-    since: AtomicU64,
+    unmeasured_bytes: AtomicU64,
 }
 
-impl Space {
+impl DiskUsage {
     pub(super) fn new(max_bytes: u64, disk: &dyn Disk, keys: usize) -> Self {
-        let (taken, filled_by, since) = Default::default();
-        let space = Self { max_bytes, taken, filled_by, since };
-        space.look(disk, keys);
-        space
+        let (used_bytes, keys_at_last_growth, unmeasured_bytes) = Default::default();
+        let disk_usage = Self { max_bytes, used_bytes, keys_at_last_growth, unmeasured_bytes };
+        disk_usage.measure(disk, keys);
+        disk_usage
     }
 
     /// Where it can't be told, what was seen last holds.
-    pub(super) fn look(&self, disk: &dyn Disk, keys: usize) {
-        self.since.store(0, Ordering::Relaxed);
-        if let Some(taken) = disk.size()
-            && taken > self.taken.swap(taken, Ordering::Relaxed)
+    pub(super) fn measure(&self, disk: &dyn Disk, keys: usize) {
+        self.unmeasured_bytes.store(0, Ordering::Relaxed);
+        if let Some(used_bytes) = disk.size()
+            && used_bytes > self.used_bytes.swap(used_bytes, Ordering::Relaxed)
         {
-            self.filled_by.store(keys, Ordering::Relaxed);
+            self.keys_at_last_growth.store(keys, Ordering::Relaxed);
         }
     }
 
     pub(super) fn wrote(&self, bytes: usize, disk: &dyn Disk, keys: usize) {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
-        if self.since.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes) >= STEP {
-            self.look(disk, keys);
+        if self.unmeasured_bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes) >= MEASURE_EVERY_BYTES {
+            self.measure(disk, keys);
         }
     }
 
     /// Whether there is room for one more than `keys`.
     pub(super) fn check(&self, keys: impl FnOnce() -> usize) -> Result<(), StoreError> {
-        let (taken, max) = (self.taken.load(Ordering::Relaxed), self.max_bytes);
-        if taken < max || keys() < self.filled_by.load(Ordering::Relaxed) {
+        let (used_bytes, max) = (self.used_bytes.load(Ordering::Relaxed), self.max_bytes);
+        if used_bytes < max || keys() < self.keys_at_last_growth.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let message = format!("max_bytes is reached: the files take {taken} bytes of {max}");
+        let message = format!("max_bytes is reached: the files take {used_bytes} bytes of {max}");
         Err(StoreError::new(StoreErrorKind::Full, message))
     }
 }

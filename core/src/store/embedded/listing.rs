@@ -5,15 +5,15 @@
 
 use std::sync::Arc;
 
-use super::parts::{self, PART};
-use super::record::{self, Kind, RECORD};
-use super::shared::Shared;
+use super::chunks::{self, CHUNK};
+use super::encoding::{self, KeyKind, RECORD};
+use super::shared_state::SharedState;
 use crate::claim::{Phase, Record};
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::outcome::{Outcome, StoredResult};
-use crate::store::listing::{self, Least};
+use crate::store::pagination::{self, PageCollector};
 use crate::store::{RecordPage, RecordQuery, State};
 
 /// The first byte of a page's place.
@@ -21,44 +21,44 @@ const IN_TABLE: u8 = b't';
 const ON_DISK: u8 = b'd';
 
 /// How many records of the disk a call looks at. Each can have 8 KiB.
-const LOOK_AT: usize = 4096;
+const MAX_SCANNED: usize = 4096;
 
 /// Not on the caller's thread: it reads files.
-pub(super) async fn list(shared: &Arc<Shared>, query: RecordQuery) -> Result<RecordPage, StoreError> {
+pub(super) async fn list(shared: &Arc<SharedState>, query: RecordQuery) -> Result<RecordPage, StoreError> {
     let shared = Arc::clone(shared);
     tokio::task::spawn_blocking(move || shared.page(&query)).await.map_err(|error| {
         StoreError::new(StoreErrorKind::Unavailable, "the records could not be listed").with_source(error)
     })?
 }
 
-impl Shared {
+impl SharedState {
     fn page(&self, query: &RecordQuery) -> Result<RecordPage, StoreError> {
         self.check()?;
         let (now, mut page) = (self.time.now(), RecordPage::default());
-        if let Some(key) = listing::only_key(query) {
-            let record = self.one(&key)?.filter(|record| query.matches(&key, record, now));
+        if let Some(key) = pagination::exact_key(query) {
+            let record = self.get_for_listing(&key)?.filter(|record| query.matches(&key, record, now));
             page.records.extend(record.map(|record| (key, record)));
             return Ok(page);
         }
         let after = match query.after.as_deref().unwrap_or(&[IN_TABLE]) {
             [IN_TABLE, after @ ..] => {
                 // A claim to run is never written.
-                let is_all_here = matches!(query.state, Some(State::InProgress | State::Interrupted));
-                let mut least = Least::new(after, listing::limit(query))?;
+                let table_only = matches!(query.state, Some(State::InProgress | State::Interrupted));
+                let mut collector = PageCollector::new(after, pagination::limit(query))?;
                 for shard in self.table.shards() {
-                    let here = shard.iter().filter(|(_, entry)| is_all_here || entry.on_disk.is_none());
-                    here.filter(|(key, entry)| query.matches(key, &entry.record, now))
-                        .for_each(|(key, entry)| least.show(key, &entry.record));
+                    let in_table = shard.iter().filter(|(_, entry)| table_only || entry.on_disk.is_none());
+                    in_table.filter(|(key, entry)| query.matches(key, &entry.record, now))
+                        .for_each(|(key, entry)| collector.offer(key, &entry.record));
                 }
-                page.next = least.end().map(|end| listing::place(IN_TABLE, &end.encode()));
-                page.records.extend(least.found);
-                if is_all_here || page.next.is_some() {
+                page.next = collector.last_key_if_full().map(|last| pagination::cursor(IN_TABLE, &last.encode()));
+                page.records.extend(collector.records);
+                if table_only || page.next.is_some() {
                     return Ok(page);
                 }
                 &[]
             }
-            [ON_DISK, after @ ..] if record::is_record(after) => after,
-            _ => return Err(listing::no_place()),
+            [ON_DISK, after @ ..] if encoding::is_record(after) => after,
+            _ => return Err(pagination::invalid_cursor()),
         };
         self.add_from_disk(&mut page, query, after.to_vec(), now)?;
         Ok(page)
@@ -71,24 +71,24 @@ impl Shared {
         mut after: Vec<u8>,
         now: Timestamp,
     ) -> Result<(), StoreError> {
-        let (limit, mut left) = (listing::limit(query), LOOK_AT);
-        while left > 0 && page.records.len() < limit {
-            let entries = self.on_disk(|disk| disk.scan(&[RECORD], &after, left))?;
+        let (limit, mut remaining) = (pagination::limit(query), MAX_SCANNED);
+        while remaining > 0 && page.records.len() < limit {
+            let entries = self.read_disk(|disk| disk.scan(&[RECORD], &after, remaining))?;
             // One that is only short is not the last.
             if entries.is_empty() {
                 return Ok(());
             }
-            left = left.saturating_sub(entries.len());
-            for (place, value) in entries {
+            remaining = remaining.saturating_sub(entries.len());
+            for (disk_key, value) in entries {
                 if page.records.len() >= limit {
                     break;
                 }
-                page.records.extend(self.listed(query, &place, &value, now)?);
+                page.records.extend(self.listed(query, &disk_key, &value, now)?);
                 after.clear();
-                after.extend_from_slice(&place);
+                after.extend_from_slice(&disk_key);
             }
         }
-        page.next = Some(listing::place(ON_DISK, &after));
+        page.next = Some(pagination::cursor(ON_DISK, &after));
         Ok(())
     }
 
@@ -96,42 +96,42 @@ impl Shared {
     fn listed(
         &self,
         query: &RecordQuery,
-        place: &[u8],
+        disk_key: &[u8],
         value: &[u8],
         now: Timestamp,
     ) -> Result<Option<(DedupKey, Record)>, StoreError> {
-        let Kind::Record(key) = record::kind(place) else { return Ok(None) };
+        let KeyKind::Record(key) = encoding::kind(disk_key) else { return Ok(None) };
         let Some(key) = DedupKey::decode(key) else { return Ok(None) };
         // What the disk has of such a key is old, or not durable yet.
         let found = match self.table.lock(&key).get(&key) {
             Some(entry) => entry.on_disk.map(|_| (entry.record.clone(), 0)),
-            None => parts::decode(value),
+            None => chunks::decode(value),
         };
-        let Some((record, parts)) = found.filter(|(record, _)| query.matches(&key, record, now)) else {
+        let Some((record, chunks)) = found.filter(|(record, _)| query.matches(&key, record, now)) else {
             return Ok(None);
         };
-        Ok(self.with_len(&key, record, parts)?.map(|record| (key, record)))
+        Ok(self.with_result_len(&key, record, chunks)?.map(|record| (key, record)))
     }
 
-    fn one(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
+    fn get_for_listing(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
         let shard = self.table.lock(key);
         if let Some(entry) = shard.get(key) {
             return Ok(Some(entry.record.clone()));
         }
-        let value = self.on_disk(|disk| disk.get(&record::record_key(key)))?;
-        let found = value.as_deref().and_then(parts::decode);
-        found.map_or(Ok(None), |(record, parts)| self.with_len(key, record, parts))
+        let value = self.read_disk(|disk| disk.get(&encoding::record_key(key)))?;
+        let found = value.as_deref().and_then(chunks::decode);
+        found.map_or(Ok(None), |(record, chunks)| self.with_result_len(key, record, chunks))
     }
 
     /// Says how long a result in parts is, for which the last is enough. `None` when that is gone.
-    fn with_len(&self, key: &DedupKey, mut record: Record, parts: u8) -> Result<Option<Record>, StoreError> {
-        if let Some(last) = parts.checked_sub(1)
+    fn with_result_len(&self, key: &DedupKey, mut record: Record, chunks: u8) -> Result<Option<Record>, StoreError> {
+        if let Some(last) = chunks.checked_sub(1)
             && let Phase::Completed(Outcome { result, .. }) = &mut record.phase
         {
-            let Some(part) = self.on_disk(|disk| disk.get(&record::part_key(key, last)))? else {
+            let Some(chunk) = self.read_disk(|disk| disk.get(&encoding::chunk_key(key, last)))? else {
                 return Ok(None);
             };
-            *result = StoredResult::NotKept { len: (usize::from(last) * PART + part.len()) as u64 };
+            *result = StoredResult::NotKept { len: (usize::from(last) * CHUNK + chunk.len()) as u64 };
         }
         Ok(Some(record))
     }

@@ -8,26 +8,26 @@ const PAGE: usize = 1000;
 /// How many bytes closer a place behind damage is looked for.
 const MAX_DEPTH: usize = 64;
 
-pub(super) struct Walk<'a> {
+pub(super) struct Scanner<'a> {
     disk: &'a dyn Disk,
     after: Vec<u8>,
     limit: usize,
     /// Places that could not be read, and were passed.
     pub(super) gaps: Vec<StoreError>,
     /// The rest could not be read.
-    pub(super) cut_off: bool,
+    pub(super) gave_up: bool,
 }
 
-impl<'a> Walk<'a> {
+impl<'a> Scanner<'a> {
     pub(super) fn new(disk: &'a dyn Disk) -> Self {
-        Self { disk, after: Vec::new(), limit: PAGE, gaps: Vec::new(), cut_off: false }
+        Self { disk, after: Vec::new(), limit: PAGE, gaps: Vec::new(), gave_up: false }
     }
 
     /// The next page; none when that was all.
     ///
     /// A page that can't be read is read in ever smaller parts, up to the place where the damage begins.
     pub(super) fn page(&mut self) -> Option<Vec<Entry>> {
-        while !self.cut_off {
+        while !self.gave_up {
             match self.disk.scan(&[], &self.after, self.limit) {
                 Ok(page) => {
                     let (last, _) = page.last()?;
@@ -39,7 +39,7 @@ impl<'a> Walk<'a> {
                 Err(_) if self.limit > 1 => self.limit /= 2,
                 Err(error) => {
                     self.gaps.push(error);
-                    self.cut_off = !self.pass();
+                    self.gave_up = !self.skip_damage();
                 }
             }
         }
@@ -50,18 +50,18 @@ impl<'a> Walk<'a> {
     ///
     /// It begins with places that share much with the last key, and where one can be read, looks closer in front
     /// of it.
-    fn pass(&mut self) -> bool {
+    fn skip_damage(&mut self) -> bool {
         for len in (0..=self.after.len()).rev() {
-            let mut begin = self.after.get(..len).unwrap_or_default().to_vec();
-            let mut least = self.after.get(len).map_or(0, |next| next.saturating_add(1));
+            let mut prefix = self.after.get(..len).unwrap_or_default().to_vec();
+            let mut min_byte = self.after.get(len).map_or(0, |next| next.saturating_add(1));
             let mut nearest = None;
             for _ in 0..MAX_DEPTH {
-                let Some(next) = self.first_readable(&begin, least) else { break };
-                nearest = Some([&begin[..], &[next]].concat());
+                let Some(next) = self.first_readable(&prefix, min_byte) else { break };
+                nearest = Some([&prefix[..], &[next]].concat());
                 // In front of it lies the damage, unless that is where this began.
-                let Some(before) = next.checked_sub(1).filter(|before| *before >= least) else { break };
-                begin.push(before);
-                least = 0;
+                let Some(before) = next.checked_sub(1).filter(|before| *before >= min_byte) else { break };
+                prefix.push(before);
+                min_byte = 0;
             }
             if let Some(nearest) = nearest {
                 self.after = nearest;
@@ -71,8 +71,8 @@ impl<'a> Walk<'a> {
         false
     }
 
-    fn first_readable(&self, begin: &[u8], least: u8) -> Option<u8> {
-        (least..=u8::MAX).find(|next| self.disk.scan(&[], &[begin, &[*next]].concat(), 1).is_ok())
+    fn first_readable(&self, prefix: &[u8], min_byte: u8) -> Option<u8> {
+        (min_byte..=u8::MAX).find(|next| self.disk.scan(&[], &[prefix, &[*next]].concat(), 1).is_ok())
     }
 }
 
@@ -88,17 +88,17 @@ mod tests {
 
     /// Four-digit keys, of which some can't be read.
     #[derive(Debug)]
-    struct Damaged {
+    struct DamagedDisk {
         entries: BTreeMap<Vec<u8>, Bytes>,
         broken: Vec<Range<u32>>,
-        gone: bool,
+        unreadable: bool,
     }
 
     fn key(number: u32) -> Vec<u8> {
         format!("{number:04}").into_bytes()
     }
 
-    impl Disk for Damaged {
+    impl Disk for DamagedDisk {
         fn get(&self, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
             Ok(None)
         }
@@ -108,7 +108,7 @@ mod tests {
             let is_broken = |entry: &Vec<u8>| {
                 self.broken.iter().any(|range| (key(range.start)..key(range.end)).contains(entry))
             };
-            if self.gone || found.iter().any(|(entry, _)| is_broken(entry)) {
+            if self.unreadable || found.iter().any(|(entry, _)| is_broken(entry)) {
                 return Err(StoreError::new(StoreErrorKind::Corrupt, "a page is damaged"));
             }
             Ok(found.into_iter().map(|(key, value)| (Bytes::copy_from_slice(key), value.clone())).collect())
@@ -118,30 +118,30 @@ mod tests {
         }
     }
 
-    fn walked(broken: Vec<Range<u32>>) -> (usize, usize, bool) {
+    fn scan_with_damage(broken: Vec<Range<u32>>) -> (usize, usize, bool) {
         let entries = (0..5000).map(|number| (key(number), Bytes::new())).collect();
-        walk(&Damaged { entries, broken, gone: false })
+        scan_all(&DamagedDisk { entries, broken, unreadable: false })
     }
 
-    fn walk(disk: &Damaged) -> (usize, usize, bool) {
-        let mut walk = Walk::new(disk);
+    fn scan_all(disk: &DamagedDisk) -> (usize, usize, bool) {
+        let mut scanner = Scanner::new(disk);
         let mut read = Vec::new();
-        while let Some(page) = walk.page() {
+        while let Some(page) = scanner.page() {
             read.extend(page.into_iter().map(|(key, _)| key));
         }
         assert!(read.is_sorted() && read.windows(2).all(|two| two[0] != two[1]));
-        (read.len(), walk.gaps.len(), walk.cut_off)
+        (read.len(), scanner.gaps.len(), scanner.gave_up)
     }
 
     #[test]
-    fn what_lies_around_the_damage_is_read() {
-        let walked_past = |broken| walked(std::iter::once(broken).collect());
-        assert_eq!(walked(vec![]), (5000, 0, false));
-        assert_eq!(walked_past(1234..1235), (4999, 1, false));
-        assert_eq!(walked(vec![1500..1600, 3000..3001]), (4899, 2, false));
-        assert_eq!(walked_past(0..1), (4999, 1, false));
-        assert_eq!(walked_past(4321..5000), (4321, 1, false));
-        assert_eq!(walked_past(0..5000), (0, 1, false));
-        assert_eq!(walk(&Damaged { entries: BTreeMap::new(), broken: vec![], gone: true }), (0, 1, true));
+    fn scanner_reads_the_entries_around_damaged_ranges() {
+        let scan_with_one_gap = |broken| scan_with_damage(std::iter::once(broken).collect());
+        assert_eq!(scan_with_damage(vec![]), (5000, 0, false));
+        assert_eq!(scan_with_one_gap(1234..1235), (4999, 1, false));
+        assert_eq!(scan_with_damage(vec![1500..1600, 3000..3001]), (4899, 2, false));
+        assert_eq!(scan_with_one_gap(0..1), (4999, 1, false));
+        assert_eq!(scan_with_one_gap(4321..5000), (4321, 1, false));
+        assert_eq!(scan_with_one_gap(0..5000), (0, 1, false));
+        assert_eq!(scan_all(&DamagedDisk { entries: BTreeMap::new(), broken: vec![], unreadable: true }), (0, 1, true));
     }
 }

@@ -22,24 +22,24 @@ impl Groups {
     ///
     /// What is decided (done, failed, conflicting) doesn't stop the group: its lane can go on past it. A
     /// dead letter's claim does, because the lane must publish before it goes on.
-    pub fn saw_claim(&mut self, group: Option<u32>, answer: &Result<ClaimAnswer, StoreError>) {
-        let goes_on = match answer {
+    pub fn saw_claim(&mut self, group: Option<u32>, response: &Result<ClaimAnswer, StoreError>) {
+        let continues = match response {
             Ok(ClaimAnswer::Acquired(claim)) => claim.stage == Stage::Run,
             Ok(ClaimAnswer::Completed(_) | ClaimAnswer::Failed(_) | ClaimAnswer::Conflict) => true,
             Ok(ClaimAnswer::InProgress { .. } | ClaimAnswer::NotYet { .. } | ClaimAnswer::Behind)
             | Err(_) => false,
         };
-        self.saw(group, goes_on);
+        self.observe(group, continues);
     }
 
     /// Notes the answer to a settle of `group`.
-    pub fn saw_settle(&mut self, group: Option<u32>, answer: &Result<SettleAnswer, StoreError>) {
-        self.saw(group, matches!(answer, Ok(SettleAnswer::Applied(_))));
+    pub fn saw_settle(&mut self, group: Option<u32>, response: &Result<SettleAnswer, StoreError>) {
+        self.observe(group, matches!(response, Ok(SettleAnswer::Applied(_))));
     }
 
-    fn saw(&mut self, group: Option<u32>, goes_on: bool) {
+    fn observe(&mut self, group: Option<u32>, continues: bool) {
         if let Some(group) = group
-            && !goes_on
+            && !continues
         {
             self.stopped.insert(group);
         }

@@ -1,6 +1,6 @@
 //! What is said: frames of postcard, each behind its length in four bytes.
 //!
-//! The worker sends a [`Greeting`] and a [`Welcome`], the client a `Greeting`. Then each [`Call`] has one [`Answer`].
+//! The worker sends a [`Greeting`] and a [`Welcome`], the client a `Greeting`. Then each [`Request`] has one [`Response`].
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -24,7 +24,7 @@ pub(super) const MAX_FRAME: usize = 256 << 20;
 /// Of the frames before the first call.
 pub(super) const MAX_GREETING: usize = 8 << 10;
 /// How long the worker waits for a whole call, or for its answer to be read.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The same in every version.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,10 +36,10 @@ pub(super) struct Greeting {
 pub(super) const GREETING: Greeting = Greeting { magic: *b"einmal", version: VERSION };
 
 /// The database's name and the longest result, or why the connection is not served.
-pub(super) type Welcome = Answer<(String, usize)>;
+pub(super) type Welcome = Response<(String, usize)>;
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum Call {
+pub(super) enum Request {
     Get(DedupKey),
     ListRecords(RecordQuery),
     StoreTime,
@@ -50,21 +50,21 @@ pub(super) enum Call {
     Settle(Vec<SettleRequest>),
     Accept(Vec<AcceptRequest>),
     Note(EntryId, Noting),
-    Bury(Entry, String, History),
-    Look,
+    DeadLetter(Entry, String, History),
+    QueueStats,
     List(QueueName, Which, Option<Bytes>, usize),
     Resend(QueueName, Vec<u64>),
     Discard(QueueName, Vec<u64>),
 }
 
-/// Of what the call's method returns. A [`Fault`] reads the same whatever that is.
-pub(super) type Answer<T> = Result<T, Fault>;
+/// Of what the call's method returns. A [`WireError`] reads the same whatever that is.
+pub(super) type Response<T> = Result<T, WireError>;
 
 /// A [`StoreError`] on its way.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Fault(StoreErrorKind, String);
+pub(super) struct WireError(StoreErrorKind, String);
 
-impl From<StoreError> for Fault {
+impl From<StoreError> for WireError {
     fn from(error: StoreError) -> Self {
         match error.kind() {
             // Closed for good is only the worker's handle. The client reaches the next one.
@@ -74,8 +74,8 @@ impl From<StoreError> for Fault {
     }
 }
 
-impl From<Fault> for StoreError {
-    fn from(Fault(kind, text): Fault) -> Self {
+impl From<WireError> for StoreError {
+    fn from(WireError(kind, text): WireError) -> Self {
         Self::new(kind, text).without_advice()
     }
 }
@@ -83,9 +83,9 @@ impl From<Fault> for StoreError {
 /// `value` as a frame.
 pub(super) fn frame(value: &impl Serialize) -> Result<Vec<u8>, StoreError> {
     let too_long = || {
-        let what =
+        let detail =
             format!("the store's socket carries at most {} MiB at once: ask for less", MAX_FRAME >> 20);
-        StoreError::new(StoreErrorKind::Misuse, what)
+        StoreError::new(StoreErrorKind::Misuse, detail)
     };
     let mut frame = postcard::to_extend(value, vec![0; 4]).map_err(|error| too_long().with_source(error))?;
     let (head, body) = frame
@@ -97,12 +97,12 @@ pub(super) fn frame(value: &impl Serialize) -> Result<Vec<u8>, StoreError> {
 }
 
 /// A stream with one time limit for all that is done with it, so that a byte now and then does not keep it waiting.
-pub(super) struct Timed<'a> {
+pub(super) struct DeadlineStream<'a> {
     stream: &'a UnixStream,
     until: Duration,
 }
 
-impl<'a> Timed<'a> {
+impl<'a> DeadlineStream<'a> {
     pub(super) fn new(stream: &'a UnixStream, limit: Duration) -> Self {
         Self { stream, until: SystemClock.monotonic().saturating_add(limit) }
     }
@@ -116,12 +116,12 @@ impl<'a> Timed<'a> {
         self.write_all(&frame(value).map_err(io::Error::other)?)
     }
 
-    /// [`InvalidData`](io::ErrorKind::InvalidData) for what is longer than `most`, or no `T`.
-    pub(super) fn receive<T: DeserializeOwned>(&mut self, most: usize) -> io::Result<T> {
+    /// [`InvalidData`](io::ErrorKind::InvalidData) for what is longer than `max_len`, or no `T`.
+    pub(super) fn receive<T: DeserializeOwned>(&mut self, max_len: usize) -> io::Result<T> {
         let mut head = [0; 4];
         self.read_exact(&mut head)?;
         let len = u64::from(u32::from_be_bytes(head));
-        if len > most as u64 {
+        if len > max_len as u64 {
             return Err(io::ErrorKind::InvalidData.into());
         }
         // It grows with what comes, not with what is announced.
@@ -137,14 +137,14 @@ impl<'a> Timed<'a> {
 }
 
 // macOS refuses a time limit once the other end has gone. What that has sent can still be read, and nothing blocks.
-impl Read for Timed<'_> {
+impl Read for DeadlineStream<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let _ = self.stream.set_read_timeout(Some(self.left()?));
         self.stream.read(buffer)
     }
 }
 
-impl Write for Timed<'_> {
+impl Write for DeadlineStream<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let _ = self.stream.set_write_timeout(Some(self.left()?));
         // In parts: the system's limit begins anew whenever a little is read.
