@@ -1,8 +1,10 @@
-//! What a store must do: the contract between Einmal and whatever remembers its outcomes.
+//! The storage layer: the contract that every store implements, and the built-in stores.
 //!
-//! [`DedupStore`] is for those who write a store: few methods, batches first, every sentence with MUST
-//! checked by the conformance suite of `einmal-testkit` under the name in brackets. [`DedupStoreExt`] is
-//! for those who use one: a single claim, a single settle.
+//! To write a store, implement [`DedupStore`]. Its methods work on batches, and the conformance suite in
+//! `einmal-testkit` checks its rules. To call a store directly, use [`DedupStoreExt`], which adds single-key methods.
+//!
+//! A store can also provide a [queue](queue::QueueStore), which the outbox and jobs need, and
+//! [transactions](transactional::TransactionalStore), which the inbox needs.
 
 mod groups;
 mod capabilities;
@@ -45,181 +47,206 @@ use queue::QueueStore;
 pub use record_query::{RecordPage, RecordQuery, State};
 pub use time::{StoreTime, TimeMark};
 
-/// What a store holds. Counted, not scanned, so that it can be asked often.
+/// Statistics of a store. They come from counters instead of scans, so they are cheap to poll.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Stats {
-    /// Records, expired ones that no purge has met included.
+    /// The number of records, including expired records that have not been purged yet.
     pub keys: u64,
-    /// Claims held now; `None` where they would have to be looked for.
+    /// The number of claims currently held, or `None` if counting them would need a scan.
     pub claims: Option<u64>,
-    /// Bytes on disk; `None` where there is no disk or it can't be told.
+    /// The size on disk in bytes, or `None` if the store has no disk or the size is unknown.
     pub bytes_on_disk: Option<u64>,
-    /// How many more keys fit before the store or its fullest scope reaches its limit; `None` if that is not known.
-    // Not serialised, because released programs read this struct from a worker's socket.
+    /// How many more keys fit before the store or its fullest scope reaches its limit, or `None` if that is unknown.
+    // Not serialized, because released programs read this struct from a worker's socket.
     #[serde(skip)]
     pub keys_left: Option<u64>,
 }
 
-/// What one purge did.
+/// The result of one call to [`DedupStore::purge_expired`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Purged {
-    /// Records taken away.
+    /// The number of records that were removed.
     pub removed: u64,
-    /// Whether more were due than the limit allowed.
+    /// Whether the purge stopped at its limit, so that more expired records may remain.
     pub more: bool,
 }
 
-/// Remembers claims and outcomes.
+/// Stores the claims and outcomes that Einmal uses to detect duplicates.
+///
+/// A store holds one [`Record`] per key. A worker first *claims* a key with [`claim_many`](Self::claim_many), which
+/// gives it the exclusive right to run the handler until its lease expires. It then updates the claimed key with
+/// [`settle_many`](Self::settle_many), for example to renew the lease or to store the outcome.
+///
+/// An implementation does not have to work out the state transitions. It reads the record, passes it to a pure
+/// function in [`claim::state`](crate::claim::state), and writes the change that the function returns, all in one
+/// atomic step. [`MemoryStore`](crate::MemoryStore) is the reference implementation.
 ///
 /// # Contract
 ///
-/// - A record MUST change as [`claim::state`](crate::claim::state) says, and look-up, decision and write
-///   MUST be one critical section for a key \[`claim_is_atomic`\].
-/// - An answer MUST NOT be given before what it says is as durable as the store gets; what a reader sees as
-///   completed MUST be durable, and until then the key answers `InProgress` and can't be taken over
-///   \[`answers_after_the_sync`, `completion_is_not_seen_before_its_sync`\].
-/// - An error MUST mean "not known": the call may have been applied. The same call sent again with the same
-///   token MUST give the answer of the first \[`same_claim_again`, `same_settle_again`\].
-/// - A batch MUST be answered with one answer an item, in the items' order \[`batch_answers_in_order`\]. An
-///   error of one item MUST NOT touch the others, except those of its group
-///   \[`undecodable_record_fails_alone`\].
-/// - Items of a batch that name the same [group](ClaimRequest::group) MUST be handled in their order, and
-///   after the first that is not acquired (`InProgress`, `NotYet`, a dead letter's claim, an error; outcomes
-///   and conflicts are decided and don't count) or not applied, the rest MUST be answered `Behind` and not
-///   be looked at \[`group_stops_claims`, `group_stops_settles`\].
-/// - The same key twice in a batch MUST be handled as two calls in that order \[`same_key_twice_in_a_batch`\].
-/// - The outcomes of a group MUST become durable as a prefix: never the later without the earlier
-///   \[`group_is_durable_as_a_prefix`\].
-/// - Fences MUST grow for a key, across restarts, forgetting, expiry and forced re-runs \[`fence_grows`,
-///   `fence_grows_after_a_restart`, `fence_grows_after_forget`, `fence_grows_after_expiry`,
+/// The names in brackets are the cases of the conformance suite in `einmal-testkit` that check each rule.
+///
+/// - **Atomicity.** A record MUST change as [`claim::state`](crate::claim::state) specifies. Reading the record,
+///   deciding and writing MUST be one critical section per key \[`claim_is_atomic`\].
+/// - **Durability.** A call MUST NOT return before the change that it reports is as durable as the store can make it.
+///   Other callers MUST NOT see a key as completed before its outcome is durable. Until then, claims of that key get
+///   `InProgress` and cannot take it over \[`answers_after_the_sync`, `completion_is_not_seen_before_its_sync`\].
+/// - **Retries.** An error means that the result is unknown: the call may have been applied. If the same call is
+///   retried with the same token, it MUST return the response of the first call \[`same_claim_again`,
+///   `same_settle_again`\].
+/// - **Batches.** A batch call MUST return one response per item, in the order of the items
+///   \[`batch_answers_in_order`\]. An error for one item MUST NOT affect the other items, except later items of the
+///   same group \[`undecodable_record_fails_alone`\].
+/// - **Groups.** Items of a batch that have the same [group](ClaimRequest::group) MUST be processed in order. Once an
+///   item has stopped its group, the remaining items of that group MUST get the response `Behind` without being
+///   processed. A claim stops its group if it gets `InProgress`, `NotYet`, a claim to publish a dead letter, or an
+///   error; a stored outcome or a conflict does not. A settle request stops its group if it is not applied. `Groups`
+///   implements this rule \[`group_stops_claims`, `group_stops_settles`\].
+/// - **Repeated keys.** If a batch contains the same key twice, the two items MUST behave like two calls in that
+///   order \[`same_key_twice_in_a_batch`\].
+/// - **Ordered durability.** The durable outcomes of a group MUST form a prefix of the group: a later outcome is
+///   never durable without the earlier outcomes \[`group_is_durable_as_a_prefix`\].
+/// - **Fencing tokens.** The fencing token of a key MUST keep increasing, even across a restart, `forget`, expiry and
+///   `force` \[`fence_grows`, `fence_grows_after_a_restart`, `fence_grows_after_forget`, `fence_grows_after_expiry`,
 ///   `fence_grows_after_force`\].
-/// - An expired record MUST count as absent from the moment on, whether or not it has been purged
-///   \[`expired_is_absent_at_once`\], and a live claim MUST NOT expire \[`live_claim_never_expires`\].
-/// - At a bound the store MUST refuse new keys with [`Full`](crate::StoreErrorKind::Full), naming the bound,
-///   MUST go on serving the keys that it has, and MUST NOT evict a record that has not expired
-///   \[`full_refuses_only_new_keys`\]; a full scope MUST refuse only its own new keys
-///   \[`full_scope_refuses_only_its_own`\], and none while records of its own have expired
+/// - **Expiry.** A record MUST be treated as absent from the moment it expires, even if it has not been purged yet
+///   \[`expired_is_absent_at_once`\]. A record with a live claim MUST NOT expire \[`live_claim_never_expires`\].
+/// - **Limits.** A store that has reached a limit MUST refuse new keys with a [`Full`](crate::StoreErrorKind::Full)
+///   error that names the limit. It MUST continue to serve existing keys, and MUST NOT evict a record that has not
+///   expired \[`full_refuses_only_new_keys`\]. A full scope MUST NOT cause keys of other scopes to be refused
+///   \[`full_scope_refuses_only_its_own`\], and MUST purge its expired records before it refuses a key
 ///   \[`full_scope_purges_its_own_expired`\].
-/// - No scope MUST ever see a record of another \[`scopes_are_apart`\].
+/// - **Isolation.** A scope MUST NOT see the records of another scope \[`scopes_are_apart`\].
 ///
 /// # Cancel safety
 ///
-/// Dropping the future of any method leaves it open whether the call was applied, as an error does; it MUST
-/// NOT leave a key that can't be claimed once the lease has ended \[`dropped_call_leaves_no_stuck_key`\].
+/// If the future of any method is dropped, the call may or may not have been applied, just as after an error. The key
+/// MUST still be claimable once its lease has expired \[`dropped_call_leaves_no_stuck_key`\].
 ///
 /// # Wrappers
 ///
-/// A store that wraps another should implement every method, also those that get a default one day.
+/// A store that wraps another store should forward every method, including methods that have a default
+/// implementation. Later releases may add more such methods.
 #[async_trait]
 pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
-    /// What this store is and can hold.
+    /// Returns the store's name, guarantees and limits.
     fn capabilities(&self) -> Capabilities;
 
-    /// What all users of this store in this process have in common. A store keeps one for all clones of its handle; a
-    /// wrapper gives out that of the store below it.
+    /// Returns the state that all users of this store in this process share. A store creates one [`LocalState`] and
+    /// returns it from all clones of its handle. A wrapper returns the state of the inner store.
     ///
-    /// Without one, each handler, worker and layer is on its own: after an outage that was longer than the lease, one can
-    /// run what another has done and not stored yet.
+    /// With the default, `None`, handlers, workers and HTTP layers do not coordinate with each other. After a store
+    /// outage that outlasts the lease, one of them may then rerun an operation that another has finished but has not
+    /// been able to store yet.
     fn local_state(&self) -> Option<&LocalState> {
         None
     }
 
-    /// Its queue, which keeps what handlers [send](crate::outbox). A wrapper gives out that of the store below it, or wraps
-    /// that too.
+    /// Returns the store's queue, which holds the messages that handlers [send](crate::outbox), or `None` if the
+    /// store has no queue. A wrapper returns the queue of the inner store, or wraps that queue too.
     fn queue(&self) -> Option<&dyn QueueStore> {
         None
     }
 
-    /// Claims keys: the atomic right to run their handlers.
+    /// Tries to claim each key, which grants the exclusive right to run its handler. Returns one response per
+    /// request, in order.
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>>;
 
-    /// Changes held keys.
+    /// Applies a transition, such as a lease renewal or a completion, to each claimed key. Returns one response per
+    /// request, in order.
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>>;
 
-    /// Makes the [`Started`](Verb::Started) of these claims survive a power loss, where the store does not see to that
-    /// before it answers. Called only for handlers that must know of a run that was cut off.
+    /// Makes the [`Started`](Verb::Started) transitions of these claims survive a power loss. A store needs to
+    /// override this only if it reports `Started` as applied before it is durable.
+    ///
+    /// Einmal calls this only for handlers that must reliably learn that an earlier attempt was interrupted.
     ///
     /// # Errors
-    /// When the store failed.
+    /// Returns an error if the store failed.
     async fn sync_starts(&self, _claims: &[Claim]) -> Result<(), StoreError> {
         Ok(())
     }
 
-    /// The record of `key`, for people and tools; `None` when there is none or it has expired. What a
-    /// worker may do is decided by a claim only.
+    /// Returns the record of `key`, or `None` if there is no record or it has expired.
+    ///
+    /// This is meant for inspection. Only a claim decides whether a handler may run.
     ///
     /// # Errors
-    /// When the store can't be read, or this record can't be decoded.
+    /// Returns an error if the store cannot be read or the record cannot be decoded.
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError>;
 
-    /// A page of records, for people and tools. A record that stays as it is while all pages are read MUST be on one of them;
-    /// any record can be on more than one. One that can't be decoded is left out. In place of a long result there can be
-    /// [`NotKept`](crate::StoredResult::NotKept) with its length, though it is kept: [`get`](DedupStore::get) has it.
+    /// Returns one page of the records that match the query, for inspection.
+    ///
+    /// A record that does not change while the pages are read MUST appear on at least one page. Any record may appear
+    /// on several pages. Records that cannot be decoded are skipped. To keep pages small, a long result may be
+    /// replaced by [`NotKept`](crate::StoredResult::NotKept) with its length; [`get`](DedupStore::get) still returns
+    /// the full result.
     ///
     /// # Errors
-    /// When the store can't be read. By default always: it can't list.
+    /// Returns an error if the store cannot be read. The default implementation does not support listing and always
+    /// returns an error.
     async fn list_records(&self, _query: RecordQuery) -> Result<RecordPage, StoreError> {
-        let message = format!("this store ({}) can't list its records", self.capabilities().name);
+        let message = format!("this store ({}) does not support listing its records", self.capabilities().name);
         Err(StoreError::new(StoreErrorKind::Misuse, message))
     }
 
-    /// The time by which it judges records. By default this machine's.
+    /// Returns the current time on the clock that the store uses for leases and expiry. The default is this machine's
+    /// wall clock.
     ///
     /// # Errors
-    /// When the store can't be asked.
+    /// Returns an error if the store is unavailable.
     async fn store_time(&self) -> Result<Timestamp, StoreError> {
         Ok(SystemClock.wall())
     }
 
-    /// Takes the record of `key` away, so that the next delivery is a new operation. Refused on a live
-    /// claim and on a dead letter that is still owed.
+    /// Deletes the record of `key`, so that the next delivery is treated as a new operation. The request is refused
+    /// if the key has a live claim or a pending dead letter.
     ///
     /// # Errors
-    /// When the store failed; whether the record is gone is then not known.
+    /// Returns an error if the store failed. The record may or may not have been deleted.
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError>;
 
-    /// Makes `key` ready to run again as a new generation, to be claimed within `retention`. Refused on a
-    /// live claim.
+    /// Resets `key` so that its handler runs again, as a new generation. The reset record expires unless it is
+    /// claimed within `retention`. The request is refused if the key has a live claim.
     ///
     /// # Errors
-    /// When the store failed; whether the record has changed is then not known.
+    /// Returns an error if the store failed. The record may or may not have been reset.
     async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer, StoreError>;
 
-    /// At most `limit` claims whose lease has ended without a settle and that nobody has taken over.
+    /// Returns up to `limit` abandoned claims: their lease has expired, and no other worker has taken them over.
     ///
     /// # Errors
-    /// When the store can't be read.
+    /// Returns an error if the store cannot be read.
     async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>, StoreError>;
 
-    /// Takes away at most `limit` expired records, without looking through the others.
+    /// Removes up to `limit` expired records, without scanning the records that have not expired.
     ///
     /// # Errors
-    /// When the store failed; some of them may be gone.
+    /// Returns an error if the store failed. Some records may have been removed.
     async fn purge_expired(&self, limit: usize) -> Result<Purged, StoreError>;
 
-    /// What the store holds.
+    /// Returns the store's statistics.
     ///
     /// # Errors
-    /// When the store can't be read.
+    /// Returns an error if the store cannot be read.
     async fn stats(&self) -> Result<Stats, StoreError>;
 }
 
-/// Single calls, made of the batch calls that every store has.
+/// Single-key convenience methods, built on the batch methods of [`DedupStore`]. Every store has them.
 pub trait DedupStoreExt: DedupStore {
     /// Claims one key.
     ///
     /// # Errors
-    /// When the store failed; the claim may have been made. Send the same request again.
+    /// Returns an error if the store failed. The claim may have been granted, so retry with the same request.
     fn claim(&self, request: ClaimRequest) -> impl Future<Output = Result<ClaimAnswer, StoreError>> + Send {
         let responses = self.claim_many(vec![request]);
         async { only(responses.await) }
     }
 
-    /// Changes one held key.
+    /// Applies a transition to one claimed key.
     ///
     /// # Errors
-    /// When the store failed; the change may have been made. Send the same request again.
+    /// Returns an error if the store failed. The transition may have been applied, so retry with the same request.
     fn settle(
         &self,
         claim: &Claim,
@@ -229,20 +256,20 @@ pub trait DedupStoreExt: DedupStore {
         async { only(responses.await) }
     }
 
-    /// The handler is about to run.
+    /// Records that the handler is about to run.
     ///
     /// # Errors
-    /// See [`DedupStoreExt::settle`], here and below.
+    /// Fails like [`DedupStoreExt::settle`], as do the other transition methods of this trait.
     fn started(&self, claim: &Claim) -> impl Future<Output = Result<SettleAnswer, StoreError>> + Send {
         self.settle(claim, Verb::Started)
     }
 
-    /// Goes on holding the key for another lease.
+    /// Extends the claim by another lease period.
     fn renew(&self, claim: &Claim) -> impl Future<Output = Result<SettleAnswer, StoreError>> + Send {
         self.settle(claim, Verb::Renew)
     }
 
-    /// The operation is done.
+    /// Records that the operation succeeded, with an optional result to return to duplicates.
     fn complete(
         &self,
         claim: &Claim,
@@ -251,7 +278,7 @@ pub trait DedupStoreExt: DedupStore {
         self.settle(claim, Verb::Complete { result })
     }
 
-    /// The attempt failed.
+    /// Records that the attempt failed.
     fn fail(
         &self,
         claim: &Claim,
@@ -260,12 +287,12 @@ pub trait DedupStoreExt: DedupStore {
         self.settle(claim, Verb::Fail(failing))
     }
 
-    /// The owed dead letter is published.
+    /// Records that the pending dead letter has been published.
     fn dead_lettered(&self, claim: &Claim) -> impl Future<Output = Result<SettleAnswer, StoreError>> + Send {
         self.settle(claim, Verb::DeadLettered)
     }
 
-    /// Gives the key back, uncharged.
+    /// Releases the claim without counting an attempt. The key can be claimed again after `delay`.
     fn release(
         &self,
         claim: &Claim,
@@ -277,15 +304,16 @@ pub trait DedupStoreExt: DedupStore {
 
 impl<S: DedupStore + ?Sized> DedupStoreExt for S {}
 
+/// Unwraps the response to a batch of one item.
 pub(crate) fn only<T>(responses: Vec<Result<T, StoreError>>) -> Result<T, StoreError> {
     responses.into_iter().next().unwrap_or_else(|| Err(missing_answer()))
 }
 
 pub(crate) fn missing_answer() -> StoreError {
-    StoreError::new(StoreErrorKind::Misuse, "the store left an item of a batch without an answer")
+    StoreError::new(StoreErrorKind::Misuse, "the store returned fewer responses than the batch has items")
 }
 
-/// Refuses a store without a queue, for `field`.
+/// Returns the queue of `store`, or an error that says that the setting `field` needs a queue.
 pub(crate) fn queue_of<'a>(
     store: &'a dyn DedupStore,
     field: &'static str,
@@ -316,7 +344,8 @@ impl<S: DedupStore + ?Sized> DedupStore for Arc<S> {
         (**self).queue()
     }
 
-    // These two as the macro would write them, but for its second box around the store's own future.
+    // `claim_many` and `settle_many` are expanded by hand, because `async_trait` would box the inner store's future a
+    // second time.
     fn claim_many<'a, 'b>(&'a self, requests: Vec<ClaimRequest>) -> BatchFuture<'b, ClaimAnswer>
     where
         'a: 'b,
@@ -376,7 +405,6 @@ mod tests {
 
     const fn generic<S: DedupStore>(_: &S) {}
 
-    /// Both ways to use a store compile: as a trait object and as a type parameter.
     #[test]
     fn store_works_as_trait_object_and_as_type_parameter() {
         let erased: Arc<dyn DedupStore> = Arc::new(memory::MemoryStore::default());

@@ -1,6 +1,6 @@
-//! What survives when the process dies without a word, on each database.
+//! Crash tests for the embedded stores: checks which data survives when the process aborts or is killed.
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-#![allow(clippy::duplicate_mod, reason = "that is how they run on each")]
+#![allow(clippy::duplicate_mod, reason = "the same suite runs on each engine")]
 
 #[cfg(feature = "fjall")]
 #[path = "crash/on_fjall.rs"]

@@ -1,4 +1,5 @@
-//! What the stores must say in the log. One subscriber for this process: the writer has a thread of its own.
+//! Tests of the warnings that the stores log. They use one global subscriber, because the embedded store logs from
+//! its writer thread.
 #![cfg(feature = "sled")]
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
@@ -52,7 +53,7 @@ fn install_subscriber() {
     ONCE.call_once(|| tracing::subscriber::set_global_default(WarningRecorder).unwrap());
 }
 
-/// The warnings that hold `detail`, which is one test's own.
+/// Returns the warnings that contain `detail`, which must be unique to the calling test.
 fn warnings(detail: &str) -> Vec<String> {
     WARNINGS.lock().unwrap().iter().filter(|line| line.contains(detail)).cloned().collect()
 }
@@ -78,7 +79,7 @@ async fn complete(store: &dyn DedupStore, key: &DedupKey) {
     store.complete(&claim, None).await.unwrap();
 }
 
-/// Rule 7: what runs a message again on purpose leaves a trace, and what doesn't leaves none.
+/// Checks that a successful `force` logs a warning, and that a refused `force` does not.
 async fn assert_forced_run_is_logged(store: &dyn DedupStore, id: &str) {
     install_subscriber();
     let key = key(id);
@@ -116,7 +117,7 @@ async fn failed_force_is_not_logged() {
     let fail = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
     let probe = {
         let fail = std::sync::Arc::clone(&fail);
-        move |_| assert!(!fail.load(std::sync::atomic::Ordering::SeqCst), "the test asked for it")
+        move |_| assert!(!fail.load(std::sync::atomic::Ordering::SeqCst), "injected panic")
     };
     let store = SledStore::open(SledConfig::builder(dir.path()).probe(probe).build().unwrap()).await.unwrap();
     let key = key("not-made");

@@ -1,29 +1,32 @@
-//! What a store says of itself.
+//! The guarantees and limits that a store declares.
 
-/// What a store is and can hold. Layers check their own bounds against it when they are built.
+/// The guarantees and limits of a store. Components that use the store check their settings against these when they
+/// are built.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capabilities {
-    /// The store's name, as in logs and metrics.
+    /// The store's name, as shown in logs and metrics.
     pub name: &'static str,
-    /// What was answered as applied survives the process.
+    /// Whether a confirmed write survives a restart of the process.
     pub durable: bool,
-    /// Several processes can use one store at once.
+    /// Whether several processes can use the store concurrently.
     pub shared: bool,
-    /// A handler's own writes can be made in the outcome's transaction.
+    /// Whether a handler can write in the same transaction that stores its outcome.
     pub transactional: bool,
-    /// The longest result that is kept, in bytes.
+    /// The maximum size of a stored result, in bytes.
     pub max_value: usize,
-    /// What was answered also survives that a replica takes its server's place. `false` where that is not known.
+    /// Whether a confirmed write also survives a failover to a replica. `false` if that is unknown.
     pub durable_in_failover: bool,
-    /// It counts, bounds and purges its records itself. Else its server lets them expire, and memory is their only bound.
+    /// Whether the store counts, limits and purges its records itself. If `false`, its server expires records, and
+    /// only the server's memory limits their number.
     pub counts_keys: bool,
-    /// No step of a wall clock ends a lease or a record early. Not so where the time is a server's.
+    /// Whether leases and records are safe from expiring early when a wall clock jumps. `false` for stores that use
+    /// their server's clock.
     pub steady_clock: bool,
 }
 
 impl Capabilities {
-    /// A store that is neither durable, shared nor transactional.
+    /// Creates the capabilities of a store that is not durable, shared or transactional.
     #[must_use]
     pub const fn new(name: &'static str, max_value: usize) -> Self {
         Self {
@@ -38,42 +41,42 @@ impl Capabilities {
         }
     }
 
-    /// With `durable` set.
+    /// Sets whether confirmed writes survive a restart of the process.
     #[must_use]
     pub const fn durable(mut self, durable: bool) -> Self {
         self.durable = durable;
         self
     }
 
-    /// With `durable_in_failover` set.
+    /// Sets whether confirmed writes survive a failover to a replica.
     #[must_use]
     pub const fn durable_in_failover(mut self, durable_in_failover: bool) -> Self {
         self.durable_in_failover = durable_in_failover;
         self
     }
 
-    /// With `counts_keys` set.
+    /// Sets whether the store counts, limits and purges its records itself.
     #[must_use]
     pub const fn counts_keys(mut self, counts_keys: bool) -> Self {
         self.counts_keys = counts_keys;
         self
     }
 
-    /// With `steady_clock` set.
+    /// Sets whether the store's time is unaffected by jumps of a wall clock.
     #[must_use]
     pub const fn steady_clock(mut self, steady_clock: bool) -> Self {
         self.steady_clock = steady_clock;
         self
     }
 
-    /// With `shared` set.
+    /// Sets whether several processes can use the store concurrently.
     #[must_use]
     pub const fn shared(mut self, shared: bool) -> Self {
         self.shared = shared;
         self
     }
 
-    /// With `transactional` set.
+    /// Sets whether handlers can write in the transaction that stores their outcome.
     #[must_use]
     pub const fn transactional(mut self, transactional: bool) -> Self {
         self.transactional = transactional;

@@ -1,14 +1,22 @@
-//! The embedded store: durable, one process, no server. One store over several databases.
+//! The embedded store: a durable store in a local directory, for a single process. It runs on sled or fjall.
 //!
-//! The parts, in reading order: `record` (what is on the disk), `table` (what is in memory), `shared` (what
-//! happens to one key, under its lock), `handle` (a call from its decision to its durable end), `writer` (the
-//! one thread that writes), `wal` (where to: a log in front of the database), `disk_usage` (what the files take),
-//! `journal` (which handlers ran when the process died), `purge`, `tx` and `view` (the inbox), `queue` and `accept`, `open`, `config`,
-//! `socket` (how tools reach an open store). What a database must do is `disk` and `engine`; `store/sled` and `store/fjall` do it.
-//!
-//! The rule that shapes it: a write that returned is not durable before a sync. So nobody hears of an outcome,
-//! and no reader sees it, before the files are synced; until then the key is kept in memory and answers
-//! `InProgress`.
+//! Its central rule is that a write is not durable until it has been synced. No caller is told about an outcome, and
+//! no reader sees it, before the sync. Until then the key stays in memory, and claims get `InProgress`.
+
+// The modules, in a good reading order:
+//
+// - `encoding` and `chunks`: the format on disk.
+// - `key_table`: the keys in memory.
+// - `shared_state`: the operations on one key, under its lock.
+// - `handle`: a call's path from the decision to the durable write.
+// - `writer`: the single thread that writes and syncs.
+// - `wal`: the write-ahead log in front of the database.
+// - `journal`: which handlers were running when the process died.
+// - `purge` and `disk_usage`: expiry and the limit on disk space.
+// - `tx` and `view`: the inbox.
+// - `queue` and `accept`: the queue.
+// - `open`, `config`, `offline` and `socket`: opening, settings and access for tools.
+// - `disk` and `engine`: the traits that `store/sled` and `store/fjall` implement.
 
 mod accept;
 mod config;
@@ -64,28 +72,28 @@ pub use self::socket::SocketStore;
 pub use self::tx::EmbeddedTx;
 pub use self::view::EmbeddedView;
 
-/// A store in a directory of this machine, kept by the database `E`.
+/// A durable store in a local directory, backed by the database `E`.
 ///
-/// One process at a time can have the directory open. Cloning gives another handle of the same store. When
-/// the last handle is dropped, or at [`close`](EmbeddedStore::close), what is waiting is written and the
-/// directory is given back.
+/// Only one process at a time can have the directory open. Clones are handles to the same store. When the last handle
+/// is dropped, or on [`close`](EmbeddedStore::close), pending writes are finished and the directory is unlocked.
 ///
-/// # What survives
+/// # Durability
 ///
-/// Outcomes, counters and owed dead letters, as [`Durability`] says. A claim doesn't have to: when the
-/// directory is opened again, its holder is gone. That its handler had started is noted and survives the
-/// death of the process, so that a message which kills its process is found out.
+/// Outcomes, attempt counters and pending dead letters are persisted as configured by [`Durability`]. Claims are not
+/// persisted, because their holder is gone by the time the directory is reopened. The store does record that a
+/// handler has started, and that record survives a process crash, so a message that keeps crashing the process is
+/// detected.
 ///
 /// # Errors
 ///
-/// The first call that the disk fails poisons the store for good: it and every later one is answered with
-/// [`StoreErrorKind::Poisoned`] and the reason. A record that can't be decoded is that key's error alone and
-/// is left as it is.
+/// The first disk failure poisons the store permanently: that call and all later calls return
+/// [`StoreErrorKind::Poisoned`] with the cause. A record that cannot be decoded causes errors only for its own key,
+/// and is left unchanged.
 ///
 /// # Blocking
 ///
-/// A call for a key that is not in memory reads the database on the caller's thread: from its cache as a rule,
-/// else from a file. Writes and syncs are made by one thread of the store's own.
+/// A call for a key that is not in memory reads the database on the caller's thread. The read is usually served from
+/// the database's cache, and otherwise from a file. Writes and syncs run on a dedicated thread.
 #[derive(Clone)]
 pub struct EmbeddedStore<E: Engine> {
     handle: Arc<StoreHandle>,
@@ -100,14 +108,16 @@ impl<E: Engine> fmt::Debug for EmbeddedStore<E> {
 }
 
 impl<E: Engine> EmbeddedStore<E> {
-    /// Opens the store, or makes it where there is none.
+    /// Opens the store, and creates it if it does not exist.
+    ///
+    /// A damaged store is never opened as if it were empty, and Einmal never deletes its data. If the file
+    /// `einmal.started` is lost, create an empty file with that name. The store then opens, but no longer knows which
+    /// handlers were interrupted.
     ///
     /// # Errors
-    /// [`Locked`](StoreErrorKind::Locked) when the directory has been open elsewhere for two seconds;
-    /// [`Corrupt`](StoreErrorKind::Corrupt) when what is there is damaged or not a store of Einmal's;
-    /// [`Unavailable`](StoreErrorKind::Unavailable) when the disk failed. Nothing damaged is opened as if it
-    /// were empty, and Einmal deletes nothing. In place of a lost `einmal.started`, an empty file opens the
-    /// store without notes.
+    /// - [`Locked`](StoreErrorKind::Locked) if the directory is still open elsewhere after two seconds.
+    /// - [`Corrupt`](StoreErrorKind::Corrupt) if the directory's contents are damaged or are not an Einmal store.
+    /// - [`Unavailable`](StoreErrorKind::Unavailable) if the disk failed.
     pub async fn open(config: EmbeddedConfig<E>) -> Result<Self, StoreError> {
         let path = config.path().to_owned();
         let (sender, opened) = oneshot::channel();
@@ -118,17 +128,16 @@ impl<E: Engine> EmbeddedStore<E> {
         opened.await.unwrap_or_else(|_| Err(panicked::<E>(&path)))
     }
 
-    /// [`EmbeddedStore::open`] for code that is not asynchronous.
+    /// Opens the store like [`EmbeddedStore::open`], but blocks the current thread.
     ///
     /// # Errors
-    /// As there.
+    /// Fails like [`EmbeddedStore::open`].
     pub fn open_blocking(config: EmbeddedConfig<E>) -> Result<Self, StoreError> {
         let path = config.path().to_owned();
         let opening = move || E::open_store(config);
         thread("einmal-open", opening)?.join().unwrap_or_else(|_| Err(panicked::<E>(&path)))
     }
 
-    /// On this thread.
     pub(super) fn open_on_current_thread(config: EmbeddedConfig<E>) -> Result<Self, StoreError> {
         open::open(config, |disk| disk).and_then(Self::start)
     }
@@ -153,11 +162,11 @@ impl<E: Engine> EmbeddedStore<E> {
         Ok(store)
     }
 
-    /// Writes what is waiting and gives the directory back, so that it can be opened again at once. Every
-    /// later call, of other handles too, is answered with [`Closed`](StoreErrorKind::Closed).
+    /// Finishes pending writes and unlocks the directory, so that it can be reopened immediately. All later calls,
+    /// including calls on other handles, return [`Closed`](StoreErrorKind::Closed).
     ///
     /// # Errors
-    /// [`Poisoned`](StoreErrorKind::Poisoned) when a write had failed.
+    /// Returns [`Poisoned`](StoreErrorKind::Poisoned) if a write has failed.
     pub async fn close(&self) -> Result<(), StoreError> {
         let mut thread = self.handle.thread.lock().await;
         #[cfg(unix)]
@@ -171,7 +180,7 @@ impl<E: Engine> EmbeddedStore<E> {
             }
         }
         if let Some(thread) = thread.take() {
-            // It has said its last word, or died: there is nothing left to wait for.
+            // The writer has finished or died, so this does not block for long.
             let _ = thread.join();
         }
         match self.handle.shared.check() {
@@ -180,10 +189,10 @@ impl<E: Engine> EmbeddedStore<E> {
         }
     }
 
-    /// Reads one of the trees that [`EmbeddedTx`] writes.
+    /// Returns a read-only view of one of the trees that handlers write to through [`EmbeddedTx`].
     ///
     /// # Errors
-    /// When `tree` is no name of a tree: those have 1 to 255 bytes.
+    /// Returns an error unless the name `tree` has 1 to 255 bytes.
     pub fn view(&self, tree: &str) -> Result<EmbeddedView, StoreError> {
         EmbeddedView::new(&self.handle.shared, tree)
     }
@@ -199,7 +208,7 @@ fn thread<T: Send + 'static>(
 }
 
 fn panicked<E: Engine>(path: &std::path::Path) -> StoreError {
-    let message = format!("the store {}: {} panicked while it opened its files", path.display(), E::NAME);
+    let message = format!("the store {}: {} panicked while opening its files", path.display(), E::NAME);
     StoreError::new(StoreErrorKind::Corrupt, message)
 }
 
@@ -244,7 +253,7 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
             return Ok(());
         }
         tokio::task::spawn_blocking(move || shared.sync_starts()).await.map_err(|error| {
-            let message = "the start of a handler could not be synced";
+            let message = "the record of a handler's start could not be synced to disk";
             StoreError::new(StoreErrorKind::Unavailable, message).with_source(error)
         })?
     }

@@ -1,7 +1,6 @@
-//! The embedded store on [fjall](https://docs.rs/fjall): an LSM tree behind a journal.
+//! The embedded store on [fjall](https://docs.rs/fjall), an LSM-tree database.
 //!
-//! What shapes it: a write is durable when the journal is synced; the rest happens on threads of fjall's own,
-//! where a failure shows only at the next write.
+//! fjall does much of its work on background threads, and a failure there is reported only by the next write.
 
 mod integrity;
 mod disk;
@@ -21,27 +20,28 @@ pub use super::embedded::{Durability, WritePoint};
 
 /// An embedded store on fjall.
 ///
-/// What its [log](EmbeddedConfigBuilder::log_bytes) holds becomes a table of fjall's at once, without fjall's own
-/// journal. That one shows 64 MiB from the first moment on, and takes next to nothing.
+/// The contents of the store's [write-ahead log](EmbeddedConfigBuilder::log_bytes) are flushed directly into fjall's
+/// tables, bypassing fjall's own journal. That journal file has an apparent size of 64 MiB from the start, but uses
+/// almost no disk space.
 ///
-/// Of the newest journal a last batch that was not finished is cut off when the store is
-/// [opened](EmbeddedStore::open), if nothing in it was ever answered. Any other damage to a journal is an error,
-/// and it is left as it is.
+/// When the store is [opened](EmbeddedStore::open), an incomplete last batch in the newest journal is discarded,
+/// provided that none of its writes were confirmed. Any other damage to a journal is an error, and the journal is
+/// left unchanged.
 pub type FjallStore = EmbeddedStore<Fjall>;
 
 /// The settings of a [`FjallStore`].
 pub type FjallConfig = EmbeddedConfig<Fjall>;
 
-/// Makes a [`FjallConfig`].
+/// A builder for [`FjallConfig`].
 pub type FjallConfigBuilder = EmbeddedConfigBuilder<Fjall>;
 
-/// The handler's side of a [`FjallStore`]'s transaction.
+/// An inbox transaction of a [`FjallStore`].
 pub type FjallTx = EmbeddedTx;
 
-/// Reads one of the user's trees in a [`FjallStore`].
+/// A read-only view of a tree that handlers write to in a [`FjallStore`].
 pub type FjallView = EmbeddedView;
 
-/// Names fjall as an [`EmbeddedStore`]'s database.
+/// The marker type that selects fjall as the database of an [`EmbeddedStore`].
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Fjall;

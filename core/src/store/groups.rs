@@ -1,27 +1,28 @@
-//! The order inside a batch: a group stops at its first item that did not get what it asked for.
+//! Ordered groups within a batch: once an item cannot proceed, the later items of its group are skipped.
 
 use std::collections::HashSet;
 
 use crate::claim::{ClaimAnswer, SettleAnswer, Stage};
 use crate::error::StoreError;
 
-/// Which ordered groups of a batch have stopped. A store makes one a batch.
+/// Tracks which ordered groups of a batch have stopped. A store creates one for each batch.
 #[derive(Debug, Default)]
 pub struct Groups {
     stopped: HashSet<u32>,
 }
 
 impl Groups {
-    /// Whether an item of `group` is behind one that stopped the group.
+    /// Returns whether an earlier item has stopped `group`.
     #[must_use]
     pub fn is_behind(&self, group: Option<u32>) -> bool {
         group.is_some_and(|group| self.stopped.contains(&group))
     }
 
-    /// Notes the answer to a claim of `group`.
+    /// Records the response to a claim in `group`.
     ///
-    /// What is decided (done, failed, conflicting) doesn't stop the group: its lane can go on past it. A
-    /// dead letter's claim does, because the lane must publish before it goes on.
+    /// A final response (completed, failed or conflict) does not stop the group, because the lane can move on to its
+    /// next message. A claim to publish a dead letter does stop it, because the lane must publish the dead letter
+    /// first.
     pub fn saw_claim(&mut self, group: Option<u32>, response: &Result<ClaimAnswer, StoreError>) {
         let continues = match response {
             Ok(ClaimAnswer::Acquired(claim)) => claim.stage == Stage::Run,
@@ -32,7 +33,7 @@ impl Groups {
         self.observe(group, continues);
     }
 
-    /// Notes the answer to a settle of `group`.
+    /// Records the response to a settle request in `group`. Any response other than `Applied` stops the group.
     pub fn saw_settle(&mut self, group: Option<u32>, response: &Result<SettleAnswer, StoreError>) {
         self.observe(group, matches!(response, Ok(SettleAnswer::Applied(_))));
     }

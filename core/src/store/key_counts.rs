@@ -1,4 +1,4 @@
-//! The keys of a store, counted.
+//! Key counters that enforce `max_keys` and `max_keys_per_scope` for the in-memory and embedded stores.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -6,13 +6,16 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::Scope;
 
-/// How many expired records a claim that meets a bound takes away before it is refused, step by step until there is room
-/// or nothing more has expired: a few make room in a full store, and those of a full scope can stand behind all others.
+/// Returns the sizes of the successive purges that a claim runs when it hits a key limit. The caller stops once the
+/// key fits or no expired records remain.
+///
+/// The sizes grow because a small purge is enough for a full store, but the expired records of one full scope may
+/// come after those of all other scopes.
 pub(crate) fn purge_batch_sizes() -> impl Iterator<Item = usize> + Send {
     std::iter::successors(Some(64), |step| Some((step * 8).min(4096))).take(256)
 }
 
-/// How many keys a store has, against its bounds.
+/// The number of keys in a store, in total and per scope, and the limits on both.
 #[derive(Debug)]
 pub(crate) struct KeyCounts {
     max_keys: usize,
@@ -33,7 +36,7 @@ impl KeyCounts {
     }
 
     fn lock(&self) -> MutexGuard<'_, Totals> {
-        // Nothing panics between two changes that belong together.
+        // A poisoned lock is safe to reuse, because no code can panic in the middle of an update.
         self.totals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -41,7 +44,7 @@ impl KeyCounts {
         self.lock().keys
     }
 
-    /// How many more keys fit before the store or its fullest scope is full.
+    /// Returns how many more keys fit before the store or its fullest scope reaches its limit.
     pub(crate) fn keys_left(&self) -> usize {
         let totals = self.lock();
         let in_store = self.max_keys.saturating_sub(totals.keys);
@@ -52,7 +55,7 @@ impl KeyCounts {
         in_store.min(self.max_keys_per_scope.saturating_sub(fullest))
     }
 
-    /// Counts a new key, if there is room for it.
+    /// Counts a new key, or returns a `Full` error if that would exceed a limit.
     pub(crate) fn add(&self, scope: &Scope) -> Result<(), StoreError> {
         let full = |setting: &str, max: usize| {
             let message = format!("{setting} is reached: {max} keys");

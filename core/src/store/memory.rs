@@ -1,4 +1,4 @@
-//! The executable reference: every rule of the contract, nothing kept.
+//! The in-memory store. It is the reference implementation of the store contract, but persists nothing.
 
 mod queue;
 mod records;
@@ -26,14 +26,14 @@ use crate::clock::{Clock, SystemClock, Timestamp};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::{DedupKey, KeyMap};
 
-/// Bounds of a store, by default a million keys, of which one scope may have them all.
+/// The limits of a [`MemoryStore`]. By default it holds one million keys, which may all be in one scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryConfig {
-    /// The most records in the store.
+    /// The maximum number of records in the store.
     pub max_keys: usize,
-    /// The most records in one scope.
+    /// The maximum number of records in one scope.
     pub max_keys_per_scope: usize,
-    /// The longest result that is kept, in bytes.
+    /// The maximum size of a stored result, in bytes.
     pub max_value: usize,
 }
 
@@ -43,9 +43,9 @@ impl Default for MemoryConfig {
     }
 }
 
-/// A store in this process's memory, for tests and for work that may repeat after a restart.
+/// A store in the memory of this process, for tests and for work that may be repeated after a restart.
 ///
-/// Cloning gives another handle of the same store.
+/// Clones are handles to the same store.
 #[derive(Clone, Debug)]
 pub struct MemoryStore {
     keys: Arc<ShardedRecords>,
@@ -55,7 +55,7 @@ pub struct MemoryStore {
     local: LocalState,
 }
 
-/// In parts, so that calls at once are seldom in each other's way.
+/// All records, sharded to reduce lock contention.
 #[derive(Debug)]
 struct ShardedRecords {
     shards: [Mutex<Shard>; SHARDS],
@@ -68,13 +68,13 @@ const SHARDS: usize = 16;
 #[derive(Debug, Default)]
 struct Shard {
     records: KeyMap<Entry>,
-    /// When to look at which key. A heap, because nearly every time is later than all before it: such a one
-    /// goes in at its end.
+    /// The times at which to check keys for expiry. A heap is cheap here, because almost every new time is later than
+    /// all existing times and so stays at the end of the heap.
     expiry_checks: BinaryHeap<ExpiryCheck>,
     claims: usize,
 }
 
-/// When to look at a key. The earliest is the greatest, and so the first of a heap.
+/// A time at which to check a key for expiry. The ordering is reversed, so that the heap yields the earliest first.
 #[derive(Debug)]
 struct ExpiryCheck {
     at: Timestamp,
@@ -104,8 +104,8 @@ impl Eq for ExpiryCheck {}
 #[derive(Debug)]
 struct Entry {
     record: Box<Record>,
-    /// When the key is looked at: when its record expires, or before. A record is touched several times, and
-    /// each time it lives longer; it is in the heap once.
+    /// The time of this key's entry in the expiry heap, which is at or before the record's expiry. Updates usually
+    /// extend the record's life, and then leave the heap entry unchanged, so each key is in the heap once.
     check_at: Timestamp,
 }
 
@@ -116,7 +116,7 @@ impl Default for MemoryStore {
 }
 
 impl MemoryStore {
-    /// An empty store.
+    /// Creates an empty store.
     #[must_use]
     pub fn new(config: MemoryConfig, clock: Arc<dyn Clock>) -> Self {
         let counts = KeyCounts::new(config.max_keys, config.max_keys_per_scope, HashMap::new());
@@ -145,7 +145,7 @@ impl MemoryStore {
         response
     }
 
-    /// `on_change` is told of each request that changes its record.
+    /// Applies the requests in order. Calls `on_change` with the index of each request that changes its record.
     fn settle_all(
         &self,
         requests: &[SettleRequest],
@@ -204,13 +204,13 @@ impl ShardedRecords {
     }
 }
 
-/// By the middle of its hash: a part's own places are chosen by both its ends.
+/// Picks a shard from the middle bits of the hash, because each shard's hash map uses the high and low bits.
 fn shard_index(key: &DedupKey) -> usize {
     usize::try_from((key.hash() >> 32) % SHARDS as u64).unwrap_or_default()
 }
 
 fn lock(shard: &Mutex<Shard>) -> MutexGuard<'_, Shard> {
-    // Nothing panics while it holds the lock, so there is no half-done change to be afraid of.
+    // A poisoned lock is safe to reuse, because no code can panic in the middle of an update.
     shard.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -223,7 +223,7 @@ impl Shard {
         match change {
             state::Change::Keep => {}
             state::Change::Put(record) => {
-                // As a rule it is one that was given out, and then nobody need wait here.
+                // The fencing token usually came from `next_fence`, so check first to avoid a contended write.
                 if record.fence.get() > keys.last_fence.load(Ordering::Relaxed) {
                     keys.last_fence.fetch_max(record.fence.get(), Ordering::Relaxed);
                 }
@@ -245,7 +245,8 @@ impl Shard {
                 }
                 self.expiry_checks.push(ExpiryCheck { at: expires_at, key: key.clone() });
                 if self.expiry_checks.len() > 2 * self.records.len() + MIN_STALE_CHECKS {
-                    // What was removed is still in there: gone before it is as much again as what is kept.
+                    // Removed records leave stale heap entries. Rebuild the heap once they outnumber the live
+                    // entries.
                     let expiry_checks = |(key, entry): (&DedupKey, &Entry)| ExpiryCheck { at: entry.check_at, key: key.clone() };
                     self.expiry_checks = self.records.iter().map(expiry_checks).collect();
                 }
@@ -263,7 +264,7 @@ impl Shard {
         while self.is_due(now) && stale <= limit.max(MIN_STALE_CHECKS) {
             let Some(ExpiryCheck { at, key }) = self.expiry_checks.pop() else { break };
             match self.records.get_mut(&key).filter(|entry| entry.check_at == at) {
-                // Removed since then.
+                // The record was removed or rescheduled after this heap entry was added.
                 None => stale += 1,
                 Some(entry) if entry.record.expires_at > now => {
                     entry.check_at = entry.record.expires_at;
@@ -292,7 +293,7 @@ const fn is_claimed(record: &Record) -> bool {
     matches!(record.phase, Phase::InProgress { .. })
 }
 
-/// How many keys a purge of a part looks at in vain, at least.
+/// The number of stale heap entries that a shard always tolerates, and that a purge may always skip.
 const MIN_STALE_CHECKS: usize = 16;
 
 #[async_trait]
@@ -357,7 +358,7 @@ impl DedupStore for MemoryStore {
         shard.change(key, change, &self.keys);
         drop(shard);
         if let ForceAnswer::Forced(generation) = response {
-            tracing::warn!(%key, %generation, "forced to run again");
+            tracing::warn!(%key, %generation, "the key was forced to run again");
         }
         Ok(response)
     }

@@ -1,13 +1,18 @@
-//! The queue in the store: entries that are kept until they are delivered.
+//! The durable queue inside a store, which holds outbox messages and accepted work until they are processed.
 //!
-//! [`QueueStore`] is for those who write a store. To use the queue, see [`outbox`](crate::outbox) and
+//! Implement [`QueueStore`] to add a queue to your own store. To use the queue, see [`outbox`](crate::outbox) and
 //! [`relay`](crate::relay).
+//!
+//! An entry moves through these states:
 //!
 //! ```text
 //! push ─▶ delayed ─due─▶ ready ─take─▶ done
 //!                         │  └────────▶ dead letter ─resend─▶ ready
-//!                         └─its key waits─▶ aside ─take─▶ done, dead letter, or aside again
+//!                         └─key is blocked─▶ blocked ─take─▶ done, dead letter, or blocked again
 //! ```
+//!
+//! An ordering key is *blocked* when its first entry has to be retried later. The later entries of that key wait
+//! behind it, while other keys continue.
 
 mod accept;
 mod entry;
@@ -29,63 +34,76 @@ pub use entry::{Attached, Entry, EntryId, History, MAX_BYTES, QueueName};
 pub use look::{Counts, Listed, Page, Which};
 pub use take::{Holding, MAX_RUN, Place, Shard, ShardLease, Take, Taken, Takings, Verdict};
 
-/// Keeps entries until they are delivered. A store gives it out by [`DedupStore::queue`](crate::DedupStore::queue).
+/// A set of named, durable queues. A store provides it through [`DedupStore::queue`](crate::DedupStore::queue).
+///
+/// Producers add entries with [`settle_with`](Self::settle_with), [`push`](Self::push) or [`accept`](Self::accept).
+/// Each queue is divided into shards, similar to Kafka partitions. A consumer, called a *holder*, leases shards with
+/// [`hold`](Self::hold), reads their entries with [`take`](Self::take), and reports the result for each entry with
+/// [`finish`](Self::finish).
 ///
 /// # Contract
 ///
-/// The suite `queue_conformance!` of `einmal-testkit` checks each sentence.
+/// The `queue_conformance!` suite in `einmal-testkit` checks each of these rules.
 ///
-/// - An answer MUST NOT be given before what it says is durable, and no entry MUST be taken before it is. Only leases, and
-///   moves that a `take` would make again, may be lost with the process.
-/// - An error means "not known". Each call can be sent again, and only `push` and `bury` then store anything twice.
-/// - Entries MUST NOT be refused for want of room. Bounds are the caller's, who [looks](QueueStore::look) before it begins.
-/// - An entry MUST stay until a verdict or an outcome removes it.
-/// - Entries with the same [`order`](Entry::order) MUST be in one shard. They MUST be taken in the order of their place in
-///   one call, and of calls that came one after the other. An entry whose write began early and ended late MUST be taken too.
-/// - A shard MUST have one holder at a time, and each new holder a higher fence. Under another fence, `take` gives nothing and
-///   `finish` changes nothing.
-/// - All times are the store's.
+/// - **Durability.** A call MUST NOT return before the change that it reports is durable, and `take` MUST NOT return
+///   an entry that is not durable yet. A crash may only lose leases, and state changes that the next `take` would
+///   repeat.
+/// - **Retries.** An error means that the result is unknown: the call may have been applied. Every call can be
+///   retried. Only a retried `push` or `bury` may store an entry twice.
+/// - **Capacity.** The store MUST NOT refuse entries because a queue is full. The caller enforces limits, by checking
+///   the [queue statistics](QueueStore::look) before it starts work.
+/// - **Retention.** An entry MUST remain stored until a [`Verdict`] or an outcome removes it.
+/// - **Ordering.** Entries with the same [`order`](Entry::order) MUST be in the same shard. `take` MUST return them
+///   in the order in which they were added, both within one call and across sequential calls. It MUST NOT miss an
+///   entry whose write started before other writes but committed after them.
+/// - **Fencing.** A shard MUST have at most one holder at a time, and each new holder MUST get a higher fencing
+///   token. With any other token, `take` returns nothing and `finish` changes nothing.
+/// - **Time.** All times are measured by the store's clock.
 #[async_trait]
 pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
-    /// As [`settle_many`](crate::DedupStore::settle_many), with what is attached to each request in the same atomic write.
+    /// Works like [`settle_many`](crate::DedupStore::settle_many), and also applies the queue changes that are
+    /// attached to each request, in the same atomic write.
     ///
-    /// That is written only if its request changes the record: not when it is refused, and not when it was applied before.
-    /// Nothing is attached to `Started` and `Renew`.
+    /// The attached changes are applied only if the request changes its record, so not if the request is refused or
+    /// was already applied. `Started` and `Renew` requests never have attachments.
     async fn settle_with(
         &self,
         requests: Vec<(SettleRequest, Attached)>,
     ) -> Vec<Result<SettleAnswer, StoreError>>;
 
-    /// Stores entries without an outcome: all, or none.
+    /// Atomically adds entries that do not belong to an outcome.
     ///
     /// # Errors
-    /// When the store failed, here and below.
+    /// Returns an error if the store failed.
     async fn push(&self, entries: Vec<Entry>) -> Result<(), StoreError>;
 
-    /// Decides each key as [`accept`] says, and writes those that are accepted with their entries: all, or none. The same key
-    /// twice is answered as two calls would be.
+    /// Accepts work for later processing. Decides on each key with the function [`accept`], then stores all accepted
+    /// keys and their entries in one atomic write. A key that appears twice behaves like two calls.
     ///
     /// # Errors
-    /// [`Full`](crate::StoreErrorKind::Full) when one of the keys has no room.
+    /// Returns [`Full`](crate::StoreErrorKind::Full) if any of the keys would exceed a limit of the store.
     async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>, StoreError>;
 
-    /// Makes `holder` one of those who work on these queues, each for its lease. One answer for each, in their order.
+    /// Registers `holder` as a consumer of these queues, and acquires or renews its shard leases. Each queue comes
+    /// with the lease duration to use. Returns one [`Holding`] per queue, in order.
     ///
-    /// It keeps its shards, and gets free ones and lapsed ones up to its share: the number of shards over the number of
-    /// holders, rounded up. Each lease has at least three quarters left. Cheap enough to be called each second.
+    /// The holder keeps the shards that it has. It also gets unowned shards and shards with an expired lease, up to
+    /// its fair share: the number of shards divided by the number of holders, rounded up. Every returned lease has at
+    /// least three quarters of its duration left. This call must be cheap enough to make every second.
     ///
     /// # Errors
-    /// When the store failed.
+    /// Returns an error if the store failed.
     async fn hold(
         &self,
         holder: Token,
         queues: Vec<(QueueName, Duration)>,
     ) -> Result<Vec<Holding>, StoreError>;
 
-    /// Frees these shards, if `holder` has them. With `None` it frees all, and is no holder of the queue any more.
+    /// Releases those of the given shards that `holder` holds. If `shards` is `None`, releases all of its shards and
+    /// unregisters it from the queue.
     ///
     /// # Errors
-    /// When the store failed.
+    /// Returns an error if the store failed.
     async fn release(
         &self,
         holder: Token,
@@ -93,63 +111,78 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
         shards: Option<Vec<u32>>,
     ) -> Result<(), StoreError>;
 
-    /// The next entries of some shards. It removes nothing: what is not finished is taken again, unless it is skipped.
+    /// Returns the next entries of the given shards, without removing them. Until an entry is finished, every call
+    /// returns it again, unless it is listed in [`Take::skip`].
     ///
-    /// 1. Delayed entries that are due become ready, behind all others, in the order of their times.
-    /// 2. Of each key that is aside and has waited its time, it gives the first [`MAX_RUN`] entries, but for those to skip.
-    ///    While others are ready, these are at most half of the limit, rounded up. A key without entries is not aside any more.
-    /// 3. It gives the first ready entries. One whose key is aside goes aside too, behind the others.
+    /// A call has three steps:
     ///
-    /// No entry is given while an earlier one of its key is neither given nor skipped.
+    /// 1. Delayed entries that are due become ready. They join the end of the queue in the order of their due times.
+    /// 2. For each blocked key whose delay has passed, the first [`MAX_RUN`] entries are returned, except those to
+    ///    skip. If there are also ready entries, this step uses at most half of the limit, rounded up. A key is
+    ///    unblocked when it has no blocked entries left.
+    /// 3. The first ready entries are returned. A ready entry whose key is blocked is instead moved behind the
+    ///    blocked entries of that key.
+    ///
+    /// An entry is returned only if all earlier entries of its key are also returned or skipped.
     ///
     /// # Errors
-    /// When the store failed.
+    /// Returns an error if the store failed.
     async fn take(&self, take: Take) -> Result<Takings, StoreError>;
 
-    /// Applies verdicts in their order, in one atomic write. `false` for each whose shard has another fence, or no holder.
-    /// A verdict on an entry that is gone changes nothing, and is answered `true`.
+    /// Records the result of processing each entry, in order and in one atomic write.
+    ///
+    /// Returns one flag per entry, which is `false` if the entry's shard has a different fencing token or no holder.
+    /// If the entry no longer exists, nothing changes and the flag is `true`.
     ///
     /// # Errors
-    /// When the store failed.
+    /// Returns an error if the store failed.
     async fn finish(
         &self,
         queue: &QueueName,
         verdicts: Vec<(Place, Verdict)>,
     ) -> Result<Vec<bool>, StoreError>;
 
-    /// Reads or changes what is noted of an accepted entry, and answers with what holds then. `None` when it has left its
-    /// queue, or was not [accepted](QueueStore::accept).
+    /// Reads or updates the progress note and the cancellation flag of an accepted entry, and returns their new
+    /// state. Returns `None` if the entry has left its queue or was not added by [`accept`](QueueStore::accept).
     ///
     /// # Errors
-    /// [`Misuse`](crate::StoreErrorKind::Misuse) for a note of more than [`MAX_NOTE`] bytes.
+    /// Returns [`Misuse`](crate::StoreErrorKind::Misuse) if the note is longer than [`MAX_NOTE`] bytes.
+    #[doc(alias = "progress")]
     async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>, StoreError>;
 
-    /// Whether somebody has asked to cancel an accepted entry. It is asked before each job, and MAY answer ahead of the disk.
+    /// Returns whether cancellation of an accepted entry has been requested. This is called before every job, and MAY
+    /// report a request that is not durable yet.
     ///
     /// # Errors
-    /// When the store failed.
+    /// Returns an error if the store failed.
     async fn is_cancelled(&self, id: EntryId) -> Result<bool, StoreError> {
         Ok(self.note(id, Noting::Read).await?.is_some_and(|progress| progress.cancel))
     }
 
-    /// Stores as a dead letter what has not been in the queue, such as a broker's message.
+    /// Stores a dead letter for a message that was never in the queue, such as a message from a broker.
     ///
     /// # Errors
-    /// When the store failed.
+    /// Returns an error if the store failed.
+    #[doc(alias = "dead_letter")]
     async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<(), StoreError>;
 
-    /// The counts of each queue that has entries or dead letters, by name. Cheap enough to be asked each second. It SHOULD
-    /// leave out [Einmal's record of origins](Counts::without_origins).
+    /// Returns the statistics of every queue that has entries or dead letters, sorted by name. This call must be
+    /// cheap enough to make every second. It SHOULD omit [Einmal's internal queue of
+    /// origins](Counts::without_origins).
     ///
     /// # Errors
-    /// When the store failed.
+    /// Returns an error if the store failed.
+    #[doc(alias = "stats")]
     async fn look(&self) -> Result<Vec<Counts>, StoreError>;
 
-    /// A page of at most `limit`, which ends with the one that passes [`MAX_BYTES`]. `after` is the [`next`](Page::next) of
-    /// the page before. Dead letters come by their numbers, waiting entries in any order.
+    /// Returns one page of a queue's waiting entries or dead letters. Dead letters are sorted by number, and waiting
+    /// entries are in no particular order.
+    ///
+    /// A page has at most `limit` entries, and ends early with the entry that takes its total size past
+    /// [`MAX_BYTES`]. `after` is the [`next`](Page::next) cursor of the previous page.
     ///
     /// # Errors
-    /// When the store failed.
+    /// Returns an error if the store failed.
     async fn list(
         &self,
         queue: &QueueName,
@@ -158,16 +191,17 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
         limit: usize,
     ) -> Result<Page, StoreError>;
 
-    /// Makes these dead letters ready again, in this order, behind all others: with their ids, no history and an age of zero.
-    /// Says how many there were.
+    /// Moves the dead letters with these numbers to the end of the queue, in the given order, and returns how many
+    /// were found. They keep their IDs, but their history and age are reset.
     ///
     /// # Errors
-    /// When the store failed.
+    /// Returns an error if the store failed.
+    #[doc(alias = "requeue")]
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64, StoreError>;
 
-    /// Removes these dead letters for good. Says how many there were.
+    /// Permanently deletes the dead letters with these numbers, and returns how many were found.
     ///
     /// # Errors
-    /// When the store failed.
+    /// Returns an error if the store failed.
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64, StoreError>;
 }

@@ -1,4 +1,4 @@
-//! Lists of records, for people and tools.
+//! The query and page types of [`DedupStore::list_records`](super::DedupStore::list_records).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -7,26 +7,28 @@ use crate::claim::{Phase, Record, Stage};
 use crate::clock::Timestamp;
 use crate::message::id::{DedupKey, MessageId, Scope};
 
-/// How a key stands, in the words of an operator.
+/// The state of a key, as shown to operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
-    /// A claim is live.
+    /// The key is claimed, and the lease has not expired.
     InProgress,
-    /// Its claim has lapsed, and nobody has taken it over.
+    /// The lease has expired, and no other worker has taken the key over.
     Interrupted,
-    /// It waits for its next attempt.
+    /// The key is waiting for its next attempt.
     Released,
-    /// It was given up, and its dead letter is not published yet.
+    /// The dead letter is pending: the operation failed permanently, but its dead letter is not published yet.
+    #[doc(alias = "DeadLetterPending")]
     Owed,
-    /// It was given up, and is a dead letter.
+    /// The operation failed permanently, and its dead letter has been published.
     Failed,
-    /// It is done.
+    /// The operation succeeded.
     Completed,
 }
 
 impl State {
-    /// Of `record` at the store's time `now`.
+    /// Returns the state of `record` at the store time `now`.
+    #[doc(alias = "from_record")]
     #[must_use]
     pub fn of(record: &Record, now: Timestamp) -> Self {
         match record.phase {
@@ -40,23 +42,23 @@ impl State {
     }
 }
 
-/// Asks for a page of records. What is `None` matches all.
+/// A request for a page of records. A filter that is `None` matches every record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordQuery {
-    /// Of this scope.
+    /// Only records in this scope.
     pub scope: Option<Scope>,
-    /// With this id.
+    /// Only records with this message ID.
     pub id: Option<MessageId>,
-    /// In this state.
+    /// Only records in this state.
     pub state: Option<State>,
-    /// The [`next`](RecordPage::next) of the page before.
+    /// The [`next`](RecordPage::next) cursor of the previous page, or `None` for the first page.
     pub after: Option<Bytes>,
-    /// About so many, and at least one.
+    /// The approximate page size. Zero is treated as one.
     pub limit: usize,
 }
 
 impl RecordQuery {
-    /// Whether a record is asked for. One that has expired never is.
+    /// Returns whether a record matches the filters. An expired record never matches.
     #[must_use]
     pub fn matches(&self, key: &DedupKey, record: &Record, now: Timestamp) -> bool {
         !record.is_expired(now)
@@ -66,11 +68,12 @@ impl RecordQuery {
     }
 }
 
-/// A part of a list of records.
+/// One page of records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordPage {
-    /// In any order. There can be none before the end: a call looks at a bounded part of the store.
+    /// The records, in no particular order. A page can be empty without being the last page, because each call scans
+    /// only a limited part of the store.
     pub records: Vec<(DedupKey, Record)>,
-    /// Where the next page begins; `None` at the end.
+    /// The cursor for the next page, or `None` if this is the last page.
     pub next: Option<Bytes>,
 }

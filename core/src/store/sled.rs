@@ -1,6 +1,6 @@
-//! The embedded store on [sled](https://docs.rs/sled): the default.
+//! The embedded store on [sled](https://docs.rs/sled), which is the default engine.
 //!
-//! The rule that shapes it: sled's `insert` is not durable, and its `flush` is not a sync.
+//! sled's `insert` is not durable, and its `flush` is not a full sync, so this module syncs sled's file itself.
 
 mod disk;
 mod repair;
@@ -21,25 +21,29 @@ pub use super::embedded::{Durability, WritePoint};
 
 /// An embedded store on sled.
 ///
-/// Two things that [opening](EmbeddedStore::open) can do to the files are sled's: when it can't read its log
-/// to the end it cuts off what comes after, so copy the directory before you try to save it; and a snapshot
-/// that it has not finished is renamed to `einmal.aside.*`. A log in which single bytes are damaged is left as it is, and
-/// [`export`](EmbeddedStore::export) mends it.
+/// [Opening](EmbeddedStore::open) the store can modify its files in two ways:
+///
+/// - If sled cannot read its log to the end, it discards the rest. Copy the directory before you try to recover a
+///   damaged store.
+/// - A snapshot that sled did not finish writing is renamed to `einmal.aside.*`.
+///
+/// If only single bytes of the log are damaged, the log is left unchanged, and [`export`](EmbeddedStore::export)
+/// repairs it.
 pub type SledStore = EmbeddedStore<Sled>;
 
 /// The settings of a [`SledStore`].
 pub type SledConfig = EmbeddedConfig<Sled>;
 
-/// Makes a [`SledConfig`].
+/// A builder for [`SledConfig`].
 pub type SledConfigBuilder = EmbeddedConfigBuilder<Sled>;
 
-/// The handler's side of a [`SledStore`]'s transaction.
+/// An inbox transaction of a [`SledStore`].
 pub type SledTx = EmbeddedTx;
 
-/// Reads one of the user's trees in a [`SledStore`].
+/// A read-only view of a tree that handlers write to in a [`SledStore`].
 pub type SledView = EmbeddedView;
 
-/// Names sled as an [`EmbeddedStore`]'s database.
+/// The marker type that selects sled as the database of an [`EmbeddedStore`].
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Sled;

@@ -1,10 +1,11 @@
-//! An embedded store's time: it goes on where it stopped, and no step of the machine's clock moves it.
+//! The clock of the in-memory and embedded stores, which is immune to jumps of the machine's wall clock.
 //!
-//! A device may boot in 1970 and learn the date an hour later, or be set back. If records were judged by
-//! its wall clock, such a step would expire all of them at once or freeze them for years. So the store
-//! keeps its own time: what it last wrote, plus what the monotonic clock has counted since it was opened.
-//! At opening it adds how long it was closed, as far as the wall clock can be believed. A store that has never
-//! seen a date can't know, and adds nothing.
+//! A device may boot in 1970 and learn the date an hour later, or its clock may be set back. If expiry used the wall
+//! clock, such a jump would expire every record immediately, or keep all records for years. The store therefore has
+//! its own time: the last time it persisted, plus the monotonic time since it was opened.
+//!
+//! When the store is reopened, it adds its downtime according to the wall clock, provided that the wall clock is
+//! plausible. A store that has never seen a plausible date cannot know its downtime, and adds nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,23 +14,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::{Clock, Timestamp};
 
-/// No true time lies before the program was built.
+/// Returns the time at which this crate was built. Any earlier wall-clock time must be wrong.
 fn build_date() -> Timestamp {
     let seconds = env!("EINMAL_BUILD_DATE").parse().unwrap_or(0u64);
     Timestamp::from_micros(seconds.saturating_mul(1_000_000))
 }
 
-/// What a durable store writes down of its time.
+/// The clock state that a durable store persists, so that its [`StoreTime`] can resume after a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimeMark {
-    /// The store's time.
+    /// The store time when the mark was taken.
     pub store_time: Timestamp,
-    /// What the wall clock has reached at least: the highest time that was ever believed, and what has passed
-    /// since it was read. [`Timestamp::MIN`] while no time was.
+    /// A lower bound for the real time: the highest plausible wall-clock reading so far, plus the time elapsed since
+    /// that reading. [`Timestamp::MIN`] if there has been no plausible reading.
     pub highest_wall: Timestamp,
 }
 
-/// An embedded store's time. Cloning gives another reader of the same time.
+/// A monotonic clock for a store that continues across restarts. Clones report the same time.
 #[derive(Clone, Debug)]
 pub struct StoreTime {
     clock: Arc<dyn Clock>,
@@ -38,7 +39,7 @@ pub struct StoreTime {
 }
 
 impl StoreTime {
-    /// The time of a store that has never been open before.
+    /// Starts the clock of a new store.
     #[must_use]
     pub fn begin(clock: Arc<dyn Clock>) -> Self {
         let wall = plausible_wall_time(&*clock);
@@ -46,7 +47,7 @@ impl StoreTime {
         Self::from_mark(clock, TimeMark { store_time, highest_wall: wall.unwrap_or_default() })
     }
 
-    /// The time of a store that wrote `mark` when it was open last.
+    /// Resumes the clock of a store from the last `mark` that it persisted.
     #[must_use]
     pub fn resume(clock: Arc<dyn Clock>, mark: TimeMark) -> Self {
         let wall = plausible_wall_time(&*clock).unwrap_or(mark.highest_wall);
@@ -66,7 +67,7 @@ impl StoreTime {
         Self { clock, base, opened_at }
     }
 
-    /// The store's time now.
+    /// Returns the current store time.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         self.base.store_time.after(self.open_for())
@@ -76,11 +77,11 @@ impl StoreTime {
         self.clock.monotonic().saturating_sub(self.opened_at)
     }
 
-    /// What to write down, with any change that is written anyway.
+    /// Returns the state to persist. A store can include it in a write that it makes anyway.
     #[must_use]
     pub fn mark(&self) -> TimeMark {
-        // A clock that has lost the date, or is set back, goes on all the same. What has passed meanwhile is in
-        // the store's time, and must not be added to it once more when the date is known again.
+        // `highest_wall` must advance even while the wall clock is wrong. The store time already includes that
+        // period, so it must not be added again as downtime once the wall clock is corrected.
         let reached = match self.base.highest_wall {
             Timestamp::MIN => Timestamp::MIN,
             highest => highest.after(self.open_for()),
@@ -89,7 +90,7 @@ impl StoreTime {
         TimeMark { store_time: self.now(), highest_wall: wall.max(reached) }
     }
 
-    /// The clock below.
+    /// Returns the underlying clock.
     #[must_use]
     pub fn clock(&self) -> &Arc<dyn Clock> {
         &self.clock
@@ -149,8 +150,8 @@ mod tests {
         let mark = TimeMark { store_time: today(), highest_wall: today() };
         let open = |wall| StoreTime::resume(clock(wall), mark).now();
         assert_eq!(open(today().after(5 * HOUR)), today().after(5 * HOUR));
-        assert_eq!(open(YEAR_1970), today(), "before the build date nothing is believed");
-        assert_eq!(open(build_date()), today(), "a clock set back takes nothing away");
+        assert_eq!(open(YEAR_1970), today(), "a date before the build date must be ignored");
+        assert_eq!(open(build_date()), today(), "the store time must not go backwards");
     }
 
     #[test]
@@ -175,7 +176,7 @@ mod tests {
         *clock.0.lock().unwrap() = (today().after(9000 * HOUR), HOUR);
         let time = StoreTime::resume(Arc::<ManualClock>::clone(&clock), mark);
         assert_eq!(time.now(), build_date().after(2 * HOUR));
-        assert_eq!(time.mark().highest_wall, today().after(9000 * HOUR), "from now on it does");
+        assert_eq!(time.mark().highest_wall, today().after(9000 * HOUR), "the first plausible date must be stored");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Stores that take a handler's own writes into the outcome's transaction: the inbox.
+//! The contract for the inbox pattern, in which a handler's writes and its outcome are committed in one transaction.
 
 use std::error::Error;
 use std::time::Duration;
@@ -11,45 +11,56 @@ use super::queue::Attached;
 use crate::claim::{Claim, SettleAnswer, SettleRequest};
 use crate::error::{StoreError, StoreErrorKind};
 
-/// Answers a commit.
+/// The result of [`TransactionalStore::commit`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxAnswer {
-    /// The outcome was applied together with the handler's writes, or refused together with them.
+    /// The store's response to the completion. If the completion was applied, the handler's writes were committed
+    /// with it. If it was refused, they were discarded.
     Settled(SettleAnswer),
-    /// Something that the handler read has changed meanwhile. Nothing was written; run it again, uncharged.
+    /// Data that the handler read has changed in the meantime, so nothing was written. The handler should run again,
+    /// and this run does not count as an attempt.
     Conflict,
 }
 
-/// A store in which the effect and the outcome are one transaction, so that inside it the effect happens
-/// exactly once.
+/// A store that commits a handler's writes and its outcome in one transaction, so that effects inside this store
+/// happen exactly once.
+///
+/// Einmal claims the key, calls [`begin`](Self::begin), passes the transaction to the handler, and calls
+/// [`commit`](Self::commit) if the handler succeeds. Otherwise it drops the transaction.
+///
+/// An implementation needs only `begin`, `commit` and [`commit_alone`](Self::commit_alone), plus
+/// [`attach`](Self::attach) if the store has a queue. The other methods add support for batches and improve error
+/// handling.
 #[async_trait]
 pub trait TransactionalStore: DedupStore {
-    /// The handler's side of the transaction. Dropped without a commit it leaves no trace.
+    /// The transaction that the handler reads and writes through. Dropping it without a commit rolls it back.
     type Tx: Send + 'static;
 
     /// Begins the transaction in which the handler of `claim` runs.
     ///
     /// # Errors
-    /// When the store failed. Nothing was written.
+    /// Returns an error if the store failed. Nothing was written.
     async fn begin(&self, claim: &Claim) -> Result<Self::Tx, StoreError>;
 
-    /// The same for a handler that is cancelled after `max_run`. A server can then stop what that handler leaves running.
+    /// Begins a transaction for a handler that will be cancelled after `max_run`. A database server can use this
+    /// limit to abort statements that the cancelled handler leaves running. The default calls [`begin`](Self::begin).
     ///
     /// # Errors
-    /// As for [`begin`](Self::begin).
+    /// Fails like [`begin`](Self::begin).
     async fn begin_for(&self, claim: &Claim, _max_run: Duration) -> Result<Self::Tx, StoreError> {
         self.begin(claim).await
     }
 
-    /// Makes the handler's writes and the outcome of `claim` durable: both, or neither.
+    /// Atomically commits the handler's writes and the completion of `claim`.
     ///
     /// # Errors
-    /// When the store failed; the transaction may have been committed. Never send a `complete` instead: it
-    /// could record an effect that did not happen. [Read](DedupStore::get) the record: if this claim's token
-    /// [ended](crate::claim::Record::ended) it by completing, the effect is there too.
+    /// Returns an error if the store failed. The transaction may or may not have been committed. Never fall back to a
+    /// plain `complete`, because that could record an effect that did not happen. Instead, [read](DedupStore::get)
+    /// the record: if its [`ended`](crate::claim::Record::ended) field shows a completion with this claim's token,
+    /// the handler's writes were committed too.
     ///
     /// # Cancel safety
-    /// As after an error.
+    /// If the future is dropped, the transaction may or may not have been committed, just as after an error.
     async fn commit(
         &self,
         tx: Self::Tx,
@@ -57,64 +68,70 @@ pub trait TransactionalStore: DedupStore {
         result: Option<Bytes>,
     ) -> Result<TxAnswer, StoreError>;
 
-    /// Makes the handler's writes durable without an outcome, whatever its claim has become. Only for modes
-    /// that obey no answer of the store: see [`Mode`](crate::Mode).
+    /// Commits the handler's writes without an outcome, regardless of the state of its claim. Einmal uses this only
+    /// in the [modes](crate::Mode) that do not enforce deduplication.
     ///
-    /// `false` when something that the handler read has changed meanwhile: nothing was written; run it again.
+    /// Returns `false` if data that the handler read has changed in the meantime. Nothing was written in that case,
+    /// and the handler should run again.
     ///
     /// # Errors
-    /// When the store failed; the writes may have been committed.
+    /// Returns an error if the store failed. The writes may or may not have been committed.
     ///
     /// # Cancel safety
-    /// As after an error.
+    /// If the future is dropped, the writes may or may not have been committed, just as after an error.
+    #[doc(alias = "commit_without_outcome")]
     async fn commit_alone(&self, tx: Self::Tx) -> Result<bool, StoreError>;
 
-    /// Adds entries of the [queue](DedupStore::queue) to `tx`: they are stored if, and when, it is committed. A store with a
-    /// queue has this too.
+    /// Adds [queue](DedupStore::queue) changes to `tx`, so that they are stored only when `tx` is committed. A store
+    /// that has a queue must implement this method.
     ///
     /// # Errors
-    /// When the transaction is of no use any more.
+    /// Returns an error if the transaction is no longer usable. The default implementation always returns an error.
     async fn attach(&self, _tx: &mut Self::Tx, _attached: Attached) -> Result<(), StoreError> {
         Err(super::no_queue())
     }
 
-    /// Whether it has [`commit_many`](Self::commit_many), which batches in one transaction need.
+    /// Returns whether the store implements [`commit_many`](Self::commit_many), which is required to process a batch
+    /// of messages in one transaction.
     fn commits_many(&self) -> bool {
         false
     }
 
-    /// Makes the handlers' writes and all `requests` durable, or nothing. These name different keys, and complete them.
-    /// A [shared](crate::Capabilities::shared) store can also be told that the next handler has started.
+    /// Atomically commits the handlers' writes and all `requests`. Each request completes a different key. For a
+    /// [shared](crate::Capabilities::shared) store, a request can also record that the next handler has started.
     ///
-    /// `false` when nothing was written: a request is refused or was applied before, or something that was read has changed.
+    /// Returns `false`, and writes nothing, if any request is refused or was already applied, or if data that the
+    /// handlers read has changed.
     ///
     /// # Errors
-    /// As for [`commit`](Self::commit).
+    /// Fails like [`commit`](Self::commit). The default implementation always returns an error.
     async fn commit_many(&self, _tx: Self::Tx, _requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
-        Err(StoreError::new(StoreErrorKind::Misuse, "this store commits one outcome at a time"))
+        Err(StoreError::new(StoreErrorKind::Misuse, "this store cannot commit several outcomes in one transaction"))
     }
 
-    /// Marks where the handler of this number begins in a [shared transaction](crate::PolicyBuilder::shared_tx).
+    /// Sets a savepoint before the handler with this number runs in a [shared
+    /// transaction](crate::PolicyBuilder::shared_tx).
     ///
     /// # Errors
-    /// When the transaction is of no use any more.
+    /// Returns an error if the transaction is no longer usable.
     async fn savepoint(&self, _tx: &mut Self::Tx, _number: usize) -> Result<(), StoreError> {
         Ok(())
     }
 
-    /// Undoes what was written since that [`savepoint`](Self::savepoint), and says whether it has. If not, the
-    /// transaction is dropped, and its messages run again in halves.
+    /// Rolls back to the [`savepoint`](Self::savepoint) with this number, and returns whether that succeeded. If it
+    /// did not, Einmal drops the transaction and bisects the batch to isolate the failing message.
     async fn roll_back_to_savepoint(&self, _tx: &mut Self::Tx, _number: usize) -> bool {
         false
     }
 
-    /// The error that has left `tx` of no use, if it has met one. For handlers that answer without passing it on.
+    /// Returns the error that made `tx` unusable, if there was one. This lets Einmal see the error when a handler
+    /// returns a result without propagating it.
     fn failure_of(&self, _tx: &Self::Tx) -> Option<StoreError> {
         None
     }
 
-    /// What the `error` of a handler means, if it is one of this store's client. A
-    /// [retryable](StoreError::is_retryable) one is not charged to the message.
+    /// Converts the `error` of a handler into a store error if it came from this store's client library. A
+    /// [retryable](StoreError::is_retryable) store error does not count as a failed attempt of the message.
     fn handler_error(&self, _claim: &Claim, _error: &(dyn Error + 'static)) -> Option<StoreError> {
         None
     }

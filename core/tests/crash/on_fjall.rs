@@ -1,4 +1,4 @@
-//! On fjall.
+//! Runs the crash tests on fjall.
 
 use einmal::{FjallConfig as Config, FjallStore as Store};
 

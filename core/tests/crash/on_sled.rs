@@ -1,4 +1,4 @@
-//! On sled.
+//! Runs the crash tests on sled.
 
 use einmal::{SledConfig as Config, SledStore as Store};
 

@@ -1,4 +1,7 @@
-//! The child is this test binary again.
+//! The crash tests, compiled once for each database engine.
+//!
+//! Each test starts this test binary as a child process, which writes to a store and prints each confirmed write
+//! until it dies. The test then reopens the store and checks its contents.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -53,27 +56,27 @@ async fn is_completed(store: &Store, id: &str) -> bool {
 
 fn child(role: &str, path: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    // Its path in this binary has no crate in front.
+    // Test names do not include the crate name, so strip it from the module path.
     let test = concat!(module_path!(), "::child_process").split_once("::").unwrap().1;
     command.args(["--exact", test, "--nocapture"]).env(ROLE, role).env(PATH, path);
     command.stdout(Stdio::piped()).stderr(Stdio::null());
     command
 }
 
-/// Runs a child that aborts by itself.
+/// Runs a child that aborts on its own, and returns the operations that it acknowledged.
 fn run_until_abort(role: &str, path: &Path) -> Vec<String> {
     let output = child(role, path).output().unwrap();
-    assert!(!output.status.success(), "it was to die");
+    assert!(!output.status.success(), "the child was expected to abort");
     acknowledged(output.stdout.lines().map(Result::unwrap))
 }
 
-/// Kills a child once it has acknowledged `enough`, and gives everything that it did acknowledge.
+/// Kills a child after it has printed `enough` lines, and returns all operations that it acknowledged.
 fn run_and_kill(role: &str, path: &Path, enough: usize) -> Vec<String> {
     let mut child = child(role, path).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
     let mut output = Vec::new();
     while output.len() < enough {
-        output.push(lines.next().expect("it goes on until it is killed"));
+        output.push(lines.next().expect("the child must keep running until it is killed"));
     }
     child.kill().unwrap();
     output.extend(lines);
@@ -87,11 +90,13 @@ fn acknowledged(lines: impl Iterator<Item = String>) -> Vec<String> {
 
 fn acknowledge(detail: &str) {
     let mut out = std::io::stdout().lock();
-    // One write: the last line must not be half a line.
+    // Use a single write, so that a kill cannot leave half a line.
     out.write_all(format!("did {detail}\n").as_bytes()).unwrap();
     out.flush().unwrap();
 }
 
+/// The entry point of the child process. In a normal test run the environment variables are unset, and it does
+/// nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn child_process() {
     let (Ok(role), Ok(path)) = (std::env::var(ROLE), std::env::var(PATH)) else { return };
@@ -165,7 +170,7 @@ async fn child_process() {
     }
 }
 
-/// 16 tasks, each of which does one thing after the other and says what it did.
+/// Runs `operation` in a loop on 16 tasks, each time with a new ID, and acknowledges each ID when it is done.
 async fn run_forever<F: Future<Output = ()> + Send>(operation: impl Fn(String) -> F + Clone + Send + 'static) {
     let run = std::process::id();
     let tasks = (0..16).map(|task| {
@@ -238,14 +243,14 @@ async fn effect_and_outcome_survive_a_kill_together_or_not_at_all() {
     }
 }
 
-/// Rule 9: the outcomes of an ordered lane are durable as a prefix.
+/// The durable outcomes of an ordered lane must always be a prefix of the lane.
 #[tokio::test]
 async fn a_group_is_durable_as_a_prefix_across_a_kill() {
     let dir = tempfile::tempdir().unwrap();
     for _ in 0..3 {
         let groups = run_and_kill("complete groups", dir.path(), 100);
         let store = open(dir.path()).await;
-        // Those that were answered, and those that were on their way.
+        // Check the acknowledged groups, and the group that each task had in flight.
         let run = groups[0].split('-').next().unwrap().to_owned();
         let last = |task: u32| {
             let task_ids = groups.iter().filter_map(|id| id.strip_prefix(&format!("{run}-{task}-")));
@@ -253,7 +258,7 @@ async fn a_group_is_durable_as_a_prefix_across_a_kill() {
         };
         let in_flight: Vec<_> = (0..16).map(|task| format!("{run}-{task}-{}", last(task))).collect();
         for id in &groups {
-            assert!(is_completed(&store, &format!("{id}-{}", GROUP - 1)).await, "{id} was answered");
+            assert!(is_completed(&store, &format!("{id}-{}", GROUP - 1)).await, "{id} was acknowledged but is not completed");
         }
         for id in groups.iter().chain(&in_flight) {
             let mut durable = Vec::new();
@@ -266,7 +271,7 @@ async fn a_group_is_durable_as_a_prefix_across_a_kill() {
     }
 }
 
-/// Rule 6: a message that takes its process with it is found out, though its claim is in memory only.
+/// A message that crashes its process must be detected, even though claims exist only in memory.
 #[tokio::test]
 async fn a_message_that_kills_its_process_ends_as_a_crash_loop() {
     let dir = tempfile::tempdir().unwrap();

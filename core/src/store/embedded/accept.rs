@@ -1,4 +1,7 @@
-//! Accepting keys, all or none. They are taken one by one, and given back if one can't be had: nothing is waited for meanwhile.
+//! Implements `QueueStore::accept` for the embedded store: either all keys are accepted, or none.
+//!
+//! The keys are reserved one by one. If a key is busy or refused, all reservations are undone before the call waits
+//! or fails, so it never waits while it holds a key.
 
 use tokio::sync::oneshot;
 
@@ -14,7 +17,7 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::store::key_counts::purge_batch_sizes;
 use crate::store::queue::{AcceptAnswer, AcceptRequest, accept};
 
-/// A key that is kept from others until its write has ended.
+/// An accepted key, which is reserved until its write finishes or is undone.
 struct AcceptedKey {
     write: Write,
     record: Record,
@@ -89,7 +92,7 @@ impl SharedState {
         if is_new {
             self.disk_usage.check(|| self.counts.keys()).map_err(|error| error.with_scope(key.scope()))?;
             self.counts.add(key.scope())?;
-            // Readers see an expired record, which is none. Claims wait for its write.
+            // Insert an expired placeholder: readers treat the key as absent, and claims wait for the write.
             let record = Record { expires_at: Timestamp::MIN, ..record.clone() };
             shard.insert(key.clone(), TableEntry { record, on_disk: None, slot: None, write: None });
         }

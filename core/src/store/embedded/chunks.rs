@@ -1,8 +1,7 @@
-//! Long results, in parts beside their record.
+//! Splits long results into chunks that are stored next to their record.
 //!
-//! Neither database is made for large values, and sled never frees them. So a result that is longer than a part is
-//! written in entries of its own, in the batch that makes its record durable, and goes in the batch that takes the
-//! record away. What needs no result reads the record alone.
+//! Neither database is designed for large values, and sled never frees them. The chunks are written and deleted in
+//! the same batch as their record. Operations that do not need the result read only the record.
 
 use bytes::{Bytes, BytesMut};
 
@@ -13,17 +12,17 @@ use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::outcome::{Outcome, StoredResult};
 
-/// The longest part, in bytes.
+/// The maximum size of a chunk, in bytes. Results up to this size are stored inline.
 pub(super) const CHUNK: usize = 8 * 1024;
 
-/// The version of a record whose result is in parts. Behind it stands their number.
+/// The version byte of a record whose result is chunked. The number of chunks follows it.
 const CHUNKED_VERSION: u8 = 2;
 
-/// A record as the disk keeps it.
+/// A record that is encoded for storage.
 #[derive(Debug)]
 pub(super) struct EncodedRecord {
     record: Vec<u8>,
-    /// Only a long one.
+    /// The result if it must be chunked, and empty otherwise.
     result: Bytes,
 }
 
@@ -48,11 +47,12 @@ impl EncodedRecord {
 }
 
 fn chunk_count(result: &[u8]) -> u8 {
-    // The longest result has 128.
+    // The longest allowed result has 128 chunks.
     u8::try_from(result.len().div_ceil(CHUNK)).unwrap_or(u8::MAX)
 }
 
-/// Replaces what the disk has of a key, a record with so many parts, by `stored`.
+/// Adds the writes to `batch` that replace the record of `key`, or delete it if `stored` is `None`. `old_chunks` is
+/// the number of chunks that the previous record has.
 pub(super) fn stage(batch: &mut Batch, key: &DedupKey, old_chunks: u8, stored: Option<EncodedRecord>) {
     let EncodedRecord { record, result } = match stored {
         Some(stored) => stored,
@@ -69,7 +69,8 @@ pub(super) fn stage(batch: &mut Batch, key: &DedupKey, old_chunks: u8, stored: O
     (chunk_count(&result)..old_chunks).for_each(|index| drop(batch.insert(encoding::chunk_key(key, index), None)));
 }
 
-/// The record of these bytes, without a long result, and how many parts that has; `None` when they are none of ours.
+/// Decodes a record without its chunked result, and returns it with the number of chunks. Returns `None` if the bytes
+/// are invalid.
 pub(super) fn decode(bytes: &[u8]) -> Option<(Record, u8)> {
     match bytes {
         [CHUNKED_VERSION, chunks, record @ ..] => Some((encoding::decode(record)?, *chunks)),
@@ -77,7 +78,7 @@ pub(super) fn decode(bytes: &[u8]) -> Option<(Record, u8)> {
     }
 }
 
-/// Puts the long result back into its record. False when a part of it is missing.
+/// Reads the chunks of a result and puts the result into `record`. Returns `false` if a chunk is missing.
 pub(super) fn join(
     disk: &dyn Disk,
     key: &DedupKey,

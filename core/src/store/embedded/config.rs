@@ -1,4 +1,4 @@
-//! The settings of an [`EmbeddedStore`](super::EmbeddedStore), checked when they are built.
+//! The settings of an [`EmbeddedStore`](super::EmbeddedStore), and the builder that validates them.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -9,40 +9,41 @@ use super::engine::Engine;
 use crate::clock::{Clock, SystemClock};
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind, within};
 
-/// The longest result that is kept, unless it is set: what the HTTP layer keeps of a response.
+/// The default for `max_value`. It matches the largest response that the HTTP layer stores by default.
 const DEFAULT_MAX_VALUE: usize = 256 * 1024;
-/// What it can be raised to.
+/// The highest value that `max_value` can be set to.
 const MAX_VALUE_LIMIT: usize = 1 << 20;
 
-/// What an answered call survives.
+/// Which failures a confirmed write survives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Durability {
-    /// The death of the process, and a power loss: the database's files are synced before the answer.
+    /// Writes survive a process crash and a power loss, because they are synced to disk before the call returns.
     #[default]
     Fsync,
-    /// The death of the process only. **A power loss takes what was answered last, in silence, and can leave a store
-    /// that does not open**: in 32 power losses under load 2 % of what had been answered was lost, and all opened. For
-    /// data that can be had again.
+    /// Writes survive only a process crash. **A power loss silently discards the latest confirmed writes, and can
+    /// leave a store that does not open.** In a test with 32 power losses under load, 2 % of the confirmed writes
+    /// were lost, and the store opened every time. Use this only for data that can be recreated.
     Flush,
 }
 
-/// A point of the writer's way to the disk, see [`EmbeddedConfigBuilder::probe`].
+/// A stage in writing a batch to disk. See [`EmbeddedConfigBuilder::probe`].
+#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WritePoint {
-    /// The batch is in memory.
+    /// The batch is only in memory.
     BeforeFlush,
-    /// The operating system has it.
+    /// The batch has been passed to the operating system.
     AfterFlush,
-    /// The disk has it; nobody has been told.
+    /// The batch has been synced, but no caller has been notified.
     AfterSync,
-    /// What was answered before is about to be moved from the log into the database. On another thread.
+    /// The background thread is about to copy confirmed batches from the log into the database.
     Moving,
-    /// The database has all of that; the log does not know it yet. On another thread.
+    /// The background thread has copied the batches into the database, but the log file is not free for reuse yet.
     Moved,
 }
 
-/// See [`EmbeddedConfigBuilder::probe`].
+/// The optional test hook that [`EmbeddedConfigBuilder::probe`] installs.
 #[derive(Clone, Default)]
 pub(crate) struct Probe(Option<Arc<dyn Fn(WritePoint) + Send + Sync>>);
 
@@ -60,7 +61,7 @@ impl fmt::Debug for Probe {
     }
 }
 
-/// What is set of every embedded store.
+/// The settings that do not depend on the database engine.
 #[derive(Clone, Debug)]
 pub struct BaseConfig {
     pub(crate) path: PathBuf,
@@ -78,7 +79,7 @@ pub struct BaseConfig {
 }
 
 impl BaseConfig {
-    /// An error that names the store.
+    /// Creates an error whose message starts with the store's path.
     pub(crate) fn error(&self, kind: StoreErrorKind, detail: &str) -> StoreError {
         StoreError::new(kind, format!("the store {}: {detail}", self.path.display()))
     }
@@ -92,8 +93,8 @@ pub struct EmbeddedConfig<E: Engine> {
 }
 
 impl<E: Engine> EmbeddedConfig<E> {
-    /// Settings of a store in the directory `path`, which is made if it isn't there. Nothing else may be in
-    /// it, and only one process at a time can have it open.
+    /// Returns a builder for a store in the directory `path`, which is created if it does not exist. The directory
+    /// must not contain other files, and only one process at a time can have it open.
     pub fn builder(path: impl AsRef<Path>) -> EmbeddedConfigBuilder<E> {
         EmbeddedConfigBuilder {
             config: Self {
@@ -115,22 +116,22 @@ impl<E: Engine> EmbeddedConfig<E> {
         }
     }
 
-    /// Settings of a store in the directory `path`, all at their defaults.
+    /// Returns the default settings for a store in the directory `path`.
     ///
     /// # Errors
-    /// When `path` is empty.
+    /// Returns an error if `path` is empty.
     pub fn new(path: impl AsRef<Path>) -> Result<Self, InvalidSetting> {
         Self::builder(path).build()
     }
 
-    /// The store's directory.
+    /// Returns the store's directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.base.path
     }
 }
 
-/// Makes an [`EmbeddedConfig`].
+/// A builder for [`EmbeddedConfig`].
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct EmbeddedConfigBuilder<E: Engine> {
@@ -138,80 +139,86 @@ pub struct EmbeddedConfigBuilder<E: Engine> {
 }
 
 impl<E: Engine> EmbeddedConfigBuilder<E> {
-    /// What an answered call survives; [`Durability::Fsync`] unless set.
+    /// Sets which failures a confirmed write survives. The default is [`Durability::Fsync`].
     pub const fn durability(mut self, durability: Durability) -> Self {
         self.config.base.durability = durability;
         self
     }
 
-    /// How much memory the database may cache in: 1 MiB to 64 GiB, 64 MiB unless set.
+    /// Sets the size of the database's cache, from 1 MiB to 64 GiB. The default is 64 MiB.
     pub const fn cache_bytes(mut self, bytes: u64) -> Self {
         self.config.base.cache_bytes = bytes;
         self
     }
 
-    /// How much the log takes before the database gets it: 64 KiB to 256 MiB; unless set 1 MiB with sled and 16 MiB with
-    /// fjall. What is in the log is in memory too. Both take up to twice this, and up to six times while the database
-    /// can't keep up. `max_bytes` must be at least eight times this.
+    /// Sets how much data the write-ahead log collects before it is flushed to the database, from 64 KiB to 256 MiB.
+    /// The default is 1 MiB for sled and 16 MiB for fjall.
+    ///
+    /// The contents of the log are also held in memory. The log uses up to twice this size both on disk and in
+    /// memory, and up to six times this size while the database cannot keep up. `max_bytes` must be at least eight
+    /// times this size.
     pub const fn log_bytes(mut self, bytes: u64) -> Self {
         self.config.base.log_bytes = bytes;
         self
     }
 
-    /// The most records in the store: 1 to 1,000,000,000, a million unless set. A record takes about 520 bytes on
-    /// disk with sled, in the long run up to twice that, and 210 with fjall, which can have 100 MiB beside them; its
-    /// result comes on top.
+    /// Sets the maximum number of records in the store, from 1 to 1,000,000,000. The default is one million.
+    ///
+    /// Not counting its result, a record takes about 520 bytes on disk with sled, and up to twice that over time.
+    /// With fjall it takes about 210 bytes, and the database can have 100 MiB of overhead.
     pub const fn max_keys(mut self, keys: usize) -> Self {
         self.config.base.max_keys = keys;
         self
     }
 
-    /// The most records in one scope: 1 to 1,000,000,000, a million unless set.
+    /// Sets the maximum number of records in one scope, from 1 to 1,000,000,000. The default is one million.
     pub const fn max_keys_per_scope(mut self, keys: usize) -> Self {
         self.config.base.max_keys_per_scope = keys;
         self
     }
 
-    /// The most that the files may take on the disk, in bytes: 16 MiB to 16 TiB, 16 GiB unless set. At this bound
-    /// there are no more keys than fit into what is there: a new one is refused until another has expired. What is
-    /// in flight then can still end, so that the bound is passed by that, and by what the database writes for
-    /// itself.
+    /// Sets the maximum size of the store's files, from 16 MiB to 16 TiB. The default is 16 GiB.
+    ///
+    /// Once the files reach this size, a new key is refused until another key has expired. Operations that are in
+    /// flight can still finish, so their writes and the database's internal writes can exceed the limit.
     pub const fn max_bytes(mut self, bytes: u64) -> Self {
         self.config.base.max_bytes = bytes;
         self
     }
 
-    /// The longest result that is kept, in bytes: up to 1 MiB, and 256 KiB unless set. The operation of a longer one
-    /// is done and not run again; its repeats get no result.
+    /// Sets the maximum size of a stored result in bytes, up to 1 MiB. The default is 256 KiB. An operation with a
+    /// larger result is still completed and does not run again, but its duplicates get no result.
     pub const fn max_value(mut self, bytes: usize) -> Self {
         self.config.base.max_value = bytes;
         self
     }
 
-    /// Whether the open store listens on `einmal.sock` in its directory, so that the program `einmal` can look into it and
-    /// change it meanwhile: on unless set, and only on Unix. Only the user of this process, and root, can connect.
+    /// Sets whether the store listens on the Unix socket `einmal.sock` in its directory, which lets the `einmal`
+    /// command inspect and change the store while it is open. This is enabled by default, and has no effect on other
+    /// platforms. Only the user that runs this process, and root, can connect.
     pub const fn socket(mut self, on: bool) -> Self {
         self.config.base.socket = on;
         self
     }
 
-    /// The source of time, for tests.
+    /// Sets the source of time, for tests.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.config.base.clock = clock;
         self
     }
 
-    /// Calls `probe` at each point of a batch's way to the disk, on the thread that is there: for tests that stop or
-    /// kill the process.
+    /// Installs a hook that is called at each stage of writing a batch, on the thread that does the work. Crash tests
+    /// use it to pause or kill the process.
+    #[doc(hidden)]
     pub fn probe(mut self, probe: impl Fn(WritePoint) + Send + Sync + 'static) -> Self {
         self.config.base.probe = Probe(Some(Arc::new(probe)));
         self
     }
 
-    /// The settings.
+    /// Validates the settings and returns them.
     ///
     /// # Errors
-    /// When one of them lies outside its bounds.
+    /// Returns an error if a setting is out of range.
     pub fn build(self) -> Result<EmbeddedConfig<E>, InvalidSetting> {
         const MAX_KEYS: usize = 1_000_000_000;
         let base = &self.config.base;

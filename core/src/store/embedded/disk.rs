@@ -1,5 +1,5 @@
-//! The disk below the writer: few verbs, so that any ordered key-value database will do, and so that a test
-//! can stand in and fail, wait or count.
+//! The storage traits below the writer. They are small, so that any ordered key-value database can implement them,
+//! and so that tests can substitute a disk that fails, blocks or counts calls.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,67 +12,68 @@ use bytes::Bytes;
 use super::config::Durability;
 use crate::error::{StoreError, StoreErrorKind};
 
-/// Writes that become durable together or not at all; `None` removes.
+/// A set of writes that become durable atomically. A value of `None` deletes the key.
 pub(crate) type Batch = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
-/// A key, and its new value; `None` removes.
+/// A key and its new value. A value of `None` deletes the key.
 pub(crate) type Change<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// A key and its value.
 pub(crate) type Entry = (Bytes, Bytes);
 
-/// What can be read.
+/// Read access to an ordered key-value store.
 pub trait Disk: fmt::Debug + Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
-    /// At most `limit` entries whose keys begin with `prefix` and come after `after`.
+    /// Returns up to `limit` entries whose keys start with `prefix` and sort after `after`.
     fn scan(&self, prefix: &[u8], after: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError>;
 
+    /// Returns the size of the files in bytes, if it is known.
     fn size(&self) -> Option<u64>;
 }
 
-/// A database of one process. What it fails at once it may fail at for ever, and the store is poisoned then.
+/// An embedded database. Its errors may be permanent, so any error poisons the store.
 pub trait Database: Disk {
-    /// Makes many writes durable, in any order, but that of the key `last` not before the others. After a crash or an
-    /// error any of them can be there.
+    /// Makes the writes durable. They can be applied in any order, except that the key `last` must not become durable
+    /// before the others. After a crash or an error, any subset of the writes may be present.
     fn write_durably(&self, writes: Vec<Change<'_>>, last: &[u8]) -> Result<(), StoreError>;
 
-    /// The key as [`Disk::scan`] shows it.
+    /// Returns the form in which the database stores `key`, and in which [`Disk::scan`] returns it.
     fn physical_key<'a>(&self, key: &'a [u8]) -> Cow<'a, [u8]> {
         Cow::Borrowed(key)
     }
 }
 
-/// A database behind its log: what the writer writes to.
+/// A database with a write-ahead log in front of it. The writer thread writes to this.
 pub(crate) trait Log: Disk {
-    /// Makes the writes visible. They are durable after the next [`Log::sync`], all of them or none.
+    /// Makes the writes visible to readers. They become durable atomically with the next [`Log::sync`].
     fn apply(&self, batch: Batch) -> Result<(), StoreError>;
 
-    /// Makes everything applied as durable as that.
+    /// Makes all applied batches durable, to the given level.
     fn sync(&self, durability: Durability) -> Result<(), StoreError>;
 
-    /// Whether the log was deleted while it is open.
+    /// Returns whether a log file has been deleted since it was opened.
     fn is_deleted(&self) -> bool;
 }
 
-/// The writes of a batch.
+/// Returns the writes of a batch as borrowed slices.
 pub(crate) fn changes(batch: &Batch) -> Vec<Change<'_>> {
     batch.iter().map(|(key, value)| (key.as_slice(), value.as_deref())).collect()
 }
 
-/// Databases panic on some damaged files; their panics end here.
+/// Runs `call` and converts a panic into a `Corrupt` error, because databases panic on some damaged files.
 pub(crate) fn catch_panic<T>(
     engine: &str,
     call: impl FnOnce() -> Result<T, StoreError>,
 ) -> Result<T, StoreError> {
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|_| {
-        let message = format!("{engine} panicked on the store's files");
+        let message = format!("{engine} panicked while accessing the store's files");
         Err(StoreError::new(StoreErrorKind::Corrupt, message))
     })
 }
 
-/// What the operating system said, if it was that: " (No space left on device)". A [`StoreError`] shows its
-/// own message only, and a service's log has seldom more.
+/// Formats the I/O error in the source chain as a suffix, such as " (No space left on device)". Returns an empty
+/// string if there is none. A [`StoreError`] displays only its own message, and services rarely log the sources.
 pub(crate) fn io_cause(error: &(dyn Error + 'static)) -> String {
     let mut next = Some(error);
     while let Some(cause) = next {

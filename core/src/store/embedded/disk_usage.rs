@@ -1,21 +1,21 @@
-//! What the files take on the disk, against the bound.
+//! Tracks the size of the store's files and enforces `max_bytes`.
 //!
-//! The database decides when it writes and what it gives back, so its files are looked at, not reckoned: after so
-//! much that was written, and again for each claim that was refused.
+//! The database decides when to write and when to free space, so the size is measured instead of calculated. It is
+//! measured after every MiB of writes, and after each refused claim.
 //!
-//! That they are as large as they may be does not mean that there is no room: sled keeps what it has once taken,
-//! and fills it again. So it is noted how many keys there were when the files grew last. While there are fewer, new
-//! ones find their place in what is there; if they don't, the files grow, and from then on fewer are let in.
+//! Files that have reached the limit can still have free space, because sled never shrinks its file but reuses it.
+//! The store therefore remembers how many keys it had when the files last grew, and accepts new keys while it has
+//! fewer. If those keys do not fit after all, the files grow again and the lower key count becomes the new threshold.
 //!
-//! A store is not copied into a smaller one while it runs: each outcome would have to go into two databases, and a
-//! crash between two renames would leave no store.
+//! A running store is never compacted by copying it. Every outcome would have to be written to two databases, and a
+//! crash between the two renames would leave no store at all.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use super::disk::Disk;
 use crate::error::{StoreError, StoreErrorKind};
 
-/// How much is written before the files are looked at again. The bound can be passed by this and by what is in
+/// The number of bytes written between measurements. The limit can be exceeded by this amount plus the writes in
 /// flight.
 const MEASURE_EVERY_BYTES: u64 = 1 << 20;
 
@@ -23,9 +23,9 @@ const MEASURE_EVERY_BYTES: u64 = 1 << 20;
 pub(super) struct DiskUsage {
     max_bytes: u64,
     used_bytes: AtomicU64,
-    /// Keys when the files grew last.
+    /// The number of keys when the files last grew.
     keys_at_last_growth: AtomicUsize,
-    /// Written since the files were looked at.
+    /// The bytes written since the last measurement.
     unmeasured_bytes: AtomicU64,
 }
 
@@ -37,7 +37,7 @@ impl DiskUsage {
         disk_usage
     }
 
-    /// Where it can't be told, what was seen last holds.
+    /// Measures the files. If their size is unavailable, the previous measurement stays in effect.
     pub(super) fn measure(&self, disk: &dyn Disk, keys: usize) {
         self.unmeasured_bytes.store(0, Ordering::Relaxed);
         if let Some(used_bytes) = disk.size()
@@ -54,13 +54,13 @@ impl DiskUsage {
         }
     }
 
-    /// Whether there is room for one more than `keys`.
+    /// Returns a `Full` error if there is no space for another key. `keys` returns the current number of keys.
     pub(super) fn check(&self, keys: impl FnOnce() -> usize) -> Result<(), StoreError> {
         let (used_bytes, max) = (self.used_bytes.load(Ordering::Relaxed), self.max_bytes);
         if used_bytes < max || keys() < self.keys_at_last_growth.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let message = format!("max_bytes is reached: the files take {used_bytes} bytes of {max}");
+        let message = format!("max_bytes is reached: the store's files use {used_bytes} bytes, and the limit is {max}");
         Err(StoreError::new(StoreErrorKind::Full, message))
     }
 }

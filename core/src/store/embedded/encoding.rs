@@ -1,9 +1,10 @@
-//! What is on the disk: the key space, and the versioned form of every value.
+//! The on-disk format of the embedded store: the layout of its keys and the encoding of its values.
 //!
-//! One tree, kinds apart by their first byte. Every value that is ours begins with a version byte, so that
-//! a later release can read an older file and an older release refuses a later one by name.
+//! All data is in one tree, and the first byte of a key identifies its kind. Every value that Einmal owns starts with
+//! a version byte, so that a newer release can read older data and an older release can recognize newer data and
+//! refuse it.
 //!
-//! Values are postcard, which is small, documented and stable.
+//! Values are encoded with postcard, whose format is compact, documented and stable.
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -15,42 +16,42 @@ use crate::outcome::{Outcome, StoredResult};
 use crate::store::TimeMark;
 use crate::store::queue::ordered;
 
-/// The version of the whole layout, kept under [`FORMAT_KEY`].
+/// The version of the overall layout, stored under [`FORMAT_KEY`].
 pub(super) const FORMAT: u8 = 1;
-/// The version of each value.
+/// The version byte that starts each value.
 const VALUE_VERSION: u8 = 1;
 
-/// `r` + the encoded dedup key: a record.
+/// `r` + encoded dedup key: a record.
 pub(crate) const RECORD: u8 = b'r';
-/// The least byte behind it that begins a hash, see [`hash_prefixed`].
+/// If this bit is set in the second byte of a record's key, the key has a hash prefix. See [`hash_prefixed`].
 const HASH_MARKER: u8 = 0x80;
-/// `p` + the encoded dedup key + a number: a part of a long result.
+/// `p` + encoded dedup key + index: a chunk of a long result.
 const CHUNK: u8 = b'p';
-/// `e` + time + sequence: a list of the keys to look at then.
+/// `e` + time + sequence number: a list of keys to check for expiry at that time.
 pub(super) const EXPIRY: u8 = b'e';
-/// `c` + scope: how many records it has.
+/// `c` + scope: the number of records in that scope.
 pub(super) const COUNT: u8 = b'c';
-/// `u` + length and name of a tree + key: what the user wrote.
+/// `u` + length-prefixed tree name + key: a value that a handler wrote.
 const USER: u8 = b'u';
-/// `a` + name of a tree: the last number that an append was given.
+/// `a` + tree name: the last sequence number that `append` assigned in that tree.
 const APPENDED: u8 = b'a';
 pub(super) const FORMAT_KEY: &[u8] = b"mformat";
 pub(crate) const METADATA_KEY: &[u8] = b"mstate";
 
-/// The longest list of keys in one expiry entry, in bytes: sled is slow to free larger values.
+/// The maximum size of one expiry list, in bytes. sled is slow to free larger values.
 const MAX_LIST: usize = 8 * 1024;
 
-/// What the store knows about itself. Written with every batch, so it is as old as the newest of them.
+/// The store's own metadata, which is rewritten with every batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoreMetadata {
-    /// How often the store has been opened: the upper bits of its fences.
+    /// The number of times the store has been opened. It forms the upper bits of the fencing tokens.
     pub(super) epoch: u64,
-    /// The number of the batch that wrote this.
+    /// The number of the batch that wrote this metadata.
     pub(crate) batch: u64,
     pub(super) mark: TimeMark,
 }
 
-/// Whether it is the key of a record, or the beginning of one.
+/// Returns whether `key` is the key of a record, or a prefix of such a key.
 pub(super) fn is_record(key: &[u8]) -> bool {
     key.first() == Some(&RECORD)
 }
@@ -62,10 +63,11 @@ pub(super) fn record_key(key: &DedupKey) -> Vec<u8> {
     bytes
 }
 
-/// A record's key with three bytes of a hash behind its first, for a database that compares four bytes of two keys
-/// far more cheaply than the rest: all keys of a scope begin alike. `None` for the key of anything else.
+/// Inserts three hash bytes after the first byte of a record's key. Returns `None` for any other kind of key.
 ///
-/// The hash begins with a byte that no encoded dedup key begins with, so that [`kind`] knows both forms.
+/// fjall compares the first four bytes of two keys much faster than the rest, but all keys in a scope start with the
+/// same bytes. The hash makes those four bytes differ. Its first byte is a value that no encoded dedup key starts
+/// with, so [`kind`] can parse both forms.
 #[cfg(feature = "fjall")]
 pub(crate) fn hash_prefixed(key: &[u8]) -> Option<Vec<u8>> {
     let [RECORD, rest @ ..] = key else { return None };
@@ -82,7 +84,7 @@ pub(crate) fn hash_prefixed(key: &[u8]) -> Option<Vec<u8>> {
     Some(hash_prefixed)
 }
 
-/// The key of a part, from 0.
+/// Returns the key of the result chunk with this zero-based index.
 pub(super) fn chunk_key(key: &DedupKey, index: u8) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(2 + key.encoded_len());
     bytes.push(CHUNK);
@@ -91,7 +93,7 @@ pub(super) fn chunk_key(key: &DedupKey, index: u8) -> Vec<u8> {
     bytes
 }
 
-/// The same of a key and a number as [`KeyKind::Chunk`] has them.
+/// Rebuilds a full key from the suffix in [`KeyKind::Chunk`].
 pub(super) fn chunk_key_from_suffix(key_and_number: &[u8]) -> Vec<u8> {
     prefixed(CHUNK, key_and_number)
 }
@@ -119,22 +121,22 @@ pub(super) fn user_key(tree: &str, key: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A key of the user's in a tree, both as [`KeyKind::User`] has them.
+/// Rebuilds a full key from the suffix in [`KeyKind::User`].
 pub(super) fn user_key_from_suffix(tree_and_key: &[u8]) -> Vec<u8> {
     prefixed(USER, tree_and_key)
 }
 
-/// The key of a tree's last number, its name as [`KeyKind::Appended`] has it.
+/// Rebuilds a full key from the suffix in [`KeyKind::Appended`].
 pub(super) fn appended_key_from_suffix(tree: &[u8]) -> Vec<u8> {
     prefixed(APPENDED, tree)
 }
 
-/// The key of a queue's row, as [`KeyKind::Queue`] has it.
+/// Rebuilds a full key from the suffix in [`KeyKind::Queue`].
 pub(super) fn queue_key_from_suffix(rest: &[u8]) -> Vec<u8> {
     prefixed(ordered::PREFIX, rest)
 }
 
-/// What an entry is, and what of its key comes behind that.
+/// The kind of a database key, with the suffix that follows the kind byte.
 pub(crate) enum KeyKind<'a> {
     Record(&'a [u8]),
     Chunk(&'a [u8]),
@@ -144,7 +146,7 @@ pub(crate) enum KeyKind<'a> {
     Appended(&'a [u8]),
     /// A row of a [queue](ordered).
     Queue(&'a [u8]),
-    /// What the store knows about itself.
+    /// The format version or the [`StoreMetadata`].
     Metadata,
     Unknown,
 }
@@ -170,7 +172,7 @@ fn prefixed(prefix: u8, rest: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The key of an expiry entry: due at `at`; `unique` keeps two of the same moment apart.
+/// Returns the key of an expiry list that is due at `at`. `unique` distinguishes lists with the same due time.
 pub(super) fn expiry_key(at: Timestamp, unique: u64) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(17);
     bytes.push(EXPIRY);
@@ -179,15 +181,16 @@ pub(super) fn expiry_key(at: Timestamp, unique: u64) -> Vec<u8> {
     bytes
 }
 
-/// When the entry with this key is due.
+/// Returns the due time of the expiry list with this key.
 pub(super) fn due_at(expiry_key: &[u8]) -> Option<Timestamp> {
     let (at, _) = expiry_key.get(1..)?.split_first_chunk::<8>()?;
     Some(Timestamp::from_micros(u64::from_be_bytes(*at)))
 }
 
-/// The keys of `due` as few lists, each with the latest time of its keys and none longer than `MAX_LIST`, about.
+/// Groups keys into encoded expiry lists of at most about `MAX_LIST` bytes. Each list is returned with the latest
+/// expiry time of its keys.
 ///
-/// Keys that end within `SPAN` of each other share a list: with one retention that is one list a batch.
+/// Keys that expire within `SPAN` of each other share a list, so a batch with a single retention produces one list.
 pub(super) fn expiry_lists(mut due: Vec<(Timestamp, &DedupKey)>) -> Vec<(Timestamp, Vec<u8>)> {
     const SPAN: std::time::Duration = std::time::Duration::from_millis(100);
     due.sort_unstable_by_key(|(at, _)| *at);
@@ -211,7 +214,7 @@ pub(super) fn expiry_lists(mut due: Vec<(Timestamp, &DedupKey)>) -> Vec<(Timesta
     lists.into_iter().map(|(_, last, list)| (last, list)).collect()
 }
 
-/// The list of `keys`, in their order.
+/// Encodes `keys` as an expiry list, in the given order.
 pub(super) fn list(keys: &[DedupKey]) -> Vec<u8> {
     let mut list = vec![VALUE_VERSION];
     for key in keys {
@@ -225,13 +228,13 @@ fn push(list: &mut Vec<u8>, key: &DedupKey) {
     key.encode_to(list);
 }
 
-/// How long a key is, as it stands before it.
+/// Returns the length prefix for an encoded key.
 pub(super) fn key_len(key: &DedupKey) -> [u8; 2] {
     // An encoded key has at most 547 bytes.
     u16::try_from(key.encoded_len()).unwrap_or(u16::MAX).to_be_bytes()
 }
 
-/// The keys of a list; `None` when it is none of ours.
+/// Decodes an expiry list. Returns `None` if the bytes are invalid or have an unknown version.
 pub(super) fn decode_list(list: &[u8]) -> Option<Vec<DedupKey>> {
     let (&VALUE_VERSION, mut rest) = list.split_first()? else { return None };
     let mut keys = Vec::new();
@@ -244,22 +247,22 @@ pub(super) fn decode_list(list: &[u8]) -> Option<Vec<DedupKey>> {
     Some(keys)
 }
 
-/// What a record takes without its result, and what is smaller.
+/// The initial buffer size for encoding. It fits a record without its result, and any smaller value.
 const TYPICAL_RECORD_LEN: usize = 128;
 
-/// The bytes of `value`, behind the version.
+/// Encodes `value`, preceded by the version byte.
 pub(super) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, StoreError> {
     append(Vec::with_capacity(TYPICAL_RECORD_LEN), value)
 }
 
-/// The same behind other bytes.
+/// Encodes `value` like [`encode`], and appends it to `bytes`.
 pub(super) fn append<T: Serialize>(mut bytes: Vec<u8>, value: &T) -> Result<Vec<u8>, StoreError> {
     bytes.push(VALUE_VERSION);
     postcard::to_extend(value, bytes)
-        .map_err(|e| StoreError::new(StoreErrorKind::Misuse, "a record can't be encoded").with_source(e))
+        .map_err(|e| StoreError::new(StoreErrorKind::Misuse, "a record cannot be encoded").with_source(e))
 }
 
-/// The value that [`encode`] made these bytes of; `None` when it made none such.
+/// Decodes the output of [`encode`]. Returns `None` if the bytes are invalid or have an unknown version.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (&VALUE_VERSION, rest) = bytes.split_first()? else { return None };
     match postcard::take_from_bytes(rest) {
@@ -268,8 +271,8 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     }
 }
 
-/// The record as the disk keeps it. A held dead letter is kept as owed: when the file is opened again its
-/// holder is gone, and what remains is that it is owed.
+/// Encodes a record for storage. A claim to publish a dead letter is stored as a pending dead letter without the
+/// claim, because its holder will be gone when the store is reopened.
 pub(super) fn encode_record(record: &Record) -> Result<Vec<u8>, StoreError> {
     match &record.phase {
         Phase::InProgress { stage: Stage::DeadLetter(reason), .. } => {
@@ -313,7 +316,7 @@ mod tests {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// The bytes on disk. A change here is a new format: raise `VALUE_VERSION` and keep reading the old one.
+    /// If these bytes change, the format has changed: increment `VALUE_VERSION`, and keep reading the old format.
     #[test]
     fn record_encoding_matches_golden_bytes() {
         let outcome = Outcome {
@@ -332,7 +335,7 @@ mod tests {
     const GOLDEN_COMPLETED: &str = "010301026f6bac0202010123c86a8aded0ad81f8111bb07e6ec0ffb00ce5bfef001417c07243f43fd70b2f01020304f403060701090909090909090909090909090909090800";
     const GOLDEN_PENDING_DEAD_LETTER: &str = "010202026e6f010123c86a8aded0ad81f8111bb07e6ec0ffb00ce5bfef001417c07243f43fd70b2f01020304f403060701090909090909090909090909090909090800";
 
-    /// As fjall has them. A change here is a new format too.
+    /// fjall stores keys in this form, so these bytes are part of the format too.
     #[cfg(feature = "fjall")]
     #[test]
     fn hash_prefixed_key_matches_golden_bytes() {
@@ -366,10 +369,10 @@ mod tests {
         let mut bytes = encode(&StoreMetadata::default()).unwrap();
         assert!(decode::<StoreMetadata>(&bytes).is_some());
         bytes.push(0);
-        assert!(decode::<StoreMetadata>(&bytes).is_none(), "bytes are left over");
+        assert!(decode::<StoreMetadata>(&bytes).is_none(), "trailing bytes must be rejected");
         bytes.pop();
         bytes[0] = 2;
-        assert!(decode::<StoreMetadata>(&bytes).is_none(), "a later version");
+        assert!(decode::<StoreMetadata>(&bytes).is_none(), "a newer version must be rejected");
         assert!(decode::<StoreMetadata>(&[]).is_none());
         assert!(decode_list(&[VALUE_VERSION, 0, 9, 1]).is_none());
     }
@@ -381,7 +384,7 @@ mod tests {
         let (one, two, three) = (key(1), key(2), key(3));
         let lists = expiry_lists(vec![(at(2_000_000), &three), (at(10), &one), (at(99_000), &two)]);
         assert_eq!(lists.len(), 2);
-        assert_eq!(lists[0].0, at(99_000), "none is listed before it ends");
+        assert_eq!(lists[0].0, at(99_000), "a list must not be due before its last key expires");
         assert_eq!(decode_list(&lists[0].1).unwrap(), [key(1), key(2)]);
         let keys: Vec<_> = (0..4096).map(key).collect();
         let many = expiry_lists(keys.iter().map(|key| (at(5), key)).collect());

@@ -1,4 +1,4 @@
-//! What differs from one database to the next.
+//! The [`Engine`] trait, which covers the differences between the databases that an embedded store can run on.
 
 use std::fmt;
 use std::path::Path;
@@ -9,9 +9,9 @@ use super::config::{BaseConfig, EmbeddedConfig};
 use super::disk::Database;
 use crate::error::StoreError;
 
-/// A database that an [`EmbeddedStore`] keeps its entries in.
+/// A database that an [`EmbeddedStore`] can run on.
 ///
-/// Sealed: what such a database must do is written for those who read Einmal, and may change.
+/// This trait is sealed, because the requirements on a database are internal to Einmal and may change.
 pub trait Engine: Sealed {}
 
 impl<E: Sealed> Engine for E {}
@@ -19,21 +19,22 @@ impl<E: Sealed> Engine for E {}
 pub trait Sealed: Clone + Copy + fmt::Debug + Send + Sync + 'static {
     const NAME: &'static str;
 
-    /// How much it is best given at once.
+    /// The default for `log_bytes`: the amount of data that this database writes most efficiently in one flush.
     const LOG_BYTES: u64;
 
-    /// Whether the directory has the files without which there is no database of this kind.
+    /// Returns whether the directory contains the essential files of this kind of database.
     fn exists(path: &Path) -> bool;
 
-    /// Sets right the damaged bytes of which a checksum tells what they were; how many.
+    /// Repairs damaged bytes whose original value can be derived from a checksum, and returns their number.
     fn repair(_: &Path) -> std::io::Result<u64> {
         Ok(0)
     }
 
-    /// Opens the database, or makes it. One try: [`Locked`](crate::StoreErrorKind::Locked) when somebody else
-    /// has it open.
+    /// Opens or creates the database. Returns [`Locked`](crate::StoreErrorKind::Locked), without retrying, if it is
+    /// open elsewhere.
     fn open(base: &BaseConfig) -> Result<Arc<dyn Database>, StoreError>;
 
-    /// Calls `EmbeddedStore::open_on_current_thread`. By that an unoptimised program finds the store compiled, and does not do it again.
+    /// Calls `EmbeddedStore::open_on_current_thread`. Because this function is not generic, the store is compiled
+    /// once in this crate, instead of again in every debug build that uses it.
     fn open_store(config: EmbeddedConfig<Self>) -> Result<EmbeddedStore<Self>, StoreError>;
 }

@@ -1,13 +1,14 @@
-//! The fences that a store gives out.
+//! Allocates the fencing tokens of an embedded store.
 //!
-//! The upper 24 bits count the openings, and are synced at open. The lower 40 are a counter.
+//! The upper 24 bits of a token are the epoch, which is incremented and synced each time the store is opened. The
+//! lower 40 bits are an in-memory counter. Tokens therefore increase across restarts without a write per token.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::claim::Fence;
 use crate::error::{StoreError, StoreErrorKind};
 
-/// The fences of one opening: its number in the upper 24 bits, a counter in the lower 40.
+/// Allocates the fencing tokens of one epoch.
 #[derive(Debug)]
 pub(super) struct FenceAllocator {
     epoch: u64,
@@ -30,8 +31,8 @@ impl FenceAllocator {
     pub(super) fn next(&self) -> Result<Fence, StoreError> {
         let number = self.issued.fetch_add(1, Ordering::Relaxed).saturating_add(1);
         if number >> COUNTER_BITS != 0 {
-            // Far from wrapping: that would take another 2^64 calls.
-            let message = "the fences of this opening are used up: 2^40 claims";
+            // Failed calls keep incrementing the counter, but it would take about 2^64 calls to wrap around.
+            let message = "the store has run out of fencing tokens after 2^40 claims since it was opened";
             return Err(StoreError::new(StoreErrorKind::Poisoned, message));
         }
         Ok(Fence::new(self.epoch << COUNTER_BITS | number))

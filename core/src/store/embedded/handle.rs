@@ -1,4 +1,5 @@
-//! What a store's callers do: decide under a key's lock, hand the write to the writer, wait for its end.
+//! The caller's side of a store operation: decide under the key's lock, send the write to the writer thread, and wait
+//! until it is durable.
 
 use std::io;
 use std::sync::Arc;
@@ -16,35 +17,38 @@ use crate::store::key_counts::purge_batch_sizes;
 use crate::store::queue::Attached;
 use crate::store::{Groups, LocalState, Purged};
 
-/// The most records that one purge takes away, whatever it was asked: they are one batch.
+/// The maximum number of records that one purge removes, regardless of the requested limit. They all go into one
+/// batch.
 const MAX_PURGE: usize = 4096;
 
+/// The state behind all clones of an `EmbeddedStore`. Dropping it shuts down the writer thread.
 pub(super) struct StoreHandle {
-    /// Dropped first, while the database is still locked.
+    /// Declared first, so that it is dropped while the database is still locked.
     #[cfg(unix)]
     pub(super) socket: std::sync::OnceLock<super::socket::SocketServer>,
-    // Dropped in this order: the writer's share is then the last, and the database is closed on its thread.
+    // `shared` must be dropped before `jobs`. The writer then holds the last reference, and closes the database on
+    // its own thread.
     pub(super) shared: Arc<SharedState>,
     pub(super) jobs: mpsc::Sender<WriterJob>,
     pub(super) thread: Mutex<Option<JoinHandle<()>>>,
-    /// Held by the one purge that runs.
+    /// Ensures that only one purge runs at a time.
     pub(super) purging: Mutex<()>,
     pub(super) local: LocalState,
 }
 
-/// Writes that were decided together and wait together.
+/// Writes that were sent to the writer as one job. `items` holds their indexes in the caller's batch.
 struct SentWrites {
     items: Vec<usize>,
     write_status: oneshot::Receiver<Result<WriteStatus, StoreError>>,
 }
 
-/// A place in the writer's queue, and what will go there. No future is waited for while it holds writes:
-/// their keys would be kept from everybody if the caller were dropped there.
+/// A reserved slot in the writer's queue, and the writes collected for it. Never await while this holds writes: if
+/// the caller were cancelled there, their keys would stay reserved forever.
 struct UnsentWrites<'a> {
     permit: mpsc::Permit<'a, WriterJob>,
     writes: Vec<Write>,
     items: Vec<usize>,
-    /// Of entries.
+    /// The total size of the attached queue entries.
     bytes: usize,
 }
 
@@ -73,12 +77,12 @@ impl StoreHandle {
         write_status: oneshot::Receiver<Result<WriteStatus, StoreError>>,
     ) -> Result<WriteStatus, StoreError> {
         write_status.await.unwrap_or_else(|_| {
-            let gone = || StoreError::new(StoreErrorKind::Poisoned, "the writer is gone");
+            let gone = || StoreError::new(StoreErrorKind::Poisoned, "the store's writer thread has stopped");
             Err(self.shared.check().err().unwrap_or_else(gone))
         })
     }
 
-    /// Runs one call for one key to its durable end.
+    /// Runs an operation on one key, and waits until its write, if any, is durable.
     pub(super) async fn run<A>(
         &self,
         step: impl Fn() -> Result<Step<A>, StoreError>,
@@ -111,7 +115,7 @@ impl StoreHandle {
                 Err(error) if error.kind() == StoreErrorKind::Full => {
                     let step = batch_sizes.get_or_insert_with(purge_batch_sizes).next().filter(|_| more);
                     let Some(step) = step else { return Err(error) };
-                    // Apart, for it is rare, and would make each claim twice as large.
+                    // Boxed, because this path is rare and would otherwise double the size of every claim future.
                     more = Box::pin(self.purge(step)).await?.more;
                     self.shared.disk_usage.measure(&*self.shared.disk()?, self.shared.counts.keys());
                 }
@@ -120,7 +124,7 @@ impl StoreHandle {
         }
     }
 
-    /// `attached` has one for each request, or none.
+    /// Applies a batch of transitions. `attached` is either empty or has one element per request.
     pub(super) async fn settle_many(
         &self,
         requests: Vec<SettleRequest>,
@@ -153,8 +157,8 @@ impl StoreHandle {
         responses
     }
 
-    /// Decides one item of a batch, after which so many are `remaining` with it; what it writes goes with its neighbours'
-    /// writes.
+    /// Decides one item of a batch, and adds its write to `unsent`. `item` is its index, and `remaining` is the
+    /// number of items left, including this one.
     async fn settle<'a>(
         &'a self,
         (item, remaining): (usize, usize),
@@ -163,7 +167,7 @@ impl StoreHandle {
         unsent: &mut Option<UnsentWrites<'a>>,
         sent: &mut Vec<SentWrites>,
     ) -> Result<SettleAnswer, StoreError> {
-        // These two are of the memory, and must not wait behind the disk: a lease depends on them.
+        // `Started` and `Renew` bypass the writer. They must not wait for a sync, because a lease depends on them.
         let writes = !matches!(request.verb, Verb::Started | Verb::Renew);
         loop {
             sent.extend(unsent.take_if(|unsent| unsent.is_full()).map(UnsentWrites::send));
@@ -175,7 +179,7 @@ impl StoreHandle {
             match self.shared.settle(&request.claim, &request.verb, self.shared.time.now())? {
                 Step::Done(response) => return Ok(response),
                 Step::Wait(write_finished) => {
-                    // It may be one of ours that is waited for.
+                    // The write that blocks this key may be among our own unsent writes, so send those first.
                     sent.extend(unsent.take().map(UnsentWrites::send));
                     let _ = write_finished.await;
                 }
@@ -196,9 +200,9 @@ impl StoreHandle {
         let _guard = self.purging.lock().await;
         let permit = self.permit().await?;
         self.shared.check()?;
-        // Here, because a worker purges every second.
+        // Deleted files are detected here because a worker purges every second.
         if self.shared.journal.is_deleted() || self.shared.disk()?.is_deleted() {
-            let deleted = io::Error::new(io::ErrorKind::NotFound, "its files were deleted while it was open");
+            let deleted = io::Error::new(io::ErrorKind::NotFound, "the store's files were deleted while it was open");
             let cause =
                 StoreError::new(StoreErrorKind::Unavailable, deleted.to_string()).with_source(deleted);
             return Err(self.shared.poison(cause));

@@ -1,19 +1,20 @@
-//! Which handlers were running when the process died.
+//! The journal `einmal.started`, which records the handlers that were running when the process died.
 //!
-//! A claim lives in memory only: when the file is opened again its holder is gone anyway. But that its
-//! handler had *started* must survive a kill, or a message that takes its process with it would look new at
-//! every restart, for ever. Writing that to the database would double the writes of every message. So a
-//! started claim is noted in a slot of a small file beside it, by one `write` that is not synced: the
-//! operating system keeps it when the process dies. A power loss may take the note, and then one interruption
-//! is not charged. Who must know of each has the file synced first.
+//! Claims exist only in memory, because their holder is gone once the store is reopened. But the fact that a handler
+//! *started* must survive a crash. Otherwise a message that crashes the process would look new after every restart.
+//! Storing this in the database would double the writes per message, so each started claim instead gets a *start
+//! marker* in a fixed-size slot of this small file.
 //!
-//! The file's head holds the number of the last batch that was made durable. If the database comes back with
-//! an older one, it has lost its end, and the store is not opened as if nothing were missing. For the same
-//! reason a journal that is gone, or is no journal, is an error. Who wants to go on without it says so with an
-//! empty file.
+//! A marker takes one `write` and is not synced, since the operating system keeps it if the process dies. A power
+//! loss may lose the marker, and then one interruption is not counted. Callers that must detect every interruption
+//! sync the file before the handler runs.
 //!
-//! The file is not preallocated: to grow by a slot costs no more than to write one. A slot lies within a page, so that
-//! no kill tears it. `cargo xtask bench upkeep notes` measures what notes cost.
+//! The header holds the number of the last durable batch. If the database reports an older batch, it has lost data,
+//! and the store refuses to open. A missing or invalid journal is an error for the same reason. An operator can
+//! override that by replacing the journal with an empty file.
+//!
+//! The file is not preallocated, because appending a slot costs no more than overwriting one. A slot never crosses a
+//! page boundary, so killing the process cannot tear it.
 
 #[cfg(test)]
 mod tests;
@@ -32,17 +33,17 @@ use crate::message::id::DedupKey;
 
 pub(super) const FILE_NAME: &str = "einmal.started";
 
-/// The head: this, then the number of the last durable batch, then how often the store has been opened.
+/// The header consists of these bytes, the number of the last durable batch, and the epoch.
 const MAGIC: &[u8; 8] = b"EINMAL\0\x02";
 const HEADER_LEN: usize = 4096;
-/// A key has at most 547 bytes encoded, and a started record, which has neither result nor reason, at
-/// most 150.
+/// The size of a slot. An encoded key has at most 547 bytes, and a started record, which has no result or failure
+/// reason, has at most 150.
 const SLOT_LEN: usize = 1024;
 const USED: u8 = 1;
-/// What notes are cleared with, many by one write.
+/// A buffer for clearing up to 32 adjacent slots with one write.
 static ZEROES: [u8; 32 * SLOT_LEN] = [0; 32 * SLOT_LEN];
 
-/// A place in the file.
+/// The index of a slot in the file.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Slot(u32);
 
@@ -58,33 +59,33 @@ struct FreeSlots {
     next: u32,
 }
 
-/// What a journal said when it was opened.
+/// The contents of the journal at the time it was opened.
 #[derive(Debug, Default)]
 pub(crate) struct JournalContents {
     pub(crate) batch: u64,
-    /// Only for a store whose database can't tell it any more; 0 when it is not there either.
+    /// The epoch, or 0 if none is recorded. It is needed only when the database can no longer be read.
     pub(super) epoch: u64,
     pub(super) started: Vec<(Slot, DedupKey, Record)>,
 }
 
 impl Journal {
-    /// Opens the file and reads what it says. What it says stays in it until [cleared](Journal::clear).
-    /// While the store is being made the file is made too, whatever is there.
+    /// Opens the journal and reads its contents. The markers stay in the file until they are
+    /// [cleared](Journal::clear). If `creating` is set, a missing or invalid file is replaced by a new journal.
     pub(super) fn open(directory: &Path, creating: bool) -> Result<(Self, JournalContents), StoreError> {
         let path = directory.join(FILE_NAME);
         let failed = |kind, detail: &str| {
             StoreError::new(kind, format!("the store {}: {FILE_NAME} {detail}", directory.display()))
         };
         let io = |error: io::Error| {
-            let detail = format!("can't be read or written ({error})");
+            let detail = format!("cannot be read or written ({error})");
             failed(StoreErrorKind::Unavailable, &detail).with_source(error)
         };
         let opened = OpenOptions::new().read(true).write(true).create(creating).truncate(false).open(path);
         let mut file = match opened {
             Err(error) if error.kind() == io::ErrorKind::NotFound && !creating => {
-                let detail = "is missing. With an empty file of that name the store goes on without its notes: \
-                            it forgets which handlers were interrupted, and can't tell whether its last \
-                            batches are there";
+                let detail = "is missing. To open the store anyway, create an empty file with that name. The store \
+                    will then not know which handlers were interrupted, and cannot check that its \
+                    latest writes are present";
                 return Err(failed(StoreErrorKind::Corrupt, detail));
             }
             opened => opened.map_err(io)?,
@@ -95,38 +96,39 @@ impl Journal {
             Some(found) => found,
             None if creating || bytes.is_empty() => {
                 if !creating {
-                    tracing::warn!(path = %directory.display(), "{FILE_NAME} is empty: going on without notes");
+                    tracing::warn!(path = %directory.display(), "{FILE_NAME} is empty; opening the store without its record of interrupted handlers");
                 }
                 file.set_len(0).and_then(|()| write_at(&file, &header(0), 0)).map_err(io)?;
                 Default::default()
             }
-            None => return Err(failed(StoreErrorKind::Corrupt, "has another content than notes")),
+            None => return Err(failed(StoreErrorKind::Corrupt, "is damaged or is not a journal of started handlers")),
         };
         Ok((Self { file, free: Mutex::new(free) }, contents))
     }
 
-    /// Makes what it says survive a power loss too.
+    /// Syncs the journal, so that its contents also survive a power loss.
     pub(super) fn sync(&self) -> io::Result<()> {
         self.file.sync_all()
     }
 
-    /// Whether the file was deleted while it is open, and the database's with it most likely: they go on taking
-    /// writes, and nobody will ever read them.
+    /// Returns whether the file has been deleted since it was opened. If so, the database's files were most likely
+    /// deleted too. Deleted files still accept writes, but the data is lost when they are closed.
     pub(super) fn is_deleted(&self) -> bool {
         is_deleted(&self.file)
     }
 
-    /// Batch `number` is durable.
+    /// Records that the batch with this number is durable.
     pub(super) fn record_batch(&self, number: u64) -> io::Result<()> {
         write_at(&self.file, &number.to_be_bytes(), MAGIC.len() as u64)
     }
 
-    /// The store is opened for the `epoch`th time.
+    /// Records the epoch, which is the number of times the store has been opened.
     pub(super) fn record_epoch(&self, epoch: u64) -> io::Result<()> {
         write_at(&self.file, &epoch.to_be_bytes(), MAGIC.len() as u64 + 8)
     }
 
-    /// The handler of `record`'s claim is about to run, or its lease has changed.
+    /// Writes the start marker of a claim whose handler is about to run, or whose lease was renewed. Uses `slot` if
+    /// the claim already has one.
     pub(super) fn mark_started(
         &self,
         slot: Option<&Slot>,
@@ -139,28 +141,28 @@ impl Journal {
         };
         let bytes = slot_bytes(key, record)?;
         write_at(&self.file, &bytes, offset(number)).map_err(|error| {
-            let message = "the start of a handler could not be noted";
+            let message = "the start of a handler could not be recorded";
             StoreError::new(StoreErrorKind::Unavailable, message).with_source(error)
         })?;
         Ok(Slot(number))
     }
 
-    /// The claims in `slots` have ended, and that is durable.
+    /// Clears the markers of claims whose end is durable, and frees their slots.
     pub(super) fn clear(&self, mut slots: Vec<Slot>) {
         slots.sort_unstable_by_key(|slot| slot.0);
-        // Neighbours are cleared by one write: it costs a tenth of one for each.
+        // Adjacent slots are cleared with one write, which costs a tenth of clearing them separately.
         for run in slots.chunk_by(|slot, next| slot.0 + 1 == next.0) {
             for slots in run.chunks(ZEROES.len() / SLOT_LEN) {
                 let (Some(first), len) = (slots.first(), (slots.len() - 1) * SLOT_LEN + 1) else { continue };
                 let zeroes = ZEROES.get(..len).unwrap_or(&ZEROES);
-                // If this fails the notes stay; the records on disk have fences that are not lower, and show them
-                // to be of the past.
+                // A failure is harmless. The next open recognizes these markers as stale, because the records on disk
+                // have equal or higher fencing tokens.
                 if let Err(error) = write_at(&self.file, zeroes, offset(first.0)) {
-                    tracing::warn!(%error, "notes of started handlers could not be cleared");
+                    tracing::warn!(%error, "the start markers of finished handlers could not be cleared");
                 }
             }
         }
-        // The lowest is the next to be taken, so that claims made together stay neighbours.
+        // Reuse the lowest slot first, so that claims that are made together get adjacent slots.
         self.free().slots.extend(slots.iter().rev().map(|slot| slot.0));
     }
 
@@ -178,8 +180,8 @@ impl Journal {
     }
 }
 
-/// What the journal in `directory` says, which stays as it is. A missing one is an error, and an empty one says
-/// nothing.
+/// Reads the journal in `directory` without modifying it. A missing file is an error, and an empty file yields empty
+/// contents.
 pub(crate) fn read_only(directory: &Path) -> Result<JournalContents, StoreError> {
     let failed = |kind, detail: &str| {
         StoreError::new(kind, format!("the store {}: {FILE_NAME} {detail}", directory.display()))
@@ -188,13 +190,13 @@ pub(crate) fn read_only(directory: &Path) -> Result<JournalContents, StoreError>
         Ok(bytes) if bytes.is_empty() => Ok(JournalContents::default()),
         Ok(bytes) => match read(&bytes) {
             Some((contents, _)) => Ok(contents),
-            None => Err(failed(StoreErrorKind::Corrupt, "has another content than notes")),
+            None => Err(failed(StoreErrorKind::Corrupt, "is damaged or is not a journal of started handlers")),
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             Err(failed(StoreErrorKind::Corrupt, "is missing"))
         }
         Err(error) => {
-            Err(failed(StoreErrorKind::Unavailable, &format!("can't be read ({error})")).with_source(error))
+            Err(failed(StoreErrorKind::Unavailable, &format!("cannot be read ({error})")).with_source(error))
         }
     }
 }
@@ -208,7 +210,7 @@ fn offset(slot: u32) -> u64 {
 }
 
 fn slot_bytes(key: &DedupKey, record: &Record) -> Result<Vec<u8>, StoreError> {
-    /// Used, length and sum of the rest.
+    /// The slot header: the `USED` flag, then the length and the checksum of the body.
     const SLOT_HEADER_LEN: usize = 11;
     let mut bytes = Vec::with_capacity(SLOT_LEN / 4);
     bytes.resize(SLOT_HEADER_LEN, 0);
@@ -216,7 +218,7 @@ fn slot_bytes(key: &DedupKey, record: &Record) -> Result<Vec<u8>, StoreError> {
     key.encode_to(&mut bytes);
     let mut bytes = encoding::append(bytes, record)?;
     if let Some((slot_header, body)) = bytes.split_first_chunk_mut::<SLOT_HEADER_LEN>() {
-        // See `SLOT_LEN`: it fits.
+        // The length always fits; see `SLOT_LEN`.
         let len = u16::try_from(body.len()).unwrap_or(u16::MAX).to_be_bytes();
         let [used, first, second, body_checksum @ ..] = slot_header;
         (*used, [*first, *second], *body_checksum) = (USED, len, checksum(body));
@@ -228,8 +230,8 @@ fn checksum(body: &[u8]) -> [u8; 8] {
     xxh3_64(body).to_be_bytes()
 }
 
-/// What the file says, and which slots are free; `None` when it is not one of ours, or empty. A torn slot is
-/// a free one.
+/// Parses the file into its contents and its free slots. Returns `None` if the file is empty or is not a journal. A
+/// torn slot counts as free.
 fn read(bytes: &[u8]) -> Option<(JournalContents, FreeSlots)> {
     let (magic, rest) = bytes.split_first_chunk::<8>()?;
     let batch = u64::from_be_bytes(*rest.first_chunk::<8>()?);
@@ -252,9 +254,9 @@ fn read(bytes: &[u8]) -> Option<(JournalContents, FreeSlots)> {
 fn read_slot(slot: &[u8]) -> Option<(DedupKey, Record)> {
     let (&USED, rest) = slot.split_first()? else { return None };
     let (len, rest) = rest.split_first_chunk::<2>()?;
-    let (contents, rest) = rest.split_first_chunk::<8>()?;
+    let (stored_checksum, rest) = rest.split_first_chunk::<8>()?;
     let body = rest.get(..usize::from(u16::from_be_bytes(*len)))?;
-    if *contents != checksum(body) {
+    if *stored_checksum != checksum(body) {
         return None;
     }
     let (key_len, rest) = body.split_first_chunk::<2>()?;
@@ -262,7 +264,7 @@ fn read_slot(slot: &[u8]) -> Option<(DedupKey, Record)> {
     Some((DedupKey::decode(key)?, encoding::decode(record)?))
 }
 
-/// Where it can be: on other systems an open file can't be deleted.
+/// Returns whether an open file has been deleted. That is possible only on Unix.
 #[cfg(unix)]
 pub(super) fn is_deleted(file: &File) -> bool {
     file.metadata().is_ok_and(|file| std::os::unix::fs::MetadataExt::nlink(&file) == 0)

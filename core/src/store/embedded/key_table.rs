@@ -1,7 +1,8 @@
-//! Keys in memory: live claims, and keys whose write is on its way to the disk.
+//! The in-memory table of active keys: keys that are claimed, and keys that have a write in flight.
 //!
-//! Whatever is not here is on the disk, durable. A key's shard is locked over look-up, decision and change,
-//! a read of the disk included, so that of two claims for one key the second sees the first.
+//! Any key that is not in this table is durable on disk, or does not exist. A key's shard stays locked while its
+//! record is read, checked and changed, even if that takes a disk read. Of two concurrent claims, the second
+//! therefore always sees the first.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -12,28 +13,30 @@ use crate::claim::Record;
 use crate::clock::Timestamp;
 use crate::message::id::{DedupKey, KeyMap};
 
-/// A power of two, many times the threads that a process has.
+/// The number of shards: a power of two that is much larger than a typical number of threads.
 const SHARDS: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct TableEntry {
-    /// As everyone sees it. While a write is on its way this is still the record before it.
+    /// The record that readers see. While a write is in flight, this is still the old record.
     pub(super) record: Record,
-    /// The disk has a record of this key, this one or an older one, whose result has so many parts.
+    /// `Some` if the key has a record on disk, which may be older. The value is that record's number of result
+    /// chunks.
     pub(super) on_disk: Option<u8>,
-    /// Where it is noted that the handler runs.
+    /// The journal slot with the handler's start marker.
     pub(super) slot: Option<Slot>,
+    /// `Some` while the key has a write in flight.
     pub(super) write: Option<Waiters>,
 }
 
-/// Those who wait for a key's write to end, well or badly. Dropped, it wakes them.
+/// The callers that wait for a key's write to succeed or fail. Dropping this value wakes them.
 #[derive(Debug, Default)]
 pub(super) struct Waiters(Vec<oneshot::Sender<()>>);
 
 impl Waiters {
     pub(super) fn join(&mut self) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
-        // Those who have gone again need no place.
+        // Remove waiters that have been cancelled.
         self.0.retain(|sender| !sender.is_closed());
         self.0.push(sender);
         receiver
@@ -45,7 +48,7 @@ pub(super) type Shard = KeyMap<TableEntry>;
 #[derive(Debug)]
 pub(super) struct KeyTable {
     shards: Vec<Mutex<Shard>>,
-    /// Stands in for a shard that is not there, which does not happen.
+    /// A fallback that avoids a panicking index operation. It is never used in practice.
     spare: Mutex<Shard>,
 }
 
@@ -56,7 +59,7 @@ impl KeyTable {
     }
 
     pub(super) fn lock(&self, key: &DedupKey) -> MutexGuard<'_, Shard> {
-        // The middle of the hash: a shard's own places are chosen by both its ends.
+        // Use the middle bits of the hash, because each shard's hash map uses the high and low bits.
         let index = usize::try_from((key.hash() >> 32) % SHARDS as u64).unwrap_or_default();
         lock(self.shards.get(index).unwrap_or(&self.spare))
     }
@@ -65,7 +68,7 @@ impl KeyTable {
         self.shards.iter().map(lock)
     }
 
-    /// At most `limit` keys with no write on its way that `predicate` wants.
+    /// Returns up to `limit` keys whose record matches `predicate`, skipping keys that have a write in flight.
     pub(super) fn find(&self, limit: usize, predicate: impl Fn(&Record) -> bool) -> Vec<(DedupKey, Record)> {
         let mut found = Vec::new();
         for shard in self.shards() {
@@ -86,6 +89,6 @@ impl KeyTable {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing panics between two changes that belong together.
+    // A poisoned lock is safe to reuse, because no code can panic in the middle of an update.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,7 +1,8 @@
-//! Lists: first the keys that only the table has, then those of the disk, in the database's order.
+//! Implements `list_records` for the embedded store. It first lists the keys that exist only in the in-memory key
+//! table, and then the keys on disk, in the database's order.
 //!
-//! A key is listed with the disk's as soon as the disk has any record of it. So it is on one page, also when an
-//! operator's write takes it into the table for a while.
+//! A key that has any record on disk is listed in the second phase. It therefore appears on exactly one page, even if
+//! an operator's write temporarily moves it into the key table.
 
 use std::sync::Arc;
 
@@ -16,14 +17,14 @@ use crate::outcome::{Outcome, StoredResult};
 use crate::store::pagination::{self, PageCollector};
 use crate::store::{RecordPage, RecordQuery, State};
 
-/// The first byte of a page's place.
+/// The first byte of a cursor, which selects the phase to continue in.
 const IN_TABLE: u8 = b't';
 const ON_DISK: u8 = b'd';
 
-/// How many records of the disk a call looks at. Each can have 8 KiB.
+/// The maximum number of on-disk records that one call scans. Each record can have up to 8 KiB.
 const MAX_SCANNED: usize = 4096;
 
-/// Not on the caller's thread: it reads files.
+/// Returns one page of records. The scan reads files, so it runs on a blocking thread.
 pub(super) async fn list(shared: &Arc<SharedState>, query: RecordQuery) -> Result<RecordPage, StoreError> {
     let shared = Arc::clone(shared);
     tokio::task::spawn_blocking(move || shared.page(&query)).await.map_err(|error| {
@@ -42,7 +43,8 @@ impl SharedState {
         }
         let after = match query.after.as_deref().unwrap_or(&[IN_TABLE]) {
             [IN_TABLE, after @ ..] => {
-                // A claim to run is never written.
+                // Claims to run a handler are never written to the database, so the table has all keys in these
+                // states.
                 let table_only = matches!(query.state, Some(State::InProgress | State::Interrupted));
                 let mut collector = PageCollector::new(after, pagination::limit(query))?;
                 for shard in self.table.shards() {
@@ -74,7 +76,7 @@ impl SharedState {
         let (limit, mut remaining) = (pagination::limit(query), MAX_SCANNED);
         while remaining > 0 && page.records.len() < limit {
             let entries = self.read_disk(|disk| disk.scan(&[RECORD], &after, remaining))?;
-            // One that is only short is not the last.
+            // Only an empty page marks the end. A short page does not.
             if entries.is_empty() {
                 return Ok(());
             }
@@ -92,7 +94,7 @@ impl SharedState {
         Ok(())
     }
 
-    /// What a list shows of an entry of the disk.
+    /// Converts a database entry into the record to list, or returns `None` if it does not match the query.
     fn listed(
         &self,
         query: &RecordQuery,
@@ -102,7 +104,7 @@ impl SharedState {
     ) -> Result<Option<(DedupKey, Record)>, StoreError> {
         let KeyKind::Record(key) = encoding::kind(disk_key) else { return Ok(None) };
         let Some(key) = DedupKey::decode(key) else { return Ok(None) };
-        // What the disk has of such a key is old, or not durable yet.
+        // If the key is in the table, its record on disk is outdated or not durable yet.
         let found = match self.table.lock(&key).get(&key) {
             Some(entry) => entry.on_disk.map(|_| (entry.record.clone(), 0)),
             None => chunks::decode(value),
@@ -123,7 +125,8 @@ impl SharedState {
         found.map_or(Ok(None), |(record, chunks)| self.with_result_len(key, record, chunks))
     }
 
-    /// Says how long a result in parts is, for which the last is enough. `None` when that is gone.
+    /// Replaces a chunked result by its length, which takes reading only the last chunk. Returns `None` if that chunk
+    /// no longer exists.
     fn with_result_len(&self, key: &DedupKey, mut record: Record, chunks: u8) -> Result<Option<Record>, StoreError> {
         if let Some(last) = chunks.checked_sub(1)
             && let Phase::Completed(Outcome { result, .. }) = &mut record.phase

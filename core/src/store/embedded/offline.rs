@@ -1,9 +1,9 @@
-//! Care of a store that nobody has open: looking through it, taking all of it out and in again, beginning
-//! anew.
+//! Offline maintenance of an embedded store that no process has open: verify, export, import and reset.
 //!
-//! It works below the store, on the entries of its database. Nothing is claimed, taken over or expired by it.
+//! These operations work directly on the database's entries. They never claim, take over or expire a key.
 //!
-//! An export leaves out what can be made anew (lists of what ends, counts), so that an import also compacts.
+//! An export omits derived data (expiry lists and key counts), which the import rebuilds. Exporting and importing a
+//! store therefore also compacts it.
 
 mod export;
 mod import;
@@ -28,18 +28,18 @@ pub use import::{Imported, Incomplete};
 pub use reset::Reset;
 pub use verify::Verified;
 
-/// Opens the database of a store that is there, and nothing of the store's above it. It is locked until that is
-/// dropped. With it comes what is wrong with the log.
+/// Opens only the database of an existing store, and replays the write-ahead log into it. The database stays locked
+/// until it is dropped. Also returns the error from replaying the log, if there was one.
 fn open<E: Engine>(
     config: &EmbeddedConfig<E>,
 ) -> Result<(Arc<dyn Database>, Option<StoreError>), StoreError> {
     let base = &config.base;
     if !file_names(&base.path).is_ok_and(|file_names| !file_names.is_empty()) {
-        return Err(base.error(StoreErrorKind::Misuse, "there is none, or its directory can't be read"));
+        return Err(base.error(StoreErrorKind::Misuse, "its directory is missing, empty or unreadable"));
     }
     let marked = [CREATING_MARKER, UNFINISHED_MARKER].iter().any(|mark| base.path.join(mark).exists());
     if marked || !E::exists(&base.path) {
-        let detail = format!("there is no whole {} database", E::NAME);
+        let detail = format!("its directory does not contain a complete {} database", E::NAME);
         return Err(base.error(StoreErrorKind::Corrupt, &detail));
     }
     let disk = open_database::<E>(base)?;
@@ -47,8 +47,9 @@ fn open<E: Engine>(
     Ok((disk, recovered.err()))
 }
 
-/// An epoch for a store that has lost its own: the tens of minutes since 1970. A store that was opened more often
-/// than that must know it itself. They fit an epoch's 24 bits until the year 2288.
+/// Returns an epoch for a store that has lost its own: the number of ten-minute intervals since 1970. This exceeds
+/// the lost epoch unless the store was opened more often than that. The value fits into the epoch's 24 bits until the
+/// year 2288.
 fn epoch_from_wall_time(now: Timestamp) -> u64 {
     now.as_micros() / 600_000_000
 }

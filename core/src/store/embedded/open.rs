@@ -1,4 +1,5 @@
-//! Opening: what is there is ours and whole, or the store is not opened. No data is ever deleted.
+//! Opens or creates an embedded store. A directory is opened only if it contains an intact Einmal store, and no data
+//! is ever deleted.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -27,24 +28,25 @@ use crate::store::StoreTime;
 use crate::store::key_counts::KeyCounts;
 use crate::store::queue::ordered::Queues;
 
-/// There from before the database makes its first file until the store's own first batch is durable: a store
-/// whose making was cut off holds nothing yet and may be made again; any other one without a format is
-/// damaged.
+/// A marker file that exists from before the database creates its first file until the store's first batch is
+/// durable. If creation is interrupted, the store holds no data yet and can be created again. Without this marker, a
+/// database that has no format version is damaged.
 pub(crate) const CREATING_MARKER: &str = "einmal.creating";
 
-/// There while a store is filled by an import or made by a reset: one that was cut off is not opened.
+/// A marker file that exists during an import or a reset, so that the result of an interrupted run is not opened.
 pub(super) const UNFINISHED_MARKER: &str = "einmal.unfinished";
 
-/// Where an open store listens, and the directory in which that socket is made.
+/// The socket that an open store listens on, and the private directory in which the socket is created.
 pub(super) const SOCKET: &str = "einmal.sock";
 pub(super) const SOCKET_STAGING_DIR: &str = "einmal.sock.d";
 
-/// How often, and how long apart, a lock is tried: another handle of this process may just be closing.
+/// How often locking is tried, and the delay between tries. Another handle in this process may still be closing.
 const LOCK_TRIES: u32 = 40;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Opens the store and makes its writer. Blocks; a database may panic on damaged files, and on a thread of
-/// its own nothing else is harmed by that.
+/// Opens the store and returns its writer. Tests use `wrap` to inject disk faults.
+///
+/// This function blocks. Call it on a dedicated thread, because a database may panic on damaged files.
 pub(super) fn open<E: Engine>(
     config: EmbeddedConfig<E>,
     wrap: impl FnOnce(Arc<dyn Log>) -> Arc<dyn Log>,
@@ -59,42 +61,43 @@ pub(super) fn open<E: Engine>(
     let failed =
         |detail: &str, e: StoreError| base.error(e.kind(), &format!("{detail}: {}", e.message())).with_source(e);
     if base.path.join(UNFINISHED_MARKER).exists() {
-        let detail = "an import or a reset was cut off here: empty the directory and begin it again";
+        let detail = "an import or a reset was interrupted: empty the directory and run it again";
         return Err(base.error(StoreErrorKind::Corrupt, detail));
     }
-    fs::create_dir_all(&base.path).map_err(io("its directory can't be made or read"))?;
+    fs::create_dir_all(&base.path).map_err(io("its directory cannot be created or read"))?;
     let directory_lock = lock_for_creation(&base)?;
-    let creating = prepare_directory::<E>(&base.path).map_err(io("its directory can't be made or read"))?;
+    let creating = prepare_directory::<E>(&base.path).map_err(io("its directory cannot be created or read"))?;
     let Some(creating) = creating else {
-        let detail = format!("the directory has files but no whole {} database", E::NAME);
+        let detail = format!("its directory is not empty but has no complete {} database", E::NAME);
         return Err(base.error(StoreErrorKind::Corrupt, &detail));
     };
     let creation_lock = if creating { directory_lock } else { None };
     let disk = open_database::<E>(&base)?;
     wal::recover(&base.path, &*disk).map_err(|e| base.error(e.kind(), e.message()).with_source(e))?;
 
-    let found = read_metadata(&*disk).map_err(|e| failed("can't be read", e))?;
+    let found = read_metadata(&*disk).map_err(|e| failed("its metadata cannot be read", e))?;
     let mut metadata = match found {
         MetadataLookup::Valid(metadata) => metadata,
         MetadataLookup::Empty if creating => StoreMetadata::default(),
         MetadataLookup::Empty => {
-            return Err(base.error(StoreErrorKind::Corrupt, "the database has no format of ours"));
+            return Err(base.error(StoreErrorKind::Corrupt, "its database contains no Einmal metadata"));
         }
         MetadataLookup::UnknownFormat => {
-            let detail = "the database has a format that is not known here";
+            let detail = "its database has a format that this version of Einmal cannot read";
             return Err(base.error(StoreErrorKind::Corrupt, detail));
         }
     };
     let counts = read_counts(&*disk)?
-        .ok_or_else(|| base.error(StoreErrorKind::Corrupt, "the number of its keys can't be read"))?;
+        .ok_or_else(|| base.error(StoreErrorKind::Corrupt, "its key counts cannot be decoded"))?;
     let (journal, journaled) = Journal::open(&base.path, creating)?;
-    // Notes of a making that was cut off say nothing: fjall's files are begun anew then, and nobody had an answer.
+    // Ignore the journal of an interrupted creation: fjall's files were just recreated, and no write was ever
+    // confirmed.
     if !creating && journaled.batch > metadata.batch {
-        let detail = format!("batch {} was durable, and the last one is {}", journaled.batch, metadata.batch);
+        let detail = format!("writes have been lost: batch {} was durable, but the database ends at batch {}", journaled.batch, metadata.batch);
         return Err(base.error(StoreErrorKind::Corrupt, &detail));
     }
     if metadata.epoch >= MAX_EPOCH {
-        return Err(base.error(StoreErrorKind::Misuse, "opened 2^24 times: its fences are used up"));
+        return Err(base.error(StoreErrorKind::Misuse, "it was opened 2^24 times and has run out of fencing tokens"));
     }
 
     let time = if metadata.epoch == 0 {
@@ -107,16 +110,16 @@ pub(super) fn open<E: Engine>(
         (encoding::FORMAT_KEY.to_vec(), Some(vec![encoding::FORMAT])),
         (encoding::METADATA_KEY.to_vec(), Some(encoding::encode(&metadata)?)),
     ]);
-    // Fences must not come back.
+    // The new epoch must be durable before it is used, so that fencing tokens never repeat.
     disk.write_durably(changes(&first), encoding::METADATA_KEY)
-        .map_err(|e| failed("its first batch can't be written", e))?;
+        .map_err(|e| failed("its first batch cannot be written", e))?;
     journal
         .record_batch(metadata.batch)
         .and_then(|()| journal.record_epoch(metadata.epoch))
         .and_then(|()| journal.sync())
-        .map_err(io("its notes can't be written"))?;
+        .map_err(io("its journal einmal.started cannot be written"))?;
     if creating {
-        finish_creation(&base.path).map_err(io("its directory can't be synced"))?;
+        finish_creation(&base.path).map_err(io("its directory cannot be synced"))?;
     }
     drop(creation_lock);
 
@@ -124,7 +127,7 @@ pub(super) fn open<E: Engine>(
     let in_memory = KeyCounts::new(base.max_keys, base.max_keys_per_scope, keys.collect());
     let queues = Queues::open(&BatchOverlay(&*disk, &mut Batch::new()), Fence::new(metadata.epoch << 40))
         .map_err(|e| base.error(e.kind(), e.message()).with_source(e))?;
-    let log = WriteAheadLog::start(&base, disk).map_err(io("its log can't be begun"))?;
+    let log = WriteAheadLog::start(&base, disk).map_err(io("its write-ahead log cannot be created"))?;
     let disk = wrap(Arc::new(log));
     let shared = SharedState {
         engine: E::NAME,
@@ -156,8 +159,8 @@ pub(super) fn open_database<E: Engine>(base: &BaseConfig) -> Result<Arc<dyn Data
     }
 }
 
-/// Who makes a store holds the directory until it is made, so that nobody else takes it for one in the making, whose
-/// files are begun anew. `None` where a directory can't be locked, as on some file systems of a network.
+/// Locks the directory while a store is being created. Otherwise another process would take it for an interrupted
+/// creation and recreate its files. Returns `None` if directories cannot be locked, as on some network file systems.
 fn lock_for_creation(base: &BaseConfig) -> Result<Option<File>, StoreError> {
     let Ok(directory) = File::open(&base.path) else { return Ok(None) };
     for _ in 0..LOCK_TRIES {
@@ -167,10 +170,10 @@ fn lock_for_creation(base: &BaseConfig) -> Result<Option<File>, StoreError> {
             Err(TryLockError::Error(_)) => return Ok(None),
         }
     }
-    Err(base.error(StoreErrorKind::Locked, "is being made elsewhere"))
+    Err(base.error(StoreErrorKind::Locked, "is being created elsewhere"))
 }
 
-/// What is in a store's directory, but for its socket: a kill leaves that behind, and it holds nothing.
+/// Lists the store's directory, except for the socket files, which a crash leaves behind and which hold no data.
 pub(super) fn file_names(path: &Path) -> io::Result<Vec<OsString>> {
     let mut file_names =
         fs::read_dir(path)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
@@ -178,12 +181,12 @@ pub(super) fn file_names(path: &Path) -> io::Result<Vec<OsString>> {
     Ok(file_names)
 }
 
-/// `Some(true)` when the store is to be made in it, `None` when something
-/// else is there.
+/// Inspects the directory, and writes the creation marker if it is empty. Returns `Some(true)` if the store must be
+/// created, `Some(false)` if it exists, and `None` if the directory contains something else.
 fn prepare_directory<E: Engine>(path: &Path) -> io::Result<Option<bool>> {
     let mut others = false;
     for name in file_names(path)? {
-        // The last one is what a new volume has at its root.
+        // A newly formatted volume has `lost+found` at its root.
         others |= name != CREATING_MARKER && name != journal::FILE_NAME && name != "lost+found";
     }
     if path.join(CREATING_MARKER).try_exists()? {
@@ -197,7 +200,7 @@ fn prepare_directory<E: Engine>(path: &Path) -> io::Result<Option<bool>> {
     Ok(Some(true))
 }
 
-/// The store's first batch is durable: so are the files' names from now on.
+/// Syncs the directory entries and removes the creation marker. Call this once the first batch is durable.
 pub(super) fn finish_creation(path: &Path) -> io::Result<()> {
     sync_directory(path)?;
     if let Some(parent) = path.canonicalize()?.parent() {
@@ -212,7 +215,7 @@ pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Other systems have no handle of a directory to sync.
+/// Does nothing, because only Unix can sync a directory.
 #[cfg(not(unix))]
 pub(crate) fn sync_directory(_: &Path) -> io::Result<()> {
     Ok(())
@@ -229,14 +232,14 @@ pub(super) fn read_metadata(disk: &dyn Disk) -> Result<MetadataLookup, StoreErro
     let metadata = disk.get(encoding::METADATA_KEY)?;
     Ok(match (format.as_deref(), metadata) {
         (Some([encoding::FORMAT]), Some(metadata)) => encoding::decode(&metadata).map_or(MetadataLookup::UnknownFormat, MetadataLookup::Valid),
-        // Cut off in its making.
+        // Creation was interrupted between the two writes.
         (Some([encoding::FORMAT]), None) => MetadataLookup::Empty,
         (None, None) if disk.scan(&[], &[], 1)?.is_empty() => MetadataLookup::Empty,
         _ => MetadataLookup::UnknownFormat,
     })
 }
 
-/// How many records each scope has; `None` when that can't be decoded.
+/// Reads the number of records in each scope. Returns `None` if the counts cannot be decoded.
 fn read_counts(disk: &dyn Disk) -> Result<Option<HashMap<Scope, u64>>, StoreError> {
     const PAGE: usize = 1000;
     let (mut counts, mut after) = (HashMap::new(), Vec::new());
@@ -256,13 +259,14 @@ pub(super) fn decode_scope(bytes: &[u8]) -> Option<Scope> {
     Scope::stored(std::str::from_utf8(bytes).ok()?)
 }
 
-/// Takes in what the process before left running: its claims have lapsed, since the lock shows it to be gone.
+/// Restores the claims that the previous process had started. Their leases expire immediately, because holding the
+/// directory lock proves that the process is gone.
 fn restore_interrupted_claims(shared: &SharedState, journaled: JournalContents) -> Result<(), StoreError> {
     let now = shared.time.now();
     for (slot, key, mut record) in journaled.started {
         let on_disk = match shared.read_without_chunks(&key) {
             Ok(on_disk) => on_disk,
-            // The record is left alone, and so is the note.
+            // Leave both the record and its start marker unchanged.
             Err(error) if error.kind() == StoreErrorKind::Undecodable => continue,
             Err(error) => return Err(error),
         };
@@ -289,7 +293,7 @@ fn restore_claim(shared: &SharedState, key: DedupKey, entry: TableEntry) {
     let before = shared.table.lock(&key).insert(key.clone(), entry);
     match before.and_then(|before| before.slot) {
         Some(older) => shared.journal.clear(vec![older]),
-        // Over a bound that was lowered meanwhile it is kept all the same, and not counted.
+        // If the key limit has been lowered in the meantime, the claim is kept but not counted.
         None if is_new => {
             let _ = shared.counts.add(key.scope());
         }

@@ -1,8 +1,9 @@
-//! Taking expired records away, by the index of when which keys end.
+//! Plans the removal of expired records, using the expiry index.
 //!
-//! Every batch of writes leaves one list of its keys under the time at which their records end. When a list
-//! is due each of its keys is looked at: its record may have been written again since, and is then on a
-//! later list. Claims are looked through instead: there are only as many as are in flight or lapsed.
+//! Each batch of writes adds a list of its keys to the index, under the time at which their records expire. When a
+//! list is due, each of its keys is checked, because the record may have been rewritten since and then also appears
+//! in a later list. Claims are not indexed. They are found by scanning the key table, which holds only the claims
+//! that are in flight or abandoned.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -14,33 +15,33 @@ use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 
-/// How many listed keys are looked at for each that may be taken away, and at least.
+/// How many indexed keys a purge checks per record that it may remove, and the minimum number that it checks.
 const CHECKS_PER_REMOVAL: usize = 4;
 const MIN_CHECKS: usize = 1024;
-/// How many lists are read at once.
+/// The number of expiry lists to read per scan.
 const PAGE: usize = 64;
 
-/// What one purge will do.
+/// The changes that one purge will write.
 #[derive(Debug, Default)]
 pub(super) struct PurgePlan {
-    /// Removals. Their keys are kept from others, so they must be sent.
+    /// The removals. Their keys are reserved, so these writes must be sent to the writer.
     pub(super) writes: Vec<Write>,
-    /// Lists that are used up, and what is left of others.
+    /// Updates of the index, which delete fully processed lists and shorten partly processed lists.
     pub(super) index: Batch,
-    /// Keys to be listed again, and for when.
+    /// The keys to add to the index again, with the time at which to check them next.
     pub(super) relisted: Vec<(Timestamp, DedupKey)>,
     planned: HashSet<DedupKey>,
     pub(super) more: bool,
-    /// Why it stopped early.
+    /// The error that ended planning early, if any.
     pub(super) failed: Option<StoreError>,
 }
 
 enum KeyCheck {
-    /// It is on the plan, or there is nothing to do.
+    /// The removal is planned, or the key needs no action.
     Handled,
-    /// It has expired, and the plan is full.
+    /// The record has expired, but the plan has reached its limit.
     PlanFull,
-    /// Nothing can be done now; look again then.
+    /// The key cannot be handled now. Check it again at this time.
     RetryAt(Timestamp),
 }
 
@@ -77,8 +78,9 @@ impl PurgePlan {
                     break 'lists;
                 }
                 let Some(keys) = encoding::decode_list(&list) else {
-                    // A later release's, perhaps. It stays, and its records are absent all the same.
-                    tracing::error!("an entry of the expiry index can't be decoded; it is left as it is");
+                    // A newer version may have written this list, so keep it. Its expired records still read as
+                    // absent.
+                    tracing::error!("an entry of the expiry index cannot be decoded and is left unchanged");
                     continue;
                 };
                 let mut remaining = keys.as_slice();
@@ -120,7 +122,8 @@ impl PurgePlan {
         if self.planned.contains(key) {
             return Ok(KeyCheck::Handled);
         }
-        // Held: its record on disk is not the latest, and is listed nowhere else until it is settled.
+        // The key is claimed, so its record on disk is outdated. Keep it indexed, because no other list covers it
+        // until the claim writes a new record.
         let held_until = shared.table.lock(key).get(key).map(|entry| entry.record.expires_at);
         if let Some(expires_at) = held_until {
             return Ok(KeyCheck::RetryAt(expires_at.max(now.after(Duration::from_secs(1)))));
@@ -153,7 +156,7 @@ impl PurgePlan {
     }
 }
 
-/// A record that can't be decoded stays, and stays listed: a later release may know what it is.
+/// Keeps an undecodable record and checks it again in an hour, because a newer version may be able to read it.
 fn undecodable(error: StoreError, now: Timestamp) -> Result<KeyCheck, StoreError> {
     if error.kind() == StoreErrorKind::Undecodable {
         return Ok(KeyCheck::RetryAt(now.after(Duration::from_secs(3600))));

@@ -1,5 +1,7 @@
-//! The queue of the embedded store. A call runs on the writer's thread, within a batch, and is answered when that is
-//! durable: so nothing is taken that a crash could undo. A batch that changes nothing is not synced.
+//! The [`QueueStore`] implementation of the embedded store.
+//!
+//! Each call runs on the writer thread as part of a batch, and returns once that batch is durable. `take` therefore
+//! never returns an entry that a crash could undo. A batch that changes nothing is not synced.
 
 use std::fmt;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -25,10 +27,10 @@ use crate::store::queue::{
 
 type Result<T> = std::result::Result<T, StoreError>;
 
-/// What goes into a queue with the write of a key.
+/// A queue change that is written atomically with a key's record.
 #[derive(Debug)]
 pub(super) enum QueueChange {
-    /// By far the most usual, and so without a box.
+    /// Messages that a handler sent. This is by far the most common case, so it is not boxed.
     Sent(Arc<[Entry]>),
     Attached(Box<Attached>),
     Accepted(Box<Entry>),
@@ -62,7 +64,8 @@ impl QueueChange {
 
 type QueueFn = dyn FnOnce(&mut QueueAccess<'_>) -> Result<()> + Send;
 
-/// A call for the writer's thread, and the bytes that it writes. An error poisons the store.
+/// A queue operation to run on the writer thread, and the number of bytes that it writes. An error from the operation
+/// poisons the store.
 pub(super) struct QueueCall(pub(super) Box<QueueFn>, pub(super) usize);
 
 impl fmt::Debug for QueueCall {
@@ -71,7 +74,7 @@ impl fmt::Debug for QueueCall {
     }
 }
 
-/// The disk as it will be after a batch.
+/// A view of the disk with the writes of a pending batch applied on top.
 pub(super) struct BatchOverlay<'a>(pub(super) &'a dyn Disk, pub(super) &'a mut Batch);
 
 impl Rows for BatchOverlay<'_> {
@@ -86,7 +89,7 @@ impl Rows for BatchOverlay<'_> {
         let mut after = Bytes::copy_from_slice(after.max(prefix));
         loop {
             let mut page = self.0.scan(prefix, &after, limit)?;
-            // What the batch has behind the disk's page is left for the next one.
+            // Batch entries that sort after the end of the disk's page belong to the next page.
             let end = page.last().map(|(key, _)| key.clone());
             let changes = self.1.range::<[u8], _>((Excluded(&*after), Unbounded));
             let changes = changes.take_while(|(key, _)| {
@@ -168,7 +171,7 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
         self.access(0, move |access| access.note(id, noting)).await
     }
 
-    /// Not on the writer's thread, where it would wait for the sync of others' writes.
+    /// Reads on the caller's thread, because the writer thread would make it wait for the sync of unrelated writes.
     async fn is_cancelled(&self, id: EntryId) -> Result<bool> {
         let shared = &self.handle.shared;
         shared.check()?;
@@ -197,11 +200,11 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
         let queue = queue.clone();
-        self.access(0, move |access| access.remove_dead_letter(&queue, numbers, true)).await
+        self.access(0, move |access| access.remove_dead_letters(&queue, numbers, true)).await
     }
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
         let queue = queue.clone();
-        self.access(0, move |access| access.remove_dead_letter(&queue, numbers, false)).await
+        self.access(0, move |access| access.remove_dead_letters(&queue, numbers, false)).await
     }
 }

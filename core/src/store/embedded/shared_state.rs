@@ -1,4 +1,5 @@
-//! The critical sections: what happens to one key, under the lock of its shard.
+//! The state that callers share with the writer thread, and the operations on a single key. Each operation runs under
+//! the lock of the key's shard.
 
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
@@ -25,13 +26,13 @@ use crate::outcome::{Outcome, StoredResult};
 use crate::store::StoreTime;
 use crate::store::key_counts::KeyCounts;
 
-/// When to ask again for a key whose outcome is on its way to the disk.
+/// The retry delay for a claim on a key whose outcome is being written.
 const RETRY_DURING_WRITE: Duration = Duration::from_millis(10);
 
-/// What the handles and the writer share.
+/// The state that the store's handles share with the writer thread.
 #[derive(Debug)]
 pub(super) struct SharedState {
-    /// The database's name.
+    /// The name of the database engine.
     pub(super) engine: &'static str,
     pub(super) base: BaseConfig,
     pub(super) table: KeyTable,
@@ -40,46 +41,46 @@ pub(super) struct SharedState {
     pub(super) journal: Journal,
     pub(super) time: StoreTime,
     pub(super) fences: FenceAllocator,
-    /// Gone once the store is closed, so that its files are free.
+    /// Set to `None` when the store is closed, which releases its files.
     pub(super) disk: RwLock<Option<Arc<dyn Log>>>,
-    /// Why nothing works any more: poisoned or closed.
+    /// The error that every call returns once the store is poisoned or closed.
     pub(super) fatal_error: OnceLock<StoreError>,
 }
 
-/// What a call for one key came to.
+/// The result of deciding an operation on one key.
 #[derive(Debug)]
 pub(super) enum Step<A> {
-    /// Decided, and nothing to write.
+    /// The response is final, and nothing needs to be written.
     Done(A),
-    /// A write of this key is on its way: look again when it has ended.
+    /// The key has a write in flight. Retry when the receiver completes.
     Wait(oneshot::Receiver<()>),
-    /// Decided, and true once this is durable. The key is kept from others until the writer has dealt with
-    /// the write, so it must be sent.
+    /// The response is valid once this write is durable. The key stays reserved until the writer has processed the
+    /// write, so the caller must send it.
     Write(A, Write),
 }
 
-/// A key's next record on its way to the disk.
+/// A pending change to the record of one key.
 #[derive(Debug)]
 pub(super) struct Write {
     pub(super) key: DedupKey,
     pub(super) next: NextState,
-    /// The next record as bytes.
+    /// The new encoded record, or `None` to delete the record.
     pub(super) value: Option<EncodedRecord>,
-    /// As [`TableEntry::on_disk`].
+    /// The value of [`TableEntry::on_disk`] before this write.
     pub(super) was_on_disk: Option<u8>,
-    /// The generation that an operator asked for.
+    /// The new generation, if this write comes from `force`.
     pub(super) forced: Option<Fence>,
     pub(super) queue_change: Option<QueueChange>,
 }
 
-/// How a key stands after a write.
+/// The state of a key once its write is durable.
 #[derive(Debug)]
 pub(super) enum NextState {
-    /// There is no record any more.
+    /// The key has no record.
     Removed,
-    /// Nobody holds it: its record is on the disk only, and ends then.
+    /// The key is not claimed. Its record is only on disk, and expires at this time.
     Unclaimed(Timestamp),
-    /// A claim holds it, and the table shows this.
+    /// The key is still claimed, and stays in the key table with this record.
     Claimed(Box<Record>),
 }
 
@@ -94,14 +95,15 @@ impl NextState {
 }
 
 impl SharedState {
-    /// Fails once the store is poisoned or closed.
+    /// Returns an error if the store is poisoned or closed.
     pub(super) fn check(&self) -> Result<(), StoreError> {
         self.fatal_error.get().map_or(Ok(()), |error| Err(error.clone()))
     }
 
+    /// Puts the store into a permanent error state after a disk failure, and returns the error for the caller.
     pub(super) fn poison(&self, cause: StoreError) -> StoreError {
         let os_error = io_cause(&cause);
-        let message = format!("the disk failed{os_error}, so nothing here can be trusted to be durable");
+        let message = format!("the disk failed{os_error}, so the store can no longer guarantee durability");
         let error = StoreError::new(StoreErrorKind::Poisoned, message).with_source(cause);
         if self.fatal_error.set(error.clone()).is_ok() {
             tracing::error!(path = %self.base.path.display(), ?error, "the store is poisoned");
@@ -114,8 +116,8 @@ impl SharedState {
         disk.ok_or_else(|| self.check().err().unwrap_or_else(closed))
     }
 
-    /// Reads the disk. A read that fails poisons the store, as a write does: a database keeps an error of its
-    /// own threads for good, and every later call would be told to try again, for ever.
+    /// Runs a read on the disk. A failed read poisons the store, just like a failed write. A database never recovers
+    /// from an error on its background threads, so callers would otherwise retry forever.
     pub(super) fn read_disk<T>(
         &self,
         read: impl FnOnce(&dyn Disk) -> Result<T, StoreError>,
@@ -123,8 +125,8 @@ impl SharedState {
         read(&*self.disk()?).map_err(|error| self.poison(error))
     }
 
-    /// The record on the disk, without a long result, and how many parts that has. On a miss only: whatever is being
-    /// changed is in the table.
+    /// Reads a record from disk without its chunked result, and returns it with the number of chunks. Call this only
+    /// for keys that are not in the key table, which has the current state of any key that is being changed.
     pub(super) fn read_without_chunks(&self, key: &DedupKey) -> Result<Option<(Record, u8)>, StoreError> {
         let found = self.read_disk(|disk| disk.get(&encoding::record_key(key)));
         let found = found.map_err(|error| error.with_key(key))?;
@@ -132,7 +134,7 @@ impl SharedState {
         chunks::decode(&bytes).map(Some).ok_or_else(|| undecodable(key))
     }
 
-    /// The same with all of its result.
+    /// Reads a record from disk like [`Self::read_without_chunks`], but includes its full result.
     pub(super) fn read(&self, key: &DedupKey) -> Result<Option<(Record, u8)>, StoreError> {
         self.read_without_chunks(key)?.map(|(record, chunks)| Ok((self.load_chunks(key, record, chunks)?, chunks))).transpose()
     }
@@ -160,10 +162,11 @@ impl SharedState {
         let old = match shard.get_mut(key) {
             Some(TableEntry { record, write: Some(waiters), .. }) => {
                 if !matches!(record.phase, Phase::InProgress { .. }) {
-                    // Being forgotten, purged or forced: nobody holds it, and it can be had in a moment.
+                    // The key is being forgotten, purged or forced. It is not claimed, and will be available shortly.
                     return Ok(Step::Wait(waiters.join()));
                 }
-                // Being settled: not done before that is durable, and not to be taken over meanwhile.
+                // The claim's result is being written. Until that is durable, the key is neither done nor free to
+                // take over.
                 let retry_after = RETRY_DURING_WRITE.min(request.rules.lease);
                 return Ok(Step::Done(ClaimAnswer::InProgress { retry_after }));
             }
@@ -192,8 +195,10 @@ impl SharedState {
         Ok(Step::Done(response))
     }
 
-    /// Takes a claim's new record into the table, and notes the handler's start. A note that fails poisons the store:
-    /// without handlers no other write would follow and fail, and a worker would wait for ever.
+    /// Puts a claim's new record into the key table, and writes a start marker if its handler has started.
+    ///
+    /// A failure to write the marker poisons the store. Otherwise no handler could start, no later write would expose
+    /// the disk failure, and the worker would wait forever.
     fn hold(
         &self,
         shard: &mut Shard,
@@ -209,7 +214,7 @@ impl SharedState {
         match old {
             Some(entry) => {
                 entry.record = record;
-                // A slot is kept until its claim's end is durable, or its key is started anew.
+                // The slot stays in use until the end of the claim is durable. A new start of the key reuses it.
                 entry.slot = new_slot.or(entry.slot.take());
             }
             None => {
@@ -219,10 +224,11 @@ impl SharedState {
         Ok(())
     }
 
-    /// Blocks. A sync that fails poisons the store: the next one can succeed without writing what this one has lost.
+    /// Syncs the journal, and blocks until that is done. A failure poisons the store, because a later sync could
+    /// succeed without writing the data that this sync lost.
     pub(super) fn sync_starts(&self) -> Result<(), StoreError> {
         self.journal.sync().map_err(|error| {
-            let message = "the start of a handler could not be synced";
+            let message = "the record of a handler's start could not be synced to disk";
             self.poison(StoreError::new(StoreErrorKind::Unavailable, message).with_source(error))
         })
     }
@@ -240,7 +246,7 @@ impl SharedState {
             Some(TableEntry { write: Some(waiters), .. }) => return Ok(Step::Wait(waiters.join())),
             Some(entry) => (Some(&entry.record), entry.on_disk),
             None => {
-                // A completion that is sent again is known by its result, all of it.
+                // Recognizing a retried completion requires comparing the full result.
                 let is_completion = matches!(verb, Verb::Complete { .. });
                 read = if is_completion { self.read(&claim.key)? } else { self.read_without_chunks(&claim.key)? };
                 (read.as_ref().map(|(record, _)| record), read.as_ref().map(|(_, chunks)| *chunks))
@@ -259,7 +265,7 @@ impl SharedState {
                         &record.phase
                 {
                     let max = self.base.max_value;
-                    tracing::warn!(key = %claim.key, len, max, "the result is too long and is not kept");
+                    tracing::warn!(key = %claim.key, len, max, "the result exceeds `max_value` and is not stored");
                 }
                 Ok(Step::Write(response, self.begin_write(&mut shard, &claim.key, change)?))
             }
@@ -284,7 +290,7 @@ impl SharedState {
         Ok(step)
     }
 
-    /// Takes an expired record away. `Done(false)` when it is not expired, or not there.
+    /// Removes the record if it has expired. Returns `Done(false)` if it has not expired or does not exist.
     pub(super) fn expire(&self, key: &DedupKey, now: Timestamp) -> Result<Step<bool>, StoreError> {
         self.change(key, |record| match record {
             Some(record) if record.is_expired(now) => (state::Change::Remove, true),
@@ -314,7 +320,7 @@ impl SharedState {
         }
     }
 
-    /// Keeps the key from others until its write has ended.
+    /// Reserves the key until its write finishes, and returns the write to send to the writer.
     pub(super) fn begin_write(
         &self,
         shard: &mut Shard,
@@ -335,7 +341,8 @@ impl SharedState {
             entry.write = waiters;
             was_on_disk = entry.on_disk;
         } else if let Some((mut record, chunks)) = self.read_without_chunks(key)? {
-            // It is seen until its write has ended. An expired one is not, and a purge takes many.
+            // Readers see the old record until the write finishes, so load its result. Skip that for expired records,
+            // which are invisible and which a purge removes in bulk.
             if !record.is_expired(self.time.now()) {
                 record = self.load_chunks(key, record, chunks)?;
             }
@@ -345,8 +352,8 @@ impl SharedState {
         Ok(Write { key: key.clone(), next, value, was_on_disk, forced: None, queue_change: None })
     }
 
-    /// The write is durable: only now do others see it, and only now does the entry leave the memory. What is left
-    /// is to clear the note that it had.
+    /// Makes a durable write visible to other callers, and removes the key from the table unless it is still claimed.
+    /// Returns the key's journal slot, which the caller must clear.
     pub(super) fn finish_write(&self, write: Write) -> Option<Slot> {
         let mut shard = self.table.lock(&write.key);
         let entry = shard.get_mut(&write.key)?;
@@ -354,7 +361,7 @@ impl SharedState {
         match write.next {
             NextState::Claimed(record) => {
                 entry.record = *record;
-                // What is in progress has no result.
+                // A claimed record has no result, and so no chunks.
                 entry.on_disk = Some(0);
                 entry.write = None;
             }
@@ -366,21 +373,21 @@ impl SharedState {
             }
         }
         drop(shard);
-        // Said here, so that it is said also when the caller has gone meanwhile.
+        // Logged here, so that the message appears even if the caller has been cancelled.
         if let Some(generation) = write.forced {
-            tracing::warn!(key = %write.key, %generation, "forced to run again");
+            tracing::warn!(key = %write.key, %generation, "the key was forced to run again");
         }
         slot
     }
 
-    /// The write was not made, and nothing has changed.
+    /// Releases the reservation of a key whose write was not applied.
     pub(super) fn abort_write(&self, key: &DedupKey) {
         if let Some(entry) = self.table.lock(key).get_mut(key) {
             entry.write = None;
         }
     }
 
-    /// Nobody knows which writes were made: their keys stay as they are for ever, but nobody waits for them.
+    /// Wakes all waiters when it is unknown which writes were applied. The affected keys stay reserved permanently.
     pub(super) fn abandon_writes(&self) {
         for mut shard in self.table.shards() {
             for write in shard.values_mut().filter_map(|entry| entry.write.as_mut()) {
@@ -391,8 +398,8 @@ impl SharedState {
 }
 
 fn undecodable(key: &DedupKey) -> StoreError {
-    tracing::error!(%key, "a record can't be decoded; it is left as it is");
-    StoreError::new(StoreErrorKind::Undecodable, "the record can't be decoded").with_key(key)
+    tracing::error!(%key, "a record cannot be decoded and is left unchanged");
+    StoreError::new(StoreErrorKind::Undecodable, "the record cannot be decoded").with_key(key)
 }
 
 pub(super) fn closed() -> StoreError {

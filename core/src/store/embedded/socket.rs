@@ -1,7 +1,8 @@
-//! The socket in an open store's directory, by which its owner's tools reach the store while a worker has it open.
+//! The Unix socket through which tools, such as the `einmal` command, access a store while a worker has it open.
 //!
-//! `file` is who may connect, `wire` what is said, `server` the worker's end and `client` the tool's. Both ends block, on
-//! threads of their own: a store can be opened without a runtime, and outlive the one that opened it.
+//! `file` creates the socket file with safe permissions, `protocol` defines the messages, `server` is the worker's
+//! side, and `client` is the tool's side. Both sides use blocking I/O on separate threads, because a store can be
+//! opened without an async runtime and can outlive the runtime that opened it.
 
 mod client;
 mod file;

@@ -1,12 +1,12 @@
-//! The same tests over each database: `tests/suite.rs` is compiled once for every one of them.
-#![allow(clippy::duplicate_mod, reason = "that is how they run on each")]
+//! The tests of the embedded store. `tests/suite.rs` is compiled once for each database engine.
+#![allow(clippy::duplicate_mod, reason = "the same suite runs on each engine")]
 
 #[cfg(feature = "fjall")]
 pub(crate) mod on_fjall;
 #[cfg(feature = "sled")]
 pub(crate) mod on_sled;
 
-/// One of the databases that are compiled in, for tests that have nothing to do with it.
+/// Any enabled engine, for tests that do not depend on the engine.
 #[cfg(feature = "fjall")]
 pub(crate) type Any = crate::store::fjall::Fjall;
 #[cfg(not(feature = "fjall"))]

@@ -1,7 +1,7 @@
-//! The inbox: a handler's own writes, in one batch with its outcome.
+//! Inbox transactions for the embedded store: a handler's writes go into the same batch as its outcome.
 //!
-//! Its reads are recorded with the values seen. The writer checks them before it applies the writes, or has the handler
-//! run again.
+//! Transactions are optimistic. Each read is recorded with the value that it saw. Before the writer applies the
+//! writes, it checks that those values are unchanged, and reports a conflict otherwise.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,25 +23,24 @@ use crate::message::id::DedupKey;
 use crate::store::queue::Attached;
 use crate::store::transactional::{TransactionalStore, TxAnswer};
 
-/// The most reads and writes of one transaction.
+/// The maximum number of reads and writes in one transaction.
 const MAX_OPERATIONS: usize = 1024;
-/// The most bytes that one transaction reads and writes.
+/// The maximum number of bytes that one transaction reads and writes.
 const MAX_BYTES: usize = 1 << 20;
-/// The longest value, in bytes. Larger ones make sled's file grow without end.
+/// The maximum size of a value, in bytes. Larger values make sled's file grow without limit.
 const MAX_VALUE: usize = 8 * 1024;
-/// The longest key, in bytes.
+/// The maximum length of a key, in bytes.
 const MAX_KEY: usize = 512;
-/// The longest name of a tree, in bytes.
+/// The maximum length of a tree name, in bytes.
 const MAX_TREE: usize = 255;
 
-/// The handler's side of a transaction: what it reads and writes in the user's trees.
+/// An inbox transaction, through which a handler reads and writes its own data in named key-value trees.
 ///
-/// Nothing is written before [`commit`](TransactionalStore::commit); dropped without one, it leaves no
-/// trace. What was read is compared again when the transaction is written: if it has changed meanwhile, the
-/// answer is [`TxAnswer::Conflict`] and nothing is written.
+/// Writes are buffered until [`commit`](TransactionalStore::commit), and dropping the transaction discards them. If a
+/// value that the transaction read has changed by then, the commit returns [`TxAnswer::Conflict`] and writes nothing.
 ///
-/// At most 1,024 reads and writes and 1 MiB in all; a key has at most 512 bytes, a value 8 KiB, a tree's
-/// name 1 to 255.
+/// A transaction is limited to 1,024 reads and writes, and to 1 MiB in total. A key can have up to 512 bytes, a value
+/// up to 8 KiB, and a tree name 1 to 255 bytes.
 pub struct EmbeddedTx {
     shared: Arc<SharedState>,
     key: DedupKey,
@@ -49,7 +48,7 @@ pub struct EmbeddedTx {
     effects: Effects,
 }
 
-/// Shows how much, never what.
+/// Shows only sizes, never the data.
 impl fmt::Debug for EmbeddedTx {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("EmbeddedTx")
@@ -60,13 +59,13 @@ impl fmt::Debug for EmbeddedTx {
     }
 }
 
-/// What a transaction read and would write.
+/// The reads and the buffered writes of a transaction.
 #[derive(Default)]
 pub(super) struct Effects {
     reads: BTreeMap<Vec<u8>, Option<Bytes>>,
     writes: Batch,
     appends: Vec<(String, Vec<u8>)>,
-    /// Bounded by who sends, and not counted here.
+    /// The queue changes. The outbox limits their size, so they do not count towards the transaction's limits.
     pub(super) attached: Vec<Attached>,
     operations: usize,
     bytes: usize,
@@ -79,10 +78,10 @@ impl fmt::Debug for Effects {
 }
 
 impl EmbeddedTx {
-    /// The value of `key` in `tree`, this transaction's own writes included; the same every time.
+    /// Returns the value of `key` in `tree`. Reads are repeatable, and see the transaction's own writes.
     ///
     /// # Errors
-    /// When the store can't be read, or a bound is passed.
+    /// Returns an error if the store cannot be read or a limit is exceeded.
     pub fn get(&mut self, tree: &str, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let full = full_key(tree, key)?;
         if let Some(written) = self.effects.writes.get(&full) {
@@ -102,7 +101,7 @@ impl EmbeddedTx {
     /// Sets `key` in `tree` to `value`.
     ///
     /// # Errors
-    /// When a bound is passed; the transaction is as it was before.
+    /// Returns an error if a limit is exceeded. The transaction is then unchanged.
     pub fn put(&mut self, tree: &str, key: &[u8], value: impl Into<Vec<u8>>) -> Result<(), StoreError> {
         let (full, value) = (full_key(tree, key)?, value.into());
         check_value(&value)?;
@@ -111,10 +110,10 @@ impl EmbeddedTx {
         Ok(())
     }
 
-    /// Takes `key` out of `tree`.
+    /// Removes `key` from `tree`.
     ///
     /// # Errors
-    /// When a bound is passed; the transaction is as it was before.
+    /// Returns an error if a limit is exceeded. The transaction is then unchanged.
     pub fn remove(&mut self, tree: &str, key: &[u8]) -> Result<(), StoreError> {
         let full = full_key(tree, key)?;
         self.effects.count_operation(full.len())?;
@@ -122,12 +121,12 @@ impl EmbeddedTx {
         Ok(())
     }
 
-    /// Adds `value` to the end of `tree`, under a number that is chosen when the transaction is written: a
-    /// `u64`, its big end first, higher than any that an append to this tree was ever given. Appends of two
-    /// transactions never conflict. This transaction does not see it.
+    /// Appends `value` to `tree`. Its key is assigned at commit: a big-endian `u64` that is higher than the key of
+    /// any earlier append to this tree. Appends from different transactions never conflict. The value is not visible
+    /// within this transaction.
     ///
     /// # Errors
-    /// When a bound is passed; the transaction is as it was before.
+    /// Returns an error if a limit is exceeded. The transaction is then unchanged.
     pub fn append(&mut self, tree: &str, value: impl Into<Vec<u8>>) -> Result<(), StoreError> {
         check_tree(tree)?;
         let value = value.into();
@@ -146,17 +145,17 @@ impl Effects {
     fn count_operation(&mut self, bytes: usize) -> Result<(), StoreError> {
         let (operations, bytes) = (self.operations + 1, self.bytes + bytes);
         if operations > MAX_OPERATIONS {
-            return misuse(format!("a transaction reads and writes at most {MAX_OPERATIONS} keys"));
+            return misuse(format!("a transaction can read and write at most {MAX_OPERATIONS} keys"));
         }
         if bytes > MAX_BYTES {
-            return misuse(format!("a transaction reads and writes at most {MAX_BYTES} bytes"));
+            return misuse(format!("a transaction can read and write at most {MAX_BYTES} bytes"));
         }
         (self.operations, self.bytes) = (operations, bytes);
         Ok(())
     }
 
-    /// Adds the writes to the batch if what was read is still so, in the batch's own eyes. In any other case
-    /// the batch stays as it was.
+    /// Adds the writes to the pending batch if all values that were read are unchanged, taking earlier writes in that
+    /// batch into account. On a conflict or an error, the batch is not modified.
     pub(super) fn stage(self, writer: &Writer, pending: &mut PendingBatch) -> Result<WriteStatus, StoreError> {
         let shared = &*writer.shared;
         for (key, seen) in &self.reads {
@@ -207,13 +206,13 @@ fn current(shared: &SharedState, batch: &Batch, key: &[u8]) -> Result<Option<Vec
 fn stored_number(shared: &SharedState, tree: &str) -> Result<u64, StoreError> {
     let Some(bytes) = shared.read_disk(|disk| disk.get(&encoding::appended_key(tree)))? else { return Ok(0) };
     encoding::decode(&bytes).ok_or_else(|| {
-        let message = format!("the last number of the tree {tree:?} can't be decoded");
+        let message = format!("the append counter of the tree {tree:?} cannot be decoded");
         StoreError::new(StoreErrorKind::Undecodable, message)
     })
 }
 
 fn exhausted(tree: &str) -> StoreError {
-    StoreError::new(StoreErrorKind::Full, format!("the tree {tree:?} has no number left: 2^64 appends"))
+    StoreError::new(StoreErrorKind::Full, format!("the tree {tree:?} has run out of keys after 2^64 appends"))
 }
 
 fn misuse<T>(message: String) -> Result<T, StoreError> {
@@ -222,7 +221,7 @@ fn misuse<T>(message: String) -> Result<T, StoreError> {
 
 pub(super) fn check_tree(tree: &str) -> Result<(), StoreError> {
     if tree.is_empty() || tree.len() > MAX_TREE {
-        return misuse(format!("a tree's name has 1 to {MAX_TREE} bytes, not {}", tree.len()));
+        return misuse(format!("a tree name must have 1 to {MAX_TREE} bytes, not {}", tree.len()));
     }
     Ok(())
 }
@@ -230,14 +229,14 @@ pub(super) fn check_tree(tree: &str) -> Result<(), StoreError> {
 pub(super) fn full_key(tree: &str, key: &[u8]) -> Result<Vec<u8>, StoreError> {
     check_tree(tree)?;
     if key.len() > MAX_KEY {
-        return misuse(format!("a key has at most {MAX_KEY} bytes, not {}", key.len()));
+        return misuse(format!("a key can have at most {MAX_KEY} bytes, not {}", key.len()));
     }
     Ok(encoding::user_key(tree, key))
 }
 
 fn check_value(value: &[u8]) -> Result<(), StoreError> {
     if value.len() > MAX_VALUE {
-        return misuse(format!("a value has at most {MAX_VALUE} bytes, not {}", value.len()));
+        return misuse(format!("a value can have at most {MAX_VALUE} bytes, not {}", value.len()));
     }
     Ok(())
 }
@@ -260,7 +259,7 @@ impl<E: Engine> TransactionalStore for EmbeddedStore<E> {
     ) -> Result<TxAnswer, StoreError> {
         let shared = &self.handle.shared;
         if tx.key != claim.key || tx.token != claim.token || !Arc::ptr_eq(&tx.shared, shared) {
-            return misuse("the transaction was begun for another claim".to_owned());
+            return misuse("the transaction belongs to a different claim".to_owned());
         }
         let verb = Verb::Complete { result };
         loop {
@@ -299,7 +298,7 @@ impl<E: Engine> TransactionalStore for EmbeddedStore<E> {
     async fn commit_many(&self, tx: EmbeddedTx, requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
         let shared = &self.handle.shared;
         if !Arc::ptr_eq(&tx.shared, shared) {
-            return misuse("the transaction was begun in another store".to_owned());
+            return misuse("the transaction belongs to a different store".to_owned());
         }
         let permit = self.handle.permit().await?;
         shared.check()?;

@@ -1,4 +1,4 @@
-//! Reading the user's trees outside a transaction.
+//! Read-only access, outside a transaction, to the trees that handlers write to.
 
 use std::sync::Arc;
 
@@ -10,11 +10,11 @@ use super::shared_state::SharedState;
 use super::tx::{check_tree, full_key};
 use crate::error::StoreError;
 
-/// The most entries of one page.
+/// The maximum number of entries on a page.
 const MAX_PAGE: usize = 10_000;
 
-/// Reads one of the user's trees. Sees what has been committed, at the latest once the commit was answered;
-/// it can see a commit a moment before that is durable.
+/// A read-only view of one of the trees that handlers write to. A commit is visible by the time it returns, and may
+/// be visible shortly before it is durable.
 #[derive(Clone, Debug)]
 pub struct EmbeddedView {
     shared: Arc<SharedState>,
@@ -27,10 +27,10 @@ impl EmbeddedView {
         Ok(Self { shared: Arc::clone(shared), tree: tree.to_owned() })
     }
 
-    /// The value of `key`.
+    /// Returns the value of `key`.
     ///
     /// # Errors
-    /// When the store can't be read.
+    /// Returns an error if the store cannot be read.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.shared.check()?;
         let full = full_key(&self.tree, key)?;
@@ -38,11 +38,11 @@ impl EmbeddedView {
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    /// The entries after the key `after`, or from the first on, in the order of their keys: a page of at
-    /// most `limit`, and of at most 10,000. It is the last page when it has none.
+    /// Returns a page of entries in key order, starting after the key `after`, or at the first key if `after` is
+    /// `None`. A page has at most `limit` entries, and never more than 10,000. An empty page marks the end.
     ///
     /// # Errors
-    /// When the store can't be read.
+    /// Returns an error if the store cannot be read.
     pub fn scan(&self, after: Option<&[u8]>, limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.shared.check()?;
         let prefix = encoding::user_prefix(&self.tree);
@@ -55,10 +55,10 @@ impl EmbeddedView {
         Ok(found.into_iter().map(entry).collect())
     }
 
-    /// How many entries there are. Counts them one by one.
+    /// Returns the number of entries. This scans the whole tree.
     ///
     /// # Errors
-    /// When the store can't be read.
+    /// Returns an error if the store cannot be read.
     pub fn len(&self) -> Result<usize, StoreError> {
         let (mut len, mut after) = (0, None::<Bytes>);
         loop {
@@ -69,10 +69,10 @@ impl EmbeddedView {
         }
     }
 
-    /// Whether there is none.
+    /// Returns whether the tree has no entries.
     ///
     /// # Errors
-    /// When the store can't be read.
+    /// Returns an error if the store cannot be read.
     pub fn is_empty(&self) -> Result<bool, StoreError> {
         Ok(self.scan(None, 1)?.is_empty())
     }

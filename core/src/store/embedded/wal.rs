@@ -1,15 +1,17 @@
-//! A write-ahead log in front of the database: a batch is durable after one write to the end of a file and one sync.
-//! The database gets it later, many batches at once, on a thread of its own.
+//! The write-ahead log in front of the database. A batch is durable after one append and one sync. A background
+//! thread later flushes many batches to the database together.
 //!
-//! Two files take turns. While one takes what comes, what the other one holds is moved into the database; then the
-//! other one is free, and is written over from its beginning. What has not been moved is in memory too, and is looked
-//! for there first.
+//! The log alternates between two files. While new batches are appended to one file, the contents of the other file
+//! are flushed, after which that file is overwritten from the start. Unflushed writes are also held in memtables,
+//! which reads check first.
 //!
-//! Every batch has a number. The database keeps that of the last batch that it has whole, and gets it last, so that
-//! after a crash it is plain what has to be moved again. To move a batch twice changes nothing.
+//! Batches are numbered. The database stores the number of the last batch that it contains completely, and that
+//! number is written last in each flush. After a crash, recovery replays all later batches. Replaying a batch twice
+//! is harmless.
 //!
-//! Why a log of our own: sled can't sync a batch without many small writes, and fjall's journal and memtable cost more
-//! than the rest of it. The files are written over so that a sync writes no new length.
+//! Einmal has its own log because sled needs many small writes to sync a batch, and because fjall's journal and
+//! memtable account for most of its cost. The files are overwritten instead of truncated, so that a sync does not
+//! have to update the file's length.
 
 mod file;
 mod memtables;
@@ -36,22 +38,22 @@ use crate::error::{StoreError, StoreErrorKind};
 pub(super) use self::recover::recover;
 pub(super) use self::salvage::SalvagedDisk;
 
-/// How many times [`log_bytes`](super::EmbeddedConfigBuilder::log_bytes) a file may hold before the writer waits for
-/// the database.
+/// The writer blocks on the running flush once the active file reaches this multiple of
+/// [`log_bytes`](super::EmbeddedConfigBuilder::log_bytes).
 const MAX_FILE_SIZE_FACTOR: u64 = 3;
 
-/// The database behind its log.
+/// A database together with its write-ahead log.
 pub(super) struct WriteAheadLog {
     log: Mutex<LogFiles>,
     flusher: Arc<Flusher>,
     thread: Option<JoinHandle<()>>,
     rotate_at: u64,
-    /// What the log takes on the disk.
+    /// The size of the log files.
     disk_bytes: AtomicU64,
     probe: Probe,
 }
 
-/// What the writer and the thread that moves share.
+/// The state that the writer shares with the background thread that flushes the log to the database.
 struct Flusher {
     disk: Arc<dyn Database>,
     memtables: Memtables,
@@ -62,7 +64,7 @@ struct Flusher {
 
 #[derive(Default)]
 struct FlushState {
-    /// What a file holds that takes no more.
+    /// The memtable of the full log file, while it is waiting to be flushed or being flushed.
     full: Option<Arc<Memtable>>,
     shutting_down: bool,
     failed: Option<StoreError>,
@@ -75,7 +77,7 @@ impl fmt::Debug for WriteAheadLog {
 }
 
 impl WriteAheadLog {
-    /// Puts an empty log in front of `disk`. What an older one held has been [recovered](recover).
+    /// Creates an empty log in front of `disk`. Any previous log must have been [recovered](recover) first.
     pub(super) fn start(base: &BaseConfig, disk: Arc<dyn Database>) -> io::Result<Self> {
         let log = Mutex::new(LogFiles::create(&base.path)?);
         let (memtables, flush_state, changed) = Default::default();
@@ -87,7 +89,8 @@ impl WriteAheadLog {
         Ok(Self { log, flusher, thread, rotate_at, disk_bytes, probe })
     }
 
-    /// Has the other file go on, if it is free. When this one can't take more, it is waited for.
+    /// Switches to the other log file if that file has been flushed. Otherwise keeps the active file, or blocks if
+    /// the active file has reached its maximum size.
     fn rotate(&self, log: &mut LogFiles) -> Result<(), StoreError> {
         let mut flush_state = self.flusher.flush_state();
         while flush_state.full.is_some() && flush_state.failed.is_none() {
@@ -97,7 +100,7 @@ impl WriteAheadLog {
             flush_state = self.flusher.wait(flush_state);
         }
         flush_state.check()?;
-        // With `Durability::Flush` it is not yet: and what the database has half of must be whole in the log.
+        // With `Durability::Flush` the file is not synced yet. Sync it now, so that a partial flush can be replayed.
         log.sync().map_err(recover::log_io_error)?;
         flush_state.full = Some(self.flusher.memtables.rotate());
         log.rotate();
@@ -120,7 +123,7 @@ impl WriteAheadLog {
 
 impl Disk for WriteAheadLog {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        // In this order: what leaves the memory meanwhile is in the database by then.
+        // Check the memtables first. A write that leaves them concurrently is already in the database.
         match self.flusher.memtables.get(key) {
             Some(value) => Ok(value),
             None => self.flusher.disk.get(key),
@@ -140,7 +143,7 @@ impl Log for WriteAheadLog {
     fn apply(&self, batch: Batch) -> Result<(), StoreError> {
         let metadata = batch.get(encoding::METADATA_KEY).and_then(|metadata| encoding::decode::<StoreMetadata>(metadata.as_deref()?));
         let Some(StoreMetadata { batch: number, .. }) = metadata else {
-            return Err(StoreError::new(StoreErrorKind::Misuse, "a batch has no number"));
+            return Err(StoreError::new(StoreErrorKind::Misuse, "a batch has no batch number"));
         };
         let mut log = lock(&self.log);
         self.flusher.flush_state().check()?;
@@ -156,7 +159,8 @@ impl Log for WriteAheadLog {
         self.write_and_sync(&mut lock(&self.log), durability).map_err(|error| {
             let message = format!("the disk failed ({error})");
             let error = StoreError::new(StoreErrorKind::Unavailable, message).with_source(error);
-            // Nobody knows what of this batch is there: the database does not get it before it is read again.
+            // It is unknown how much of this batch reached the file, so stop flushing. Recovery decides at the next
+            // open.
             self.flusher.flush_state().failed.get_or_insert(error).clone()
         })
     }
@@ -166,7 +170,7 @@ impl Log for WriteAheadLog {
     }
 }
 
-/// All goes into the database, and the log is empty. What fails stays in the log, for the next opening.
+/// Flushes the remaining writes to the database and empties the log. If that fails, the log is kept for recovery.
 impl Drop for WriteAheadLog {
     fn drop(&mut self) {
         self.flusher.flush_state().shutting_down = true;
@@ -180,7 +184,7 @@ impl Drop for WriteAheadLog {
         if let Some(Ok(())) = ended
             && let Err(error) = catch_panic("the database", rest).and_then(emptied)
         {
-            tracing::warn!(%error, "the log was not moved into the database; the next opening does it");
+            tracing::warn!(%error, "the write-ahead log could not be flushed to the database; it will be replayed when the store is next opened");
         }
     }
 }
@@ -219,7 +223,7 @@ impl Flusher {
             return Ok(());
         }
         self.probe.pass(WritePoint::Moving);
-        // With the last one in place the rest is not read again.
+        // The metadata is written last, because recovery skips all batches up to the number that it contains.
         self.disk.write_durably(changes, encoding::METADATA_KEY)?;
         self.probe.pass(WritePoint::Moved);
         Ok(())
@@ -241,11 +245,11 @@ impl FlushState {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing panics between two changes that belong together.
+    // A poisoned lock is safe to reuse, because no code can panic in the middle of an update.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The log's files.
+/// Returns the paths of the two log files.
 fn paths(directory: &Path) -> [std::path::PathBuf; 2] {
     ["einmal.log.0", "einmal.log.1"].map(|name| directory.join(name))
 }

@@ -1,10 +1,11 @@
-//! The one thread that writes.
+//! The writer thread, which performs all writes of an embedded store using group commit.
 //!
-//! It takes whatever waits, makes one batch of it, applies it, syncs once, and only then lets anybody see or
-//! hear of it. It never lingers: while one batch is synced the next one gathers by itself.
+//! It combines the waiting jobs into one batch, applies the batch and syncs once. Only then does it publish the
+//! changes and notify the callers. There is no linger time: the next batch accumulates while the current batch is
+//! being synced.
 //!
-//! A batch is durable as one, all of it or nothing: so the outcomes of an ordered group are never durable with a gap;
-//! a handler's writes in the inbox and its outcome are one; the counts of keys are those of the records beside them.
+//! A batch is atomic. As a result, the durable outcomes of an ordered group never have a gap, an inbox handler's
+//! writes are stored together with its outcome, and the stored key counts always match the records.
 
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -26,66 +27,66 @@ use crate::message::id::{DedupKey, Scope};
 use crate::store::queue::UNTIL_OUTCOME;
 use crate::store::queue::ordered::{QueueAccess, Queues};
 
-/// When a batch takes in no more: by its writes, by its bytes.
+/// A batch takes no more jobs once it has this many writes or this many bytes.
 pub(super) const MAX_WRITES: usize = 4096;
 pub(super) const MAX_BYTES: usize = 4 << 20;
-/// The most calls that wait for the writer; the next one waits to be let in.
+/// The capacity of the writer's queue. Further callers wait for a free slot.
 pub(super) const MAX_QUEUED_JOBS: usize = 4096;
 
 #[derive(Debug)]
 pub(super) enum WriterJob {
-    /// Writes of keys, in their order.
+    /// Changes to records, applied in order.
     Write { writes: Vec<Write>, done: oneshot::Sender<Result<WriteStatus, StoreError>> },
-    /// What a purge found.
+    /// The changes that a purge has planned.
     Purge { plan: PurgePlan, done: oneshot::Sender<Result<WriteStatus, StoreError>> },
-    /// Handlers' writes, with their outcomes or alone.
+    /// An inbox transaction, with or without outcomes.
     Commit { writes: Vec<Write>, effects: Effects, done: oneshot::Sender<Result<WriteStatus, StoreError>> },
-    /// A call of the queue.
+    /// A queue operation.
     Queue { call: QueueCall, done: oneshot::Sender<Result<WriteStatus, StoreError>> },
-    /// Nothing any more.
+    /// Shuts down the writer.
     Close { done: oneshot::Sender<()> },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteStatus {
     Written,
-    /// What the handler read has changed; nothing was written.
+    /// A value that the transaction read has changed, so nothing was written.
     Conflict,
 }
 
-/// Where what the disk holds is counted along.
+/// The state of the writer thread, including cached copies of the counters on disk.
 #[derive(Debug)]
 pub(super) struct Writer {
     pub(super) shared: Arc<SharedState>,
     pub(super) disk: Arc<dyn Log>,
     pub(super) metadata: StoreMetadata,
-    /// Records on disk.
+    /// The number of records on disk, per scope.
     pub(super) counts: HashMap<Scope, u64>,
-    /// The last numbers given to appended values.
+    /// The last sequence number that `append` assigned, per tree.
     pub(super) appended: HashMap<String, u64>,
     pub(super) last_list_id: u64,
     pub(super) queues: Queues,
 }
 
-/// A batch in the making.
+/// The batch that is being assembled.
 #[derive(Default)]
 pub(super) struct PendingBatch {
     pub(super) batch: Batch,
-    /// Writes of keys, to be shown in the table once they are durable.
+    /// The record changes to publish in the key table once they are durable.
     written: Vec<Vec<Write>>,
-    /// Keys that are listed without a write.
+    /// Keys to add to the expiry index although their records do not change.
     relisted_keys: Vec<(Timestamp, DedupKey)>,
     counted: HashMap<Scope, u64>,
     pub(super) appended: HashMap<String, u64>,
-    /// A queue could not be read, and nothing of this batch may be written.
+    /// The error from a failed queue operation. If it is set, no part of the batch may be written.
     failed: Option<StoreError>,
 }
 
-/// Somebody who waits, and what to tell them if the batch becomes durable.
+/// A waiting caller, and the result to send to it if the batch becomes durable.
 type Waiting = (oneshot::Sender<Result<WriteStatus, StoreError>>, Result<WriteStatus, StoreError>);
 
 impl Writer {
-    /// Runs until the last handle is gone or the store is closed.
+    /// Processes jobs until the last handle is dropped or the store is closed.
     pub(super) fn run(mut self, mut jobs: mpsc::Receiver<WriterJob>) {
         let mut closing = None;
         while closing.is_none() {
@@ -121,7 +122,7 @@ impl Writer {
         let before = self.metadata.batch;
         let attempt = catch_unwind(AssertUnwindSafe(|| self.write(jobs)));
         let (result, waiting) = attempt.unwrap_or_else(|_| {
-            let panicked = StoreError::new(StoreErrorKind::Corrupt, "the writer panicked");
+            let panicked = StoreError::new(StoreErrorKind::Corrupt, "the store's writer thread panicked");
             (Err(panicked), Vec::new())
         });
         match result {
@@ -129,13 +130,13 @@ impl Writer {
                 for (done, write_status) in waiting {
                     let _ = done.send(write_status);
                 }
-                // Nobody waits for this: beside their records on the disk these notes say nothing.
+                // Callers need not wait for this, because the durable records already supersede these start markers.
                 self.shared.journal.clear(ended);
                 if self.metadata.batch != before
                     && let Err(error) = self.shared.journal.record_batch(self.metadata.batch)
                 {
-                    // The batch is durable. Only the check at the next opening knows less.
-                    tracing::warn!(%error, "the last batch's number could not be noted");
+                    // The batch is still durable. Only the check for lost batches at the next open is weaker.
+                    tracing::warn!(%error, "the number of the last batch could not be written to the journal");
                 }
             }
             Err(cause) => {
@@ -148,8 +149,8 @@ impl Writer {
         }
     }
 
-    /// Makes the jobs durable; then, and not before, shows them in the table. What is left is to clear the notes of
-    /// claims that have ended.
+    /// Makes the jobs durable, and only then publishes their changes in the key table. Returns the journal slots that
+    /// still need to be cleared, and the callers to notify.
     fn write(&mut self, jobs: Vec<WriterJob>) -> (Result<Vec<Slot>, StoreError>, Vec<Waiting>) {
         let (mut pending, mut waiting) = (PendingBatch::default(), Vec::with_capacity(jobs.len()));
         for job in jobs {
@@ -195,7 +196,8 @@ impl Writer {
             let ended =
                 written.into_iter().flatten().filter_map(|write| self.shared.finish_write(write)).collect();
             if removes {
-                // Without a record beside it, a note would bring its claim back.
+                // Clear the markers before notifying callers. A marker whose record was deleted would restore its
+                // claim after a crash.
                 self.shared.journal.clear(ended);
                 return Vec::new();
             }
@@ -238,7 +240,7 @@ impl Writer {
         let PendingBatch { mut batch, written, relisted_keys, counted, appended, .. } = pending;
         let due = written.iter().flatten();
         let due = due.filter_map(|write| Some((write.next.expires_at()?, &write.key)));
-        // An accepted key is listed with its outcome.
+        // An accepted key does not expire, so it enters the expiry index only when its outcome is written.
         let never = self.shared.time.now().after(UNTIL_OUTCOME / 4 * 3);
         let due =
             due.filter(|(at, _)| *at < never).chain(relisted_keys.iter().map(|(at, key)| (*at, key))).collect();
@@ -275,7 +277,7 @@ impl Writer {
         encoding::expiry_key(at, self.last_list_id)
     }
 
-    /// Refuses what is still waiting and gives the files back.
+    /// Rejects the remaining jobs and closes the files.
     fn shut_down(self, mut jobs: mpsc::Receiver<WriterJob>) {
         let _ = self.shared.fatal_error.set(closed());
         jobs.close();
@@ -286,11 +288,11 @@ impl Writer {
         self.shared.abandon_writes();
         let Self { shared, disk, .. } = self;
         let held = shared.disk.write().unwrap_or_else(std::sync::PoisonError::into_inner).take();
-        // a database's own end flushes and can take a second: it is waited for here and on no other thread.
+        // Closing a database flushes it and can take a second, so that must happen on this thread.
         drop(held);
         if catch_unwind(AssertUnwindSafe(|| drop(disk))).is_err() {
             let (path, engine) = (shared.base.path.display(), shared.engine);
-            tracing::error!(%path, "{engine} panicked while it was closed");
+            tracing::error!(%path, "{engine} panicked while closing the database");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! fjall's verbs.
+//! Implements the embedded store's database traits for fjall.
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -13,8 +13,8 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::disk::{self, Change, Database, Disk, Entry, io_cause};
 use crate::store::embedded::encoding;
 
-/// What fjall may have to do before the next batch. It stops writers itself at 4 memtables and 20 tables, but
-/// for ever if the thread that should do it has died.
+/// The backlog of background work at which a flush waits. fjall itself stalls writers at 4 memtables and 20 tables,
+/// but then waits forever if its background thread has died.
 const MAX_SEALED_MEMTABLES: usize = 2;
 const MAX_L0_TABLES: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -22,10 +22,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub(super) struct FjallDisk {
     pub(super) db: fjall::Database,
     pub(super) keyspace: fjall::Keyspace,
-    /// Whether the keys of records are [spread](record::hash_prefixed). In the first stores they were not.
+    /// Whether record keys have a [hash prefix](encoding::hash_prefixed). The oldest stores do not use one.
     pub(super) has_hash_prefixes: bool,
     pub(super) path: PathBuf,
-    /// The last to go: whoever has it next finds fjall closed.
+    /// Declared last, so that the lock is released only after fjall has closed.
     pub(super) _lock: File,
 }
 
@@ -36,10 +36,10 @@ impl fmt::Debug for FjallDisk {
 }
 
 impl FjallDisk {
-    /// Waits until fjall is ready for another batch, or can never be.
+    /// Waits until fjall can take another flush. Returns an error if a background thread has failed.
     fn wait_for_capacity(&self) -> fjall::Result<()> {
         while self.keyspace.sealed_memtable_count() >= MAX_SEALED_MEMTABLES || self.keyspace.l0_table_count() >= MAX_L0_TABLES {
-            // Writes nothing, and fails once a thread of fjall's has.
+            // This writes nothing, but fails if one of fjall's background threads has failed.
             self.db.persist(PersistMode::Buffer)?;
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -55,7 +55,7 @@ impl Disk for FjallDisk {
     fn scan(&self, prefix: &[u8], after: &[u8], limit: usize) -> Result<Vec<Entry>, StoreError> {
         use std::ops::Bound::{Excluded, Included, Unbounded};
         let start = if after < prefix { Included(prefix) } else { Excluded(after) };
-        // With an end, or it would step over all that was removed behind the prefix.
+        // Give the range an upper bound. Otherwise fjall would step over all tombstones after the prefix.
         let end = prefix.iter().rposition(|byte| *byte < u8::MAX).and_then(|last| {
             let (byte, before) = prefix.get(..=last)?.split_last()?;
             Some([before, &[byte + 1]].concat())
@@ -77,7 +77,7 @@ impl Disk for FjallDisk {
     fn size(&self) -> Option<u64> {
         let (mut size, mut directories) = (0, vec![self.path.clone()]);
         while let Some(directory) = directories.pop() {
-            // Files come and go meanwhile.
+            // Ignore errors, because files are created and deleted during the scan.
             for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
                 match entry.metadata() {
                     Ok(metadata) if metadata.is_dir() => directories.push(entry.path()),
@@ -96,7 +96,7 @@ impl Database for FjallDisk {
         hash_prefixed.map_or(Cow::Borrowed(key), Cow::Owned)
     }
 
-    /// As a table, which fjall has whole or not at all, and syncs.
+    /// Ingests the writes as one table, which fjall adds atomically and syncs.
     fn write_durably(&self, writes: Vec<Change<'_>>, _: &[u8]) -> Result<(), StoreError> {
         let mut writes: Vec<_> = writes.into_iter().map(|(key, value)| (self.physical_key(key), value)).collect();
         writes.sort_unstable();
@@ -114,7 +114,7 @@ impl Database for FjallDisk {
     }
 }
 
-/// A new journal has a length of 64 MiB and takes nothing.
+/// Returns the space that a file really uses. A new journal is a sparse file with a length of 64 MiB.
 #[cfg(unix)]
 fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
     std::os::unix::fs::MetadataExt::blocks(metadata) * 512
@@ -137,7 +137,7 @@ pub(super) fn failed(error: fjall::Error) -> StoreError {
         Fjall::Io(_) | Fjall::Storage(Tree::Io(_)) => (StoreErrorKind::Unavailable, "the disk failed"),
         Fjall::Poisoned => (
             StoreErrorKind::Unavailable,
-            "fjall stopped, since a write of its own failed, as on a full disk; why, it has told the crate `log`",
+            "fjall stopped because a background write failed, for example on a full disk; it logged the cause through the `log` crate",
         ),
         _ => (StoreErrorKind::Corrupt, "the store's files are damaged"),
     };

@@ -1,7 +1,8 @@
-//! Looks at what leads into fjall's trees before fjall does: the roots, and the ends of the tables. fjall goes by what
-//! they say without a look at their checksums, or before it. It panics on much of what may be wrong, with locks held, or
-//! asks for as much memory as a damaged number says, and either ends the process. What they lead to are blocks, whose
-//! checksums fjall does look at first.
+//! Verifies the checksums of fjall's tree roots and table trailers before fjall opens them.
+//!
+//! fjall uses these structures without checking their checksums first. On damaged data it may panic while holding
+//! locks, or try to allocate as much memory as a corrupt length says, and either aborts the process. The data blocks
+//! need no check here, because fjall verifies them before use.
 
 use std::fs::{self, File};
 use std::io::{self, Cursor, ErrorKind, Read, Seek, SeekFrom};
@@ -9,12 +10,12 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-/// What the end of a file with sections begins with. Behind it are the checksum, the place and the length of the table
-/// of contents.
+/// The first bytes of a file's trailer. They are followed by the checksum, offset and length of the table of
+/// contents.
 const TRAILER_MAGIC: [u8; 6] = *b"SFA!\x01\0";
 
-/// Fails unless the folder's root names a state of its tree that is there as it was written, and so are the ends of that
-/// state's tables. Others don't count: a crash may leave some, and fjall takes them away.
+/// Checks the tree in `folder`: the version file that its root points to must be intact, and so must the trailers of
+/// that version's tables. Other tables are ignored, because a crash can leave orphans, which fjall deletes.
 pub(super) fn tree(folder: &Path) -> io::Result<()> {
     let read = |name: &str| fs::read(folder.join(name)).map_err(|error| in_file(name, &error));
     let root: [u8; 25] = read("current")?.try_into().map_err(|_| in_file("current", &damaged()))?;
@@ -32,7 +33,7 @@ pub(super) fn tree(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The file's table of contents, if that is as it was written.
+/// Reads the file's table of contents, and verifies its checksum.
 fn contents(mut file: impl Read + Seek) -> io::Result<Vec<u8>> {
     file.seek(SeekFrom::End(-38))?;
     let end: [u8; 38] = next(&mut file)?;
@@ -44,16 +45,16 @@ fn contents(mut file: impl Read + Seek) -> io::Result<Vec<u8>> {
     let (offset, len) = (u64::from_le_bytes(next(&mut end)?), u64::from_le_bytes(next(&mut end)?));
     file.seek(SeekFrom::Start(offset))?;
     let mut found = Vec::new();
-    // Never more than there is, whatever the length says.
+    // Read at most to the end of the file, in case the length is corrupt.
     file.take(len).read_to_end(&mut found)?;
     if xxh3_128(&found) == checksum { Ok(found) } else { Err(damaged()) }
 }
 
-/// The numbers of the tables of a state.
+/// Returns the IDs of the tables that a version file lists.
 fn tables(state: &[u8]) -> io::Result<Vec<u64>> {
     let contents = contents(Cursor::new(state))?;
     let mut sections = contents.as_slice();
-    // A mark, and how many there are.
+    // Skip the magic bytes and the number of sections.
     let _: [u8; 8] = next(&mut sections)?;
     let offset = loop {
         let (offset, _) = (u64::from_le_bytes(next(&mut sections)?), next::<8>(&mut sections)?);
@@ -73,7 +74,8 @@ fn tables(state: &[u8]) -> io::Result<Vec<u64>> {
         for _ in 0..runs {
             for _ in 0..u32::from_le_bytes(next(&mut state)?) {
                 ids.push(u64::from_le_bytes(next(&mut state)?));
-                // The whole table's checksum, which would cost reading all of it, and the sequence number.
+                // Skip the sequence number and the table's checksum. Verifying that would mean reading the whole
+                // table.
                 let _: [u8; 25] = next(&mut state)?;
             }
         }
@@ -88,7 +90,7 @@ fn next<const N: usize>(from: &mut impl Read) -> io::Result<[u8; N]> {
 }
 
 fn damaged() -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, "not as it was written")
+    io::Error::new(ErrorKind::InvalidData, "the file is damaged")
 }
 
 fn in_file(name: &str, error: &io::Error) -> io::Error {
@@ -104,7 +106,7 @@ mod tests {
     use crate::store::embedded::tests::on_fjall::suite::{complete, open};
     use crate::store::fjall::{FjallConfig, FjallStore};
 
-    /// The folders of both trees of a store that is closed, its own last.
+    /// Creates and closes a store, and returns the folders of its two trees: fjall's internal tree, then the store's.
     async fn trees(path: &Path) -> [PathBuf; 2] {
         let store = open(path).await;
         for id in 0..12 {
@@ -137,7 +139,8 @@ mod tests {
         open(dir.path()).await.close().await.unwrap();
     }
 
-    /// Some of these bytes are a length. fjall would ask for 160 GiB, and end the process.
+    /// Some of these bytes are a length. Without the check, fjall would try to allocate 160 GiB and abort the
+    /// process.
     #[tokio::test]
     async fn every_damaged_byte_in_a_table_trailer_is_detected() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! Opening fjall's files. fjall takes away what it does not find whole, so that is looked for before.
+//! Opens the fjall database of a store. fjall silently deletes data that it finds incomplete, so the files are
+//! checked first.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,29 +15,32 @@ use crate::store::embedded::BaseConfig;
 use crate::store::embedded::disk::{catch_panic, io_cause};
 use crate::store::embedded::open::{CREATING_MARKER, sync_directory};
 
-/// fjall's own directory in the store's.
+/// The subdirectory of the store that fjall uses.
 const DIRECTORY: &str = "db";
 
-/// The one keyspace: its name says how keys are written. The second is that of stores whose records are not spread.
+/// The name of the store's only keyspace identifies the key format. Stores with the legacy name have no hash
+/// prefixes.
 const KEYSPACE: &str = "einmal.2";
 const LEGACY_KEYSPACE: &str = "einmal";
-/// The folder that fjall gives to the first one; its own is 0.
+/// The folders of fjall's internal keyspace (0) and of the store's keyspace (1).
 const FOLDERS: [&str; 2] = ["keyspaces/0", "keyspaces/1"];
 
-/// Held while the store is open. fjall has a lock of its own, but takes it only after it has looked around,
-/// and what is left of a store whose making was cut off must go before that.
+/// The lock file that is held while the store is open. fjall has its own lock, but takes it only after inspecting the
+/// directory, and the leftovers of an interrupted creation must be deleted before that.
 const LOCK: &str = "einmal.lock";
 
-/// A table has up to 64 MiB, so this is for 16 GiB. fjall's default, 900, is nearly all that a process may
-/// have open as a rule.
+/// The size of fjall's file descriptor cache. A table has up to 64 MiB, so this covers 16 GiB. fjall's default of 900
+/// would use almost all of a typical process limit.
 const OPEN_FILES: usize = 256;
 
-/// One for tables, one for compaction.
+/// One thread for flushes, and one for compaction.
 const THREADS: usize = 2;
 
-/// Whether all is there that fjall would make anew, or take away the rest of, without a word: the mark of its
-/// version and the root of each tree. Its journal has nothing of ours. Whether the trees are whole can only be told
-/// under the lock: who has them open changes them.
+/// Returns whether fjall's version file and the root of each tree exist. If one is missing, fjall silently recreates
+/// it or deletes the rest of the tree.
+///
+/// fjall's journal is not required, because it holds none of the store's data. The trees' integrity is checked later,
+/// under the lock, because a process that has them open modifies them.
 pub(super) fn exists(path: &Path) -> bool {
     let database = path.join(DIRECTORY);
     database.join("version").is_file()
@@ -47,12 +51,12 @@ pub(super) fn open(base: &BaseConfig) -> Result<FjallDisk, StoreError> {
     let lock = lock(base)?;
     let database = base.path.join(DIRECTORY);
     let io = |error: io::Error| {
-        let detail = format!("its directory can't be made or read ({error})");
+        let detail = format!("its directory cannot be created or read ({error})");
         base.error(StoreErrorKind::Unavailable, &detail).with_source(error)
     };
     let creating = base.path.join(CREATING_MARKER).try_exists().map_err(io)?;
     if creating && database.try_exists().map_err(io)? {
-        // Cut off before anything was durable. fjall would stumble over its own half-made files.
+        // Creation was interrupted before any data was durable, and fjall cannot open its own partial files.
         fs::remove_dir_all(&database).map_err(io)?;
     }
     let opened = catch_panic("fjall", || {
@@ -71,11 +75,11 @@ pub(super) fn open(base: &BaseConfig) -> Result<FjallDisk, StoreError> {
             .map_err(failed)?;
         let has_hash_prefixes = creating || db.keyspace_exists(KEYSPACE);
         if !has_hash_prefixes && !db.keyspace_exists(LEGACY_KEYSPACE) {
-            let detail = "fjall no longer knows the store's keyspace";
+            let detail = "the store's keyspace is missing from the fjall database";
             return Err(StoreError::new(StoreErrorKind::Corrupt, detail));
         }
-        // Nothing is compressed, whatever features another crate has turned on in fjall: a build without them
-        // could not read it.
+        // Disable compression even if another crate enables it through fjall's features. A build without those
+        // features could not read the files.
         let options = || {
             fjall::KeyspaceCreateOptions::default()
                 .data_block_compression_policy(CompressionPolicy::disabled())
@@ -84,19 +88,19 @@ pub(super) fn open(base: &BaseConfig) -> Result<FjallDisk, StoreError> {
         Ok((db, keyspace, has_hash_prefixes))
     });
     let (db, keyspace, has_hash_prefixes) = opened.map_err(|error| {
-        // A file that is missing or ends too early is damage.
+        // A missing or truncated file means corruption, not a temporary failure.
         let kind = match error.kind() {
             StoreErrorKind::Unavailable if is_damage(&error) => StoreErrorKind::Corrupt,
             kind => kind,
         };
         let detail = match kind {
             StoreErrorKind::Locked => "is open elsewhere".to_owned(),
-            _ => format!("fjall can't open its files{}", io_cause(&error)),
+            _ => format!("fjall cannot open its files{}", io_cause(&error)),
         };
         base.error(kind, &detail).with_source(error)
     })?;
     if creating {
-        // The one directory of which fjall does not sync the last entry.
+        // fjall syncs all of its directories except for the last entry of this one.
         sync_directory(&database.join("keyspaces")).map_err(io)?;
     }
     Ok(FjallDisk { db, keyspace, has_hash_prefixes, path: database, _lock: lock })
@@ -112,7 +116,7 @@ fn lock(base: &BaseConfig) -> Result<File, StoreError> {
         if error.kind() == io::ErrorKind::WouldBlock {
             return base.error(StoreErrorKind::Locked, "is open elsewhere").with_source(error);
         }
-        let detail = format!("it can't be locked ({error})");
+        let detail = format!("it cannot be locked ({error})");
         base.error(StoreErrorKind::Unavailable, &detail).with_source(error)
     })
 }

@@ -1,4 +1,4 @@
-//! What is fjall's own: its files, damaged or half made, and its threads.
+//! Tests that are specific to fjall: damaged or partly created files, and failures of its background threads.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,7 +16,7 @@ async fn open_small(path: &Path) -> FjallStore {
     FjallStore::open(config).await.unwrap()
 }
 
-/// All files below `path`, by their names in it.
+/// Returns the contents of all files under `path`, by relative path.
 fn files(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let (mut found, mut directories) = (BTreeMap::new(), vec![path.to_owned()]);
     while let Some(directory) = directories.pop() {
@@ -33,7 +33,7 @@ fn files(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
-/// A store with keys in tables and in its journal.
+/// Creates and closes a store with enough data that fjall has written tables.
 async fn with_tables(path: &Path, keys: usize) {
     open_small(path).await.close().await.unwrap();
     let store = open_small(path).await;
@@ -49,6 +49,7 @@ async fn with_tables(path: &Path, keys: usize) {
     store.close().await.unwrap();
 }
 
+/// Returns damaged variants of a file's contents. `None` stands for deleting the file.
 fn damages(content: &[u8]) -> Vec<Option<Vec<u8>>> {
     let len = content.len();
     let changed = |change: &dyn Fn(&mut Vec<u8>)| {
@@ -76,7 +77,7 @@ fn damages(content: &[u8]) -> Vec<Option<Vec<u8>>> {
         changed(&|bytes| bytes[len / 2..].fill(0x5a)),
         changed(&|bytes| bytes[len * 9 / 10..].fill(0)),
         changed(&|bytes| bytes.iter_mut().step_by(97).for_each(|byte| *byte ^= 0xff)),
-        // The length of a table of contents, which those before hit only by chance.
+        // Corrupt the length of a table of contents, which the variants above hit only by chance.
         changed(&|bytes| {
             if let Some(at) = bytes.windows(4).rposition(|bytes| bytes == b"TOC!") {
                 bytes[at + 4..at + 8].fill(0xff);
@@ -85,7 +86,8 @@ fn damages(content: &[u8]) -> Vec<Option<Vec<u8>>> {
     ]
 }
 
-/// Whatever is done to a file, it being gone included: a typed error that stays, or a store with every key.
+/// After any damage to a file, including its deletion, the store either returns a persistent error or still has every
+/// key.
 #[tokio::test]
 async fn damaged_files_are_an_error_or_lose_nothing() {
     const KEYS: usize = 250;
@@ -135,8 +137,7 @@ async fn damaged_files_are_an_error_or_lose_nothing() {
     assert!(errors >= 60, "{errors}");
 }
 
-/// A table that can't be written is fjall's own thread's failure. It must not be silent, and must not have the
-/// writer wait for ever.
+/// A failure to write a table must be reported, and must not make the writer wait forever.
 #[tokio::test]
 async fn failure_on_a_fjall_background_thread_poisons_the_store() {
     let dir = tempfile::tempdir().unwrap();
@@ -156,12 +157,12 @@ async fn failure_on_a_fjall_background_thread_poisons_the_store() {
             assert_eq!(error.kind(), StoreErrorKind::Poisoned);
             break;
         }
-        assert!(id < 100_000, "nobody noticed");
+        assert!(id < 100_000, "the failure was never reported");
     }
     assert_eq!(store.close().await.unwrap_err().kind(), StoreErrorKind::Poisoned);
 }
 
-/// fjall itself would have it wait for ever.
+/// fjall's own write stall would wait forever in this situation.
 #[tokio::test]
 async fn a_writer_does_not_wait_for_a_thread_that_has_died() {
     use ::fjall::AbstractTree;
@@ -175,11 +176,11 @@ async fn a_writer_does_not_wait_for_a_thread_that_has_died() {
         assert!(disk.keyspace.tree.rotate_memtable().is_some());
     }
     disk.keyspace.tree.insert("key", "value", 2_000);
-    assert!(disk.keyspace.rotate_memtable().unwrap(), "now there is work, and it fails");
+    assert!(disk.keyspace.rotate_memtable().unwrap(), "a background flush must be scheduled");
     let (sender, response) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         sender.send(disk.write_durably(vec![(b"key", None)], &[])).unwrap();
-        // Not here: it would wait for the same.
+        // Dropping the database would wait for the dead thread too.
         std::mem::forget(disk);
     });
     let error = response.recv_timeout(std::time::Duration::from_secs(60)).unwrap().unwrap_err();
@@ -220,7 +221,7 @@ async fn store_being_created_elsewhere_is_left_untouched() {
     store.close().await.unwrap();
 }
 
-/// Whoever opens it without Einmal.
+/// The database is opened without Einmal, so only fjall's own lock is held.
 #[tokio::test]
 async fn database_opened_directly_with_fjall_is_reported_as_locked() {
     let dir = tempfile::tempdir().unwrap();
@@ -232,7 +233,7 @@ async fn database_opened_directly_with_fjall_is_reported_as_locked() {
     open_small(dir.path()).await;
 }
 
-/// The first stores had the keys of records as they are, in a keyspace of another name.
+/// The oldest stores have record keys without a hash prefix, in a keyspace with a different name.
 #[tokio::test]
 async fn legacy_store_without_hash_prefixes_still_works() {
     use ::fjall::{Database, KeyspaceCreateOptions};

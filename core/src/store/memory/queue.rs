@@ -1,4 +1,5 @@
-//! The queue of the store in memory. Its lock is taken before that of any key.
+//! The [`QueueStore`] implementation of the in-memory store. To avoid deadlocks, the queue lock is always taken
+//! before any shard lock.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,7 +24,7 @@ type Result<T> = std::result::Result<T, StoreError>;
 #[derive(Default)]
 pub(super) struct MemoryQueues(Mutex<(Queues, BTreeMap<Vec<u8>, Bytes>)>);
 
-/// Shows no body.
+/// Omits the message bodies.
 impl fmt::Debug for MemoryQueues {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("InMemory").finish_non_exhaustive()
@@ -35,7 +36,7 @@ impl MemoryStore {
         let (queues, rows) = &mut *self.queues.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut access = QueueAccess { queues, rows, now: self.time.now() };
         let response = call(&mut access);
-        // Numbers always can be encoded.
+        // Saving only encodes counters, which cannot fail.
         let _ = access.save();
         response
     }
@@ -130,10 +131,10 @@ impl QueueStore for MemoryStore {
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
-        self.access(|access| access.remove_dead_letter(queue, numbers, true))
+        self.access(|access| access.remove_dead_letters(queue, numbers, true))
     }
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
-        self.access(|access| access.remove_dead_letter(queue, numbers, false))
+        self.access(|access| access.remove_dead_letters(queue, numbers, false))
     }
 }

@@ -1,11 +1,11 @@
-//! Lists: part by part, and in each by the order of the keys.
+//! Lists the records of the in-memory store, shard by shard and in key order within each shard.
 
 use super::{MemoryStore, lock};
 use crate::error::StoreError;
 use crate::store::pagination::{self, PageCollector};
 use crate::store::{RecordPage, RecordQuery};
 
-/// A call that has looked at so many records begins no further part.
+/// A call that has scanned this many records does not start another shard.
 const MAX_SCANNED: usize = 50_000;
 
 impl MemoryStore {

@@ -1,3 +1,5 @@
+//! Tests of the in-memory store's internals. The conformance suite covers its behaviour.
+
 use super::*;
 use crate::claim::{Claim, Token, Verb};
 use crate::message::id::{MessageId, Scope};
@@ -14,7 +16,7 @@ async fn claim(store: &MemoryStore, id: usize) -> Claim {
     }
 }
 
-/// However often a key is touched or taken away, there is about one time to look at it.
+/// The heap holds about one entry per key, no matter how often keys are updated or removed.
 #[tokio::test]
 async fn expiry_heap_stays_proportional_to_the_number_of_records() {
     let store = MemoryStore::default();

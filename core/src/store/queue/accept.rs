@@ -1,4 +1,5 @@
-//! Work that is accepted first: its key and its entry are written together.
+//! Accepting work for later processing, such as jobs: the key and its queue entry are stored in one write. Also
+//! defines the progress note of an accepted entry.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,40 +14,46 @@ use crate::clock::Timestamp;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
 
-/// The retention of an accepted key: 200 years. Who works on its entry claims under this retention too, and has the real one
-/// only in the request that stores the outcome. So records need no new field, and older workers can read them.
+/// The retention of an accepted key until it has an outcome: 200 years.
+///
+/// The worker that processes the entry also claims the key with this retention, and passes the real retention only
+/// when it stores the outcome. This way records need no additional field, and older workers can still read them.
 pub const UNTIL_OUTCOME: Duration = Duration::from_secs(200 * 365 * 24 * 3600);
 
-/// The longest note, in bytes.
+/// The maximum length of a progress note, in bytes.
 pub const MAX_NOTE: usize = 1024;
 
-/// Asks for a key to be accepted.
+/// A request to accept an operation for later processing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptRequest {
-    /// Which operation.
+    /// The key of the operation.
     pub key: DedupKey,
-    /// What must be equal in a true repeat; `None` is not compared.
+    /// The fingerprint that a true duplicate must match. `None` skips the comparison.
     pub fingerprint: Option<Fingerprint>,
-    /// For a redrive: the key is opened again if it still stands failed in this generation.
+    /// For a redrive, the generation that failed. The key is reopened only if it is still marked as failed in that
+    /// generation.
     pub failed_in: Option<Fence>,
-    /// The work.
+    /// The queue entry that carries the work.
     pub entry: Entry,
 }
 
-/// Answers an [`AcceptRequest`].
+/// The response to an [`AcceptRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AcceptAnswer {
-    /// Key and entry are stored, and this is the operation's generation.
+    /// The key and the entry were stored. Contains the generation of the operation.
     Accepted(Fence),
-    /// Nothing was added: the key stands so. A call that is sent again gets this too.
+    /// The key already exists with this record, so nothing was added. A retry of a successful request also gets this
+    /// response.
     Known(Box<Record>),
-    /// The same key with another fingerprint.
+    /// The key already exists with a different fingerprint.
     Conflict,
 }
 
-/// How the record of a key changes when it is accepted. `next_fence` is as in [`claim`](crate::claim::state::claim).
+/// Decides whether to accept a key, and returns the change to its record together with the response. `next_fence` has
+/// the same meaning as in [`claim`](crate::claim::state::claim).
 ///
-/// A key that failed or lapsed without an entry is accepted, with its counters: nobody else would ever run it.
+/// A key that is waiting for a retry or whose lease has expired is accepted if it has no queue entry, because nothing
+/// else would ever run it. It keeps its counters.
 #[must_use]
 pub fn accept(
     record: Option<&Record>,
@@ -96,27 +103,27 @@ pub fn accept(
     (Change::Put(record), AcceptAnswer::Accepted(generation))
 }
 
-/// What is done with the note of an accepted entry.
+/// An operation on the progress note or the cancellation flag of an accepted entry.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Noting {
-    /// Nothing.
+    /// Reads the current state without changing it.
     Read,
-    /// Its handler says how far it is.
+    /// Replaces the note, which the handler uses to report its progress.
     Write(Bytes),
-    /// Somebody asks its handler to end. That is never taken back.
+    /// Asks the handler to stop. The request cannot be withdrawn.
     Cancel,
 }
 
-/// What is noted of an accepted entry.
+/// The progress note and the cancellation flag of an accepted entry.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// What its handler wrote last; empty at first.
+    /// The last note that the handler wrote. It is initially empty.
     pub note: Bytes,
-    /// Whether somebody has asked to cancel it.
+    /// Whether cancellation has been requested.
     pub cancel: bool,
 }
 
-/// A note can hold what the payload held: only its length is shown.
+/// Shows only the length of a note, because the note may contain payload data.
 impl fmt::Debug for Noting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,4 +1,4 @@
-//! What goes into a queue.
+//! Queue entries, and their names, IDs and delivery history.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,18 +13,20 @@ use crate::claim::Fence;
 use crate::error::InvalidSetting;
 use crate::message::id::{DedupKey, MAX_LEN, check};
 
-/// The most bytes that one operation sends. Only the body of a [job](crate::jobs::MAX_JOB) can be longer.
+/// The maximum number of bytes that one operation can send. Only the body of a [job](crate::jobs::MAX_JOB) can be
+/// larger.
 pub const MAX_BYTES: usize = 16 << 20;
 
-/// The name of a queue: 1 to 255 bytes, no control characters. A destination's queue has the destination's name.
+/// The name of a queue: 1 to 255 bytes without control characters. The queue of a destination is named after the
+/// destination.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QueueName(Arc<str>);
 
 impl QueueName {
-    /// Checks `name`.
+    /// Validates `name` and creates a queue name from it.
     ///
     /// # Errors
-    /// When it is empty, too long or has a control character.
+    /// Returns an error if the name is empty, is too long, or contains a control character.
     pub fn new(name: impl AsRef<str>) -> Result<Self, InvalidSetting> {
         match check("name", name.as_ref(), MAX_LEN) {
             Ok(()) => Ok(Self(name.as_ref().into())),
@@ -32,12 +34,12 @@ impl QueueName {
         }
     }
 
-    /// Of parts that were checked before.
+    /// Creates a queue name without validation. The caller must have validated its components.
     pub(crate) fn checked(name: String) -> Self {
         Self(name.into())
     }
 
-    /// The name.
+    /// Returns the name as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -66,25 +68,26 @@ impl<'de> Deserialize<'de> for QueueName {
     }
 }
 
-/// The id of an entry, the same for every delivery of it. Shown as a UUID of version 8.
+/// The ID of an entry, which is the same on every delivery. It is displayed as a version 8 UUID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct EntryId([u8; 16]);
 
 impl EntryId {
-    /// Of the entry that an operation calls `name`.
+    /// Derives the ID of the entry that an operation sends under `name`.
     #[must_use]
     pub fn named(key: &DedupKey, generation: Fence, name: &str) -> Self {
         Self::derive(key, generation, b'n', name.as_bytes())
     }
 
-    /// Of an operation's entry without a name, counted from 0.
+    /// Derives the ID of an operation's unnamed entry from its zero-based index, `count`.
     #[must_use]
     pub fn counted(key: &DedupKey, generation: Fence, count: u32) -> Self {
         Self::derive(key, generation, b'#', &count.to_be_bytes())
     }
 
     fn derive(key: &DedupKey, generation: Fence, kind: u8, name: &[u8]) -> Self {
-        // The encoded key says how long it is, and all but the name has a fixed length.
+        // The hash input is unambiguous: the encoded key is length-prefixed, and only the last field varies in
+        // length.
         let mut hash = Sha256::new();
         key.encode_with(|part| hash.update(part));
         hash.update(generation.get().to_be_bytes());
@@ -96,13 +99,13 @@ impl EntryId {
         )
     }
 
-    /// The id of these bytes, for a store.
+    /// Restores an ID from the bytes that a store has persisted.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(bytes)
     }
 
-    /// Its bytes.
+    /// Returns the bytes of the ID.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 16] {
         &self.0
@@ -121,39 +124,41 @@ impl fmt::Debug for EntryId {
     }
 }
 
-/// A message as a store keeps it.
+/// A message as it is stored in a queue.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Where it waits.
+    /// The queue that the entry belongs to.
     pub queue: QueueName,
-    /// Its id. A store does not compare ids.
+    /// The ID of the entry. A store does not check IDs for uniqueness.
     pub id: EntryId,
-    /// A hash of its ordering key; of its id where it has none. Evenly spread.
+    /// An evenly distributed hash of the ordering key, or of the ID if the message has no ordering key.
     pub order: u64,
-    /// It takes its place in the order after this time.
+    /// How long the entry is delayed before it joins the end of the queue.
     pub delay: Duration,
-    /// The whole message, which a store does not read.
+    /// The encoded message, which is opaque to the store.
     pub body: Bytes,
 }
 
-/// Shows no body.
+/// Omits the body.
 impl fmt::Debug for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Entry({} in {:?}, {} bytes)", self.id, self.queue.as_str(), self.body.len())
     }
 }
 
-/// What is written together with an outcome.
+/// The queue changes that are written atomically with an outcome.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Attached {
-    /// What its handler has sent, in order. Shared, for it is kept until the write is answered.
+    /// The messages that the handler sent, in order. They are reference-counted because the caller keeps them until
+    /// the store confirms the write.
     pub entries: Arc<[Entry]>,
-    /// The entry that its handler has worked on. It is removed whatever its shard's fence is: the claim vouches for that.
+    /// The entry that the handler processed. It is removed without checking the shard's fencing token, because the
+    /// claim already proves ownership.
     pub done: Option<(QueueName, Place)>,
 }
 
 impl Attached {
-    /// Whether there is nothing to write.
+    /// Returns whether there are no changes to write.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.done.is_none()
@@ -170,14 +175,15 @@ impl From<Vec<Entry>> for Attached {
     }
 }
 
-/// What has gone wrong with an entry.
+/// The record of an entry's unsuccessful delivery attempts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// The attempts that were charged to it.
+    /// The number of failures that counted as attempts.
     pub failures: u32,
-    /// How often it had to wait without being to blame.
+    /// The number of times the entry was postponed without counting an attempt.
     pub postponed: u32,
-    /// Why it was not delivered the last time, in at most [`MAX_REASON_LEN`](crate::MAX_REASON_LEN) bytes without a NUL.
+    /// The reason why the last delivery failed. It has at most [`MAX_REASON_LEN`](crate::MAX_REASON_LEN) bytes and
+    /// contains no NUL.
     pub last_error: Option<String>,
 }
 
@@ -186,7 +192,7 @@ mod tests {
     use super::*;
     use crate::message::id::{MessageId, Scope};
 
-    /// Consumers remember these ids, so they are a stored format.
+    /// Consumers deduplicate by these IDs, so the way they are derived must never change.
     #[test]
     fn entry_ids_are_stable_and_counted_ids_differ_from_named_ids() {
         let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("k").unwrap());

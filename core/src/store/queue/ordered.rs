@@ -1,10 +1,12 @@
-//! Queues on an ordered map with one writer: what the stores in memory, on sled and on fjall share.
+//! The queue implementation that the in-memory, sled and fjall stores share. It runs on any ordered key-value map
+//! with a single writer.
 //!
-//! `layout` says what is in the map, `lists` how an entry moves through it, `blocked` which keys wait. Leases are in memory only,
-//! and each queue is one shard: nobody outside of this process can hold one.
+//! `layout` defines the keys and values, `lists` moves entries between their states, and `blocked` tracks the blocked
+//! ordering keys. Only this process can access the map, so each queue has a single shard, and leases exist only in
+//! memory.
 //!
-//! A database steps over removed rows one by one, and a queue is made of them. So every scan begins at a row that is known to
-//! be there or behind it, and asks for no more than are counted.
+//! A queue leaves many tombstones behind, and a database scan has to step over each of them. Every scan therefore
+//! starts at or just before a row that is known to exist, and requests no more rows than the counters say there are.
 
 mod blocked;
 mod layout;
@@ -33,7 +35,8 @@ use crate::error::{StoreError, StoreErrorKind};
 
 type Result<T> = std::result::Result<T, StoreError>;
 
-/// What is known of the rows without reading them. After an error it is of no use any more.
+/// The in-memory state of all queues: counters, indexes and leases. After an error it may no longer match the rows,
+/// and must not be used.
 #[derive(Debug, Default)]
 pub(crate) struct Queues {
     lists: BTreeMap<QueueName, QueueLists>,
@@ -48,7 +51,7 @@ struct Lease {
     until: Timestamp,
 }
 
-/// The queues with their rows, at one moment.
+/// Exclusive access to the queues and their rows at one point in time. Its methods implement those of `QueueStore`.
 pub(crate) struct QueueAccess<'a> {
     pub(crate) queues: &'a mut Queues,
     pub(crate) rows: &'a mut dyn Rows,
@@ -57,7 +60,7 @@ pub(crate) struct QueueAccess<'a> {
 
 #[cfg(any(feature = "sled", feature = "fjall"))]
 impl Queues {
-    /// Fences begin behind `last_fence`.
+    /// Loads the queues from `rows`. New leases get fencing tokens above `last_fence`.
     pub(crate) fn open(rows: &dyn Rows, last_fence: Fence) -> Result<Self> {
         let mut lists = BTreeMap::new();
         for (name, counters) in layout::all(rows, &layout::COUNTERS_PREFIX)? {
@@ -69,18 +72,19 @@ impl Queues {
     }
 }
 
-/// Before a call, so that a wrong one is not taken for a failure of the rows.
+/// Rejects a note that is too long. Stores call this before they access the queue, so that an invalid request is not
+/// mistaken for a storage failure.
 pub(crate) fn check_note_len(noting: &Noting) -> Result<()> {
     match noting {
         Noting::Write(note) if note.len() > MAX_NOTE => Err(StoreError::new(
             StoreErrorKind::Misuse,
-            format!("a note has at most {MAX_NOTE} bytes, not {}", note.len()),
+            format!("a progress note can have at most {MAX_NOTE} bytes, but this one has {}", note.len()),
         )),
         _ => Ok(()),
     }
 }
 
-/// What is noted of an accepted entry.
+/// Reads the progress note and the cancellation flag of an accepted entry.
 pub(crate) fn progress(rows: &dyn Rows, id: EntryId) -> Result<Option<Progress>> {
     rows.get(&layout::note_key(id))?.map(|found| layout::decode(&found)).transpose()
 }
@@ -94,7 +98,7 @@ impl QueueAccess<'_> {
         self.queues.leases.get(queue).is_some_and(|lease| lease.shard == shard)
     }
 
-    /// Writes the counts that have changed. They must become durable together with the rows.
+    /// Writes the counters that have changed. They must become durable atomically with the rows.
     pub(crate) fn save(&mut self) -> Result<()> {
         self.queues.lists.iter_mut().try_for_each(|(name, lists)| lists.save(self.rows, name))
     }
@@ -198,8 +202,9 @@ impl QueueAccess<'_> {
         lists.page(self.rows, which, after, limit, self.now)
     }
 
-    /// Takes dead letters out: to `resend` them, or for good.
-    pub(crate) fn remove_dead_letter(&mut self, queue: &QueueName, numbers: Vec<u64>, resend: bool) -> Result<u64> {
+    /// Removes dead letters, and returns how many were found. They are requeued if `resend` is set, and deleted
+    /// otherwise.
+    pub(crate) fn remove_dead_letters(&mut self, queue: &QueueName, numbers: Vec<u64>, resend: bool) -> Result<u64> {
         let (now, (lists, rows)) = (self.now, self.lists(queue));
         numbers
             .into_iter()

@@ -1,4 +1,4 @@
-//! Holding shards, taking their entries, and saying what came of these.
+//! The types for consuming a queue: leasing shards, taking entries, and reporting the result for each entry.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,114 +8,123 @@ use bytes::Bytes;
 use super::{Counts, EntryId, History, QueueName};
 use crate::claim::Fence;
 
-/// How many entries of a key that is aside are given out at a time.
+/// The maximum number of entries of one blocked key that a `take` returns.
 pub const MAX_RUN: usize = 32;
 
-/// A part of a queue, under one holder.
+/// A partition of a queue, together with the fencing token of its holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Shard {
-    /// Which part.
+    /// The index of the shard within its queue.
     pub number: u32,
-    /// It stays while the holder does, also past a lease that nobody took over.
+    /// The fencing token. It changes only when the holder changes, so it survives an expired lease that no other
+    /// holder took over.
     pub fence: Fence,
 }
 
-/// A shard that is held.
+/// A holder's lease on a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShardLease {
-    /// Which, and under what fence.
+    /// The shard and its fencing token.
     pub shard: Shard,
-    /// For how long. Its holder counts that from before it asked.
+    /// The remaining duration of the lease. The holder measures it from before it sent the request.
     pub left: Duration,
-    /// It is beyond the holder's share, and is to be [released](super::QueueStore::release) once nothing of it is under way.
+    /// Whether the shard exceeds the holder's fair share. The holder should [release](super::QueueStore::release) it
+    /// once none of its entries are in flight.
     pub surplus: bool,
 }
 
-/// What a holder has of one queue.
+/// A holder's shard assignment for one queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holding {
-    /// Its shards.
+    /// The leases on the shards that it holds.
     pub leases: Vec<ShardLease>,
-    /// Whether a `take` of these would give or move anything. In doubt it is `true`, but not for an empty queue.
+    /// Whether a `take` on these shards would return or move any entry. A store that is unsure returns `true`, unless
+    /// the queue is empty.
     pub due: bool,
-    /// Of the whole queue.
+    /// The statistics of the whole queue.
     pub counts: Counts,
 }
 
-/// Asks for entries.
+/// A request for the next entries of a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Take {
-    /// Of which queue.
+    /// The queue to read.
     pub queue: QueueName,
-    /// Of which shards. None of them is passed over for ever because others have more.
+    /// The shards to read. Busy shards must not starve the others.
     pub shards: Vec<Shard>,
-    /// The numbers of entries that the caller has already, in rising order.
+    /// The numbers of the entries that the caller already has, in ascending order.
     pub skip: Vec<u64>,
-    /// The most entries.
+    /// The maximum number of entries to return.
     pub limit: usize,
-    /// The most bytes of bodies; passed by at most one entry.
+    /// The maximum total size of the returned bodies, in bytes. The last entry may exceed it.
     pub bytes: usize,
 }
 
-/// Answers a [`Take`].
+/// The response to a [`Take`] request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Takings {
-    /// Those of one key in their order.
+    /// The entries. Entries with the same ordering key are in queue order.
     pub entries: Vec<Taken>,
-    /// It stopped at a bound, and the next call may find more at once. It can do so without having given any.
+    /// Whether the call stopped at a limit, so that an immediate next call may return more. This can be `true` even
+    /// if `entries` is empty.
     pub more: bool,
 }
 
-/// Where an entry is, and under which fence it was taken.
+/// The position of an entry in its queue, and the fencing token under which it was taken.
+#[doc(alias = "Position")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Place {
-    /// Its shard.
+    /// The shard that contains the entry.
     pub shard: Shard,
-    /// No other entry of its queue ever has it. It stays when the entry goes aside.
+    /// The entry's sequence number, which is never reused within the queue. It does not change when the entry is
+    /// blocked.
     pub number: u64,
     /// See [`Entry::order`](super::Entry::order).
     pub order: u64,
 }
 
-/// An entry that is to be delivered.
+/// An entry that was taken from a queue for delivery.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Taken {
-    /// For the verdict.
+    /// The position to pass to [`finish`](super::QueueStore::finish).
     pub place: Place,
-    /// Its id.
+    /// The ID of the entry.
     pub id: EntryId,
-    /// The message.
+    /// The encoded message.
     pub body: Bytes,
-    /// Since it was stored; since it was due, if it was delayed.
+    /// The time since the entry was stored or, if it was delayed, since it became due.
     pub age: Duration,
-    /// As the last verdict left it.
+    /// The history that the last [`Verdict`] for this entry stored.
     pub history: History,
 }
 
-/// Shows no body.
+/// Omits the body.
 impl fmt::Debug for Taken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Taken({} at {:?}, {} bytes)", self.id, self.place, self.body.len())
     }
 }
 
-/// What came of an entry.
+/// The disposition of an entry after a delivery attempt.
+#[doc(alias = "Disposition")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Its destination has confirmed it: it is removed.
+    /// The destination confirmed the entry, so it is removed.
     Done,
-    /// It goes aside, and nothing of its key is given out for a time. Only for the first entry of a key.
+    /// The entry is retried after a delay, and its ordering key is blocked until then. This is valid only for the
+    /// first entry of a key.
     Wait {
-        /// For how long.
+        /// How long the key is blocked.
         delay: Duration,
-        /// Replaces the entry's.
+        /// The new history of the entry.
         history: History,
     },
-    /// It becomes a dead letter, and its key goes on.
+    /// The entry becomes a dead letter, and the later entries of its key continue.
+    #[doc(alias = "DeadLetter")]
     Bury {
-        /// A short code, by which dead letters are counted.
+        /// A short reason code, by which the statistics group dead letters.
         reason: String,
-        /// Replaces the entry's.
+        /// The new history of the entry.
         history: History,
     },
 }

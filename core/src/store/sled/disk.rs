@@ -1,7 +1,7 @@
-//! sled's verbs, and what makes its writes durable.
+//! Implements the embedded store's database traits for sled, and makes its writes durable.
 //!
-//! Measured of sled 0.34.7: an insert that returned is lost with the process, `flush` is no fsync on Linux, and many
-//! `flush_async` at once deadlock.
+//! Tests of sled 0.34.7 showed that a completed insert is lost if the process dies, that `flush` is not an fsync on
+//! Linux, and that many concurrent calls of `flush_async` deadlock.
 
 use std::error::Error;
 use std::fs::File;
@@ -14,12 +14,12 @@ use super::watchdog::FlushWatchdog;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::disk::{self, Change, Database, Disk, Entry, io_cause};
 
-/// sled, and the file handle that makes its writes durable.
+/// A sled database, with the file handle that is used to sync it.
 pub(super) struct SledDisk {
     pub(super) db: sled::Db,
-    /// A second handle of sled's file. On Linux sled's `flush` ends in `sync_file_range`, which syncs neither
-    /// the file's length nor the drive's cache; measured, a database flushed that way does not open after a
-    /// power loss. `sync_data` of any handle of the same file does what `flush` promises.
+    /// A second handle to sled's file. On Linux, sled's `flush` uses `sync_file_range`, which syncs neither the
+    /// file's length nor the drive's cache. In tests, a database that was flushed this way did not open after a power
+    /// loss. Calling `sync_data` on any handle to the file provides the missing guarantee.
     pub(super) file: File,
     pub(super) watchdog: FlushWatchdog<sled::Db>,
 }
@@ -52,9 +52,9 @@ impl Disk for SledDisk {
 }
 
 impl Database for SledDisk {
-    /// One by one: sled shuts out all readers while it takes in a batch, and is a fifth to a quarter slower at it.
+    /// Writes the keys one by one, because a sled batch blocks all readers and is 20 to 25 % slower.
     fn write_durably(&self, mut writes: Vec<Change<'_>>, last: &[u8]) -> Result<(), StoreError> {
-        // Neighbours are on one page.
+        // Sort, because adjacent keys share a page.
         writes.sort_unstable_by_key(|(key, _)| *key);
         for is_last in [false, true] {
             catch_panic(|| {
@@ -72,7 +72,7 @@ impl Database for SledDisk {
     }
 }
 
-/// sled panics on some damaged files; its panics end here.
+/// Runs `call` and converts a panic into an error, because sled panics on some damaged files.
 pub(super) fn catch_panic<T>(call: impl FnOnce() -> Result<T, DiskError>) -> Result<T, StoreError> {
     disk::catch_panic("sled", || Ok(call()?))
 }
@@ -82,7 +82,7 @@ pub(super) struct DiskError(Box<dyn Error + Send + Sync>);
 impl From<sled::Error> for DiskError {
     fn from(error: sled::Error) -> Self {
         match error {
-            // It does not say that this is its cause.
+            // Unwrap the I/O error, because sled does not expose it through `source`.
             sled::Error::Io(error) => Self(error.into()),
             error => Self(error.into()),
         }

@@ -1,4 +1,4 @@
-//! Opening sled's files. Nothing is deleted; a snapshot that sled has not finished is moved, see
+//! Opens the sled database of a store. Nothing is deleted, but unfinished snapshots are renamed; see
 //! [`quarantine_snapshots`].
 
 use std::fs::{self, File};
@@ -13,52 +13,53 @@ use crate::store::embedded::BaseConfig;
 use crate::store::embedded::disk::io_cause;
 use crate::store::embedded::journal::write_at;
 
-/// What the names of files begin with that are set aside: sled looks at none of them.
+/// The prefix for the names of quarantined files. sled ignores files with this prefix.
 const QUARANTINE_PREFIX: &str = "einmal.aside.";
 
-/// sled keeps a page of more than a quarter of a segment in a file of its own, which it never syncs. A page
-/// has at most 17 entries; with ours, of at most 9 KiB, this keeps every page in the one file that we sync.
+/// sled's segment size. sled stores a page that exceeds a quarter of a segment in a separate file, which it never
+/// syncs. A page has at most 17 entries, and ours have at most 9 KiB each, so this size keeps every page in the main
+/// file.
 pub(super) const SEGMENT: usize = 1 << 20;
 
 pub(super) fn open(base: &BaseConfig) -> Result<SledDisk, StoreError> {
-    // What is not there, or can't be read, is sled's to make or to complain of.
+    // Ignore I/O errors here. sled creates a missing file, and reports an unreadable file itself.
     let find_damage = || repair::find(&File::open(base.path.join("db"))?, repair::replay_start(&base.path)?);
     if let Some((at, _)) = find_damage().unwrap_or_default().first() {
-        let detail = format!("byte {at} of its file `db` is damaged, and an export can mend it");
+        let detail = format!("byte {at} of its file `db` is damaged; `einmal export` can repair it");
         return Err(base.error(StoreErrorKind::Corrupt, &detail));
     }
     let db = match open_sled(base) {
         Err(error) if error.kind() == StoreErrorKind::Corrupt => match quarantine_snapshots(&base.path) {
             Ok(true) => open_sled(base)?,
             Ok(false) => return Err(error),
-            // Somebody has opened it meanwhile.
+            // Another process has opened the store in the meantime.
             Err(held) if is_contended(&held) => return Err(locked(base).with_source(error)),
             Err(failed) => {
                 let path = base.path.display();
-                tracing::warn!(%path, error = %failed, "nothing could be set aside");
+                tracing::warn!(%path, error = %failed, "unfinished sled snapshots could not be renamed");
                 return Err(error);
             }
         },
         opened => opened?,
     };
     let file = File::options().read(true).write(true).open(base.path.join("db")).map_err(|error| {
-        let detail = format!("sled's file is not where it should be ({error})");
+        let detail = format!("sled's file `db` cannot be opened for syncing ({error})");
         base.error(StoreErrorKind::Unavailable, &detail).with_source(error)
     })?;
     let watchdog = FlushWatchdog::start().map_err(|error| {
-        let detail = format!("a thread can't be started ({error})");
+        let detail = format!("a thread could not be started ({error})");
         base.error(StoreErrorKind::Unavailable, &detail).with_source(error)
     })?;
     Ok(SledDisk { db, file, watchdog })
 }
 
-/// Sets right the single bytes that are damaged; how many.
+/// Repairs single damaged bytes in sled's file, and returns their number.
 pub(super) fn repair(directory: &Path) -> io::Result<u64> {
     let file = File::options().read(true).write(true).open(directory.join("db"))?;
     if repair::find(&file, 0)?.is_empty() {
         return Ok(0);
     }
-    // Again under sled's lock: who has it writes there.
+    // Repeat the search under sled's lock, because a process that holds the lock may be writing to the file.
     file.try_lock()?;
     let found = repair::find(&file, 0)?;
     found.iter().try_for_each(|(at, byte)| write_at(&file, &[*byte], *at))?;
@@ -67,7 +68,7 @@ pub(super) fn repair(directory: &Path) -> io::Result<u64> {
 }
 
 fn open_sled(base: &BaseConfig) -> Result<sled::Db, StoreError> {
-    // sled's own flusher only logs its failures, and then stops for good.
+    // Disable sled's background flusher, which only logs a failure and then stops permanently.
     let settings = sled::Config::new()
         .path(&base.path)
         .cache_capacity(base.cache_bytes)
@@ -81,23 +82,23 @@ fn open_sled(base: &BaseConfig) -> Result<sled::Db, StoreError> {
     });
     opened.map_err(|error| {
         if is_locked {
-            // Without sled's own words, which are those of a disk that failed.
+            // Omit sled's error, because it reads like a disk failure.
             return locked(base);
         }
         let kind = if is_io(&error) { StoreErrorKind::Unavailable } else { StoreErrorKind::Corrupt };
-        let detail = format!("sled can't open its files{}", io_cause(&error));
+        let detail = format!("sled cannot open its files{}", io_cause(&error));
         base.error(kind, &detail).with_source(error)
     })
 }
 
-/// Takes snapshots that sled has not finished out of its sight, and says whether there was one.
+/// Renames unfinished snapshots so that sled ignores them, and returns whether there were any.
 ///
-/// sled makes a snapshot when it opens, in a file that it gives its real name once it is synced. One that was
-/// cut short counts as a snapshot all the same, so that sled never opens again, though it needs none of them:
-/// all that they say is in its log.
+/// On opening, sled writes a snapshot to a temporary file, and renames it once it is synced. sled mistakes a
+/// truncated temporary file for a real snapshot, and then fails to open every time. Snapshots are safe to remove,
+/// because all of their data is also in the log.
 fn quarantine_snapshots(path: &Path) -> io::Result<bool> {
-    // sled has let go of its lock by now, and may have failed before it had it. Whoever has it may be
-    // writing just such a file.
+    // Take sled's lock. sled has released it, or failed before taking it, so another process could be writing a
+    // snapshot right now.
     let lock = File::options().read(true).write(true).open(path.join("db"))?;
     lock.try_lock()?;
     let mut moved = false;
@@ -107,10 +108,10 @@ fn quarantine_snapshots(path: &Path) -> io::Result<bool> {
         if !text.starts_with("snap.") || !text.ends_with(".generating") {
             continue;
         }
-        // An older one of that name is replaced: sled tried to write the same thing.
+        // This replaces an older file of the same name, which was an attempt to write the same snapshot.
         let new_name = format!("{QUARANTINE_PREFIX}{text}");
         fs::rename(path.join(&name), path.join(&new_name))?;
-        tracing::warn!(path = %path.display(), aside = %new_name, "set aside a snapshot that sled has not finished");
+        tracing::warn!(path = %path.display(), aside = %new_name, "renamed an unfinished sled snapshot so that sled ignores it");
         moved = true;
     }
     Ok(moved)
@@ -124,7 +125,7 @@ fn is_contended(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::WouldBlock
 }
 
-/// The disk failed, rather than what is on it. A file that ends too early is damaged.
+/// Returns whether the error is a disk failure, as opposed to corruption. A truncated file counts as corruption.
 fn is_io(error: &StoreError) -> bool {
     let source = std::error::Error::source(error).and_then(|source| source.downcast_ref::<io::Error>());
     source.is_some_and(|io| io.kind() != io::ErrorKind::UnexpectedEof)

@@ -1,10 +1,12 @@
-//! Single damaged bytes in sled's log.
+//! Detects single damaged bytes in sled's log, and computes their original values.
 //!
-//! sled takes a message with a wrong checksum for the end of its log, and overwrites all that is behind it. So such
-//! messages are looked for before it opens. Where one byte is wrong, the checksum tells which, and what it was.
+//! sled treats a message with a wrong checksum as the end of its log, and overwrites everything after it. The log is
+//! therefore checked before sled opens it. If exactly one byte is wrong, the checksum reveals its position and its
+//! original value.
 //!
-//! The file is made of segments. Each has a head (sum, place in the log, and one more number), and then messages: sum,
-//! kind, three numbers (length, segment, page), body. This is the form of sled 0.34.7, which is pinned.
+//! The file consists of segments. Each segment has a header (checksum, offset in the log, and one more number),
+//! followed by messages. A message has a checksum, a kind, three variable-length integers (length, segment, page) and
+//! a body. This is the format of sled 0.34.7, the pinned version.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -13,12 +15,12 @@ use std::path::Path;
 use super::open::SEGMENT;
 
 const SEGMENT_HEADER_LEN: usize = 20;
-/// The longest head of a message. None begins nearer to its segment's end.
+/// The maximum length of a message header. No message starts closer than this to the end of its segment.
 const MAX_MESSAGE_HEADER_LEN: usize = 32;
-/// Of CRC-32.
+/// The CRC-32 polynomial.
 const POLYNOMIAL: u32 = 0xEDB8_8320;
 
-/// From which place on sled reads its log when it opens: its newest snapshot knows the rest.
+/// Returns the log offset from which sled replays its log on opening. Its newest snapshot covers everything before.
 pub(super) fn replay_start(directory: &Path) -> io::Result<u64> {
     let log_offset = |name: &str| u64::from_str_radix(name.strip_prefix("snap.")?, 16).ok();
     Ok(fs::read_dir(directory)?
@@ -28,7 +30,7 @@ pub(super) fn replay_start(directory: &Path) -> io::Result<u64> {
         .unwrap_or(0))
 }
 
-/// Where in the file a byte is damaged, and what it was; from the place `from` in the log on.
+/// Returns the file offset and the original value of each damaged byte, starting at the log offset `from`.
 pub(super) fn find(mut file: &File, from: u64) -> io::Result<Vec<(u64, u8)>> {
     let (mut found, mut segment, len) = (Vec::new(), Vec::new(), SEGMENT as u64);
     for start in (0..file.metadata()?.len()).step_by(SEGMENT) {
@@ -48,14 +50,14 @@ pub(super) fn find(mut file: &File, from: u64) -> io::Result<Vec<(u64, u8)>> {
     Ok(found)
 }
 
-/// Of a segment in the log, if its head is whole.
+/// Returns a segment's offset in the log, if its header is intact.
 fn log_offset(segment: &[u8]) -> Option<u64> {
     let (checksum, rest) = segment.get(..SEGMENT_HEADER_LEN)?.split_first_chunk()?;
     let log_offset = u64::from_le_bytes(*rest.first_chunk()?) ^ (u64::MAX >> 1);
     (u32::from_le_bytes(*checksum) == !crc32fast::hash(rest)).then_some(log_offset)
 }
 
-/// Mends the messages of the segment of this `number`, and says where.
+/// Repairs the messages of the segment with this `number` in memory, and returns the offsets of the repaired bytes.
 fn repair_messages(segment: &mut [u8], number: u64) -> Vec<usize> {
     let intact = |bytes: &[u8]| Message::at(bytes, number).filter(|message| message.checksum_diff == 0);
     let (mut at, mut flipped) = (SEGMENT_HEADER_LEN, Vec::new());
@@ -64,7 +66,7 @@ fn repair_messages(segment: &mut [u8], number: u64) -> Vec<usize> {
             at += message.len;
             continue;
         }
-        // What a crash has torn could fit its sum by chance, but has no whole message right behind it.
+        // A torn write could match its checksum by chance, but it would not be followed by an intact message.
         let is_followed = |rest: &[u8]| {
             intact(rest).is_some_and(|Message { len, .. }| {
                 at + len + MAX_MESSAGE_HEADER_LEN > SEGMENT || rest.get(len..).and_then(intact).is_some()
@@ -77,14 +79,14 @@ fn repair_messages(segment: &mut [u8], number: u64) -> Vec<usize> {
     flipped
 }
 
-/// A place, and the bits that are wrong there.
+/// The offset of a byte, and a mask of its flipped bits.
 type Flip = (usize, u8);
 
 fn all_flips(bytes: usize) -> impl Iterator<Item = Flip> {
     (0..bytes).flat_map(|at| (1..=u8::MAX).map(move |bits| (at, bits)))
 }
 
-/// Takes back the first of `flips` that makes `bytes` whole, and says where.
+/// Applies the first of `flips` that makes `bytes` intact, and returns its offset.
 fn repair(
     bytes: &mut [u8],
     flips: impl Iterator<Item = Flip>,
@@ -103,12 +105,13 @@ fn repair(
 struct Message {
     header: usize,
     len: usize,
-    /// The bits in which its sum differs from that of its bytes.
+    /// The XOR of the stored checksum and the computed checksum. It is 0 if the message is intact.
     checksum_diff: u32,
 }
 
 impl Message {
-    /// The one that `bytes` begin with, if it says that it is of this segment: others are left of earlier use.
+    /// Parses the message at the start of `bytes`. Returns `None` if it belongs to a different segment, which means
+    /// that it is left over from an earlier use of this space.
     fn at(bytes: &[u8], segment: u64) -> Option<Self> {
         let (checksum, checksummed) = bytes.split_first_chunk()?;
         let (_, rest) = checksummed.split_first().filter(|(kind, _)| **kind != 0)?;
@@ -122,12 +125,13 @@ impl Message {
         Some(Self { header, len: header + body.len(), checksum_diff: u32::from_le_bytes(*checksum) ^ !hasher.finalize() })
     }
 
-    /// A CRC is linear: run backwards, its difference is a single byte at the place that made it. `None` where no place
-    /// fits, or more than one.
+    /// Locates a single damaged byte in the body. A CRC is linear, so when the checksum difference is run backwards
+    /// through the CRC, it shrinks to one byte at the position of the damage. Returns `None` unless exactly one
+    /// position fits.
     fn flip_in_body(&self) -> Option<Flip> {
         let bit_back = |checksum: u32, _| if checksum >> 31 == 1 { ((checksum ^ POLYNOMIAL) << 1) | 1 } else { checksum << 1 };
         let back = std::iter::successors(Some(self.checksum_diff), |checksum| Some((0..8).fold(*checksum, bit_back)));
-        // The head is summed last, without its sum.
+        // The checksum covers the header after the body, and excludes the checksum field itself.
         let back = back.skip(1 + self.header - size_of::<u32>());
         let mut flips =
             (self.header..self.len).rev().zip(back).filter_map(|(at, checksum)| Some((at, u8::try_from(checksum).ok()?)));
@@ -135,7 +139,7 @@ impl Message {
     }
 }
 
-/// A number of 1 to 9 bytes, and what is behind it.
+/// Parses one of sled's variable-length integers (1 to 9 bytes), and returns it with the remaining bytes.
 fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
     match bytes {
         [only @ ..=240, rest @ ..] => Some(((*only).into(), rest)),

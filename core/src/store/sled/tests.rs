@@ -1,4 +1,4 @@
-//! What is sled's own: its snapshots, its damaged files, its second handle.
+//! Tests that are specific to sled: syncing its file, unfinished snapshots, and damaged files.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -24,7 +24,7 @@ async fn foreign_database_is_refused() {
     assert_eq!(error(dir.path()).await.kind(), StoreErrorKind::Corrupt);
 }
 
-/// /dev/null takes every write and can't be synced.
+/// `/dev/null` accepts every write, but syncing it fails.
 #[cfg(target_os = "linux")]
 #[test]
 fn failed_sync_of_the_sled_file_is_an_error() {
@@ -37,7 +37,7 @@ fn failed_sync_of_the_sled_file_is_an_error() {
     assert!(error.to_string().contains("the disk failed (Invalid argument"), "{error}");
 }
 
-/// The number of the last batch says that all up to it is there: a crash may come after any of the writes.
+/// Recovery trusts that all batches up to the stored number are complete, and a crash can happen after any write.
 #[test]
 fn batch_number_is_written_after_all_other_keys() {
     let dir = tempfile::tempdir().unwrap();
@@ -54,20 +54,20 @@ fn batch_number_is_written_after_all_other_keys() {
     assert_eq!(seen.join().unwrap(), keys.len());
 }
 
-/// A store that was opened twice, so that sled has made a snapshot.
+/// Fills a store in two sessions, so that sled has written a snapshot.
 async fn twice_opened(path: &Path, keys: usize) {
     fill(path, 0..keys / 2).await;
     fill(path, keys / 2..keys).await;
 }
 
-/// What the files that begin with `prefix` hold.
+/// Returns the contents of the files whose names start with `prefix`.
 fn contents(path: &Path, prefix: &str) -> BTreeMap<String, Vec<u8>> {
     let names = files(path).into_keys().map(|name| name.into_string().unwrap());
     let ours = names.filter(|name| name.starts_with(prefix));
     ours.map(|name| (name.clone(), fs::read(path.join(name)).unwrap())).collect()
 }
 
-/// sled's temporary file, left behind by a kill or a full disk, counts as a snapshot when it opens again.
+/// A crash or a full disk can leave sled's temporary snapshot file behind, and sled then mistakes it for a snapshot.
 #[tokio::test]
 async fn unfinished_snapshot_is_quarantined() {
     const KEYS: usize = 40;
@@ -80,7 +80,7 @@ async fn unfinished_snapshot_is_quarantined() {
     let left = [Vec::new(), half, intact[..intact.len() - 1].to_vec(), vec![0; 4096], vec![0xa5; 4096]];
     for name in [format!("{snapshot}.generating"), later] {
         for content in &left {
-            // sled takes its old snapshots away when it makes a new one.
+            // Restore the original snapshot, because sled deletes old snapshots when it writes a new one.
             for newer in contents(path, "snap.").into_keys().filter(|newer| *newer != snapshot) {
                 fs::remove_file(path.join(newer)).unwrap();
             }
@@ -94,10 +94,10 @@ async fn unfinished_snapshot_is_quarantined() {
             store.close().await.unwrap();
             assert!(!path.join(&name).exists());
             let quarantined = format!("einmal.aside.{name}");
-            assert_eq!(&contents(path, "einmal.aside.")[&quarantined], content, "it is kept");
+            assert_eq!(&contents(path, "einmal.aside.")[&quarantined], content, "the snapshot's contents must be kept");
         }
     }
-    assert_eq!(contents(path, "einmal.aside.").len(), 2, "a later one of the same name replaces it");
+    assert_eq!(contents(path, "einmal.aside.").len(), 2, "a snapshot of the same name must be replaced");
 }
 
 #[tokio::test]
@@ -107,7 +107,7 @@ async fn unfinished_snapshot_of_an_open_store_is_left_untouched() {
     let name = "snap.0FFFFFFFFFFFFFFF.generating";
     fs::write(dir.path().join(name), "half of").unwrap();
     assert_eq!(error(dir.path()).await.kind(), StoreErrorKind::Locked);
-    // sled reads this file before it has the lock.
+    // sled reads this file before it takes its lock.
     let conf = fs::read(dir.path().join("conf")).unwrap();
     fs::write(dir.path().join("conf"), vec![0xa5; conf.len()]).unwrap();
     assert_eq!(error(dir.path()).await.kind(), StoreErrorKind::Locked);
@@ -119,13 +119,14 @@ async fn unfinished_snapshot_of_an_open_store_is_left_untouched() {
     assert!(dir.path().join(format!("einmal.aside.{name}")).exists());
 }
 
-/// Whatever is done to the files: a typed error and nothing gone, or a store with every key.
+/// After any damage to a file, the store either returns a `Corrupt` error and deletes nothing, or still has every
+/// key.
 #[tokio::test]
 async fn damaged_files_are_an_error_or_lose_nothing() {
     const KEYS: usize = 300;
     let dir = tempfile::tempdir().unwrap();
     let intact = dir.path().join("whole");
-    // sled makes its snapshot when it reads its log: of the first half of it.
+    // sled writes a snapshot when it is reopened, so the snapshot covers the first half of the keys.
     twice_opened(&intact, KEYS).await;
     let snapshots = files(&intact).into_keys().filter(|name| name.to_str().unwrap().starts_with("snap."));
     let mut names: Vec<_> = snapshots.map(|name| name.into_string().unwrap()).collect();
@@ -141,7 +142,7 @@ async fn damaged_files_are_an_error_or_lose_nothing() {
                 fs::copy(intact.join(&file), path.join(&file)).unwrap();
             }
             let mut bytes = fs::read(path.join(&name)).unwrap();
-            // sled's file goes on with zeroes to the end of its segment.
+            // Ignore the zeroes that pad sled's file to the end of a segment.
             let len = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
             match damage {
                 0 => bytes.clear(),
@@ -163,7 +164,7 @@ async fn damaged_files_are_an_error_or_lose_nothing() {
                 Err(error) => {
                     errors += 1;
                     assert_eq!(error.kind(), StoreErrorKind::Corrupt, "{name} {damage}: {error:?}");
-                    // sled makes its snapshot anew when it can; its data stay, and so does the error.
+                    // sled may rewrite its snapshot, but its data files must remain and the error must persist.
                     let after = files(&path);
                     assert!(["db", "conf"].iter().all(|file| after.contains_key(OsStr::new(file))));
                     let again = SledStore::open(SledConfig::new(&path).unwrap()).await.unwrap_err();

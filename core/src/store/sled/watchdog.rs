@@ -1,25 +1,26 @@
-//! Wakes a flush that sled has forgotten.
+//! A watchdog for a lost wake-up in sled's `flush`.
 //!
-//! sled 0.34.7 writes a batch in two buffers, on threads of its own. When the write of the first one fails (in
-//! `exit_reservation`), it keeps the error for good, but does not wake who waits in `flush`; and when the second one
-//! was written before that, nothing else does. The flush then never returns, and a store on a failing disk would
-//! hang instead of saying so: seen once, when a file system became read-only between the two. Any other flush finds
-//! the error at once, and wakes them all.
+//! sled 0.34.7 writes a batch in two buffers on background threads. If writing the first buffer fails (in
+//! `exit_reservation`), sled stores the error but does not wake the threads that wait in `flush`. If the second
+//! buffer was already written, nothing else wakes them either, so the store would hang instead of reporting the disk
+//! failure. This was observed once, when a file system became read-only between the two writes.
+//!
+//! Any later flush sees the error immediately and wakes all waiters, so the watchdog starts such a flush.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{io, thread};
 
-/// How long after an error a flush may hang.
+/// How often the watchdog checks for an error, and so how long a failed flush can hang.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is looked after.
+/// The database operations that the watchdog needs. Tests provide a fake implementation.
 pub(super) trait Flush: Clone + Send + 'static {
-    /// May hang although it has failed.
+    /// Flushes the database. This may hang after a write has failed.
     fn flush(&self) -> sled::Result<()>;
 
-    /// Whether a write has failed.
+    /// Returns whether a write has failed.
     fn has_failed(&self) -> bool;
 }
 
@@ -33,14 +34,14 @@ impl Flush for sled::Db {
     }
 }
 
-/// Looks after the flushes of one thread.
+/// Supervises the flushes of one thread.
 pub(super) struct FlushWatchdog<F> {
     flushing: Arc<Flushing<F>>,
-    /// Its end is the thread's.
+    /// Dropping this sender stops the watchdog thread.
     _alive: mpsc::Sender<()>,
 }
 
-/// The database that is being flushed now.
+/// The database that is currently being flushed, if any.
 struct Flushing<F>(Mutex<Option<F>>);
 
 impl<F> Flushing<F> {
@@ -49,7 +50,7 @@ impl<F> Flushing<F> {
     }
 }
 
-/// The flush has ended, also when sled panics.
+/// Marks the flush as finished when it is dropped, even if sled panics.
 struct FlushGuard<'a, F>(&'a Flushing<F>);
 
 impl<F> Drop for FlushGuard<'_, F> {
@@ -65,7 +66,8 @@ impl<F: Flush> FlushWatchdog<F> {
         let watched = Arc::clone(&flushing);
         thread::Builder::new().name("einmal-sled-watch".to_owned()).spawn(move || {
             while ended.recv_timeout(CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                // Under the lock: a handle of ours must not outlive the flush, and keep the files from their end.
+                // Use the database under the lock instead of cloning it. A clone could outlive the flush and keep the
+                // files open.
                 if let Some(db) = &*watched.lock()
                     && db.has_failed()
                 {
@@ -90,7 +92,7 @@ mod tests {
 
     use super::*;
 
-    /// Its first flush is woken by the second one only, as sled's is.
+    /// A fake database whose first flush hangs until a second flush wakes it, like sled's.
     #[derive(Clone, Default)]
     struct LostWakeup(Arc<(AtomicUsize, Mutex<bool>, Condvar)>);
 
@@ -120,6 +122,6 @@ mod tests {
         assert_eq!(db.0.0.load(Ordering::SeqCst), 2);
         let weak = Arc::downgrade(&db.0);
         drop(db);
-        assert!(weak.upgrade().is_none(), "no handle is kept beyond the flush");
+        assert!(weak.upgrade().is_none(), "the watchdog must not keep a handle after the flush");
     }
 }

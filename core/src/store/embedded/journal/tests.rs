@@ -1,10 +1,11 @@
-//! Notes as they are written and read.
+//! Tests of writing, clearing and reading the start markers in the journal.
 
 use super::*;
 use crate::claim::{ClaimRequest, Fence, Rules, Token, state};
 use crate::clock::Timestamp;
 use crate::message::id::{MAX_LEN, MAX_PREFIX_LEN, MessageId, Scope};
 
+/// Returns the key and the started record with the longest possible encoding.
 fn longest() -> (DedupKey, Record) {
     let scope = Scope::with_prefix(&"p".repeat(MAX_PREFIX_LEN), "s".repeat(MAX_LEN)).unwrap();
     let key = DedupKey::new(scope, MessageId::new("m".repeat(MAX_LEN)).unwrap());
@@ -48,8 +49,8 @@ fn longest_start_marker_fits_its_slot_and_is_read_back() {
     let (journal, contents) = Journal::open(dir.path(), false).unwrap();
     assert_eq!(contents.batch, 7);
     assert_eq!(contents.started, [(Slot(1), key.clone(), record.clone())]);
-    assert_eq!(journal.mark_started(None, &key, &record).unwrap(), Slot(0), "a cleared slot is used again");
-    assert_eq!(journal.mark_started(None, &key, &record).unwrap(), Slot(2), "one that is in use is not");
+    assert_eq!(journal.mark_started(None, &key, &record).unwrap(), Slot(0), "a cleared slot must be reused");
+    assert_eq!(journal.mark_started(None, &key, &record).unwrap(), Slot(2), "an occupied slot must not be reused");
 }
 
 #[test]
@@ -99,7 +100,7 @@ fn missing_journal_is_an_error_and_an_empty_journal_starts_fresh() {
     let path = dir.path().join(FILE_NAME);
     let error = Journal::open(dir.path(), false).unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Corrupt);
-    assert!(error.to_string().contains("einmal.started is missing. With an empty file"), "{error}");
+    assert!(error.to_string().contains("einmal.started is missing. To open the store"), "{error}");
     assert!(!path.exists());
     std::fs::write(&path, "").unwrap();
     let (journal, contents) = Journal::open(dir.path(), false).unwrap();

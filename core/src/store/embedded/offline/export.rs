@@ -1,4 +1,4 @@
-//! All that a store holds, as a stream that any engine's store can be made of.
+//! Exports the contents of a store as a stream that can be imported into a store on any engine.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -15,33 +15,35 @@ use crate::store::embedded::encoding::{self, KeyKind};
 use crate::store::embedded::wal::SalvagedDisk;
 use crate::store::embedded::{EmbeddedStore, journal};
 
-/// What an export holds.
+/// The summary of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Exported {
-    /// Records of message ids.
+    /// The number of exported message records.
     pub records: u64,
-    /// Entries of the user's trees.
+    /// The number of exported entries from the trees that handlers write to.
     pub user_entries: u64,
-    /// What of the store is not in it, since it could not be read; a sentence each. Empty when the export is
-    /// whole.
+    /// A description of each part of the store that could not be read and is missing from the export. This is empty
+    /// if the export is complete.
     pub missing: Vec<String>,
-    /// Damaged bytes that were set right in the store's own files, by their checksums.
+    /// The number of damaged bytes that were repaired in the store's own files, using their checksums.
+    #[doc(alias = "repaired")]
     pub mended: u64,
 }
 
 impl<E: Engine> EmbeddedStore<E> {
-    /// Writes all that the store of `config` holds to `to`: records, the user's trees, queues, fences, its time, and
-    /// which handlers ran when its process died. It is written in one pass, and needs little memory.
+    /// Writes the contents of the store at `config` to `to`: records, the handlers' trees, queues, the state of its
+    /// fencing tokens and its clock, and the handlers that were running when its process died. The export takes one
+    /// pass and needs little memory.
     ///
-    /// What can't be read is left out, and [said](Exported::missing): whatever is forgotten that way would run
-    /// again. Nobody may have the store open. Blocks.
+    /// Unreadable data is skipped and listed in [`Exported::missing`]. Messages whose records are missing would run
+    /// again. The store must not be open. This function blocks.
     ///
     /// # Errors
-    /// When there is no store of this engine, it is open elsewhere or can't be opened at all, or when `to`
-    /// fails.
+    /// Returns an error if the directory has no store of this engine, if the store is open elsewhere or cannot be
+    /// opened, or if writing to `to` fails.
     pub fn export(config: &EmbeddedConfig<E>, to: impl Write) -> Result<Exported, StoreError> {
-        // What keeps it from that keeps the store from being opened too, which says why.
+        // The error is ignored, because opening the store next fails for the same reason and reports it.
         let mended = E::repair(&config.base.path).unwrap_or(0);
         let (disk, damage) = super::open(config)?;
         let mut counted = ExportSummary::default();
@@ -59,12 +61,12 @@ impl<E: Engine> EmbeddedStore<E> {
         let metadata = match read_metadata(&*disk) {
             Ok(MetadataLookup::Valid(metadata)) => Some(metadata),
             Ok(MetadataLookup::Empty | MetadataLookup::UnknownFormat) | Err(_) => {
-                counted.add_missing("what the store knew of its fences and its time".to_owned());
+                counted.add_missing("the state of the store's fencing tokens and clock".to_owned());
                 None
             }
         };
         let journaled = journal::read_only(&config.base.path).unwrap_or_else(|error| {
-            counted.add_missing(format!("which handlers were interrupted: {error}"));
+            counted.add_missing(format!("the list of interrupted handlers: {error}"));
             journal::JournalContents::default()
         });
         if let Some(metadata) = metadata.filter(|metadata| metadata.batch < journaled.batch) {
@@ -89,16 +91,16 @@ impl<E: Engine> EmbeddedStore<E> {
                         writer.frame(format::APPENDED, tree, &value)?;
                     }
                     KeyKind::Queue(key) => writer.frame(format::QUEUE, key, &value)?,
-                    // Made anew of the records.
+                    // The import rebuilds these from the records and the header.
                     KeyKind::Count(_) | KeyKind::Expiry | KeyKind::Metadata => {}
                     KeyKind::Record(_) | KeyKind::Unknown => {
-                        counted.add_missing("an entry that is not known here".to_owned());
+                        counted.add_missing("an entry of an unknown kind".to_owned());
                     }
                 }
             }
         }
         let gaps =
-            scanner.gaps.iter().map(|error| format!("what lies where the database can't be read: {error}"));
+            scanner.gaps.iter().map(|error| format!("the entries in an unreadable range of the database: {error}"));
         counted.missing.extend(gaps);
         for (_, key, record) in &journaled.started {
             counted.notes += 1;

@@ -1,11 +1,12 @@
-//! The form of an export: a stream that says by itself whether it is whole.
+//! The file format of an export, with its writer and reader.
 //!
 //! ```text
-//! "EINMAL EXPORT", one byte of version, then frames:
-//! tag (1 byte), length of the key, length of the value (4 bytes each, big end first), key, value
+//! "EINMAL EXPORT", a version byte, then frames:
+//! tag (1 byte), key length, value length (4 bytes each, big-endian), key, value
 //! ```
 //!
-//! The last frame holds how many there were of each kind, and the SHA-256 of all that comes before it.
+//! The last frame, the trailer, holds the number of frames of each kind and the SHA-256 of all preceding bytes. A
+//! reader can therefore detect a truncated or damaged export.
 
 use std::io::{self, ErrorKind, Read, Write};
 
@@ -18,29 +19,30 @@ use crate::store::embedded::encoding::{self, StoreMetadata};
 const MAGIC: &[u8] = b"EINMAL EXPORT";
 const VERSION: u8 = 1;
 
-/// No entry of a store comes near it.
+/// The maximum length of a key or value. All entries of a store are much smaller.
 const MAX_LEN: u32 = 16 << 20;
 
-/// What the store knew about itself.
+/// The tag of the header frame, which holds the store's metadata.
 pub(super) const HEADER: u8 = b'h';
-/// Encoded dedup key, record.
+/// Key: an encoded dedup key. Value: its record.
 pub(super) const RECORD: u8 = b'r';
-/// Encoded dedup key and a number; that part of a long result.
+/// Key: an encoded dedup key and an index. Value: that chunk of a long result.
 pub(super) const CHUNK: u8 = b'p';
-/// Length and name of a tree, and key; what the user wrote.
+/// Key: a length-prefixed tree name and a user key. Value: the data that a handler wrote.
 pub(super) const USER: u8 = b'u';
-/// Name of a tree; the last number that an append was given.
+/// Key: a tree name. Value: the last sequence number that `append` assigned in that tree.
 pub(super) const APPENDED: u8 = b'a';
-/// Encoded dedup key; the record of a handler that ran when its process died.
+/// Key: an encoded dedup key. Value: the record of a handler that was running when its process died.
 pub(super) const START_MARKER: u8 = b'n';
-/// The key of a queue's row, without its first byte; the row. The first release knows none, and refuses such an export.
+/// Key: the key of a queue row, without its first byte. Value: the row. Version 0.1.0 does not know this tag, and
+/// refuses an export that contains it.
 pub(super) const QUEUE: u8 = b'q';
 const END: u8 = b'z';
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ExportHeader {
     pub(super) engine: String,
-    /// None when it could not be read.
+    /// The store's metadata, or `None` if it was unreadable.
     pub(super) metadata: Option<StoreMetadata>,
 }
 
@@ -50,12 +52,12 @@ pub(super) struct ExportSummary {
     pub(super) user_entries: u64,
     pub(super) appended: u64,
     pub(super) notes: u64,
-    /// What of the store is missing in the export, in words.
+    /// A description of each part of the store that is missing from the export.
     pub(super) missing: Vec<String>,
 }
 
 impl ExportSummary {
-    /// Notes what is missing; of very much, that it is.
+    /// Adds a description of missing data. After 100 descriptions, the rest are summarized as "and more".
     pub(super) fn add_missing(&mut self, detail: String) {
         const MAX: usize = 100;
         if self.missing.len() < MAX {
@@ -87,7 +89,7 @@ impl<W: Write> ExportWriter<W> {
     }
 
     pub(super) fn frame(&mut self, tag: u8, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
-        // Longer ones would be refused, and there are none.
+        // No entry is too long for this, and the reader would refuse a saturated length.
         let len = |bytes: &[u8]| u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes();
         self.write(&[tag])?;
         self.write(&len(key))?;
@@ -109,7 +111,7 @@ impl<W: Write> ExportWriter<W> {
 }
 
 fn write_error(error: io::Error) -> StoreError {
-    let detail = format!("the export can't be written ({error})");
+    let detail = format!("the export cannot be written ({error})");
     StoreError::new(StoreErrorKind::Unavailable, detail).with_source(error)
 }
 
@@ -132,16 +134,16 @@ impl<R: Read> ExportReader<R> {
         match magic.split_last() {
             Some((&VERSION, MAGIC)) => {}
             Some((version, MAGIC)) => {
-                return Err(damaged(&format!("has version {version}, which is not known here")));
+                return Err(damaged(&format!("has format version {version}, which this version of Einmal cannot read")));
             }
-            _ => return Err(damaged("is none")),
+            _ => return Err(damaged("is not in Einmal's export format")),
         }
         let frame = source.frame()?;
         let header = Some(frame).filter(|frame| frame.tag == HEADER).and_then(|header| encoding::decode(&header.value));
-        Ok((source, header.ok_or_else(|| damaged("has no head"))?))
+        Ok((source, header.ok_or_else(|| damaged("has no valid header"))?))
     }
 
-    /// The next frame; or, when that was the last, what the export holds.
+    /// Reads the next frame. At the end of the export, verifies the checksum and returns `Ok(Err(summary))`.
     pub(super) fn next(&mut self) -> Result<Result<Frame, ExportSummary>, StoreError> {
         let before = self.checksum.clone();
         let frame = self.frame()?;
@@ -149,13 +151,13 @@ impl<R: Read> ExportReader<R> {
             return Ok(Ok(frame));
         }
         let end: ExportTrailer =
-            encoding::decode(&frame.value).ok_or_else(|| damaged("has an end that can't be read"))?;
+            encoding::decode(&frame.value).ok_or_else(|| damaged("has a trailer that cannot be decoded"))?;
         if end.checksum != <[u8; 32]>::from(before.finalize()) {
-            return Err(damaged("is not what was exported: its checksum differs"));
+            return Err(damaged("is damaged: its checksum does not match"));
         }
         match self.from.read(&mut [0]) {
             Ok(0) => Ok(Err(end.counted)),
-            Ok(_) => Err(damaged("goes on after its end")),
+            Ok(_) => Err(damaged("has extra data after its trailer")),
             Err(error) => Err(read_error(error)),
         }
     }
@@ -172,7 +174,7 @@ impl<R: Read> ExportReader<R> {
     fn bytes(&mut self, len: [u8; 4]) -> Result<Vec<u8>, StoreError> {
         let len = Some(u32::from_be_bytes(len)).filter(|len| *len <= MAX_LEN);
         let len = len.and_then(|len| usize::try_from(len).ok());
-        let mut bytes = vec![0; len.ok_or_else(|| damaged("has a length that can't be"))?];
+        let mut bytes = vec![0; len.ok_or_else(|| damaged("contains an invalid length"))?];
         self.read(&mut bytes)?;
         Ok(bytes)
     }
@@ -192,6 +194,6 @@ pub(super) fn damaged(detail: &str) -> StoreError {
 }
 
 fn read_error(error: io::Error) -> StoreError {
-    let detail = format!("the export can't be read ({error})");
+    let detail = format!("the export cannot be read ({error})");
     StoreError::new(StoreErrorKind::Unavailable, detail).with_source(error)
 }

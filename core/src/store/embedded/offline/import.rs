@@ -1,4 +1,4 @@
-//! A store made of an export.
+//! Creates a store from an export.
 
 use std::collections::HashMap;
 use std::io::Read;
@@ -20,46 +20,49 @@ use crate::store::embedded::queue::BatchOverlay;
 use crate::store::embedded::encoding::{self, StoreMetadata};
 use crate::store::queue::ordered;
 
-/// How much is handed to the database at once.
+/// The limits on one write to the database.
 const MAX_ENTRIES: usize = 65_536;
 const MAX_BYTES: usize = 16 << 20;
 
-/// What to do with an export from which something is [missing](super::Exported::missing).
+/// What to do with an export that has [missing](super::Exported::missing) data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Incomplete {
-    /// It is refused.
+    /// Refuse the export.
     #[default]
     Refuse,
-    /// It is taken. Messages whose outcomes are missing run again when they are delivered again, and sent ones that are
-    /// missing are never delivered.
+    /// Import the available data. Messages whose outcomes are missing run again if they are redelivered, and missing
+    /// outbox messages are never delivered.
     Accept,
 }
 
-/// What an import put into the store.
+/// The summary of an import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Imported {
-    /// Records of message ids.
+    /// The number of imported message records.
     pub records: u64,
-    /// Entries of the user's trees.
+    /// The number of imported entries in the trees that handlers write to.
     pub user_entries: u64,
-    /// What the export said is missing from it.
+    /// A description of each piece of data that was missing from the export.
     pub missing: Vec<String>,
 }
 
 impl<E: Engine> EmbeddedStore<E> {
-    /// Makes the store of `config`, in an empty directory, of what [`export`](EmbeddedStore::export) wrote of
-    /// the same engine or another one. It goes on where that one stopped: ids, fences, time and interrupted
-    /// handlers. Take the old one out of the way: two stores that go on from one place know nothing of each
-    /// other.
+    /// Creates the store at `config`, in an empty directory, from the output of [`export`](EmbeddedStore::export).
+    /// The export can come from either engine.
     ///
-    /// The file comes out as small as it can be: this is how a store is made compact. Until the import is
-    /// finished the directory can't be opened, and a new try needs an empty one. Blocks.
+    /// The new store continues where the old store stopped, with the same message IDs, fencing tokens, clock and
+    /// interrupted handlers. Stop using the old store, because two copies do not deduplicate against each other.
+    ///
+    /// The new files are as small as possible, so exporting and importing is also the way to compact a store. The
+    /// directory cannot be opened until the import has finished, and a retry needs an empty directory. This function
+    /// blocks.
     ///
     /// # Errors
-    /// [`Misuse`](StoreErrorKind::Misuse) when the directory is not empty, or when the export is not whole and
-    /// `incomplete` does not accept that; [`Corrupt`](StoreErrorKind::Corrupt) when it is damaged or none;
-    /// [`Unavailable`](StoreErrorKind::Unavailable) when it can't be read or the store can't be written.
+    /// - [`Misuse`](StoreErrorKind::Misuse) if the directory is not empty, or if the export is incomplete and
+    ///   `incomplete` refuses that.
+    /// - [`Corrupt`](StoreErrorKind::Corrupt) if the input is damaged or is not an export.
+    /// - [`Unavailable`](StoreErrorKind::Unavailable) if the input cannot be read or the store cannot be written.
     pub fn import(
         config: &EmbeddedConfig<E>,
         from: impl Read,
@@ -83,23 +86,23 @@ impl<E: Engine> EmbeddedStore<E> {
         let Importer { ref counted, .. } = importer;
         let same = |a: &ExportSummary| (a.records, a.user_entries, a.appended, a.notes);
         if same(counted) != same(&summary) {
-            return Err(damaged("does not hold what its end says"));
+            return Err(damaged("does not contain the number of entries that its trailer states"));
         }
         if incomplete == Incomplete::Refuse && !summary.missing.is_empty() {
             let detail = format!(
-                "the export is not whole and was not accepted: {} is missing",
+                "the export is incomplete and was refused; it is missing: {}",
                 summary.missing.join("; ")
             );
             return Err(config.base.error(StoreErrorKind::Misuse, &detail));
         }
         let (notes, mut missing) = (importer.end()?, summary.missing);
         if !missing.is_empty() {
-            // With counts that are off, a queue would look for rows that are not there.
+            // Rebuild the queue counters. Otherwise a queue would expect rows that are missing.
             let mut batch = Batch::new();
             let removed = ordered::recount(&mut BatchOverlay(&*new_store.disk, &mut batch))?;
             new_store.disk.write_durably(changes(&batch), &[])?;
             missing.extend(
-                (removed > 0).then(|| format!("{removed} entries of queues, of which parts were left")),
+                (removed > 0).then(|| format!("{removed} queue entries that were only partly readable")),
             );
         }
         new_store.finish(&metadata, &notes)?;
@@ -107,10 +110,11 @@ impl<E: Engine> EmbeddedStore<E> {
     }
 }
 
-/// Entries on their way into the database, and what is made anew of them.
+/// Writes the frames of an export to the database in batches, and rebuilds the expiry lists and key counts.
 struct Importer<'a> {
     disk: &'a dyn Database,
-    /// When a record that can't be decoded is looked at: as soon as can be, like in any other store.
+    /// The expiry time to index an undecodable record under. It is the store's current time, so the first purge
+    /// checks the record.
     undecodable_at: Timestamp,
     batch: Batch,
     bytes: usize,
@@ -140,7 +144,7 @@ impl<'a> Importer<'a> {
         let format::Frame { tag, key, value } = frame;
         match tag {
             format::RECORD => {
-                let key = DedupKey::decode(&key).ok_or_else(|| damaged("has a key that is none"))?;
+                let key = DedupKey::decode(&key).ok_or_else(|| damaged("contains an invalid key"))?;
                 let ends = chunks::decode(&value).map(|(record, _)| record.expires_at);
                 self.due.push((ends.unwrap_or(self.undecodable_at), key.clone()));
                 *self.scopes.entry(key.scope().clone()).or_default() += 1;
@@ -159,11 +163,11 @@ impl<'a> Importer<'a> {
             }
             format::START_MARKER => {
                 let note = DedupKey::decode(&key).zip(encoding::decode(&value));
-                self.notes.push(note.ok_or_else(|| damaged("has a note that is none"))?);
+                self.notes.push(note.ok_or_else(|| damaged("contains an invalid start marker"))?);
                 self.counted.notes += 1;
                 Ok(())
             }
-            _ => Err(damaged("has a part that is not known here")),
+            _ => Err(damaged("contains a kind of data that this version of Einmal does not know")),
         }
     }
 

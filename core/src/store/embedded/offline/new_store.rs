@@ -1,4 +1,5 @@
-//! A store in the making that is not made by opening it. Until it is whole, nobody can open it.
+//! Creates the directory and the database of a store for an import or a reset. Marker files prevent the store from
+//! being opened until it is complete.
 
 use std::fs::{self, File};
 use std::io;
@@ -20,7 +21,7 @@ pub(super) struct NewStore<'a, E: Engine> {
 }
 
 impl<'a, E: Engine> NewStore<'a, E> {
-    /// Begins in a directory that has nothing but what `is_allowed`.
+    /// Starts creating a store. The directory may contain only the files whose names `is_allowed` accepts.
     pub(super) fn begin(
         config: &'a EmbeddedConfig<E>,
         is_allowed: impl Fn(&str) -> bool,
@@ -33,7 +34,8 @@ impl<'a, E: Engine> NewStore<'a, E> {
                     return Ok(false);
                 }
             }
-            // In this order: whoever finds only the second refuses the directory.
+            // The order matters: with only `CREATING_MARKER` present, opening the directory would create an empty
+            // store.
             for mark in [UNFINISHED_MARKER, CREATING_MARKER] {
                 File::create_new(path.join(mark))?.sync_all()?;
                 sync_directory(path)?;
@@ -45,7 +47,7 @@ impl<'a, E: Engine> NewStore<'a, E> {
             Ok(false) => {
                 let detail = match path.join(UNFINISHED_MARKER).exists() {
                     true => {
-                        "its directory is not empty: an import or a reset was not finished there. Move it away first"
+                        "its directory is not empty: an import or a reset was not finished there. Move the directory away first"
                     }
                     false => "its directory is not empty",
                 };
@@ -56,7 +58,7 @@ impl<'a, E: Engine> NewStore<'a, E> {
         Ok(Self { config, disk: open_database::<E>(&config.base)? })
     }
 
-    /// Makes it whole, as durable as the disk is.
+    /// Writes the metadata and the journal, syncs them, and removes the marker files.
     pub(super) fn finish(self, metadata: &StoreMetadata, notes: &[(DedupKey, Record)]) -> Result<(), StoreError> {
         let Self { config, disk } = self;
         let path = &config.base.path;
@@ -71,7 +73,7 @@ impl<'a, E: Engine> NewStore<'a, E> {
         }
         let noted = journal.record_batch(metadata.batch).and_then(|()| journal.record_epoch(metadata.epoch));
         noted.and_then(|()| journal.sync()).map_err(|error| creation_error(config, error))?;
-        // What the database writes when it ends is in place before the marks go.
+        // Close the database first, so that its final writes are done before the markers are removed.
         drop(disk);
         let unmark = || {
             finish_creation(path)?;
@@ -83,6 +85,6 @@ impl<'a, E: Engine> NewStore<'a, E> {
 }
 
 pub(super) fn creation_error<E: Engine>(config: &EmbeddedConfig<E>, error: io::Error) -> StoreError {
-    let detail = format!("its files can't be made ({error})");
+    let detail = format!("its files cannot be created ({error})");
     config.base.error(StoreErrorKind::Unavailable, &detail).with_source(error)
 }

@@ -1,4 +1,4 @@
-//! Beginning anew, on purpose.
+//! Replaces a store with an empty store, and archives the old files.
 
 use std::fs;
 use std::io;
@@ -14,30 +14,31 @@ use crate::store::embedded::open::{MetadataLookup, file_names, open_database, re
 use crate::store::embedded::encoding::StoreMetadata;
 use crate::store::embedded::{EmbeddedStore, journal, wal};
 
-/// What the names of the directories begin with that old files are moved to.
+/// The name prefix of the subdirectories that the old files are moved to.
 const ARCHIVE_PREFIX: &str = "einmal.reset.";
 
-/// What a reset did.
+/// The result of a reset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Reset {
-    /// Where the old files are now.
+    /// The directory that now contains the old files.
     pub old: PathBuf,
 }
 
 impl<E: Engine> EmbeddedStore<E> {
-    /// Puts an empty store in the place of the one in `config`'s directory, whatever state that is in, and
-    /// **forgets every outcome**: what is delivered again runs again, and what waits in its queues is not delivered. The old files are moved into a directory
-    /// beside, and nothing is deleted.
+    /// Replaces the store at `config`, even if it is damaged, with an empty store. This **forgets every outcome**:
+    /// redelivered messages run again, and entries waiting in its queues are not delivered. The old files are moved
+    /// to a subdirectory, and nothing is deleted.
     ///
-    /// Fences go on growing: from the old store's, if its database or `einmal.started` can be read, else from the
-    /// tens of minutes since 1970. Stop
-    /// whoever has the store open first. Blocks.
+    /// Fencing tokens continue to increase. They continue from the old store if its database or `einmal.started` is
+    /// readable, and are derived from the current time otherwise. Stop the process that has the store open first.
+    /// This function blocks.
     ///
     /// # Errors
-    /// [`Locked`](StoreErrorKind::Locked) when the store is open elsewhere;
-    /// [`Unavailable`](StoreErrorKind::Unavailable) when its files can't be moved or made. A reset that was cut
-    /// off leaves a directory that can't be opened: send it again.
+    /// - [`Locked`](StoreErrorKind::Locked) if the store is open elsewhere.
+    /// - [`Unavailable`](StoreErrorKind::Unavailable) if its files cannot be moved or created.
+    ///
+    /// An interrupted reset leaves a directory that cannot be opened. Run the reset again in that case.
     pub fn reset(config: &EmbeddedConfig<E>) -> Result<Reset, StoreError> {
         let base = &config.base;
         let time = StoreTime::begin(base.clock.clone());
@@ -45,7 +46,7 @@ impl<E: Engine> EmbeddedStore<E> {
         if E::exists(&base.path) {
             match open_database::<E>(base) {
                 Ok(disk) => {
-                    // What can't be had of the log is why it is reset.
+                    // Ignore a damaged log, which may be the reason for the reset.
                     let _ = wal::recover(&base.path, &*disk);
                     if let Ok(MetadataLookup::Valid(old)) = read_metadata(&*disk) {
                         metadata.epoch = old.epoch;
@@ -54,11 +55,11 @@ impl<E: Engine> EmbeddedStore<E> {
                     }
                 }
                 Err(error) if error.kind() == StoreErrorKind::Locked => return Err(error),
-                // That is why it is reset.
+                // Ignore a damaged database, which may be the reason for the reset.
                 Err(_) => {}
             }
         }
-        // A synced note of it; the database's own is not older.
+        // The journal has a synced copy of the epoch, in case the database is unreadable.
         metadata.epoch = metadata.epoch.max(journal::read_only(&base.path).map_or(0, |journaled| journaled.epoch));
         if metadata.epoch == 0 {
             metadata.epoch = epoch_from_wall_time(base.clock.wall());
@@ -76,7 +77,7 @@ fn survives_reset(name: &str) -> bool {
 fn archive_old_files(path: &Path) -> io::Result<PathBuf> {
     fs::create_dir_all(path)?;
     let free = |number: &u32| !path.join(format!("{ARCHIVE_PREFIX}{number}")).exists();
-    let number = (1..=u32::MAX).find(free).ok_or_else(|| io::Error::other("no name is left"))?;
+    let number = (1..=u32::MAX).find(free).ok_or_else(|| io::Error::other("no unused name is left for the directory of old files"))?;
     let old = path.join(format!("{ARCHIVE_PREFIX}{number}"));
     fs::create_dir(&old)?;
     for name in file_names(path)? {

@@ -1,20 +1,20 @@
-//! Every entry of a database in the order of its keys, past what can't be read.
+//! Scans all entries of a database in key order, and skips ranges that are unreadable. Export and verify use it.
 
 use crate::error::StoreError;
 use crate::store::embedded::disk::{Disk, Entry};
 
 const PAGE: usize = 1000;
 
-/// How many bytes closer a place behind damage is looked for.
+/// The maximum number of bytes that are appended to a key while searching for the end of a damaged range.
 const MAX_DEPTH: usize = 64;
 
 pub(super) struct Scanner<'a> {
     disk: &'a dyn Disk,
     after: Vec<u8>,
     limit: usize,
-    /// Places that could not be read, and were passed.
+    /// One error for each unreadable range that was found.
     pub(super) gaps: Vec<StoreError>,
-    /// The rest could not be read.
+    /// Whether the scan ended early because nothing after a damaged range was readable.
     pub(super) gave_up: bool,
 }
 
@@ -23,16 +23,16 @@ impl<'a> Scanner<'a> {
         Self { disk, after: Vec::new(), limit: PAGE, gaps: Vec::new(), gave_up: false }
     }
 
-    /// The next page; none when that was all.
+    /// Returns the next page, or `None` at the end.
     ///
-    /// A page that can't be read is read in ever smaller parts, up to the place where the damage begins.
+    /// If a page is unreadable, the page size is halved repeatedly, so that all entries up to the damage are read.
     pub(super) fn page(&mut self) -> Option<Vec<Entry>> {
         while !self.gave_up {
             match self.disk.scan(&[], &self.after, self.limit) {
                 Ok(page) => {
                     let (last, _) = page.last()?;
                     self.after = last.to_vec();
-                    // Beyond a gap at full stride again.
+                    // Grow back to the full page size after a gap.
                     self.limit = (self.limit * 2).min(PAGE);
                     return Some(page);
                 }
@@ -46,10 +46,10 @@ impl<'a> Scanner<'a> {
         None
     }
 
-    /// Goes on behind what can't be read, at the nearest place that trying finds.
+    /// Moves the cursor to the nearest readable key after a damaged range, and returns whether there is one.
     ///
-    /// It begins with places that share much with the last key, and where one can be read, looks closer in front
-    /// of it.
+    /// The search probes keys that share a long prefix with the last key first. When a probe succeeds, it refines the
+    /// result by probing longer keys just before it.
     fn skip_damage(&mut self) -> bool {
         for len in (0..=self.after.len()).rev() {
             let mut prefix = self.after.get(..len).unwrap_or_default().to_vec();
@@ -58,7 +58,8 @@ impl<'a> Scanner<'a> {
             for _ in 0..MAX_DEPTH {
                 let Some(next) = self.first_readable(&prefix, min_byte) else { break };
                 nearest = Some([&prefix[..], &[next]].concat());
-                // In front of it lies the damage, unless that is where this began.
+                // The damaged range ends before `next`. Refine the search there, unless `next` was the first
+                // candidate.
                 let Some(before) = next.checked_sub(1).filter(|before| *before >= min_byte) else { break };
                 prefix.push(before);
                 min_byte = 0;
@@ -86,7 +87,7 @@ mod tests {
     use super::*;
     use crate::error::StoreErrorKind;
 
-    /// Four-digit keys, of which some can't be read.
+    /// A disk with four-digit keys, of which some ranges are unreadable.
     #[derive(Debug)]
     struct DamagedDisk {
         entries: BTreeMap<Vec<u8>, Bytes>,
@@ -123,6 +124,7 @@ mod tests {
         scan_all(&DamagedDisk { entries, broken, unreadable: false })
     }
 
+    /// Returns the number of entries read, the number of gaps, and whether the scanner gave up.
     fn scan_all(disk: &DamagedDisk) -> (usize, usize, bool) {
         let mut scanner = Scanner::new(disk);
         let mut read = Vec::new();

@@ -1,4 +1,4 @@
-//! Looking through a store, every entry of it.
+//! Checks every entry of a closed store for damage and inconsistencies.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -14,40 +14,40 @@ use crate::store::embedded::chunks;
 use crate::store::embedded::encoding::{self, KeyKind};
 use crate::store::embedded::{EmbeddedStore, journal};
 
-/// The most findings that are told in words.
+/// The maximum number of problems that are described individually.
 const MAX_FINDINGS: usize = 100;
 
-/// What was found in a store.
+/// The report of [`EmbeddedStore::verify`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Verified {
-    /// Records of message ids, expired ones that no purge has met included.
+    /// The number of message records, including expired records that have not been purged yet.
     pub records: u64,
-    /// Scopes that have any.
+    /// The number of scopes that have records.
     pub scopes: u64,
-    /// Entries of the user's trees.
+    /// The number of entries in the trees that handlers write to.
     pub user_entries: u64,
-    /// Handlers that ran when the process died, or run.
+    /// The number of handlers that had started but not finished when the store was last open.
     pub notes: u64,
-    /// Bytes on disk.
+    /// The size on disk in bytes, if it is known.
     pub bytes_on_disk: Option<u64>,
-    /// What is wrong, a sentence each, the first hundred.
+    /// A description of each of the first 100 problems.
     pub findings: Vec<String>,
-    /// How much is wrong in all: 0 in a store that is whole.
+    /// The total number of problems, which is 0 for an intact store.
     pub found: u64,
 }
 
 impl<E: Engine> EmbeddedStore<E> {
-    /// Reads every entry of the store of `config`, and says what is there and what is wrong: what can't be read
-    /// or decoded, counts that are off, records that no purge would ever meet, batches that are missing.
+    /// Reads every entry of the store at `config`, and reports its contents and any problems: unreadable or
+    /// undecodable entries, wrong key counts, records that are missing from the expiry index, and missing batches.
     ///
-    /// It takes about 50 bytes of memory a record, and changes nothing of the store's. What every opening does is done
-    /// here too: what is in the log goes into the database, and what sled does to damaged files is in the words of
-    /// [`SledStore`](crate::SledStore). Nobody may have the store open.
-    /// Blocks.
+    /// This needs about 50 bytes of memory per record, and does not change the store's contents. As when a store is
+    /// opened, the write-ahead log is replayed into the database, and sled may modify damaged files as described for
+    /// [`SledStore`](crate::SledStore). The store must not be open. This function blocks.
     ///
     /// # Errors
-    /// When there is no store of this engine, or it is open elsewhere or can't be opened at all.
+    /// Returns an error if the directory has no store of this engine, or if the store is open elsewhere or cannot be
+    /// opened.
     pub fn verify(config: &EmbeddedConfig<E>) -> Result<Verified, StoreError> {
         let (disk, damage) = super::open(config)?;
         let mut verifier = Verifier::default();
@@ -56,12 +56,12 @@ impl<E: Engine> EmbeddedStore<E> {
             Ok(MetadataLookup::Valid(metadata)) => Some(metadata),
             Ok(MetadataLookup::Empty | MetadataLookup::UnknownFormat) => {
                 verifier.add_finding(
-                    "its format, or what it knows of itself, is missing or not known here".to_owned(),
+                    "the store's format version or metadata is missing or not recognized".to_owned(),
                 );
                 None
             }
             Err(error) => {
-                verifier.add_finding(format!("what it knows of itself can't be read: {error}"));
+                verifier.add_finding(format!("the store's metadata cannot be read: {error}"));
                 None
             }
         };
@@ -70,7 +70,7 @@ impl<E: Engine> EmbeddedStore<E> {
                 verifier.report.notes = journaled.started.len() as u64;
                 if let Some(metadata) = metadata.filter(|metadata| metadata.batch < journaled.batch) {
                     let (known, last) = (metadata.batch, journaled.batch);
-                    verifier.add_finding(format!("batch {last} was durable, and the last one there is {known}"));
+                    verifier.add_finding(format!("batch {last} was durable, but the database ends at batch {known}"));
                 }
             }
             Err(error) => verifier.add_finding(error.to_string()),
@@ -80,10 +80,10 @@ impl<E: Engine> EmbeddedStore<E> {
             page.iter().for_each(|(key, value)| verifier.check_entry(key, value));
         }
         if scanner.gave_up {
-            verifier.add_finding("from some place on nothing can be read".to_owned());
+            verifier.add_finding("the rest of the database is unreadable".to_owned());
         }
         for error in &scanner.gaps {
-            verifier.add_finding(format!("a part can't be read: {error}"));
+            verifier.add_finding(format!("a range of the database cannot be read: {error}"));
         }
         let mut report = verifier.finish();
         report.bytes_on_disk = disk.size();
@@ -95,10 +95,11 @@ impl<E: Engine> EmbeddedStore<E> {
 struct Verifier {
     report: Verified,
     hasher: RandomState,
-    /// By the hash of its key: when a record ends, and until when it is listed.
+    /// The expiry time of each record, by the hash of its key.
     expires_at: HashMap<u64, Timestamp>,
+    /// The latest time under which each record appears in the expiry index, by the hash of its key.
     listed: HashMap<u64, Timestamp>,
-    /// How many parts of its result a record has, less those that were met.
+    /// The number of chunks that each record expects, minus the number of chunks found.
     chunks: HashMap<u64, i64>,
     stored_counts: HashMap<Scope, u64>,
     actual_counts: HashMap<Scope, u64>,
@@ -116,7 +117,7 @@ impl Verifier {
         match encoding::kind(key) {
             KeyKind::Record(bytes) => {
                 let Some(key) = DedupKey::decode(bytes) else {
-                    return self.add_finding("a record has a key that can't be decoded".to_owned());
+                    return self.add_finding("a record has a key that cannot be decoded".to_owned());
                 };
                 self.report.records += 1;
                 *self.actual_counts.entry(key.scope().clone()).or_default() += 1;
@@ -130,12 +131,12 @@ impl Verifier {
                             *self.chunks.entry(hash).or_default() += i64::from(chunks);
                         }
                     }
-                    None => self.add_finding(format!("the record of {key} can't be decoded")),
+                    None => self.add_finding(format!("the record of {key} cannot be decoded")),
                 }
             }
             KeyKind::Chunk(chunk) => match chunk.split_last().and_then(|(_, key)| DedupKey::decode(key)) {
                 Some(key) => *self.chunks.entry(self.hasher.hash_one(&key)).or_default() -= 1,
-                None => self.add_finding("a part of a result has a key that can't be decoded".to_owned()),
+                None => self.add_finding("a chunk of a result has a key that cannot be decoded".to_owned()),
             },
             KeyKind::Expiry => match (encoding::due_at(key), encoding::decode_list(value)) {
                 (Some(due), Some(keys)) => {
@@ -144,17 +145,17 @@ impl Verifier {
                         *listed = due.max(*listed);
                     }
                 }
-                _ => self.add_finding("a list of records that end can't be decoded".to_owned()),
+                _ => self.add_finding("a list in the expiry index cannot be decoded".to_owned()),
             },
             KeyKind::Count(scope) => match (decode_scope(scope), encoding::decode(value)) {
                 (Some(scope), Some(count)) => {
                     self.stored_counts.insert(scope, count);
                 }
-                _ => self.add_finding("the number of a scope's records can't be decoded".to_owned()),
+                _ => self.add_finding("the record count of a scope cannot be decoded".to_owned()),
             },
             KeyKind::User(_) => self.report.user_entries += 1,
             KeyKind::Appended(_) | KeyKind::Queue(_) | KeyKind::Metadata => {}
-            KeyKind::Unknown => self.add_finding("an entry is not known here".to_owned()),
+            KeyKind::Unknown => self.add_finding("an entry is of an unknown kind".to_owned()),
         }
     }
 
@@ -163,22 +164,22 @@ impl Verifier {
             self.expires_at.iter().filter(|(key, expires_at)| self.listed.get(key).is_none_or(|due| due < expires_at));
         let unlisted = unlisted.count();
         if unlisted > 0 {
-            self.add_finding(format!("no purge would ever meet {unlisted} of the records"));
+            self.add_finding(format!("{unlisted} records are missing from the expiry index and would never be purged"));
         }
         let broken = self.chunks.values().filter(|missing| **missing != 0).count();
         if broken > 0 {
-            self.add_finding(format!("{broken} results have parts that are missing, or too many"));
+            self.add_finding(format!("{broken} results have missing or extra chunks"));
         }
         self.report.scopes = self.actual_counts.len() as u64;
         let (actual_counts, stored_counts) = (std::mem::take(&mut self.actual_counts), std::mem::take(&mut self.stored_counts));
         for (scope, count) in &actual_counts {
             let stored = stored_counts.get(scope).copied().unwrap_or_default();
             if stored != *count {
-                self.add_finding(format!("{scope} has {count} records, and counts {stored}"));
+                self.add_finding(format!("{scope} has {count} records, but its stored count is {stored}"));
             }
         }
         for (scope, stored) in stored_counts.iter().filter(|(scope, _)| !actual_counts.contains_key(*scope)) {
-            self.add_finding(format!("{scope} has no records, and counts {stored}"));
+            self.add_finding(format!("{scope} has no records, but its stored count is {stored}"));
         }
         self.report
     }

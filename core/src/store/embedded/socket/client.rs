@@ -1,4 +1,5 @@
-//! The tool's end: a connection for each call that is under way, kept for the next one.
+//! The client side of the store's socket. Each call in flight uses its own connection, and idle connections are
+//! reused.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Write};
@@ -31,16 +32,18 @@ use crate::store::{Capabilities, DedupStore, Purged, RecordPage, RecordQuery, St
 
 type Result<T> = std::result::Result<T, StoreError>;
 
-/// The most calls under way. The worker syncs those together that come together.
+/// The maximum number of calls in flight. The worker syncs the writes of concurrent calls together.
 const MAX_CALLS: usize = 32;
-/// For a call, with its wait for a turn.
+/// The timeout for a call, including the time it waits for a permit.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An [`EmbeddedStore`](crate::store::embedded::EmbeddedStore) that a worker has open, reached through the socket in its
-/// directory. For operators' tools: what only workers and relays do is refused with [`Misuse`](StoreErrorKind::Misuse).
+/// A client for an [`EmbeddedStore`](crate::store::embedded::EmbeddedStore) that a worker has open. It connects
+/// through the socket in the store's directory. It is meant for operator tools, so methods that only workers and
+/// relays need return [`Misuse`](StoreErrorKind::Misuse).
 ///
-/// Up to 32 calls run at once, of all clones together. A call is [`Unavailable`](StoreErrorKind::Unavailable) after 30
-/// seconds without an answer, and while no worker has the store open. The next worker is found by itself.
+/// Up to 32 calls run concurrently, across all clones. A call returns [`Unavailable`](StoreErrorKind::Unavailable)
+/// after 30 seconds without a response, or if no worker has the store open. The client reconnects automatically when
+/// a worker opens the store again.
 #[derive(Clone)]
 pub struct SocketStore {
     pool: Arc<ConnectionPool>,
@@ -51,7 +54,7 @@ struct ConnectionPool {
     directory: PathBuf,
     limit: Duration,
     permits: Arc<Semaphore>,
-    /// Each with the time of its last use.
+    /// The idle connections, each with the time of its last use.
     idle: Mutex<Vec<(UnixStream, Duration)>>,
 }
 
@@ -66,12 +69,13 @@ impl fmt::Debug for SocketStore {
 }
 
 impl SocketStore {
-    /// Reaches the worker that has the store in `directory` open. `None` when nobody listens there. Needs a runtime with
-    /// timers.
+    /// Connects to the worker that has the store in `directory` open. Returns `None` if no worker is listening. This
+    /// requires a Tokio runtime with timers enabled.
     ///
     /// # Errors
-    /// [`Misuse`](StoreErrorKind::Misuse) when this user has no right to the socket, or the worker speaks another version;
-    /// [`Unavailable`](StoreErrorKind::Unavailable) when it does not answer.
+    /// - [`Misuse`](StoreErrorKind::Misuse) if the current user lacks permission for the socket, or the worker uses a
+    ///   different protocol version.
+    /// - [`Unavailable`](StoreErrorKind::Unavailable) if the worker does not respond.
     pub async fn connect(directory: &Path) -> Result<Option<Self>> {
         Self::connect_with_timeout(directory, CALL_TIMEOUT).await
     }
@@ -104,13 +108,13 @@ impl SocketStore {
     }
 
     fn refuse<T>(&self, request: &str) -> Result<T> {
-        let detail = format!("`{request}` is for the worker that has it open, and does not go through its socket");
+        let detail = format!("`{request}` is only available to the worker that has the store open, not through its socket");
         Err(self.pool.error(StoreErrorKind::Misuse, &detail))
     }
 }
 
 impl ConnectionPool {
-    /// Runs `work` where it may block.
+    /// Waits for a permit, then runs `work` on a blocking thread.
     async fn run_blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
@@ -118,7 +122,7 @@ impl ConnectionPool {
         let pool = Arc::clone(self);
         let done = async {
             let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(io::Error::other)?;
-            // The turn goes with the work, which a caller that gives up can't stop.
+            // The permit moves into the task, because the task keeps running if the caller is cancelled.
             let work = move || (work(&pool), permit).0;
             tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
         };
@@ -134,7 +138,7 @@ impl ConnectionPool {
         self.idle().push((stream, SystemClock.monotonic()));
     }
 
-    /// One that the worker is not about to end for its silence.
+    /// Takes an idle connection. Connections that are close to the worker's idle timeout are discarded.
     fn take_idle(&self) -> Option<UnixStream> {
         let (now, mut idle) = (SystemClock.monotonic(), self.idle());
         idle.retain(|(_, used)| now.saturating_sub(*used) < CLIENT_TIMEOUT / 2);
@@ -142,7 +146,7 @@ impl ConnectionPool {
     }
 
     fn exchange<T: DeserializeOwned>(&self, request: &[u8]) -> Result<T> {
-        let no_worker = || self.error(StoreErrorKind::Unavailable, "no worker has it open now");
+        let no_worker = || self.error(StoreErrorKind::Unavailable, "no worker currently has it open");
         loop {
             let (stream, was_reused) = match self.take_idle() {
                 Some(stream) => (stream, true),
@@ -150,7 +154,8 @@ impl ConnectionPool {
             };
             let mut connection = DeadlineStream::new(&stream, self.limit);
             match connection.write_all(request) {
-                // It was of a worker that has gone. Only a call that nobody got whole is sent again unasked.
+                // The idle connection belonged to a worker that has exited. Retrying is safe only because no worker
+                // received the complete request.
                 Err(error) if was_reused && is_disconnect(&error) => continue,
                 sent => sent.map_err(|error| self.failed(error))?,
             }
@@ -160,7 +165,7 @@ impl ConnectionPool {
         }
     }
 
-    /// `None` when nobody listens.
+    /// Connects and performs the handshake. Returns `None` if no worker is listening.
     fn open_connection(&self) -> Result<Option<(UnixStream, Capabilities)>> {
         let stream = match file::connect(&self.directory) {
             Ok(stream) => stream,
@@ -173,7 +178,7 @@ impl ConnectionPool {
         };
         let mut connection = DeadlineStream::new(&stream, self.limit);
         let greeting: Greeting = match connection.receive(MAX_GREETING) {
-            // It was just closing.
+            // The worker was just closing the store.
             Err(error) if is_disconnect(&error) && !self.directory.join(SOCKET).exists() => return Ok(None),
             greeting => greeting.map_err(|error| self.failed(error))?,
         };
@@ -182,7 +187,7 @@ impl ConnectionPool {
         }
         if greeting.version != VERSION {
             let detail = format!(
-                "its worker speaks version {} of the socket's protocol, and this program version {VERSION}: use a program of the worker's release",
+                "its worker uses version {} of the socket protocol, but this program uses version {VERSION}: use a program from the same release as the worker",
                 greeting.version
             );
             return Err(self.error(StoreErrorKind::Misuse, &detail));
@@ -199,16 +204,16 @@ impl ConnectionPool {
         let (kind, detail) = match error.kind() {
             ErrorKind::PermissionDenied => (
                 Misuse,
-                format!("this user has no right to {SOCKET}: run as the user that the worker runs as"),
+                format!("permission denied for {SOCKET}: run this program as the same user as the worker"),
             ),
             ErrorKind::InvalidData => {
-                (Misuse, format!("what {SOCKET} says is not understood by this program"))
+                (Misuse, format!("this program cannot decode the response from {SOCKET}"))
             }
             ErrorKind::TimedOut | ErrorKind::WouldBlock => {
-                (Unavailable, format!("its worker has not answered within {:?}", self.limit))
+                (Unavailable, format!("its worker did not respond within {:?}", self.limit))
             }
-            _ if is_disconnect(&error) => (Unavailable, "its worker went away without an answer".to_owned()),
-            _ => (Unavailable, format!("its worker can't be reached ({error})")),
+            _ if is_disconnect(&error) => (Unavailable, "its worker closed the connection without responding".to_owned()),
+            _ => (Unavailable, format!("its worker cannot be reached ({error})")),
         };
         self.error(kind, &detail).with_source(error)
     }

@@ -1,4 +1,4 @@
-//! The socket's file. Its mode is all that keeps other users out.
+//! Creates, removes and connects to the socket file. The file's permissions are the only access control.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use crate::store::embedded::open::{SOCKET, SOCKET_STAGING_DIR};
 
-/// Short, for a socket's path is bounded.
+/// The socket's name in the staging directory. It is short because the length of a socket path is limited.
 const STAGED_NAME: &str = "s";
 
 /// The file of a socket that this process listens on.
@@ -20,7 +20,7 @@ pub(super) struct SocketFile {
 }
 
 impl SocketFile {
-    /// Removes it, unless the directory has been replaced and the name is another store's.
+    /// Removes the file, unless the directory has been replaced and the path now belongs to another store's socket.
     pub(super) fn remove(&self) {
         let path = self.directory.join(SOCKET);
         if identity(&path).is_ok_and(|found| found == self.identity) {
@@ -33,7 +33,8 @@ fn identity(path: &Path) -> io::Result<(u64, u64)> {
     fs::symlink_metadata(path).map(|found| (found.dev(), found.ino()))
 }
 
-/// Removes what a killed process left. Only for who has the store open: then nobody else listens here.
+/// Removes the socket files that a killed process left behind. The caller must have the store open, which guarantees
+/// that no other process is listening.
 pub(super) fn clear(directory: &Path) {
     let _ = fs::remove_file(directory.join(SOCKET));
     remove_staging_dir(&directory.join(SOCKET_STAGING_DIR));
@@ -46,8 +47,10 @@ fn remove_staging_dir(staging_dir: &Path) {
     }
 }
 
-/// A new socket has the mode that the umask leaves it, and listens at once. So it is made where nobody else can enter,
-/// and gets its name when its mode is right.
+/// Creates the socket so that only its owner can ever connect.
+///
+/// A new socket gets its permissions from the umask, and accepts connections immediately. It is therefore created in
+/// a private staging directory, and moved into place after its permissions are set.
 pub(super) fn bind(directory: &Path) -> io::Result<(UnixListener, SocketFile)> {
     // The process may change its working directory before it closes the store.
     let directory = std::path::absolute(directory)?;
@@ -64,19 +67,20 @@ pub(super) fn bind_in_staging_dir(staging_dir: &Path) -> io::Result<UnixListener
     DirBuilder::new().mode(0o700).create(staging_dir)?;
     let mode = fs::metadata(staging_dir)?.mode();
     if mode & 0o700 != 0o700 {
-        // A umask can take the owner's own rights too.
+        // A umask can also remove the owner's own permissions.
         fs::set_permissions(staging_dir, Permissions::from_mode(0o700))?;
     }
     with_address(staging_dir, STAGED_NAME, UnixListener::bind_addr)
 }
 
 pub(super) fn connect(directory: &Path) -> io::Result<UnixStream> {
-    // First, so that a path which is too long is no error where there is no socket.
+    // Check for the file first, so that a missing socket is reported as missing even if its path is too long.
     fs::symlink_metadata(directory.join(SOCKET))?;
     with_address(directory, SOCKET, UnixStream::connect_addr)
 }
 
-/// An address has about 100 bytes. On Linux an open directory has a short name, however long its path is.
+/// Calls `with` on the address of a socket. An address is limited to about 100 bytes, so on Linux a longer path is
+/// shortened through `/proc/self/fd`.
 fn with_address<T>(directory: &Path, name: &str, with: impl FnOnce(&SocketAddr) -> io::Result<T>) -> io::Result<T> {
     match SocketAddr::from_pathname(directory.join(name)) {
         Err(_) if cfg!(any(target_os = "linux", target_os = "android")) => {

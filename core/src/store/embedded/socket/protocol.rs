@@ -1,6 +1,7 @@
-//! What is said: frames of postcard, each behind its length in four bytes.
+//! The protocol on the store's socket. Each frame is a four-byte length followed by postcard data.
 //!
-//! The worker sends a [`Greeting`] and a [`Welcome`], the client a `Greeting`. Then each [`Request`] has one [`Response`].
+//! In the handshake, the worker sends a [`Greeting`] and a [`Welcome`], and the client replies with a `Greeting`.
+//! After that, each [`Request`] gets one [`Response`].
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -17,16 +18,17 @@ use crate::message::id::DedupKey;
 use crate::store::RecordQuery;
 use crate::store::queue::{AcceptRequest, Entry, EntryId, History, Noting, QueueName, Which};
 
-/// postcard names no fields: raise this with any change of a type that is in a call or an answer.
+/// The protocol version. postcard is not self-describing, so increment this whenever a type in a request or response
+/// changes.
 pub(super) const VERSION: u32 = 1;
-/// Room for a full page of entries that ends with the longest job.
+/// The maximum frame size. It fits a full page of entries whose last entry is the largest possible job.
 pub(super) const MAX_FRAME: usize = 256 << 20;
-/// Of the frames before the first call.
+/// The maximum size of a handshake frame.
 pub(super) const MAX_GREETING: usize = 8 << 10;
-/// How long the worker waits for a whole call, or for its answer to be read.
+/// How long the worker waits for a client to send a complete request, or to read a response.
 pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The same in every version.
+/// The first frame from each side. Its format must be the same in every protocol version.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Greeting {
     pub(super) magic: [u8; 6],
@@ -35,7 +37,7 @@ pub(super) struct Greeting {
 
 pub(super) const GREETING: Greeting = Greeting { magic: *b"einmal", version: VERSION };
 
-/// The database's name and the longest result, or why the connection is not served.
+/// The engine's name and the store's `max_value`, or the reason why the connection is refused.
 pub(super) type Welcome = Response<(String, usize)>;
 
 #[derive(Serialize, Deserialize)]
@@ -57,17 +59,17 @@ pub(super) enum Request {
     Discard(QueueName, Vec<u64>),
 }
 
-/// Of what the call's method returns. A [`WireError`] reads the same whatever that is.
+/// The return value of the requested method. A [`WireError`] has the same encoding for every `T`.
 pub(super) type Response<T> = Result<T, WireError>;
 
-/// A [`StoreError`] on its way.
+/// The serialized form of a [`StoreError`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct WireError(StoreErrorKind, String);
 
 impl From<StoreError> for WireError {
     fn from(error: StoreError) -> Self {
         match error.kind() {
-            // Closed for good is only the worker's handle. The client reaches the next one.
+            // Only this worker's handle is closed permanently. The client can retry with the next worker.
             StoreErrorKind::Closed => Self(StoreErrorKind::Unavailable, format!("{error}; try again")),
             kind => Self(kind, error.to_string()),
         }
@@ -80,11 +82,11 @@ impl From<WireError> for StoreError {
     }
 }
 
-/// `value` as a frame.
+/// Encodes `value` as a frame.
 pub(super) fn frame(value: &impl Serialize) -> Result<Vec<u8>, StoreError> {
     let too_long = || {
         let detail =
-            format!("the store's socket carries at most {} MiB at once: ask for less", MAX_FRAME >> 20);
+            format!("a message on the store's socket is limited to {} MiB: request less data", MAX_FRAME >> 20);
         StoreError::new(StoreErrorKind::Misuse, detail)
     };
     let mut frame = postcard::to_extend(value, vec![0; 4]).map_err(|error| too_long().with_source(error))?;
@@ -96,7 +98,7 @@ pub(super) fn frame(value: &impl Serialize) -> Result<Vec<u8>, StoreError> {
     Ok(frame)
 }
 
-/// A stream with one time limit for all that is done with it, so that a byte now and then does not keep it waiting.
+/// A stream with a single deadline for all reads and writes, so that a peer cannot hold it by trickling bytes.
 pub(super) struct DeadlineStream<'a> {
     stream: &'a UnixStream,
     until: Duration,
@@ -116,7 +118,8 @@ impl<'a> DeadlineStream<'a> {
         self.write_all(&frame(value).map_err(io::Error::other)?)
     }
 
-    /// [`InvalidData`](io::ErrorKind::InvalidData) for what is longer than `max_len`, or no `T`.
+    /// Reads and decodes one frame. Returns [`InvalidData`](io::ErrorKind::InvalidData) if the frame is longer than
+    /// `max_len` or is not a valid `T`.
     pub(super) fn receive<T: DeserializeOwned>(&mut self, max_len: usize) -> io::Result<T> {
         let mut head = [0; 4];
         self.read_exact(&mut head)?;
@@ -124,7 +127,7 @@ impl<'a> DeadlineStream<'a> {
         if len > max_len as u64 {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        // It grows with what comes, not with what is announced.
+        // Allocate as data arrives, instead of trusting the announced length.
         let mut body = Vec::new();
         if self.take(len).read_to_end(&mut body)? as u64 != len {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -136,7 +139,8 @@ impl<'a> DeadlineStream<'a> {
     }
 }
 
-// macOS refuses a time limit once the other end has gone. What that has sent can still be read, and nothing blocks.
+// Errors from setting a timeout are ignored, because macOS refuses the call once the peer has disconnected. Buffered
+// data can still be read then, and nothing blocks.
 impl Read for DeadlineStream<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let _ = self.stream.set_read_timeout(Some(self.left()?));
@@ -147,7 +151,7 @@ impl Read for DeadlineStream<'_> {
 impl Write for DeadlineStream<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let _ = self.stream.set_write_timeout(Some(self.left()?));
-        // In parts: the system's limit begins anew whenever a little is read.
+        // Write at most 32 KiB per call, because the system's timeout restarts whenever the peer reads a little.
         self.stream.write(bytes.get(..32 << 10).unwrap_or(bytes))
     }
 

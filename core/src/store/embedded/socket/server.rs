@@ -1,5 +1,5 @@
-//! The worker's end: a thread that sleeps in `accept`, and one for each connection. They hold the store only during a call,
-//! never while they wait for a client.
+//! The server side of the store's socket: one thread accepts connections, and each connection has its own thread. The
+//! threads hold a reference to the store only during a call, so an idle client never keeps the store open.
 
 use std::io::{self, Write};
 use std::marker::PhantomData;
@@ -21,13 +21,13 @@ use crate::store::embedded::shared_state::closed;
 use crate::store::embedded::{EmbeddedStore, Engine, thread};
 use crate::store::{DedupStore, no_queue};
 
-/// Three clients at their busiest. Each costs the worker a thread and a file descriptor.
+/// Enough for three clients at full concurrency. Each connection costs the worker a thread and a file descriptor.
 pub(super) const MAX_CONNECTIONS: usize = 96;
-/// After `accept` has failed, as it does while the process has no descriptor left.
+/// The delay after a failed `accept`, for example when the process has run out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Listens until it is stopped or dropped. Either must come while the database is locked: afterwards the socket's name is
-/// the next process's.
+/// A running server. It must be stopped or dropped while the database is still locked, because afterwards the socket
+/// path may belong to another process.
 pub(in crate::store::embedded) struct SocketServer {
     server: Arc<Server>,
     socket_file: SocketFile,
@@ -36,18 +36,19 @@ pub(in crate::store::embedded) struct SocketServer {
 struct Server {
     store: Box<dyn Fn() -> Option<Box<dyn DedupStore>> + Send + Sync>,
     welcome: Welcome,
-    /// `None` once it is stopped.
+    /// `None` once the server has been stopped.
     open: Mutex<Option<OpenSockets>>,
 }
 
 struct OpenSockets {
-    /// The listener once more, as the type that has `shutdown`.
+    /// A duplicate of the listener's descriptor, typed as a stream because only streams have `shutdown`.
     listener: UnixStream,
     connections: Slab<Arc<UnixStream>>,
 }
 
 impl SocketServer {
-    /// Makes `store` listen, if it is to. A store is of use without, so a failure is only said.
+    /// Starts the server for `store`, if the socket is enabled. A failure is only logged, because the store works
+    /// without a socket.
     pub(in crate::store::embedded) fn begin<E: Engine>(store: &EmbeddedStore<E>) {
         let base = &store.handle.shared.base;
         file::clear(&base.path);
@@ -59,7 +60,7 @@ impl SocketServer {
             Err(error) => tracing::warn!(
                 path = %base.path.display(),
                 %error,
-                "the store has no socket: the program `einmal` can't reach it while it is open"
+                "the store's socket could not be created, so the `einmal` command cannot access the store while it is open"
             ),
         }
     }
@@ -80,10 +81,11 @@ impl SocketServer {
         Ok(listening)
     }
 
-    /// Waits for nobody. A call that is under way still gets its answer.
+    /// Stops the server without waiting for its threads. Calls in flight still get their responses.
     pub(in crate::store::embedded) fn stop(&self) {
         let Some(open) = self.server.open().take() else { return };
-        // On Linux that wakes `accept`, also when the file is gone. Elsewhere it takes a connection.
+        // On Linux, `shutdown` wakes `accept` even if the file was deleted. Other systems need a connection to wake
+        // it.
         if open.listener.shutdown(Shutdown::Both).is_err() {
             let _ = file::connect(&self.socket_file.directory);
         }
@@ -124,16 +126,16 @@ impl Server {
             None => return,
         };
         let Some(slot) = slot else {
-            let detail = format!("the store's socket has {MAX_CONNECTIONS} connections, and takes no more");
+            let detail = format!("the store's socket has reached its limit of {MAX_CONNECTIONS} connections");
             let busy: Welcome = Err(StoreError::new(StoreErrorKind::Unavailable, detail).into());
-            // It fits into the new connection's buffer, so that this thread does not wait.
+            // The response fits into the new connection's buffer, so this does not block.
             return drop(greet(&mut DeadlineStream::new(&stream, ACCEPT_RETRY_DELAY), &busy));
         };
-        // Also after a panic, and when there is no thread to be had.
+        // The guard frees the slot even if the thread panics or cannot be started.
         let server = scopeguard::guard(Arc::clone(self), move |server| {
             server.open().as_mut().map(|open| open.connections.try_remove(slot));
         });
-        // However a connection ends, that is its client's matter.
+        // Connection errors are ignored here. The client reports them.
         let _ = thread("einmal-call", move || server.serve(&stream));
     }
 
@@ -162,7 +164,7 @@ fn greet(connection: &mut DeadlineStream<'_>, welcome: &Welcome) -> io::Result<(
     connection.send(welcome)
 }
 
-/// The frame that answers `request`.
+/// Executes `request` and returns the encoded response frame.
 async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreError> {
     let queue = store.queue().ok_or_else(no_queue)?;
     match request {

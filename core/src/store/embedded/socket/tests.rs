@@ -1,4 +1,4 @@
-//! Rights, paths, and ends that misbehave.
+//! Tests of the store's socket: file permissions, long paths, and misbehaving clients and servers.
 
 use std::fs::{self, Permissions};
 use std::io::{ErrorKind, Read, Write};
@@ -19,7 +19,7 @@ use crate::store::embedded::tests::on_sled::suite::{Config, Store, complete, ope
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A connection that the worker has welcomed.
+/// Opens a raw connection, and reads the worker's half of the handshake.
 fn connect_raw(path: &Path) -> UnixStream {
     let stream = file::connect(path).unwrap();
     let mut connection = DeadlineStream::new(&stream, TIMEOUT);
@@ -41,12 +41,12 @@ async fn socket_is_accessible_only_to_its_owner_at_all_times() {
     file::bind_in_staging_dir(&staging_dir).unwrap();
     assert_eq!(fs::metadata(staging_dir).unwrap().mode() & 0o777, 0o700);
 
-    // No mode keeps root out.
+    // File permissions do not apply to root.
     if found.uid() != 0 {
         fs::set_permissions(socket, Permissions::from_mode(0o000)).unwrap();
         let error = SocketStore::connect(dir.path()).await.unwrap_err();
         assert_eq!(error.kind(), StoreErrorKind::Misuse);
-        assert!(error.to_string().contains("this user has no right to einmal.sock"), "{error}");
+        assert!(error.to_string().contains("permission denied for einmal.sock"), "{error}");
     }
 }
 
@@ -105,7 +105,7 @@ async fn garbage_closes_its_connection_and_slow_clients_block_nothing() {
         let ended = connection.read(&mut [0]).map_err(|error| error.kind());
         assert!(matches!(ended, Ok(0) | Err(ErrorKind::ConnectionReset)), "{garbage:?}: {ended:?}");
     }
-    // One vanishes before its answer, one stops within a call, one reads no answers.
+    // One client disconnects before its response, one stalls in the middle of a request, and one never reads.
     connect_raw(dir.path()).write_all(&[&*hello, &stats].concat()).unwrap();
     let (mut stopped, mut not_reading) = (connect_raw(dir.path()), connect_raw(dir.path()));
     stopped.write_all(&[&*hello, &[0, 0, 1]].concat()).unwrap();
@@ -124,7 +124,7 @@ async fn connections_over_the_limit_are_refused() {
     let _store = open(dir.path()).await;
     let mut held: Vec<_> = (0..MAX_CONNECTIONS).map(|_| connect_raw(dir.path())).collect();
     let error = SocketStore::connect(dir.path()).await.unwrap_err();
-    assert!(error.is_retryable() && error.to_string().contains("takes no more"), "{error}");
+    assert!(error.is_retryable() && error.to_string().contains("has reached its limit"), "{error}");
     held.pop();
     let wait_for_slot = async { while SocketStore::connect(dir.path()).await.is_err() {} };
     tokio::time::timeout(TIMEOUT, wait_for_slot).await.unwrap();
@@ -135,15 +135,15 @@ async fn version_mismatch_and_unresponsive_worker_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     let listener = UnixListener::bind(dir.path().join("einmal.sock")).unwrap();
     let worker = std::thread::spawn(move || {
-        // By hand, for these bytes are the same in every version.
+        // The greeting is written by hand, because its bytes must be the same in every version.
         listener.accept().unwrap().0.write_all(b"\0\0\0\x07einmal\x63").unwrap();
         listener
     });
     let error = SocketStore::connect(dir.path()).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Misuse);
-    assert!(error.to_string().contains("its worker speaks version 99"), "{error}");
+    assert!(error.to_string().contains("its worker uses version 99"), "{error}");
 
     let _silent = worker.join().unwrap();
     let error = SocketStore::connect_with_timeout(dir.path(), Duration::from_millis(50)).await.unwrap_err();
-    assert!(error.is_retryable() && error.to_string().contains("has not answered within 50ms"), "{error}");
+    assert!(error.is_retryable() && error.to_string().contains("did not respond within 50ms"), "{error}");
 }

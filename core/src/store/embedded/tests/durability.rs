@@ -1,4 +1,5 @@
-//! Nothing is answered, and nothing is seen, before it is durable; and a failure is never an Ok.
+//! Durability tests: no write is confirmed or visible before it is synced, and a disk failure is never reported as
+//! success.
 
 use super::*;
 use crate::jobs::{Job, Jobs, entry_id};
@@ -20,9 +21,10 @@ async fn completion_returns_after_the_sync_and_the_key_is_in_progress_until_then
     };
     until(|| faults.applies() == 1).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
-    assert!(!completing.is_finished(), "answered before the sync");
+    assert!(!completing.is_finished(), "the completion returned before the sync");
 
-    // Written, not synced: nobody sees it, and nobody takes it over, whatever the lease says.
+    // The outcome is written but not synced. It must be invisible, and the key must not be taken over even though its
+    // lease has expired.
     clock.advance(Duration::from_secs(60));
     assert!(matches!(store.claim(request(&key)).await.unwrap(), ClaimAnswer::InProgress { .. }));
     assert_eq!(store.get(&key).await.unwrap().unwrap().phase_name(), "in_progress");
@@ -31,10 +33,10 @@ async fn completion_returns_after_the_sync_and_the_key_is_in_progress_until_then
 
     faults.release();
     assert!(applied(&completing.await.unwrap().unwrap()));
-    assert!(applied(&again.await.unwrap().unwrap()), "the same settle gets the same answer");
-    assert_eq!(faults.syncs(), before + 1, "and writes nothing of its own");
+    assert!(applied(&again.await.unwrap().unwrap()), "a retry must get the same response");
+    assert_eq!(faults.syncs(), before + 1, "the retry must not cause another sync");
     assert!(is_completed(&store, &key).await);
-    assert!(store.handle.shared.table.lock(&key).is_empty(), "what is durable leaves the memory");
+    assert!(store.handle.shared.table.lock(&key).is_empty(), "a durable key must leave the key table");
 }
 
 fn spawn_complete(store: &Store, claim: &Claim) -> tokio::task::JoinHandle<Result<SettleAnswer, StoreError>> {
@@ -42,8 +44,8 @@ fn spawn_complete(store: &Store, claim: &Claim) -> tokio::task::JoinHandle<Resul
     tokio::spawn(async move { store.complete(&claim, None).await })
 }
 
-/// The entry must still be in memory when the writer is in the sync: sled has the record by then, and a
-/// claim that missed the table would find it there, not yet durable.
+/// A key must stay in the key table until its sync finishes. The record is already readable from the disk layer by
+/// then, so a claim that missed the table would see an outcome that is not durable.
 #[tokio::test]
 async fn reader_does_not_see_an_unsynced_outcome() {
     let dir = tempfile::tempdir().unwrap();
@@ -69,11 +71,11 @@ async fn reader_does_not_see_an_unsynced_outcome() {
     }
     faults.release();
     assert!(settling.await.unwrap().iter().all(|response| applied(response.as_ref().unwrap())));
-    assert_eq!(faults.applies(), 1, "one batch, one write");
+    assert_eq!(faults.applies(), 1, "all completions must share one write");
 }
 
-/// sled keeps an error of its own threads for good: who is told to try again would try for ever, and run handlers
-/// whose outcomes can't be stored.
+/// sled never recovers from an error on its background threads. With a retryable error, callers would retry forever
+/// and run handlers whose outcomes cannot be stored.
 #[tokio::test]
 async fn failed_read_in_any_call_poisons_the_store() {
     const COMMITS: [&str; 3] = ["commit of a read", "commit of a first append", "commit of a later append"];
@@ -130,7 +132,7 @@ async fn failed_write_poisons_the_store() {
         faults.release();
         for waiting in [first, same, behind] {
             match waiting.await.unwrap() {
-                // A failing apply meets the later one only: the first was applied before.
+                // A failing `apply` affects only the later batch, because the first batch was already applied.
                 Ok(_) if failing == 0 => {}
                 response => assert_eq!(response.unwrap_err().kind(), StoreErrorKind::Poisoned),
             }
@@ -229,7 +231,7 @@ async fn cancellation_check_does_not_wait_for_other_syncs() {
     assert_eq!(responses, [Some(false), Some(true)]);
 }
 
-/// An idle worker asks its queues every second: that must not wear a flash disk.
+/// An idle worker polls its queues every second, which must not wear out a flash disk.
 #[tokio::test]
 async fn read_only_queue_call_does_not_write_to_the_journal() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The end of records: at once for readers, and off the disk by the index.
+//! Expiry tests: an expired record reads as absent immediately, and a purge finds it through the expiry index.
 
 use super::*;
 use crate::claim::Failing;
@@ -17,9 +17,9 @@ async fn batch_writes_one_expiry_list_and_purge_removes_it() {
     assert_eq!(entries(&store, b'e').len(), 1);
     assert_eq!(store.purge_expired(100).await.unwrap(), Purged::default());
     clock.advance(HOUR);
-    assert_eq!(store.get(&key(1)).await.unwrap(), None, "absent before any purge");
+    assert_eq!(store.get(&key(1)).await.unwrap(), None, "an expired record must be absent before it is purged");
     assert_eq!(store.purge_expired(15).await.unwrap(), Purged { removed: 15, more: true });
-    assert_eq!(entries(&store, b'e').len(), 1, "the rest of the list is kept");
+    assert_eq!(entries(&store, b'e').len(), 1, "the rest of the expiry list must be kept");
     assert_eq!(store.purge_expired(5).await.unwrap(), Purged { removed: 5, more: false });
     assert!(entries(&store, b'e').is_empty() && entries(&store, b'r').is_empty());
     assert!(entries(&store, b'c').is_empty());
@@ -55,9 +55,9 @@ async fn purge_keeps_and_relists_a_record_with_a_live_claim() {
     let claim = acquire(&store, &key("1")).await;
     clock.advance(Duration::from_secs(20));
     assert_eq!(store.purge_expired(9).await.unwrap().removed, 0);
-    assert_eq!(entries(&store, b'e').len(), 1, "listed anew");
+    assert_eq!(entries(&store, b'e').len(), 1, "the key must be indexed again");
     clock.advance(HOUR);
-    assert_eq!(store.purge_expired(9).await.unwrap().removed, 1, "never settled, it ends all the same");
+    assert_eq!(store.purge_expired(9).await.unwrap().removed, 1, "an abandoned claim must expire too");
     assert!(entries(&store, b'r').is_empty());
     assert_eq!(store.stats().await.unwrap().keys, 0);
     assert_eq!(store.settle(&claim, Verb::Renew).await.unwrap(), SettleAnswer::Refused(Refusal::Superseded));
@@ -104,7 +104,7 @@ async fn store_time_resumes_after_the_wall_clock_is_reset() {
     let store = open_with_clock(dir.path(), &clock).await;
     assert!(
         is_completed(&store, &key("1")).await,
-        "a clock set back to 1970 expires nothing and revives nothing"
+        "setting the clock back to 1970 must not affect the record"
     );
     clock.advance(HOUR);
     assert!(!is_completed(&store, &key("1")).await);

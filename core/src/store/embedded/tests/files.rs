@@ -1,4 +1,4 @@
-//! Opening what is locked, damaged, cut off or not ours.
+//! Tests of opening a directory that is locked, damaged, partly created, or not an Einmal store.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,6 +8,7 @@ use crate::store::embedded::config::BaseConfig;
 use crate::store::embedded::disk;
 use crate::store::embedded::engine::Sealed;
 
+/// Opens the store, completes `keys`, and closes it.
 pub(crate) async fn fill(path: &Path, keys: std::ops::Range<usize>) {
     let store = open(path).await;
     for id in keys {
@@ -16,6 +17,7 @@ pub(crate) async fn fill(path: &Path, keys: std::ops::Range<usize>) {
     store.close().await.unwrap();
 }
 
+/// Returns the error from opening the store, and checks that it names the path.
 pub(crate) async fn error(path: &Path) -> StoreError {
     let error = Store::open(Config::new(path).unwrap()).await.unwrap_err();
     assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
@@ -45,14 +47,14 @@ async fn second_open_is_locked_out_until_the_first_is_dropped() {
     Store::open_blocking(Config::new(dir.path()).unwrap()).unwrap();
 }
 
-/// As when a service's first workers start together.
+/// This happens when the first workers of a service start at the same time.
 #[test]
 fn concurrent_opens_create_the_store_once() {
     let dir = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     for round in 0..5 {
         let path = &dir.path().join(format!("{round}"));
-        // Whether it was its turn in time.
+        // Returns whether this thread got the lock before its timeout.
         let open_and_close = |id: usize| match Store::open_blocking(Config::new(path).unwrap()) {
             Ok(store) => {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -72,7 +74,7 @@ fn concurrent_opens_create_the_store_once() {
             all.into_iter().map(|one| one.join().unwrap()).filter(|opened| *opened).count()
         });
         let keys = runtime.block_on(async { open(path).await.stats().await.unwrap().keys });
-        assert_eq!(keys, opened as u64, "each found the store of those before it");
+        assert_eq!(keys, opened as u64, "every opener must see the keys of earlier openers");
     }
 }
 
@@ -109,7 +111,7 @@ async fn interrupted_creation_is_restarted() {
     assert!(!dir.path().join("einmal.creating").exists());
 }
 
-/// Its first batch was durable and noted, and the mark of its making still there.
+/// The first batch is durable and recorded in the journal, but the creation marker still exists.
 #[tokio::test]
 async fn creation_interrupted_at_its_last_step_is_not_corruption() {
     let dir = tempfile::tempdir().unwrap();
@@ -137,7 +139,7 @@ async fn store_with_a_lost_journal_opens_only_with_an_empty_replacement() {
             assert_eq!(error.kind(), StoreErrorKind::Corrupt);
             assert!(error.to_string().contains("einmal.started"), "{error}");
         }
-        assert_eq!(fs::read(&journal_path).ok(), other, "nothing was changed");
+        assert_eq!(fs::read(&journal_path).ok(), other, "a failed open must not change the journal");
     }
     fs::write(&journal_path, &ours).unwrap();
     fill(dir.path(), 3..4).await;
@@ -163,7 +165,7 @@ async fn database_older_than_its_journal_is_not_opened() {
     assert_eq!(fs::read(&journal_path).unwrap(), bytes);
 }
 
-/// What was answered meanwhile is in memory, and gets into the database in an orderly end.
+/// Writes that were confirmed after the deletion are still in the memtable, and a clean shutdown flushes them.
 #[cfg(unix)]
 #[tokio::test]
 async fn deleting_the_log_of_an_open_store_poisons_it_and_loses_nothing() {
@@ -197,7 +199,7 @@ async fn deleting_the_directory_of_an_open_store_poisons_it() {
     assert_eq!(store.claim(request(&key("after"))).await.unwrap_err().kind(), StoreErrorKind::Poisoned);
 }
 
-/// An empty database on a full disk.
+/// An empty database on a full disk. Writes always fail, and scans succeed only if `READS` is set.
 #[derive(Clone, Copy, Debug)]
 struct FullDisk<const READS: bool>;
 
@@ -220,7 +222,7 @@ impl<const READS: bool> disk::Database for FullDisk<READS> {
 }
 
 impl<const READS: bool> Sealed for FullDisk<READS> {
-    const NAME: &'static str = "no room";
+    const NAME: &'static str = "full disk";
     const LOG_BYTES: u64 = Database::LOG_BYTES;
 
     fn exists(_: &Path) -> bool {

@@ -1,4 +1,4 @@
-//! Effect and outcome are one.
+//! Inbox tests: a handler's writes and its outcome are committed atomically.
 
 use super::*;
 use crate::store::transactional::{TransactionalStore, TxAnswer};
@@ -15,7 +15,7 @@ async fn effect_is_stored_once_and_only_with_the_outcome() {
     let mut tx = store.begin(&claim).await.unwrap();
     assert_eq!(tx.get("stock", b"apples").unwrap(), None);
     tx.put("stock", b"apples", "7").unwrap();
-    assert_eq!(tx.get("stock", b"apples").unwrap().unwrap(), "7", "it sees its own writes");
+    assert_eq!(tx.get("stock", b"apples").unwrap().unwrap(), "7", "a transaction must see its own writes");
     tx.append("log", "sold").unwrap();
     tx.append("log", "sold again").unwrap();
     let (stock, log) = (store.view("stock").unwrap(), store.view("log").unwrap());
@@ -23,7 +23,7 @@ async fn effect_is_stored_once_and_only_with_the_outcome() {
     assert!(took_effect(&store.commit(tx, &claim, None).await.unwrap()));
     assert!(is_completed(&store, &key("1")).await);
 
-    // Sent again, as after a lost answer: the same answer, and no second effect.
+    // A retry, as after a lost response, gets the same response and has no second effect.
     let mut tx = store.begin(&claim).await.unwrap();
     tx.append("log", "sold").unwrap();
     assert!(took_effect(&store.commit(tx, &claim, None).await.unwrap()));
@@ -31,7 +31,8 @@ async fn effect_is_stored_once_and_only_with_the_outcome() {
     assert_eq!(stock.get(b"apples").unwrap().unwrap(), "7");
     store.close().await.unwrap();
 
-    // Numbers go on, also past a value that was taken out.
+    // Append numbers continue after reopening. They are not reused after a removal, and skip keys that `put` has
+    // used.
     let store = open(dir.path()).await;
     let claim = acquire(&store, &key("2")).await;
     let mut tx = store.begin(&claim).await.unwrap();
@@ -56,7 +57,7 @@ async fn commit_conflicts_when_a_value_it_read_has_changed() {
         tx.put("stock", b"n", "1").unwrap();
         tx.append("log", "x").unwrap();
     }
-    // Both wait in the queue while the disk is busy, and so are one batch.
+    // Both commits queue up while the disk is blocked, so they end up in one batch.
     let busy = acquire(&store, &key("3")).await;
     faults.hold();
     let completing = {
@@ -71,12 +72,12 @@ async fn commit_conflicts_when_a_value_it_read_has_changed() {
     let (first, second) = (store.commit(first, &one, None), store.commit(second, &two, None));
     let (first, second, ()) = tokio::join!(first, second, releasing);
     assert!(applied(&completing.await.unwrap().unwrap()));
-    assert_eq!(faults.applies(), 2, "the two were not one batch");
+    assert_eq!(faults.applies(), 2, "both commits must be in one batch");
     assert!(took_effect(&first.unwrap()));
     assert_eq!(second.unwrap(), TxAnswer::Conflict);
     assert_eq!(store.view("log").unwrap().len().unwrap(), 1);
 
-    // Still held, to run again.
+    // After the conflict the claim is still held, so the handler can run again.
     assert!(applied(&store.renew(&two).await.unwrap()));
     let mut again = store.begin(&two).await.unwrap();
     assert_eq!(again.get("stock", b"n").unwrap().unwrap(), "1");
@@ -139,7 +140,7 @@ async fn transaction_over_a_size_limit_is_refused() {
     let too_much = (0u64..1024).try_for_each(|index| tx.put("t", &index.to_be_bytes(), vec![0; 8192]));
     misuse(too_much);
     drop(tx);
-    assert!(applied(&store.renew(&claim).await.unwrap()), "dropped, it leaves no trace");
+    assert!(applied(&store.renew(&claim).await.unwrap()), "dropping a transaction must not affect the claim");
 }
 
 #[tokio::test]
@@ -154,7 +155,7 @@ async fn commit_without_outcome_is_durable_and_can_conflict() {
         tx.append("log", "x").unwrap();
     }
     assert!(store.commit_alone(first).await.unwrap());
-    assert!(!store.commit_alone(second).await.unwrap(), "what it read has changed");
+    assert!(!store.commit_alone(second).await.unwrap(), "the second commit must conflict");
     assert!(!is_completed(&store, &key("1")).await);
     let elsewhere = tempfile::tempdir().unwrap();
     let other = open(elsewhere.path()).await;

@@ -1,4 +1,4 @@
-//! Claims, batches, fences, bounds.
+//! Tests of claims, batch calls, fencing tokens and store limits.
 
 use super::*;
 use crate::claim::{Failing, Standing};
@@ -34,7 +34,7 @@ async fn records_in_every_state_survive_reopening() {
     store.fail(&failing, Failing::Retry { delay }).await.unwrap();
     let lost = acquire(&store, &key("lost")).await;
     let reason = crate::FailReason::Rejected("no".into());
-    let pending = acquire(&store, &key("owed")).await;
+    let pending = acquire(&store, &key("dead-letter")).await;
     let standing = store.fail(&pending, Failing::ForGood(reason.clone())).await.unwrap();
     assert_eq!(standing, SettleAnswer::Applied(Standing::Owed(reason.clone())));
     assert_eq!(store.stats().await.unwrap().claims, Some(2));
@@ -65,7 +65,7 @@ async fn a_handler_that_had_not_started_was_not_interrupted() {
     store.started(&claim).await.unwrap();
     drop(store);
     let store = open(dir.path()).await;
-    assert_eq!(store.expired_claims(9).await.unwrap().len(), 1, "lapsed at once");
+    assert_eq!(store.expired_claims(9).await.unwrap().len(), 1, "the lease must expire when the store is reopened");
     assert!(!acquire(&store, &key("1")).await.interrupted);
     assert!(acquire(&store, &key("2")).await.interrupted);
 }
@@ -197,10 +197,10 @@ async fn undecodable_record_fails_only_its_own_key() {
     assert_eq!(store.get(&key("bad")).await.unwrap_err().kind(), StoreErrorKind::Undecodable);
     assert_eq!(store.forget(&key("bad")).await.unwrap_err().kind(), StoreErrorKind::Undecodable);
     let left = store.handle.shared.disk().unwrap().get(&raw).unwrap();
-    assert_eq!(left.as_deref(), Some([9, 9].as_slice()), "it stays");
+    assert_eq!(left.as_deref(), Some([9, 9].as_slice()), "the record must be left unchanged");
 }
 
-/// Every answer is that of the executable reference.
+/// The in-memory store is the reference implementation, so every response must equal its response.
 #[tokio::test]
 async fn random_operations_match_the_memory_store() {
     use rand::{RngExt, SeedableRng};
@@ -276,7 +276,7 @@ async fn at_max_bytes_new_keys_are_accepted_only_as_old_keys_are_removed() {
     let (store, faults) = open_with_faults(dir.path(), |config| config.max_bytes(MAX));
     let held = acquire(&store, &key("held")).await;
     faults.size.store(MAX, Ordering::SeqCst);
-    // The files are looked at again after a mebibyte.
+    // The size of the files is measured again after 1 MiB of writes.
     let mut known = 0;
     let refused = loop {
         match store.claim(request(&key(known))).await {
@@ -292,14 +292,14 @@ async fn at_max_bytes_new_keys_are_accepted_only_as_old_keys_are_removed() {
     assert_eq!(refused.kind(), StoreErrorKind::Full);
     assert!(refused.to_string().contains("max_bytes is reached"), "{refused}");
     assert!(refused.is_retryable());
-    assert!(is_completed(&store, &key(0)).await, "a known key is answered");
-    assert!(applied(&store.complete(&held, None).await.unwrap()), "what is in flight can end");
+    assert!(is_completed(&store, &key(0)).await, "an existing key must still be served");
+    assert!(applied(&store.complete(&held, None).await.unwrap()), "a claim in flight must still complete");
 
-    // The files stay as large as they are, and have room for as many keys as they had.
+    // The files do not shrink, but have space for as many keys as they held before.
     store.forget(&key(0)).await.unwrap();
     let new = acquire(&store, &key("new")).await;
     store.claim(request(&key("one too many"))).await.unwrap_err();
-    // It turns out that they had no room.
+    // The files grow anyway, which lowers the number of keys that are accepted.
     faults.size.store(MAX + 1, Ordering::SeqCst);
     store.forget(&key(1)).await.unwrap();
     store.forget(&key(2)).await.unwrap();

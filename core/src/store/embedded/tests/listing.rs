@@ -1,9 +1,9 @@
-//! Lists put together what the table, the log and the database have.
+//! Tests of `list_records`, which merges the key table, the write-ahead log and the database.
 
 use super::*;
 use crate::store::{RecordQuery, State};
 
-/// The ids in order, and how many calls it took.
+/// Returns the sorted IDs of all matching records, and the number of calls that were needed.
 async fn list(store: &Store, state: Option<State>) -> (Vec<usize>, usize) {
     let (mut query, mut ids, mut calls) =
         (RecordQuery { state, limit: 3000, ..Default::default() }, vec![], 0);
@@ -45,7 +45,7 @@ async fn each_record_is_listed_once_and_each_call_scans_a_limited_range() {
 async fn no_outcome_is_listed_before_its_sync() {
     let dir = tempfile::tempdir().unwrap();
     let (store, faults) = open_with_faults(dir.path(), |config| config);
-    // The disk has an older record of one, and none of the other.
+    // Key 0 has an older record on disk, and key 1 has none.
     store.release(&acquire(&store, &key(0)).await, Duration::ZERO).await.unwrap();
     let (before, writer) = (faults.applies(), store.clone());
     faults.hold();

@@ -1,4 +1,4 @@
-//! Looking through a store, taking it out and in again, beginning anew.
+//! Tests of the offline operations: verify, export, import and reset.
 
 use super::files::{error, files, fill};
 use super::*;
@@ -20,7 +20,8 @@ fn import(path: &Path, bytes: &[u8]) -> Result<u64, StoreError> {
     Store::import(&config(path), bytes, Incomplete::Refuse).map(|imported| imported.records)
 }
 
-/// A store with a record of every kind: `done`, `failing`, `pending`, and `running`, whose process died.
+/// Creates a store with a key in each state: completed, waiting for a retry, dead letter pending, and interrupted.
+/// Returns the interrupted claim.
 async fn create_sample_store(path: &Path) -> Claim {
     let store = open(path).await;
     let claim = acquire(&store, &key("done")).await;
@@ -31,7 +32,7 @@ async fn create_sample_store(path: &Path) -> Claim {
     store.commit(tx, &claim, Some(Bytes::from_static(b"result"))).await.unwrap();
     let failing = acquire(&store, &key("failing")).await;
     store.fail(&failing, Failing::Retry { delay: Duration::from_secs(200) }).await.unwrap();
-    let pending = acquire(&store, &key("owed")).await;
+    let pending = acquire(&store, &key("dead-letter")).await;
     store.fail(&pending, Failing::ForGood(crate::FailReason::Rejected("no".into()))).await.unwrap();
     let running = acquire(&store, &key("running")).await;
     store.close().await.unwrap();
@@ -47,7 +48,7 @@ async fn assert_holds_everything(path: &Path, running: &Claim) {
     let ClaimAnswer::Completed(outcome) = store.claim(request(&key("done"))).await.unwrap() else { panic!() };
     assert_eq!(outcome.result, crate::outcome::StoredResult::Kept(Bytes::from_static(b"result")));
     assert!(matches!(store.claim(request(&key("failing"))).await.unwrap(), ClaimAnswer::NotYet { .. }));
-    assert!(matches!(acquire(&store, &key("owed")).await.stage, Stage::DeadLetter(_)));
+    assert!(matches!(acquire(&store, &key("dead-letter")).await.stage, Stage::DeadLetter(_)));
     let again = acquire(&store, &key("running")).await;
     assert!(again.interrupted && again.counters.interruptions == 1 && again.fence > running.fence);
     assert_eq!(store.view("stock").unwrap().get(b"apples").unwrap().unwrap(), "7");
@@ -56,7 +57,7 @@ async fn assert_holds_everything(path: &Path, running: &Claim) {
     tx.append("log", "later").unwrap();
     store.commit(tx, &more, None).await.unwrap();
     let log: Vec<_> = store.view("log").unwrap().scan(None, 9).unwrap();
-    assert_eq!(log[2].0, Bytes::copy_from_slice(&3u64.to_be_bytes()), "numbers go on");
+    assert_eq!(log[2].0, Bytes::copy_from_slice(&3u64.to_be_bytes()), "append numbers must continue");
     assert_eq!(store.stats().await.unwrap().keys, 5);
     store.close().await.unwrap();
 }
@@ -66,7 +67,7 @@ async fn export_and_import_preserve_the_whole_store() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let running = create_sample_store(from.path()).await;
     let bytes = exported(from.path());
-    assert_eq!(bytes, exported(from.path()), "looking changes nothing");
+    assert_eq!(bytes, exported(from.path()), "an export must not change the store");
     assert_eq!(import(to.path(), &bytes).unwrap(), 3);
     assert_holds_everything(to.path(), &running).await;
     assert_holds_everything(from.path(), &running).await;
@@ -88,7 +89,7 @@ async fn imported_records_expire() {
     );
 }
 
-/// Whatever byte is lost or changed: the import fails, and what it left can't be opened.
+/// If an export is truncated or any byte is changed, the import fails and leaves a directory that cannot be opened.
 #[tokio::test]
 async fn import_refuses_a_damaged_export() {
     let from = tempfile::tempdir().unwrap();
@@ -105,7 +106,7 @@ async fn import_refuses_a_damaged_export() {
         path
     };
     for len in (0..bytes.len()).step_by(41) {
-        refused(&bytes[..len], "cut off");
+        refused(&bytes[..len], "truncated");
     }
     for index in (0..bytes.len()).step_by(29) {
         let mut changed = bytes.clone();
@@ -114,7 +115,7 @@ async fn import_refuses_a_damaged_export() {
     }
     let left = refused(&[&bytes[..], b"z"].concat(), "longer");
     assert_eq!(error(&left).await.kind(), StoreErrorKind::Corrupt);
-    assert_eq!(import(&left, &bytes).unwrap_err().kind(), StoreErrorKind::Misuse, "it needs an empty one");
+    assert_eq!(import(&left, &bytes).unwrap_err().kind(), StoreErrorKind::Misuse, "a retry needs an empty directory");
 }
 
 #[tokio::test]
@@ -161,11 +162,11 @@ async fn verify_reports_damage_and_export_saves_the_rest() {
     let verified = Store::verify(&config(from.path())).unwrap();
     let findings = verified.findings.join("\n");
     for expected in [
-        "the record of orders/done can't be decoded",
-        "orders has 3 records, and counts 7",
-        "a record has a key that can't be decoded",
-        "an entry is not known here",
-        "no purge would ever meet 2 of the records",
+        "the record of orders/done cannot be decoded",
+        "orders has 3 records, but its stored count is 7",
+        "a record has a key that cannot be decoded",
+        "an entry is of an unknown kind",
+        "2 records are missing from the expiry index",
     ] {
         assert!(findings.contains(expected), "{expected} in: {findings}");
     }
@@ -173,9 +174,9 @@ async fn verify_reports_damage_and_export_saves_the_rest() {
 
     let mut bytes = Vec::new();
     let missing = Store::export(&config(from.path()), &mut bytes).unwrap().missing;
-    assert_eq!(missing, ["an entry that is not known here"; 2]);
+    assert_eq!(missing, ["an entry of an unknown kind"; 2]);
     let refused = import(&to.path().join("refused"), &bytes).unwrap_err();
-    assert!(refused.to_string().contains("an entry that is not known here is missing"), "{refused}");
+    assert!(refused.to_string().contains("it is missing: an entry of an unknown kind"), "{refused}");
     assert_eq!(error(&to.path().join("refused")).await.kind(), StoreErrorKind::Corrupt);
 
     let accepted = config(&to.path().join("accepted"));
@@ -184,8 +185,8 @@ async fn verify_reports_damage_and_export_saves_the_rest() {
     let verified = Store::verify(&accepted).unwrap();
     assert_eq!(
         verified.findings,
-        ["the record of orders/done can't be decoded"],
-        "counts and lists are made anew"
+        ["the record of orders/done cannot be decoded"],
+        "the import must rebuild key counts and expiry lists"
     );
 }
 
@@ -199,9 +200,10 @@ async fn reset_empties_the_store_keeps_old_files_and_fences_still_grow() {
     let new = acquire(&store, &old.key).await;
     assert!(!new.interrupted && new.fence > old.fence);
     store.close().await.unwrap();
-    assert_eq!(Store::verify(&config(&reset.old)).unwrap().records, 3, "the old one is whole");
+    assert_eq!(Store::verify(&config(&reset.old)).unwrap().records, 3, "the old store must be intact");
 
-    // One that can't even be opened: first its notes tell how often it was, then nothing does but the time.
+    // Reset a store that cannot be opened. The epoch comes from the journal in the first round, and from the clock in
+    // the second round, when the journal is damaged too.
     let mut last = new.fence;
     for (also, hours) in [(false, 0), (true, 2)] {
         overwrite_with_garbage(dir.path(), also);
@@ -265,18 +267,19 @@ async fn export_recovers_the_records_after_a_flipped_byte() {
     }
     copy(&closed, &killed);
     store.close().await.unwrap();
-    // The log loses the batch, and sled nothing. In fjall's tables it is the walk that gets past the damage.
+    // Damage in the log loses one batch, and damage in sled's file is repaired. fjall's `db` is a directory and is
+    // skipped here; the scanner handles damage in its tables.
     for (path, file, lost) in [(killed, "einmal.log.0", 1), (closed, "db", 0)] {
         let Ok(mut bytes) = std::fs::read(path.join(file)) else { continue };
         let third = bytes.iter().rposition(|byte| *byte != 0).unwrap() / 3;
         bytes[third] ^= 0xff;
         std::fs::write(path.join(file), bytes).unwrap();
-        // As it goes: the worker does not start, and then somebody looks.
+        // As in practice, the worker first fails to start, and then an operator runs the export.
         assert_eq!(Store::open(config(&path)).await.unwrap_err().kind(), StoreErrorKind::Corrupt);
         let mut export = Vec::new();
         let exported = Store::export(&config(&path), &mut export).unwrap();
         assert_eq!((exported.records, exported.missing.len() as u64), (63 - lost, lost), "{file}");
-        assert_eq!(Store::open(config(&path)).await.is_ok(), lost == 0, "what has a gap never looks whole");
+        assert_eq!(Store::open(config(&path)).await.is_ok(), lost == 0, "a store with lost data must not open");
 
         let new = tempfile::tempdir().unwrap();
         Store::import(&config(new.path()), &export[..], Incomplete::Accept).unwrap();

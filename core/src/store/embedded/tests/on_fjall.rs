@@ -1,4 +1,4 @@
-//! On fjall.
+//! Runs the embedded store's test suite on fjall.
 
 use crate::store::fjall::Fjall as Database;
 

@@ -1,4 +1,4 @@
-//! On sled.
+//! Runs the embedded store's test suite on sled.
 
 use crate::store::sled::Sled as Database;
 

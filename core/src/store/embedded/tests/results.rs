@@ -1,4 +1,4 @@
-//! Long results, in parts beside their record.
+//! Tests of long results, which are stored in chunks next to their record.
 
 use super::*;
 use crate::outcome::{Outcome, StoredResult};
@@ -6,7 +6,7 @@ use crate::store::embedded::{Incomplete, chunks::CHUNK};
 
 const LONGEST: usize = 1 << 20;
 
-/// Bytes of which no part is like another.
+/// Returns `len` bytes in which no two chunks are equal.
 fn bytes(len: usize) -> Bytes {
     (0..len).map(|index| u8::try_from((index / CHUNK * 7 + index) % 251).unwrap()).collect()
 }
@@ -58,7 +58,7 @@ async fn results_of_any_length_round_trip_and_leave_no_chunks_behind() {
     assert_eq!(result(&store, 9).await, StoredResult::NotKept { len: LONGEST as u64 + 1 });
 }
 
-/// The record was not purged in time, and its key is used again.
+/// The key is reused after its record has expired but before it is purged.
 #[tokio::test]
 async fn shorter_result_removes_the_chunks_of_the_previous_result() {
     let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new());
@@ -85,12 +85,12 @@ async fn chunked_results_are_exported_imported_and_verified() {
 
     let store = Store::open(config(to.path(), &clock)).await.unwrap();
     assert_eq!(result(&store, 1).await, StoredResult::Kept(bytes(100_000)));
-    // Damage of one key's result is that key's error, and is found.
+    // A missing chunk fails only its own key, and `verify` reports it.
     write_raw(&store, Batch::from([(encoding::chunk_key(&key(1), 4), None)]));
     let response = store.claim(request(&key(1))).await;
     assert_eq!(response.unwrap_err().kind(), StoreErrorKind::Undecodable);
     assert_eq!(result(&store, 2).await, StoredResult::Kept(bytes(50_000)));
     store.close().await.unwrap();
     let findings = Store::verify(&config(to.path(), &clock)).unwrap().findings;
-    assert_eq!(findings, ["1 results have parts that are missing, or too many"]);
+    assert_eq!(findings, ["1 results have missing or extra chunks"]);
 }

@@ -1,4 +1,4 @@
-//! Settings are checked when they are built.
+//! Tests that the builder validates the settings of an embedded store.
 
 use super::*;
 

@@ -1,4 +1,5 @@
-//! An open store, reached through its socket. What has nothing to do with the database is in `socket/tests.rs`.
+//! Tests of accessing an open store through its socket. The tests that do not depend on the engine are in
+//! `socket/tests.rs`.
 
 use std::fs;
 use std::os::unix::net::UnixListener;
@@ -23,7 +24,7 @@ fn entry(name: &str) -> queue::Entry {
     queue::Entry { queue, id, order: 7, delay: Duration::ZERO, body: vec![b'x'; 1 << 20].into() }
 }
 
-/// What a kill leaves, at its worst.
+/// Creates all the socket files that a killed process can leave behind.
 fn create_stale_sockets(path: &Path) {
     fs::create_dir(path.join("einmal.sock.d")).unwrap();
     for name in ["einmal.sock", "einmal.sock.d/s"] {
@@ -54,7 +55,7 @@ async fn keys_are_read_and_changed_through_the_socket() {
 
     let refused = client.purge_expired(1).await.unwrap_err();
     assert_eq!(refused.kind(), StoreErrorKind::Misuse);
-    assert!(refused.to_string().contains("`purge_expired` is for the worker"), "{refused}");
+    assert!(refused.to_string().contains("`purge_expired` is only available to the worker"), "{refused}");
 }
 
 #[tokio::test]
@@ -79,9 +80,10 @@ async fn the_queue_is_read_and_changed_through_the_socket() {
     assert_eq!((counts.waiting, counts.dead_letters()), (2, 0));
     assert_eq!(client.push(vec![entry("c")]).await.unwrap_err().kind(), StoreErrorKind::Misuse);
 
-    // A page's place is read on the writer's thread, where an error would poison the store.
+    // Cursors are parsed on the writer thread, where an error would poison the store. Invalid cursors must not do
+    // that.
     for (which, cursor) in
-        [Which::Dead, Which::Waiting].into_iter().flat_map(|which| [(which, ""), (which, "rubbish")])
+        [Which::Dead, Which::Waiting].into_iter().flat_map(|which| [(which, ""), (which, "garbage")])
     {
         let _ = client.list(&name, which, Some(cursor.into()), usize::MAX).await;
     }
@@ -111,7 +113,7 @@ async fn concurrent_socket_calls_share_syncs() {
     faults.hold();
     let completed = join_all(claims.iter().map(|claim| client.complete(claim, None)));
     let release_when_queued = async {
-        // Each call that has reached the store holds it.
+        // Each call that has reached the store holds a reference to its handle.
         until(|| Arc::strong_count(&store.handle) == 1 + 32).await;
         faults.release();
     };
@@ -131,7 +133,7 @@ async fn client_does_not_keep_the_store_open_and_reconnects_to_the_next_worker()
         join_all((0..4).map(async |_| client.stats().await.unwrap())).await;
         if closes {
             store.close().await.unwrap();
-            // One try: opening would wait for the lock.
+            // Open the database directly, which fails if it is still locked. `Store::open` would wait for the lock.
             drop(Database::open(&Config::new(dir.path()).unwrap().base).unwrap());
         } else {
             drop(store);
@@ -141,7 +143,7 @@ async fn client_does_not_keep_the_store_open_and_reconnects_to_the_next_worker()
         if calls_while_closed {
             assert_eq!(client.stats().await.unwrap_err().kind(), StoreErrorKind::Unavailable);
         }
-        // The handle that was closed is dropped after this, and must leave the new socket alone.
+        // This assignment drops the closed handle, which must not remove the new socket.
         store = open(dir.path()).await;
         assert!(client.get(&key(1)).await.unwrap().is_some());
     }

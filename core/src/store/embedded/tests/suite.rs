@@ -1,4 +1,5 @@
-//! A disk that fails, waits and counts, and what the tests share.
+//! The test suite of the embedded store, and its helpers: a manual clock, and a disk that can fail, block and count
+//! calls.
 
 mod durability;
 mod expiry;
@@ -39,7 +40,7 @@ type ConfigBuilder = EmbeddedConfigBuilder<Database>;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A clock that the test moves.
+/// A clock that advances only when the test says so.
 #[derive(Debug)]
 struct ManualClock(StdMutex<(Timestamp, Duration)>);
 
@@ -66,7 +67,7 @@ impl Clock for ManualClock {
     }
 }
 
-/// What the test does to the disk.
+/// The switches and counters through which a test controls a [`FaultyDisk`].
 #[derive(Debug, Default)]
 struct DiskFaults {
     applies: AtomicUsize,
@@ -76,14 +77,14 @@ struct DiskFaults {
     fail_reads: AtomicBool,
     panic_in_sync: AtomicBool,
     slow_reads: AtomicBool,
-    /// What the files seem to take; 0 for what they do.
+    /// The size to report for the files, or 0 to report their real size.
     size: AtomicU64,
     holding: StdMutex<bool>,
     released: Condvar,
 }
 
 impl DiskFaults {
-    /// From now on syncs don't return.
+    /// Blocks all syncs until `release` is called.
     fn hold(&self) {
         *self.holding.lock().unwrap() = true;
     }
@@ -152,7 +153,7 @@ impl Log for FaultyDisk {
             holding = self.faults.released.wait(holding).unwrap();
         }
         drop(holding);
-        assert!(!self.faults.panic_in_sync.load(Ordering::SeqCst), "the test asked for it");
+        assert!(!self.faults.panic_in_sync.load(Ordering::SeqCst), "injected panic");
         if self.faults.fail_sync.load(Ordering::SeqCst) {
             return Err(disk_full_error());
         }
@@ -165,7 +166,7 @@ impl Log for FaultyDisk {
     }
 }
 
-/// A store in `path` whose disk the test has a hand on.
+/// Opens a store in `path` on a [`FaultyDisk`], and returns it with the disk's controls.
 fn open_with_faults(path: &Path, configure: impl FnOnce(ConfigBuilder) -> ConfigBuilder) -> (Store, Arc<DiskFaults>) {
     let faults = Arc::<DiskFaults>::default();
     let (config, ours) = (configure(Config::builder(path)).build().unwrap(), Arc::clone(&faults));
@@ -219,7 +220,7 @@ pub(crate) async fn is_completed(store: &Store, key: &DedupKey) -> bool {
     matches!(store.claim(request(key)).await.unwrap(), ClaimAnswer::Completed(_))
 }
 
-/// Waits, on real time and never for long, until `done`.
+/// Polls `done` in real time until it returns `true`, and panics after about two seconds.
 async fn until(done: impl Fn() -> bool) {
     for _ in 0..1000 {
         if done() {
@@ -227,10 +228,10 @@ async fn until(done: impl Fn() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    panic!("it did not happen");
+    panic!("the condition was not met in time");
 }
 
-/// Puts into the database what no store would.
+/// Writes directly to the disk, bypassing the store, for example to corrupt a record.
 fn write_raw(store: &Store, mut batch: Batch) {
     let disk = store.handle.shared.disk().unwrap();
     let state = disk.get(encoding::METADATA_KEY).unwrap();
@@ -239,7 +240,7 @@ fn write_raw(store: &Store, mut batch: Batch) {
     disk.sync(Durability::Fsync).unwrap();
 }
 
-/// How many entries of a kind the disk has.
+/// Returns the entries on disk whose keys start with the byte `kind`.
 fn entries(store: &Store, kind: u8) -> Vec<Entry> {
     store.handle.shared.disk().unwrap().scan(&[kind], &[], 100_000).unwrap()
 }

@@ -1,7 +1,8 @@
-//! The log's two files, and the form of a batch in them.
+//! The two files of the write-ahead log, and the format of the frames in them. Each frame holds one batch.
 //!
-//! Each begins with a mark that every opening draws anew, and so does each batch. What is in the values lies there as
-//! its senders have made it: without a mark that they can't know, they could make what looks like a batch.
+//! Each file and each frame starts with a random nonce that is chosen when the store is opened. Values contain
+//! untrusted bytes from message senders. Without a secret nonce, a sender could craft a value that recovery would
+//! mistake for a frame.
 
 use std::fs::File;
 use std::io;
@@ -14,32 +15,32 @@ use crate::store::embedded::disk::Batch;
 use crate::store::embedded::journal::{is_deleted, write_at};
 use crate::store::embedded::open::sync_directory;
 
-/// The mark of the files of one opening.
+/// The random value that identifies the frames written since the store was opened.
 pub(super) type Nonce = [u8; 8];
 pub(super) const NONCE_LEN: usize = size_of::<Nonce>();
-/// In front of a batch: the mark, the sum of all that follows, the length of its entries, its number.
+/// The length of a frame header: the nonce, a checksum of the rest, the length of the entries, and the batch number.
 const HEADER_LEN: usize = NONCE_LEN + 8 + 4 + 8;
-/// In the place of a value's length: the key was removed.
+/// The value length that marks a deleted key.
 const REMOVED: u32 = u32::MAX;
 
-/// How much a file grows at once. Tests read all of it thousands of times.
+/// How many bytes a file grows by at a time. It is small in tests, which read whole files thousands of times.
 pub(super) const GROWTH_STEP: usize = if cfg!(test) { 4 << 10 } else { 256 << 10 };
 
 pub(super) struct LogFiles {
     nonce: Nonce,
-    /// Written to, from its beginning on.
+    /// The active file, which is overwritten from the start.
     file: File,
     offset: u64,
-    /// Waits for its turn.
+    /// The file that becomes active at the next rotation.
     other: File,
-    /// Batches on their way into the file.
+    /// Encoded frames that have not been written yet.
     next: Vec<u8>,
-    /// How long both are.
+    /// The lengths of `file` and `other`.
     sizes: [u64; 2],
 }
 
 impl LogFiles {
-    /// Two empty files.
+    /// Creates two empty log files, replacing any existing files.
     pub(super) fn create(directory: &Path) -> io::Result<Self> {
         let [file, other] =
             paths(directory).map(|path| File::options().write(true).create(true).truncate(true).open(path));
@@ -72,7 +73,7 @@ impl LogFiles {
         let head = self.next.len();
         self.next.resize(head + HEADER_LEN, 0);
         for (key, value) in batch {
-            // A key has at most some hundred bytes, a value at most one MiB.
+            // The lengths always fit: a key has a few hundred bytes at most, and a value at most 1 MiB.
             self.next.extend_from_slice(&u16::try_from(key.len()).unwrap_or(u16::MAX).to_le_bytes());
             let len = value.as_ref().map_or(REMOVED, |value| u32::try_from(value.len()).unwrap_or(REMOVED));
             self.next.extend_from_slice(&len.to_le_bytes());
@@ -97,7 +98,8 @@ impl LogFiles {
         let end = self.offset + self.next.len() as u64;
         let [size, _] = &mut self.sizes;
         if end > *size {
-            // Then most syncs write no new length, which takes a file system a write to its own journal.
+            // Preallocate, so that most syncs do not change the file's length. That would cost the file system an
+            // extra write to its own journal.
             let zeroes = vec![0; usize::try_from(end - *size).unwrap_or_default() + GROWTH_STEP];
             write_at(&self.file, &zeroes, *size)?;
             *size += zeroes.len() as u64;
@@ -112,15 +114,18 @@ impl LogFiles {
         self.file.sync_data()
     }
 
-    /// From now on the other file is written to, from its beginning.
+    /// Makes the other file the active file, and starts writing at its beginning.
     pub(super) fn rotate(&mut self) {
         std::mem::swap(&mut self.file, &mut self.other);
         self.sizes.reverse();
         self.offset = NONCE_LEN as u64;
     }
 
-    /// Whether one of them was deleted while it is open: it goes on taking writes, and nobody will ever read them. To ask
-    /// after each write takes an eighth of the speed: then the file system notes a time for each.
+    /// Returns whether a log file has been deleted since it was opened. A deleted file still accepts writes, but they
+    /// are lost.
+    ///
+    /// Do not call this after every write. That makes the file system update the file's timestamps for each write,
+    /// which costs an eighth of the throughput.
     pub(super) fn is_deleted(&self) -> bool {
         is_deleted(&self.file) || is_deleted(&self.other)
     }
@@ -134,14 +139,14 @@ impl LogFiles {
     }
 }
 
-/// A batch in a file.
+/// One batch as it is stored in a log file.
 pub(super) struct Frame<'a> {
     pub(super) number: u64,
     entries: &'a [u8],
 }
 
 impl<'a> Frame<'a> {
-    /// The batch that `bytes` begin with, if it is there as it was written.
+    /// Parses the frame at the start of `bytes`. Returns `None` unless its nonce and checksum match.
     pub(super) fn at(bytes: &'a [u8], nonce: Nonce) -> Option<Self> {
         let (checksum, rest) = bytes.strip_prefix(&nonce)?.split_first_chunk::<8>()?;
         let (len, body) = rest.split_first_chunk::<4>()?;
@@ -155,8 +160,8 @@ impl<'a> Frame<'a> {
         HEADER_LEN + self.entries.len()
     }
 
-    /// All that follow each other from the beginning of a file, and what comes behind them: the rest of an earlier
-    /// turn, or of a batch that was not finished.
+    /// Parses the consecutive frames at the start of a file. Also returns the remaining bytes, which are left over
+    /// from an earlier rotation or from an incomplete write.
     pub(super) fn all(file: &'a [u8]) -> (Vec<Self>, &'a [u8]) {
         let mut frames: Vec<Self> = Vec::new();
         let Some((nonce, mut bytes)) = file.split_first_chunk() else { return (frames, file) };
@@ -169,14 +174,14 @@ impl<'a> Frame<'a> {
         (frames, bytes)
     }
 
-    /// All that are whole anywhere in `bytes`, under either mark.
+    /// Finds all intact frames at any offset in `bytes` that have one of the two nonces.
     pub(super) fn anywhere(bytes: &'a [u8], nonces: [Option<Nonce>; 2]) -> impl Iterator<Item = Self> {
         let [one, other] = nonces.map(|nonce| nonce.map_or(0, |[first, ..]| first));
         let at = move |at: usize| nonces.iter().flatten().find_map(|nonce| Self::at(bytes.get(at..)?, *nonce));
         memchr::memchr2_iter(one, other, bytes).filter_map(at)
     }
 
-    /// Adds its entries to `batch`; `None` when they are no entries.
+    /// Adds the frame's entries to `batch`. Returns `None` if they are malformed.
     pub(super) fn read_into(&self, batch: &mut Batch) -> Option<()> {
         let mut rest = self.entries;
         while !rest.is_empty() {

@@ -1,4 +1,4 @@
-//! What is in the log and not in the database yet, in memory.
+//! The memtables: in-memory copies of the writes that are in the log but not yet in the database.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -11,7 +11,7 @@ use crate::error::StoreError;
 use crate::store::embedded::disk::{Batch, Change, Database, Entry, changes};
 use crate::store::embedded::encoding;
 
-/// The newer is what the file holds that is written to; the older is on its way into the database.
+/// The active memtable mirrors the active log file. The immutable memtable is being flushed to the database.
 #[derive(Debug, Default)]
 pub(super) struct Memtables(RwLock<MemtablePair>);
 
@@ -21,7 +21,8 @@ struct MemtablePair {
     immutable: Arc<Memtable>,
 }
 
-/// Records are looked for one by one, and for each new message in vain. The others are read in their order.
+/// Records are in a hash map, because they are read by key and every new message causes a miss. All other entries are
+/// in an ordered map, because they are scanned.
 #[derive(Debug, Default)]
 pub(super) struct Memtable {
     records: HashMap<Vec<u8>, Option<Vec<u8>>, RandomState>,
@@ -48,14 +49,15 @@ impl Memtable {
         records.chain(changes(&self.others)).collect()
     }
 
-    /// The first `limit` that begin with `prefix` and come after `after`, in the order of `disk`.
+    /// Returns the first `limit` changes whose keys start with `prefix` and sort after `after`, in the key order of
+    /// `disk`.
     fn page(&self, disk: &dyn Database, prefix: &[u8], after: &[u8], limit: usize) -> Batch {
         let start = if after < prefix { Included(prefix) } else { Excluded(after) };
         let others = self.others.range::<[u8], _>((start, Unbounded));
         let others = others.take_while(|(key, _)| key.starts_with(prefix)).take(limit);
         let mut page: Batch = others.map(|(key, value)| (key.clone(), value.clone())).collect();
         if prefix.is_empty() || encoding::is_record(prefix) {
-            // Only who looks into a store asks for this. The writer waits meanwhile, so no more is copied than the page.
+            // Only inspection tools scan records. The writer is blocked meanwhile, so copy no more than one page.
             let records = self.records.iter().map(|(key, value)| (disk.physical_key(key), value));
             let mut records: Vec<_> =
                 records.filter(|(key, _)| key.starts_with(prefix) && **key > *after).collect();
@@ -73,7 +75,7 @@ impl Memtable {
 }
 
 impl Memtables {
-    /// `None` when it is not here; `Some(None)` when it was removed.
+    /// Returns `None` if the memtables do not contain the key, and `Some(None)` if the key was deleted.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
         let pair = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let value = pair.active.get(key).or_else(|| pair.immutable.get(key))?;
@@ -84,29 +86,30 @@ impl Memtables {
         self.0.write().unwrap_or_else(PoisonError::into_inner).active.put(batch);
     }
 
-    /// The newer one is the older one from now on.
+    /// Makes the active memtable immutable and returns it. A new memtable becomes active.
     pub(super) fn rotate(&self) -> Arc<Memtable> {
         let mut pair = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        // The next one will be about as large.
+        // The new memtable will grow to about the same size.
         let records = HashMap::with_capacity_and_hasher(pair.active.records.len(), RandomState::default());
         let active = Memtable { records, others: Batch::new() };
         pair.immutable = Arc::new(std::mem::replace(&mut pair.active, active));
         Arc::clone(&pair.immutable)
     }
 
-    /// The database has the older one.
+    /// Discards the immutable memtable after it has been flushed.
     pub(super) fn flushed(&self) {
         let flushed = {
             let mut pair = self.0.write().unwrap_or_else(PoisonError::into_inner);
             std::mem::take(&mut pair.immutable)
         };
-        // It is large, and nobody waits for this.
+        // Free the large memtable outside the lock.
         drop(flushed);
     }
 
-    /// A scan of both and of `disk`.
+    /// Scans the merged contents of both memtables and `disk`.
     ///
-    /// Each gives a page. What comes behind the end of the shortest of them is left for the next one.
+    /// Each of the three sources provides one page. The result ends where the first full page ends, because that
+    /// source may have more keys beyond that point.
     pub(super) fn scan(
         &self,
         disk: &dyn Database,
@@ -121,7 +124,7 @@ impl Memtables {
                 let page = |memtable: &Memtable| memtable.page(disk, prefix, &after, limit);
                 (page(&pair.immutable), page(&pair.active))
             };
-            // After the memory: what has left that meanwhile is here by then.
+            // Read the database last. A write that left the memtables in the meantime is in the database by now.
             let stored = disk.scan(prefix, &after, limit)?;
             let end_of = |len: usize, last: Option<&[u8]>| last.filter(|_| len >= limit).map(<[u8]>::to_vec);
             let ends = [
@@ -139,7 +142,7 @@ impl Memtables {
             let left = found.into_iter().take_while(|(key, _)| in_page(key));
             let page: Vec<Entry> = left.filter_map(|(key, value)| Some((key, value?))).take(limit).collect();
             match end {
-                // All of it was removed.
+                // Every entry in this range was deleted, so continue with the next range.
                 Some(end) if page.is_empty() && limit > 0 => after = end,
                 _ => return Ok(page),
             }

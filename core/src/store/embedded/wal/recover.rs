@@ -1,4 +1,4 @@
-//! What a store that was not closed left in its log.
+//! Crash recovery: replays the write-ahead log of a store that was not closed cleanly.
 
 use std::path::Path;
 use std::{fs, io};
@@ -9,15 +9,15 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::disk::{Batch, Database, changes};
 use crate::store::embedded::encoding::{self, StoreMetadata};
 
-/// Moves into the database what it does not have yet, and leaves the log as it is.
+/// Writes the batches that the database does not contain yet to the database. The log is not modified.
 ///
 /// # Errors
-/// [`Corrupt`](StoreErrorKind::Corrupt) when batches are missing between those that are there. What comes in front of
-/// them has been moved.
+/// Returns [`Corrupt`](StoreErrorKind::Corrupt) if there is a gap in the log. The batches before the gap have been
+/// replayed in that case.
 pub(in super::super) fn recover(directory: &Path, disk: &dyn Database) -> Result<(), StoreError> {
     let files = read(directory).map_err(log_io_error)?;
     let files = [&files[0], &files[1]];
-    // One can be damaged itself.
+    // Keep the nonces of both files, because one of them may be damaged.
     let nonces = files.map(|bytes| bytes.first_chunk().copied());
     let files = files.map(|bytes| Frame::all(bytes));
     let last_stored = last_batch(disk)?;
@@ -37,19 +37,19 @@ pub(in super::super) fn recover(directory: &Path, disk: &dyn Database) -> Result
         disk.write_durably(changes(&entries), encoding::METADATA_KEY)?;
     }
     if missing || files.iter().any(|(_, rest)| has_later_batch(rest, nonces, next)) {
-        let message = format!("the log is damaged: batch {next} is missing, and later ones are there");
+        let message = format!("the write-ahead log is damaged: batch {next} is missing, but later batches exist");
         return Err(StoreError::new(StoreErrorKind::Corrupt, message));
     }
     Ok(())
 }
 
-/// Whether a batch of a number above `next` is in what comes behind the last one that could be read: then that is
-/// damage. A power loss takes the last batch only, which nobody had an answer for.
+/// Returns whether the bytes after the last readable frame contain a batch with a number above `next`. That indicates
+/// damage, because a power loss can only tear the last batch, which was never confirmed to a caller.
 fn has_later_batch(rest: &[u8], nonces: [Option<Nonce>; 2], next: u64) -> bool {
     Frame::anywhere(rest, nonces).any(|frame| frame.number > next)
 }
 
-/// The last one that the database has whole. A store that is being made has none yet, and begins with 1.
+/// Returns the number of the last batch that the database contains completely, or 0 for a new store.
 pub(super) fn last_batch(disk: &dyn Database) -> Result<u64, StoreError> {
     let metadata = disk.get(encoding::METADATA_KEY)?;
     Ok(metadata.as_deref().and_then(encoding::decode::<StoreMetadata>).map_or(0, |metadata| metadata.batch))
@@ -57,7 +57,7 @@ pub(super) fn last_batch(disk: &dyn Database) -> Result<u64, StoreError> {
 
 pub(super) fn read(directory: &Path) -> io::Result<[Vec<u8>; 2]> {
     let [first, second] = paths(directory).map(|path| match fs::read(path) {
-        // A store that never had one, or is being made.
+        // The store is being created, or has never had a log.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         read => read,
     });
@@ -65,6 +65,6 @@ pub(super) fn read(directory: &Path) -> io::Result<[Vec<u8>; 2]> {
 }
 
 pub(super) fn log_io_error(error: io::Error) -> StoreError {
-    let message = format!("the log can't be read or written ({error})");
+    let message = format!("the write-ahead log cannot be read or written ({error})");
     StoreError::new(StoreErrorKind::Unavailable, message).with_source(error)
 }

@@ -1,5 +1,6 @@
-//! What is whole behind the damage in a log. It is only read: in the database it would make a store that has forgotten
-//! outcomes look whole.
+//! Reads the intact batches after a damaged part of the write-ahead log, for an export.
+//!
+//! These batches are never written to the database, because a store that has lost outcomes would then look intact.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use super::recover::{last_batch, read, log_io_error};
 use crate::error::StoreError;
 use crate::store::embedded::disk::{Batch, Database, Disk, Entry};
 
-/// A database, and over it every batch of the log that it does not have.
+/// A read-only view of a database, overlaid with every intact log batch that the database does not contain.
 #[derive(Debug)]
 pub(in super::super) struct SalvagedDisk {
     disk: Arc<dyn Database>,
@@ -20,7 +21,7 @@ pub(in super::super) struct SalvagedDisk {
 }
 
 impl SalvagedDisk {
-    /// With a sentence for each run of batches that is missing between them.
+    /// Reads the log in `directory`. Also returns a description of each range of missing batches.
     pub(in super::super) fn read(
         directory: &Path,
         disk: Arc<dyn Database>,
@@ -30,12 +31,13 @@ impl SalvagedDisk {
         let mut frames: Vec<_> = files.iter().flat_map(|bytes| Frame::anywhere(bytes, nonces)).collect();
         frames.sort_by_key(|frame| frame.number);
         let (memtables, mut missing) = (Memtables::default(), Vec::new());
-        // Where the database can't say, only the newest that follow each other: it may have later values than the rest.
+        // If the database's last batch number is unreadable, use only the newest run of consecutive batches. Older
+        // batches could hide newer values in the database.
         let newest = frames.chunk_by(|one, next| one.number + 1 == next.number).next_back();
         let newest = newest.and_then(<[_]>::first).map_or(1, |frame| frame.number);
         let mut next = last_batch(&*disk).map_or_else(
             |_| {
-                missing.push("which batches of the log the database has".to_owned());
+                missing.push("the number of the last log batch in the database".to_owned());
                 newest
             },
             |last| last + 1,

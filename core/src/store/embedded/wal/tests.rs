@@ -1,4 +1,4 @@
-//! The log over a database that is a map: whatever happens, what was synced is there.
+//! Tests of the write-ahead log on an in-memory database. Every synced batch must survive any crash or failure.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,7 +16,8 @@ use crate::store::embedded::tests::Any;
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// It takes nothing while it is held, and only the first half of what it is given when it fails.
+/// An in-memory database. Writes block while it is held. When it is set to fail, it applies only the first half of
+/// each write.
 #[derive(Clone, Debug, Default)]
 struct MapDatabase(Arc<MapState>);
 
@@ -82,7 +83,7 @@ fn base(path: &Path, log_bytes: u64) -> BaseConfig {
     base
 }
 
-/// A log that is written to, and what must be read of it.
+/// A log under test, and a model of the contents that it must have.
 struct LogFixture {
     wal: Option<WriteAheadLog>,
     map: MapDatabase,
@@ -91,7 +92,7 @@ struct LogFixture {
     random: StdRng,
 }
 
-/// A test that fails must end, and the log waits for its database.
+/// Releases the database, because dropping the log waits for it and a failed test would otherwise hang.
 impl Drop for LogFixture {
     fn drop(&mut self) {
         self.map.hold(false);
@@ -110,8 +111,8 @@ impl LogFixture {
         self.wal.as_ref().unwrap()
     }
 
-    /// Holds the database, or lets it go. What it was free to take is there before it is held again: else the log could
-    /// run full meanwhile, and wait for a database that nobody lets go.
+    /// Blocks or unblocks writes to the database. Before blocking, waits for the running flush to finish. Otherwise
+    /// the log could fill up and wait forever for the blocked database.
     fn hold(&self, held: bool) {
         if held && !*lock(&self.map.0.held) {
             let flusher = &self.wal().flusher;
@@ -123,7 +124,7 @@ impl LogFixture {
         self.map.hold(held);
     }
 
-    /// Some keys get a value, others lose theirs.
+    /// Writes a batch that sets and deletes random keys.
     fn write(&mut self) -> Result<(), StoreError> {
         let mut batch = Batch::new();
         for _ in 0..self.random.random_range(1..20) {
@@ -143,13 +144,13 @@ impl LogFixture {
         let metadata = StoreMetadata { batch: self.number, ..StoreMetadata::default() };
         batch.insert(encoding::METADATA_KEY.to_vec(), Some(encoding::encode(&metadata).unwrap()));
         self.wal().apply(batch.clone())?;
-        // The files are read through the same system: what is not synced is there too, and these tests write thousands.
+        // Skip the fsync. Recovery reads through the same page cache, and these tests write thousands of batches.
         self.wal().sync(Durability::Flush)?;
         batch.iter().for_each(|(key, value)| change(&mut self.model, key, value.as_deref()));
         Ok(())
     }
 
-    /// Reads as many ways as there are.
+    /// Compares a point read and paged scans with the model.
     fn check(&mut self) {
         let key = format!("r{:02}", self.random.random_range(0..60)).into_bytes();
         assert_eq!(self.wal().get(&key).unwrap().as_deref(), self.model.get(&key).map(Vec::as_slice));
@@ -168,7 +169,7 @@ impl LogFixture {
     }
 }
 
-/// What a new process finds after the old one died: the database as it was, and the files.
+/// Simulates a restart: recovers the log files in `path` into a database that contains `entries`.
 fn recovered(path: &Path, entries: Model) -> (Model, Result<(), StoreError>) {
     let map = MapDatabase::with_entries(entries);
     let recovered = recover(path, &map);
@@ -181,14 +182,14 @@ fn reads_see_all_writes_in_memtables_and_database() {
         let dir = tempfile::tempdir().unwrap();
         let mut fixture = LogFixture::begin(dir.path(), 2_000, seed);
         for number in 0..200 {
-            // Held at times, so that both layers have something.
+            // Block the database periodically, so that both memtables have contents.
             fixture.hold(number % 20 > 10);
             fixture.write().unwrap();
             fixture.check();
         }
         fixture.map.hold(false);
         drop(fixture.wal.take());
-        assert_eq!(fixture.map.entries(), fixture.model, "all of it is in the database at the end");
+        assert_eq!(fixture.map.entries(), fixture.model, "dropping the log must flush all batches");
         assert!(paths(dir.path()).iter().all(|path| fs::metadata(path).unwrap().len() == 0));
     }
 }
@@ -198,16 +199,16 @@ fn synced_batches_survive_a_crash_at_any_point() {
     let mut with_both = 0;
     for seed in 0..4 {
         let dir = tempfile::tempdir().unwrap();
-        // What is written while the database is held fits into the log, however much it is.
+        // The log is large enough for all batches that are written while the database is blocked.
         let mut fixture = LogFixture::begin(dir.path(), 3_000, seed);
         for number in 0..200 {
             fixture.hold(number % 20 < 17);
             fixture.write().unwrap();
-            // Files are read slowly without optimization.
+            // Recover only after every third batch, because that is slow in debug builds.
             if number % 3 != 0 {
                 continue;
             }
-            // The database has some of what is on its way, or all but its number, or nothing of it.
+            // Simulate a crash during a flush: a random prefix of the changes is applied, with the batch number last.
             let flusher = fixture.wal().flusher.flush_state().full.clone();
             let mut entries = fixture.map.entries();
             if let Some(full) = &flusher {
@@ -226,7 +227,7 @@ fn synced_batches_survive_a_crash_at_any_point() {
     assert!(with_both > 40, "{with_both}");
 }
 
-/// A store with batches in both files, and where each of them ends in the file that is written to.
+/// Returns a log with unflushed batches in both files, and the expected contents after each batch.
 fn in_both_files(path: &Path) -> (LogFixture, Vec<Model>) {
     let mut fixture = LogFixture::begin(path, 2_000, 1);
     fixture.map.hold(true);
@@ -264,11 +265,11 @@ fn torn_last_batch_is_dropped_and_other_damage_is_reported() {
             assert_eq!(result.unwrap_err().kind(), StoreErrorKind::Corrupt, "{at}");
             assert!(
                 models.contains(&after),
-                "what comes before the damage is there, and nothing of later ones"
+                "recovery must replay exactly the batches before the damage"
             );
         }
     }
-    // The one with the older batches is gone.
+    // Lose the file with the older batches.
     fs::write(&current, &whole[1]).unwrap();
     fs::write(&full, "").unwrap();
     let (after, result) = read();
@@ -277,7 +278,7 @@ fn torn_last_batch_is_dropped_and_other_damage_is_reported() {
     fixture.map.hold(false);
 }
 
-/// A value can hold what looks like a later batch: who sends it may know the form, but not the mark.
+/// A sender can put a valid-looking frame into a value, but cannot know the log's nonce.
 #[test]
 fn forged_frame_inside_a_value_is_ignored_by_recovery() {
     let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -304,7 +305,7 @@ fn writer_blocks_when_the_database_cannot_keep_up() {
     let (ended, releases) = (Arc::clone(&waited), map.clone());
     let releasing = thread::spawn(move || {
         thread::sleep(Duration::from_millis(200));
-        assert!(!ended.load(Ordering::SeqCst), "it did not wait");
+        assert!(!ended.load(Ordering::SeqCst), "the writer did not block");
         releases.hold(false);
     });
     for _ in 0..100 {
@@ -334,7 +335,7 @@ fn database_failure_stops_the_writer_and_the_log_retains_all_batches() {
     assert_eq!(after, fixture.model);
 }
 
-/// /dev/null takes every write and can't be synced.
+/// `/dev/null` accepts every write, but syncing it fails.
 #[cfg(target_os = "linux")]
 #[test]
 fn failed_sync_of_the_log_file_is_an_error() {

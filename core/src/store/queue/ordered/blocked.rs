@@ -1,4 +1,5 @@
-//! The keys of one queue that are aside. In memory too, at about 100 bytes each.
+//! The blocked ordering keys of one queue. They are persisted as rows and also indexed in memory, at about 100 bytes
+//! per key.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -8,10 +9,11 @@ use super::Result;
 use super::layout::{self, KeyBuilder, Rows, BLOCKED_KEY};
 use crate::clock::Timestamp;
 
+/// An ordering key whose entries are held back until `until`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct BlockedKey {
     pub(super) until: Timestamp,
-    /// The number of its first entry.
+    /// The number of the key's first blocked entry.
     pub(super) first: u64,
     pub(super) entries: u64,
 }
@@ -28,7 +30,7 @@ impl BlockedKeys {
         self.keys.get(&order).copied()
     }
 
-    /// A key without entries is not aside any more.
+    /// Updates a key in `rows` and in memory. A key without entries is unblocked.
     pub(super) fn set(&mut self, rows: &mut dyn Rows, keys: &KeyBuilder, order: u64, wait: BlockedKey) -> Result<()> {
         let wait = Some(wait).filter(|wait| wait.entries > 0);
         rows.set(keys.key(BLOCKED_KEY, &[order]), wait.map(|wait| layout::encode(&wait, &[])).transpose()?);
@@ -52,7 +54,7 @@ impl BlockedKeys {
         self.by_time.range(..=(now, u64::MAX)).filter_map(|&(_, order)| Some((order, self.get(order)?)))
     }
 
-    /// Order and number of the oldest entry.
+    /// Returns the ordering hash and the number of the oldest blocked entry.
     pub(super) fn oldest(&self) -> Option<[u64; 2]> {
         self.by_age.first().map(|&(number, order)| [order, number])
     }

@@ -1,16 +1,17 @@
-//! The keys and values of queues. Numbers in keys have their big end first. Values are postcard behind a version byte.
+//! The storage format of queues. Numbers in keys are big-endian. Each value is a version byte followed by postcard
+//! data.
 //!
 //! | key | value |
 //! |---|---|
-//! | `qs` name | [`QueueCounters`] |
-//! | `qn` id | the progress of an accepted entry |
-//! | `qe` length, name, then: | |
-//! | `a` order, number | an entry that is aside |
-//! | `d` time, number | one that is delayed |
-//! | `r` number | one that is ready |
+//! | `qs` name | the queue's [`QueueCounters`] |
+//! | `qn` ID | the progress of an accepted entry |
+//! | `qe` name length, name, followed by: | |
+//! | `a` order, number | a blocked entry |
+//! | `d` due time, number | a delayed entry |
+//! | `r` number | a ready entry |
 //! | `x` number | a dead letter |
-//! | `p` first number, count | a part of a long body |
-//! | `w` order | a key that is aside |
+//! | `p` original entry number, index | a chunk of a long body |
+//! | `w` order | a blocked ordering key |
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -24,7 +25,7 @@ use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::queue::{Entry, EntryId, History, QueueName};
 
-/// What all keys of queues begin with.
+/// The first byte of all queue keys.
 pub(crate) const PREFIX: u8 = b'q';
 pub(super) const COUNTERS_PREFIX: [u8; 2] = [PREFIX, b's'];
 pub(super) const BLOCKED: u8 = b'a';
@@ -35,17 +36,19 @@ pub(super) const BLOCKED_KEY: u8 = b'w';
 const CHUNK: u8 = b'p';
 
 const VERSION: u8 = 1;
-/// A longer body is kept in parts of this length: sled never frees large values. Parts stay where they are when their entry moves.
+/// A longer body is split into chunks of this size, because sled never frees large values. The chunks keep their keys
+/// when the entry changes state.
 const CHUNK_LEN: usize = 7 * 1024;
 
-/// An ordered map. What is set is seen at once.
+/// An ordered key-value map in which writes are immediately visible to reads.
 pub(crate) trait Rows {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
 
-    /// At most `limit` rows whose keys begin with `prefix` and come after `after`. Only at the end there are none.
+    /// Returns up to `limit` rows whose keys start with `prefix` and sort after `after`. The result is empty only if
+    /// there are no more such rows.
     fn scan(&self, prefix: &[u8], after: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>>;
 
-    /// `None` removes.
+    /// Sets the value of `key`, or removes the key if `value` is `None`.
     fn set(&mut self, key: Vec<u8>, value: Option<Vec<u8>>);
 }
 
@@ -68,12 +71,12 @@ impl Rows for BTreeMap<Vec<u8>, Bytes> {
     }
 }
 
-/// The counts of a queue.
+/// The persisted counters of a queue.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct QueueCounters {
-    /// The number that was given last.
+    /// The last entry number that was assigned.
     pub(super) last: u64,
-    /// No ready entry has this number, or a lower one.
+    /// All ready entries have a higher number than this, so scans can start here.
     pub(super) ready_floor: u64,
     pub(super) ready: u64,
     pub(super) waiting: u64,
@@ -82,15 +85,15 @@ pub(super) struct QueueCounters {
     pub(super) dead_bytes: u64,
 }
 
-/// An entry. A short body follows it.
+/// The stored form of an entry. A short body is stored inline, directly after these fields.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Row<B = Bytes> {
     pub(super) id: EntryId,
     pub(super) order: u64,
-    /// From when on it ages.
+    /// The time from which the entry's age is measured.
     pub(super) at: Timestamp,
     pub(super) len: u64,
-    /// Under which number a long body is kept.
+    /// The entry number in the keys of the body's chunks, or `None` if the body is inline.
     chunked_under: Option<u64>,
     pub(super) has_note: bool,
     pub(super) history: History,
@@ -99,14 +102,14 @@ pub(super) struct Row<B = Bytes> {
     inline_body: B,
 }
 
-/// All that it takes to remove an entry whose body is in its row.
+/// The information that is needed to remove an entry with an inline body without reading its row.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InlineEntry {
     pub(super) len: u64,
     pub(super) note: Option<EntryId>,
 }
 
-/// Makes the keys of one queue.
+/// Builds the keys of one queue. It holds their common prefix.
 #[derive(Debug)]
 pub(super) struct KeyBuilder(Vec<u8>);
 
@@ -116,7 +119,7 @@ impl KeyBuilder {
         Self([&[PREFIX, b'e', u8::try_from(name.len()).unwrap_or(u8::MAX)], name].concat())
     }
 
-    /// The queue and the list that `key` is of.
+    /// Returns the queue that `key` belongs to, and the byte that identifies the kind of row.
     #[cfg(any(feature = "sled", feature = "fjall"))]
     pub(super) fn parse(key: &[u8]) -> Option<(QueueName, u8)> {
         let [PREFIX, b'e', len, rest @ ..] = key else { return None };
@@ -132,7 +135,7 @@ impl KeyBuilder {
         key
     }
 
-    /// A new row, with the parts of its body written.
+    /// Builds the row for a new entry. If the body is long, its chunks are written to `rows`.
     pub(super) fn row<'a>(
         &self,
         rows: &mut dyn Rows,
@@ -194,7 +197,7 @@ impl Row {
     }
 }
 
-/// The last number of a key.
+/// Returns the number in the last eight bytes of a key.
 pub(super) fn number(key: &[u8]) -> u64 {
     key.last_chunk().copied().map_or(0, u64::from_be_bytes)
 }
@@ -207,7 +210,7 @@ pub(super) fn note_key(id: EntryId) -> Vec<u8> {
     [[PREFIX, b'n'].as_slice(), id.as_bytes()].concat()
 }
 
-/// All rows under `prefix`, with what their keys have behind it.
+/// Returns all rows under `prefix`, with the prefix removed from their keys.
 #[cfg(any(feature = "sled", feature = "fjall"))]
 pub(super) fn all(rows: &dyn Rows, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>> {
     let (mut all, mut after) = (Vec::new(), Bytes::new());
@@ -223,7 +226,7 @@ pub(super) fn encode(value: &impl Serialize, tail: &[u8]) -> Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(64 + tail.len());
     bytes.push(VERSION);
     let encode_error =
-        |error| StoreError::new(StoreErrorKind::Misuse, "an entry can't be encoded").with_source(error);
+        |error| StoreError::new(StoreErrorKind::Misuse, "a queue entry cannot be encoded").with_source(error);
     let mut bytes = postcard::to_extend(value, bytes).map_err(encode_error)?;
     bytes.extend_from_slice(tail);
     Ok(bytes)
@@ -241,5 +244,5 @@ fn split<T: DeserializeOwned>(value: &[u8]) -> Result<(T, &[u8])> {
 }
 
 pub(super) fn undecodable() -> StoreError {
-    StoreError::new(StoreErrorKind::Corrupt, "a part of a queue is missing, damaged, or of a later release")
+    StoreError::new(StoreErrorKind::Corrupt, "queue data is missing, damaged, or was written by a newer version of Einmal")
 }

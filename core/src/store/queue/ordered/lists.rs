@@ -1,4 +1,5 @@
-//! One queue: its entries that are delayed, ready, aside and dead.
+//! One queue, stored as four lists: delayed entries, ready entries, blocked entries and dead letters. This file moves
+//! entries between the lists, and reports on their contents.
 
 mod stats;
 mod take;
@@ -11,7 +12,7 @@ use super::layout::{self, BLOCKED, DEAD, DELAYED, KeyBuilder, READY, Row, Rows, 
 use crate::clock::Timestamp;
 use crate::store::queue::{Entry, History, Place, QueueName, Verdict};
 
-/// The most rows that are read at once, and that one `take` moves.
+/// The maximum number of rows that one scan reads, and that one `take` moves between lists.
 const MAX_ROWS_PER_STEP: usize = 1024;
 
 #[derive(Debug)]
@@ -19,11 +20,12 @@ pub(super) struct QueueLists {
     keys: KeyBuilder,
     counters: QueueCounters,
     is_saved: bool,
-    /// Ready entries that were given out. All others come behind `seen`. One with a short body is removed without a
-    /// read, which costs a third of the relay's rate behind a large backlog.
+    /// The ready entries that `take` has returned. All other ready entries have numbers above `seen`. An entry with
+    /// an inline body can be removed without reading its row; with a large backlog, that read would cost a third of
+    /// the relay's throughput.
     handed_out: BTreeMap<u64, Option<InlineEntry>>,
     seen: u64,
-    /// Time and number of the first that is delayed.
+    /// The due time and the number of the earliest delayed entry.
     next_due: Option<[u64; 2]>,
     blocked: BlockedKeys,
 }
@@ -118,22 +120,23 @@ impl QueueLists {
         self.blocked.set(rows, &self.keys, order, wait)
     }
 
-    /// The rows of a list behind the number `after`.
+    /// Returns the rows of one list whose numbers are above `after`. For blocked entries, `key_parts` selects the
+    /// ordering key.
     fn scan(
         &self,
         rows: &dyn Rows,
         kind: u8,
-        of: &[u64],
+        key_parts: &[u64],
         after: u64,
         limit: usize,
     ) -> Result<Vec<(u64, Row)>> {
-        let prefix = self.keys.key(kind, of);
+        let prefix = self.keys.key(kind, key_parts);
         let found = rows.scan(&prefix, &[prefix.as_slice(), &after.to_be_bytes()].concat(), limit)?;
         found.iter().map(|(key, value)| Ok((layout::number(key), Row::read(value)?))).collect()
     }
 
-    fn first(&self, rows: &dyn Rows, kind: u8, of: &[u64], after: u64) -> Result<Option<(u64, Row)>> {
-        Ok(self.scan(rows, kind, of, after, 1)?.pop())
+    fn first(&self, rows: &dyn Rows, kind: u8, key_parts: &[u64], after: u64) -> Result<Option<(u64, Row)>> {
+        Ok(self.scan(rows, kind, key_parts, after, 1)?.pop())
     }
 
     fn delayed_after(&self, rows: &dyn Rows, after: &[u8]) -> Result<Option<[u64; 2]>> {
@@ -220,7 +223,7 @@ impl QueueLists {
         row.put(rows, self.keys.key(DEAD, &[number]))
     }
 
-    /// Whether it was there.
+    /// Deletes a dead letter, or requeues it if `resend_at` is set. Returns whether the dead letter existed.
     pub(super) fn remove_dead_letter(
         &mut self,
         rows: &mut dyn Rows,
@@ -232,8 +235,8 @@ impl QueueLists {
         rows.set(key, None);
         let (reason, counters) = (row.reason.take(), self.counters());
         counters.dead_bytes = counters.dead_bytes.saturating_sub(row.len);
-        counters.dead.retain(|of, count| {
-            if Some(of) == reason.as_ref() {
+        counters.dead.retain(|counted_reason, count| {
+            if Some(counted_reason) == reason.as_ref() {
                 *count = count.saturating_sub(1);
             }
             *count > 0

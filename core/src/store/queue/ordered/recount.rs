@@ -1,4 +1,4 @@
-//! Counts queues anew, from rows of which some may be missing: those of an export that is not whole.
+//! Rebuilds the counters of all queues after importing an incomplete export, in which some rows may be missing.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,8 @@ use super::layout::{self, BLOCKED, DEAD, DELAYED, KeyBuilder, READY, Row, Rows, 
 use crate::clock::Timestamp;
 use crate::store::queue::QueueName;
 
-/// Entries that can't be read whole are removed; says how many. Keys that are aside are due at once.
+/// Rebuilds the counters and the blocked keys from the rows. Removes entries that cannot be read completely, and
+/// returns their number. All blocked keys become due immediately.
 pub(crate) fn recount(rows: &mut dyn Rows) -> Result<u64> {
     let (mut all_counters, mut waits) = (BTreeMap::<QueueName, QueueCounters>::new(), BTreeMap::<Vec<u8>, BlockedKey>::new());
     let (mut after, mut removed) = (Bytes::new(), 0);
@@ -31,7 +32,7 @@ pub(crate) fn recount(rows: &mut dyn Rows) -> Result<u64> {
                 continue;
             };
             let counters = all_counters.entry(queue).or_default();
-            // An entry's number only grows, so this is above that of any part that is still needed.
+            // An entry's number never decreases, so new entries cannot collide with the chunks of existing entries.
             counters.last = counters.last.max(number);
             if kind == DEAD {
                 *counters.dead.entry(row.reason.unwrap_or_default()).or_default() += 1;

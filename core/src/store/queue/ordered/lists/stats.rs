@@ -32,7 +32,7 @@ impl QueueLists {
         Ok(Counts { queue, waiting, bytes, oldest, dead: self.counters.dead.clone(), dead_bytes, is_held })
     }
 
-    /// A page begins behind the key that the one before has ended with.
+    /// Returns one page of entries. The cursor `after` is the last key of the previous page.
     pub(crate) fn page(
         &self,
         rows: &dyn Rows,

@@ -1,4 +1,5 @@
-//! Answers a `take`: delayed entries that are due, keys that have waited their time, and then what is ready.
+//! Implements `take` for one queue. It makes due delayed entries ready, then returns the entries of blocked keys
+//! whose delay has passed, and then ready entries.
 
 use super::super::Result;
 use super::super::blocked::BlockedKey;
@@ -7,7 +8,7 @@ use super::{MAX_ROWS_PER_STEP, QueueLists};
 use crate::clock::Timestamp;
 use crate::store::queue::{MAX_RUN, Place, Shard, Take, Taken, Takings};
 
-/// A `take` that is being answered.
+/// A `take` request and the response that is being built for it.
 struct TakeInProgress<'a> {
     take: &'a Take,
     shard: Shard,
@@ -21,7 +22,8 @@ impl TakeInProgress<'_> {
         self.take.skip.binary_search(&number).is_ok()
     }
 
-    /// Asked when there is one more.
+    /// Returns whether the response is full, and sets its `more` flag if so. Call this only when another entry is
+    /// available.
     fn is_full(&mut self, limit: usize) -> bool {
         let is_full = self.response.entries.len() >= limit || self.bytes >= self.take.bytes;
         self.response.more |= is_full;
@@ -118,18 +120,20 @@ impl QueueLists {
         }
     }
 
-    /// The first of the `unseen` ready entries.
+    /// Returns up to `limit` of the `unseen` ready entries, which no `take` has returned yet.
     fn next_ready(&self, rows: &dyn Rows, unseen: usize, limit: usize) -> Result<Vec<(u64, Row)>> {
         let after = self.seen.max(self.counters.ready_floor);
         if unseen > limit || after + unseen as u64 != self.counters.last {
             return self.scan(rows, READY, &[], after, unseen.min(limit));
         }
-        // The taker keeps up, so they are still in memory. A scan would look into each of the database's tables too.
+        // The consumer is keeping up, so these rows are still in memory. Point reads find them there, whereas a scan
+        // would also search every table of the database.
         let get = |number| Row::get(rows, &self.keys.key(READY, &[number]))?.ok_or_else(layout::undecodable);
         (after + 1..=self.counters.last).map(|number| Ok((number, get(number)?))).collect()
     }
 
-    /// Whether it went aside.
+    /// Adds a ready entry to the response or, if its key is blocked, moves it to the blocked list. Returns whether
+    /// the entry was moved.
     fn hand_out_or_block(
         &mut self,
         rows: &mut dyn Rows,
