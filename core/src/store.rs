@@ -6,16 +6,16 @@
 //! A store can also provide a [queue](queue::QueueStore), which the outbox and jobs need, and
 //! [transactions](transactional::TransactionalStore), which the inbox needs.
 
-mod groups;
 mod capabilities;
-mod key_counts;
 #[cfg(any(feature = "sled", feature = "fjall"))]
 pub mod embedded;
 #[cfg(feature = "fjall")]
 pub mod fjall;
-mod pagination;
+mod groups;
+mod key_counts;
 pub(crate) mod local;
 pub mod memory;
+mod pagination;
 pub mod queue;
 mod record_query;
 #[cfg(feature = "sled")]
@@ -40,8 +40,8 @@ use crate::clock::{Clock, SystemClock, Timestamp};
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 
-pub use groups::Groups;
 pub use capabilities::Capabilities;
+pub use groups::Groups;
 pub use local::LocalState;
 use queue::QueueStore;
 pub use record_query::{RecordPage, RecordQuery, State};
@@ -186,7 +186,7 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
     /// Returns an error if the store cannot be read. The default implementation does not support listing and always
     /// returns an error.
     async fn list_records(&self, _query: RecordQuery) -> Result<RecordPage, StoreError> {
-        let message = format!("this store ({}) does not support listing its records", self.capabilities().name);
+        let message = format!("this store ({}) can't list its records", self.capabilities().name);
         Err(StoreError::new(StoreErrorKind::Misuse, message))
     }
 

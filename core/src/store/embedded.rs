@@ -19,24 +19,24 @@
 // - `disk` and `engine`: the traits that `store/sled` and `store/fjall` implement.
 
 mod accept;
+mod chunks;
 mod config;
 pub(crate) mod disk;
+mod disk_usage;
+pub(crate) mod encoding;
 pub(crate) mod engine;
 mod fences;
 mod handle;
 pub(crate) mod journal;
+mod key_table;
+mod listing;
 mod offline;
 pub(crate) mod open;
-mod chunks;
 mod purge;
 mod queue;
-pub(crate) mod encoding;
-mod listing;
 mod shared_state;
 #[cfg(unix)]
 mod socket;
-mod disk_usage;
-mod key_table;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tx;
@@ -54,7 +54,7 @@ use async_trait::async_trait;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
 use self::handle::StoreHandle;
-use self::writer::{WriterJob, MAX_QUEUED_JOBS, Writer};
+use self::writer::{MAX_QUEUED_JOBS, Writer, WriterJob};
 use super::queue::QueueStore;
 use super::{Capabilities, DedupStore, Groups, LocalState, Purged, Stats};
 use crate::claim::{

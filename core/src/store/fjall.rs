@@ -2,8 +2,8 @@
 //!
 //! fjall does much of its work on background threads, and a failure there is reported only by the next write.
 
-mod integrity;
 mod disk;
+mod integrity;
 mod open;
 #[cfg(test)]
 mod tests;
@@ -13,7 +13,9 @@ use std::sync::Arc;
 
 use super::embedded::disk::Database;
 use super::embedded::engine::Sealed;
-use super::embedded::{BaseConfig, EmbeddedConfig, EmbeddedConfigBuilder, EmbeddedStore, EmbeddedTx, EmbeddedView};
+use super::embedded::{
+    BaseConfig, EmbeddedConfig, EmbeddedConfigBuilder, EmbeddedStore, EmbeddedTx, EmbeddedView,
+};
 use crate::error::StoreError;
 
 pub use super::embedded::{Durability, WritePoint};

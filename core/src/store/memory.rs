@@ -156,14 +156,15 @@ impl MemoryStore {
     ) -> Vec<Result<SettleAnswer, StoreError>> {
         let (now, mut groups) = (self.time.now(), Groups::default());
         let mut responses = Vec::with_capacity(requests.len());
-        for (at, SettleRequest { claim, verb, group }) in requests.iter().enumerate() {
+        for (index, SettleRequest { claim, verb, group }) in requests.iter().enumerate() {
             let response = if groups.is_behind(*group) {
                 Ok(SettleAnswer::Refused(Refusal::Behind))
             } else {
                 let mut shard = self.keys.lock(&claim.key);
                 let (change, response) =
                     state::settle(shard.record(&claim.key), claim, verb, now, self.config.max_value);
-                let side_write = if matches!(change, state::Change::Keep) { Ok(()) } else { on_change(at) };
+                let side_write =
+                    if matches!(change, state::Change::Keep) { Ok(()) } else { on_change(index) };
                 side_write.map(|()| shard.change(&claim.key, change, &self.keys)).map(|()| response)
             };
             groups.saw_settle(*group, &response);
@@ -286,8 +287,11 @@ impl Shard {
                 if self.expiry_checks.len() > 2 * self.records.len() + MIN_STALE_CHECKS {
                     // Removed records leave stale heap entries. Rebuild the heap once they outnumber the live
                     // entries.
-                    let expiry_checks = |(key, entry): (&DedupKey, &Entry)| ExpiryCheck { at: entry.check_at, key: key.clone() };
-                    self.expiry_checks = self.records.iter().map(expiry_checks).collect();
+                    let to_check = |(key, entry): (&DedupKey, &Entry)| ExpiryCheck {
+                        at: entry.check_at,
+                        key: key.clone(),
+                    };
+                    self.expiry_checks = self.records.iter().map(to_check).collect();
                 }
             }
             state::Change::Remove => {
@@ -324,7 +328,7 @@ impl Shard {
     }
 
     fn is_due(&self, now: Timestamp) -> bool {
-        self.expiry_checks.peek().is_some_and(|expiry_checks| expiry_checks.at <= now)
+        self.expiry_checks.peek().is_some_and(|check| check.at <= now)
     }
 }
 

@@ -32,12 +32,15 @@ pub(super) struct PageCollector {
 impl PageCollector {
     /// Creates a collector for the keys after `after`, which is an encoded key, or empty for the first page.
     pub(super) fn new(after: &[u8], limit: usize) -> Result<Self, StoreError> {
-        let after = if after.is_empty() { None } else { Some(DedupKey::decode(after).ok_or_else(invalid_cursor)?) };
+        let after =
+            if after.is_empty() { None } else { Some(DedupKey::decode(after).ok_or_else(invalid_cursor)?) };
         Ok(Self { after, limit, records: BTreeMap::new() })
     }
 
     pub(super) fn offer(&mut self, key: &DedupKey, record: &Record) {
-        if self.after.as_ref().is_some_and(|after| key <= after) || self.last_key_if_full().is_some_and(|last| key > last) {
+        if self.after.as_ref().is_some_and(|after| key <= after)
+            || self.last_key_if_full().is_some_and(|last| key > last)
+        {
             return;
         }
         self.records.insert(key.clone(), record.clone());

@@ -3,8 +3,8 @@
 //! sled's `insert` is not durable, and its `flush` is not a full sync, so this module syncs sled's file itself.
 
 mod disk;
-mod repair;
 mod open;
+mod repair;
 #[cfg(test)]
 mod tests;
 mod watchdog;
@@ -14,7 +14,9 @@ use std::sync::Arc;
 
 use super::embedded::disk::Database;
 use super::embedded::engine::Sealed;
-use super::embedded::{BaseConfig, EmbeddedConfig, EmbeddedConfigBuilder, EmbeddedStore, EmbeddedTx, EmbeddedView};
+use super::embedded::{
+    BaseConfig, EmbeddedConfig, EmbeddedConfigBuilder, EmbeddedStore, EmbeddedTx, EmbeddedView,
+};
 use crate::error::StoreError;
 
 pub use super::embedded::{Durability, WritePoint};

@@ -176,7 +176,11 @@ mod tests {
         *clock.0.lock().unwrap() = (today().after(9000 * HOUR), HOUR);
         let time = StoreTime::resume(Arc::<ManualClock>::clone(&clock), mark);
         assert_eq!(time.now(), build_date().after(2 * HOUR));
-        assert_eq!(time.mark().highest_wall, today().after(9000 * HOUR), "the first plausible date must be stored");
+        assert_eq!(
+            time.mark().highest_wall,
+            today().after(9000 * HOUR),
+            "the first plausible date must be stored"
+        );
     }
 
     #[test]

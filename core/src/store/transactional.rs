@@ -106,7 +106,10 @@ pub trait TransactionalStore: DedupStore {
     /// # Errors
     /// Fails like [`commit`](Self::commit). The default implementation always returns an error.
     async fn commit_many(&self, _tx: Self::Tx, _requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
-        Err(StoreError::new(StoreErrorKind::Misuse, "this store cannot commit several outcomes in one transaction"))
+        Err(StoreError::new(
+            StoreErrorKind::Misuse,
+            "this store cannot commit several outcomes in one transaction",
+        ))
     }
 
     /// Sets a savepoint before the handler with this number runs in a [shared

@@ -152,7 +152,8 @@ async fn child_process() {
             run_forever(move |id| {
                 let store = store.clone();
                 async move {
-                    let grouped = |index| ClaimRequest { group: Some(1), ..request(key(format!("{id}-{index}"))) };
+                    let grouped =
+                        |index| ClaimRequest { group: Some(1), ..request(key(format!("{id}-{index}"))) };
                     let claims = store.claim_many((0..GROUP).map(grouped).collect()).await;
                     let complete = |response| match response {
                         Ok(ClaimAnswer::Acquired(claim)) => {
@@ -161,7 +162,9 @@ async fn child_process() {
                         other => panic!("{other:?}"),
                     };
                     let responses = store.settle_many(claims.into_iter().map(complete).collect()).await;
-                    assert!(responses.iter().all(|response| matches!(response, Ok(SettleAnswer::Applied(_)))));
+                    assert!(
+                        responses.iter().all(|response| matches!(response, Ok(SettleAnswer::Applied(_))))
+                    );
                 }
             })
             .await;
@@ -171,7 +174,9 @@ async fn child_process() {
 }
 
 /// Runs `operation` in a loop on 16 tasks, each time with a new ID, and acknowledges each ID when it is done.
-async fn run_forever<F: Future<Output = ()> + Send>(operation: impl Fn(String) -> F + Clone + Send + 'static) {
+async fn run_forever<F: Future<Output = ()> + Send>(
+    operation: impl Fn(String) -> F + Clone + Send + 'static,
+) {
     let run = std::process::id();
     let tasks = (0..16).map(|task| {
         let operation = operation.clone();
@@ -258,7 +263,10 @@ async fn a_group_is_durable_as_a_prefix_across_a_kill() {
         };
         let in_flight: Vec<_> = (0..16).map(|task| format!("{run}-{task}-{}", last(task))).collect();
         for id in &groups {
-            assert!(is_completed(&store, &format!("{id}-{}", GROUP - 1)).await, "{id} was acknowledged but is not completed");
+            assert!(
+                is_completed(&store, &format!("{id}-{}", GROUP - 1)).await,
+                "{id} was acknowledged but is not completed"
+            );
         }
         for id in groups.iter().chain(&in_flight) {
             let mut durable = Vec::new();

@@ -6,9 +6,9 @@
 use tokio::sync::oneshot;
 
 use super::handle::StoreHandle;
+use super::key_table::TableEntry;
 use super::queue::QueueChange;
 use super::shared_state::{SharedState, Write};
-use super::key_table::TableEntry;
 use super::writer::WriterJob;
 use crate::claim::Record;
 use crate::claim::state::Change;
@@ -58,7 +58,8 @@ impl StoreHandle {
             match failure {
                 AcceptFailure::Wait(write_finished) => drop(write_finished.await),
                 AcceptFailure::Error(error) => {
-                    let batch_size = batch_sizes.next().filter(|_| more && error.kind() == StoreErrorKind::Full);
+                    let batch_size =
+                        batch_sizes.next().filter(|_| more && error.kind() == StoreErrorKind::Full);
                     more = self.purge(batch_size.ok_or(error)?).await?.more;
                 }
             }

@@ -66,7 +66,8 @@ pub(super) fn stage(batch: &mut Batch, key: &DedupKey, old_chunks: u8, stored: O
     for (index, chunk) in (0..).zip(result.chunks(CHUNK)) {
         batch.insert(encoding::chunk_key(key, index), Some(chunk.to_vec()));
     }
-    (chunk_count(&result)..old_chunks).for_each(|index| drop(batch.insert(encoding::chunk_key(key, index), None)));
+    (chunk_count(&result)..old_chunks)
+        .for_each(|index| drop(batch.insert(encoding::chunk_key(key, index), None)));
 }
 
 /// Decodes a record without its chunked result, and returns it with the number of chunks. Returns `None` if the bytes

@@ -49,7 +49,9 @@ impl DiskUsage {
 
     pub(super) fn wrote(&self, bytes: usize, disk: &dyn Disk, keys: usize) {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
-        if self.unmeasured_bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes) >= MEASURE_EVERY_BYTES {
+        if self.unmeasured_bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes)
+            >= MEASURE_EVERY_BYTES
+        {
             self.measure(disk, keys);
         }
     }
@@ -60,7 +62,8 @@ impl DiskUsage {
         if used_bytes < max || keys() < self.keys_at_last_growth.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let message = format!("max_bytes is reached: the store's files use {used_bytes} bytes, and the limit is {max}");
+        let message =
+            format!("max_bytes is reached: the store's files use {used_bytes} bytes, and the limit is {max}");
         Err(StoreError::new(StoreErrorKind::Full, message))
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use super::purge::PurgePlan;
 use super::queue::QueueChange;
 use super::shared_state::{SharedState, Step, Write, closed};
-use super::writer::{WriterJob, MAX_BYTES, MAX_WRITES, WriteStatus};
+use super::writer::{MAX_BYTES, MAX_WRITES, WriteStatus, WriterJob};
 use crate::claim::{ClaimAnswer, ClaimRequest, Refusal, SettleAnswer, SettleRequest, Verb};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::key_counts::purge_batch_sizes;
@@ -96,7 +96,8 @@ impl StoreHandle {
                     let _ = write_finished.await;
                 }
                 Step::Write(response, write) => {
-                    let sent = UnsentWrites { permit, writes: vec![write], items: Vec::new(), bytes: 0 }.send();
+                    let sent =
+                        UnsentWrites { permit, writes: vec![write], items: Vec::new(), bytes: 0 }.send();
                     self.write_status(sent.write_status).await?;
                     return Ok(response);
                 }
@@ -202,7 +203,8 @@ impl StoreHandle {
         self.shared.check()?;
         // Deleted files are detected here because a worker purges every second.
         if self.shared.journal.is_deleted() || self.shared.disk()?.is_deleted() {
-            let deleted = io::Error::new(io::ErrorKind::NotFound, "the store's files were deleted while it was open");
+            let deleted =
+                io::Error::new(io::ErrorKind::NotFound, "the store's files were deleted while it was open");
             let cause =
                 StoreError::new(StoreErrorKind::Unavailable, deleted.to_string()).with_source(deleted);
             return Err(self.shared.poison(cause));

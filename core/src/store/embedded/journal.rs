@@ -101,7 +101,12 @@ impl Journal {
                 file.set_len(0).and_then(|()| write_at(&file, &header(0), 0)).map_err(io)?;
                 Default::default()
             }
-            None => return Err(failed(StoreErrorKind::Corrupt, "is damaged or is not a journal of started handlers")),
+            None => {
+                return Err(failed(
+                    StoreErrorKind::Corrupt,
+                    "is damaged or is not a journal of started handlers",
+                ));
+            }
         };
         Ok((Self { file, free: Mutex::new(free) }, contents))
     }
@@ -190,7 +195,9 @@ pub(crate) fn read_only(directory: &Path) -> Result<JournalContents, StoreError>
         Ok(bytes) if bytes.is_empty() => Ok(JournalContents::default()),
         Ok(bytes) => match read(&bytes) {
             Some((contents, _)) => Ok(contents),
-            None => Err(failed(StoreErrorKind::Corrupt, "is damaged or is not a journal of started handlers")),
+            None => {
+                Err(failed(StoreErrorKind::Corrupt, "is damaged or is not a journal of started handlers"))
+            }
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             Err(failed(StoreErrorKind::Corrupt, "is missing"))
@@ -240,7 +247,8 @@ fn read(bytes: &[u8]) -> Option<(JournalContents, FreeSlots)> {
     }
     let epoch =
         rest.get(8..).and_then(<[u8]>::first_chunk::<8>).map_or(0, |epoch| u64::from_be_bytes(*epoch));
-    let (mut contents, mut free) = (JournalContents { batch, epoch, started: Vec::new() }, FreeSlots::default());
+    let (mut contents, mut free) =
+        (JournalContents { batch, epoch, started: Vec::new() }, FreeSlots::default());
     for slot in bytes.get(HEADER_LEN..).unwrap_or_default().chunks(SLOT_LEN) {
         match read_slot(slot) {
             Some((key, record)) => contents.started.push((Slot(free.next), key, record)),

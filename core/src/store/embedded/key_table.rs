@@ -72,7 +72,8 @@ impl KeyTable {
     pub(super) fn find(&self, limit: usize, predicate: impl Fn(&Record) -> bool) -> Vec<(DedupKey, Record)> {
         let mut found = Vec::new();
         for shard in self.shards() {
-            let matching = shard.iter().filter(|(_, entry)| entry.write.is_none() && predicate(&entry.record));
+            let matching =
+                shard.iter().filter(|(_, entry)| entry.write.is_none() && predicate(&entry.record));
             found.extend(
                 matching.take(limit - found.len()).map(|(key, entry)| (key.clone(), entry.record.clone())),
             );

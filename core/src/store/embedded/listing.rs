@@ -49,10 +49,12 @@ impl SharedState {
                 let mut collector = PageCollector::new(after, pagination::limit(query))?;
                 for shard in self.table.shards() {
                     let in_table = shard.iter().filter(|(_, entry)| table_only || entry.on_disk.is_none());
-                    in_table.filter(|(key, entry)| query.matches(key, &entry.record, now))
+                    in_table
+                        .filter(|(key, entry)| query.matches(key, &entry.record, now))
                         .for_each(|(key, entry)| collector.offer(key, &entry.record));
                 }
-                page.next = collector.last_key_if_full().map(|last| pagination::cursor(IN_TABLE, &last.encode()));
+                page.next =
+                    collector.last_key_if_full().map(|last| pagination::cursor(IN_TABLE, &last.encode()));
                 page.records.extend(collector.records);
                 if table_only || page.next.is_some() {
                     return Ok(page);
@@ -127,7 +129,12 @@ impl SharedState {
 
     /// Replaces a chunked result by its length, which takes reading only the last chunk. Returns `None` if that chunk
     /// no longer exists.
-    fn with_result_len(&self, key: &DedupKey, mut record: Record, chunks: u8) -> Result<Option<Record>, StoreError> {
+    fn with_result_len(
+        &self,
+        key: &DedupKey,
+        mut record: Record,
+        chunks: u8,
+    ) -> Result<Option<Record>, StoreError> {
         if let Some(last) = chunks.checked_sub(1)
             && let Phase::Completed(Outcome { result, .. }) = &mut record.phase
         {

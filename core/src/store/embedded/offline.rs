@@ -6,12 +6,12 @@
 //! store therefore also compacts it.
 
 mod export;
+mod format;
 mod import;
 mod new_store;
 mod reset;
-mod format;
-mod verify;
 mod scanner;
+mod verify;
 
 use std::sync::Arc;
 

@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use super::config::{BaseConfig, EmbeddedConfig};
 use super::disk::{Batch, Database, Disk, Log, changes};
+use super::disk_usage::DiskUsage;
+use super::encoding::{self, StoreMetadata};
 use super::engine::Engine;
 use super::fences::{FenceAllocator, MAX_EPOCH};
 use super::journal::{self, Journal, JournalContents};
+use super::key_table::{KeyTable, TableEntry};
 use super::queue::BatchOverlay;
-use super::encoding::{self, StoreMetadata};
 use super::shared_state::SharedState;
-use super::disk_usage::DiskUsage;
-use super::key_table::{TableEntry, KeyTable};
 use super::wal::{self, WriteAheadLog};
 use super::writer::Writer;
 use crate::claim::{Fence, Phase};
@@ -58,15 +58,17 @@ pub(super) fn open<E: Engine>(
             base.error(StoreErrorKind::Unavailable, &format!("{detail} ({error})")).with_source(error)
         }
     };
-    let failed =
-        |detail: &str, e: StoreError| base.error(e.kind(), &format!("{detail}: {}", e.message())).with_source(e);
+    let failed = |detail: &str, e: StoreError| {
+        base.error(e.kind(), &format!("{detail}: {}", e.message())).with_source(e)
+    };
     if base.path.join(UNFINISHED_MARKER).exists() {
         let detail = "an import or a reset was interrupted: empty the directory and run it again";
         return Err(base.error(StoreErrorKind::Corrupt, detail));
     }
     fs::create_dir_all(&base.path).map_err(io("its directory cannot be created or read"))?;
     let directory_lock = lock_for_creation(&base)?;
-    let creating = prepare_directory::<E>(&base.path).map_err(io("its directory cannot be created or read"))?;
+    let creating =
+        prepare_directory::<E>(&base.path).map_err(io("its directory cannot be created or read"))?;
     let Some(creating) = creating else {
         let detail = format!("its directory is not empty but has no complete {} database", E::NAME);
         return Err(base.error(StoreErrorKind::Corrupt, &detail));
@@ -93,11 +95,16 @@ pub(super) fn open<E: Engine>(
     // Ignore the journal of an interrupted creation: fjall's files were just recreated, and no write was ever
     // confirmed.
     if !creating && journaled.batch > metadata.batch {
-        let detail = format!("writes have been lost: batch {} was durable, but the database ends at batch {}", journaled.batch, metadata.batch);
+        let detail = format!(
+            "writes have been lost: batch {} was durable, but the database ends at batch {}",
+            journaled.batch, metadata.batch
+        );
         return Err(base.error(StoreErrorKind::Corrupt, &detail));
     }
     if metadata.epoch >= MAX_EPOCH {
-        return Err(base.error(StoreErrorKind::Misuse, "it was opened 2^24 times and has run out of fencing tokens"));
+        return Err(
+            base.error(StoreErrorKind::Misuse, "it was opened 2^24 times and has run out of fencing tokens")
+        );
     }
 
     let time = if metadata.epoch == 0 {
@@ -143,7 +150,15 @@ pub(super) fn open<E: Engine>(
     };
     restore_interrupted_claims(&shared, journaled)?;
     let last_list_id = metadata.epoch << 40;
-    Ok(Writer { shared: Arc::new(shared), disk, metadata, counts, appended: HashMap::new(), last_list_id, queues })
+    Ok(Writer {
+        shared: Arc::new(shared),
+        disk,
+        metadata,
+        counts,
+        appended: HashMap::new(),
+        last_list_id,
+        queues,
+    })
 }
 
 pub(super) fn open_database<E: Engine>(base: &BaseConfig) -> Result<Arc<dyn Database>, StoreError> {
@@ -231,7 +246,9 @@ pub(super) fn read_metadata(disk: &dyn Disk) -> Result<MetadataLookup, StoreErro
     let format = disk.get(encoding::FORMAT_KEY)?;
     let metadata = disk.get(encoding::METADATA_KEY)?;
     Ok(match (format.as_deref(), metadata) {
-        (Some([encoding::FORMAT]), Some(metadata)) => encoding::decode(&metadata).map_or(MetadataLookup::UnknownFormat, MetadataLookup::Valid),
+        (Some([encoding::FORMAT]), Some(metadata)) => {
+            encoding::decode(&metadata).map_or(MetadataLookup::UnknownFormat, MetadataLookup::Valid)
+        }
         // Creation was interrupted between the two writes.
         (Some([encoding::FORMAT]), None) => MetadataLookup::Empty,
         (None, None) if disk.scan(&[], &[], 1)?.is_empty() => MetadataLookup::Empty,
@@ -270,12 +287,12 @@ fn restore_interrupted_claims(shared: &SharedState, journaled: JournalContents) 
             Err(error) if error.kind() == StoreErrorKind::Undecodable => continue,
             Err(error) => return Err(error),
         };
-        let ended = on_disk.as_ref().is_some_and(|(known, _)| known.fence >= record.fence);
+        let is_superseded = on_disk.as_ref().is_some_and(|(known, _)| known.fence >= record.fence);
         if let Phase::InProgress { lease_until, .. } = &mut record.phase {
             *lease_until = now.min(*lease_until);
         }
         let known = shared.table.lock(&key).get(&key).map(|entry| entry.record.fence);
-        if ended || record.is_expired(now) || known.is_some_and(|fence| fence >= record.fence) {
+        if is_superseded || record.is_expired(now) || known.is_some_and(|fence| fence >= record.fence) {
             shared.journal.clear(vec![slot]);
             continue;
         }

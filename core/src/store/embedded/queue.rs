@@ -70,7 +70,7 @@ pub(super) struct QueueCall(pub(super) Box<QueueFn>, pub(super) usize);
 
 impl fmt::Debug for QueueCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Call({} bytes)", self.1)
+        write!(f, "QueueCall({} bytes)", self.1)
     }
 }
 
@@ -121,7 +121,8 @@ impl<E: Engine> EmbeddedStore<E> {
         call: impl FnOnce(&mut QueueAccess<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let ((done, write_status), (response, receiver)) = (oneshot::channel(), oneshot::channel());
-        let call = QueueCall(Box::new(move |access| call(access).map(|value| drop(response.send(value)))), bytes);
+        let call =
+            QueueCall(Box::new(move |access| call(access).map(|value| drop(response.send(value)))), bytes);
         self.handle.permit().await?.send(WriterJob::Queue { call, done });
         self.handle.write_status(write_status).await?;
         receiver.await.map_err(|_| closed())
@@ -175,7 +176,8 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
     async fn is_cancelled(&self, id: EntryId) -> Result<bool> {
         let shared = &self.handle.shared;
         shared.check()?;
-        let progress = shared.read_disk(|disk| ordered::progress(&BatchOverlay(disk, &mut Batch::new()), id))?;
+        let progress =
+            shared.read_disk(|disk| ordered::progress(&BatchOverlay(disk, &mut Batch::new()), id))?;
         Ok(progress.is_some_and(|progress| progress.cancel))
     }
 

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use super::chunks::{self, EncodedRecord};
 use super::config::BaseConfig;
 use super::disk::{Disk, Log, io_cause};
+use super::disk_usage::DiskUsage;
+use super::encoding;
 use super::fences::FenceAllocator;
 use super::journal::{Journal, Slot};
-use super::chunks::{self, EncodedRecord};
+use super::key_table::{KeyTable, Shard, TableEntry, Waiters};
 use super::queue::QueueChange;
-use super::encoding;
-use super::disk_usage::DiskUsage;
-use super::key_table::{TableEntry, Shard, KeyTable, Waiters};
 use crate::claim::{
     Claim, ClaimAnswer, ClaimRequest, Fence, ForceAnswer, ForgetAnswer, Phase, Record, SettleAnswer, Verb,
     state,
@@ -136,7 +136,9 @@ impl SharedState {
 
     /// Reads a record from disk like [`Self::read_without_chunks`], but includes its full result.
     pub(super) fn read(&self, key: &DedupKey) -> Result<Option<(Record, u8)>, StoreError> {
-        self.read_without_chunks(key)?.map(|(record, chunks)| Ok((self.load_chunks(key, record, chunks)?, chunks))).transpose()
+        self.read_without_chunks(key)?
+            .map(|(record, chunks)| Ok((self.load_chunks(key, record, chunks)?, chunks)))
+            .transpose()
     }
 
     fn load_chunks(&self, key: &DedupKey, mut record: Record, chunks: u8) -> Result<Record, StoreError> {
@@ -248,7 +250,11 @@ impl SharedState {
             None => {
                 // Recognizing a retried completion requires comparing the full result.
                 let is_completion = matches!(verb, Verb::Complete { .. });
-                read = if is_completion { self.read(&claim.key)? } else { self.read_without_chunks(&claim.key)? };
+                read = if is_completion {
+                    self.read(&claim.key)?
+                } else {
+                    self.read_without_chunks(&claim.key)?
+                };
                 (read.as_ref().map(|(record, _)| record), read.as_ref().map(|(_, chunks)| *chunks))
             }
         };
@@ -331,7 +337,11 @@ impl SharedState {
             state::Change::Put(record) => {
                 let value = EncodedRecord::from_record(&record)?;
                 let is_held = matches!(record.phase, Phase::InProgress { .. });
-                let next = if is_held { NextState::Claimed(Box::new(record)) } else { NextState::Unclaimed(record.expires_at) };
+                let next = if is_held {
+                    NextState::Claimed(Box::new(record))
+                } else {
+                    NextState::Unclaimed(record.expires_at)
+                };
                 (next, Some(value))
             }
             state::Change::Keep | state::Change::Remove => (NextState::Removed, None),
@@ -347,7 +357,8 @@ impl SharedState {
                 record = self.load_chunks(key, record, chunks)?;
             }
             was_on_disk = Some(chunks);
-            shard.insert(key.clone(), TableEntry { record, on_disk: was_on_disk, slot: None, write: waiters });
+            shard
+                .insert(key.clone(), TableEntry { record, on_disk: was_on_disk, slot: None, write: waiters });
         }
         Ok(Write { key: key.clone(), next, value, was_on_disk, forced: None, queue_change: None })
     }

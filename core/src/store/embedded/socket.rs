@@ -6,10 +6,10 @@
 
 mod client;
 mod file;
+mod protocol;
 mod server;
 #[cfg(test)]
 mod tests;
-mod protocol;
 
 pub use client::SocketStore;
 pub(super) use server::SocketServer;

@@ -13,10 +13,10 @@ use tokio::sync::oneshot;
 
 use super::EmbeddedStore;
 use super::disk::Batch;
-use super::engine::Engine;
 use super::encoding;
+use super::engine::Engine;
 use super::shared_state::{SharedState, Step};
-use super::writer::{PendingBatch, WriterJob, WriteStatus, Writer};
+use super::writer::{PendingBatch, WriteStatus, Writer, WriterJob};
 use crate::claim::{Claim, SettleRequest, Token, Verb};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
@@ -156,7 +156,11 @@ impl Effects {
 
     /// Adds the writes to the pending batch if all values that were read are unchanged, taking earlier writes in that
     /// batch into account. On a conflict or an error, the batch is not modified.
-    pub(super) fn stage(self, writer: &Writer, pending: &mut PendingBatch) -> Result<WriteStatus, StoreError> {
+    pub(super) fn stage(
+        self,
+        writer: &Writer,
+        pending: &mut PendingBatch,
+    ) -> Result<WriteStatus, StoreError> {
         let shared = &*writer.shared;
         for (key, seen) in &self.reads {
             if current(shared, &pending.batch, key)?.as_deref() != seen.as_deref() {

@@ -72,7 +72,7 @@ struct FlushState {
 
 impl fmt::Debug for WriteAheadLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WriteAhead").field("disk", &self.flusher.disk).finish_non_exhaustive()
+        f.debug_struct("WriteAheadLog").field("disk", &self.flusher.disk).finish_non_exhaustive()
     }
 }
 
@@ -141,7 +141,9 @@ impl Disk for WriteAheadLog {
 
 impl Log for WriteAheadLog {
     fn apply(&self, batch: Batch) -> Result<(), StoreError> {
-        let metadata = batch.get(encoding::METADATA_KEY).and_then(|metadata| encoding::decode::<StoreMetadata>(metadata.as_deref()?));
+        let metadata = batch
+            .get(encoding::METADATA_KEY)
+            .and_then(|metadata| encoding::decode::<StoreMetadata>(metadata.as_deref()?));
         let Some(StoreMetadata { batch: number, .. }) = metadata else {
             return Err(StoreError::new(StoreErrorKind::Misuse, "a batch has no batch number"));
         };

@@ -13,12 +13,12 @@ use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot};
 
-use super::disk::{Batch, Log};
-use super::journal::Slot;
 use super::chunks::{self, EncodedRecord};
-use super::purge::PurgePlan;
-use super::queue::{QueueChange, QueueCall, BatchOverlay};
+use super::disk::{Batch, Log};
 use super::encoding::{self, StoreMetadata};
+use super::journal::Slot;
+use super::purge::PurgePlan;
+use super::queue::{BatchOverlay, QueueCall, QueueChange};
 use super::shared_state::{NextState, SharedState, Write, closed};
 use super::tx::Effects;
 use crate::clock::Timestamp;
@@ -126,12 +126,12 @@ impl Writer {
             (Err(panicked), Vec::new())
         });
         match result {
-            Ok(ended) => {
+            Ok(finished_slots) => {
                 for (done, write_status) in waiting {
                     let _ = done.send(write_status);
                 }
                 // Callers need not wait for this, because the durable records already supersede these start markers.
-                self.shared.journal.clear(ended);
+                self.shared.journal.clear(finished_slots);
                 if self.metadata.batch != before
                     && let Err(error) = self.shared.journal.record_batch(self.metadata.batch)
                 {
@@ -193,20 +193,24 @@ impl Writer {
         };
         let publish = |written: Vec<Vec<Write>>| {
             let removes = written.iter().flatten().any(|write| matches!(write.next, NextState::Removed));
-            let ended =
+            let finished_slots =
                 written.into_iter().flatten().filter_map(|write| self.shared.finish_write(write)).collect();
             if removes {
                 // Clear the markers before notifying callers. A marker whose record was deleted would restore its
                 // claim after a crash.
-                self.shared.journal.clear(ended);
+                self.shared.journal.clear(finished_slots);
                 return Vec::new();
             }
-            ended
+            finished_slots
         };
         (written.map(publish), waiting)
     }
 
-    fn with_queues(&mut self, pending: &mut PendingBatch, call: impl FnOnce(&mut QueueAccess<'_>) -> Result<(), StoreError>) {
+    fn with_queues(
+        &mut self,
+        pending: &mut PendingBatch,
+        call: impl FnOnce(&mut QueueAccess<'_>) -> Result<(), StoreError>,
+    ) {
         if pending.failed.is_none() {
             let rows = &mut BatchOverlay(&*self.disk, &mut pending.batch);
             pending.failed =
@@ -216,7 +220,9 @@ impl Writer {
 
     fn stage(&mut self, pending: &mut PendingBatch, mut writes: Vec<Write>) {
         let mut queue_changes = writes.iter_mut().filter_map(|write| write.queue_change.take());
-        self.with_queues(pending, |access| queue_changes.try_for_each(|queue_change| queue_change.stage(access)));
+        self.with_queues(pending, |access| {
+            queue_changes.try_for_each(|queue_change| queue_change.stage(access))
+        });
         for write in &mut writes {
             let value = write.value.take();
             let is_put = value.is_some();
@@ -242,8 +248,10 @@ impl Writer {
         let due = due.filter_map(|write| Some((write.next.expires_at()?, &write.key)));
         // An accepted key does not expire, so it enters the expiry index only when its outcome is written.
         let never = self.shared.time.now().after(UNTIL_OUTCOME / 4 * 3);
-        let due =
-            due.filter(|(at, _)| *at < never).chain(relisted_keys.iter().map(|(at, key)| (*at, key))).collect();
+        let due = due
+            .filter(|(at, _)| *at < never)
+            .chain(relisted_keys.iter().map(|(at, key)| (*at, key)))
+            .collect();
         for (at, list) in encoding::expiry_lists(due) {
             batch.insert(self.new_list_key(at), Some(list));
         }
@@ -323,7 +331,8 @@ impl WriterJob {
     fn size(&self) -> (usize, usize) {
         let writes = self.writes();
         let len = |write: &Write| {
-            write.value.as_ref().map_or(0, EncodedRecord::len) + write.queue_change.as_ref().map_or(0, QueueChange::bytes)
+            write.value.as_ref().map_or(0, EncodedRecord::len)
+                + write.queue_change.as_ref().map_or(0, QueueChange::bytes)
         };
         let records: usize = writes.iter().map(len).sum();
         let more = match self {

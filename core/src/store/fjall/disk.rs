@@ -38,7 +38,9 @@ impl fmt::Debug for FjallDisk {
 impl FjallDisk {
     /// Waits until fjall can take another flush. Returns an error if a background thread has failed.
     fn wait_for_capacity(&self) -> fjall::Result<()> {
-        while self.keyspace.sealed_memtable_count() >= MAX_SEALED_MEMTABLES || self.keyspace.l0_table_count() >= MAX_L0_TABLES {
+        while self.keyspace.sealed_memtable_count() >= MAX_SEALED_MEMTABLES
+            || self.keyspace.l0_table_count() >= MAX_L0_TABLES
+        {
             // This writes nothing, but fails if one of fjall's background threads has failed.
             self.db.persist(PersistMode::Buffer)?;
             std::thread::sleep(POLL_INTERVAL);
@@ -98,7 +100,8 @@ impl Database for FjallDisk {
 
     /// Ingests the writes as one table, which fjall adds atomically and syncs.
     fn write_durably(&self, writes: Vec<Change<'_>>, _: &[u8]) -> Result<(), StoreError> {
-        let mut writes: Vec<_> = writes.into_iter().map(|(key, value)| (self.physical_key(key), value)).collect();
+        let mut writes: Vec<_> =
+            writes.into_iter().map(|(key, value)| (self.physical_key(key), value)).collect();
         writes.sort_unstable();
         catch_panic(|| {
             self.wait_for_capacity()?;

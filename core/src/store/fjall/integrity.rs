@@ -16,17 +16,17 @@ const TRAILER_MAGIC: [u8; 6] = *b"SFA!\x01\0";
 
 /// Checks the tree in `folder`: the version file that its root points to must be intact, and so must the trailers of
 /// that version's tables. Other tables are ignored, because a crash can leave orphans, which fjall deletes.
-pub(super) fn tree(folder: &Path) -> io::Result<()> {
+pub(super) fn check_tree(folder: &Path) -> io::Result<()> {
     let read = |name: &str| fs::read(folder.join(name)).map_err(|error| in_file(name, &error));
     let root: [u8; 25] = read("current")?.try_into().map_err(|_| in_file("current", &damaged()))?;
     let mut rest = root.as_slice();
     let name = format!("v{}", u64::from_le_bytes(next(&mut rest)?));
     let checksum = u128::from_le_bytes(next(&mut rest)?);
-    let state = read(&name)?;
-    if rest != [0] || xxh3_128(&state) != checksum {
+    let version = read(&name)?;
+    if rest != [0] || xxh3_128(&version) != checksum {
         return Err(in_file(&name, &damaged()));
     }
-    for id in tables(&state)? {
+    for id in tables(&version)? {
         let name = format!("tables/{id}");
         File::open(folder.join(&name)).and_then(contents).map_err(|error| in_file(&name, &error))?;
     }
@@ -51,8 +51,8 @@ fn contents(mut file: impl Read + Seek) -> io::Result<Vec<u8>> {
 }
 
 /// Returns the IDs of the tables that a version file lists.
-fn tables(state: &[u8]) -> io::Result<Vec<u64>> {
-    let contents = contents(Cursor::new(state))?;
+fn tables(version: &[u8]) -> io::Result<Vec<u64>> {
+    let contents = contents(Cursor::new(version))?;
     let mut sections = contents.as_slice();
     // Skip the magic bytes and the number of sections.
     let _: [u8; 8] = next(&mut sections)?;
@@ -65,18 +65,18 @@ fn tables(state: &[u8]) -> io::Result<Vec<u64>> {
         }
         sections = rest;
     };
-    let mut state = Cursor::new(state);
-    state.set_position(offset);
+    let mut version = Cursor::new(version);
+    version.set_position(offset);
     let mut ids = Vec::new();
-    let [levels] = next(&mut state)?;
+    let [levels] = next(&mut version)?;
     for _ in 0..levels {
-        let [runs] = next(&mut state)?;
+        let [runs] = next(&mut version)?;
         for _ in 0..runs {
-            for _ in 0..u32::from_le_bytes(next(&mut state)?) {
-                ids.push(u64::from_le_bytes(next(&mut state)?));
+            for _ in 0..u32::from_le_bytes(next(&mut version)?) {
+                ids.push(u64::from_le_bytes(next(&mut version)?));
                 // Skip the sequence number and the table's checksum. Verifying that would mean reading the whole
                 // table.
-                let _: [u8; 25] = next(&mut state)?;
+                let _: [u8; 25] = next(&mut version)?;
             }
         }
     }
@@ -116,7 +116,7 @@ mod tests {
         ["db/keyspaces/0", "db/keyspaces/1"].map(|folder| path.join(folder))
     }
 
-    fn state(folder: &Path) -> PathBuf {
+    fn version(folder: &Path) -> PathBuf {
         let root = fs::read(folder.join("current")).unwrap();
         folder.join(format!("v{}", u64::from_le_bytes(*root.first_chunk().unwrap())))
     }
@@ -125,14 +125,14 @@ mod tests {
     async fn every_flipped_bit_in_a_tree_root_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let [_, folder] = trees(dir.path()).await;
-        tree(&folder).unwrap();
-        for file in [folder.join("current"), state(&folder)] {
+        check_tree(&folder).unwrap();
+        for file in [folder.join("current"), version(&folder)] {
             let original = fs::read(&file).unwrap();
             for at in 0..original.len() {
                 let mut bytes = original.clone();
                 bytes[at] ^= 1 << (at % 8);
                 fs::write(&file, &bytes).unwrap();
-                assert!(tree(&folder).is_err(), "{} {at}", file.display());
+                assert!(check_tree(&folder).is_err(), "{} {at}", file.display());
             }
             fs::write(file, original).unwrap();
         }
@@ -145,7 +145,7 @@ mod tests {
     async fn every_damaged_byte_in_a_table_trailer_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         for folder in trees(dir.path()).await {
-            let tables = tables(&fs::read(state(&folder)).unwrap()).unwrap();
+            let tables = tables(&fs::read(version(&folder)).unwrap()).unwrap();
             assert!(!tables.is_empty());
             for id in tables {
                 let file = folder.join(format!("tables/{id}"));

@@ -8,8 +8,8 @@ use std::path::Path;
 use fjall::CompressionType;
 use fjall::config::CompressionPolicy;
 
-use super::integrity;
 use super::disk::{FjallDisk, failed};
+use super::integrity;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::BaseConfig;
 use crate::store::embedded::disk::{catch_panic, io_cause};
@@ -63,7 +63,7 @@ pub(super) fn open(base: &BaseConfig) -> Result<FjallDisk, StoreError> {
         if !creating {
             FOLDERS
                 .iter()
-                .try_for_each(|folder| integrity::tree(&database.join(folder)))
+                .try_for_each(|folder| integrity::check_tree(&database.join(folder)))
                 .map_err(|error| failed(error.into()))?;
         }
         let db = fjall::Database::builder(&database)
@@ -84,7 +84,9 @@ pub(super) fn open(base: &BaseConfig) -> Result<FjallDisk, StoreError> {
             fjall::KeyspaceCreateOptions::default()
                 .data_block_compression_policy(CompressionPolicy::disabled())
         };
-        let keyspace = db.keyspace(if has_hash_prefixes { KEYSPACE } else { LEGACY_KEYSPACE }, options).map_err(failed)?;
+        let keyspace = db
+            .keyspace(if has_hash_prefixes { KEYSPACE } else { LEGACY_KEYSPACE }, options)
+            .map_err(failed)?;
         Ok((db, keyspace, has_hash_prefixes))
     });
     let (db, keyspace, has_hash_prefixes) = opened.map_err(|error| {

@@ -27,7 +27,7 @@ pub(super) struct MemoryQueues(Mutex<(Queues, BTreeMap<Vec<u8>, Bytes>)>);
 /// Omits the message bodies.
 impl fmt::Debug for MemoryQueues {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("InMemory").finish_non_exhaustive()
+        f.debug_struct("MemoryQueues").finish_non_exhaustive()
     }
 }
 
@@ -41,12 +41,18 @@ impl MemoryStore {
         response
     }
 
-    fn accept_all(&self, access: &mut QueueAccess<'_>, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>> {
+    fn accept_all(
+        &self,
+        access: &mut QueueAccess<'_>,
+        requests: Vec<AcceptRequest>,
+    ) -> Result<Vec<AcceptAnswer>> {
         let keys = &*self.keys;
         let mut shards: Vec<_> = keys.shards.iter().map(lock).collect();
         let mut new = Vec::new();
         for AcceptRequest { key, .. } in &requests {
-            if shards.get(shard_index(key)).is_some_and(|shard| shard.record(key).is_none()) && !new.contains(&key) {
+            if shards.get(shard_index(key)).is_some_and(|shard| shard.record(key).is_none())
+                && !new.contains(&key)
+            {
                 keys.counts
                     .add(key.scope())
                     .inspect_err(|_| new.iter().for_each(|key| keys.counts.subtract(key.scope())))?;

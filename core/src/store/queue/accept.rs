@@ -91,7 +91,9 @@ pub fn accept(
     };
     let record = match old.phase {
         Phase::Failed(_) if request.failed_in == Some(old.generation) => new,
-        Phase::Released { not_before } if is_abandoned => resume(Phase::Released { not_before }, old.counters),
+        Phase::Released { not_before } if is_abandoned => {
+            resume(Phase::Released { not_before }, old.counters)
+        }
         Phase::InProgress { stage: Stage::Run, started, alone, .. } if is_abandoned => {
             let mut record = resume(Phase::Released { not_before: now }, old.counters);
             crate::claim::state::charge_interruption(&mut record, started, alone);

@@ -147,7 +147,9 @@ impl QueueAccess<'_> {
 
     pub(crate) fn release(&mut self, holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) {
         let includes_our_shard = shards.is_none_or(|shards| shards.contains(&0));
-        self.queues.leases.retain(|name, lease| !(includes_our_shard && name == queue && lease.holder == holder));
+        self.queues
+            .leases
+            .retain(|name, lease| !(includes_our_shard && name == queue && lease.holder == holder));
     }
 
     pub(crate) fn take(&mut self, take: &Take) -> Result<Takings> {
@@ -204,7 +206,12 @@ impl QueueAccess<'_> {
 
     /// Removes dead letters, and returns how many were found. They are requeued if `resend` is set, and deleted
     /// otherwise.
-    pub(crate) fn remove_dead_letters(&mut self, queue: &QueueName, numbers: Vec<u64>, resend: bool) -> Result<u64> {
+    pub(crate) fn remove_dead_letters(
+        &mut self,
+        queue: &QueueName,
+        numbers: Vec<u64>,
+        resend: bool,
+    ) -> Result<u64> {
         let (now, (lists, rows)) = (self.now, self.lists(queue));
         numbers
             .into_iter()

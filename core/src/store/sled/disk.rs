@@ -40,9 +40,10 @@ impl Disk for SledDisk {
         let start = if after < prefix { Included(prefix) } else { Excluded(after) };
         catch_panic(|| {
             let found = self.db.range::<&[u8], _>((start, Unbounded));
-            let ours = found.take_while(|entry| !matches!(entry, Ok((key, _)) if !key.starts_with(prefix)));
+            let matching =
+                found.take_while(|entry| !matches!(entry, Ok((key, _)) if !key.starts_with(prefix)));
             let entry = |(key, value)| (Bytes::from_owner::<IVec>(key), Bytes::from_owner::<IVec>(value));
-            Ok(ours.take(limit).map(|found| found.map(entry)).collect::<Result<_, _>>()?)
+            Ok(matching.take(limit).map(|found| found.map(entry)).collect::<Result<_, _>>()?)
         })
     }
 

@@ -39,9 +39,15 @@ pub(super) fn find(mut file: &File, from: u64) -> io::Result<Vec<(u64, u8)>> {
         file.take(SEGMENT_HEADER_LEN as u64).read_to_end(&mut segment)?;
         let mut flipped = Vec::new();
         if log_offset(&segment).is_none() && segment.iter().any(|byte| *byte != 0) {
-            flipped.extend(repair(&mut segment, all_flips(SEGMENT_HEADER_LEN), |header| log_offset(header).is_some()));
+            flipped.extend(repair(&mut segment, all_flips(SEGMENT_HEADER_LEN), |header| {
+                log_offset(header).is_some()
+            }));
         }
-        let Some(log_offset) = log_offset(&segment).filter(|log_offset| log_offset.saturating_add(len) > from) else { continue };
+        let Some(log_offset) =
+            log_offset(&segment).filter(|log_offset| log_offset.saturating_add(len) > from)
+        else {
+            continue;
+        };
         file.take(len - SEGMENT_HEADER_LEN as u64).read_to_end(&mut segment)?;
         let is_read = |at: &usize| log_offset.saturating_add(*at as u64) >= from;
         flipped.extend(repair_messages(&mut segment, log_offset / len).into_iter().filter(is_read));
@@ -73,7 +79,10 @@ fn repair_messages(segment: &mut [u8], number: u64) -> Vec<usize> {
             })
         };
         let in_body = Message::at(rest, number).and_then(|message| message.flip_in_body());
-        let Some(repaired) = repair(rest, all_flips(MAX_MESSAGE_HEADER_LEN).chain(in_body), is_followed) else { break };
+        let Some(repaired) = repair(rest, all_flips(MAX_MESSAGE_HEADER_LEN).chain(in_body), is_followed)
+        else {
+            break;
+        };
         flipped.push(at + repaired);
     }
     flipped
@@ -122,19 +131,29 @@ impl Message {
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(body);
         hasher.update(bytes.get(checksum.len()..header)?);
-        Some(Self { header, len: header + body.len(), checksum_diff: u32::from_le_bytes(*checksum) ^ !hasher.finalize() })
+        Some(Self {
+            header,
+            len: header + body.len(),
+            checksum_diff: u32::from_le_bytes(*checksum) ^ !hasher.finalize(),
+        })
     }
 
     /// Locates a single damaged byte in the body. A CRC is linear, so when the checksum difference is run backwards
     /// through the CRC, it shrinks to one byte at the position of the damage. Returns `None` unless exactly one
     /// position fits.
     fn flip_in_body(&self) -> Option<Flip> {
-        let bit_back = |checksum: u32, _| if checksum >> 31 == 1 { ((checksum ^ POLYNOMIAL) << 1) | 1 } else { checksum << 1 };
-        let back = std::iter::successors(Some(self.checksum_diff), |checksum| Some((0..8).fold(*checksum, bit_back)));
+        let bit_back = |checksum: u32, _| {
+            if checksum >> 31 == 1 { ((checksum ^ POLYNOMIAL) << 1) | 1 } else { checksum << 1 }
+        };
+        let back = std::iter::successors(Some(self.checksum_diff), |checksum| {
+            Some((0..8).fold(*checksum, bit_back))
+        });
         // The checksum covers the header after the body, and excludes the checksum field itself.
         let back = back.skip(1 + self.header - size_of::<u32>());
-        let mut flips =
-            (self.header..self.len).rev().zip(back).filter_map(|(at, checksum)| Some((at, u8::try_from(checksum).ok()?)));
+        let mut flips = (self.header..self.len)
+            .rev()
+            .zip(back)
+            .filter_map(|(at, checksum)| Some((at, u8::try_from(checksum).ok()?)));
         flips.next().filter(|_| flips.next().is_none())
     }
 }

@@ -63,8 +63,8 @@ async fn twice_opened(path: &Path, keys: usize) {
 /// Returns the contents of the files whose names start with `prefix`.
 fn contents(path: &Path, prefix: &str) -> BTreeMap<String, Vec<u8>> {
     let names = files(path).into_keys().map(|name| name.into_string().unwrap());
-    let ours = names.filter(|name| name.starts_with(prefix));
-    ours.map(|name| (name.clone(), fs::read(path.join(name)).unwrap())).collect()
+    let matching = names.filter(|name| name.starts_with(prefix));
+    matching.map(|name| (name.clone(), fs::read(path.join(name)).unwrap())).collect()
 }
 
 /// A crash or a full disk can leave sled's temporary snapshot file behind, and sled then mistakes it for a snapshot.
@@ -94,7 +94,11 @@ async fn unfinished_snapshot_is_quarantined() {
             store.close().await.unwrap();
             assert!(!path.join(&name).exists());
             let quarantined = format!("einmal.aside.{name}");
-            assert_eq!(&contents(path, "einmal.aside.")[&quarantined], content, "the snapshot's contents must be kept");
+            assert_eq!(
+                &contents(path, "einmal.aside.")[&quarantined],
+                content,
+                "the snapshot's contents must be kept"
+            );
         }
     }
     assert_eq!(contents(path, "einmal.aside.").len(), 2, "a snapshot of the same name must be replaced");

@@ -50,7 +50,11 @@ fn longest_start_marker_fits_its_slot_and_is_read_back() {
     assert_eq!(contents.batch, 7);
     assert_eq!(contents.started, [(Slot(1), key.clone(), record.clone())]);
     assert_eq!(journal.mark_started(None, &key, &record).unwrap(), Slot(0), "a cleared slot must be reused");
-    assert_eq!(journal.mark_started(None, &key, &record).unwrap(), Slot(2), "an occupied slot must not be reused");
+    assert_eq!(
+        journal.mark_started(None, &key, &record).unwrap(),
+        Slot(2),
+        "an occupied slot must not be reused"
+    );
 }
 
 #[test]

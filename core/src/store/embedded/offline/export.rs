@@ -3,15 +3,15 @@
 use std::io::Write;
 use std::sync::Arc;
 
-use super::format::{self, ExportSummary, ExportHeader, ExportWriter};
+use super::format::{self, ExportHeader, ExportSummary, ExportWriter};
 use super::scanner::Scanner;
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::disk::Disk;
+use crate::store::embedded::encoding::{self, KeyKind};
 use crate::store::embedded::engine::Engine;
 use crate::store::embedded::open::{MetadataLookup, read_metadata};
-use crate::store::embedded::encoding::{self, KeyKind};
 use crate::store::embedded::wal::SalvagedDisk;
 use crate::store::embedded::{EmbeddedStore, journal};
 
@@ -46,31 +46,36 @@ impl<E: Engine> EmbeddedStore<E> {
         // The error is ignored, because opening the store next fails for the same reason and reports it.
         let mended = E::repair(&config.base.path).unwrap_or(0);
         let (disk, damage) = super::open(config)?;
-        let mut counted = ExportSummary::default();
-        let disk: Arc<dyn Disk> = match damage.map(|_| SalvagedDisk::read(&config.base.path, Arc::clone(&disk))) {
-            None => disk,
-            Some(Ok((salvaged, missing))) => {
-                missing.into_iter().for_each(|batches| counted.add_missing(batches));
-                Arc::new(salvaged)
-            }
-            Some(Err(error)) => {
-                counted.add_missing(error.message().to_owned());
-                disk
-            }
-        };
+        let mut totals = ExportSummary::default();
+        let disk: Arc<dyn Disk> =
+            match damage.map(|_| SalvagedDisk::read(&config.base.path, Arc::clone(&disk))) {
+                None => disk,
+                Some(Ok((salvaged, missing))) => {
+                    missing.into_iter().for_each(|batches| totals.add_missing(batches));
+                    Arc::new(salvaged)
+                }
+                Some(Err(error)) => {
+                    totals.add_missing(error.message().to_owned());
+                    disk
+                }
+            };
         let metadata = match read_metadata(&*disk) {
             Ok(MetadataLookup::Valid(metadata)) => Some(metadata),
             Ok(MetadataLookup::Empty | MetadataLookup::UnknownFormat) | Err(_) => {
-                counted.add_missing("the state of the store's fencing tokens and clock".to_owned());
+                totals.add_missing("the state of the store's fencing tokens and clock".to_owned());
                 None
             }
         };
         let journaled = journal::read_only(&config.base.path).unwrap_or_else(|error| {
-            counted.add_missing(format!("the list of interrupted handlers: {error}"));
+            totals.add_missing(format!("the list of interrupted handlers: {error}"));
             journal::JournalContents::default()
         });
         if let Some(metadata) = metadata.filter(|metadata| metadata.batch < journaled.batch) {
-            counted.add_missing(format!("batches {} to {}", metadata.batch.saturating_add(1), journaled.batch));
+            totals.add_missing(format!(
+                "batches {} to {}",
+                metadata.batch.saturating_add(1),
+                journaled.batch
+            ));
         }
         let mut writer = ExportWriter::begin(to, &ExportHeader { engine: E::NAME.to_owned(), metadata })?;
         let mut scanner = Scanner::new(&*disk);
@@ -78,36 +83,38 @@ impl<E: Engine> EmbeddedStore<E> {
             for (key, value) in page {
                 match encoding::kind(&key) {
                     KeyKind::Record(key) if DedupKey::decode(key).is_some() => {
-                        counted.records += 1;
+                        totals.records += 1;
                         writer.frame(format::RECORD, key, &value)?;
                     }
                     KeyKind::Chunk(chunk) => writer.frame(format::CHUNK, chunk, &value)?,
                     KeyKind::User(key) => {
-                        counted.user_entries += 1;
+                        totals.user_entries += 1;
                         writer.frame(format::USER, key, &value)?;
                     }
                     KeyKind::Appended(tree) => {
-                        counted.appended += 1;
+                        totals.appended += 1;
                         writer.frame(format::APPENDED, tree, &value)?;
                     }
                     KeyKind::Queue(key) => writer.frame(format::QUEUE, key, &value)?,
                     // The import rebuilds these from the records and the header.
                     KeyKind::Count(_) | KeyKind::Expiry | KeyKind::Metadata => {}
                     KeyKind::Record(_) | KeyKind::Unknown => {
-                        counted.add_missing("an entry of an unknown kind".to_owned());
+                        totals.add_missing("an entry of an unknown kind".to_owned());
                     }
                 }
             }
         }
-        let gaps =
-            scanner.gaps.iter().map(|error| format!("the entries in an unreadable range of the database: {error}"));
-        counted.missing.extend(gaps);
+        let gaps = scanner
+            .gaps
+            .iter()
+            .map(|error| format!("the entries in an unreadable range of the database: {error}"));
+        totals.missing.extend(gaps);
         for (_, key, record) in &journaled.started {
-            counted.notes += 1;
+            totals.start_markers += 1;
             writer.frame(format::START_MARKER, &key.encode(), &encoding::encode(record)?)?;
         }
-        writer.end(&counted)?;
-        let ExportSummary { records, user_entries, missing, .. } = counted;
+        writer.end(&totals)?;
+        let ExportSummary { records, user_entries, missing, .. } = totals;
         Ok(Exported { records, user_entries, missing, mended })
     }
 }

@@ -51,7 +51,7 @@ pub(super) struct ExportSummary {
     pub(super) records: u64,
     pub(super) user_entries: u64,
     pub(super) appended: u64,
-    pub(super) notes: u64,
+    pub(super) start_markers: u64,
     /// A description of each part of the store that is missing from the export.
     pub(super) missing: Vec<String>,
 }
@@ -70,7 +70,7 @@ impl ExportSummary {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct ExportTrailer {
-    counted: ExportSummary,
+    totals: ExportSummary,
     checksum: [u8; 32],
 }
 
@@ -98,9 +98,9 @@ impl<W: Write> ExportWriter<W> {
         self.write(value)
     }
 
-    pub(super) fn end(mut self, counted: &ExportSummary) -> Result<(), StoreError> {
+    pub(super) fn end(mut self, totals: &ExportSummary) -> Result<(), StoreError> {
         let checksum = self.checksum.clone().finalize().into();
-        self.frame(END, &[], &encoding::encode(&ExportTrailer { counted: counted.clone(), checksum })?)?;
+        self.frame(END, &[], &encoding::encode(&ExportTrailer { totals: totals.clone(), checksum })?)?;
         self.to.flush().map_err(write_error)
     }
 
@@ -134,12 +134,16 @@ impl<R: Read> ExportReader<R> {
         match magic.split_last() {
             Some((&VERSION, MAGIC)) => {}
             Some((version, MAGIC)) => {
-                return Err(damaged(&format!("has format version {version}, which this version of Einmal cannot read")));
+                return Err(damaged(&format!(
+                    "has format version {version}, which this version of Einmal cannot read"
+                )));
             }
             _ => return Err(damaged("is not in Einmal's export format")),
         }
         let frame = source.frame()?;
-        let header = Some(frame).filter(|frame| frame.tag == HEADER).and_then(|header| encoding::decode(&header.value));
+        let header = Some(frame)
+            .filter(|frame| frame.tag == HEADER)
+            .and_then(|header| encoding::decode(&header.value));
         Ok((source, header.ok_or_else(|| damaged("has no valid header"))?))
     }
 
@@ -156,7 +160,7 @@ impl<R: Read> ExportReader<R> {
             return Err(damaged("is damaged: its checksum does not match"));
         }
         match self.from.read(&mut [0]) {
-            Ok(0) => Ok(Err(end.counted)),
+            Ok(0) => Ok(Err(end.totals)),
             Ok(_) => Err(damaged("has extra data after its trailer")),
             Err(error) => Err(read_error(error)),
         }

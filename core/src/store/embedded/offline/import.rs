@@ -4,20 +4,20 @@ use std::collections::HashMap;
 use std::io::Read;
 
 use super::epoch_from_wall_time;
+use super::format::{self, ExportReader, ExportSummary, damaged};
 use super::new_store::NewStore;
-use super::format::{self, ExportSummary, ExportReader, damaged};
 use crate::claim::Record;
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::{DedupKey, Scope};
 use crate::store::StoreTime;
 use crate::store::embedded::EmbeddedStore;
+use crate::store::embedded::chunks;
 use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::disk::{Batch, Database, changes};
-use crate::store::embedded::engine::Engine;
-use crate::store::embedded::chunks;
-use crate::store::embedded::queue::BatchOverlay;
 use crate::store::embedded::encoding::{self, StoreMetadata};
+use crate::store::embedded::engine::Engine;
+use crate::store::embedded::queue::BatchOverlay;
 use crate::store::queue::ordered;
 
 /// The limits on one write to the database.
@@ -83,9 +83,9 @@ impl<E: Engine> EmbeddedStore<E> {
                 Err(summary) => break summary,
             }
         };
-        let Importer { ref counted, .. } = importer;
-        let same = |a: &ExportSummary| (a.records, a.user_entries, a.appended, a.notes);
-        if same(counted) != same(&summary) {
+        let Importer { ref totals, .. } = importer;
+        let same = |a: &ExportSummary| (a.records, a.user_entries, a.appended, a.start_markers);
+        if same(totals) != same(&summary) {
             return Err(damaged("does not contain the number of entries that its trailer states"));
         }
         if incomplete == Incomplete::Refuse && !summary.missing.is_empty() {
@@ -95,7 +95,7 @@ impl<E: Engine> EmbeddedStore<E> {
             );
             return Err(config.base.error(StoreErrorKind::Misuse, &detail));
         }
-        let (notes, mut missing) = (importer.end()?, summary.missing);
+        let (start_markers, mut missing) = (importer.end()?, summary.missing);
         if !missing.is_empty() {
             // Rebuild the queue counters. Otherwise a queue would expect rows that are missing.
             let mut batch = Batch::new();
@@ -105,7 +105,7 @@ impl<E: Engine> EmbeddedStore<E> {
                 (removed > 0).then(|| format!("{removed} queue entries that were only partly readable")),
             );
         }
-        new_store.finish(&metadata, &notes)?;
+        new_store.finish(&metadata, &start_markers)?;
         Ok(Imported { records: summary.records, user_entries: summary.user_entries, missing })
     }
 }
@@ -121,8 +121,8 @@ struct Importer<'a> {
     due: Vec<(Timestamp, DedupKey)>,
     lists: u64,
     scopes: HashMap<Scope, u64>,
-    notes: Vec<(DedupKey, Record)>,
-    counted: ExportSummary,
+    start_markers: Vec<(DedupKey, Record)>,
+    totals: ExportSummary,
 }
 
 impl<'a> Importer<'a> {
@@ -135,8 +135,8 @@ impl<'a> Importer<'a> {
             due: Vec::new(),
             lists: 0,
             scopes: HashMap::new(),
-            notes: Vec::new(),
-            counted: ExportSummary::default(),
+            start_markers: Vec::new(),
+            totals: ExportSummary::default(),
         }
     }
 
@@ -148,23 +148,23 @@ impl<'a> Importer<'a> {
                 let ends = chunks::decode(&value).map(|(record, _)| record.expires_at);
                 self.due.push((ends.unwrap_or(self.undecodable_at), key.clone()));
                 *self.scopes.entry(key.scope().clone()).or_default() += 1;
-                self.counted.records += 1;
+                self.totals.records += 1;
                 self.put(encoding::record_key(&key), value)
             }
             format::CHUNK => self.put(encoding::chunk_key_from_suffix(&key), value),
             format::QUEUE => self.put(encoding::queue_key_from_suffix(&key), value),
             format::USER => {
-                self.counted.user_entries += 1;
+                self.totals.user_entries += 1;
                 self.put(encoding::user_key_from_suffix(&key), value)
             }
             format::APPENDED => {
-                self.counted.appended += 1;
+                self.totals.appended += 1;
                 self.put(encoding::appended_key_from_suffix(&key), value)
             }
             format::START_MARKER => {
-                let note = DedupKey::decode(&key).zip(encoding::decode(&value));
-                self.notes.push(note.ok_or_else(|| damaged("contains an invalid start marker"))?);
-                self.counted.notes += 1;
+                let marker = DedupKey::decode(&key).zip(encoding::decode(&value));
+                self.start_markers.push(marker.ok_or_else(|| damaged("contains an invalid start marker"))?);
+                self.totals.start_markers += 1;
                 Ok(())
             }
             _ => Err(damaged("contains a kind of data that this version of Einmal does not know")),
@@ -195,6 +195,6 @@ impl<'a> Importer<'a> {
             self.put(encoding::count_key(scope.as_str()), encoding::encode(&count)?)?;
         }
         self.apply()?;
-        Ok(self.notes)
+        Ok(self.start_markers)
     }
 }

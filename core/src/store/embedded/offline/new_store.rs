@@ -10,10 +10,12 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
 use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::disk::{Batch, Database, changes};
+use crate::store::embedded::encoding::{self, StoreMetadata};
 use crate::store::embedded::engine::Engine;
 use crate::store::embedded::journal::Journal;
-use crate::store::embedded::open::{CREATING_MARKER, UNFINISHED_MARKER, finish_creation, file_names, open_database, sync_directory};
-use crate::store::embedded::encoding::{self, StoreMetadata};
+use crate::store::embedded::open::{
+    CREATING_MARKER, UNFINISHED_MARKER, file_names, finish_creation, open_database, sync_directory,
+};
 
 pub(super) struct NewStore<'a, E: Engine> {
     config: &'a EmbeddedConfig<E>,
@@ -59,7 +61,11 @@ impl<'a, E: Engine> NewStore<'a, E> {
     }
 
     /// Writes the metadata and the journal, syncs them, and removes the marker files.
-    pub(super) fn finish(self, metadata: &StoreMetadata, notes: &[(DedupKey, Record)]) -> Result<(), StoreError> {
+    pub(super) fn finish(
+        self,
+        metadata: &StoreMetadata,
+        start_markers: &[(DedupKey, Record)],
+    ) -> Result<(), StoreError> {
         let Self { config, disk } = self;
         let path = &config.base.path;
         let last = Batch::from([
@@ -68,11 +74,12 @@ impl<'a, E: Engine> NewStore<'a, E> {
         ]);
         disk.write_durably(changes(&last), encoding::METADATA_KEY)?;
         let (journal, _) = Journal::open(path, true)?;
-        for (key, record) in notes {
+        for (key, record) in start_markers {
             journal.mark_started(None, key, record)?;
         }
-        let noted = journal.record_batch(metadata.batch).and_then(|()| journal.record_epoch(metadata.epoch));
-        noted.and_then(|()| journal.sync()).map_err(|error| creation_error(config, error))?;
+        let recorded =
+            journal.record_batch(metadata.batch).and_then(|()| journal.record_epoch(metadata.epoch));
+        recorded.and_then(|()| journal.sync()).map_err(|error| creation_error(config, error))?;
         // Close the database first, so that its final writes are done before the markers are removed.
         drop(disk);
         let unmark = || {

@@ -9,9 +9,11 @@ use super::new_store::{NewStore, creation_error};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::StoreTime;
 use crate::store::embedded::config::EmbeddedConfig;
-use crate::store::embedded::engine::Engine;
-use crate::store::embedded::open::{MetadataLookup, file_names, open_database, read_metadata, sync_directory};
 use crate::store::embedded::encoding::StoreMetadata;
+use crate::store::embedded::engine::Engine;
+use crate::store::embedded::open::{
+    MetadataLookup, file_names, open_database, read_metadata, sync_directory,
+};
 use crate::store::embedded::{EmbeddedStore, journal, wal};
 
 /// The name prefix of the subdirectories that the old files are moved to.
@@ -60,7 +62,8 @@ impl<E: Engine> EmbeddedStore<E> {
             }
         }
         // The journal has a synced copy of the epoch, in case the database is unreadable.
-        metadata.epoch = metadata.epoch.max(journal::read_only(&base.path).map_or(0, |journaled| journaled.epoch));
+        metadata.epoch =
+            metadata.epoch.max(journal::read_only(&base.path).map_or(0, |journaled| journaled.epoch));
         if metadata.epoch == 0 {
             metadata.epoch = epoch_from_wall_time(base.clock.wall());
         }
@@ -77,7 +80,9 @@ fn survives_reset(name: &str) -> bool {
 fn archive_old_files(path: &Path) -> io::Result<PathBuf> {
     fs::create_dir_all(path)?;
     let free = |number: &u32| !path.join(format!("{ARCHIVE_PREFIX}{number}")).exists();
-    let number = (1..=u32::MAX).find(free).ok_or_else(|| io::Error::other("no unused name is left for the directory of old files"))?;
+    let number = (1..=u32::MAX)
+        .find(free)
+        .ok_or_else(|| io::Error::other("no unused name is left for the directory of old files"))?;
     let old = path.join(format!("{ARCHIVE_PREFIX}{number}"));
     fs::create_dir(&old)?;
     for name in file_names(path)? {

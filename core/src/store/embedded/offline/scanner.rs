@@ -144,6 +144,9 @@ mod tests {
         assert_eq!(scan_with_one_gap(0..1), (4999, 1, false));
         assert_eq!(scan_with_one_gap(4321..5000), (4321, 1, false));
         assert_eq!(scan_with_one_gap(0..5000), (0, 1, false));
-        assert_eq!(scan_all(&DamagedDisk { entries: BTreeMap::new(), broken: vec![], unreadable: true }), (0, 1, true));
+        assert_eq!(
+            scan_all(&DamagedDisk { entries: BTreeMap::new(), broken: vec![], unreadable: true }),
+            (0, 1, true)
+        );
     }
 }

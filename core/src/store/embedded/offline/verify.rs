@@ -7,11 +7,11 @@ use super::scanner::Scanner;
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::id::{DedupKey, Scope};
-use crate::store::embedded::config::EmbeddedConfig;
-use crate::store::embedded::engine::Engine;
-use crate::store::embedded::open::{MetadataLookup, read_metadata, decode_scope};
 use crate::store::embedded::chunks;
+use crate::store::embedded::config::EmbeddedConfig;
 use crate::store::embedded::encoding::{self, KeyKind};
+use crate::store::embedded::engine::Engine;
+use crate::store::embedded::open::{MetadataLookup, decode_scope, read_metadata};
 use crate::store::embedded::{EmbeddedStore, journal};
 
 /// The maximum number of problems that are described individually.
@@ -70,7 +70,9 @@ impl<E: Engine> EmbeddedStore<E> {
                 verifier.report.notes = journaled.started.len() as u64;
                 if let Some(metadata) = metadata.filter(|metadata| metadata.batch < journaled.batch) {
                     let (known, last) = (metadata.batch, journaled.batch);
-                    verifier.add_finding(format!("batch {last} was durable, but the database ends at batch {known}"));
+                    verifier.add_finding(format!(
+                        "batch {last} was durable, but the database ends at batch {known}"
+                    ));
                 }
             }
             Err(error) => verifier.add_finding(error.to_string()),
@@ -160,18 +162,23 @@ impl Verifier {
     }
 
     fn finish(mut self) -> Verified {
-        let unlisted =
-            self.expires_at.iter().filter(|(key, expires_at)| self.listed.get(key).is_none_or(|due| due < expires_at));
+        let unlisted = self
+            .expires_at
+            .iter()
+            .filter(|(key, expires_at)| self.listed.get(key).is_none_or(|due| due < expires_at));
         let unlisted = unlisted.count();
         if unlisted > 0 {
-            self.add_finding(format!("{unlisted} records are missing from the expiry index and would never be purged"));
+            self.add_finding(format!(
+                "{unlisted} records are missing from the expiry index and would never be purged"
+            ));
         }
         let broken = self.chunks.values().filter(|missing| **missing != 0).count();
         if broken > 0 {
             self.add_finding(format!("{broken} results have missing or extra chunks"));
         }
         self.report.scopes = self.actual_counts.len() as u64;
-        let (actual_counts, stored_counts) = (std::mem::take(&mut self.actual_counts), std::mem::take(&mut self.stored_counts));
+        let (actual_counts, stored_counts) =
+            (std::mem::take(&mut self.actual_counts), std::mem::take(&mut self.stored_counts));
         for (scope, count) in &actual_counts {
             let stored = stored_counts.get(scope).copied().unwrap_or_default();
             if stored != *count {

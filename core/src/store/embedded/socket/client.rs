@@ -15,7 +15,8 @@ use tokio::sync::Semaphore;
 
 use super::file;
 use super::protocol::{
-    Response, Request, GREETING, Greeting, MAX_FRAME, MAX_GREETING, CLIENT_TIMEOUT, DeadlineStream, VERSION, Welcome, frame,
+    CLIENT_TIMEOUT, DeadlineStream, GREETING, Greeting, MAX_FRAME, MAX_GREETING, Request, Response, VERSION,
+    Welcome, frame,
 };
 use crate::claim::{
     Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Token,
@@ -108,7 +109,9 @@ impl SocketStore {
     }
 
     fn refuse<T>(&self, request: &str) -> Result<T> {
-        let detail = format!("`{request}` is only available to the worker that has the store open, not through its socket");
+        let detail = format!(
+            "`{request}` is only available to the worker that has the store open, not through its socket"
+        );
         Err(self.pool.error(StoreErrorKind::Misuse, &detail))
     }
 }
@@ -212,7 +215,9 @@ impl ConnectionPool {
             ErrorKind::TimedOut | ErrorKind::WouldBlock => {
                 (Unavailable, format!("its worker did not respond within {:?}", self.limit))
             }
-            _ if is_disconnect(&error) => (Unavailable, "its worker closed the connection without responding".to_owned()),
+            _ if is_disconnect(&error) => {
+                (Unavailable, "its worker closed the connection without responding".to_owned())
+            }
             _ => (Unavailable, format!("its worker cannot be reached ({error})")),
         };
         self.error(kind, &detail).with_source(error)

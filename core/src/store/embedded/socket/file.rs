@@ -54,7 +54,8 @@ fn remove_staging_dir(staging_dir: &Path) {
 pub(super) fn bind(directory: &Path) -> io::Result<(UnixListener, SocketFile)> {
     // The process may change its working directory before it closes the store.
     let directory = std::path::absolute(directory)?;
-    let staging_dir = scopeguard::guard(directory.join(SOCKET_STAGING_DIR), |staging_dir| remove_staging_dir(&staging_dir));
+    let staging_dir =
+        scopeguard::guard(directory.join(SOCKET_STAGING_DIR), |staging_dir| remove_staging_dir(&staging_dir));
     let listener = bind_in_staging_dir(&staging_dir)?;
     let made = staging_dir.join(STAGED_NAME);
     fs::set_permissions(&made, Permissions::from_mode(0o600))?;
@@ -81,7 +82,11 @@ pub(super) fn connect(directory: &Path) -> io::Result<UnixStream> {
 
 /// Calls `with` on the address of a socket. An address is limited to about 100 bytes, so on Linux a longer path is
 /// shortened through `/proc/self/fd`.
-fn with_address<T>(directory: &Path, name: &str, with: impl FnOnce(&SocketAddr) -> io::Result<T>) -> io::Result<T> {
+fn with_address<T>(
+    directory: &Path,
+    name: &str,
+    with: impl FnOnce(&SocketAddr) -> io::Result<T>,
+) -> io::Result<T> {
     match SocketAddr::from_pathname(directory.join(name)) {
         Err(_) if cfg!(any(target_os = "linux", target_os = "android")) => {
             let open = File::open(directory)?;

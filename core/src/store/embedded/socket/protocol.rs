@@ -85,8 +85,10 @@ impl From<WireError> for StoreError {
 /// Encodes `value` as a frame.
 pub(super) fn frame(value: &impl Serialize) -> Result<Vec<u8>, StoreError> {
     let too_long = || {
-        let detail =
-            format!("a message on the store's socket is limited to {} MiB: request less data", MAX_FRAME >> 20);
+        let detail = format!(
+            "a message on the store's socket is limited to {} MiB: request less data",
+            MAX_FRAME >> 20
+        );
         StoreError::new(StoreErrorKind::Misuse, detail)
     };
     let mut frame = postcard::to_extend(value, vec![0; 4]).map_err(|error| too_long().with_source(error))?;

@@ -14,7 +14,8 @@ use slab::Slab;
 
 use super::file::{self, SocketFile};
 use super::protocol::{
-    Response, Request, WireError, GREETING, Greeting, MAX_FRAME, MAX_GREETING, CLIENT_TIMEOUT, DeadlineStream, Welcome, frame,
+    CLIENT_TIMEOUT, DeadlineStream, GREETING, Greeting, MAX_FRAME, MAX_GREETING, Request, Response, Welcome,
+    WireError, frame,
 };
 use crate::error::{StoreError, StoreErrorKind};
 use crate::store::embedded::shared_state::closed;
@@ -74,7 +75,10 @@ impl SocketServer {
                 Some(Box::new(EmbeddedStore::<E> { handle: weak.upgrade()?, engine: PhantomData }))
             }),
             welcome: Ok((E::NAME.to_owned(), base.max_value)),
-            open: Mutex::new(Some(OpenSockets { listener: OwnedFd::from(again).into(), connections: Slab::new() })),
+            open: Mutex::new(Some(OpenSockets {
+                listener: OwnedFd::from(again).into(),
+                connections: Slab::new(),
+            })),
         });
         let listening = Self { server: Arc::clone(&server), socket_file };
         thread("einmal-socket", move || server.accept(&listener)).map_err(io::Error::other)?;
@@ -178,9 +182,13 @@ async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreE
         Request::Settle(requests) => batch_response(store.settle_many(requests).await),
         Request::Accept(requests) => single_response(queue.accept(requests).await?),
         Request::Note(id, noting) => single_response(queue.note(id, noting).await?),
-        Request::DeadLetter(entry, reason, history) => single_response(queue.bury(entry, reason, history).await?),
+        Request::DeadLetter(entry, reason, history) => {
+            single_response(queue.bury(entry, reason, history).await?)
+        }
         Request::QueueStats => single_response(queue.look().await?),
-        Request::List(name, which, after, limit) => single_response(queue.list(&name, which, after, limit).await?),
+        Request::List(name, which, after, limit) => {
+            single_response(queue.list(&name, which, after, limit).await?)
+        }
         Request::Resend(name, numbers) => single_response(queue.resend(&name, numbers).await?),
         Request::Discard(name, numbers) => single_response(queue.discard(&name, numbers).await?),
     }
@@ -191,5 +199,7 @@ fn single_response(value: impl Serialize) -> Result<Vec<u8>, StoreError> {
 }
 
 fn batch_response<T: Serialize>(responses: Vec<Result<T, StoreError>>) -> Result<Vec<u8>, StoreError> {
-    single_response(responses.into_iter().map(|response| response.map_err(WireError::from)).collect::<Vec<_>>())
+    single_response(
+        responses.into_iter().map(|response| response.map_err(WireError::from)).collect::<Vec<_>>(),
+    )
 }

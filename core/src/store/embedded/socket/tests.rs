@@ -7,8 +7,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::Duration;
 
+use super::protocol::{DeadlineStream, GREETING, Greeting, MAX_GREETING, Request, Welcome, frame};
 use super::server::MAX_CONNECTIONS;
-use super::protocol::{Request, GREETING, Greeting, MAX_GREETING, DeadlineStream, Welcome, frame};
 use super::{SocketStore, file};
 use crate::error::StoreErrorKind;
 use crate::store::DedupStore;

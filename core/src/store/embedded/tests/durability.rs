@@ -11,7 +11,8 @@ use crate::store::transactional::TransactionalStore;
 async fn completion_returns_after_the_sync_and_the_key_is_in_progress_until_then() {
     let dir = tempfile::tempdir().unwrap();
     let clock = ManualClock::new();
-    let (store, faults) = open_with_faults(dir.path(), |config| config.clock(Arc::<ManualClock>::clone(&clock)));
+    let (store, faults) =
+        open_with_faults(dir.path(), |config| config.clock(Arc::<ManualClock>::clone(&clock)));
     let (key, before) = (key("a"), faults.syncs());
     let claim = acquire(&store, &key).await;
     faults.hold();

@@ -17,7 +17,11 @@ async fn batch_writes_one_expiry_list_and_purge_removes_it() {
     assert_eq!(entries(&store, b'e').len(), 1);
     assert_eq!(store.purge_expired(100).await.unwrap(), Purged::default());
     clock.advance(HOUR);
-    assert_eq!(store.get(&key(1)).await.unwrap(), None, "an expired record must be absent before it is purged");
+    assert_eq!(
+        store.get(&key(1)).await.unwrap(),
+        None,
+        "an expired record must be absent before it is purged"
+    );
     assert_eq!(store.purge_expired(15).await.unwrap(), Purged { removed: 15, more: true });
     assert_eq!(entries(&store, b'e').len(), 1, "the rest of the expiry list must be kept");
     assert_eq!(store.purge_expired(5).await.unwrap(), Purged { removed: 5, more: false });
@@ -85,7 +89,8 @@ async fn purge_skips_an_undecodable_record_and_removes_the_others() {
 async fn full_store_purges_expired_records_to_accept_a_new_key() {
     let dir = tempfile::tempdir().unwrap();
     let clock = ManualClock::new();
-    let (store, _) = open_with_faults(dir.path(), |config| config.max_keys(2).clock(Arc::<ManualClock>::clone(&clock)));
+    let (store, _) =
+        open_with_faults(dir.path(), |config| config.max_keys(2).clock(Arc::<ManualClock>::clone(&clock)));
     complete(&store, "1").await;
     complete(&store, "2").await;
     assert_eq!(store.claim(request(&key("3"))).await.unwrap_err().kind(), StoreErrorKind::Full);

@@ -128,8 +128,8 @@ async fn store_with_a_lost_journal_opens_only_with_an_empty_replacement() {
     let dir = tempfile::tempdir().unwrap();
     let journal_path = dir.path().join("einmal.started");
     fill(dir.path(), 0..3).await;
-    let ours = fs::read(&journal_path).unwrap();
-    for other in [Some(vec![0; ours.len()]), Some(b"garbage".to_vec()), None] {
+    let original = fs::read(&journal_path).unwrap();
+    for other in [Some(vec![0; original.len()]), Some(b"garbage".to_vec()), None] {
         match &other {
             Some(other) => fs::write(&journal_path, other).unwrap(),
             None => fs::remove_file(&journal_path).unwrap(),
@@ -141,7 +141,7 @@ async fn store_with_a_lost_journal_opens_only_with_an_empty_replacement() {
         }
         assert_eq!(fs::read(&journal_path).ok(), other, "a failed open must not change the journal");
     }
-    fs::write(&journal_path, &ours).unwrap();
+    fs::write(&journal_path, &original).unwrap();
     fill(dir.path(), 3..4).await;
     fs::write(&journal_path, "").unwrap();
     fill(dir.path(), 4..5).await;

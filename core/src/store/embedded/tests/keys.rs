@@ -65,7 +65,11 @@ async fn a_handler_that_had_not_started_was_not_interrupted() {
     store.started(&claim).await.unwrap();
     drop(store);
     let store = open(dir.path()).await;
-    assert_eq!(store.expired_claims(9).await.unwrap().len(), 1, "the lease must expire when the store is reopened");
+    assert_eq!(
+        store.expired_claims(9).await.unwrap().len(),
+        1,
+        "the lease must expire when the store is reopened"
+    );
     assert!(!acquire(&store, &key("1")).await.interrupted);
     assert!(acquire(&store, &key("2")).await.interrupted);
 }
@@ -207,7 +211,8 @@ async fn random_operations_match_the_memory_store() {
     let dir = tempfile::tempdir().unwrap();
     let clock = ManualClock::new();
     let store = open_with_clock(dir.path(), &clock).await;
-    let reference = crate::MemoryStore::new(crate::MemoryConfig::default(), Arc::<ManualClock>::clone(&clock) as _);
+    let reference =
+        crate::MemoryStore::new(crate::MemoryConfig::default(), Arc::<ManualClock>::clone(&clock) as _);
     let mut random = rand::rngs::StdRng::seed_from_u64(7);
     let mut claims: Vec<(Claim, Claim)> = Vec::new();
     for step in 0..3000 {
@@ -215,21 +220,22 @@ async fn random_operations_match_the_memory_store() {
         match random.random_range(0..10) {
             0..=3 => {
                 let request = ClaimRequest { started: random.random(), ..request(&key) };
-                let ours = store.claim(request.clone()).await.unwrap();
-                let theirs = reference.claim(request).await.unwrap();
-                if let (ClaimAnswer::Acquired(ours), ClaimAnswer::Acquired(theirs)) = (&ours, &theirs) {
+                let actual = store.claim(request.clone()).await.unwrap();
+                let expected = reference.claim(request).await.unwrap();
+                if let (ClaimAnswer::Acquired(actual), ClaimAnswer::Acquired(expected)) = (&actual, &expected)
+                {
                     assert_eq!(
-                        (&ours.stage, ours.counters, ours.alone),
-                        (&theirs.stage, theirs.counters, theirs.alone),
+                        (&actual.stage, actual.counters, actual.alone),
+                        (&expected.stage, expected.counters, expected.alone),
                         "{step}"
                     );
-                    claims.push((ours.clone(), theirs.clone()));
+                    claims.push((actual.clone(), expected.clone()));
                 } else {
-                    assert_eq!(ours, theirs, "{step}");
+                    assert_eq!(actual, expected, "{step}");
                 }
             }
             4..=6 if !claims.is_empty() => {
-                let (ours, theirs) =
+                let (actual, expected) =
                     claims[random.random_range(claims.len().saturating_sub(12)..claims.len())].clone();
                 let delay = Duration::from_secs(random.random_range(0..60));
                 let verb = match random.random_range(0..7) {
@@ -241,8 +247,12 @@ async fn random_operations_match_the_memory_store() {
                     5 => Verb::DeadLettered,
                     _ => Verb::Release { delay },
                 };
-                let ours = store.settle(&ours, verb.clone()).await.unwrap();
-                assert_eq!(ours, reference.settle(&theirs, verb.clone()).await.unwrap(), "{step} {verb:?}");
+                let actual = store.settle(&actual, verb.clone()).await.unwrap();
+                assert_eq!(
+                    actual,
+                    reference.settle(&expected, verb.clone()).await.unwrap(),
+                    "{step} {verb:?}"
+                );
             }
             7 => {
                 assert_eq!(
@@ -252,20 +262,20 @@ async fn random_operations_match_the_memory_store() {
                 );
             }
             8 => {
-                let ours = store.force(&key, HOUR).await.unwrap();
-                let theirs = reference.force(&key, HOUR).await.unwrap();
-                assert_eq!(std::mem::discriminant(&ours), std::mem::discriminant(&theirs), "{step}");
+                let actual = store.force(&key, HOUR).await.unwrap();
+                let expected = reference.force(&key, HOUR).await.unwrap();
+                assert_eq!(std::mem::discriminant(&actual), std::mem::discriminant(&expected), "{step}");
             }
             _ => {
                 clock.advance(Duration::from_secs([1, 20, 40, 1500][random.random_range(0..4)]));
-                let ours = store.purge_expired(3).await.unwrap();
-                assert_eq!(ours, reference.purge_expired(3).await.unwrap(), "{step}");
-                let ours = store.expired_claims(9).await.unwrap().len();
-                assert_eq!(ours, reference.expired_claims(9).await.unwrap().len(), "{step}");
+                let actual = store.purge_expired(3).await.unwrap();
+                assert_eq!(actual, reference.purge_expired(3).await.unwrap(), "{step}");
+                let actual = store.expired_claims(9).await.unwrap().len();
+                assert_eq!(actual, reference.expired_claims(9).await.unwrap().len(), "{step}");
             }
         }
-        let (ours, theirs) = (store.stats().await.unwrap(), reference.stats().await.unwrap());
-        assert_eq!((ours.keys, ours.claims), (theirs.keys, theirs.claims), "{step}");
+        let (actual, expected) = (store.stats().await.unwrap(), reference.stats().await.unwrap());
+        assert_eq!((actual.keys, actual.claims), (expected.keys, expected.claims), "{step}");
     }
 }
 

@@ -115,7 +115,11 @@ async fn import_refuses_a_damaged_export() {
     }
     let left = refused(&[&bytes[..], b"z"].concat(), "longer");
     assert_eq!(error(&left).await.kind(), StoreErrorKind::Corrupt);
-    assert_eq!(import(&left, &bytes).unwrap_err().kind(), StoreErrorKind::Misuse, "a retry needs an empty directory");
+    assert_eq!(
+        import(&left, &bytes).unwrap_err().kind(),
+        StoreErrorKind::Misuse,
+        "a retry needs an empty directory"
+    );
 }
 
 #[tokio::test]
@@ -279,7 +283,11 @@ async fn export_recovers_the_records_after_a_flipped_byte() {
         let mut export = Vec::new();
         let exported = Store::export(&config(&path), &mut export).unwrap();
         assert_eq!((exported.records, exported.missing.len() as u64), (63 - lost, lost), "{file}");
-        assert_eq!(Store::open(config(&path)).await.is_ok(), lost == 0, "a store with lost data must not open");
+        assert_eq!(
+            Store::open(config(&path)).await.is_ok(),
+            lost == 0,
+            "a store with lost data must not open"
+        );
 
         let new = tempfile::tempdir().unwrap();
         Store::import(&config(new.path()), &export[..], Incomplete::Accept).unwrap();

@@ -97,7 +97,10 @@ async fn errors_keep_their_kind_text_and_batch_position_over_the_socket() {
     let client = connect(dir.path()).await;
     let describe = |error: StoreError| (error.kind(), error.to_string());
     let mut responses = client.claim_many(vec![request(&key(1)), request(&key(2))]).await;
-    assert_eq!(describe(responses.remove(1).unwrap_err()), describe(store.claim(request(&key(2))).await.unwrap_err()));
+    assert_eq!(
+        describe(responses.remove(1).unwrap_err()),
+        describe(store.claim(request(&key(2))).await.unwrap_err())
+    );
     let ClaimAnswer::Acquired(claim) = responses.remove(0).unwrap() else { panic!() };
     faults.fail_sync.store(true, Ordering::SeqCst);
     assert_eq!(client.complete(&claim, None).await.unwrap_err().kind(), StoreErrorKind::Poisoned);

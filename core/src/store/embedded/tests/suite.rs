@@ -30,7 +30,7 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::store::embedded::disk::{Batch, Disk, Entry, Log};
 use crate::store::embedded::{
-    Durability, EmbeddedConfig, EmbeddedConfigBuilder, EmbeddedStore, open as opening, encoding,
+    Durability, EmbeddedConfig, EmbeddedConfigBuilder, EmbeddedStore, encoding, open as opening,
 };
 use crate::store::{DedupStore, DedupStoreExt, Purged};
 
@@ -167,7 +167,10 @@ impl Log for FaultyDisk {
 }
 
 /// Opens a store in `path` on a [`FaultyDisk`], and returns it with the disk's controls.
-fn open_with_faults(path: &Path, configure: impl FnOnce(ConfigBuilder) -> ConfigBuilder) -> (Store, Arc<DiskFaults>) {
+fn open_with_faults(
+    path: &Path,
+    configure: impl FnOnce(ConfigBuilder) -> ConfigBuilder,
+) -> (Store, Arc<DiskFaults>) {
     let faults = Arc::<DiskFaults>::default();
     let (config, ours) = (configure(Config::builder(path)).build().unwrap(), Arc::clone(&faults));
     let writer = opening::open(config, move |disk| Arc::new(FaultyDisk { disk, faults: ours })).unwrap();

@@ -153,7 +153,8 @@ impl<'a> Frame<'a> {
         let (number, entries) = body.split_first_chunk::<8>()?;
         let entries = entries.get(..usize::try_from(u32::from_le_bytes(*len)).ok()?)?;
         let checksummed = rest.get(..HEADER_LEN - NONCE_LEN - 8 + entries.len())?;
-        (xxh3_64(checksummed).to_le_bytes() == *checksum).then(|| Self { number: u64::from_le_bytes(*number), entries })
+        (xxh3_64(checksummed).to_le_bytes() == *checksum)
+            .then(|| Self { number: u64::from_le_bytes(*number), entries })
     }
 
     pub(super) const fn len(&self) -> usize {
@@ -177,7 +178,8 @@ impl<'a> Frame<'a> {
     /// Finds all intact frames at any offset in `bytes` that have one of the two nonces.
     pub(super) fn anywhere(bytes: &'a [u8], nonces: [Option<Nonce>; 2]) -> impl Iterator<Item = Self> {
         let [one, other] = nonces.map(|nonce| nonce.map_or(0, |[first, ..]| first));
-        let at = move |at: usize| nonces.iter().flatten().find_map(|nonce| Self::at(bytes.get(at..)?, *nonce));
+        let at =
+            move |at: usize| nonces.iter().flatten().find_map(|nonce| Self::at(bytes.get(at..)?, *nonce));
         memchr::memchr2_iter(one, other, bytes).filter_map(at)
     }
 

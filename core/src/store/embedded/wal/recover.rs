@@ -37,7 +37,8 @@ pub(in super::super) fn recover(directory: &Path, disk: &dyn Database) -> Result
         disk.write_durably(changes(&entries), encoding::METADATA_KEY)?;
     }
     if missing || files.iter().any(|(_, rest)| has_later_batch(rest, nonces, next)) {
-        let message = format!("the write-ahead log is damaged: batch {next} is missing, but later batches exist");
+        let message =
+            format!("the write-ahead log is damaged: batch {next} is missing, but later batches exist");
         return Err(StoreError::new(StoreErrorKind::Corrupt, message));
     }
     Ok(())

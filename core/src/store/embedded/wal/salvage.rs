@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::file::Frame;
 use super::memtables::Memtables;
-use super::recover::{last_batch, read, log_io_error};
+use super::recover::{last_batch, log_io_error, read};
 use crate::error::StoreError;
 use crate::store::embedded::disk::{Batch, Database, Disk, Entry};
 

@@ -244,15 +244,15 @@ fn torn_last_batch_is_dropped_and_other_damage_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (fixture, models) = in_both_files(dir.path());
     let [full, current] = paths(dir.path());
-    let whole = [&full, &current].map(|path| fs::read(path).unwrap());
-    let (frames, _) = Frame::all(&whole[1]);
+    let intact = [&full, &current].map(|path| fs::read(path).unwrap());
+    let (frames, _) = Frame::all(&intact[1]);
     let end = file::NONCE_LEN + frames.iter().map(Frame::len).sum::<usize>();
     let last = end - frames.last().unwrap().len();
     let [.., before, all] = &models[..] else { panic!("{}", models.len()) };
     let read = || recovered(dir.path(), Model::new());
     assert_eq!(read().0, *all);
     for at in (0..end).step_by(7) {
-        let mut bytes = whole[1].clone();
+        let mut bytes = intact[1].clone();
         bytes[at] ^= 1;
         fs::write(&current, &bytes).unwrap();
         let (after, result) = read();
@@ -263,14 +263,11 @@ fn torn_last_batch_is_dropped_and_other_damage_is_reported() {
             assert_eq!(read().0, *before, "{at}");
         } else {
             assert_eq!(result.unwrap_err().kind(), StoreErrorKind::Corrupt, "{at}");
-            assert!(
-                models.contains(&after),
-                "recovery must replay exactly the batches before the damage"
-            );
+            assert!(models.contains(&after), "recovery must replay exactly the batches before the damage");
         }
     }
     // Lose the file with the older batches.
-    fs::write(&current, &whole[1]).unwrap();
+    fs::write(&current, &intact[1]).unwrap();
     fs::write(&full, "").unwrap();
     let (after, result) = read();
     assert!(after.is_empty());
@@ -313,7 +310,9 @@ fn writer_blocks_when_the_database_cannot_keep_up() {
     }
     waited.store(true, Ordering::SeqCst);
     releasing.join().unwrap();
-    assert!(fixture.wal().size().unwrap() < 2 * ((MAX_FILE_SIZE_FACTOR + 1) * 2_000 + file::GROWTH_STEP as u64));
+    assert!(
+        fixture.wal().size().unwrap() < 2 * ((MAX_FILE_SIZE_FACTOR + 1) * 2_000 + file::GROWTH_STEP as u64)
+    );
     fixture.check();
 }
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 use serde::{Deserialize, Serialize};
 
 use super::Result;
-use super::layout::{self, KeyBuilder, Rows, BLOCKED_KEY};
+use super::layout::{self, BLOCKED_KEY, KeyBuilder, Rows};
 use crate::clock::Timestamp;
 
 /// An ordering key whose entries are held back until `until`.
@@ -31,7 +31,13 @@ impl BlockedKeys {
     }
 
     /// Updates a key in `rows` and in memory. A key without entries is unblocked.
-    pub(super) fn set(&mut self, rows: &mut dyn Rows, keys: &KeyBuilder, order: u64, wait: BlockedKey) -> Result<()> {
+    pub(super) fn set(
+        &mut self,
+        rows: &mut dyn Rows,
+        keys: &KeyBuilder,
+        order: u64,
+        wait: BlockedKey,
+    ) -> Result<()> {
         let wait = Some(wait).filter(|wait| wait.entries > 0);
         rows.set(keys.key(BLOCKED_KEY, &[order]), wait.map(|wait| layout::encode(&wait, &[])).transpose()?);
         self.update_indexes(order, wait);

@@ -149,7 +149,17 @@ impl KeyBuilder {
             rows.set(self.key(CHUNK, &[number, count]), Some(chunk.to_vec()));
         }
         let inline_body = if chunked_under.is_some() { &[][..] } else { body };
-        Row { id, order, at, len, chunked_under, has_note: false, history: History::default(), reason: None, inline_body }
+        Row {
+            id,
+            order,
+            at,
+            len,
+            chunked_under,
+            has_note: false,
+            history: History::default(),
+            reason: None,
+            inline_body,
+        }
     }
 
     fn chunk_keys(&self, row: &Row) -> impl Iterator<Item = Vec<u8>> {
@@ -184,7 +194,9 @@ impl<B: AsRef<[u8]>> Row<B> {
 
 impl Row {
     pub(super) fn as_inline(&self) -> Option<InlineEntry> {
-        self.chunked_under.is_none().then(|| InlineEntry { len: self.len, note: self.has_note.then_some(self.id) })
+        self.chunked_under
+            .is_none()
+            .then(|| InlineEntry { len: self.len, note: self.has_note.then_some(self.id) })
     }
 
     pub(super) fn get(rows: &dyn Rows, key: &[u8]) -> Result<Option<Self>> {
@@ -244,5 +256,8 @@ fn split<T: DeserializeOwned>(value: &[u8]) -> Result<(T, &[u8])> {
 }
 
 pub(super) fn undecodable() -> StoreError {
-    StoreError::new(StoreErrorKind::Corrupt, "queue data is missing, damaged, or was written by a newer version of Einmal")
+    StoreError::new(
+        StoreErrorKind::Corrupt,
+        "queue data is missing, damaged, or was written by a newer version of Einmal",
+    )
 }

@@ -8,10 +8,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::Result;
-use super::blocked::{BlockedKeys, BlockedKey};
-use super::layout::{self, BLOCKED, DEAD, DELAYED, KeyBuilder, READY, Row, Rows, InlineEntry, QueueCounters};
+use super::blocked::{BlockedKey, BlockedKeys};
+use super::layout::{self, BLOCKED, DEAD, DELAYED, InlineEntry, KeyBuilder, QueueCounters, READY, Row, Rows};
 use crate::clock::Timestamp;
-use crate::store::queue::{Counts, Entry, History, Listed, MAX_BYTES, Page, Place, QueueName, Verdict, Which};
+use crate::store::queue::{
+    Counts, Entry, History, Listed, MAX_BYTES, Page, Place, QueueName, Verdict, Which,
+};
 
 /// The maximum number of rows that one scan reads, and that one `take` moves between lists.
 const MAX_ROWS_PER_STEP: usize = 1024;
@@ -34,7 +36,15 @@ pub(super) struct QueueLists {
 impl QueueLists {
     pub(super) fn new(queue: &QueueName) -> Self {
         let (counters, handed_out, blocked) = Default::default();
-        Self { keys: KeyBuilder::new(queue), counters, is_saved: true, handed_out, seen: 0, next_due: None, blocked }
+        Self {
+            keys: KeyBuilder::new(queue),
+            counters,
+            is_saved: true,
+            handed_out,
+            seen: 0,
+            next_due: None,
+            blocked,
+        }
     }
 
     #[cfg(any(feature = "sled", feature = "fjall"))]
@@ -161,7 +171,9 @@ impl QueueLists {
         now: Timestamp,
     ) -> Result<()> {
         let Place { number, order, .. } = place;
-        if let (Verdict::Done, Some(&Some(InlineEntry { len, note }))) = (&verdict, self.handed_out.get(&number)) {
+        if let (Verdict::Done, Some(&Some(InlineEntry { len, note }))) =
+            (&verdict, self.handed_out.get(&number))
+        {
             self.remove_ready(rows, number);
             self.subtract_waiting(len);
             note.into_iter().for_each(|id| rows.set(layout::note_key(id), None));
@@ -267,11 +279,17 @@ impl QueueLists {
         let QueueCounters { ready, waiting, bytes, dead_bytes, ready_floor, .. } = self.counters;
         let ready = match self.handed_out.keys().next() {
             Some(&first) => Row::get(rows, &self.keys.key(READY, &[first]))?,
-            None if ready > 0 => self.first(rows, READY, &[], self.seen.max(ready_floor))?.map(|(_, row)| row),
+            None if ready > 0 => {
+                self.first(rows, READY, &[], self.seen.max(ready_floor))?.map(|(_, row)| row)
+            }
             None => None,
         };
-        let blocked =
-            self.blocked.oldest().map(|at| Row::get(rows, &self.keys.key(BLOCKED, &at))).transpose()?.flatten();
+        let blocked = self
+            .blocked
+            .oldest()
+            .map(|at| Row::get(rows, &self.keys.key(BLOCKED, &at)))
+            .transpose()?
+            .flatten();
         let oldest = ready.iter().chain(&blocked).map(|row| now.since(row.at)).max();
         Ok(Counts { queue, waiting, bytes, oldest, dead: self.counters.dead.clone(), dead_bytes, is_held })
     }
@@ -292,8 +310,11 @@ impl QueueLists {
             let start = self.keys.key(kind, &[if kind == READY { self.counters.ready_floor } else { 0 }]);
             loop {
                 let after = page.next.as_deref().unwrap_or_default().max(&start);
-                let found =
-                    rows.scan(&prefix, after, limit.saturating_sub(page.entries.len()).clamp(1, MAX_ROWS_PER_STEP))?;
+                let found = rows.scan(
+                    &prefix,
+                    after,
+                    limit.saturating_sub(page.entries.len()).clamp(1, MAX_ROWS_PER_STEP),
+                )?;
                 if found.is_empty() {
                     break;
                 }

@@ -6,14 +6,15 @@ use bytes::Bytes;
 
 use super::Result;
 use super::blocked::BlockedKey;
-use super::layout::{self, BLOCKED, DEAD, DELAYED, KeyBuilder, READY, Row, Rows, QueueCounters};
+use super::layout::{self, BLOCKED, DEAD, DELAYED, KeyBuilder, QueueCounters, READY, Row, Rows};
 use crate::clock::Timestamp;
 use crate::store::queue::QueueName;
 
 /// Rebuilds the counters and the blocked keys from the rows. Removes entries that cannot be read completely, and
 /// returns their number. All blocked keys become due immediately.
 pub(crate) fn recount(rows: &mut dyn Rows) -> Result<u64> {
-    let (mut all_counters, mut waits) = (BTreeMap::<QueueName, QueueCounters>::new(), BTreeMap::<Vec<u8>, BlockedKey>::new());
+    let (mut all_counters, mut waits) =
+        (BTreeMap::<QueueName, QueueCounters>::new(), BTreeMap::<Vec<u8>, BlockedKey>::new());
     let (mut after, mut removed) = (Bytes::new(), 0);
     while let page = rows.scan(&[layout::PREFIX], &after, 1000)?
         && let Some((last, _)) = page.last()
@@ -77,9 +78,9 @@ mod tests {
 
     #[test]
     fn after_losing_any_row_the_remaining_entries_are_delivered() {
-        let (queue, mut whole, now) =
+        let (queue, mut intact, now) =
             (QueueName::new("q").unwrap(), BTreeMap::new(), Timestamp::from_micros(1));
-        let mut access = QueueAccess { queues: &mut Queues::default(), rows: &mut whole, now };
+        let mut access = QueueAccess { queues: &mut Queues::default(), rows: &mut intact, now };
         let entry = |(order, len, delay): (u64, usize, u64)| Entry {
             queue: queue.clone(),
             id: EntryId::from_bytes([0; 16]),
@@ -96,14 +97,15 @@ mod tests {
         take(&mut access, &queue);
         access.save().unwrap();
 
-        for missing in whole.keys() {
-            let mut rows = whole.clone();
+        for missing in intact.keys() {
+            let mut rows = intact.clone();
             rows.remove(missing);
             recount(&mut rows).unwrap();
             let queues = &mut Queues::open(&rows, Fence::default()).unwrap();
             let mut access = QueueAccess { queues, rows: &mut rows, now: now.after(Duration::from_secs(5)) };
             let (counts, taken) = (access.stats().unwrap().remove(0), take(&mut access, &queue));
-            let is_entry_row = KeyBuilder::parse(missing).is_some_and(|(_, kind)| kind != layout::BLOCKED_KEY);
+            let is_entry_row =
+                KeyBuilder::parse(missing).is_some_and(|(_, kind)| kind != layout::BLOCKED_KEY);
             assert_eq!(counts.waiting + counts.dead_letters(), 6 - u64::from(is_entry_row), "{missing:?}");
             assert_eq!(taken.len() as u64, counts.waiting, "{missing:?}");
             access.finish(&queue, taken.iter().map(|taken| (taken.place, Verdict::Done)).collect()).unwrap();

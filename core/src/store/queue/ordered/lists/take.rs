@@ -99,8 +99,9 @@ impl QueueLists {
         }
         let mut moved = 0;
         loop {
-            let unseen =
-                usize::try_from(self.counters.ready).unwrap_or(usize::MAX).saturating_sub(self.handed_out.len());
+            let unseen = usize::try_from(self.counters.ready)
+                .unwrap_or(usize::MAX)
+                .saturating_sub(self.handed_out.len());
             let capacity = taking.take.limit.saturating_sub(taking.response.entries.len());
             if unseen == 0 || taking.is_full(if moved < MAX_ROWS_PER_STEP { taking.take.limit } else { 0 }) {
                 return Ok(());
