@@ -20,7 +20,7 @@ async fn completion_returns_after_the_sync_and_the_key_is_in_progress_until_then
         let (store, claim) = (store.clone(), claim.clone());
         tokio::spawn(async move { store.complete(&claim, None).await })
     };
-    until(|| faults.applies() == 1).await;
+    until("the writer to apply the batch", TIMEOUT, || faults.applies() == 1).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(!completing.is_finished(), "the completion returned before the sync");
 
@@ -66,7 +66,10 @@ async fn reader_does_not_see_an_unsynced_outcome() {
         let (store, settles) = (store.clone(), settles.collect());
         tokio::spawn(async move { store.settle_many(settles).await })
     };
-    until(|| faults.applies() == 1 && entries(&store, b'r').len() == 50).await;
+    until("the writer to apply the batch", TIMEOUT, || {
+        faults.applies() == 1 && entries(&store, b'r').len() == 50
+    })
+    .await;
     for key in &keys {
         assert!(!is_completed(&store, key).await);
     }
@@ -125,7 +128,7 @@ async fn failed_write_poisons_the_store() {
         let fault = [&faults.fail_apply, &faults.fail_sync, &faults.panic_in_sync][failing];
         faults.hold();
         let first = spawn_complete(&store, &one);
-        until(|| faults.applies() == 2).await;
+        until("the writer to apply the batch", TIMEOUT, || faults.applies() == 2).await;
         let same = spawn_complete(&store, &one);
         let behind = spawn_complete(&store, &two);
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -166,7 +169,7 @@ async fn starts_and_renewals_do_not_wait_for_the_disk() {
     let (busy, other) = (acquire(&store, &key("1")).await, acquire(&store, &key("2")).await);
     faults.hold();
     let completing = spawn_complete(&store, &busy);
-    until(|| faults.applies() == 1).await;
+    until("the writer to apply the batch", TIMEOUT, || faults.applies() == 1).await;
     assert!(applied(&store.started(&other).await.unwrap()));
     assert!(applied(&store.renew(&other).await.unwrap()));
     faults.release();
@@ -180,7 +183,7 @@ async fn completion_is_written_after_its_caller_is_cancelled() {
     let claim = acquire(&store, &key("1")).await;
     faults.hold();
     let completing = spawn_complete(&store, &claim);
-    until(|| faults.applies() == 1).await;
+    until("the writer to apply the batch", TIMEOUT, || faults.applies() == 1).await;
     completing.abort();
     let _ = completing.await;
     faults.release();
@@ -224,7 +227,7 @@ async fn cancellation_check_does_not_wait_for_other_syncs() {
     let before = faults.applies();
     faults.hold();
     let other = tokio::spawn(async move { jobs.enqueue(Job::new("2", "")).await });
-    until(|| faults.applies() > before).await;
+    until("the writer to apply the batch", TIMEOUT, || faults.applies() > before).await;
     let without_waiting = |id| futures_util::FutureExt::now_or_never(store.is_cancelled(entry_id(&key(id))));
     let responses = [0, 1].map(|id| without_waiting(id).and_then(Result::ok));
     faults.release();

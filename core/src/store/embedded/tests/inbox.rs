@@ -64,7 +64,7 @@ async fn commit_conflicts_when_a_value_it_read_has_changed() {
         let store = store.clone();
         tokio::spawn(async move { store.complete(&busy, None).await })
     };
-    until(|| faults.applies() == 1).await;
+    until("the writer to apply the batch", TIMEOUT, || faults.applies() == 1).await;
     let releasing = async {
         tokio::time::sleep(Duration::from_millis(50)).await;
         faults.release();

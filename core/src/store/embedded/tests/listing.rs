@@ -50,7 +50,7 @@ async fn no_outcome_is_listed_before_its_sync() {
     let (before, writer) = (faults.applies(), store.clone());
     faults.hold();
     let completing = tokio::spawn(async move { complete_all(&writer, 0..2).await });
-    until(|| faults.applies() > before).await;
+    until("the writer to apply the batch", TIMEOUT, || faults.applies() > before).await;
     let (completed, all) = (list(&store, Some(State::Completed)).await.0, list(&store, None).await.0);
     faults.release();
     completing.await.unwrap();

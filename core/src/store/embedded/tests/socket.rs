@@ -117,7 +117,7 @@ async fn concurrent_socket_calls_share_syncs() {
     let completed = join_all(claims.iter().map(|claim| client.complete(claim, None)));
     let release_when_queued = async {
         // Each call that has reached the store holds a reference to its handle.
-        until(|| Arc::strong_count(&store.handle) == 1 + 32).await;
+        until("32 calls to reach the store", TIMEOUT, || Arc::strong_count(&store.handle) == 1 + 32).await;
         faults.release();
     };
     let (responses, ()) = tokio::join!(completed, release_when_queued);

@@ -19,6 +19,7 @@ use std::sync::{Arc, Condvar, Mutex as StdMutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use einmal_services::wait::until;
 use futures_util::future::BoxFuture;
 
 use super::Database;
@@ -39,6 +40,8 @@ pub(crate) type Config = EmbeddedConfig<Database>;
 type ConfigBuilder = EmbeddedConfigBuilder<Database>;
 
 const HOUR: Duration = Duration::from_secs(3600);
+/// How long a test waits for the writer thread to reach a given point.
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A clock that advances only when the test says so.
 #[derive(Debug)]
@@ -221,17 +224,6 @@ fn applied(response: &SettleAnswer) -> bool {
 
 pub(crate) async fn is_completed(store: &Store, key: &DedupKey) -> bool {
     matches!(store.claim(request(key)).await.unwrap(), ClaimAnswer::Completed(_))
-}
-
-/// Polls `done` in real time until it returns `true`, and panics after about two seconds.
-async fn until(done: impl Fn() -> bool) {
-    for _ in 0..1000 {
-        if done() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-    panic!("the condition was not met in time");
 }
 
 /// Writes directly to the disk, bypassing the store, for example to corrupt a record.
