@@ -64,7 +64,7 @@ impl Raw {
         body: &[u8],
     ) -> Result<()> {
         let to = [vec![0, 0], short(exchange.as_bytes()), short(routing_key), vec![1]].concat();
-        self.0.say(CHANNEL, (60, 40), &to)?;
+        self.0.send_method(CHANNEL, (60, 40), &to)?;
         let header = [&[0, 60, 0, 0][..], &(body.len() as u64).to_be_bytes(), properties].concat();
         self.0.send(CHANNEL, HEADER, &header)?;
         for piece in body.chunks(PIECE) {
