@@ -104,7 +104,7 @@ impl OwnWorker {
 }
 
 impl Adapter for Own {
-    type Letters = Letters;
+    type Letters = CollectedDeadLetters;
     type Worker = OwnWorker;
     type Error = InvalidSetting;
 
@@ -114,24 +114,24 @@ impl Adapter for Own {
 
     fn join(
         self,
-        chosen: Chosen<Letters>,
+        chosen: Chosen<CollectedDeadLetters>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<OwnWorker, InvalidSetting> {
         let mut settings = chosen.settings;
-        if let Some(letters) = chosen.letters {
-            settings = settings.dead_letters(letters);
+        if let Some(dead_letters) = chosen.letters {
+            settings = settings.dead_letters(dead_letters);
         }
         Ok(OwnWorker { broker: self, worker: Arc::new(worker(settings)?) })
     }
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Letters(Arc<Mutex<Vec<DeadLetter>>>);
+pub struct CollectedDeadLetters(Arc<Mutex<Vec<DeadLetter>>>);
 
 #[async_trait]
-impl DeadLetters for Letters {
-    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
-        self.0.lock().unwrap().push(letter);
+impl DeadLetters for CollectedDeadLetters {
+    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
+        self.0.lock().unwrap().push(dead_letter);
         Ok(())
     }
 }
@@ -193,22 +193,22 @@ fn in_order() -> WorkerConfig {
 }
 
 #[tokio::test]
-async fn a_broker_of_ones_own_has_a_worker() {
+async fn custom_adapter_deduplicates_and_dead_letters() {
     let messages = vec![("1", "5"), ("2", "bad"), ("1", "5"), ("2", "bad"), ("1", "6")];
-    let (broker, letters) = (Own { messages, ..Own::default() }, Letters::default());
+    let (broker, dead_letters) = (Own { messages, ..Own::default() }, CollectedDeadLetters::default());
     let builder = WorkerBuilder::new(broker.clone(), in_order()).policy(Policy::default());
-    let worker = builder.dead_letters(Some(letters.clone())).build(MemoryStore::default(), Plain).unwrap();
+    let worker = builder.dead_letters(Some(dead_letters.clone())).build(MemoryStore::default(), Plain).unwrap();
     let summary = worker.run(CancellationToken::new()).await.unwrap();
 
     let counted = [summary.received, summary.ran_ok, summary.ran_failed, summary.duplicate, summary.conflict];
     assert_eq!(counted, [5, 1, 1, 2, 1], "{summary:?}");
     assert_eq!(*broker.settled.lock().unwrap(), [0, 1, 2, 3, 4]);
-    let reasons: Vec<_> = letters.0.lock().unwrap().iter().map(|letter| letter.reason.code()).collect();
+    let reasons: Vec<_> = dead_letters.0.lock().unwrap().iter().map(|dead_letter| dead_letter.reason.code()).collect();
     assert_eq!(reasons, ["rejected", "conflict"]);
 }
 
 #[tokio::test]
-async fn a_handler_writes_with_its_outcome() {
+async fn transactional_handler_writes_once_per_id() {
     let directory = tempfile::tempdir().unwrap();
     let store = SledStore::open(SledConfig::new(directory.path()).unwrap()).await.unwrap();
     let broker = Own { messages: vec![("1", "5"), ("2", "2"), ("1", "5")], ..Own::default() };

@@ -1,66 +1,25 @@
-//! What is public, one line for each: a function with its arguments, a struct with its fields, an enum with its variants,
-//! a type with its traits. To compile is the test; only names of metrics and headers are compared as well.
+//! Pins for the parts of the released API that the generated listing can't see (see README.md). Apart from the values of
+//! constants, these tests pass if they compile.
 
-mod amqp;
-mod awaited;
-mod claim;
-mod client;
-mod core;
-mod http;
-mod kafka;
-mod postgres;
-mod store;
-mod testkit;
-mod webhook;
-mod worker;
+mod constants;
+mod hidden;
+mod send_futures;
+mod types;
 
 use std::future::Ready;
 
 use einmal::{Context, Failure};
 
-use crate::own::{InTree, Letters, Own, OwnAck, OwnHarness, OwnWorker};
+/// A handler that is a plain function.
+type HandlerFn = fn(Context) -> Ready<Result<(), Failure>>;
 
-/// A handler.
-type Job = fn(Context) -> Ready<Result<(), Failure>>;
-
-/// A setting of a builder, or another change of a value.
-type With<B, T> = fn(B, T) -> B;
-
-/// These traits.
-macro_rules! has {
-    ($type:ty: $($bound:path),+) => {{
-        fn has<T: $($bound +)+>() {}
-        has::<$type>();
-    }};
-}
-use has;
-
-/// Items that can be reached at a second place.
-#[allow(unused_imports, reason = "to find them is the test")]
-mod elsewhere {
-    pub use einmal::store::embedded::{Durability, Exported, Imported, Incomplete, Reset, Verified};
-    pub use einmal::store::fjall::{
-        Durability as _, FjallConfig, FjallConfigBuilder, FjallStore, FjallTx, FjallView, WritePoint,
-    };
-    pub use einmal::store::memory::{MemoryConfig, MemoryStore};
-    pub use einmal::store::sled::{
-        Durability as _, SledConfig, SledConfigBuilder, SledStore, SledTx, SledView, WritePoint as _,
-    };
-    pub use einmal::store::transactional::{TransactionalStore, TxAnswer};
-    pub use einmal::store::{Capabilities, DedupStore, DedupStoreExt, Purged, Stats};
-}
-
-#[test]
-fn what_was_public_is_public() {
-    amqp::amqp();
-    claim::claim();
-    client::client();
-    core::core();
-    http::http();
-    kafka::kafka();
-    postgres::postgres();
-    store::store();
-    testkit::testkit();
-    webhook::webhook();
-    worker::worker();
+/// The listing records only the names of macros, so this pins how they are invoked.
+#[allow(dead_code, unnameable_test_items, reason = "the generated tests only have to compile")]
+fn conformance_macros_accept_a_harness() {
+    mod store {
+        einmal_testkit::conformance!(crate::own::OwnHarness::default());
+    }
+    mod queue {
+        einmal_testkit::queue_conformance!(crate::own::OwnHarness::default());
+    }
 }
