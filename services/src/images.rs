@@ -56,7 +56,7 @@ pub const IMAGES: [Image; 4] = [
 impl Image {
     /// The image of a service.
     #[must_use]
-    pub fn of(service: Service) -> Option<&'static Self> {
+    pub fn for_service(service: Service) -> Option<&'static Self> {
         IMAGES.iter().find(|image| image.service == service)
     }
 

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_back() {
+    fn service_names_round_trip() {
         for service in Service::ALL {
             assert_eq!(service.name().parse(), Ok(service));
         }
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn our_own_addresses_can_be_read() {
+    fn generated_addresses_are_valid_urls() {
         assert_eq!(Service::Kafka.address_at("127.0.0.1", 1), "127.0.0.1:1");
         for service in [Service::RabbitMq, Service::Postgres, Service::Redis] {
             let address = service.address_at("127.0.0.1", 17);

@@ -15,15 +15,15 @@ const COUNT: u16 = 6_000;
 /// # Errors
 /// When there is none.
 pub fn free_port() -> Result<u16> {
-    static MARKS: Mutex<Vec<TcpListener>> = Mutex::new(Vec::new());
+    static RESERVATIONS: Mutex<Vec<TcpListener>> = Mutex::new(Vec::new());
     let listen = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok();
     let random = RandomState::new();
     let ports = (0..COUNT).map(|nth| random.hash_one(nth) % u64::from(COUNT));
     for port in ports.filter_map(|port| Some(FIRST + u16::try_from(port).ok()?)) {
         // Whoever has a port listens on the one so far above it.
-        let Some(mark) = listen(port + COUNT) else { continue };
+        let Some(reservation) = listen(port + COUNT) else { continue };
         if listen(port).is_some() {
-            MARKS.lock().unwrap_or_else(PoisonError::into_inner).push(mark);
+            RESERVATIONS.lock().unwrap_or_else(PoisonError::into_inner).push(reservation);
             return Ok(port);
         }
     }
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_given_once_though_nobody_listens_on_it() {
+    fn reserved_port_is_not_returned_again() {
         let ports: HashSet<u16> = (0..200).map(|_| free_port().unwrap()).collect();
         assert_eq!(ports.len(), 200);
         assert!(ports.iter().all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok()));

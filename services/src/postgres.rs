@@ -112,8 +112,8 @@ impl Cluster {
     pub fn make_with(programs: Programs, dir: &Path) -> Result<Self> {
         programs.give(dir)?;
         let own = Self::in_dir(programs, dir)?;
-        let words = ["--auth=trust", "--username=einmal", "--encoding=UTF8", "--locale=C.UTF-8", "--no-sync"];
-        own.run("initdb", &words)?;
+        let arguments = ["--auth=trust", "--username=einmal", "--encoding=UTF8", "--locale=C.UTF-8", "--no-sync"];
+        own.run("initdb", &arguments)?;
         Ok(own)
     }
 
@@ -135,20 +135,20 @@ impl Cluster {
     }
 
     /// Runs one of its programs on it.
-    fn run(&self, program: &str, words: &[&str]) -> Result<()> {
+    fn run(&self, program: &str, arguments: &[&str]) -> Result<()> {
         let mut command = self.programs.command(program);
         if let Some(locales) = &self.locales {
             command.env("LOCPATH", locales);
         }
-        command.current_dir(&self.dir).arg("-D").arg(self.dir.join("data")).args(words);
+        command.current_dir(&self.dir).arg("-D").arg(self.dir.join("data")).args(arguments);
         let log = fs::File::create(self.dir.join(format!("{program}.txt")))?;
         // Not a pipe: the server keeps what its starter has open.
         let status = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).status()?;
         if status.success() {
             return Ok(());
         }
-        let said = fs::read_to_string(self.dir.join(format!("{program}.txt"))).unwrap_or_default();
-        Err(Error::other(format!("{program} {words:?}: {status}: {said}")))
+        let output = fs::read_to_string(self.dir.join(format!("{program}.txt"))).unwrap_or_default();
+        Err(Error::other(format!("{program} {arguments:?}: {status}: {output}")))
     }
 
     /// The port on loopback.
@@ -180,7 +180,7 @@ impl Cluster {
     pub fn speak(&mut self, language: &str) -> Result<()> {
         let name = format!("{language}_{}.UTF-8", language.to_uppercase());
         let locales = self.dir.join("locales");
-        copy(Path::new("/usr/lib/locale/C.utf8"), &locales.join(&name))?;
+        copy_dir(Path::new("/usr/lib/locale/C.utf8"), &locales.join(&name))?;
         self.locales = Some(locales);
         self.settings += &format!(" -c lc_messages={name}");
         Ok(())
@@ -210,15 +210,15 @@ impl Cluster {
     /// When it does not run.
     pub fn signal(&self, signal: &str) -> Result<()> {
         let file = fs::read_to_string(self.dir.join("data/postmaster.pid"))?;
-        let first = file.lines().next().unwrap_or_default();
+        let postmaster = file.lines().next().unwrap_or_default();
         let send = |pids: &str| Command::new("sh").args(["-c", &format!("kill -{signal} {pids}")]).status();
         // It first, so that it starts no others meanwhile.
-        send(first)?;
+        send(postmaster)?;
         let is_child = |pid: &String| {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
             // After the name, which is in brackets: the state, and the parent.
             let parent = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(1));
-            parent == Some(first)
+            parent == Some(postmaster)
         };
         let all = fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
         let children: Vec<String> = all.filter(is_child).collect();
@@ -244,14 +244,14 @@ impl Drop for Cluster {
     }
 }
 
-fn copy(from: &Path, to: &Path) -> Result<()> {
+fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
-        let (entry, place) = entry.map(|entry| (entry.path(), to.join(entry.file_name())))?;
+        let (entry, target) = entry.map(|entry| (entry.path(), to.join(entry.file_name())))?;
         if entry.is_dir() {
-            copy(&entry, &place)?;
+            copy_dir(&entry, &target)?;
         } else {
-            fs::copy(&entry, &place)?;
+            fs::copy_dir(&entry, &target)?;
         }
     }
     Ok(())

@@ -12,7 +12,7 @@ use crate::{Service, which};
 const DEBIAN: &str = "/usr/lib/rabbitmq/bin";
 
 /// Names the folder of RabbitMQ 4 where it is not in the usual one.
-const FOUR: &str = "EINMAL_RABBITMQ_4";
+const V4_DIR_VARIABLE: &str = "EINMAL_RABBITMQ_4";
 
 /// The package of RabbitMQ 4 on conda-forge.
 pub const PACKAGE_OF_FOUR: &str = "rabbitmq-server=4.2";
@@ -31,8 +31,8 @@ impl Release {
     /// Where `micromamba` puts 4.2, and a test looks for it.
     #[must_use]
     pub fn folder_of_four() -> PathBuf {
-        let usual = || concat!(env!("CARGO_MANIFEST_DIR"), "/../target/rabbitmq-4.2").into();
-        env::var_os(FOUR).filter(|folder| !folder.is_empty()).map_or_else(usual, PathBuf::from)
+        let default_dir = || concat!(env!("CARGO_MANIFEST_DIR"), "/../target/rabbitmq-4.2").into();
+        env::var_os(V4_DIR_VARIABLE).filter(|folder| !folder.is_empty()).map_or_else(default_dir, PathBuf::from)
     }
 
     /// Whether its programs are here.

@@ -129,7 +129,7 @@ impl Server {
             if child.try_wait()?.is_some() {
                 break;
             }
-            if ping(self.port).is_ok_and(|answer| !answer.starts_with("-LOADING")) {
+            if ping(self.port).is_ok_and(|reply| !reply.starts_with("-LOADING")) {
                 return Ok(());
             }
             std::thread::sleep(Duration::from_millis(10));

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_listed_is_exempt() {
+    fn only_listed_services_and_tests_are_exempt() {
         let exempt = Exempt::parse(" kafka, some_test,,");
         assert_eq!(exempt.names(), ["kafka", "some_test"]);
         assert!(exempt.service(Service::Kafka));

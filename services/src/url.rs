@@ -56,9 +56,9 @@ pub fn shown(address: &str) -> String {
     };
     let rest = rest.split(['?', '#']).next().unwrap_or_default();
     match rest.rsplit_once('@') {
-        Some((login, place)) => match login.split_once(':') {
-            Some((user, _)) => format!("{scheme}://{user}:***@{place}"),
-            None => format!("{scheme}://{login}@{place}"),
+        Some((login, location)) => match login.split_once(':') {
+            Some((user, _)) => format!("{scheme}://{user}:***@{location}"),
+            None => format!("{scheme}://{login}@{location}"),
         },
         None => format!("{scheme}://{rest}"),
     }
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_all_parts() {
+    fn all_parts_are_parsed_and_decoded() {
         let url = Url::parse("amqp://a%40b:c%3Ad@[::1]:5673/%2f?heartbeat=5").unwrap();
         assert_eq!(url.scheme, "amqp");
         assert_eq!(url.user.as_deref(), Some("a@b"));
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn most_parts_may_be_missing() {
+    fn only_scheme_and_host_are_required() {
         let url = Url::parse("redis://localhost").unwrap();
         assert_eq!((url.user, url.password, url.path), (None, None, None));
         assert_eq!((url.host.as_str(), url.port), ("localhost", None));
@@ -90,14 +90,14 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_no_address() {
+    fn invalid_addresses_are_rejected() {
         for text in ["", "localhost:1", "redis://", "redis://:1", "redis://h:notaport", "amqp://[::1"] {
             assert_eq!(Url::parse(text), None, "{text}");
         }
     }
 
     #[test]
-    fn odd_codes_stay() {
+    fn passwords_with_special_characters_are_preserved() {
         for password in ["100%", "%zz%2", "se@cret", "a!$&*=+"] {
             let url = Url::parse(&format!("redis://u:{password}@h:1")).unwrap();
             assert_eq!((url.password.as_deref(), url.host.as_str()), (Some(password), "h"));
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_never_shown() {
+    fn passwords_are_redacted() {
         assert_eq!(shown("127.0.0.1:9092,127.0.0.2:9092"), "127.0.0.1:9092,127.0.0.2:9092");
         assert_eq!(shown("amqp://u:se@cret@h:1/v"), "amqp://u:***@h:1/v");
         assert_eq!(shown("postgres://u@h/db?password=secret"), "postgres://u@h/db");

@@ -17,20 +17,20 @@ fn section(service: Service) -> Vec<&'static str> {
 }
 
 #[test]
-fn the_images_are_ours() {
+fn compose_file_uses_the_images_of_the_tests() {
     for service in Service::ALL {
-        let image = Image::of(service).unwrap();
-        let wanted = format!("    image: {}", image.reference());
-        assert!(section(service).contains(&wanted.as_str()), "compose.yaml: {service} lacks `{wanted}`");
+        let image = Image::for_service(service).unwrap();
+        let expected = format!("    image: {}", image.reference());
+        assert!(section(service).contains(&expected.as_str()), "compose.yaml: {service} lacks `{expected}`");
     }
     let images = COMPOSE.lines().filter(|line| line.trim_start().starts_with("image:")).count();
     assert_eq!(images, IMAGES.len());
 }
 
 #[test]
-fn each_has_a_health_check_and_a_port_on_loopback_only() {
+fn each_service_has_a_health_check_and_listens_only_on_loopback() {
     for service in Service::ALL {
-        let port = Image::of(service).unwrap().port;
+        let port = Image::for_service(service).unwrap().port;
         let lines = section(service);
         assert!(lines.contains(&"    healthcheck:"), "{service}");
         let ports: Vec<_> = lines.iter().filter(|line| line.trim_start().starts_with("- \"")).collect();
@@ -39,19 +39,19 @@ fn each_has_a_health_check_and_a_port_on_loopback_only() {
 }
 
 #[test]
-fn kafka_has_the_settings_of_the_tests() {
+fn compose_file_uses_the_kafka_settings_of_the_tests() {
     let lines = section(Service::Kafka);
     for (name, value) in KAFKA_SETTINGS {
         let variable = name.replace('.', "_").to_uppercase();
-        let wanted = format!("      KAFKA_{variable}: \"{value}\"");
-        assert!(lines.contains(&wanted.as_str()), "compose.yaml lacks `{wanted}`");
+        let expected = format!("      KAFKA_{variable}: \"{value}\"");
+        assert!(lines.contains(&expected.as_str()), "compose.yaml lacks `{expected}`");
     }
 }
 
 #[test]
-fn the_addresses_in_its_head_are_right() {
+fn addresses_in_the_header_comment_match_the_ports() {
     for service in Service::ALL {
-        let port = Image::of(service).unwrap().port;
+        let port = Image::for_service(service).unwrap().port;
         let line = format!("#   export {}={}", service.variable(), service.address_at("127.0.0.1", port));
         assert!(COMPOSE.lines().any(|found| found == line), "compose.yaml lacks `{line}`");
     }

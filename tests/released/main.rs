@@ -15,16 +15,16 @@
     reason = "written as a user would, and tests say what is wrong by failing"
 )]
 
-mod kept;
+mod stored_data;
 mod own;
 mod surface;
 
 // What made the data finds the same today.
 #[path = "make/src/ids.rs"]
 mod ids;
-#[path = "make/src/noting.rs"]
-mod noting;
+#[path = "make/src/recording_store.rs"]
+mod recording_store;
 #[path = "make/src/service.rs"]
 mod service;
-#[path = "make/src/use_it.rs"]
-mod use_it;
+#[path = "make/src/entry_points.rs"]
+mod entry_points;

@@ -128,8 +128,8 @@ impl Queue {
     /// When one does not arrive.
     pub async fn publish(&self, numbers: Range<usize>) -> Result<()> {
         let all: Vec<_> = numbers.collect();
-        for some in all.chunks(500) {
-            let messages = some.iter().map(|number| {
+        for chunk in all.chunks(500) {
+            let messages = chunk.iter().map(|number| {
                 let id = id_of(*number);
                 let mut headers = FieldTable::default();
                 headers.insert("number".into(), AMQPValue::LongLongInt(*number as i64));
@@ -157,7 +157,7 @@ impl Queue {
     /// # Errors
     /// When there is no such queue.
     pub async fn count(&self, queue: &str) -> Result<u32> {
-        Ok(self.look(queue).await?.message_count())
+        Ok(self.stats(queue).await?.message_count())
     }
 
     /// How many consumers the queue has.
@@ -165,10 +165,10 @@ impl Queue {
     /// # Errors
     /// When there is no such queue.
     pub async fn consumers(&self) -> Result<u32> {
-        Ok(self.look(&self.name).await?.consumer_count())
+        Ok(self.stats(&self.name).await?.consumer_count())
     }
 
-    async fn look(&self, queue: &str) -> Result<lapin::Queue> {
+    async fn stats(&self, queue: &str) -> Result<lapin::Queue> {
         // One of its own: it ends when there is no such queue.
         let channel = self.connection.create_channel().await?;
         let options = QueueDeclareOptions::default().passive();
@@ -181,7 +181,7 @@ impl Queue {
     /// When it has none for long.
     pub async fn until_consumed(&self) -> Result<()> {
         let consumed = async {
-            while !self.look(&self.name).await.is_ok_and(|queue| queue.consumer_count() > 0) {
+            while !self.stats(&self.name).await.is_ok_and(|queue| queue.consumer_count() > 0) {
                 tokio::time::sleep(LOOK).await;
             }
         };
@@ -206,8 +206,8 @@ impl Queue {
     ///
     /// # Errors
     /// When it stays at another number.
-    pub async fn until_count(&self, queue: &str, wanted: usize) -> Result<()> {
-        let mut progress = Progress::new(queue, wanted);
+    pub async fn until_count(&self, queue: &str, expected: usize) -> Result<()> {
+        let mut progress = Progress::new(queue, expected);
         while !progress.is_all(usize::try_from(self.count(queue).await?)?)? {
             tokio::time::sleep(LOOK).await;
         }

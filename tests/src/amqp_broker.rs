@@ -40,7 +40,7 @@ impl OwnBroker {
         if address_or_skip(Service::RabbitMq, test).is_none() {
             return Ok(None);
         }
-        let broker = Self::of(release, settings).await?;
+        let broker = Self::start_release(release, settings).await?;
         if broker.is_none() {
             skip(test, release, NONE_OF_ITS_OWN);
         }
@@ -60,10 +60,10 @@ impl OwnBroker {
     /// # Errors
     /// When it does not start.
     pub async fn start_with(settings: &str) -> Result<Option<Self>> {
-        Self::of(Release::default(), settings).await
+        Self::start_release(Release::default(), settings).await
     }
 
-    async fn of(release: Release, settings: &str) -> Result<Option<Self>> {
+    async fn start_release(release: Release, settings: &str) -> Result<Option<Self>> {
         if !release.is_here() {
             return Ok(None);
         }
@@ -71,7 +71,7 @@ impl OwnBroker {
         let ports = [free_port()?, free_port()?, free_port()?];
         let [port, distribution, epmd_port] = ports;
         let node = Node { release, dir: directory.path(), port, distribution, epmd: epmd_port };
-        let epmd = logged(&mut node.epmd(), &directory)?.spawn().context("epmd")?;
+        let epmd = with_log_file(&mut node.epmd(), &directory)?.spawn().context("epmd")?;
         let proxy = Proxy::start(format!("127.0.0.1:{port}")).await?;
         let settings = settings.to_owned();
         let mut broker = Self { proxy, release, directory, ports, settings, epmd, process: None };
@@ -104,13 +104,13 @@ impl OwnBroker {
     pub async fn run(&mut self) -> Result<()> {
         let mut command = self.node().server(&self.settings)?;
         let process =
-            self.process.insert(logged(&mut command, &self.directory)?.spawn().context("rabbitmq")?);
+            self.process.insert(with_log_file(&mut command, &self.directory)?.spawn().context("rabbitmq")?);
         let address = Service::RabbitMq.address_at("127.0.0.1", self.ports[0]);
         loop {
-            let asked = address.clone();
+            let probed = address.clone();
             // It waits for its answer, and must not hold up what else this runtime does.
-            let answer = tokio::task::spawn_blocking(move || probe::ask(Service::RabbitMq, &asked)).await?;
-            if answer.is_ok() {
+            let response = tokio::task::spawn_blocking(move || probe::ask(Service::RabbitMq, &probed)).await?;
+            if response.is_ok() {
                 return Ok(());
             }
             if let Some(status) = process.try_wait()? {
@@ -127,12 +127,12 @@ impl OwnBroker {
     ///
     /// # Errors
     /// When it refuses.
-    pub async fn control(&self, words: &[&str]) -> Result<String> {
+    pub async fn control(&self, arguments: &[&str]) -> Result<String> {
         let mut command = self.node().command("rabbitmqctl");
-        command.args(words).stdin(Stdio::null());
-        let done = tokio::task::spawn_blocking(move || command.output()).await??;
-        ensure!(done.status.success(), "{words:?}: {}", String::from_utf8_lossy(&done.stderr));
-        Ok(String::from_utf8(done.stdout)?)
+        command.args(arguments).stdin(Stdio::null());
+        let output = tokio::task::spawn_blocking(move || command.output()).await??;
+        ensure!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8(output.stdout)?)
     }
 
     /// Sends its process a signal.
@@ -155,7 +155,7 @@ impl OwnBroker {
     }
 }
 
-fn logged<'c>(command: &'c mut Command, directory: &tempfile::TempDir) -> Result<&'c mut Command> {
+fn with_log_file<'c>(command: &'c mut Command, directory: &tempfile::TempDir) -> Result<&'c mut Command> {
     let log = File::options().create(true).append(true).open(directory.path().join("log.txt"))?;
     command.current_dir(directory.path()).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     Ok(command)

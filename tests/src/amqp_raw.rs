@@ -8,12 +8,12 @@ const CHANNEL: u16 = 1;
 const HEADER: u8 = 2;
 const BODY: u8 = 3;
 /// What every broker takes in one frame.
-const PIECE: usize = 4_000;
+const MAX_FRAME_BODY: usize = 4_000;
 
-/// The properties in their order, as `(place, bytes)`, with the lengths that belong to them.
+/// The properties in their order, as `(index, bytes)`, with the lengths that belong to them.
 #[must_use]
 pub fn properties(all: &[(u8, Vec<u8>)]) -> Vec<u8> {
-    let flags = all.iter().fold(0_u16, |flags, (place, _)| flags | 1 << (15 - place));
+    let flags = all.iter().fold(0_u16, |flags, (index, _)| flags | 1 << (15 - index));
     flags.to_be_bytes().into_iter().chain(all.iter().flat_map(|(_, bytes)| bytes.clone())).collect()
 }
 
@@ -67,8 +67,8 @@ impl Raw {
         self.0.send_method(CHANNEL, (60, 40), &to)?;
         let header = [&[0, 60, 0, 0][..], &(body.len() as u64).to_be_bytes(), properties].concat();
         self.0.send(CHANNEL, HEADER, &header)?;
-        for piece in body.chunks(PIECE) {
-            self.0.send(CHANNEL, BODY, piece)?;
+        for chunk in body.chunks(MAX_FRAME_BODY) {
+            self.0.send(CHANNEL, BODY, chunk)?;
         }
         self.0.expect((60, 80))?;
         Ok(())

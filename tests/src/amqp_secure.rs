@@ -25,7 +25,7 @@ impl SecureBroker {
     ///
     /// # Errors
     /// When it does not start.
-    pub async fn start(ask: bool) -> Result<Option<Self>> {
+    pub async fn start(require_client_certificate: bool) -> Result<Option<Self>> {
         let (secure, port) = (Secure::new()?, free_port()?);
         let file = |name: &str| secure.file(name).display().to_string();
         let settings = [
@@ -33,8 +33,8 @@ impl SecureBroker {
             format!("ssl_options.cacertfile = {}", file("authority.pem")),
             format!("ssl_options.certfile = {}", file("broker.pem")),
             format!("ssl_options.keyfile = {}", file("broker.key")),
-            format!("ssl_options.verify = {}", if ask { "verify_peer" } else { "verify_none" }),
-            format!("ssl_options.fail_if_no_peer_cert = {ask}"),
+            format!("ssl_options.verify = {}", if require_client_certificate { "verify_peer" } else { "verify_none" }),
+            format!("ssl_options.fail_if_no_peer_cert = {require_client_certificate}"),
         ];
         let Some(broker) = OwnBroker::start_with(&settings.join("\n")).await? else { return Ok(None) };
         broker.control(&["add_user", USER, secure.password()]).await?;

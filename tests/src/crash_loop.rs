@@ -11,7 +11,7 @@ use einmal::claim::{Counters, Phase};
 use einmal::{Clock, FailReason, SystemClock};
 
 use crate::kafka::PATIENCE;
-use crate::poison::{COMPANY, DEATHS, Death};
+use crate::poison::{CONCURRENT_HANDLERS, EXPECTED_CRASHES, Death};
 use crate::trial::Trial;
 use crate::witness::lines;
 
@@ -25,7 +25,7 @@ const SIGABRT: i32 = 6;
 pub struct CrashLoop<'a> {
     trial: &'a Trial,
     death: Death,
-    cut_off: usize,
+    interrupted: usize,
 }
 
 impl<'a> CrashLoop<'a> {
@@ -36,7 +36,7 @@ impl<'a> CrashLoop<'a> {
     pub fn begin(trial: &'a Trial, death: Death) -> Result<Self> {
         std::fs::write(trial.place.poison(), format!("{POISON} {death:?}"))?;
         std::fs::write(trial.place.pause(), "10")?;
-        Ok(Self { trial, death, cut_off: 0 })
+        Ok(Self { trial, death, interrupted: 0 })
     }
 
     /// As many workers as the poison may kill, one after the other.
@@ -44,16 +44,16 @@ impl<'a> CrashLoop<'a> {
     /// # Errors
     /// When one of them lives on, or dies of something else.
     pub fn die(&mut self) -> Result<()> {
-        for death in 1..=DEATHS {
-            let said = self.trial.place.0.join("said.log");
-            let mut child = self.trial.spawn_telling(None, Some(("off", File::create(&said)?)))?;
+        for death in 1..=EXPECTED_CRASHES {
+            let stderr = self.trial.place.0.join("said.log");
+            let mut child = self.trial.spawn_telling(None, Some(("off", File::create(&stderr)?)))?;
             // Kept open: it would end with its standard input.
             let _stdin = child.stdin.take();
-            let status = end_of(&mut child).with_context(|| format!("death {death} of {:?}", self.death))?;
-            let said = std::fs::read_to_string(said)?;
-            ensure!(status.signal() == Some(SIGABRT), "death {death}: {status}: {said}");
-            ensure!(said.contains(self.death.last_words()), "death {death}: {said}");
-            self.cut_off += self.trial.after(child.id())?;
+            let status = wait_for_exit(&mut child).with_context(|| format!("death {death} of {:?}", self.death))?;
+            let stderr = std::fs::read_to_string(stderr)?;
+            ensure!(status.signal() == Some(SIGABRT), "death {death}: {status}: {stderr}");
+            ensure!(stderr.contains(self.death.stderr_marker()), "death {death}: {stderr}");
+            self.interrupted += self.trial.after(child.id())?;
         }
         Ok(())
     }
@@ -65,25 +65,25 @@ impl<'a> CrashLoop<'a> {
     /// When that is not so.
     pub async fn check(&self) -> Result<()> {
         let starts = self.trial.place.read_starts()?;
-        let of_poison: Vec<_> = starts.iter().filter(|start| start.id == POISON).collect();
-        let processes: HashSet<_> = of_poison.iter().map(|start| start.pid).collect();
-        ensure!((of_poison.len(), processes.len()) == (DEATHS, DEATHS), "its starts: {of_poison:?}");
+        let poison_starts: Vec<_> = starts.iter().filter(|start| start.id == POISON).collect();
+        let processes: HashSet<_> = poison_starts.iter().map(|start| start.pid).collect();
+        ensure!((poison_starts.len(), processes.len()) == (EXPECTED_CRASHES, EXPECTED_CRASHES), "its starts: {poison_starts:?}");
         let deaths = lines(&self.trial.place.deaths())?;
-        ensure!(deaths.len() == DEATHS, "{deaths:?}");
+        ensure!(deaths.len() == EXPECTED_CRASHES, "{deaths:?}");
         for (death, line) in (1..).zip(&deaths) {
-            let mut words = line.split(' ').skip(1).map(str::parse::<usize>);
-            let (Some(Ok(attempt)), Some(Ok(others))) = (words.next(), words.next()) else {
+            let mut fields = line.split(' ').skip(1).map(str::parse::<usize>);
+            let (Some(Ok(attempt)), Some(Ok(others))) = (fields.next(), fields.next()) else {
                 bail!("half a line: {line}")
             };
             ensure!(attempt == death, "attempt {attempt} at death {death}");
-            let as_it_should = if death <= 2 { others >= COMPANY } else { others == 0 };
-            ensure!(as_it_should, "{others} others ran at death {death}");
+            let as_expected = if death <= 2 { others >= CONCURRENT_HANDLERS } else { others == 0 };
+            ensure!(as_expected, "{others} others ran at death {death}");
         }
         for (id, record) in self.trial.records().await? {
             if id == POISON {
-                let given_up =
+                let dead_lettered =
                     matches!(&record.phase, Phase::Failed(failed) if failed.reason == FailReason::CrashLoop);
-                ensure!(given_up, "the poison: {}", record.phase_name());
+                ensure!(dead_lettered, "the poison: {}", record.phase_name());
                 let expected = Counters { failures: 0, interruptions: 7, crashes: 5 };
                 ensure!(record.counters == expected, "the poison: {:?}", record.counters);
                 continue;
@@ -92,7 +92,7 @@ impl<'a> CrashLoop<'a> {
             let Counters { failures, crashes, .. } = record.counters;
             ensure!((failures, crashes) == (0, 0), "{id} is charged: {:?}", record.counters);
         }
-        self.trial.all_done_once_but(&[POISON], self.cut_off)
+        self.trial.all_done_once_except(&[POISON], self.interrupted)
     }
 }
 
@@ -100,7 +100,7 @@ impl<'a> CrashLoop<'a> {
 ///
 /// # Errors
 /// See above.
-pub fn end_of(child: &mut Child) -> Result<ExitStatus> {
+pub fn wait_for_exit(child: &mut Child) -> Result<ExitStatus> {
     let started = SystemClock.monotonic();
     loop {
         if let Some(status) = child.try_wait()? {

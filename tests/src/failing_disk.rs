@@ -42,34 +42,34 @@ impl Fault {
 #[derive(Debug)]
 pub struct Patient {
     fault: Fault,
-    at: PathBuf,
+    dir: PathBuf,
     /// `None` for the one that is in memory, and while it is mended.
     volume: Option<Volume>,
 }
 
 impl Patient {
-    /// A new one, below the directory `at`.
+    /// A new one, below the directory `dir`.
     ///
     /// # Errors
     /// When it can't be made.
-    pub fn make(fault: Fault, at: &Path) -> Result<Self> {
+    pub fn make(fault: Fault, dir: &Path) -> Result<Self> {
         const MEBIBYTES: u64 = 64;
-        let disk = at.join("disk");
+        let disk = dir.join("disk");
         fs::create_dir_all(&disk)?;
         let volume = if fault == Fault::FullMemory {
             let mut mount = Command::new("mount");
             run(mount.args(["-t", "tmpfs", "-o", "size=16m", "einmal-disk"]).arg(&disk))?;
             None
         } else {
-            Some(Volume::make(&at.join("image"), MEBIBYTES, &disk)?)
+            Some(Volume::make(&dir.join("image"), MEBIBYTES, &disk)?)
         };
-        Ok(Self { fault, at: at.to_owned(), volume })
+        Ok(Self { fault, dir: dir.to_owned(), volume })
     }
 
     /// Where it is mounted.
     #[must_use]
     pub fn path(&self) -> PathBuf {
-        self.at.join("disk")
+        self.dir.join("disk")
     }
 
     fn ballast(&self) -> PathBuf {
@@ -84,7 +84,7 @@ impl Patient {
         let volume = || self.volume.as_ref().context("no volume");
         match self.fault {
             Fault::Full | Fault::FullMemory => fill(&self.ballast()),
-            Fault::Broken => volume()?.break_down(),
+            Fault::Broken => volume()?.break_device(),
             Fault::ReadOnly => volume()?.make_read_only(),
         }
     }
@@ -98,7 +98,7 @@ impl Patient {
             Fault::Full | Fault::FullMemory => fs::remove_file(self.ballast())?,
             Fault::Broken | Fault::ReadOnly => {
                 self.volume.take().context("no volume")?.unmount()?;
-                self.volume = Some(Volume::of(&self.at.join("image"), &self.path())?);
+                self.volume = Some(Volume::open(&self.dir.join("image"), &self.path())?);
             }
         }
         Ok(())

@@ -24,7 +24,7 @@ use crate::log_broker::id_of;
 pub use crate::running::{PATIENCE, until};
 use crate::trial::wait_for_all;
 
-const REQUEST: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A topic, and the one group that reads it, which bears its name.
 #[allow(missing_debug_implementations, reason = "the client has none")]
@@ -177,14 +177,14 @@ impl Topic {
         self.produce_with(&self.client(), numbers, "")
     }
 
-    /// The same with a client of these settings, and with `more` at the end of each payload.
+    /// The same with a client of these settings, and with `suffix` at the end of each payload.
     ///
     /// # Errors
     /// When one does not arrive.
-    pub fn produce_with(&self, client: &ClientConfig, numbers: Range<usize>, more: &str) -> Result<()> {
+    pub fn produce_with(&self, client: &ClientConfig, numbers: Range<usize>, suffix: &str) -> Result<()> {
         let (producer, failures) = producer(client)?;
         for number in numbers {
-            send(&producer, &self.name, i32::try_from(number % self.partitions)?, number, more)?;
+            send(&producer, &self.name, i32::try_from(number % self.partitions)?, number, suffix)?;
         }
         producer.flush(PATIENCE)?;
         let failed = failures.load(Ordering::SeqCst);
@@ -209,9 +209,9 @@ impl Topic {
         list.add_partition_range(&self.name, 0, i32::try_from(self.partitions)? - 1);
         let started = SystemClock.monotonic();
         let list = loop {
-            match self.observer.committed_offsets(list.clone(), REQUEST) {
+            match self.observer.committed_offsets(list.clone(), REQUEST_TIMEOUT) {
                 // A broker that has just started is still looking for who keeps this group.
-                Err(error) if is_not_coordinator(&error) && SystemClock.monotonic() - started < REQUEST => {
+                Err(error) if is_not_coordinator(&error) && SystemClock.monotonic() - started < REQUEST_TIMEOUT => {
                     std::thread::sleep(Duration::from_millis(20));
                 }
                 other => break other?,
@@ -229,7 +229,7 @@ impl Topic {
     /// # Errors
     /// When the broker does not tell.
     pub fn bounds(&self, partition: i32) -> Result<(usize, usize)> {
-        let (low, high) = self.observer.fetch_watermarks(&self.name, partition, REQUEST)?;
+        let (low, high) = self.observer.fetch_watermarks(&self.name, partition, REQUEST_TIMEOUT)?;
         Ok((usize::try_from(low)?, usize::try_from(high)?))
     }
 }
@@ -241,7 +241,7 @@ fn is_not_coordinator(error: &KafkaError) -> bool {
 /// What the admin's calls may take.
 #[must_use]
 pub fn options() -> AdminOptions {
-    AdminOptions::new().request_timeout(Some(REQUEST)).operation_timeout(Some(REQUEST))
+    AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT)).operation_timeout(Some(REQUEST_TIMEOUT))
 }
 
 fn client(brokers: &str) -> ClientConfig {
@@ -251,8 +251,8 @@ fn client(brokers: &str) -> ClientConfig {
 }
 
 /// A producer that keeps the order of each partition, and the count of what the broker did not take.
-fn producer(client: &ClientConfig) -> Result<(ThreadedProducer<Failures>, Arc<AtomicUsize>)> {
-    let failures = Failures::default();
+fn producer(client: &ClientConfig) -> Result<(ThreadedProducer<FailureCounter>, Arc<AtomicUsize>)> {
+    let failures = FailureCounter::default();
     let count = Arc::clone(&failures.0);
     let mut client = client.clone();
     // Else a batch that is sent again, as to a topic that was just made, comes behind the next one.
@@ -262,11 +262,11 @@ fn producer(client: &ClientConfig) -> Result<(ThreadedProducer<Failures>, Arc<At
 
 /// Counts what the broker did not take.
 #[derive(Default)]
-struct Failures(Arc<AtomicUsize>);
+struct FailureCounter(Arc<AtomicUsize>);
 
-impl ClientContext for Failures {}
+impl ClientContext for FailureCounter {}
 
-impl ProducerContext for Failures {
+impl ProducerContext for FailureCounter {
     type DeliveryOpaque = ();
 
     fn delivery(&self, result: &DeliveryResult<'_>, (): ()) {
@@ -343,13 +343,13 @@ pub fn send<C: ProducerContext<DeliveryOpaque = ()>>(
     topic: &str,
     partition: i32,
     number: usize,
-    more: &str,
+    suffix: &str,
 ) -> Result<()> {
     let (id, text) = (id_of(number), number.to_string());
     let headers = OwnedHeaders::new()
         .insert(Header { key: "message-id", value: Some(&id) })
         .insert(Header { key: "number", value: Some(&text) });
-    let payload = format!("payload of {id}{more}");
+    let payload = format!("payload of {id}{suffix}");
     push(producer, BaseRecord::to(topic).partition(partition).key(&id).payload(&payload).headers(headers))
 }
 

@@ -68,13 +68,13 @@ impl OwnBroker {
         let directory = einmal_services::server_folder()?;
         let (port, controller) = (free_port()?, free_port()?);
         let proxy = Proxy::start(format!("127.0.0.1:{port}")).await?;
-        let more = secure.map(Secure::listeners).unwrap_or_default();
+        let extra_listeners = secure.map(Secure::listeners).unwrap_or_default();
         let protocols = secure.map_or("", |_| Secure::PROTOCOLS);
         let mut lines = vec![
             "node.id=1".to_owned(),
             "process.roles=broker,controller".to_owned(),
-            format!("listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}{more}"),
-            format!("advertised.listeners=PLAINTEXT://{}{more}", proxy.address()),
+            format!("listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}{extra_listeners}"),
+            format!("advertised.listeners=PLAINTEXT://{}{extra_listeners}", proxy.address()),
             "controller.listener.names=CONTROLLER".to_owned(),
             format!("listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT{protocols}"),
             format!("controller.quorum.voters=1@127.0.0.1:{controller}"),
@@ -109,16 +109,16 @@ impl OwnBroker {
             let field = bytes.get(from..from + len).context("no such batch")?;
             anyhow::Ok(field.iter().fold(0_u64, |number, byte| number << 8 | u64::from(*byte)))
         };
-        let mut at = 0;
+        let mut position = 0;
         loop {
-            let (first, len) = (number(&bytes, at, 8)?, number(&bytes, at + 8, 4)?);
-            let (last, next) = (first + number(&bytes, at + 23, 4)?, at + 12 + usize::try_from(len)?);
+            let (first, len) = (number(&bytes, position, 8)?, number(&bytes, position + 8, 4)?);
+            let (last, next) = (first + number(&bytes, position + 23, 4)?, position + 12 + usize::try_from(len)?);
             if last >= offset {
                 // In its last record.
                 *bytes.get_mut(next - 2).context("no such batch")? ^= 1;
                 return Ok(fs::write(&segment, bytes)?);
             }
-            at = next;
+            position = next;
         }
     }
 

@@ -30,7 +30,7 @@ impl Resource<'_> {
     /// # Errors
     /// When the broker refuses.
     pub fn show_only(self, broker: SocketAddr) -> Result<()> {
-        self.ask(broker, CREATE)
+        self.send_request(broker, CREATE)
     }
 
     /// Takes that back: all may do everything.
@@ -38,11 +38,11 @@ impl Resource<'_> {
     /// # Errors
     /// When the broker refuses.
     pub fn open(self, broker: SocketAddr) -> Result<()> {
-        self.ask(broker, DELETE)
+        self.send_request(broker, DELETE)
     }
 
     /// Version 1 of both requests has the same fields: of what is made, or of what is found to be deleted.
-    fn ask(self, broker: SocketAddr, request: i16) -> Result<()> {
+    fn send_request(self, broker: SocketAddr, request: i16) -> Result<()> {
         let (kind, name) = match self {
             Self::Topic(name) => (2, name),
             Self::Group(name) => (3, name),
@@ -62,11 +62,11 @@ impl Resource<'_> {
         stream.write_all(&body)?;
         let mut len = [0; 4];
         stream.read_exact(&mut len).context("no answer")?;
-        let mut answer = vec![0; usize::try_from(u32::from_be_bytes(len))?];
-        stream.read_exact(&mut answer)?;
+        let mut response = vec![0; usize::try_from(u32::from_be_bytes(len))?];
+        stream.read_exact(&mut response)?;
         // Behind the number of the request, a time and a count.
-        let error = answer.get(12..14);
-        ensure!(error == Some(&[0, 0]), "the rights of {self:?} were not changed: {answer:?}");
+        let error = response.get(12..14);
+        ensure!(error == Some(&[0, 0]), "the rights of {self:?} were not changed: {response:?}");
         Ok(())
     }
 }

@@ -35,14 +35,14 @@ impl Secure {
             mutual: free_port()?,
             sasl: free_port()?,
         };
-        for (name, by) in [
+        for (name, issuer) in [
             ("authority", None),
             ("broker", Some("authority")),
             ("client", Some("authority")),
             ("stranger", None),
             ("stranger-client", Some("stranger")),
         ] {
-            secure.certify(name, by)?;
+            secure.certify(name, issuer)?;
         }
         // What Kafka takes as a key store: the key, and its certificate.
         let both = [secure.file("broker.key"), secure.file("broker.pem")].map(fs::read_to_string);
@@ -51,20 +51,20 @@ impl Secure {
         Ok(secure)
     }
 
-    fn certify(&self, name: &str, by: Option<&str>) -> Result<()> {
+    fn certify(&self, name: &str, issuer: Option<&str>) -> Result<()> {
         let mut command = Command::new("openssl");
         command.args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-noenc"]);
         command.args(["-days", "2", "-subj", &format!("/CN={name}")]);
         command.arg("-keyout").arg(self.file(&format!("{name}.key")));
         command.arg("-out").arg(self.file(&format!("{name}.pem")));
-        if let Some(by) = by {
-            command.arg("-CA").arg(self.file(&format!("{by}.pem")));
-            command.arg("-CAkey").arg(self.file(&format!("{by}.key")));
+        if let Some(issuer) = issuer {
+            command.arg("-CA").arg(self.file(&format!("{issuer}.pem")));
+            command.arg("-CAkey").arg(self.file(&format!("{issuer}.key")));
             command.args(["-addext", "basicConstraints=critical,CA:FALSE"]);
             command.args(["-addext", "subjectAltName=IP:127.0.0.1"]);
         }
-        let done = command.stdin(Stdio::null()).output().context("openssl")?;
-        ensure!(done.status.success(), "no certificate: {}", String::from_utf8_lossy(&done.stderr));
+        let output = command.stdin(Stdio::null()).output().context("openssl")?;
+        ensure!(output.status.success(), "no certificate: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     }
 
@@ -82,8 +82,8 @@ impl Secure {
 
     /// The listeners by name, as the broker's settings want them.
     pub(crate) fn listeners(&self) -> String {
-        let of = |name: &str, port: u16| format!(",{name}://127.0.0.1:{port}");
-        [of("TLS", self.tls), of("MUTUAL", self.mutual), of("SASL", self.sasl)].concat()
+        let listener = |name: &str, port: u16| format!(",{name}://127.0.0.1:{port}");
+        [listener("TLS", self.tls), listener("MUTUAL", self.mutual), listener("SASL", self.sasl)].concat()
     }
 
     /// What each listener speaks.
@@ -92,12 +92,12 @@ impl Secure {
     /// The broker's further settings.
     pub(crate) fn lines(&self) -> Vec<String> {
         let modules = "org.apache.kafka.common.security";
-        let at = |name: &str| self.file(name).display().to_string();
+        let path = |name: &str| self.file(name).display().to_string();
         vec![
             "ssl.keystore.type=PEM".to_owned(),
-            format!("ssl.keystore.location={}", at("broker.store")),
+            format!("ssl.keystore.location={}", path("broker.store")),
             "ssl.truststore.type=PEM".to_owned(),
-            format!("ssl.truststore.location={}", at("authority.pem")),
+            format!("ssl.truststore.location={}", path("authority.pem")),
             "listener.name.mutual.ssl.client.auth=required".to_owned(),
             "listener.name.sasl.sasl.enabled.mechanisms=SCRAM-SHA-512,PLAIN".to_owned(),
             format!(
@@ -141,16 +141,16 @@ impl Secure {
 
     /// Makes `client` trust what this authority vouches for: `authority`, or `stranger`.
     pub fn trusting(&self, client: &mut ClientConfig, authority: &str) {
-        client.set("ssl.ca.location", shown(&self.file(&format!("{authority}.pem"))));
+        client.set("ssl.ca.location", path_string(&self.file(&format!("{authority}.pem"))));
     }
 
     /// Gives `client` a certificate: of `client`, or of `stranger-client`.
     pub fn as_client(&self, client: &mut ClientConfig, name: &str) {
-        client.set("ssl.certificate.location", shown(&self.file(&format!("{name}.pem"))));
-        client.set("ssl.key.location", shown(&self.file(&format!("{name}.key"))));
+        client.set("ssl.certificate.location", path_string(&self.file(&format!("{name}.pem"))));
+        client.set("ssl.key.location", path_string(&self.file(&format!("{name}.key"))));
     }
 }
 
-fn shown(path: &Path) -> String {
+fn path_string(path: &Path) -> String {
     path.display().to_string()
 }

@@ -37,7 +37,7 @@ pub fn id_of(number: usize) -> String {
 
 /// Whether a later message repeats the one with this id.
 #[must_use]
-pub fn is_repeated(id: &str) -> bool {
+pub fn has_duplicate(id: &str) -> bool {
     let number = id.strip_prefix('m').and_then(|number| number.parse::<usize>().ok());
     // No repeat of an original is further away.
     number.is_some_and(|number| (number + 1..=2 * number + 1).any(|later| id_of(later) == id))
@@ -89,31 +89,31 @@ impl LogBroker {
 
 #[async_trait]
 impl Source for LogBroker {
-    type Ack = Written;
+    type Ack = NoOpAck;
 
-    async fn next(&mut self) -> Option<Incoming<Written>> {
+    async fn next(&mut self) -> Option<Incoming<NoOpAck>> {
         let delivery = delivery(self.numbers.find(|number| !self.settled.contains_key(number))?);
-        Some(Incoming { delivery, assignment: Assignment::default(), ack: Written })
+        Some(Incoming { delivery, assignment: Assignment::default(), ack: NoOpAck })
     }
 }
 
-/// Settling is what [`Watched`] writes down, and nothing more.
+/// Settling is what [`ObservedSource`] writes down, and nothing more.
 #[derive(Debug)]
-pub struct Written;
+pub struct NoOpAck;
 
-impl Ack for Written {
+impl Ack for NoOpAck {
     fn settle(self) {}
 }
 
 /// A source whose settles are written down, and at whose settles the process may be killed.
 #[derive(Debug)]
-pub struct Watched<S> {
+pub struct ObservedSource<S> {
     source: S,
     settled: Arc<Lines>,
     killer: Arc<Killer>,
 }
 
-impl<S> Watched<S> {
+impl<S> ObservedSource<S> {
     /// Watches `source`.
     ///
     /// # Errors
@@ -124,20 +124,20 @@ impl<S> Watched<S> {
 }
 
 #[async_trait]
-impl<S: Source> Source for Watched<S> {
-    type Ack = WatchedAck<S::Ack>;
+impl<S: Source> Source for ObservedSource<S> {
+    type Ack = ObservedAck<S::Ack>;
 
     async fn next(&mut self) -> Option<Incoming<Self::Ack>> {
         let Incoming { delivery, assignment, ack } = self.source.next().await?;
         let number = number_of(&delivery).unwrap_or(usize::MAX);
         let (settled, killer) = (Arc::clone(&self.settled), Arc::clone(&self.killer));
-        Some(Incoming { delivery, assignment, ack: WatchedAck { ack, number, settled, killer } })
+        Some(Incoming { delivery, assignment, ack: ObservedAck { ack, number, settled, killer } })
     }
 }
 
-/// See [`Watched`].
+/// See [`ObservedSource`].
 #[derive(Debug)]
-pub struct WatchedAck<A> {
+pub struct ObservedAck<A> {
     ack: A,
     number: usize,
     settled: Arc<Lines>,
@@ -145,7 +145,7 @@ pub struct WatchedAck<A> {
 }
 
 #[async_trait]
-impl<A: Ack> Ack for WatchedAck<A> {
+impl<A: Ack> Ack for ObservedAck<A> {
     fn settle(self) {
         self.killer.pass(Point::BeforeSettle);
         // A line that fails is a message that looks unsettled.
@@ -161,9 +161,9 @@ impl<A: Ack> Ack for WatchedAck<A> {
 
 /// The log's dead letters, on a file too.
 #[derive(Debug)]
-pub struct FileLetters(Lines);
+pub struct FileDeadLetters(Lines);
 
-impl FileLetters {
+impl FileDeadLetters {
     /// Opens it.
     ///
     /// # Errors
@@ -174,14 +174,14 @@ impl FileLetters {
 }
 
 #[async_trait]
-impl DeadLetters for FileLetters {
-    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
-        let payload = letter.delivery.payload().map(|payload| String::from_utf8_lossy(payload));
+impl DeadLetters for FileDeadLetters {
+    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
+        let payload = dead_letter.delivery.payload().map(|payload| String::from_utf8_lossy(payload));
         let line = json!({
-            "reason": letter.reason.code(),
-            "id": letter.key.as_ref().map(|key| key.id().as_str()),
+            "reason": dead_letter.reason.code(),
+            "id": dead_letter.key.as_ref().map(|key| key.id().as_str()),
             "payload": payload,
-            "attempts": letter.attempts,
+            "attempts": dead_letter.attempts,
         });
         let pushed = self.0.push(&line.to_string());
         pushed.map_err(|error| DeadLetterError::new("the file failed").with_source(error))

@@ -63,20 +63,20 @@ impl FromStr for Point {
 /// Kills this process when a point is passed for the n-th time.
 #[derive(Debug)]
 pub struct Killer {
-    at: Option<Point>,
-    left: AtomicI64,
+    point: Option<Point>,
+    remaining: AtomicI64,
 }
 
 impl Killer {
-    /// At the `nth` time, from 1, that `at` is passed; never when `at` is `None`.
+    /// At the `nth` time, from 1, that `point` is passed; never when `point` is `None`.
     #[must_use]
-    pub const fn new(at: Option<Point>, nth: i64) -> Self {
-        Self { at, left: AtomicI64::new(nth) }
+    pub const fn new(point: Option<Point>, nth: i64) -> Self {
+        Self { point, remaining: AtomicI64::new(nth) }
     }
 
     /// Passes a point. Does not return when it is the one.
     pub fn pass(&self, point: Point) {
-        if self.at == Some(point) && self.left.fetch_sub(1, Ordering::SeqCst) == 1 {
+        if self.point == Some(point) && self.remaining.fetch_sub(1, Ordering::SeqCst) == 1 {
             die();
         }
     }

@@ -9,11 +9,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
-use crate::log_broker::is_repeated;
+use crate::log_broker::has_duplicate;
 use crate::witness::{Lines, Place};
 
 /// How often it may die: twice among others, and then alone up to the policy's limit.
-pub const DEATHS: usize = 2 + 5;
+pub const EXPECTED_CRASHES: usize = 2 + 5;
 
 /// How a handler ends its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ impl Death {
 
     /// What the process says about it last.
     #[must_use]
-    pub const fn last_words(self) -> &'static str {
+    pub const fn stderr_marker(self) -> &'static str {
         match self {
             Self::Abort => "",
             Self::StackOverflow => "has overflowed its stack",
@@ -48,7 +48,7 @@ impl Death {
         match self {
             Self::Abort => {}
             Self::StackOverflow => {
-                black_box(descend(0));
+                black_box(recurse(0));
             }
             Self::OutOfMemory => {
                 black_box(Vec::<u8>::with_capacity(1 << 62));
@@ -68,12 +68,12 @@ impl FromStr for Death {
 }
 
 #[inline(never)]
-fn descend(depth: u64) -> u64 {
+fn recurse(depth: u64) -> u64 {
     let frame = black_box([depth; 512]);
     if depth == u64::MAX {
         return depth;
     }
-    descend(depth + 1) ^ black_box(frame).iter().sum::<u64>()
+    recurse(depth + 1) ^ black_box(frame).iter().sum::<u64>()
 }
 
 /// The handlers that run in this process, and the one among them that will end it.
@@ -82,40 +82,40 @@ pub struct Poison {
     poison: Option<(String, Death)>,
     running: AtomicUsize,
     /// It has started, and is to die among others.
-    wants_company: AtomicBool,
+    needs_concurrent_handlers: AtomicBool,
     deaths: Lines,
 }
 
 /// A handler that runs.
 #[derive(Debug)]
-pub struct Runs<'a>(&'a AtomicUsize);
+pub struct RunningGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Runs<'_> {
+impl Drop for RunningGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
 /// So many others run when it dies in company.
-pub const COMPANY: usize = 2;
+pub const CONCURRENT_HANDLERS: usize = 2;
 
 impl Poison {
     /// What the place says: as a rule there is none.
     ///
     /// # Errors
     /// When its files can't be read or opened.
-    pub fn at(place: &Place) -> Result<Self> {
+    pub fn from_dir(place: &Place) -> Result<Self> {
         Ok(Self {
             poison: read(&place.poison())?,
             running: AtomicUsize::new(0),
-            wants_company: AtomicBool::new(false),
+            needs_concurrent_handlers: AtomicBool::new(false),
             deaths: Lines::append_to(&place.deaths())?,
         })
     }
 
     /// Whether there is one.
     #[must_use]
-    pub const fn is_there(&self) -> bool {
+    pub const fn is_configured(&self) -> bool {
         self.poison.is_some()
     }
 
@@ -124,19 +124,19 @@ impl Poison {
     ///
     /// # Errors
     /// When that can't be written down.
-    pub async fn runs(&self, id: &str, attempt: u32) -> std::io::Result<Runs<'_>> {
+    pub async fn enter_handler(&self, id: &str, attempt: u32) -> std::io::Result<RunningGuard<'_>> {
         const TICK: Duration = Duration::from_millis(2);
         self.running.fetch_add(1, Ordering::SeqCst);
-        let runs = Runs(&self.running);
+        let guard = RunningGuard(&self.running);
         let Some((_, death)) = self.poison.as_ref().filter(|(poison, _)| poison == id) else {
-            return Ok(runs);
+            return Ok(guard);
         };
-        self.wants_company.store(attempt <= 2, Ordering::SeqCst);
+        self.needs_concurrent_handlers.store(attempt <= 2, Ordering::SeqCst);
         let mut others = 0;
         // Alone it gives the others time to come, against the rule.
         for tick in 0.. {
             others = others.max(self.running.load(Ordering::SeqCst) - 1);
-            if if attempt > 2 { tick == 50 } else { others >= COMPANY } {
+            if if attempt > 2 { tick == 50 } else { others >= CONCURRENT_HANDLERS } {
                 break;
             }
             tokio::time::sleep(TICK).await;
@@ -148,8 +148,8 @@ impl Poison {
     /// What a handler of `id` does before it ends: beside the poison that wants company it doesn't. Two that take
     /// turns would else never run at once; and a process can take long to die, and would have nobody left for
     /// the poison's next death. Whose repeat another can wait for does end.
-    pub async fn wait_for_death(&self, id: &str) {
-        if self.wants_company.load(Ordering::SeqCst) && !is_repeated(id) {
+    pub async fn wait_for_crash(&self, id: &str) {
+        if self.needs_concurrent_handlers.load(Ordering::SeqCst) && !has_duplicate(id) {
             std::future::pending::<()>().await;
         }
     }

@@ -21,14 +21,14 @@ pub const PATIENCE: Duration = Duration::from_secs(120);
 ///
 /// # Errors
 /// When it never comes, or can't be looked at.
-pub async fn until(what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+pub async fn until(description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
     let wait = async {
         while !condition()? {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         Ok(())
     };
-    tokio::time::timeout(PATIENCE, wait).await.with_context(|| format!("never came: {what}"))?
+    tokio::time::timeout(PATIENCE, wait).await.with_context(|| format!("never came: {description}"))?
 }
 
 /// How often a test looks at what takes a while to look at.
@@ -37,7 +37,7 @@ pub const LOOK: Duration = Duration::from_millis(20);
 /// A count on its way. It may take any time, for a machine can be busy; but it may not stand still for [`PATIENCE`].
 #[derive(Debug)]
 pub struct Progress<'a> {
-    what: &'a str,
+    description: &'a str,
     all: usize,
     last: Option<usize>,
     since: Duration,
@@ -46,8 +46,8 @@ pub struct Progress<'a> {
 impl<'a> Progress<'a> {
     /// Of what shall come to `all`.
     #[must_use]
-    pub fn new(what: &'a str, all: usize) -> Self {
-        Self { what, all, last: None, since: SystemClock.monotonic() }
+    pub fn new(description: &'a str, all: usize) -> Self {
+        Self { description, all, last: None, since: SystemClock.monotonic() }
     }
 
     /// Whether it has come there.
@@ -58,8 +58,8 @@ impl<'a> Progress<'a> {
         if self.last != Some(now) {
             (self.last, self.since) = (Some(now), SystemClock.monotonic());
         }
-        let still = SystemClock.monotonic() - self.since;
-        ensure!(still < PATIENCE, "{}: it stays at {now}, and does not come to {}", self.what, self.all);
+        let stalled_for = SystemClock.monotonic() - self.since;
+        ensure!(stalled_for < PATIENCE, "{}: it stays at {now}, and does not come to {}", self.description, self.all);
         Ok(now == self.all)
     }
 }
@@ -185,9 +185,9 @@ impl<W: Works> Running<W> {
     ///
     /// # Errors
     /// When it ends by itself, or the condition never comes.
-    pub async fn until(&self, what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
-        until(what, || {
-            ensure!(!self.work.is_finished(), "the worker ended by itself before {what}");
+    pub async fn until(&self, description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+        until(description, || {
+            ensure!(!self.work.is_finished(), "the worker ended by itself before {description}");
             condition()
         })
         .await

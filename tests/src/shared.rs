@@ -146,13 +146,13 @@ impl Shared {
         ensure!(again == 0, "{again} effects came again after their outcome was stored");
         let sql = format!("SELECT id, pid, fence FROM {}.ledger ORDER BY fence", self.schema);
         let rows = self.client.query(&sql, &[]).await?;
-        let (mut found, mut by_the_living, mut doubled) = (HashSet::new(), HashMap::new(), 0);
+        let (mut found, mut last_fence_of_survivors, mut doubled) = (HashSet::new(), HashMap::new(), 0);
         for row in &rows {
             let (id, pid, fence): (String, i64, i64) = (row.get(0), row.get(1), row.get(2));
             if !self.killed.contains(&u32::try_from(pid)?) {
                 // A fence is the server's time of the claim, in microseconds.
-                let since = by_the_living.insert(id.clone(), fence).map(|before| fence - before);
-                let lapsed = since.is_none_or(|since| since >= HELD);
+                let since = last_fence_of_survivors.insert(id.clone(), fence).map(|before| fence - before);
+                let lapsed = since.is_none_or(|since| since >= MIN_CLAIM_MICROS);
                 ensure!(lapsed, "{id} has two effects, {since:?} µs apart, and no death explains them");
             }
             doubled += usize::from(!found.insert(id));
@@ -167,7 +167,7 @@ impl Shared {
 /// Whoever is killed holds its keys for as long.
 pub const LEASE: Duration = Duration::from_secs(2);
 /// Half the lease, in microseconds: no holder lets go of it earlier by itself.
-const HELD: i64 = 1_000_000;
+const MIN_CLAIM_MICROS: i64 = 1_000_000;
 const TICK: Duration = Duration::from_millis(5);
 /// Debian's package `faketime` has it.
 pub const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";

@@ -229,31 +229,31 @@ impl Trial {
     }
 
     /// Fails unless every id has one row, every delivery is settled, and no more runs were made than the
-    /// `cut_off` ones explain.
+    /// `interrupted` ones explain.
     ///
     /// # Errors
     /// See above.
-    pub fn all_done_once(&self, cut_off: usize) -> Result<()> {
-        self.all_done_once_but(&[], cut_off)
+    pub fn all_done_once(&self, interrupted: usize) -> Result<()> {
+        self.all_done_once_except(&[], interrupted)
     }
 
     /// The same but for ids that were given up, and are settled without a row.
     ///
     /// # Errors
     /// See above.
-    pub fn all_done_once_but(&self, given_up: &[&str], cut_off: usize) -> Result<()> {
+    pub fn all_done_once_except(&self, dead_lettered: &[&str], interrupted: usize) -> Result<()> {
         let rows = self.rows()?;
         let mut ids = self.ids();
-        ids.retain(|id| !given_up.contains(&id.as_str()));
+        ids.retain(|id| !dead_lettered.contains(&id.as_str()));
         ensure!(rows.keys().cloned().collect::<HashSet<_>>() == ids, "lost or made up");
         ensure!(rows.values().all(|count| *count == 1), "doubled");
         let settled = self.place.read_settled()?.len();
         ensure!(settled == self.messages, "{settled} of {} were settled", self.messages);
         let starts = self.place.read_starts()?;
         let claims: HashSet<(&str, u64)> = starts.iter().map(|s| (s.id.as_str(), s.fence)).collect();
-        let most = ids.len() + cut_off;
+        let expected_runs = ids.len() + interrupted;
         let runs = claims.len();
-        ensure!(runs == most, "{runs} runs, of which deaths explain {most}: {:?}", repeated(&starts));
+        ensure!(runs == expected_runs, "{runs} runs, of which deaths explain {expected_runs}: {:?}", repeated(&starts));
         self.no_settled_message_is_in(&starts)
     }
 }
@@ -272,17 +272,17 @@ fn repeated(starts: &[Start]) -> BTreeMap<&str, Vec<(u32, u64)>> {
 ///
 /// # Errors
 /// When the worker ends before it, or the condition never comes or can't be looked at.
-pub fn wait_while(child: &mut Child, what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
-    let come = wait(what, || {
+pub fn wait_while(child: &mut Child, description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+    let result = wait(description, || {
         Ok(condition()? || {
-            ensure!(child.try_wait()?.is_none(), "the worker ended by itself before {what}");
+            ensure!(child.try_wait()?.is_none(), "the worker ended by itself before {description}");
             false
         })
     });
-    if come.is_err() {
+    if result.is_err() {
         child.kill()?;
     }
-    come
+    result
 }
 
 /// Waits until a worker has brought a count to `all`, for as long as it moves; kills it when it stands still.
@@ -291,13 +291,13 @@ pub fn wait_while(child: &mut Child, what: &str, mut condition: impl FnMut() -> 
 /// When the worker ends before, or the count stands still or can't be read.
 pub fn wait_for_all(
     child: &mut Child,
-    what: &str,
+    description: &str,
     all: usize,
     mut count: impl FnMut() -> Result<usize>,
 ) -> Result<()> {
-    let mut progress = Progress::new(what, all);
+    let mut progress = Progress::new(description, all);
     while !progress.is_all(count()?)? {
-        ensure!(child.try_wait()?.is_none(), "the worker ended by itself before all was {what}");
+        ensure!(child.try_wait()?.is_none(), "the worker ended by itself before all was {description}");
         std::thread::sleep(LOOK);
     }
     Ok(())
@@ -307,11 +307,11 @@ pub fn wait_for_all(
 ///
 /// # Errors
 /// When it never comes or can't be looked at.
-pub fn wait(what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+pub fn wait(description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
     const TICK: Duration = Duration::from_millis(2);
     let started = SystemClock.monotonic();
     while !condition()? {
-        ensure!(SystemClock.monotonic() - started < PATIENCE, "never came: {what}");
+        ensure!(SystemClock.monotonic() - started < PATIENCE, "never came: {description}");
         std::thread::sleep(TICK);
     }
     Ok(())

@@ -166,11 +166,11 @@ impl Place {
     /// When they can't be read.
     pub fn read_starts(&self) -> Result<Vec<Start>> {
         let start = |line: &String| {
-            let mut words = line.split(' ');
+            let mut fields = line.split(' ');
             Some(Start {
-                id: words.next()?.to_owned(),
-                pid: words.next()?.parse().ok()?,
-                fence: words.next()?.parse().ok()?,
+                id: fields.next()?.to_owned(),
+                pid: fields.next()?.parse().ok()?,
+                fence: fields.next()?.parse().ok()?,
             })
         };
         Ok(lines(&self.starts())?.iter().filter_map(start).collect())
@@ -183,9 +183,9 @@ impl Place {
     pub fn read_settled(&self) -> Result<HashMap<usize, u32>> {
         let mut settled = HashMap::new();
         for line in lines(&self.settled())? {
-            let mut words = line.split(' ');
+            let mut fields = line.split(' ');
             if let (Some(Ok(number)), Some(Ok(pid))) =
-                (words.next().map(str::parse), words.next().map(str::parse))
+                (fields.next().map(str::parse), fields.next().map(str::parse))
             {
                 settled.entry(number).or_insert(pid);
             }

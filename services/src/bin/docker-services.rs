@@ -16,7 +16,7 @@ use testcontainers::runners::AsyncRunner;
 use testcontainers::{ContainerRequest, GenericImage, ImageExt};
 
 /// The pull comes before; this is the start alone.
-const START: Duration = Duration::from_secs(180);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
 
 fn main() -> ExitCode {
     match run() {
@@ -34,19 +34,19 @@ fn main() -> ExitCode {
 fn run() -> Result<bool> {
     let mut arguments = std::env::args().skip(1);
     let label = arguments.next().context("docker-services LABEL SERVICE=PORT…")?;
-    let wanted = arguments.map(|argument| parse(&argument)).collect::<Result<Vec<_>>>()?;
+    let requested = arguments.map(|argument| parse(&argument)).collect::<Result<Vec<_>>>()?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let mut all = true;
-        for (service, port) in wanted {
+        let mut all_started = true;
+        for (service, port) in requested {
             match start(&label, service, port).await {
                 Ok(id) => println!("{service} {id}"),
                 Err(error) => {
                     eprintln!("error: {service}: {error:#}");
-                    all = false;
+                    all_started = false;
                 }
             }
         }
-        Ok(all)
+        Ok(all_started)
     })
 }
 
@@ -65,16 +65,16 @@ async fn start(label: &str, service: Service, port: u16) -> Result<String> {
 }
 
 fn request(label: &str, service: Service, port: u16) -> Result<ContainerRequest<GenericImage>> {
-    let image = Image::of(service).context("a service without an image")?;
+    let image = Image::for_service(service).context("a service without an image")?;
     // Kafka connects to itself at the address that it tells its clients, so the port is the same inside.
-    let inside = if service == Service::Kafka { port } else { image.port };
+    let container_port = if service == Service::Kafka { port } else { image.port };
     let (message, times) = image.ready;
     let mut request = GenericImage::new(image.name, image.tag)
-        .with_exposed_port(inside.tcp())
+        .with_exposed_port(container_port.tcp())
         .with_wait_for(WaitFor::log(LogWaitStrategy::stdout_or_stderr(message).with_times(times)))
-        .with_mapped_port(port, inside.tcp())
+        .with_mapped_port(port, container_port.tcp())
         .with_label("einmal.services", label)
-        .with_startup_timeout(START)
+        .with_startup_timeout(STARTUP_TIMEOUT)
         // Docker would listen everywhere.
         .with_host_config_modifier(|config| {
             for binding in
@@ -98,7 +98,7 @@ fn environment(service: Service, port: u16) -> Vec<(String, String)> {
         Service::Kafka => {
             // Any other port but the first.
             let controller = if port == 9093 { 9094 } else { 9093 };
-            let own = [
+            let node_settings = [
                 ("NODE_ID", "1".to_owned()),
                 ("PROCESS_ROLES", "broker,controller".to_owned()),
                 ("LISTENERS", format!("PLAINTEXT://:{port},CONTROLLER://:{controller}")),
@@ -108,11 +108,11 @@ fn environment(service: Service, port: u16) -> Vec<(String, String)> {
                 ("CONTROLLER_QUORUM_VOTERS", format!("1@localhost:{controller}")),
                 ("HEAP_OPTS", "-Xmx512m".to_owned()),
             ];
-            let own = own.into_iter().map(|(name, value)| (format!("KAFKA_{name}"), value));
+            let node_settings = node_settings.into_iter().map(|(name, value)| (format!("KAFKA_{name}"), value));
             let shared = KAFKA_SETTINGS.iter().map(|(name, value)| {
                 (format!("KAFKA_{}", name.replace('.', "_").to_uppercase()), (*value).to_owned())
             });
-            return own.chain(shared).collect();
+            return node_settings.chain(shared).collect();
         }
         Service::Postgres => vec![
             ("POSTGRES_USER", "einmal"),
@@ -131,23 +131,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arguments_are_checked() {
+    fn invalid_arguments_are_rejected() {
         assert_eq!(parse("redis=6379").unwrap(), (Service::Redis, 6379));
-        for odd in ["redis", "mysql=1", "redis=70000"] {
-            parse(odd).unwrap_err();
+        for invalid in ["redis", "mysql=1", "redis=70000"] {
+            parse(invalid).unwrap_err();
         }
     }
 
     #[test]
-    fn each_service_can_be_asked_for() {
+    fn each_service_has_a_container_request() {
         for service in Service::ALL {
             let request = request("label", service, 40_000).unwrap();
-            assert_eq!(request.image().name(), Image::of(service).unwrap().name);
+            assert_eq!(request.image().name(), Image::for_service(service).unwrap().name);
         }
     }
 
     #[test]
-    fn kafka_is_told_its_own_address() {
+    fn kafka_advertises_its_mapped_port() {
         let environment = environment(Service::Kafka, 40_000);
         let address = ("KAFKA_ADVERTISED_LISTENERS".to_owned(), "PLAINTEXT://127.0.0.1:40000".to_owned());
         assert!(environment.contains(&address));

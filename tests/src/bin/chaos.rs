@@ -14,12 +14,12 @@ use einmal_tests::chaos::run::{Settings, run};
 use einmal_tests::chaos::{chain, inbox, redis};
 use tracing_subscriber::EnvFilter;
 
-const NONE: &str = "no broker of its own can be had: it needs `cargo xtask services up --from programs`";
+const NO_BROKER: &str = "no broker of its own can be had: it needs `cargo xtask services up --from programs`";
 const NO_REDIS: &str = "no Redis: set EINMAL_REDIS_SERVER, or run `cargo xtask test` with micromamba";
 
 /// Which broker.
 #[derive(Clone, Copy, ValueEnum)]
-enum On {
+enum Target {
     /// Kafka.
     Kafka,
     /// RabbitMQ, with a quorum queue.
@@ -40,7 +40,7 @@ enum On {
 #[derive(Parser)]
 struct Args {
     /// The broker, and the kind of its queue.
-    on: On,
+    target: Target,
     /// How long faults are made. The end comes when everything that was sent is settled.
     #[arg(long, default_value_t = 2)]
     minutes: u64,
@@ -68,34 +68,34 @@ async fn main() -> Result<ExitCode> {
     let worker = std::env::current_exe()?.with_file_name("kill-worker");
     let time = Duration::from_secs(args.minutes * 60);
     let settings = Settings { time, seed, rate: args.rate, worker };
-    let report = match args.on {
-        On::Postgres => {
+    let report = match args.target {
+        Target::Postgres => {
             let settings = Settings { worker: settings.worker.with_file_name("inbox-worker"), ..settings };
             let report =
-                inbox::run(settings, Service::Kafka.address().context(NONE)?).await?.context(NONE)?;
-            return tell(&report, report.ok);
+                inbox::run(settings, Service::Kafka.address().context(NO_BROKER)?).await?.context(NO_BROKER)?;
+            return print_report(&report, report.ok);
         }
-        On::RedisKafka | On::RedisAmqp => {
-            let broker = if matches!(args.on, On::RedisKafka) { Service::Kafka } else { Service::RabbitMq };
+        Target::RedisKafka | Target::RedisAmqp => {
+            let broker = if matches!(args.target, Target::RedisKafka) { Service::Kafka } else { Service::RabbitMq };
             let program = Flavour::Redis.program().context(NO_REDIS)?;
-            let report = redis::run(settings, &program, broker.address().context(NONE)?).await?;
-            return tell(&report, report.ok);
+            let report = redis::run(settings, &program, broker.address().context(NO_BROKER)?).await?;
+            return print_report(&report, report.ok);
         }
-        On::Chain => {
+        Target::Chain => {
             let report = chain::run(settings.worker.with_file_name("outbox-worker"), args.inputs, seed)
                 .await?
-                .context(NONE)?;
-            return tell(&report, report.ok);
+                .context(NO_BROKER)?;
+            return print_report(&report, report.ok);
         }
-        On::Kafka => run(settings, Kafka::start().await?.context(NONE)?).await,
-        On::Quorum => run(settings, RabbitMq::start(Queues::quorum()).await?.context(NONE)?).await,
-        On::Classic => run(settings, RabbitMq::start(Queues::classic()).await?.context(NONE)?).await,
+        Target::Kafka => run(settings, Kafka::start().await?.context(NO_BROKER)?).await,
+        Target::Quorum => run(settings, RabbitMq::start(Queues::quorum()).await?.context(NO_BROKER)?).await,
+        Target::Classic => run(settings, RabbitMq::start(Queues::classic()).await?.context(NO_BROKER)?).await,
     };
     let report = report.with_context(|| format!("chaos with seed {seed}"))?;
-    tell(&report, report.is_ok())
+    print_report(&report, report.is_ok())
 }
 
-fn tell(report: &impl serde::Serialize, is_ok: bool) -> Result<ExitCode> {
+fn print_report(report: &impl serde::Serialize, is_ok: bool) -> Result<ExitCode> {
     println!("{}", serde_json::to_string_pretty(&report)?);
     Ok(if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -16,13 +16,13 @@ use rdkafka::ClientConfig;
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-struct Book {
+struct LedgerHandler {
     kind: String,
     is_rival: bool,
 }
 
-impl Book {
-    fn answer(&self, context: &Context) -> Result<Reply, Failure> {
+impl LedgerHandler {
+    fn result_for(&self, context: &Context) -> Result<Reply, Failure> {
         if self.is_rival && context.delivery().position().partition() > Some(1) {
             return Err(Failure::ignore());
         }
@@ -41,18 +41,18 @@ impl Book {
 }
 
 #[async_trait]
-impl TxHandler<PostgresStore> for Book {
+impl TxHandler<PostgresStore> for LedgerHandler {
     async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
         self.insert(std::slice::from_ref(&context), tx).await?;
-        self.answer(&context)
+        self.result_for(&context)
     }
 }
 
 #[async_trait]
-impl BatchTxHandler<PostgresStore> for Book {
+impl BatchTxHandler<PostgresStore> for LedgerHandler {
     async fn handle(&self, batch: Vec<Context>, tx: &mut PostgresTx) -> Result<Answers, Failure> {
         self.insert(&batch, tx).await?;
-        Ok(batch.iter().map(|context| self.answer(context)).collect())
+        Ok(batch.iter().map(|context| self.result_for(context)).collect())
     }
 }
 
@@ -86,7 +86,7 @@ async fn main() -> Result<()> {
         .policy(policy.build()?)
         .worker(WorkerConfig { lanes, ..WorkerConfig::default() })
         .dead_letters(None);
-    let book = Book { kind: format!("{kind}, {order}"), is_rival: group != topic };
+    let book = LedgerHandler { kind: format!("{kind}, {order}"), is_rival: group != topic };
     let worker = if kind == "batch" {
         builder.build_batch_in_tx(store, book)?
     } else {

@@ -21,7 +21,7 @@ use einmal::{
 };
 use einmal_amqp::{AmqpConfig, AmqpConsumer, AmqpDeadLetters, DeadLetterQueue};
 use einmal_kafka::{DeadLetterTopic, KafkaConfig, KafkaConsumer, KafkaDeadLetters};
-use einmal_tests::log_broker::{FileLetters, LogBroker, Watched, is_rejected};
+use einmal_tests::log_broker::{FileDeadLetters, LogBroker, ObservedSource, is_rejected};
 use einmal_tests::points::{Killer, Point};
 use einmal_tests::poison::Poison;
 use einmal_tests::trial::SCOPE;
@@ -78,9 +78,9 @@ async fn work_on<E: Engine>(args: &[String]) -> Result<()> {
         });
     });
     let store = EmbeddedStore::open(config.build()?).await.context("the store")?;
-    let poison = Poison::at(&place)?;
-    let poisoned = poison.is_there();
-    let handler = Effect {
+    let poison = Poison::from_dir(&place)?;
+    let poisoned = poison.is_configured();
+    let handler = EffectHandler {
         poison,
         strict: effect == "strict",
         stalled: std::fs::read_to_string(place.stalled()).ok(),
@@ -98,19 +98,19 @@ async fn work_on<E: Engine>(args: &[String]) -> Result<()> {
     let from_file = source.parse::<usize>().is_ok();
     if let Some(config) = queue(source)? {
         let inner = AmqpDeadLetters::new(&config, DeadLetterQueue::default())?;
-        settings = settings.dead_letters(WatchedLetters { inner, killer: Arc::clone(&killer) });
+        settings = settings.dead_letters(ObservedDeadLetters { inner, killer: Arc::clone(&killer) });
     } else if (handler.strict || poisoned) && !from_file {
         let (client, _) = client(source)?;
         let inner = KafkaDeadLetters::new(&client, DeadLetterTopic::default())?;
-        settings = settings.dead_letters(WatchedLetters { inner, killer: Arc::clone(&killer) });
+        settings = settings.dead_letters(ObservedDeadLetters { inner, killer: Arc::clone(&killer) });
     } else if poisoned {
-        settings = settings.dead_letters(FileLetters::append_to(&place)?);
+        settings = settings.dead_letters(FileDeadLetters::append_to(&place)?);
     }
     let config = WorkerConfig { lanes, ..WorkerConfig::default() };
-    let job = Job { place, source: source.clone(), config, killer };
+    let setup = WorkerSetup { place, source: source.clone(), config, killer };
     match effect.as_str() {
-        "inbox" | "strict" => job.work(&Idempotent::in_tx(store, handler, settings)?).await,
-        "file" => job.work(&Idempotent::new(store, handler, settings)?).await,
+        "inbox" | "strict" => setup.work(&Idempotent::in_tx(store, handler, settings)?).await,
+        "file" => setup.work(&Idempotent::new(store, handler, settings)?).await,
         other => bail!("there is no effect {other}"),
     }
 }
@@ -131,21 +131,21 @@ fn client(source: &str) -> Result<(ClientConfig, &str)> {
     Ok((client, topic))
 }
 
-struct Job {
+struct WorkerSetup {
     place: Place,
     source: String,
     config: WorkerConfig,
     killer: Arc<Killer>,
 }
 
-impl Job {
+impl WorkerSetup {
     async fn work<E: Engine, H: Run>(self, idempotent: &Idempotent<EmbeddedStore<E>, H>) -> Result<()> {
         let worker = Worker::new(idempotent, self.config)?;
         let summaries = self.place.summaries();
         match self.source.parse() {
             Ok(messages) => {
                 let log = LogBroker::open(&self.place, messages)?;
-                worker.run(Watched::new(log, &self.place, self.killer)?, CancellationToken::new()).await?;
+                worker.run(ObservedSource::new(log, &self.place, self.killer)?, CancellationToken::new()).await?;
             }
             Err(_) => self.consume(&worker).await?,
         }
@@ -200,19 +200,19 @@ impl Job {
             }
             stop.cancel();
         });
-        worker.run(Watched::new(source, &self.place, self.killer)?, shutdown).await?;
+        worker.run(ObservedSource::new(source, &self.place, self.killer)?, shutdown).await?;
         member.close().await?;
         Ok(())
     }
 }
 
 /// Dropped with an id, the handler was.
-struct CutShort {
+struct CancellationGuard {
     cancelled: Arc<Lines>,
     id: Option<String>,
 }
 
-impl Drop for CutShort {
+impl Drop for CancellationGuard {
     fn drop(&mut self) {
         if let Some(id) = &self.id {
             let _ = self.cancelled.push(&format!("{id} {}", std::process::id()));
@@ -221,7 +221,7 @@ impl Drop for CutShort {
 }
 
 /// Writes down that it starts, and then has its effect.
-struct Effect {
+struct EffectHandler {
     poison: Poison,
     strict: bool,
     stalled: Option<String>,
@@ -233,23 +233,23 @@ struct Effect {
     killer: Arc<Killer>,
 }
 
-impl Effect {
+impl EffectHandler {
     /// Fails if it is rejected.
     async fn start(&self, context: &Context) -> Result<(), Failure> {
         self.killer.pass(Point::AfterClaim);
         let (id, fence) = (context.key().id().as_str(), context.fence());
         self.starts.push(&format!("{id} {} {fence}", std::process::id()))?;
-        let _runs = self.poison.runs(id, context.attempt()).await?;
-        let mut cut_short = CutShort { cancelled: Arc::clone(&self.cancelled), id: Some(id.to_owned()) };
+        let _running = self.poison.enter_handler(id, context.attempt()).await?;
+        let mut guard = CancellationGuard { cancelled: Arc::clone(&self.cancelled), id: Some(id.to_owned()) };
         self.killer.pass(Point::InHandler);
         if let Some(pause) = self.pause {
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }
-        self.poison.wait_for_death(id).await;
+        self.poison.wait_for_crash(id).await;
         if self.stalled.as_deref() == Some(id) {
             std::future::pending::<()>().await;
         }
-        cut_short.id = None;
+        guard.id = None;
         if self.strict && is_rejected(id) {
             return Err(Failure::reject("one of those"));
         }
@@ -258,7 +258,7 @@ impl Effect {
 }
 
 #[async_trait]
-impl<E: Engine> TxHandler<EmbeddedStore<E>> for Effect {
+impl<E: Engine> TxHandler<EmbeddedStore<E>> for EffectHandler {
     async fn handle(&self, context: Context, tx: &mut EmbeddedTx) -> Result<Reply, Failure> {
         self.start(&context).await?;
         tx.append("ledger", context.key().id().as_str())?;
@@ -268,7 +268,7 @@ impl<E: Engine> TxHandler<EmbeddedStore<E>> for Effect {
 }
 
 #[async_trait]
-impl Handler for Effect {
+impl Handler for EffectHandler {
     async fn handle(&self, context: Context) -> Result<Reply, Failure> {
         self.start(&context).await?;
         self.effects.push(&format!("{} {}", context.key().id().as_str(), std::process::id()))?;
@@ -279,16 +279,16 @@ impl Handler for Effect {
 
 /// Passes a point before each letter and after it.
 #[derive(Debug)]
-struct WatchedLetters<D> {
+struct ObservedDeadLetters<D> {
     inner: D,
     killer: Arc<Killer>,
 }
 
 #[async_trait]
-impl<D: DeadLetters> DeadLetters for WatchedLetters<D> {
-    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
+impl<D: DeadLetters> DeadLetters for ObservedDeadLetters<D> {
+    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
         self.killer.pass(Point::BeforePublish);
-        self.inner.publish(letter).await?;
+        self.inner.publish(dead_letter).await?;
         self.killer.pass(Point::AfterPublish);
         Ok(())
     }

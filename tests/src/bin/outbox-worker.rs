@@ -101,8 +101,8 @@ async fn main() -> Result<()> {
         }
         Task::Relay { store, brokers, topic: name, step } => {
             let (store, to) = (open(&store).await?, topic(&brokers, &name)?);
-            let dying = Dying { to, step, deliveries: AtomicUsize::new(0) };
-            let relay = Relay::builder(store.clone()).destination("next", dying).build()?;
+            let destination = CrashingDestination { to, step, deliveries: AtomicUsize::new(0) };
+            let relay = Relay::builder(store.clone()).destination("next", destination).build()?;
             let waiting = async || {
                 let counts = store.queue().ok_or_else(|| anyhow::anyhow!("no queue"))?.look().await?;
                 anyhow::Ok(counts.first().map(|counts| counts.waiting))
@@ -127,14 +127,14 @@ fn signal(signal: Signal) {
     let _ = kill_process(getpid(), signal);
 }
 
-struct Dying {
+struct CrashingDestination {
     to: KafkaDestination,
     step: Step,
     deliveries: AtomicUsize,
 }
 
 #[async_trait]
-impl Destination for Dying {
+impl Destination for CrashingDestination {
     fn policy(&self) -> DeliveryPolicy {
         self.to.policy()
     }
@@ -203,7 +203,7 @@ fn kafka(chain: &Chain, topic: &str) -> Result<KafkaWorkerBuilder> {
 }
 
 /// Sends the message's number on.
-fn pass_on(context: &Context) -> Result<i64, Failure> {
+fn forward(context: &Context) -> Result<i64, Failure> {
     let number: i64 = context.json()?;
     context.send(Message::to("next").in_order_of(key_of(number)).json(&number)?)?;
     Ok(number)
@@ -214,7 +214,7 @@ struct First;
 #[async_trait]
 impl BatchTxHandler<PostgresStore> for First {
     async fn handle(&self, batch: Vec<Context>, tx: &mut PostgresTx) -> Result<Answers, Failure> {
-        let numbers = batch.iter().map(pass_on).collect::<Result<Vec<_>, _>>()?;
+        let numbers = batch.iter().map(forward).collect::<Result<Vec<_>, _>>()?;
         tx.execute("INSERT INTO public.first (number) SELECT unnest($1::int8[])", &[&numbers]).await?;
         Ok(batch.iter().map(|_| Ok(Reply::none())).collect())
     }
@@ -225,7 +225,7 @@ struct Second;
 #[async_trait]
 impl TxHandler<FjallStore> for Second {
     async fn handle(&self, context: Context, tx: &mut FjallTx) -> Result<Reply, Failure> {
-        tx.append("second", pass_on(&context)?.to_string())?;
+        tx.append("second", forward(&context)?.to_string())?;
         Ok(Reply::none())
     }
 }

@@ -65,20 +65,20 @@ mod linux {
                     let status = cell::command(program).args(std::env::args_os().skip(1)).status()?;
                     return Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
                 }
-                runs(&store, cycles, seed.unwrap_or_else(rand::random), program)
+                run_all(&store, cycles, seed.unwrap_or_else(rand::random), program)
             }
         }
     }
 
-    fn runs(store: &str, cycles: usize, seed: u64, program: PathBuf) -> Result<ExitCode> {
+    fn run_all(store: &str, cycles: usize, seed: u64, program: PathBuf) -> Result<ExitCode> {
         eprintln!("seed {seed}");
         let cell = Cell::begin()?;
         let (mut reports, mut ok) = (Vec::new(), true);
         let [fsync, flush] = ["fsync", "flush"].map(|class| format!("{store}:{class}"));
-        let few = cycles.div_ceil(4);
+        let control_cycles = cycles.div_ceil(4);
         let plan = [
-            ("control:synced", few, false),
-            ("control:unsynced", few, false),
+            ("control:synced", control_cycles, false),
+            ("control:unsynced", control_cycles, false),
             (&fsync, cycles, false),
             (&fsync, cycles, true),
             (&flush, cycles, false),

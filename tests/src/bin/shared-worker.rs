@@ -42,7 +42,7 @@ async fn main() -> Result<()> {
     let store = PostgresStore::connect(config).await.context("the store")?;
     let (client, connection) = tokio_postgres::connect(postgres, NoTls).await?;
     tokio::spawn(connection);
-    let handler = Book { schema: schema.clone(), client: Arc::new(client) };
+    let handler = LedgerHandler { schema: schema.clone(), client: Arc::new(client) };
 
     let shutdown = CancellationToken::new();
     let stop = shutdown.clone();
@@ -84,15 +84,15 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-struct Book {
+struct LedgerHandler {
     schema: String,
     client: Arc<Client>,
 }
 
 /// Long enough to be cut off in.
-const TAKES: Duration = Duration::from_millis(20);
+const HANDLER_TIME: Duration = Duration::from_millis(20);
 
-impl Book {
+impl LedgerHandler {
     fn insert(&self, table: &str, context: &Context) -> String {
         let (process, fence) = (std::process::id(), context.fence());
         format!("INSERT INTO {}.{table} VALUES ($1, {process}, {fence})", self.schema)
@@ -100,13 +100,13 @@ impl Book {
 
     async fn start(&self, context: &Context) -> Result<(), Failure> {
         self.client.execute(&self.insert("starts", context), &[&context.key().id().as_str()]).await?;
-        tokio::time::sleep(TAKES).await;
+        tokio::time::sleep(HANDLER_TIME).await;
         Ok(())
     }
 }
 
 #[async_trait]
-impl Handler for Book {
+impl Handler for LedgerHandler {
     async fn handle(&self, context: Context) -> Result<Reply, Failure> {
         self.start(&context).await?;
         let id = context.key().id().as_str().to_owned();
@@ -121,7 +121,7 @@ impl Handler for Book {
 }
 
 #[async_trait]
-impl TxHandler<PostgresStore> for Book {
+impl TxHandler<PostgresStore> for LedgerHandler {
     async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
         self.start(&context).await?;
         tx.execute(&self.insert("ledger", &context), &[&context.key().id().as_str()]).await?;

@@ -36,7 +36,7 @@ impl RabbitMq {
     }
 
     /// A look at the queue over a connection of its own: the broker comes and goes.
-    async fn look(&self) -> Result<Queue> {
+    async fn connect(&self) -> Result<Queue> {
         Queue::watch(self.broker.direct(), self.queue.clone(), self.kind.clone()).await
     }
 }
@@ -100,19 +100,19 @@ impl Broker for RabbitMq {
 
     /// All, once nothing waits in the queue.
     async fn done(&self, produced: usize, ledger: &Ledger) -> usize {
-        let left = async { self.look().await?.count(&self.queue).await };
+        let left = async { self.connect().await?.count(&self.queue).await };
         match left.await {
             Ok(0) => ledger.settled(),
             _ => ledger.settled().min(produced.saturating_sub(1)),
         }
     }
 
-    async fn letters(&self) -> Result<Vec<(String, String)>> {
-        let queue = self.look().await?;
+    async fn dead_letters(&self) -> Result<Vec<(String, String)>> {
+        let queue = self.connect().await?;
         queue.until_empty().await.context("messages came back after the last worker had ended")?;
         let arrived = queue.take(&queue.dead_letters()).await?;
-        let ids = arrived.iter().map(|letter| {
-            let headers = letter.properties.headers().as_ref().context("a letter without headers")?;
+        let ids = arrived.iter().map(|dead_letter| {
+            let headers = dead_letter.properties.headers().as_ref().context("a letter without headers")?;
             let header = |name: &str| match headers.inner().get(name) {
                 Some(AMQPValue::LongString(text)) => {
                     Some(String::from_utf8_lossy(text.as_bytes()).into_owned())

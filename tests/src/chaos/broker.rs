@@ -54,5 +54,5 @@ pub trait Broker: Send {
     ///
     /// # Errors
     /// When they can't be read.
-    async fn letters(&self) -> Result<Vec<(String, String)>>;
+    async fn dead_letters(&self) -> Result<Vec<(String, String)>>;
 }

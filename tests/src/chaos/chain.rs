@@ -123,7 +123,7 @@ struct Effects {
 
 impl Effects {
     /// Of `numbers` in the order of their effects.
-    fn of(numbers: &[i64], inputs: i64) -> Result<Self> {
+    fn count(numbers: &[i64], inputs: i64) -> Result<Self> {
         let (distinct, mut last) = (numbers.iter().collect::<HashSet<_>>().len(), HashMap::new());
         let is_late =
             |number: &&i64| last.insert(key_of(**number), **number).is_some_and(|last| last > **number);
@@ -144,15 +144,15 @@ async fn feed(producer: &FutureProducer, topic: &str, numbers: Range<i64>) -> Re
                 .map_err(|(error, _)| error)?,
         );
     }
-    let answers =
+    let results =
         tokio::time::timeout(PATIENCE, try_join_all(sent)).await.context("the inputs are not taken")??;
-    ensure!(answers.iter().all(Result::is_ok), "an input was not taken");
+    ensure!(results.iter().all(Result::is_ok), "an input was not taken");
     Ok(())
 }
 
-async fn cut(proxy: &Proxy, lasts: Duration) {
+async fn cut(proxy: &Proxy, duration: Duration) {
     proxy.set(Direction::ToClient, Flow::Swallow);
-    sleep(lasts).await;
+    sleep(duration).await;
     proxy.cut();
     proxy.resume();
 }
@@ -211,15 +211,15 @@ pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Repo
             Fault::KillFirst | Fault::CutRabbitMq | Fault::KillPostgres | Fault::KillRabbitMq
         );
         reached(if is_early { "first" } else { "third" }, numbers.start + 1).await?;
-        let lasts = Duration::from_millis(random.random_range(200..2000));
+        let duration = Duration::from_millis(random.random_range(200..2000));
         let [first, second, third] = &mut workers;
         match fault {
             Fault::KillFirst => first.replace(|| spawn("first"))?,
             Fault::KillSecond => second.replace(|| spawn("second"))?,
             Fault::KillThird => third.replace(|| spawn("third"))?,
-            Fault::CutKafka => cut(&kafka.proxy, lasts).await,
-            Fault::CutRabbitMq => cut(&rabbitmq.proxy, lasts).await,
-            Fault::CutPostgres => cut(&proxy, lasts).await,
+            Fault::CutKafka => cut(&kafka.proxy, duration).await,
+            Fault::CutRabbitMq => cut(&rabbitmq.proxy, duration).await,
+            Fault::CutPostgres => cut(&proxy, duration).await,
             Fault::KillPostgres => server.kill().and_then(|()| server.start(&[]))?,
             Fault::KillKafka => {
                 kafka.signal(Signal::KILL).and_then(|()| kafka.wait())?;
@@ -247,10 +247,10 @@ pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Repo
     }
     drop(workers);
     let mut links =
-        BTreeMap::from([("second", Effects::of(&appended(fjall.path().to_owned()).await?, inputs)?)]);
+        BTreeMap::from([("second", Effects::count(&appended(fjall.path().to_owned()).await?, inputs)?)]);
     for table in ["first", "third"] {
         let rows = query(&server, &format!("SELECT number FROM public.{table} ORDER BY at")).await?;
-        links.insert(table, Effects::of(&rows.iter().map(|row| row.get(0)).collect::<Vec<_>>(), inputs)?);
+        links.insert(table, Effects::count(&rows.iter().map(|row| row.get(0)).collect::<Vec<_>>(), inputs)?);
     }
     let (ok, delivered_again) =
         (links.values().all(|link| *link == Effects::default()), i64::try_from(records()?)? - inputs);

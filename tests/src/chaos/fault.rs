@@ -30,7 +30,7 @@ pub enum Fault {
 
 impl Fault {
     /// Each as often as it stands here.
-    const DRAWN: [Self; 13] = [
+    const WEIGHTED: [Self; 13] = [
         Self::KillWorker,
         Self::KillWorker,
         Self::KillWorker,
@@ -48,7 +48,7 @@ impl Fault {
 
     /// The next one.
     pub fn draw(random: &mut StdRng) -> Self {
-        let at = random.random_range(0..Self::DRAWN.len());
-        Self::DRAWN.get(at).copied().unwrap_or(Self::KillWorker)
+        let index = random.random_range(0..Self::WEIGHTED.len());
+        Self::WEIGHTED.get(index).copied().unwrap_or(Self::KillWorker)
     }
 }

@@ -109,19 +109,19 @@ pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> 
     query(&server, "CREATE TABLE public.ledger (id text, kind text)").await?;
     let proxy = Proxy::start(format!("127.0.0.1:{}", server.port())).await?;
     let topic = Topic::create(brokers, "chaos", PARTITIONS, &[]).await?;
-    let spawn = |place: usize, random: &mut StdRng| {
+    let spawn = |index: usize, random: &mut StdRng| {
         let mut worker = Command::new(&settings.worker);
         worker
             .arg(format!("postgres://einmal@{}/postgres", proxy.address()))
             .args([&topic.brokers, &topic.name]);
-        worker.args([format!("{}{}", topic.name, if place == 2 { "-rival" } else { "" }), place.to_string()]);
+        worker.args([format!("{}{}", topic.name, if index == 2 { "-rival" } else { "" }), index.to_string()]);
         worker
             .args(["single", "shared", "batch"].choose(random))
             .args(["ordered", "unordered"].choose(random));
         anyhow::Ok(Worker(worker.stdin(Stdio::piped()).spawn()?))
     };
     let mut random = StdRng::seed_from_u64(settings.seed);
-    let mut workers = (0..3).map(|place| spawn(place, &mut random)).collect::<Result<Vec<_>>>()?;
+    let mut workers = (0..3).map(|index| spawn(index, &mut random)).collect::<Result<Vec<_>>>()?;
     let producer = produce(&topic, settings.rate)?;
 
     let (until, mut faults, mut first) =
@@ -136,26 +136,26 @@ pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> 
         }
         sleep(Duration::from_millis(random.random_range(0..3_000))).await;
         *faults.entry(fault).or_default() += 1;
-        let (place, lasts) =
+        let (index, duration) =
             (random.random_range(0..3), sleep(Duration::from_millis(random.random_range(200..4_000))));
-        let worker = workers.get_mut(place).context("no worker")?;
+        let worker = workers.get_mut(index).context("no worker")?;
         ensure!(worker.0.try_wait()?.is_none(), "a worker ended by itself");
         match fault {
-            Fault::KillWorker => *worker = spawn(place, &mut random)?,
+            Fault::KillWorker => *worker = spawn(index, &mut random)?,
             Fault::KillServer => server.kill().and_then(|()| start())?,
             Fault::StopWorker => {
                 kill_process(Pid::from_child(&worker.0), Signal::STOP)?;
-                lasts.await;
+                duration.await;
                 kill_process(Pid::from_child(&worker.0), Signal::CONT)?;
             }
             Fault::StopServer => {
                 server.signal("STOP")?;
-                lasts.await;
+                duration.await;
                 server.signal("CONT")?;
             }
             Fault::Swallow => {
                 proxy.set(Direction::ToClient, Flow::Swallow);
-                lasts.await;
+                duration.await;
                 proxy.cut();
                 proxy.resume();
             }

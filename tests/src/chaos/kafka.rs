@@ -98,11 +98,11 @@ impl Broker for Kafka {
         self.topic.committed().map_or(0, |all| all.iter().sum())
     }
 
-    async fn letters(&self) -> Result<Vec<(String, String)>> {
+    async fn dead_letters(&self) -> Result<Vec<(String, String)>> {
         let arrived = self.topic.read(&format!("{}.dead-letter", self.topic.name))?;
-        let ids = arrived.iter().map(|letter| {
+        let ids = arrived.iter().map(|dead_letter| {
             let header = |name| {
-                let mut headers = letter.headers().into_iter().flat_map(Headers::iter);
+                let mut headers = dead_letter.headers().into_iter().flat_map(Headers::iter);
                 let value = headers.find(|header| header.key == name)?.value?;
                 Some(String::from_utf8_lossy(value).into_owned())
             };

@@ -11,11 +11,11 @@ use crate::witness::{Place, Tail};
 
 /// How a worker's process ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Death {
+pub enum Exit {
     /// By SIGKILL.
     Killed,
     /// In order.
-    InOrder,
+    Graceful,
 }
 
 /// Everything that is known so far.
@@ -30,9 +30,9 @@ pub struct Ledger {
     /// Runs of each id.
     pub runs: HashMap<String, usize>,
     /// Runs that a kill cut off, and those that the worker cut short, by id.
-    pub cut: HashMap<String, usize>,
+    pub interrupted_runs: HashMap<String, usize>,
     /// How many of these a kill cut off.
-    pub cut_by_kills: usize,
+    pub interrupted_by_kills: usize,
     /// In which incarnation an id was first settled.
     settled_in: HashMap<String, usize>,
     settled_numbers: HashSet<usize>,
@@ -42,7 +42,7 @@ pub struct Ledger {
     incarnation: usize,
     started_now: HashMap<String, usize>,
     settled_now: HashSet<String>,
-    cut_short_now: HashMap<String, usize>,
+    cancelled_now: HashMap<String, usize>,
     settles_now: usize,
     /// Whatever is wrong.
     pub violations: Vec<String>,
@@ -62,8 +62,8 @@ impl Ledger {
             cancelled,
             summaries,
             runs: HashMap::new(),
-            cut: HashMap::new(),
-            cut_by_kills: 0,
+            interrupted_runs: HashMap::new(),
+            interrupted_by_kills: 0,
             settled_in: HashMap::new(),
             settled_numbers: HashSet::new(),
             prefix: vec![0; partitions],
@@ -71,7 +71,7 @@ impl Ledger {
             incarnation: 0,
             started_now: HashMap::new(),
             settled_now: HashSet::new(),
-            cut_short_now: HashMap::new(),
+            cancelled_now: HashMap::new(),
             settles_now: 0,
             violations: Vec::new(),
         }
@@ -98,8 +98,8 @@ impl Ledger {
         }
         for line in self.cancelled.more()? {
             let id = line.split(' ').next().context("no id")?.to_owned();
-            *self.cut.entry(id.clone()).or_default() += 1;
-            *self.cut_short_now.entry(id).or_default() += 1;
+            *self.interrupted_runs.entry(id.clone()).or_default() += 1;
+            *self.cancelled_now.entry(id).or_default() += 1;
         }
         for line in self.settled.more()? {
             let number: usize = line.split(' ').next().context("no number")?.parse()?;
@@ -116,40 +116,40 @@ impl Ledger {
     ///
     /// # Errors
     /// When something can't be read.
-    pub async fn after(&mut self, death: Death) -> Result<usize> {
+    pub async fn after(&mut self, exit: Exit) -> Result<usize> {
         self.read()?;
         let store = SledStore::open(SledConfig::new(self.place.store())?).await?;
-        let cut_short = std::mem::take(&mut self.cut_short_now);
-        let mut cut_off = 0;
+        let cancelled_runs = std::mem::take(&mut self.cancelled_now);
+        let mut interrupted = 0;
         for (id, runs) in std::mem::take(&mut self.started_now) {
-            if done(&store, &id).await? {
+            if has_outcome(&store, &id).await? {
                 continue;
             }
-            let left = runs.saturating_sub(cut_short.get(&id).copied().unwrap_or_default());
-            if death == Death::Killed {
-                *self.cut.entry(id).or_default() += left;
-                cut_off += left;
+            let left = runs.saturating_sub(cancelled_runs.get(&id).copied().unwrap_or_default());
+            if exit == Exit::Killed {
+                *self.interrupted_runs.entry(id).or_default() += left;
+                interrupted += left;
             } else if left > 0 {
                 self.violations.push(format!("{id} ran, was not cut short, and left nothing"));
             }
         }
         for id in std::mem::take(&mut self.settled_now) {
-            if !done(&store, &id).await? {
+            if !has_outcome(&store, &id).await? {
                 self.violations.push(format!("{id} is settled and not in the store"));
             }
         }
         store.close().await?;
-        self.summary(death)?;
-        self.cut_by_kills += cut_off;
+        self.summary(exit)?;
+        self.interrupted_by_kills += interrupted;
         self.settles_now = 0;
         self.incarnation += 1;
-        Ok(cut_off)
+        Ok(interrupted)
     }
 
     /// The counters of a worker that ended in order add up, with what it settled too.
-    fn summary(&mut self, death: Death) -> Result<()> {
+    fn summary(&mut self, exit: Exit) -> Result<()> {
         let lines = self.summaries.more()?;
-        if death == Death::Killed {
+        if exit == Exit::Killed {
             return Ok(());
         }
         let counts: serde_json::Value = serde_json::from_str(lines.last().context("no counters")?)?;
@@ -206,23 +206,23 @@ impl Ledger {
             }
         }
         let ids: HashSet<_> = (0..produced).map(id_of).collect();
-        let (rejected, wanted): (HashSet<_>, HashSet<_>) = ids.into_iter().partition(|id| is_rejected(id));
+        let (rejected, expected): (HashSet<_>, HashSet<_>) = ids.into_iter().partition(|id| is_rejected(id));
         Ok(Rows {
-            lost: wanted.iter().filter(|id| !rows.contains_key(*id)).count(),
+            lost: expected.iter().filter(|id| !rows.contains_key(*id)).count(),
             doubled: rows.values().filter(|count| **count > 1).count(),
-            made_up: rows.keys().filter(|id| !wanted.contains(*id)).count(),
-            distinct: wanted.len() + rejected.len(),
+            made_up: rows.keys().filter(|id| !expected.contains(*id)).count(),
+            distinct: expected.len() + rejected.len(),
             rejected,
         })
     }
 
     /// Runs beyond the first of each id, and how many of them no death and no cancellation explains.
     #[must_use]
-    pub fn again(&self) -> (usize, usize) {
-        let again = |runs: &usize| runs.saturating_sub(1);
-        let all = self.runs.values().map(again).sum();
-        let explained = |id| self.cut.get(id).copied().unwrap_or_default();
-        let unexplained = self.runs.iter().map(|(id, runs)| again(runs).saturating_sub(explained(id))).sum();
+    pub fn reruns(&self) -> (usize, usize) {
+        let reruns = |runs: &usize| runs.saturating_sub(1);
+        let all = self.runs.values().map(reruns).sum();
+        let explained = |id| self.interrupted_runs.get(id).copied().unwrap_or_default();
+        let unexplained = self.runs.iter().map(|(id, runs)| reruns(runs).saturating_sub(explained(id))).sum();
         (all, unexplained)
     }
 }
@@ -243,7 +243,7 @@ pub struct Rows {
 }
 
 /// Whether the operation has ended, or is owed a dead letter.
-async fn done(store: &SledStore, id: &str) -> Result<bool> {
+async fn has_outcome(store: &SledStore, id: &str) -> Result<bool> {
     let key = DedupKey::new(Scope::new("kill")?, MessageId::new(id)?);
     Ok(store.get(&key).await?.is_some_and(|record| match record.phase {
         Phase::Completed(_) | Phase::Failed(_) | Phase::Owed(_) => true,

@@ -31,7 +31,7 @@ use super::producer::Producer;
 use super::run::Settings;
 use crate::amqp::Queue;
 use crate::kafka::Topic;
-use crate::log_broker::{Watched, id_of};
+use crate::log_broker::{ObservedSource, id_of};
 use crate::points::Killer;
 use crate::running::{LOOK, PATIENCE, Progress, until};
 use crate::witness::{Lines, Place, Tail};
@@ -70,14 +70,14 @@ pub struct Report {
 
 /// Reads the one file in which starts, ends and settled deliveries stand in their order.
 #[derive(Default)]
-struct Seen {
+struct EventLog {
     report: Report,
     ended: HashSet<String>,
     settled_ids: HashSet<String>,
     settled: HashSet<usize>,
 }
 
-impl Seen {
+impl EventLog {
     fn read(&mut self, log: &mut Tail) -> Result<()> {
         for line in log.more()? {
             match line.split_once(' ').context("a line of one word")? {
@@ -126,29 +126,29 @@ async fn work(feed: Arc<Feed>, config: RedisConfig, place: Place) -> Result<()> 
     let settings = einmal::Settings::new(Scope::new("chaos")?).policy(policy);
     let idempotent = Idempotent::new(store, handler, settings)?;
     let worker = Worker::new(&idempotent, WorkerConfig { lanes: Lanes::None, ..WorkerConfig::default() })?;
-    let (health, nobody, never) =
+    let (health, no_killer, never) =
         (worker.health().clone(), Arc::new(Killer::new(None, 0)), CancellationToken::new());
     match &*feed {
         Feed::Kafka(topic) => {
             let (source, _member) = KafkaConsumer::start(&topic.config(topic.member()).build()?, health)?;
-            worker.run(Watched::new(source, &place, nobody)?, never).await?
+            worker.run(ObservedSource::new(source, &place, no_killer)?, never).await?
         }
         Feed::Amqp(queue) => {
             let config = AmqpConfig::builder(&queue.address, &queue.name).build()?;
             let (source, _member) = AmqpConsumer::start(&config, health);
-            worker.run(Watched::new(source, &place, nobody)?, never).await?
+            worker.run(ObservedSource::new(source, &place, no_killer)?, never).await?
         }
     };
     bail!("its source has ended")
 }
 
-fn ask(server: &Server, command: &str) -> Result<String> {
-    let (mut stream, mut answer) = (TcpStream::connect(("127.0.0.1", server.port))?, String::new());
+fn send_command(server: &Server, command: &str) -> Result<String> {
+    let (mut stream, mut reply) = (TcpStream::connect(("127.0.0.1", server.port))?, String::new());
     stream.set_read_timeout(Some(PATIENCE))?;
     stream.write_all(format!("{command}\r\n").as_bytes())?;
     stream.shutdown(std::net::Shutdown::Write)?;
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    stream.read_to_string(&mut reply)?;
+    Ok(reply)
 }
 
 /// Makes faults for the time that is asked for, sends all once more, and counts. `program` is Redis's, and `broker` the
@@ -192,18 +192,18 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
     let place = Place(folder.path().into());
     let spawn =
         || AbortOnDropHandle::new(tokio::spawn(work(Arc::clone(&feed), config.clone(), place.clone())));
-    let (mut workers, mut seen, mut log) = ([spawn(), spawn()], Seen::default(), Tail::of(place.settled()));
-    let mut wait = async |seen: &mut Seen,
+    let (mut workers, mut events, mut log) = ([spawn(), spawn()], EventLog::default(), Tail::of(place.settled()));
+    let mut wait = async |events: &mut EventLog,
                           workers: &mut [AbortOnDropHandle<Result<()>>],
-                          is_there: &dyn Fn(&Seen) -> bool| {
+                          condition: &dyn Fn(&EventLog) -> bool| {
         let mut progress = Progress::new("settled messages", usize::MAX);
-        while !is_there(seen) {
+        while !condition(events) {
             if let Some(worker) = workers.iter_mut().find(|worker| worker.is_finished()) {
                 return worker.await?.context("a worker ended by itself");
             }
             sleep(LOOK).await;
-            seen.read(&mut log)?;
-            progress.is_all(seen.settled.len()).with_context(|| format!("{:?}", seen.report))?;
+            events.read(&mut log)?;
+            progress.is_all(events.settled.len()).with_context(|| format!("{:?}", events.report))?;
         }
         Ok(())
     };
@@ -216,21 +216,21 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
         // The outcome of a new id shows that the replica has caught up, too.
         let sent = producer.sent();
         let is_new = |number| id_of(number) == format!("m{number}");
-        let works = |seen: &Seen| {
-            (sent..producer.sent()).any(|number| seen.settled.contains(&number) && is_new(number))
+        let works = |events: &EventLog| {
+            (sent..producer.sent()).any(|number| events.settled.contains(&number) && is_new(number))
         };
-        wait(&mut seen, &mut workers, &works).await?;
+        wait(&mut events, &mut workers, &works).await?;
         sleep(Duration::from_millis(random.random_range(0..1_000))).await;
-        *seen.report.faults.entry(fault).or_default() += 1;
+        *events.report.faults.entry(fault).or_default() += 1;
         match fault {
             Fault::KillPrimary => primary.start()?,
             Fault::FailOver => {
                 primary.kill();
                 until("the failover", || {
                     // Refused while one is under way, and when no replica is left.
-                    ask(&sentinel, "SENTINEL FAILOVER chaos")?;
-                    let told = ask(&sentinel, "SENTINEL MASTER chaos")?;
-                    Ok(told.lines().skip_while(|line| *line != "port").nth(2)
+                    send_command(&sentinel, "SENTINEL FAILOVER chaos")?;
+                    let reply = send_command(&sentinel, "SENTINEL MASTER chaos")?;
+                    Ok(reply.lines().skip_while(|line| *line != "port").nth(2)
                         == Some(&replica.port.to_string()))
                 })
                 .await?;
@@ -238,7 +238,7 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
                 replica.start()?;
                 // The Sentinel would say so too, ten seconds later.
                 ensure!(
-                    ask(&replica, &follow(&primary))?.starts_with("+OK"),
+                    send_command(&replica, &follow(&primary))?.starts_with("+OK"),
                     "the old primary does not follow"
                 );
             }
@@ -258,16 +258,16 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
     }
 
     let produced = tokio::task::spawn_blocking(move || producer.finish()).await??;
-    let is_all = |seen: &Seen| seen.settled.len() == produced;
-    wait(&mut seen, &mut workers, &is_all).await?;
+    let is_all = |events: &EventLog| events.settled.len() == produced;
+    wait(&mut events, &mut workers, &is_all).await?;
     // All once more, for workers that remember nothing: an outcome that Redis has forgotten runs again.
     workers = [spawn(), spawn()];
-    seen.settled.clear();
+    events.settled.clear();
     match &*feed {
         Feed::Kafka(topic) => topic.produce(0..produced)?,
         Feed::Amqp(queue) => queue.publish(0..produced).await?,
     }
-    wait(&mut seen, &mut workers, &is_all).await?;
-    let ok = seen.report.lost == 0 && seen.report.started_after_settled == 0;
-    Ok(Report { ok, seed: settings.seed, produced, distinct: seen.settled_ids.len(), ..seen.report })
+    wait(&mut events, &mut workers, &is_all).await?;
+    let ok = events.report.lost == 0 && events.report.started_after_settled == 0;
+    Ok(Report { ok, seed: settings.seed, produced, distinct: events.settled_ids.len(), ..events.report })
 }

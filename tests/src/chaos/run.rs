@@ -16,7 +16,7 @@ use serde::Serialize;
 use super::broker::Broker;
 use super::fault::Fault;
 use super::kafka::PARTITIONS;
-use super::ledger::{Death, Ledger};
+use super::ledger::{Exit, Ledger};
 use super::producer::Producer;
 use crate::proxy::{Direction, Flow};
 use crate::running::PATIENCE;
@@ -132,7 +132,7 @@ pub async fn run<B: Broker>(settings: Settings, broker: B) -> Result<Report> {
         settings,
     };
     let ended = async {
-        while chaos.since() < chaos.settings.time && chaos.ledger.violations.is_empty() {
+        while chaos.elapsed() < chaos.settings.time && chaos.ledger.violations.is_empty() {
             chaos.work().await?;
             // A short run has a kill too.
             let fault =
@@ -163,23 +163,23 @@ fn spawn(settings: &Settings, broker: &impl Broker, place: &Place, random: &mut 
 }
 
 impl<B: Broker> Chaos<B> {
-    fn since(&self) -> Duration {
+    fn elapsed(&self) -> Duration {
         SystemClock.monotonic() - self.began
     }
 
     /// Waits until the worker has settled something since the last fault, and then a little longer.
     async fn work(&mut self) -> Result<()> {
         let before = self.ledger.settled();
-        let until = self.since() + PATIENCE;
-        let mut longer = None;
+        let until = self.elapsed() + PATIENCE;
+        let mut resume_at = None;
         loop {
-            self.look()?;
-            let now = self.since();
-            if self.ledger.settled() > before && longer.is_none() {
-                longer = Some(now + Duration::from_millis(self.random.random_range(0..3_000)));
+            self.poll()?;
+            let now = self.elapsed();
+            if self.ledger.settled() > before && resume_at.is_none() {
+                resume_at = Some(now + Duration::from_millis(self.random.random_range(0..3_000)));
             }
-            match longer {
-                Some(longer) if now >= longer => return Ok(()),
+            match resume_at {
+                Some(resume_at) if now >= resume_at => return Ok(()),
                 None if now >= until => {
                     let (sent, lanes) = (self.producer.as_ref().map_or(0, Producer::sent), self.worker.lanes);
                     bail!(
@@ -192,28 +192,28 @@ impl<B: Broker> Chaos<B> {
         }
     }
 
-    fn look(&mut self) -> Result<()> {
+    fn poll(&mut self) -> Result<()> {
         let status = self.worker.child.try_wait()?;
         ensure!(status.is_none(), "the worker ended by itself: {status:?}");
         self.ledger.read()?;
-        let tenth = self.since().as_millis() * 10 / self.settings.time.as_millis().max(1);
+        let tenth = self.elapsed().as_millis() * 10 / self.settings.time.as_millis().max(1);
         let at = usize::try_from(tenth)?.min(self.resident.len() - 1);
         let now = resident_mib(self.worker.child.id());
-        if let Some(most) = self.resident.get_mut(at) {
-            *most = now.max(*most);
+        if let Some(peak) = self.resident.get_mut(at) {
+            *peak = now.max(*peak);
         }
         Ok(())
     }
 
     async fn fault(&mut self, fault: Fault) -> Result<()> {
         *self.faults.entry(fault).or_default() += 1;
-        let lasts = Duration::from_millis(self.random.random_range(200..9_000));
+        let duration = Duration::from_millis(self.random.random_range(200..9_000));
         match fault {
             Fault::KillWorker => {
                 self.worker.child.kill()?;
                 self.worker.child.wait()?;
-                let at = self.since().as_secs();
-                let in_flight = self.ledger.after(Death::Killed).await?;
+                let at = self.elapsed().as_secs();
+                let in_flight = self.ledger.after(Exit::Killed).await?;
                 self.kills.push(Kill { at, in_flight, lanes: self.worker.lanes });
                 self.worker = spawn(&self.settings, &self.broker, &self.place, &mut self.random)?;
             }
@@ -223,24 +223,24 @@ impl<B: Broker> Chaos<B> {
             }
             Fault::StopWorker => {
                 self.signal_worker(Signal::STOP)?;
-                tokio::time::sleep(lasts).await;
+                tokio::time::sleep(duration).await;
                 self.signal_worker(Signal::CONT)?;
             }
             Fault::Cut => self.broker.proxy().cut(),
             Fault::Stall => {
                 self.broker.proxy().stall();
-                tokio::time::sleep(lasts).await;
+                tokio::time::sleep(duration).await;
                 self.broker.proxy().resume();
             }
             Fault::Swallow => {
                 self.broker.proxy().set(Direction::ToClient, Flow::Swallow);
-                tokio::time::sleep(lasts).await;
+                tokio::time::sleep(duration).await;
                 self.broker.proxy().cut();
                 self.broker.proxy().resume();
             }
             Fault::StopBroker => {
                 self.broker.signal(Signal::STOP)?;
-                tokio::time::sleep(lasts).await;
+                tokio::time::sleep(duration).await;
                 self.broker.signal(Signal::CONT)?;
             }
             Fault::TerminateBroker | Fault::KillBroker => {
@@ -264,17 +264,17 @@ impl<B: Broker> Chaos<B> {
         if !status.success() {
             self.ledger.violations.push(format!("told to terminate, the worker ended with {status}"));
         }
-        self.ledger.after(Death::InOrder).await?;
+        self.ledger.after(Exit::Graceful).await?;
         Ok(())
     }
 
     async fn end(mut self) -> Result<Report> {
-        let minutes = self.since().as_secs_f64() / 60.0;
+        let minutes = self.elapsed().as_secs_f64() / 60.0;
         let producer = self.producer.take().context("no producer")?;
         eprintln!("{minutes:.1} min, {} sent, {:?}", producer.sent(), self.faults);
         let produced = tokio::task::spawn_blocking(move || producer.finish()).await??;
         // However far the worker is behind: it must go on.
-        let (mut last, mut progress) = (0, self.since());
+        let (mut last, mut progress) = (0, self.elapsed());
         while last < produced {
             tokio::time::sleep(Duration::from_millis(50)).await;
             let status = self.worker.child.try_wait()?;
@@ -282,24 +282,24 @@ impl<B: Broker> Chaos<B> {
             self.ledger.read()?;
             let done = self.broker.done(produced, &self.ledger).await;
             if done > last {
-                (last, progress) = (done, self.since());
+                (last, progress) = (done, self.elapsed());
             }
-            let still = self.since() - progress;
-            ensure!(still < PATIENCE, "{last} of {produced} are done, and nothing more for {PATIENCE:?}");
+            let stalled_for = self.elapsed() - progress;
+            ensure!(stalled_for < PATIENCE, "{last} of {produced} are done, and nothing more for {PATIENCE:?}");
         }
         self.broker.check(&mut self.ledger).await?;
         self.terminate().await?;
 
         let rows = self.ledger.rows(produced).await?;
-        let mut letters: HashMap<String, HashSet<String>> = HashMap::new();
-        let arrived = self.broker.letters().await?;
-        for (id, letter) in &arrived {
-            letters.entry(id.clone()).or_default().insert(letter.clone());
+        let mut ids_by_message: HashMap<String, HashSet<String>> = HashMap::new();
+        let arrived = self.broker.dead_letters().await?;
+        for (id, dead_letter) in &arrived {
+            ids_by_message.entry(id.clone()).or_default().insert(dead_letter.clone());
         }
-        let dead_letters = letters.values().map(HashSet::len).sum();
-        let as_expected = letters.keys().cloned().collect::<HashSet<_>>() == rows.rejected
+        let dead_letters = ids_by_message.values().map(HashSet::len).sum();
+        let as_expected = ids_by_message.keys().cloned().collect::<HashSet<_>>() == rows.rejected
             && dead_letters == rows.rejected.len();
-        let (doubled_outside, doubled_outside_unexplained) = self.ledger.again();
+        let (doubled_outside, doubled_outside_unexplained) = self.ledger.reruns();
         let settled = self.ledger.settled();
         let ok = self.ledger.violations.is_empty()
             && (rows.lost, rows.doubled, rows.made_up, doubled_outside_unexplained) == (0, 0, 0, 0)
@@ -318,7 +318,7 @@ impl<B: Broker> Chaos<B> {
             made_up: rows.made_up,
             doubled_outside,
             doubled_outside_unexplained,
-            cut_off_by_kills: self.ledger.cut_by_kills,
+            cut_off_by_kills: self.ledger.interrupted_by_kills,
             dead_letters_expected: rows.rejected.len(),
             dead_letters,
             dead_letters_doubled: arrived.len().saturating_sub(dead_letters),

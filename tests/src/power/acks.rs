@@ -43,14 +43,14 @@ pub fn length(path: &Path) -> Result<u64> {
         return Ok(0);
     }
     let bytes = std::fs::read(path)?;
-    Ok(bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1) as u64)
+    Ok(bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index + 1) as u64)
 }
 
 /// Forgets what came after that length.
 ///
 /// # Errors
 /// When it can't be written.
-pub fn cut_to(path: &Path, length: u64) -> Result<()> {
+pub fn truncate(path: &Path, length: u64) -> Result<()> {
     OpenOptions::new().create(true).truncate(false).write(true).open(path)?.set_len(length)?;
     Ok(())
 }

@@ -105,12 +105,12 @@ pub fn missing() -> Option<String> {
         device=$(losetup --find --show image); mount $device inside; losetup -d $device
         fsfreeze -f inside; fsfreeze -u inside; umount inside; cd /";
     static MISSING: OnceLock<Option<String>> = OnceLock::new();
-    let look = || {
+    let check = || {
         let mut command = command("sh");
         command.args(["-c", TRY]);
         run(&mut command).err().map(|error| format!("{error:#}").replace('\n', "; "))
     };
-    MISSING.get_or_init(look).clone()
+    MISSING.get_or_init(check).clone()
 }
 
 /// Whatever ends the parent ends this process too, also while it is stopped.

@@ -65,13 +65,13 @@ pub fn read_back(directory: &Path, acknowledged: &Acks) -> Result<Found> {
         let text = if file.exists() { fs::read(&file)? } else { Vec::new() };
         // Each line is judged by itself. One that was in flight can be half there, or zeros: ext4 writes the new
         // length down with the sync of any other file, before the data. That takes nothing from the lines before.
-        let there: HashSet<u64> = text
+        let present: HashSet<u64> = text
             .split_inclusive(|byte| *byte == b'\n')
             .filter_map(|line| std::str::from_utf8(line.strip_suffix(b"\n")?).ok()?.parse().ok())
             .collect();
         found.acknowledged += count;
-        found.lost += (0..*count).filter(|number| !there.contains(number)).count() as u64;
-        found.beyond += there.iter().filter(|number| *number >= count).count() as u64;
+        found.lost += (0..*count).filter(|number| !present.contains(number)).count() as u64;
+        found.beyond += present.iter().filter(|number| *number >= count).count() as u64;
     }
     Ok(found)
 }

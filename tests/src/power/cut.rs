@@ -40,18 +40,18 @@ pub struct Drive {
 }
 
 impl Drive {
-    /// A new drive in the directory `at`: empty, or with what is in the image `from`.
+    /// A new drive in the directory `dir`: empty, or with what is in the image `from`.
     ///
     /// # Errors
     /// When it can't be made.
-    pub fn make(at: &Path, from: Option<&Path>) -> Result<Self> {
-        fs::create_dir_all(at)?;
-        let outer = Volume::make(&at.join("outer.img"), OUTER, &at.join("outer"))?;
-        let (image, path) = (outer.path().join("inner.img"), at.join("inner"));
+    pub fn make(dir: &Path, from: Option<&Path>) -> Result<Self> {
+        fs::create_dir_all(dir)?;
+        let outer = Volume::make(&dir.join("outer.img"), OUTER, &dir.join("outer"))?;
+        let (image, path) = (outer.path().join("inner.img"), dir.join("inner"));
         let inner = match from {
             Some(from) => {
                 copy(from, &image)?;
-                Volume::of(&image, &path)?
+                Volume::open(&image, &path)?
             }
             None => Volume::make(&image, INNER, &path)?,
         };
@@ -67,69 +67,69 @@ impl Drive {
         self.inner.path()
     }
 
-    /// Cuts the power while `writer` writes, and returns what is left, mounted below the directory `at`. The
+    /// Cuts the power while `writer` writes, and returns what is left, mounted below the directory `dir`. The
     /// writer is dead then, and in `acks` is what it had acknowledged before, and nothing else.
     ///
     /// # Errors
     /// When a program fails, or the writer has ended by itself.
-    pub fn cut(self, keeps: Keeps, writer: &mut Child, acks: &Path, at: &Path) -> Result<Left> {
-        fs::create_dir_all(at)?;
+    pub fn cut(self, keeps: Keeps, writer: &mut Child, acks: &Path, dir: &Path) -> Result<RecoveredDrive> {
+        fs::create_dir_all(dir)?;
         let ended = writer.try_wait()?;
         ensure!(ended.is_none(), "the writer ended by itself: {ended:?}");
         let (image, acknowledged) = match keeps {
             Keeps::Received => {
                 // First what was acknowledged: what is acknowledged after this need not be there.
                 let acknowledged = acks::length(acks)?;
-                let image = at.join("inner.img");
+                let image = dir.join("inner.img");
                 frozen_copy(&self.outer, self.inner.image(), &image)?;
                 (image, acknowledged)
             }
             Keeps::Flushed => {
                 stop(writer)?;
                 let acknowledged = acks::length(acks)?;
-                let image = at.join("outer.img");
+                let image = dir.join("outer.img");
                 quiet_copy(&self.outer, &image)?;
                 (image, acknowledged)
             }
         };
         writer.kill()?;
         writer.wait()?;
-        acks::cut_to(acks, acknowledged)?;
+        acks::truncate(acks, acknowledged)?;
         drop(self);
         let outer = match keeps {
             Keeps::Received => None,
-            Keeps::Flushed => Some(Volume::of(&image, &at.join("outer"))?),
+            Keeps::Flushed => Some(Volume::open(&image, &dir.join("outer"))?),
         };
         let image = outer.as_ref().map_or(image, |outer| outer.path().join("inner.img"));
-        let inner = Volume::of(&image, &at.join("inner"))?;
-        Ok(Left { inner, image, outer })
+        let inner = Volume::open(&image, &dir.join("inner"))?;
+        Ok(RecoveredDrive { inner, image, outer })
     }
 }
 
 /// What a power loss left.
 #[derive(Debug)]
-pub struct Left {
+pub struct RecoveredDrive {
     // Dropped in this order.
     inner: Volume,
     image: PathBuf,
     outer: Option<Volume>,
 }
 
-impl Left {
+impl RecoveredDrive {
     /// Where it is mounted.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.inner.path()
     }
 
-    /// A new drive, in the directory `at`, with what is there.
+    /// A new drive, in the directory `dir`, with what is there.
     ///
     /// # Errors
     /// When a program fails.
-    pub fn go_on(self, at: &Path) -> Result<Drive> {
+    pub fn into_drive(self, dir: &Path) -> Result<Drive> {
         let Self { inner, image, outer } = self;
         inner.unmount()?;
-        let drive = Drive::make(at, Some(&image))?;
+        let drive = Drive::make(dir, Some(&image))?;
         drop(outer);
         Ok(drive)
     }
@@ -169,14 +169,14 @@ fn stop(process: &Child) -> Result<()> {
     let pid = Pid::from_raw(i32::try_from(process.id())?).context("no process id")?;
     kill_process(pid, Signal::STOP)?;
     for _ in 0..TRIES {
-        let mut still = true;
+        let mut stopped = true;
         for thread in fs::read_dir(format!("/proc/{}/task", process.id()))? {
             // A thread can end meanwhile.
             let stat = fs::read_to_string(thread?.path().join("stat")).unwrap_or_default();
             let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
-            still &= matches!(state, None | Some('T'));
+            stopped &= matches!(state, None | Some('T'));
         }
-        if still {
+        if stopped {
             return Ok(());
         }
         std::thread::sleep(Duration::from_millis(2));

@@ -45,7 +45,7 @@ pub fn read_back(subject: &Subject, directory: &Path, acks: &Path) -> Result<Fou
         Subject::Store(name, durability) => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             with_store!(name.as_str(), Store => {
-                runtime.block_on(Reading::<Store>::of(directory, *durability, &acknowledged))
+                runtime.block_on(Verifier::<Store>::verify(directory, *durability, &acknowledged))
             })
         }
     }
@@ -58,7 +58,7 @@ fn keys(acknowledged: &Acks) -> u64 {
 
 /// How a key stands.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stands {
+enum KeyState {
     Completed,
     /// Its handler had started when the power went.
     Started,
@@ -66,7 +66,7 @@ enum Stands {
 }
 
 /// One pass over the keys, in the order in which the writer makes them.
-struct Reading<S> {
+struct Verifier<S> {
     store: S,
     found: Found,
     /// Records that are there, whatever their state.
@@ -75,8 +75,8 @@ struct Reading<S> {
     effects: Vec<String>,
 }
 
-impl<S: Embedded> Reading<S> {
-    async fn of(directory: &Path, durability: Durability, acknowledged: &Acks) -> Result<Found> {
+impl<S: Embedded> Verifier<S> {
+    async fn verify(directory: &Path, durability: Durability, acknowledged: &Acks) -> Result<Found> {
         let mut found = Found { acknowledged: keys(acknowledged), ..Found::default() };
         let store = match S::open_in(&directory.join("store"), durability).await {
             Ok(store) => store,
@@ -87,28 +87,28 @@ impl<S: Embedded> Reading<S> {
         };
         found.opened = true;
         let counted = store.stats().await?.keys;
-        let mut reading = Self { store, found, records: 0, effects: Vec::new() };
+        let mut verifier = Self { store, found, records: 0, effects: Vec::new() };
         for task in tasks() {
             let count = acknowledged.get(&task).copied().unwrap_or_default();
-            reading.task(&task, count).await?;
+            verifier.task(&task, count).await?;
         }
-        if counted != reading.records {
-            let records = reading.records;
-            reading.wrong(format!("{counted} keys are counted, and {records} are there"));
+        if counted != verifier.records {
+            let records = verifier.records;
+            verifier.violation(format!("{counted} keys are counted, and {records} are there"));
         }
-        if let Err(error) = reading.inbox() {
-            reading.wrong(format!("the inbox: {error:#}"));
+        if let Err(error) = verifier.inbox() {
+            verifier.violation(format!("the inbox: {error:#}"));
         }
-        if let Err(error) = reading.store.end().await {
-            reading.wrong(format!("closing: {error}"));
+        if let Err(error) = verifier.store.end().await {
+            verifier.violation(format!("closing: {error}"));
         }
-        Ok(reading.found)
+        Ok(verifier.found)
     }
 
-    fn wrong(&mut self, what: String) {
-        const MOST: usize = 20;
-        if self.found.wrong.len() < MOST {
-            self.found.wrong.push(what);
+    fn violation(&mut self, description: String) {
+        const MAX_VIOLATIONS: usize = 20;
+        if self.found.wrong.len() < MAX_VIOLATIONS {
+            self.found.wrong.push(description);
         }
     }
 
@@ -125,24 +125,24 @@ impl<S: Embedded> Reading<S> {
     async fn operation(&mut self, task: &str, number: u64, acknowledged: bool) -> Result<bool> {
         let in_group = task.starts_with('g');
         let ids = match in_group {
-            true => (0..GROUP).map(|of| member(task, number, of)).collect(),
+            true => (0..GROUP).map(|index| member(task, number, index)).collect(),
             false => vec![format!("{task}-{number}")],
         };
         let (mut any, mut ended) = (false, false);
         for id in ids {
-            let stands = self.stands(&id, acknowledged).await?;
-            any |= stands != Stands::Absent;
-            self.records += u64::from(stands != Stands::Absent);
-            match (stands, acknowledged) {
-                (Stands::Completed, true) => {}
-                (Stands::Completed, false) => self.found.beyond += 1,
+            let key_state = self.key_state(&id, acknowledged).await?;
+            any |= key_state != KeyState::Absent;
+            self.records += u64::from(key_state != KeyState::Absent);
+            match (key_state, acknowledged) {
+                (KeyState::Completed, true) => {}
+                (KeyState::Completed, false) => self.found.beyond += 1,
                 (_, true) => self.found.lost += 1,
-                (Stands::Started, false) => self.found.interrupted += 1,
-                (Stands::Absent, false) => {}
+                (KeyState::Started, false) => self.found.interrupted += 1,
+                (KeyState::Absent, false) => {}
             }
-            let completed = stands == Stands::Completed;
+            let completed = key_state == KeyState::Completed;
             if completed && ended {
-                self.wrong(format!("{id} is completed, and one before it in its group is not"));
+                self.violation(format!("{id} is completed, and one before it in its group is not"));
             }
             ended |= !completed;
             if completed && task.starts_with('i') {
@@ -152,27 +152,27 @@ impl<S: Embedded> Reading<S> {
         Ok(any)
     }
 
-    async fn stands(&mut self, id: &str, acknowledged: bool) -> Result<Stands> {
+    async fn key_state(&mut self, id: &str, acknowledged: bool) -> Result<KeyState> {
         let record = match self.store.get(&key(id)?).await {
             Ok(Some(record)) => record,
-            Ok(None) => return Ok(Stands::Absent),
+            Ok(None) => return Ok(KeyState::Absent),
             Err(error) => {
-                self.wrong(format!("{id}: {error}"));
-                return Ok(Stands::Absent);
+                self.violation(format!("{id}: {error}"));
+                return Ok(KeyState::Absent);
             }
         };
-        let Phase::Completed(outcome) = record.phase else { return Ok(Stands::Started) };
+        let Phase::Completed(outcome) = record.phase else { return Ok(KeyState::Started) };
         if outcome.result.bytes() != Some(&result_of(id)) {
-            self.wrong(format!("{id} has another result"));
+            self.violation(format!("{id} has another result"));
         }
         // And this is what a consumer is told.
         if acknowledged {
-            let answer = self.store.claim(request(id, None)?).await;
-            if !matches!(&answer, Ok(ClaimAnswer::Completed(again)) if *again == outcome) {
-                self.wrong(format!("{id} is completed, and a claim of it is answered {answer:?}"));
+            let response = self.store.claim(request(id, None)?).await;
+            if !matches!(&response, Ok(ClaimAnswer::Completed(again)) if *again == outcome) {
+                self.violation(format!("{id} is completed, and a claim of it is answered {response:?}"));
             }
         }
-        Ok(Stands::Completed)
+        Ok(KeyState::Completed)
     }
 
     /// Effects and outcomes are the same, and so are the totals that were kept of them.
@@ -184,18 +184,18 @@ impl<S: Embedded> Reading<S> {
         }
         for id in std::mem::take(&mut self.effects) {
             if rows.remove(&id) != Some(1) {
-                self.wrong(format!("{id} has an outcome, and not one effect"));
+                self.violation(format!("{id} has an outcome, and not one effect"));
             }
         }
         for id in rows.into_keys() {
-            self.wrong(format!("{id} has an effect and no outcome"));
+            self.violation(format!("{id} has an effect and no outcome"));
         }
         let mut sum = 0;
         for (_, total) in totals {
             sum += std::str::from_utf8(&total)?.parse::<usize>()?;
         }
         if sum != ledger.len() {
-            self.wrong(format!("{} effects, and the totals say {sum}", ledger.len()));
+            self.violation(format!("{} effects, and the totals say {sum}", ledger.len()));
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::acks;
 use super::cell::{Cell, run as run_program};
-use super::cut::{Drive, Keeps, Left};
+use super::cut::{Drive, Keeps, RecoveredDrive};
 use super::read_back::Found;
 use super::subject::Subject;
 use crate::trial::wait_while;
@@ -75,24 +75,24 @@ impl Report {
         self.lost == 0 && self.not_opened == 0 && self.losing == 0 && self.wrong.is_empty()
     }
 
-    fn take(&mut self, cycle: Cycle, new_acks: u64) {
+    fn add_cycle(&mut self, cycle: Cycle, new_acks: u64) {
         let Found { opened, error, acknowledged, lost, beyond, wrong, .. } = &cycle.found;
         self.acknowledged += new_acks;
         self.lost += if *opened { *lost } else { *acknowledged };
         self.beyond += beyond;
         self.not_opened += usize::from(!opened);
         self.losing += usize::from(!opened || *lost > 0);
-        let place = format!("power loss {}", self.cycles.len() + 1);
-        self.wrong.extend(wrong.iter().map(|wrong| format!("{place}: {wrong}")));
+        let label = format!("power loss {}", self.cycles.len() + 1);
+        self.wrong.extend(wrong.iter().map(|wrong| format!("{label}: {wrong}")));
         if let Some(error) = error {
-            eprintln!("{}, {place}: {error}", self.subject);
+            eprintln!("{}, {label}: {error}", self.subject);
         }
         self.cycles.push(cycle);
     }
 }
 
 /// After how many power losses a new database is made.
-const OLDEST: usize = 4;
+const MAX_AGE: usize = 4;
 
 /// Cuts the power so many times.
 ///
@@ -111,34 +111,34 @@ pub fn run(cell: &Cell, settings: &Settings) -> Result<Report> {
         wrong: Vec::new(),
         cycles: Vec::new(),
     };
-    let mut before: Option<(Left, usize, u64)> = None;
+    let mut before: Option<(RecoveredDrive, usize, u64)> = None;
     let acks = cell.path().join("acks");
     for number in 0..settings.cycles {
-        let at = cell.path().join(format!("{number}"));
-        let (drive, age, acknowledged) = match before.take() {
-            Some((left, age, acknowledged)) if age < OLDEST && !settings.in_the_making => {
-                (left.go_on(&at.join("drive"))?, age, acknowledged)
+        let dir = cell.path().join(format!("{number}"));
+        let (drive, age, acknowledged) = match before.add_cycle() {
+            Some((left, age, acknowledged)) if age < MAX_AGE && !settings.in_the_making => {
+                (left.into_drive(&dir.join("drive"))?, age, acknowledged)
             }
             _ => {
-                acks::cut_to(&acks, 0)?;
-                (Drive::make(&at.join("drive"), None)?, 0, 0)
+                acks::truncate(&acks, 0)?;
+                (Drive::make(&dir.join("drive"), None)?, 0, 0)
             }
         };
         remove_older(cell.path(), number)?;
         let keeps = if number % 2 == 0 { Keeps::Received } else { Keeps::Flushed };
         let kills = if random.random() { 0 } else { random.random_range(1..4) };
-        let writing = Writing { settings, acks: &acks, drive: &drive };
+        let launcher = WriterLauncher { settings, acks: &acks, drive: &drive };
         for _ in 0..kills {
-            let mut writer = writing.start(&mut random, age == 0)?;
+            let mut writer = launcher.start(&mut random, age == 0)?;
             writer.0.kill()?;
         }
-        let mut writer = writing.start(&mut random, age == 0 && kills == 0)?;
-        let left = drive.cut(keeps, &mut writer.0, &acks, &at.join("left"))?;
+        let mut writer = launcher.start(&mut random, age == 0 && kills == 0)?;
+        let left = drive.cut(keeps, &mut writer.0, &acks, &dir.join("left"))?;
         let found = read_back(settings, left.path(), &acks)?;
-        let whole = found.opened && found.lost == 0 && found.wrong.is_empty();
+        let intact = found.opened && found.lost == 0 && found.wrong.is_empty();
         let new_acks = found.acknowledged.saturating_sub(acknowledged);
-        before = whole.then_some((left, age + 1, found.acknowledged));
-        report.take(Cycle { keeps, age, kills, found }, new_acks);
+        before = intact.then_some((left, age + 1, found.acknowledged));
+        report.add_cycle(Cycle { keeps, age, kills, found }, new_acks);
     }
     Ok(report)
 }
@@ -151,31 +151,31 @@ fn remove_older(cell: &Path, number: usize) -> Result<()> {
     Ok(())
 }
 
-struct Writing<'a> {
+struct WriterLauncher<'a> {
     settings: &'a Settings,
     acks: &'a Path,
     drive: &'a Drive,
 }
 
-impl Writing<'_> {
+impl WriterLauncher<'_> {
     /// Starts a writer, and returns at a random moment of its work: as a rule after a number of operations, and
     /// with a new database sometimes while that is being made.
     fn start(&self, random: &mut StdRng, is_new: bool) -> Result<Writer> {
-        const MAKING: Duration = Duration::from_millis(50);
+        const CREATION_TIME: Duration = Duration::from_millis(50);
         const OPERATION: Duration = Duration::from_millis(3);
         let before = acks::length(self.acks)?;
         let mut writer = Writer(program(self.settings, "write", self.drive.path(), self.acks).spawn()?);
         let is_store = matches!(self.settings.subject, Subject::Store(..));
         if is_store && (self.settings.in_the_making || is_new && random.random_ratio(1, 3)) {
             // Either while its files are made, or when it has just been said that they are.
-            let making = random.random();
+            let during_creation = random.random();
             let store = self.drive.path().join("store");
             let made = || store.join("einmal.started").exists() && !store.join("einmal.creating").exists();
             wait_while(&mut writer.0, "the first files", || {
-                Ok(if making { store.exists() } else { made() })
+                Ok(if during_creation { store.exists() } else { made() })
             })?;
-            let most = if making { MAKING } else { OPERATION };
-            std::thread::sleep(random.random_range(Duration::ZERO..most));
+            let max_delay = if during_creation { CREATION_TIME } else { OPERATION };
+            std::thread::sleep(random.random_range(Duration::ZERO..max_delay));
         } else {
             // A line has about seven bytes.
             let until = before + random.random_range(1..8_000);
@@ -201,8 +201,8 @@ fn read_back(settings: &Settings, directory: &Path, acks: &Path) -> Result<Found
     Ok(serde_json::from_str(&output)?)
 }
 
-fn program(settings: &Settings, what: &str, directory: &Path, acks: &Path) -> Command {
+fn program(settings: &Settings, description: &str, directory: &Path, acks: &Path) -> Command {
     let mut command = Command::new(&settings.program);
-    command.args([what, &settings.subject.name()]).args([directory, acks]).stdin(Stdio::null());
+    command.args([description, &settings.subject.name()]).args([directory, acks]).stdin(Stdio::null());
     command
 }

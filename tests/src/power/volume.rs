@@ -34,14 +34,14 @@ impl Volume {
     pub fn make(image: &Path, mebibytes: u64, path: &Path) -> Result<Self> {
         fs::File::create(image)?.set_len(mebibytes << 20)?;
         run(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(image))?;
-        Self::of(image, path)
+        Self::open(image, path)
     }
 
     /// Mounts what is in an image. What its journal holds is replayed first.
     ///
     /// # Errors
     /// When a program fails: so also when what is there is no file system that can be mounted.
-    pub fn of(image: &Path, path: &Path) -> Result<Self> {
+    pub fn open(image: &Path, path: &Path) -> Result<Self> {
         fs::create_dir_all(path)?;
         // Through the page cache of the file system that the image is in: what is flushed goes on to its device,
         // and the rest is as in the memory of a drive.
@@ -71,7 +71,7 @@ impl Volume {
     ///
     /// # Errors
     /// When a program fails.
-    pub fn break_down(&self) -> Result<()> {
+    pub fn break_device(&self) -> Result<()> {
         run(Command::new("resizepart").arg(&self.disk).args(["1", "8"])).map(drop)
     }
 
@@ -111,7 +111,7 @@ impl Volume {
         let text = fs::read_to_string(format!("/sys/block/{}/stat", name(&self.disk)?))?;
         let numbers: Vec<u64> = text.split_whitespace().map(str::parse).collect::<Result<_, _>>()?;
         // Documentation/block/stat.rst: writes, sectors written, requests in flight, flushes.
-        let field = |at: usize| numbers.get(at).copied().unwrap_or_default();
+        let field = |index: usize| numbers.get(index).copied().unwrap_or_default();
         Ok((vec![field(4), field(6), field(15)], field(8)))
     }
 
@@ -120,10 +120,10 @@ impl Volume {
     /// # Errors
     /// When it stays in use.
     pub fn unmount(mut self) -> Result<()> {
-        self.let_go()
+        self.try_unmount()
     }
 
-    fn let_go(&mut self) -> Result<()> {
+    fn try_unmount(&mut self) -> Result<()> {
         const TRIES: u32 = 100;
         if !std::mem::take(&mut self.mounted) {
             return Ok(());
@@ -142,7 +142,7 @@ impl Volume {
 
 impl Drop for Volume {
     fn drop(&mut self) {
-        if let Err(error) = self.let_go() {
+        if let Err(error) = self.try_unmount() {
             eprintln!("{}: {error:#}", self.path.display());
         }
     }

@@ -80,8 +80,8 @@ async fn repeat<S: Embedded>(store: S, task: String, next: u64, acks: Arc<Lines>
 }
 
 /// `None` when it was done before, and the death that came then kept us from acknowledging it.
-fn acquired(answer: ClaimAnswer) -> Result<Option<Claim>> {
-    match answer {
+fn acquired(response: ClaimAnswer) -> Result<Option<Claim>> {
+    match response {
         ClaimAnswer::Acquired(claim) => Ok(Some(claim)),
         ClaimAnswer::Completed(_) => Ok(None),
         other => bail!("neither acquired nor completed: {other:?}"),
@@ -90,8 +90,8 @@ fn acquired(answer: ClaimAnswer) -> Result<Option<Claim>> {
 
 async fn single<S: DedupStore>(store: &S, id: &str) -> Result<()> {
     let Some(claim) = acquired(store.claim(request(id, None)?).await?)? else { return Ok(()) };
-    let answer = store.complete(&claim, Some(result_of(id))).await?;
-    ensure!(matches!(answer, SettleAnswer::Applied(_)), "not applied: {answer:?}");
+    let response = store.complete(&claim, Some(result_of(id))).await?;
+    ensure!(matches!(response, SettleAnswer::Applied(_)), "not applied: {response:?}");
     Ok(())
 }
 
@@ -105,30 +105,30 @@ async fn inbox<S: Embedded>(store: &S, task: &str, id: &str) -> Result<()> {
     };
     S::append(&mut tx, "ledger", id)?;
     S::put(&mut tx, "totals", task, &(total + 1).to_string())?;
-    let answer = store.commit(tx, &claim, Some(result_of(id))).await?;
-    ensure!(matches!(answer, TxAnswer::Settled(SettleAnswer::Applied(_))), "not committed: {answer:?}");
+    let response = store.commit(tx, &claim, Some(result_of(id))).await?;
+    ensure!(matches!(response, TxAnswer::Settled(SettleAnswer::Applied(_))), "not committed: {response:?}");
     Ok(())
 }
 
 /// The id of a key of an ordered group.
 #[must_use]
-pub fn member(task: &str, number: u64, of: u64) -> String {
-    format!("{task}-{number}-{of}")
+pub fn member(task: &str, number: u64, index: u64) -> String {
+    format!("{task}-{number}-{index}")
 }
 
 async fn group<S: DedupStore>(store: &S, task: &str, number: u64) -> Result<()> {
-    let requests = (0..GROUP).map(|of| request(&member(task, number, of), Some(1)));
-    let answers = store.claim_many(requests.collect::<Result<_>>()?).await;
+    let requests = (0..GROUP).map(|index| request(&member(task, number, index), Some(1)));
+    let responses = store.claim_many(requests.collect::<Result<_>>()?).await;
     let mut settles = Vec::new();
-    for answer in answers {
-        if let Some(claim) = acquired(answer?)? {
+    for response in responses {
+        if let Some(claim) = acquired(response?)? {
             let result = Some(result_of(claim.key.id().as_str()));
             settles.push(SettleRequest { claim, verb: Verb::Complete { result }, group: Some(1) });
         }
     }
-    for answer in store.settle_many(settles).await {
-        let answer = answer?;
-        ensure!(matches!(answer, SettleAnswer::Applied(_)), "not applied: {answer:?}");
+    for response in store.settle_many(settles).await {
+        let response = response?;
+        ensure!(matches!(response, SettleAnswer::Applied(_)), "not applied: {response:?}");
     }
     Ok(())
 }

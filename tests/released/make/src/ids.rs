@@ -20,28 +20,28 @@ use http_body_util::Full;
 use tokio_util::sync::CancellationToken;
 use tower::{Layer, ServiceExt};
 
-use crate::noting::Noting;
+use crate::recording_store::RecordingStore;
 
 /// One line each: name, encoded key, version and digest of the fingerprint.
-pub async fn found() -> Result<String> {
+pub async fn compute() -> Result<String> {
     let mut lines = String::new();
     for (name, identify, fingerprint, delivery) in deliveries() {
-        let store = Noting::new(MemoryStore::default());
+        let store = RecordingStore::new(MemoryStore::default());
         let settings = Settings::new(Scope::new("Käufe")?).identify(identify).fingerprint(fingerprint);
-        let idempotent = Idempotent::new(store.clone(), nothing, settings)?;
+        let idempotent = Idempotent::new(store.clone(), no_op, settings)?;
         let _ = idempotent.process(&delivery, &CancellationToken::new()).await;
-        note(&mut lines, name, &store)?;
+        append_claims(&mut lines, name, &store)?;
     }
     for (name, provider, at, uri, headers, body) in webhooks()? {
-        let store = Noting::new(MemoryStore::default());
-        let builder = WebhookReceiver::builder(provider, "orders").clock(Arc::new(At(at)));
-        let receiver = builder.fingerprint(FingerprintPolicy::RawPayload).build(store.clone(), nothing)?;
+        let store = RecordingStore::new(MemoryStore::default());
+        let builder = WebhookReceiver::builder(provider, "orders").clock(Arc::new(FixedClock(at)));
+        let receiver = builder.fingerprint(FingerprintPolicy::RawPayload).build(store.clone(), no_op)?;
         let request =
             headers.iter().fold(Request::post(uri), |request, (name, value)| request.header(*name, *value));
         let response =
             receiver.oneshot(request.body(Full::new(Bytes::from_static(body.as_bytes())))?).await?;
         anyhow::ensure!(response.status().is_success(), "{name}: {}", response.status());
-        note(&mut lines, name, &store)?;
+        append_claims(&mut lines, name, &store)?;
     }
     type Change = fn(IdempotencyLayerBuilder) -> IdempotencyLayerBuilder;
     let layers: [(&str, Change); 8] = [
@@ -55,7 +55,7 @@ pub async fn found() -> Result<String> {
         ("http without method", |layer| layer.fingerprint(Fingerprints::default().without_method())),
     ];
     for (name, change) in layers {
-        let store = Noting::new(MemoryStore::default());
+        let store = RecordingStore::new(MemoryStore::default());
         let layer = change(IdempotencyLayer::builder(store.clone()).unscoped()).build()?;
         let handler = tower::service_fn(async |_: Request<Body<Full<Bytes>>>| {
             Ok::<_, http::Error>(Response::new(Full::new(Bytes::new())))
@@ -64,41 +64,41 @@ pub async fn found() -> Result<String> {
         let request = request.header("content-type", "application/json");
         let body = Full::new(Bytes::from_static(br#"{"b": 1.0, "a": "x"}"#));
         layer.layer(handler).oneshot(request.body(body)?).await?;
-        note(&mut lines, name, &store)?;
+        append_claims(&mut lines, name, &store)?;
     }
-    made_of_them(&mut lines)?;
+    append_derived_ids(&mut lines)?;
     Ok(lines)
 }
 
-async fn nothing(_: Context) -> Result<(), Failure> {
+async fn no_op(_: Context) -> Result<(), Failure> {
     Ok(())
 }
 
-fn note(lines: &mut String, name: &str, store: &Noting<MemoryStore>) -> Result<()> {
-    let asked = store.take();
-    anyhow::ensure!(!asked.is_empty(), "{name}: nothing was claimed");
-    for (key, print) in asked {
-        writeln!(lines, "{name}\t{}\t{}", key.encode().escape_ascii(), print.map_or(Ok("-".into()), shown)?)?;
+fn append_claims(lines: &mut String, name: &str, store: &RecordingStore<MemoryStore>) -> Result<()> {
+    let claims = store.take();
+    anyhow::ensure!(!claims.is_empty(), "{name}: nothing was claimed");
+    for (key, fingerprint) in claims {
+        writeln!(lines, "{name}\t{}\t{}", key.encode().escape_ascii(), fingerprint.map_or(Ok("-".into()), format_fingerprint)?)?;
     }
     Ok(())
 }
 
-fn shown(print: Fingerprint) -> Result<String> {
-    let print = serde_json::to_value(print)?;
-    let digest = print["digest"].as_array().context("a fingerprint has a digest")?;
+fn format_fingerprint(fingerprint: Fingerprint) -> Result<String> {
+    let fingerprint = serde_json::to_value(fingerprint)?;
+    let digest = fingerprint["digest"].as_array().context("a fingerprint has a digest")?;
     let digest: String =
         digest.iter().map(|byte| format!("{:02x}", byte.as_u64().unwrap_or_default())).collect();
-    Ok(format!("v{} {digest}", print["version"]))
+    Ok(format!("v{} {digest}", fingerprint["version"]))
 }
 
 /// The keys for others, and the ids of dead letters.
-fn made_of_them(lines: &mut String) -> Result<()> {
+fn append_derived_ids(lines: &mut String) -> Result<()> {
     let key = DedupKey::new(Scope::new("Käufe")?, MessageId::new("№ 1")?);
     writeln!(lines, "downstream key\t{}", key.downstream_key("bank", 64)?)?;
     writeln!(lines, "downstream key, short\t{}", key.downstream_key("bank", 32)?)?;
     let (at, log) = (Timestamp::from_micros(1), delivery("x", &[]));
     let queue = Delivery::new(Position::in_queue("q"), Some(Bytes::from_static(b"x")));
-    let letters = [
+    let dead_letters = [
         (
             "letter of an operation",
             DeadLetter::of_operation(log.clone(), key, Fence::new(7), FailReason::Attempts, at),
@@ -106,8 +106,8 @@ fn made_of_them(lines: &mut String) -> Result<()> {
         ("letter of a record", DeadLetter::of_message(log, DeadLetterReason::Conflict, at)),
         ("letter of a queue's message", DeadLetter::of_message(queue, DeadLetterReason::Conflict, at)),
     ];
-    for (name, letter) in letters {
-        writeln!(lines, "{name}\t{}", letter.id)?;
+    for (name, dead_letter) in dead_letters {
+        writeln!(lines, "{name}\t{}", dead_letter.id)?;
     }
     Ok(())
 }
@@ -229,10 +229,10 @@ fn deliveries() -> Vec<(&'static str, Identify, FingerprintPolicy, Delivery)> {
     ]
 }
 
-type Sent = (&'static str, Provider, u64, &'static str, Vec<(&'static str, &'static str)>, &'static str);
+type SignedWebhook = (&'static str, Provider, u64, &'static str, Vec<(&'static str, &'static str)>, &'static str);
 
 /// As their senders sign them.
-fn webhooks() -> Result<Vec<Sent>> {
+fn webhooks() -> Result<Vec<SignedWebhook>> {
     let secret = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD";
     let user = r#"{"email":"test@example.com","username":"test_user"}"#;
     let form =
@@ -366,9 +366,9 @@ fn webhooks() -> Result<Vec<Sent>> {
 
 /// Stands still at this second.
 #[derive(Debug)]
-struct At(u64);
+struct FixedClock(u64);
 
-impl Clock for At {
+impl Clock for FixedClock {
     fn wall(&self) -> Timestamp {
         Timestamp::from_micros(self.0 * 1_000_000)
     }

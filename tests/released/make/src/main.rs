@@ -1,12 +1,12 @@
 //! Makes the stores and the table that ../data holds, with the code that it is built with. `make.sh` calls it.
 
 mod ids;
-mod noting;
+mod recording_store;
 mod servers;
 mod service;
 mod states;
 mod unfinished;
-mod use_it;
+mod entry_points;
 
 use std::path::Path;
 
@@ -19,14 +19,14 @@ use einmal::{
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
 use einmal_redis::{RedisConfig, RedisStore};
 
-use crate::noting::Noting;
+use crate::recording_store::RecordingStore;
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments[..] {
-        ["ids", file] => std::fs::write(file, ids::found().await?)?,
+        ["ids", file] => std::fs::write(file, ids::compute().await?)?,
         ["sled", directory] => embedded::<einmal::store::sled::Sled>(Path::new(directory)).await?,
         ["fjall", directory] => embedded::<einmal::store::fjall::Fjall>(Path::new(directory)).await?,
         ["postgres", directory] => postgres(Path::new(directory)).await?,
@@ -44,13 +44,13 @@ async fn main() -> Result<()> {
 /// One half has come to the database, and the other is still in the log before it.
 async fn embedded<E: Engine>(directory: &Path) -> Result<()> {
     let config = || EmbeddedConfig::<E>::builder(directory.join("store")).log_bytes(64 << 10).cache_bytes(1 << 20).build();
-    let store = Noting::new(EmbeddedStore::<E>::open(config()?).await?);
+    let store = RecordingStore::new(EmbeddedStore::<E>::open(config()?).await?);
     states::fill(&store, "orders").await?;
     unfinished::outbox(&store.store).await?;
     let mut keys = store.take();
     store.store.close().await?;
 
-    let store = Noting::new(EmbeddedStore::<E>::open(config()?).await?);
+    let store = RecordingStore::new(EmbeddedStore::<E>::open(config()?).await?);
     states::fill(&store, "Größe/注文 🛒").await?;
     in_tx(&store, async |tx: &mut EmbeddedTx| {
         tx.put("Lager", "Äpfel".as_bytes(), "7")?;
@@ -58,7 +58,7 @@ async fn embedded<E: Engine>(directory: &Path) -> Result<()> {
         Ok(tx.append("ledger", "sold again")?)
     })
     .await?;
-    use_all(&store).await?;
+    call_all_twice(&store).await?;
     unfinished::leave(&store.store, directory).await?;
     keys.extend(store.take());
     write(&store, keys, directory).await?;
@@ -73,7 +73,7 @@ async fn postgres(directory: &Path) -> Result<()> {
     let server = servers::start_postgres(folder.path())?;
     let config = PostgresConfig::new(server.address())?;
     migrate(&config).await?;
-    let store = Noting::new(PostgresStore::connect(config).await?);
+    let store = RecordingStore::new(PostgresStore::connect(config).await?);
     states::fill(&store, "orders").await?;
     states::fill(&store, "Größe/注文 🛒").await?;
     in_tx(&store, async |tx: &mut einmal_postgres::PostgresTx| {
@@ -81,11 +81,11 @@ async fn postgres(directory: &Path) -> Result<()> {
         tx.execute("INSERT INTO public.lager VALUES ('Äpfel', 7)", &[]).await.map(drop).map_err(Into::into)
     })
     .await?;
-    use_all(&store).await?;
+    call_all_twice(&store).await?;
     // What a running worker and its operators ask besides, for the list of its statements.
     let absent = DedupKey::new(Scope::new("nobody")?, MessageId::new("nothing")?);
     store.forget(&absent).await?;
-    store.force(&absent, noting::CENTURY).await?;
+    store.force(&absent, recording_store::CENTURY).await?;
     store.expired_claims(1).await?;
     store.purge_expired(1).await?;
     store.stats().await?;
@@ -98,20 +98,20 @@ async fn postgres(directory: &Path) -> Result<()> {
 async fn redis(directory: &Path) -> Result<()> {
     let folder = einmal_services::server_folder()?;
     let server = servers::start_redis(folder.path())?;
-    let store = Noting::new(RedisStore::connect(RedisConfig::new(server.address())?).await?);
+    let store = RecordingStore::new(RedisStore::connect(RedisConfig::new(server.address())?).await?);
     states::fill(&store, "orders").await?;
     states::fill(&store, "Größe/注文 🛒").await?;
-    use_all(&store).await?;
+    call_all_twice(&store).await?;
     unfinished::outbox(&store.store).await?;
     unfinished::leave(&store.store, directory).await?;
     write(&store, store.take(), directory).await?;
     servers::dump_redis(&server, directory)
 }
 
-async fn use_all<S: DedupStore + Clone>(store: &S) -> Result<()> {
-    let (first, effects) = use_it::use_it(store).await?;
+async fn call_all_twice<S: DedupStore + Clone>(store: &S) -> Result<()> {
+    let (first, effects) = entry_points::call_all(store).await?;
     ensure!(effects == 4, "{effects} effects");
-    let (again, effects) = use_it::use_it(store).await?;
+    let (again, effects) = entry_points::call_all(store).await?;
     ensure!(effects == 0 && first == again, "{effects} more effects");
     Ok(())
 }

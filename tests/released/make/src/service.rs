@@ -115,8 +115,8 @@ pub fn describe_message(message: &Outgoing) -> String {
 pub async fn inspect<S: DedupStore + Clone>(store: &S) -> Result<String> {
     let (operator, queue) = (Operator::new(store.clone()), store.queue().context("the store has no queue")?);
     let mut lines = Vec::new();
-    for of in operator.overview().await?.queues {
-        lines.push(format!("queue {}: {} waiting, dead letters {:?}", of.name, of.waiting, of.dead_letters));
+    for stats in operator.overview().await?.queues {
+        lines.push(format!("queue {}: {} waiting, dead letters {:?}", stats.name, stats.waiting, stats.dead_letters));
     }
     for which in [Which::Waiting, Which::Dead] {
         for entry in queue.list(&QueueName::new("invoices")?, which, None, 100).await?.entries {
@@ -126,11 +126,11 @@ pub async fn inspect<S: DedupStore + Clone>(store: &S) -> Result<String> {
         }
     }
     for archived in [false, true] {
-        for letter in operator.letters(&Filter { archived, ..Filter::default() }, 100).await? {
-            let (key, reason) = (letter.key.map(|key| key.to_string()), (letter.reason, letter.error));
-            let content = letter.delivery.as_ref().map(|of| (of.payload(), of.key(), of.headers()));
-            let place = (letter.queue, letter.position, letter.is_archived);
-            lines.push(format!("dead letter {key:?} {} {reason:?} {place:?} {content:?}", letter.id));
+        for dead_letter in operator.letters(&Filter { archived, ..Filter::default() }, 100).await? {
+            let (key, reason) = (dead_letter.key.map(|key| key.to_string()), (dead_letter.reason, dead_letter.error));
+            let content = dead_letter.delivery.as_ref().map(|delivery| (delivery.payload(), delivery.key(), delivery.headers()));
+            let location = (dead_letter.queue, dead_letter.position, dead_letter.is_archived);
+            lines.push(format!("dead letter {key:?} {} {reason:?} {location:?} {content:?}", dead_letter.id));
         }
     }
     for redrive in operator.redrives().await? {
@@ -149,7 +149,7 @@ pub async fn inspect<S: DedupStore + Clone>(store: &S) -> Result<String> {
 }
 
 /// Polls until `condition` holds.
-pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
+pub async fn until(description: &str, mut condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
     let poll = async {
         while !condition().await? {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -158,5 +158,5 @@ pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> Result<bool>)
     };
     tokio::time::timeout(Duration::from_secs(120), poll)
         .await
-        .with_context(|| format!("waiting until {what}"))?
+        .with_context(|| format!("waiting until {description}"))?
 }

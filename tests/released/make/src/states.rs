@@ -7,31 +7,31 @@ use bytes::Bytes;
 use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Failing, Rules, SettleAnswer, Token};
 use einmal::{DedupKey, DedupStore, DedupStoreExt, FailReason, Fingerprint, MessageId, Scope};
 
-use crate::noting::CENTURY;
+use crate::recording_store::CENTURY;
 
 /// As short as it can be, for claims that are to lapse.
-const MOMENT: Duration = Duration::from_millis(1);
+const SHORT_LEASE: Duration = Duration::from_millis(1);
 const LEASE: Duration = Duration::from_secs(30);
 
-struct Desk<'a, S> {
+struct StateWriter<'a, S> {
     store: &'a S,
     scope: &'a str,
 }
 
 /// All states, in this scope.
 pub async fn fill<S: DedupStore>(store: &S, scope: &str) -> Result<()> {
-    let desk = Desk { store, scope };
-    desk.completed().await?;
-    desk.given_up().await?;
-    desk.released().await?;
-    desk.claimed().await
+    let writer = StateWriter { store, scope };
+    writer.completed().await?;
+    writer.failed().await?;
+    writer.released().await?;
+    writer.claimed().await
 }
 
-impl<S: DedupStore> Desk<'_, S> {
+impl<S: DedupStore> StateWriter<'_, S> {
     async fn claim(
         &self,
         id: &str,
-        print: Option<Fingerprint>,
+        fingerprint: Option<Fingerprint>,
         lease: Duration,
         started: bool,
     ) -> Result<Claim> {
@@ -46,7 +46,7 @@ impl<S: DedupStore> Desk<'_, S> {
         let request = ClaimRequest {
             key: DedupKey::new(Scope::new(self.scope)?, MessageId::new(id)?),
             token: Token::random(),
-            fingerprint: print,
+            fingerprint: fingerprint,
             rules,
             started,
             group: None,
@@ -64,14 +64,14 @@ impl<S: DedupStore> Desk<'_, S> {
 
     /// Cut off: the next claim is told of an interruption.
     async fn interrupt(&self, id: &str) -> Result<()> {
-        self.claim(id, Some(Fingerprint::raw(Some(id.as_bytes()))), MOMENT, true).await?;
-        tokio::time::sleep(MOMENT * 20).await;
+        self.claim(id, Some(Fingerprint::raw(Some(id.as_bytes()))), SHORT_LEASE, true).await?;
+        tokio::time::sleep(SHORT_LEASE * 20).await;
         Ok(())
     }
 
     async fn retry(&self, id: &str, delay: Duration) -> Result<()> {
         let claim = self.run(id).await?;
-        applied(self.store.fail(&claim, Failing::Retry { delay }).await?)
+        ensure_applied(self.store.fail(&claim, Failing::Retry { delay }).await?)
     }
 
     async fn completed(&self) -> Result<()> {
@@ -84,24 +84,24 @@ impl<S: DedupStore> Desk<'_, S> {
         ];
         for (id, result) in results {
             let claim = self.run(id).await?;
-            applied(self.store.complete(&claim, result).await?)?;
+            ensure_applied(self.store.complete(&claim, result).await?)?;
         }
-        let prints = [
+        let fingerprints = [
             ("done: no fingerprint", None),
             ("done: JSON", Some(Fingerprint::canonical_json(Some(br#"{"b":1,"a":2}"#), &[]))),
             ("done: own fingerprint", Some(Fingerprint::custom(200, b"mine"))),
         ];
-        for (id, print) in prints {
-            let claim = self.claim(id, print, LEASE, false).await?;
-            applied(self.store.complete(&claim, None).await?)?;
+        for (id, fingerprint) in fingerprints {
+            let claim = self.claim(id, fingerprint, LEASE, false).await?;
+            ensure_applied(self.store.complete(&claim, None).await?)?;
         }
         self.retry("done: at the third attempt", Duration::ZERO).await?;
         self.interrupt("done: at the third attempt").await?;
         let claim = self.run("done: at the third attempt").await?;
-        applied(self.store.complete(&claim, Some(Bytes::from_static(b"at last"))).await?)
+        ensure_applied(self.store.complete(&claim, Some(Bytes::from_static(b"at last"))).await?)
     }
 
-    async fn given_up(&self) -> Result<()> {
+    async fn failed(&self) -> Result<()> {
         let reasons = [
             FailReason::Attempts,
             FailReason::CrashLoop,
@@ -111,26 +111,26 @@ impl<S: DedupStore> Desk<'_, S> {
         for reason in reasons {
             let code = reason.code();
             let claim = self.run(&format!("failed: {code}")).await?;
-            applied(self.store.fail(&claim, Failing::ForGood(reason.clone())).await?)?;
-            applied(self.store.dead_lettered(&claim).await?)?;
+            ensure_applied(self.store.fail(&claim, Failing::ForGood(reason.clone())).await?)?;
+            ensure_applied(self.store.dead_lettered(&claim).await?)?;
             let claim = self.run(&format!("owed: {code}")).await?;
-            applied(self.store.fail(&claim, Failing::ForGood(reason.clone())).await?)?;
-            applied(self.store.release(&claim, Duration::ZERO).await?)?;
+            ensure_applied(self.store.fail(&claim, Failing::ForGood(reason.clone())).await?)?;
+            ensure_applied(self.store.release(&claim, Duration::ZERO).await?)?;
             // Its holder is about to publish it.
             let claim = self.run(&format!("owed: {code}, held")).await?;
-            applied(self.store.fail(&claim, Failing::ForGood(reason)).await?)?;
+            ensure_applied(self.store.fail(&claim, Failing::ForGood(reason)).await?)?;
         }
         for _ in 0..4 {
             self.retry("owed: after five attempts", Duration::ZERO).await?;
         }
         let claim = self.run("owed: after five attempts").await?;
-        applied(self.store.fail(&claim, Failing::Retry { delay: Duration::ZERO }).await?)?;
-        applied(self.store.release(&claim, Duration::ZERO).await?)
+        ensure_applied(self.store.fail(&claim, Failing::Retry { delay: Duration::ZERO }).await?)?;
+        ensure_applied(self.store.release(&claim, Duration::ZERO).await?)
     }
 
     async fn released(&self) -> Result<()> {
         let claim = self.run("released: uncharged").await?;
-        applied(self.store.release(&claim, Duration::ZERO).await?)?;
+        ensure_applied(self.store.release(&claim, Duration::ZERO).await?)?;
         self.retry("released: one failure", Duration::ZERO).await?;
         self.interrupt("released: in its back-off").await?;
         self.retry("released: in its back-off", Duration::ZERO).await?;
@@ -148,7 +148,7 @@ impl<S: DedupStore> Desk<'_, S> {
     }
 }
 
-fn applied(answer: SettleAnswer) -> Result<()> {
-    ensure!(matches!(answer, SettleAnswer::Applied(_)), "{answer:?}");
+fn ensure_applied(response: SettleAnswer) -> Result<()> {
+    ensure!(matches!(response, SettleAnswer::Applied(_)), "{response:?}");
     Ok(())
 }

@@ -187,7 +187,7 @@ async fn dead_letters<S: DedupStore + Clone>(store: &S) -> Result<()> {
     let third = DedupKey::new(Scope::new("payments")?, MessageId::new("p-3")?);
     until("the redrive is half finished", async || {
         let phase = store.get(&third).await?.map(|record| record.phase);
-        let counts = operator.redrives().await?.first().map(|of| (of.counts.done, of.counts.under_way));
+        let counts = operator.redrives().await?.first().map(|redrive| (redrive.counts.done, redrive.counts.under_way));
         let remaining = operator.letters(&filter(&ids[..5]), 5).await?.len();
         let started = matches!(phase, Some(einmal::claim::Phase::InProgress { started: true, .. }));
         Ok(started && counts == Some((2, 1)) && remaining == 3)

@@ -3,8 +3,8 @@
 use einmal_redis::{RedisConfig, RedisStore};
 use einmal_services::redis::{Flavour, Server};
 
-use super::answers::{Holders, ask_all};
-use super::{Made, Release, unfinished};
+use super::records::{ClaimOwners, check_all_records};
+use super::{ReleasedStore, Release, unfinished};
 
 #[tokio::test]
 async fn redis_dump_of_0_1_1_replays_its_outcomes_and_its_work_is_finished() {
@@ -18,14 +18,14 @@ async fn redis_dump_of_0_1_1_works_on_valkey_too() {
 
 async fn finishes_on(flavour: Flavour) {
     let Some(program) = flavour.program_or_skip() else { return };
-    let (made, folder) = (Made::unpack(Release::V0_1_1, "redis"), einmal_services::server_folder().unwrap());
+    let (released, folder) = (ReleasedStore::unpack(Release::V0_1_1, "redis"), einmal_services::server_folder().unwrap());
     // A server with `appendonly yes` ignores dump.rdb, but accepts a snapshot as the start of its log.
-    std::fs::copy(made.path("dump.rdb"), folder.path().join("appendonly.aof")).unwrap();
+    std::fs::copy(released.path("dump.rdb"), folder.path().join("appendonly.aof")).unwrap();
     let mut server = Server::new(&program, folder.path(), &[]).unwrap();
     server.start().unwrap();
 
     let config = RedisConfig::builder(server.address()).must_exist(true).build().unwrap();
     let store = RedisStore::connect(config).await.unwrap();
-    ask_all(&store, &made, Holders::AreElsewhere).await;
-    unfinished::finish(&store, &made).await;
+    check_all_records(&store, &released, ClaimOwners::Remote).await;
+    unfinished::finish(&store, &released).await;
 }

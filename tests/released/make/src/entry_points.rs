@@ -18,15 +18,15 @@ use tokio_util::sync::CancellationToken;
 use tower::{Layer, ServiceExt};
 
 /// What each way answers, and how many effects there were.
-pub async fn use_it<S: DedupStore + Clone>(store: &S) -> Result<(Vec<String>, usize)> {
+pub async fn call_all<S: DedupStore + Clone>(store: &S) -> Result<(Vec<String>, usize)> {
     let effects = Arc::new(AtomicUsize::new(0));
-    let answers = vec![
+    let responses = vec![
         run(store, &effects).await?,
         process(store, &effects).await?,
         layer(store, &effects).await?,
         webhook(store, &effects).await?,
     ];
-    Ok((answers, effects.load(Ordering::SeqCst)))
+    Ok((responses, effects.load(Ordering::SeqCst)))
 }
 
 async fn run<S: DedupStore + Clone>(store: &S, effects: &AtomicUsize) -> Result<String> {

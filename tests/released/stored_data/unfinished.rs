@@ -13,19 +13,19 @@ use http_body_util::{BodyExt, Full};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-use super::Made;
+use super::ReleasedStore;
 use crate::service::{self, Effects, until};
 
-pub async fn finish<S: DedupStore + Clone>(store: &S, made: &Made) {
-    let left = made.read("queues.txt");
+pub async fn finish<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) {
+    let expected = released.read("queues.txt");
     let found = service::inspect(store).await.unwrap();
-    assert_eq!(Vec::from_iter(found.lines()), Vec::from_iter(left.lines()));
+    assert_eq!(Vec::from_iter(found.lines()), Vec::from_iter(expected.lines()));
 
     let parts = [
-        outbox(store, &left).boxed_local(),
+        outbox(store, &expected).boxed_local(),
         jobs(store).boxed_local(),
         interrupted_job(store).boxed_local(),
-        request(store, made).boxed_local(),
+        request(store, released).boxed_local(),
         webhook(store).boxed_local(),
         dead_letters(store).boxed_local(),
     ];
@@ -35,7 +35,7 @@ pub async fn finish<S: DedupStore + Clone>(store: &S, made: &Made) {
     let operator = Operator::new(store.clone());
     let overview = operator.overview().await.unwrap();
     let queues: Vec<_> =
-        overview.queues.iter().map(|of| (&*of.name, of.waiting, of.dead_letters.len())).collect();
+        overview.queues.iter().map(|entry| (&*entry.name, entry.waiting, entry.dead_letters.len())).collect();
     assert_eq!((queues, overview.archived), (vec![("invoices", 1, 0), ("jobs:reminders", 1, 0)], 0));
     let audit: Vec<_> =
         operator.audit(100).await.unwrap().into_iter().rev().map(|entry| entry.actor.who).collect();
@@ -77,7 +77,7 @@ async fn until_waiting<S: DedupStore + Clone>(store: &S, queue: &str, count: u64
     let operator = Operator::new(store.clone());
     until(&format!("{count} entries wait in {queue}"), async || {
         let queues = operator.overview().await?.queues;
-        Ok(queues.iter().find(|of| of.name == queue).map_or(0, |of| of.waiting) == count)
+        Ok(queues.iter().find(|entry| entry.name == queue).map_or(0, |entry| entry.waiting) == count)
     })
     .await
 }
@@ -96,7 +96,7 @@ impl Destination for Effects {
 }
 
 /// Each message arrives once, with the ID and the content that the release stored, in the order of its key.
-async fn outbox<S: DedupStore + Clone>(store: &S, left: &str) {
+async fn outbox<S: DedupStore + Clone>(store: &S, expected: &str) {
     let (delivered, operator) = (Effects::default(), Operator::new(store.clone()));
     let relay = Relay::builder(store.clone()).destination("invoices", delivered.clone()).build().unwrap();
     while_running(async |stop| relay.run(stop).await, async {
@@ -107,7 +107,7 @@ async fn outbox<S: DedupStore + Clone>(store: &S, left: &str) {
     .await;
 
     let stored =
-        left.lines().filter_map(|line| Some(line.strip_prefix("message ")?.rsplit_once(" after ")?.0));
+        expected.lines().filter_map(|line| Some(line.strip_prefix("message ")?.rsplit_once(" after ")?.0));
     let due: Vec<_> = stored.filter(|message| !message.starts_with("delayed for years")).collect();
     assert_eq!(sorted(delivered.all()), due);
     for key in ["blocked", "waiting"] {
@@ -123,8 +123,8 @@ async fn jobs<S: DedupStore + Clone>(store: &S) {
         let again = jobs.enqueue(Job::new(id, format!("Mahnung {id}"))).await.unwrap();
         assert!(matches!(again, einmal::jobs::Enqueued::Known(_)), "{id}: {again:?}");
     }
-    let [letter] = &jobs.dead_letters(10).await.unwrap()[..] else { panic!("not one dead letter") };
-    assert!(jobs.redrive(letter).await.unwrap());
+    let [dead_letter] = &jobs.dead_letters(10).await.unwrap()[..] else { panic!("not one dead letter") };
+    assert!(jobs.redrive(dead_letter).await.unwrap());
     let worker = jobs.worker().build(store.clone(), recording(&effects)).unwrap();
     while_running(async |stop| worker.run(stop).await, until_waiting(store, jobs.name(), 1)).await;
 
@@ -150,13 +150,13 @@ async fn interrupted_job<S: DedupStore + Clone>(store: &S) {
 }
 
 /// The address in the release's 202 and a duplicate of the request both lead to the response.
-async fn request<S: DedupStore + Clone>(store: &S, made: &Made) {
+async fn request<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) {
     let effects = Effects::default();
     let exports = service::exports(store.clone(), &effects).unwrap();
     let worker = &exports.worker;
     while_running(async |stop| worker.run(stop).await, until_waiting(store, worker.jobs().name(), 0)).await;
 
-    let poll = Request::get(made.read("location.txt")).body(Full::<bytes::Bytes>::default()).unwrap();
+    let poll = Request::get(released.read("location.txt")).body(Full::<bytes::Bytes>::default()).unwrap();
     let polled = exports.operations.clone().oneshot(poll).await.unwrap();
     assert_eq!(polled.into_body().collect().await.unwrap().to_bytes(), "exported");
     let duplicate = service::request_export(&exports.routes).await.unwrap();
@@ -190,7 +190,7 @@ async fn dead_letters<S: DedupStore + Clone>(store: &S) {
     while_running(async |stop| service::run_idle(worker, stop).await, ended).await;
 
     let redrives = operator.redrives().await.unwrap();
-    let ends: Vec<_> = redrives.iter().map(|of| (&*of.actor.who, of.state, of.counts.done)).collect();
+    let ends: Vec<_> = redrives.iter().map(|entry| (&*entry.actor.who, entry.state, entry.counts.done)).collect();
     assert_eq!(ends, [("today", RedriveState::Done, 2), ("ada", RedriveState::Done, 5)]);
     // The broker's duplicates of them run no handler.
     let consumer = service::payments(store.clone(), recording(&effects)).unwrap();

@@ -1,6 +1,6 @@
 //! What the release stored and found is read and found today.
 
-mod answers;
+mod records;
 mod embedded;
 mod postgres;
 mod redis;
@@ -32,14 +32,14 @@ impl Release {
 }
 
 /// One of its stores, in a folder of the test's own.
-struct Made {
+struct ReleasedStore {
     release: Release,
     directory: TempDir,
     /// Each key that was ever claimed, with its record as it was read last.
     records: Vec<(DedupKey, Option<Record>)>,
 }
 
-impl Made {
+impl ReleasedStore {
     fn unpack(release: Release, store: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let archive = release.data().join(format!("{store}.tar.gz"));
@@ -69,31 +69,31 @@ impl Made {
 
 /// What is stored under a key is looked for under it, byte for byte.
 #[tokio::test]
-async fn messages_have_the_ids_and_fingerprints_that_they_had() {
-    let found = ids::found().await.unwrap();
+async fn ids_and_fingerprints_match_0_1_0() {
+    let computed = ids::computed().await.unwrap();
     let released = std::fs::read_to_string(Release::V0_1_0.data().join("ids.txt")).unwrap();
-    assert_eq!(found.lines().count(), released.lines().count());
-    for (found, released) in found.lines().zip(released.lines()) {
+    assert_eq!(computed.lines().count(), released.lines().count());
+    for (computed, released) in computed.lines().zip(released.lines()) {
         // Prints of two versions are not compared with each other, so that a record of the release answers all the same.
         // Only what is named by its place may have got another: there a place can come to hold another message.
-        let of_place = released.starts_with("position");
-        let known = |line: &str| line.rsplit_once("\tv").map(|(key, _)| key.to_owned());
-        if of_place && print_version(found) != print_version(released) {
-            assert_eq!(known(found), known(released));
+        let is_position = released.starts_with("position");
+        let without_fingerprint = |line: &str| line.rsplit_once("\tv").map(|(key, _)| key.to_owned());
+        if is_position && fingerprint_version(computed) != fingerprint_version(released) {
+            assert_eq!(without_fingerprint(computed), without_fingerprint(released));
         } else {
-            assert_eq!(found, released);
+            assert_eq!(computed, released);
         }
     }
 }
 
 #[tokio::test]
-async fn messages_have_exactly_the_ids_and_fingerprints_that_0_1_1_found() {
-    let found = ids::found().await.unwrap();
+async fn ids_and_fingerprints_match_0_1_1() {
+    let computed = ids::computed().await.unwrap();
     for released in std::fs::read_to_string(Release::V0_1_1.data().join("ids.txt")).unwrap().lines() {
-        assert!(found.lines().any(|found| found == released), "{released}");
+        assert!(computed.lines().any(|computed| computed == released), "{released}");
     }
 }
 
-fn print_version(line: &str) -> Option<&str> {
+fn fingerprint_version(line: &str) -> Option<&str> {
     line.rsplit_once("\tv")?.1.split(' ').next()
 }

@@ -6,41 +6,41 @@ use einmal::claim::{
 };
 use einmal::{DedupKey, DedupStore, DedupStoreExt, Fingerprint, Policy, StoredResult};
 
-use super::Made;
-use crate::noting::CENTURY;
-use crate::use_it::use_it;
+use super::ReleasedStore;
+use crate::recording_store::CENTURY;
+use crate::entry_points::call_all;
 
 /// What becomes of the claims that were held when the store was left.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Holders {
+pub enum ClaimOwners {
     /// They were of the process that had the store open: gone with it.
-    AreGone,
+    Dead,
     /// They hold until their lease ends.
-    AreElsewhere,
+    Remote,
 }
 
-pub async fn ask_all<S: DedupStore + Clone>(store: &S, made: &Made, holders: Holders) {
+pub async fn check_all_records<S: DedupStore + Clone>(store: &S, released: &ReleasedStore, owners: ClaimOwners) {
     let expected: Vec<_> =
-        made.records.iter().map(|(key, record)| (key, after(record.clone(), holders))).collect();
-    let there = expected.iter().filter(|(_, record)| record.is_some()).count();
+        released.records.iter().map(|(key, record)| (key, after_restart(record.clone(), owners))).collect();
+    let present = expected.iter().filter(|(_, record)| record.is_some()).count();
     if store.capabilities().counts_keys {
-        assert_eq!(store.stats().await.unwrap().keys, there as u64 + made.other_keys());
+        assert_eq!(store.stats().await.unwrap().keys, present as u64 + released.other_keys());
     }
     for (key, record) in &expected {
         assert_eq!(&without_lease(store.get(key).await.unwrap()), record, "{key}");
     }
 
     // All that was done with it is done, and answered as it was.
-    let (answers, effects) = use_it(store).await.unwrap();
+    let (responses, effects) = call_all(store).await.unwrap();
     let location = r#"[Some("/payments/1"), Some("text/plain; charset=utf-8")]"#;
     let paid = format!("201 Created {location} bezahlt: 100 €");
-    assert_eq!(answers, ["Quittung 1", "\"booked 100\"", &paid, "200 OK"]);
+    assert_eq!(responses, ["Quittung 1", "\"booked 100\"", &paid, "200 OK"]);
     assert_eq!(effects, 0);
 
     let highest = expected.iter().filter_map(|(_, record)| Some(record.as_ref()?.fence)).max().unwrap();
     for (key, record) in expected {
         match record {
-            Some(record) => ask(store, key, &record, highest, holders).await,
+            Some(record) => check_record(store, key, &record, highest, owners).await,
             None => {
                 let claim = acquire(store, key).await;
                 assert!(claim.fence > highest && claim.attempt() == 1, "{claim:?}");
@@ -50,9 +50,9 @@ pub async fn ask_all<S: DedupStore + Clone>(store: &S, made: &Made, holders: Hol
 }
 
 /// As it must be read after the store was left.
-fn after(record: Option<Record>, holders: Holders) -> Option<Record> {
+fn after_restart(record: Option<Record>, owners: ClaimOwners) -> Option<Record> {
     let mut record = record?;
-    if holders == Holders::AreGone
+    if owners == ClaimOwners::Dead
         && let Phase::InProgress { stage, started, .. } = &record.phase
     {
         match stage {
@@ -73,46 +73,46 @@ fn without_lease(mut record: Option<Record>) -> Option<Record> {
     record
 }
 
-async fn ask<S: DedupStore>(store: &S, key: &DedupKey, record: &Record, highest: Fence, holders: Holders) {
-    if let Some(other) = record.fingerprint.and_then(another) {
+async fn check_record<S: DedupStore>(store: &S, key: &DedupKey, record: &Record, highest: Fence, owners: ClaimOwners) {
+    if let Some(other) = record.fingerprint.and_then(conflicting_fingerprint) {
         assert_eq!(claim(store, key, Some(other)).await, ClaimAnswer::Conflict, "{key}");
     }
     // As if the answer to the last call of the release had been lost: it is sent again.
-    if let Some((ended, result)) = again(record) {
+    if let Some((ended, result)) = final_write(record) {
         let mut rules = Policy::default().rules();
         // As in the claims that made the data.
         rules.max_result = 10_000;
         let held = held(key, record, ended.token, ended.fence, rules);
-        let (answer, standing) = match result {
+        let (response, standing) = match result {
             Some(result) => (store.complete(&held, result).await, Standing::Completed),
             None => (store.dead_lettered(&held).await, Standing::DeadLettered),
         };
-        assert_eq!(answer.unwrap(), SettleAnswer::Applied(standing), "{key}");
+        assert_eq!(response.unwrap(), SettleAnswer::Applied(standing), "{key}");
     }
 
-    let answer = claim(store, key, record.fingerprint).await;
+    let response = claim(store, key, record.fingerprint).await;
     match &record.phase {
-        Phase::Completed(outcome) => assert_eq!(answer, ClaimAnswer::Completed(outcome.clone()), "{key}"),
-        Phase::Failed(failed) => assert_eq!(answer, ClaimAnswer::Failed(failed.clone()), "{key}"),
+        Phase::Completed(outcome) => assert_eq!(response, ClaimAnswer::Completed(outcome.clone()), "{key}"),
+        Phase::Failed(failed) => assert_eq!(response, ClaimAnswer::Failed(failed.clone()), "{key}"),
         Phase::Released { not_before } if *not_before > record.first_at.after(CENTURY / 2) => {
-            let ClaimAnswer::NotYet { until, retry_after } = answer else { panic!("{key}: {answer:?}") };
+            let ClaimAnswer::NotYet { until, retry_after } = response else { panic!("{key}: {response:?}") };
             assert!(until == *not_before && retry_after > CENTURY / 2, "{key}: {until:?}");
         }
         Phase::InProgress { token, .. }
-            if holders == Holders::AreElsewhere && key.id().as_str().ends_with("century") =>
+            if owners == ClaimOwners::Remote && key.id().as_str().ends_with("century") =>
         {
-            assert!(matches!(answer, ClaimAnswer::InProgress { .. }), "{key}: {answer:?}");
+            assert!(matches!(response, ClaimAnswer::InProgress { .. }), "{key}: {response:?}");
             let held = held(key, record, *token, record.fence, Policy::default().rules());
-            let answer = store.complete(&held, None).await.unwrap();
-            assert_eq!(answer, SettleAnswer::Applied(Standing::Completed), "{key}");
+            let response = store.complete(&held, None).await.unwrap();
+            assert_eq!(response, SettleAnswer::Applied(Standing::Completed), "{key}");
         }
         phase => {
-            let claim = acquired(answer);
+            let claim = acquired(response);
             assert!(claim.fence > highest, "{key}: {:?} is not above {highest:?}", claim.fence);
             assert_eq!((claim.generation, claim.first_at), (record.generation, record.first_at), "{key}");
-            let cut_off = matches!(phase, Phase::InProgress { stage: Stage::Run, started: true, .. });
+            let interrupted_run = matches!(phase, Phase::InProgress { stage: Stage::Run, started: true, .. });
             let mut counters = record.counters;
-            counters.interruptions += u32::from(cut_off);
+            counters.interruptions += u32::from(interrupted_run);
             assert_eq!((claim.counters, claim.interrupted), (counters, counters.interruptions > 0), "{key}");
             let stage = match phase {
                 Phase::Owed(reason) | Phase::InProgress { stage: Stage::DeadLetter(reason), .. } => {
@@ -121,18 +121,18 @@ async fn ask<S: DedupStore>(store: &S, key: &DedupKey, record: &Record, highest:
                 _ => Stage::Run,
             };
             assert_eq!(claim.stage, stage, "{key}");
-            end(store, &claim).await;
+            finish_claim(store, &claim).await;
         }
     }
 }
 
 /// What was left to do can be done.
-async fn end<S: DedupStore>(store: &S, held: &Claim) {
-    let answer = match held.stage {
+async fn finish_claim<S: DedupStore>(store: &S, held: &Claim) {
+    let response = match held.stage {
         Stage::Run => store.complete(held, Some("now".into())).await,
         Stage::DeadLetter(_) => store.dead_lettered(held).await,
     };
-    assert!(matches!(answer, Ok(SettleAnswer::Applied(_))), "{answer:?}");
+    assert!(matches!(response, Ok(SettleAnswer::Applied(_))), "{response:?}");
     match (&held.stage, claim(store, &held.key, None).await) {
         (Stage::Run, ClaimAnswer::Completed(outcome)) => {
             assert_eq!((outcome.result, outcome.attempt), (StoredResult::Kept("now".into()), held.attempt()));
@@ -143,7 +143,7 @@ async fn end<S: DedupStore>(store: &S, held: &Claim) {
 }
 
 /// The call that ended the record's last claim: what it completed with, or `None` for a published letter.
-fn again(record: &Record) -> Option<(Ended, Option<Option<bytes::Bytes>>)> {
+fn final_write(record: &Record) -> Option<(Ended, Option<Option<bytes::Bytes>>)> {
     let ended = record.ended?;
     match (&record.phase, ended.by) {
         (Phase::Completed(outcome), EndedBy::Complete) => match &outcome.result {
@@ -187,14 +187,14 @@ pub async fn acquire<S: DedupStore>(store: &S, key: &DedupKey) -> Claim {
     acquired(claim(store, key, None).await)
 }
 
-fn acquired(answer: ClaimAnswer) -> Claim {
-    let ClaimAnswer::Acquired(claim) = answer else { panic!("{answer:?}") };
+fn acquired(response: ClaimAnswer) -> Claim {
+    let ClaimAnswer::Acquired(claim) = response else { panic!("{response:?}") };
     claim
 }
 
 /// Of another content, by the same rule.
-fn another(print: Fingerprint) -> Option<Fingerprint> {
-    let other = match print.version() {
+fn conflicting_fingerprint(fingerprint: Fingerprint) -> Option<Fingerprint> {
+    let other = match fingerprint.version() {
         1 => Fingerprint::raw(Some(b"another")),
         2 => Fingerprint::canonical_json(Some(b"[\"another\"]"), &[]),
         version @ Fingerprint::FIRST_CUSTOM_VERSION.. => Fingerprint::custom(version, b"another"),

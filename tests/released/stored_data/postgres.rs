@@ -4,20 +4,20 @@ use einmal_postgres::{PostgresConfig, PostgresStore, migrate, migrations};
 use einmal_services::{Service, address_or_skip};
 use tokio_postgres::{Client, NoTls};
 
-use super::answers::{Holders, ask_all};
-use super::{Made, Release, unfinished};
+use super::records::{ClaimOwners, check_all_records};
+use super::{ReleasedStore, Release, unfinished};
 
 #[tokio::test]
-async fn a_schema_is_migrated_and_gives_every_answer() {
-    let Some(server) = Server::find("a_schema_is_migrated_and_gives_every_answer").await else { return };
-    let (made, database) = (Made::unpack(Release::V0_1_0, "postgres"), server.database("released").await);
-    let dump = std::fs::read_to_string(made.path("dump.sql")).unwrap();
+async fn postgres_dump_of_0_1_0_is_migrated_with_all_its_records() {
+    let Some(server) = Server::find("postgres_dump_of_0_1_0_is_migrated_with_all_its_records").await else { return };
+    let (released, database) = (ReleasedStore::unpack(Release::V0_1_0, "postgres"), server.database("released").await);
+    let dump = std::fs::read_to_string(released.path("dump.sql")).unwrap();
     connect(&database).await.batch_execute(&dump).await.unwrap();
 
     let config = PostgresConfig::new(&database).unwrap();
     migrate(&config).await.unwrap();
     let store = PostgresStore::connect(config.clone()).await.unwrap();
-    ask_all(&store, &made, Holders::AreElsewhere).await;
+    check_all_records(&store, &released, ClaimOwners::Remote).await;
     drop(store);
 
     // The user's own table.
@@ -44,41 +44,41 @@ async fn a_schema_is_migrated_and_gives_every_answer() {
 #[tokio::test]
 async fn postgres_dump_of_0_1_1_works_without_migrating_and_its_work_is_finished() {
     let Some(server) = Server::find("postgres_dump_of_0_1_1_works_without_migrating").await else { return };
-    let (made, database) = server.restore_0_1_1().await;
-    finish(&made, &database).await;
+    let (released, database) = server.restore_0_1_1().await;
+    finish(&released, &database).await;
     server.drop_all().await;
 }
 
 #[tokio::test]
 async fn postgres_dump_of_0_1_1_is_migrated_without_disturbing_its_workers_and_its_work_is_finished() {
     let Some(server) = Server::find("postgres_dump_of_0_1_1_is_migrated").await else { return };
-    let (made, database) = server.restore_0_1_1().await;
+    let (released, database) = server.restore_0_1_1().await;
     let client = connect(&database).await;
-    let before = seen_by_released_workers(&client, &made).await;
+    let before = seen_by_released_workers(&client, &released).await;
     migrate(&PostgresConfig::new(&database).unwrap()).await.unwrap();
-    for (after, before) in seen_by_released_workers(&client, &made).await.iter().zip(&before) {
+    for (after, before) in seen_by_released_workers(&client, &released).await.iter().zip(&before) {
         assert_eq!(after, before);
     }
     assert_same_as_new_schema(&server, &client).await;
-    finish(&made, &database).await;
+    finish(&released, &database).await;
     server.drop_all().await;
 }
 
-async fn finish(made: &Made, database: &str) {
+async fn finish(released: &ReleasedStore, database: &str) {
     let store = PostgresStore::connect(PostgresConfig::new(database).unwrap()).await.unwrap();
-    ask_all(&store, made, Holders::AreElsewhere).await;
-    unfinished::finish(&store, made).await;
+    check_all_records(&store, released, ClaimOwners::Remote).await;
+    unfinished::finish(&store, released).await;
 }
 
 /// Both version numbers, which a released worker refuses to see changed, and the types of each of its statements.
-async fn seen_by_released_workers(client: &Client, made: &Made) -> Vec<String> {
+async fn seen_by_released_workers(client: &Client, released: &ReleasedStore) -> Vec<String> {
     let versions = "SELECT concat_ws(' ', m.version, q.version) FROM einmal.meta m, einmal.queue_meta q";
     let mut seen = vec![client.query_one(versions, &[]).await.unwrap().get(0)];
-    for sql in made.read("statements.sql").split(";\n") {
+    for sql in released.read("statements.sql").split(";\n") {
         // The log lacks the types of parameters. The few statements that need them must fail in the same way.
         let prepared = client.prepare(sql).await.map_err(|error| error.code().cloned());
         let types = prepared.map(|prepared| {
-            let columns: Vec<_> = prepared.columns().iter().map(|of| (of.name(), of.type_())).collect();
+            let columns: Vec<_> = prepared.columns().iter().map(|column| (column.name(), column.type_())).collect();
             format!("{:?} {columns:?}", prepared.params())
         });
         seen.push(format!("{sql}: {types:?}"));
@@ -127,10 +127,10 @@ impl Server {
         format!("{server}/{name}")
     }
 
-    async fn restore_0_1_1(&self) -> (Made, String) {
-        let (made, database) = (Made::unpack(Release::V0_1_1, "postgres"), self.database("released").await);
-        connect(&database).await.batch_execute(&made.read("dump.sql")).await.unwrap();
-        (made, database)
+    async fn restore_0_1_1(&self) -> (ReleasedStore, String) {
+        let (released, database) = (ReleasedStore::unpack(Release::V0_1_1, "postgres"), self.database("released").await);
+        connect(&database).await.batch_execute(&released.read("dump.sql")).await.unwrap();
+        (released, database)
     }
 
     async fn drop_all(self) {

@@ -7,21 +7,21 @@ use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 use einmal::store::{fjall::Fjall, sled::Sled};
 use einmal::{DedupKey, Incomplete, MessageId, Scope, TransactionalStore};
 
-use super::answers::{Holders, acquire, ask_all};
-use super::{Made, Release, unfinished};
+use super::records::{ClaimOwners, acquire, check_all_records};
+use super::{ReleasedStore, Release, unfinished};
 
 #[tokio::test]
-async fn a_sled_store_opens_and_gives_every_answer() {
+async fn sled_store_of_0_1_0_opens_with_all_its_records() {
     opens::<Sled>(Release::V0_1_0, "sled").await;
 }
 
 #[tokio::test]
-async fn a_fjall_store_opens_and_gives_every_answer() {
+async fn fjall_store_of_0_1_0_opens_with_all_its_records() {
     opens::<Fjall>(Release::V0_1_0, "fjall").await;
 }
 
 #[tokio::test]
-async fn an_export_becomes_a_store_that_gives_every_answer() {
+async fn export_of_0_1_0_is_imported_with_all_its_records() {
     imports::<Sled>(Release::V0_1_0).await;
     imports::<Fjall>(Release::V0_1_0).await;
 }
@@ -42,26 +42,26 @@ async fn export_of_0_1_1_is_imported_and_its_work_is_finished() {
 }
 
 async fn opens<E: Engine>(release: Release, name: &str) {
-    let made = Made::unpack(release, name);
-    let config = EmbeddedConfig::<E>::new(made.path("store")).unwrap();
+    let released = ReleasedStore::unpack(release, name);
+    let config = EmbeddedConfig::<E>::new(released.path("store")).unwrap();
     let verified = EmbeddedStore::verify(&config).unwrap();
     assert_eq!(verified.findings, [""; 0]);
-    gives_every_answer::<E>(&made, &made.path("store")).await;
+    check_store::<E>(&released, &released.path("store")).await;
 }
 
 async fn imports<E: Engine>(release: Release) {
-    let made = Made::unpack(release, "sled");
-    let config = EmbeddedConfig::<E>::new(made.path("imported")).unwrap();
-    let export = File::open(made.path("export")).unwrap();
+    let released = ReleasedStore::unpack(release, "sled");
+    let config = EmbeddedConfig::<E>::new(released.path("imported")).unwrap();
+    let export = File::open(released.path("export")).unwrap();
     let imported = EmbeddedStore::import(&config, export, Incomplete::Refuse).unwrap();
     assert_eq!((imported.user_entries, imported.missing), (3, vec![]));
-    gives_every_answer::<E>(&made, &made.path("imported")).await;
+    check_store::<E>(&released, &released.path("imported")).await;
 }
 
-async fn gives_every_answer<E: Engine>(made: &Made, path: &Path) {
+async fn check_store<E: Engine>(released: &ReleasedStore, path: &Path) {
     let open = async || EmbeddedStore::<E>::open(EmbeddedConfig::new(path).unwrap()).await.unwrap();
     let store = open().await;
-    ask_all(&store, made, Holders::AreGone).await;
+    check_all_records(&store, released, ClaimOwners::Dead).await;
 
     // The user's own trees: what is in them, and the number that comes next.
     let (stock, ledger) = (store.view("Lager").unwrap(), store.view("ledger").unwrap());
@@ -74,8 +74,8 @@ async fn gives_every_answer<E: Engine>(made: &Made, path: &Path) {
     let entries = [(1u64, "sold"), (2, "sold again"), (3, "sold today")];
     let entries = entries.map(|(number, text)| (number.to_be_bytes().to_vec().into(), text.into()));
     assert_eq!(ledger.scan(None, 9).unwrap(), entries);
-    if made.release != Release::V0_1_0 {
-        unfinished::finish(&store, made).await;
+    if released.release != Release::V0_1_0 {
+        unfinished::finish(&store, released).await;
     }
     store.close().await.unwrap();
     open().await.close().await.unwrap();

@@ -15,24 +15,24 @@ use einmal::{
 pub const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 #[derive(Clone, Debug)]
-pub struct Noting<S> {
+pub struct RecordingStore<S> {
     pub store: S,
-    asked: Arc<Mutex<Vec<(DedupKey, Option<Fingerprint>)>>>,
+    claims: Arc<Mutex<Vec<(DedupKey, Option<Fingerprint>)>>>,
 }
 
-impl<S> Noting<S> {
+impl<S> RecordingStore<S> {
     pub fn new(store: S) -> Self {
-        Self { store, asked: Arc::default() }
+        Self { store, claims: Arc::default() }
     }
 
     /// What was claimed since this was last asked.
     pub fn take(&self) -> Vec<(DedupKey, Option<Fingerprint>)> {
-        std::mem::take(&mut *self.asked.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.claims.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 #[async_trait]
-impl<S: DedupStore> DedupStore for Noting<S> {
+impl<S: DedupStore> DedupStore for RecordingStore<S> {
     fn capabilities(&self) -> Capabilities {
         self.store.capabilities()
     }
@@ -40,8 +40,8 @@ impl<S: DedupStore> DedupStore for Noting<S> {
     async fn claim_many(&self, mut requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
         for request in &mut requests {
             request.rules.retention = CENTURY;
-            let asked = (request.key.clone(), request.fingerprint);
-            self.asked.lock().unwrap_or_else(PoisonError::into_inner).push(asked);
+            let claims = (request.key.clone(), request.fingerprint);
+            self.claims.lock().unwrap_or_else(PoisonError::into_inner).push(claims);
         }
         self.store.claim_many(requests).await
     }
@@ -76,7 +76,7 @@ impl<S: DedupStore> DedupStore for Noting<S> {
 }
 
 #[async_trait]
-impl<S: TransactionalStore> TransactionalStore for Noting<S> {
+impl<S: TransactionalStore> TransactionalStore for RecordingStore<S> {
     type Tx = S::Tx;
 
     async fn begin(&self, claim: &Claim) -> Result<S::Tx, StoreError> {
