@@ -1,4 +1,4 @@
-//! Where the servers of tests have their data.
+//! Chooses the directory for the data of test servers.
 
 use std::io::Result;
 use std::path::PathBuf;
@@ -6,11 +6,14 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 const MEMORY: &str = "/dev/shm";
-/// All tests together take about 1 GiB. A container has 64 MiB there.
+/// All tests together need about 1 GiB. In a container, `/dev/shm` has only 64 MiB.
 const MIN_FREE_BYTES: u64 = 4 << 30;
 
-/// In memory, where there is room. A server's syncs then cost no CPU, and a kill takes no more from it than on a disk.
-/// Not for Einmal's own files, or for benchmarks.
+/// Returns the parent directory for server data: `/dev/shm` if it has enough free space, otherwise the temporary
+/// directory.
+///
+/// In memory, a server's fsync costs no CPU time, and killing the server loses no more data than on a disk. Don't use
+/// this directory for Einmal's own files or for benchmarks.
 #[must_use]
 pub fn place_of_servers() -> PathBuf {
     match rustix::fs::statvfs(MEMORY) {
@@ -19,10 +22,10 @@ pub fn place_of_servers() -> PathBuf {
     }
 }
 
-/// A new folder in [that place](place_of_servers).
+/// Creates a temporary directory in [`place_of_servers`].
 ///
 /// # Errors
-/// When it can't be made.
+/// If the directory can't be created.
 pub fn server_folder() -> Result<TempDir> {
     tempfile::tempdir_in(place_of_servers())
 }

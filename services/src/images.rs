@@ -1,22 +1,22 @@
-//! Which image and version of each service. `compose.yaml` is tested against it.
+//! The container image and version of each service. A test checks that `compose.yaml` uses the same ones.
 
 use crate::Service;
 
-/// The version of Apache Kafka, for the image and for the one from Maven.
+/// The version of Apache Kafka, both for the image and for the download from Maven.
 pub const KAFKA_VERSION: &str = "4.3.1";
 
 /// A container image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Image {
-    /// What runs in it.
+    /// The service that runs in the image.
     pub service: Service,
-    /// Without the tag.
+    /// The image name, without the tag.
     pub name: &'static str,
     /// The tag.
     pub tag: &'static str,
-    /// The port that the service listens on, inside.
+    /// The port that the service listens on inside the container.
     pub port: u16,
-    /// What the service writes when it is up, and how often.
+    /// The log message that signals readiness, and how many times it must appear.
     pub ready: (&'static str, usize),
 }
 
@@ -41,7 +41,7 @@ pub const IMAGES: [Image; 4] = [
         name: "postgres",
         tag: "17",
         port: 5432,
-        // The first is of the server that only sets up the database.
+        // The first message comes from the temporary server that initializes the database.
         ready: ("database system is ready to accept connections", 2),
     },
     Image {
@@ -54,21 +54,21 @@ pub const IMAGES: [Image; 4] = [
 ];
 
 impl Image {
-    /// The image of a service.
+    /// Returns the image of `service`.
     #[must_use]
     pub fn for_service(service: Service) -> Option<&'static Self> {
         IMAGES.iter().find(|image| image.service == service)
     }
 
-    /// As Docker writes it.
+    /// Returns the image reference, `name:tag`.
     #[must_use]
     pub fn reference(&self) -> String {
         format!("{}:{}", self.name, self.tag)
     }
 }
 
-/// What a test broker needs to be quick and small: one node, no wait before the first assignment, sessions that
-/// time out within a test, and segments that roll and go within a test.
+/// Settings that make a test broker small and fast: a single node, no delay before the first rebalance, and session
+/// timeouts and segment retention that are short enough to take effect during a test.
 pub const KAFKA_SETTINGS: [(&str, &str); 19] = [
     ("group.initial.rebalance.delay.ms", "0"),
     ("group.min.session.timeout.ms", "1000"),
@@ -82,13 +82,13 @@ pub const KAFKA_SETTINGS: [(&str, &str); 19] = [
     ("share.coordinator.state.topic.replication.factor", "1"),
     ("share.coordinator.state.topic.min.isr", "1"),
     ("share.coordinator.state.topic.num.partitions", "4"),
-    // The least that Kafka 4 takes.
+    // This is the minimum that Kafka 4 accepts.
     ("log.segment.bytes", "1048576"),
     ("log.initial.task.delay.ms", "1000"),
     ("log.retention.check.interval.ms", "1000"),
     ("log.cleaner.backoff.ms", "1000"),
     ("log.segment.delete.delay.ms", "1000"),
-    // 128 MB of a heap of 512 by default.
+    // The default would take 128 MB of a 512 MB heap.
     ("log.cleaner.dedupe.buffer.size", "4194304"),
     ("num.recovery.threads.per.data.dir", "1"),
 ];

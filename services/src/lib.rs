@@ -1,7 +1,9 @@
-//! The services that tests talk to: their names, where they are, and whether they answer.
+//! Support for tests that need Kafka, RabbitMQ, PostgreSQL or Redis.
 //!
-//! `cargo xtask services` finds or starts them, and a test learns their address from the environment. It uses
-//! no client library on purpose: a fault of the client under test must not hide in the check.
+//! `cargo xtask services` finds or starts the shared servers, and tests read their addresses from the environment
+//! with [`address_or_skip`]. A test that needs to stop or kill a server starts its own with [`postgres`],
+//! [`rabbitmq`] or [`redis`]. The crate also has readiness [probes](probe), helpers that [`wait`] for a condition,
+//! and a TCP proxy that injects network faults.
 
 mod folder;
 pub mod images;
@@ -26,7 +28,8 @@ pub use ports::free_port;
 pub use skip::{Exempt, address_or_skip, skip};
 pub use url::{Url, shown};
 
-/// For a Kafka of tests. None lives long enough to be worth Java's second compiler, and each would verify the same classes.
+/// JVM options for a test Kafka. They turn off the optimizing compiler and bytecode verification, which only slow
+/// down a short-lived process.
 pub const BRIEF_JAVA: [&str; 3] =
     ["-XX:TieredStopAtLevel=1", "-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote"];
 
@@ -44,10 +47,10 @@ pub enum Service {
 }
 
 impl Service {
-    /// All of them, in the order of the summary.
+    /// All services, in the order in which the summary lists them.
     pub const ALL: [Self; 4] = [Self::Kafka, Self::RabbitMq, Self::Postgres, Self::Redis];
 
-    /// Its name on the command line and in files.
+    /// Returns the name that is used on the command line and in files.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -58,7 +61,7 @@ impl Service {
         }
     }
 
-    /// The environment variable that holds its address.
+    /// Returns the name of the environment variable that holds the service's address.
     #[must_use]
     pub fn variable(self) -> &'static str {
         match self {
@@ -69,18 +72,18 @@ impl Service {
         }
     }
 
-    /// The address that the environment gives.
+    /// Returns the address from the environment, if it is set and not blank.
     #[must_use]
     pub fn address(self) -> Option<String> {
         std::env::var(self.variable()).ok().filter(|address| !address.trim().is_empty())
     }
 
-    /// The address of one that we started: on `host`, with no secret.
+    /// Returns the address of a test server on `host` and `port`. It contains only default credentials.
     #[must_use]
     pub fn address_at(self, host: &str, port: u16) -> String {
         match self {
             Self::Kafka => format!("{host}:{port}"),
-            // RabbitMQ's own user, which it lets in from loopback only.
+            // RabbitMQ accepts its default user only from loopback.
             Self::RabbitMq => format!("amqp://guest:guest@{host}:{port}/%2f"),
             Self::Postgres => format!("postgres://einmal@{host}:{port}/postgres"),
             Self::Redis => format!("redis://{host}:{port}/0"),
@@ -100,7 +103,7 @@ impl FromStr for Service {
     fn from_str(name: &str) -> Result<Self, String> {
         Self::ALL.into_iter().find(|service| service.name() == name).ok_or_else(|| {
             let names = Self::ALL.map(Self::name).join(", ");
-            format!("no service `{name}`; there are {names}")
+            format!("unknown service `{name}`; expected one of: {names}")
         })
     }
 }

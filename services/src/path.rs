@@ -1,11 +1,11 @@
-//! Programs of this machine.
+//! Finds installed programs.
 
 use std::path::PathBuf;
 
-/// The program of this name on the path.
+/// Returns the location of `program`, searching `PATH` and the `sbin` directories.
 #[must_use]
 pub fn which(program: &str) -> Option<PathBuf> {
-    // Debian has some daemons where the path of a user does not go.
+    // Debian installs some daemons in directories that are not on a normal user's `PATH`.
     which::which(program).or_else(|_| which::which_in(program, Some("/usr/sbin:/sbin"), "/")).ok()
 }
 

@@ -1,26 +1,26 @@
-//! Ports for servers that listen later, and not all the time.
+//! Reserves ports for test servers that start later, or that are stopped and restarted.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io::{Error, Result};
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::{Mutex, PoisonError};
 
-/// Below those that the system gives to clients: none of these may sit on one while its server is away.
+/// The range is below the ephemeral ports, so that no client socket takes a server's port while the server is down.
 const FIRST: u16 = 20_000;
 const COUNT: u16 = 6_000;
 
-/// A port on loopback that nobody listens on. Nobody else gets it from here while this process lives, though its
-/// server may start late, or be away for a while.
+/// Reserves an unused loopback port. As long as this process lives, no other call in any process returns the same
+/// port, even while nothing listens on it.
 ///
 /// # Errors
-/// When there is none.
+/// If no port is free.
 pub fn free_port() -> Result<u16> {
     static RESERVATIONS: Mutex<Vec<TcpListener>> = Mutex::new(Vec::new());
     let listen = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok();
     let random = RandomState::new();
     let ports = (0..COUNT).map(|nth| random.hash_one(nth) % u64::from(COUNT));
     for port in ports.filter_map(|port| Some(FIRST + u16::try_from(port).ok()?)) {
-        // Whoever has a port listens on the one so far above it.
+        // A process reserves a port by listening on the port that is `COUNT` higher.
         let Some(reservation) = listen(port + COUNT) else { continue };
         if listen(port).is_some() {
             RESERVATIONS.lock().unwrap_or_else(PoisonError::into_inner).push(reservation);

@@ -1,4 +1,5 @@
-//! PostgreSQL out of programs of this machine: clusters that listen on loopback alone, and keep to one folder.
+//! Runs PostgreSQL clusters from locally installed binaries. A cluster listens only on loopback, and writes only to
+//! its own directory.
 
 use std::fs;
 use std::io::{Error, Result};
@@ -9,20 +10,20 @@ use std::process::{Command, Stdio};
 
 use crate::{Service, free_port, which};
 
-/// It refuses to be root. Then it is the user of its package.
+/// PostgreSQL refuses to run as root, so root runs it as the user that its package created.
 const USER: &str = "postgres";
 
-/// The variable that names the folder of the programs, where they are not the system's.
+/// The environment variable that names the directory of the binaries, to override the system's installation.
 pub const BIN: &str = "EINMAL_POSTGRES_BIN";
 
-/// Its programs, and who they run as.
+/// The PostgreSQL binaries, and the user and group that run them.
 #[derive(Clone, Debug)]
 pub struct Programs {
     bin: PathBuf,
     user: Option<(u32, u32)>,
 }
 
-/// The folder with `initdb` and `postgres`. Debian keeps it off the path, one for each version.
+/// Finds the directory with `initdb` and `postgres`. Debian has one for each version, and none of them is on `PATH`.
 fn bin() -> Option<PathBuf> {
     if let Some(named) = std::env::var_os(BIN) {
         return Some(named.into());
@@ -40,19 +41,19 @@ fn bin() -> Option<PathBuf> {
 }
 
 impl Programs {
-    /// Whether they are here, whoever may run them.
+    /// Returns whether the binaries are installed, regardless of whether there is a user to run them.
     #[must_use]
     pub fn are_here() -> bool {
         bin().is_some()
     }
 
-    /// Those of the newest version; `None` where there are none, or nobody whom they would run as.
+    /// Finds the newest installed version. Returns `None` if there is none, or if there is no user to run it.
     #[must_use]
     pub fn find() -> Option<Self> {
         Self::at(bin()?)
     }
 
-    /// Those in this folder.
+    /// Uses the binaries in the directory `bin`. Returns `None` if there is no user to run them.
     #[must_use]
     pub fn at(bin: PathBuf) -> Option<Self> {
         let id = |flag: &str| {
@@ -64,19 +65,19 @@ impl Programs {
         Some(Self { bin, user })
     }
 
-    /// Gives a folder to who they run as.
+    /// Makes the user that runs the binaries the owner of `dir`.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// If `chown` fails.
     pub fn give(&self, dir: &Path) -> Result<()> {
         self.user.map_or(Ok(()), |(uid, gid)| chown(dir, Some(uid), Some(gid)))
     }
 
-    /// One of them.
+    /// Returns a command that runs the binary `name` as the right user.
     #[must_use]
     pub fn command(&self, name: &str) -> Command {
         let mut command = Command::new(self.bin.join(name));
-        // As `runuser` would, but with no process between.
+        // This has the effect of `runuser`, without an intermediate process.
         if let Some((uid, gid)) = self.user {
             command.gid(gid).uid(uid);
         }
@@ -85,34 +86,37 @@ impl Programs {
     }
 }
 
-/// A cluster that may be stopped, killed and started again, at one port. Dropped, it is killed; its folder stays.
+/// A cluster that can be paused, killed and restarted on the same port. Dropping it kills the server but leaves its
+/// directory.
 #[derive(Debug)]
 pub struct Cluster {
     programs: Programs,
     dir: PathBuf,
     port: u16,
-    /// Of each start, beside what is said there.
+    /// The command-line settings for every start, in addition to those that are passed to `start`.
     settings: String,
     locales: Option<PathBuf>,
 }
 
 impl Cluster {
-    /// A new one in a folder that is empty, not started yet. `None` where its programs are not.
+    /// Initializes a cluster in the empty directory `dir`, without starting it. Returns `None` if PostgreSQL is not
+    /// installed.
     ///
     /// # Errors
-    /// When it can't be made.
+    /// If `initdb` fails.
     pub fn make(dir: &Path) -> Result<Option<Self>> {
         Programs::find().map(|programs| Self::make_with(programs, dir)).transpose()
     }
 
-    /// The same with these programs.
+    /// Initializes a cluster like [`Cluster::make`], with the given binaries.
     ///
     /// # Errors
-    /// When it can't be made.
+    /// If `initdb` fails.
     pub fn make_with(programs: Programs, dir: &Path) -> Result<Self> {
         programs.give(dir)?;
         let own = Self::in_dir(programs, dir)?;
-        let arguments = ["--auth=trust", "--username=einmal", "--encoding=UTF8", "--locale=C.UTF-8", "--no-sync"];
+        let arguments =
+            ["--auth=trust", "--username=einmal", "--encoding=UTF8", "--locale=C.UTF-8", "--no-sync"];
         own.run("initdb", &arguments)?;
         Ok(own)
     }
@@ -122,10 +126,10 @@ impl Cluster {
         Ok(Self { programs, dir: dir.to_path_buf(), port: free_port()?, settings, locales: None })
     }
 
-    /// A copy of it in another folder that follows it, not started yet.
+    /// Creates a streaming standby of this cluster in `dir`, without starting it.
     ///
     /// # Errors
-    /// When it can't be made.
+    /// If `pg_basebackup` fails.
     pub fn standby(&self, dir: &Path) -> Result<Self> {
         self.programs.give(dir)?;
         let standby = Self::in_dir(self.programs.clone(), dir)?;
@@ -134,7 +138,7 @@ impl Cluster {
         Ok(standby)
     }
 
-    /// Runs one of its programs on it.
+    /// Runs a PostgreSQL program on this cluster's data directory.
     fn run(&self, program: &str, arguments: &[&str]) -> Result<()> {
         let mut command = self.programs.command(program);
         if let Some(locales) = &self.locales {
@@ -142,7 +146,7 @@ impl Cluster {
         }
         command.current_dir(&self.dir).arg("-D").arg(self.dir.join("data")).args(arguments);
         let log = fs::File::create(self.dir.join(format!("{program}.txt")))?;
-        // Not a pipe: the server keeps what its starter has open.
+        // The server inherits the output of `pg_ctl`, so a pipe would never be closed.
         let status = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).status()?;
         if status.success() {
             return Ok(());
@@ -151,19 +155,19 @@ impl Cluster {
         Err(Error::other(format!("{program} {arguments:?}: {status}: {output}")))
     }
 
-    /// The port on loopback.
+    /// Returns the loopback port.
     #[must_use]
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// The address for clients.
+    /// Returns the connection URL.
     #[must_use]
     pub fn address(&self) -> String {
         Service::Postgres.address_at("127.0.0.1", self.port)
     }
 
-    /// One of its programs for clients, as `pgbench`, told where it is.
+    /// Returns a command for a client program such as `pgbench`, configured to connect to this cluster.
     #[must_use]
     pub fn client(&self, name: &str) -> Command {
         let mut command = self.programs.command(name);
@@ -172,11 +176,11 @@ impl Cluster {
         command
     }
 
-    /// Has it say its messages in this language from the next start on, as `de`. A copy of the C locale under that
-    /// language's name is enough for it, so that nothing has to be installed.
+    /// Sets the language of the server's messages, for example `de`, from the next start on. A copy of the C locale
+    /// under that language's name is enough, so no locale has to be installed.
     ///
     /// # Errors
-    /// When there is no such locale to copy.
+    /// If there is no C locale to copy.
     pub fn speak(&mut self, language: &str) -> Result<()> {
         let name = format!("{language}_{}.UTF-8", language.to_uppercase());
         let locales = self.dir.join("locales");
@@ -186,37 +190,37 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts it, and waits until it answers. Each setting is as `name=value`.
+    /// Starts the server, and waits until it accepts connections. Each setting has the form `name=value`.
     ///
     /// # Errors
-    /// When it does not start.
+    /// If the server does not start.
     pub fn start(&self, settings: &[&str]) -> Result<()> {
         let own = settings.iter().map(|setting| format!(" -c {setting}")).collect::<String>();
         let all = format!("-p {} {}{own}", self.port, self.settings);
         self.run("pg_ctl", &["-w", "-l", "log.txt", "-o", &all, "start"])
     }
 
-    /// Ends every process of it at once, with what it had in memory.
+    /// Stops all server processes immediately, without a checkpoint, as in a crash.
     ///
     /// # Errors
-    /// When it does not run.
+    /// If the server is not running.
     pub fn kill(&self) -> Result<()> {
         self.run("pg_ctl", &["-m", "immediate", "stop"])
     }
 
-    /// Sends every process of it a signal, as `STOP` and `CONT`: the server hangs, and goes on.
+    /// Sends a signal to all server processes. `STOP` makes the server hang, and `CONT` resumes it.
     ///
     /// # Errors
-    /// When it does not run.
+    /// If the server is not running.
     pub fn signal(&self, signal: &str) -> Result<()> {
         let file = fs::read_to_string(self.dir.join("data/postmaster.pid"))?;
         let postmaster = file.lines().next().unwrap_or_default();
         let send = |pids: &str| Command::new("sh").args(["-c", &format!("kill -{signal} {pids}")]).status();
-        // It first, so that it starts no others meanwhile.
+        // Signal the postmaster first, so that it starts no new processes in the meantime.
         send(postmaster)?;
         let is_child = |pid: &String| {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-            // After the name, which is in brackets: the state, and the parent.
+            // The process name is in parentheses, and is followed by the state and the parent's PID.
             let parent = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(1));
             parent == Some(postmaster)
         };
@@ -225,10 +229,10 @@ impl Cluster {
         send(&children.join(" ")).map(drop)
     }
 
-    /// Makes the one that others write to out of a standby.
+    /// Promotes a standby to primary.
     ///
     /// # Errors
-    /// When it is none.
+    /// If this cluster is not a standby.
     pub fn promote(&self) -> Result<()> {
         self.run("pg_ctl", &["-w", "promote"])
     }
@@ -237,7 +241,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if self.dir.join("data/postmaster.pid").exists() {
-            // What stands still does not end.
+            // A stopped process can't shut down.
             let _ = self.signal("CONT");
             let _ = self.kill();
         }
@@ -251,7 +255,7 @@ fn copy_dir(from: &Path, to: &Path) -> Result<()> {
         if entry.is_dir() {
             copy_dir(&entry, &target)?;
         } else {
-            fs::copy_dir(&entry, &target)?;
+            fs::copy(&entry, &target)?;
         }
     }
     Ok(())

@@ -53,7 +53,8 @@ fn kafka(brokers: &str) -> Result<String> {
 fn kafka_broker(broker: &str) -> Result<String> {
     // API key 3 (Metadata), version 4, correlation ID 7, an empty client ID, no topics, no automatic topic creation.
     const REQUEST: [u8; 15] = [0, 3, 0, 4, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0];
-    let url = Url::parse(&format!("tcp://{broker}")).ok_or_else(|| invalid("the address is not host:port"))?;
+    let url =
+        Url::parse(&format!("tcp://{broker}")).ok_or_else(|| invalid("the address is not host:port"))?;
     let mut stream = connect(&url, 9092)?;
     stream.write_all(&length_prefixed(&REQUEST))?;
     let len = read_length(&mut stream)?;
@@ -118,7 +119,9 @@ fn psql(url: &Url, user: &str, database: &str) -> Result<String> {
         .envs(url.password.iter().map(|password| ("PGPASSWORD", password)))
         .stdin(Stdio::null());
     match command.output() {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok("unknown (no psql to log in with)".to_owned()),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            Ok("unknown (no psql to log in with)".to_owned())
+        }
         Err(error) => Err(error),
         Ok(output) if output.status.success() => Ok(first_word(&output.stdout)),
         Ok(output) => Err(invalid(String::from_utf8_lossy(&output.stderr).trim())),

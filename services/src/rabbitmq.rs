@@ -1,4 +1,5 @@
-//! RabbitMQ out of programs of this machine: a node that listens on loopback alone, and keeps to one folder.
+//! Runs a RabbitMQ node from locally installed binaries. The node listens only on loopback, and writes only to its
+//! own directory.
 
 use std::ffi::{OsStr, OsString};
 use std::io::Result;
@@ -8,40 +9,43 @@ use std::{env, fmt, fs};
 
 use crate::{Service, which};
 
-/// Where Debian has them, behind a wrapper that changes the user and the folder.
+/// The location of RabbitMQ's scripts on Debian.
 const DEBIAN: &str = "/usr/lib/rabbitmq/bin";
 
-/// Names the folder of RabbitMQ 4 where it is not in the usual one.
+/// The environment variable that overrides the installation directory of RabbitMQ 4.
 const V4_DIR_VARIABLE: &str = "EINMAL_RABBITMQ_4";
 
 /// The package of RabbitMQ 4 on conda-forge.
 pub const PACKAGE_OF_FOUR: &str = "rabbitmq-server=4.2";
 
-/// Which RabbitMQ: they differ in what they do with a message that comes back.
+/// A RabbitMQ version. The versions differ in how they treat requeued messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Release {
-    /// The one that comes with this machine's system: 3.10 on Debian 12.
+    /// The system's package, which is version 3.10 on Debian 12.
     #[default]
     System,
-    /// 4.2, from conda-forge.
+    /// Version 4.2, from conda-forge.
     Four,
 }
 
 impl Release {
-    /// Where `micromamba` puts 4.2, and a test looks for it.
+    /// Returns the directory in which `micromamba` installs version 4.2.
     #[must_use]
     pub fn folder_of_four() -> PathBuf {
         let default_dir = || concat!(env!("CARGO_MANIFEST_DIR"), "/../target/rabbitmq-4.2").into();
-        env::var_os(V4_DIR_VARIABLE).filter(|folder| !folder.is_empty()).map_or_else(default_dir, PathBuf::from)
+        env::var_os(V4_DIR_VARIABLE)
+            .filter(|folder| !folder.is_empty())
+            .map_or_else(default_dir, PathBuf::from)
     }
 
-    /// Whether its programs are here.
+    /// Returns whether this version is installed.
     #[must_use]
     pub fn is_here(self) -> bool {
         self.program("rabbitmq-server").is_some() && self.epmd().is_some()
     }
 
-    /// Not by the wrappers that packages put on the path: they change the user and the folder.
+    /// Finds a script. It avoids the wrappers that packages put on `PATH`, because they change the user and the
+    /// directory.
     fn program(self, name: &str) -> Option<PathBuf> {
         let file = |folder: &Path| Some(folder.join(name)).filter(|path| path.is_file());
         match self {
@@ -57,7 +61,7 @@ impl Release {
         }
     }
 
-    /// With its own Erlang in front.
+    /// Returns a `PATH` on which this version's Erlang comes first.
     fn path(self) -> OsString {
         let path = env::var_os("PATH").unwrap_or_default();
         match self {
@@ -79,32 +83,33 @@ impl fmt::Display for Release {
     }
 }
 
-/// What its nodes and tools say to each other stays here.
+/// Restricts the Erlang distribution traffic between the node and its tools to loopback.
 const LOOPBACK: &str = "-kernel inet_dist_use_interface {127,0,0,1}";
 
-/// A node, by its folder and its ports.
+/// The directory and ports of a node.
 #[derive(Clone, Copy, Debug)]
 pub struct Node<'a> {
-    /// Whose programs it runs.
+    /// The version to run.
     pub release: Release,
-    /// For its settings and its data.
+    /// The directory for the configuration and the data.
     pub dir: &'a Path,
-    /// For clients.
+    /// The AMQP port.
     pub port: u16,
-    /// Where its tools find it.
+    /// The Erlang distribution port, which tools such as `rabbitmqctl` connect to.
     pub distribution: u16,
-    /// Of an epmd of its own: the one that it would start stays behind and listens everywhere.
+    /// The port of the node's own epmd. The epmd that RabbitMQ would start listens on all interfaces and outlives the
+    /// node.
     pub epmd: u16,
 }
 
 impl Node<'_> {
-    /// The address for clients.
+    /// Returns the connection URL.
     #[must_use]
     pub fn address(&self) -> String {
         Service::RabbitMq.address_at("127.0.0.1", self.port)
     }
 
-    /// Its epmd, which must listen before the node starts.
+    /// Returns the command that runs epmd, which must be listening before the node starts.
     #[must_use]
     pub fn epmd(&self) -> Command {
         let mut command = Command::new(self.release.epmd().unwrap_or_else(|| "epmd".into()));
@@ -112,33 +117,34 @@ impl Node<'_> {
         command
     }
 
-    /// The node itself, with these further lines of `rabbitmq.conf`.
+    /// Writes the configuration, with `settings` appended to `rabbitmq.conf`, and returns the command that runs the
+    /// node.
     ///
     /// # Errors
-    /// When its settings can't be written.
+    /// If the configuration can't be written.
     pub fn server(&self, settings: &str) -> Result<Command> {
-        // None: no plugin, no port for one.
+        // Without plugins, the node opens no further ports.
         fs::write(self.dir.join("enabled_plugins"), "[].\n")?;
         fs::write(self.dir.join("rabbitmq.conf"), format!("loopback_users.guest = true\n{settings}\n"))?;
         fs::write(self.dir.join("rabbitmq-env.conf"), "")?;
         Ok(self.command("rabbitmq-server"))
     }
 
-    /// One of its programs, as `rabbitmqctl`, for this node.
+    /// Returns a command that runs a RabbitMQ script, such as `rabbitmqctl`, for this node.
     #[must_use]
     pub fn command(&self, name: &str) -> Command {
         let dir = self.dir;
-        // Schedulers that wait, not spin: the tests need the cores.
+        // Turn off the schedulers' busy waiting, because the tests need the CPU.
         let erlang = format!("{LOOPBACK} +sbwt none +sbwtdcpu none +sbwtdio none");
         let mut command = Command::new(self.release.program(name).unwrap_or_else(|| name.into()));
         command
-            // For the cookie.
+            // Erlang stores its cookie in the home directory.
             .env("HOME", dir)
             .env("PATH", self.release.path())
             .env("LC_ALL", "C.UTF-8")
             .env("ERL_EPMD_ADDRESS", "127.0.0.1")
             .env("ERL_EPMD_PORT", self.epmd.to_string())
-            // Then its script becomes the server, in place of a parent that waits for it.
+            // With this variable the script executes the server directly, instead of starting it as a child process.
             .env("RUNNING_UNDER_SYSTEMD", "1")
             .env_remove("NOTIFY_SOCKET")
             .env("RABBITMQ_NODENAME", format!("einmal-{}@localhost", self.port))

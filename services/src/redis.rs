@@ -1,4 +1,5 @@
-//! Redis and Valkey out of programs of this machine: servers that listen on loopback alone, and keep to one folder.
+//! Runs Redis and Valkey servers from locally installed binaries. A server listens only on loopback, and writes only
+//! to its own directory.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Error, Result, Write};
@@ -9,20 +10,20 @@ use std::time::Duration;
 
 use crate::{free_port, skip};
 
-/// Which server. Debian 12's Redis is too old, so both are conda-forge's.
+/// A server implementation. Debian 12's Redis is too old, so both come from conda-forge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flavour {
-    /// The oldest that the store takes.
+    /// Redis 7.2, the oldest version that the store supports.
     Redis,
-    /// Its fork.
+    /// Valkey, a fork of Redis.
     Valkey,
 }
 
 impl Flavour {
-    /// Both.
+    /// All implementations.
     pub const ALL: [Self; 2] = [Self::Redis, Self::Valkey];
 
-    /// The variable that names its program, its name, and its package.
+    /// Returns the environment variable that overrides the binary's path, the binary's name, and the conda package.
     #[must_use]
     pub const fn names(self) -> (&'static str, &'static str, &'static str) {
         match self {
@@ -31,13 +32,13 @@ impl Flavour {
         }
     }
 
-    /// Where `cargo xtask test` installs it.
+    /// Returns the directory in which `cargo xtask test` installs the package.
     #[must_use]
     pub fn folder(self) -> PathBuf {
         Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../target")).join(self.names().1)
     }
 
-    /// Its program, if that is here.
+    /// Returns the path of the server binary, if it is installed.
     #[must_use]
     pub fn program(self) -> Option<PathBuf> {
         let (variable, name, _) = self.names();
@@ -46,7 +47,7 @@ impl Flavour {
             .or_else(|| Some(self.folder().join("bin").join(name)).filter(|path| path.is_file()))
     }
 
-    /// The same; without it the test that runs is written down as skipped.
+    /// Returns the path of the server binary. If it is not installed, records the current test as skipped.
     #[must_use]
     pub fn program_or_skip(self) -> Option<PathBuf> {
         let (program, (variable, name, _)) = (self.program(), self.names());
@@ -58,10 +59,10 @@ impl Flavour {
     }
 }
 
-/// A server. It is killed when this is dropped.
+/// A server process. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Server {
-    /// Its port.
+    /// The loopback port.
     pub port: u16,
     command: Command,
     log: PathBuf,
@@ -69,11 +70,11 @@ pub struct Server {
 }
 
 impl Server {
-    /// One that has not started, with its files in `folder`. It syncs each write unless `settings`, which are lines of its
-    /// configuration, say otherwise.
+    /// Configures a server with its files in `folder`, without starting it. `settings` are extra lines of the
+    /// configuration file. Unless they override it, the server calls fsync after every write.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// If there is no free port, or the configuration can't be written.
     pub fn new(program: &Path, folder: &Path, settings: &[&str]) -> Result<Self> {
         let (port, file, log) = (free_port()?, folder.join("server.conf"), folder.join("server.log"));
         let is_sentinel = settings.iter().any(|line| line.starts_with("sentinel "));
@@ -96,32 +97,32 @@ impl Server {
             .args(is_sentinel.then_some("--sentinel"))
             .stdin(Stdio::null())
             .stdout(Stdio::null());
-        // For its allocator this one would be meant otherwise.
+        // This setting is meant for the compiler, but Redis's jemalloc would read it too.
         command.env_remove("MALLOC_CONF");
         Ok(Self { port, command, log, child: None })
     }
 
-    /// To set its environment.
+    /// Returns the command that starts the server, for example to set its environment.
     pub const fn command(&mut self) -> &mut Command {
         &mut self.command
     }
 
-    /// Its address.
+    /// Returns the connection URL.
     #[must_use]
     pub fn address(&self) -> String {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
-    /// Its process, while it runs.
+    /// Returns the process ID, if the server is running.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Starts it, also again, and waits until it answers.
+    /// Starts the server, and waits until it has loaded its data. A running server is killed first.
     ///
     /// # Errors
-    /// When it ends instead, with its log.
+    /// If the server exits or does not respond. The error contains its log.
     pub fn start(&mut self) -> Result<()> {
         self.kill();
         let child = self.child.insert(self.command.spawn()?);
@@ -140,11 +141,11 @@ impl Server {
         )))
     }
 
-    /// As `kill -9`.
+    /// Kills the server with SIGKILL.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = (child.kill(), child.wait());
-            // What libfaketime leaves of a process that is killed.
+            // libfaketime leaves these files behind when a process is killed.
             for name in ["faketime_shm", "sem.faketime_sem"] {
                 let _ = fs::remove_file(format!("/dev/shm/{name}_{}", child.id()));
             }

@@ -1,4 +1,4 @@
-//! A test without its service: it says so, or it fails.
+//! Handles a test whose service is missing: the test is recorded as skipped, or it fails if services are required.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -7,31 +7,31 @@ use std::{env, fmt};
 
 use crate::Service;
 
-/// What may be missing even where services are required: the list in `EINMAL_ALLOW_SKIP`, with names of services
-/// or of tests between commas.
+/// The services and tests that may be skipped even if services are required, from the comma-separated list in
+/// `EINMAL_ALLOW_SKIP`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Exempt(Vec<String>);
 
 impl Exempt {
-    /// From the environment.
+    /// Reads the list from the environment.
     #[must_use]
     pub fn from_env() -> Self {
         Self::parse(&env::var("EINMAL_ALLOW_SKIP").unwrap_or_default())
     }
 
-    /// From a list.
+    /// Parses a comma-separated list.
     #[must_use]
     pub fn parse(list: &str) -> Self {
         Self(list.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect())
     }
 
-    /// Whether the service may be missing.
+    /// Returns whether `service` may be missing.
     #[must_use]
     pub fn service(&self, service: Service) -> bool {
         self.0.iter().any(|name| name == service.name())
     }
 
-    /// Whether this line of the file of skipped tests, `name: reason`, is exempt.
+    /// Returns whether a line of the skipped-tests file, `name: reason`, is covered by the list.
     #[must_use]
     pub fn line(&self, line: &str) -> bool {
         let (test, reason) = line.split_once(": ").unwrap_or((line, ""));
@@ -39,17 +39,18 @@ impl Exempt {
         self.0.iter().any(|name| name == test || missing == Some(name))
     }
 
-    /// The list, for the summary.
+    /// Returns the names in the list.
     #[must_use]
     pub fn names(&self) -> &[String] {
         &self.0
     }
 }
 
-/// The address of the service, or `None` after the skipped test was written down: then return.
+/// Returns the address of `service`. If there is none, records `test` as skipped and returns `None`, and the test
+/// should return.
 ///
 /// # Panics
-/// When the service is missing, is required, and is not exempt.
+/// If the service is missing, required, and not exempt.
 #[must_use]
 pub fn address_or_skip(service: Service, test: &str) -> Option<String> {
     let address = service.address();
@@ -59,16 +60,16 @@ pub fn address_or_skip(service: Service, test: &str) -> Option<String> {
     address
 }
 
-/// Writes down that a test is skipped since it has not what it needs, of a service or of the machine: then return.
-/// What is missing is one word.
+/// Records that `test` is skipped because a service or a capability of the machine is missing. The test should then
+/// return. `missing` must be a single word.
 ///
 /// # Panics
-/// When services are required, as under `cargo xtask test`, and neither the test nor what is missing is exempt.
+/// If services are required, as under `cargo xtask test`, and neither `test` nor `missing` is exempt.
 pub fn skip(test: &str, missing: impl fmt::Display, hint: &str) {
     let line = format!("{test}: no {missing}");
     let required = env::var("EINMAL_REQUIRE_SERVICES").is_ok_and(|value| value == "1");
     assert!(!required || Exempt::from_env().line(&line), "{line}, and EINMAL_REQUIRE_SERVICES=1{hint}");
-    // libtest calls the test passed, and hides what it prints with `eprintln!`.
+    // libtest reports the test as passed, and would capture the output of `eprintln!`.
     let _ = writeln!(std::io::stderr(), "SKIPPED {line}");
     let file = env::var_os("EINMAL_SKIPPED_TESTS").map_or_else(default_file, PathBuf::from);
     let appended = OpenOptions::new()

@@ -1,25 +1,25 @@
-//! The addresses of services, in the parts that a client needs.
+//! Parses service URLs, and redacts them for display.
 
 use percent_encoding::percent_decode_str;
 
 /// The parts of an address like `amqp://user:password@host:5672/vhost`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Url {
-    /// Before `://`.
+    /// The part before `://`.
     pub scheme: String,
-    /// Decoded.
+    /// The percent-decoded user name.
     pub user: Option<String>,
-    /// Decoded.
+    /// The percent-decoded password.
     pub password: Option<String>,
-    /// Without the brackets of an IPv6 address.
+    /// The host, without the brackets of an IPv6 address.
     pub host: String,
-    /// When it is given.
+    /// The port, if the URL has one.
     pub port: Option<u16>,
-    /// Behind the first slash, decoded; `None` when nothing is there.
+    /// The percent-decoded path without its leading slash, or `None` if it is empty.
     pub path: Option<String>,
 }
 
-/// Never with the password.
+/// Leaves out the password.
 impl std::fmt::Debug for Url {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Url({}://{}:{:?})", self.scheme, self.host, self.port)
@@ -27,10 +27,10 @@ impl std::fmt::Debug for Url {
 }
 
 impl Url {
-    /// Reads an address; `None` when it is none.
+    /// Parses a URL. Returns `None` if it is invalid or has no host.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        // Not by `url`, whose tables of Unicode would lengthen the first build of `cargo xtask`.
+        // The `url` crate's Unicode tables would slow down the first build of `cargo xtask`.
         let uri: http::Uri = text.trim().parse().ok()?;
         let (authority, host) = (uri.authority()?.as_str(), uri.host().filter(|host| !host.is_empty())?);
         let login = authority.rsplit_once('@').map_or("", |(login, _)| login);
@@ -48,7 +48,7 @@ impl Url {
     }
 }
 
-/// The address for people: without a password, and without the parameters that might hold one.
+/// Returns `address` with its password masked, and without query parameters, which might contain a password too.
 #[must_use]
 pub fn shown(address: &str) -> String {
     let Some((scheme, rest)) = address.split_once("://") else {

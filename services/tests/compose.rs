@@ -1,11 +1,11 @@
-//! `compose.yaml` starts the same images as the tests do.
+//! Checks that `compose.yaml` starts the same images, with the same settings, as the tests do.
 
 use einmal_services::Service;
 use einmal_services::images::{IMAGES, Image, KAFKA_SETTINGS};
 
 const COMPOSE: &str = include_str!("../../compose.yaml");
 
-/// The lines of one service. The file is ours, and simple: no reader of YAML is needed.
+/// Returns the lines that define `service`. The file is simple enough to need no YAML parser.
 fn section(service: Service) -> Vec<&'static str> {
     let head = format!("  {service}:");
     COMPOSE

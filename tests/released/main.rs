@@ -1,5 +1,5 @@
-//! What the releases promised to their users, checked on every later change: programs written against them, and stores that they
-//! made. See README.md.
+//! Backward-compatibility tests: programs that were written against a release must compile, and stores that a release
+//! wrote must open. See README.md.
 #![allow(
     missing_docs,
     missing_debug_implementations,
@@ -12,19 +12,19 @@
     clippy::type_complexity,
     clippy::needless_question_mark,
     clippy::unused_unit,
-    reason = "written as a user would, and tests say what is wrong by failing"
+    reason = "this is user-style test code, which reports errors by panicking"
 )]
 
-mod stored_data;
 mod own;
+mod stored_data;
 mod surface;
 
-// What made the data finds the same today.
+// These modules generated the test data, and must give the same results with the current code.
+#[path = "make/src/entry_points.rs"]
+mod entry_points;
 #[path = "make/src/ids.rs"]
 mod ids;
 #[path = "make/src/recording_store.rs"]
 mod recording_store;
 #[path = "make/src/service.rs"]
 mod service;
-#[path = "make/src/entry_points.rs"]
-mod entry_points;

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Writes data/<version> with the code of a release, for example:
 #   sh tests/released/make.sh 0.1.1 af13a74
-# It starts a PostgreSQL and a Redis of its own. `cargo xtask setup` installs both.
+# It starts its own PostgreSQL and Redis servers. `cargo xtask setup` installs both.
 set -eu
 version=${1:?usage: make.sh VERSION COMMIT} commit=${2:?usage: make.sh VERSION COMMIT}
 cd "$(dirname "$0")/../.."

@@ -1,5 +1,6 @@
-//! An adapter of one's own, for a broker that Einmal does not know, with what else a user can write: a place for dead
-//! letters, a handler of each kind, the harness of a store's tests. `make/src/noting.rs` is a store.
+//! A program written against version 0.1.0 that implements Einmal's traits itself: an adapter for a custom broker, a
+//! dead-letter queue, plain and transactional handlers, and a conformance harness. A custom store is in
+//! `make/src/recording_store.rs`.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
@@ -20,41 +21,41 @@ use einmal_testkit::conformance::{Bounds, Harness};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-/// The broker: what it has, and the numbers of what was settled.
+/// An in-memory broker with a fixed list of messages. It records the indexes of the settled ones.
 #[derive(Clone, Debug, Default)]
-pub struct Own {
+pub struct CustomBroker {
     messages: Vec<(&'static str, &'static str)>,
     settled: Arc<Mutex<Vec<usize>>>,
 }
 
 #[derive(Debug)]
-pub struct OwnAck {
+pub struct CustomAck {
     number: usize,
     settled: Arc<Mutex<Vec<usize>>>,
 }
 
 #[async_trait]
-impl Ack for OwnAck {
+impl Ack for CustomAck {
     fn settle(self) {
         self.settled.lock().unwrap().push(self.number);
     }
 }
 
-struct OwnSource(mpsc::Receiver<Incoming<OwnAck>>);
+struct CustomSource(mpsc::Receiver<Incoming<CustomAck>>);
 
 #[async_trait]
-impl Source for OwnSource {
-    type Ack = OwnAck;
+impl Source for CustomSource {
+    type Ack = CustomAck;
 
-    async fn next(&mut self) -> Option<Incoming<OwnAck>> {
+    async fn next(&mut self) -> Option<Incoming<CustomAck>> {
         self.0.recv().await
     }
 }
 
-struct OwnMember;
+struct CustomMember;
 
 #[async_trait]
-impl Member for OwnMember {
+impl Member for CustomMember {
     type Error = Infallible;
 
     fn stop_intake(&self) {}
@@ -65,47 +66,47 @@ impl Member for OwnMember {
 }
 
 #[derive(Debug)]
-pub enum OwnError {
-    Worker(#[allow(dead_code, reason = "shown by its Debug")] WorkerError),
+pub enum CustomError {
+    Worker(#[allow(dead_code, reason = "only read by Debug")] WorkerError),
 }
 
-impl From<WorkerError> for OwnError {
+impl From<WorkerError> for CustomError {
     fn from(error: WorkerError) -> Self {
         Self::Worker(error)
     }
 }
 
-impl From<Infallible> for OwnError {
+impl From<Infallible> for CustomError {
     fn from(never: Infallible) -> Self {
         match never {}
     }
 }
 
 #[derive(Debug)]
-pub struct OwnWorker {
-    broker: Own,
+pub struct CustomWorker {
+    broker: CustomBroker,
     worker: Arc<Worker>,
 }
 
-impl OwnWorker {
-    pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, OwnError> {
+impl CustomWorker {
+    pub async fn run(&self, shutdown: CancellationToken) -> Result<Summary, CustomError> {
         let (sender, receiver) = mpsc::channel(16);
         for (number, (id, payload)) in self.broker.messages.iter().enumerate() {
             let delivery =
                 Delivery::new(Position::in_queue("own"), Some(Bytes::from_static(payload.as_bytes())))
                     .with_headers(vec![("message-id".into(), Some(Bytes::from_static(id.as_bytes())))]);
-            let ack = OwnAck { number, settled: Arc::clone(&self.broker.settled) };
+            let ack = CustomAck { number, settled: Arc::clone(&self.broker.settled) };
             let incoming = Incoming { delivery, assignment: Assignment::default(), ack };
             assert!(sender.send(incoming).await.is_ok());
         }
         drop(sender);
-        self.worker.run_member(OwnSource(receiver), OwnMember, shutdown).await
+        self.worker.run_member(CustomSource(receiver), CustomMember, shutdown).await
     }
 }
 
-impl Adapter for Own {
+impl Adapter for CustomBroker {
     type Letters = CollectedDeadLetters;
-    type Worker = OwnWorker;
+    type Worker = CustomWorker;
     type Error = InvalidSetting;
 
     fn scope(&self) -> &str {
@@ -116,12 +117,12 @@ impl Adapter for Own {
         self,
         chosen: Chosen<CollectedDeadLetters>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
-    ) -> Result<OwnWorker, InvalidSetting> {
+    ) -> Result<CustomWorker, InvalidSetting> {
         let mut settings = chosen.settings;
         if let Some(dead_letters) = chosen.letters {
             settings = settings.dead_letters(dead_letters);
         }
-        Ok(OwnWorker { broker: self, worker: Arc::new(worker(settings)?) })
+        Ok(CustomWorker { broker: self, worker: Arc::new(worker(settings)?) })
     }
 }
 
@@ -137,10 +138,10 @@ impl DeadLetters for CollectedDeadLetters {
 }
 
 #[derive(Clone, Debug)]
-pub struct Plain;
+pub struct EchoHandler;
 
 #[async_trait]
-impl Handler for Plain {
+impl Handler for EchoHandler {
     async fn handle(&self, context: Context) -> Result<Reply, Failure> {
         match context.payload() {
             b"bad" => Err(Failure::reject("no number")),
@@ -149,12 +150,12 @@ impl Handler for Plain {
     }
 }
 
-/// Counts in a tree of the store.
+/// A transactional handler that keeps a sum in a tree of the store.
 #[derive(Clone, Debug)]
-pub struct InTree;
+pub struct SumHandler;
 
 #[async_trait]
-impl TxHandler<SledStore> for InTree {
+impl TxHandler<SledStore> for SumHandler {
     async fn handle(&self, context: Context, tx: &mut SledTx) -> Result<Reply, Failure> {
         let sum = tx.get("sums", b"all")?.map_or(0, |sum| sum.len());
         let sum = vec![b'+'; sum + context.json::<usize>()?];
@@ -164,12 +165,12 @@ impl TxHandler<SledStore> for InTree {
 }
 
 #[derive(Debug, Default)]
-pub struct OwnHarness {
+pub struct CustomHarness {
     clock: ManualClock,
 }
 
 #[async_trait]
-impl Harness for OwnHarness {
+impl Harness for CustomHarness {
     type Store = MemoryStore;
 
     async fn open(&self, bounds: Bounds) -> MemoryStore {
@@ -195,15 +196,18 @@ fn in_order() -> WorkerConfig {
 #[tokio::test]
 async fn custom_adapter_deduplicates_and_dead_letters() {
     let messages = vec![("1", "5"), ("2", "bad"), ("1", "5"), ("2", "bad"), ("1", "6")];
-    let (broker, dead_letters) = (Own { messages, ..Own::default() }, CollectedDeadLetters::default());
+    let (broker, dead_letters) =
+        (CustomBroker { messages, ..CustomBroker::default() }, CollectedDeadLetters::default());
     let builder = WorkerBuilder::new(broker.clone(), in_order()).policy(Policy::default());
-    let worker = builder.dead_letters(Some(dead_letters.clone())).build(MemoryStore::default(), Plain).unwrap();
+    let worker =
+        builder.dead_letters(Some(dead_letters.clone())).build(MemoryStore::default(), EchoHandler).unwrap();
     let summary = worker.run(CancellationToken::new()).await.unwrap();
 
     let counted = [summary.received, summary.ran_ok, summary.ran_failed, summary.duplicate, summary.conflict];
     assert_eq!(counted, [5, 1, 1, 2, 1], "{summary:?}");
     assert_eq!(*broker.settled.lock().unwrap(), [0, 1, 2, 3, 4]);
-    let reasons: Vec<_> = dead_letters.0.lock().unwrap().iter().map(|dead_letter| dead_letter.reason.code()).collect();
+    let reasons: Vec<_> =
+        dead_letters.0.lock().unwrap().iter().map(|dead_letter| dead_letter.reason.code()).collect();
     assert_eq!(reasons, ["rejected", "conflict"]);
 }
 
@@ -211,8 +215,9 @@ async fn custom_adapter_deduplicates_and_dead_letters() {
 async fn transactional_handler_writes_once_per_id() {
     let directory = tempfile::tempdir().unwrap();
     let store = SledStore::open(SledConfig::new(directory.path()).unwrap()).await.unwrap();
-    let broker = Own { messages: vec![("1", "5"), ("2", "2"), ("1", "5")], ..Own::default() };
-    let worker = WorkerBuilder::new(broker, in_order()).build_in_tx(store.clone(), InTree).unwrap();
+    let broker =
+        CustomBroker { messages: vec![("1", "5"), ("2", "2"), ("1", "5")], ..CustomBroker::default() };
+    let worker = WorkerBuilder::new(broker, in_order()).build_in_tx(store.clone(), SumHandler).unwrap();
     worker.run(CancellationToken::new()).await.unwrap();
     assert_eq!(store.view("sums").unwrap().get(b"all").unwrap().unwrap().len(), 7);
     store.close().await.unwrap();

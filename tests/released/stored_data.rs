@@ -1,8 +1,9 @@
-//! What the release stored and found is read and found today.
+//! Checks that the current code reads the stores that the releases wrote, and computes the same message IDs and
+//! fingerprints.
 
-mod records;
 mod embedded;
 mod postgres;
+mod records;
 mod redis;
 mod unfinished;
 
@@ -18,7 +19,7 @@ use crate::ids;
 #[derive(Clone, Copy, PartialEq)]
 enum Release {
     V0_1_0,
-    /// The first with queues, and with Redis.
+    /// This version added queues and the Redis store.
     V0_1_1,
 }
 
@@ -31,11 +32,11 @@ impl Release {
     }
 }
 
-/// One of its stores, in a folder of the test's own.
+/// A store that a release wrote, unpacked into a temporary directory.
 struct ReleasedStore {
     release: Release,
     directory: TempDir,
-    /// Each key that was ever claimed, with its record as it was read last.
+    /// Every key that the release claimed, with the record that the release last read for it.
     records: Vec<(DedupKey, Option<Record>)>,
 }
 
@@ -61,21 +62,22 @@ impl ReleasedStore {
         std::fs::read_to_string(self.path(name)).unwrap()
     }
 
-    /// How many keys it has besides those in `records`: they belong to its unfinished work.
+    /// Returns the number of keys that are not in `records`. They belong to the unfinished work.
     fn other_keys(&self) -> u64 {
         if self.release == Release::V0_1_0 { 0 } else { self.read("other-keys.txt").parse().unwrap() }
     }
 }
 
-/// What is stored under a key is looked for under it, byte for byte.
+/// A stored outcome is found only if its key is computed in the same way, byte for byte.
 #[tokio::test]
 async fn ids_and_fingerprints_match_0_1_0() {
-    let computed = ids::computed().await.unwrap();
+    let computed = ids::compute().await.unwrap();
     let released = std::fs::read_to_string(Release::V0_1_0.data().join("ids.txt")).unwrap();
     assert_eq!(computed.lines().count(), released.lines().count());
     for (computed, released) in computed.lines().zip(released.lines()) {
-        // Prints of two versions are not compared with each other, so that a record of the release answers all the same.
-        // Only what is named by its place may have got another: there a place can come to hold another message.
+        // Fingerprints of different versions never conflict, so a record of the release is still replayed. Only IDs
+        // that are derived from a position may have a new fingerprint version, because a position can be reused for
+        // another message.
         let is_position = released.starts_with("position");
         let without_fingerprint = |line: &str| line.rsplit_once("\tv").map(|(key, _)| key.to_owned());
         if is_position && fingerprint_version(computed) != fingerprint_version(released) {
@@ -88,7 +90,7 @@ async fn ids_and_fingerprints_match_0_1_0() {
 
 #[tokio::test]
 async fn ids_and_fingerprints_match_0_1_1() {
-    let computed = ids::computed().await.unwrap();
+    let computed = ids::compute().await.unwrap();
     for released in std::fs::read_to_string(Release::V0_1_1.data().join("ids.txt")).unwrap().lines() {
         assert!(computed.lines().any(|computed| computed == released), "{released}");
     }

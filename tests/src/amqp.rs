@@ -1,12 +1,11 @@
-//! A queue of its own on the real RabbitMQ: what goes into it, and what is in it.
+//! A RabbitMQ queue for one test, with helpers to publish messages to it and to inspect it.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use einmal::MemoryStore;
 use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpWorker, AmqpWorkerBuilder, Queues};
-use einmal_services::{Service, address_or_skip, probe};
+use einmal_services::{Service, address_or_skip, probe, wait};
 use futures_util::future::try_join_all;
 use lapin::options::{
     BasicGetOptions, BasicPublishOptions, ConfirmSelectOptions, QueueDeclareOptions, QueueDeleteOptions,
@@ -18,15 +17,15 @@ use tracing_subscriber::EnvFilter;
 use crate::log_broker::id_of;
 use crate::running::{LOOK, PATIENCE, Progress, Running, Runs};
 
-/// Both kinds, in turn: each promise holds on both.
+/// Both queue types, for tests that must pass on each.
 pub const KINDS: [fn() -> Queues; 2] = [Queues::quorum, Queues::classic];
 
-/// A queue with its queues for dead letters and delays, and a connection that watches over it.
-#[allow(missing_debug_implementations, reason = "the client has none")]
+/// A queue, together with its dead-letter and delay queues, and a connection for inspecting them.
+#[allow(missing_debug_implementations, reason = "the client does not implement Debug")]
 pub struct Queue {
-    /// The broker.
+    /// The broker's URL.
     pub address: String,
-    /// Unique.
+    /// The queue's unique name.
     pub name: String,
     kind: Queues,
     connection: Connection,
@@ -34,11 +33,11 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// The name of a new queue on the broker of the environment, which its worker declares; `None` when there is no
-    /// broker, and the test is skipped.
+    /// Declares a new queue on the shared broker. Returns `None` if there is no broker, in which case the test is
+    /// skipped.
     ///
     /// # Errors
-    /// When the broker does not answer.
+    /// If the broker does not respond.
     pub async fn for_test(test: &str, kind: Queues) -> Result<Option<Self>> {
         match address_or_skip(Service::RabbitMq, test) {
             Some(address) => Ok(Some(Self::on(address, test, kind).await?)),
@@ -46,86 +45,89 @@ impl Queue {
         }
     }
 
-    /// The same on this broker.
+    /// Declares a new queue on the broker at `address`, with a name that starts with `test`.
     ///
     /// # Errors
-    /// When the broker does not answer.
+    /// If the broker does not respond.
     pub async fn on(address: String, test: &str, kind: Queues) -> Result<Self> {
-        // For who runs a test by hand with `RUST_LOG`.
+        // This shows the logs when a test is run with `RUST_LOG`.
         let _ = tracing_subscriber::fmt()
             .with_test_writer()
             .with_env_filter(EnvFilter::from_default_env())
             .try_init();
-        // Short: the broker tells a queue's arguments in words that it cuts at 255 bytes.
+        // Keep the name short, because RabbitMQ truncates the error text that reports a queue's arguments at 255
+        // bytes.
         let name = format!("{}-{:016x}", test.get(..20).unwrap_or(test), rand::random::<u64>());
         Self::on_named(address, name, kind).await
     }
 
-    /// The same under this name.
+    /// Declares a queue with exactly this name.
     ///
     /// # Errors
-    /// When the broker does not answer.
+    /// If the broker does not respond.
     pub async fn on_named(address: String, name: String, kind: Queues) -> Result<Self> {
         let queue = Self::watch(address, name, kind).await?;
-        // By who will consume it, so that it is as they want it.
+        // Let a worker declare the queue, so that it has the arguments that workers expect.
         let worker =
             queue.worker(queue.config())?.build(MemoryStore::default(), Runs::default().counter())?;
         let running = Running::start(worker);
-        running.until("the queue", || Ok(running.worker().health().read().ready)).await?;
+        running
+            .until("the worker to declare the queue", || Ok(running.worker().health().read().ready))
+            .await?;
         running.stop().await?;
         Ok(queue)
     }
 
-    /// One that is there already.
+    /// Connects to an existing queue without declaring it.
     ///
     /// # Errors
-    /// When the broker does not answer.
+    /// If the broker does not respond.
     pub async fn watch(address: String, name: String, kind: Queues) -> Result<Self> {
         let (connection, channel) = connect(&address).await?;
         Ok(Self { address, name, kind, connection, channel })
     }
 
-    /// What the broker says that it is.
+    /// Returns the broker's version.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// If the broker does not respond.
     pub async fn version(&self) -> Result<String> {
         let address = self.address.clone();
         Ok(tokio::task::spawn_blocking(move || probe::ask(Service::RabbitMq, &address)).await??)
     }
 
-    /// Connects anew, after the broker was away.
+    /// Opens a new connection, for example after the broker was restarted.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// If the broker does not respond.
     pub async fn reconnect(&mut self, address: &str) -> Result<()> {
         (self.connection, self.channel) = connect(address).await?;
         Ok(())
     }
 
-    /// The settings of a consumer that makes the queue.
+    /// Returns the configuration of a consumer that declares this queue.
     pub fn config(&self) -> AmqpConfigBuilder {
         AmqpConfig::builder(&self.address, &self.name).declare(self.kind.clone())
     }
 
-    /// A worker of these settings.
+    /// Returns a worker builder for `config`.
     ///
     /// # Errors
-    /// When they are wrong.
+    /// If the configuration is invalid.
     pub fn worker(&self, config: AmqpConfigBuilder) -> Result<AmqpWorkerBuilder> {
         Ok(AmqpWorker::builder(config.build()?))
     }
 
-    /// Where its dead letters go.
+    /// Returns the name of the dead-letter queue.
     #[must_use]
     pub fn dead_letters(&self) -> String {
         format!("{}.dead-letter", self.name)
     }
 
-    /// Publishes the messages of these numbers, persistent, and waits for all.
+    /// Publishes a persistent message for each number, and waits for all confirmations. See [`id_of`] for their IDs.
     ///
     /// # Errors
-    /// When one does not arrive.
+    /// If a message is not confirmed.
     pub async fn publish(&self, numbers: Range<usize>) -> Result<()> {
         let all: Vec<_> = numbers.collect();
         for chunk in all.chunks(500) {
@@ -141,59 +143,54 @@ impl Queue {
         Ok(())
     }
 
-    /// Publishes one message, and waits until it is kept.
+    /// Publishes one message, and waits for its confirmation.
     ///
     /// # Errors
-    /// When it is not.
+    /// If the message is not confirmed.
     pub async fn send(&self, payload: Vec<u8>, properties: BasicProperties) -> Result<()> {
         let (name, options) = (ShortString::from(self.name.as_str()), BasicPublishOptions::default());
         let sent = self.channel.basic_publish("".into(), name, options, &payload, properties).await?;
-        ensure!(sent.await?.is_ack(), "the message was not taken");
+        ensure!(sent.await?.is_ack(), "the broker did not confirm the message");
         Ok(())
     }
 
-    /// How many messages wait in a queue. Those that are with a consumer are not counted.
+    /// Returns the number of ready messages in `queue`. Unacknowledged messages are not counted.
     ///
     /// # Errors
-    /// When there is no such queue.
+    /// If the queue does not exist.
     pub async fn count(&self, queue: &str) -> Result<u32> {
         Ok(self.stats(queue).await?.message_count())
     }
 
-    /// How many consumers the queue has.
+    /// Returns the number of consumers.
     ///
     /// # Errors
-    /// When there is no such queue.
+    /// If the queue does not exist.
     pub async fn consumers(&self) -> Result<u32> {
         Ok(self.stats(&self.name).await?.consumer_count())
     }
 
     async fn stats(&self, queue: &str) -> Result<lapin::Queue> {
-        // One of its own: it ends when there is no such queue.
+        // Use a new channel, because the broker closes the channel if the queue does not exist.
         let channel = self.connection.create_channel().await?;
         let options = QueueDeclareOptions::default().passive();
         Ok(channel.queue_declare(queue.into(), options, FieldTable::default()).await?)
     }
 
-    /// Waits until the queue is there and has a consumer. A new quorum queue is known before it can take messages.
+    /// Waits until the queue exists and has a consumer. A new quorum queue is visible before it accepts messages.
     ///
     /// # Errors
-    /// When it has none for long.
+    /// If that does not happen in time.
     pub async fn until_consumed(&self) -> Result<()> {
-        let consumed = async {
-            while !self.stats(&self.name).await.is_ok_and(|queue| queue.consumer_count() > 0) {
-                tokio::time::sleep(LOOK).await;
-            }
-        };
-        tokio::time::timeout(PATIENCE, consumed)
-            .await
-            .with_context(|| format!("{} has no consumer", self.name))
+        let has_consumer =
+            async || Ok(self.stats(&self.name).await.is_ok_and(|queue| queue.consumer_count() > 0));
+        wait::try_until(&format!("a consumer of {}", self.name), PATIENCE, has_consumer).await
     }
 
-    /// Takes all that waits in a queue.
+    /// Removes and returns all ready messages of `queue`.
     ///
     /// # Errors
-    /// When there is no such queue.
+    /// If the queue does not exist.
     pub async fn take(&self, queue: &str) -> Result<Vec<lapin::message::Delivery>> {
         let (channel, mut all) = (self.connection.create_channel().await?, Vec::new());
         while let Some(message) = channel.basic_get(queue.into(), BasicGetOptions { no_ack: true }).await? {
@@ -202,10 +199,11 @@ impl Queue {
         Ok(all)
     }
 
-    /// Waits until a queue has so many messages. What is not acknowledged comes back when its consumer has ended.
+    /// Waits until `queue` has exactly `expected` ready messages. Unacknowledged messages become ready when their
+    /// consumer disconnects.
     ///
     /// # Errors
-    /// When it stays at another number.
+    /// If the count stops changing at another value.
     pub async fn until_count(&self, queue: &str, expected: usize) -> Result<()> {
         let mut progress = Progress::new(queue, expected);
         while !progress.is_all(usize::try_from(self.count(queue).await?)?)? {
@@ -214,38 +212,33 @@ impl Queue {
         Ok(())
     }
 
-    /// Waits until nothing is left.
+    /// Waits until the queue has no ready messages.
     ///
     /// # Errors
-    /// When messages stay.
+    /// If messages remain.
     pub async fn until_empty(&self) -> Result<()> {
         self.until_count(&self.name, 0).await
     }
 
-    /// As the program of the kill tests wants it.
+    /// Returns the queue as a `SOURCE` argument for the worker programs.
     #[must_use]
     pub fn source(&self) -> String {
         format!("{}#{}", self.address, self.name)
     }
 
-    /// Waits until there is a message in this queue.
+    /// Waits until `queue` has at least one ready message.
     ///
     /// # Errors
-    /// When none comes.
+    /// If no message arrives in time.
     pub async fn until_filled(&self, queue: &str) -> Result<()> {
-        let filled = async {
-            while self.count(queue).await? == 0 {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-            Ok(())
-        };
-        tokio::time::timeout(PATIENCE, filled).await.with_context(|| format!("{queue} stays empty"))?
+        let has_message = async || Ok(self.count(queue).await? > 0);
+        wait::try_until(&format!("a message in {queue}"), PATIENCE, has_message).await
     }
 
-    /// Deletes it.
+    /// Deletes the queue.
     ///
     /// # Errors
-    /// When the broker does not.
+    /// If the broker refuses.
     pub async fn delete(&self) -> Result<()> {
         self.channel.queue_delete(self.name.as_str().into(), QueueDeleteOptions::default()).await?;
         Ok(())
@@ -253,22 +246,22 @@ impl Queue {
 }
 
 impl Running<AmqpWorker> {
-    /// Waits until so many deliveries are answered, and none is left.
+    /// Waits until the worker has received at least `count` deliveries and has none in flight.
     ///
     /// # Errors
-    /// As for `until`.
+    /// See [`Running::until`].
     pub async fn until_answered(&self, count: usize) -> Result<()> {
-        let answered = || {
+        let processed = || {
             let summary = self.worker().summary();
             Ok(summary.received >= count as u64 && summary.in_flight == 0)
         };
-        self.until("all answers", answered).await
+        self.until("all deliveries to be processed", processed).await
     }
 
     /// Waits until the worker is ready and reports an issue that contains `text`, and returns that issue.
     ///
     /// # Errors
-    /// As for `until`.
+    /// See [`Running::until`].
     pub async fn until_degraded_by(&self, text: &str) -> Result<String> {
         let mut found = None;
         let degraded = || {
@@ -277,15 +270,16 @@ impl Running<AmqpWorker> {
             Ok(health.ready && found.is_some())
         };
         self.until(text, degraded).await?;
-        found.context("no reason")
+        found.context("no matching health issue")
     }
 
     /// Waits until the worker reports no health issue.
     ///
     /// # Errors
-    /// As for `until`.
+    /// See [`Running::until`].
     pub async fn until_no_issue(&self) -> Result<()> {
-        self.until("no health issue", || Ok(self.worker().health().read().reasons.is_empty())).await
+        self.until("all health issues to clear", || Ok(self.worker().health().read().reasons.is_empty()))
+            .await
     }
 }
 
@@ -296,16 +290,16 @@ async fn connect(address: &str) -> Result<(Connection, Channel)> {
     Ok((connection, channel))
 }
 
-/// Persistent, with this id.
+/// Returns the properties of a persistent message with this ID.
 #[must_use]
 pub fn properties(id: &str) -> BasicProperties {
     BasicProperties::default().with_message_id(id.into()).with_delivery_mode(2)
 }
 
-/// Makes a durable queue with these arguments.
+/// Declares a durable queue with these arguments.
 ///
 /// # Errors
-/// When the broker does not.
+/// If the broker refuses.
 pub async fn declare(address: &str, name: &str, arguments: FieldTable) -> Result<()> {
     let connection = Connection::connect(address, ConnectionProperties::default()).await?;
     let channel = connection.create_channel().await?;
@@ -313,7 +307,7 @@ pub async fn declare(address: &str, name: &str, arguments: FieldTable) -> Result
     Ok(connection.close(200, "done".into()).await?)
 }
 
-/// The text of a header; `None` when it is not there, or no text.
+/// Returns the value of a header, or `None` if it is missing or is not text.
 #[must_use]
 pub fn header(message: &lapin::message::Delivery, name: &str) -> Option<String> {
     let text = message.properties.headers().as_ref()?.inner().get(name)?.as_long_string()?;

@@ -1,6 +1,6 @@
-//! A RabbitMQ broker of a test's own, which it may stop, kill and start again, behind a proxy.
+//! A dedicated RabbitMQ broker behind a proxy, which a test may pause, kill and restart.
 //!
-//! Out of the programs of this machine; who has them from Docker has none. A test can name the release.
+//! It runs from locally installed binaries, so it is not available if RabbitMQ runs only in Docker.
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, TcpStream};
@@ -15,13 +15,13 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::proxy::Proxy;
 use crate::running::until;
 
-/// Why a test that wants one is skipped.
-pub const NONE_OF_ITS_OWN: &str = ": one of its own needs `cargo xtask services up --from programs`";
+/// The hint for a test that is skipped because no dedicated broker can be started.
+pub const NONE_OF_ITS_OWN: &str = ": a dedicated broker needs `cargo xtask services up --from programs`";
 
-/// The broker, and the proxy through which its clients come. Dropped, it is killed.
+/// A broker, and the proxy through which clients connect to it. Dropping it kills the broker.
 #[derive(Debug)]
 pub struct OwnBroker {
-    /// For who wants to break the network.
+    /// The proxy, for injecting network faults.
     pub proxy: Proxy,
     release: Release,
     directory: tempfile::TempDir,
@@ -32,10 +32,10 @@ pub struct OwnBroker {
 }
 
 impl OwnBroker {
-    /// For a test, one of this release and with these lines of `rabbitmq.conf`; `None` when the test is skipped.
+    /// Starts a broker of this version, with extra lines for `rabbitmq.conf`. Returns `None` if the test is skipped.
     ///
     /// # Errors
-    /// When it does not start.
+    /// If the broker does not start.
     pub async fn for_test(test: &str, release: Release, settings: &str) -> Result<Option<Self>> {
         if address_or_skip(Service::RabbitMq, test).is_none() {
             return Ok(None);
@@ -47,18 +47,18 @@ impl OwnBroker {
         Ok(broker)
     }
 
-    /// Starts one and waits until it answers; `None` where its programs are not.
+    /// Starts a broker, and waits until it is ready. Returns `None` if RabbitMQ is not installed.
     ///
     /// # Errors
-    /// When it does not start.
+    /// If the broker does not start.
     pub async fn start() -> Result<Option<Self>> {
         Self::start_with("").await
     }
 
-    /// The same with these lines of `rabbitmq.conf`, as `consumer_timeout = 60000`.
+    /// Starts a broker with extra lines for `rabbitmq.conf`, such as `consumer_timeout = 60000`.
     ///
     /// # Errors
-    /// When it does not start.
+    /// If the broker does not start.
     pub async fn start_with(settings: &str) -> Result<Option<Self>> {
         Self::start_release(Release::default(), settings).await
     }
@@ -75,7 +75,7 @@ impl OwnBroker {
         let proxy = Proxy::start(format!("127.0.0.1:{port}")).await?;
         let settings = settings.to_owned();
         let mut broker = Self { proxy, release, directory, ports, settings, epmd, process: None };
-        until("epmd", || Ok(TcpStream::connect((Ipv4Addr::LOCALHOST, epmd_port)).is_ok())).await?;
+        until("epmd to listen", || Ok(TcpStream::connect((Ipv4Addr::LOCALHOST, epmd_port)).is_ok())).await?;
         broker.run().await?;
         Ok(Some(broker))
     }
@@ -85,22 +85,22 @@ impl OwnBroker {
         Node { release: self.release, dir: self.directory.path(), port, distribution, epmd }
     }
 
-    /// The address for clients, through the proxy.
+    /// Returns the URL that connects through the proxy.
     #[must_use]
     pub fn address(&self) -> String {
         Service::RabbitMq.address_at("127.0.0.1", self.proxy.address().port())
     }
 
-    /// The address of the broker itself, for who must not be disturbed by what the proxy does.
+    /// Returns the URL that bypasses the proxy, for clients that its faults must not affect.
     #[must_use]
     pub fn direct(&self) -> String {
         self.node().address()
     }
 
-    /// Starts the process again, on the same data, and waits until it answers.
+    /// Starts the broker process on its existing data, and waits until it is ready.
     ///
     /// # Errors
-    /// When it does not.
+    /// If the broker exits.
     pub async fn run(&mut self) -> Result<()> {
         let mut command = self.node().server(&self.settings)?;
         let process =
@@ -108,25 +108,26 @@ impl OwnBroker {
         let address = Service::RabbitMq.address_at("127.0.0.1", self.ports[0]);
         loop {
             let probed = address.clone();
-            // It waits for its answer, and must not hold up what else this runtime does.
-            let response = tokio::task::spawn_blocking(move || probe::ask(Service::RabbitMq, &probed)).await?;
+            // The probe blocks, and the proxy runs on this runtime too.
+            let response =
+                tokio::task::spawn_blocking(move || probe::ask(Service::RabbitMq, &probed)).await?;
             if response.is_ok() {
                 return Ok(());
             }
             if let Some(status) = process.try_wait()? {
                 let log = fs::read_to_string(self.directory.path().join("log.txt"))?;
                 let end = log.len().saturating_sub(2_000);
-                anyhow::bail!("the broker ended, {status}: {}", log.get(end..).unwrap_or_default());
+                anyhow::bail!("the broker exited with {status}: {}", log.get(end..).unwrap_or_default());
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    /// Lets `rabbitmqctl` tell it something, as `["set_vm_memory_high_watermark", "absolute", "1MB"]`. Hands out what
-    /// it answers.
+    /// Runs `rabbitmqctl` with arguments such as `["set_vm_memory_high_watermark", "absolute", "1MB"]`, and returns
+    /// its output.
     ///
     /// # Errors
-    /// When it refuses.
+    /// If the command fails.
     pub async fn control(&self, arguments: &[&str]) -> Result<String> {
         let mut command = self.node().command("rabbitmqctl");
         command.args(arguments).stdin(Stdio::null());
@@ -135,22 +136,22 @@ impl OwnBroker {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// Sends its process a signal.
+    /// Sends a signal to the broker process.
     ///
     /// # Errors
-    /// When it is gone.
+    /// If the broker is not running.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        let id = self.process.as_ref().context("it does not run")?.id();
-        let id = Pid::from_raw(i32::try_from(id)?).context("no process id")?;
+        let id = self.process.as_ref().context("the broker is not running")?.id();
+        let id = Pid::from_raw(i32::try_from(id)?).context("invalid process ID")?;
         Ok(kill_process(id, signal)?)
     }
 
-    /// Waits for the end of its process.
+    /// Waits until the broker process has exited.
     ///
     /// # Errors
-    /// When there is none.
+    /// If the broker is not running.
     pub fn wait(&mut self) -> Result<()> {
-        self.process.take().context("it does not run")?.wait()?;
+        self.process.take().context("the broker is not running")?.wait()?;
         Ok(())
     }
 }
@@ -163,7 +164,7 @@ fn with_log_file<'c>(command: &'c mut Command, directory: &tempfile::TempDir) ->
 
 impl Drop for OwnBroker {
     fn drop(&mut self) {
-        // The broker first. It can be stopped, and dies of this all the same.
+        // Kill the broker before epmd. SIGKILL also works on a stopped process.
         for process in self.process.iter_mut().chain([&mut self.epmd]) {
             let _ = process.kill();
             let _ = process.wait();

@@ -1,4 +1,4 @@
-//! A RabbitMQ of a test's own that listens with TLS too.
+//! A dedicated RabbitMQ broker with an additional TLS listener.
 
 use std::fs;
 
@@ -9,22 +9,22 @@ use einmal_services::free_port;
 use crate::amqp_broker::OwnBroker;
 use crate::kafka_secure::{Secure, USER};
 
-/// The broker, with a user that has a password, and its certificates.
+/// A broker with a TLS listener and a user that has a password.
 #[derive(Debug)]
 pub struct SecureBroker {
-    /// What others need not be secure for.
+    /// The broker, whose plaintext listener is open too.
     pub broker: OwnBroker,
-    /// Who vouches for whom, and the user's password.
+    /// The certificates and the user's password.
     pub secure: Secure,
-    /// Where it listens with TLS.
+    /// The port of the TLS listener.
     pub port: u16,
 }
 
 impl SecureBroker {
-    /// Starts one that asks its clients for certificates, or does not; `None` where its programs are not.
+    /// Starts a broker. Returns `None` if RabbitMQ is not installed.
     ///
     /// # Errors
-    /// When it does not start.
+    /// If the broker does not start.
     pub async fn start(require_client_certificate: bool) -> Result<Option<Self>> {
         let (secure, port) = (Secure::new()?, free_port()?);
         let file = |name: &str| secure.file(name).display().to_string();
@@ -33,7 +33,10 @@ impl SecureBroker {
             format!("ssl_options.cacertfile = {}", file("authority.pem")),
             format!("ssl_options.certfile = {}", file("broker.pem")),
             format!("ssl_options.keyfile = {}", file("broker.key")),
-            format!("ssl_options.verify = {}", if require_client_certificate { "verify_peer" } else { "verify_none" }),
+            format!(
+                "ssl_options.verify = {}",
+                if require_client_certificate { "verify_peer" } else { "verify_none" }
+            ),
             format!("ssl_options.fail_if_no_peer_cert = {require_client_certificate}"),
         ];
         let Some(broker) = OwnBroker::start_with(&settings.join("\n")).await? else { return Ok(None) };
@@ -42,18 +45,18 @@ impl SecureBroker {
         Ok(Some(Self { broker, secure, port }))
     }
 
-    /// What this one vouches for is trusted: `authority`, or `stranger`.
+    /// Returns TLS settings that trust the certificate authority `authority` or `stranger`.
     ///
     /// # Errors
-    /// When there is none of that name.
+    /// If there is no certificate with that name.
     pub fn trusting(&self, authority: &str) -> Result<Tls> {
         Ok(Tls::default().trust(self.pem(&format!("{authority}.pem"))?))
     }
 
-    /// Shows a certificate: of `client`, or of `stranger-client`.
+    /// Adds the client certificate `client` or `stranger-client` to `tls`.
     ///
     /// # Errors
-    /// When there is none of that name.
+    /// If there is no certificate with that name.
     pub fn showing(&self, tls: Tls, name: &str) -> Result<Tls> {
         Ok(tls.identity(self.pem(&format!("{name}.pem"))?, self.pem(&format!("{name}.key"))?))
     }
@@ -62,7 +65,7 @@ impl SecureBroker {
         fs::read_to_string(self.secure.file(name)).with_context(|| name.to_owned())
     }
 
-    /// The settings of a consumer that comes by TLS with this password.
+    /// Returns the configuration of a consumer that connects over TLS with this password.
     pub fn config(&self, queue: &str, password: &str, tls: Tls) -> AmqpConfigBuilder {
         let address = format!("amqps://{USER}:{password}@127.0.0.1:{}/%2f", self.port);
         AmqpConfig::builder(address, queue).tls(tls)

@@ -1,9 +1,11 @@
-//! Faults at random against a worker on a real broker, for as long as one likes.
+//! Chaos tests: random faults against workers on real servers, for any length of time.
 //!
-//! A producer keeps sending, a worker process on sled keeps consuming through a proxy, and both the broker and
-//! the worker are stopped, killed and cut off. What happened is written down outside the store, and compared
-//! with it after each death and at the end. `inbox` does the like to workers that share a PostgreSQL,
-//! and `redis` to those that share a Redis.
+//! In [`run`], a producer sends continuously while a worker process with a sled store consumes through a proxy. The
+//! broker and the worker are paused, killed and disconnected. The worker logs what it does outside the store, and
+//! these logs are compared with the store after each exit of the worker and at the end.
+//!
+//! [`inbox`] and [`redis`] do the same for workers that share a PostgreSQL or Redis store, and [`chain`] does it for
+//! a pipeline of workers with outboxes.
 
 pub mod amqp;
 pub mod broker;

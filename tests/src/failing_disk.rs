@@ -1,4 +1,4 @@
-//! Disks that fail while they are written to.
+//! File systems that can be made to fail while a store writes to them.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -13,25 +13,25 @@ use crate::power::volume::Volume;
 /// How a disk fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// It is full.
+    /// The disk is full.
     Full,
-    /// It is in the machine's memory, and full.
+    /// The file system is a tmpfs, and it is full.
     FullMemory,
-    /// Its device answers with I/O errors.
+    /// The device returns I/O errors.
     Broken,
-    /// Its file system has become read-only, as it does when it meets an error. (`mount -o remount,ro` is refused
-    /// while files are open for writing.)
+    /// The file system has become read-only after an internal error. (`mount -o remount,ro` would be refused while
+    /// files are open for writing.)
     ReadOnly,
 }
 
 impl Fault {
-    /// Whether what is said names what the operating system says then.
+    /// Returns whether `text` contains the operating system's error message for this fault.
     #[must_use]
     pub fn is_named_by(self, text: &str) -> bool {
         const READ_ONLY: &str = "Read-only file system";
         match self {
             Self::Full | Self::FullMemory => text.contains("No space left on device"),
-            // The file system itself can meet the first error, and has then become read-only.
+            // If the file system hits the I/O error first, it becomes read-only.
             Self::Broken => text.contains("Input/output error") || text.contains(READ_ONLY),
             Self::ReadOnly => text.contains(READ_ONLY),
         }
@@ -43,15 +43,15 @@ impl Fault {
 pub struct Patient {
     fault: Fault,
     dir: PathBuf,
-    /// `None` for the one that is in memory, and while it is mended.
+    /// This is `None` for a tmpfs, and during a repair.
     volume: Option<Volume>,
 }
 
 impl Patient {
-    /// A new one, below the directory `dir`.
+    /// Creates and mounts a file system under `dir`.
     ///
     /// # Errors
-    /// When it can't be made.
+    /// If it can't be created.
     pub fn make(fault: Fault, dir: &Path) -> Result<Self> {
         const MEBIBYTES: u64 = 64;
         let disk = dir.join("disk");
@@ -66,7 +66,7 @@ impl Patient {
         Ok(Self { fault, dir: dir.to_owned(), volume })
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         self.dir.join("disk")
@@ -76,10 +76,10 @@ impl Patient {
         self.path().join("ballast")
     }
 
-    /// It fails from now on.
+    /// Makes the disk fail from now on.
     ///
     /// # Errors
-    /// When it does not.
+    /// If the fault can't be injected.
     pub fn strike(&self) -> Result<()> {
         let volume = || self.volume.as_ref().context("no volume");
         match self.fault {
@@ -89,10 +89,10 @@ impl Patient {
         }
     }
 
-    /// It works again, as after the intervention of an operator. Nobody may have files of it open.
+    /// Repairs the disk, as an operator would. No file on it may be open.
     ///
     /// # Errors
-    /// When it does not.
+    /// If the repair fails.
     pub fn mend(&mut self) -> Result<()> {
         match self.fault {
             Fault::Full | Fault::FullMemory => fs::remove_file(self.ballast())?,
@@ -105,7 +105,7 @@ impl Patient {
     }
 }
 
-/// Writes until there is not a byte left, whoever else writes meanwhile.
+/// Writes to `ballast` until no byte is free, even if other processes write at the same time.
 fn fill(ballast: &Path) -> Result<()> {
     let mut file = File::create(ballast)?;
     for size in [1 << 20, 1 << 12, 1] {

@@ -1,4 +1,4 @@
-//! A topic of its own on the real broker: what goes into it, and what its group has committed.
+//! A Kafka topic for one test, with helpers to produce messages and to read its consumer group's offsets.
 
 use std::ops::Range;
 use std::process::Child;
@@ -26,23 +26,23 @@ use crate::trial::wait_for_all;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A topic, and the one group that reads it, which bears its name.
-#[allow(missing_debug_implementations, reason = "the client has none")]
+/// A topic, and the consumer group of the same name that reads it.
+#[allow(missing_debug_implementations, reason = "the client does not implement Debug")]
 pub struct Topic {
-    /// The broker.
+    /// The bootstrap servers.
     pub brokers: String,
-    /// Unique.
+    /// The topic's unique name.
     pub name: String,
-    /// At its creation.
+    /// The number of partitions that the topic was created with.
     pub partitions: usize,
     observer: BaseConsumer,
 }
 
 impl Topic {
-    /// A new topic on the broker of the environment; `None` when there is no broker, and the test is skipped.
+    /// Creates a topic on the shared broker. Returns `None` if there is no broker, in which case the test is skipped.
     ///
     /// # Errors
-    /// When the broker does not make it.
+    /// If the broker does not create the topic.
     pub async fn for_test(test: &str, partitions: usize, settings: &[(&str, &str)]) -> Result<Option<Self>> {
         match address_or_skip(Service::Kafka, test) {
             Some(brokers) => Ok(Some(Self::create(brokers, test, partitions, settings).await?)),
@@ -50,10 +50,10 @@ impl Topic {
         }
     }
 
-    /// A new topic on this broker, with a name that begins with `test`.
+    /// Creates a topic on `brokers`, with a name that starts with `test`.
     ///
     /// # Errors
-    /// When the broker does not make it.
+    /// If the broker does not create the topic.
     pub async fn create(
         brokers: String,
         test: &str,
@@ -61,7 +61,7 @@ impl Topic {
         settings: &[(&str, &str)],
     ) -> Result<Self> {
         let name = format!("{test}-{:016x}", rand::random::<u64>());
-        // For who runs a test by hand with `RUST_LOG`.
+        // This shows the logs when a test is run with `RUST_LOG`.
         let _ = tracing_subscriber::fmt()
             .with_test_writer()
             .with_env_filter(EnvFilter::from_default_env())
@@ -72,10 +72,10 @@ impl Topic {
         Ok(topic)
     }
 
-    /// Makes the topic, until the broker agrees: one of this name that was just deleted can be in the way.
+    /// Creates the topic on the broker. It retries while a topic of the same name is still being deleted.
     ///
     /// # Errors
-    /// When the broker says no for another reason.
+    /// If the broker refuses for another reason.
     pub async fn make(&self, settings: &[(&str, &str)]) -> Result<()> {
         let admin = self.admin()?;
         loop {
@@ -89,7 +89,7 @@ impl Topic {
                 Some(Err((_, RDKafkaErrorCode::TopicAlreadyExists))) => {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
-                other => bail!("the topic was not made: {other:?}"),
+                other => bail!("could not create the topic: {other:?}"),
             }
         }
     }
@@ -97,29 +97,29 @@ impl Topic {
     /// Deletes the topic and creates an empty one with the same name.
     ///
     /// # Errors
-    /// When the broker refuses.
+    /// If the broker refuses.
     pub async fn recreate(&self) -> Result<()> {
         self.admin()?.delete_topics(&[&self.name], &options()).await?;
         self.make(&[]).await
     }
 
-    /// The topic for its dead letters, made if it is not there.
+    /// Creates the dead-letter topic if it does not exist, and returns its name.
     ///
     /// # Errors
-    /// When the broker does not make it.
+    /// If the broker does not create the topic.
     pub async fn dead_letters(&self) -> Result<String> {
         let name = format!("{}.dead-letter", self.name);
         let new = NewTopic::new(&name, 1, TopicReplication::Fixed(1));
         match self.admin()?.create_topics([&new], &options()).await?.into_iter().next() {
             Some(Ok(_) | Err((_, RDKafkaErrorCode::TopicAlreadyExists))) => Ok(name),
-            other => bail!("the topic of the dead letters was not made: {other:?}"),
+            other => bail!("could not create the dead-letter topic: {other:?}"),
         }
     }
 
-    /// Whatever partition 0 of a topic holds now.
+    /// Returns all committed messages in partition 0 of `topic`.
     ///
     /// # Errors
-    /// When it can't be read.
+    /// If the partition can't be read.
     pub fn read(&self, topic: &str) -> Result<Vec<OwnedMessage>> {
         let mut client = self.client();
         client.set("group.id", "nobody").set("enable.auto.commit", "false");
@@ -130,7 +130,7 @@ impl Topic {
         reader.assign(&list)?;
         let mut all = Vec::new();
         loop {
-            match reader.poll(PATIENCE).context("no answer")? {
+            match reader.poll(PATIENCE).context("timed out while reading the topic")? {
                 Ok(message) => all.push(message.detach()),
                 Err(KafkaError::PartitionEOF(_)) => return Ok(all),
                 Err(error) => bail!("{error}"),
@@ -138,49 +138,51 @@ impl Topic {
         }
     }
 
-    /// A client for what a test asks of the broker.
+    /// Creates an admin client.
     ///
     /// # Errors
-    /// When it can't be made.
+    /// If the client can't be created.
     pub fn admin(&self) -> Result<AdminClient<DefaultClientContext>> {
         Ok(self.client().create()?)
     }
 
-    /// The settings of a client of this broker.
+    /// Returns the settings for a client of this broker.
     #[must_use]
     pub fn client(&self) -> ClientConfig {
         client(&self.brokers)
     }
 
-    /// The settings of a member of the group.
+    /// Returns the client settings for a member of the consumer group.
     #[must_use]
     pub fn member(&self) -> ClientConfig {
         let mut client = self.client();
         client.set("group.id", &self.name);
-        // It hears soon of others that come and go.
+        // Learn quickly about rebalances.
         client.set("heartbeat.interval.ms", "500");
-        // What is new or gone is found soon.
+        // Learn quickly about new and deleted topics and partitions.
         client.set("topic.metadata.refresh.interval.ms", "500");
         client
     }
 
-    /// A member of the group.
+    /// Returns the configuration of a consumer that subscribes to this topic.
     pub fn config(&self, client: ClientConfig) -> KafkaConfigBuilder {
         KafkaConfig::builder(client).topics([&self.name]).drain(Duration::from_secs(3))
     }
 
-    /// Sends the messages of these numbers, each to the partition of its number, and waits for all.
+    /// Produces a message for each number, round-robin over the partitions, and waits for all acknowledgements. See
+    /// [`id_of`] for their IDs.
     ///
     /// # Errors
-    /// When one does not arrive.
+    /// If a message is not acknowledged.
     pub fn produce(&self, numbers: Range<usize>) -> Result<()> {
         self.produce_with(&self.client(), numbers, "")
     }
 
-    /// The same with a client of these settings, and with `suffix` at the end of each payload.
+    /// Produces messages like [`Topic::produce`], with custom client settings, and with `suffix` appended to each
+    /// payload.
     ///
     /// # Errors
-    /// When one does not arrive.
+    /// If a message is not acknowledged.
     pub fn produce_with(&self, client: &ClientConfig, numbers: Range<usize>, suffix: &str) -> Result<()> {
         let (producer, failures) = producer(client)?;
         for number in numbers {
@@ -188,30 +190,32 @@ impl Topic {
         }
         producer.flush(PATIENCE)?;
         let failed = failures.load(Ordering::SeqCst);
-        ensure!(failed == 0 && producer.in_flight_count() == 0, "{failed} did not arrive");
+        ensure!(failed == 0 && producer.in_flight_count() == 0, "{failed} messages were not delivered");
         Ok(())
     }
 
-    /// Waits until a worker has committed all of so many messages.
+    /// Waits until the worker process `child` has committed offsets for `messages` messages.
     ///
     /// # Errors
-    /// When it ends before, or commits nothing more.
+    /// If the worker exits, or stops making progress.
     pub fn until_committed(&self, child: &mut Child, messages: usize) -> Result<()> {
         wait_for_all(child, "committed", messages, || Ok(self.committed()?.iter().sum()))
     }
 
-    /// The committed offset of each partition; 0 where nothing is committed.
+    /// Returns the committed offset of each partition, or 0 for a partition without one.
     ///
     /// # Errors
-    /// When the broker does not tell.
+    /// If the request fails.
     pub fn committed(&self) -> Result<Vec<usize>> {
         let mut list = TopicPartitionList::new();
         list.add_partition_range(&self.name, 0, i32::try_from(self.partitions)? - 1);
         let started = SystemClock.monotonic();
         let list = loop {
             match self.observer.committed_offsets(list.clone(), REQUEST_TIMEOUT) {
-                // A broker that has just started is still looking for who keeps this group.
-                Err(error) if is_not_coordinator(&error) && SystemClock.monotonic() - started < REQUEST_TIMEOUT => {
+                // A broker that has just started has no coordinator for the group yet.
+                Err(error)
+                    if is_not_coordinator(&error) && SystemClock.monotonic() - started < REQUEST_TIMEOUT =>
+                {
                     std::thread::sleep(Duration::from_millis(20));
                 }
                 other => break other?,
@@ -224,10 +228,10 @@ impl Topic {
         Ok(list.elements().into_iter().map(offset).collect())
     }
 
-    /// Where the log of a partition begins and ends.
+    /// Returns the low and high watermarks of a partition.
     ///
     /// # Errors
-    /// When the broker does not tell.
+    /// If the request fails.
     pub fn bounds(&self, partition: i32) -> Result<(usize, usize)> {
         let (low, high) = self.observer.fetch_watermarks(&self.name, partition, REQUEST_TIMEOUT)?;
         Ok((usize::try_from(low)?, usize::try_from(high)?))
@@ -238,7 +242,7 @@ fn is_not_coordinator(error: &KafkaError) -> bool {
     error.rdkafka_error_code() == Some(RDKafkaErrorCode::NotCoordinator)
 }
 
-/// What the admin's calls may take.
+/// Returns the timeouts for admin requests.
 #[must_use]
 pub fn options() -> AdminOptions {
     AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT)).operation_timeout(Some(REQUEST_TIMEOUT))
@@ -250,17 +254,18 @@ fn client(brokers: &str) -> ClientConfig {
     client
 }
 
-/// A producer that keeps the order of each partition, and the count of what the broker did not take.
+/// Creates a producer that preserves the order within each partition, and returns it with its count of failed
+/// deliveries.
 fn producer(client: &ClientConfig) -> Result<(ThreadedProducer<FailureCounter>, Arc<AtomicUsize>)> {
     let failures = FailureCounter::default();
     let count = Arc::clone(&failures.0);
     let mut client = client.clone();
-    // Else a batch that is sent again, as to a topic that was just made, comes behind the next one.
+    // Otherwise a retried batch, which is common on a new topic, could arrive after the next batch.
     client.set("enable.idempotence", "true");
     Ok((client.create_with_context(failures)?, count))
 }
 
-/// Counts what the broker did not take.
+/// Counts failed deliveries.
 #[derive(Default)]
 struct FailureCounter(Arc<AtomicUsize>);
 
@@ -271,32 +276,32 @@ impl ProducerContext for FailureCounter {
 
     fn delivery(&self, result: &DeliveryResult<'_>, (): ()) {
         if let Err((error, _)) = result {
-            eprintln!("a message did not arrive: {error}");
+            eprintln!("a message was not delivered: {error}");
             self.0.fetch_add(1, Ordering::SeqCst);
         }
     }
 }
 
-/// A message that is not one of a number.
+/// A record whose fields the test chooses, unlike the numbered messages of [`Topic::produce`].
 #[derive(Clone, Debug, Default)]
 pub struct Special<'a> {
-    /// Its partition.
+    /// The partition.
     pub partition: i32,
-    /// Its id, if it has one.
+    /// The value of the `message-id` header, if there is one.
     pub id: Option<&'a str>,
-    /// Its key.
+    /// The record key.
     pub key: Option<&'a [u8]>,
-    /// Its payload.
+    /// The payload.
     pub payload: Option<&'a [u8]>,
-    /// Further headers.
+    /// Additional headers.
     pub headers: Vec<(&'a str, Option<&'a [u8]>)>,
 }
 
 impl Topic {
-    /// Sends so many messages of so many bytes to one partition: without id, key and headers.
+    /// Produces `count` messages of `bytes` bytes each to one partition. They have no ID, key or headers.
     ///
     /// # Errors
-    /// When one does not arrive.
+    /// If a message is not acknowledged.
     pub fn fill(&self, partition: i32, count: usize, bytes: usize) -> Result<()> {
         let (producer, failures) = producer(&self.client())?;
         let payload = vec![b'x'; bytes];
@@ -305,14 +310,14 @@ impl Topic {
         }
         producer.flush(PATIENCE)?;
         let failed = failures.load(Ordering::SeqCst);
-        ensure!(failed == 0 && producer.in_flight_count() == 0, "{failed} did not arrive");
+        ensure!(failed == 0 && producer.in_flight_count() == 0, "{failed} messages were not delivered");
         Ok(())
     }
 
-    /// Sends these one after the other.
+    /// Produces `messages` in order, and waits for all acknowledgements.
     ///
     /// # Errors
-    /// When one does not arrive.
+    /// If a message is not acknowledged.
     pub fn send(&self, messages: &[Special<'_>]) -> Result<()> {
         let (producer, failures) = producer(&self.client())?;
         for message in messages {
@@ -329,15 +334,15 @@ impl Topic {
             push(&producer, record.headers(headers))?;
         }
         producer.flush(PATIENCE)?;
-        ensure!(failures.load(Ordering::SeqCst) == 0, "messages did not arrive");
+        ensure!(failures.load(Ordering::SeqCst) == 0, "some messages were not delivered");
         Ok(())
     }
 }
 
-/// Hands the message of this number to a producer.
+/// Enqueues the message with this number on `producer`, without waiting for its acknowledgement.
 ///
 /// # Errors
-/// When it does not take it.
+/// If the producer rejects the message.
 pub fn send<C: ProducerContext<DeliveryOpaque = ()>>(
     producer: &ThreadedProducer<C>,
     topic: &str,
@@ -353,7 +358,7 @@ pub fn send<C: ProducerContext<DeliveryOpaque = ()>>(
     push(producer, BaseRecord::to(topic).partition(partition).key(&id).payload(&payload).headers(headers))
 }
 
-/// Waits while the producer's queue is full.
+/// Enqueues a record, and blocks while the producer's queue is full.
 fn push<C, K, P>(producer: &ThreadedProducer<C>, mut record: BaseRecord<'_, K, P>) -> Result<()>
 where
     C: ProducerContext<DeliveryOpaque = ()>,
@@ -362,7 +367,7 @@ where
 {
     while let Err((error, back)) = producer.send(record) {
         let full = error.rdkafka_error_code() == Some(RDKafkaErrorCode::QueueFull);
-        ensure!(full, "a message was not taken: {error}");
+        ensure!(full, "the producer rejected a message: {error}");
         record = back;
         std::thread::sleep(Duration::from_millis(10));
     }

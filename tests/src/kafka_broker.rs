@@ -1,6 +1,6 @@
-//! A Kafka broker of a test's own, which it may stop, kill and start again, behind a proxy.
+//! A dedicated Kafka broker behind a proxy, which a test may pause, kill and restart.
 //!
-//! Out of the jars that `cargo xtask services` has fetched for its own broker; who has that from Docker has none.
+//! It runs from the JARs that `cargo xtask services` downloads, so it is not available if Kafka runs only in Docker.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -17,13 +17,13 @@ use crate::kafka::until;
 use crate::kafka_secure::Secure;
 use crate::proxy::Proxy;
 
-/// Why a test that wants one is skipped.
-pub const NONE_OF_ITS_OWN: &str = ": one of its own needs `cargo xtask services up --from programs`";
+/// The hint for a test that is skipped because no dedicated broker can be started.
+pub const NONE_OF_ITS_OWN: &str = ": a dedicated broker needs `cargo xtask services up --from programs`";
 
-/// The broker, and the proxy through which its clients come. Dropped, it is killed.
+/// A broker, and the proxy through which clients connect to it. Dropping it kills the broker.
 #[derive(Debug)]
 pub struct OwnBroker {
-    /// All clients come through it: it is what the broker advertises.
+    /// The proxy. The broker advertises the proxy's address, so all clients connect through it.
     pub proxy: Proxy,
     classpath: String,
     directory: tempfile::TempDir,
@@ -37,27 +37,27 @@ fn classpath() -> Option<String> {
 }
 
 impl OwnBroker {
-    /// Starts one and waits until it answers; `None` where its jars are not.
+    /// Starts a broker, and waits until it is ready. Returns `None` if the JARs are missing.
     ///
     /// # Errors
-    /// When it does not start.
+    /// If the broker does not start.
     pub async fn start() -> Result<Option<Self>> {
         Self::start_with(None).await
     }
 
-    /// The same with these listeners beside its own, which clients come to without the proxy.
+    /// Starts a broker with additional TLS and SASL listeners, which bypass the proxy.
     ///
     /// # Errors
-    /// When it does not start.
+    /// If the broker does not start.
     pub async fn start_with(secure: Option<&Secure>) -> Result<Option<Self>> {
         Self::start_as(secure, &[]).await
     }
 
-    /// The same with rights: all may do everything with a topic or group of which no
-    /// [right](crate::kafka_rights::Resource) is set.
+    /// Starts a broker that enforces ACLs. Everyone has full access to a topic or group until it gets an
+    /// [ACL](crate::kafka_rights::Resource).
     ///
     /// # Errors
-    /// When it does not start.
+    /// If the broker does not start.
     pub async fn start_with_rights() -> Result<Option<Self>> {
         let class = "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer";
         Self::start_as(None, &[class, "allow.everyone.if.no.acl.found=true"]).await
@@ -73,7 +73,9 @@ impl OwnBroker {
         let mut lines = vec![
             "node.id=1".to_owned(),
             "process.roles=broker,controller".to_owned(),
-            format!("listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}{extra_listeners}"),
+            format!(
+                "listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}{extra_listeners}"
+            ),
             format!("advertised.listeners=PLAINTEXT://{}{extra_listeners}", proxy.address()),
             "controller.listener.names=CONTROLLER".to_owned(),
             format!("listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT{protocols}"),
@@ -91,20 +93,22 @@ impl OwnBroker {
             .arg(broker.settings())
             .args(secure.map(Secure::user).into_iter().flatten())
             .status()?;
-        ensure!(formatted.success(), "its storage could not be formatted");
+        ensure!(formatted.success(), "could not format the broker's storage");
         broker.run().await?;
         Ok(Some(broker))
     }
 
-    /// Turns a bit around in the batch that holds this offset of partition 0 of a topic. It must not be running.
+    /// Flips a bit in the record batch that contains `offset` in partition 0 of `topic`. The broker must not be
+    /// running.
     ///
     /// # Errors
-    /// When there is no such batch in its first segment.
+    /// If the first log segment has no such batch.
     pub fn damage(&self, topic: &str, offset: u64) -> Result<()> {
-        ensure!(self.process.is_none(), "it runs");
+        ensure!(self.process.is_none(), "the broker must be stopped first");
         let segment = self.directory.path().join(format!("data/{topic}-0/00000000000000000000.log"));
         let mut bytes = fs::read(&segment)?;
-        // A batch begins with its first offset and its length; its last offset is counted from the first.
+        // A batch starts with its base offset and its length. Byte 23 starts the delta from the base offset to the
+        // last offset.
         let number = |bytes: &[u8], from: usize, len: usize| {
             let field = bytes.get(from..from + len).context("no such batch")?;
             anyhow::Ok(field.iter().fold(0_u64, |number, byte| number << 8 | u64::from(*byte)))
@@ -112,9 +116,10 @@ impl OwnBroker {
         let mut position = 0;
         loop {
             let (first, len) = (number(&bytes, position, 8)?, number(&bytes, position + 8, 4)?);
-            let (last, next) = (first + number(&bytes, position + 23, 4)?, position + 12 + usize::try_from(len)?);
+            let (last, next) =
+                (first + number(&bytes, position + 23, 4)?, position + 12 + usize::try_from(len)?);
             if last >= offset {
-                // In its last record.
+                // This byte belongs to the batch's last record.
                 *bytes.get_mut(next - 2).context("no such batch")? ^= 1;
                 return Ok(fs::write(&segment, bytes)?);
             }
@@ -122,10 +127,10 @@ impl OwnBroker {
         }
     }
 
-    /// Stops it, puts `new` in the place of `old` in its settings, and starts it again.
+    /// Stops the broker, replaces `old` with `new` in its settings, and starts it again.
     ///
     /// # Errors
-    /// When it does not come back.
+    /// If the broker does not start.
     pub async fn restart_with(&mut self, old: &str, new: &str) -> Result<()> {
         self.signal(Signal::TERM)?;
         self.wait()?;
@@ -148,39 +153,39 @@ impl OwnBroker {
         Ok(command)
     }
 
-    /// Starts the process again, and waits until it answers.
+    /// Starts the broker process on its existing data, and waits until it is ready.
     ///
     /// # Errors
-    /// When it does not.
+    /// If the broker exits, or does not respond in time.
     pub async fn run(&mut self) -> Result<()> {
         let child = self.java("kafka.Kafka")?.arg(self.settings()).spawn().context("java")?;
         let process = self.process.insert(child);
         let mut client = ClientConfig::new();
         let consumer: BaseConsumer =
             client.set("bootstrap.servers", self.proxy.address().to_string()).create()?;
-        until("an answer of the broker", || {
-            ensure!(process.try_wait()?.is_none(), "the broker ended");
+        until("the broker to respond", || {
+            ensure!(process.try_wait()?.is_none(), "the broker exited");
             Ok(consumer.fetch_metadata(None, std::time::Duration::from_secs(1)).is_ok())
         })
         .await
     }
 
-    /// Sends its process a signal.
+    /// Sends a signal to the broker process.
     ///
     /// # Errors
-    /// When it is gone.
+    /// If the broker is not running.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        let id = self.process.as_ref().context("it does not run")?.id();
-        let id = Pid::from_raw(i32::try_from(id)?).context("no process id")?;
+        let id = self.process.as_ref().context("the broker is not running")?.id();
+        let id = Pid::from_raw(i32::try_from(id)?).context("invalid process ID")?;
         Ok(kill_process(id, signal)?)
     }
 
-    /// Waits for the end of its process.
+    /// Waits until the broker process has exited.
     ///
     /// # Errors
-    /// When there is none.
+    /// If the broker is not running.
     pub fn wait(&mut self) -> Result<()> {
-        self.process.take().context("it does not run")?.wait()?;
+        self.process.take().context("the broker is not running")?.wait()?;
         Ok(())
     }
 }
@@ -188,7 +193,7 @@ impl OwnBroker {
 impl Drop for OwnBroker {
     fn drop(&mut self) {
         if let Some(mut process) = self.process.take() {
-            // It can be stopped, and dies of this all the same.
+            // SIGKILL also works on a stopped process.
             let _ = process.kill();
             let _ = process.wait();
         }

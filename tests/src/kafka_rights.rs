@@ -1,12 +1,12 @@
-//! What everybody may do on a broker with rights. Our client has no call for it, and Kafka's own tool is not where its
-//! broker is.
+//! Creates and deletes Kafka ACLs. The requests are hand-written, because rdkafka has no API for them, and Kafka's
+//! ACL tool is not among the downloaded JARs.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use anyhow::{Context, Result, ensure};
 
-/// What a right is to.
+/// The resource that an ACL applies to.
 #[derive(Clone, Copy, Debug)]
 pub enum Resource<'a> {
     /// A topic.
@@ -25,23 +25,24 @@ const DESCRIBE: u8 = 8;
 const ALLOWED: u8 = 3;
 
 impl Resource<'_> {
-    /// Lets everybody see it, and nobody read it.
+    /// Adds an ACL that lets everyone describe the resource. This implicitly denies all other operations.
     ///
     /// # Errors
-    /// When the broker refuses.
+    /// If the broker refuses.
     pub fn show_only(self, broker: SocketAddr) -> Result<()> {
         self.send_request(broker, CREATE)
     }
 
-    /// Takes that back: all may do everything.
+    /// Deletes that ACL, which gives everyone full access again.
     ///
     /// # Errors
-    /// When the broker refuses.
+    /// If the broker refuses.
     pub fn open(self, broker: SocketAddr) -> Result<()> {
         self.send_request(broker, DELETE)
     }
 
-    /// Version 1 of both requests has the same fields: of what is made, or of what is found to be deleted.
+    /// Sends `CreateAcls` or `DeleteAcls`. In version 1, the ACL to create and the filter for deletion have the same
+    /// fields.
     fn send_request(self, broker: SocketAddr, request: i16) -> Result<()> {
         let (kind, name) = match self {
             Self::Topic(name) => (2, name),
@@ -50,7 +51,7 @@ impl Resource<'_> {
         let mut body = Vec::new();
         body.extend(request.to_be_bytes());
         body.extend(1_i16.to_be_bytes());
-        // The number of the request, no name of the client, and one right.
+        // These are the correlation ID, a null client ID, the number of ACLs, and the resource type.
         body.extend([0, 0, 0, 7, 0xff, 0xff, 0, 0, 0, 1, kind]);
         text(&mut body, name)?;
         body.push(LITERAL);
@@ -61,12 +62,12 @@ impl Resource<'_> {
         stream.write_all(&u32::try_from(body.len())?.to_be_bytes())?;
         stream.write_all(&body)?;
         let mut len = [0; 4];
-        stream.read_exact(&mut len).context("no answer")?;
+        stream.read_exact(&mut len).context("the broker did not respond")?;
         let mut response = vec![0; usize::try_from(u32::from_be_bytes(len))?];
         stream.read_exact(&mut response)?;
-        // Behind the number of the request, a time and a count.
+        // The error code follows the correlation ID, the throttle time and the number of results.
         let error = response.get(12..14);
-        ensure!(error == Some(&[0, 0]), "the rights of {self:?} were not changed: {response:?}");
+        ensure!(error == Some(&[0, 0]), "could not change the ACLs of {self:?}: {response:?}");
         Ok(())
     }
 }

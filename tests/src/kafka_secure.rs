@@ -1,4 +1,4 @@
-//! Listeners of a test's own broker that ask for TLS, for a certificate, or for a password.
+//! Certificates and settings for a dedicated broker's secure listeners: TLS, mutual TLS, and SASL.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,10 +8,10 @@ use anyhow::{Context, Result, ensure};
 use einmal_services::free_port;
 use rdkafka::ClientConfig;
 
-/// The user that the broker knows. A password is part of it that no other text holds.
+/// The name of the user that has a password.
 pub const USER: &str = "einmal";
 
-/// Certificates, a password, and where the broker listens.
+/// The certificates, the user's password, and the ports of the secure listeners.
 #[derive(Debug)]
 pub struct Secure {
     directory: tempfile::TempDir,
@@ -22,11 +22,11 @@ pub struct Secure {
 }
 
 impl Secure {
-    /// Makes certificates: of an authority, of a broker and a client that it vouches for, and of another authority
-    /// and its client.
+    /// Generates a certificate authority `authority` with the certificates `broker` and `client`, and an unrelated
+    /// authority `stranger` with the certificate `stranger-client`.
     ///
     /// # Errors
-    /// When `openssl` does not make them.
+    /// If `openssl` fails.
     pub fn new() -> Result<Self> {
         let secure = Self {
             directory: tempfile::tempdir()?,
@@ -44,7 +44,7 @@ impl Secure {
         ] {
             secure.certify(name, issuer)?;
         }
-        // What Kafka takes as a key store: the key, and its certificate.
+        // Kafka's PEM key store is the key followed by its certificate.
         let both = [secure.file("broker.key"), secure.file("broker.pem")].map(fs::read_to_string);
         let [key, certificate] = both;
         fs::write(secure.file("broker.store"), key? + &certificate?)?;
@@ -64,32 +64,32 @@ impl Secure {
             command.args(["-addext", "subjectAltName=IP:127.0.0.1"]);
         }
         let output = command.stdin(Stdio::null()).output().context("openssl")?;
-        ensure!(output.status.success(), "no certificate: {}", String::from_utf8_lossy(&output.stderr));
+        ensure!(output.status.success(), "openssl failed: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     }
 
-    /// A certificate or a key, as `client.pem` or `client.key`.
+    /// Returns the path of a certificate or key, such as `client.pem` or `client.key`.
     #[must_use]
     pub fn file(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
-    /// To be found nowhere.
+    /// Returns the user's password. It is random, so that tests can search logs and errors for it.
     #[must_use]
     pub fn password(&self) -> &str {
         &self.password
     }
 
-    /// The listeners by name, as the broker's settings want them.
+    /// Returns the listeners, in a form that can be appended to the broker's `listeners` setting.
     pub(crate) fn listeners(&self) -> String {
         let listener = |name: &str, port: u16| format!(",{name}://127.0.0.1:{port}");
         [listener("TLS", self.tls), listener("MUTUAL", self.mutual), listener("SASL", self.sasl)].concat()
     }
 
-    /// What each listener speaks.
+    /// The security protocol of each listener.
     pub(crate) const PROTOCOLS: &str = ",TLS:SSL,MUTUAL:SSL,SASL:SASL_SSL";
 
-    /// The broker's further settings.
+    /// Returns the broker's TLS and SASL settings.
     pub(crate) fn lines(&self) -> Vec<String> {
         let modules = "org.apache.kafka.common.security";
         let path = |name: &str| self.file(name).display().to_string();
@@ -111,23 +111,23 @@ impl Secure {
         ]
     }
 
-    /// What the broker's storage is formatted with, so that it knows the user.
+    /// Returns the arguments for Kafka's storage tool that create the SCRAM user.
     pub(crate) fn user(&self) -> [String; 2] {
         let user = format!("SCRAM-SHA-512=[name={USER},password={}]", self.password);
         ["--add-scram".to_owned(), user]
     }
 
-    /// Makes `client` trust the broker's authority, and talk to the listener that asks for nothing more.
+    /// Configures `client` for the TLS listener, and makes it trust the broker's certificate authority.
     pub fn over_tls(&self, client: &mut ClientConfig) {
         self.over(client, self.tls, "ssl");
     }
 
-    /// The same to the listener that asks for a certificate. None is given.
+    /// Configures `client` for the listener that requires a client certificate, without giving it one.
     pub fn over_mutual_tls(&self, client: &mut ClientConfig) {
         self.over(client, self.mutual, "ssl");
     }
 
-    /// The same to the listener that asks for a password, and gives it.
+    /// Configures `client` for the SASL listener, with the correct password.
     pub fn over_sasl(&self, client: &mut ClientConfig, mechanism: &str) {
         self.over(client, self.sasl, "sasl_ssl");
         client.set("sasl.mechanism", mechanism);
@@ -139,12 +139,12 @@ impl Secure {
         self.trusting(client, "authority");
     }
 
-    /// Makes `client` trust what this authority vouches for: `authority`, or `stranger`.
+    /// Makes `client` trust the certificate authority `authority` or `stranger`.
     pub fn trusting(&self, client: &mut ClientConfig, authority: &str) {
         client.set("ssl.ca.location", path_string(&self.file(&format!("{authority}.pem"))));
     }
 
-    /// Gives `client` a certificate: of `client`, or of `stranger-client`.
+    /// Gives `client` the certificate `client` or `stranger-client`.
     pub fn as_client(&self, client: &mut ClientConfig, name: &str) {
         client.set("ssl.certificate.location", path_string(&self.file(&format!("{name}.pem"))));
         client.set("ssl.key.location", path_string(&self.file(&format!("{name}.key"))));

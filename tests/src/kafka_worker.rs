@@ -1,4 +1,4 @@
-//! A Kafka worker in a test's own process, on the real broker.
+//! Helpers for a Kafka worker that runs inside the test process.
 
 use std::collections::BTreeSet;
 
@@ -11,14 +11,14 @@ use crate::kafka::Topic;
 use crate::log_broker::id_of;
 pub use crate::running::Runs;
 
-/// A worker that runs.
+/// A running Kafka worker.
 pub type Running = crate::running::Running<KafkaWorker>;
 
 impl Running {
-    /// The worker of `builder`, in ordered lanes, on a store of its own: it counts what runs.
+    /// Starts a worker with partition lanes, a new memory store, and a handler that counts its runs.
     ///
     /// # Errors
-    /// When it can't be built.
+    /// If the worker can't be built.
     pub fn counting(builder: KafkaWorkerBuilder) -> Result<(Self, Runs)> {
         let runs = Runs::default();
         let config = WorkerConfig { lanes: Lanes::Partition, ..WorkerConfig::default() };
@@ -27,10 +27,11 @@ impl Running {
         Ok((Self::start(worker), runs))
     }
 
-    /// The same in the group of a topic of numbered messages.
+    /// Starts a [counting](Self::counting) worker in the consumer group of `topic`. It reads IDs from the
+    /// `message-id` header.
     ///
     /// # Errors
-    /// When it can't be built.
+    /// If the worker can't be built.
     pub fn by_header(topic: &Topic) -> Result<(Self, Runs)> {
         Self::counting(KafkaWorker::builder(topic.config(topic.member()).build()?))
     }
@@ -38,34 +39,35 @@ impl Running {
     /// Waits until the worker has no health issue.
     ///
     /// # Errors
-    /// As for `until`.
+    /// See [`until`](Self::until).
     pub async fn until_healthy(&self) -> Result<()> {
-        self.until("good health", || Ok(self.worker().health().read().reasons.is_empty())).await
+        self.until("all health issues to clear", || Ok(self.worker().health().read().reasons.is_empty()))
+            .await
     }
 
-    /// Waits until these offsets are committed.
+    /// Waits until the partitions' committed offsets equal `all`.
     ///
     /// # Errors
-    /// As for `until`.
+    /// See [`until`](Self::until).
     pub async fn until_committed(&self, topic: &Topic, all: &[usize]) -> Result<()> {
         let mut last = Vec::new();
         let committed = self.until("the commit", || {
-            // A broker that has just started does not tell at once.
+            // The request can fail while the broker is starting.
             last = topic.committed().unwrap_or_default();
             Ok(last == all)
         });
         let committed = committed.await;
-        committed.with_context(|| format!("committed {last:?} of {all:?}"))
+        committed.with_context(|| format!("the committed offsets are {last:?}, expected {all:?}"))
     }
 }
 
-/// Without repeats, in their order.
+/// Sorts `ids` and removes duplicates.
 pub fn sorted(ids: impl IntoIterator<Item = String>) -> Vec<String> {
     let ids: BTreeSet<_> = ids.into_iter().collect();
     ids.into_iter().collect()
 }
 
-/// The ids of the messages of these numbers.
+/// Returns the distinct IDs of the messages with these numbers, sorted.
 pub fn ids_of(numbers: impl IntoIterator<Item = usize>) -> Vec<String> {
     sorted(numbers.into_iter().map(id_of))
 }

@@ -1,4 +1,5 @@
-//! What the tests across crates and processes share.
+//! Shared support for the tests that span several crates or processes: broker fixtures, worker processes that get
+//! killed, and the chaos and power-loss harnesses.
 
 pub mod amqp;
 pub mod amqp_broker;

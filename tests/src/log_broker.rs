@@ -1,7 +1,8 @@
-//! A log with an at-least-once reader, on a file: what is not settled is delivered again after a restart.
+//! A file-based at-least-once broker, which redelivers every unsettled message after a restart. This module also
+//! defines the numbered messages that most tests use.
 //!
-//! It keeps the settled deliveries one by one, so that every settle counts at the moment it is made, and a
-//! message that was settled and is run again can't hide behind a low-water mark.
+//! The broker records each settled delivery individually and immediately. With a committed offset instead, a settled
+//! message that runs again could go unnoticed.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -18,11 +19,11 @@ use serde_json::json;
 use crate::points::{Killer, Point};
 use crate::witness::{Lines, Place};
 
-/// Partitions of the log.
+/// The number of partitions of the log.
 pub const PARTITIONS: usize = 4;
 
-/// The id of the message with this number: about three in ten repeat an earlier one, near or far, on the same
-/// partition or another.
+/// Returns the ID of the message with this number. Three in ten messages are duplicates of an earlier one, which may
+/// be close or distant, and on the same partition or another.
 #[must_use]
 pub fn id_of(number: usize) -> String {
     let original = match number % 10 {
@@ -31,19 +32,19 @@ pub fn id_of(number: usize) -> String {
         9 => number / 2,
         _ => number,
     };
-    // An original may itself be a repeat.
+    // The earlier message may itself be a duplicate.
     if original == number { format!("m{number}") } else { id_of(original) }
 }
 
-/// Whether a later message repeats the one with this id.
+/// Returns whether a later message has the same ID.
 #[must_use]
 pub fn has_duplicate(id: &str) -> bool {
     let number = id.strip_prefix('m').and_then(|number| number.parse::<usize>().ok());
-    // No repeat of an original is further away.
+    // No duplicate is further away from its original than this.
     number.is_some_and(|number| (number + 1..=2 * number + 1).any(|later| id_of(later) == id))
 }
 
-/// Whether the strict handler rejects what has this id. Each is the original of some copies.
+/// Returns whether the `strict` handler rejects this ID. Each rejected message has duplicates.
 #[must_use]
 pub fn is_rejected(id: &str) -> bool {
     id.strip_prefix('m')
@@ -63,14 +64,14 @@ fn delivery(number: usize) -> Delivery {
         ])
 }
 
-/// The number of a message, from its header.
+/// Reads a message's number from its header.
 #[must_use]
 pub fn number_of(delivery: &Delivery) -> Option<usize> {
     let header = delivery.header("number").flatten().next()?;
     std::str::from_utf8(header).ok()?.parse().ok()
 }
 
-/// Delivers what is not settled yet, in order.
+/// A source that delivers the unsettled messages in order.
 #[derive(Debug)]
 pub struct LogBroker {
     numbers: Range<usize>,
@@ -78,10 +79,10 @@ pub struct LogBroker {
 }
 
 impl LogBroker {
-    /// A log of `messages`, without what earlier processes settled.
+    /// Opens a log of `messages` messages, and skips those that earlier processes have settled.
     ///
     /// # Errors
-    /// When the file of settled deliveries can't be read.
+    /// If the log of settled deliveries can't be read.
     pub fn open(place: &Place, messages: usize) -> Result<Self> {
         Ok(Self { numbers: 0..messages, settled: place.read_settled()? })
     }
@@ -97,7 +98,7 @@ impl Source for LogBroker {
     }
 }
 
-/// Settling is what [`ObservedSource`] writes down, and nothing more.
+/// An ack that does nothing, because [`ObservedSource`] already records the settled delivery.
 #[derive(Debug)]
 pub struct NoOpAck;
 
@@ -105,7 +106,7 @@ impl Ack for NoOpAck {
     fn settle(self) {}
 }
 
-/// A source whose settles are written down, and at whose settles the process may be killed.
+/// Wraps a source to log each settled delivery, and to add kill points before and after settling.
 #[derive(Debug)]
 pub struct ObservedSource<S> {
     source: S,
@@ -114,10 +115,10 @@ pub struct ObservedSource<S> {
 }
 
 impl<S> ObservedSource<S> {
-    /// Watches `source`.
+    /// Wraps `source`.
     ///
     /// # Errors
-    /// When the file of settled deliveries can't be opened.
+    /// If the log of settled deliveries can't be opened.
     pub fn new(source: S, place: &Place, killer: Arc<Killer>) -> Result<Self> {
         Ok(Self { source, settled: Arc::new(Lines::append_to(&place.settled())?), killer })
     }
@@ -135,7 +136,7 @@ impl<S: Source> Source for ObservedSource<S> {
     }
 }
 
-/// See [`ObservedSource`].
+/// The ack of an [`ObservedSource`].
 #[derive(Debug)]
 pub struct ObservedAck<A> {
     ack: A,
@@ -148,7 +149,7 @@ pub struct ObservedAck<A> {
 impl<A: Ack> Ack for ObservedAck<A> {
     fn settle(self) {
         self.killer.pass(Point::BeforeSettle);
-        // A line that fails is a message that looks unsettled.
+        // If the write fails, the message looks unsettled.
         let _ = self.settled.push(&format!("{} {}", self.number, std::process::id()));
         self.ack.settle();
         self.killer.pass(Point::AfterSettle);
@@ -159,15 +160,15 @@ impl<A: Ack> Ack for ObservedAck<A> {
     }
 }
 
-/// The log's dead letters, on a file too.
+/// A dead-letter queue that appends each dead letter to a file, as a line of JSON.
 #[derive(Debug)]
 pub struct FileDeadLetters(Lines);
 
 impl FileDeadLetters {
-    /// Opens it.
+    /// Opens or creates the file.
     ///
     /// # Errors
-    /// When it can't be opened.
+    /// If the file can't be opened.
     pub fn append_to(place: &Place) -> Result<Self> {
         Ok(Self(Lines::append_to(&place.letters())?))
     }
@@ -184,6 +185,8 @@ impl DeadLetters for FileDeadLetters {
             "attempts": dead_letter.attempts,
         });
         let pushed = self.0.push(&line.to_string());
-        pushed.map_err(|error| DeadLetterError::new("the file failed").with_source(error))
+        pushed.map_err(|error| {
+            DeadLetterError::new("could not write to the dead-letter file").with_source(error)
+        })
     }
 }

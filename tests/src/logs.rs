@@ -1,4 +1,4 @@
-//! Every line that this process logs, kept.
+//! Captures everything that this process logs, so that tests can search it.
 
 use std::io::Write;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -6,18 +6,18 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use log::{LevelFilter, Log, Metadata, Record};
 use tracing_subscriber::filter::LevelFilter as Filter;
 
-/// What has been logged so far, by all tests of this process: look for names of your own.
+/// The captured log. All tests in the process share it, so search for names that are unique to your test.
 #[derive(Clone, Debug, Default)]
 pub struct Logs(Arc<Mutex<Vec<u8>>>);
 
 static LOGS: OnceLock<Logs> = OnceLock::new();
 
 impl Logs {
-    /// Keeps all lines from now on: those of `tracing` at every level, and those of `log`, which rdkafka writes.
+    /// Starts capturing `tracing` events at every level, and `log` records, which rdkafka writes.
     ///
     /// # Panics
-    /// When another subscriber or logger was there first: then nothing would be found.
-    #[allow(clippy::expect_used, reason = "what is wrong in a test is said by failing")]
+    /// If another subscriber or logger is already installed, because nothing would be captured.
+    #[allow(clippy::expect_used, reason = "test helpers report errors by panicking")]
     pub fn keep() -> &'static Self {
         LOGS.get_or_init(|| {
             let logs = Self::default();
@@ -27,14 +27,14 @@ impl Logs {
                 .with_max_level(Filter::TRACE)
                 .with_writer(move || writer.clone())
                 .try_init()
-                .expect("the only subscriber");
-            log::set_boxed_logger(Box::new(logs.clone())).expect("the only logger");
+                .expect("another tracing subscriber is already installed");
+            log::set_boxed_logger(Box::new(logs.clone())).expect("another logger is already installed");
             log::set_max_level(LevelFilter::Trace);
             logs
         })
     }
 
-    /// The lines that hold all of `parts`.
+    /// Returns the lines that contain all of `parts`.
     #[must_use]
     pub fn lines(&self, parts: &[&str]) -> Vec<String> {
         let text =

@@ -1,39 +1,39 @@
-//! Named points of a message's path, at which a process kills itself with SIGKILL.
+//! Kill points: named steps in the processing of a message, at which a test process kills itself with SIGKILL.
 
 use std::str::FromStr;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-/// Where.
+/// A step at which the process can be killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Point {
     /// The claim was acquired; the handler has not started.
     AfterClaim,
     /// The handler has started; nothing has been written.
     InHandler,
-    /// The handler's effect is done; its outcome is not on its way yet.
+    /// The handler's effect is done; its outcome has not been sent to the store.
     AfterEffect,
-    /// The outcome waits in the writer.
+    /// The outcome is queued in the store's writer.
     BeforeFlush,
-    /// The outcome is with the operating system, and not synced.
+    /// The outcome has been written to the operating system, but not synced.
     AfterFlush,
-    /// The outcome is synced; nobody has been told.
+    /// The outcome is synced; the caller has not been notified.
     AfterSync,
-    /// The database is about to get the outcomes that the log has.
+    /// The outcomes in the write-ahead log are about to be moved to the database.
     BeforeMoving,
-    /// It has them all, and the log still has them too.
+    /// The outcomes are in the database, and still in the write-ahead log too.
     AfterMoving,
-    /// The outcome was answered; the message is not settled.
+    /// The store has confirmed the outcome; the message is not settled.
     BeforeSettle,
     /// The message is settled.
     AfterSettle,
-    /// A dead letter is owed, durably, and not on its way yet.
+    /// A pending dead letter is durable, but has not been published.
     BeforePublish,
-    /// The dead letter is confirmed, and nobody has written it down.
+    /// The dead letter is confirmed, but the store has not recorded that.
     AfterPublish,
 }
 
 impl Point {
-    /// Those on the path of a message that is handled, in their order.
+    /// The points that a successful message passes, in order.
     pub const ALL: [Self; 10] = [
         Self::AfterClaim,
         Self::InHandler,
@@ -47,7 +47,7 @@ impl Point {
         Self::AfterSettle,
     ];
 
-    /// Those on the path of a dead letter.
+    /// The points that only a dead letter passes.
     pub const OF_LETTERS: [Self; 2] = [Self::BeforePublish, Self::AfterPublish];
 }
 
@@ -56,11 +56,11 @@ impl FromStr for Point {
 
     fn from_str(name: &str) -> anyhow::Result<Self> {
         let found = Self::ALL.into_iter().chain(Self::OF_LETTERS).find(|point| format!("{point:?}") == name);
-        found.ok_or_else(|| anyhow::anyhow!("there is no point {name}"))
+        found.ok_or_else(|| anyhow::anyhow!("unknown kill point {name}"))
     }
 }
 
-/// Kills this process when a point is passed for the n-th time.
+/// Kills this process when a kill point is reached for the nth time.
 #[derive(Debug)]
 pub struct Killer {
     point: Option<Point>,
@@ -68,13 +68,14 @@ pub struct Killer {
 }
 
 impl Killer {
-    /// At the `nth` time, from 1, that `point` is passed; never when `point` is `None`.
+    /// Creates a killer that fires the `nth` time that `point` is reached, counting from 1. With `None`, it never
+    /// fires.
     #[must_use]
     pub const fn new(point: Option<Point>, nth: i64) -> Self {
         Self { point, remaining: AtomicI64::new(nth) }
     }
 
-    /// Passes a point. Does not return when it is the one.
+    /// Reports that `point` was reached. Does not return if the killer fires.
     pub fn pass(&self, point: Point) {
         if self.point == Some(point) && self.remaining.fetch_sub(1, Ordering::SeqCst) == 1 {
             die();
@@ -83,8 +84,8 @@ impl Killer {
 }
 
 fn die() -> ! {
-    // It takes effect before the call returns; should it fail, an abort is a death as well, which the parent
-    // tells from a kill.
+    // The signal takes effect before the call returns. If the call fails, the abort ends the process, and the parent
+    // can tell the difference from the exit status.
     let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
     std::process::abort()
 }

@@ -1,4 +1,4 @@
-//! A message that takes its process with it, in the ways in which programs die.
+//! A poison message, whose handler crashes the whole process by an abort, a stack overflow or a failed allocation.
 
 use std::hint::black_box;
 use std::path::Path;
@@ -12,26 +12,27 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 use crate::log_broker::has_duplicate;
 use crate::witness::{Lines, Place};
 
-/// How often it may die: twice among others, and then alone up to the policy's limit.
+/// How often the poison message crashes a worker: twice next to other handlers, and then in isolation up to the
+/// policy's limit.
 pub const EXPECTED_CRASHES: usize = 2 + 5;
 
-/// How a handler ends its process.
+/// How a handler crashes its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Death {
-    /// By a call of `abort`.
+    /// The handler calls `abort`.
     Abort,
-    /// By calling itself until the stack is full.
+    /// The handler recurses until the stack overflows.
     StackOverflow,
-    /// By an allocation that fails: no address space is that large. A limit on the process would make others fail too, and
-    /// one of them first: a library in C dies of that in ways of its own.
+    /// The handler requests an allocation that is larger than any address space. A memory limit on the process would
+    /// not work, because an allocation in a C library could fail first and crash in a different way.
     OutOfMemory,
 }
 
 impl Death {
-    /// Each of them.
+    /// All kinds of crash.
     pub const ALL: [Self; 3] = [Self::Abort, Self::StackOverflow, Self::OutOfMemory];
 
-    /// What the process says about it last.
+    /// Returns text that the process writes to stderr when it crashes in this way.
     #[must_use]
     pub const fn stderr_marker(self) -> &'static str {
         match self {
@@ -42,7 +43,7 @@ impl Death {
     }
 
     fn die(self) -> ! {
-        // Nobody wants the cores of processes that were to die.
+        // An intended crash should leave no core dump.
         let none = Rlimit { current: Some(0), maximum: Some(0) };
         let _ = setrlimit(Resource::Core, none);
         match self {
@@ -63,7 +64,7 @@ impl FromStr for Death {
 
     fn from_str(name: &str) -> Result<Self> {
         let found = Self::ALL.into_iter().find(|death| format!("{death:?}") == name);
-        found.with_context(|| format!("there is no death {name}"))
+        found.with_context(|| format!("unknown kind of crash {name}"))
     }
 }
 
@@ -76,17 +77,17 @@ fn recurse(depth: u64) -> u64 {
     recurse(depth + 1) ^ black_box(frame).iter().sum::<u64>()
 }
 
-/// The handlers that run in this process, and the one among them that will end it.
+/// Counts the running handlers of this process, and crashes the process when the poison message runs.
 #[derive(Debug)]
 pub struct Poison {
     poison: Option<(String, Death)>,
     running: AtomicUsize,
-    /// It has started, and is to die among others.
+    /// Whether the poison message has started an attempt that must crash while other handlers run.
     needs_concurrent_handlers: AtomicBool,
     deaths: Lines,
 }
 
-/// A handler that runs.
+/// Counts a handler as running until it is dropped.
 #[derive(Debug)]
 pub struct RunningGuard<'a>(&'a AtomicUsize);
 
@@ -96,14 +97,14 @@ impl Drop for RunningGuard<'_> {
     }
 }
 
-/// So many others run when it dies in company.
+/// The number of other handlers that must be running during a crash that is not in isolation.
 pub const CONCURRENT_HANDLERS: usize = 2;
 
 impl Poison {
-    /// What the place says: as a rule there is none.
+    /// Reads the poison message's ID from the worker's directory. Most tests configure none.
     ///
     /// # Errors
-    /// When its files can't be read or opened.
+    /// If a file can't be read or opened.
     pub fn from_dir(place: &Place) -> Result<Self> {
         Ok(Self {
             poison: read(&place.poison())?,
@@ -113,17 +114,17 @@ impl Poison {
         })
     }
 
-    /// Whether there is one.
+    /// Returns whether a poison message is configured.
     #[must_use]
     pub const fn is_configured(&self) -> bool {
         self.poison.is_some()
     }
 
-    /// A handler of `id` runs until what this returns is dropped. The poison's does not end, nor does its
-    /// process: it sees who else runs, first.
+    /// Counts a handler as running until the returned guard is dropped. For the poison message, this logs how many
+    /// other handlers are running, and then crashes the process.
     ///
     /// # Errors
-    /// When that can't be written down.
+    /// If the log can't be written.
     pub async fn enter_handler(&self, id: &str, attempt: u32) -> std::io::Result<RunningGuard<'_>> {
         const TICK: Duration = Duration::from_millis(2);
         self.running.fetch_add(1, Ordering::SeqCst);
@@ -133,7 +134,8 @@ impl Poison {
         };
         self.needs_concurrent_handlers.store(attempt <= 2, Ordering::SeqCst);
         let mut others = 0;
-        // Alone it gives the others time to come, against the rule.
+        // From the third attempt on, the message must run in isolation. Wait a while to detect handlers that start
+        // anyway.
         for tick in 0.. {
             others = others.max(self.running.load(Ordering::SeqCst) - 1);
             if if attempt > 2 { tick == 50 } else { others >= CONCURRENT_HANDLERS } {
@@ -145,9 +147,11 @@ impl Poison {
         death.die()
     }
 
-    /// What a handler of `id` does before it ends: beside the poison that wants company it doesn't. Two that take
-    /// turns would else never run at once; and a process can take long to die, and would have nobody left for
-    /// the poison's next death. Whose repeat another can wait for does end.
+    /// Blocks a handler until the crash, if the poison message is waiting for concurrent handlers.
+    ///
+    /// Otherwise, handlers that take turns might never overlap. A slow crash could also let all other messages
+    /// finish, and leave none for the next crash. A message that has duplicates is not blocked, because another lane
+    /// may be waiting for its outcome.
     pub async fn wait_for_crash(&self, id: &str) {
         if self.needs_concurrent_handlers.load(Ordering::SeqCst) && !has_duplicate(id) {
             std::future::pending::<()>().await;
@@ -160,6 +164,8 @@ fn read(path: &Path) -> Result<Option<(String, Death)>> {
         return Ok(None);
     }
     let text = std::fs::read_to_string(path)?;
-    let Some((id, death)) = text.trim().split_once(' ') else { bail!("a poison is an id and a death") };
+    let Some((id, death)) = text.trim().split_once(' ') else {
+        bail!("the poison file must contain an ID and a kind of crash")
+    };
     Ok(Some((id.to_owned(), death.parse()?)))
 }

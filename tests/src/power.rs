@@ -1,9 +1,14 @@
-//! Power losses on a real file system: what a device had received when the power went is what a fresh process
-//! finds.
+//! Simulates power losses on a real file system: it copies the block device during writes, and a new process verifies
+//! the copy.
 //!
-//! The parts, in reading order: `cell` (a process with mounts of its own), `volume` (ext4 on a loop device),
-//! `cut` (the power goes), `subject` (who is tested: the embedded stores, and two controls), `acks` (what was
-//! acknowledged, written down outside), `writer` and `read_back` (the two processes), `control`, `run`.
+//! The modules, in reading order:
+//! - [`cell`] runs a test in a private mount namespace.
+//! - [`volume`] mounts ext4 on a loop device.
+//! - [`cut`] simulates the power loss.
+//! - [`subject`] defines what is tested: the embedded stores and two [`control`]s.
+//! - [`acks`] logs the acknowledged writes outside the volume.
+//! - [`writer`] and [`read_back`] are the processes that run before and after the power loss.
+//! - [`run`] repeats the cycle and builds the report.
 
 pub mod acks;
 pub mod cell;

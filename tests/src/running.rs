@@ -1,4 +1,4 @@
-//! A worker in a test's own process, on a real broker.
+//! Runs a Kafka or RabbitMQ worker inside the test process, and waits for conditions on it.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -11,74 +11,70 @@ use einmal::worker::{HealthCell, Summary};
 use einmal::{Clock, Context, Failure, SystemClock};
 use einmal_amqp::{AmqpWorker, AmqpWorkerError};
 use einmal_kafka::{KafkaWorker, KafkaWorkerError};
+use einmal_services::wait;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// No test waits longer than this for one condition; none expects anything to be faster.
+/// The timeout for any single condition. It only keeps a broken test from hanging.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Waits for a condition.
+/// Waits up to [`PATIENCE`] until `condition` returns `true`.
 ///
 /// # Errors
-/// When it never comes, or can't be looked at.
+/// If the wait times out, or `condition` returns an error.
 pub async fn until(description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
-    let wait = async {
-        while !condition()? {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        Ok(())
-    };
-    tokio::time::timeout(PATIENCE, wait).await.with_context(|| format!("never came: {description}"))?
+    wait::try_until(description, PATIENCE, async || condition()).await
 }
 
-/// How often a test looks at what takes a while to look at.
+/// The pause between two checks of a condition that is expensive to check.
 pub const LOOK: Duration = Duration::from_millis(20);
 
-/// A count on its way. It may take any time, for a machine can be busy; but it may not stand still for [`PATIENCE`].
+/// Watches a count that approaches a target. It may take any time on a busy machine, but it must change at least once
+/// per [`PATIENCE`].
 #[derive(Debug)]
 pub struct Progress<'a> {
     description: &'a str,
-    all: usize,
+    target: usize,
     last: Option<usize>,
     since: Duration,
 }
 
 impl<'a> Progress<'a> {
-    /// Of what shall come to `all`.
+    /// Starts watching a count that must reach `target`.
     #[must_use]
-    pub fn new(description: &'a str, all: usize) -> Self {
-        Self { description, all, last: None, since: SystemClock.monotonic() }
+    pub fn new(description: &'a str, target: usize) -> Self {
+        Self { description, target, last: None, since: SystemClock.monotonic() }
     }
 
-    /// Whether it has come there.
+    /// Records the current count, and returns whether it equals the target.
     ///
     /// # Errors
-    /// When it stands still.
+    /// If the count has not changed for [`PATIENCE`].
     pub fn is_all(&mut self, now: usize) -> Result<bool> {
         if self.last != Some(now) {
             (self.last, self.since) = (Some(now), SystemClock.monotonic());
         }
         let stalled_for = SystemClock.monotonic() - self.since;
-        ensure!(stalled_for < PATIENCE, "{}: it stays at {now}, and does not come to {}", self.description, self.all);
-        Ok(now == self.all)
+        ensure!(stalled_for < PATIENCE, "{}: stalled at {now}, expected {}", self.description, self.target);
+        Ok(now == self.target)
     }
 }
 
-/// How often each id ran.
+/// Counts the handler runs for each message ID.
 #[derive(Clone, Debug, Default)]
 pub struct Runs(Arc<Mutex<BTreeMap<String, usize>>>);
 
 impl Runs {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a run.
+    /// Counts a run for `id`.
     pub fn note(&self, id: &str) {
-        *self.all().entry(id.to_owned()).or_default() += 1;
+        *self.lock().entry(id.to_owned()).or_default() += 1;
     }
 
-    /// A handler that counts its runs here, and is done.
+    /// Returns a handler that only counts its runs, and succeeds.
     pub fn counter(
         &self,
     ) -> impl Fn(Context) -> std::future::Ready<Result<(), Failure>> + Send + Sync + use<> {
@@ -89,47 +85,47 @@ impl Runs {
         }
     }
 
-    /// How often this id ran.
+    /// Returns the number of runs for `id`.
     #[must_use]
     pub fn of(&self, id: &str) -> usize {
-        self.all().get(id).copied().unwrap_or_default()
+        self.lock().get(id).copied().unwrap_or_default()
     }
 
-    /// How many ids ran.
+    /// Returns the number of distinct IDs that ran.
     #[must_use]
     pub fn ids(&self) -> usize {
-        self.all().len()
+        self.lock().len()
     }
 
-    /// How often any id ran once more.
+    /// Returns the number of repeated runs, summed over all IDs.
     #[must_use]
     pub fn again(&self) -> usize {
-        self.all().values().map(|runs| runs.saturating_sub(1)).sum()
+        self.lock().values().map(|runs| runs.saturating_sub(1)).sum()
     }
 
-    /// Each id that ran.
+    /// Returns the IDs that ran, sorted, and checks that each ran exactly once.
     ///
     /// # Errors
-    /// When one ran twice.
+    /// If an ID ran more than once.
     pub fn once(&self) -> Result<Vec<String>> {
-        let all = self.all();
-        let again: Vec<_> = all.iter().filter(|(_, runs)| **runs != 1).collect();
-        ensure!(again.is_empty(), "not once: {again:?}");
-        Ok(all.keys().cloned().collect())
+        let counts = self.lock();
+        let again: Vec<_> = counts.iter().filter(|(_, runs)| **runs != 1).collect();
+        ensure!(again.is_empty(), "these IDs ran more than once: {again:?}");
+        Ok(counts.keys().cloned().collect())
     }
 }
 
-/// What the workers of all adapters have.
+/// The methods that the Kafka and RabbitMQ workers have in common.
 #[async_trait]
 pub trait Works: Debug + Send + Sync + 'static {
-    /// Why it stopped by itself.
+    /// The error that ends the worker.
     type Error: std::error::Error + Send + Sync + 'static;
 
-    /// Works until it is told to end.
+    /// Runs the worker until `shutdown` is cancelled.
     async fn run(&self, shutdown: CancellationToken) -> Result<Summary, Self::Error>;
-    /// How it is.
+    /// Returns the worker's health.
     fn health(&self) -> &HealthCell;
-    /// What it has answered.
+    /// Returns the worker's counters.
     fn summary(&self) -> Summary;
 }
 
@@ -157,7 +153,7 @@ macro_rules! works {
 works!(KafkaWorker, KafkaWorkerError);
 works!(AmqpWorker, AmqpWorkerError);
 
-/// A worker that runs.
+/// A worker that runs in a background task.
 #[derive(Debug)]
 pub struct Running<W: Works> {
     worker: Arc<W>,
@@ -166,7 +162,7 @@ pub struct Running<W: Works> {
 }
 
 impl<W: Works> Running<W> {
-    /// Starts it.
+    /// Spawns the worker.
     #[must_use]
     pub fn start(worker: W) -> Self {
         let (worker, shutdown) = (Arc::new(worker), CancellationToken::new());
@@ -175,37 +171,37 @@ impl<W: Works> Running<W> {
         Self { worker, shutdown, work }
     }
 
-    /// The worker.
+    /// Returns the worker.
     #[must_use]
     pub fn worker(&self) -> &W {
         &self.worker
     }
 
-    /// Waits for a condition while it runs.
+    /// Waits until `condition` returns `true`. An error includes the worker's counters and health.
     ///
     /// # Errors
-    /// When it ends by itself, or the condition never comes.
+    /// If the worker exits, the wait times out, or `condition` returns an error.
     pub async fn until(&self, description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
         until(description, || {
-            ensure!(!self.work.is_finished(), "the worker ended by itself before {description}");
+            ensure!(!self.work.is_finished(), "the worker exited while the test waited for {description}");
             condition()
         })
         .await
         .with_context(|| format!("{:?}, {:?}", self.worker.summary(), self.worker.health().read()))
     }
 
-    /// Waits until it is not ready, for a reason that holds `text`, and hands that out.
+    /// Waits until the worker is not ready because of a health issue that contains `text`, and returns that issue.
     ///
     /// # Errors
-    /// As for `until`.
+    /// See [`until`](Self::until).
     pub async fn until_trouble(&self, text: &str) -> Result<String> {
         self.until_issue(text, false).await
     }
 
-    /// Waits until it is ready but degraded, for a reason that contains `text`, and returns that reason.
+    /// Waits until the worker is ready but has a health issue that contains `text`, and returns that issue.
     ///
     /// # Errors
-    /// As for `until`.
+    /// See [`until`](Self::until).
     pub async fn until_degraded(&self, text: &str) -> Result<String> {
         self.until_issue(text, true).await
     }
@@ -217,23 +213,23 @@ impl<W: Works> Running<W> {
             found = health.reasons.into_iter().find(|reason| reason.contains(text));
             Ok(health.ready == is_ready && found.is_some())
         });
-        issue.await.with_context(|| format!("no word of {text:?}"))?;
-        found.context("no reason")
+        issue.await.with_context(|| format!("no health issue contains {text:?}"))?;
+        found.context("no matching health issue")
     }
 
-    /// Waits until it ends by itself.
+    /// Waits until the worker exits without being asked to.
     ///
     /// # Errors
-    /// Its own, or that it does not.
+    /// Returns the worker's error, or an error if it does not exit in time.
     pub async fn end(self) -> Result<Summary> {
         let ended = tokio::time::timeout(PATIENCE, self.work).await;
-        Ok(ended.with_context(|| format!("it goes on: {:?}", self.worker.summary()))???)
+        Ok(ended.with_context(|| format!("the worker did not exit: {:?}", self.worker.summary()))???)
     }
 
-    /// Stops it in order, with nothing left in flight.
+    /// Shuts the worker down gracefully, and checks that nothing is left in flight.
     ///
     /// # Errors
-    /// When it fails.
+    /// If the worker fails, or leaves deliveries in flight.
     pub async fn stop(self) -> Result<Summary> {
         self.shutdown.cancel();
         let summary = self.work.await??;
@@ -241,8 +237,8 @@ impl<W: Works> Running<W> {
         Ok(summary)
     }
 
-    /// Drops it where it stands: nothing runs on, nothing is given back, nothing more is settled. Says how many
-    /// deliveries it leaves to others, with those that it had to give back before.
+    /// Aborts the worker's task as in a crash, so that it releases no claim and settles no more messages. Returns the
+    /// number of deliveries that it leaves to other workers, including those that it had left unsettled earlier.
     pub async fn abandon(self) -> u64 {
         self.work.abort();
         let _ = self.work.await;

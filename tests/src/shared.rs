@@ -1,4 +1,4 @@
-//! Worker processes that share a store in PostgreSQL, and what that says of them.
+//! Starts and kills worker processes that share a PostgreSQL store, and checks their effects.
 
 use std::collections::{HashMap, HashSet};
 use std::process::{Child, Command, Stdio};
@@ -11,8 +11,8 @@ use tokio_postgres::{Client, NoTls};
 
 use crate::running::{LOOK, PATIENCE, Progress};
 
-/// Workers of the program `shared-worker`. Their schema stays when a test fails.
-#[allow(missing_debug_implementations, reason = "the client has none")]
+/// A group of `shared-worker` processes with their own schema. The schema is not dropped if the test fails.
+#[allow(missing_debug_implementations, reason = "the client does not implement Debug")]
 pub struct Shared {
     program: &'static str,
     address: String,
@@ -24,10 +24,11 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Workers at `source` with this effect, in a new schema; `None` after the test was written down as skipped.
+    /// Creates a schema for workers that consume `source`. Returns `None` if there is no PostgreSQL, in which case
+    /// the test is skipped.
     ///
     /// # Errors
-    /// When the server does not make it.
+    /// If the schema can't be created.
     pub async fn new(
         test: &str,
         program: &'static str,
@@ -45,10 +46,10 @@ impl Shared {
         Ok(Some(Self { program, address, schema, source, effect, client, killed: HashSet::new() }))
     }
 
-    /// Starts a worker: a static member of this name, where one is given, whose clock is ahead by this many seconds.
+    /// Starts a worker whose clock is `ahead` seconds fast. `instance` makes it a static member of its Kafka group.
     ///
     /// # Errors
-    /// When it can't be started.
+    /// If the process can't be started.
     pub fn spawn(&self, instance: Option<&str>, ahead: i64) -> Result<Child> {
         let mut command = Command::new(self.program);
         command.args([&self.address, &self.schema, &self.source, self.effect]).args(instance);
@@ -63,26 +64,26 @@ impl Shared {
         Ok(self.client.query_one(&sql.replace('@', &self.schema), &[]).await?.get(0))
     }
 
-    /// How many handlers this worker has started.
+    /// Returns the number of handlers that `worker` has started.
     ///
     /// # Errors
-    /// When the server does not answer.
+    /// If the query fails.
     pub async fn starts(&self, worker: &Child) -> Result<i64> {
         self.count(&format!("SELECT count(*) FROM @.starts WHERE pid = {}", worker.id())).await
     }
 
-    /// How many ids have their effect.
+    /// Returns the number of message IDs that have an effect.
     ///
     /// # Errors
-    /// When the server does not answer.
+    /// If the query fails.
     pub async fn done(&self) -> Result<usize> {
         Ok(self.count("SELECT count(*) FROM (SELECT DISTINCT id FROM @.ledger) ids").await?.try_into()?)
     }
 
-    /// How many ids were started by this worker and have their effect by another.
+    /// Returns the number of message IDs that `worker` started and that have an effect from another worker.
     ///
     /// # Errors
-    /// When the server does not answer.
+    /// If the query fails.
     pub async fn taken_over(&self, worker: &Child) -> Result<i64> {
         let sql =
             "SELECT count(DISTINCT s.id) FROM @.starts s JOIN @.ledger l ON l.id = s.id AND l.pid <> s.pid";
@@ -92,7 +93,7 @@ impl Shared {
     /// Waits until a worker has started more than `before` handlers.
     ///
     /// # Errors
-    /// When it never has.
+    /// If that does not happen in time.
     pub async fn until_starts(&self, worker: &Child, before: i64) -> Result<()> {
         let more = async {
             while self.starts(worker).await? <= before {
@@ -100,26 +101,26 @@ impl Shared {
             }
             anyhow::Ok(())
         };
-        tokio::time::timeout(PATIENCE, more).await.context("the worker starts nothing")?
+        tokio::time::timeout(PATIENCE, more).await.context("the worker started no further handler")?
     }
 
-    /// Waits until so many ids have their effect.
+    /// Waits until `ids` message IDs have an effect.
     ///
     /// # Errors
-    /// When there are no more of them.
+    /// If the workers stop making progress.
     pub async fn until_done(&self, ids: usize) -> Result<()> {
-        let mut progress = Progress::new("ids that are done", ids);
+        let mut progress = Progress::new("IDs with an effect", ids);
         while !progress.is_all(self.done().await?)? {
-            // Each count reads the whole ledger, on the cores that the workers need.
+            // Poll rarely, because each count scans the whole table and takes CPU time from the workers.
             tokio::time::sleep(10 * LOOK).await;
         }
         Ok(())
     }
 
-    /// Kills a worker, and says how many handlers that cut off before their effect.
+    /// Kills a worker, and returns the number of its handlers that were interrupted before their effect.
     ///
     /// # Errors
-    /// When it can't be killed.
+    /// If the worker can't be killed.
     pub async fn kill(&mut self, worker: &mut Child) -> Result<i64> {
         worker.kill()?;
         worker.wait()?;
@@ -129,45 +130,46 @@ impl Shared {
         self.count(&format!("{sql} AND s.pid = {}", worker.id())).await
     }
 
-    /// Stops the workers in order, and looks at the ledger: every id is there, and none twice but, outside of the inbox,
-    /// by a worker that was killed, or that stood still until its lease was over, and in no case after an outcome was
-    /// stored. How many effects came twice.
+    /// Shuts the workers down gracefully, checks their effects, and returns the number of duplicate effects.
+    ///
+    /// Every ID must have an effect. In the inbox, no effect may be duplicated. Outside it, a duplicate is allowed
+    /// only if a worker was killed or was paused until its lease expired, and never after the outcome was stored.
     ///
     /// # Errors
-    /// When it is not so.
+    /// If a check fails.
     pub async fn end(self, workers: Vec<Child>, ids: &HashSet<String>) -> Result<usize> {
         for mut worker in workers {
             drop(worker.stdin.take());
             let ended = tokio::task::spawn_blocking(move || worker.wait()).await??;
-            ensure!(ended.success(), "a worker ended with {ended}");
+            ensure!(ended.success(), "a worker exited with {ended}");
         }
         let again = "SELECT count(*) FROM @.done d JOIN @.ledger l ON l.id = d.id AND l.fence > d.fence";
         let again = self.count(again).await?;
-        ensure!(again == 0, "{again} effects came again after their outcome was stored");
+        ensure!(again == 0, "{again} effects were repeated after their outcome was stored");
         let sql = format!("SELECT id, pid, fence FROM {}.ledger ORDER BY fence", self.schema);
         let rows = self.client.query(&sql, &[]).await?;
         let (mut found, mut last_fence_of_survivors, mut doubled) = (HashSet::new(), HashMap::new(), 0);
         for row in &rows {
             let (id, pid, fence): (String, i64, i64) = (row.get(0), row.get(1), row.get(2));
             if !self.killed.contains(&u32::try_from(pid)?) {
-                // A fence is the server's time of the claim, in microseconds.
+                // The fencing token is the server's time at the claim, in microseconds.
                 let since = last_fence_of_survivors.insert(id.clone(), fence).map(|before| fence - before);
                 let lapsed = since.is_none_or(|since| since >= MIN_CLAIM_MICROS);
-                ensure!(lapsed, "{id} has two effects, {since:?} µs apart, and no death explains them");
+                ensure!(lapsed, "{id} has two effects, {since:?} µs apart, and no kill explains them");
             }
             doubled += usize::from(!found.insert(id));
         }
-        ensure!(found == *ids, "{} ids are done, of {}", found.len(), ids.len());
-        ensure!(self.effect == "dedup" || doubled == 0, "{doubled} effects came twice in the inbox");
+        ensure!(found == *ids, "{} of {} IDs have an effect", found.len(), ids.len());
+        ensure!(self.effect == "dedup" || doubled == 0, "{doubled} effects were duplicated in the inbox");
         self.client.batch_execute(&format!("DROP SCHEMA {} CASCADE", self.schema)).await?;
         Ok(doubled)
     }
 }
 
-/// Whoever is killed holds its keys for as long.
+/// The workers' lease, which is how long the keys of a killed worker stay claimed.
 pub const LEASE: Duration = Duration::from_secs(2);
-/// Half the lease, in microseconds: no holder lets go of it earlier by itself.
+/// Half the lease, in microseconds. No worker gives up a claim earlier than that.
 const MIN_CLAIM_MICROS: i64 = 1_000_000;
 const TICK: Duration = Duration::from_millis(5);
-/// Debian's package `faketime` has it.
+/// The path of libfaketime, from Debian's package `faketime`.
 pub const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";

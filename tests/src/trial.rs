@@ -1,4 +1,5 @@
-//! A worker process, and what is known of it from outside.
+//! The harness of the kill tests. It starts and kills `kill-worker` processes, and compares their logs with their
+//! store.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
@@ -25,13 +26,13 @@ const SIGKILL: i32 = 9;
 /// The scope of a worker's keys.
 pub const SCOPE: &str = "kill";
 
-/// Runs of one worker program in one place.
+/// A series of worker processes that use the same directory, one after another.
 #[derive(Debug)]
 pub struct Trial {
-    /// Where the workers leave their traces.
+    /// The directory with the workers' store and logs.
     pub place: Place,
     program: &'static str,
-    /// `sled` or `fjall`.
+    /// The store's name: `sled` or `fjall`.
     store: &'static str,
     source: String,
     messages: usize,
@@ -41,10 +42,10 @@ pub struct Trial {
 }
 
 impl Trial {
-    /// Of `program`, which is given `source`, a source of `messages`. It works on sled.
+    /// Prepares a test in which `program` consumes `messages` messages from `source`. The store is sled by default.
     ///
     /// # Errors
-    /// When there is no temporary directory.
+    /// If the temporary directory can't be created.
     pub fn new(
         program: &'static str,
         source: String,
@@ -57,25 +58,26 @@ impl Trial {
         Ok(Self { place, program, store: "sled", source, messages, lanes, effect, _directory: directory })
     }
 
-    /// On `store`: `sled` or `fjall`.
+    /// Selects the store: `sled` or `fjall`.
     #[must_use]
     pub const fn on(mut self, store: &'static str) -> Self {
         self.store = store;
         self
     }
 
-    /// Starts a worker, which kills itself at the n-th passing of a point.
+    /// Starts a worker. With `kill`, the worker kills itself when it reaches the point for the nth time.
     ///
     /// # Errors
-    /// When it can't be started.
+    /// If the process can't be started.
     pub fn spawn(&self, kill: Option<(Point, usize)>) -> Result<Child> {
         self.spawn_telling(kill, None)
     }
 
-    /// The same with a log of these levels, in a file.
+    /// Starts a worker like [`spawn`](Self::spawn). `log` gives a `RUST_LOG` filter and the file for the worker's
+    /// stderr.
     ///
     /// # Errors
-    /// When it can't be started.
+    /// If the process can't be started.
     pub fn spawn_telling(&self, kill: Option<(Point, usize)>, log: Option<(&str, File)>) -> Result<Child> {
         let mut command = Command::new(self.program);
         command
@@ -92,10 +94,10 @@ impl Trial {
         Ok(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?)
     }
 
-    /// The rows of the ledger, by id. No worker may be running.
+    /// Returns the number of rows that the handler wrote for each message ID. No worker may be running.
     ///
     /// # Errors
-    /// When the store can't be read.
+    /// If the store can't be read.
     pub fn rows(&self) -> Result<HashMap<String, usize>> {
         match self.store {
             "fjall" => rows::<Fjall>(&self.place.store()),
@@ -103,22 +105,22 @@ impl Trial {
         }
     }
 
-    /// How many ids this many messages have.
+    /// Returns the number of distinct IDs among the first `messages` messages.
     #[must_use]
     pub fn distinct(messages: usize) -> usize {
         (0..messages).map(id_of).collect::<HashSet<_>>().len()
     }
 
-    /// The ids that were produced.
+    /// Returns the IDs of the produced messages.
     #[must_use]
     pub fn ids(&self) -> HashSet<String> {
         (0..self.messages).map(id_of).collect()
     }
 
-    /// The record of each id. No worker may be running.
+    /// Returns the store's record for each message ID. No worker may be running.
     ///
     /// # Errors
-    /// When the store can't be read, or has none of one of them.
+    /// If the store can't be read, or a record is missing.
     pub async fn records(&self) -> Result<HashMap<String, Record>> {
         match self.store {
             "fjall" => self.records_in::<Fjall>().await,
@@ -141,32 +143,32 @@ impl Trial {
     /// Starts a worker, and waits until it has started more than `more` handlers.
     ///
     /// # Errors
-    /// When it can't be started, or ends before.
+    /// If the worker can't be started, or exits too early.
     pub fn spawn_to_work(&self, more: usize) -> Result<Child> {
         let mut starts = Tail::from_end(self.place.starts())?;
         let mut child = self.spawn(None)?;
-        wait_while(&mut child, "work", || Ok(starts.count()? > more))?;
+        wait_while(&mut child, "the first handlers", || Ok(starts.count()? > more))?;
         Ok(child)
     }
 
-    /// Starts a worker, and kills it at any moment of its first 60 ms at work. How many handlers that cut off before
-    /// their effect.
+    /// Starts a worker, and kills it within 60 ms of its first handler start. Returns the number of handlers that
+    /// were interrupted before their effect.
     ///
     /// # Errors
-    /// When it ends before, or [what it left](Trial::after) is not as it must be.
+    /// If the worker exits too early, or the [checks after the kill](Trial::after) fail.
     pub fn kill_at_random(&self, random: &mut StdRng) -> Result<usize> {
         let mut child = self.spawn_to_work(0)?;
         std::thread::sleep(Duration::from_micros(random.random_range(0..60_000)));
         child.kill()?;
         let ended = child.wait()?;
-        ensure!(ended.signal() == Some(SIGKILL), "it was not killed: {ended}");
+        ensure!(ended.signal() == Some(SIGKILL), "the worker exited before the kill: {ended}");
         self.after(child.id())
     }
 
-    /// Waits until a worker has settled all that there is.
+    /// Waits until all messages are settled.
     ///
     /// # Errors
-    /// When it ends before, or settles nothing more.
+    /// If the worker exits, or stops making progress.
     pub fn until_settled(&self, child: &mut Child) -> Result<()> {
         let (mut tail, mut settled) = (Tail::of(self.place.settled()), HashSet::new());
         wait_for_all(child, "settled", self.messages, || {
@@ -175,11 +177,12 @@ impl Trial {
         })
     }
 
-    /// Looks at what a worker left that has died: whatever was settled has its row, and nothing ran again that an
-    /// earlier process had settled. How many handlers its death cut off: it had started them, and they left no row.
+    /// Checks the state after the worker `pid` was killed: every settled message has a row, and no message ran again
+    /// after an earlier process had settled it. Returns the number of interrupted handlers, which started but left no
+    /// row.
     ///
     /// # Errors
-    /// When it is not so.
+    /// If a check fails.
     pub fn after(&self, pid: u32) -> Result<usize> {
         let (rows, starts) = (self.rows()?, self.place.read_starts()?);
         self.settled_have(&rows)?;
@@ -187,10 +190,10 @@ impl Trial {
         Ok(started_by(&starts, pid).into_iter().filter(|id| !rows.contains_key(*id)).count())
     }
 
-    /// Fails if something is settled that has none of these rows.
+    /// Checks that every settled message has an entry in `rows`.
     ///
     /// # Errors
-    /// See above.
+    /// If the check fails.
     pub fn settled_have(&self, rows: &HashMap<String, usize>) -> Result<()> {
         let settled = self.place.read_settled()?;
         let without = settled.keys().filter(|number| !rows.contains_key(&id_of(**number))).count();
@@ -198,19 +201,19 @@ impl Trial {
         Ok(())
     }
 
-    /// Fails if a message was started by a process after an earlier one had settled it.
+    /// Checks that no process started a message that an earlier process had settled.
     ///
     /// # Errors
-    /// See above.
+    /// If the check fails.
     pub fn no_settled_message_ran_again(&self) -> Result<()> {
         self.no_settled_message_is_in(&self.place.read_starts()?)
     }
 
     fn no_settled_message_is_in(&self, starts: &[Start]) -> Result<()> {
-        // The first settle of each id, in the order of the file.
+        // Find the process that first settled each ID.
         let mut settled: HashMap<String, u32> = HashMap::new();
         for line in lines(&self.place.settled())? {
-            let (number, pid) = line.split_once(' ').context("half a line")?;
+            let (number, pid) = line.split_once(' ').context("incomplete log line")?;
             settled.entry(id_of(number.parse()?)).or_insert(pid.parse()?);
         }
         let mut order: Vec<u32> = Vec::new();
@@ -228,37 +231,45 @@ impl Trial {
         Ok(())
     }
 
-    /// Fails unless every id has one row, every delivery is settled, and no more runs were made than the
-    /// `interrupted` ones explain.
+    /// Checks that every ID has exactly one row, every delivery is settled, and exactly `interrupted` runs were
+    /// repeated.
     ///
     /// # Errors
-    /// See above.
+    /// If a check fails.
     pub fn all_done_once(&self, interrupted: usize) -> Result<()> {
         self.all_done_once_except(&[], interrupted)
     }
 
-    /// The same but for ids that were given up, and are settled without a row.
+    /// Checks the same as [`all_done_once`](Self::all_done_once), except that the IDs in `dead_lettered` must have no
+    /// row.
     ///
     /// # Errors
-    /// See above.
+    /// If a check fails.
     pub fn all_done_once_except(&self, dead_lettered: &[&str], interrupted: usize) -> Result<()> {
         let rows = self.rows()?;
         let mut ids = self.ids();
         ids.retain(|id| !dead_lettered.contains(&id.as_str()));
-        ensure!(rows.keys().cloned().collect::<HashSet<_>>() == ids, "lost or made up");
-        ensure!(rows.values().all(|count| *count == 1), "doubled");
+        ensure!(
+            rows.keys().cloned().collect::<HashSet<_>>() == ids,
+            "some IDs have no row, or a row has an unexpected ID"
+        );
+        ensure!(rows.values().all(|count| *count == 1), "some IDs have more than one row");
         let settled = self.place.read_settled()?.len();
         ensure!(settled == self.messages, "{settled} of {} were settled", self.messages);
         let starts = self.place.read_starts()?;
         let claims: HashSet<(&str, u64)> = starts.iter().map(|s| (s.id.as_str(), s.fence)).collect();
         let expected_runs = ids.len() + interrupted;
         let runs = claims.len();
-        ensure!(runs == expected_runs, "{runs} runs, of which deaths explain {expected_runs}: {:?}", repeated(&starts));
+        ensure!(
+            runs == expected_runs,
+            "{runs} runs, but the kills explain {expected_runs}: {:?}",
+            repeated(&starts)
+        );
         self.no_settled_message_is_in(&starts)
     }
 }
 
-/// The ids that ran more than once, with the process and the fence of each run.
+/// Returns the IDs that ran more than once, with the process ID and the fencing token of each run.
 fn repeated(starts: &[Start]) -> BTreeMap<&str, Vec<(u32, u64)>> {
     let mut runs = BTreeMap::<_, Vec<_>>::new();
     for Start { id, pid, fence } in starts {
@@ -268,14 +279,19 @@ fn repeated(starts: &[Start]) -> BTreeMap<&str, Vec<(u32, u64)>> {
     runs
 }
 
-/// Waits for a condition while a worker lives; kills it when it never comes.
+/// Blocks until `condition` returns `true`, and checks that the worker stays alive. Kills the worker if the wait
+/// fails.
 ///
 /// # Errors
-/// When the worker ends before it, or the condition never comes or can't be looked at.
-pub fn wait_while(child: &mut Child, description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+/// If the worker exits, the wait times out, or `condition` returns an error.
+pub fn wait_while(
+    child: &mut Child,
+    description: &str,
+    mut condition: impl FnMut() -> Result<bool>,
+) -> Result<()> {
     let result = wait(description, || {
         Ok(condition()? || {
-            ensure!(child.try_wait()?.is_none(), "the worker ended by itself before {description}");
+            ensure!(child.try_wait()?.is_none(), "the worker exited while the test waited for {description}");
             false
         })
     });
@@ -285,10 +301,10 @@ pub fn wait_while(child: &mut Child, description: &str, mut condition: impl FnMu
     result
 }
 
-/// Waits until a worker has brought a count to `all`, for as long as it moves; kills it when it stands still.
+/// Blocks until `count` returns `all`. It keeps waiting for as long as the count changes.
 ///
 /// # Errors
-/// When the worker ends before, or the count stands still or can't be read.
+/// If the worker exits, the count stalls, or `count` returns an error.
 pub fn wait_for_all(
     child: &mut Child,
     description: &str,
@@ -297,21 +313,22 @@ pub fn wait_for_all(
 ) -> Result<()> {
     let mut progress = Progress::new(description, all);
     while !progress.is_all(count()?)? {
-        ensure!(child.try_wait()?.is_none(), "the worker ended by itself before all was {description}");
+        ensure!(child.try_wait()?.is_none(), "the worker exited before all messages were {description}");
         std::thread::sleep(LOOK);
     }
     Ok(())
 }
 
-/// Waits for a condition.
+/// Blocks until `condition` returns `true`. It polls every 2 ms, because the caller's next step is often a precisely
+/// timed kill.
 ///
 /// # Errors
-/// When it never comes or can't be looked at.
+/// If the wait times out, or `condition` returns an error.
 pub fn wait(description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
     const TICK: Duration = Duration::from_millis(2);
     let started = SystemClock.monotonic();
     while !condition()? {
-        ensure!(SystemClock.monotonic() - started < PATIENCE, "never came: {description}");
+        ensure!(SystemClock.monotonic() - started < PATIENCE, "timed out waiting for {description}");
         std::thread::sleep(TICK);
     }
     Ok(())
@@ -330,7 +347,8 @@ fn rows<E: Engine>(store: &Path) -> Result<HashMap<String, usize>> {
             *rows.entry(String::from_utf8(id.to_vec())?).or_default() += 1;
         }
     }
-    // Dropped, it would close in the background. On a busy disk that takes longer than the next worker waits for its lock.
+    // Dropping the store would close it in the background. On a busy disk, that takes longer than the next worker
+    // waits for the lock.
     let closed = std::thread::spawn(move || einmal_testkit::conformance::block_on(store.close())).join();
     closed.ok().context("the store panicked while it was closed")??;
     Ok(rows)

@@ -1,5 +1,7 @@
-//! What a process writes down outside its store: append-only files, one line a `write`, so that a parent can
-//! count without trusting the store.
+//! The files through which a test and its worker processes communicate.
+//!
+//! Workers log what they do in append-only files, with one `write` per line. The logs survive a SIGKILL, so the test
+//! can verify the store without trusting it.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{File, OpenOptions};
@@ -13,10 +15,10 @@ use anyhow::Result;
 pub struct Lines(File);
 
 impl Lines {
-    /// Opens or makes it.
+    /// Opens the file for appending, and creates it if necessary.
     ///
     /// # Errors
-    /// When it can't be opened.
+    /// If the file can't be opened.
     pub fn append_to(path: &Path) -> Result<Self> {
         Ok(Self(OpenOptions::new().create(true).append(true).open(path)?))
     }
@@ -24,16 +26,16 @@ impl Lines {
     /// Appends a line.
     ///
     /// # Errors
-    /// When it can't be written.
+    /// If the write fails.
     pub fn push(&self, line: &str) -> std::io::Result<()> {
         (&self.0).write_all(format!("{line}\n").as_bytes())
     }
 }
 
-/// The lines of a file; none when there is no such file.
+/// Reads all lines of a file. A missing file counts as empty.
 ///
 /// # Errors
-/// When it can't be read.
+/// If the file can't be read.
 pub fn lines(path: &Path) -> Result<Vec<String>> {
     if !path.exists() {
         return Ok(Vec::new());
@@ -41,7 +43,7 @@ pub fn lines(path: &Path) -> Result<Vec<String>> {
     Ok(BufReader::new(File::open(path)?).lines().collect::<std::io::Result<_>>()?)
 }
 
-/// Reads on in a file of lines from where it stopped.
+/// Follows a growing file, like `tail -f`.
 #[derive(Debug)]
 pub struct Tail {
     path: PathBuf,
@@ -50,34 +52,34 @@ pub struct Tail {
 }
 
 impl Tail {
-    /// From the beginning.
+    /// Starts at the beginning of the file.
     #[must_use]
     pub const fn of(path: PathBuf) -> Self {
         Self { path, read: 0, lines: 0 }
     }
 
-    /// From where the file ends now.
+    /// Starts at the current end of the file.
     ///
     /// # Errors
-    /// When it can't be looked at.
+    /// If the file's length can't be read.
     pub fn from_end(path: PathBuf) -> Result<Self> {
         let read = if path.exists() { std::fs::metadata(&path)?.len() } else { 0 };
         Ok(Self { path, read, lines: 0 })
     }
 
-    /// How many lines have come since the beginning.
+    /// Reads the new lines, and returns the total number of lines read so far.
     ///
     /// # Errors
-    /// When it can't be read.
+    /// If the file can't be read.
     pub fn count(&mut self) -> Result<usize> {
         self.more()?;
         Ok(self.lines)
     }
 
-    /// The lines that are complete and were not read yet; none when there is no such file.
+    /// Returns the complete lines that were added since the last call. A missing file counts as empty.
     ///
     /// # Errors
-    /// When it can't be read.
+    /// If the file can't be read.
     pub fn more(&mut self) -> Result<Vec<String>> {
         if !self.path.exists() {
             return Ok(Vec::new());
@@ -94,76 +96,78 @@ impl Tail {
     }
 }
 
-/// Where a worker process leaves its traces.
+/// The directory with a worker's store, logs and control files.
 #[derive(Clone, Debug)]
 pub struct Place(pub PathBuf);
 
 impl Place {
-    /// The store.
+    /// Returns the path of the store.
     #[must_use]
     pub fn store(&self) -> PathBuf {
         self.0.join("store")
     }
 
-    /// A line for each start of the handler: id, pid, fence.
+    /// Returns the path of the log of handler starts. Each line has the message ID, process ID and fencing token.
     #[must_use]
     pub fn starts(&self) -> PathBuf {
         self.0.join("starts.log")
     }
 
-    /// A file with the id at which the handler waits for ever; there is none as a rule.
+    /// Returns the path of an optional file with a message ID whose handler hangs forever.
     #[must_use]
     pub fn stalled(&self) -> PathBuf {
         self.0.join("stalled")
     }
 
-    /// A file with the milliseconds that each handler takes; there is none as a rule.
+    /// Returns the path of an optional file with the duration of each handler call, in milliseconds.
     #[must_use]
     pub fn pause(&self) -> PathBuf {
         self.0.join("pause")
     }
 
-    /// A file with an id and a [`Death`](crate::poison::Death): that message kills its process; there is none as
-    /// a rule.
+    /// Returns the path of an optional file with the ID of a poison message and its [kind of
+    /// crash](crate::poison::Death).
     #[must_use]
     pub fn poison(&self) -> PathBuf {
         self.0.join("poison")
     }
 
-    /// A line for each time that it did: pid, attempt, and how many other handlers ran meanwhile.
+    /// Returns the path of the log of crashes. Each line has the process ID, the attempt, and the number of other
+    /// running handlers.
     #[must_use]
     pub fn deaths(&self) -> PathBuf {
         self.0.join("deaths.log")
     }
 
-    /// A line for each dead letter of the log on a file, as JSON: reason, id, payload, attempts.
+    /// Returns the path of the file-based broker's dead letters. Each line is JSON with the reason, ID, payload and
+    /// attempts.
     #[must_use]
     pub fn letters(&self) -> PathBuf {
-        self.0.join("letters.log")
+        self.0.join("dead-letters.log")
     }
 
-    /// A line for each run that was cut short by its worker: id, pid.
+    /// Returns the path of the log of cancelled handlers. Each line has the message ID and process ID.
     #[must_use]
     pub fn cancelled(&self) -> PathBuf {
         self.0.join("cancelled.log")
     }
 
-    /// A line for each worker that ended in order: what it counted, as JSON.
+    /// Returns the path of the log of graceful shutdowns. Each line has the worker's counters as JSON.
     #[must_use]
     pub fn summaries(&self) -> PathBuf {
         self.0.join("summaries.log")
     }
 
-    /// A line for each settled delivery: its number, its id, pid.
+    /// Returns the path of the log of settled deliveries. Each line has the message number and process ID.
     #[must_use]
     pub fn settled(&self) -> PathBuf {
         self.0.join("settled.log")
     }
 
-    /// Handler starts in their order.
+    /// Reads the handler starts, in chronological order.
     ///
     /// # Errors
-    /// When they can't be read.
+    /// If the log can't be read.
     pub fn read_starts(&self) -> Result<Vec<Start>> {
         let start = |line: &String| {
             let mut fields = line.split(' ');
@@ -176,10 +180,10 @@ impl Place {
         Ok(lines(&self.starts())?.iter().filter_map(start).collect())
     }
 
-    /// Settled deliveries: number, and the process that settled it first.
+    /// Reads the numbers of the settled messages, each with the ID of the process that settled it first.
     ///
     /// # Errors
-    /// When they can't be read.
+    /// If the log can't be read.
     pub fn read_settled(&self) -> Result<HashMap<usize, u32>> {
         let mut settled = HashMap::new();
         for line in lines(&self.settled())? {
@@ -197,15 +201,15 @@ impl Place {
 /// A start of the handler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Start {
-    /// The message.
+    /// The message ID.
     pub id: String,
-    /// The process.
+    /// The process ID.
     pub pid: u32,
-    /// The claim's fence.
+    /// The claim's fencing token.
     pub fence: u64,
 }
 
-/// Ids that `pid` started.
+/// Returns the message IDs whose handlers the process `pid` started.
 #[must_use]
 pub fn started_by(starts: &[Start], pid: u32) -> HashSet<&str> {
     starts.iter().filter(|start| start.pid == pid).map(|start| start.id.as_str()).collect()

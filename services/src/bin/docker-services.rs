@@ -1,8 +1,8 @@
 //! Starts containers for `cargo xtask services`, and leaves them running.
 //!
-//! `docker-services LABEL kafka=PORT …` publishes each service on that port of loopback. It writes one line for
-//! each container that is up, `kafka CONTAINER`, and all carry the label `einmal.services=LABEL`, so that what
-//! was started is found again whatever happens here.
+//! `docker-services LABEL kafka=PORT …` publishes each service on the given loopback port. It prints a line such as
+//! `kafka CONTAINER_ID` for each container that has started. Every container has the label `einmal.services=LABEL`,
+//! so that it can be found and removed even if this program crashes.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -15,13 +15,13 @@ use testcontainers::core::{IntoContainerPort, WaitFor};
 use testcontainers::runners::AsyncRunner;
 use testcontainers::{ContainerRequest, GenericImage, ImageExt};
 
-/// The pull comes before; this is the start alone.
+/// This does not include the time to pull the image.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
 
 fn main() -> ExitCode {
     match run() {
         Ok(true) => ExitCode::SUCCESS,
-        // Each fault was told.
+        // `run` has already printed each error.
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
             eprintln!("error: {error:#}");
@@ -30,10 +30,10 @@ fn main() -> ExitCode {
     }
 }
 
-/// Whether all are up.
+/// Starts the requested services, and returns whether all of them started.
 fn run() -> Result<bool> {
     let mut arguments = std::env::args().skip(1);
-    let label = arguments.next().context("docker-services LABEL SERVICE=PORT…")?;
+    let label = arguments.next().context("usage: docker-services LABEL SERVICE=PORT…")?;
     let requested = arguments.map(|argument| parse(&argument)).collect::<Result<Vec<_>>>()?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut all_started = true;
@@ -59,14 +59,14 @@ fn parse(argument: &str) -> Result<(Service, u16)> {
 async fn start(label: &str, service: Service, port: u16) -> Result<String> {
     let container = request(label, service, port)?.start().await?;
     let id = container.id().to_owned();
-    // To drop it would remove the container. `cargo xtask services down` does that.
+    // Dropping the handle would remove the container, which is the job of `cargo xtask services down`.
     std::mem::forget(container);
     Ok(id)
 }
 
 fn request(label: &str, service: Service, port: u16) -> Result<ContainerRequest<GenericImage>> {
-    let image = Image::for_service(service).context("a service without an image")?;
-    // Kafka connects to itself at the address that it tells its clients, so the port is the same inside.
+    let image = Image::for_service(service).context("the service has no image")?;
+    // Kafka connects to its own advertised address, so it needs the same port inside the container.
     let container_port = if service == Service::Kafka { port } else { image.port };
     let (message, times) = image.ready;
     let mut request = GenericImage::new(image.name, image.tag)
@@ -75,7 +75,7 @@ fn request(label: &str, service: Service, port: u16) -> Result<ContainerRequest<
         .with_mapped_port(port, container_port.tcp())
         .with_label("einmal.services", label)
         .with_startup_timeout(STARTUP_TIMEOUT)
-        // Docker would listen everywhere.
+        // By default, Docker listens on all interfaces.
         .with_host_config_modifier(|config| {
             for binding in
                 config.port_bindings.iter_mut().flat_map(|ports| ports.values_mut()).flatten().flatten()
@@ -92,11 +92,11 @@ fn request(label: &str, service: Service, port: u16) -> Result<ContainerRequest<
     Ok(request)
 }
 
-/// As in `compose.yaml`, but for the ports.
+/// Returns the container's environment variables. Apart from the ports, they are the same as in `compose.yaml`.
 fn environment(service: Service, port: u16) -> Vec<(String, String)> {
     let pairs = match service {
         Service::Kafka => {
-            // Any other port but the first.
+            // The controller can use any port except the broker's.
             let controller = if port == 9093 { 9094 } else { 9093 };
             let node_settings = [
                 ("NODE_ID", "1".to_owned()),
@@ -108,7 +108,8 @@ fn environment(service: Service, port: u16) -> Vec<(String, String)> {
                 ("CONTROLLER_QUORUM_VOTERS", format!("1@localhost:{controller}")),
                 ("HEAP_OPTS", "-Xmx512m".to_owned()),
             ];
-            let node_settings = node_settings.into_iter().map(|(name, value)| (format!("KAFKA_{name}"), value));
+            let node_settings =
+                node_settings.into_iter().map(|(name, value)| (format!("KAFKA_{name}"), value));
             let shared = KAFKA_SETTINGS.iter().map(|(name, value)| {
                 (format!("KAFKA_{}", name.replace('.', "_").to_uppercase()), (*value).to_owned())
             });

@@ -72,7 +72,13 @@ impl Connection {
     ///
     /// # Errors
     /// If the response is not the method `expected`.
-    pub fn call(&mut self, channel: u16, method: Method, arguments: &[u8], expected: Method) -> Result<Vec<u8>> {
+    pub fn call(
+        &mut self,
+        channel: u16,
+        method: Method,
+        arguments: &[u8],
+        expected: Method,
+    ) -> Result<Vec<u8>> {
         self.send_method(channel, method, arguments)?;
         self.expect(expected)
     }
@@ -118,7 +124,9 @@ impl Connection {
                 let text = String::from_utf8_lossy(rest.get(..usize::from(*len)).unwrap_or(rest));
                 Err(invalid(&format!("the broker closed the connection or channel: {code} {text}")))
             }
-            (method, _) => Err(invalid(&format!("expected the method {expected:?}, but received {method:?}"))),
+            (method, _) => {
+                Err(invalid(&format!("expected the method {expected:?}, but received {method:?}")))
+            }
         }
     }
 }

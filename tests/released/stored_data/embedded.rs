@@ -1,4 +1,5 @@
-//! Stores of sled and fjall, one half in the database and one in the log before it, as a killed process left them.
+//! Opens the releases' sled and fjall stores. They are as a killed process left them, with half of the records in the
+//! database and half still in the write-ahead log.
 
 use std::fs::File;
 use std::path::Path;
@@ -8,7 +9,7 @@ use einmal::store::{fjall::Fjall, sled::Sled};
 use einmal::{DedupKey, Incomplete, MessageId, Scope, TransactionalStore};
 
 use super::records::{ClaimOwners, acquire, check_all_records};
-use super::{ReleasedStore, Release, unfinished};
+use super::{Release, ReleasedStore, unfinished};
 
 #[tokio::test]
 async fn sled_store_of_0_1_0_opens_with_all_its_records() {
@@ -63,7 +64,7 @@ async fn check_store<E: Engine>(released: &ReleasedStore, path: &Path) {
     let store = open().await;
     check_all_records(&store, released, ClaimOwners::Dead).await;
 
-    // The user's own trees: what is in them, and the number that comes next.
+    // The user's trees must keep their contents and their next sequence number.
     let (stock, ledger) = (store.view("Lager").unwrap(), store.view("ledger").unwrap());
     assert_eq!(stock.get("Äpfel".as_bytes()).unwrap().unwrap(), "7");
     let key = DedupKey::new(Scope::new("inbox").unwrap(), MessageId::new("2").unwrap());

@@ -1,16 +1,20 @@
-//! Schemas of the releases, each in a database of the test's own on the server that tests have.
+//! Restores the releases' PostgreSQL dumps, each into a new database on the shared server, and checks and migrates
+//! them.
 
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate, migrations};
 use einmal_services::{Service, address_or_skip};
 use tokio_postgres::{Client, NoTls};
 
 use super::records::{ClaimOwners, check_all_records};
-use super::{ReleasedStore, Release, unfinished};
+use super::{Release, ReleasedStore, unfinished};
 
 #[tokio::test]
 async fn postgres_dump_of_0_1_0_is_migrated_with_all_its_records() {
-    let Some(server) = Server::find("postgres_dump_of_0_1_0_is_migrated_with_all_its_records").await else { return };
-    let (released, database) = (ReleasedStore::unpack(Release::V0_1_0, "postgres"), server.database("released").await);
+    let Some(server) = Server::find("postgres_dump_of_0_1_0_is_migrated_with_all_its_records").await else {
+        return;
+    };
+    let (released, database) =
+        (ReleasedStore::unpack(Release::V0_1_0, "postgres"), server.database("released").await);
     let dump = std::fs::read_to_string(released.path("dump.sql")).unwrap();
     connect(&database).await.batch_execute(&dump).await.unwrap();
 
@@ -20,19 +24,19 @@ async fn postgres_dump_of_0_1_0_is_migrated_with_all_its_records() {
     check_all_records(&store, &released, ClaimOwners::Remote).await;
     drop(store);
 
-    // The user's own table.
+    // The user's table must be unchanged.
     let client = connect(&database).await;
     let row = client.query_one("SELECT was, menge FROM lager", &[]).await.unwrap();
     assert_eq!((row.get(0), row.get(1)), ("Äpfel", 7));
 
-    // Workers are replaced one after the other: those of the release go on with what they have prepared.
+    // During a rolling upgrade, workers of the release keep sending their statements.
     for statement in
         std::fs::read_to_string(Release::V0_1_0.data().join("statements.sql")).unwrap().split(";\n")
     {
         client.prepare(statement).await.unwrap_or_else(|error| panic!("{error:?}: {statement}"));
     }
 
-    // No released step was changed: who comes from the release has what a new schema has.
+    // No released migration may change, so an upgraded schema must equal a new one.
     assert_same_as_new_schema(&server, &client).await;
     let version: i32 = client.query_one("SELECT version FROM einmal.meta", &[]).await.unwrap().get(0);
     assert_eq!(Some(version), migrations(&config).last().map(|step| step.version));
@@ -40,7 +44,7 @@ async fn postgres_dump_of_0_1_0_is_migrated_with_all_its_records() {
     server.drop_all().await;
 }
 
-/// An administrator has not applied today's schema steps yet.
+/// Covers the time before an administrator applies the current migrations.
 #[tokio::test]
 async fn postgres_dump_of_0_1_1_works_without_migrating_and_its_work_is_finished() {
     let Some(server) = Server::find("postgres_dump_of_0_1_1_works_without_migrating").await else { return };
@@ -70,7 +74,8 @@ async fn finish(released: &ReleasedStore, database: &str) {
     unfinished::finish(&store, released).await;
 }
 
-/// Both version numbers, which a released worker refuses to see changed, and the types of each of its statements.
+/// Returns both schema versions, which a released worker requires to stay the same, and the types of each of its
+/// statements.
 async fn seen_by_released_workers(client: &Client, released: &ReleasedStore) -> Vec<String> {
     let versions = "SELECT concat_ws(' ', m.version, q.version) FROM einmal.meta m, einmal.queue_meta q";
     let mut seen = vec![client.query_one(versions, &[]).await.unwrap().get(0)];
@@ -78,7 +83,8 @@ async fn seen_by_released_workers(client: &Client, released: &ReleasedStore) -> 
         // The log lacks the types of parameters. The few statements that need them must fail in the same way.
         let prepared = client.prepare(sql).await.map_err(|error| error.code().cloned());
         let types = prepared.map(|prepared| {
-            let columns: Vec<_> = prepared.columns().iter().map(|column| (column.name(), column.type_())).collect();
+            let columns: Vec<_> =
+                prepared.columns().iter().map(|column| (column.name(), column.type_())).collect();
             format!("{:?} {columns:?}", prepared.params())
         });
         seen.push(format!("{sql}: {types:?}"));
@@ -97,7 +103,7 @@ async fn assert_same_as_new_schema(server: &Server, migrated: &Client) {
     assert_eq!(ours.len(), theirs.len());
 }
 
-/// Tables, indexes and functions, as the server would write them.
+/// Returns the definitions of the schema's tables, indexes and functions.
 async fn definitions(client: &Client) -> Vec<String> {
     let all = "SELECT pg_get_functiondef(p.oid) FROM pg_proc p WHERE pronamespace = 'einmal'::regnamespace
         UNION ALL SELECT indexdef FROM pg_indexes WHERE schemaname = 'einmal'
@@ -109,7 +115,7 @@ async fn definitions(client: &Client) -> Vec<String> {
 
 struct Server {
     address: String,
-    /// What its databases are called by: others test here too.
+    /// A unique prefix for database names, because other tests use the same server.
     name: String,
 }
 
@@ -119,7 +125,7 @@ impl Server {
         Some(Self { address, name: format!("released_{:08x}", rand::random::<u32>()) })
     }
 
-    /// The address of a new database.
+    /// Creates a database, and returns its URL.
     async fn database(&self, name: &str) -> String {
         let name = format!("{}_{name}", self.name);
         connect(&self.address).await.batch_execute(&format!("CREATE DATABASE {name}")).await.unwrap();
@@ -128,7 +134,8 @@ impl Server {
     }
 
     async fn restore_0_1_1(&self) -> (ReleasedStore, String) {
-        let (released, database) = (ReleasedStore::unpack(Release::V0_1_1, "postgres"), self.database("released").await);
+        let (released, database) =
+            (ReleasedStore::unpack(Release::V0_1_1, "postgres"), self.database("released").await);
         connect(&database).await.batch_execute(&released.read("dump.sql")).await.unwrap();
         (released, database)
     }

@@ -1,4 +1,4 @@
-//! Every question that a store can be asked, put to one that a release has filled.
+//! Checks every record of a store that a release wrote: reads it, claims it, and finishes it if it is unfinished.
 
 use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, Ended, EndedBy, Fence, Phase, Record, SettleAnswer, Stage, Standing,
@@ -7,19 +7,23 @@ use einmal::claim::{
 use einmal::{DedupKey, DedupStore, DedupStoreExt, Fingerprint, Policy, StoredResult};
 
 use super::ReleasedStore;
-use crate::recording_store::CENTURY;
 use crate::entry_points::call_all;
+use crate::recording_store::CENTURY;
 
-/// What becomes of the claims that were held when the store was left.
+/// What happened to the owners of the claims that were live when the release wrote the store.
 #[derive(Clone, Copy, PartialEq)]
 pub enum ClaimOwners {
-    /// They were of the process that had the store open: gone with it.
+    /// The store is embedded, so the claims ended with the process.
     Dead,
-    /// They hold until their lease ends.
+    /// The store is shared, so the claims last until their leases expire.
     Remote,
 }
 
-pub async fn check_all_records<S: DedupStore + Clone>(store: &S, released: &ReleasedStore, owners: ClaimOwners) {
+pub async fn check_all_records<S: DedupStore + Clone>(
+    store: &S,
+    released: &ReleasedStore,
+    owners: ClaimOwners,
+) {
     let expected: Vec<_> =
         released.records.iter().map(|(key, record)| (key, after_restart(record.clone(), owners))).collect();
     let present = expected.iter().filter(|(_, record)| record.is_some()).count();
@@ -30,7 +34,7 @@ pub async fn check_all_records<S: DedupStore + Clone>(store: &S, released: &Rele
         assert_eq!(&without_lease(store.get(key).await.unwrap()), record, "{key}");
     }
 
-    // All that was done with it is done, and answered as it was.
+    // Duplicates of the release's requests get the stored responses, and cause no effect.
     let (responses, effects) = call_all(store).await.unwrap();
     let location = r#"[Some("/payments/1"), Some("text/plain; charset=utf-8")]"#;
     let paid = format!("201 Created {location} bezahlt: 100 €");
@@ -49,7 +53,7 @@ pub async fn check_all_records<S: DedupStore + Clone>(store: &S, released: &Rele
     }
 }
 
-/// As it must be read after the store was left.
+/// Returns the record that the store must have after it is reopened.
 fn after_restart(record: Option<Record>, owners: ClaimOwners) -> Option<Record> {
     let mut record = record?;
     if owners == ClaimOwners::Dead
@@ -57,7 +61,7 @@ fn after_restart(record: Option<Record>, owners: ClaimOwners) -> Option<Record> 
     {
         match stage {
             Stage::DeadLetter(reason) => record.phase = Phase::Owed(reason.clone()),
-            // That a handler has not started is not noted.
+            // An embedded store does not persist a first claim whose handler has not started.
             Stage::Run if !started && record.counters == Default::default() => return None,
             Stage::Run => {}
         }
@@ -65,7 +69,7 @@ fn after_restart(record: Option<Record>, owners: ClaimOwners) -> Option<Record> 
     without_lease(Some(record))
 }
 
-/// When the lease of a holder ends that is gone is not the same for everybody who looks.
+/// Clears the lease's end, because for a dead owner it depends on when the record is read.
 fn without_lease(mut record: Option<Record>) -> Option<Record> {
     if let Some(Record { phase: Phase::InProgress { lease_until, .. }, .. }) = &mut record {
         *lease_until = Default::default();
@@ -73,14 +77,20 @@ fn without_lease(mut record: Option<Record>) -> Option<Record> {
     record
 }
 
-async fn check_record<S: DedupStore>(store: &S, key: &DedupKey, record: &Record, highest: Fence, owners: ClaimOwners) {
+async fn check_record<S: DedupStore>(
+    store: &S,
+    key: &DedupKey,
+    record: &Record,
+    highest: Fence,
+    owners: ClaimOwners,
+) {
     if let Some(other) = record.fingerprint.and_then(conflicting_fingerprint) {
         assert_eq!(claim(store, key, Some(other)).await, ClaimAnswer::Conflict, "{key}");
     }
-    // As if the answer to the last call of the release had been lost: it is sent again.
+    // Repeat the release's last write, as if its response had been lost.
     if let Some((ended, result)) = final_write(record) {
         let mut rules = Policy::default().rules();
-        // As in the claims that made the data.
+        // The release's claims used this limit.
         rules.max_result = 10_000;
         let held = held(key, record, ended.token, ended.fence, rules);
         let (response, standing) = match result {
@@ -126,7 +136,7 @@ async fn check_record<S: DedupStore>(store: &S, key: &DedupKey, record: &Record,
     }
 }
 
-/// What was left to do can be done.
+/// Finishes a claim, and checks that its outcome is stored.
 async fn finish_claim<S: DedupStore>(store: &S, held: &Claim) {
     let response = match held.stage {
         Stage::Run => store.complete(held, Some("now".into())).await,
@@ -142,7 +152,8 @@ async fn finish_claim<S: DedupStore>(store: &S, held: &Claim) {
     }
 }
 
-/// The call that ended the record's last claim: what it completed with, or `None` for a published letter.
+/// Returns the write that ended the record's last claim: `Some(result)` for a completion, or `None` for a published
+/// dead letter.
 fn final_write(record: &Record) -> Option<(Ended, Option<Option<bytes::Bytes>>)> {
     let ended = record.ended?;
     match (&record.phase, ended.by) {
@@ -192,7 +203,7 @@ fn acquired(response: ClaimAnswer) -> Claim {
     claim
 }
 
-/// Of another content, by the same rule.
+/// Returns a fingerprint of the same version for different content.
 fn conflicting_fingerprint(fingerprint: Fingerprint) -> Option<Fingerprint> {
     let other = match fingerprint.version() {
         1 => Fingerprint::raw(Some(b"another")),

@@ -1,10 +1,10 @@
-//! A dump of the release's Redis, loaded into a server of the test's own.
+//! Loads the Redis dump of version 0.1.1 into a dedicated server, and checks it.
 
 use einmal_redis::{RedisConfig, RedisStore};
 use einmal_services::redis::{Flavour, Server};
 
 use super::records::{ClaimOwners, check_all_records};
-use super::{ReleasedStore, Release, unfinished};
+use super::{Release, ReleasedStore, unfinished};
 
 #[tokio::test]
 async fn redis_dump_of_0_1_1_replays_its_outcomes_and_its_work_is_finished() {
@@ -18,7 +18,8 @@ async fn redis_dump_of_0_1_1_works_on_valkey_too() {
 
 async fn finishes_on(flavour: Flavour) {
     let Some(program) = flavour.program_or_skip() else { return };
-    let (released, folder) = (ReleasedStore::unpack(Release::V0_1_1, "redis"), einmal_services::server_folder().unwrap());
+    let (released, folder) =
+        (ReleasedStore::unpack(Release::V0_1_1, "redis"), einmal_services::server_folder().unwrap());
     // A server with `appendonly yes` ignores dump.rdb, but accepts a snapshot as the start of its log.
     std::fs::copy(released.path("dump.rdb"), folder.path().join("appendonly.aof")).unwrap();
     let mut server = Server::new(&program, folder.path(), &[]).unwrap();

@@ -1,4 +1,4 @@
-//! Today's workers and relay finish the work that the release left in a store's queues.
+//! Checks that the current workers and relay finish the work that a release left in a store's queues.
 
 use async_trait::async_trait;
 use einmal::jobs::{Job, Jobs, Status};
@@ -149,7 +149,7 @@ async fn interrupted_job<S: DedupStore + Clone>(store: &S) {
     assert_eq!(effects.all(), ["running: Bericht, again"]);
 }
 
-/// The address in the release's 202 and a duplicate of the request both lead to the response.
+/// Both the `Location` of the release's 202 and a duplicate of the request must return the final response.
 async fn request<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) {
     let effects = Effects::default();
     let exports = service::exports(store.clone(), &effects).unwrap();
@@ -172,7 +172,7 @@ async fn webhook<S: DedupStore + Clone>(store: &S) {
     assert!(matches!(&effects.all()[..], [effect] if effect.ends_with(": [43]")), "{effects:?}");
 }
 
-/// The release's redrive goes on where it stopped. The other dead letters are redriven today.
+/// The release's redrive resumes where it stopped, and the current code redrives the other dead letters.
 async fn dead_letters<S: DedupStore + Clone>(store: &S) {
     let (effects, operator) = (Effects::default(), Operator::new(store.clone()));
     let archived = operator.select(&Filter { archived: true, ..Filter::default() }).await.unwrap();
@@ -190,9 +190,10 @@ async fn dead_letters<S: DedupStore + Clone>(store: &S) {
     while_running(async |stop| service::run_idle(worker, stop).await, ended).await;
 
     let redrives = operator.redrives().await.unwrap();
-    let ends: Vec<_> = redrives.iter().map(|entry| (&*entry.actor.who, entry.state, entry.counts.done)).collect();
+    let ends: Vec<_> =
+        redrives.iter().map(|entry| (&*entry.actor.who, entry.state, entry.counts.done)).collect();
     assert_eq!(ends, [("today", RedriveState::Done, 2), ("ada", RedriveState::Done, 5)]);
-    // The broker's duplicates of them run no handler.
+    // When the broker redelivers these messages, no handler runs.
     let consumer = service::payments(store.clone(), recording(&effects)).unwrap();
     for id in ["p-1", "p-3", "archived"] {
         let disposition =

@@ -7,7 +7,7 @@ use einmal::jobs::JobWorker;
 use einmal::worker::WorkerBuilder;
 use einmal::{Context, Delivery, Effect, Failure, InvalidSetting, Policy, Reply, Run, SledStore};
 
-use crate::own::{Own, OwnWorker};
+use crate::own::{CustomBroker, CustomWorker};
 
 /// Implements every hidden method of `Run` whose types a user can name.
 struct CustomRun;
@@ -42,6 +42,6 @@ fn hidden_items_keep_their_signatures() {
     let _: [&dyn Run; 2] = [&CustomRun, &MinimalRun];
     let _: fn(Duration) -> Failure = Failure::postponed;
     let _: fn(JobWorker, fn(Delivery) -> Delivery) -> JobWorker = JobWorker::preparing;
-    let _: fn(WorkerBuilder<Own>, SledStore, CustomRun) -> Result<OwnWorker, InvalidSetting> =
+    let _: fn(WorkerBuilder<CustomBroker>, SledStore, CustomRun) -> Result<CustomWorker, InvalidSetting> =
         WorkerBuilder::build_run;
 }

@@ -17,9 +17,9 @@ type HandlerFn = fn(Context) -> Ready<Result<(), Failure>>;
 #[allow(dead_code, unnameable_test_items, reason = "the generated tests only have to compile")]
 fn conformance_macros_accept_a_harness() {
     mod store {
-        einmal_testkit::conformance!(crate::own::OwnHarness::default());
+        einmal_testkit::conformance!(crate::own::CustomHarness::default());
     }
     mod queue {
-        einmal_testkit::queue_conformance!(crate::own::OwnHarness::default());
+        einmal_testkit::queue_conformance!(crate::own::CustomHarness::default());
     }
 }

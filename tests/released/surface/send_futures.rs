@@ -1,5 +1,5 @@
-//! What is awaited, by tasks of their own too.
-#![allow(dead_code, clippy::too_many_arguments, reason = "to compile is the test")]
+//! Checks that the released async functions return `Send` futures, so that users can spawn them.
+#![allow(dead_code, clippy::too_many_arguments, reason = "these functions only have to compile")]
 
 use std::convert::Infallible;
 use std::ops::DerefMut;
@@ -27,10 +27,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::HandlerFn;
 
-/// Can be spawned, and gives this.
+/// Compiles only if the future is `Send` and its output is `T`.
 fn assert_send<T>(_: impl Future<Output = T> + Send) {}
 
-fn idempotent(idempotent: &Idempotent<SledStore, HandlerFn>, key: &DedupKey, delivery: &Delivery, stop: &CancellationToken) {
+fn idempotent(
+    idempotent: &Idempotent<SledStore, HandlerFn>,
+    key: &DedupKey,
+    delivery: &Delivery,
+    stop: &CancellationToken,
+) {
     assert_send::<Disposition>(idempotent.process(delivery, stop));
     let work = || async { Ok::<_, Infallible>(1_u8) };
     assert_send::<Result<Answer<u8>, RunError<Infallible>>>(idempotent.run(key, None, work));
@@ -51,7 +56,9 @@ fn store(store: &SledStore, config: SledConfig, request: ClaimRequest, claim: &C
     assert_send::<Result<SettleAnswer, StoreError>>(store.started(claim));
     assert_send::<Result<SettleAnswer, StoreError>>(store.renew(claim));
     assert_send::<Result<SettleAnswer, StoreError>>(store.complete(claim, None));
-    assert_send::<Result<SettleAnswer, StoreError>>(store.fail(claim, Failing::Retry { delay: Duration::ZERO }));
+    assert_send::<Result<SettleAnswer, StoreError>>(
+        store.fail(claim, Failing::Retry { delay: Duration::ZERO }),
+    );
     assert_send::<Result<SettleAnswer, StoreError>>(store.release(claim, Duration::ZERO));
     assert_send::<Result<SettleAnswer, StoreError>>(store.dead_lettered(claim));
     assert_send::<Result<(), StoreError>>(store.close());

@@ -22,7 +22,7 @@ use http::{HeaderMap, Uri, request, response};
 use http_body_util::Full;
 
 use super::HandlerFn;
-use crate::own::{CollectedDeadLetters, InTree, Own, OwnAck, OwnHarness};
+use crate::own::{CollectedDeadLetters, CustomAck, CustomBroker, CustomHarness, SumHandler};
 
 #[test]
 fn borrowed_values_keep_their_lifetimes() {
@@ -61,10 +61,10 @@ fn tls_types_of_the_adapters_keep_their_methods_and_traits() {
 #[test]
 fn generic_types_keep_their_auto_traits() {
     fn check<T: Send + Sync + Unpin>() {}
-    check::<(Idempotent<SledStore, HandlerFn>, InTx<SledStore, InTree>)>();
+    check::<(Idempotent<SledStore, HandlerFn>, InTx<SledStore, SumHandler>)>();
     check::<(Answer<String>, RunError<std::convert::Infallible>)>();
     check::<(EmbeddedConfig<Sled>, EmbeddedConfigBuilder<Sled>, EmbeddedStore<Sled>)>();
-    check::<(Chosen<CollectedDeadLetters>, WorkerBuilder<Own>, Incoming<OwnAck>)>();
+    check::<(Chosen<CollectedDeadLetters>, WorkerBuilder<CustomBroker>, Incoming<CustomAck>)>();
     check::<(Body<Full<Bytes>>, Inbox<SledStore>, IdempotencyService<String>, KeptKeys<SledStore>)>();
-    check::<(FaultyStore<MemoryStore>, Redelivered<String, u32>, Case<OwnHarness>)>();
+    check::<(FaultyStore<MemoryStore>, Redelivered<String, u32>, Case<CustomHarness>)>();
 }

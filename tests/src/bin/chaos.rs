@@ -1,4 +1,5 @@
-//! `cargo xtask chaos kafka`, `amqp`, `postgres`, `redis` and `chain`: faults at random against a worker on a real broker, and a count at the end.
+//! The program behind `cargo xtask chaos kafka`, `amqp`, `postgres`, `redis` and `chain`. It injects random faults
+//! into workers and their servers, and then prints a JSON report of lost and duplicated effects.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -14,10 +15,10 @@ use einmal_tests::chaos::run::{Settings, run};
 use einmal_tests::chaos::{chain, inbox, redis};
 use tracing_subscriber::EnvFilter;
 
-const NO_BROKER: &str = "no broker of its own can be had: it needs `cargo xtask services up --from programs`";
+const NO_BROKER: &str = "no broker is available: run `cargo xtask services up --from programs`";
 const NO_REDIS: &str = "no Redis: set EINMAL_REDIS_SERVER, or run `cargo xtask test` with micromamba";
 
-/// Which broker.
+/// The system under test.
 #[derive(Clone, Copy, ValueEnum)]
 enum Target {
     /// Kafka.
@@ -26,31 +27,31 @@ enum Target {
     Quorum,
     /// RabbitMQ, with a classic queue.
     Classic,
-    /// The inbox on PostgreSQL, fed by the Kafka of `EINMAL_KAFKA_BROKERS`.
+    /// The PostgreSQL inbox, consuming from the Kafka at `EINMAL_KAFKA_BROKERS`.
     Postgres,
-    /// The store on Redis, fed by the Kafka of `EINMAL_KAFKA_BROKERS`.
+    /// The Redis store, consuming from the Kafka at `EINMAL_KAFKA_BROKERS`.
     RedisKafka,
-    /// The same, fed by the RabbitMQ of `EINMAL_AMQP_URL`.
+    /// The Redis store, consuming from the RabbitMQ at `EINMAL_AMQP_URL`.
     RedisAmqp,
-    /// Three workers that send on, over Kafka, RabbitMQ, PostgreSQL and fjall.
+    /// A pipeline of three workers that uses Kafka, RabbitMQ, PostgreSQL and fjall.
     Chain,
 }
 
-/// Kills, stops and cuts off a worker and its broker at random, and counts what came of it.
+/// Randomly kills, pauses and disconnects workers and their servers, and checks that no effect is lost or duplicated.
 #[derive(Parser)]
 struct Args {
-    /// The broker, and the kind of its queue.
+    /// The system under test.
     target: Target,
-    /// How long faults are made. The end comes when everything that was sent is settled.
+    /// How long faults are injected. The run ends when every message is settled.
     #[arg(long, default_value_t = 2)]
     minutes: u64,
-    /// Of the random choices. When things happen is not chosen by it alone.
+    /// The seed for the choice of faults. It does not make the timing reproducible.
     #[arg(long)]
     seed: Option<u64>,
-    /// Messages a second.
+    /// Messages per second.
     #[arg(long, default_value_t = 200)]
     rate: usize,
-    /// For the chain, in the place of minutes and rate.
+    /// The number of input messages for `chain`, which ignores --minutes and --rate.
     #[arg(long, default_value_t = 100_000)]
     inputs: i64,
 }
@@ -58,7 +59,7 @@ struct Args {
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> Result<ExitCode> {
     let args = Args::parse();
-    // What the clients log is no part of the report.
+    // Logs go to stderr, because stdout is for the report.
     tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::from_default_env())
         .with_writer(std::io::stderr)
@@ -71,12 +72,14 @@ async fn main() -> Result<ExitCode> {
     let report = match args.target {
         Target::Postgres => {
             let settings = Settings { worker: settings.worker.with_file_name("inbox-worker"), ..settings };
-            let report =
-                inbox::run(settings, Service::Kafka.address().context(NO_BROKER)?).await?.context(NO_BROKER)?;
+            let report = inbox::run(settings, Service::Kafka.address().context(NO_BROKER)?)
+                .await?
+                .context(NO_BROKER)?;
             return print_report(&report, report.ok);
         }
         Target::RedisKafka | Target::RedisAmqp => {
-            let broker = if matches!(args.target, Target::RedisKafka) { Service::Kafka } else { Service::RabbitMq };
+            let broker =
+                if matches!(args.target, Target::RedisKafka) { Service::Kafka } else { Service::RabbitMq };
             let program = Flavour::Redis.program().context(NO_REDIS)?;
             let report = redis::run(settings, &program, broker.address().context(NO_BROKER)?).await?;
             return print_report(&report, report.ok);

@@ -1,7 +1,7 @@
-//! A worker of `cargo xtask chaos postgres`, until its standard input ends.
+//! The worker process for `cargo xtask chaos postgres`. It exits when its standard input is closed.
 //!
-//! `inbox-worker POSTGRES BROKERS TOPIC GROUP INSTANCE single|shared|batch ordered|unordered`. Some messages write their row
-//! and then fail, at their first attempt.
+//! Usage: `inbox-worker POSTGRES BROKERS TOPIC GROUP INSTANCE single|shared|batch ordered|unordered`. The handler
+//! inserts a row for each message. For some messages, the first attempt fails after the insert.
 
 use std::time::Duration;
 
@@ -27,14 +27,14 @@ impl LedgerHandler {
             return Err(Failure::ignore());
         }
         if context.key().id().as_str().ends_with("07") && context.attempt() == 1 {
-            return Err(Failure::retry("one of those"));
+            return Err(Failure::retry("this message fails on its first attempt"));
         }
         Ok(Reply::none())
     }
 
     async fn insert(&self, batch: &[Context], tx: &PostgresTx) -> Result<u64, Failure> {
         let ids: Vec<_> = batch.iter().map(|context| context.key().id().as_str()).collect();
-        // Long enough to be cut off in.
+        // This gives faults a chance to interrupt the handler.
         tokio::time::sleep(Duration::from_millis(5)).await;
         Ok(tx.execute("INSERT INTO public.ledger SELECT unnest($1::text[]), $2", &[&ids, &self.kind]).await?)
     }
@@ -64,7 +64,7 @@ async fn main() -> Result<()> {
         .init();
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [postgres, brokers, topic, group, instance, kind, order] = args.as_slice() else {
-        bail!("see the head of its source")
+        bail!("usage: inbox-worker POSTGRES BROKERS TOPIC GROUP INSTANCE KIND ORDER")
     };
     std::thread::spawn(|| std::process::exit(std::io::stdin().read_line(&mut String::new()).is_err().into()));
     let store = loop {
@@ -75,7 +75,7 @@ async fn main() -> Result<()> {
     };
     let mut client = ClientConfig::new();
     client.set("bootstrap.servers", brokers).set("group.id", group).set("group.instance.id", instance);
-    // No fault is a reason to give a message up.
+    // The limits are so high that injected faults never dead-letter a message.
     let policy = Policy::builder().lease(LEASE).max_failures(1000).max_crashes(1000);
     let policy = policy.backoff(Backoff { initial: Duration::from_millis(10), ..Backoff::default() });
     let policy =

@@ -1,10 +1,19 @@
-//! A worker that kills itself at a named point, or waits to be killed.
+//! The worker process for the kill tests. It kills itself at a named point, or runs until the test kills it.
 //!
-//! `kill-worker [--store sled|fjall] DIR SOURCE LANES EFFECT [POINT NTH]`. SOURCE is a number of messages of the
-//! log on a file, `ADDRESS/TOPIC` of a Kafka cluster, where the group bears the topic's name, or `amqp://…#QUEUE` of a
-//! RabbitMQ; EFFECT is `inbox` (a row in the outcome's transaction), `strict` (the same, and some are rejected and go
-//! to the dead letters of the topic or queue) or `file` (a line in a file, outside of the store). Where DIR says so, a message is poison: it kills the process,
-//! and there are dead letters too. `RUST_LOG` has it tell on its standard error what it does.
+//! Usage: `kill-worker [--store sled|fjall] DIR SOURCE LANES EFFECT [POINT NTH]`.
+//!
+//! `SOURCE` is one of:
+//! - a number of messages, for the file-based broker in `log_broker`
+//! - `ADDRESS/TOPIC` for Kafka, with the topic's name as the consumer group
+//! - `amqp://…#QUEUE` for RabbitMQ
+//!
+//! `EFFECT` is one of:
+//! - `inbox`: the handler inserts a row in the same transaction as the outcome
+//! - `strict`: like `inbox`, but the handler rejects some messages, which are dead-lettered
+//! - `file`: the handler appends a line to a file outside the store
+//!
+//! Files in `DIR` can name a poison message, which crashes the process until it is dead-lettered. With `RUST_LOG`,
+//! the worker logs to stderr.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -45,7 +54,7 @@ async fn main() -> Result<()> {
         [option, store, args @ ..] if option == "--store" => match store.as_str() {
             "sled" => work_on::<Sled>(args).await,
             "fjall" => work_on::<Fjall>(args).await,
-            other => bail!("there is no store {other}"),
+            other => bail!("unknown store {other}"),
         },
         args => work_on::<Sled>(args).await,
     }
@@ -65,7 +74,7 @@ async fn work_on<E: Engine>(args: &[String]) -> Result<()> {
         "partition" => Lanes::Partition,
         "key" => Lanes::Key,
         "none" => Lanes::None,
-        other => bail!("there are no lanes {other}"),
+        other => bail!("unknown lane mode {other}"),
     };
     let probe = Arc::clone(&killer);
     let config = EmbeddedConfig::<E>::builder(place.store()).log_bytes(64 << 10).probe(move |point| {
@@ -77,7 +86,7 @@ async fn work_on<E: Engine>(args: &[String]) -> Result<()> {
             WritePoint::Moved => Point::AfterMoving,
         });
     });
-    let store = EmbeddedStore::open(config.build()?).await.context("the store")?;
+    let store = EmbeddedStore::open(config.build()?).await.context("could not open the store")?;
     let poison = Poison::from_dir(&place)?;
     let poisoned = poison.is_configured();
     let handler = EffectHandler {
@@ -92,7 +101,8 @@ async fn work_on<E: Engine>(args: &[String]) -> Result<()> {
     };
     let mut settings = Settings::new(Scope::new(SCOPE)?);
     if poisoned {
-        // The poison waits for others to run, and these would wait for what its lane had claimed behind it.
+        // The poison message waits for other handlers to run. With pipelining, those could be waiting for keys that
+        // the poison message's lane has claimed ahead.
         settings = settings.policy(Policy::builder().pipeline(1).build()?);
     }
     let from_file = source.parse::<usize>().is_ok();
@@ -111,11 +121,11 @@ async fn work_on<E: Engine>(args: &[String]) -> Result<()> {
     match effect.as_str() {
         "inbox" | "strict" => setup.work(&Idempotent::in_tx(store, handler, settings)?).await,
         "file" => setup.work(&Idempotent::new(store, handler, settings)?).await,
-        other => bail!("there is no effect {other}"),
+        other => bail!("unknown effect {other}"),
     }
 }
 
-/// The settings of a consumer, where the source is a queue.
+/// Returns the consumer's configuration if `source` is a RabbitMQ queue.
 fn queue(source: &str) -> Result<Option<AmqpConfig>> {
     let Some((address, queue)) = source.split_once('#').filter(|(address, _)| address.starts_with("amqp"))
     else {
@@ -125,7 +135,7 @@ fn queue(source: &str) -> Result<Option<AmqpConfig>> {
 }
 
 fn client(source: &str) -> Result<(ClientConfig, &str)> {
-    let (address, topic) = source.split_once('/').context("a source is ADDRESS/TOPIC")?;
+    let (address, topic) = source.split_once('/').context("a Kafka source must be ADDRESS/TOPIC")?;
     let mut client = ClientConfig::new();
     client.set("bootstrap.servers", address);
     Ok((client, topic))
@@ -145,7 +155,9 @@ impl WorkerSetup {
         match self.source.parse() {
             Ok(messages) => {
                 let log = LogBroker::open(&self.place, messages)?;
-                worker.run(ObservedSource::new(log, &self.place, self.killer)?, CancellationToken::new()).await?;
+                worker
+                    .run(ObservedSource::new(log, &self.place, self.killer)?, CancellationToken::new())
+                    .await?;
             }
             Err(_) => self.consume(&worker).await?,
         }
@@ -165,7 +177,7 @@ impl WorkerSetup {
         Ok(())
     }
 
-    /// Consumes until its standard input ends, or it is told to terminate.
+    /// Consumes from a broker until standard input is closed or SIGTERM arrives.
     async fn consume(self, worker: &Worker) -> Result<()> {
         let health = worker.health().clone();
         if let Some(config) = queue(&self.source)? {
@@ -174,10 +186,10 @@ impl WorkerSetup {
         }
         let (mut client, topic) = client(&self.source)?;
         client.set("group.id", topic);
-        // The mock cluster gives a killed member up after twice this time, and lets none join under 3 s.
+        // The mock cluster evicts a killed member after twice the session timeout, and rejects a timeout below 3 s.
         client.set("session.timeout.ms", "3500").set("heartbeat.interval.ms", "900");
         if self.place.poison().exists() {
-            // Who comes back under its name need not wait until it has been given up.
+            // A static member can rejoin without waiting for its previous session to expire.
             client.set("group.instance.id", "worker");
         }
         let config = KafkaConfig::builder(client).topics([topic]).drain(Duration::from_secs(2)).build()?;
@@ -206,7 +218,7 @@ impl WorkerSetup {
     }
 }
 
-/// Dropped with an id, the handler was.
+/// Logs the message ID if it is dropped while `id` is still set, which means that the handler was cancelled.
 struct CancellationGuard {
     cancelled: Arc<Lines>,
     id: Option<String>,
@@ -220,12 +232,12 @@ impl Drop for CancellationGuard {
     }
 }
 
-/// Writes down that it starts, and then has its effect.
+/// A handler that logs its start, and then performs its effect.
 struct EffectHandler {
     poison: Poison,
     strict: bool,
     stalled: Option<String>,
-    /// In milliseconds.
+    /// How long each handler call takes, in milliseconds.
     pause: Option<u64>,
     cancelled: Arc<Lines>,
     starts: Lines,
@@ -234,7 +246,7 @@ struct EffectHandler {
 }
 
 impl EffectHandler {
-    /// Fails if it is rejected.
+    /// Does everything that comes before the effect. Returns an error if the message is to be rejected.
     async fn start(&self, context: &Context) -> Result<(), Failure> {
         self.killer.pass(Point::AfterClaim);
         let (id, fence) = (context.key().id().as_str(), context.fence());
@@ -251,7 +263,7 @@ impl EffectHandler {
         }
         guard.id = None;
         if self.strict && is_rejected(id) {
-            return Err(Failure::reject("one of those"));
+            return Err(Failure::reject("the strict handler rejects this ID"));
         }
         Ok(())
     }
@@ -277,7 +289,7 @@ impl Handler for EffectHandler {
     }
 }
 
-/// Passes a point before each letter and after it.
+/// Adds kill points before and after the publication of each dead letter.
 #[derive(Debug)]
 struct ObservedDeadLetters<D> {
     inner: D,

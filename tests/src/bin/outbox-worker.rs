@@ -1,6 +1,7 @@
-//! A link of the chain of `chaos::chain`, or a relay that dies at one of its steps. Either ends with its standard input.
+//! The worker process for the outbox tests. It runs either one stage of the pipeline in `chaos::chain`, or a relay
+//! that kills itself at a chosen step. It exits when its standard input is closed.
 //!
-//! | link | from | store | effect | to |
+//! | stage | from | store | effect | to |
 //! |---|---|---|---|---|
 //! | `first` | Kafka | PostgreSQL, in batches | a row in `first` | RabbitMQ |
 //! | `second` | RabbitMQ | fjall | an entry in the tree `second` | Kafka |
@@ -56,11 +57,11 @@ enum Step {
     Published,
     Confirmed,
     Removed,
-    /// It stands still after a confirmation. When it goes on, it delivers nothing more.
+    /// The process stops itself with SIGSTOP after a confirmation. When it is resumed, it delivers nothing more.
     Stops,
 }
 
-/// At this delivery: in the middle of a key, with others before it and behind it.
+/// The delivery at which the relay crashes. Its ordering key has other messages before and after it.
 const NTH: usize = 150;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -145,21 +146,22 @@ impl Destination for CrashingDestination {
         match self.step {
             _ if count < NTH => return delivery.await,
             Step::Removed | Step::Stops if count > NTH => {
-                return Err(Undelivered::down("it delivers no more"));
+                return Err(Undelivered::down("this relay has stopped delivering"));
             }
             _ if count > NTH => return delivery.await,
             Step::Removed => return delivery.await,
             Step::Taken => {}
             Step::Published => {
                 let _ = (&mut delivery).now_or_never();
-                // The client's own threads send it meanwhile. Whether it has arrived does not matter.
+                // The client's background threads send the message in the meantime. It does not matter whether it
+                // arrives.
                 std::thread::sleep(Duration::from_millis(50));
             }
             Step::Confirmed | Step::Stops => while self.to.deliver(message).await.is_err() {},
         }
         if self.step == Step::Stops {
             signal(Signal::STOP);
-            // Another thread may take the signal. This one must not go on before it does.
+            // Another thread may handle the signal, and this thread must not continue before that.
             std::thread::sleep(Duration::from_millis(200));
         } else {
             signal(Signal::KILL);
@@ -178,7 +180,7 @@ fn topic(brokers: &str, name: &str) -> Result<KafkaDestination> {
     Ok(KafkaDestination::builder(client, name).policy(delivery()).build()?)
 }
 
-/// No fault is a reason to give a message up.
+/// Returns a policy whose limits are so high that injected faults never dead-letter a message.
 fn policy() -> Result<Policy> {
     let policy = Policy::builder().lease(LEASE).max_failures(1000).max_crashes(1000);
     Ok(policy.backoff(Backoff { initial: Duration::from_millis(10), ..Backoff::default() }).build()?)
@@ -202,7 +204,7 @@ fn kafka(chain: &Chain, topic: &str) -> Result<KafkaWorkerBuilder> {
     Ok(builder.scope(Scope::new(topic)?).policy(policy()?).dead_letters(None))
 }
 
-/// Sends the message's number on.
+/// Sends the message's number to the next stage, through the outbox.
 fn forward(context: &Context) -> Result<i64, Failure> {
     let number: i64 = context.json()?;
     context.send(Message::to("next").in_order_of(key_of(number)).json(&number)?)?;

@@ -1,5 +1,5 @@
-//! Power losses: `power run` cuts the power of writers and counts what is lost; `power write` and `power read` are
-//! the two processes that it starts.
+//! The program for power-loss tests. `power run` simulates power losses and counts the lost writes. It starts `power
+//! write` and `power read` as child processes.
 
 #[cfg(target_os = "linux")]
 fn main() -> anyhow::Result<std::process::ExitCode> {
@@ -8,7 +8,7 @@ fn main() -> anyhow::Result<std::process::ExitCode> {
 
 #[cfg(not(target_os = "linux"))]
 fn main() -> anyhow::Result<()> {
-    anyhow::bail!("it needs Linux: loop devices and mount namespaces")
+    anyhow::bail!("power-loss tests need Linux, for loop devices and mount namespaces")
 }
 
 #[cfg(target_os = "linux")]
@@ -24,24 +24,24 @@ mod linux {
     use einmal_tests::power::subject::Subject;
     use einmal_tests::power::writer::write;
 
-    /// Cuts the power of a writer, and reads back what it had acknowledged.
+    /// Simulates a power loss during writes, and checks that every acknowledged write survived.
     #[derive(Parser)]
     enum Task {
-        /// Cuts the power again and again, of each durability class of a store and of two controls.
+        /// Simulates repeated power losses for each durability level of a store, and for two controls.
         Run {
-            /// The store.
+            /// The store to test: sled or fjall.
             #[arg(long, default_value = "sled")]
             store: String,
-            /// Power losses a class. The controls have a quarter of it.
+            /// The number of power losses per durability level. The controls get a quarter as many.
             #[arg(long, default_value_t = 20)]
             cycles: usize,
-            /// Of the random choices; another one each time when not given.
+            /// The seed for the random choices. The default is a random seed.
             #[arg(long)]
             seed: Option<u64>,
         },
-        /// Writes until it is killed.
+        /// Writes until the process is killed.
         Write { subject: String, directory: PathBuf, acks: PathBuf },
-        /// Reads back, and prints what it found as one JSON object.
+        /// Verifies the acknowledged writes, and prints the findings as a JSON object.
         Read { subject: String, directory: PathBuf, acks: PathBuf },
     }
 
@@ -49,7 +49,7 @@ mod linux {
         match Task::parse() {
             Task::Write { subject, directory, acks } => {
                 write(&Subject::parse(&subject)?, &directory, &acks)?;
-                bail!("a writer ends by being killed")
+                bail!("the writer returned, but it should run until it is killed")
             }
             Task::Read { subject, directory, acks } => {
                 let found = read_back(&Subject::parse(&subject)?, &directory, &acks)?;
@@ -89,7 +89,7 @@ mod linux {
             let settings = Settings { subject, cycles, seed, in_the_making, program: program.clone() };
             let report = run(&cell, &settings).with_context(|| format!("{name} with seed {seed}"))?;
             let lost = (report.acknowledged, report.lost, report.not_opened);
-            let when = if in_the_making { ", while it was being made" } else { "" };
+            let when = if in_the_making { ", during its creation" } else { "" };
             eprintln!("{name}{when}: {cycles} power losses; acknowledged, lost, not opened: {lost:?}");
             ok &= if is_durable { report.is_whole() } else { report.losing > 0 };
             reports.push(report);

@@ -1,10 +1,15 @@
-//! One of the workers that share a store in PostgreSQL, until its standard input ends.
+//! A worker process that shares a PostgreSQL store with others. It shuts down when its standard input is closed.
 //!
-//! `shared-worker POSTGRES SCHEMA SOURCE EFFECT [INSTANCE]`. SOURCE is `ADDRESS/TOPIC` of a Kafka cluster, where the
-//! group bears the topic's name and INSTANCE names a static member, or `amqp://…#QUEUE` of a RabbitMQ. EFFECT is a row
-//! in `SCHEMA.ledger`: with `inbox` in the outcome's transaction, with `dedup` outside of it. Each start of the handler is
-//! a row in `SCHEMA.starts`, which stays whatever becomes of it, and with `dedup` each stored outcome one in
-//! `SCHEMA.done`. All say the process.
+//! Usage: `shared-worker POSTGRES SCHEMA SOURCE EFFECT [INSTANCE]`.
+//!
+//! `SOURCE` is `amqp://…#QUEUE` for RabbitMQ, or `ADDRESS/TOPIC` for Kafka. On Kafka, the topic's name is the
+//! consumer group, and `INSTANCE` makes the worker a static member.
+//!
+//! The handler writes to three tables in `SCHEMA`. Each row has the message ID, the process ID and the fencing token.
+//! - `starts` gets a row whenever the handler starts. It is never rolled back.
+//! - `ledger` gets the effect: in the outcome's transaction if `EFFECT` is `inbox`, and outside it if `EFFECT` is
+//!   `dedup`.
+//! - `done` gets a row after each stored outcome, if `EFFECT` is `dedup`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,10 +41,10 @@ async fn main() -> Result<()> {
         [postgres, schema, source, effect, instance] => (postgres, schema, source, effect, Some(instance)),
         _ => bail!("usage: shared-worker POSTGRES SCHEMA SOURCE EFFECT [INSTANCE]"),
     };
-    // A server takes 100 connections as a rule, and a dozen of these workers can run at once.
+    // A server accepts 100 connections by default, and a dozen of these workers can run concurrently.
     let config = PostgresConfig::builder(postgres).schema(schema).store_connections(2).tx_connections(4);
     let config = config.build()?;
-    let store = PostgresStore::connect(config).await.context("the store")?;
+    let store = PostgresStore::connect(config).await.context("could not connect to the store")?;
     let (client, connection) = tokio_postgres::connect(postgres, NoTls).await?;
     tokio::spawn(connection);
     let handler = LedgerHandler { schema: schema.clone(), client: Arc::new(client) };
@@ -64,7 +69,7 @@ async fn main() -> Result<()> {
             worker.run(shutdown).await?;
         }
         None => {
-            let (address, topic) = source.split_once('/').context("a source is ADDRESS/TOPIC")?;
+            let (address, topic) = source.split_once('/').context("a Kafka source must be ADDRESS/TOPIC")?;
             let mut client = ClientConfig::new();
             client.set("bootstrap.servers", address).set("group.id", topic);
             client.set("session.timeout.ms", "6000").set("heartbeat.interval.ms", "500");
@@ -89,7 +94,7 @@ struct LedgerHandler {
     client: Arc<Client>,
 }
 
-/// Long enough to be cut off in.
+/// This gives a kill the chance to interrupt the handler.
 const HANDLER_TIME: Duration = Duration::from_millis(20);
 
 impl LedgerHandler {
@@ -113,7 +118,7 @@ impl Handler for LedgerHandler {
         self.client.execute(&self.insert("ledger", &context), &[&id]).await?;
         let (client, insert) = (Arc::clone(&self.client), self.insert("done", &context));
         context.after_completion(async move {
-            // One that is missing explains nothing, and accuses nobody.
+            // A missing row only weakens the check. It can't cause a false failure.
             let _ = client.execute(&insert, &[&id]).await;
         });
         Ok(Reply::none())

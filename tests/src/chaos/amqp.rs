@@ -1,4 +1,4 @@
-//! RabbitMQ, with one queue.
+//! RabbitMQ as the broker of a chaos run.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use crate::amqp::Queue;
 use crate::amqp_broker::OwnBroker;
 use crate::proxy::Proxy;
 
-/// The broker and its queue.
-#[allow(missing_debug_implementations, reason = "the client has none")]
+/// A dedicated broker with one queue.
+#[allow(missing_debug_implementations, reason = "the client does not implement Debug")]
 pub struct RabbitMq {
     broker: OwnBroker,
     queue: String,
@@ -25,17 +25,17 @@ pub struct RabbitMq {
 }
 
 impl RabbitMq {
-    /// Starts it, with a queue of this kind; `None` where a broker of its own can't be had.
+    /// Starts the broker and declares a queue of this type. Returns `None` if RabbitMQ is not installed.
     ///
     /// # Errors
-    /// When it does not start.
+    /// If the broker does not start.
     pub async fn start(kind: Queues) -> Result<Option<Self>> {
         let Some(broker) = OwnBroker::start().await? else { return Ok(None) };
         let queue = Queue::on(broker.direct(), "chaos", kind.clone()).await?.name;
         Ok(Some(Self { broker, queue, kind }))
     }
 
-    /// A look at the queue over a connection of its own: the broker comes and goes.
+    /// Opens a new connection to the queue, because a broker restart breaks older ones.
     async fn connect(&self) -> Result<Queue> {
         Queue::watch(self.broker.direct(), self.queue.clone(), self.kind.clone()).await
     }
@@ -47,7 +47,7 @@ impl Broker for RabbitMq {
         format!("{}?heartbeat=2#{}", self.broker.address(), self.queue)
     }
 
-    /// Each message until the broker has confirmed it, so that some come twice.
+    /// Resends each message until the broker confirms it, so some messages are published twice.
     fn produce(&self, per_second: usize) -> Result<Producer> {
         let (address, name, kind) = (self.broker.direct(), self.queue.clone(), self.kind.clone());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -64,7 +64,7 @@ impl Broker for RabbitMq {
                             open.publish(numbers.clone()).await?;
                             anyhow::Ok(open)
                         };
-                        // A broker that stands still is given up soon.
+                        // Reconnect after a short time if the broker hangs.
                         if let Ok(Ok(open)) = timeout(Duration::from_secs(5), sent).await {
                             queue = Some(open);
                             return;
@@ -93,12 +93,13 @@ impl Broker for RabbitMq {
         self.broker.run().await
     }
 
-    /// It does not tell what is acknowledged: what is missing shows at the end, and what is left too.
+    /// Only updates the ledger, because RabbitMQ does not report which messages were acknowledged. Lost and leftover
+    /// messages are detected at the end of the run.
     async fn check(&self, ledger: &mut Ledger) -> Result<()> {
         ledger.read()
     }
 
-    /// All, once nothing waits in the queue.
+    /// Counts the settled messages, but reports all as done only when the queue is empty too.
     async fn done(&self, produced: usize, ledger: &Ledger) -> usize {
         let left = async { self.connect().await?.count(&self.queue).await };
         match left.await {
@@ -109,18 +110,19 @@ impl Broker for RabbitMq {
 
     async fn dead_letters(&self) -> Result<Vec<(String, String)>> {
         let queue = self.connect().await?;
-        queue.until_empty().await.context("messages came back after the last worker had ended")?;
+        queue.until_empty().await.context("messages were requeued after the last worker had exited")?;
         let arrived = queue.take(&queue.dead_letters()).await?;
         let ids = arrived.iter().map(|dead_letter| {
-            let headers = dead_letter.properties.headers().as_ref().context("a letter without headers")?;
+            let headers =
+                dead_letter.properties.headers().as_ref().context("a dead letter has no headers")?;
             let header = |name: &str| match headers.inner().get(name) {
                 Some(AMQPValue::LongString(text)) => {
                     Some(String::from_utf8_lossy(text.as_bytes()).into_owned())
                 }
                 _ => None,
             };
-            let id = header("einmal-id").context("a letter without an id")?;
-            Ok((id, header("einmal-letter-id").context("a letter without its own id")?))
+            let id = header("einmal-id").context("a dead letter has no message ID")?;
+            Ok((id, header("einmal-letter-id").context("a dead letter has no dead-letter ID")?))
         });
         ids.collect()
     }

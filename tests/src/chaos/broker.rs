@@ -1,4 +1,4 @@
-//! What the faults need of a broker, whichever it is.
+//! The interface through which a chaos run controls Kafka or RabbitMQ.
 
 use anyhow::Result;
 use async_trait::async_trait;
@@ -8,51 +8,52 @@ use super::ledger::Ledger;
 use super::producer::Producer;
 use crate::proxy::Proxy;
 
-/// A broker of the run's own, with one topic or queue, and one for its dead letters.
+/// A dedicated broker with one topic or queue, and another for its dead letters.
 #[async_trait]
 pub trait Broker: Send {
-    /// As the program of the worker wants it.
+    /// Returns the `SOURCE` argument for the worker program.
     fn source(&self) -> String;
 
-    /// Sends so many messages a second through all faults.
+    /// Starts a producer that keeps sending at this rate, despite faults.
     ///
     /// # Errors
-    /// When it can't be started.
+    /// If the producer can't be created.
     fn produce(&self, per_second: usize) -> Result<Producer>;
 
-    /// What the worker comes through.
+    /// Returns the proxy through which the worker connects.
     fn proxy(&self) -> &Proxy;
 
-    /// Sends its process a signal.
+    /// Sends a signal to the broker process.
     ///
     /// # Errors
-    /// When it is gone.
+    /// If the broker is not running.
     fn signal(&self, signal: Signal) -> Result<()>;
 
-    /// Waits for the end of its process.
+    /// Waits until the broker process has exited.
     ///
     /// # Errors
-    /// When there is none.
+    /// If the broker is not running.
     fn wait(&mut self) -> Result<()>;
 
-    /// Starts its process again, and waits until it answers.
+    /// Starts the broker process again, and waits until it is ready.
     ///
     /// # Errors
-    /// When it does not.
+    /// If the broker does not start.
     async fn run(&mut self) -> Result<()>;
 
-    /// Holds what it says is settled against what is.
+    /// Compares what the broker considers settled with what the worker has settled, and records violations in
+    /// `ledger`.
     ///
     /// # Errors
-    /// When the ledger can't be read.
+    /// If the worker's logs can't be read.
     async fn check(&self, ledger: &mut Ledger) -> Result<()>;
 
-    /// How many messages it counts as done, of so many. It may be busy with coming back: then it has done none.
+    /// Returns how many of the `produced` messages are done. The count can be too low while the broker is restarting.
     async fn done(&self, produced: usize, ledger: &Ledger) -> usize;
 
-    /// The dead letters: the id of each one's message, and its own.
+    /// Returns the message ID and the dead-letter ID of each dead letter.
     ///
     /// # Errors
-    /// When they can't be read.
+    /// If the dead letters can't be read.
     async fn dead_letters(&self) -> Result<Vec<(String, String)>>;
 }

@@ -1,7 +1,8 @@
-//! Three workers over two brokers and two stores, each sending the next message: see the program `outbox-worker`.
+//! A chaos run on a pipeline of three workers, which are connected by outboxes and span two brokers and two stores.
+//! The program `outbox-worker` describes the stages.
 //!
-//! The inputs come in slices, and a fault hits while each is on its way. At the end each link must have each number once, and
-//! those of a key in their order.
+//! The inputs are numbers. They are sent in slices, and one fault is injected while each slice is in flight. At the
+//! end, each stage must have processed each number exactly once, and in order within each ordering key.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
@@ -31,22 +32,22 @@ use crate::proxy::{Direction, Flow, Proxy};
 use crate::running::{LOOK, PATIENCE, Progress};
 use crate::{amqp_broker, kafka_broker};
 
-const LINKS: [&str; 3] = ["first", "second", "third"];
-/// Inputs for each fault, beyond one of each kind.
+const STAGES: [&str; 3] = ["first", "second", "third"];
+/// The number of inputs per fault. A short run uses smaller slices, so that each kind of fault occurs once.
 const SLICE: i64 = 2000;
 
-/// The ordering key of a number. Few enough that each has several on their way at once.
+/// Returns the ordering key of a number. There are so few keys that each has several messages in flight.
 #[must_use]
 pub fn key_of(number: i64) -> String {
     (number % 50).to_string()
 }
 
-/// The store at `sled:FOLDER`, `fjall:FOLDER` or `ADDRESS#SCHEMA`, which is made if it is not there.
+/// Opens or creates the store at `sled:FOLDER`, `fjall:FOLDER` or, for PostgreSQL, `ADDRESS#SCHEMA`.
 ///
 /// # Errors
-/// When it can't be opened.
+/// If the store can't be opened.
 pub async fn open(store: &str) -> Result<Arc<dyn DedupStore>> {
-    // Who had it before may still be closing it.
+    // The previous owner may still be closing the store.
     let is_locked = |error: &anyhow::Error| {
         error.downcast_ref::<StoreError>().is_some_and(|error| error.kind() == StoreErrorKind::Locked)
     };
@@ -64,7 +65,7 @@ async fn try_open(store: &str) -> Result<Arc<dyn DedupStore>> {
         Some(("sled", folder)) => Arc::new(SledStore::open(SledConfig::new(folder)?).await?),
         Some(("fjall", folder)) => Arc::new(FjallStore::open(FjallConfig::new(folder)?).await?),
         _ => {
-            let (address, schema) = store.rsplit_once('#').context("no schema")?;
+            let (address, schema) = store.rsplit_once('#').context("the store's address has no schema")?;
             let config = PostgresConfig::builder(address).schema(schema).store_connections(2).build()?;
             migrate(&config).await?;
             Arc::new(PostgresStore::connect(config).await?)
@@ -72,14 +73,14 @@ async fn try_open(store: &str) -> Result<Arc<dyn DedupStore>> {
     })
 }
 
-/// What can go wrong.
+/// A fault that is injected into the pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum Fault {
     KillFirst,
     KillSecond,
     KillThird,
-    /// What the server says is lost, and then the connections.
+    /// The server's responses are discarded for a while, and then the connections are reset.
     CutKafka,
     CutRabbitMq,
     CutPostgres,
@@ -88,7 +89,7 @@ enum Fault {
     KillPostgres,
 }
 
-/// In turn.
+/// The order in which the faults are injected.
 const FAULTS: [Fault; 9] = [
     Fault::KillFirst,
     Fault::CutRabbitMq,
@@ -101,16 +102,16 @@ const FAULTS: [Fault; 9] = [
     Fault::KillKafka,
 ];
 
-/// What came of it.
+/// The result of a run.
 #[derive(Debug, Serialize)]
 pub struct Report {
-    /// Whether all is as it must be.
+    /// Whether no effect was lost, duplicated or out of order.
     pub ok: bool,
     seed: u64,
     inputs: i64,
     faults: BTreeMap<Fault, usize>,
     links: BTreeMap<&'static str, Effects>,
-    /// Records of the last topic beyond one for each input.
+    /// The number of duplicate records in the last topic.
     delivered_again: i64,
 }
 
@@ -122,7 +123,7 @@ struct Effects {
 }
 
 impl Effects {
-    /// Of `numbers` in the order of their effects.
+    /// Counts the anomalies in `numbers`, which are in the order in which their effects happened.
     fn count(numbers: &[i64], inputs: i64) -> Result<Self> {
         let (distinct, mut last) = (numbers.iter().collect::<HashSet<_>>().len(), HashMap::new());
         let is_late =
@@ -132,7 +133,7 @@ impl Effects {
     }
 }
 
-/// Each tenth comes twice.
+/// Produces the input messages. Every tenth one is sent twice.
 async fn feed(producer: &FutureProducer, topic: &str, numbers: Range<i64>) -> Result<()> {
     let mut sent = Vec::new();
     for number in numbers.clone().chain(numbers.step_by(10)) {
@@ -144,9 +145,10 @@ async fn feed(producer: &FutureProducer, topic: &str, numbers: Range<i64>) -> Re
                 .map_err(|(error, _)| error)?,
         );
     }
-    let results =
-        tokio::time::timeout(PATIENCE, try_join_all(sent)).await.context("the inputs are not taken")??;
-    ensure!(results.iter().all(Result::is_ok), "an input was not taken");
+    let results = tokio::time::timeout(PATIENCE, try_join_all(sent))
+        .await
+        .context("timed out while producing the inputs")??;
+    ensure!(results.iter().all(Result::is_ok), "the broker rejected an input");
     Ok(())
 }
 
@@ -157,10 +159,10 @@ async fn cut(proxy: &Proxy, duration: Duration) {
     proxy.resume();
 }
 
-/// Runs so many inputs through the chain. `None` where servers of its own can't be had.
+/// Sends `inputs` messages through the pipeline. Returns `None` if one of the servers is not installed.
 ///
 /// # Errors
-/// When something fails that none of the faults explains.
+/// If something fails that the injected faults don't explain.
 pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Report>> {
     let (folder, fjall) = (einmal_services::server_folder()?, tempfile::tempdir()?);
     let Some(server) = Cluster::make(folder.path())? else { return Ok(None) };
@@ -180,13 +182,13 @@ pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Repo
     let (from, to) = (topic("inputs").await?, topic("outputs").await?);
     let queue = Queue::on(rabbitmq.direct(), "chain", Queues::classic().single_active_consumer()).await?.name;
     let amqp = rabbitmq.address();
-    let spawn = |link: &str| {
+    let spawn = |stage: &str| {
         let mut worker = Command::new(&program);
-        worker.args([link, &format!("postgres://einmal@{}/postgres", proxy.address())]).arg(fjall.path());
+        worker.args([stage, &format!("postgres://einmal@{}/postgres", proxy.address())]).arg(fjall.path());
         worker.args([&from.brokers, &from.name, &to.name, &amqp, &queue]);
         anyhow::Ok(Worker(worker.stdin(Stdio::piped()).spawn()?))
     };
-    let [first, second, third] = LINKS.map(spawn);
+    let [first, second, third] = STAGES.map(spawn);
     let mut workers = [first?, second?, third?];
     let producer: FutureProducer =
         from.client().set("enable.idempotence", "true").set("message.timeout.ms", "0").create()?;
@@ -203,7 +205,7 @@ pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Repo
     let slices = (inputs / SLICE).max(FAULTS.len().try_into()?);
     for (slice, fault) in (0..slices).zip(FAULTS.into_iter().cycle()) {
         let numbers = inputs * slice / slices..inputs * (slice + 1) / slices;
-        // Else the first link would be done with all while the last has hardly begun.
+        // Without this wait, the first stage would finish all inputs while the last stage has hardly begun.
         reached("third", numbers.start).await.with_context(|| format!("after {faults:?}"))?;
         feed(&producer, &from.name, numbers.clone()).await?;
         let is_early = matches!(
@@ -234,16 +236,16 @@ pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Repo
     }
     reached("third", inputs).await.with_context(|| format!("after {faults:?}"))?;
 
-    // What is delivered again could still double an effect.
+    // Wait for the remaining duplicates, because they could still duplicate an effect.
     let records = || (0..3).map(|partition| Ok(to.bounds(partition)?.1)).sum::<Result<usize>>();
-    let mut progress = Progress::new("the last link's offsets", 1);
+    let mut progress = Progress::new("the committed offsets of the last stage", 1);
     while !progress
         .is_all((to.committed().map(|all| all.iter().sum::<usize>()).ok() == Some(records()?)).into())?
     {
         sleep(10 * LOOK).await;
     }
     for worker in &mut workers {
-        ensure!(worker.0.try_wait()?.is_none(), "a worker ended by itself");
+        ensure!(worker.0.try_wait()?.is_none(), "a worker exited unexpectedly");
     }
     drop(workers);
     let mut links =
@@ -253,11 +255,11 @@ pub async fn run(program: PathBuf, inputs: i64, seed: u64) -> Result<Option<Repo
         links.insert(table, Effects::count(&rows.iter().map(|row| row.get(0)).collect::<Vec<_>>(), inputs)?);
     }
     let (ok, delivered_again) =
-        (links.values().all(|link| *link == Effects::default()), i64::try_from(records()?)? - inputs);
+        (links.values().all(|stage| *stage == Effects::default()), i64::try_from(records()?)? - inputs);
     Ok(Some(Report { ok, seed, inputs, faults, links, delivered_again }))
 }
 
-/// The effects of the second link.
+/// Reads the effects of the second stage from its fjall store.
 async fn appended(folder: PathBuf) -> Result<Vec<i64>> {
     let store = FjallStore::open(FjallConfig::new(folder)?).await?;
     let (view, mut numbers, mut after) = (store.view("second")?, Vec::new(), None);

@@ -1,35 +1,35 @@
-//! What can go wrong.
+//! The faults that a chaos run injects into a worker, its broker, and the network between them.
 
 use rand::RngExt;
 use rand::rngs::StdRng;
 use serde::Serialize;
 
-/// A fault. How long it lasts is chosen with it.
+/// A fault. Its duration is chosen separately, at random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Fault {
-    /// The worker is killed.
+    /// The worker gets SIGKILL.
     KillWorker,
-    /// The worker is told to terminate, and ends in order.
+    /// The worker gets SIGTERM, and shuts down gracefully.
     TerminateWorker,
-    /// The worker stands still, sometimes for longer than its group waits for it.
+    /// The worker is paused with SIGSTOP, sometimes for longer than its session timeout.
     StopWorker,
-    /// All connections are cut.
+    /// All connections are reset.
     Cut,
-    /// The network stands still.
+    /// The network stalls in both directions.
     Stall,
-    /// What the broker says is lost, and then the connections.
+    /// The broker's responses are discarded for a while, and then the connections are reset.
     Swallow,
-    /// The broker stands still.
+    /// The broker is paused with SIGSTOP.
     StopBroker,
-    /// The broker is told to terminate, and started again.
+    /// The broker gets SIGTERM, and is restarted.
     TerminateBroker,
-    /// The broker is killed, and started again.
+    /// The broker gets SIGKILL, and is restarted.
     KillBroker,
 }
 
 impl Fault {
-    /// Each as often as it stands here.
+    /// A fault's probability is proportional to the number of its entries here.
     const WEIGHTED: [Self; 13] = [
         Self::KillWorker,
         Self::KillWorker,
@@ -46,7 +46,7 @@ impl Fault {
         Self::KillBroker,
     ];
 
-    /// The next one.
+    /// Chooses a fault at random.
     pub fn draw(random: &mut StdRng) -> Self {
         let index = random.random_range(0..Self::WEIGHTED.len());
         Self::WEIGHTED.get(index).copied().unwrap_or(Self::KillWorker)

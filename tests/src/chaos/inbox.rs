@@ -1,7 +1,9 @@
-//! Three workers book a Kafka topic into the inbox on PostgreSQL. They and the server are killed, stopped and cut off.
+//! A chaos run on the PostgreSQL inbox. Three workers write a Kafka topic into a table, while they and the database
+//! are killed, paused and disconnected.
 //!
-//! Each worker draws its kind of handler, and whether it keeps order. Two are one group. The third has a group of its own in
-//! the same scope, and fights them for a third of the keys: with all, it would make up for what they lose.
+//! Each worker gets a random handler type and lane mode. Two workers form one consumer group. The third has its own
+//! group but the same scope, so it competes with them for keys. It handles only a third of the partitions, because
+//! otherwise it would hide the messages that the other two lose.
 
 use std::collections::{BTreeMap, HashSet};
 use std::process::{Child, Command, Stdio};
@@ -31,14 +33,14 @@ use crate::running::{LOOK, Progress};
 enum Fault {
     KillWorker,
     KillServer,
-    /// Sometimes for longer than its leases.
+    /// The pause is sometimes longer than the worker's leases.
     StopWorker,
     StopServer,
-    /// What the server says is lost, and then the connections.
+    /// The database's responses are discarded for a while, and then the connections are reset.
     Swallow,
 }
 
-/// Each comes once, and then they are drawn.
+/// These faults are injected once in this order, and then chosen at random.
 const FAULTS: [Fault; 6] = [
     Fault::KillWorker,
     Fault::KillServer,
@@ -48,28 +50,29 @@ const FAULTS: [Fault; 6] = [
     Fault::KillWorker,
 ];
 
-/// What came of it.
+/// The result of a run.
 #[derive(Debug, Serialize)]
 pub struct Report {
-    /// Whether all is as it must be.
+    /// Whether every message ID has exactly one row.
     pub ok: bool,
     seed: u64,
     produced: usize,
     distinct: usize,
     lost: usize,
     doubled_in_the_inbox: usize,
-    /// Handlers that a fault has cut off.
+    /// The number of handler runs that a fault interrupted.
     interruptions: i64,
     rows_by_kind: BTreeMap<String, usize>,
     faults: BTreeMap<Fault, usize>,
 }
 
+/// A worker process. Dropping it kills the process.
 pub(super) struct Worker(pub(super) Child);
 
 impl Worker {
-    /// Kills it, and only then starts the next: that may need its files.
+    /// Kills the process before it starts the next one, which may need the same files.
     pub(super) fn replace(&mut self, next: impl FnOnce() -> Result<Self>) -> Result<()> {
-        ensure!(self.0.try_wait()?.is_none(), "a worker ended by itself");
+        ensure!(self.0.try_wait()?.is_none(), "a worker exited unexpectedly");
         self.0.kill()?;
         self.0.wait()?;
         *self = next()?;
@@ -94,15 +97,15 @@ pub(super) async fn number(server: &Cluster, sql: &str) -> Result<i64> {
     Ok(query(server, sql).await?.first().context("no row")?.get(0))
 }
 
-/// Makes faults for the time that is asked for, lets the workers come to the end, and counts. `None` where a server of its
-/// own can't be had.
+/// Injects faults for the configured time, lets the workers catch up, and counts the rows. Returns `None` if
+/// PostgreSQL is not installed.
 ///
 /// # Errors
-/// When something fails that none of the faults explains.
+/// If something fails that the injected faults don't explain.
 pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> {
     let folder = einmal_services::server_folder()?;
     let Some(server) = Cluster::make(folder.path())? else { return Ok(None) };
-    // Outcomes must be durable all the same.
+    // Outcomes must be durable even with this server default.
     let start = || server.start(&["synchronous_commit=off"]);
     start()?;
     migrate(&PostgresConfig::new(server.address())?).await?;
@@ -130,7 +133,7 @@ pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> 
     while let Some(&fault) =
         first.next().or_else(|| FAULTS.choose(&mut random).filter(|_| SystemClock.monotonic() < until))
     {
-        let (before, mut progress) = (booked().await?, Progress::new("work since the last fault", 1));
+        let (before, mut progress) = (booked().await?, Progress::new("progress since the last fault", 1));
         while !progress.is_all((booked().await? > before).into()).with_context(|| format!("{faults:?}"))? {
             sleep(10 * LOOK).await;
         }
@@ -139,7 +142,7 @@ pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> 
         let (index, duration) =
             (random.random_range(0..3), sleep(Duration::from_millis(random.random_range(200..4_000))));
         let worker = workers.get_mut(index).context("no worker")?;
-        ensure!(worker.0.try_wait()?.is_none(), "a worker ended by itself");
+        ensure!(worker.0.try_wait()?.is_none(), "a worker exited unexpectedly");
         match fault {
             Fault::KillWorker => *worker = spawn(index, &mut random)?,
             Fault::KillServer => server.kill().and_then(|()| start())?,

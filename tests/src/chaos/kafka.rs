@@ -1,4 +1,4 @@
-//! Kafka, with one topic of six partitions.
+//! Kafka as the broker of a chaos run.
 
 use std::time::Duration;
 
@@ -16,21 +16,21 @@ use crate::kafka::{PATIENCE, Topic, send};
 use crate::kafka_broker::OwnBroker;
 use crate::proxy::Proxy;
 
-/// Of the topic.
+/// The number of partitions of the topic.
 pub const PARTITIONS: usize = 6;
 
-/// The broker and its topic.
-#[allow(missing_debug_implementations, reason = "the client has none")]
+/// A dedicated broker with one topic.
+#[allow(missing_debug_implementations, reason = "the client does not implement Debug")]
 pub struct Kafka {
     broker: OwnBroker,
     topic: Topic,
 }
 
 impl Kafka {
-    /// Starts it; `None` where a broker of its own can't be had.
+    /// Starts the broker and creates the topic. Returns `None` if Kafka is not installed.
     ///
     /// # Errors
-    /// When it does not start.
+    /// If the broker does not start.
     pub async fn start() -> Result<Option<Self>> {
         let Some(broker) = OwnBroker::start().await? else { return Ok(None) };
         let topic = Topic::create(broker.proxy.address().to_string(), "chaos", PARTITIONS, &[]).await?;
@@ -41,7 +41,8 @@ impl Kafka {
 
 pub(super) fn produce(topic: &Topic, per_second: usize) -> Result<Producer> {
     let mut client = topic.client();
-    // In order and once each, however long the broker is away: an offset tells its message's number.
+    // Write each message once and in order, however long the broker is unavailable, so that an offset identifies a
+    // message's number.
     client.set("enable.idempotence", "true").set("message.timeout.ms", "0");
     client.set("socket.timeout.ms", "3000").set("reconnect.backoff.max.ms", "1000");
     let producer: ThreadedProducer<DefaultProducerContext> = client.create()?;
@@ -52,8 +53,8 @@ pub(super) fn produce(topic: &Topic, per_second: usize) -> Result<Producer> {
                 send(&producer, &name, i32::try_from(number % PARTITIONS)?, number, "")?;
             }
         }
-        producer.flush(PATIENCE).context("the producer's last messages")?;
-        ensure!(producer.in_flight_count() == 0, "the producer has messages left");
+        producer.flush(PATIENCE).context("could not flush the producer")?;
+        ensure!(producer.in_flight_count() == 0, "the producer still has messages in flight");
         Ok(())
     }))
 }
@@ -85,7 +86,8 @@ impl Broker for Kafka {
     }
 
     async fn check(&self, ledger: &mut Ledger) -> Result<()> {
-        // First the offsets: what is settled after them is none of theirs.
+        // Read the offsets before the logs. In the other order, a commit could cover messages that were settled after
+        // the logs were read.
         let committed = self.topic.committed();
         ledger.read()?;
         if let Ok(committed) = committed {
@@ -106,8 +108,8 @@ impl Broker for Kafka {
                 let value = headers.find(|header| header.key == name)?.value?;
                 Some(String::from_utf8_lossy(value).into_owned())
             };
-            let id = header("einmal-id").context("a letter without an id")?;
-            Ok((id, header("einmal-letter-id").context("a letter without its own id")?))
+            let id = header("einmal-id").context("a dead letter has no message ID")?;
+            Ok((id, header("einmal-letter-id").context("a dead letter has no dead-letter ID")?))
         });
         ids.collect()
     }

@@ -1,4 +1,4 @@
-//! What the workers wrote down, held against the store and the broker.
+//! Compares the logs that the worker processes write with the store and the broker, and collects violations.
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,16 +9,17 @@ use einmal::{DedupKey, DedupStore, MessageId, Scope, SledConfig, SledStore};
 use crate::log_broker::{id_of, is_rejected};
 use crate::witness::{Place, Tail};
 
-/// How a worker's process ended.
+/// How a worker process exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// By SIGKILL.
+    /// It was killed with SIGKILL.
     Killed,
-    /// In order.
+    /// It shut down gracefully.
     Graceful,
 }
 
-/// Everything that is known so far.
+/// Everything that the workers have logged so far. Each worker process is one incarnation, and the fields that end in
+/// `_now` cover only the current one.
 #[derive(Debug)]
 pub struct Ledger {
     place: Place,
@@ -27,29 +28,30 @@ pub struct Ledger {
     settled: Tail,
     cancelled: Tail,
     summaries: Tail,
-    /// Runs of each id.
+    /// The number of handler runs for each message ID.
     pub runs: HashMap<String, usize>,
-    /// Runs that a kill cut off, and those that the worker cut short, by id.
+    /// The number of runs that were killed or cancelled, for each message ID.
     pub interrupted_runs: HashMap<String, usize>,
-    /// How many of these a kill cut off.
+    /// The total number of runs that a kill interrupted.
     pub interrupted_by_kills: usize,
-    /// In which incarnation an id was first settled.
+    /// The incarnation that first settled each message ID.
     settled_in: HashMap<String, usize>,
     settled_numbers: HashSet<usize>,
-    /// Per partition: all before it are settled; what was committed when looked at last.
+    /// For each partition, the offset below which all messages are settled.
     prefix: Vec<usize>,
+    /// For each partition, the committed offset at the last check.
     committed: Vec<usize>,
     incarnation: usize,
     started_now: HashMap<String, usize>,
     settled_now: HashSet<String>,
     cancelled_now: HashMap<String, usize>,
     settles_now: usize,
-    /// Whatever is wrong.
+    /// A description of each violated guarantee.
     pub violations: Vec<String>,
 }
 
 impl Ledger {
-    /// Of what is written in this place.
+    /// Creates a ledger for the workers that log to `place`.
     #[must_use]
     pub fn new(place: Place, partitions: usize) -> Self {
         let tails = [place.starts(), place.settled(), place.cancelled(), place.summaries()].map(Tail::of);
@@ -77,16 +79,16 @@ impl Ledger {
         }
     }
 
-    /// Messages settled so far.
+    /// Returns the number of messages that have been settled.
     #[must_use]
     pub fn settled(&self) -> usize {
         self.settled_numbers.len()
     }
 
-    /// Reads what was written since.
+    /// Reads the new lines of the workers' logs.
     ///
     /// # Errors
-    /// When it can't be read.
+    /// If a log can't be read.
     pub fn read(&mut self) -> Result<()> {
         for line in self.starts.more()? {
             let id = line.split(' ').next().context("no id")?.to_owned();
@@ -112,10 +114,11 @@ impl Ledger {
         Ok(())
     }
 
-    /// Holds what an incarnation wrote against the store that it left. Says how many runs its death cut off.
+    /// Compares the logs of an incarnation that has exited with the store. Returns the number of runs that its exit
+    /// interrupted.
     ///
     /// # Errors
-    /// When something can't be read.
+    /// If a log or the store can't be read.
     pub async fn after(&mut self, exit: Exit) -> Result<usize> {
         self.read()?;
         let store = SledStore::open(SledConfig::new(self.place.store())?).await?;
@@ -130,12 +133,12 @@ impl Ledger {
                 *self.interrupted_runs.entry(id).or_default() += left;
                 interrupted += left;
             } else if left > 0 {
-                self.violations.push(format!("{id} ran, was not cut short, and left nothing"));
+                self.violations.push(format!("{id} ran without being cancelled, but has no outcome"));
             }
         }
         for id in std::mem::take(&mut self.settled_now) {
             if !has_outcome(&store, &id).await? {
-                self.violations.push(format!("{id} is settled and not in the store"));
+                self.violations.push(format!("{id} is settled, but has no outcome in the store"));
             }
         }
         store.close().await?;
@@ -146,15 +149,16 @@ impl Ledger {
         Ok(interrupted)
     }
 
-    /// The counters of a worker that ended in order add up, with what it settled too.
+    /// After a graceful shutdown, checks that the worker's counters add up and match the settled messages in its log.
     fn summary(&mut self, exit: Exit) -> Result<()> {
         let lines = self.summaries.more()?;
         if exit == Exit::Killed {
             return Ok(());
         }
-        let counts: serde_json::Value = serde_json::from_str(lines.last().context("no counters")?)?;
+        let counts: serde_json::Value =
+            serde_json::from_str(lines.last().context("the worker logged no counters")?)?;
         let count = |name| counts.get(name).and_then(serde_json::Value::as_u64).context("no such counter");
-        // A letter that was not confirmed at first is published without another run.
+        // A dead letter whose first publication was not confirmed is published again without another run.
         let without_run = count("dead_lettered_without_run")?;
         let settled = count("ran_ok")? + count("ran_failed")? + count("duplicate")? + without_run;
         let settles = self.settles_now as u64;
@@ -162,12 +166,12 @@ impl Ledger {
             && count("received")? == settled + count("unsettled")?
             && settled == settles;
         if !adds_up {
-            self.violations.push(format!("{settles} settles, and the counters are {counts}"));
+            self.violations.push(format!("{settles} messages were settled, but the counters are {counts}"));
         }
         Ok(())
     }
 
-    /// Holds the committed offsets against what is settled.
+    /// Checks that no committed offset passes an unsettled message or moves backwards.
     pub fn commits(&mut self, committed: &[usize]) {
         for (partition, end) in committed.iter().copied().enumerate() {
             let (Some(prefix), Some(before)) =
@@ -188,10 +192,10 @@ impl Ledger {
         }
     }
 
-    /// At the end, of so many messages: what is lost, and how many ids have more than one row.
+    /// Compares the rows in the store with the `produced` messages, at the end of a run.
     ///
     /// # Errors
-    /// When the store can't be read.
+    /// If the store can't be read.
     pub async fn rows(&self, produced: usize) -> Result<Rows> {
         let store = SledStore::open(SledConfig::new(self.place.store())?).await?;
         let view = store.view("ledger")?;
@@ -216,7 +220,7 @@ impl Ledger {
         })
     }
 
-    /// Runs beyond the first of each id, and how many of them no death and no cancellation explains.
+    /// Returns the number of repeated runs, and how many of them are not explained by a kill or a cancellation.
     #[must_use]
     pub fn reruns(&self) -> (usize, usize) {
         let reruns = |runs: &usize| runs.saturating_sub(1);
@@ -227,22 +231,22 @@ impl Ledger {
     }
 }
 
-/// The rows of the ledger in the store.
+/// A summary of the rows that the handler wrote to the store.
 #[derive(Debug)]
 pub struct Rows {
-    /// Ids without a row.
+    /// The number of message IDs without a row.
     pub lost: usize,
-    /// Ids with more than one.
+    /// The number of message IDs with more than one row.
     pub doubled: usize,
-    /// Rows of ids that nobody sent, or that are rejected.
+    /// The number of IDs that have a row although they were never sent, or were rejected.
     pub made_up: usize,
-    /// Ids in all.
+    /// The number of distinct message IDs.
     pub distinct: usize,
-    /// Ids that are to be dead letters.
+    /// The message IDs that must be dead-lettered.
     pub rejected: HashSet<String>,
 }
 
-/// Whether the operation has ended, or is owed a dead letter.
+/// Returns whether the message has a stored outcome or a pending dead letter.
 async fn has_outcome(store: &SledStore, id: &str) -> Result<bool> {
     let key = DedupKey::new(Scope::new("kill")?, MessageId::new(id)?);
     Ok(store.get(&key).await?.is_some_and(|record| match record.phase {

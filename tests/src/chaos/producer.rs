@@ -1,4 +1,4 @@
-//! Keeps sending numbered messages through all faults.
+//! The producer of a chaos run, which sends numbered messages at a steady rate.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 
-/// Sends on its own thread.
+/// A producer that runs on its own thread.
 #[derive(Debug)]
 pub struct Producer {
     pace: Pace,
     thread: JoinHandle<Result<()>>,
 }
 
-/// What is to be sent, and until when.
+/// Hands out the numbers of the messages to send, until the producer is stopped.
 #[derive(Clone, Debug, Default)]
 pub struct Pace {
     stop: Arc<AtomicBool>,
@@ -23,7 +23,7 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// The numbers of the next messages, after `tick`; `None` when no more are wanted.
+    /// Sleeps for `tick`, and returns the numbers of the next messages, or `None` if the producer should stop.
     #[must_use]
     pub fn next(&self, per_second: usize, tick: Duration) -> Option<Range<usize>> {
         std::thread::sleep(tick);
@@ -38,7 +38,8 @@ impl Pace {
 }
 
 impl Producer {
-    /// Begins. `send` ends when its pace does, and all that it was given has arrived.
+    /// Runs `send` on a new thread. `send` must return when [`Pace::next`] has returned `None` and all messages are
+    /// confirmed.
     #[must_use]
     pub fn start(send: impl FnOnce(&Pace) -> Result<()> + Send + 'static) -> Self {
         let pace = Pace::default();
@@ -46,16 +47,16 @@ impl Producer {
         Self { pace, thread: std::thread::spawn(move || send(&given)) }
     }
 
-    /// Messages given out so far.
+    /// Returns how many message numbers have been handed out.
     #[must_use]
     pub fn sent(&self) -> usize {
         self.pace.sent.load(Ordering::SeqCst)
     }
 
-    /// Stops, and waits until all has arrived. Says how many there are.
+    /// Stops the producer, waits until all messages are confirmed, and returns their number.
     ///
     /// # Errors
-    /// When something did not arrive.
+    /// If a message was not confirmed.
     pub fn finish(self) -> Result<usize> {
         self.pace.stop.store(true, Ordering::SeqCst);
         self.thread.join().map_err(|_| anyhow!("the producer panicked"))??;

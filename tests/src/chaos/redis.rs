@@ -1,7 +1,8 @@
-//! Two workers share a store on a Redis with a replica and a Sentinel. It is killed, failed over and stopped, and they
-//! are dropped.
+//! A chaos run on the Redis store. Two workers share a Redis that has a replica and a Sentinel. The primary is
+//! killed, failed over and paused, and the workers' tasks are aborted.
 //!
-//! A handler that a fault has cut off from its outcome may run again. None may start once a delivery of its id is settled.
+//! A handler may run again if a fault kept its outcome from being stored. No handler may start after a delivery with
+//! the same message ID has been settled.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::{Read, Write};
@@ -36,7 +37,7 @@ use crate::points::Killer;
 use crate::running::{LOOK, PATIENCE, Progress, until};
 use crate::witness::{Lines, Place, Tail};
 
-/// A call of the store may take a third of it, and has to wait for two disks on a busy machine.
+/// A store call may take a third of the lease, and has to wait for two servers' fsyncs on a busy machine.
 const LEASE: Duration = Duration::from_secs(6);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -44,31 +45,31 @@ const LEASE: Duration = Duration::from_secs(6);
 enum Fault {
     KillPrimary,
     FailOver,
-    /// Sometimes for longer than a call may take.
+    /// The pause is sometimes longer than the store's timeout.
     StopPrimary,
     DropWorker,
 }
 
-/// Each comes once, and then they are drawn.
+/// These faults are injected once in this order, and then chosen at random.
 const FAULTS: [Fault; 4] = [Fault::KillPrimary, Fault::FailOver, Fault::StopPrimary, Fault::DropWorker];
 
-/// What came of it.
+/// The result of a run.
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
-    /// Whether all is as it must be.
+    /// Whether no message was lost, and no handler started for a settled message ID.
     pub ok: bool,
     seed: u64,
     produced: usize,
     distinct: usize,
-    /// Ids that were settled before a handler had come to its end.
+    /// The number of message IDs that were settled before any handler had finished.
     lost: usize,
     started_after_settled: usize,
-    /// Further runs to the end, of ids that were not settled yet.
+    /// The number of repeated complete runs for message IDs that were not settled yet.
     doubled_before_settled: usize,
     faults: BTreeMap<Fault, usize>,
 }
 
-/// Reads the one file in which starts, ends and settled deliveries stand in their order.
+/// Evaluates the log file in which handler starts, handler ends and settled deliveries appear in chronological order.
 #[derive(Default)]
 struct EventLog {
     report: Report,
@@ -80,7 +81,7 @@ struct EventLog {
 impl EventLog {
     fn read(&mut self, log: &mut Tail) -> Result<()> {
         for line in log.more()? {
-            match line.split_once(' ').context("a line of one word")? {
+            match line.split_once(' ').context("a log line has only one field")? {
                 ("start", id) => {
                     self.report.started_after_settled += usize::from(self.settled_ids.contains(id))
                 }
@@ -116,12 +117,12 @@ async fn work(feed: Arc<Feed>, config: RedisConfig, place: Place) -> Result<()> 
         let log = Arc::clone(&log);
         async move {
             log.push(&format!("start {}", context.key().id().as_str()))?;
-            // Long enough that each fault meets some.
+            // This is long enough for each fault to interrupt some handlers.
             sleep(Duration::from_millis(100)).await;
             log.push(&format!("end {}", context.key().id().as_str())).map_err(Failure::from)
         }
     };
-    // No fault is a reason to give a message up.
+    // The limits are so high that injected faults never dead-letter a message.
     let policy = Policy::builder().lease(LEASE).max_failures(1000).max_crashes(1000).build()?;
     let settings = einmal::Settings::new(Scope::new("chaos")?).policy(policy);
     let idempotent = Idempotent::new(store, handler, settings)?;
@@ -139,7 +140,7 @@ async fn work(feed: Arc<Feed>, config: RedisConfig, place: Place) -> Result<()> 
             worker.run(ObservedSource::new(source, &place, no_killer)?, never).await?
         }
     };
-    bail!("its source has ended")
+    bail!("the worker's source has ended")
 }
 
 fn send_command(server: &Server, command: &str) -> Result<String> {
@@ -151,11 +152,11 @@ fn send_command(server: &Server, command: &str) -> Result<String> {
     Ok(reply)
 }
 
-/// Makes faults for the time that is asked for, sends all once more, and counts. `program` is Redis's, and `broker` the
-/// address of a Kafka or, with `amqp://`, of a RabbitMQ.
+/// Injects faults for the configured time, redelivers every message, and counts the anomalies. `program` is the Redis
+/// server binary. `broker` is the address of Kafka or, if it starts with `amqp`, of RabbitMQ.
 ///
 /// # Errors
-/// When something fails that none of the faults explains, or a message is never settled.
+/// If something fails that the injected faults don't explain, or a message is never settled.
 pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<Report> {
     let folder = einmal_services::server_folder()?;
     let start = |name: &str, lines: &str| {
@@ -165,7 +166,7 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
     let follow = |primary: &Server| format!("replicaof 127.0.0.1 {}", primary.port);
     let mut primary = start("one", "")?;
     let mut replica = start("two", &follow(&primary))?;
-    // It fails over only when it is told to, however busy the machine is.
+    // A single Sentinel can't reach the quorum of 2, so it fails over only on command, however busy the machine is.
     let watch = format!(
         "sentinel monitor chaos 127.0.0.1 {} 2\nsentinel known-replica chaos 127.0.0.1 {}",
         primary.port, replica.port
@@ -192,14 +193,15 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
     let place = Place(folder.path().into());
     let spawn =
         || AbortOnDropHandle::new(tokio::spawn(work(Arc::clone(&feed), config.clone(), place.clone())));
-    let (mut workers, mut events, mut log) = ([spawn(), spawn()], EventLog::default(), Tail::of(place.settled()));
+    let (mut workers, mut events, mut log) =
+        ([spawn(), spawn()], EventLog::default(), Tail::of(place.settled()));
     let mut wait = async |events: &mut EventLog,
                           workers: &mut [AbortOnDropHandle<Result<()>>],
                           condition: &dyn Fn(&EventLog) -> bool| {
         let mut progress = Progress::new("settled messages", usize::MAX);
         while !condition(events) {
             if let Some(worker) = workers.iter_mut().find(|worker| worker.is_finished()) {
-                return worker.await?.context("a worker ended by itself");
+                return worker.await?.context("a worker exited unexpectedly");
             }
             sleep(LOOK).await;
             events.read(&mut log)?;
@@ -213,7 +215,7 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
     while let Some(&fault) =
         first.next().or_else(|| FAULTS.choose(&mut random).filter(|_| SystemClock.monotonic() < end))
     {
-        // The outcome of a new id shows that the replica has caught up, too.
+        // An outcome for a new ID also proves that the replica has caught up.
         let sent = producer.sent();
         let is_new = |number| id_of(number) == format!("m{number}");
         let works = |events: &EventLog| {
@@ -227,7 +229,7 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
             Fault::FailOver => {
                 primary.kill();
                 until("the failover", || {
-                    // Refused while one is under way, and when no replica is left.
+                    // Sentinel refuses this command while a failover is in progress, and when no replica is left.
                     send_command(&sentinel, "SENTINEL FAILOVER chaos")?;
                     let reply = send_command(&sentinel, "SENTINEL MASTER chaos")?;
                     Ok(reply.lines().skip_while(|line| *line != "port").nth(2)
@@ -236,10 +238,10 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
                 .await?;
                 std::mem::swap(&mut primary, &mut replica);
                 replica.start()?;
-                // The Sentinel would say so too, ten seconds later.
+                // Sentinel would send the same command, but only ten seconds later.
                 ensure!(
                     send_command(&replica, &follow(&primary))?.starts_with("+OK"),
-                    "the old primary does not follow"
+                    "the old primary refused to become a replica"
                 );
             }
             Fault::StopPrimary => {
@@ -251,7 +253,7 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
             }
             Fault::DropWorker => {
                 let worker = workers.choose_mut(&mut random).context("no worker")?;
-                ensure!(!worker.is_finished(), "a worker ended by itself");
+                ensure!(!worker.is_finished(), "a worker exited unexpectedly");
                 *worker = spawn();
             }
         }
@@ -260,7 +262,7 @@ pub async fn run(settings: Settings, program: &Path, broker: String) -> Result<R
     let produced = tokio::task::spawn_blocking(move || producer.finish()).await??;
     let is_all = |events: &EventLog| events.settled.len() == produced;
     wait(&mut events, &mut workers, &is_all).await?;
-    // All once more, for workers that remember nothing: an outcome that Redis has forgotten runs again.
+    // Send every message again, to new workers. If Redis has lost an outcome, its handler runs again.
     workers = [spawn(), spawn()];
     events.settled.clear();
     match &*feed {

@@ -1,4 +1,4 @@
-//! One fault after the other, and the count at the end.
+//! The main loop of a chaos run on Kafka or RabbitMQ: it injects one fault after another, and then builds the report.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
@@ -24,49 +24,49 @@ use crate::witness::Place;
 
 const LANES: [&str; 3] = ["partition", "key", "none"];
 
-/// The log of the worker that runs now.
+/// The log file of the current worker process.
 const LOG: &str = "worker.log";
 
-/// What is asked for.
+/// The settings of a chaos run.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// How long faults are made.
+    /// How long faults are injected.
     pub time: Duration,
-    /// Of the random choices.
+    /// The seed for the random choices.
     pub seed: u64,
-    /// Messages a second.
+    /// Messages per second.
     pub rate: usize,
-    /// The program of the worker.
+    /// The path of the worker program.
     pub worker: PathBuf,
 }
 
-/// A death of the worker.
+/// One kill of the worker.
 #[derive(Clone, Debug, Serialize)]
 pub struct Kill {
-    /// Seconds from the start.
+    /// The time since the start of the run, in seconds.
     pub at: u64,
-    /// Runs that it cut off.
+    /// The number of handler runs that the kill interrupted.
     pub in_flight: usize,
-    /// What the worker kept in order.
+    /// The worker's lane mode.
     pub lanes: &'static str,
 }
 
-/// What came of it.
+/// The result of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     seed: u64,
     minutes: f64,
     ok: bool,
-    /// Nothing may be here.
+    /// The violated guarantees. This must be empty.
     violations: Vec<String>,
     produced: usize,
     distinct: usize,
     settled: usize,
-    /// Ids without a row in the inbox, and ids with more than one.
+    /// The number of message IDs without a row in the inbox.
     lost: usize,
     doubled_in_the_inbox: usize,
     made_up: usize,
-    /// Runs beyond the first of an id: the effects outside of the store that repeat.
+    /// The number of repeated handler runs. Each of them would repeat an effect outside the store.
     doubled_outside: usize,
     doubled_outside_unexplained: usize,
     cut_off_by_kills: usize,
@@ -76,12 +76,12 @@ pub struct Report {
     faults: BTreeMap<Fault, usize>,
     kills: Vec<Kill>,
     kills_with_work_in_flight: usize,
-    /// Of the worker's process, over all its incarnations: the most in each tenth of the time.
+    /// The peak resident memory of the worker processes in each tenth of the run.
     resident_mib: Vec<u64>,
 }
 
 impl Report {
-    /// Whether all is as it must be.
+    /// Returns whether all guarantees held.
     #[must_use]
     pub const fn is_ok(&self) -> bool {
         self.ok
@@ -107,10 +107,10 @@ struct Chaos<B> {
     resident: Vec<u64>,
 }
 
-/// Makes faults for the time that is asked for, lets the worker come to the end, and counts.
+/// Injects faults for the configured time, lets the worker catch up, and builds the report.
 ///
 /// # Errors
-/// When something fails that none of the faults explains.
+/// If something fails that the injected faults don't explain.
 pub async fn run<B: Broker>(settings: Settings, broker: B) -> Result<Report> {
     let directory = tempfile::tempdir()?;
     let place = Place(directory.path().to_owned());
@@ -134,7 +134,7 @@ pub async fn run<B: Broker>(settings: Settings, broker: B) -> Result<Report> {
     let ended = async {
         while chaos.elapsed() < chaos.settings.time && chaos.ledger.violations.is_empty() {
             chaos.work().await?;
-            // A short run has a kill too.
+            // The first fault is a kill, so that even a short run has one.
             let fault =
                 if chaos.faults.is_empty() { Fault::KillWorker } else { Fault::draw(&mut chaos.random) };
             chaos.fault(fault).await?;
@@ -144,7 +144,7 @@ pub async fn run<B: Broker>(settings: Settings, broker: B) -> Result<Report> {
     ended.await.with_context(|| {
         let log = fs::read_to_string(directory.path().join(LOG)).unwrap_or_default();
         let last: Vec<_> = log.lines().skip(log.lines().count().saturating_sub(40)).collect();
-        format!("the worker's last lines:\n{}", last.join("\n"))
+        format!("the end of the worker's log:\n{}", last.join("\n"))
     })
 }
 
@@ -167,7 +167,7 @@ impl<B: Broker> Chaos<B> {
         SystemClock.monotonic() - self.began
     }
 
-    /// Waits until the worker has settled something since the last fault, and then a little longer.
+    /// Waits until the worker has settled a message since the last fault, and then for a random extra time.
     async fn work(&mut self) -> Result<()> {
         let before = self.ledger.settled();
         let until = self.elapsed() + PATIENCE;
@@ -183,7 +183,7 @@ impl<B: Broker> Chaos<B> {
                 None if now >= until => {
                     let (sent, lanes) = (self.producer.as_ref().map_or(0, Producer::sent), self.worker.lanes);
                     bail!(
-                        "nothing was settled for {PATIENCE:?}, after {before} of {sent} and {:?}, in lanes {lanes}",
+                        "no progress for {PATIENCE:?}: {before} of {sent} settled, faults {:?}, lanes {lanes}",
                         self.faults
                     )
                 }
@@ -192,9 +192,10 @@ impl<B: Broker> Chaos<B> {
         }
     }
 
+    /// Checks that the worker is alive, reads its logs, and samples its memory use.
     fn poll(&mut self) -> Result<()> {
         let status = self.worker.child.try_wait()?;
-        ensure!(status.is_none(), "the worker ended by itself: {status:?}");
+        ensure!(status.is_none(), "the worker exited unexpectedly: {status:?}");
         self.ledger.read()?;
         let tenth = self.elapsed().as_millis() * 10 / self.settings.time.as_millis().max(1);
         let at = usize::try_from(tenth)?.min(self.resident.len() - 1);
@@ -254,7 +255,7 @@ impl<B: Broker> Chaos<B> {
     }
 
     fn signal_worker(&self, signal: Signal) -> Result<()> {
-        let pid = Pid::from_raw(i32::try_from(self.worker.child.id())?).context("no process id")?;
+        let pid = Pid::from_raw(i32::try_from(self.worker.child.id())?).context("invalid process ID")?;
         Ok(kill_process(pid, signal)?)
     }
 
@@ -262,7 +263,7 @@ impl<B: Broker> Chaos<B> {
         self.signal_worker(Signal::TERM)?;
         let status = self.worker.child.wait()?;
         if !status.success() {
-            self.ledger.violations.push(format!("told to terminate, the worker ended with {status}"));
+            self.ledger.violations.push(format!("after SIGTERM, the worker exited with {status}"));
         }
         self.ledger.after(Exit::Graceful).await?;
         Ok(())
@@ -273,19 +274,22 @@ impl<B: Broker> Chaos<B> {
         let producer = self.producer.take().context("no producer")?;
         eprintln!("{minutes:.1} min, {} sent, {:?}", producer.sent(), self.faults);
         let produced = tokio::task::spawn_blocking(move || producer.finish()).await??;
-        // However far the worker is behind: it must go on.
+        // The worker may be far behind, so only a lack of progress is an error.
         let (mut last, mut progress) = (0, self.elapsed());
         while last < produced {
             tokio::time::sleep(Duration::from_millis(50)).await;
             let status = self.worker.child.try_wait()?;
-            ensure!(status.is_none(), "the worker ended by itself: {status:?}");
+            ensure!(status.is_none(), "the worker exited unexpectedly: {status:?}");
             self.ledger.read()?;
             let done = self.broker.done(produced, &self.ledger).await;
             if done > last {
                 (last, progress) = (done, self.elapsed());
             }
             let stalled_for = self.elapsed() - progress;
-            ensure!(stalled_for < PATIENCE, "{last} of {produced} are done, and nothing more for {PATIENCE:?}");
+            ensure!(
+                stalled_for < PATIENCE,
+                "{last} of {produced} are done, with no progress for {PATIENCE:?}"
+            );
         }
         self.broker.check(&mut self.ledger).await?;
         self.terminate().await?;

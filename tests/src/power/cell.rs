@@ -1,8 +1,8 @@
-//! A process with mounts of its own.
+//! A sandbox for tests that mount file systems.
 //!
-//! It runs in a private mount namespace, and all its files are in a tmpfs that only this namespace sees. So
-//! whatever ends the process, a kill too, takes the mounts, the loop devices and the files with it: the kernel
-//! does the cleaning up, and nobody else's can be hit by it.
+//! The process runs in a private mount namespace, and keeps all its files in a tmpfs that only this namespace sees.
+//! However the process exits, even by SIGKILL, the kernel releases its mounts, loop devices and files. So no cleanup
+//! code is needed that could affect other processes.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -13,25 +13,25 @@ use anyhow::{Context, Result, ensure};
 use einmal_services::skip;
 use rustix::process::{Signal, set_parent_process_death_signal};
 
-/// Set in a process that runs in a cell.
+/// The environment variable that is set inside the sandbox.
 const INSIDE: &str = "EINMAL_CELL";
 
-/// What skipped tests are said to be without, and what `EINMAL_ALLOW_SKIP` exempts.
+/// The name of the missing capability in the list of skipped tests, and in `EINMAL_ALLOW_SKIP`.
 pub const NEEDED: &str = "loop-devices";
 
-/// The files of this process.
+/// The sandbox's private tmpfs.
 #[derive(Debug)]
 pub struct Cell {
     directory: tempfile::TempDir,
 }
 
 impl Cell {
-    /// To be called by a process that was started with [`command`].
+    /// Mounts the tmpfs. The process must have been started with [`command`].
     ///
     /// # Errors
-    /// When the tmpfs can't be mounted.
+    /// If the tmpfs can't be mounted.
     pub fn begin() -> Result<Self> {
-        ensure!(is_inside(), "this process has no mounts of its own");
+        ensure!(is_inside(), "this process is not in a private mount namespace");
         die_with_parent()?;
         let directory = tempfile::Builder::new().prefix("einmal-cell-").tempdir()?;
         let mut mount = Command::new("mount");
@@ -40,7 +40,7 @@ impl Cell {
         Ok(Self { directory })
     }
 
-    /// Where they are.
+    /// Returns the mount point of the tmpfs.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.directory.path()
@@ -49,54 +49,57 @@ impl Cell {
 
 impl Drop for Cell {
     fn drop(&mut self) {
-        // What is still in use goes with the process. The directory below is empty and can be removed.
+        // Mounts that are still in use are released when the process exits. The mount point is empty and can be
+        // removed.
         let _ = run(Command::new("umount").arg("--lazy").arg(self.path()));
     }
 }
 
-/// `program` in a mount namespace of its own. It must call [`Cell::begin`].
+/// Returns a command that runs `program` in a private mount namespace. The program must call [`Cell::begin`].
 #[must_use]
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("unshare");
-    // It replaces itself by the program, which is thus our own child.
+    // `unshare` executes the program without forking, so the program is a direct child of this process.
     command.args(["--mount", "--propagation", "private", "--"]).arg(program).env(INSIDE, "1");
     command
 }
 
-/// Whether this process was started with [`command`].
+/// Returns whether this process was started with [`command`].
 #[must_use]
 pub fn is_inside() -> bool {
     std::env::var_os(INSIDE).is_some()
 }
 
-/// Runs the test that calls it in a process of its own, with mounts of its own. There it gets its cell and does
-/// its work; here it gets `None` once that has ended well, or once the test was skipped.
+/// Runs the test named `test` again, in a sandboxed child process.
+///
+/// In the child, this returns the sandbox, and the test does its work. In the parent, it returns `None` after the
+/// child has passed or the test was skipped.
 ///
 /// # Panics
-/// When the test fails there.
+/// If the test fails in the child process.
 #[must_use]
-#[allow(clippy::expect_used, clippy::panic, reason = "what is wrong in a test is said by failing")]
+#[allow(clippy::expect_used, clippy::panic, reason = "test helpers report errors by panicking")]
 pub fn enter(test: &str) -> Option<Cell> {
     if is_inside() {
-        return Some(Cell::begin().expect("a cell"));
+        return Some(Cell::begin().expect("could not create the sandbox"));
     }
     if let Some(reason) = missing() {
         skip(test, NEEDED, &format!(": {reason}"));
         return None;
     }
-    let this = std::env::current_exe().expect("this program");
+    let this = std::env::current_exe().expect("could not find the test binary");
     let mut command = command(this);
     command.args(["--exact", test, "--nocapture", "--test-threads=1"]).stdin(Stdio::null());
-    let Output { status, stdout, stderr } = command.output().expect("the test's own process");
+    let Output { status, stdout, stderr } = command.output().expect("could not start the sandboxed test");
     let (stdout, stderr) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
-    // A name that is not a test's would be no test at all, and a success.
+    // With a wrong test name, the child would run no test and still succeed.
     let ran = stdout.contains("1 passed");
-    assert!(status.success() && ran, "{test} in its cell: {status}\n{stdout}\n{stderr}");
+    assert!(status.success() && ran, "{test} failed in its sandbox: {status}\n{stdout}\n{stderr}");
     println!("{stdout}\n{stderr}");
     None
 }
 
-/// What this machine lacks for cells and volumes, found out by making one.
+/// Tries to create a sandbox with a volume, and returns the error if this machine can't.
 #[must_use]
 pub fn missing() -> Option<String> {
     const TRY: &str = "set -e; directory=$(mktemp -d); trap 'umount -l $directory; rmdir $directory' EXIT
@@ -113,18 +116,18 @@ pub fn missing() -> Option<String> {
     MISSING.get_or_init(check).clone()
 }
 
-/// Whatever ends the parent ends this process too, also while it is stopped.
+/// Makes the kernel kill this process when its parent exits, even while this process is stopped.
 ///
 /// # Errors
-/// When the system refuses.
+/// If the system call fails.
 pub fn die_with_parent() -> Result<()> {
     Ok(set_parent_process_death_signal(Some(Signal::KILL))?)
 }
 
-/// Runs a program to its end, and returns what it wrote.
+/// Runs a command to completion, and returns its standard output.
 ///
 /// # Errors
-/// When it can't be started or fails: with what it wrote to its standard error.
+/// If the command can't be started or fails. The error contains its standard error.
 pub fn run(command: &mut Command) -> Result<String> {
     let name = PathBuf::from(command.get_program());
     let output = command.output().with_context(|| format!("{} could not be started", name.display()))?;

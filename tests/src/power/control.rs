@@ -1,5 +1,5 @@
-//! The controls: files of lines, synced before each acknowledgement or not at all. They show that the method tells
-//! one from the other.
+//! The controls of the power-loss test: plain files that are either synced before each acknowledgement, or never.
+//! They prove that the simulation loses unsynced data and keeps synced data.
 
 use std::collections::HashSet;
 use std::fs::{self, File, OpenOptions};
@@ -14,27 +14,27 @@ use super::acks::{self, Acks};
 use super::read_back::Found;
 use crate::witness::Lines;
 
-/// Each has a file, and is a thread.
+/// Each task has its own thread and its own file.
 const TASKS: u32 = 4;
 
-/// Writes until it is killed.
+/// Appends numbered lines until the process is killed.
 ///
 /// # Errors
-/// When a file can't be written.
+/// If a file can't be written.
 pub fn write(directory: &Path, synced: bool, acknowledged: &Acks, acks: &Arc<Lines>) -> Result<()> {
     let mut threads = Vec::new();
     for number in 1..=TASKS {
         let task = format!("c{number}");
         let next = acknowledged.get(&task).copied().unwrap_or_default();
         let mut file = OpenOptions::new().create(true).append(true).open(directory.join(&task))?;
-        // What a power loss left of a line in flight must not run into the next one.
+        // Terminate any partial line that the previous power loss left.
         file.write_all(b"\n")?;
-        // The file itself is there whatever comes: only what is written to it is in question.
+        // Make the file itself durable, so that only its contents are tested.
         file.sync_all()?;
         File::open(directory)?.sync_all()?;
         let acks = Arc::clone(acks);
-        // Slow enough that the files stay small. Each waits for another time, and before its sync: so the sync of
-        // one comes, as a rule, while lines of others are in flight.
+        // The pause keeps the files small. It differs per task and comes before the sync, so that one task usually
+        // syncs while others have unsynced lines.
         let pause = Duration::from_micros(200) * number;
         threads.push(std::thread::spawn(move || -> Result<()> {
             for number in next.. {
@@ -54,17 +54,17 @@ pub fn write(directory: &Path, synced: bool, acknowledged: &Acks, acks: &Arc<Lin
     Ok(())
 }
 
-/// Reads back what is there.
+/// Compares the files with the acknowledged lines.
 ///
 /// # Errors
-/// When a file can't be read.
+/// If a file can't be read.
 pub fn read_back(directory: &Path, acknowledged: &Acks) -> Result<Found> {
     let mut found = Found { opened: true, ..Found::default() };
     for (task, count) in acknowledged {
         let file = directory.join(task);
         let text = if file.exists() { fs::read(&file)? } else { Vec::new() };
-        // Each line is judged by itself. One that was in flight can be half there, or zeros: ext4 writes the new
-        // length down with the sync of any other file, before the data. That takes nothing from the lines before.
+        // Check each line separately. A line that was in flight can be partial or all zeros, because the sync of any
+        // other file makes ext4 persist the new length before the data. Earlier lines are not affected.
         let present: HashSet<u64> = text
             .split_inclusive(|byte| *byte == b'\n')
             .filter_map(|line| std::str::from_utf8(line.strip_suffix(b"\n")?).ok()?.parse().ok())

@@ -1,7 +1,8 @@
-//! The power goes: a copy of what the device has at that moment.
+//! Simulates a power loss by copying the contents of a block device at one instant.
 //!
-//! The volume that is written to lies, as an image, in another one. That gives two devices, and two answers to
-//! the question of what a drive keeps of what it was sent and not told to flush. Real drives are in between.
+//! The image of the volume under test is stored in another volume. The two devices model the two extremes of what a
+//! drive keeps of writes that were not flushed: everything, or only what happened to be written back. Real drives are
+//! in between.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,34 +17,34 @@ use super::acks;
 use super::cell::run;
 use super::volume::Volume;
 
-/// In MiB. The outer one holds the inner one whole.
+/// The size of the inner volume, in MiB. Its image must fit into the outer volume.
 const INNER: u64 = 160;
 const OUTER: u64 = 224;
 
-/// What the drive keeps.
+/// Which writes survive the power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Keeps {
-    /// All that it had received: nothing was in a volatile cache. The writer is not stopped first, so that a sync
-    /// can be cut in two.
+    /// All writes that the drive has received, as if it had no volatile cache. The writer is not stopped first, so
+    /// the power loss can interrupt a sync.
     Received,
-    /// What it was told to flush, and what it happened to write back by itself.
+    /// Only writes that were flushed, or that the drive happened to write back.
     Flushed,
 }
 
-/// A volume in a volume.
+/// A simulated drive: a volume whose image is stored in another volume.
 #[derive(Debug)]
 pub struct Drive {
-    // Dropped in this order.
+    // The fields must be dropped in this order.
     inner: Volume,
     outer: Volume,
 }
 
 impl Drive {
-    /// A new drive in the directory `dir`: empty, or with what is in the image `from`.
+    /// Creates a drive in `dir`. It is empty, or a copy of the image `from`.
     ///
     /// # Errors
-    /// When it can't be made.
+    /// If the drive can't be created.
     pub fn make(dir: &Path, from: Option<&Path>) -> Result<Self> {
         fs::create_dir_all(dir)?;
         let outer = Volume::make(&dir.join("outer.img"), OUTER, &dir.join("outer"))?;
@@ -55,30 +56,30 @@ impl Drive {
             }
             None => Volume::make(&image, INNER, &path)?,
         };
-        // What was there before the writer came is there for good.
+        // Make the initial contents durable.
         run(Command::new("sync").arg("--file-system").arg(inner.path()))?;
         run(Command::new("sync").arg("--file-system").arg(outer.path()))?;
         Ok(Self { inner, outer })
     }
 
-    /// Where the writer writes.
+    /// Returns the mount point of the volume under test.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.inner.path()
     }
 
-    /// Cuts the power while `writer` writes, and returns what is left, mounted below the directory `dir`. The
-    /// writer is dead then, and in `acks` is what it had acknowledged before, and nothing else.
+    /// Simulates a power loss while `writer` is running, and mounts the surviving data under `dir`. It kills the
+    /// writer, and truncates the log `acks` to the operations that were acknowledged before the power loss.
     ///
     /// # Errors
-    /// When a program fails, or the writer has ended by itself.
+    /// If a command fails, or the writer has already exited.
     pub fn cut(self, keeps: Keeps, writer: &mut Child, acks: &Path, dir: &Path) -> Result<RecoveredDrive> {
         fs::create_dir_all(dir)?;
         let ended = writer.try_wait()?;
-        ensure!(ended.is_none(), "the writer ended by itself: {ended:?}");
+        ensure!(ended.is_none(), "the writer exited unexpectedly: {ended:?}");
         let (image, acknowledged) = match keeps {
             Keeps::Received => {
-                // First what was acknowledged: what is acknowledged after this need not be there.
+                // Read the log before copying. Operations that are acknowledged later need not be in the copy.
                 let acknowledged = acks::length(acks)?;
                 let image = dir.join("inner.img");
                 frozen_copy(&self.outer, self.inner.image(), &image)?;
@@ -106,26 +107,26 @@ impl Drive {
     }
 }
 
-/// What a power loss left.
+/// The contents of a drive after a power loss, mounted again.
 #[derive(Debug)]
 pub struct RecoveredDrive {
-    // Dropped in this order.
+    // The fields must be dropped in this order.
     inner: Volume,
     image: PathBuf,
     outer: Option<Volume>,
 }
 
 impl RecoveredDrive {
-    /// Where it is mounted.
+    /// Returns the mount point.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.inner.path()
     }
 
-    /// A new drive, in the directory `dir`, with what is there.
+    /// Copies the contents to a new drive in `dir`, for the next power loss.
     ///
     /// # Errors
-    /// When a program fails.
+    /// If a command fails.
     pub fn into_drive(self, dir: &Path) -> Result<Drive> {
         let Self { inner, image, outer } = self;
         inner.unmount()?;
@@ -139,17 +140,17 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     run(Command::new("cp").arg("--sparse=always").args([from, to])).map(drop)
 }
 
-/// Copies the inner image in one moment: while the outer file system is frozen, its device gets nothing, though
-/// the writer is in the middle of something.
+/// Copies the inner image atomically. While the outer file system is frozen, no write reaches the image, even if the
+/// writer is in the middle of an operation.
 fn frozen_copy(outer: &Volume, image: &Path, to: &Path) -> Result<()> {
-    // The shell is not killed with us: what is frozen must be thawed, or it stays for ever.
+    // The shell survives if this process is killed, so the file system is always thawed.
     const SCRIPT: &str =
         r#"fsfreeze -f "$0" && { cp --sparse=always "$1" "$2"; copied=$?; fsfreeze -u "$0"; exit $copied; }"#;
     run(Command::new("sh").args(["-c", SCRIPT]).args([outer.path(), image, to])).map(drop)
 }
 
-/// Copies the outer image while its device gets nothing, which its counters show: a copy that took in half of a
-/// write and all of a later one would be the loss of no drive.
+/// Copies the outer image, and retries until the device's counters show that nothing was written during the copy. A
+/// copy with half of one write and all of a later one would not match any real power loss.
 fn quiet_copy(outer: &Volume, to: &Path) -> Result<()> {
     const TRIES: usize = 200;
     for _ in 0..TRIES {
@@ -160,18 +161,18 @@ fn quiet_copy(outer: &Volume, to: &Path) -> Result<()> {
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    bail!("the device never stood still");
+    bail!("the device was never idle during a copy");
 }
 
-/// Stops the process, and waits until each of its threads stands still.
+/// Sends SIGSTOP to the process, and waits until all its threads have stopped.
 fn stop(process: &Child) -> Result<()> {
     const TRIES: usize = 5_000;
-    let pid = Pid::from_raw(i32::try_from(process.id())?).context("no process id")?;
+    let pid = Pid::from_raw(i32::try_from(process.id())?).context("invalid process ID")?;
     kill_process(pid, Signal::STOP)?;
     for _ in 0..TRIES {
         let mut stopped = true;
         for thread in fs::read_dir(format!("/proc/{}/task", process.id()))? {
-            // A thread can end meanwhile.
+            // The thread may have exited in the meantime.
             let stat = fs::read_to_string(thread?.path().join("stat")).unwrap_or_default();
             let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
             stopped &= matches!(state, None | Some('T'));
@@ -181,5 +182,5 @@ fn stop(process: &Child) -> Result<()> {
         }
         std::thread::sleep(Duration::from_millis(2));
     }
-    bail!("the writer does not stand still");
+    bail!("the writer did not stop after SIGSTOP");
 }

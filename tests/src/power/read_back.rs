@@ -1,4 +1,4 @@
-//! A fresh process opens what the power loss left, and reads back everything that was acknowledged.
+//! Opens the store after a power loss, and verifies every acknowledged operation.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -14,29 +14,29 @@ use super::control;
 use super::subject::{Embedded, Subject, key, request, result_of, with_store};
 use super::writer::{GROUP, member, tasks};
 
-/// What was found.
+/// The result of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
-    /// Whether it could be opened, and why not.
+    /// Whether the store could be opened.
     pub opened: bool,
-    /// See there. Always a typed error.
+    /// The kind and message of the `StoreError`, if the store could not be opened.
     pub error: Option<String>,
-    /// Keys that were acknowledged.
+    /// The number of acknowledged keys.
     pub acknowledged: u64,
-    /// Those of them that are not completed.
+    /// The number of acknowledged keys that are not completed.
     pub lost: u64,
-    /// Completed keys beyond what was acknowledged: they were in flight, and arrived.
+    /// The number of completed keys that were still in flight, and so not acknowledged.
     pub beyond: u64,
-    /// Handlers in flight that had started, by the notes that survived.
+    /// The number of keys in flight whose handler start was recorded.
     pub interrupted: u64,
-    /// Whatever must not be so.
+    /// A description of each inconsistency other than a lost key.
     pub wrong: Vec<String>,
 }
 
-/// Opens the subject in `directory` and holds it against what was acknowledged.
+/// Opens the subject in `directory`, and compares it with the log of acknowledged operations.
 ///
 /// # Errors
-/// When something else fails than the opening.
+/// If anything fails other than opening the store, which is reported in the result.
 pub fn read_back(subject: &Subject, directory: &Path, acks: &Path) -> Result<Found> {
     die_with_parent()?;
     let acknowledged = acks::read(acks)?;
@@ -56,22 +56,22 @@ fn keys(acknowledged: &Acks) -> u64 {
     acknowledged.iter().map(keys).sum()
 }
 
-/// How a key stands.
+/// The state of a key after the power loss.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum KeyState {
     Completed,
-    /// Its handler had started when the power went.
+    /// The handler had started, but has no outcome.
     Started,
     Absent,
 }
 
-/// One pass over the keys, in the order in which the writer makes them.
+/// Checks all keys, in the order in which the writer creates them.
 struct Verifier<S> {
     store: S,
     found: Found,
-    /// Records that are there, whatever their state.
+    /// The number of records that were found, in any state.
     records: u64,
-    /// Completed keys whose effects are in the inbox.
+    /// The IDs of the completed keys that must have an effect in the inbox.
     effects: Vec<String>,
 }
 
@@ -94,13 +94,13 @@ impl<S: Embedded> Verifier<S> {
         }
         if counted != verifier.records {
             let records = verifier.records;
-            verifier.violation(format!("{counted} keys are counted, and {records} are there"));
+            verifier.violation(format!("the store counts {counted} keys, but has {records}"));
         }
         if let Err(error) = verifier.inbox() {
-            verifier.violation(format!("the inbox: {error:#}"));
+            verifier.violation(format!("could not check the inbox: {error:#}"));
         }
         if let Err(error) = verifier.store.end().await {
-            verifier.violation(format!("closing: {error}"));
+            verifier.violation(format!("could not close the store: {error}"));
         }
         Ok(verifier.found)
     }
@@ -112,7 +112,7 @@ impl<S: Embedded> Verifier<S> {
         }
     }
 
-    /// Reads all that a task has acknowledged, and then what it had in flight.
+    /// Checks the acknowledged operations of a task, and then those that were in flight.
     async fn task(&mut self, task: &str, count: u64) -> Result<()> {
         let mut number = 0;
         while self.operation(task, number, number < count).await? || number < count {
@@ -121,7 +121,7 @@ impl<S: Embedded> Verifier<S> {
         Ok(())
     }
 
-    /// Says whether anything of it is there.
+    /// Checks one operation, and returns whether any of its keys has a record.
     async fn operation(&mut self, task: &str, number: u64, acknowledged: bool) -> Result<bool> {
         let in_group = task.starts_with('g');
         let ids = match in_group {
@@ -142,7 +142,7 @@ impl<S: Embedded> Verifier<S> {
             }
             let completed = key_state == KeyState::Completed;
             if completed && ended {
-                self.violation(format!("{id} is completed, and one before it in its group is not"));
+                self.violation(format!("{id} is completed, but an earlier key of its group is not"));
             }
             ended |= !completed;
             if completed && task.starts_with('i') {
@@ -163,19 +163,19 @@ impl<S: Embedded> Verifier<S> {
         };
         let Phase::Completed(outcome) = record.phase else { return Ok(KeyState::Started) };
         if outcome.result.bytes() != Some(&result_of(id)) {
-            self.violation(format!("{id} has another result"));
+            self.violation(format!("{id} has the wrong result"));
         }
-        // And this is what a consumer is told.
+        // A consumer that claims the key must get the same outcome.
         if acknowledged {
             let response = self.store.claim(request(id, None)?).await;
             if !matches!(&response, Ok(ClaimAnswer::Completed(again)) if *again == outcome) {
-                self.violation(format!("{id} is completed, and a claim of it is answered {response:?}"));
+                self.violation(format!("{id} is completed, but claiming it returns {response:?}"));
             }
         }
         Ok(KeyState::Completed)
     }
 
-    /// Effects and outcomes are the same, and so are the totals that were kept of them.
+    /// Checks that each outcome has exactly one effect and vice versa, and that the totals match the effects.
     fn inbox(&mut self) -> Result<()> {
         let (ledger, totals) = (self.store.entries("ledger")?, self.store.entries("totals")?);
         let mut rows: HashMap<String, usize> = HashMap::new();
@@ -184,18 +184,18 @@ impl<S: Embedded> Verifier<S> {
         }
         for id in std::mem::take(&mut self.effects) {
             if rows.remove(&id) != Some(1) {
-                self.violation(format!("{id} has an outcome, and not one effect"));
+                self.violation(format!("{id} has an outcome, but not exactly one effect"));
             }
         }
         for id in rows.into_keys() {
-            self.violation(format!("{id} has an effect and no outcome"));
+            self.violation(format!("{id} has an effect, but no outcome"));
         }
         let mut sum = 0;
         for (_, total) in totals {
             sum += std::str::from_utf8(&total)?.parse::<usize>()?;
         }
         if sum != ledger.len() {
-            self.violation(format!("{} effects, and the totals say {sum}", ledger.len()));
+            self.violation(format!("there are {} effects, but the totals add up to {sum}", ledger.len()));
         }
         Ok(())
     }

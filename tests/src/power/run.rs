@@ -1,4 +1,4 @@
-//! One power loss after the other, and what each cost.
+//! Repeats the cycle of writing, losing power and verifying, and builds the report.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,59 +17,59 @@ use super::read_back::Found;
 use super::subject::Subject;
 use crate::trial::wait_while;
 
-/// What is asked for.
+/// The settings of a power-loss run.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Who is tested.
+    /// The store or control under test.
     pub subject: Subject,
-    /// How many power losses.
+    /// The number of power losses.
     pub cycles: usize,
-    /// Of the random choices. When the power goes is not chosen by it alone.
+    /// The seed for the random choices. It does not make the timing reproducible.
     pub seed: u64,
-    /// Each comes while a new database is being made.
+    /// Whether every power loss happens during the creation of a new database.
     pub in_the_making: bool,
-    /// The program of the writer and the reader.
+    /// The path of the program that writes and verifies.
     pub program: PathBuf,
 }
 
 /// One power loss.
 #[derive(Clone, Debug, Serialize)]
 pub struct Cycle {
-    /// What the drive kept.
+    /// Which writes the drive kept.
     pub keeps: Keeps,
-    /// How many power losses the database had been through: 0 for a new one.
+    /// The number of earlier power losses of the same database.
     pub age: usize,
-    /// How many times the writer was killed before the power went.
+    /// How many times the writer was killed before the power loss.
     pub kills: usize,
-    /// What a fresh process found.
+    /// The result of the verification.
     pub found: Found,
 }
 
-/// All of them.
+/// The result of all power losses of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// Who was tested.
+    /// The name of the store or control under test.
     pub subject: String,
-    /// Of the random choices.
+    /// The seed for the random choices.
     pub seed: u64,
-    /// Keys that were acknowledged before the power losses. Those of a database that goes on count once.
+    /// The number of acknowledged keys. A key counts once, even if its database goes through several power losses.
     pub acknowledged: u64,
-    /// The keys among them that are lost, also with databases that do not open.
+    /// The number of acknowledged keys that were lost, including all keys of databases that could not be opened.
     pub lost: u64,
-    /// Databases that do not open.
+    /// The number of databases that could not be opened.
     pub not_opened: usize,
-    /// Power losses that lost something.
+    /// The number of power losses that lost data.
     pub losing: usize,
-    /// Keys in flight that arrived though they were not acknowledged.
+    /// The number of keys that were completed but not yet acknowledged.
     pub beyond: u64,
-    /// Whatever must not be so, beyond losses.
+    /// A description of each inconsistency other than a lost key.
     pub wrong: Vec<String>,
-    /// Each of them.
+    /// The details of each power loss.
     pub cycles: Vec<Cycle>,
 }
 
 impl Report {
-    /// Whether nothing was lost and nothing was wrong.
+    /// Returns whether nothing was lost and nothing was inconsistent.
     #[must_use]
     pub const fn is_whole(&self) -> bool {
         self.lost == 0 && self.not_opened == 0 && self.losing == 0 && self.wrong.is_empty()
@@ -91,13 +91,13 @@ impl Report {
     }
 }
 
-/// After how many power losses a new database is made.
+/// The number of power losses after which a database is replaced by a new one.
 const MAX_AGE: usize = 4;
 
-/// Cuts the power so many times.
+/// Simulates `settings.cycles` power losses.
 ///
 /// # Errors
-/// When something fails that is not the subject's keeping of what it acknowledged.
+/// If the simulation itself fails. Lost data is reported in the result.
 pub fn run(cell: &Cell, settings: &Settings) -> Result<Report> {
     let mut random = StdRng::seed_from_u64(settings.seed);
     let mut report = Report {
@@ -143,10 +143,10 @@ pub fn run(cell: &Cell, settings: &Settings) -> Result<Report> {
     Ok(report)
 }
 
-/// What is no longer needed of earlier power losses. The memory of the machine holds it.
+/// Removes the files of the previous cycle, because they occupy memory in the tmpfs.
 fn remove_older(cell: &Path, number: usize) -> Result<()> {
     if let Some(older) = number.checked_sub(1) {
-        fs::remove_dir_all(cell.join(format!("{older}"))).context("an older drive")?;
+        fs::remove_dir_all(cell.join(format!("{older}"))).context("could not remove the previous drive")?;
     }
     Ok(())
 }
@@ -158,8 +158,8 @@ struct WriterLauncher<'a> {
 }
 
 impl WriterLauncher<'_> {
-    /// Starts a writer, and returns at a random moment of its work: as a rule after a number of operations, and
-    /// with a new database sometimes while that is being made.
+    /// Starts a writer, and returns at a random moment. That is usually after some operations, but with a new
+    /// database it can be during the creation.
     fn start(&self, random: &mut StdRng, is_new: bool) -> Result<Writer> {
         const CREATION_TIME: Duration = Duration::from_millis(50);
         const OPERATION: Duration = Duration::from_millis(3);
@@ -167,26 +167,26 @@ impl WriterLauncher<'_> {
         let mut writer = Writer(program(self.settings, "write", self.drive.path(), self.acks).spawn()?);
         let is_store = matches!(self.settings.subject, Subject::Store(..));
         if is_store && (self.settings.in_the_making || is_new && random.random_ratio(1, 3)) {
-            // Either while its files are made, or when it has just been said that they are.
+            // Return either while the files are being created, or just after the store has marked them as complete.
             let during_creation = random.random();
             let store = self.drive.path().join("store");
             let made = || store.join("einmal.started").exists() && !store.join("einmal.creating").exists();
-            wait_while(&mut writer.0, "the first files", || {
+            wait_while(&mut writer.0, "the creation of the store", || {
                 Ok(if during_creation { store.exists() } else { made() })
             })?;
             let max_delay = if during_creation { CREATION_TIME } else { OPERATION };
             std::thread::sleep(random.random_range(Duration::ZERO..max_delay));
         } else {
-            // A line has about seven bytes.
+            // A line of the log has about seven bytes.
             let until = before + random.random_range(1..8_000);
-            wait_while(&mut writer.0, "an answer", || Ok(acks::length(self.acks)? >= until))?;
+            wait_while(&mut writer.0, "enough acknowledgements", || Ok(acks::length(self.acks)? >= until))?;
             std::thread::sleep(random.random_range(Duration::ZERO..OPERATION));
         }
         Ok(writer)
     }
 }
 
-/// Dropped, it is dead.
+/// The writer process. Dropping it kills the process.
 struct Writer(Child);
 
 impl Drop for Writer {
@@ -197,12 +197,13 @@ impl Drop for Writer {
 }
 
 fn read_back(settings: &Settings, directory: &Path, acks: &Path) -> Result<Found> {
-    let output = run_program(&mut program(settings, "read", directory, acks)).context("the reader")?;
+    let output =
+        run_program(&mut program(settings, "read", directory, acks)).context("the verification failed")?;
     Ok(serde_json::from_str(&output)?)
 }
 
-fn program(settings: &Settings, description: &str, directory: &Path, acks: &Path) -> Command {
+fn program(settings: &Settings, subcommand: &str, directory: &Path, acks: &Path) -> Command {
     let mut command = Command::new(&settings.program);
-    command.args([description, &settings.subject.name()]).args([directory, acks]).stdin(Stdio::null());
+    command.args([subcommand, &settings.subject.name()]).args([directory, acks]).stdin(Stdio::null());
     command
 }

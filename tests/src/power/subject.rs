@@ -1,4 +1,4 @@
-//! Who is tested: the embedded stores by durability class, and the two controls.
+//! The subjects of the power-loss tests: the embedded stores at each durability level, and the two controls.
 
 use std::path::Path;
 
@@ -11,19 +11,19 @@ use einmal::{
     TransactionalStore,
 };
 
-/// A way to keep what is acknowledged.
+/// A store or control under test.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// A store, by its name.
+    /// An embedded store, given by its name.
     Store(String, Durability),
-    /// A file that is written and synced before each acknowledgement. It must lose nothing.
+    /// A file that is synced before each acknowledgement. It must lose nothing.
     Synced,
-    /// A file that is written and not synced. It must be seen to lose, or the method would show nothing.
+    /// A file that is never synced. It must lose data, or the simulation proves nothing.
     Unsynced,
 }
 
 impl Subject {
-    /// Its name on a command line and in a report.
+    /// Returns the name that is used on the command line and in reports.
     #[must_use]
     pub fn name(&self) -> String {
         match self {
@@ -34,67 +34,67 @@ impl Subject {
         }
     }
 
-    /// The one with this name.
+    /// Parses a name such as `sled:fsync`.
     ///
     /// # Errors
-    /// When there is none.
+    /// If the name is unknown.
     pub fn parse(name: &str) -> Result<Self> {
         Ok(match name.split_once(':') {
             Some(("control", "synced")) => Self::Synced,
             Some(("control", "unsynced")) => Self::Unsynced,
             Some((store, "fsync")) => Self::Store(store.to_owned(), Durability::Fsync),
             Some((store, "flush")) => Self::Store(store.to_owned(), Durability::Flush),
-            _ => bail!("there is no subject {name}"),
+            _ => bail!("unknown subject {name}"),
         })
     }
 
-    /// Whether what it acknowledges must survive.
+    /// Returns whether acknowledged writes must survive a power loss.
     #[must_use]
     pub fn is_durable(&self) -> bool {
         matches!(self, Self::Synced | Self::Store(_, Durability::Fsync))
     }
 }
 
-/// What the embedded stores have in common beyond their contract.
+/// A common interface for the parts of the embedded stores that `TransactionalStore` does not cover.
 #[async_trait]
 pub trait Embedded: TransactionalStore + Clone + Sized {
-    /// Its name in a [`Subject`].
+    /// The store's name in a [`Subject`].
     const NAME: &'static str;
 
     /// Opens the store in a directory.
     ///
     /// # Errors
-    /// As the store says.
+    /// If the store fails.
     async fn open_in(directory: &Path, durability: Durability) -> Result<Self, StoreError>;
 
-    /// Gives the directory back.
+    /// Closes the store, and releases its directory.
     ///
     /// # Errors
-    /// As the store says.
+    /// If the store fails.
     async fn end(&self) -> Result<(), StoreError>;
 
     /// Appends a value to a tree.
     ///
     /// # Errors
-    /// As the store says.
+    /// If the store fails.
     fn append(tx: &mut Self::Tx, tree: &str, value: &str) -> Result<(), StoreError>;
 
-    /// Reads a value of a tree.
+    /// Reads a value from a tree.
     ///
     /// # Errors
-    /// As the store says.
+    /// If the store fails.
     fn value(tx: &mut Self::Tx, tree: &str, key: &str) -> Result<Option<Bytes>, StoreError>;
 
-    /// Writes a value of a tree.
+    /// Writes a value to a tree.
     ///
     /// # Errors
-    /// As the store says.
+    /// If the store fails.
     fn put(tx: &mut Self::Tx, tree: &str, key: &str, value: &str) -> Result<(), StoreError>;
 
-    /// All entries of a tree.
+    /// Returns all entries of a tree.
     ///
     /// # Errors
-    /// As the store says.
+    /// If the store fails.
     fn entries(&self, tree: &str) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 }
 
@@ -105,7 +105,7 @@ macro_rules! embedded {
             const NAME: &'static str = $name;
 
             async fn open_in(directory: &Path, durability: Durability) -> Result<Self, StoreError> {
-                // Small, so that the database is written to in every cycle.
+                // A small write-ahead log ensures that every cycle also writes to the database.
                 let config = <$config>::builder(directory).durability(durability).log_bytes(64 << 10).build();
                 let misuse = |error: einmal::InvalidSetting| {
                     StoreError::new(einmal::StoreErrorKind::Misuse, error.to_string())
@@ -148,7 +148,7 @@ embedded! {
     "fjall": FjallStore, FjallConfig;
 }
 
-/// Does `$body` with the store of this name as `$store`.
+/// Evaluates `$body` with `$store` as an alias for the store type named `$name`.
 macro_rules! with_store {
     ($name:expr, $store:ident => $body:expr) => {
         match $name {
@@ -160,31 +160,31 @@ macro_rules! with_store {
                 type $store = einmal::FjallStore;
                 $body
             }
-            other => anyhow::bail!("there is no store {other}"),
+            other => anyhow::bail!("unknown store {other}"),
         }
     };
 }
 pub(crate) use with_store;
 
-/// The key of a message.
+/// Returns the key of a message ID.
 ///
 /// # Errors
-/// When the id is none.
+/// If the ID is invalid.
 pub fn key(id: &str) -> Result<DedupKey> {
     Ok(DedupKey::new(Scope::new("power")?, MessageId::new(id)?))
 }
 
-/// Asks for a key, for a handler that starts at once.
+/// Builds a claim request for a handler that starts immediately.
 ///
 /// # Errors
-/// When the id is none.
+/// If the ID is invalid.
 pub fn request(id: &str, group: Option<u32>) -> Result<ClaimRequest> {
     const LONG: std::time::Duration = std::time::Duration::from_secs(3_600);
     let rules = Rules {
         lease: LONG,
         retention: LONG,
         max_failures: u32::MAX,
-        // However often its process dies, a message of these tests is run again.
+        // A message must run again however often its process is killed.
         max_crashes: u32::MAX,
         max_delay: LONG,
         max_result: usize::MAX,
@@ -192,7 +192,7 @@ pub fn request(id: &str, group: Option<u32>) -> Result<ClaimRequest> {
     Ok(ClaimRequest { key: key(id)?, token: Token::random(), fingerprint: None, rules, started: true, group })
 }
 
-/// The result of an operation, from its id: of lengths from nothing to some hundred bytes.
+/// Derives an operation's result from its ID. The length varies from zero to a few hundred bytes.
 #[must_use]
 pub fn result_of(id: &str) -> Bytes {
     let length: usize = id.bytes().map(usize::from).sum();

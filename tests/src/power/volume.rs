@@ -1,4 +1,4 @@
-//! ext4 in an image file, on a loop device.
+//! An ext4 file system in an image file, mounted through a loop device.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 
 use super::cell::run;
 
-/// A mounted file system. Dropped, it is unmounted, and its device is free.
+/// A mounted file system. Dropping it unmounts it and frees the loop device.
 #[derive(Debug)]
 pub struct Volume {
     image: PathBuf,
@@ -19,94 +19,94 @@ pub struct Volume {
     mounted: bool,
 }
 
-/// What the system counts a disk's size in.
+/// The unit in which the kernel measures disk sizes, in bytes.
 const SECTOR: u64 = 512;
 
 fn name(device: &Path) -> Result<&str> {
-    device.file_name().and_then(|name| name.to_str()).context("a device without a name")
+    device.file_name().and_then(|name| name.to_str()).context("the device path has no name")
 }
 
 impl Volume {
-    /// Makes an image of so many MiB and mounts it at `path`, a directory that is made if need be.
+    /// Creates and formats an image of `mebibytes` MiB, and mounts it at `path`, which is created if necessary.
     ///
     /// # Errors
-    /// When a program fails.
+    /// If a command fails.
     pub fn make(image: &Path, mebibytes: u64, path: &Path) -> Result<Self> {
         fs::File::create(image)?.set_len(mebibytes << 20)?;
         run(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(image))?;
         Self::open(image, path)
     }
 
-    /// Mounts what is in an image. What its journal holds is replayed first.
+    /// Mounts an existing image, which replays its journal.
     ///
     /// # Errors
-    /// When a program fails: so also when what is there is no file system that can be mounted.
+    /// If a command fails, for example because the image has no mountable file system.
     pub fn open(image: &Path, path: &Path) -> Result<Self> {
         fs::create_dir_all(path)?;
-        // Through the page cache of the file system that the image is in: what is flushed goes on to its device,
-        // and the rest is as in the memory of a drive.
+        // Without direct I/O, the page cache of the underlying file system acts as the drive's volatile cache: only
+        // flushed writes are sure to reach the underlying device.
         let mut attach = Command::new("losetup");
         attach.args(["--find", "--show", "--direct-io=off", "--partscan"]).arg(image);
         let disk = PathBuf::from(run(&mut attach)?);
         let mounted = Self::mount(&disk, image, path);
-        // Detached while it is in use, it goes with the mount, whatever ends that.
+        // A loop device that is detached while in use is freed as soon as it is unmounted, for whatever reason.
         run(Command::new("losetup").arg("--detach").arg(&disk))?;
         mounted
     }
 
-    /// Mounts the one partition of the disk, which is all of it: a partition's size can be changed while it is in
-    /// use.
+    /// Creates and mounts a partition that spans the whole disk. Unlike the disk, a partition can be resized while it
+    /// is in use.
     fn mount(disk: &Path, image: &Path, path: &Path) -> Result<Self> {
         let sectors = fs::metadata(image)?.len() / SECTOR;
         run(Command::new("addpart").arg(disk).args(["1", "0", &sectors.to_string()]))?;
         let device = PathBuf::from(format!("{}p1", disk.display()));
-        // A file system that has met an error takes no more writes: that is how disks fail in the field.
+        // As on production systems, the file system becomes read-only after an error.
         let mut mount = Command::new("mount");
         run(mount.args(["-o", "noatime,errors=remount-ro"]).args([&device, path]))?;
         let disk = disk.to_owned();
         Ok(Self { image: image.to_owned(), path: path.to_owned(), disk, device, mounted: true })
     }
 
-    /// From now on every read and write of what is not at the very beginning is an I/O error.
+    /// Shrinks the partition, so that every access beyond its first sectors fails with an I/O error.
     ///
     /// # Errors
-    /// When a program fails.
+    /// If a command fails.
     pub fn break_device(&self) -> Result<()> {
         run(Command::new("resizepart").arg(&self.disk).args(["1", "8"])).map(drop)
     }
 
-    /// The file system meets an error of its own, and takes no more writes.
+    /// Triggers an internal ext4 error, which makes the file system read-only.
     ///
-    /// It is frozen meanwhile, so that no sync is on its way then: measured on Linux 6.18, ext4 can answer a sync
-    /// that is under way when such an error aborts its journal with success, though what it was to write is lost.
-    /// A bare loop of writes and `fdatasync` meets that too.
+    /// The file system is frozen during this, so that no sync is in flight. On Linux 6.18, ext4 can report success
+    /// for a sync that is in flight when such an error aborts the journal, although the data is lost. A plain loop of
+    /// writes and `fdatasync` reproduces that.
     ///
     /// # Errors
-    /// When it can't be told to.
+    /// If the error can't be triggered.
     pub fn make_read_only(&self) -> Result<()> {
-        // The shell is not killed with us: what is frozen must be thawed.
+        // The shell survives if this process is killed, so the file system is always thawed.
         const SCRIPT: &str =
             r#"fsfreeze -f "$0" && { echo "by a test" > "$1"; told=$?; fsfreeze -u "$0"; exit $told; }"#;
         let error = format!("/sys/fs/ext4/{}/trigger_fs_error", name(&self.device)?);
         run(Command::new("sh").args(["-c", SCRIPT]).arg(&self.path).arg(error)).map(drop)
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Its image.
+    /// Returns the path of the image file.
     #[must_use]
     pub fn image(&self) -> &Path {
         &self.image
     }
 
-    /// How many writes and flushes the device has done, and how many requests are on their way.
+    /// Returns the device's write and flush counters, and the number of requests in flight.
     ///
     /// # Errors
-    /// When the system does not tell.
+    /// If the counters can't be read.
     pub fn received(&self) -> Result<(Vec<u64>, u64)> {
         let text = fs::read_to_string(format!("/sys/block/{}/stat", name(&self.disk)?))?;
         let numbers: Vec<u64> = text.split_whitespace().map(str::parse).collect::<Result<_, _>>()?;
@@ -115,10 +115,10 @@ impl Volume {
         Ok((vec![field(4), field(6), field(15)], field(8)))
     }
 
-    /// Unmounts it.
+    /// Unmounts the file system.
     ///
     /// # Errors
-    /// When it stays in use.
+    /// If it is still in use after several retries.
     pub fn unmount(mut self) -> Result<()> {
         self.try_unmount()
     }
@@ -131,7 +131,7 @@ impl Volume {
         let mut tries = 0;
         loop {
             match run(Command::new("umount").arg(&self.path)) {
-                // Who has just been killed, or detached, may not have let go yet.
+                // A process that was just killed, or a loop device that was just detached, may still be using it.
                 Err(_) if tries < TRIES => tries += 1,
                 unmounted => return unmounted.map(drop),
             }

@@ -1,5 +1,5 @@
-//! The process whose power is cut: it does one operation after the other, and acknowledges each when the store has
-//! answered.
+//! The process that writes to the store until the power is lost. It logs each operation after the store has confirmed
+//! it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,20 +15,20 @@ use super::control;
 use super::subject::{Embedded, Subject, request, result_of, with_store};
 use crate::witness::Lines;
 
-/// The tasks of a writer. What they do is in the first letter of their names: outcomes one by one, outcomes with
-/// effects in the inbox, and outcomes in ordered groups.
+/// Returns the names of the writer's tasks. The first character selects the workload: `s` for single outcomes, `i`
+/// for outcomes with inbox effects, and `g` for ordered groups.
 pub fn tasks() -> impl Iterator<Item = String> {
     const EACH: usize = 5;
     ['s', 'i', 'g'].into_iter().flat_map(|kind| (0..EACH).map(move |number| format!("{kind}{number}")))
 }
 
-/// Keys of one ordered group.
+/// The number of keys in an ordered group.
 pub const GROUP: u64 = 8;
 
-/// Writes until it is killed.
+/// Writes until the process is killed.
 ///
 /// # Errors
-/// When the subject fails.
+/// If the subject returns an error.
 pub fn write(subject: &Subject, directory: &Path, acks: &Path) -> Result<()> {
     die_with_parent()?;
     let acknowledged = acks::read(acks)?;
@@ -53,11 +53,11 @@ async fn work<S: Embedded>(
     acks: &Arc<Lines>,
 ) -> Result<()> {
     let store = S::open_in(&directory.join("store"), durability).await?;
-    // They end only when something fails.
+    // A task ends only if it fails.
     load(&store, acknowledged, acks).join_next().await.context("no tasks")??
 }
 
-/// Starts the tasks, each from where it was.
+/// Spawns all tasks. Each continues after its last acknowledged operation.
 pub fn load<S: Embedded>(store: &S, acknowledged: &Acks, acks: &Arc<Lines>) -> JoinSet<Result<()>> {
     let mut load = JoinSet::new();
     for name in tasks() {
@@ -79,7 +79,7 @@ async fn repeat<S: Embedded>(store: S, task: String, next: u64, acks: Arc<Lines>
     Ok(())
 }
 
-/// `None` when it was done before, and the death that came then kept us from acknowledging it.
+/// Returns the claim, or `None` if an earlier process completed the key but was killed before it logged that.
 fn acquired(response: ClaimAnswer) -> Result<Option<Claim>> {
     match response {
         ClaimAnswer::Acquired(claim) => Ok(Some(claim)),
@@ -95,7 +95,7 @@ async fn single<S: DedupStore>(store: &S, id: &str) -> Result<()> {
     Ok(())
 }
 
-/// A row and a total, with the outcome.
+/// Appends a row and updates a total, in the same transaction as the outcome.
 async fn inbox<S: Embedded>(store: &S, task: &str, id: &str) -> Result<()> {
     let Some(claim) = acquired(store.claim(request(id, None)?).await?)? else { return Ok(()) };
     let mut tx = store.begin(&claim).await?;
@@ -110,7 +110,7 @@ async fn inbox<S: Embedded>(store: &S, task: &str, id: &str) -> Result<()> {
     Ok(())
 }
 
-/// The id of a key of an ordered group.
+/// Returns the message ID of one key in an ordered group.
 #[must_use]
 pub fn member(task: &str, number: u64, index: u64) -> String {
     format!("{task}-{number}-{index}")

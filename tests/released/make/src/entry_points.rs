@@ -1,4 +1,5 @@
-//! A service that has something done once in each way that there is. Whoever has done it before answers the same.
+//! Sends one operation through each of Einmal's entry points: `run`, `process`, the HTTP layer and the webhook
+//! receiver. A second call on the same store must replay the same responses.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use http_body_util::{BodyExt, Full};
 use tokio_util::sync::CancellationToken;
 use tower::{Layer, ServiceExt};
 
-/// What each way answers, and how many effects there were.
+/// Returns the response of each entry point, and the number of effects that happened.
 pub async fn call_all<S: DedupStore + Clone>(store: &S) -> Result<(Vec<String>, usize)> {
     let effects = Arc::new(AtomicUsize::new(0));
     let responses = vec![
@@ -82,7 +83,8 @@ async fn layer<S: DedupStore + Clone>(store: &S, effects: &Arc<AtomicUsize>) -> 
     let response = layer.layer(pay).oneshot(request.body(Full::new(Bytes::from_static(b"100")))?).await?;
     let (parts, body) = response.into_parts();
     let headers = ["location", "content-type"].map(|name| parts.headers.get(name).cloned());
-    let body = body.collect().await.map_err(|_| anyhow::anyhow!("the body broke off"))?.to_bytes();
+    let body =
+        body.collect().await.map_err(|_| anyhow::anyhow!("could not read the response body"))?.to_bytes();
     Ok(format!("{} {headers:?} {}", parts.status, String::from_utf8_lossy(&body)))
 }
 

@@ -1,4 +1,6 @@
-//! The key and the fingerprint of one message of each kind, and what is made of them.
+//! Computes the key and the fingerprint of one message of each kind, and the IDs that are derived from keys.
+//!
+//! The names of the cases are stored in `ids.txt`, so they must not change.
 
 use std::fmt::Write;
 use std::pin::Pin;
@@ -22,7 +24,7 @@ use tower::{Layer, ServiceExt};
 
 use crate::recording_store::RecordingStore;
 
-/// One line each: name, encoded key, version and digest of the fingerprint.
+/// Returns one line per message, with the case's name, the encoded key, and the fingerprint's version and digest.
 pub async fn compute() -> Result<String> {
     let mut lines = String::new();
     for (name, identify, fingerprint, delivery) in deliveries() {
@@ -78,20 +80,25 @@ fn append_claims(lines: &mut String, name: &str, store: &RecordingStore<MemorySt
     let claims = store.take();
     anyhow::ensure!(!claims.is_empty(), "{name}: nothing was claimed");
     for (key, fingerprint) in claims {
-        writeln!(lines, "{name}\t{}\t{}", key.encode().escape_ascii(), fingerprint.map_or(Ok("-".into()), format_fingerprint)?)?;
+        writeln!(
+            lines,
+            "{name}\t{}\t{}",
+            key.encode().escape_ascii(),
+            fingerprint.map_or(Ok("-".into()), format_fingerprint)?
+        )?;
     }
     Ok(())
 }
 
 fn format_fingerprint(fingerprint: Fingerprint) -> Result<String> {
     let fingerprint = serde_json::to_value(fingerprint)?;
-    let digest = fingerprint["digest"].as_array().context("a fingerprint has a digest")?;
+    let digest = fingerprint["digest"].as_array().context("the fingerprint has no digest")?;
     let digest: String =
         digest.iter().map(|byte| format!("{:02x}", byte.as_u64().unwrap_or_default())).collect();
     Ok(format!("v{} {digest}", fingerprint["version"]))
 }
 
-/// The keys for others, and the ids of dead letters.
+/// Appends downstream keys and dead-letter IDs.
 fn append_derived_ids(lines: &mut String) -> Result<()> {
     let key = DedupKey::new(Scope::new("Käufe")?, MessageId::new("№ 1")?);
     writeln!(lines, "downstream key\t{}", key.downstream_key("bank", 64)?)?;
@@ -229,9 +236,10 @@ fn deliveries() -> Vec<(&'static str, Identify, FingerprintPolicy, Delivery)> {
     ]
 }
 
-type SignedWebhook = (&'static str, Provider, u64, &'static str, Vec<(&'static str, &'static str)>, &'static str);
+type SignedWebhook =
+    (&'static str, Provider, u64, &'static str, Vec<(&'static str, &'static str)>, &'static str);
 
-/// As their senders sign them.
+/// Returns a webhook for each provider, signed as that provider signs it.
 fn webhooks() -> Result<Vec<SignedWebhook>> {
     let secret = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD";
     let user = r#"{"email":"test@example.com","username":"test_user"}"#;
@@ -364,7 +372,7 @@ fn webhooks() -> Result<Vec<SignedWebhook>> {
     ])
 }
 
-/// Stands still at this second.
+/// A clock that is fixed at this Unix time, in seconds.
 #[derive(Debug)]
 struct FixedClock(u64);
 

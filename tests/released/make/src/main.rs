@@ -1,4 +1,4 @@
-//! Makes the stores and the table that ../data holds, with the code that it is built with. `make.sh` calls it.
+//! Generates the stores and `ids.txt` in `../data`, using the release that it is built against. `make.sh` runs it.
 
 mod ids;
 mod recording_store;
@@ -35,13 +35,14 @@ async fn main() -> Result<()> {
             let to = std::fs::File::create(to)?;
             SledStore::export(&EmbeddedConfig::new(from)?, to).map(drop)?;
         }
-        _ => anyhow::bail!("see make.sh"),
+        _ => anyhow::bail!("invalid arguments; see make.sh for the usage"),
     }
-    // As if it were killed: nothing is closed.
+    // Exit without closing anything, as if the process were killed.
     std::process::exit(0)
 }
 
-/// One half has come to the database, and the other is still in the log before it.
+/// Fills an embedded store, so that half of the records are in the database and half are still in the write-ahead
+/// log.
 async fn embedded<E: Engine>(directory: &Path) -> Result<()> {
     let config = || EmbeddedConfig::<E>::builder(directory.join("store")).log_bytes(64 << 10).cache_bytes(1 << 20).build();
     let store = RecordingStore::new(EmbeddedStore::<E>::open(config()?).await?);
@@ -62,7 +63,7 @@ async fn embedded<E: Engine>(directory: &Path) -> Result<()> {
     unfinished::leave(&store.store, directory).await?;
     keys.extend(store.take());
     write(&store, keys, directory).await?;
-    // For what is moved meanwhile.
+    // Let the store finish any move from the write-ahead log to the database.
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     std::mem::forget(store);
     Ok(())
@@ -82,7 +83,7 @@ async fn postgres(directory: &Path) -> Result<()> {
     })
     .await?;
     call_all_twice(&store).await?;
-    // What a running worker and its operators ask besides, for the list of its statements.
+    // Make the remaining calls of workers and operators, so that `statements.sql` includes their statements.
     let absent = DedupKey::new(Scope::new("nobody")?, MessageId::new("nothing")?);
     store.forget(&absent).await?;
     store.force(&absent, recording_store::CENTURY).await?;
@@ -132,8 +133,9 @@ async fn in_tx<S: TransactionalStore>(store: &S, write: impl AsyncFnOnce(&mut S:
     Ok(())
 }
 
-/// The records as they are read now: one line each, scope, id and record. An embedded store forgets a claim whose handler
-/// has not started when it is closed. `other-keys.txt` counts the keys of the unfinished work.
+/// Writes `records.jsonl`, with the scope, ID and current record of each key, and `other-keys.txt`, with the number
+/// of keys that belong to the unfinished work. An embedded store will drop the claims whose handlers have not
+/// started.
 async fn write<S: DedupStore>(
     store: &S,
     keys: Vec<(DedupKey, Option<einmal::Fingerprint>)>,

@@ -1,4 +1,4 @@
-//! A store around another, as a user could write one: it notes what is asked for, and keeps it for a century.
+//! A store wrapper, written as a user would write one. It records every claim, and sets the retention to a century.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -25,7 +25,7 @@ impl<S> RecordingStore<S> {
         Self { store, claims: Arc::default() }
     }
 
-    /// What was claimed since this was last asked.
+    /// Returns the keys and fingerprints that were claimed since the last call.
     pub fn take(&self) -> Vec<(DedupKey, Option<Fingerprint>)> {
         std::mem::take(&mut *self.claims.lock().unwrap_or_else(PoisonError::into_inner))
     }

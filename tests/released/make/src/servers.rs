@@ -1,4 +1,4 @@
-//! Servers of the generator's own, and their dumps.
+//! Starts the generator's PostgreSQL and Redis servers, and dumps their data.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use einmal_services::postgres::Cluster;
 use einmal_services::redis::{Flavour, Server};
 
-/// The server logs every statement as JSON.
+/// Starts a server that logs every statement as JSON.
 pub fn start_postgres(folder: &Path) -> Result<Cluster> {
     let server = Cluster::make(folder)?.context("PostgreSQL is not installed: run `cargo xtask setup`")?;
     server.start(&[

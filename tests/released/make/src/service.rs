@@ -1,4 +1,5 @@
-//! The service whose work is left unfinished. The release runs it to write the data, and the tests run it to finish the work.
+//! The example service whose work is left unfinished. The release runs it to write the data, and the tests run it to
+//! finish the work.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,7 +22,7 @@ use tower::{Layer, ServiceExt};
 /// The longest retention and the longest delay that Einmal accepts.
 pub const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// What handlers and destinations have done, in order.
+/// The effects of handlers and destinations, in order.
 #[derive(Clone, Debug, Default)]
 pub struct Effects(Arc<Mutex<Vec<String>>>);
 
@@ -46,7 +47,7 @@ pub fn delivery(topic: &str, offset: i64, id: &str) -> Delivery {
         .with_headers(vec![("message-id".into(), Some(id.to_owned().into())), ("empty".into(), None)])
 }
 
-/// The consumer `payments`, which stores its dead letters.
+/// Builds the consumer `payments`, which keeps its dead letters in the store.
 pub fn payments<S: DedupStore, H: Handler>(store: S, handler: H) -> Result<Idempotent<S, H>> {
     let settings = Settings::new(Scope::new("payments")?).policy(policy()?).keep_letters();
     Ok(Idempotent::new(store, handler, settings)?)
@@ -69,7 +70,7 @@ pub fn payments_worker(store: impl DedupStore, handler: impl Handler) -> Result<
 
 type Routes = BoxCloneService<Request<Full<Bytes>>, Response<Full<Bytes>>, Infallible>;
 
-/// The route `/exports`, which responds with 202 and leaves the request to a worker.
+/// Builds the route `/exports`, which responds with 202 and leaves the request to a worker.
 pub fn exports(store: impl DedupStore, effects: &Effects) -> Result<einmal_http::Accepting<Routes>> {
     let effects = effects.clone();
     let export = tower::service_fn(move |request: Request<Body<Full<Bytes>>>| {
@@ -103,7 +104,7 @@ pub async fn request_export(routes: &Routes) -> Result<Response<Full<Bytes>>> {
     Ok(routes.clone().oneshot(request.body(Full::new(Bytes::from_static(b"a;b")))?).await?)
 }
 
-/// Everything that a destination can read of an outbox message. The line starts with the payload.
+/// Formats everything that a destination can read from an outbox message. The line starts with the payload.
 pub fn describe_message(message: &Outgoing) -> String {
     let payload = message.payload().map_or("tombstone".into(), |payload| String::from_utf8_lossy(payload));
     let (headers, event) = (message.headers().collect::<Vec<_>>(), message.cloud_event());
@@ -111,12 +112,16 @@ pub fn describe_message(message: &Outgoing) -> String {
     format!("{payload}: {} {:?} {routing:?} {headers:?} {event:?}", message.id(), message.content_type())
 }
 
-/// What an operator sees in the store, except for ages and leases, which change with time.
+/// Formats what an operator sees in the store, except for ages and leases, which change with time. The tests compare
+/// this text with the release's `queues.txt`, so the format must not change.
 pub async fn inspect<S: DedupStore + Clone>(store: &S) -> Result<String> {
     let (operator, queue) = (Operator::new(store.clone()), store.queue().context("the store has no queue")?);
     let mut lines = Vec::new();
     for stats in operator.overview().await?.queues {
-        lines.push(format!("queue {}: {} waiting, dead letters {:?}", stats.name, stats.waiting, stats.dead_letters));
+        lines.push(format!(
+            "queue {}: {} waiting, dead letters {:?}",
+            stats.name, stats.waiting, stats.dead_letters
+        ));
     }
     for which in [Which::Waiting, Which::Dead] {
         for entry in queue.list(&QueueName::new("invoices")?, which, None, 100).await?.entries {
@@ -127,8 +132,12 @@ pub async fn inspect<S: DedupStore + Clone>(store: &S) -> Result<String> {
     }
     for archived in [false, true] {
         for dead_letter in operator.letters(&Filter { archived, ..Filter::default() }, 100).await? {
-            let (key, reason) = (dead_letter.key.map(|key| key.to_string()), (dead_letter.reason, dead_letter.error));
-            let content = dead_letter.delivery.as_ref().map(|delivery| (delivery.payload(), delivery.key(), delivery.headers()));
+            let (key, reason) =
+                (dead_letter.key.map(|key| key.to_string()), (dead_letter.reason, dead_letter.error));
+            let content = dead_letter
+                .delivery
+                .as_ref()
+                .map(|delivery| (delivery.payload(), delivery.key(), delivery.headers()));
             let location = (dead_letter.queue, dead_letter.position, dead_letter.is_archived);
             lines.push(format!("dead letter {key:?} {} {reason:?} {location:?} {content:?}", dead_letter.id));
         }
@@ -148,7 +157,7 @@ pub async fn inspect<S: DedupStore + Clone>(store: &S) -> Result<String> {
     Ok(lines.join("\n") + "\n")
 }
 
-/// Polls until `condition` holds.
+/// Polls until `condition` holds. This can't use `einmal_services::wait`, which the released commits don't have.
 pub async fn until(description: &str, mut condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
     let poll = async {
         while !condition().await? {

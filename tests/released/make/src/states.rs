@@ -1,4 +1,4 @@
-//! Brings keys into every state that a record can have.
+//! Writes a key in every state that a record can have.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use einmal::{DedupKey, DedupStore, DedupStoreExt, FailReason, Fingerprint, Messa
 
 use crate::recording_store::CENTURY;
 
-/// As short as it can be, for claims that are to lapse.
+/// The shortest possible lease, for claims that must expire.
 const SHORT_LEASE: Duration = Duration::from_millis(1);
 const LEASE: Duration = Duration::from_secs(30);
 
@@ -18,7 +18,7 @@ struct StateWriter<'a, S> {
     scope: &'a str,
 }
 
-/// All states, in this scope.
+/// Writes keys in all states to `scope`.
 pub async fn fill<S: DedupStore>(store: &S, scope: &str) -> Result<()> {
     let writer = StateWriter { store, scope };
     writer.completed().await?;
@@ -53,16 +53,16 @@ impl<S: DedupStore> StateWriter<'_, S> {
         };
         match self.store.claim(request).await? {
             ClaimAnswer::Acquired(claim) => Ok(claim),
-            other => anyhow::bail!("{id} was answered {other:?}"),
+            other => anyhow::bail!("claiming {id} returned {other:?}"),
         }
     }
 
-    /// Claimed, and its handler started.
+    /// Claims a key, and marks its handler as started.
     async fn run(&self, id: &str) -> Result<Claim> {
         self.claim(id, Some(Fingerprint::raw(Some(id.as_bytes()))), LEASE, true).await
     }
 
-    /// Cut off: the next claim is told of an interruption.
+    /// Lets a started claim expire, so that the next claim counts an interruption.
     async fn interrupt(&self, id: &str) -> Result<()> {
         self.claim(id, Some(Fingerprint::raw(Some(id.as_bytes()))), SHORT_LEASE, true).await?;
         tokio::time::sleep(SHORT_LEASE * 20).await;
@@ -116,7 +116,7 @@ impl<S: DedupStore> StateWriter<'_, S> {
             let claim = self.run(&format!("owed: {code}")).await?;
             ensure_applied(self.store.fail(&claim, Failing::ForGood(reason.clone())).await?)?;
             ensure_applied(self.store.release(&claim, Duration::ZERO).await?)?;
-            // Its holder is about to publish it.
+            // The owner of this claim is about to publish the dead letter.
             let claim = self.run(&format!("owed: {code}, held")).await?;
             ensure_applied(self.store.fail(&claim, Failing::ForGood(reason)).await?)?;
         }
@@ -142,7 +142,7 @@ impl<S: DedupStore> StateWriter<'_, S> {
         self.run("claimed: started").await?;
         self.retry("claimed: started again", Duration::ZERO).await?;
         self.run("claimed: started again").await?;
-        // On a server the holder has it still.
+        // On a shared store, this claim is still live when the tests run.
         self.claim("claimed: for a century", None, CENTURY, true).await?;
         Ok(())
     }

@@ -20,10 +20,11 @@ use tower::ServiceExt;
 
 use crate::service::{self, Effects, TEN_YEARS, policy, until};
 
-/// Long enough to be pending when the data is written, and over when a test runs.
+/// A delay that is still pending when the data is written, and has passed when a test runs.
 const SOON: Duration = Duration::from_secs(30);
 
-/// Workers that are in the middle of a handler keep running, so that the data is what a killed process leaves.
+/// Leaves jobs, accepted requests and dead letters. Workers that are inside a handler keep running, so that the data
+/// looks as if the process had been killed.
 pub async fn leave<S: DedupStore + Clone>(store: &S, directory: &Path) -> Result<()> {
     jobs(store).await?;
     interrupted_job(store).await?;
@@ -45,7 +46,7 @@ impl Destination for Refusing {
     }
 }
 
-/// Waiting, delayed, blocked and dead-lettered outbox messages.
+/// Leaves waiting, delayed, blocked and dead-lettered outbox messages.
 pub async fn outbox<S: DedupStore + Clone>(store: &S) -> Result<()> {
     let message = |payload: &'static str| Message::to("invoices").payload(payload);
     let blocked = |payload| message(payload).in_order_of("locked");
@@ -92,7 +93,7 @@ async fn send<S: DedupStore + Clone>(store: &S, id: &str, messages: Vec<Message>
     Ok(())
 }
 
-/// Finished, dead-lettered, waiting, delayed and cancelled jobs.
+/// Leaves finished, dead-lettered, waiting, delayed and cancelled jobs.
 async fn jobs<S: DedupStore + Clone>(store: &S) -> Result<()> {
     let jobs = Jobs::builder(store.clone(), "reminders").build()?;
     let job = |id: &'static str| Job::new(id, format!("Mahnung {id}"));
@@ -121,7 +122,7 @@ async fn jobs<S: DedupStore + Clone>(store: &S) -> Result<()> {
     Ok(())
 }
 
-/// A job whose handler is running, and has reported progress.
+/// Leaves a job whose handler is running and has reported progress.
 async fn interrupted_job<S: DedupStore + Clone>(store: &S) -> Result<()> {
     let jobs = Jobs::builder(store.clone(), "reports").build()?;
     jobs.enqueue(Job::new("running", "Bericht")).await?;
@@ -137,7 +138,7 @@ async fn interrupted_job<S: DedupStore + Clone>(store: &S) -> Result<()> {
     .await
 }
 
-/// A request and a webhook that are accepted, and that no worker has taken.
+/// Leaves a request and a webhook that were accepted, but that no worker has started.
 async fn accepted<S: DedupStore + Clone>(store: &S, directory: &Path) -> Result<()> {
     let response =
         service::request_export(&service::exports(store.clone(), &Effects::default())?.routes).await?;
@@ -155,7 +156,8 @@ async fn accepted<S: DedupStore + Clone>(store: &S, directory: &Path) -> Result<
     Ok(())
 }
 
-/// Dead letters of a consumer: five in a half-finished redrive, one untouched and one archived. Each action is audited.
+/// Leaves a consumer's dead letters: five in a half-finished redrive, one untouched and one archived. Each action is
+/// audited.
 async fn dead_letters<S: DedupStore + Clone>(store: &S) -> Result<()> {
     let reject = |_: Context| async { Err::<(), _>(Failure::reject("kein Kurs für ₤")) };
     let consumer = service::payments(store.clone(), reject)?;
