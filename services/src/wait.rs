@@ -8,6 +8,7 @@
 //! | [`until_blocking`] | `bool` | blocks the thread | panics |
 //! | `until` | `bool` | sleeps on Tokio's clock | panics |
 //! | `until_async` | async `bool` | sleeps on Tokio's clock | panics |
+//! | `try_until_sync` | `Result<bool, E>` | sleeps on Tokio's clock | returns an error |
 //! | `try_until` | async `Result<bool, E>` | sleeps on Tokio's clock | returns an error |
 //! | `until_yielding` | async `bool` | yields, so a paused clock does not advance | panics |
 
@@ -67,16 +68,33 @@ pub fn until_blocking(description: &str, timeout: Duration, mut condition: impl 
 /// If that takes longer than `timeout`.
 #[cfg(feature = "tokio")]
 pub async fn until(description: &str, timeout: Duration, mut condition: impl FnMut() -> bool) {
-    // This does not call `until_async`, because the compiler often can't prove that a future with an async closure is `Send`.
+    let result = try_until_sync(description, timeout, || Ok::<_, TimedOut>(condition())).await;
+    assert!(result.is_ok(), "{}", TimedOut::new(description, timeout));
+}
+
+/// Waits like [`until`], for a condition that can fail. `E` is usually `anyhow::Error`.
+///
+/// Unlike [`try_until`], this can be used in a spawned task. The compiler often can't prove that a future with an async
+/// closure is `Send`.
+///
+/// # Errors
+/// Returns the first error of `condition`, or [`TimedOut`] if `condition` does not return `true` within `timeout`.
+#[cfg(feature = "tokio")]
+pub async fn try_until_sync<E: From<TimedOut>>(
+    description: &str,
+    timeout: Duration,
+    mut condition: impl FnMut() -> Result<bool, E>,
+) -> Result<(), E> {
     let poll = async {
         for interval in poll_intervals() {
-            if condition() {
+            if condition()? {
                 break;
             }
             tokio::time::sleep(interval).await;
         }
+        Ok(())
     };
-    assert!(tokio::time::timeout(timeout, poll).await.is_ok(), "{}", TimedOut::new(description, timeout));
+    tokio::time::timeout(timeout, poll).await.map_err(|_| TimedOut::new(description, timeout))?
 }
 
 /// Waits like [`until`], for an async condition. The timeout also interrupts a check that hangs.

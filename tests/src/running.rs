@@ -22,8 +22,8 @@ pub const PATIENCE: Duration = Duration::from_secs(120);
 ///
 /// # Errors
 /// If the wait times out, or `condition` returns an error.
-pub async fn until(description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
-    wait::try_until(description, PATIENCE, async || condition()).await
+pub async fn until(description: &str, condition: impl FnMut() -> Result<bool>) -> Result<()> {
+    wait::try_until_sync(description, PATIENCE, condition).await
 }
 
 /// The pause between two checks of a condition that is expensive to check.

@@ -115,7 +115,7 @@ pub fn run(cell: &Cell, settings: &Settings) -> Result<Report> {
     let acks = cell.path().join("acks");
     for number in 0..settings.cycles {
         let dir = cell.path().join(format!("{number}"));
-        let (drive, age, acknowledged) = match before.add_cycle() {
+        let (drive, age, acknowledged) = match before.take() {
             Some((left, age, acknowledged)) if age < MAX_AGE && !settings.in_the_making => {
                 (left.into_drive(&dir.join("drive"))?, age, acknowledged)
             }
