@@ -394,3 +394,46 @@ fn reset(stream: TcpStream) {
     // If this fails, the close is an orderly one, and a test that depends on the reset fails.
     let _ = stream.set_zero_linger();
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Treats each line as a frame, and takes its action from the line's first byte.
+    struct LineHook;
+
+    impl Hook for LineHook {
+        fn frame_len(&self, _: Direction, buffer: &[u8]) -> Option<usize> {
+            Some(buffer.iter().position(|byte| *byte == b'\n')? + 1)
+        }
+
+        async fn on_frame(&self, _: Direction, frame: &mut Vec<u8>) -> Action {
+            frame.make_ascii_uppercase();
+            match frame[0] {
+                b'D' => Action::Discard,
+                b'C' => Action::Close,
+                _ => Action::Forward,
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn hook_changes_discards_and_closes_on_whole_frames() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let upstream = listener.local_addr().unwrap().to_string();
+        let proxy = Proxy::start_with_hook(upstream, |_| LineHook).await.unwrap();
+        let mut client = TcpStream::connect(proxy.address()).await.unwrap();
+        let (mut server, _) = listener.accept().await.unwrap();
+
+        client.write_all(b"one\ndiscard\ntw").await.unwrap();
+        let mut first = [0; 4];
+        server.read_exact(&mut first).await.unwrap();
+        assert_eq!(&first, b"ONE\n");
+
+        client.write_all(b"o\nclose\n").await.unwrap();
+        let mut rest = String::new();
+        server.read_to_string(&mut rest).await.unwrap();
+        assert_eq!(rest, "TWO\n");
+        assert_eq!(client.read(&mut first).await.unwrap(), 0);
+    }
+}
