@@ -13,7 +13,7 @@ use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use tower::{Layer, ServiceExt, service_fn};
 
-/// 30,000 keys in all: a million takes minutes without optimisation, and is what `cargo xtask bench http` begins with.
+/// 30,000 keys in all: a million takes minutes without optimisation, and is what `cargo xtask fixture http` begins with.
 const ROUNDS: usize = 10;
 const CLIENTS: usize = 2;
 const KEYS: usize = 1500;
@@ -27,7 +27,7 @@ fn resident() -> usize {
 
 /// Each key has a scope of its own: nobody may keep a list of these either.
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_without_number_leave_nothing_when_their_retention_is_over() {
+async fn expired_keys_leave_no_memory_behind() {
     let clock = ManualClock::new();
     let store = MemoryStore::new(MemoryConfig::default(), clock.shared());
     let scoped = IdempotencyLayer::builder(store.clone()).clock(clock.shared()).scope(|request| {

@@ -3,6 +3,6 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test says what is wrong by failing")]
 
 mod actions;
-mod guards;
+mod access;
 mod pages;
-mod world;
+mod fixture;

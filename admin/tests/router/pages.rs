@@ -2,11 +2,11 @@
 
 use axum::Router;
 
-use crate::world::{NAME, World, get, send};
+use crate::fixture::{NAME, Fixture, get, send};
 
 #[tokio::test]
-async fn it_works_at_the_root_and_under_any_path() {
-    let admin = World::new().await.router();
+async fn router_works_at_the_root_and_under_any_path() {
+    let admin = Fixture::new().await.router();
     let as_service = Router::new().nest_service("/ops/admin", admin.clone());
     for (router, path, location, base) in [
         (admin.clone(), "/", "overview", ""),
@@ -19,14 +19,14 @@ async fn it_works_at_the_root_and_under_any_path() {
         assert_eq!(send(&router, get(&format!("{base}/style.css")), "").await.status, 200);
         let page = send(&router, get(&format!("{base}/letters")), "").await;
         assert!(page.status == 200 && !page.text.contains("=\"/"), "links are relative: {}", page.text);
-        let log_in = send(&router, crate::world::bare("GET", &format!("{base}/keys?state=failed")), "").await;
+        let log_in = send(&router, crate::fixture::bare("GET", &format!("{base}/keys?state=failed")), "").await;
         assert!(log_in.text.contains(r#"name="next" value="keys?state=failed""#));
     }
 }
 
 #[tokio::test]
-async fn a_message_is_found_by_its_key_or_its_letter() {
-    let router = World::new().await.router();
+async fn search_finds_a_message_by_key_or_dead_letter() {
+    let router = Fixture::new().await.router();
     for id in ["done", "a", "old"] {
         let found = send(&router, get(&format!("/search?id={id}&scope=")), "").await;
         assert_eq!(found.header("location"), format!("message?scope=orders&id={id}"));
@@ -35,14 +35,14 @@ async fn a_message_is_found_by_its_key_or_its_letter() {
 }
 
 #[tokio::test]
-async fn keys_come_page_by_page() {
-    let world = World::new().await;
+async fn key_list_is_paginated() {
+    let fixture = Fixture::new().await;
     for number in 0..150 {
-        world.complete(&format!("many-{number}")).await;
+        fixture.complete(&format!("many-{number}")).await;
     }
     let (mut next, mut found) = (Some("state=completed".to_owned()), 0);
     while let Some(query) = next {
-        let page = send(&world.router(), get(&format!("/keys?{query}")), "").await.text;
+        let page = send(&fixture.router(), get(&format!("/keys?{query}")), "").await.text;
         found += page.matches("id=many-").count();
         let link =
             page.split_once(r#"class="button" href="keys?"#).and_then(|(_, rest)| rest.split('"').next());
@@ -52,8 +52,8 @@ async fn keys_come_page_by_page() {
 }
 
 #[tokio::test]
-async fn letters_are_filtered_and_bad_input_is_explained() {
-    let router = World::new().await.router();
+async fn filters_apply_and_invalid_input_gets_400() {
+    let router = Fixture::new().await.router();
     for (query, total) in
         [("", 2), ("id=b", 1), ("since=1h", 0), ("until=2000-01-01+00:00:00", 2), ("archived=1", 1)]
     {
@@ -74,11 +74,11 @@ async fn letters_are_filtered_and_bad_input_is_explained() {
 }
 
 #[tokio::test]
-async fn a_store_that_is_away_gives_a_page_that_says_so() {
-    let world = World::new().await;
-    world.faults.down(true);
+async fn unavailable_store_gives_a_503_page() {
+    let fixture = Fixture::new().await;
+    fixture.faults.down(true);
     for path in ["/overview", "/letters", "/message?scope=orders&id=a", "/move?action=redrive"] {
-        let page = send(&world.router(), get(path), "").await;
+        let page = send(&fixture.router(), get(path), "").await;
         assert_eq!(page.status, 503, "{path}");
         assert!(page.text.contains("The store does not answer") && page.text.contains(NAME));
     }

@@ -1,8 +1,8 @@
 //! Long operations: stored first, answered by 202, run by a worker.
 
 mod addresses;
-mod answers;
-mod ends;
+mod responses;
+mod failures;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -33,7 +33,7 @@ const SECOND: Duration = Duration::from_secs(1);
 struct Tenant(String);
 
 /// Does what its body says.
-async fn handle(work: Work, progress: Progress, order: Bytes) -> Response {
+async fn handle(work: GatedHandler, progress: Progress, order: Bytes) -> Response {
     progress.report(json!({ "done": 40 })).await.unwrap();
     let effect = tokio::select! {
         effect = work.run() => effect,
@@ -74,21 +74,21 @@ struct Server {
 }
 
 impl Server {
-    fn work(&mut self) -> JoinHandle<()> {
+    fn start_worker(&mut self) -> JoinHandle<()> {
         let (worker, stop) = (self.worker.take().unwrap(), self.stop.clone());
         tokio::spawn(async move { _ = worker.run(stop).await.unwrap() })
     }
 
-    async fn ask(&self, request: Request<Full<Bytes>>) -> Reply {
-        ask(self.address, request).await
+    async fn fetch(&self, request: Request<Full<Bytes>>) -> Reply {
+        fetch(self.address, request).await
     }
 
     async fn get(&self, address: &str) -> Reply {
-        self.ask(at("GET", address)).await
+        self.fetch(empty_request("GET", address)).await
     }
 
     /// The status document, once the operation has ended.
-    async fn end(&self, accepted: &Reply) -> Value {
+    async fn final_status(&self, accepted: &Reply) -> Value {
         loop {
             let status = json(&self.get(accepted.header("operation-location").unwrap()).await);
             if status["status"] != "running" {
@@ -99,16 +99,16 @@ impl Server {
 }
 
 /// What the processes of one service share.
-struct Bench {
+struct Fixture {
     clock: ManualClock,
     store: TestStore,
-    work: Work,
+    work: GatedHandler,
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
         let clock = ManualClock::new();
-        Self { store: store(&clock), clock, work: Work::default() }
+        Self { store: store(&clock), clock, work: GatedHandler::default() }
     }
 
     fn layer(&self) -> IdempotencyLayerBuilder {
@@ -138,9 +138,9 @@ impl Bench {
         Server { address: serve(app).await, layer, worker: Some(worker), stop: CancellationToken::new() }
     }
 
-    async fn working(&self, accept: Accept) -> Server {
+    async fn with_worker(&self, accept: Accept) -> Server {
         let mut server = self.serve(self.layer(), accept).await;
-        server.work();
+        server.start_worker();
         server
     }
 
@@ -163,7 +163,7 @@ fn accept() -> Accept {
     Accept::new("reports", "/operations").respond(Respond::AtOnce)
 }
 
-fn at(method: &str, address: &str) -> Request<Full<Bytes>> {
+fn empty_request(method: &str, address: &str) -> Request<Full<Bytes>> {
     Request::builder().method(method).uri(address).header("host", "test").body(Full::default()).unwrap()
 }
 

@@ -1,6 +1,6 @@
 //! The client's side: one operation, one key, as many attempts as it takes.
 
-mod following;
+mod polling;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -30,43 +30,43 @@ fn client(clock: &ManualClock, same_key: SameKey) -> ClientWithMiddleware {
 /// Lets time pass whenever the client waits, and says how long it waited each time.
 fn waits(clock: &ManualClock) -> Arc<Mutex<Vec<Duration>>> {
     let (clock, waits) = (clock.clone(), Arc::new(Mutex::new(Vec::new())));
-    let told = Arc::clone(&waits);
+    let recorded = Arc::clone(&waits);
     tokio::spawn(async move {
         loop {
             clock.wait_for_sleepers(1).await;
-            told.lock().unwrap().extend(clock.advance_to_next());
+            recorded.lock().unwrap().extend(clock.advance_to_next());
         }
     });
     waits
 }
 
 /// A status, and a `retry-after`.
-type Answer = (u16, Option<&'static str>);
+type ScriptedResponse = (u16, Option<&'static str>);
 
 /// What a server answers, one after the other, and the last one for ever; and the keys that it was sent.
 #[derive(Clone)]
 struct Script {
-    answers: Arc<Mutex<Vec<Answer>>>,
+    responses: Arc<Mutex<Vec<ScriptedResponse>>>,
     keys: Arc<Mutex<Vec<Option<String>>>>,
 }
 
 impl Script {
-    async fn serve(answers: &[Answer]) -> (SocketAddr, Self) {
-        let mut answers = answers.to_vec();
-        answers.reverse();
-        let this = Self { answers: Arc::new(Mutex::new(answers)), keys: Arc::default() };
-        let answer = |State(this): State<Self>, headers: HeaderMap| async move {
+    async fn serve(responses: &[ScriptedResponse]) -> (SocketAddr, Self) {
+        let mut responses = responses.to_vec();
+        responses.reverse();
+        let this = Self { responses: Arc::new(Mutex::new(responses)), keys: Arc::default() };
+        let respond = |State(this): State<Self>, headers: HeaderMap| async move {
             let key = headers.get("idempotency-key").map(|key| key.to_str().unwrap().to_owned());
             this.keys.lock().unwrap().push(key);
-            let mut answers = this.answers.lock().unwrap();
-            let (status, retry_after) = if answers.len() > 1 { answers.pop().unwrap() } else { answers[0] };
+            let mut responses = this.responses.lock().unwrap();
+            let (status, retry_after) = if responses.len() > 1 { responses.pop().unwrap() } else { responses[0] };
             let mut response = StatusCode::from_u16(status).unwrap().into_response();
             if let Some(after) = retry_after {
                 response.headers_mut().insert("retry-after", after.parse().unwrap());
             }
             response
         };
-        (serve(Router::new().route("/", any(answer)).with_state(this.clone())).await, this)
+        (serve(Router::new().route("/", any(respond)).with_state(this.clone())).await, this)
     }
 
     fn keys(&self) -> Vec<Option<String>> {
@@ -75,7 +75,7 @@ impl Script {
 }
 
 /// Hands on to `server`, and lets the first `lost` answers vanish with their connection.
-async fn losing(server: SocketAddr, lost: usize) -> SocketAddr {
+async fn response_dropping_proxy(server: SocketAddr, lost: usize) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -85,11 +85,11 @@ async fn losing(server: SocketAddr, lost: usize) -> SocketAddr {
             if nth < lost {
                 let (mut from_client, _) = client.split();
                 let (mut from_server, mut to_server) = server.split();
-                let mut answer = [0; 1];
+                let mut respond = [0; 1];
                 tokio::select! {
                     _ = tokio::io::copy(&mut from_client, &mut to_server) => {}
                     // It has an answer, so that the effect is there.
-                    _ = from_server.read(&mut answer) => {}
+                    _ = from_server.read(&mut respond) => {}
                 }
                 client.shutdown().await.unwrap();
             } else {
@@ -101,19 +101,19 @@ async fn losing(server: SocketAddr, lost: usize) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn an_answer_that_is_lost_is_asked_for_again_and_the_effect_happens_once() {
+async fn lost_response_is_retried_and_the_effect_happens_once() {
     // The server has a clock of its own: leases wait on it.
-    let (clock, of_server, work) = (ManualClock::new(), ManualClock::new(), Work::default());
-    work.let_go(10);
+    let (clock, server_clock, work) = (ManualClock::new(), ManualClock::new(), GatedHandler::default());
+    work.release(10);
     let counted = work.clone();
     let pay = on_post(move || {
         let work = counted.clone();
         async move { format!("effect {}", work.run().await) }
     });
     let server =
-        serve(Router::new().route("/", pay).layer(layer(&of_server, &store(&of_server)).build().unwrap()))
+        serve(Router::new().route("/", pay).layer(layer(&server_clock, &store(&server_clock)).build().unwrap()))
             .await;
-    let address = losing(server, 2).await;
+    let address = response_dropping_proxy(server, 2).await;
     let waits = waits(&clock);
     let response =
         client(&clock, SameKey::default()).post(format!("http://{address}/")).body("100").send().await;
@@ -124,12 +124,12 @@ async fn an_answer_that_is_lost_is_asked_for_again_and_the_effect_happens_once()
 }
 
 #[tokio::test]
-async fn what_passes_is_waited_for_as_long_as_the_server_asks() {
+async fn transient_statuses_are_retried_after_retry_after() {
     let clock = ManualClock::new();
     let waits = waits(&clock);
-    let answers =
+    let responses =
         [(409, Some("3")), (429, Some("20")), (502, None), (503, Some("7")), (504, None), (201, None)];
-    let (server, script) = Script::serve(&answers).await;
+    let (server, script) = Script::serve(&responses).await;
     let client = client(&clock, SameKey::default().attempts(6).unwrap());
     let key = OperationKey::new("order-1041-invoice").unwrap();
     let response =
@@ -142,7 +142,7 @@ async fn what_passes_is_waited_for_as_long_as_the_server_asks() {
 
 /// Nobody lets time pass here: who waits would wait for ever.
 #[tokio::test]
-async fn what_does_not_pass_is_an_answer() {
+async fn permanent_status_or_long_retry_after_is_not_retried() {
     let clock = ManualClock::new();
     for status in [200, 400, 401, 404, 410, 422, 500, 501] {
         let (server, script) = Script::serve(&[(status, Some("1"))]).await;
@@ -160,7 +160,7 @@ async fn what_does_not_pass_is_an_answer() {
 }
 
 #[tokio::test]
-async fn the_last_answer_is_returned_when_no_attempt_is_left() {
+async fn last_result_is_returned_when_attempts_are_exhausted() {
     let clock = ManualClock::new();
     let waits = waits(&clock);
     // A date that has passed, and what is none.
@@ -179,7 +179,7 @@ async fn the_last_answer_is_returned_when_no_attempt_is_left() {
 }
 
 #[tokio::test]
-async fn who_gets_a_key_and_which() {
+async fn key_comes_from_header_or_extension_or_is_random_for_post_and_patch() {
     let clock = ManualClock::new();
     let (server, script) = Script::serve(&[(200, None)]).await;
     let (client, url) = (client(&clock, SameKey::default()), format!("http://{server}/"));
@@ -198,7 +198,7 @@ async fn who_gets_a_key_and_which() {
 }
 
 #[tokio::test]
-async fn a_kept_key_survives_a_restart_and_is_gone_once_it_is_confirmed() {
+async fn stored_key_survives_a_restart_until_it_is_confirmed() {
     let directory = tempfile::tempdir().unwrap();
     let invoice = || MessageId::new("invoice 1041").unwrap();
     let scope = Scope::new("bank").unwrap();

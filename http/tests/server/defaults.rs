@@ -12,19 +12,19 @@ use einmal_http::{DoNotKeep, IdempotencyLayer, ResponsePolicy};
 use http::StatusCode;
 use tower_http::cors::CorsLayer;
 
-use crate::common::{ask, post, serve};
+use crate::common::{fetch, post, serve};
 
 #[tokio::test]
-async fn a_long_response_is_replayed_with_cors_and_a_missing_route_uses_no_key() {
+async fn long_response_is_replayed_with_cors_and_404_consumes_no_key() {
     let directory = tempfile::tempdir().unwrap();
     let sled = SledStore::open(SledConfig::new(directory.path()).unwrap()).await.unwrap();
     for store in [Arc::new(sled) as Arc<dyn DedupStore>, Arc::new(MemoryStore::default())] {
         let layer = IdempotencyLayer::builder(store).unscoped().build().unwrap();
         let router = Router::new().route("/pay", on_post(async || "x".repeat(200_000)));
         let server = serve(router.route_layer(layer).layer(CorsLayer::permissive())).await;
-        assert_eq!(ask(server, post("/pya", "1", "")).await.status, 404);
+        assert_eq!(fetch(server, post("/pya", "1", "")).await.status, 404);
         for is_replayed in [false, true] {
-            let reply = ask(server, post("/pay", "1", "")).await;
+            let reply = fetch(server, post("/pay", "1", "")).await;
             assert_eq!((reply.body.len(), reply.is_replayed()), (200_000, is_replayed));
             assert_eq!(reply.header("access-control-allow-origin"), Some("*"));
         }
@@ -32,7 +32,7 @@ async fn a_long_response_is_replayed_with_cors_and_a_missing_route_uses_no_key()
 }
 
 #[tokio::test]
-async fn the_client_stops_at_a_replayed_answer() {
+async fn client_stops_retrying_at_a_replayed_response() {
     let layer =
         IdempotencyLayer::builder(MemoryStore::default()).unscoped().responses(ResponsePolicy::Everything);
     let requests = Arc::new(AtomicUsize::new(0));
@@ -46,9 +46,9 @@ async fn the_client_stops_at_a_replayed_answer() {
             request
         }));
     let server = serve(router).await;
-    let at_once = SameKey::default().backoff(Backoff { initial: Duration::ZERO, ..Backoff::default() });
+    let no_backoff = SameKey::default().backoff(Backoff { initial: Duration::ZERO, ..Backoff::default() });
     let plain = reqwest::Client::builder().no_proxy().build().unwrap();
-    let client = reqwest_middleware::ClientBuilder::new(plain).with(at_once).build();
+    let client = reqwest_middleware::ClientBuilder::new(plain).with(no_backoff).build();
     for (path, sent) in [("kept", 2), ("free", 5)] {
         assert_eq!(client.post(format!("http://{server}/{path}")).send().await.unwrap().status(), 503);
         assert_eq!(requests.swap(0, Ordering::SeqCst), sent, "{path}");

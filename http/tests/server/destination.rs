@@ -45,10 +45,10 @@ struct Mock {
 
 impl Mock {
     async fn new() -> Self {
-        Self::at("127.0.0.1:0", None).await
+        Self::bind("127.0.0.1:0", None).await
     }
 
-    async fn at(address: &str, tls: Option<TlsAcceptor>) -> Self {
+    async fn bind(address: &str, tls: Option<TlsAcceptor>) -> Self {
         let listener = TcpListener::bind(address).await.unwrap();
         let address = listener.local_addr().unwrap();
         let mock = Self { address, connections: Arc::default(), got: watch::Sender::default() };
@@ -69,11 +69,11 @@ impl Mock {
     }
 
     async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin) -> Option<()> {
-        let service = hyper::service::service_fn(|request| self.clone().answer(request));
+        let service = hyper::service::service_fn(|request| self.clone().respond(request));
         hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service).await.ok()
     }
 
-    async fn answer(
+    async fn respond(
         self,
         request: Request<hyper::body::Incoming>,
     ) -> std::io::Result<Response<axum::body::Body>> {
@@ -118,7 +118,7 @@ impl Mock {
     }
 }
 
-fn saying(text: &str) -> Message {
+fn message_with(text: &str) -> Message {
     Message::to("out").payload(text.to_owned())
 }
 
@@ -135,18 +135,18 @@ async fn entries(messages: impl IntoIterator<Item = Message>) -> Vec<Entry> {
 
 async fn deliver(destination: &WebhookDestination, message: Message) -> Result<(), Undelivered> {
     let entry = entries([message]).await.remove(0);
-    let answer = destination.deliver(&Outgoing::decode(entry.id, &entry.body).unwrap()).await;
-    let shown = format!("{answer:?} {destination:?}").replace("(private)", "");
+    let result = destination.deliver(&Outgoing::decode(entry.id, &entry.body).unwrap()).await;
+    let shown = format!("{result:?} {destination:?}").replace("(private)", "");
     assert!(!shown.contains("private"), "a part of a URL or of a response is shown: {shown}");
-    answer
+    result
 }
 
-async fn blame(destination: &WebhookDestination, message: Message) -> Option<Blame> {
+async fn error_class(destination: &WebhookDestination, message: Message) -> Option<Blame> {
     deliver(destination, message).await.err().map(|undelivered| undelivered.blame())
 }
 
 /// Runs a relay of `messages` until `done` ends.
-async fn relayed(destination: WebhookDestination, messages: Vec<Message>, done: impl AsyncFnOnce(&Relay)) {
+async fn run_relay(destination: WebhookDestination, messages: Vec<Message>, done: impl AsyncFnOnce(&Relay)) {
     let store = MemoryStore::default();
     store.queue().unwrap().push(entries(messages).await).await.unwrap();
     let relay = Relay::builder(store).destination("out", destination).build().unwrap();
@@ -164,7 +164,7 @@ async fn wait_sent(relay: &Relay, messages: u64) {
 }
 
 #[tokio::test]
-async fn a_request_has_all_of_its_message_and_a_signature_of_each_secret() {
+async fn request_carries_the_message_and_one_signature_per_secret() {
     let (mock, clock) = (Mock::new().await, ManualClock::new());
     clock.set_wall(einmal::Timestamp::from_micros(1_614_265_330_000_000));
     let url = format!(" \"http://ann:p%40ss@{}/a?b=c#d\"\n", mock.address);
@@ -207,7 +207,7 @@ async fn a_request_has_all_of_its_message_and_a_signature_of_each_secret() {
 }
 
 #[tokio::test]
-async fn each_answer_of_ones_own_endpoint_means_what_the_table_says() {
+async fn single_endpoint_statuses_map_to_the_documented_error_classes() {
     let (mock, clock) = (Mock::new().await, ManualClock::new());
     let destination = mock.destination(&clock);
     let table = [
@@ -218,9 +218,9 @@ async fn each_answer_of_ones_own_endpoint_means_what_the_table_says() {
         (Some(Blame::Rejected), &["410"]),
     ];
     for (expected, status) in table.iter().flat_map(|(blame, all)| all.iter().map(move |one| (blame, one))) {
-        assert_eq!(blame(&destination, saying(status)).await, *expected, "{status}");
+        assert_eq!(error_class(&destination, message_with(status)).await, *expected, "{status}");
     }
-    let after = deliver(&destination, saying("200")).await.unwrap_err();
+    let after = deliver(&destination, message_with("200")).await.unwrap_err();
     assert!(after.blame() == Blame::Down && after.to_string().contains("410"), "{after:?}");
     assert_eq!(
         (mock.requests(), mock.connections()),
@@ -237,17 +237,17 @@ async fn retry_after_is_obeyed_in_seconds_and_as_a_date_for_up_to_a_day() {
     let date =
         httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_micros(clock.wall().as_micros()) + 90 * SECOND);
     for (asked, seconds) in [("120", 120), (&date, 90), ("18446744073709551615", 24 * 3600)] {
-        let answer = deliver(&destination, saying(&format!("429 {asked}"))).await.unwrap_err();
-        assert_eq!(answer, Undelivered::down(&answer).retry_after(seconds * SECOND));
+        let result = deliver(&destination, message_with(&format!("429 {asked}"))).await.unwrap_err();
+        assert_eq!(result, Undelivered::down(&result).retry_after(seconds * SECOND));
     }
-    let answer = deliver(&destination, saying("500 7")).await.unwrap_err();
-    assert_eq!(answer, Undelivered::failed(&answer).retry_after(7 * SECOND));
-    let answer = deliver(&destination, saying("503 soon")).await.unwrap_err();
-    assert_eq!(answer, Undelivered::down(&answer));
+    let result = deliver(&destination, message_with("500 7")).await.unwrap_err();
+    assert_eq!(result, Undelivered::failed(&result).retry_after(7 * SECOND));
+    let result = deliver(&destination, message_with("503 soon")).await.unwrap_err();
+    assert_eq!(result, Undelivered::down(&result));
 }
 
 #[tokio::test]
-async fn silence_ends_before_the_relays_limit() {
+async fn request_times_out_before_the_relay_does() {
     let (mock, clock) = (Mock::new().await, ManualClock::new());
     let destination = mock.destination(&clock);
     let policy = destination.policy();
@@ -255,45 +255,45 @@ async fn silence_ends_before_the_relays_limit() {
         (policy.time_limit, policy.max_age, policy.max_attempts),
         (15 * SECOND, 259_200 * SECOND, u32::MAX)
     );
-    let began = clock.monotonic();
-    let (answer, ()) = tokio::join!(blame(&destination, saying("silence")), async {
+    let started = clock.monotonic();
+    let (result, ()) = tokio::join!(error_class(&destination, message_with("silence")), async {
         mock.wait_for(1).await;
         clock.advance_to_next();
     });
-    assert_eq!((answer, clock.monotonic() - began), (Some(Blame::Down), 14 * SECOND));
+    assert_eq!((result, clock.monotonic() - started), (Some(Blame::Down), 14 * SECOND));
 }
 
 #[tokio::test]
-async fn no_body_is_waited_for_and_a_closed_connection_is_no_failure() {
+async fn endless_body_or_closed_idle_connection_does_not_fail_a_delivery() {
     let (mock, clock) = (Mock::new().await, ManualClock::new());
     // Time stands still: only the bound of bytes ends the last.
     let destination = mock.destination(&clock);
     for text in ["200", "hang-up-once", "endless"] {
-        assert_eq!(blame(&destination, saying(text)).await, None, "{text}");
+        assert_eq!(error_class(&destination, message_with(text)).await, None, "{text}");
     }
     assert_eq!((mock.requests(), mock.connections()), (4, 2));
     let destination = WebhookDestination::to(Endpoint::new(mock.url(), [SECRET]).unwrap()).build().unwrap();
-    assert_eq!(blame(&destination, saying("unfinished")).await, None);
+    assert_eq!(error_class(&destination, message_with("unfinished")).await, None);
 }
 
 #[tokio::test]
-async fn nobody_listening_is_down() {
+async fn connection_refused_marks_the_destination_down() {
     // Bound, so that the port is nobody else's.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let endpoint =
         Endpoint::new(format!("http://{}/private", socket.local_addr().unwrap()), [SECRET]).unwrap();
     let destination = WebhookDestination::to(endpoint).build().unwrap();
-    assert_eq!(blame(&destination, saying("200")).await, Some(Blame::Down));
+    assert_eq!(error_class(&destination, message_with("200")).await, Some(Blame::Down));
 }
 
 #[tokio::test]
-async fn a_message_that_is_no_request_is_rejected() {
+async fn message_with_invalid_or_reserved_headers_is_rejected() {
     let mock = Mock::new().await;
     let destination = mock.destination(&ManualClock::new());
     for (name, value) in [("Host", "private"), ("webhook-id", "1"), ("a b", "1"), ("a", "private\r\nb: c")] {
         assert_eq!(
-            blame(&destination, saying("200").header(name, value)).await,
+            error_class(&destination, message_with("200").header(name, value)).await,
             Some(Blame::Rejected),
             "{name}"
         );
@@ -302,7 +302,7 @@ async fn a_message_that_is_no_request_is_rejected() {
 }
 
 #[test]
-fn what_is_wrong_is_named_and_not_repeated() {
+fn invalid_settings_are_explained_without_leaking_their_values() {
     let url = "https://hooks.test/private";
     for (url, secrets, cause) in [
         ("hooks.test/private", &[SECRET][..], "must begin with `https://`"),
@@ -319,8 +319,8 @@ fn what_is_wrong_is_named_and_not_repeated() {
         (url, &["whsec_private\nAAAA"], "line break"),
         (url, &["whsk_private"], "ed25519"),
     ] {
-        let said = Endpoint::new(url, secrets).unwrap_err().to_string();
-        assert!(said.contains(cause) && !said.contains("private"), "{url} {secrets:?}: {said}");
+        let message = Endpoint::new(url, secrets).unwrap_err().to_string();
+        assert!(message.contains(cause) && !message.contains("private"), "{url} {secrets:?}: {said}");
     }
     let to = |url| WebhookDestination::to(Endpoint::new(url, [SECRET]).unwrap());
     for (builder, field) in [
@@ -338,13 +338,13 @@ fn what_is_wrong_is_named_and_not_repeated() {
 const CERTIFICATE: &str = include_str!("destination/hooks.test.pem");
 
 #[tokio::test]
-async fn https_reaches_only_who_is_vouched_for_under_its_name() {
+async fn https_requires_a_trusted_certificate_for_the_host() {
     let key = PrivateKeyDer::from_pem_slice(include_bytes!("destination/hooks.test.key")).unwrap();
     let server = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
     let server = server.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let server =
         server.with_single_cert(vec![CertificateDer::from_pem_slice(CERTIFICATE.as_bytes()).unwrap()], key);
-    let mock = Mock::at("127.0.0.1:0", Some(Arc::new(server.unwrap()).into())).await;
+    let mock = Mock::bind("127.0.0.1:0", Some(Arc::new(server.unwrap()).into())).await;
     let (ip, port, ours) = (mock.address.ip(), mock.address.port(), Tls::default().trust_only(CERTIFICATE));
     let guard =
         AddressGuard::default().allow("127.0.0.1").unwrap().resolver(move |_| async move { Ok(vec![ip]) });
@@ -355,9 +355,9 @@ async fn https_reaches_only_who_is_vouched_for_under_its_name() {
     ] {
         let endpoint = Endpoint::new(format!("https://{host}:{port}/private"), [SECRET]).unwrap();
         let destination = WebhookDestination::to(endpoint).guard(guard.clone()).tls(tls).build().unwrap();
-        match deliver(&destination, saying("200")).await {
+        match deliver(&destination, message_with("200")).await {
             Ok(()) => assert!(passes, "{host}"),
-            Err(why) => assert!(!passes && why.to_string().contains("certificate"), "{host}: {why}"),
+            Err(error) => assert!(!passes && error.to_string().contains("certificate"), "{host}: {error}"),
         }
     }
     assert_eq!(mock.requests(), 1);
@@ -365,7 +365,7 @@ async fn https_reaches_only_who_is_vouched_for_under_its_name() {
 
 /// The receiver knows the second secret only, and sends on what it gets.
 #[tokio::test]
-async fn einmals_own_receiver_takes_each_message_once_and_can_send_itself() {
+async fn einmal_receiver_deduplicates_deliveries_and_forwards_them() {
     let store = MemoryStore::default();
     let forward = |event: Context| async move {
         event.send(Message::to("out").payload(event.payload().to_vec()))?;
@@ -381,10 +381,10 @@ async fn einmals_own_receiver_takes_each_message_once_and_can_send_itself() {
             .build()
             .unwrap()
     };
-    assert_eq!(blame(&to(&[OTHER_SECRET]), saying("paid")).await, Some(Blame::Down), "401");
-    relayed(to(&[OTHER_SECRET, SECRET]), vec![saying("paid")], async |relay| wait_sent(relay, 1).await).await;
-    assert_eq!(blame(&to(&[SECRET]), saying("paid")).await, None, "a repeat, while the outbox is full");
-    assert_eq!(blame(&to(&[SECRET]), saying("paid").named("new")).await, Some(Blame::Down), "503");
+    assert_eq!(error_class(&to(&[OTHER_SECRET]), message_with("paid")).await, Some(Blame::Down), "401");
+    run_relay(to(&[OTHER_SECRET, SECRET]), vec![message_with("paid")], async |relay| wait_sent(relay, 1).await).await;
+    assert_eq!(error_class(&to(&[SECRET]), message_with("paid")).await, None, "a repeat, while the outbox is full");
+    assert_eq!(error_class(&to(&[SECRET]), message_with("paid").named("new")).await, Some(Blame::Down), "503");
     let forwarded = waiting(&store).await;
     assert_eq!((forwarded.len(), &forwarded[0].payload().unwrap()[..]), (1, &b"paid"[..]));
 }

@@ -16,18 +16,18 @@ use einmal_testkit::ManualClock;
 use http::{Request, StatusCode};
 use http_body_util::Full;
 
-struct Bench {
+struct Fixture {
     clock: ManualClock,
-    work: Work,
+    work: GatedHandler,
     store: SledStore,
     server: SocketAddr,
     _directory: tempfile::TempDir,
 }
 
-impl Bench {
+impl Fixture {
     /// Whose handler writes a row, and then does what its request's body says.
     async fn new(change: impl FnOnce(IdempotencyLayerBuilder) -> IdempotencyLayerBuilder) -> Self {
-        let (clock, work, directory) = (ManualClock::new(), Work::default(), tempfile::tempdir().unwrap());
+        let (clock, work, directory) = (ManualClock::new(), GatedHandler::default(), tempfile::tempdir().unwrap());
         let config = SledConfig::builder(directory.path().join("store")).clock(clock.shared());
         let store = SledStore::open(config.build().unwrap()).await.unwrap();
         let layer = IdempotencyLayer::builder_in_tx(store.clone()).unscoped().clock(clock.shared());
@@ -49,7 +49,7 @@ impl Bench {
     }
 }
 
-async fn pay(work: Work, inbox: Inbox<SledStore>, first: bool, body: String) -> Response {
+async fn pay(work: GatedHandler, inbox: Inbox<SledStore>, first: bool, body: String) -> Response {
     let counted = inbox.tx().await.unwrap().get("counter", b"n").unwrap().map_or(0, |n| n[0]);
     inbox.tx().await.unwrap().append("ledger", body.as_bytes()).unwrap();
     let effect = format!("effect {}", work.run().await);
@@ -81,113 +81,113 @@ async fn pay(work: Work, inbox: Inbox<SledStore>, first: bool, body: String) -> 
 }
 
 #[tokio::test]
-async fn a_response_that_is_kept_is_committed_with_its_effect_and_any_other_rolls_back() {
+async fn stored_response_commits_the_writes_and_any_other_rolls_back() {
     for body in ["panics", "fails", "conflicts"] {
-        let bench = Bench::new(|layer| layer).await;
-        bench.work.let_go(10);
-        let failed = ask(bench.server, post("/pay", "k1", body)).await;
-        assert!(!failed.status.is_success() && bench.rows().is_empty(), "{body}: {failed:?}");
-        let done = ask(bench.server, post("/pay", "k1", body)).await;
-        assert_eq!((&done.body[..], bench.rows()), (&b"effect 2"[..], vec![body.to_owned()]));
-        let again = ask(bench.server, post("/pay", "k1", body)).await;
-        assert_eq!((&again.body, again.is_replayed(), bench.rows().len()), (&done.body, true, 1));
+        let fixture = Fixture::new(|layer| layer).await;
+        fixture.work.release(10);
+        let failed = fetch(fixture.server, post("/pay", "k1", body)).await;
+        assert!(!failed.status.is_success() && fixture.rows().is_empty(), "{body}: {failed:?}");
+        let done = fetch(fixture.server, post("/pay", "k1", body)).await;
+        assert_eq!((&done.body[..], fixture.rows()), (&b"effect 2"[..], vec![body.to_owned()]));
+        let again = fetch(fixture.server, post("/pay", "k1", body)).await;
+        assert_eq!((&again.body, again.is_replayed(), fixture.rows().len()), (&done.body, true, 1));
     }
 }
 
 /// With a 500 that is kept, as for every other.
 #[tokio::test]
-async fn what_was_written_before_a_panic_is_rolled_back_also_where_its_500_is_kept() {
-    let bench = Bench::new(|layer| layer.responses(ResponsePolicy::Everything)).await;
-    bench.work.let_go(10);
+async fn panic_rolls_back_even_if_its_500_is_stored() {
+    let fixture = Fixture::new(|layer| layer.responses(ResponsePolicy::Everything)).await;
+    fixture.work.release(10);
     for replayed in [false, true] {
-        let reply = ask(bench.server, post("/pay", "k1", "panics")).await;
+        let reply = fetch(fixture.server, post("/pay", "k1", "panics")).await;
         assert_eq!((reply.status, reply.is_replayed()), (StatusCode::INTERNAL_SERVER_ERROR, replayed));
     }
-    assert_eq!((bench.rows().len(), bench.work.effects()), (0, 1));
+    assert_eq!((fixture.rows().len(), fixture.work.effects()), (0, 1));
 }
 
 #[tokio::test]
-async fn a_refusal_can_be_kept_without_what_was_written() {
-    let bench = Bench::new(|layer| layer).await;
-    bench.work.let_go(10);
+async fn roll_back_stores_the_response_without_the_writes() {
+    let fixture = Fixture::new(|layer| layer).await;
+    fixture.work.release(10);
     for replayed in [false, true] {
-        let reply = ask(bench.server, post("/pay", "k1", "is taken")).await;
+        let reply = fetch(fixture.server, post("/pay", "k1", "is taken")).await;
         assert_eq!((reply.status, reply.is_replayed()), (StatusCode::UNPROCESSABLE_ENTITY, replayed));
     }
-    assert!(bench.rows().is_empty());
+    assert!(fixture.rows().is_empty());
 }
 
 #[tokio::test]
-async fn who_has_lost_its_claim_leaves_nothing() {
-    let bench = Bench::new(|layer| layer).await;
-    let first = send(bench.server, post("/pay", "k1", "100"));
-    bench.work.wait_began(1).await;
+async fn lost_claim_rolls_back_the_writes() {
+    let fixture = Fixture::new(|layer| layer).await;
+    let first = send(fixture.server, post("/pay", "k1", "100"));
+    fixture.work.wait_started(1).await;
     // Another takes over before it can be renewed.
-    bench.clock.advance(Duration::from_secs(31));
+    fixture.clock.advance(Duration::from_secs(31));
     let key = DedupKey::new(Scope::new("http:").unwrap(), MessageId::new("k1").unwrap());
     let (token, rules) = (Token::random(), Policy::default().rules());
     let claim = ClaimRequest { key, token, fingerprint: None, rules, started: false, group: None };
-    let taken = bench.store.claim(claim).await.unwrap();
+    let taken = fixture.store.claim(claim).await.unwrap();
     let ClaimAnswer::Acquired(claim) = taken else { panic!("{taken:?}") };
-    bench.work.let_go(10);
+    fixture.work.release(10);
     let reply = first.await.unwrap();
-    assert_eq!((reply.status, bench.rows().len()), (StatusCode::SERVICE_UNAVAILABLE, 0), "{reply:?}");
-    bench.store.release(&claim, Duration::ZERO).await.unwrap();
-    assert_eq!(ask(bench.server, post("/pay", "k1", "100")).await.status, StatusCode::OK);
-    assert_eq!(bench.rows(), ["100"]);
+    assert_eq!((reply.status, fixture.rows().len()), (StatusCode::SERVICE_UNAVAILABLE, 0), "{reply:?}");
+    fixture.store.release(&claim, Duration::ZERO).await.unwrap();
+    assert_eq!(fetch(fixture.server, post("/pay", "k1", "100")).await.status, StatusCode::OK);
+    assert_eq!(fixture.rows(), ["100"]);
 }
 
 #[tokio::test]
-async fn what_is_still_written_when_the_response_is_given_is_not_cut_in_two() {
-    let bench = Bench::new(|layer| layer).await;
-    bench.work.let_go(10);
-    let reply = ask(bench.server, post("/pay", "k1", "goes on")).await;
+async fn transaction_still_held_after_the_response_is_not_committed() {
+    let fixture = Fixture::new(|layer| layer).await;
+    fixture.work.release(10);
+    let reply = fetch(fixture.server, post("/pay", "k1", "goes on")).await;
     assert_eq!((reply.status, reply.code().as_str()), (StatusCode::SERVICE_UNAVAILABLE, "not-committed"));
-    assert!(bench.rows().is_empty());
+    assert!(fixture.rows().is_empty());
 }
 
 /// Two have read a counter before either has written it.
 #[tokio::test]
-async fn a_handler_that_is_outrun_runs_again_and_its_client_notices_nothing() {
-    let bench = Bench::new(|layer| layer).await;
-    let both = ["k1", "k2"].map(|key| send(bench.server, post("/pay", key, "counts")));
-    bench.work.wait_began(2).await;
-    bench.work.let_go(2);
-    bench.work.wait_began(3).await;
-    bench.work.let_go(1);
+async fn transaction_conflict_reruns_the_handler_transparently() {
+    let fixture = Fixture::new(|layer| layer).await;
+    let both = ["k1", "k2"].map(|key| send(fixture.server, post("/pay", key, "counts")));
+    fixture.work.wait_started(2).await;
+    fixture.work.release(2);
+    fixture.work.wait_started(3).await;
+    fixture.work.release(1);
     let mut numbers = Vec::new();
     for reply in both {
         numbers.push(reply.await.unwrap().body);
     }
     numbers.sort();
-    assert_eq!((&numbers[..], bench.rows().len()), (&["1".into(), "2".into()][..], 2));
+    assert_eq!((&numbers[..], fixture.rows().len()), (&["1".into(), "2".into()][..], 2));
 }
 
 #[tokio::test]
-async fn without_a_claim_the_writes_are_committed_all_the_same() {
+async fn writes_are_committed_without_a_claim() {
     let mode = ModeSwitch::new(Mode::Off);
-    let bench =
-        Bench::new(|layer| layer.mode(mode.clone()).missing_header(MissingKey::Pass).max_request_body(10))
+    let fixture =
+        Fixture::new(|layer| layer.mode(mode.clone()).missing_header(MissingKey::Pass).max_request_body(10))
             .await;
-    bench.work.let_go(100);
+    fixture.work.release(100);
     let without = |body: &'static str| Request::post("/pay").header("host", "test").body(Full::from(body));
     let mut rows = 0;
     for now in [Mode::Off, Mode::Observe, Mode::Enforce] {
         mode.set(now);
         for _ in 0..2 {
-            assert_eq!(ask(bench.server, without("100").unwrap()).await.status, StatusCode::OK);
-            let taken = ask(bench.server, without("is taken").unwrap()).await;
+            assert_eq!(fetch(fixture.server, without("100").unwrap()).await.status, StatusCode::OK);
+            let taken = fetch(fixture.server, without("is taken").unwrap()).await;
             assert_eq!(taken.status, StatusCode::UNPROCESSABLE_ENTITY);
             rows += 1;
-            assert_eq!(bench.rows().len(), rows, "{now:?}");
+            assert_eq!(fixture.rows().len(), rows, "{now:?}");
         }
         if now != Mode::Enforce {
             for (key, body) in [("k1", "100"), ("k1", "100"), ("k2", "longer than 10")] {
-                assert_eq!(ask(bench.server, post("/pay", key, body)).await.status, StatusCode::OK);
+                assert_eq!(fetch(fixture.server, post("/pay", key, body)).await.status, StatusCode::OK);
                 rows += 1;
-                assert_eq!(bench.rows().len(), rows, "{now:?} {key}");
+                assert_eq!(fixture.rows().len(), rows, "{now:?} {key}");
             }
-            let fails = ask(bench.server, post("/pay", &format!("{now:?}"), "fails")).await;
+            let fails = fetch(fixture.server, post("/pay", &format!("{now:?}"), "fails")).await;
             assert_eq!(
                 fails.status.is_success(),
                 now == Mode::Off,
@@ -196,12 +196,12 @@ async fn without_a_claim_the_writes_are_committed_all_the_same() {
             rows += usize::from(now == Mode::Off);
         }
     }
-    assert!(ask(bench.server, post("/pay", "k1", "100")).await.is_replayed(), "what was observed first");
-    assert_eq!(bench.rows().len(), rows);
+    assert!(fetch(fixture.server, post("/pay", "k1", "100")).await.is_replayed(), "what was observed first");
+    assert_eq!(fixture.rows().len(), rows);
 }
 
 #[tokio::test]
-async fn handlers_that_write_in_the_store_cant_run_without_it() {
+async fn inbox_with_on_store_error_run_is_rejected_at_build() {
     let directory = tempfile::tempdir().unwrap();
     let store = SledStore::open(SledConfig::new(directory.path().join("store")).unwrap()).await.unwrap();
     let layer = IdempotencyLayer::builder_in_tx(store).unscoped().on_store_error(OnStoreError::Run);

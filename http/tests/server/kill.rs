@@ -31,10 +31,10 @@ async fn server() {
         let id = operation.key().id().as_str().to_owned();
         (&*effects).write_all(format!("{id}\n").as_bytes()).unwrap();
         if id == DIES {
-            let told = std::fs::read_to_string(&bank).unwrap_or_default();
+            let acknowledged = std::fs::read_to_string(&bank).unwrap_or_default();
             let key = operation.downstream_key("bank", 64).unwrap();
-            std::fs::write(&bank, format!("{told}{key}\n")).unwrap();
-            if told.is_empty() {
+            std::fs::write(&bank, format!("{acknowledged}{key}\n")).unwrap();
+            if acknowledged.is_empty() {
                 std::process::abort();
             }
         }
@@ -48,9 +48,9 @@ async fn pay(server: SocketAddr, key: &str) -> Option<String> {
     let mut stream = TcpStream::connect(server).await.ok()?;
     let head = format!("POST /pay HTTP/1.1\r\nhost: test\r\nconnection: close\r\nidempotency-key: {key}\r\n");
     stream.write_all(format!("{head}content-length: 3\r\n\r\n100").as_bytes()).await.ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.ok()?;
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.ok()?;
+    let (head, body) = response.split_once("\r\n\r\n")?;
     (head.starts_with("HTTP/1.1 201") && body == key).then(|| body.to_owned())
 }
 
@@ -63,25 +63,25 @@ fn effects(directory: &Path) -> BTreeMap<String, usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_client_was_told_is_not_done_again_after_a_kill() {
+async fn acknowledged_request_does_not_run_again_after_a_kill() {
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
-    let (mut told, mut next) = (BTreeMap::<String, usize>::new(), 0);
+    let (mut acknowledged, mut next) = (BTreeMap::<String, usize>::new(), 0);
     for round in 1..=5 {
         let (mut child, server) = process::start("kill::server", directory);
         // What was told before the kill is still answered, and nothing of it runs.
-        for (key, runs) in &told {
+        for (key, runs) in &acknowledged {
             assert_eq!(pay(server, key).await.as_ref(), Some(key));
             assert_eq!(effects(directory).get(key), Some(runs), "{key} in round {round}");
         }
         // Eight clients at once, and a kill in the middle of their requests.
         let clients = (0..8).map(|client| {
             tokio::spawn(async move {
-                let mut told = Vec::new();
-                while let Some(key) = pay(server, &format!("{round}-{client}-{}", told.len())).await {
-                    told.push(key);
+                let mut acknowledged = Vec::new();
+                while let Some(key) = pay(server, &format!("{round}-{client}-{}", acknowledged.len())).await {
+                    acknowledged.push(key);
                 }
-                told
+                acknowledged
             })
         });
         let clients: Vec<_> = clients.collect();
@@ -91,18 +91,18 @@ async fn what_a_client_was_told_is_not_done_again_after_a_kill() {
         child.kill().unwrap();
         child.wait().unwrap();
         for client in clients {
-            told.extend(client.await.unwrap().into_iter().map(|key| (key, 1)));
+            acknowledged.extend(client.await.unwrap().into_iter().map(|key| (key, 1)));
         }
         let now = effects(directory);
         next = now.len();
-        assert!(told.iter().all(|(key, runs)| now.get(key) == Some(runs)), "something ran twice");
+        assert!(acknowledged.iter().all(|(key, runs)| now.get(key) == Some(runs)), "something ran twice");
     }
-    assert!(told.len() >= 100, "{}", told.len());
+    assert!(acknowledged.len() >= 100, "{}", acknowledged.len());
 }
 
 /// The effect is there, and its outcome is not: it is done again, and a bank that is given the same key notices.
 #[tokio::test]
-async fn killed_between_effect_and_outcome_a_request_runs_again_under_the_same_downstream_key() {
+async fn kill_between_effect_and_outcome_reruns_with_the_same_downstream_key() {
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
     let (mut child, server) = process::start("kill::server", directory);
@@ -114,7 +114,7 @@ async fn killed_between_effect_and_outcome_a_request_runs_again_under_the_same_d
     }
     child.kill().unwrap();
     child.wait().unwrap();
-    let told_the_bank = std::fs::read_to_string(directory.join("bank")).unwrap();
-    let [first, second] = told_the_bank.lines().collect::<Vec<_>>()[..] else { panic!("{told_the_bank}") };
+    let bank_keys = std::fs::read_to_string(directory.join("bank")).unwrap();
+    let [first, second] = bank_keys.lines().collect::<Vec<_>>()[..] else { panic!("{bank_keys}") };
     assert_eq!((first, effects(directory)[DIES]), (second, 2));
 }

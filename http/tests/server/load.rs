@@ -49,47 +49,47 @@ fn key(request: usize) -> usize {
 }
 
 /// The body of the answer; `None` when the server died.
-async fn ask(server: SocketAddr, key: usize) -> Option<String> {
+async fn fetch(server: SocketAddr, key: usize) -> Option<String> {
     let mut stream = TcpStream::connect(server).await.ok()?;
     let request =
         format!("POST /pay HTTP/1.1\r\nhost: test\r\nconnection: close\r\nidempotency-key: {key}\r\n\r\n");
     stream.write_all(request.as_bytes()).await.ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.ok()?;
-    let (head, body) = answer.split_once("\r\n\r\n")?;
-    assert!(head.starts_with("HTTP/1.1 200"), "{answer}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.ok()?;
+    let (head, body) = response.split_once("\r\n\r\n")?;
+    assert!(head.starts_with("HTTP/1.1 200"), "{response}");
     Some(body.to_owned())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_requests_and_a_kill_now_and_then_have_each_effect_exactly_once() {
+async fn ten_thousand_requests_with_kills_have_each_effect_exactly_once() {
     let directory = tempfile::tempdir().unwrap();
     let (mut child, address) = process::start("load::server", directory.path());
-    let (server, next, cut_off) =
+    let (server, next, interrupted) =
         (watch::Sender::new(address), Arc::<AtomicUsize>::default(), watch::Sender::new(0));
     // Clients stay within reach of the next kill, however late it comes: it always finds requests to cut off.
     let reach = |kill: usize| (kill + 1) * REQUESTS / (KILLS + 1) - CLIENTS;
     let allowed = watch::Sender::new(reach(1));
     let clients = (0..CLIENTS).map(|_| {
         let mut allowed = allowed.subscribe();
-        let (mut server, next, cut_off) = (server.subscribe(), Arc::clone(&next), cut_off.clone());
+        let (mut server, next, interrupted) = (server.subscribe(), Arc::clone(&next), interrupted.clone());
         tokio::spawn(async move {
-            let mut told = Vec::new();
+            let mut acknowledged = Vec::new();
             loop {
                 let request = next.fetch_add(1, Ordering::Relaxed);
                 if request >= REQUESTS {
-                    return told;
+                    return acknowledged;
                 }
                 allowed.wait_for(|allowed| request < *allowed).await.unwrap();
                 let key = key(request);
-                told.push((
+                acknowledged.push((
                     key,
                     loop {
                         let address = *server.borrow_and_update();
-                        if let Some(run) = ask(address, key).await {
+                        if let Some(run) = fetch(address, key).await {
                             break run;
                         }
-                        cut_off.send_modify(|requests| *requests += 1);
+                        interrupted.send_modify(|requests| *requests += 1);
                         // The next one can have the same port.
                         server.changed().await.unwrap();
                     },
@@ -102,25 +102,25 @@ async fn ten_thousand_requests_and_a_kill_now_and_then_have_each_effect_exactly_
         while next.load(Ordering::Relaxed) < kill * REQUESTS / (KILLS + 1) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        let before = *cut_off.borrow();
+        let before = *interrupted.borrow();
         child.kill().unwrap();
         child.wait().unwrap();
         allowed.send_replace(reach(kill + 1));
-        cut_off.subscribe().wait_for(|requests| *requests > before).await.unwrap();
+        interrupted.subscribe().wait_for(|requests| *requests > before).await.unwrap();
         let address;
         (child, address) = process::start("load::server", directory.path());
         server.send_replace(address);
     }
-    let (mut runs, mut answers) = (BTreeMap::new(), 0);
+    let (mut runs, mut responses) = (BTreeMap::new(), 0);
     for client in clients {
         for (key, run) in client.await.unwrap() {
             assert_eq!(runs.entry(key).or_insert_with(|| run.clone()), &run, "two answers for one key");
-            answers += 1;
+            responses += 1;
         }
     }
     child.kill().unwrap();
     child.wait().unwrap();
-    assert_eq!((answers, runs.len()), (REQUESTS, REQUESTS / 10 * 7));
+    assert_eq!((responses, runs.len()), (REQUESTS, REQUESTS / 10 * 7));
     let rows = open(directory.path()).await.view("ledger").unwrap().scan(None, REQUESTS).unwrap();
     let mut rows: Vec<_> =
         rows.into_iter().map(|(_, row)| String::from_utf8(row.to_vec()).unwrap()).collect();

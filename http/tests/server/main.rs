@@ -10,7 +10,7 @@
 mod common;
 
 mod accept;
-mod around;
+mod other_layers;
 mod client;
 mod defaults;
 #[cfg(feature = "webhook-destination")]
@@ -18,13 +18,13 @@ mod destination;
 mod inbox;
 mod kill;
 mod layer;
-mod leaving;
+mod disconnects;
 mod load;
 mod modes;
 mod options;
-mod plain;
+mod http2;
 mod redis;
 mod responses;
-mod sending;
+mod outbox;
 #[cfg(feature = "webhook")]
 mod webhooks;

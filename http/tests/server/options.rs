@@ -7,33 +7,33 @@ use einmal_testkit::{ManualClock, Method};
 use http::{HeaderName, StatusCode};
 
 #[tokio::test]
-async fn layers_that_share_a_store_are_apart_by_their_prefix() {
-    let (clock, work) = (ManualClock::new(), Work::default());
+async fn key_prefix_separates_layers_that_share_a_store() {
+    let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let store = store(&clock);
-    work.let_go(10);
+    work.release(10);
     let one = serve_payments(layer(&clock, &store).build().unwrap(), &work).await;
     let other = serve_payments(layer(&clock, &store).key_prefix("v2:").build().unwrap(), &work).await;
     for (server, effect, replayed) in
         [(one, "effect 1", false), (other, "effect 2", false), (one, "effect 1", true)]
     {
-        let reply = ask(server, post("/pay", "k1", "100")).await;
+        let reply = fetch(server, post("/pay", "k1", "100")).await;
         assert_eq!((&reply.body[..], reply.is_replayed()), (effect.as_bytes(), replayed));
     }
 }
 
 #[tokio::test]
-async fn the_key_is_where_and_how_it_was_said_to_be() {
-    let (clock, work) = (ManualClock::new(), Work::default());
+async fn header_name_strictness_and_key_length_are_configurable() {
+    let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let store = store(&clock);
-    work.let_go(10);
+    work.release(10);
     let named = layer(&clock, &store).header_name(HeaderName::from_static("paypal-request-id"));
     let server = serve_payments(named.max_key_length(5).strict_header(true).build().unwrap(), &work).await;
     let with = async |key: &str| {
         let mut request = post("/pay", "nobody's business", "100");
         request.headers_mut().insert("PayPal-Request-Id", key.parse().unwrap());
-        ask(server, request).await
+        fetch(server, request).await
     };
-    assert_eq!(ask(server, post("/pay", "k1", "100")).await.code(), "key-missing");
+    assert_eq!(fetch(server, post("/pay", "k1", "100")).await.code(), "key-missing");
     assert_eq!(with("12345").await.code(), "key-invalid", "no string");
     assert_eq!(with("\"123456\"").await.code(), "key-invalid", "too long");
     assert_eq!(with("\"12345\"").await.status, StatusCode::CREATED);
@@ -43,13 +43,13 @@ async fn the_key_is_where_and_how_it_was_said_to_be() {
 
 /// A header that says what came of a request is of no use in one that is sent.
 #[tokio::test]
-async fn a_client_cant_mark_its_request_as_answered() {
-    let (clock, work) = (ManualClock::new(), Work::default());
+async fn replayed_header_in_a_request_is_ignored() {
+    let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let server = serve_payments(layer(&clock, &store(&clock)).build().unwrap(), &work).await;
-    work.let_go(1);
+    work.release(1);
     let mut request = post("/pay", "k1", "100");
     request.headers_mut().insert("idempotent-replayed", "true".parse().unwrap());
-    let reply = ask(server, request).await;
+    let reply = fetch(server, request).await;
     assert_eq!((&reply.body[..], reply.is_replayed()), (&b"effect 1"[..], false));
 }
 
@@ -67,7 +67,7 @@ async fn other_methods_and_headers_can_be_added() {
         for again in [false, true] {
             let mut request = post("/", method.as_str(), "100");
             *request.method_mut() = method.clone();
-            let reply = ask(server, request).await;
+            let reply = fetch(server, request).await;
             assert_eq!(reply.is_replayed(), again && covered, "{method}");
             assert_eq!(reply.header("x-request-id"), Some("7"), "{method}");
             assert_eq!(reply.header("x-node").is_none(), again && covered, "{method}");
@@ -78,16 +78,16 @@ async fn other_methods_and_headers_can_be_added() {
 
 /// As when both a router and one that is nested in it get it. The inner one would wait for the outer one's claim.
 #[tokio::test]
-async fn a_layer_inside_another_leaves_the_request_to_it() {
-    let (clock, work) = (ManualClock::new(), Work::default());
+async fn nested_layer_defers_to_the_outer_layer() {
+    let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let idempotency = layer(&clock, &store(&clock)).build().unwrap();
-    work.let_go(10);
+    work.release(10);
     let counted = work.clone();
     let pay = any(move || async move { counted.run().await.to_string() });
     let inner = Router::new().route("/pay", pay).layer(idempotency.clone());
     let server = serve(Router::new().merge(inner).layer(idempotency)).await;
     for replayed in [false, true] {
-        let reply = ask(server, post("/pay", "k1", "100")).await;
+        let reply = fetch(server, post("/pay", "k1", "100")).await;
         assert_eq!((&reply.body[..], reply.is_replayed()), (&b"1"[..], replayed));
     }
 }

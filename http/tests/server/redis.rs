@@ -9,15 +9,15 @@ use http::{Request, StatusCode};
 use http_body_util::Full;
 use tokio_util::sync::CancellationToken;
 
-use crate::common::{Work, ask, post, send, serve, serve_payments};
+use crate::common::{GatedHandler, fetch, post, send, serve, serve_payments};
 
 #[tokio::test]
-async fn one_key_sent_to_two_servers_at_once_runs_once() {
+async fn key_sent_to_two_servers_concurrently_runs_once() {
     for program in Flavour::ALL.into_iter().filter_map(Flavour::program_or_skip) {
         let folder = tempfile::tempdir().unwrap();
         let mut redis = Server::new(&program, folder.path(), &[]).unwrap();
         redis.start().unwrap();
-        let work = Work::default();
+        let work = GatedHandler::default();
         let serve = async || {
             let store = RedisStore::connect(RedisConfig::new(redis.address()).unwrap()).await.unwrap();
             serve_payments(IdempotencyLayer::builder(store).unscoped().build().unwrap(), &work).await
@@ -28,27 +28,27 @@ async fn one_key_sent_to_two_servers_at_once_runs_once() {
             let pay = |order| post("/pay", &format!("k{number}"), order);
             let [one, other] = servers.map(|server| send(server, pay("5 EUR")));
             // The handler is held, so the first answer is the copy's.
-            let (copy, first) = select(one, other).await.factor_first();
-            assert_eq!(copy.unwrap().status, StatusCode::CONFLICT);
-            work.let_go(1);
+            let (duplicate, first) = select(one, other).await.factor_first();
+            assert_eq!(duplicate.unwrap().status, StatusCode::CONFLICT);
+            work.release(1);
             assert_eq!(first.await.unwrap().body, format!("effect {number}"));
             for server in servers {
-                let again = ask(server, pay("5 EUR")).await;
+                let again = fetch(server, pay("5 EUR")).await;
                 assert!(again.is_replayed() && again.body == format!("effect {number}"));
-                assert_eq!(ask(server, pay("9 EUR")).await.status, StatusCode::UNPROCESSABLE_ENTITY);
+                assert_eq!(fetch(server, pay("9 EUR")).await.status, StatusCode::UNPROCESSABLE_ENTITY);
             }
         }
-        assert_eq!(*work.began.borrow(), 10);
+        assert_eq!(*work.started.borrow(), 10);
     }
 }
 
 #[tokio::test]
-async fn what_one_server_accepts_another_runs_and_both_have_its_result() {
+async fn request_accepted_by_one_server_runs_on_another_and_both_serve_the_result() {
     for program in Flavour::ALL.into_iter().filter_map(Flavour::program_or_skip) {
         let folder = tempfile::tempdir().unwrap();
         let mut redis = Server::new(&program, folder.path(), &[]).unwrap();
         redis.start().unwrap();
-        let (work, address) = (Work::default(), redis.address());
+        let (work, address) = (GatedHandler::default(), redis.address());
         let server = async || {
             let (store, work) =
                 (RedisStore::connect(RedisConfig::new(&address).unwrap()).await.unwrap(), work.clone());
@@ -62,22 +62,22 @@ async fn what_one_server_accepts_another_runs_and_both_have_its_result() {
             (serve(routes.nest_service("/operations", operations)).await, worker)
         };
         let (one, _idle) = server().await;
-        let accepted = ask(one, post("/pay", "k", "5 EUR")).await;
+        let accepted = fetch(one, post("/pay", "k", "5 EUR")).await;
         assert_eq!(accepted.status, StatusCode::ACCEPTED);
 
         // The 202 has promised that it survives this.
         redis.start().unwrap();
         let (other, worker) = server().await;
-        work.let_go(1);
+        work.release(1);
         let results = async {
             for server in [other, one] {
                 let get = Request::get(accepted.header("location").unwrap()).header("prefer", "wait=600");
-                let result = ask(server, get.body(Full::default()).unwrap()).await;
+                let result = fetch(server, get.body(Full::default()).unwrap()).await;
                 assert_eq!((result.status, &*result.body), (StatusCode::OK, &b"1"[..]));
             }
         };
         tokio::select! {
-            () = results => assert_eq!(*work.began.borrow(), 1),
+            () = results => assert_eq!(*work.started.borrow(), 1),
             ended = worker.run(CancellationToken::new()) => panic!("{ended:?}"),
         }
     }

@@ -52,7 +52,7 @@ fn streamed(pieces: &[&'static [u8]]) -> Body {
 }
 
 /// What of a response must be equal in its replay: the headers that are kept, and of those of the connection the length.
-fn kept(headers: &HeaderMap) -> Vec<(HeaderName, Vec<u8>)> {
+fn replayable(headers: &HeaderMap) -> Vec<(HeaderName, Vec<u8>)> {
     let never =
         ["date", "set-cookie", "transfer-encoding", "content-length", "x-request-id", "idempotent-replayed"];
     let headers = headers.iter().filter(|(name, _)| !never.contains(&name.as_str()));
@@ -60,7 +60,7 @@ fn kept(headers: &HeaderMap) -> Vec<(HeaderName, Vec<u8>)> {
 }
 
 #[tokio::test]
-async fn every_shape_of_response_is_replayed_byte_by_byte() {
+async fn every_kind_of_response_is_replayed_byte_for_byte() {
     let every_byte: Vec<u8> = (0..=255).collect();
     let long = vec![b'x'; 200 * 1024];
     let mut shapes: Vec<Make> = Vec::new();
@@ -107,10 +107,10 @@ async fn every_shape_of_response_is_replayed_byte_by_byte() {
     let clock = ManualClock::new();
     for (number, make) in shapes.into_iter().enumerate() {
         let (server, runs) = serve_made(layer(&clock, &store(&clock)), move || make()).await;
-        let first = ask(server, post("/", "k1", "100")).await;
-        let again = ask(server, post("/", "k1", "100")).await;
+        let first = fetch(server, post("/", "k1", "100")).await;
+        let again = fetch(server, post("/", "k1", "100")).await;
         assert_eq!((first.status, &first.body), (again.status, &again.body), "{number}");
-        assert_eq!(kept(&first.headers), kept(&again.headers), "{number}");
+        assert_eq!(replayable(&first.headers), replayable(&again.headers), "{number}");
         assert_eq!((first.is_replayed(), again.is_replayed()), (false, true), "{number}");
         assert!(again.headers.get("set-cookie").is_none() && again.headers.get("x-request-id").is_none());
         assert_eq!(runs.load(Ordering::SeqCst), 1, "{number}");
@@ -118,12 +118,12 @@ async fn every_shape_of_response_is_replayed_byte_by_byte() {
 }
 
 #[tokio::test]
-async fn a_response_that_is_not_kept_frees_its_key() {
+async fn response_that_is_not_stored_releases_the_claim() {
     let clock = ManualClock::new();
     let twice = async |policy: ResponsePolicy, make: fn() -> Response<Body>| {
         let (server, runs) = serve_made(layer(&clock, &store(&clock)).responses(policy), make).await;
-        let first = ask(server, post("/", "k1", "100")).await;
-        let again = ask(server, post("/", "k1", "100")).await;
+        let first = fetch(server, post("/", "k1", "100")).await;
+        let again = fetch(server, post("/", "k1", "100")).await;
         assert_eq!((first.status, first.body), (again.status, again.body));
         assert_eq!(again.headers.contains_key("idempotent-replayed"), runs.load(Ordering::SeqCst) == 1);
         runs.load(Ordering::SeqCst)
@@ -144,7 +144,7 @@ async fn a_response_that_is_not_kept_frees_its_key() {
 
 /// It may have had its effect, as one that answers 500 may.
 #[tokio::test]
-async fn a_panic_is_kept_where_a_500_is() {
+async fn panic_is_stored_if_the_policy_stores_a_500() {
     let clock = ManualClock::new();
     let policies = [
         (ResponsePolicy::Deterministic, 2),
@@ -155,7 +155,7 @@ async fn a_panic_is_kept_where_a_500_is() {
     for (policy, expected) in policies {
         let layer = layer(&clock, &store(&clock)).responses(policy.clone());
         let (server, runs) = serve_made(layer, || panic!("the handler's fault")).await;
-        let [first, again] = [(); 2].map(|()| ask(server, post("/", "k1", "100")));
+        let [first, again] = [(); 2].map(|()| fetch(server, post("/", "k1", "100")));
         let (first, again) = (first.await, again.await);
         assert_eq!((first.status.as_u16(), first.code().as_str()), (500, "handler-panicked"), "{policy:?}");
         assert_eq!((again.status, &again.body), (first.status, &first.body), "{policy:?}");
@@ -168,15 +168,15 @@ async fn a_panic_is_kept_where_a_500_is() {
 }
 
 #[tokio::test]
-async fn a_response_that_is_too_long_reaches_its_client_and_is_not_made_again() {
+async fn oversized_response_is_delivered_and_duplicates_get_410() {
     let clock = ManualClock::new();
     let long = || response(201, &[], streamed(&[b"0123456789", b"0123456789"]));
     let whole = || response(201, &[], "01234567890123456789");
     for make in [long as fn() -> Response<Body>, whole] {
         let (server, runs) = serve_made(layer(&clock, &store(&clock)).max_response_body(19), make).await;
-        let first = ask(server, post("/", "k1", "100")).await;
+        let first = fetch(server, post("/", "k1", "100")).await;
         assert_eq!((first.status, &first.body[..]), (StatusCode::CREATED, &b"01234567890123456789"[..]));
-        let again = ask(server, post("/", "k1", "100")).await;
+        let again = fetch(server, post("/", "k1", "100")).await;
         assert_eq!((again.status, again.code().as_str()), (StatusCode::GONE, "response-not-kept"));
         assert!(String::from_utf8_lossy(&again.body).contains("status 201"));
         assert_eq!(runs.load(Ordering::SeqCst), 1);
@@ -184,7 +184,7 @@ async fn a_response_that_is_too_long_reaches_its_client_and_is_not_made_again() 
 }
 
 #[tokio::test]
-async fn a_stream_of_events_is_not_waited_for() {
+async fn event_stream_is_not_buffered() {
     let clock = ManualClock::new();
     let events = || {
         let endless = stream::iter([Ok::<_, std::io::Error>(Bytes::from_static(b"data: 1\n\n"))])
@@ -197,13 +197,13 @@ async fn a_stream_of_events_is_not_waited_for() {
     };
     let (server, runs) = serve_made(layer(&clock, &store(&clock)), events).await;
     let _open = read_until(server, b"data: 1", || ()).await;
-    assert_eq!(ask(server, post("/", "k1", "100")).await.code(), "response-not-kept");
+    assert_eq!(fetch(server, post("/", "k1", "100")).await.code(), "response-not-kept");
     assert_eq!(runs.load(Ordering::SeqCst), 1);
 }
 
 /// It would hold its key, its place and its client.
 #[tokio::test]
-async fn a_response_that_does_not_end_reaches_its_client_as_it_comes() {
+async fn endless_response_is_streamed_after_max_response_time() {
     let clock = ManualClock::new();
     let endless = || {
         let first = stream::iter([Ok::<_, std::io::Error>(Bytes::from_static(b"the first part"))]);
@@ -215,7 +215,7 @@ async fn a_response_that_does_not_end_reaches_its_client_as_it_comes() {
         clock.advance_to_next();
     })
     .await;
-    assert_eq!(ask(server, post("/", "k1", "100")).await.code(), "response-not-kept");
+    assert_eq!(fetch(server, post("/", "k1", "100")).await.code(), "response-not-kept");
     assert_eq!(runs.load(Ordering::SeqCst), 1);
 }
 
@@ -236,7 +236,7 @@ async fn read_until(server: SocketAddr, part: &[u8], meanwhile: impl Fn()) -> Tc
 }
 
 #[tokio::test]
-async fn a_response_that_breaks_off_is_a_500_and_its_request_is_not_run_again() {
+async fn failing_response_body_gives_500_and_the_request_does_not_run_again() {
     let clock = ManualClock::new();
     let broken = || {
         let pieces = [Ok(Bytes::from_static(b"half")), Err(std::io::Error::other("secret"))];
@@ -251,23 +251,23 @@ async fn a_response_that_breaks_off_is_a_500_and_its_request_is_not_run_again() 
     };
     for make in [broken as fn() -> Response<Body>, panics] {
         let (server, runs) = serve_made(layer(&clock, &store(&clock)), make).await;
-        let reply = ask(server, post("/", "k1", "100")).await;
+        let reply = fetch(server, post("/", "k1", "100")).await;
         assert_eq!(
             (reply.status, reply.code().as_str()),
             (StatusCode::INTERNAL_SERVER_ERROR, "response-broken")
         );
         assert!(!String::from_utf8_lossy(&reply.body).contains("secret"));
-        assert_eq!(ask(server, post("/", "k1", "100")).await.code(), "response-not-kept");
+        assert_eq!(fetch(server, post("/", "k1", "100")).await.code(), "response-not-kept");
         assert_eq!(runs.load(Ordering::SeqCst), 1);
     }
 }
 
 #[tokio::test]
-async fn problems_have_a_type_where_a_base_is_set() {
+async fn problem_has_a_type_if_a_base_is_set() {
     let clock = ManualClock::new();
     let typed = layer(&clock, &store(&clock)).problem_type_base("https://example.com/problems/");
     let (server, _) = serve_made(typed, || response(200, &[], "")).await;
-    let reply = ask(server, post("/", "", "100")).await;
+    let reply = fetch(server, post("/", "", "100")).await;
     let problem: serde_json::Value = serde_json::from_slice(&reply.body).unwrap();
     assert_eq!(problem["type"], "https://example.com/problems/key-invalid");
 }

@@ -1,14 +1,14 @@
 //! Webhooks under a real server: each event is handled once, and its sender is told the truth.
 
 mod accept;
-mod door;
+mod harness;
 #[cfg(feature = "webhook-fetch")]
 mod fetcher;
 #[cfg(feature = "webhook-keys")]
-mod keys;
-mod own;
+mod public_keys;
+mod custom;
 mod presets;
-mod senders;
+mod compatibility;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -38,22 +38,22 @@ struct Letters(Arc<Mutex<Vec<DeadLetter>>>);
 
 #[async_trait]
 impl DeadLetters for Letters {
-    async fn publish(&self, letter: DeadLetter) -> Result<(), DeadLetterError> {
-        self.0.lock().unwrap().push(letter);
+    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
+        self.0.lock().unwrap().push(dead_letter);
         Ok(())
     }
 }
 
-struct Bench {
+struct Fixture {
     clock: ManualClock,
     store: TestStore,
-    letters: Letters,
-    work: Work,
+    dead_letters: Letters,
+    work: GatedHandler,
     server: SocketAddr,
     receiver: WebhookReceiver,
 }
 
-impl Bench {
+impl Fixture {
     async fn new(provider: Provider) -> Self {
         Self::with(provider, |builder| builder).await
     }
@@ -62,7 +62,7 @@ impl Bench {
         provider: Provider,
         change: impl FnOnce(WebhookReceiverBuilder) -> WebhookReceiverBuilder,
     ) -> Self {
-        let (clock, letters, work) = (ManualClock::new(), Letters::default(), Work::default());
+        let (clock, dead_letters, work) = (ManualClock::new(), Letters::default(), GatedHandler::default());
         let store = store(&clock);
         let handled = work.clone();
         let handler = move |context: Context| {
@@ -78,10 +78,10 @@ impl Bench {
         };
         let builder = WebhookReceiver::builder(provider, "payments")
             .clock(clock.shared())
-            .dead_letters(letters.clone());
+            .dead_letters(dead_letters.clone());
         let receiver = change(builder).build(store.clone(), handler).unwrap();
         let server = serve(Router::new().route_service("/hook", receiver.clone())).await;
-        Self { clock, store, letters, work, server, receiver }
+        Self { clock, store, dead_letters, work, server, receiver }
     }
 
     /// An attempt at an event, signed now.
@@ -102,22 +102,22 @@ fn standard() -> Provider {
 }
 
 #[tokio::test]
-async fn a_redelivered_event_is_handled_once() {
-    let bench = Bench::new(standard()).await;
-    bench.work.let_go(10);
+async fn redelivered_event_is_handled_once() {
+    let fixture = Fixture::new(standard()).await;
+    fixture.work.release(10);
     for _ in 0..3 {
-        let reply = ask(bench.server, bench.signed("msg_1", "paid")).await;
+        let reply = fetch(fixture.server, fixture.signed("msg_1", "paid")).await;
         assert_eq!(
             (reply.status, &reply.body[..]),
             (StatusCode::OK, &b""[..]),
             "this sender reads the status only"
         );
         // The next attempt is signed anew, days later.
-        bench.clock.advance(Duration::from_secs(2 * 24 * 3600));
+        fixture.clock.advance(Duration::from_secs(2 * 24 * 3600));
     }
-    assert_eq!(bench.work.effects(), 1);
-    assert_eq!(ask(bench.server, bench.signed("msg_2", "paid")).await.status, StatusCode::OK);
-    assert_eq!(bench.work.effects(), 2);
+    assert_eq!(fixture.work.effects(), 1);
+    assert_eq!(fetch(fixture.server, fixture.signed("msg_2", "paid")).await.status, StatusCode::OK);
+    assert_eq!(fixture.work.effects(), 2);
 }
 
 /// Writes its event into a table of the store that remembers it.
@@ -135,65 +135,65 @@ impl TxHandler<SledStore> for Books {
 }
 
 #[tokio::test]
-async fn an_event_and_what_its_handler_writes_are_one_transaction() {
-    let (bench, directory) = (Bench::new(standard()).await, tempfile::tempdir().unwrap());
+async fn event_outcome_and_handler_writes_are_one_transaction() {
+    let (fixture, directory) = (Fixture::new(standard()).await, tempfile::tempdir().unwrap());
     let store = SledStore::open(SledConfig::new(directory.path().join("store")).unwrap()).await.unwrap();
-    let receiver = WebhookReceiver::builder(standard(), "payments").clock(bench.clock.shared());
+    let receiver = WebhookReceiver::builder(standard(), "payments").clock(fixture.clock.shared());
     let receiver = receiver.build_in_tx(store.clone(), Books).unwrap();
     let server = serve(Router::new().route_service("/hook", receiver)).await;
     for (status, rows) in [(500, 0), (200, 1), (200, 1)] {
-        assert_eq!(ask(server, bench.signed("msg_1", "paid")).await.status, status);
+        assert_eq!(fetch(server, fixture.signed("msg_1", "paid")).await.status, status);
         assert_eq!(store.view("ledger").unwrap().len().unwrap(), rows);
     }
 }
 
 #[tokio::test]
-async fn a_forged_webhook_claims_nothing_and_the_real_one_is_handled() {
-    let bench = Bench::new(standard()).await;
-    bench.work.let_go(1);
-    let mut forged = bench.signed("msg_1", "paid");
+async fn forged_webhook_claims_nothing_and_the_real_one_is_handled() {
+    let fixture = Fixture::new(standard()).await;
+    fixture.work.release(1);
+    let mut forged = fixture.signed("msg_1", "paid");
     *forged.body_mut() = Full::new(Bytes::from_static(b"paid to me"));
-    let refused = ask(bench.server, forged).await;
+    let refused = fetch(fixture.server, forged).await;
     assert_eq!((refused.status, refused.code().as_str()), (StatusCode::UNAUTHORIZED, "signature-invalid"));
-    let recorded = bench.signed("msg_1", "paid");
-    bench.clock.advance(Duration::from_secs(301));
-    assert_eq!(ask(bench.server, recorded).await.code(), "signature-invalid");
-    assert_eq!((bench.store.faults().calls(Method::ClaimMany), *bench.work.began.borrow()), (0, 0));
-    assert_eq!(ask(bench.server, bench.signed("msg_1", "paid")).await.status, StatusCode::OK);
-    assert_eq!(bench.work.effects(), 1);
+    let recorded = fixture.signed("msg_1", "paid");
+    fixture.clock.advance(Duration::from_secs(301));
+    assert_eq!(fetch(fixture.server, recorded).await.code(), "signature-invalid");
+    assert_eq!((fixture.store.faults().calls(Method::ClaimMany), *fixture.work.started.borrow()), (0, 0));
+    assert_eq!(fetch(fixture.server, fixture.signed("msg_1", "paid")).await.status, StatusCode::OK);
+    assert_eq!(fixture.work.effects(), 1);
 }
 
 #[tokio::test]
-async fn an_event_that_is_worked_on_is_not_said_to_be_done() {
-    let bench = Bench::new(standard()).await;
-    let first = send(bench.server, bench.signed("msg_1", "paid"));
-    bench.work.wait_began(1).await;
+async fn duplicate_of_an_event_in_progress_gets_503() {
+    let fixture = Fixture::new(standard()).await;
+    let first = send(fixture.server, fixture.signed("msg_1", "paid"));
+    fixture.work.wait_started(1).await;
     // Slack, for one, sends again while the first attempt still runs. And this sender has gone away.
     first.abort();
-    let second = ask(bench.server, bench.signed("msg_1", "paid")).await;
+    let second = fetch(fixture.server, fixture.signed("msg_1", "paid")).await;
     assert_eq!((second.status, second.code().as_str()), (StatusCode::SERVICE_UNAVAILABLE, "in-progress"));
     assert_eq!(second.header("retry-after"), Some("30"));
-    bench.work.let_go(1);
-    assert_eq!(bench.receiver.drain(Duration::from_secs(1)).await, 0);
-    assert_eq!(bench.work.effects(), 1);
+    fixture.work.release(1);
+    assert_eq!(fixture.receiver.drain(Duration::from_secs(1)).await, 0);
+    assert_eq!(fixture.work.effects(), 1);
 }
 
 #[tokio::test]
-async fn an_event_whose_handler_failed_is_handled_when_it_comes_again() {
-    let bench = Bench::new(standard()).await;
-    bench.work.let_go(10);
-    let first = ask(bench.server, bench.signed("msg_1", "fails")).await;
+async fn failed_event_is_handled_on_redelivery() {
+    let fixture = Fixture::new(standard()).await;
+    fixture.work.release(10);
+    let first = fetch(fixture.server, fixture.signed("msg_1", "fails")).await;
     assert_eq!((first.status, first.code().as_str()), (StatusCode::INTERNAL_SERVER_ERROR, "handler-failed"));
     for _ in 0..2 {
-        assert_eq!(ask(bench.server, bench.signed("msg_1", "fails")).await.status, StatusCode::OK);
+        assert_eq!(fetch(fixture.server, fixture.signed("msg_1", "fails")).await.status, StatusCode::OK);
     }
-    assert_eq!(bench.work.effects(), 2);
+    assert_eq!(fixture.work.effects(), 2);
 }
 
 /// There is nowhere to put it, and its sender goes on for days.
 #[tokio::test]
-async fn without_a_place_for_letters_an_event_reaches_its_handler_as_often_as_it_comes() {
-    let bench = Bench::new(standard()).await;
+async fn without_a_dead_letter_queue_every_redelivery_of_a_failed_event_runs() {
+    let fixture = Fixture::new(standard()).await;
     let runs = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&runs);
     let handler = move |_: Context| {
@@ -206,101 +206,101 @@ async fn without_a_place_for_letters_an_event_reaches_its_handler_as_often_as_it
             _ => Ok(()),
         })
     };
-    let receiver = WebhookReceiver::builder(standard(), "payments").clock(bench.clock.shared());
-    let receiver = receiver.build(bench.store.clone(), handler).unwrap();
+    let receiver = WebhookReceiver::builder(standard(), "payments").clock(fixture.clock.shared());
+    let receiver = receiver.build(fixture.store.clone(), handler).unwrap();
     let server = serve(Router::new().route_service("/hook", receiver)).await;
     for _ in 0..20 {
-        assert_eq!(ask(server, bench.signed("msg_1", "paid")).await.code(), "handler-failed");
+        assert_eq!(fetch(server, fixture.signed("msg_1", "paid")).await.code(), "handler-failed");
     }
-    assert_eq!(ask(server, bench.signed("msg_1", "paid")).await.status, StatusCode::OK);
+    assert_eq!(fetch(server, fixture.signed("msg_1", "paid")).await.status, StatusCode::OK);
     assert_eq!(runs.load(Ordering::SeqCst), 21);
 }
 
 /// Each is a hash of the whole body, and anybody can send them.
 #[tokio::test]
-async fn only_the_first_signatures_are_looked_at() {
-    let bench = Bench::new(standard()).await;
-    bench.work.let_go(1);
+async fn only_the_first_eight_signatures_are_checked() {
+    let fixture = Fixture::new(standard()).await;
+    fixture.work.release(1);
     for (others, status) in [(8, StatusCode::UNAUTHORIZED), (7, StatusCode::OK)] {
-        let mut request = bench.signed("msg_1", "paid");
+        let mut request = fixture.signed("msg_1", "paid");
         let good = request.headers()["webhook-signature"].to_str().unwrap().to_owned();
         let all = format!("{}{good}", "v2,b3RoZXI= v1,b3RoZXI= ".repeat(others));
         request.headers_mut().insert("webhook-signature", all.parse().unwrap());
-        assert_eq!(ask(bench.server, request).await.status, status, "behind {others}");
+        assert_eq!(fetch(fixture.server, request).await.status, status, "behind {others}");
     }
 }
 
 #[tokio::test]
-async fn what_is_given_up_is_kept_as_a_dead_letter_and_its_sender_let_off() {
-    let bench = Bench::new(standard()).await;
-    bench.work.let_go(10);
+async fn rejected_event_is_dead_lettered_and_acknowledged() {
+    let fixture = Fixture::new(standard()).await;
+    fixture.work.release(10);
     for _ in 0..2 {
-        assert_eq!(ask(bench.server, bench.signed("msg_1", "rejected")).await.status, StatusCode::OK);
+        assert_eq!(fetch(fixture.server, fixture.signed("msg_1", "rejected")).await.status, StatusCode::OK);
     }
-    assert_eq!(bench.work.effects(), 1);
-    let letters = bench.letters.0.lock().unwrap();
-    let [letter] = &letters[..] else { panic!("{letters:?}") };
+    assert_eq!(fixture.work.effects(), 1);
+    let dead_letters = fixture.dead_letters.0.lock().unwrap();
+    let [dead_letter] = &dead_letters[..] else { panic!("{dead_letters:?}") };
     assert_eq!(
-        (letter.delivery.payload().unwrap(), letter.reason.code()),
+        (dead_letter.delivery.payload().unwrap(), dead_letter.reason.code()),
         (&Bytes::from_static(b"rejected"), "rejected")
     );
-    assert_eq!(letter.delivery.header("webhook-id").count(), 1);
-    assert_eq!(letter.delivery.header("cookie").count(), 0, "what lets somebody in stays here");
+    assert_eq!(dead_letter.delivery.header("webhook-id").count(), 1);
+    assert_eq!(dead_letter.delivery.header("cookie").count(), 0, "what lets somebody in stays here");
 }
 
 #[tokio::test]
-async fn while_the_store_is_down_an_event_stays_with_its_sender() {
-    let bench = Bench::new(standard()).await;
-    bench.work.let_go(1);
-    bench.store.faults().down(true);
-    let reply = ask(bench.server, bench.signed("msg_1", "paid")).await;
+async fn store_outage_gives_503_and_the_redelivery_is_handled() {
+    let fixture = Fixture::new(standard()).await;
+    fixture.work.release(1);
+    fixture.store.faults().down(true);
+    let reply = fetch(fixture.server, fixture.signed("msg_1", "paid")).await;
     assert_eq!((reply.status, reply.code().as_str()), (StatusCode::SERVICE_UNAVAILABLE, "unsettled"));
-    bench.store.faults().down(false);
-    assert_eq!(ask(bench.server, bench.signed("msg_1", "paid")).await.status, StatusCode::OK);
-    assert_eq!(bench.work.effects(), 1);
+    fixture.store.faults().down(false);
+    assert_eq!(fetch(fixture.server, fixture.signed("msg_1", "paid")).await.status, StatusCode::OK);
+    assert_eq!(fixture.work.effects(), 1);
 }
 
 #[tokio::test]
-async fn other_contents_under_one_id_conflict_where_that_is_asked_for() {
-    let lenient = Bench::new(standard()).await;
-    let strict = Bench::with(standard(), |builder| builder.fingerprint(FingerprintPolicy::RawPayload)).await;
-    for (bench, letters) in [(lenient, 0), (strict, 1)] {
-        bench.work.let_go(10);
+async fn different_content_under_one_id_conflicts_only_with_a_fingerprint() {
+    let lenient = Fixture::new(standard()).await;
+    let strict = Fixture::with(standard(), |builder| builder.fingerprint(FingerprintPolicy::RawPayload)).await;
+    for (fixture, dead_letters) in [(lenient, 0), (strict, 1)] {
+        fixture.work.release(10);
         for body in ["{\"a\":1}", "{ \"a\": 1 }"] {
-            assert_eq!(ask(bench.server, bench.signed("msg_1", body)).await.status, StatusCode::OK);
+            assert_eq!(fetch(fixture.server, fixture.signed("msg_1", body)).await.status, StatusCode::OK);
         }
-        assert_eq!((bench.work.effects(), bench.letters.0.lock().unwrap().len()), (1, letters));
+        assert_eq!((fixture.work.effects(), fixture.dead_letters.0.lock().unwrap().len()), (1, dead_letters));
     }
 }
 
 #[tokio::test]
-async fn a_sender_that_reads_the_answer_gets_the_first_one_again() {
+async fn sender_that_reads_the_response_gets_the_stored_result() {
     let reads = || {
         Provider::custom("acme", |webhook| Ok(Verified::Event(webhook.header("id").ok().map(str::to_owned))))
     };
-    let bench = Bench::new(reads().reading("text/xml")).await;
-    bench.work.let_go(10);
+    let fixture = Fixture::new(reads().reading("text/xml")).await;
+    fixture.work.release(10);
     let request =
         || Request::post("/hook").header("host", "test").header("id", "1").body(Full::default()).unwrap();
     for _ in 0..2 {
-        let reply = ask(bench.server, request()).await;
+        let reply = fetch(fixture.server, request()).await;
         assert_eq!((&reply.body[..], reply.header("content-type")), (&b"effect 1"[..], Some("text/xml")));
     }
     // What has no id is put aside.
     let without = Request::post("/hook").header("host", "test").body(Full::default()).unwrap();
-    assert_eq!(ask(bench.server, without).await.status, StatusCode::OK);
-    assert_eq!((bench.work.effects(), bench.letters.0.lock().unwrap().len()), (1, 1));
+    assert_eq!(fetch(fixture.server, without).await.status, StatusCode::OK);
+    assert_eq!((fixture.work.effects(), fixture.dead_letters.0.lock().unwrap().len()), (1, 1));
     let get = Request::get("/hook").header("host", "test").body(Full::default()).unwrap();
-    assert_eq!(ask(bench.server, get).await.status, StatusCode::METHOD_NOT_ALLOWED);
+    assert_eq!(fetch(fixture.server, get).await.status, StatusCode::METHOD_NOT_ALLOWED);
 }
 
 #[tokio::test]
-async fn a_challenge_is_answered_and_no_handler_hears_of_it() {
-    let bench =
-        Bench::new(Provider::custom("acme", |_| Ok(Verified::Challenge("3eZbrw1a".to_owned())))).await;
-    let reply = ask(bench.server, post("/hook", "", "")).await;
+async fn challenge_is_echoed_without_a_claim() {
+    let fixture =
+        Fixture::new(Provider::custom("acme", |_| Ok(Verified::Challenge("3eZbrw1a".to_owned())))).await;
+    let reply = fetch(fixture.server, post("/hook", "", "")).await;
     assert_eq!((&reply.body[..], reply.header("content-type")), (&b"3eZbrw1a"[..], Some("text/plain")));
-    assert_eq!(bench.store.faults().calls(Method::ClaimMany), 0);
+    assert_eq!(fixture.store.faults().calls(Method::ClaimMany), 0);
 }
 
 fn event(content_type: &str, token: &str) -> http::request::Builder {
@@ -310,12 +310,12 @@ fn event(content_type: &str, token: &str) -> http::request::Builder {
 
 /// The published cases of the HTTP binding, all of one event: where they come from is said beside them.
 #[tokio::test]
-async fn a_cloud_event_is_one_in_every_mode() {
+async fn cloud_event_has_the_same_id_in_every_content_mode() {
     let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../tests/data/cloudevents/http-protocol-binding.feature");
     let feature = std::fs::read_to_string(file).unwrap();
-    let bench = Bench::new(Provider::cloud_events(["old", "new"]).unwrap()).await;
-    bench.work.let_go(10);
+    let fixture = Fixture::new(Provider::cloud_events(["old", "new"]).unwrap()).await;
+    fixture.work.release(10);
     let mut sent = 0;
     for scenario in feature.split("Given an HTTP request\n").skip(1) {
         let message = scenario.split("\"\"\"").nth(1).unwrap();
@@ -331,36 +331,36 @@ async fn a_cloud_event_is_one_in_every_mode() {
                 }
             }
             let body = Full::new(Bytes::copy_from_slice(body.as_bytes()));
-            assert_eq!(ask(bench.server, request.body(body).unwrap()).await.status, StatusCode::OK);
+            assert_eq!(fetch(fixture.server, request.body(body).unwrap()).await.status, StatusCode::OK);
             sent += 1;
         }
     }
-    assert_eq!((sent, bench.work.effects()), (4, 1));
-    assert!(bench.letters.0.lock().unwrap().is_empty());
+    assert_eq!((sent, fixture.work.effects()), (4, 1));
+    assert!(fixture.dead_letters.0.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
-async fn of_a_batch_each_event_is_claimed_by_itself() {
-    let bench = Bench::new(Provider::cloud_events(["token"]).unwrap()).await;
-    bench.work.let_go(10);
+async fn each_event_of_a_batch_is_claimed_separately() {
+    let fixture = Fixture::new(Provider::cloud_events(["token"]).unwrap()).await;
+    fixture.work.release(10);
     let one = |id: u32| format!(r#"{{"specversion":"1.0","type":"t","source":"s","id":"{id}"}}"#);
     let send = async |body: String, token: &str| {
         let body = Full::new(Bytes::from(body));
         let request = event("application/cloudevents-batch+json; charset=utf-8", token).body(body).unwrap();
-        ask(bench.server, request).await
+        fetch(fixture.server, request).await
     };
     assert_eq!(send(format!("[{}]", one(1)), "another").await.code(), "signature-invalid");
     assert_eq!(send(format!("[{}, {}]", one(1), one(2)), "token").await.status, StatusCode::OK);
-    assert_eq!(bench.work.effects(), 2);
+    assert_eq!(fixture.work.effects(), 2);
     assert_eq!(send(format!("[{},{},{}]", one(2), one(3), one(1)), "token").await.status, StatusCode::OK);
-    assert_eq!(bench.work.effects(), 3);
+    assert_eq!(fixture.work.effects(), 3);
     assert_eq!(send("[]".to_owned(), "token").await.status, StatusCode::OK);
     assert_eq!(send(one(4), "token").await.status, StatusCode::OK);
-    assert_eq!((bench.work.effects(), bench.letters.0.lock().unwrap().len()), (3, 1), "no batch");
+    assert_eq!((fixture.work.effects(), fixture.dead_letters.0.lock().unwrap().len()), (3, 1), "no batch");
 
     let asks = Request::options("/hook")
         .header("host", "test")
         .header("webhook-request-origin", "events.example.com");
-    let agreed = ask(bench.server, asks.body(Full::default()).unwrap()).await;
+    let agreed = fetch(fixture.server, asks.body(Full::default()).unwrap()).await;
     assert_eq!(agreed.header("webhook-allowed-origin"), Some("events.example.com"));
 }

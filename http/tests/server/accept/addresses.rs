@@ -6,23 +6,23 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use super::*;
 
 #[tokio::test]
-async fn they_are_there_on_every_process_and_for_their_caller_alone() {
-    let bench = Bench::new();
+async fn addresses_work_on_every_process_but_only_for_their_caller() {
+    let fixture = Fixture::new();
     let (one, other) =
-        (bench.serve(bench.layer(), accept()).await, bench.serve(bench.layer(), accept()).await);
-    let accepted = one.ask(post("/reports", "k1", "")).await;
+        (fixture.serve(fixture.layer(), accept()).await, fixture.serve(fixture.layer(), accept()).await);
+    let accepted = one.fetch(post("/reports", "k1", "")).await;
     let (status, result) = addresses(&accepted);
     assert_eq!(json(&other.get(status).await)["status"], "running");
     assert_eq!(addresses(&other.get(&format!("{result}/")).await), (status, result));
 
-    let of_bob = other.ask(with(post("/reports", "k1", ""), "x-tenant", "bob")).await;
-    assert_ne!(addresses(&of_bob).0, status);
+    let for_bob = other.fetch(with(post("/reports", "k1", ""), "x-tenant", "bob")).await;
+    assert_ne!(addresses(&for_bob).0, status);
     for (method, address) in [("GET", status), ("GET", result), ("DELETE", status)] {
-        assert_eq!(other.ask(with(at(method, address), "x-tenant", "bob")).await.code(), "operation-unknown");
-        assert_eq!(other.ask(with(at(method, address), "x-tenant", "nobody")).await.code(), "unauthorized");
+        assert_eq!(other.fetch(with(empty_request(method, address), "x-tenant", "bob")).await.code(), "operation-unknown");
+        assert_eq!(other.fetch(with(empty_request(method, address), "x-tenant", "nobody")).await.code(), "unauthorized");
     }
     assert_eq!(json(&one.get(status).await).get("cancel_requested"), None);
-    let refused = one.ask(at("DELETE", result)).await;
+    let refused = one.fetch(empty_request("DELETE", result)).await;
     assert_eq!(
         (refused.status, refused.header("allow")),
         (StatusCode::METHOD_NOT_ALLOWED, Some("GET, HEAD"))
@@ -30,13 +30,13 @@ async fn they_are_there_on_every_process_and_for_their_caller_alone() {
 }
 
 #[tokio::test]
-async fn to_know_the_key_is_not_to_know_the_address() {
-    let (bench, elsewhere) = (Bench::new(), Bench::new());
-    let server = bench.serve(bench.layer(), accept()).await;
-    let accepted = server.ask(post("/reports", "k1", "")).await;
-    addresses(&server.ask(post("/reports", "k2", "")).await);
+async fn address_cannot_be_derived_from_the_key() {
+    let (fixture, elsewhere) = (Fixture::new(), Fixture::new());
+    let server = fixture.serve(fixture.layer(), accept()).await;
+    let accepted = server.fetch(post("/reports", "k1", "")).await;
+    addresses(&server.fetch(post("/reports", "k2", "")).await);
     let in_another_store =
-        elsewhere.serve(elsewhere.layer(), accept()).await.ask(post("/reports", "k1", "")).await;
+        elsewhere.serve(elsewhere.layer(), accept()).await.fetch(post("/reports", "k1", "")).await;
     let mut name = URL_SAFE_NO_PAD.decode(addresses(&accepted).0.rsplit('/').next().unwrap()).unwrap();
     *name.last_mut().unwrap() = b'2';
     let made_up = [
@@ -57,41 +57,41 @@ async fn to_know_the_key_is_not_to_know_the_address() {
 }
 
 #[tokio::test]
-async fn they_stay_however_long_the_work_waits_and_for_a_day_after_its_end() {
+async fn addresses_expire_one_day_after_the_operation_ends() {
     const DAY: Duration = Duration::from_secs(24 * 3600);
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let mut server =
-        bench.serve(bench.layer(), Accept::new("reports", " https://api.example.com/operations/ ")).await;
-    let accepted = server.ask(with(post("/reports", "k1", ""), "prefer", "respond-async")).await;
+        fixture.serve(fixture.layer(), Accept::new("reports", " https://api.example.com/operations/ ")).await;
+    let accepted = server.fetch(with(post("/reports", "k1", ""), "prefer", "respond-async")).await;
     let result = addresses(&accepted).1.strip_prefix("https://api.example.com").unwrap();
     assert!(!result.contains("//"));
-    bench.clock.advance(30 * DAY);
+    fixture.clock.advance(30 * DAY);
     addresses(&server.get(result).await);
-    bench.work.let_go(1);
-    let working = server.work();
-    server.end(&accepted).await;
+    fixture.work.release(1);
+    let worker = server.start_worker();
+    server.final_status(&accepted).await;
     server.stop.cancel();
-    working.await.unwrap();
-    bench.clock.advance(DAY - SECOND);
+    worker.await.unwrap();
+    fixture.clock.advance(DAY - SECOND);
     assert_eq!(server.get(result).await.status, StatusCode::CREATED);
-    bench.clock.advance(SECOND);
+    fixture.clock.advance(SECOND);
     assert_eq!(server.get(result).await.code(), "operation-unknown");
 }
 
 #[tokio::test]
-async fn the_client_follows_them_to_the_final_response() {
-    let bench = Bench::new();
-    let server = bench.working(accept()).await;
+async fn client_polls_the_address_until_the_final_response() {
+    let fixture = Fixture::new();
+    let server = fixture.with_worker(accept()).await;
     let client = reqwest_middleware::ClientBuilder::new(reqwest::Client::new())
         .with(einmal_http::client::SameKey::default())
         .build();
     let request =
         client.post(format!("http://{}/reports", server.address)).header("x-tenant", "bob").body("fails");
-    let let_go = async {
-        bench.work.wait_began(1).await;
-        bench.work.let_go(1);
+    let release = async {
+        fixture.work.wait_started(1).await;
+        fixture.work.release(1);
     };
-    let response = tokio::join!(request.send(), let_go).0.unwrap();
+    let response = tokio::join!(request.send(), release).0.unwrap();
     assert_eq!(
         (response.status(), response.text().await.unwrap()),
         (StatusCode::BAD_GATEWAY, "failure 1".to_owned())

@@ -44,33 +44,33 @@ pub fn layer(clock: &ManualClock, store: &TestStore) -> IdempotencyLayerBuilder 
 
 /// What a handler does that is held up until it is let go, and whose effects are counted.
 #[derive(Clone)]
-pub struct Work {
-    pub began: watch::Sender<usize>,
+pub struct GatedHandler {
+    pub started: watch::Sender<usize>,
     pub ended: Arc<AtomicUsize>,
     go: Arc<Semaphore>,
 }
 
-impl Default for Work {
+impl Default for GatedHandler {
     fn default() -> Self {
-        Self { began: watch::Sender::new(0), ended: Arc::default(), go: Arc::new(Semaphore::new(0)) }
+        Self { started: watch::Sender::new(0), ended: Arc::default(), go: Arc::new(Semaphore::new(0)) }
     }
 }
 
-impl Work {
+impl GatedHandler {
     /// One effect: its number, from 1.
     pub async fn run(&self) -> usize {
-        self.began.send_modify(|began| *began += 1);
+        self.started.send_modify(|started| *started += 1);
         self.go.acquire().await.unwrap().forget();
         self.ended.fetch_add(1, Ordering::SeqCst) + 1
     }
 
     /// Lets `runs` more runs go to their end.
-    pub fn let_go(&self, runs: usize) {
+    pub fn release(&self, runs: usize) {
         self.go.add_permits(runs);
     }
 
-    pub async fn wait_began(&self, runs: usize) {
-        self.began.subscribe().wait_for(|began| *began >= runs).await.unwrap();
+    pub async fn wait_started(&self, runs: usize) {
+        self.started.subscribe().wait_for(|started| *started >= runs).await.unwrap();
     }
 
     pub fn effects(&self) -> usize {
@@ -88,7 +88,7 @@ pub async fn serve(router: Router) -> SocketAddr {
 
 /// Serves payments behind `layer`. The answer has the number of its effect, and how long the order was; one can ask for a
 /// panic.
-pub async fn serve_payments(layer: IdempotencyLayer, work: &Work) -> SocketAddr {
+pub async fn serve_payments(layer: IdempotencyLayer, work: &GatedHandler) -> SocketAddr {
     let work = work.clone();
     let pay = on_post(move |order: Bytes| async move {
         assert_ne!(order, "panic", "the handler's fault");
@@ -99,9 +99,9 @@ pub async fn serve_payments(layer: IdempotencyLayer, work: &Work) -> SocketAddr 
 }
 
 /// Asks until the first copy is done.
-pub async fn ask_until_done(mut ask: impl AsyncFnMut() -> Reply) -> Reply {
+pub async fn retry_while_in_progress(mut fetch: impl AsyncFnMut() -> Reply) -> Reply {
     loop {
-        let reply = ask().await;
+        let reply = fetch().await;
         if reply.status != StatusCode::CONFLICT {
             return reply;
         }
@@ -109,12 +109,12 @@ pub async fn ask_until_done(mut ask: impl AsyncFnMut() -> Reply) -> Reply {
 }
 
 /// Lets time pass for as long as the answer waits for it.
-pub async fn in_time(clock: &ManualClock, answer: JoinHandle<Reply>) -> Reply {
-    while !answer.is_finished() {
+pub async fn advance_clock_until_done(clock: &ManualClock, response: JoinHandle<Reply>) -> Reply {
+    while !response.is_finished() {
         clock.advance_to_next();
         tokio::task::yield_now().await;
     }
-    answer.await.unwrap()
+    response.await.unwrap()
 }
 
 /// A response that was read to its end.
@@ -126,7 +126,7 @@ pub struct Reply {
 }
 
 impl Reply {
-    pub async fn of<B: http_body::Body<Data = Bytes>>(response: Response<B>) -> Self
+    pub async fn collect<B: http_body::Body<Data = Bytes>>(response: Response<B>) -> Self
     where
         B::Error: std::fmt::Debug,
     {
@@ -162,7 +162,7 @@ pub fn send(to: SocketAddr, request: Request<Full<Bytes>>) -> JoinHandle<Reply> 
     tokio::spawn(async move {
         let stream = TokioIo::new(TcpStream::connect(to).await.unwrap());
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.unwrap();
-        let exchange = async move { Reply::of(sender.send_request(request).await.unwrap()).await };
+        let exchange = async move { Reply::collect(sender.send_request(request).await.unwrap()).await };
         let mut exchange = std::pin::pin!(exchange);
         let mut connection = std::pin::pin!(connection);
         tokio::select! {
@@ -172,6 +172,6 @@ pub fn send(to: SocketAddr, request: Request<Full<Bytes>>) -> JoinHandle<Reply> 
     })
 }
 
-pub async fn ask(to: SocketAddr, request: Request<Full<Bytes>>) -> Reply {
+pub async fn fetch(to: SocketAddr, request: Request<Full<Bytes>>) -> Reply {
     send(to, request).await.unwrap()
 }

@@ -8,25 +8,25 @@ use std::sync::Mutex;
 
 use einmal_http::webhook::RefusedUrl;
 
-use super::customers::{Book, guarded};
+use super::customers::{EndpointRegistry, guarded};
 use super::*;
 
 /// With a resolver that answers what is set, and counts.
 fn resolving(guard: AddressGuard) -> (AddressGuard, impl Fn(&[&str]), Arc<AtomicUsize>) {
-    let (answer, asked) = (Arc::<Mutex<Vec<IpAddr>>>::default(), Arc::<AtomicUsize>::default());
-    let (read, counted) = (Arc::clone(&answer), Arc::clone(&asked));
+    let (resolved, lookups) = (Arc::<Mutex<Vec<IpAddr>>>::default(), Arc::<AtomicUsize>::default());
+    let (read, counted) = (Arc::clone(&resolved), Arc::clone(&lookups));
     let guard = guard.resolver(move |_| {
         counted.fetch_add(1, Ordering::SeqCst);
         std::future::ready(Ok(read.lock().unwrap().clone()))
     });
     let set =
-        move |all: &[&str]| *answer.lock().unwrap() = all.iter().map(|it| it.parse().unwrap()).collect();
-    (guard, set, asked)
+        move |all: &[&str]| *resolved.lock().unwrap() = all.iter().map(|it| it.parse().unwrap()).collect();
+    (guard, set, lookups)
 }
 
 #[tokio::test]
-async fn only_public_addresses_pass_however_they_are_spelled() {
-    let (guard, _, asked) = resolving(AddressGuard::default());
+async fn non_public_addresses_are_refused_in_every_notation() {
+    let (guard, _, lookups) = resolving(AddressGuard::default());
     for (kind, hosts) in [
         (
             "loopback",
@@ -60,13 +60,13 @@ async fn only_public_addresses_pass_however_they_are_spelled() {
             assert_eq!(guard.check(&format!("http://{host}/hooks")).await, expected, "{host}");
         }
     }
-    assert_eq!(asked.load(Ordering::SeqCst), 0);
+    assert_eq!(lookups.load(Ordering::SeqCst), 0);
 }
 
 #[tokio::test]
-async fn every_address_of_a_name_is_checked_and_chosen_networks_pass() {
+async fn every_resolved_address_must_be_public_or_allowed() {
     let guard = AddressGuard::default().allow(" 10.1.0.0/16\n").unwrap().allow("fd00::1").unwrap();
-    let (guard, answer, _) = resolving(guard.https_only(true));
+    let (guard, resolved, _) = resolving(guard.https_only(true));
     for (addresses, expected) in [
         (&["11.0.0.0", "2a00::1"][..], Ok(())),
         (&["11.0.0.0", "10.2.0.1"], Err(RefusedUrl::NotPublic("private"))),
@@ -75,7 +75,7 @@ async fn every_address_of_a_name_is_checked_and_chosen_networks_pass() {
         (&["fd00::2"], Err(RefusedUrl::NotPublic("unique-local"))),
         (&[], Err(RefusedUrl::Unresolved)),
     ] {
-        answer(addresses);
+        resolved(addresses);
         assert_eq!(guard.check(" https://hooks.test/\n").await, expected, "{addresses:?}");
     }
     assert_eq!(guard.check("http://10.1.0.1/").await, Err(RefusedUrl::NotHttps));
@@ -85,46 +85,46 @@ async fn every_address_of_a_name_is_checked_and_chosen_networks_pass() {
 }
 
 #[tokio::test]
-async fn by_default_no_customers_endpoint_is_on_loopback() {
+async fn customer_endpoint_on_loopback_is_refused_by_default() {
     let mock = Mock::new().await;
-    let destination = WebhookDestination::to_endpoints(Book::of([("ann", mock.url())])).build().unwrap();
-    assert_eq!(blame(&destination, saying("200").address("ann")).await, Some(Blame::Failed));
+    let destination = WebhookDestination::to_endpoints(EndpointRegistry::new([("ann", mock.url())])).build().unwrap();
+    assert_eq!(error_class(&destination, message_with("200").address("ann")).await, Some(Blame::Failed));
     assert_eq!(mock.connections(), 0);
 }
 
 /// 127.0.0.2 is allowed, and so stands for a public address. Only Linux has it without being told.
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn a_name_that_turns_to_loopback_after_its_check_is_not_connected_to() {
+async fn dns_rebinding_to_loopback_is_refused() {
     let inside = Mock::new().await;
-    let public = Mock::at(&format!("127.0.0.2:{}", inside.address.port()), None).await;
+    let public = Mock::bind(&format!("127.0.0.2:{}", inside.address.port()), None).await;
     let url = format!("http://hooks.test:{}/", inside.address.port());
-    let (guard, answer, asked) = resolving(AddressGuard::default().allow("127.0.0.2").unwrap());
-    answer(&["127.0.0.2"]);
+    let (guard, resolved, lookups) = resolving(AddressGuard::default().allow("127.0.0.2").unwrap());
+    resolved(&["127.0.0.2"]);
     assert_eq!(guard.check(&url).await, Ok(()));
 
-    let destination = guarded(&Book::of([("ann", url)]), guard).build().unwrap();
+    let destination = guarded(&EndpointRegistry::new([("ann", url)]), guard).build().unwrap();
     for addresses in [&["127.0.0.1"][..], &["127.0.0.2", "127.0.0.1"], &["::ffff:127.0.0.1"]] {
-        answer(addresses);
-        let refused = deliver(&destination, saying("200").address("ann")).await.unwrap_err();
+        resolved(addresses);
+        let refused = deliver(&destination, message_with("200").address("ann")).await.unwrap_err();
         assert!(refused.blame() == Blame::Failed && refused.to_string().contains("loopback"), "{refused}");
     }
     assert_eq!((inside.connections(), public.connections()), (0, 0));
 
-    answer(&["127.0.0.2"]);
-    asked.store(0, Ordering::SeqCst);
-    assert_eq!(blame(&destination, saying("200").address("ann")).await, None);
-    assert_eq!((asked.load(Ordering::SeqCst), inside.connections(), public.requests()), (1, 0, 1));
+    resolved(&["127.0.0.2"]);
+    lookups.store(0, Ordering::SeqCst);
+    assert_eq!(error_class(&destination, message_with("200").address("ann")).await, None);
+    assert_eq!((lookups.load(Ordering::SeqCst), inside.connections(), public.requests()), (1, 0, 1));
 }
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn the_next_address_is_tried_where_one_refuses() {
+async fn next_address_is_tried_when_a_connection_is_refused() {
     let mock = Mock::new().await;
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind(([127, 0, 0, 2], mock.address.port()).into()).unwrap();
-    let (guard, answer, _) = resolving(AddressGuard::default().allow("127.0.0.0/8").unwrap());
-    answer(&["127.0.0.2", "127.0.0.1"]);
-    let book = Book::of([("ann", format!("http://hooks.test:{}/", mock.address.port()))]);
-    assert_eq!(blame(&guarded(&book, guard).build().unwrap(), saying("200").address("ann")).await, None);
+    let (guard, resolved, _) = resolving(AddressGuard::default().allow("127.0.0.0/8").unwrap());
+    resolved(&["127.0.0.2", "127.0.0.1"]);
+    let registry = EndpointRegistry::new([("ann", format!("http://hooks.test:{}/", mock.address.port()))]);
+    assert_eq!(error_class(&guarded(&registry, guard).build().unwrap(), message_with("200").address("ann")).await, None);
 }

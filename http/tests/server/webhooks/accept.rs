@@ -9,7 +9,7 @@ use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::senders::{hex, sha256};
+use super::compatibility::{hex, sha256};
 use super::*;
 
 /// Its body is a list of events, or a ping. It knows only 204.
@@ -26,7 +26,7 @@ fn list(ids: impl IntoIterator<Item = u32>) -> Request<Full<Bytes>> {
     post("/hook", "none", ids.into_iter().map(|id| json!({ "id": id })).collect::<Value>().to_string())
 }
 
-fn of_github(id: &str, body: String) -> Request<Full<Bytes>> {
+fn github_request(id: &str, body: String) -> Request<Full<Bytes>> {
     let request = Request::post("/hook")
         .header("host", "test")
         .header("x-github-delivery", id)
@@ -40,7 +40,7 @@ fn of_github(id: &str, body: String) -> Request<Full<Bytes>> {
 struct Accepting {
     clock: ManualClock,
     store: TestStore,
-    work: Work,
+    work: GatedHandler,
     handled: Arc<Mutex<Vec<Value>>>,
     receiver: WebhookReceiver,
     server: SocketAddr,
@@ -54,7 +54,7 @@ impl Accepting {
         change: impl FnOnce(WebhookReceiverBuilder) -> WebhookReceiverBuilder,
     ) -> Self {
         let (clock, work, handled) =
-            (ManualClock::new(), Work::default(), Arc::<Mutex<Vec<Value>>>::default());
+            (ManualClock::new(), GatedHandler::default(), Arc::<Mutex<Vec<Value>>>::default());
         let (store, gate, seen) = (store(&clock), work.clone(), Arc::clone(&handled));
         let handler = move |context: Context| {
             let (work, seen) = (gate.clone(), Arc::clone(&seen));
@@ -85,13 +85,13 @@ impl Accepting {
         }
     }
 
-    fn work(&mut self) {
+    fn start_worker(&mut self) {
         let worker = self.worker.take().unwrap();
         tokio::spawn(async move { worker.run(CancellationToken::new()).await });
     }
 
     async fn status(&self, request: Request<Full<Bytes>>) -> u16 {
-        ask(self.server, request).await.status.as_u16()
+        fetch(self.server, request).await.status.as_u16()
     }
 
     async fn waiting(&self) -> u64 {
@@ -100,7 +100,7 @@ impl Accepting {
 
     /// How many events were handled when none waits any more.
     async fn drained(&self) -> usize {
-        self.work.let_go(10_000);
+        self.work.release(10_000);
         while self.waiting().await > 0 {
             for _ in 0..8 {
                 tokio::task::yield_now().await;
@@ -112,86 +112,86 @@ impl Accepting {
 }
 
 #[tokio::test]
-async fn the_sender_and_its_repeats_are_answered_while_the_handler_runs() {
-    let mut bench = Accepting::new(lists(), |builder| builder).await;
-    bench.work();
-    assert_eq!(bench.status(list([1])).await, 204);
-    bench.work.wait_began(1).await;
+async fn webhook_and_duplicates_are_acknowledged_while_the_handler_runs() {
+    let mut fixture = Accepting::new(lists(), |builder| builder).await;
+    fixture.start_worker();
+    assert_eq!(fixture.status(list([1])).await, 204);
+    fixture.work.wait_started(1).await;
     assert_eq!(
-        (bench.status(list([1])).await, bench.status(post("/hook", "none", "forged")).await),
+        (fixture.status(list([1])).await, fixture.status(post("/hook", "none", "forged")).await),
         (204, 401)
     );
-    assert_eq!((bench.drained().await, bench.status(list([1])).await, bench.drained().await), (1, 204, 1));
+    assert_eq!((fixture.drained().await, fixture.status(list([1])).await, fixture.drained().await), (1, 204, 1));
 }
 
 #[tokio::test]
-async fn the_events_of_a_body_are_stored_in_one_write_and_each_runs_once() {
-    let mut bench = Accepting::new(lists(), |builder| builder).await;
-    assert_eq!(bench.status(list(0..300)).await, 204);
-    bench.store.faults().at(Method::SettleMany, 1, Fault::ErrorBefore);
-    assert_eq!((bench.status(list(0..1000)).await, bench.waiting().await), (503, 300));
-    let writes = bench.store.faults().calls(Method::SettleMany);
-    assert_eq!((bench.status(list((0..1000).chain([999]))).await, bench.waiting().await), (204, 1000));
-    assert_eq!(bench.store.faults().calls(Method::SettleMany), writes + 1);
-    bench.work();
-    assert_eq!(bench.drained().await, 1000);
+async fn batch_is_stored_in_one_write_and_each_event_runs_once() {
+    let mut fixture = Accepting::new(lists(), |builder| builder).await;
+    assert_eq!(fixture.status(list(0..300)).await, 204);
+    fixture.store.faults().at(Method::SettleMany, 1, Fault::ErrorBefore);
+    assert_eq!((fixture.status(list(0..1000)).await, fixture.waiting().await), (503, 300));
+    let writes = fixture.store.faults().calls(Method::SettleMany);
+    assert_eq!((fixture.status(list((0..1000).chain([999]))).await, fixture.waiting().await), (204, 1000));
+    assert_eq!(fixture.store.faults().calls(Method::SettleMany), writes + 1);
+    fixture.start_worker();
+    assert_eq!(fixture.drained().await, 1000);
 }
 
 #[tokio::test]
-async fn a_handler_that_fails_is_tried_for_hours_and_what_cannot_run_stays_in_the_store() {
-    let mut bench =
+async fn failing_event_is_retried_30_times_and_dead_letters_stay_in_the_store() {
+    let mut fixture =
         Accepting::new(lists(), |builder| builder.fingerprint(FingerprintPolicy::RawPayload)).await;
     let events = json!([{ "id": 1, "fails": 12 }, { "id": 2, "panics": true }, { "no": "id" }, { "id": 1, "other": "content" }]);
     for body in [events.to_string(), "no list".to_owned()] {
-        assert_eq!(bench.status(post("/hook", "none", body)).await, 204);
+        assert_eq!(fixture.status(post("/hook", "none", body)).await, 204);
     }
-    bench.work();
-    assert_eq!(bench.drained().await, 1);
-    let letters = bench.jobs.dead_letters(10).await.unwrap();
-    let letters: Vec<_> = letters.iter().map(|letter| (&*letter.reason, letter.history.failures)).collect();
-    assert_eq!(letters, [("bad_id", 0), ("conflict", 0), ("bad_id", 0), ("attempts", 30)]);
+    fixture.start_worker();
+    assert_eq!(fixture.drained().await, 1);
+    let dead_letters = fixture.jobs.dead_letters(10).await.unwrap();
+    let dead_letters: Vec<_> = dead_letters.iter().map(|dead_letter| (&*dead_letter.reason, dead_letter.history.failures)).collect();
+    assert_eq!(dead_letters, [("bad_id", 0), ("conflict", 0), ("bad_id", 0), ("attempts", 30)]);
 }
 
 #[tokio::test]
-async fn recover_is_asked_for_an_event_too() {
-    let mut bench =
+async fn recover_is_called_for_an_interrupted_event() {
+    let mut fixture =
         Accepting::new(lists(), |builder| builder.recover(async |_| Ok(Recovered::Done(Answer::none()))))
             .await;
-    assert_eq!(bench.status(post("/hook", "none", r#"[{"id":1,"panics":true}]"#)).await, 204);
-    bench.work();
+    assert_eq!(fixture.status(post("/hook", "none", r#"[{"id":1,"panics":true}]"#)).await, 204);
+    fixture.start_worker();
     assert_eq!(
-        (bench.drained().await, bench.work.effects(), bench.jobs.dead_letters(1).await.unwrap().len()),
+        (fixture.drained().await, fixture.work.effects(), fixture.jobs.dead_letters(1).await.unwrap().len()),
         (0, 1, 0)
     );
 }
 
 #[tokio::test]
-async fn a_flood_gets_503_at_the_bound_while_repeats_and_handshakes_are_answered() {
-    let bench =
+async fn full_queue_gives_503_but_duplicates_and_handshakes_succeed() {
+    let fixture =
         Accepting::new(lists(), |builder| builder.bound(Bound { messages: 3, ..Bound::default() })).await;
-    assert_eq!(bench.status(list(0..3)).await, 204);
-    let refused = ask(bench.server, list(2..4)).await;
+    assert_eq!(fixture.status(list(0..3)).await, 204);
+    let refused = fetch(fixture.server, list(2..4)).await;
     assert_eq!(
-        (refused.code(), refused.header("retry-after"), bench.waiting().await),
+        (refused.code(), refused.header("retry-after"), fixture.waiting().await),
         ("full".to_owned(), Some("1"), 3)
     );
-    assert_eq!(bench.status(list(0..2)).await, 204);
-    bench.store.faults().down(true);
-    assert_eq!(ask(bench.server, post("/hook", "none", "ping")).await.body, "pong");
+    assert_eq!(fixture.status(list(0..2)).await, 204);
+    fixture.store.faults().down(true);
+    assert_eq!(fetch(fixture.server, post("/hook", "none", "ping")).await.body, "pong");
 }
 
 #[tokio::test]
-async fn github_has_a_reserve_and_what_it_loses_is_counted() {
+async fn github_gets_reserve_capacity_and_lost_webhooks_are_counted() {
     let recorder = DebuggingRecorder::new();
     let _recording = metrics::set_default_local_recorder(&recorder);
-    let mut bench = Accepting::new(Provider::github(["hush"]).unwrap(), |builder| {
+    let mut fixture = Accepting::new(Provider::github(["hush"]).unwrap(), |builder| {
         builder.bound(Bound { messages: 2, ..Bound::default() })
     })
     .await;
-    assert_eq!(bench.receiver.drain(Duration::ZERO).await, 0, "it is taken also then");
+    assert_eq!(fixture.receiver.drain(Duration::ZERO).await, 0, "it is taken also then");
     for (id, status) in [200, 200, 200, 200, 503, 503].into_iter().enumerate() {
         assert_eq!(
-            bench.status(of_github(&id.to_string(), format!("payload=%7B%22n%22%3A{id}%7D"))).await,
+            fixture.status(github_request(&id.to_string(), format!("payload=%7B%22n%22%3A{id}%7D"))).await,
             status
         );
     }
@@ -199,48 +199,48 @@ async fn github_has_a_reserve_and_what_it_loses_is_counted() {
     let value = |name: &str| &seen.iter().find(|(key, ..)| key.key().name() == name).unwrap().3;
     assert_eq!(value("einmal_http_webhooks_lost_total"), &DebugValue::Counter(2));
     assert_eq!(value("einmal_queue_filled_ratio"), &DebugValue::Gauge(2.0.into()));
-    bench.work();
+    fixture.start_worker();
     assert_eq!(
-        (bench.drained().await, bench.handled.lock().unwrap().contains(&json!({ "n": 3 }))),
+        (fixture.drained().await, fixture.handled.lock().unwrap().contains(&json!({ "n": 3 }))),
         (4, true),
         "its form is read"
     );
 }
 
 #[tokio::test]
-async fn a_body_of_the_senders_largest_size_is_stored() {
-    let bench = Accepting::new(Provider::github(["hush"]).unwrap(), |builder| builder).await;
-    assert_eq!(bench.status(of_github("1", "x".repeat(25 << 20))).await, 200);
-    assert_eq!(bench.waiting().await, 1);
+async fn body_of_the_maximum_size_is_stored() {
+    let fixture = Accepting::new(Provider::github(["hush"]).unwrap(), |builder| builder).await;
+    assert_eq!(fixture.status(github_request("1", "x".repeat(25 << 20))).await, 200);
+    assert_eq!(fixture.waiting().await, 1);
 }
 
 #[tokio::test]
-async fn both_modes_know_each_others_events() {
-    let mut bench = Accepting::new(lists(), |builder| builder).await;
-    let gate = Work::default();
+async fn wait_and_accept_modes_deduplicate_against_each_other() {
+    let mut fixture = Accepting::new(lists(), |builder| builder).await;
+    let gate = GatedHandler::default();
     let held = gate.clone();
     let handler = move |_: Context| {
         let gate = held.clone();
         async move { if gate.run().await == 1 { Ok(()) } else { Err(Failure::retry("no")) } }
     };
     let waits = WebhookReceiver::builder(lists(), "events")
-        .clock(bench.clock.shared())
-        .build(bench.store.clone(), handler)
+        .clock(fixture.clock.shared())
+        .build(fixture.store.clone(), handler)
         .unwrap();
     let waits = serve(Router::new().route_service("/hook", waits)).await;
     for (id, ends) in [(1, 204), (2, 500)] {
         let first = send(waits, list([id]));
-        gate.wait_began(id as usize).await;
-        assert_eq!(ask(bench.server, list([id])).await.code(), "in-progress", "it can still fail");
-        gate.let_go(1);
-        assert_eq!((first.await.unwrap().status.as_u16(), bench.status(list([id])).await), (ends, 204));
+        gate.wait_started(id as usize).await;
+        assert_eq!(fetch(fixture.server, list([id])).await.code(), "in-progress", "it can still fail");
+        gate.release(1);
+        assert_eq!((first.await.unwrap().status.as_u16(), fixture.status(list([id])).await), (ends, 204));
     }
-    bench.work();
-    assert_eq!((bench.drained().await, bench.handled.lock().unwrap().clone()), (1, vec![json!({ "id": 2 })]));
+    fixture.start_worker();
+    assert_eq!((fixture.drained().await, fixture.handled.lock().unwrap().clone()), (1, vec![json!({ "id": 2 })]));
 }
 
 #[test]
-fn what_cannot_be_answered_first_is_refused_at_build() {
+fn settings_incompatible_with_accept_mode_are_rejected_at_build() {
     let build = |builder: WebhookReceiverBuilder| {
         builder
             .build_accepting(store(&ManualClock::new()), async |_: Context| Ok::<_, Failure>(()))

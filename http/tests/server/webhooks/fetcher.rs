@@ -35,7 +35,7 @@ async fn host() -> u16 {
 }
 
 #[tokio::test]
-async fn only_a_short_200_of_a_host_that_is_vouched_for_is_a_key() {
+async fn fetch_requires_a_trusted_host_status_200_and_a_short_body() {
     let port = host().await;
     let guard = AddressGuard::default().allow("127.0.0.1").unwrap();
     let guard = guard.resolver(|_| async { Ok(vec![[127, 0, 0, 1].into()]) });

@@ -2,37 +2,37 @@
 
 use serde_json::{Value, json};
 
-use super::door::{Door, HOUR, Hook};
-use super::senders::{hex, sha256};
+use super::harness::{RecordingReceiver, HOUR, TestWebhook};
+use super::compatibility::{hex, sha256};
 use super::*;
 
 /// Signed here, and not by Meta.
-fn of_meta(entries: Value) -> Hook {
+fn meta_webhook(entries: Value) -> TestWebhook {
     let body = json!({ "object": "whatsapp_business_account", "entry": entries }).to_string();
-    Hook::of(&body).header("x-hub-signature-256", &format!("sha256={}", hex(sha256("hush", &body))))
+    TestWebhook::new(&body).header("x-hub-signature-256", &format!("sha256={}", hex(sha256("hush", &body))))
 }
 
 #[tokio::test]
-async fn meta_signs_its_events_and_asks_by_get() {
-    let door = Door::new(Provider::meta(["old", "hush\n"], " typed\n")).await;
-    let hook = Hook::self_made("meta");
-    door.refuses(&hook.changed("hello", "hallo"), "signature").await;
-    assert_eq!(door.takes(&hook, 1).await.status, 200);
-    assert_eq!(door.ids(), ["10/text:wamid.A"]);
-    assert_eq!(door.payloads(), [serde_json::from_str::<Value>(&hook.body).unwrap()]);
+async fn meta_verifies_signatures_and_the_get_handshake() {
+    let receiver = RecordingReceiver::new(Provider::meta(["old", "hush\n"], " typed\n")).await;
+    let hook = TestWebhook::self_made("meta");
+    receiver.assert_refused(&hook.changed("hello", "hallo"), "signature").await;
+    assert_eq!(receiver.assert_accepted(&hook, 1).await.status, 200);
+    assert_eq!(receiver.ids(), ["10/text:wamid.A"]);
+    assert_eq!(receiver.payloads(), [serde_json::from_str::<Value>(&hook.body).unwrap()]);
 
-    let asks = |query: &str| Hook::of("").by("GET").query(&format!("hub.challenge=115&{query}"));
-    let reply = door.greets(&asks("hub.mode=subscribe&hub.verify_token=typed")).await;
+    let handshake_request = |query: &str| TestWebhook::new("").by("GET").query(&format!("hub.challenge=115&{query}"));
+    let reply = receiver.handshake(&handshake_request("hub.mode=subscribe&hub.verify_token=typed")).await;
     assert_eq!((reply.status.as_u16(), &reply.body[..]), (200, &b"115"[..]));
-    door.refuses(&asks("hub.mode=subscribe&hub.verify_token=other"), "hub.verify_token").await;
-    door.refuses(&asks("hub.mode=subscribe"), "hub.verify_token").await;
-    door.refuses(&asks("hub.mode=other&hub.verify_token=typed"), "hub.mode").await;
-    assert_eq!(door.status(&asks("").by("PUT")).await, 405);
+    receiver.assert_refused(&handshake_request("hub.mode=subscribe&hub.verify_token=other"), "hub.verify_token").await;
+    receiver.assert_refused(&handshake_request("hub.mode=subscribe"), "hub.verify_token").await;
+    receiver.assert_refused(&handshake_request("hub.mode=other&hub.verify_token=typed"), "hub.mode").await;
+    assert_eq!(receiver.status(&handshake_request("").by("PUT")).await, 405);
 }
 
 #[tokio::test]
-async fn each_event_of_meta_is_known_in_any_batch() {
-    let door = Door::new(Provider::meta(["hush"], "typed")).await;
+async fn meta_event_is_deduplicated_across_batches() {
+    let receiver = RecordingReceiver::new(Provider::meta(["hush"], "typed")).await;
     let whatsapp = |value: Value| json!({ "id": "10", "changes": [{ "field": "messages", "value": value }] });
     let message = |id: &str, from: &str| json!({ "id": id, "from": from, "type": "text" });
     let status = |status: &str| json!({ "id": "wamid.A", "status": status, "timestamp": "1" });
@@ -42,94 +42,94 @@ async fn each_event_of_meta_is_known_in_any_batch() {
         whatsapp(json!({ "contacts": contacts, "messages": messages })),
         whatsapp(json!({ "statuses": [status("sent"), status("delivered")] })),
     ]);
-    door.takes(&of_meta(first), 4).await;
-    let alone = whatsapp(json!({ "contacts": [{ "wa_id": "2" }], "messages": [messages[1]] }));
-    assert_eq!(door.payloads()[1]["entry"], json!([alone]));
+    receiver.assert_accepted(&meta_webhook(first), 4).await;
+    let single = whatsapp(json!({ "contacts": [{ "wa_id": "2" }], "messages": [messages[1]] }));
+    assert_eq!(receiver.payloads()[1]["entry"], json!([single]));
     let again = json!({ "statuses": [status("read"), status("sent")], "messages": [messages[1]] });
-    door.takes(&of_meta(json!([whatsapp(again)])), 1).await;
+    receiver.assert_accepted(&meta_webhook(json!([whatsapp(again)])), 1).await;
 
     let sent = |time: u32| json!({ "timestamp": time, "message": { "mid": "m" } });
-    door.takes(&of_meta(json!([{ "id": "7", "time": 1, "messaging": [sent(1), sent(2)] }])), 2).await;
-    door.takes(&of_meta(json!([{ "id": "7", "time": 9, "messaging": [sent(2), sent(3)] }])), 1).await;
+    receiver.assert_accepted(&meta_webhook(json!([{ "id": "7", "time": 1, "messaging": [sent(1), sent(2)] }])), 2).await;
+    receiver.assert_accepted(&meta_webhook(json!([{ "id": "7", "time": 9, "messaging": [sent(2), sent(3)] }])), 1).await;
     let renamed =
         |time: u32| json!({ "id": "7", "time": time, "changes": [{ "field": "name", "value": "A" }] });
-    door.takes(&of_meta(json!([renamed(1), renamed(2), { "id": "7", "changed_fields": ["name"] }])), 3).await;
+    receiver.assert_accepted(&meta_webhook(json!([renamed(1), renamed(2), { "id": "7", "changed_fields": ["name"] }])), 3).await;
 
     for unreadable in [json!(7), json!(vec![json!({}); 10_001])] {
-        assert_eq!(door.status(&of_meta(unreadable)).await, 200);
+        assert_eq!(receiver.status(&meta_webhook(unreadable)).await, 200);
     }
-    assert_eq!(door.letters.0.lock().unwrap().len(), 2);
+    assert_eq!(receiver.dead_letters.0.lock().unwrap().len(), 2);
 }
 
 const ADYEN: &str = "44782DEF547AAA06C910C43932B1EB0C71FC68D9D0C057550C48EC2ACF6BA056";
 
 #[tokio::test]
-async fn adyen_signs_each_item() {
-    let door = Door::new(Provider::adyen(["00ff", &format!("\"{}\"\r\n", ADYEN.to_lowercase())])).await;
-    let hook = Hook::published("adyen");
+async fn adyen_verifies_the_signature_of_each_item() {
+    let receiver = RecordingReceiver::new(Provider::adyen(["00ff", &format!("\"{}\"\r\n", ADYEN.to_lowercase())])).await;
+    let hook = TestWebhook::published("adyen");
     let item = serde_json::from_str::<Value>(&hook.body).unwrap()["notificationItems"][0].clone();
-    let batch = |items: Value| Hook::of(json!({ "notificationItems": items }));
+    let batch = |items: Value| TestWebhook::new(json!({ "notificationItems": items }));
     let mut failed = item.clone();
     failed["NotificationRequestItem"]["success"] = json!("false");
-    for forged in [hook.changed("1130", "1"), batch(json!([item, failed])), batch(json!([])), Hook::of("{")] {
-        door.refuses(&forged, "signature").await;
+    for forged in [hook.changed("1130", "1"), batch(json!([item, failed])), batch(json!([])), TestWebhook::new("{")] {
+        receiver.assert_refused(&forged, "signature").await;
     }
-    assert_eq!(door.takes(&hook, 1).await.body, "[accepted]");
-    assert_eq!(door.payloads(), std::slice::from_ref(&item));
-    door.takes(&hook.changed("2019-05-06", "2019-05-07"), 0).await;
+    assert_eq!(receiver.assert_accepted(&hook, 1).await.body, "[accepted]");
+    assert_eq!(receiver.payloads(), std::slice::from_ref(&item));
+    receiver.assert_accepted(&hook.changed("2019-05-06", "2019-05-07"), 0).await;
 
     // Signed here, and not by Adyen.
-    let key: Vec<u8> = (0..32).map(|at| u8::from_str_radix(&ADYEN[2 * at..][..2], 16).unwrap()).collect();
+    let key: Vec<u8> = (0..32).map(|index| u8::from_str_radix(&ADYEN[2 * index..][..2], 16).unwrap()).collect();
     let signed = "7914073381342284::TestMerchant:TestPayment-1407325143704:1130:EUR:AUTHORISATION:false";
     let signature = Hmac::<sha2::Sha256>::new_from_slice(&key).unwrap().chain_update(signed).finalize();
     failed["NotificationRequestItem"]["additionalData"]["hmacSignature"] =
         json!(STANDARD.encode(signature.into_bytes()));
-    door.takes(&batch(json!([failed, item])), 1).await;
+    receiver.assert_accepted(&batch(json!([failed, item])), 1).await;
 
-    let platform = Hook::self_made("adyen platform");
-    door.refuses(&platform.changed("created", "updated"), "signature").await;
-    door.takes(&platform, 1).await;
+    let platform = TestWebhook::self_made("adyen platform");
+    receiver.assert_refused(&platform.changed("created", "updated"), "signature").await;
+    receiver.assert_accepted(&platform, 1).await;
 }
 
 #[tokio::test]
-async fn hubspot_signs_its_address_and_gives_two_events_one_id() {
+async fn hubspot_verifies_the_url_and_separates_events_with_one_event_id() {
     let (secret, url) =
         ("cfc68c0b-4b4e-4ef8-b764-95350e4ea479", "https://webhook.site/335453f5-94b3-49d9-b684-a55354d4b8df");
-    let door = Door::new(Provider::hubspot([secret], format!("{url}?to=a\n"))).await;
-    let hook = Hook::published("hubspot");
-    door.refuses(&hook.changed("CREATED", "DELETED"), "signature").await;
-    door.refuses(&hook.clone().query("to=b"), "signature").await;
-    door.refuses(&hook.clone().later(Duration::from_secs(301)), "away from").await;
-    door.takes(&hook, 1).await;
+    let receiver = RecordingReceiver::new(Provider::hubspot([secret], format!("{url}?to=a\n"))).await;
+    let hook = TestWebhook::published("hubspot");
+    receiver.assert_refused(&hook.changed("CREATED", "DELETED"), "signature").await;
+    receiver.assert_refused(&hook.clone().query("to=b"), "signature").await;
+    receiver.assert_refused(&hook.clone().later(Duration::from_secs(301)), "away from").await;
+    receiver.assert_accepted(&hook, 1).await;
 
     // Signed here, and not by HubSpot.
     let signed = |body: &str| {
         let signature = STANDARD.encode(sha256(secret, &format!("POST{url}?to=a@b%20c{body}1000")));
-        let hook = Hook::of(body).query("to=a%40b%20c").header("x-hubspot-request-timestamp", "1000");
+        let hook = TestWebhook::new(body).query("to=a%40b%20c").header("x-hubspot-request-timestamp", "1000");
         hook.header("x-hubspot-signature-v3", &signature)
     };
     let first = r#"[{"eventId":1,"objectId":9007199254740992,"attemptNumber":0},
         {"eventId":1,"objectId":9007199254740993,"attemptNumber":0}]"#;
-    door.takes(&signed(first), 2).await;
-    door.takes(&signed(r#"[{"eventId":2},{"attemptNumber":1,"objectId":9007199254740993,"eventId":1}]"#), 1)
+    receiver.assert_accepted(&signed(first), 2).await;
+    receiver.assert_accepted(&signed(r#"[{"eventId":2},{"attemptNumber":1,"objectId":9007199254740993,"eventId":1}]"#), 1)
         .await;
     // Stores hold it: the SHA-256 of `{"eventId":2}`.
-    assert_eq!(door.ids()[3], "3972e6ee2ff48222bcbf679c98d9196235efaf003df779368c715de2a5cee88c");
+    assert_eq!(receiver.ids()[3], "3972e6ee2ff48222bcbf679c98d9196235efaf003df779368c715de2a5cee88c");
 }
 
 #[tokio::test]
-async fn zoom_gets_a_signature_only_for_its_own() {
-    let door = Door::new(Provider::zoom(["old", "hush\n"])).await;
-    let hook = Hook::self_made("zoom");
-    door.refuses(&hook.changed("completed", "deleted"), "signature").await;
-    door.refuses(&hook.clone().later(3 * HOUR), "away from").await;
-    door.takes(&hook, 1).await;
-    door.takes(&Hook::self_made("zoom again").later(Duration::from_secs(85 * 60)), 0).await;
-    door.takes(&Hook::self_made("zoom later"), 1).await;
+async fn zoom_handshake_is_signed_only_after_verification() {
+    let receiver = RecordingReceiver::new(Provider::zoom(["old", "hush\n"])).await;
+    let hook = TestWebhook::self_made("zoom");
+    receiver.assert_refused(&hook.changed("completed", "deleted"), "signature").await;
+    receiver.assert_refused(&hook.clone().later(3 * HOUR), "away from").await;
+    receiver.assert_accepted(&hook, 1).await;
+    receiver.assert_accepted(&TestWebhook::self_made("zoom again").later(Duration::from_secs(85 * 60)), 0).await;
+    receiver.assert_accepted(&TestWebhook::self_made("zoom later"), 1).await;
 
-    let asks = Hook::self_made("zoom validation");
-    door.refuses(&asks.changed("\"plain\"", "\"v0:1:{}\""), "signature").await;
-    let reply = door.greets(&asks).await;
+    let handshake_request = TestWebhook::self_made("zoom validation");
+    receiver.assert_refused(&handshake_request.changed("\"plain\"", "\"v0:1:{}\""), "signature").await;
+    let reply = receiver.handshake(&handshake_request).await;
     let wanted = json!({ "plainToken": "plain", "encryptedToken": hex(sha256("hush", "plain")) });
     assert_eq!(serde_json::from_slice::<Value>(&reply.body).unwrap(), wanted);
     assert_eq!(reply.header("content-type"), Some("application/json"));
@@ -138,101 +138,101 @@ async fn zoom_gets_a_signature_only_for_its_own() {
 const DISCORD: &str = include_str!("vectors/discord.hex");
 
 #[tokio::test]
-async fn discord_wants_204_and_401() {
-    let door = Door::new(Provider::discord([DISCORD])).await;
-    let (hook, ping) = (Hook::self_made("discord"), Hook::self_made("discord ping"));
-    door.refuses(&hook.changed("AUTHORIZED", "DEAUTHORIZED"), "signature").await;
-    door.refuses(&hook.clone().later(HOUR), "away from").await;
-    door.refuses(&ping.clone().header("x-signature-ed25519", &"00".repeat(64)), "signature").await;
-    let pong = door.greets(&ping).await;
+async fn discord_gets_204_for_valid_and_401_for_invalid_signatures() {
+    let receiver = RecordingReceiver::new(Provider::discord([DISCORD])).await;
+    let (hook, ping) = (TestWebhook::self_made("discord"), TestWebhook::self_made("discord ping"));
+    receiver.assert_refused(&hook.changed("AUTHORIZED", "DEAUTHORIZED"), "signature").await;
+    receiver.assert_refused(&hook.clone().later(HOUR), "away from").await;
+    receiver.assert_refused(&ping.clone().header("x-signature-ed25519", &"00".repeat(64)), "signature").await;
+    let pong = receiver.handshake(&ping).await;
     assert_eq!((pong.status.as_u16(), pong.header("content-type")), (204, Some("application/json")));
-    assert_eq!(door.takes(&hook, 1).await.status, 204);
-    door.takes(&hook.later(Duration::from_secs(600)), 0).await;
-    door.takes(&Hook::self_made("discord later"), 1).await;
+    assert_eq!(receiver.assert_accepted(&hook, 1).await.status, 204);
+    receiver.assert_accepted(&hook.later(Duration::from_secs(600)), 0).await;
+    receiver.assert_accepted(&TestWebhook::self_made("discord later"), 1).await;
 }
 
 #[tokio::test]
-async fn an_interaction_of_discord_gets_the_handlers_answer() {
-    let door = Door::new(Provider::discord_interactions([DISCORD])).await;
-    let (ping, command) = (Hook::self_made("discord interaction ping"), Hook::self_made("discord command"));
-    door.refuses(&ping.changed("\"5\"", "\"4\""), "signature").await;
-    assert_eq!(door.greets(&ping).await.body, r#"{"type":1}"#);
-    assert_eq!(door.takes(&command, 1).await.body, "result");
-    let deaf = Door::new(Provider::discord_interactions([DISCORD]).map(Provider::not_reading)).await;
-    assert_eq!(deaf.takes(&command, 1).await.body, "");
+async fn discord_interaction_gets_the_handler_result() {
+    let receiver = RecordingReceiver::new(Provider::discord_interactions([DISCORD])).await;
+    let (ping, command) = (TestWebhook::self_made("discord interaction ping"), TestWebhook::self_made("discord command"));
+    receiver.assert_refused(&ping.changed("\"5\"", "\"4\""), "signature").await;
+    assert_eq!(receiver.handshake(&ping).await.body, r#"{"type":1}"#);
+    assert_eq!(receiver.assert_accepted(&command, 1).await.body, "result");
+    let deaf = RecordingReceiver::new(Provider::discord_interactions([DISCORD]).map(Provider::not_reading)).await;
+    assert_eq!(deaf.assert_accepted(&command, 1).await.body, "");
 }
 
 #[tokio::test]
-async fn event_grid_shows_a_token_to_be_validated() {
-    let door = Door::new(Provider::event_grid(["a+b/c=\n"])).await;
-    let asks = Hook::published("event grid validation");
-    let options = Hook::of("").by("OPTIONS").header("webhook-request-origin", "eventgrid.azure.net");
-    for hook in [&asks, &options, &Hook::of(r#"[{"id":"1"}]"#)] {
+async fn event_grid_validation_requires_the_token() {
+    let receiver = RecordingReceiver::new(Provider::event_grid(["a+b/c=\n"])).await;
+    let handshake_request = TestWebhook::published("event grid validation");
+    let options = TestWebhook::new("").by("OPTIONS").header("webhook-request-origin", "eventgrid.azure.net");
+    for hook in [&handshake_request, &options, &TestWebhook::new(r#"[{"id":"1"}]"#)] {
         for query in ["", "token=", "token=a", "token=a+b/c=&token=a"] {
-            door.refuses(&hook.clone().query(query), "token").await;
+            receiver.assert_refused(&hook.clone().query(query), "token").await;
         }
-        door.refuses(&hook.clone().header("authorization", "Bearer a"), "token").await;
+        receiver.assert_refused(&hook.clone().header("authorization", "Bearer a"), "token").await;
     }
-    let bearer = asks.clone().header("authorization", "Bearer a+b/c=");
-    for hook in [asks.clone().query("token=a+b/c="), asks.query("x=1&token=a%2Bb%2Fc%3D"), bearer] {
-        let reply = door.greets(&hook).await;
+    let bearer = handshake_request.clone().header("authorization", "Bearer a+b/c=");
+    for hook in [handshake_request.clone().query("token=a+b/c="), handshake_request.query("x=1&token=a%2Bb%2Fc%3D"), bearer] {
+        let reply = receiver.handshake(&hook).await;
         assert_eq!(reply.status, 200);
         assert_eq!(reply.body, r#"{"validationResponse":"512d38b6-c7b8-40c8-89fe-f46f9e9622b6"}"#);
     }
-    let agreed = door.greets(&options.query("token=a+b/c=")).await;
+    let agreed = receiver.handshake(&options.query("token=a+b/c=")).await;
     assert_eq!(agreed.header("webhook-allowed-origin"), Some("eventgrid.azure.net"));
 }
 
 #[tokio::test]
-async fn an_id_of_event_grid_holds_within_its_topic() {
-    let door = Door::new(Provider::event_grid(["hush"])).await;
-    let hook = |body: Value| Hook::of(body).query("token=hush");
+async fn event_grid_id_is_qualified_by_its_topic() {
+    let receiver = RecordingReceiver::new(Provider::event_grid(["hush"])).await;
+    let hook = |body: Value| TestWebhook::new(body).query("token=hush");
     let event = |topic: &str, id: &str| json!({ "topic": topic, "id": id });
-    door.takes(&hook(json!([event("/a", "1"), event("/b", "1")])), 2).await;
-    door.takes(&hook(json!([event("/a", "b/1"), event("/b", "1"), event("/a/b", "1")])), 2).await;
-    door.takes(&hook(json!([event(&"/long".repeat(300), "1")])), 1).await;
+    receiver.assert_accepted(&hook(json!([event("/a", "1"), event("/b", "1")])), 2).await;
+    receiver.assert_accepted(&hook(json!([event("/a", "b/1"), event("/b", "1"), event("/a/b", "1")])), 2).await;
+    receiver.assert_accepted(&hook(json!([event(&"/long".repeat(300), "1")])), 1).await;
     let cloud = |id: &str| json!({ "specversion": "1.0", "source": "/c", "id": id });
-    door.takes(&hook(cloud("1")), 1).await;
-    door.takes(&hook(json!([cloud("1"), cloud("2")])), 1).await;
-    assert_eq!(door.ids()[..3], ["/a/1", "/b/1", "/a/b%2F1"]);
+    receiver.assert_accepted(&hook(cloud("1")), 1).await;
+    receiver.assert_accepted(&hook(json!([cloud("1"), cloud("2")])), 1).await;
+    assert_eq!(receiver.ids()[..3], ["/a/1", "/b/1", "/a/b%2F1"]);
 
     let batch = hook(json!([{}])).header("content-type", "application/cloudevents-batch+json");
-    assert_eq!(door.status(&batch).await, 200);
-    let letter = door.letters.0.lock().unwrap().pop().unwrap();
+    assert_eq!(receiver.status(&batch).await, 200);
+    let dead_letter = receiver.dead_letters.0.lock().unwrap().pop().unwrap();
     assert_eq!(
-        letter.delivery.header("content-type").flatten().next().unwrap(),
+        dead_letter.delivery.header("content-type").flatten().next().unwrap(),
         "application/cloudevents+json"
     );
 }
 
 #[tokio::test]
-async fn pubsub_shows_a_token_and_may_unwrap_its_messages() {
-    let door = Door::new(Provider::pubsub_with_token(["hush"])).await;
-    let wrapped = |of: &str| Hook::of(json!({ "message": { "messageId": "1" }, "subscription": of }));
-    door.refuses(&wrapped("s").query("token=other"), "token").await;
-    door.takes(&wrapped("s").query("token=hush"), 1).await;
-    door.takes(&wrapped("t").query("token=hush"), 1).await;
+async fn pubsub_with_token_accepts_wrapped_and_unwrapped_messages() {
+    let receiver = RecordingReceiver::new(Provider::pubsub_with_token(["hush"])).await;
+    let wrapped = |subscription: &str| TestWebhook::new(json!({ "message": { "messageId": "1" }, "subscription": subscription }));
+    receiver.assert_refused(&wrapped("s").query("token=other"), "token").await;
+    receiver.assert_accepted(&wrapped("s").query("token=hush"), 1).await;
+    receiver.assert_accepted(&wrapped("t").query("token=hush"), 1).await;
     let unwrapped = wrapped("s").query("token=hush").header("x-goog-pubsub-subscription-name", "s");
-    door.takes(&unwrapped.header("x-goog-pubsub-message-id", "2"), 1).await;
-    assert_eq!(door.ids(), ["s/1", "t/1", "s/2"]);
+    receiver.assert_accepted(&unwrapped.header("x-goog-pubsub-message-id", "2"), 1).await;
+    assert_eq!(receiver.ids(), ["s/1", "t/1", "s/2"]);
 }
 
 #[tokio::test]
-async fn a_token_reaches_no_delivery_and_no_debug() {
+async fn token_appears_in_neither_dead_letters_nor_debug() {
     for provider in [Provider::event_grid(["hush"]), Provider::pubsub_with_token(["hush"])] {
         assert!(!format!("{provider:?}").contains("hush"));
-        let hook = Hook::of("{}").query("token=hush").header("authorization", "Bearer hush");
+        let hook = TestWebhook::new("{}").query("token=hush").header("authorization", "Bearer hush");
         let hook = hook.header("x-original-url", "/hook?token=hush").header("x-trace", "1");
-        let door = Door::new(provider).await;
+        let receiver = RecordingReceiver::new(provider).await;
         assert_eq!(
-            door.headers_kept(&hook, &["authorization", "x-original-url", "x-trace"]).await,
+            receiver.dead_letter_headers(&hook, &["authorization", "x-original-url", "x-trace"]).await,
             ["x-trace"]
         );
     }
 }
 
 #[test]
-fn a_wrong_setting_names_its_field_and_not_its_value() {
+fn invalid_setting_names_its_field_but_not_its_value() {
     for (provider, field) in [
         (Provider::meta(["hush"], "\n"), "verify_token"),
         (Provider::meta([""], "hush"), "secrets"),

@@ -17,8 +17,8 @@ use http::{HeaderMap, StatusCode, header};
 use tower_http::compression::CompressionLayer;
 
 #[tokio::test]
-async fn a_timeout_outside_cuts_off_no_effect_and_the_retry_gets_its_response() {
-    let (clock, work) = (ManualClock::new(), Work::default());
+async fn outer_timeout_does_not_cancel_the_handler() {
+    let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let handled = work.clone();
     let pay = on_post(move || async move { format!("effect {}", handled.run().await) });
     let time = clock.clone();
@@ -35,27 +35,27 @@ async fn a_timeout_outside_cuts_off_no_effect_and_the_retry_gets_its_response() 
     let idempotency = layer(&clock, &store(&clock)).build().unwrap();
     let server = serve(Router::new().route("/pay", pay).layer(idempotency.clone()).layer(timeout)).await;
     let first = send(server, post("/pay", "k1", "100"));
-    work.wait_began(1).await;
+    work.wait_started(1).await;
     clock.advance(Duration::from_secs(5));
     assert_eq!(first.await.unwrap().status, StatusCode::GATEWAY_TIMEOUT);
-    assert_eq!(ask(server, post("/pay", "k1", "100")).await.code(), "in-progress");
-    work.let_go(10);
-    let retry = ask_until_done(async || ask(server, post("/pay", "k1", "100")).await).await;
+    assert_eq!(fetch(server, post("/pay", "k1", "100")).await.code(), "in-progress");
+    work.release(10);
+    let retry = retry_while_in_progress(async || fetch(server, post("/pay", "k1", "100")).await).await;
     assert_eq!((&retry.body[..], retry.is_replayed(), work.effects()), (&b"effect 1"[..], true, 1));
 }
 
 #[tokio::test]
-async fn compression_outside_gives_each_client_its_encoding_of_one_stored_response() {
+async fn outer_compression_encodes_the_stored_response_per_client() {
     let text = "plain text, long enough to be worth it. ".repeat(20);
-    let (clock, answer) = (ManualClock::new(), text.clone());
+    let (clock, response) = (ManualClock::new(), text.clone());
     let store = store(&clock);
     let idempotency = layer(&clock, &store).build().unwrap();
-    let app = Router::new().route("/", on_post(|| async { answer })).layer(idempotency);
+    let app = Router::new().route("/", on_post(|| async { response })).layer(idempotency);
     let server = serve(app.layer(CompressionLayer::new())).await;
     let accepting = async |encoding: &'static str| {
         let mut request = post("/", "k1", "100");
         request.headers_mut().insert(header::ACCEPT_ENCODING, encoding.parse().unwrap());
-        ask(server, request).await
+        fetch(server, request).await
     };
     let first = accepting("gzip").await;
     let again = accepting("gzip").await;
@@ -75,7 +75,7 @@ async fn compression_outside_gives_each_client_its_encoding_of_one_stored_respon
     assert!(outcome.result.bytes().unwrap().ends_with(text.as_bytes()), "plain in the store");
 }
 
-type ScopeOf = fn(&Parts) -> Ready<Result<String, NoScope>>;
+type ScopeResolver = fn(&Parts) -> Ready<Result<String, NoScope>>;
 
 #[derive(Clone)]
 struct User(&'static str);
@@ -98,14 +98,14 @@ fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 }
 
 #[tokio::test]
-async fn the_same_key_of_two_users_is_two_operations_however_they_are_told_apart() {
-    let by_header: ScopeOf = |request| {
+async fn same_key_from_two_users_is_two_operations() {
+    let by_header: ScopeResolver = |request| {
         let tenant = request.headers.get("x-tenant").and_then(|tenant| tenant.to_str().ok());
         ready(tenant.map(str::to_owned).ok_or(NoScope::Missing))
     };
-    let by_cookie: ScopeOf =
+    let by_cookie: ScopeResolver =
         |request| ready(cookie(&request.headers, "account").map(str::to_owned).ok_or(NoScope::Missing));
-    let by_token: ScopeOf = |request| {
+    let by_token: ScopeResolver = |request| {
         ready(
             request
                 .extensions
@@ -136,9 +136,9 @@ async fn the_same_key_of_two_users_is_two_operations_however_they_are_told_apart
         ] {
             let mut request = post("/pay", "k1", "100");
             request.headers_mut().insert(header, caller.parse().unwrap());
-            let reply = ask(server, request).await;
+            let reply = fetch(server, request).await;
             assert_eq!((&reply.body[..], reply.is_replayed()), (scope.as_bytes(), replayed), "{caller}");
         }
-        assert!(ask(server, post("/pay", "k1", "100")).await.status.is_client_error(), "{header}: nobody");
+        assert!(fetch(server, post("/pay", "k1", "100")).await.status.is_client_error(), "{header}: nobody");
     }
 }

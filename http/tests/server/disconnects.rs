@@ -29,24 +29,24 @@ async fn until(mut is_so: impl AsyncFnMut() -> bool) {
 
 /// How a client can leave while its handler runs.
 #[derive(Clone, Copy, Debug)]
-enum Leaves {
-    Closes,
-    HalfCloses,
+enum Disconnect {
+    Reset,
+    HalfClose,
 }
 
-async fn leave(server: SocketAddr, how: Leaves, work: &Work) -> TcpStream {
-    let runs = *work.began.borrow() + 1;
+async fn disconnect(server: SocketAddr, how: Disconnect, work: &GatedHandler) -> TcpStream {
+    let runs = *work.started.borrow() + 1;
     let mut stream = TcpStream::connect(server).await.unwrap();
     let request = "POST /pay HTTP/1.1\r\nhost: test\r\nidempotency-key: k1\r\ncontent-length: 3\r\n\r\n100";
     stream.write_all(request.as_bytes()).await.unwrap();
-    work.wait_began(runs).await;
+    work.wait_started(runs).await;
     match how {
-        Leaves::Closes => {
+        Disconnect::Reset => {
             stream.set_zero_linger().unwrap();
             drop(stream);
             TcpStream::connect(server).await.unwrap()
         }
-        Leaves::HalfCloses => {
+        Disconnect::HalfClose => {
             stream.shutdown().await.unwrap();
             // The server gives up on such a client, and says nothing to it.
             let mut nothing = Vec::new();
@@ -58,63 +58,63 @@ async fn leave(server: SocketAddr, how: Leaves, work: &Work) -> TcpStream {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_cuts_off_no_effect_and_its_retry_gets_the_response() {
-    for how in [Leaves::Closes, Leaves::HalfCloses] {
-        let (clock, work) = (ManualClock::new(), Work::default());
+async fn client_disconnect_does_not_cancel_the_handler() {
+    for how in [Disconnect::Reset, Disconnect::HalfClose] {
+        let (clock, work) = (ManualClock::new(), GatedHandler::default());
         let layer = layer(&clock, &store(&clock)).build().unwrap();
         let server = serve_payments(layer.clone(), &work).await;
-        let _connection = leave(server, how, &work).await;
-        assert_eq!(ask(server, post("/pay", "k1", "100")).await.code(), "in-progress", "{how:?}");
-        work.let_go(10);
+        let _connection = disconnect(server, how, &work).await;
+        assert_eq!(fetch(server, post("/pay", "k1", "100")).await.code(), "in-progress", "{how:?}");
+        work.release(10);
         assert_eq!(layer.drain(Duration::from_secs(1)).await, 0);
         assert_eq!(work.effects(), 1, "{how:?}");
     }
 }
 
 #[tokio::test]
-async fn the_retry_of_a_client_that_left_gets_the_first_response() {
-    let (clock, work) = (ManualClock::new(), Work::default());
+async fn retry_after_a_disconnect_gets_the_first_response() {
+    let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let server = serve_payments(layer(&clock, &store(&clock)).build().unwrap(), &work).await;
-    let _connection = leave(server, Leaves::HalfCloses, &work).await;
-    work.let_go(10);
-    let retry = ask_until_done(async || ask(server, post("/pay", "k1", "100")).await).await;
+    let _connection = disconnect(server, Disconnect::HalfClose, &work).await;
+    work.release(10);
+    let retry = retry_while_in_progress(async || fetch(server, post("/pay", "k1", "100")).await).await;
     assert_eq!((&retry.body[..], retry.is_replayed(), work.effects()), (&b"effect 1"[..], true, 1));
 }
 
 #[tokio::test]
-async fn inline_a_client_that_leaves_drops_the_handler_and_its_key_waits_for_the_lease() {
-    let (clock, work) = (ManualClock::new(), Work::default());
+async fn inline_disconnect_drops_the_handler_and_keeps_the_claim_until_the_lease_expires() {
+    let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let store = store(&clock);
     let inline = layer(&clock, &store).execution(Execution::Inline(OnAbandon::KeepUntilLease));
     let server = serve_payments(inline.build().unwrap(), &work).await;
-    let _connection = leave(server, Leaves::HalfCloses, &work).await;
-    work.let_go(10);
-    assert_eq!(ask(server, post("/pay", "k1", "100")).await.code(), "in-progress");
+    let _connection = disconnect(server, Disconnect::HalfClose, &work).await;
+    work.release(10);
+    assert_eq!(fetch(server, post("/pay", "k1", "100")).await.code(), "in-progress");
     clock.advance(Duration::from_secs(30));
-    let retry = ask(server, post("/pay", "k1", "100")).await;
+    let retry = fetch(server, post("/pay", "k1", "100")).await;
     assert_eq!((&retry.body[..], retry.is_replayed()), (&b"effect 1"[..], false));
 }
 
 #[tokio::test]
-async fn inline_a_key_can_be_freed_when_its_client_leaves() {
-    let (clock, work) = (ManualClock::new(), Work::default());
+async fn inline_disconnect_releases_the_claim_if_configured() {
+    let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let store = store(&clock);
     let inline = layer(&clock, &store).execution(Execution::Inline(OnAbandon::Release));
     let server = serve_payments(inline.build().unwrap(), &work).await;
-    let _connection = leave(server, Leaves::HalfCloses, &work).await;
+    let _connection = disconnect(server, Disconnect::HalfClose, &work).await;
     let inner = store.inner().clone();
     until(async || matches!(inner.get(&key("k1")).await.unwrap().unwrap().phase, Phase::Released { .. }))
         .await;
-    work.let_go(10);
-    assert_eq!(&ask(server, post("/pay", "k1", "100")).await.body[..], b"effect 1");
+    work.release(10);
+    assert_eq!(&fetch(server, post("/pay", "k1", "100")).await.body[..], b"effect 1");
 }
 
 #[tokio::test]
-async fn an_upload_that_breaks_off_claims_nothing() {
-    let (clock, work) = (ManualClock::new(), Work::default());
+async fn truncated_upload_claims_nothing() {
+    let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let store = store(&clock);
     let server = serve_payments(layer(&clock, &store).build().unwrap(), &work).await;
-    work.let_go(3);
+    work.release(3);
     for body in ["content-length: 100\r\n\r\nhalf of it", "transfer-encoding: chunked\r\n\r\n4\r\nhalf\r\n"] {
         let mut stream = TcpStream::connect(server).await.unwrap();
         let head = format!("POST /pay HTTP/1.1\r\nhost: test\r\nidempotency-key: k1\r\n{body}");
@@ -124,29 +124,29 @@ async fn an_upload_that_breaks_off_claims_nothing() {
         let _ = stream.read_to_end(&mut Vec::new()).await;
         assert_eq!(store.faults().calls(Method::ClaimMany), 0);
     }
-    assert_eq!(&ask(server, post("/pay", "k1", "another body")).await.body[..], b"effect 1");
+    assert_eq!(&fetch(server, post("/pay", "k1", "another body")).await.body[..], b"effect 1");
 }
 
 #[tokio::test]
-async fn a_request_that_is_too_long_claims_nothing() {
-    let (clock, work) = (ManualClock::new(), Work::default());
+async fn oversized_request_claims_nothing() {
+    let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let store = store(&clock);
     let server = serve_payments(layer(&clock, &store).max_request_body(10).build().unwrap(), &work).await;
-    let reply = ask(server, post("/pay", "k1", "12345678901")).await;
+    let reply = fetch(server, post("/pay", "k1", "12345678901")).await;
     assert_eq!((reply.status, reply.code().as_str()), (StatusCode::PAYLOAD_TOO_LARGE, "body-too-long"));
-    assert_eq!((store.faults().calls(Method::ClaimMany), *work.began.borrow()), (0, 0));
-    work.let_go(1);
-    assert_eq!(ask(server, post("/pay", "k1", "1234567890")).await.status, StatusCode::CREATED);
+    assert_eq!((store.faults().calls(Method::ClaimMany), *work.started.borrow()), (0, 0));
+    work.release(1);
+    assert_eq!(fetch(server, post("/pay", "k1", "1234567890")).await.status, StatusCode::CREATED);
 }
 
 #[tokio::test]
-async fn a_panic_is_a_500_and_frees_the_key() {
+async fn panic_gives_500_and_releases_the_claim() {
     for execution in [Execution::Detached, Execution::Inline(OnAbandon::default())] {
-        let (clock, work) = (ManualClock::new(), Work::default());
+        let (clock, work) = (ManualClock::new(), GatedHandler::default());
         let store = store(&clock);
         let server = serve_payments(layer(&clock, &store).execution(execution).build().unwrap(), &work).await;
         for _ in 0..3 {
-            let reply = ask(server, post("/pay", "k1", "panic")).await;
+            let reply = fetch(server, post("/pay", "k1", "panic")).await;
             assert_eq!(
                 (reply.status, reply.code().as_str()),
                 (StatusCode::INTERNAL_SERVER_ERROR, "handler-panicked")
@@ -158,15 +158,15 @@ async fn a_panic_is_a_500_and_frees_the_key() {
 }
 
 #[tokio::test]
-async fn a_shutdown_waits_for_handlers_without_clients() {
-    let (clock, work) = (ManualClock::new(), Work::default());
+async fn drain_waits_for_handlers_of_disconnected_clients() {
+    let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let store = store(&clock);
     let layer = layer(&clock, &store).build().unwrap();
     let server = serve_payments(layer.clone(), &work).await;
-    let _connection = leave(server, Leaves::HalfCloses, &work).await;
+    let _connection = disconnect(server, Disconnect::HalfClose, &work).await;
     let mut drain = std::pin::pin!(layer.drain(Duration::from_secs(60)));
     assert!(futures_util::poll!(drain.as_mut()).is_pending());
-    let refused = ask(server, post("/pay", "k2", "100")).await;
+    let refused = fetch(server, post("/pay", "k2", "100")).await;
     assert_eq!((refused.status, refused.code().as_str()), (StatusCode::SERVICE_UNAVAILABLE, "draining"));
     assert_eq!(refused.header("retry-after"), Some("1"));
     assert!(store.inner().get(&key("k2")).await.unwrap().is_none());
@@ -174,19 +174,19 @@ async fn a_shutdown_waits_for_handlers_without_clients() {
     let renewals = store.faults().calls(Method::SettleMany);
     clock.advance(Duration::from_secs(12));
     until(async || store.faults().calls(Method::SettleMany) > renewals).await;
-    work.let_go(1);
+    work.release(1);
     assert_eq!(drain.await, 0);
     let record = store.inner().get(&key("k1")).await.unwrap().unwrap();
     assert!(matches!(record.phase, Phase::Completed(_)));
 }
 
 #[tokio::test]
-async fn a_shutdown_says_what_still_runs_when_its_time_is_over() {
-    let (clock, work) = (ManualClock::new(), Work::default());
+async fn drain_returns_the_number_of_running_handlers_at_its_timeout() {
+    let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let store = store(&clock);
     let layer = layer(&clock, &store).build().unwrap();
     let server = serve_payments(layer.clone(), &work).await;
-    let _connection = leave(server, Leaves::HalfCloses, &work).await;
+    let _connection = disconnect(server, Disconnect::HalfClose, &work).await;
     let mut drain = std::pin::pin!(layer.drain(Duration::from_secs(1)));
     assert!(futures_util::poll!(drain.as_mut()).is_pending());
     clock.advance(Duration::from_secs(1));
@@ -195,28 +195,28 @@ async fn a_shutdown_says_what_still_runs_when_its_time_is_over() {
 }
 
 #[tokio::test]
-async fn no_more_handlers_run_than_allowed_and_old_responses_go_on() {
-    let (clock, work) = (ManualClock::new(), Work::default());
+async fn max_running_refuses_new_requests_but_still_replays() {
+    let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let store = store(&clock);
     let server = serve_payments(layer(&clock, &store).max_running(1).build().unwrap(), &work).await;
-    work.let_go(1);
-    assert_eq!(&ask(server, post("/pay", "old", "100")).await.body[..], b"effect 1");
+    work.release(1);
+    assert_eq!(&fetch(server, post("/pay", "old", "100")).await.body[..], b"effect 1");
     let running = send(server, post("/pay", "k1", "100"));
-    work.wait_began(2).await;
+    work.wait_started(2).await;
     for _ in 0..2 {
-        assert_eq!(ask(server, post("/pay", "k2", "100")).await.code(), "busy");
+        assert_eq!(fetch(server, post("/pay", "k2", "100")).await.code(), "busy");
         assert!(store.inner().get(&key("k2")).await.unwrap().is_none(), "who is refused takes no place");
     }
-    assert_eq!(ask(server, post("/pay", "k1", "100")).await.code(), "in-progress");
-    assert!(ask(server, post("/pay", "old", "100")).await.is_replayed());
-    work.let_go(2);
+    assert_eq!(fetch(server, post("/pay", "k1", "100")).await.code(), "in-progress");
+    assert!(fetch(server, post("/pay", "old", "100")).await.is_replayed());
+    work.release(2);
     assert_eq!(&running.await.unwrap().body[..], b"effect 2");
-    assert_eq!(&ask(server, post("/pay", "k2", "100")).await.body[..], b"effect 3");
+    assert_eq!(&fetch(server, post("/pay", "k2", "100")).await.body[..], b"effect 3");
 }
 
 /// Each would hold its request for as long as the store is silent, and its client is free to send the next.
 #[tokio::test]
-async fn who_leaves_while_the_store_is_silent_leaves_no_more_behind_than_is_bounded() {
+async fn claims_in_flight_are_limited_while_the_store_hangs() {
     let clock = ManualClock::new();
     let store = store(&clock);
     (1..=2000).for_each(|claim| store.faults().at(Method::ClaimMany, claim, Fault::HangBefore));
@@ -225,8 +225,8 @@ async fn who_leaves_while_the_store_is_silent_leaves_no_more_behind_than_is_boun
     });
     let service = layer(&clock, &store).build().unwrap().layer(handler);
     for key in 0..2000 {
-        let mut answer = service.clone().oneshot(post("/pay", &format!("k{key}"), "100"));
-        assert!(futures_util::poll!(&mut answer).is_pending());
+        let mut response = service.clone().oneshot(post("/pay", &format!("k{key}"), "100"));
+        assert!(futures_util::poll!(&mut response).is_pending());
         tokio::task::yield_now().await;
     }
     assert_eq!(store.faults().calls(Method::ClaimMany), 1024);

@@ -30,14 +30,14 @@ fn request(headers: &[(&str, &str)], body: &str) -> Request<Full<Bytes>> {
 }
 
 /// Whether `provider` takes the body `{}`, signed at the time 1, with these headers.
-async fn takes(provider: Result<Provider, einmal::InvalidSetting>, headers: &[(&str, &str)]) -> bool {
-    let bench = Bench::new(provider.unwrap().tolerance(Duration::MAX)).await;
-    bench.work.let_go(1);
-    ask(bench.server, request(headers, "{}")).await.status == StatusCode::OK
+async fn is_accepted(provider: Result<Provider, einmal::InvalidSetting>, headers: &[(&str, &str)]) -> bool {
+    let fixture = Fixture::new(provider.unwrap().tolerance(Duration::MAX)).await;
+    fixture.work.release(1);
+    fetch(fixture.server, request(headers, "{}")).await.status == StatusCode::OK
 }
 
 #[tokio::test]
-async fn secrets_fit_as_files_have_them() {
+async fn secrets_match_despite_quotes_whitespace_or_byte_order_mark() {
     let (url, hex, base64) =
         ("https://a.example/hook", |text| hex(sha256("hush", text)), |mac| STANDARD.encode(mac));
     let headers = [
@@ -51,21 +51,21 @@ async fn secrets_fit_as_files_have_them() {
         ("x-twilio-signature", &base64(mac::<Hmac<sha1::Sha1>>("hush", &format!("{url}?a=1{{}}")))),
         ("authorization", "Bearer hush"),
     ];
-    for (saved, fits) in [("hush\n", true), ("\u{feff} hush\r\n", true), ("\"hush\"", true), ("hu sh", false)]
+    for (saved, is_valid) in [("hush\n", true), ("\u{feff} hush\r\n", true), ("\"hush\"", true), ("hu sh", false)]
     {
         let plain =
             [Provider::stripe, Provider::paddle, Provider::github, Provider::slack, Provider::shopify];
         let others =
             [Provider::square([saved], url), Provider::twilio([saved], url), Provider::cloud_events([saved])];
         for provider in plain.map(|provider| provider([saved])).into_iter().chain(others) {
-            assert_eq!(takes(provider.clone(), &headers).await, fits, "{provider:?} {saved:?}");
+            assert_eq!(is_accepted(provider.clone(), &headers).await, is_valid, "{provider:?} {saved:?}");
         }
     }
     assert!(Provider::github(["\n"]).is_err());
 }
 
 #[tokio::test]
-async fn an_id_is_found_behind_a_byte_order_mark() {
+async fn id_is_found_after_a_byte_order_mark() {
     let body = "\u{feff}{\"id\":\"1\",\"event_id\":\"1\"}";
     let signed = |before| hex(sha256("hush", &format!("{before}{body}")));
     let headers = [
@@ -75,17 +75,17 @@ async fn an_id_is_found_behind_a_byte_order_mark() {
         ("x-slack-request-timestamp", "1"),
     ];
     for provider in [Provider::stripe, Provider::paddle, Provider::slack] {
-        let bench = Bench::new(provider(["hush"]).unwrap().tolerance(Duration::MAX)).await;
-        bench.work.let_go(1);
-        ask(bench.server, request(&headers, body)).await;
-        assert_eq!(bench.work.effects(), 1);
+        let fixture = Fixture::new(provider(["hush"]).unwrap().tolerance(Duration::MAX)).await;
+        fixture.work.release(1);
+        fetch(fixture.server, request(&headers, body)).await;
+        assert_eq!(fixture.work.effects(), 1);
     }
 }
 
 #[tokio::test]
-async fn secrets_of_standard_webhooks_fit_as_they_are_given_out() {
+async fn standard_webhooks_accepts_every_secret_format_in_use() {
     let public = "whpk_A6EHv/POEL4dcN0Y50vAmWfk1jCbpQ1fHdyGZBJVMbg=";
-    for (given, key, fits) in [
+    for (given, key, is_valid) in [
         ("whsec_aHVzaA==\n", "hush", true),
         ("whsec_aHVzaA", "hush", true),
         ("v1,whsec_aHVzaA==", "hush", true),
@@ -97,14 +97,14 @@ async fn secrets_of_standard_webhooks_fit_as_they_are_given_out() {
     ] {
         let signature = format!("v1,{}", STANDARD.encode(sha256(key, "m.1.{}")));
         let headers = [("webhook-id", "m"), ("webhook-timestamp", "1"), ("webhook-signature", &signature)];
-        assert_eq!(takes(Provider::standard_webhooks([given]), &headers).await, fits, "{given}");
+        assert_eq!(is_accepted(Provider::standard_webhooks([given]), &headers).await, is_valid, "{given}");
     }
     assert!(Provider::standard_webhooks([format!("KEY={public}")]).is_err());
 }
 
 #[tokio::test]
-async fn twilio_signs_with_the_port_and_without() {
-    for (given, signed, fits) in [
+async fn twilio_signature_matches_with_or_without_the_port() {
+    for (given, signed, is_valid) in [
         ("https://a.example/hook", "https://a.example:443/hook", true),
         ("https://a.example:8443/hook", "https://a.example/hook", true),
         ("https://a.example:8443/hook", "https://a.example:8443/hook", true),
@@ -113,8 +113,8 @@ async fn twilio_signs_with_the_port_and_without() {
     ] {
         let signature = STANDARD.encode(mac::<Hmac<sha1::Sha1>>("hush", &format!("{signed}?a=1{{}}")));
         assert_eq!(
-            takes(Provider::twilio(["hush"], given), &[("x-twilio-signature", &signature)]).await,
-            fits,
+            is_accepted(Provider::twilio(["hush"], given), &[("x-twilio-signature", &signature)]).await,
+            is_valid,
             "{given}"
         );
     }
@@ -122,7 +122,7 @@ async fn twilio_signs_with_the_port_and_without() {
 }
 
 #[tokio::test]
-async fn github_sends_forms_and_bodies_of_25_mb() {
+async fn github_forms_and_25_mb_bodies_are_accepted() {
     let handler = |context: Context| async move {
         assert_eq!(context.json::<serde_json::Value>()?["zen"], "a b");
         Ok::<(), Failure>(())
@@ -136,37 +136,37 @@ async fn github_sends_forms_and_bodies_of_25_mb() {
             ("x-github-delivery", id),
             ("x-hub-signature-256", &format!("sha256={}", hex(sha256("hush", body)))),
         ];
-        assert_eq!(ask(server, request(&headers, body)).await.status, StatusCode::OK);
+        assert_eq!(fetch(server, request(&headers, body)).await.status, StatusCode::OK);
     }
 }
 
 #[tokio::test]
-async fn an_event_is_remembered_for_as_long_as_its_sender_repeats_unless_told_otherwise() {
+async fn retention_covers_redeliveries_unless_the_policy_sets_it() {
     let own = Policy::builder().backoff(Backoff::default());
     for (policy, effects) in [(None, 1), (Some(own), 1), (Some(own.retention(DAY)), 2)] {
         let provider = Provider::custom("acme", |webhook| Ok(Verified::Event(webhook.id_at("/data/nr"))));
-        let bench = Bench::with(provider, |builder| match policy {
+        let fixture = Fixture::with(provider, |builder| match policy {
             Some(policy) => builder.policy(policy.build().unwrap()),
             None => builder,
         });
-        let bench = bench.await;
-        bench.work.let_go(2);
+        let fixture = fixture.await;
+        fixture.work.release(2);
         for _ in 0..2 {
             assert_eq!(
-                ask(bench.server, request(&[], "\u{feff}{\"data\":{\"nr\":7}}")).await.status,
+                fetch(fixture.server, request(&[], "\u{feff}{\"data\":{\"nr\":7}}")).await.status,
                 StatusCode::OK
             );
-            bench.clock.advance(30 * DAY);
+            fixture.clock.advance(30 * DAY);
         }
-        assert_eq!(bench.work.effects(), effects, "{policy:?}");
+        assert_eq!(fixture.work.effects(), effects, "{policy:?}");
     }
 }
 
 #[tokio::test]
-async fn what_can_never_be_taken_is_a_dead_letter_or_else_refused_with_its_cause() {
+async fn unprocessable_event_is_dead_lettered_or_refused_with_its_cause() {
     let strict = |builder: WebhookReceiverBuilder| builder.fingerprint(FingerprintPolicy::RawPayload);
-    let with = Bench::with(Provider::cloud_events_from_anyone(), strict).await;
-    with.work.let_go(10);
+    let with = Fixture::with(Provider::cloud_events_from_anyone(), strict).await;
+    with.work.release(10);
     let handler = |context: Context| async move {
         context.json::<serde_json::Value>()?.get("ok").map(drop).ok_or(Failure::retry("no"))
     };
@@ -185,10 +185,10 @@ async fn what_can_never_be_taken_is_a_dead_letter_or_else_refused_with_its_cause
         (batch, "{}", 400, "JSON array"),
         (batch, r#"[{"id":"3"},{"id":"4","source":"s"}]"#, 500, "send it again"),
     ];
-    for (letters, (kind, body, status, cause)) in table.into_iter().enumerate() {
-        assert_eq!(ask(with.server, request(&[("content-type", kind)], body)).await.status, StatusCode::OK);
-        assert_eq!(with.letters.0.lock().unwrap().len(), letters, "{body}");
-        let reply = ask(without, request(&[("content-type", kind)], body)).await;
+    for (dead_letters, (kind, body, status, cause)) in table.into_iter().enumerate() {
+        assert_eq!(fetch(with.server, request(&[("content-type", kind)], body)).await.status, StatusCode::OK);
+        assert_eq!(with.dead_letters.0.lock().unwrap().len(), dead_letters, "{body}");
+        let reply = fetch(without, request(&[("content-type", kind)], body)).await;
         assert!(reply.status == status && String::from_utf8_lossy(&reply.body).contains(cause), "{reply:?}");
     }
 }
@@ -201,19 +201,19 @@ fn several(ids: &[&str]) -> Request<Full<Bytes>> {
 }
 
 #[tokio::test]
-async fn a_custom_provider_can_say_that_a_body_has_several_events() {
+async fn custom_provider_can_split_a_body_into_events() {
     let provider = Provider::custom("acme", |webhook| webhook.events("", |event| event.member("id")));
-    let bench = Bench::new(provider).await;
-    bench.work.let_go(10);
+    let fixture = Fixture::new(provider).await;
+    fixture.work.release(10);
     for (ids, effects) in [(&["a", "b"][..], 2), (&["a", "d"], 3), (&["d", "b", "a"], 3), (&[], 3)] {
-        assert_eq!(ask(bench.server, several(ids)).await.status, StatusCode::OK);
-        assert_eq!(bench.work.effects(), effects, "{ids:?}");
+        assert_eq!(fetch(fixture.server, several(ids)).await.status, StatusCode::OK);
+        assert_eq!(fixture.work.effects(), effects, "{ids:?}");
     }
 }
 
 #[tokio::test]
-async fn several_events_are_done_when_all_of_them_are() {
-    let bench = Bench::new(standard()).await;
+async fn batch_is_acknowledged_only_when_every_event_is_done() {
+    let fixture = Fixture::new(standard()).await;
     let runs = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&runs);
     let handler = move |context: Context| {
@@ -224,13 +224,13 @@ async fn several_events_are_done_when_all_of_them_are() {
     };
     let provider = Provider::custom("acme", |webhook| webhook.events("/value", |event| event.member("id")));
     let receiver =
-        WebhookReceiver::builder(provider, "payments").build(bench.store.clone(), handler).unwrap();
+        WebhookReceiver::builder(provider, "payments").build(fixture.store.clone(), handler).unwrap();
     let server = serve(Router::new().route_service("/hook", receiver)).await;
     let body = r#"{"more":1,"value":[{"id":"a"}, {"id":"b"}, {"id":"c"}]}"#;
     for status in [500, 200, 200] {
-        assert_eq!(ask(server, post("/hook", "", body)).await.status, status);
+        assert_eq!(fetch(server, post("/hook", "", body)).await.status, status);
     }
     let wanted = [r#"{"id":"a"}"#, r#"{"id":"b"}"#, r#"{"id":"c"}"#, r#"{"id":"b"}"#];
     assert_eq!(*runs.lock().unwrap(), wanted);
-    assert_eq!(ask(server, post("/hook", "", r#"{"value":7}"#)).await.code(), "batch-invalid");
+    assert_eq!(fetch(server, post("/hook", "", r#"{"value":7}"#)).await.code(), "batch-invalid");
 }

@@ -7,7 +7,7 @@ use axum::extract::ConnectInfo;
 use axum::http::request::Builder;
 use einmal_admin::{Access, Admin, Role};
 
-use crate::world::{NAME, READER, SECRET, TOKEN, World, as_reader, bare, get, post, send, with};
+use crate::fixture::{NAME, READER, SECRET, TOKEN, Fixture, as_reader, bare, get, post, send, with};
 
 const PAGES: [&str; 7] = [
     "/overview",
@@ -19,40 +19,40 @@ const PAGES: [&str; 7] = [
     "/audit",
 ];
 
-/// Each action gets an answer that would do, but for `spoil`.
-async fn each_action_is_refused(status: u16, spoil: impl Fn(Builder) -> Builder) {
-    let world = World::new().await;
-    let (router, before) = (world.router(), world.state().await);
-    for question in world.questions().await {
-        let (path, body) = send(&router, get(&question), "").await.yes();
-        assert_eq!(send(&router, spoil(post(&path)), &body).await.status, status, "{path}");
+/// Each action gets an answer that would do, but for `tamper`.
+async fn assert_every_action_is_refused(status: u16, tamper: impl Fn(Builder) -> Builder) {
+    let fixture = Fixture::new().await;
+    let (router, before) = (fixture.router(), fixture.state().await);
+    for confirmation in fixture.confirmation_paths().await {
+        let (path, body) = send(&router, get(&confirmation), "").await.confirm_request();
+        assert_eq!(send(&router, tamper(post(&path)), &body).await.status, status, "{path}");
     }
-    assert_eq!(world.state().await, before);
+    assert_eq!(fixture.state().await, before);
 }
 
 #[tokio::test]
-async fn another_site_changes_nothing() {
+async fn cross_site_post_is_refused() {
     let own = "http://localhost:7411";
     let foreign =
         ["", "null", "http://other.example", "http://localhost:7412", "http://localhost:7411.other.example"];
     for (site, origin) in
         foreign.map(|origin| ("", origin)).into_iter().chain([("cross-site", own), ("same-site", own)])
     {
-        each_action_is_refused(403, |request| with(with(request, "sec-fetch-site", site), "origin", origin))
+        assert_every_action_is_refused(403, |request| with(with(request, "sec-fetch-site", site), "origin", origin))
             .await;
     }
-    let (router, body) = (World::new().await.router(), format!("token={TOKEN}"));
+    let (router, body) = (Fixture::new().await.router(), format!("token={TOKEN}"));
     assert_eq!(send(&router, bare("POST", "/login"), &body).await.status, 403);
     assert_eq!(send(&router, bare("POST", "/login").header("origin", own), &body).await.status, 303);
 }
 
 #[tokio::test]
-async fn a_get_changes_nothing() {
-    let world = World::new().await;
-    let router = world.admin().show_payloads_to(Role::Operate).router().unwrap();
-    let before = world.state().await;
-    for question in world.questions().await {
-        let (path, body) = send(&router, get(&question), "").await.yes();
+async fn get_request_changes_nothing() {
+    let fixture = Fixture::new().await;
+    let router = fixture.admin().show_payloads_to(Role::Operate).router().unwrap();
+    let before = fixture.state().await;
+    for confirmation in fixture.confirmation_paths().await {
+        let (path, body) = send(&router, get(&confirmation), "").await.confirm_request();
         for method in ["GET", "HEAD"] {
             send(&router, post(&format!("{path}&{body}")).method(method), &body).await;
         }
@@ -60,13 +60,13 @@ async fn a_get_changes_nothing() {
     for path in ["/look?letter=a", "/logout"] {
         assert_eq!(send(&router, get(path), "").await.status, 405);
     }
-    assert_eq!(world.state().await, before);
+    assert_eq!(fixture.state().await, before);
 }
 
 #[tokio::test]
-async fn a_reader_looks_and_changes_nothing() {
-    each_action_is_refused(403, as_reader).await;
-    let router = World::new().await.router();
+async fn read_only_role_can_view_but_not_change() {
+    assert_every_action_is_refused(403, as_reader).await;
+    let router = Fixture::new().await.router();
     for path in PAGES {
         let page = send(&router, as_reader(get(path)), "").await;
         assert!(page.status == 200 && page.text.contains(NAME), "{path}: {}", page.text);
@@ -75,10 +75,10 @@ async fn a_reader_looks_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn without_the_token_there_is_only_the_log_in() {
-    let router = World::new().await.router();
+async fn missing_or_wrong_token_gets_401() {
+    let router = Fixture::new().await.router();
     for given in ["", "Bearer ", "Bearer the-token-that-may-ac", TOKEN] {
-        each_action_is_refused(401, |request| with(request, "authorization", given)).await;
+        assert_every_action_is_refused(401, |request| with(request, "authorization", given)).await;
         for path in PAGES {
             assert_eq!(
                 send(&router, with(get(path), "authorization", given), "").await.status,
@@ -90,10 +90,10 @@ async fn without_the_token_there_is_only_the_log_in() {
 }
 
 #[tokio::test]
-async fn only_loopback_and_named_hosts_are_answered() {
-    each_action_is_refused(403, |request| with(request, "host", "other.example:7411")).await;
-    let world = World::new().await;
-    let (closed, named) = (world.router(), world.admin().host("Ops.example").router().unwrap());
+async fn only_loopback_and_allowed_hosts_are_served() {
+    assert_every_action_is_refused(403, |request| with(request, "host", "other.example:7411")).await;
+    let fixture = Fixture::new().await;
+    let (closed, named) = (fixture.router(), fixture.admin().host("Ops.example").router().unwrap());
     let (near, far) = ("[::ffff:127.0.0.1]:1", "192.0.2.1:1");
     for (host, peer, statuses) in [
         ("localhost", near, [200, 200]),
@@ -120,8 +120,8 @@ async fn only_loopback_and_named_hosts_are_answered() {
 }
 
 #[tokio::test]
-async fn a_log_in_sets_a_cookie_that_is_not_the_token() {
-    let router = World::new().await.router();
+async fn login_sets_a_session_cookie_without_the_token() {
+    let router = Fixture::new().await.router();
     let log_in = async |body: String| {
         send(&router, bare("POST", "/login").header("origin", "https://localhost:7411"), &body).await
     };
@@ -142,51 +142,51 @@ async fn a_log_in_sets_a_cookie_that_is_not_the_token() {
 }
 
 #[tokio::test]
-async fn behind_a_middleware_only_its_word_counts() {
-    let world = World::new().await;
-    let router = Admin::new(world.operator.clone(), NAME).behind_middleware().router().unwrap();
+async fn middleware_access_and_tokens_are_not_interchangeable() {
+    let fixture = Fixture::new().await;
+    let router = Admin::new(fixture.operator.clone(), NAME).behind_middleware().router().unwrap();
     assert_eq!(send(&router, get("/audit"), "").await.status, 403);
 
     let access = Access { who: "ada".to_owned(), role: Role::ReadOnly, payloads: true };
-    assert_eq!(send(&world.router(), bare("GET", "/audit").extension(access.clone()), "").await.status, 401);
+    assert_eq!(send(&fixture.router(), bare("GET", "/audit").extension(access.clone()), "").await.status, 401);
     let router = router.layer(Extension(access));
     assert!(send(&router, post("/look?letter=a"), "").await.text.contains(SECRET));
     assert_eq!(send(&router, post("/move?action=archive"), "").await.status, 403);
-    assert_eq!(world.operator.audit(1).await.unwrap().pop().unwrap().actor.who, "ada");
+    assert_eq!(fixture.operator.audit(1).await.unwrap().pop().unwrap().actor.who, "ada");
 }
 
 #[tokio::test]
-async fn payloads_need_their_right_and_each_look_is_written_down() {
-    let world = World::new().await;
+async fn viewing_payloads_needs_permission_and_is_audited() {
+    let fixture = Fixture::new().await;
     let (router, before) =
-        (world.admin().show_payloads_to(Role::Operate).router().unwrap(), world.state().await);
+        (fixture.admin().show_payloads_to(Role::Operate).router().unwrap(), fixture.state().await);
     let by_value = format!("/letters?header=card&value={SECRET}");
     for request in [post("/look?letter=a"), get(&by_value), get("/move?action=archive&header=card&value=x")] {
-        assert_eq!(send(&world.router(), request, "").await.status, 403);
+        assert_eq!(send(&fixture.router(), request, "").await.status, 403);
     }
     assert_eq!(send(&router, as_reader(post("/look?letter=a")), "").await.status, 403);
     for path in PAGES.into_iter().chain(["/letters?header=card"]) {
         assert!(!send(&router, get(path), "").await.text.contains(SECRET), "{path}");
     }
-    assert_eq!(world.state().await, before);
+    assert_eq!(fixture.state().await, before);
 
     assert!(send(&router, get(&by_value), "").await.text.contains(r#"id="total">2<"#));
     assert_eq!(send(&router, post("/look?letter=a"), "").await.text.matches(SECRET).count(), 2);
-    let entry = world.operator.audit(1).await.unwrap().pop().unwrap();
-    assert_eq!((&*entry.action, entry.key), ("look", Some(crate::world::key("a"))));
+    let entry = fixture.operator.audit(1).await.unwrap().pop().unwrap();
+    assert_eq!((&*entry.action, entry.key), ("look", Some(crate::fixture::key("a"))));
 }
 
 #[tokio::test]
-async fn a_long_form_is_refused() {
-    let (router, body) = (World::new().await.router(), "x".repeat(20_000));
+async fn oversized_form_gets_413() {
+    let (router, body) = (Fixture::new().await.router(), "x".repeat(20_000));
     for path in ["/login", "/move?action=archive"] {
         assert_eq!(send(&router, post(path), &body).await.status, 413);
     }
 }
 
 #[tokio::test]
-async fn every_answer_forbids_frames_inline_script_and_caches() {
-    let router = World::new().await.router();
+async fn every_response_has_security_headers() {
+    let router = Fixture::new().await.router();
     for request in
         [get("/audit"), get("/live.js"), get("/move"), bare("GET", "/audit"), bare("POST", "/move")]
     {
@@ -202,9 +202,9 @@ async fn every_answer_forbids_frames_inline_script_and_caches() {
 }
 
 #[tokio::test]
-async fn it_is_not_built_open_and_tells_no_token() {
-    let world = World::new().await;
-    let new = |name| Admin::new(world.operator.clone(), name);
+async fn invalid_settings_are_rejected_without_revealing_the_token() {
+    let fixture = Fixture::new().await;
+    let new = |name| Admin::new(fixture.operator.clone(), name);
     for (admin, field) in [
         (new(NAME), "token"),
         (new(NAME).token("too-short"), "token"),

@@ -28,12 +28,12 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 /// Waits of less than a minute pass at once, and are noted. Longer ones are time limits, and come when they are due.
 #[derive(Clone, Debug)]
-struct Hasty {
+struct FastForwardClock {
     clock: ManualClock,
     waits: Arc<Mutex<Vec<u64>>>,
 }
 
-impl Clock for Hasty {
+impl Clock for FastForwardClock {
     fn wall(&self) -> Timestamp {
         self.clock.wall()
     }
@@ -53,28 +53,28 @@ impl Clock for Hasty {
 }
 
 enum Step {
-    Answer(http::Response<Body>),
+    Respond(http::Response<Body>),
     /// The connection is closed.
     Gone,
     /// No answer comes.
     Silent,
 }
 
-fn answer(status: u16, headers: &[(&str, &str)], body: impl Into<Body>) -> Step {
+fn respond(status: u16, headers: &[(&str, &str)], body: impl Into<Body>) -> Step {
     let mut response = http::Response::builder().status(status);
     for (name, value) in headers {
         response = response.header(*name, *value);
     }
-    Step::Answer(response.body(body.into()).unwrap())
+    Step::Respond(response.body(body.into()).unwrap())
 }
 
 fn running(after: &str) -> Step {
     let headers = [("operation-location", STATUS), ("location", RESULT), ("retry-after", after)];
-    answer(202, &headers, format!("running {after}"))
+    respond(202, &headers, format!("running {after}"))
 }
 
 fn done() -> Step {
-    answer(201, &[REPLAYED], "done")
+    respond(201, &[REPLAYED], "done")
 }
 
 /// A server that takes one step for each request, and 404 when none is left; and the time of its clients.
@@ -82,7 +82,7 @@ struct Mock {
     url: String,
     steps: Arc<Mutex<VecDeque<Step>>>,
     seen: watch::Receiver<Vec<Parts>>,
-    time: Hasty,
+    time: FastForwardClock,
 }
 
 impl Mock {
@@ -91,20 +91,20 @@ impl Mock {
         let (see, seen) = watch::channel(Vec::new());
         let left = Arc::clone(&steps);
         let router = Router::new().fallback(move |request: Request| {
-            let step = left.lock().unwrap().pop_front().unwrap_or_else(|| answer(404, &[], ""));
+            let step = left.lock().unwrap().pop_front().unwrap_or_else(|| respond(404, &[], ""));
             let (head, body) = request.into_parts();
             see.send_modify(|seen| seen.push(head));
             async move {
                 axum::body::to_bytes(body, usize::MAX).await.unwrap();
                 match step {
-                    Step::Answer(response) => response,
+                    Step::Respond(response) => response,
                     // Ends the connection's task, without a panic's message.
                     Step::Gone => std::panic::resume_unwind(Box::new(())),
                     Step::Silent => std::future::pending().await,
                 }
             }
         });
-        let time = Hasty { clock: ManualClock::new(), waits: Arc::default() };
+        let time = FastForwardClock { clock: ManualClock::new(), waits: Arc::default() };
         Self { url: format!("http://{}", serve(router).await), steps, seen, time }
     }
 
@@ -145,7 +145,7 @@ async fn read(response: Response) -> String {
 }
 
 #[tokio::test]
-async fn it_asks_when_it_is_told_to_and_never_at_once() {
+async fn polls_obey_retry_after_and_wait_at_least_a_second() {
     let mock = Mock::serve([running("3"), running("45"), running("0"), running("soon"), done()]).await;
     assert_eq!(read(mock.pay().await).await, "201 done");
     assert_eq!(mock.paths(), ["/pay", RESULT, RESULT, RESULT, RESULT]);
@@ -153,9 +153,9 @@ async fn it_asks_when_it_is_told_to_and_never_at_once() {
 }
 
 #[tokio::test]
-async fn a_stored_response_is_final_whatever_its_status() {
+async fn replayed_response_ends_polling_regardless_of_status() {
     for status in [200, 202, 303, 404, 409, 422, 500, 503] {
-        let stored = answer(status, &[REPLAYED, ("location", "/own"), ("retry-after", "1")], "stored");
+        let stored = respond(status, &[REPLAYED, ("location", "/own"), ("retry-after", "1")], "stored");
         let mock = Mock::serve([running("1"), stored]).await;
         let response = send(mock.client(SameKey::default(), Policy::none()).post(&mock.url)).await;
         assert_eq!(response.headers()["location"], "/own");
@@ -165,10 +165,10 @@ async fn a_stored_response_is_final_whatever_its_status() {
 }
 
 #[tokio::test]
-async fn a_poll_says_who_asks_and_nothing_of_the_work() {
+async fn poll_keeps_credentials_and_drops_operation_headers() {
     let mock = Mock::serve([]).await;
     let (status, result) = (format!("{}{STATUS}", mock.url), format!("{}{RESULT}", mock.url));
-    let absolute = answer(202, &[("operation-location", &status), ("location", &result)], "");
+    let absolute = respond(202, &[("operation-location", &status), ("location", &result)], "");
     mock.steps.lock().unwrap().extend([absolute, done()]);
     let same_key = SameKey::default().header_name("x-key".parse().unwrap());
     // A stream, which can't be sent twice, can be followed.
@@ -186,9 +186,9 @@ async fn a_poll_says_who_asks_and_nothing_of_the_work() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_away_uses_up_no_attempt() {
-    let mut steps = vec![running("1"), answer(503, &[("retry-after", "7")], ""), Step::Gone, Step::Gone];
-    steps.extend([408, 409, 429, 500, 502, 504].map(|status| answer(status, &[], "")));
+async fn failed_polls_do_not_count_as_attempts() {
+    let mut steps = vec![running("1"), respond(503, &[("retry-after", "7")], ""), Step::Gone, Step::Gone];
+    steps.extend([408, 409, 429, 500, 502, 504].map(|status| respond(status, &[], "")));
     steps.push(done());
     let mock = Mock::serve(steps).await;
     let none = Backoff { initial: Duration::ZERO, factor: 1.0, max: Duration::ZERO };
@@ -198,38 +198,38 @@ async fn a_server_that_is_away_uses_up_no_attempt() {
 }
 
 #[tokio::test]
-async fn polls_that_fail_back_off() {
-    let away = (0..20).map(|_| answer(502, &[], ""));
-    let mock = Mock::serve([running("1")].into_iter().chain(away).chain([done()])).await;
+async fn failed_polls_back_off() {
+    let failures = (0..20).map(|_| respond(502, &[], ""));
+    let mock = Mock::serve([running("1")].into_iter().chain(failures).chain([done()])).await;
     assert_eq!(read(mock.pay().await).await, "201 done");
     assert!(mock.waits().iter().any(|wait| *wait > 4), "{:?}", mock.waits());
 }
 
 #[tokio::test]
-async fn a_poll_without_an_answer_is_sent_again() {
+async fn poll_that_times_out_is_retried() {
     let mock = Mock::serve([running("1"), Step::Silent, done()]).await;
     let (response, ()) = tokio::join!(mock.pay(), mock.advance_at(2, MINUTE));
     assert_eq!(read(response).await, "201 done");
 }
 
 #[tokio::test]
-async fn the_timeout_of_the_request_is_that_of_each_poll_and_spares_the_last_202() {
+async fn request_timeout_applies_per_poll_and_the_last_202_stays_readable() {
     // The first 202 is older than the timeout when it is read.
-    let mock = Mock::serve([running("1"), Step::Silent, answer(404, &[], "")]).await;
+    let mock = Mock::serve([running("1"), Step::Silent, respond(404, &[], "")]).await;
     let response = send(mock.post(SameKey::default()).timeout(SECOND)).await;
     assert_eq!((read(response).await.as_str(), mock.paths().len()), ("202 running 1", 3));
 }
 
 #[tokio::test]
-async fn what_is_not_the_operations_is_never_taken_for_its_response() {
+async fn response_without_the_replayed_header_is_not_final() {
     for status in [200, 202, 401, 403, 404] {
-        let mock = Mock::serve([running("1"), running("2"), answer(status, &[], ""), done()]).await;
+        let mock = Mock::serve([running("1"), running("2"), respond(status, &[], ""), done()]).await;
         assert_eq!(read(mock.pay().await).await, "202 running 2", "{status}");
     }
 }
 
 #[tokio::test]
-async fn at_the_time_limit_the_last_202_is_returned() {
+async fn last_202_is_returned_when_follow_for_expires() {
     let limited = || SameKey::default().follow_for(MINUTE);
     // The next poll would be too late.
     let mock = Mock::serve([running("30"), running("20"), running("15"), done()]).await;
@@ -246,9 +246,9 @@ async fn at_the_time_limit_the_last_202_is_returned() {
 }
 
 #[tokio::test]
-async fn other_answers_are_not_followed() {
+async fn only_a_202_with_both_addresses_is_followed() {
     let both = [("operation-location", STATUS), ("location", RESULT)];
-    for first in [answer(202, &both[..1], ""), answer(202, &both[1..], ""), answer(201, &both, "")] {
+    for first in [respond(202, &both[..1], ""), respond(202, &both[1..], ""), respond(201, &both, "")] {
         let mock = Mock::serve([first]).await;
         assert!(mock.pay().await.status().is_success());
         assert_eq!(mock.paths(), ["/pay"]);
@@ -268,7 +268,7 @@ async fn another_origin_is_never_polled() {
     let other = Mock::serve([]).await;
     let there = format!("{}{RESULT}", other.url);
     for (status, result) in [(STATUS, &*there), (STATUS, &there["http:".len()..]), (&*there, RESULT)] {
-        let foreign = || answer(202, &[("operation-location", status), ("location", result)], "foreign");
+        let foreign = || respond(202, &[("operation-location", status), ("location", result)], "foreign");
         let mock = Mock::serve([foreign(), running("1"), foreign()]).await;
         assert_eq!(read(mock.pay().await).await, "202 foreign");
         assert_eq!(read(mock.pay().await).await, "202 running 1");
@@ -276,21 +276,21 @@ async fn another_origin_is_never_polled() {
     }
     // Nor when a redirect led the request there.
     let other = Mock::serve([running("1")]).await;
-    let mock = Mock::serve([answer(307, &[("location", &other.url)], "")]).await;
+    let mock = Mock::serve([respond(307, &[("location", &other.url)], "")]).await;
     assert_eq!(read(mock.pay().await).await, "202 running 1");
     assert_eq!((mock.paths().len(), other.paths().len()), (1, 1));
 }
 
 #[tokio::test]
-async fn a_redirect_is_the_response_only_when_the_operation_has_ended() {
+async fn redirect_target_is_final_only_if_the_operation_has_ended() {
     let mock = Mock::serve([
         running("1"),
-        answer(302, &[("location", "/login")], ""),
-        answer(200, &[], "who are you?"),
-        answer(200, &[], r#"{"status":"running"}"#),
-        answer(303, &[REPLAYED, ("location", "/receipt")], ""),
-        answer(200, &[], "receipt"),
-        answer(200, &[], r#"{"status":"succeeded"}"#),
+        respond(302, &[("location", "/login")], ""),
+        respond(200, &[], "who are you?"),
+        respond(200, &[], r#"{"status":"running"}"#),
+        respond(303, &[REPLAYED, ("location", "/receipt")], ""),
+        respond(200, &[], "receipt"),
+        respond(200, &[], r#"{"status":"succeeded"}"#),
     ])
     .await;
     let response = mock.pay().await;
@@ -300,8 +300,8 @@ async fn a_redirect_is_the_response_only_when_the_operation_has_ended() {
 }
 
 #[tokio::test]
-async fn the_addresses_are_in_no_debug_and_no_error() {
-    for last in [answer(422, &[REPLAYED], ""), running("7200")] {
+async fn operation_addresses_do_not_appear_in_debug_or_errors() {
+    for last in [respond(422, &[REPLAYED], ""), running("7200")] {
         let response = Mock::serve([running("1"), last]).await.pay().await;
         let shown = format!("{response:?} {:?}", response.error_for_status_ref().err());
         assert!(!shown.contains("s3cret") && shown.contains("/pay"), "{shown}");
@@ -309,8 +309,8 @@ async fn the_addresses_are_in_no_debug_and_no_error() {
 }
 
 #[tokio::test]
-async fn a_redirect_that_reqwest_refuses_ends_the_following() {
-    let mock = Mock::serve([running("1"), answer(303, &[REPLAYED, ("location", "/own")], ""), done()]).await;
+async fn redirect_refused_by_reqwest_ends_polling() {
+    let mock = Mock::serve([running("1"), respond(303, &[REPLAYED, ("location", "/own")], ""), done()]).await;
     let client = mock.client(SameKey::default(), Policy::custom(|attempt| attempt.error("none wanted")));
     assert_eq!(read(send(client.post(&mock.url)).await).await, "202 running 1");
 }
@@ -336,7 +336,7 @@ impl Middleware for Numbering {
 }
 
 #[tokio::test]
-async fn middleware_further_in_sees_each_poll_and_may_fail() {
+async fn inner_middleware_sees_each_poll_and_may_fail() {
     let mock = Mock::serve([running("1"), done()]).await;
     let client = ClientBuilder::from_client(mock.client(SameKey::default(), Policy::default()));
     let client = client.with(Numbering(AtomicU32::new(0))).build();

@@ -16,7 +16,7 @@ pub(crate) const TOKEN: &str = "the-token-that-may-act";
 pub(crate) const READER: &str = "the-token-that-may-look";
 pub(crate) const SECRET: &str = "hush-hush";
 
-pub(crate) struct World {
+pub(crate) struct Fixture {
     store: MemoryStore,
     pub(crate) operator: Operator,
     pub(crate) faults: Faults,
@@ -26,34 +26,34 @@ pub(crate) fn key(id: &str) -> DedupKey {
     DedupKey::new(Scope::new("orders").unwrap(), MessageId::new(id).unwrap())
 }
 
-impl World {
+impl Fixture {
     /// With the letters `a` and `b`, the archived letter `old`, the done key `done`, and a redrive that waits.
     pub(crate) async fn new() -> Self {
         let store = MemoryStore::default();
         let faulty = FaultyStore::new(store.clone());
-        let world = Self { store, faults: faulty.faults(), operator: Operator::new(faulty) };
-        let (operator, actor) = (&world.operator, Actor::new("test", ""));
-        world.bury("old", "parked", &[]).await;
+        let fixture = Self { store, faults: faulty.faults(), operator: Operator::new(faulty) };
+        let (operator, actor) = (&fixture.operator, Actor::new("test", ""));
+        fixture.add_dead_letter("old", "parked", &[]).await;
         operator.archive(&operator.select(&Filter::default()).await.unwrap(), &actor).await.unwrap();
-        world.bury("a", "attempts", &[]).await;
+        fixture.add_dead_letter("a", "attempts", &[]).await;
         let first = operator.select(&Filter::default()).await.unwrap();
         operator.redrive(&first, &RedriveOptions::default(), &actor).await.unwrap();
-        world.bury("b", "attempts", &[]).await;
-        world.complete("done").await;
-        world
+        fixture.add_dead_letter("b", "attempts", &[]).await;
+        fixture.complete("done").await;
+        fixture
     }
 
-    pub(crate) async fn bury(&self, id: &str, reason: &str, more: &[(&str, &str)]) {
-        let ours = [
+    pub(crate) async fn add_dead_letter(&self, id: &str, reason: &str, more: &[(&str, &str)]) {
+        let einmal_headers = [
             ("einmal-scope", "orders"),
             ("einmal-id", id),
             ("einmal-letter-id", id),
             ("einmal-reason", reason),
         ];
-        let headers = ours.iter().chain(&[("card", SECRET), ("einmal-last-at", "1000000")]).chain(more);
+        let headers = einmal_headers.iter().chain(&[("card", SECRET), ("einmal-last-at", "1000000")]).chain(more);
         let headers = headers.map(|(name, value)| ((*name).into(), Some(value.to_string().into())));
-        let letter = Delivery::new(Position::in_log("dead", 0, 0), Some(format!("payload {SECRET}").into()));
-        self.operator.collect(&[letter.with_headers(headers.collect())], None, Reading::Moves).await.unwrap();
+        let dead_letter = Delivery::new(Position::in_log("dead", 0, 0), Some(format!("payload {SECRET}").into()));
+        self.operator.collect(&[dead_letter.with_headers(headers.collect())], None, Reading::Moves).await.unwrap();
     }
 
     pub(crate) async fn claim(&self, id: &str) -> ClaimAnswer {
@@ -77,8 +77,8 @@ impl World {
     }
 
     pub(crate) async fn ids(&self, archived: bool) -> Vec<String> {
-        let letters = self.operator.letters(&Filter { archived, ..Filter::default() }, 100).await.unwrap();
-        letters.into_iter().map(|letter| letter.id).collect()
+        let dead_letters = self.operator.letters(&Filter { archived, ..Filter::default() }, 100).await.unwrap();
+        dead_letters.into_iter().map(|dead_letter| dead_letter.id).collect()
     }
 
     /// All that a button can change.
@@ -90,7 +90,7 @@ impl World {
     }
 
     /// The question of each action.
-    pub(crate) async fn questions(&self) -> Vec<String> {
+    pub(crate) async fn confirmation_paths(&self) -> Vec<String> {
         let moves = ["redrive", "archive", "unarchive&archived=1", "delete&archived=1"];
         let decisions = ["forget", "force", "fail", "release"];
         let stop =
@@ -147,7 +147,7 @@ impl Reply {
     }
 
     /// Path and body of the answer yes to this question.
-    pub(crate) fn yes(&self) -> (String, String) {
+    pub(crate) fn confirm_request(&self) -> (String, String) {
         let after = |start: &str| {
             let (_, rest) =
                 self.text.split_once(start).unwrap_or_else(|| panic!("no question: {}", self.text));
@@ -160,6 +160,6 @@ impl Reply {
 
 /// Has the question at `path` asked, and says yes.
 pub(crate) async fn confirm(router: &Router, path: &str, more: &str) -> Reply {
-    let (path, body) = send(router, get(path), "").await.yes();
+    let (path, body) = send(router, get(path), "").await.confirm_request();
     send(router, post(&path), &format!("{body}{more}")).await
 }

@@ -2,7 +2,7 @@
 
 use einmal_http::webhook::{Answer, Refused, Webhook};
 
-use super::door::{Door, HOUR, Hook};
+use super::harness::{RecordingReceiver, HOUR, TestWebhook};
 use super::*;
 
 fn acme() -> Provider {
@@ -10,7 +10,7 @@ fn acme() -> Provider {
 }
 
 #[tokio::test]
-async fn a_check_can_wait_and_not_for_ever() {
+async fn async_check_gives_503_when_unavailable_or_timed_out() {
     let provider = Provider::custom_async("acme", |webhook| {
         Box::pin(async move {
             tokio::task::yield_now().await;
@@ -24,45 +24,45 @@ async fn a_check_can_wait_and_not_for_ever() {
             }
         })
     });
-    let door = Door::new(Ok(provider.secret_header("Token"))).await;
-    let hook = |token| Hook::of(r#"{"id":1}"#).header("token", token);
-    door.refuses(&hook("hus"), "signature").await;
-    for reply in [door.ask(&hook("away")).await, in_time(&door.clock, door.start(&hook("silent"))).await] {
+    let receiver = RecordingReceiver::new(Ok(provider.secret_header("Token"))).await;
+    let hook = |token| TestWebhook::new(r#"{"id":1}"#).header("token", token);
+    receiver.assert_refused(&hook("hus"), "signature").await;
+    for reply in [receiver.fetch(&hook("away")).await, advance_clock_until_done(&receiver.clock, receiver.start(&hook("silent"))).await] {
         assert_eq!((reply.status.as_u16(), reply.header("retry-after")), (503, Some("5")));
         assert_eq!(reply.code(), "not-checked");
     }
-    door.takes(&hook("hush"), 1).await;
+    receiver.assert_accepted(&hook("hush"), 1).await;
     let without_id = hook("hush").changed("id", "nr").header("x-trace", "1");
-    assert_eq!(door.headers_kept(&without_id, &["token", "x-trace"]).await, ["x-trace"]);
+    assert_eq!(receiver.dead_letter_headers(&without_id, &["token", "x-trace"]).await, ["x-trace"]);
     assert!(!Webhook::is_equal(b"", b""));
 }
 
 #[tokio::test]
-async fn what_counts_as_received_is_said_for_a_dead_letter_too() {
+async fn custom_received_response_is_also_used_for_dead_letters() {
     let several = Provider::custom("acme", |webhook| webhook.events("", |event| event.id_at("/id")));
-    let door = Door::new(Ok(several.received(Answer::empty(StatusCode::ACCEPTED)))).await;
+    let receiver = RecordingReceiver::new(Ok(several.received(Answer::empty(StatusCode::ACCEPTED)))).await;
     for body in [r#"[{"id":1}]"#, "[]", "[{}]", "{}"] {
-        assert_eq!(door.status(&Hook::of(body)).await, 202, "{body}");
+        assert_eq!(receiver.status(&TestWebhook::new(body)).await, 202, "{body}");
     }
 }
 
 #[tokio::test]
-async fn retention_follows_how_long_the_sender_repeats() {
+async fn retention_follows_repeats_for() {
     for (provider, new) in
         [(acme(), 1), (acme().repeats_for(90 * 24 * HOUR), 0), (acme().repeats_for(Duration::MAX), 0)]
     {
-        let bench = Bench::new(provider).await;
-        bench.work.let_go(2);
+        let fixture = Fixture::new(provider).await;
+        fixture.work.release(2);
         for _ in 0..2 {
-            assert_eq!(ask(bench.server, post("/hook", "", r#"{"id":1}"#)).await.status, 200);
-            bench.clock.advance(90 * 24 * HOUR);
+            assert_eq!(fetch(fixture.server, post("/hook", "", r#"{"id":1}"#)).await.status, 200);
+            fixture.clock.advance(90 * 24 * HOUR);
         }
-        assert_eq!(bench.work.effects(), 1 + new);
+        assert_eq!(fixture.work.effects(), 1 + new);
     }
 }
 
 #[test]
-fn what_can_not_work_fails_at_build() {
+fn invalid_provider_is_rejected_at_build() {
     for (provider, field) in [
         (acme().received(Answer::empty(StatusCode::FOUND)), "received"),
         (acme().handshake(http::Method::POST, |_| Ok(Answer::text("hello"))), "handshake"),
@@ -96,13 +96,13 @@ fn documented(token: &'static [u8]) -> Provider {
 }
 
 #[tokio::test]
-async fn handshakes_come_by_get_and_in_json() {
-    let door = Door::new(Ok(documented(b"hush"))).await;
-    let (get, ping) = (Hook::of("").by("GET").query("challenge=a%20b"), Hook::of(r#"{"type":"ping"}"#));
+async fn handshake_works_by_get_and_by_json_post() {
+    let receiver = RecordingReceiver::new(Ok(documented(b"hush"))).await;
+    let (get, ping) = (TestWebhook::new("").by("GET").query("challenge=a%20b"), TestWebhook::new(r#"{"type":"ping"}"#));
     for (hook, body, kind) in [(get, "a b", "text/plain"), (ping, r#"{"pong":true}"#, "application/json")] {
-        door.refuses(&hook.clone().header("acme-token", "other"), "signature").await;
-        let reply = door.greets(&hook.header("acme-token", "hush")).await;
+        receiver.assert_refused(&hook.clone().header("acme-token", "other"), "signature").await;
+        let reply = receiver.handshake(&hook.header("acme-token", "hush")).await;
         assert_eq!((&reply.body[..], reply.header("content-type")), (body.as_bytes(), Some(kind)));
     }
-    assert_eq!(door.takes(&Hook::of(r#"{"id":1}"#).header("acme-token", "hush"), 1).await.status, 204);
+    assert_eq!(receiver.assert_accepted(&TestWebhook::new(r#"{"id":1}"#).header("acme-token", "hush"), 1).await.status, 204);
 }

@@ -8,7 +8,7 @@ use super::*;
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Debug)]
-pub(super) struct Hook {
+pub(super) struct TestWebhook {
     method: &'static str,
     query: String,
     headers: Vec<(String, String)>,
@@ -17,8 +17,8 @@ pub(super) struct Hook {
     at: u64,
 }
 
-impl Hook {
-    pub(super) fn of(body: impl ToString) -> Self {
+impl TestWebhook {
+    pub(super) fn new(body: impl ToString) -> Self {
         Self { method: "POST", query: String::new(), headers: Vec::new(), body: body.to_string(), at: 1 }
     }
 
@@ -34,7 +34,7 @@ impl Hook {
 
     fn read(file: &str, name: &str) -> Self {
         let vector = &serde_json::from_str::<Value>(file).unwrap()[name];
-        let hook = Self { at: vector["at"].as_u64().unwrap(), ..Self::of(vector["body"].as_str().unwrap()) };
+        let hook = Self { at: vector["at"].as_u64().unwrap(), ..Self::new(vector["body"].as_str().unwrap()) };
         let headers = vector["headers"].as_object().unwrap().iter();
         headers.fold(hook, |hook, (name, value)| hook.header(name, value.as_str().unwrap()))
     }
@@ -66,17 +66,17 @@ impl Hook {
     }
 }
 
-pub(super) struct Door {
+pub(super) struct RecordingReceiver {
     pub(super) clock: ManualClock,
     pub(super) store: TestStore,
-    pub(super) letters: Letters,
+    pub(super) dead_letters: Letters,
     handled: Arc<Mutex<Vec<(String, Value)>>>,
     server: SocketAddr,
 }
 
-impl Door {
+impl RecordingReceiver {
     pub(super) async fn new(provider: Result<Provider, einmal::InvalidSetting>) -> Self {
-        let (clock, letters, handled) = (ManualClock::new(), Letters::default(), Arc::new(Mutex::default()));
+        let (clock, dead_letters, handled) = (ManualClock::new(), Letters::default(), Arc::new(Mutex::default()));
         let (store, noted): (_, Arc<Mutex<Vec<_>>>) = (store(&clock), Arc::clone(&handled));
         let handler = move |context: Context| {
             let id = context.key().id().as_str().to_owned();
@@ -84,43 +84,43 @@ impl Door {
             std::future::ready(Ok::<_, Failure>(Answer::bytes("result")))
         };
         let builder = WebhookReceiver::builder(provider.unwrap(), "door").clock(clock.shared());
-        let receiver = builder.dead_letters(letters.clone()).build(store.clone(), handler).unwrap();
+        let receiver = builder.dead_letters(dead_letters.clone()).build(store.clone(), handler).unwrap();
         let server = serve(Router::new().route_service("/hook", receiver)).await;
-        Self { clock, store, letters, handled, server }
+        Self { clock, store, dead_letters, handled, server }
     }
 
-    pub(super) fn start(&self, hook: &Hook) -> tokio::task::JoinHandle<Reply> {
+    pub(super) fn start(&self, hook: &TestWebhook) -> tokio::task::JoinHandle<Reply> {
         self.clock.set_wall(Timestamp::from_micros(hook.at * 1_000_000));
         let request = Request::builder().method(hook.method).uri(format!("/hook{}", hook.query));
         let request = hook.headers.iter().fold(request, |request, (name, value)| request.header(name, value));
         send(self.server, request.header("host", "test").body(Full::new(hook.body.clone().into())).unwrap())
     }
 
-    pub(super) async fn ask(&self, hook: &Hook) -> Reply {
+    pub(super) async fn fetch(&self, hook: &TestWebhook) -> Reply {
         self.start(hook).await.unwrap()
     }
 
-    pub(super) async fn status(&self, hook: &Hook) -> u16 {
-        self.ask(hook).await.status.as_u16()
+    pub(super) async fn status(&self, hook: &TestWebhook) -> u16 {
+        self.fetch(hook).await.status.as_u16()
     }
 
     /// Sends it twice. It must be received, and so many of its events be new.
-    pub(super) async fn takes(&self, hook: &Hook, new: usize) -> Reply {
+    pub(super) async fn assert_accepted(&self, hook: &TestWebhook, new: usize) -> Reply {
         let before = self.ids().len();
-        let (first, again) = (self.ask(hook).await, self.ask(hook).await);
+        let (first, again) = (self.fetch(hook).await, self.fetch(hook).await);
         assert!(
             first.status.is_success() && (first.status, &first.body) == (again.status, &again.body),
             "{first:?}"
         );
-        assert_eq!((self.ids().len() - before, self.letters.0.lock().unwrap().len()), (new, 0), "{hook:?}");
+        assert_eq!((self.ids().len() - before, self.dead_letters.0.lock().unwrap().len()), (new, 0), "{hook:?}");
         first
     }
 
     /// It must get a 401 that names `cause`, and leave no trace.
-    pub(super) async fn refuses(&self, hook: &Hook, cause: &str) {
-        let traces = || (self.store.faults().calls(Method::ClaimMany), self.letters.0.lock().unwrap().len());
+    pub(super) async fn assert_refused(&self, hook: &TestWebhook, cause: &str) {
+        let traces = || (self.store.faults().calls(Method::ClaimMany), self.dead_letters.0.lock().unwrap().len());
         let before = traces();
-        let reply = self.ask(hook).await;
+        let reply = self.fetch(hook).await;
         assert!(
             reply.status == 401 && String::from_utf8_lossy(&reply.body).contains(cause),
             "{reply:?} {hook:?}"
@@ -129,10 +129,10 @@ impl Door {
     }
 
     /// The answer to a handshake, which needs no store.
-    pub(super) async fn greets(&self, hook: &Hook) -> Reply {
+    pub(super) async fn handshake(&self, hook: &TestWebhook) -> Reply {
         let before = self.store.faults().calls(Method::ClaimMany);
         self.store.faults().down(true);
-        let reply = self.ask(hook).await;
+        let reply = self.fetch(hook).await;
         self.store.faults().down(false);
         assert!(reply.status.is_success(), "{reply:?}");
         assert_eq!(self.store.faults().calls(Method::ClaimMany), before);
@@ -148,9 +148,9 @@ impl Door {
     }
 
     /// The names of the headers that the dead letter of `hook` has.
-    pub(super) async fn headers_kept(&self, hook: &Hook, of: &[&'static str]) -> Vec<&'static str> {
+    pub(super) async fn dead_letter_headers(&self, hook: &TestWebhook, new: &[&'static str]) -> Vec<&'static str> {
         assert_eq!(self.status(hook).await, 200);
-        let letter = self.letters.0.lock().unwrap().pop().unwrap();
-        of.iter().copied().filter(|name| letter.delivery.header(name).count() > 0).collect()
+        let dead_letter = self.dead_letters.0.lock().unwrap().pop().unwrap();
+        new.iter().copied().filter(|name| dead_letter.delivery.header(name).count() > 0).collect()
     }
 }

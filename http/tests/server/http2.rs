@@ -14,8 +14,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tower_layer::Layer;
 
 #[tokio::test]
-async fn a_stream_that_is_reset_cuts_off_no_effect() {
-    let (clock, work) = (ManualClock::new(), Work::default());
+async fn http2_stream_reset_does_not_cancel_the_handler() {
+    let (clock, work) = (ManualClock::new(), GatedHandler::default());
     let handler = {
         let work = work.clone();
         tower::service_fn(move |request: Request<Body<Incoming>>| {
@@ -45,11 +45,11 @@ async fn a_stream_that_is_reset_cuts_off_no_effect() {
         request.body(Full::new(bytes::Bytes::from_static(b"100"))).unwrap()
     };
     let first = tokio::spawn(client.send_request(request()));
-    work.wait_began(1).await;
+    work.wait_started(1).await;
     first.abort();
     assert!(first.await.unwrap_err().is_cancelled());
-    assert_eq!(Reply::of(client.send_request(request()).await.unwrap()).await.code(), "in-progress");
-    work.let_go(10);
-    let retry = ask_until_done(async || Reply::of(client.send_request(request()).await.unwrap()).await).await;
+    assert_eq!(Reply::collect(client.send_request(request()).await.unwrap()).await.code(), "in-progress");
+    work.release(10);
+    let retry = retry_while_in_progress(async || Reply::collect(client.send_request(request()).await.unwrap()).await).await;
     assert_eq!((&retry.body[..], retry.is_replayed(), work.effects()), (&b"effect 1, 3"[..], true, 1));
 }

@@ -1,0 +1,196 @@
+//! How an operation ends when it does not simply succeed.
+
+use einmal::outbox::{Message, Outbox, Sender};
+use einmal::{Backoff, Failure, OnUnknown, Recovered, SledConfig, SledStore};
+use einmal_http::{Inbox, Operation};
+
+use super::*;
+
+const NO_BACKOFF: Backoff = Backoff { initial: Duration::ZERO, factor: 1.0, max: Duration::ZERO };
+
+/// Its status, and its result.
+async fn run_to_end(fixture: &Fixture, server: &Server, order: &'static str) -> (Value, Reply) {
+    let accepted = server.fetch(post("/reports", &order.replace(' ', "-"), order)).await;
+    let (status, result) =
+        (fixture.drive(server.final_status(&accepted)).await, server.get(addresses(&accepted).1).await);
+    let again = server.fetch(post("/reports", &order.replace(' ', "-"), order)).await;
+    assert_eq!(
+        (again.status, &again.body, again.is_replayed(), result.is_replayed()),
+        (result.status, &result.body, true, true)
+    );
+    (status, result)
+}
+
+#[tokio::test]
+async fn every_response_is_final_by_default() {
+    let fixture = Fixture::new();
+    let server = fixture.with_worker(accept()).await;
+    fixture.work.release(100);
+    let (status, result) = run_to_end(&fixture, &server, "fails").await;
+    assert_eq!(
+        (&status["status"], &status["error"]["status"], &*result.body),
+        (&json!("failed"), &json!(502), &b"failure 1"[..])
+    );
+    let (status, result) = run_to_end(&fixture, &server, "problem").await;
+    assert_eq!((&status["error"], result.status), (&json!({ "title": "taken" }), StatusCode::CONFLICT));
+    let (status, result) = run_to_end(&fixture, &server, "panics").await;
+    assert_eq!(
+        (&status["error"]["code"], result.code()),
+        (&json!("handler-panicked"), "handler-panicked".to_owned())
+    );
+
+    let (status, result) = run_to_end(&fixture, &server, "long").await;
+    assert_eq!((&status["status"], &status["response"]["body_kept"]), (&json!("succeeded"), &json!(false)));
+    assert_eq!(status["response"]["headers"]["location"], "/reports/1");
+    assert_eq!(
+        (result.status, result.header("location"), result.body.len()),
+        (StatusCode::CREATED, Some("/reports/1"), 0)
+    );
+    assert_eq!(
+        (result.header("idempotent-body-not-kept"), result.header("content-type")),
+        (Some("true"), None)
+    );
+    assert_eq!(fixture.work.effects(), 4);
+}
+
+#[tokio::test]
+async fn with_retries_the_last_response_is_final() {
+    let fixture = Fixture::new();
+    let server = fixture.with_worker(accept().retries(3, NO_BACKOFF)).await;
+    fixture.work.release(100);
+    assert_eq!(run_to_end(&fixture, &server, "fails").await.1.body, "failure 3");
+    assert_eq!(run_to_end(&fixture, &server, "panics").await.1.code(), "handler-panicked");
+    assert_eq!(run_to_end(&fixture, &server, "fine").await.1.body, "effect 7");
+}
+
+#[tokio::test]
+async fn delete_cancels_a_queued_operation_and_signals_a_running_one() {
+    let fixture = Fixture::new();
+    let mut server = fixture.serve(fixture.layer(), accept()).await;
+    let cancel = async |server: &Server, accepted: &Reply| {
+        let calls = server.fetch(empty_request("DELETE", addresses(accepted).0)).await;
+        assert_eq!((calls.status, &json(&calls)["cancel_requested"]), (StatusCode::ACCEPTED, &json!(true)));
+    };
+    let waits = server.fetch(post("/reports", "k1", "")).await;
+    cancel(&server, &waits).await;
+    server.start_worker();
+    let (agrees, goes_on) = (
+        server.fetch(post("/reports", "k2", "can be cancelled")).await,
+        server.fetch(post("/reports", "k3", "")).await,
+    );
+    fixture.work.wait_started(2).await;
+    for accepted in [&agrees, &goes_on] {
+        cancel(&server, accepted).await;
+    }
+    for accepted in [&waits, &agrees] {
+        assert_eq!(fixture.drive(server.final_status(accepted)).await["status"], "canceled");
+        assert_eq!(server.get(addresses(accepted).1).await.code(), "canceled");
+    }
+    fixture.work.release(10);
+    server.final_status(&goes_on).await;
+    let too_late = server.fetch(empty_request("DELETE", addresses(&goes_on).0)).await;
+    assert_eq!((too_late.status, &json(&too_late)["status"]), (StatusCode::OK, &json!("succeeded")));
+    assert_eq!((*fixture.work.started.borrow(), fixture.work.effects()), (2, 1));
+}
+
+#[tokio::test]
+async fn run_interrupted_by_shutdown_is_retried_recovered_or_parked() {
+    let calls = std::sync::Arc::new(std::sync::atomic::AtomicU32::new(0));
+    let recover = move |request: Request<Bytes>| {
+        let is_unavailable = calls.fetch_add(1, std::sync::atomic::Ordering::SeqCst) < 2;
+        let found = format!("found {}", request.extensions().get::<Operation>().unwrap().key().id());
+        async move {
+            if is_unavailable {
+                Err(Failure::retry("away"))
+            } else {
+                Ok(Recovered::Done(http::Response::new(found.into())))
+            }
+        }
+    };
+    let cases = [
+        (accept(), "succeeded", "effect 1", 2),
+        (accept().recover(recover), "succeeded", "found slow", 1),
+        (accept().on_unknown(OnUnknown::Park), "interrupted", "interrupted: outcome unknown", 1),
+    ];
+    for (accept, ends, body, runs) in cases {
+        let fixture = Fixture::new();
+        let mut first = fixture.serve(fixture.layer(), accept.clone()).await;
+        let (worker, accepted) = (first.start_worker(), first.fetch(post("/reports", "slow", "slow")).await);
+        fixture.work.wait_started(1).await;
+        first.stop.cancel();
+        fixture.drive(worker).await.unwrap();
+        fixture.work.release(10);
+        let next = fixture.with_worker(accept).await;
+        assert_eq!(fixture.drive(next.final_status(&accepted)).await["status"], ends);
+        let result = next.get(addresses(&accepted).1).await;
+        assert!(String::from_utf8_lossy(&result.body).contains(body) && result.is_replayed(), "{result:?}");
+        assert_eq!(*fixture.work.started.borrow(), runs);
+    }
+}
+
+#[tokio::test]
+async fn handler_timeout_fails_the_operation() {
+    let fixture = Fixture::new();
+    let server = fixture.with_worker(accept().max_run(SECOND)).await;
+    let (status, result) = run_to_end(&fixture, &server, "hangs").await;
+    assert_eq!(
+        (&status["status"], result.code(), *fixture.work.started.borrow()),
+        (&json!("failed"), "operation-failed".to_owned(), 1)
+    );
+}
+
+#[tokio::test]
+async fn writes_and_messages_commit_only_if_the_policy_stores_the_response() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = SledStore::open(SledConfig::new(directory.path()).unwrap()).await.unwrap();
+    let book = async |Extension(inbox): Extension<Inbox<SledStore>>,
+                      Extension(sender): Extension<Sender>,
+                      order: String| {
+        inbox.tx().await.unwrap().append("books", order.clone()).unwrap();
+        sender.send(Message::to("out").payload(order.clone())).unwrap();
+        if order == "fails" { StatusCode::BAD_GATEWAY } else { StatusCode::CREATED }
+    };
+    let routes = Router::new().route("/book", on_post(book));
+    let layer = IdempotencyLayer::builder_in_tx(store.clone()).unscoped().outbox(Outbox::new(["out"]));
+    let Accepting { routes, worker, .. } =
+        layer.build_accepting(accept().respond(Respond::WhenDone), |layer| routes.layer(layer)).unwrap();
+    tokio::spawn(async move { worker.run(CancellationToken::new()).await });
+    let server = serve(routes).await;
+    for (order, status) in [("fails", 502), ("fine", 201), ("fails", 502), ("fine", 201)] {
+        assert_eq!(fetch(server, post("/book", order, order)).await.status, status);
+    }
+    let sent = waiting(&store).await;
+    assert_eq!(
+        (store.view("books").unwrap().len().unwrap(), sent.len(), &**sent[0].payload().unwrap()),
+        (1, 1, &b"fine"[..])
+    );
+}
+
+#[tokio::test]
+async fn worker_without_the_route_postpones_the_request_and_finally_parks_it() {
+    for is_deployed in [true, false] {
+        let fixture = Fixture::new();
+        let mut new = fixture.serve(fixture.layer(), accept()).await;
+        let mut old =
+            fixture.serve_routes(fixture.layer(), accept(), Router::new().route("/other", on_post(echo))).await;
+        let (jobs, accepted) =
+            (old.worker.as_ref().unwrap().jobs().clone(), new.fetch(post("/reports", "k1", "unknown")).await);
+        let (worker, started) = (old.start_worker(), fixture.clock.monotonic());
+        fixture.drive(fixture.clock.sleep(25 * SECOND)).await;
+        addresses(&new.get(addresses(&accepted).1).await);
+        if !is_deployed {
+            fixture.clock.advance(15 * 60 * SECOND - (fixture.clock.monotonic() - started));
+            assert_eq!(fixture.drive(new.final_status(&accepted)).await["status"], "failed");
+            assert!(jobs.redrive(&jobs.dead_letters(1).await.unwrap()[0]).await.unwrap());
+        }
+        old.stop.cancel();
+        fixture.drive(worker).await.unwrap();
+        fixture.work.release(1);
+        new.start_worker();
+        // This one is the handler's.
+        assert_eq!(
+            (&fixture.drive(new.final_status(&accepted)).await["response"]["status"], fixture.work.effects()),
+            (&json!(404), 1)
+        );
+    }
+}
