@@ -7,10 +7,10 @@ use einmal::operator::{Filter, Letter};
 use maud::{Markup, html};
 
 use crate::params::Params;
-use crate::parts::field;
+use crate::components::field;
 use crate::problem::Problem;
 use crate::text::{date, exact, short};
-use crate::visit::Visit;
+use crate::context::RequestContext;
 
 const FIELDS: [&str; 12] = [
     "archived", "scope", "reason", "error", "group", "id", "letter", "header", "value", "since", "until",
@@ -22,18 +22,18 @@ pub(crate) fn params(query: &Params) -> Params {
     query.only(&FIELDS)
 }
 
-pub(crate) fn of_letter(letter: &Letter) -> Params {
-    let place = Params::of("archived", if letter.is_archived { "1" } else { "" });
-    place.with("scope", &letter.scope).with("letter", &letter.id).with("limit", "1")
+pub(crate) fn for_dead_letter(dead_letter: &Letter) -> Params {
+    let params = Params::new("archived", if dead_letter.is_archived { "1" } else { "" });
+    params.with("scope", &dead_letter.scope).with("letter", &dead_letter.id).with("limit", "1")
 }
 
-pub(crate) fn read(visit: &Visit) -> Result<Filter, Problem> {
-    let (query, now) = (&visit.query, visit.operator().now());
+pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
+    let (query, now) = (&context.query, context.operator().now());
     let text = |name| query.get(name).map(str::to_owned);
     let time = |name| query.get(name).map(|text| time(name, text.trim(), now)).transpose();
     if query.get("value").is_some() {
         // Who can filter by a value can guess it.
-        visit.needs_payloads()?;
+        context.require_payload_access()?;
         query.get("header").ok_or_else(|| Problem::invalid("A value needs the name of its header."))?;
     }
     Ok(Filter {
@@ -55,13 +55,13 @@ pub(crate) fn read(visit: &Visit) -> Result<Filter, Problem> {
 }
 
 /// The filter with times that stand still, and that end now at the latest: letters that come later are not meant.
-pub(crate) fn fixed(visit: &Visit) -> Result<(Filter, Params), Problem> {
-    let (filter, now) = (read(visit)?, visit.operator().now());
+pub(crate) fn pinned(context: &RequestContext) -> Result<(Filter, Params), Problem> {
+    let (filter, now) = (read(context)?, context.operator().now());
     // An answer keeps the time of its question, though another process with another clock may have asked that.
-    let is_answer = visit.form.get("digest").is_some();
-    let until = filter.until.map_or(now, |until| if is_answer { until } else { until.min(now) });
+    let is_confirmed = context.form.get("digest").is_some();
+    let until = filter.until.map_or(now, |until| if is_confirmed { until } else { until.min(now) });
     let since = filter.since.map(exact).unwrap_or_default();
-    let params = params(&visit.query).with("since", since).with("until", exact(until));
+    let params = params(&context.query).with("since", since).with("until", exact(until));
     Ok((Filter { until: Some(until), ..filter }, params))
 }
 
@@ -79,7 +79,7 @@ fn time(name: &str, text: &str, now: Timestamp) -> Result<Timestamp, Problem> {
     })
 }
 
-pub(crate) fn words(filter: &Filter) -> Markup {
+pub(crate) fn chips(filter: &Filter) -> Markup {
     let header = filter.headers.first();
     let all = [
         ("scope", filter.scope.as_ref().map(short)),
@@ -101,8 +101,8 @@ pub(crate) fn words(filter: &Filter) -> Markup {
     }
 }
 
-pub(crate) fn form(visit: &Visit) -> Markup {
-    let query = &visit.query;
+pub(crate) fn form(context: &RequestContext) -> Markup {
+    let query = &context.query;
     html! {
         details.card {
             summary { "Filter" }
@@ -115,7 +115,7 @@ pub(crate) fn form(visit: &Visit) -> Markup {
                 (field(query, "error", "Error holds", ""))
                 (field(query, "id", "Message id", ""))
                 (field(query, "header", "Has the header", ""))
-                @if visit.access.payloads { (field(query, "value", "With the value", "")) }
+                @if context.access.payloads { (field(query, "value", "With the value", "")) }
                 (field(query, "since", "Since", "2h, or a time in UTC"))
                 (field(query, "until", "Until", "2026-01-31 03:00:00"))
                 (field(query, "limit", "Only the first", "such as 10"))

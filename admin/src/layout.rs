@@ -10,18 +10,18 @@ use crate::text::{plain, short};
 const TABS: [(&str, &str); 4] =
     [("overview", "Overview"), ("letters", "Dead letters"), ("keys", "Keys"), ("audit", "Audit log")];
 
-pub(crate) struct Frame<'a> {
+pub(crate) struct Layout<'a> {
     site: &'a Site,
     access: Option<&'a Access>,
 }
 
-impl<'a> Frame<'a> {
+impl<'a> Layout<'a> {
     /// For somebody who was not let in.
-    pub(crate) const fn outside(site: &'a Site) -> Self {
+    pub(crate) const fn anonymous(site: &'a Site) -> Self {
         Self { site, access: None }
     }
 
-    pub(crate) const fn inside(site: &'a Site, access: &'a Access) -> Self {
+    pub(crate) const fn authenticated(site: &'a Site, access: &'a Access) -> Self {
         Self { site, access: Some(access) }
     }
 

@@ -32,24 +32,24 @@
 //!
 //! The page speaks no TLS. Beyond loopback, put it behind something that does.
 
-// A request passes `guard`, which asks `origin` and `tokens`, and becomes a `visit`. `pages` look and `actions` change. Both
-// are written with `layout`, `parts` and `text`.
+// A request passes `middleware`, which asks `origin` and `tokens`, and becomes a `context`. `pages` look and `actions` change. Both
+// are written with `layout`, `components` and `text`.
 mod access;
 mod actions;
 mod admin;
 mod filter;
-mod guard;
+mod middleware;
 mod layout;
 mod login;
 mod origin;
 mod pages;
 mod params;
-mod parts;
+mod components;
 mod problem;
 mod routes;
 mod text;
 mod tokens;
-mod visit;
+mod context;
 
 pub use access::{Access, Role};
 pub use admin::{Admin, MIN_TOKEN_LEN};

@@ -12,26 +12,26 @@ use sha2::{Digest, Sha256};
 
 use crate::access::Access;
 use crate::admin::Site;
-use crate::layout::Frame;
-use crate::tokens::{SESSION_LASTS, Tokens};
-use crate::{guard, origin};
+use crate::layout::Layout;
+use crate::tokens::{SESSION_LIFETIME, Tokens};
+use crate::{middleware, origin};
 
-const NAME_MOST: usize = 64;
+const MAX_NAME_LEN: usize = 64;
 
 pub(crate) fn access(site: &Site, tokens: &Tokens, request: &Parts) -> Option<Access> {
     let values =
         |name| request.headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
     let bearer = values(AUTHORIZATION).find_map(|value| {
         let (_, token) = value.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))?;
-        tokens.of_bearer(token.trim())
+        tokens.bearer_access(token.trim())
     });
     let (start, now) = (format!("{}=", cookie_name(site, request)), site.operator.now());
-    let of_cookie = |cookie: &str| tokens.of_session(&site.name, cookie.trim().strip_prefix(&start)?, now);
-    bearer.or_else(|| values(COOKIE).find_map(|cookies| cookies.split(';').find_map(of_cookie)))
+    let cookie_access = |cookie: &str| tokens.session_access(&site.name, cookie.trim().strip_prefix(&start)?, now);
+    bearer.or_else(|| values(COOKIE).find_map(|cookies| cookies.split(';').find_map(cookie_access)))
 }
 
 /// The form, in place of the page that was asked for. It leads back there.
-pub(crate) fn ask(site: &Site, request: &Parts) -> Response {
+pub(crate) fn prompt(site: &Site, request: &Parts) -> Response {
     let wanted = request.uri.path_and_query().filter(|_| request.method.is_safe());
     form(site, wanted.map_or("", |wanted| wanted.as_str().trim_start_matches('/')), false)
 }
@@ -45,27 +45,27 @@ fn form(site: &Site, next: &str, was_wrong: bool) -> Response {
             label { "Token" input type="password" name="token" required autofocus autocomplete="current-password"; }
             label {
                 span { "Your name " small { "for the audit log" } }
-                input name="who" maxlength=(NAME_MOST) autocomplete="name";
+                input name="who" maxlength=(MAX_NAME_LEN) autocomplete="name";
             }
             p.buttons { button.primary { "Log in" } }
         }
     };
-    let page = Frame::outside(site).page("Log in", "", &body);
+    let page = Layout::anonymous(site).page("Log in", "", &body);
     (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, "Bearer")], page).into_response()
 }
 
 pub(crate) async fn log_in(State(site): State<Arc<Site>>, request: Request) -> Response {
     let (head, body) = request.into_parts();
     let Some(tokens) = &site.tokens else { return StatusCode::NOT_FOUND.into_response() };
-    let fields = match guard::form(body).await {
+    let fields = match middleware::form(body).await {
         Ok(fields) => fields,
-        Err(problem) => return problem.page(&Frame::outside(&site)),
+        Err(problem) => return problem.page(&Layout::anonymous(&site)),
     };
     let field = |name| fields.get(name).unwrap_or_default().trim();
     let next = Some(field("next")).filter(|next| is_own_page(next)).unwrap_or("overview");
-    let who: String = field("who").chars().take(NAME_MOST).collect();
+    let who: String = field("who").chars().take(MAX_NAME_LEN).collect();
     match tokens.find(field("token")).and_then(|token| token.session(&site.name, &who, site.operator.now())) {
-        Some(session) => with_cookie(&site, &head, &session, SESSION_LASTS.as_secs(), next),
+        Some(session) => with_cookie(&site, &head, &session, SESSION_LIFETIME.as_secs(), next),
         None => {
             tracing::warn!("a log-in to the operators' page was refused");
             form(&site, next, true)

@@ -27,7 +27,7 @@ impl Hosts {
         hosts.iter().map(name).collect::<Result<_, _>>().map(Self)
     }
 
-    pub(crate) fn answer(&self, request: &Parts) -> bool {
+    pub(crate) fn allows(&self, request: &Parts) -> bool {
         let Some(name) = host(request).and_then(name_of) else { return false };
         let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
         let peer = request.extensions.get::<ConnectInfo<SocketAddr>>();

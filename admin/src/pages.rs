@@ -2,8 +2,8 @@
 
 pub(crate) mod audit;
 pub(crate) mod keys;
-pub(crate) mod letter;
-pub(crate) mod letters;
+pub(crate) mod dead_letter;
+pub(crate) mod dead_letters;
 pub(crate) mod message;
 pub(crate) mod overview;
 pub(crate) mod redrives;

@@ -15,12 +15,12 @@ impl Params {
         Self(form_urlencoded::parse(encoded).into_owned().filter(|(_, value)| !value.is_empty()).collect())
     }
 
-    pub(crate) fn of(name: &str, value: impl Into<String>) -> Self {
+    pub(crate) fn new(name: &str, value: impl Into<String>) -> Self {
         Self::default().with(name, value)
     }
 
-    pub(crate) fn of_key(key: &DedupKey) -> Self {
-        Self::of("scope", key.scope().as_str()).with("id", key.id().as_str())
+    pub(crate) fn for_key(key: &DedupKey) -> Self {
+        Self::new("scope", key.scope().as_str()).with("id", key.id().as_str())
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&str> {

@@ -6,45 +6,45 @@ use axum::response::{IntoResponse, Response};
 use einmal::operator::OperatorError;
 use maud::html;
 
-use crate::layout::Frame;
+use crate::layout::Layout;
 use crate::text::long;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Problem {
     status: StatusCode,
     title: &'static str,
-    words: String,
+    message: String,
 }
 
 impl Problem {
-    pub(crate) fn new(status: StatusCode, title: &'static str, words: impl Into<String>) -> Self {
-        Self { status, title, words: words.into() }
+    pub(crate) fn new(status: StatusCode, title: &'static str, message: impl Into<String>) -> Self {
+        Self { status, title, message: message.into() }
     }
 
-    pub(crate) fn invalid(words: impl ToString) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, "That can't be done", words.to_string())
+    pub(crate) fn invalid(message: impl ToString) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, "That can't be done", message.to_string())
     }
 
-    pub(crate) fn forbidden(words: &str) -> Self {
-        Self::new(StatusCode::FORBIDDEN, "Not allowed", words)
+    pub(crate) fn forbidden(message: &str) -> Self {
+        Self::new(StatusCode::FORBIDDEN, "Not allowed", message)
     }
 
-    pub(crate) fn missing(words: &str) -> Self {
-        Self::new(StatusCode::NOT_FOUND, "Not found", words)
+    pub(crate) fn missing(message: &str) -> Self {
+        Self::new(StatusCode::NOT_FOUND, "Not found", message)
     }
 
-    pub(crate) fn page(&self, frame: &Frame<'_>) -> Response {
+    pub(crate) fn page(&self, layout: &Layout<'_>) -> Response {
         let body = html! {
             section.card.narrow {
                 h1 { (self.title) }
-                p { (long(&self.words)) }
+                p { (long(&self.message)) }
                 @if self.status.is_server_error() {
                     p.quiet { "If you asked for a change, a part of it may be done. It is safe to ask again." }
                 }
                 p.buttons { a.button href="overview" { "To the overview" } }
             }
         };
-        (self.status, frame.page(self.title, "", &body)).into_response()
+        (self.status, layout.page(self.title, "", &body)).into_response()
     }
 }
 

@@ -10,26 +10,26 @@ use axum::middleware::from_fn_with_state;
 use axum::response::Redirect;
 use axum::routing::{MethodRouter, get, post};
 
-use crate::actions::{decide, letters, stop};
+use crate::actions::{decide, dead_letters, stop_redrive};
 use crate::admin::Site;
-use crate::{guard, login, pages};
+use crate::{middleware, login, pages};
 
 pub(crate) fn router(site: Site) -> Router {
     let site = Arc::new(site);
     Router::new()
         .route("/overview", get(pages::overview::show))
-        .route("/letters", get(pages::letters::show))
-        .route("/letter", get(pages::letter::show))
+        .route("/letters", get(pages::dead_letters::show))
+        .route("/letter", get(pages::dead_letter::show))
         .route("/keys", get(pages::keys::show))
         .route("/search", get(pages::search::show))
         .route("/message", get(pages::message::show))
         .route("/audit", get(pages::audit::show))
-        .route("/look", post(pages::letter::look))
+        .route("/look", post(pages::dead_letter::reveal))
         // A GET asks, and only a POST acts.
-        .route("/move", get(letters::ask).post(letters::act))
-        .route("/decide", get(decide::ask).post(decide::act))
-        .route("/stop", get(stop::ask).post(stop::act))
-        .route_layer(from_fn_with_state(site.clone(), guard::inner))
+        .route("/move", get(dead_letters::confirm).post(dead_letters::execute))
+        .route("/decide", get(decide::confirm).post(decide::execute))
+        .route("/stop", get(stop_redrive::confirm).post(stop_redrive::execute))
+        .route_layer(from_fn_with_state(site.clone(), middleware::authenticate))
         // These need no log-in.
         .route("/", get(to_overview))
         .route("/login", get(async || Redirect::to("overview")).post(login::log_in))
@@ -37,7 +37,7 @@ pub(crate) fn router(site: Site) -> Router {
         .route("/style.css", asset("text/css; charset=utf-8", include_str!("../assets/style.css")))
         .route("/live.js", asset("text/javascript; charset=utf-8", include_str!("../assets/live.js")))
         .route("/icon.svg", asset("image/svg+xml", include_str!("../assets/icon.svg")))
-        .route_layer(from_fn_with_state(site.clone(), guard::outer))
+        .route_layer(from_fn_with_state(site.clone(), middleware::check_origin))
         .with_state(site)
 }
 

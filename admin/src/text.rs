@@ -10,48 +10,48 @@ use maud::{Markup, html};
 
 /// For tables and headings. A whole id fits.
 pub(crate) fn short(text: impl AsRef<[u8]>) -> Markup {
-    shown(text.as_ref(), 300, false)
+    render(text.as_ref(), 300, false)
 }
 
 pub(crate) fn long(text: impl AsRef<[u8]>) -> Markup {
-    shown(text.as_ref(), 2_000, false)
+    render(text.as_ref(), 2_000, false)
 }
 
 /// A payload, with its lines.
 pub(crate) fn block(text: impl AsRef<[u8]>) -> Markup {
-    html! { pre tabindex="0" { (shown(text.as_ref(), 64 * 1024, true)) } }
+    html! { pre tabindex="0" { (render(text.as_ref(), 64 * 1024, true)) } }
 }
 
 /// Where there can be no markup.
 pub(crate) fn plain(text: &str) -> String {
-    text.chars().take(300).map(|c| spelled(c).unwrap_or_else(|| c.into())).collect()
+    text.chars().take(300).map(|c| escaped(c).unwrap_or_else(|| c.into())).collect()
 }
 
-fn shown(bytes: &[u8], most: usize, has_lines: bool) -> Markup {
+fn render(bytes: &[u8], max_chars: usize, has_lines: bool) -> Markup {
     let units = bytes
         .utf8_chunks()
         .flat_map(|chunk| chunk.valid().chars().map(Ok).chain(chunk.invalid().iter().map(Err)));
     // Runs of text, and of what is spelled out.
     let (mut runs, mut left) = (Vec::<(bool, String)>::new(), bytes.len());
-    for unit in units.take(most) {
+    for unit in units.take(max_chars) {
         left -= unit.map_or(1, char::len_utf8);
-        let (is_spelled, text) = match unit {
+        let (is_escaped, text) = match unit {
             Ok(c @ ('\n' | '\t')) if has_lines => (false, c.into()),
-            Ok(c) => spelled(c).map_or_else(|| (false, c.into()), |spelled| (true, spelled)),
+            Ok(c) => escaped(c).map_or_else(|| (false, c.into()), |escaped| (true, escaped)),
             Err(byte) => (true, format!("\\x{byte:02x}")),
         };
         match runs.last_mut() {
-            Some((was_spelled, run)) if *was_spelled == is_spelled => run.push_str(&text),
-            _ => runs.push((is_spelled, text)),
+            Some((was_escaped, run)) if *was_escaped == is_escaped => run.push_str(&text),
+            _ => runs.push((is_escaped, text)),
         }
     }
     html! {
-        bdi dir="ltr" { @for (is_spelled, run) in runs { @if is_spelled { span.spelled { (run) } } @else { (run) } } }
+        bdi dir="ltr" { @for (is_escaped, run) in runs { @if is_escaped { span.spelled { (run) } } @else { (run) } } }
         @if left > 0 { span.quiet { "… (" (count(left as u64, "more byte")) ")" } }
     }
 }
 
-fn spelled(c: char) -> Option<String> {
+fn escaped(c: char) -> Option<String> {
     is_unseen(c).then(|| c.escape_default().to_string())
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn number(number: impl Into<u64>) -> String {
     }
 }
 
-/// `1 letter`, `2 letters`.
+/// `1 dead_letter`, `2 dead_letters`.
 pub(crate) fn count(count: u64, noun: &str) -> String {
     format!("{} {noun}{}", number(count), if count == 1 { "" } else { "s" })
 }
@@ -94,9 +94,9 @@ pub(crate) fn date(at: Timestamp) -> String {
 
 /// As an age.
 pub(crate) fn when(at: Timestamp, now: Timestamp) -> Markup {
-    let words =
+    let text =
         if at > now { format!("in {}", span(at.since(now))) } else { format!("{} ago", span(now.since(at))) };
-    html! { time datetime=(exact(at)) title=(date(at)) { (words) } }
+    html! { time datetime=(exact(at)) title=(date(at)) { (text) } }
 }
 
 /// As an age and a date: a phone and a keyboard show no tooltip.
@@ -109,10 +109,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn markup_is_escaped_and_the_unseen_is_spelled_out() {
-        let shown = short(b"<b>\r\x1b\xff\xe2\x80\xae\xc3\xa4").into_string();
+    fn markup_and_invisible_characters_are_escaped() {
+        let render = short(b"<b>\r\x1b\xff\xe2\x80\xae\xc3\xa4").into_string();
         assert_eq!(
-            shown,
+            render,
             r#"<bdi dir="ltr">&lt;b&gt;<span class="spelled">\r\u{1b}\xff\u{202e}</span>ä</bdi>"#
         );
         assert_eq!(plain("a\u{2066}\n"), r"a\u{2066}\n");
@@ -120,12 +120,12 @@ mod tests {
     }
 
     #[test]
-    fn long_text_is_cut_between_characters() {
+    fn long_text_is_truncated_at_a_character_boundary() {
         assert!(short("ä".repeat(1000)).into_string().contains("(1,400 more bytes)"));
     }
 
     #[test]
-    fn any_number_and_time_can_be_shown() {
+    fn extreme_numbers_and_times_are_formatted() {
         assert_eq!([0u64, 999, 1000, 1_002_003].map(number), ["0", "999", "1,000", "1,002,003"]);
         assert_eq!(date(Timestamp::from_micros(u64::MAX)), "9999-12-31 23:59:59 UTC");
         assert_eq!(seconds(Some(f64::NAN)), "–");

@@ -16,13 +16,13 @@ use subtle::ConstantTimeEq;
 use crate::access::{Access, Role};
 use crate::admin::MIN_TOKEN_LEN;
 
-pub(crate) const SESSION_LASTS: Duration = Duration::from_secs(12 * 3600);
+pub(crate) const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 
 /// Only its hash is kept. Hashes have one length, so comparing them tells nothing of the token's.
 #[derive(Clone)]
 pub(crate) struct Token {
     hash: [u8; 32],
-    is_good: bool,
+    is_valid: bool,
     role: Role,
 }
 
@@ -34,19 +34,19 @@ impl fmt::Debug for Token {
 
 impl Token {
     pub(crate) fn new(token: &str, role: Role) -> Self {
-        let is_good = token.len() >= MIN_TOKEN_LEN && token.bytes().all(|byte| byte.is_ascii_graphic());
-        Self { hash: Sha256::digest(token).into(), is_good, role }
+        let is_valid = token.len() >= MIN_TOKEN_LEN && token.bytes().all(|byte| byte.is_ascii_graphic());
+        Self { hash: Sha256::digest(token).into(), is_valid, role }
     }
 
-    fn mac(&self, store: &str, note: &str) -> Option<Hmac<Sha256>> {
+    fn mac(&self, store: &str, payload: &str) -> Option<Hmac<Sha256>> {
         let mac = Hmac::<Sha256>::new_from_slice(&self.hash).ok()?;
-        Some(mac.chain_update(Sha256::digest(store)).chain_update(note))
+        Some(mac.chain_update(Sha256::digest(store)).chain_update(payload))
     }
 
     /// The value of a cookie for `who`.
     pub(crate) fn session(&self, store: &str, who: &str, now: Timestamp) -> Option<String> {
-        let note = format!("{}.{}", now.after(SESSION_LASTS).as_micros(), BASE64.encode(who));
-        Some(format!("{note}.{}", BASE64.encode(self.mac(store, &note)?.finalize().into_bytes())))
+        let payload = format!("{}.{}", now.after(SESSION_LIFETIME).as_micros(), BASE64.encode(who));
+        Some(format!("{payload}.{}", BASE64.encode(self.mac(store, &payload)?.finalize().into_bytes())))
     }
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct Tokens {
 
 impl Tokens {
     pub(crate) fn new(tokens: Vec<Token>, payloads: Vec<Role>) -> Result<Self, InvalidSetting> {
-        if !tokens.iter().all(|token| token.is_good) {
+        if !tokens.iter().all(|token| token.is_valid) {
             let problem = format!("must be at least {MIN_TOKEN_LEN} characters of ASCII, without spaces");
             return Err(InvalidSetting::new("token", problem));
         }
@@ -72,25 +72,25 @@ impl Tokens {
         self.tokens.iter().find(|token| token.hash.ct_eq(&hash).into())
     }
 
-    pub(crate) fn of_bearer(&self, given: &str) -> Option<Access> {
+    pub(crate) fn bearer_access(&self, given: &str) -> Option<Access> {
         Some(self.access(self.find(given)?, ""))
     }
 
-    pub(crate) fn of_session(&self, store: &str, session: &str, now: Timestamp) -> Option<Access> {
-        let (note, signature) = session.rsplit_once('.')?;
+    pub(crate) fn session_access(&self, store: &str, session: &str, now: Timestamp) -> Option<Access> {
+        let (payload, signature) = session.rsplit_once('.')?;
         let signature = BASE64.decode(signature).ok()?;
         let has_signed =
-            |token: &&Token| token.mac(store, note).is_some_and(|mac| mac.verify_slice(&signature).is_ok());
+            |token: &&Token| token.mac(store, payload).is_some_and(|mac| mac.verify_slice(&signature).is_ok());
         let token = self.tokens.iter().find(has_signed)?;
-        let (until, who) = note.split_once('.')?;
+        let (until, who) = payload.split_once('.')?;
         let who = String::from_utf8(BASE64.decode(who).ok()?).ok()?;
         (now.as_micros() < until.parse().ok()?).then(|| self.access(token, &who))
     }
 
     /// Nobody has checked a name that was typed, so the audit log also says how they came in.
     fn access(&self, token: &Token, name: &str) -> Access {
-        let how = if token.role == Role::Operate { "token" } else { "read-only token" };
-        let who = if name.is_empty() { how.to_owned() } else { format!("{name} ({how})") };
+        let method = if token.role == Role::Operate { "token" } else { "read-only token" };
+        let who = if name.is_empty() { method.to_owned() } else { format!("{name} ({method})") };
         Access { who, role: token.role, payloads: self.payloads.contains(&token.role) }
     }
 }
@@ -100,18 +100,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_is_of_one_token_store_name_and_time() {
+    fn session_is_bound_to_token_store_and_expiry() {
         let token = Token::new("the-token-of-these-tests", Role::ReadOnly);
         let tokens = Tokens::new(vec![token.clone()], Vec::new()).unwrap();
         let now = Timestamp::from_micros(1);
         let session = token.session("orders", "ada", now).unwrap();
-        let access = tokens.of_session("orders", &session, now).unwrap();
+        let access = tokens.session_access("orders", &session, now).unwrap();
         assert_eq!((&*access.who, access.role), ("ada (read-only token)", Role::ReadOnly));
 
-        assert_eq!(tokens.of_session("orders", &session, now.after(SESSION_LASTS)), None);
-        assert_eq!(tokens.of_session("billing", &session, now), None);
-        assert_eq!(tokens.of_session("orders", &format!("9{session}"), now), None);
+        assert_eq!(tokens.session_access("orders", &session, now.after(SESSION_LIFETIME)), None);
+        assert_eq!(tokens.session_access("billing", &session, now), None);
+        assert_eq!(tokens.session_access("orders", &format!("9{session}"), now), None);
         let other = Token::new("another-token-of-these-tests", Role::Operate);
-        assert_eq!(tokens.of_session("orders", &other.session("orders", "ada", now).unwrap(), now), None);
+        assert_eq!(tokens.session_access("orders", &other.session("orders", "ada", now).unwrap(), now), None);
     }
 }

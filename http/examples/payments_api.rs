@@ -152,11 +152,11 @@ fn print_commands(server: SocketAddr) {
         format!("http://{server}/{path} {caller} -H 'idempotency-key: {key}' -d '{order}'")
     };
     let curl = |key, order| format!("curl -i {}", post("payments", key, order));
-    let (first, two, cut_off) = (curl("a", "100 EUR"), curl("b", "100 EUR"), curl("c", "5 EUR"));
+    let (first, two, interrupted) = (curl("a", "100 EUR"), curl("b", "100 EUR"), curl("c", "5 EUR"));
     println!("# The first time (3 s), and again:\n{first}");
     println!("# Another payment under that key, 422:\n{}", curl("a", "900 EUR"));
     println!("# Two at once, 409 for one:\n{two} & {two}");
-    println!("# Cut off after a second, and again:\n{cut_off} -m 1; sleep 3; {cut_off}");
+    println!("# Cut off after a second, and again:\n{interrupted} -m 1; sleep 3; {interrupted}");
 
     let address = |key| {
         format!(

@@ -73,8 +73,8 @@ async fn receive() -> Result<()> {
     });
     // What the worker leaves stays in the store for the next start.
     tokio::try_join!(async { anyhow::Ok(server.await?) }, async { Ok(worker.run(stop).await?) })?;
-    let most = Duration::from_secs(30);
-    println!("{} events were cut off", standard.drain(most).await + github.drain(most).await);
+    let timeout = Duration::from_secs(30);
+    println!("{} events were cut off", standard.drain(timeout).await + github.drain(timeout).await);
     store.close().await?;
     Ok(())
 }

@@ -3,27 +3,27 @@
 //! Every request of such a route is stored first, also one whose client waits. So its handler sees the same, and has the same
 //! guarantees, whatever a client prefers.
 
-// A request comes in by the `door`, as its `prefer` says, and is `stored`. A worker has it `run`. Its client asks for its
+// A request comes in by the `admission`, as its `prefer` says, and is `stored_request`. A worker has it `run`. Its client asks for its
 // `status` at an `address` of `operations`.
 mod address;
 mod config;
-mod door;
+mod admission;
 mod operations;
 mod prefer;
 mod progress;
-mod run;
+mod runner;
 mod status;
-mod stored;
+mod stored_request;
 
 use einmal::jobs::{JobWorker, Jobs, MAX_JOB};
 use tokio_util::sync::CancellationToken;
 
 use self::address::Addresses;
 pub use self::config::{Accept, Respond};
-pub(crate) use self::door::accept;
+pub(crate) use self::admission::accept;
 pub use self::operations::Operations;
 pub use self::progress::{Cancelled, Progress};
-pub(crate) use self::run::Reached;
+pub(crate) use self::runner::StoredRequestMarker;
 pub use self::status::BODY_NOT_KEPT;
 use crate::IdempotencyLayer;
 

@@ -29,7 +29,7 @@ use crate::options::{Execution, OnAbandon, OnStoreError};
 use crate::problem::{self, Problem};
 use crate::replay;
 use crate::request::unclaimed;
-use crate::response::Answered;
+use crate::recording::RecordedResponse;
 use crate::route::Route;
 
 /// The handler, and what it is called with. Boxed, for it is moved from future to future.
@@ -41,8 +41,8 @@ pub(crate) struct Call<S, B> {
 }
 
 /// What an attempt came to.
-pub(crate) enum Tried<S, B, R, E> {
-    Answered(Result<Response<Body<R>>, E>),
+pub(crate) enum AttemptResult<S, B, R, E> {
+    Responded(Result<Response<Body<R>>, E>),
     Refused(Problem),
     /// Another is working on it. The call has not been made.
     InProgress(Box<Call<S, B>>, Duration),
@@ -51,12 +51,12 @@ pub(crate) enum Tried<S, B, R, E> {
 }
 
 /// An attempt that its client can't cut off, unless it is to run inline.
-pub(crate) async fn attempt_apart<S, B, R>(
+pub(crate) async fn run_attempt<S, B, R>(
     route: &Arc<Route>,
     key: &DedupKey,
     fingerprint: Fingerprint,
     call: Box<Call<S, B>>,
-) -> Tried<S, B, R, S::Error>
+) -> AttemptResult<S, B, R, S::Error>
 where
     S: Service<Request<Body<B>>, Response = Response<R>> + Send + 'static,
     S::Future: Send + 'static,
@@ -65,46 +65,46 @@ where
     R: http_body::Body<Data = Bytes> + Send + 'static,
 {
     // Here the client still waits with it: one that leaves now takes its request along.
-    let asking = Asking::begin(route).await;
+    let claim_permits = ClaimPermit::begin(route).await;
     let tasks = &route.config.tasks;
     let entered = match route.config.mode.get() {
         Mode::Enforce => tasks.enter(),
-        Mode::Observe | Mode::Off => Some(tasks.enter_anyway()),
+        Mode::Observe | Mode::Off => Some(tasks.enter_even_if_draining()),
     };
     let Some(entered) = entered else {
-        return Tried::Refused(problem::draining());
+        return AttemptResult::Refused(problem::draining());
     };
-    let ended = match start(Arc::clone(route), key.clone(), fingerprint, call, (asking, entered)) {
+    let ended = match start(Arc::clone(route), key.clone(), fingerprint, call, (claim_permits, entered)) {
         Started::Detached(task) => task.await.map_err(|error| error.is_panic()),
         Started::Inline(attempt) => AssertUnwindSafe(attempt).catch_unwind().await.map_err(|_| true),
     };
     match ended {
-        Ok(tried) => tried,
+        Ok(result) => result,
         Err(true) => {
             // One that ran without a claim: any other's answer may have to be kept.
             tracing::error!(%key, "the handler panicked");
-            Tried::Refused(problem::panicked())
+            AttemptResult::Refused(problem::panicked())
         }
-        Err(false) => Tried::Refused(problem::draining()),
+        Err(false) => AttemptResult::Refused(problem::draining()),
     }
 }
 
 /// One of the places for claims that are on their way. There are so many because each keeps its request, also when the
 /// client has left, and a store can be silent for long.
-struct Asking(Arc<Route>);
+struct ClaimPermit(Arc<Route>);
 
-impl Asking {
+impl ClaimPermit {
     async fn begin(route: &Arc<Route>) -> Self {
-        if let Ok(place) = route.asking.acquire().await {
-            place.forget();
+        if let Ok(permit) = route.claim_permits.acquire().await {
+            permit.forget();
         }
         Self(Arc::clone(route))
     }
 }
 
-impl Drop for Asking {
+impl Drop for ClaimPermit {
     fn drop(&mut self) {
-        self.0.asking.add_permits(1);
+        self.0.claim_permits.add_permits(1);
     }
 }
 
@@ -119,8 +119,8 @@ fn start<S, B, R>(
     key: DedupKey,
     fingerprint: Fingerprint,
     call: Box<Call<S, B>>,
-    (asking, entered): (Asking, TaskTrackerToken),
-) -> Started<Tried<S, B, R, S::Error>>
+    (claim_permits, entered): (ClaimPermit, TaskTrackerToken),
+) -> Started<AttemptResult<S, B, R, S::Error>>
 where
     S: Service<Request<Body<B>>, Response = Response<R>> + Send + 'static,
     S::Future: Send + 'static,
@@ -131,9 +131,9 @@ where
     let is_detached = route.config.execution == Execution::Detached;
     let attempt = async move {
         // Made where it stays: it is large, and would be copied with each move of this one.
-        let tried = Box::pin(attempt(&route, &key, fingerprint, call, asking)).await;
+        let result = Box::pin(attempt(&route, &key, fingerprint, call, claim_permits)).await;
         drop(entered);
-        tried
+        result
     };
     if is_detached {
         // The claim too is made on the task: cut off between its sending and its answer, it would be nobody's.
@@ -144,9 +144,9 @@ where
 }
 
 /// Why an operation's key is free again.
-enum NotDone {
+enum ReleaseReason {
     /// Its response is not to be kept, or the handler failed.
-    NotKept,
+    NotStored,
     /// There was no room for its handler.
     Busy,
     /// The handler has answered, and still writes in its transaction.
@@ -158,8 +158,8 @@ async fn attempt<S, B, R>(
     key: &DedupKey,
     fingerprint: Fingerprint,
     call: Box<Call<S, B>>,
-    asking: Asking,
-) -> Tried<S, B, R, S::Error>
+    claim_permits: ClaimPermit,
+) -> AttemptResult<S, B, R, S::Error>
 where
     S: Service<Request<Body<B>>, Response = Response<R>> + Send,
     B: http_body::Body<Data = Bytes> + Send,
@@ -167,57 +167,57 @@ where
 {
     // Where there is no room, a claim would be given back at once, and leave a record of a request that did nothing.
     let is_full = route.running.available_permits() == 0 && route.config.mode.get() == Mode::Enforce;
-    if is_full && matches!(route.once.has_answer(key).await, Ok(false)) {
-        return Tried::Refused(busy());
+    if is_full && matches!(route.idempotent.has_answer(key).await, Ok(false)) {
+        return AttemptResult::Refused(busy());
     }
-    let (mut call, mut answered, mut room) = (Some(call), None, None);
-    let (to_call, answer, room) = (&mut call, &mut answered, &mut room);
+    let (mut call, mut recorded, mut permit) = (Some(call), None, None);
+    let (call_slot, response_slot, permit) = (&mut call, &mut recorded, &mut permit);
     let work = move |claim: Claim| async move {
-        drop(asking);
+        drop(claim_permits);
         // Kept until the response is stored, which can take as long as the store is away.
-        *room = route.running.try_acquire().ok();
-        if room.is_none() && route.config.mode.get() == Mode::Enforce {
-            return Err(NotDone::Busy);
+        *permit = route.running.try_acquire().ok();
+        if permit.is_none() && route.config.mode.get() == Mode::Enforce {
+            return Err(ReleaseReason::Busy);
         }
-        let Some(call) = to_call.take() else { return Err(NotDone::Busy) };
+        let Some(call) = call_slot.take() else { return Err(ReleaseReason::Busy) };
         let Call { mut inner, parts, body } = *call;
-        let mut abandoned = Abandoned::of(route, &claim);
-        let again = route.config.inboxes.as_ref().map(|_| Box::new((parts.clone(), body.again())));
+        let mut release_on_drop = ReleaseOnDrop::new(route, &claim);
+        let retry_copy = route.config.inboxes.as_ref().map(|_| Box::new((parts.clone(), body.retry_copy())));
         let mut request = Request::from_parts(parts, body);
-        request.extensions_mut().insert(Operation::of(&claim));
-        let mut written = route.open(&claim, &mut request);
+        request.extensions_mut().insert(Operation::from_claim(&claim));
+        let mut writes = route.attach_writes(&claim, &mut request);
         let called = AssertUnwindSafe(async { inner.call(request).await }).catch_unwind().await;
-        let Answered { response, record, code } = match called {
-            Ok(Ok(response)) => route.keep(response).await,
-            Ok(Err(error)) => Answered { response: Err(error), record: None, code: None },
+        let RecordedResponse { response, record, code } = match called {
+            Ok(Ok(response)) => route.record_by_policy(response).await,
+            Ok(Err(error)) => RecordedResponse { response: Err(error), record: None, code: None },
             Err(_) => {
                 // Rolled back: it was not done with it.
-                written = None;
-                let answered = route.panicked();
-                tracing::error!(key = %claim.key, kept = answered.record.is_some(), "the handler panicked");
-                answered
+                writes = None;
+                let recorded = route.panicked();
+                tracing::error!(key = %claim.key, kept = recorded.record.is_some(), "the handler panicked");
+                recorded
             }
         };
-        abandoned.0 = None;
-        let effect = match (record, written) {
-            (Some(record), Some(written)) => Ok(written.end(record).ok_or(NotDone::StillWriting)?),
+        release_on_drop.0 = None;
+        let effect = match (record, writes) {
+            (Some(record), Some(writes)) => Ok(writes.end(record).ok_or(ReleaseReason::StillWriting)?),
             (Some(record), None) => Ok(record.into()),
-            (None, _) => Err(NotDone::NotKept),
+            (None, _) => Err(ReleaseReason::NotStored),
         };
-        *answer = Some((response, code));
-        *to_call = again.map(|again| Box::new(Call { inner, parts: again.0, body: again.1 }));
+        *response_slot = Some((response, code));
+        *call_slot = retry_copy.map(|retry_copy| Box::new(Call { inner, parts: retry_copy.0, body: retry_copy.1 }));
         effect
     };
-    let ran = route.once.run_claimed(key, Some(fingerprint), work).await;
-    if let Some((response, code)) = answered {
+    let ran = route.idempotent.run_claimed(key, Some(fingerprint), work).await;
+    if let Some((response, code)) = recorded {
         match ran {
             Ok(_) => route.count(code.unwrap_or("ran")),
             Err(RunError::Outrun) => {
-                return call.map_or_else(|| Tried::Refused(problem::not_committed()), Tried::Outrun);
+                return call.map_or_else(|| AttemptResult::Refused(problem::not_committed()), AttemptResult::Outrun);
             }
             Err(RunError::NotCommitted(problem)) => {
                 tracing::error!(%key, %problem, "the handler's transaction or its messages were not committed");
-                return Tried::Refused(problem::not_committed());
+                return AttemptResult::Refused(problem::not_committed());
             }
             Err(RunError::Unsettled(problem)) => {
                 // The effect is there, and its client must know.
@@ -226,19 +226,19 @@ where
             }
             Err(_) => route.count(code.unwrap_or("not_kept")),
         }
-        return Tried::Answered(response);
+        return AttemptResult::Responded(response);
     }
-    Tried::Refused(match ran {
+    AttemptResult::Refused(match ran {
         Ok(Answer::Replayed(record)) => match replay::read(&record) {
             Ok(response) => {
                 route.count("replayed");
-                return Tried::Answered(Ok(response));
+                return AttemptResult::Responded(Ok(response));
             }
-            Err(status) => problem::not_kept(status),
+            Err(status) => problem::not_stored(status),
         },
-        Ok(Answer::ReplayedWithoutResult | Answer::Ran(_)) => problem::not_kept(None),
+        Ok(Answer::ReplayedWithoutResult | Answer::Ran(_)) => problem::not_stored(None),
         Ok(Answer::InProgress { retry_after } | Answer::NotYet { retry_after }) => match call {
-            Some(call) => return Tried::InProgress(call, retry_after),
+            Some(call) => return AttemptResult::InProgress(call, retry_after),
             None => problem::in_progress(retry_after),
         },
         Ok(Answer::Conflict) => {
@@ -246,8 +246,8 @@ where
             problem::key_reused()
         }
         Ok(Answer::GivenUp(_)) => problem::given_up(),
-        Err(RunError::Work(NotDone::Busy)) => busy(),
-        Err(RunError::Work(NotDone::StillWriting)) => {
+        Err(RunError::Work(ReleaseReason::Busy)) => busy(),
+        Err(RunError::Work(ReleaseReason::StillWriting)) => {
             tracing::error!(%key, "the handler has answered and still holds its transaction, which is rolled back");
             problem::not_committed()
         }
@@ -256,16 +256,16 @@ where
             (OnStoreError::Run, Some(call))
                 if route.config.outbox.is_none() || error.kind() != StoreErrorKind::Full =>
             {
-                let Ok(_room) = route.running.try_acquire() else { return Tried::Refused(busy()) };
+                let Ok(_permit) = route.running.try_acquire() else { return AttemptResult::Refused(busy()) };
                 tracing::error!(%key, %error, "the store failed; the handler runs without a claim");
                 let Call { inner, parts, body } = *call;
                 let mut request = Request::from_parts(parts, body);
                 request.extensions_mut().insert(Operation::unclaimed(key.clone()));
-                return Tried::Answered(Box::pin(unclaimed(route, inner, request, Some(key))).await);
+                return AttemptResult::Responded(Box::pin(unclaimed(route, inner, request, Some(key))).await);
             }
             _ => {
                 tracing::error!(%key, %error, "the store failed; the request is refused");
-                problem::of_store(&error)
+                problem::from_store_error(&error)
             }
         },
         Err(_) => {
@@ -280,16 +280,16 @@ fn busy() -> Problem {
 }
 
 /// Frees the key of a handler that is dropped, where it was asked for.
-struct Abandoned<'a>(Option<(&'a Route, &'a Claim)>);
+struct ReleaseOnDrop<'a>(Option<(&'a Route, &'a Claim)>);
 
-impl<'a> Abandoned<'a> {
-    fn of(route: &'a Route, claim: &'a Claim) -> Self {
-        let frees = route.config.execution == Execution::Inline(OnAbandon::Release);
-        Self(frees.then_some((route, claim)))
+impl<'a> ReleaseOnDrop<'a> {
+    fn new(route: &'a Route, claim: &'a Claim) -> Self {
+        let releases = route.config.execution == Execution::Inline(OnAbandon::Release);
+        Self(releases.then_some((route, claim)))
     }
 }
 
-impl Drop for Abandoned<'_> {
+impl Drop for ReleaseOnDrop<'_> {
     fn drop(&mut self) {
         let Some((route, claim)) = self.0.take() else { return };
         // Without a runtime nobody can wait for the store; then the lease ends by itself.
@@ -315,19 +315,19 @@ mod tests {
 
     /// They are moved a few times for each request, and that can cost more than all that they do.
     #[test]
-    fn the_futures_of_a_request_are_small() {
+    fn request_futures_stay_small() {
         let route = IdempotencyLayer::builder(MemoryStore::default()).unscoped().build().unwrap().0;
         let handler = tower::service_fn(|_: Request<Body<Full<Bytes>>>| {
             std::future::ready(Ok::<_, Infallible>(Response::new(Full::new(Bytes::new()))))
         });
         let request = || Request::new(Full::new(Bytes::new()));
-        let whole = crate::request::answer(Arc::clone(&route), handler, request());
+        let whole_request = crate::request::response_slot(Arc::clone(&route), handler, request());
         let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("k").unwrap());
         let (parts, _) = request().into_parts();
-        let call = Box::new(Call { inner: handler, parts, body: Body::<Full<Bytes>>::whole(Bytes::new()) });
+        let call = Box::new(Call { inner: handler, parts, body: Body::<Full<Bytes>>::whole_request(Bytes::new()) });
         let fingerprint = Fingerprint::custom(Fingerprint::FIRST_CUSTOM_VERSION, b"");
-        let one = attempt(&route, &key, fingerprint, call, Asking(Arc::clone(&route)));
-        let sizes = (size_of_val(&whole), size_of_val(&one));
+        let single_attempt = attempt(&route, &key, fingerprint, call, ClaimPermit(Arc::clone(&route)));
+        let sizes = (size_of_val(&whole_request), size_of_val(&single_attempt));
         assert!(sizes.0 <= 2048 && sizes.1 <= 4096, "{sizes:?} bytes");
     }
 }

@@ -89,7 +89,7 @@ impl<B: http_body::Body<Data = Bytes>> http_body::Body for Body<B> {
 }
 
 /// What reading a body came to.
-pub(crate) enum Read<B> {
+pub(crate) enum ReadResult<B> {
     Whole {
         bytes: Bytes,
         trailers: Option<Box<HeaderMap>>,
@@ -100,70 +100,70 @@ pub(crate) enum Read<B> {
     Broken,
 }
 
-/// Reads `body` to its end, or until it has more than `max` bytes, or until `enough` ends.
+/// Reads `body` to its end, or until it has more than `max` bytes, or until `deadline` ends.
 pub(crate) async fn read<B: http_body::Body<Data = Bytes>>(
     body: B,
     max: usize,
-    enough: impl Future<Output = ()>,
-) -> Read<B> {
-    let most = u64::try_from(max).unwrap_or(u64::MAX);
-    if body.size_hint().lower() > most {
-        return Read::TooLong(Body::untouched(body));
+    deadline: impl Future<Output = ()>,
+) -> ReadResult<B> {
+    let limit = u64::try_from(max).unwrap_or(u64::MAX);
+    if body.size_hint().lower() > limit {
+        return ReadResult::TooLong(Body::untouched(body));
     }
     let mut body = Box::pin(body);
-    let (mut pieces, mut trailers) = (Pieces::default(), None);
-    let mut enough = pin!(enough);
+    let (mut chunks, mut trailers) = (Chunks::default(), None);
+    let mut deadline = pin!(deadline);
     loop {
         let next = std::future::poll_fn(|context| body.as_mut().poll_frame(context));
         let frame = tokio::select! {
             biased;
             frame = next => frame,
-            () = &mut enough => return part(pieces, body, trailers),
+            () = &mut deadline => return partial(chunks, body, trailers),
         };
         let frame = match frame {
             Some(Ok(frame)) => frame,
-            Some(Err(_)) => return Read::Broken,
-            None => return Read::Whole { bytes: pieces.join(), trailers },
+            Some(Err(_)) => return ReadResult::Broken,
+            None => return ReadResult::Whole { bytes: chunks.join(), trailers },
         };
         match frame.into_data() {
-            Ok(data) => pieces.push(data),
+            Ok(data) => chunks.push(data),
             Err(frame) => trailers = frame.into_trailers().ok().map(Box::new),
         }
-        if pieces.len() > max {
-            return part(pieces, body, trailers);
+        if chunks.len() > max {
+            return partial(chunks, body, trailers);
         }
     }
 }
 
-fn part<B>(pieces: Pieces, rest: Pin<Box<B>>, trailers: Option<Box<HeaderMap>>) -> Read<B> {
-    let read = Some(pieces.join()).filter(|bytes| !bytes.is_empty());
-    Read::TooLong(Body { read, rest: Some(rest), trailers })
+fn partial<B>(chunks: Chunks, rest: Pin<Box<B>>, trailers: Option<Box<HeaderMap>>) -> ReadResult<B> {
+    let read = Some(chunks.join()).filter(|bytes| !bytes.is_empty());
+    ReadResult::TooLong(Body { read, rest: Some(rest), trailers })
 }
 
 /// What was read so far. One piece, which is the rule, is not copied. More are put together as they come: kept as they
 /// are, pieces of one byte would take fifty times as much memory as their sender is allowed.
 #[derive(Default)]
-struct Pieces {
-    only: Bytes,
+struct Chunks {
+    single: Bytes,
     joined: BytesMut,
 }
 
-impl Pieces {
-    fn push(&mut self, piece: Bytes) {
+impl Chunks {
+    fn push(&mut self, chunk: Bytes) {
         if self.len() == 0 {
-            self.only = piece;
-        } else if !piece.is_empty() {
-            self.joined.extend_from_slice(&std::mem::take(&mut self.only));
-            self.joined.extend_from_slice(&piece);
+            self.single = chunk;
+        } else if !chunk.is_empty() {
+            self.joined.extend_from_slice(&std::mem::take(&mut self.single));
+            self.joined.extend_from_slice(&chunk);
         }
     }
 
     fn len(&self) -> usize {
-        self.only.len() + self.joined.len()
+        self.single.len() + self.joined.len()
     }
 
     fn join(self) -> Bytes {
-        if self.joined.is_empty() { self.only } else { self.joined.freeze() }
+        if self.joined.is_empty() { self.single } else { self.joined.freeze() }
     }
 }
 
@@ -187,26 +187,26 @@ mod tests {
     }
 
     #[test]
-    fn a_body_in_many_pieces_takes_no_more_memory_than_its_bytes() {
+    fn chunks_are_freed_while_the_body_is_read() {
         let alive = Arc::new(());
         let held = Arc::clone(&alive);
-        let pieces = stream::iter((0..1000).map(move |_| {
+        let chunks = stream::iter((0..1000).map(move |_| {
             assert!(Arc::strong_count(&held) < 5, "the pieces that were read are still there");
-            let piece = Bytes::from_owner(Buffer(b"x", Arc::clone(&held)));
-            Ok::<_, Infallible>(Frame::data(piece))
+            let chunk = Bytes::from_owner(Buffer(b"x", Arc::clone(&held)));
+            Ok::<_, Infallible>(Frame::data(chunk))
         }));
-        let read = read(StreamBody::new(pieces), 1000, std::future::pending()).now_or_never();
-        let Some(Read::Whole { bytes, .. }) = read else { panic!("it is whole") };
+        let read = read(StreamBody::new(chunks), 1000, std::future::pending()).now_or_never();
+        let Some(ReadResult::Whole { bytes, .. }) = read else { panic!("it is whole") };
         assert_eq!((bytes.len(), Arc::strong_count(&alive)), (1000, 1));
     }
 
     #[test]
-    fn a_body_in_one_piece_is_not_copied() {
-        let piece = Bytes::from(vec![7; 100]);
-        let (at, frames) = (piece.as_ptr(), [Bytes::new(), piece, Bytes::new()]);
+    fn single_chunk_body_is_not_copied() {
+        let chunk = Bytes::from(vec![7; 100]);
+        let (pointer, frames) = (chunk.as_ptr(), [Bytes::new(), chunk, Bytes::new()]);
         let frames = stream::iter(frames.map(|data| Ok::<_, Infallible>(Frame::data(data))));
         let read = read(StreamBody::new(frames), 100, std::future::pending()).now_or_never();
-        let Some(Read::Whole { bytes, .. }) = read else { panic!("it is whole") };
-        assert_eq!((bytes.as_ptr(), bytes.len()), (at, 100));
+        let Some(ReadResult::Whole { bytes, .. }) = read else { panic!("it is whole") };
+        assert_eq!((bytes.as_ptr(), bytes.len()), (pointer, 100));
     }
 }

@@ -21,13 +21,13 @@
 //! A server that answers 202 and works on is [asked until it has the final response](SameKey#long-operations).
 
 mod accepted;
-mod answer;
+mod retryable;
 mod follow;
-mod kept;
+mod stored_keys;
 mod key;
 mod poll;
 mod same_key;
 
-pub use kept::KeptKeys;
+pub use stored_keys::KeptKeys;
 pub use key::OperationKey;
 pub use same_key::SameKey;

@@ -10,28 +10,28 @@ use futures_util::future::BoxFuture;
 use http::{HeaderName, Method, request};
 
 use crate::fingerprint::Fingerprints;
-use crate::inbox::Inboxes;
+use crate::inbox::InboxFactory;
 use crate::layer::IdempotencyLayer;
 use crate::options::{Execution, InFlight, MissingKey, NoScope, OnStoreError};
-use crate::replay::KEPT;
-use crate::responses::ResponsePolicy;
+use crate::replay::DEFAULT_REPLAY_HEADERS;
+use crate::response_policy::ResponsePolicy;
 use crate::route::Route;
 use crate::tasks::Tasks;
 
-type ScopeOf = dyn Fn(&request::Parts) -> BoxFuture<'static, Result<String, NoScope>> + Send + Sync;
+type ScopeResolver = dyn Fn(&request::Parts) -> BoxFuture<'static, Result<String, NoScope>> + Send + Sync;
 
 /// Who a request's key belongs to.
 #[derive(Clone)]
 pub(crate) enum ScopeRule {
     Unset,
     Unscoped,
-    Of(Arc<ScopeOf>),
+    Resolver(Arc<ScopeResolver>),
 }
 
 #[derive(Clone)]
 pub(crate) struct Config {
     pub(crate) store: Arc<dyn DedupStore>,
-    pub(crate) inboxes: Option<Arc<dyn Inboxes>>,
+    pub(crate) inboxes: Option<Arc<dyn InboxFactory>>,
     pub(crate) outbox: Option<Outbox>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) tasks: Tasks,
@@ -50,7 +50,7 @@ pub(crate) struct Config {
     pub(crate) fingerprint: Fingerprints,
     pub(crate) in_flight: InFlight,
     pub(crate) responses: ResponsePolicy,
-    pub(crate) kept_headers: Vec<HeaderName>,
+    pub(crate) replay_headers: Vec<HeaderName>,
     pub(crate) max_request: usize,
     pub(crate) max_response: Option<usize>,
     pub(crate) response_time: Duration,
@@ -80,7 +80,7 @@ impl From<Config> for IdempotencyLayerBuilder {
 }
 
 impl IdempotencyLayerBuilder {
-    pub(crate) fn new(store: Arc<dyn DedupStore>, inboxes: Option<Arc<dyn Inboxes>>) -> Self {
+    pub(crate) fn new(store: Arc<dyn DedupStore>, inboxes: Option<Arc<dyn InboxFactory>>) -> Self {
         Self(Config {
             store,
             inboxes,
@@ -102,7 +102,7 @@ impl IdempotencyLayerBuilder {
             fingerprint: Fingerprints::default(),
             in_flight: InFlight::default(),
             responses: ResponsePolicy::default(),
-            kept_headers: KEPT.to_vec(),
+            replay_headers: DEFAULT_REPLAY_HEADERS.to_vec(),
             max_request: 1024 * 1024,
             max_response: None,
             response_time: Duration::from_secs(30),
@@ -125,7 +125,7 @@ impl IdempotencyLayerBuilder {
         F: Fn(&request::Parts) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<String, NoScope>> + Send + 'static,
     {
-        self.0.scope = ScopeRule::Of(Arc::new(move |request| Box::pin(scope(request))));
+        self.0.scope = ScopeRule::Resolver(Arc::new(move |request| Box::pin(scope(request))));
         self
     }
 
@@ -234,7 +234,7 @@ impl IdempotencyLayerBuilder {
     /// `expires`, `last-modified`, `link`, `location` and `vary`. Credentials, `date` and the headers of a connection
     /// are refused at build.
     pub fn replay_header(mut self, name: HeaderName) -> Self {
-        self.0.kept_headers.push(name);
+        self.0.replay_headers.push(name);
         self
     }
 

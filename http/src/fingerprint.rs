@@ -23,7 +23,7 @@ pub struct Fingerprints {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BodyPart {
-    Out = 0,
+    Ignored = 0,
     Bytes = 1,
     Json = 2,
 }
@@ -55,7 +55,7 @@ impl Fingerprints {
 
     /// The body may differ.
     pub const fn without_body(mut self) -> Self {
-        self.body = BodyPart::Out;
+        self.body = BodyPart::Ignored;
         self
     }
 
@@ -72,7 +72,7 @@ impl Fingerprints {
         self
     }
 
-    pub(crate) fn of(self, request: &request::Parts, body: &[u8]) -> Fingerprint {
+    pub(crate) fn for_request(self, request: &request::Parts, body: &[u8]) -> Fingerprint {
         Fingerprint::from_json(|json| self.compute(request, body, json))
     }
 
@@ -96,12 +96,12 @@ impl Fingerprints {
             part(b"");
         }
         match (self.body, (!self.boundary).then(|| delimiter(request)).flatten()) {
-            (BodyPart::Out, _) => {}
+            (BodyPart::Ignored, _) => {}
             (_, Some(delimiter)) => {
                 let mut from = 0;
-                for at in memchr::memmem::find_iter(body, &delimiter).chain([body.len()]) {
-                    part(body.get(from..at).unwrap_or_default());
-                    from = at + delimiter.len();
+                for index in memchr::memmem::find_iter(body, &delimiter).chain([body.len()]) {
+                    part(body.get(from..index).unwrap_or_default());
+                    from = index + delimiter.len();
                 }
             }
             (BodyPart::Bytes, None) => part(body),
@@ -140,65 +140,65 @@ mod tests {
 
     use super::*;
 
-    fn of(rule: Fingerprints, method: &str, uri: &str, body: &str) -> Fingerprint {
+    fn fingerprint(rule: Fingerprints, method: &str, uri: &str, body: &str) -> Fingerprint {
         let (parts, ()) = Request::builder().method(method).uri(uri).body(()).unwrap().into_parts();
-        rule.of(&parts, body.as_bytes())
+        rule.for_request(&parts, body.as_bytes())
     }
 
     #[test]
-    fn each_part_counts_unless_it_is_left_out() {
+    fn every_part_affects_the_fingerprint_unless_excluded() {
         let rule = Fingerprints::default();
-        let first = of(rule, "POST", "/pay?a=1", "x");
+        let first = fingerprint(rule, "POST", "/pay?a=1", "x");
         for (method, uri, body, without) in [
             ("PATCH", "/pay?a=1", "x", rule.without_method()),
             ("POST", "/refund?a=1", "x", rule.without_path()),
             ("POST", "/pay?a=2", "x", rule.without_query()),
             ("POST", "/pay?a=1", "y", rule.without_body()),
         ] {
-            assert!(first.conflicts_with(&of(rule, method, uri, body)), "{method} {uri} {body}");
-            assert_eq!(of(without, "POST", "/pay?a=1", "x"), of(without, method, uri, body));
-            assert!(first.conflicts_with(&of(without, "POST", "/pay?a=1", "x")), "another route's rule");
+            assert!(first.conflicts_with(&fingerprint(rule, method, uri, body)), "{method} {uri} {body}");
+            assert_eq!(fingerprint(without, "POST", "/pay?a=1", "x"), fingerprint(without, method, uri, body));
+            assert!(first.conflicts_with(&fingerprint(without, "POST", "/pay?a=1", "x")), "another route's rule");
         }
     }
 
     #[test]
-    fn the_order_of_a_querys_keys_does_not_matter_and_that_of_values_does() {
-        let of = |query: &str| of(Fingerprints::default(), "POST", &format!("/pay?{query}"), "");
-        assert_eq!(of("b=2&a=1&b=1"), of("a=1&b=2&b=1"));
-        assert_ne!(of("b=2&b=1"), of("b=1&b=2"));
-        assert_ne!(of("a=1&b=2"), of("a=1b=2"));
+    fn query_key_order_is_ignored_but_value_order_is_not() {
+        let fingerprint = |query: &str| fingerprint(Fingerprints::default(), "POST", &format!("/pay?{query}"), "");
+        assert_eq!(fingerprint("b=2&a=1&b=1"), fingerprint("a=1&b=2&b=1"));
+        assert_ne!(fingerprint("b=2&b=1"), fingerprint("b=1&b=2"));
+        assert_ne!(fingerprint("a=1&b=2"), fingerprint("a=1b=2"));
     }
 
     #[test]
-    fn a_new_boundary_is_the_same_request_on_request() {
+    fn without_boundary_ignores_the_multipart_boundary() {
         let upload = |rule: Fingerprints, boundary: &str, file: &str| {
             let request = Request::post("/")
                 .header("content-type", format!("multipart/form-data; boundary={boundary}"));
             let boundary = boundary.trim_matches('"');
             let body =
                 format!("--{boundary}\r\ncontent-type: text/plain\r\n\r\n{file}\r\n--{boundary}--\r\n");
-            rule.of(&request.body(()).unwrap().into_parts().0, body.as_bytes())
+            rule.for_request(&request.body(()).unwrap().into_parts().0, body.as_bytes())
         };
         let (strict, rule) = (Fingerprints::default(), Fingerprints::default().without_boundary());
         assert_ne!(upload(strict, "----One", "a"), upload(strict, "two", "a"));
         assert_eq!(upload(rule, "----One", "a"), upload(rule, "\"t=o\"", "a"));
         assert_ne!(upload(rule, "one", "a"), upload(rule, "one", "b"));
         assert_eq!(
-            of(rule, "POST", "/", "{}"),
-            of(strict, "POST", "/", "{}"),
+            fingerprint(rule, "POST", "/", "{}"),
+            fingerprint(strict, "POST", "/", "{}"),
             "what is stored of others stays"
         );
     }
 
     #[test]
-    fn json_is_canonical_on_request() {
+    fn canonical_json_ignores_formatting() {
         let (one, two) = (r#"{"a":1,"b":2}"#, r#"{ "b": 2.0, "a": 1 }"#);
         let rule = Fingerprints::default();
-        assert_ne!(of(rule, "POST", "/", one), of(rule, "POST", "/", two));
-        assert_eq!(of(rule.canonical_json(), "POST", "/", one), of(rule.canonical_json(), "POST", "/", two));
+        assert_ne!(fingerprint(rule, "POST", "/", one), fingerprint(rule, "POST", "/", two));
+        assert_eq!(fingerprint(rule.canonical_json(), "POST", "/", one), fingerprint(rule.canonical_json(), "POST", "/", two));
         assert_ne!(
-            of(rule.canonical_json(), "POST", "/", "no"),
-            of(rule.canonical_json(), "POST", "/", "json")
+            fingerprint(rule.canonical_json(), "POST", "/", "no"),
+            fingerprint(rule.canonical_json(), "POST", "/", "json")
         );
     }
 }

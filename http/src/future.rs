@@ -21,20 +21,20 @@ pin_project! {
 }
 
 pin_project! {
-    #[project = KindOf]
+    #[project = KindProjection]
     enum Kind<F, R, E> {
-        Passed { #[pin] future: F },
-        Answered { future: BoxFuture<'static, Result<Response<Body<R>>, E>> },
+        PassThrough { #[pin] future: F },
+        Handled { future: BoxFuture<'static, Result<Response<Body<R>>, E>> },
     }
 }
 
 impl<F, R, E> ResponseFuture<F, R, E> {
-    pub(crate) const fn passed(future: F) -> Self {
-        Self { kind: Kind::Passed { future } }
+    pub(crate) const fn pass_through(future: F) -> Self {
+        Self { kind: Kind::PassThrough { future } }
     }
 
-    pub(crate) const fn answered(future: BoxFuture<'static, Result<Response<Body<R>>, E>>) -> Self {
-        Self { kind: Kind::Answered { future } }
+    pub(crate) const fn handled(future: BoxFuture<'static, Result<Response<Body<R>>, E>>) -> Self {
+        Self { kind: Kind::Handled { future } }
     }
 }
 
@@ -43,11 +43,11 @@ impl<F: Future<Output = Result<Response<R>, E>>, R, E> Future for ResponseFuture
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         match self.project().kind.project() {
-            KindOf::Passed { future } => {
-                let answer = ready!(future.poll(context));
-                Poll::Ready(answer.map(|response| response.map(Body::untouched)))
+            KindProjection::PassThrough { future } => {
+                let result = ready!(future.poll(context));
+                Poll::Ready(result.map(|response| response.map(Body::untouched)))
             }
-            KindOf::Answered { future } => future.as_mut().poll(context),
+            KindProjection::Handled { future } => future.as_mut().poll(context),
         }
     }
 }

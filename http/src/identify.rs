@@ -14,14 +14,14 @@ use crate::route::Route;
 pub(crate) async fn identify(route: &Route, request: &Parts) -> Result<DedupKey, Problem> {
     let config = &route.config;
     let id = key::read(request.headers.get_all(&config.header), config.max_key, config.strict)
-        .map_err(|flaw| problem::key(flaw, config.header.as_str()))?;
+        .map_err(|invalid| problem::key(invalid, config.header.as_str()))?;
     Ok(DedupKey::new(scope(route, request).await?, id))
 }
 
 pub(crate) async fn scope(route: &Route, request: &Parts) -> Result<Scope, Problem> {
     let config = &route.config;
     Ok(match &config.scope {
-        ScopeRule::Of(scope_of) => match scope_of(request).await {
+        ScopeRule::Resolver(resolve_scope) => match resolve_scope(request).await {
             Ok(scope) if scope.len() > config.max_scope => {
                 return Err(problem::scope_too_long(scope.len(), config.max_scope));
             }
@@ -29,6 +29,6 @@ pub(crate) async fn scope(route: &Route, request: &Parts) -> Result<Scope, Probl
             Err(NoScope::Missing) => return Err(problem::scope_missing()),
             Err(NoScope::Unauthorized) => return Err(problem::unauthorized()),
         },
-        ScopeRule::Unscoped | ScopeRule::Unset => route.all.clone(),
+        ScopeRule::Unscoped | ScopeRule::Unset => route.shared_scope.clone(),
     })
 }

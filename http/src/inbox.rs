@@ -26,23 +26,23 @@ use tokio::sync::{Mutex, MutexGuard};
 ///
 /// In the modes [`Observe` and `Off`](einmal::Mode), and for a request that [passes](crate::MissingKey::Pass) without a
 /// key, the writes are committed without a response that is remembered.
-pub struct Inbox<S: TransactionalStore>(Arc<Open<S>>);
+pub struct Inbox<S: TransactionalStore>(Arc<InboxInner<S>>);
 
-struct Open<S: TransactionalStore> {
+struct InboxInner<S: TransactionalStore> {
     store: Arc<S>,
     claim: Claim,
-    tx: Mutex<State<S::Tx>>,
+    tx: Mutex<TxState<S::Tx>>,
     /// Where the route has an outbox.
     sender: Option<Sender>,
 }
 
-enum State<T> {
+enum TxState<T> {
     /// Begun when it is first asked for: most servers have few connections to give.
     Unused,
     Begun(T),
     /// It could not be begun.
-    Refused(StoreError),
-    Over,
+    BeginFailed(StoreError),
+    Closed,
 }
 
 impl<S: TransactionalStore> Inbox<S> {
@@ -55,13 +55,13 @@ impl<S: TransactionalStore> Inbox<S> {
     /// Nothing is lost.
     pub async fn tx(&self) -> Result<impl DerefMut<Target = S::Tx> + Send, StoreError> {
         let mut state = self.lock()?;
-        if matches!(*state, State::Unused | State::Refused(_)) {
+        if matches!(*state, TxState::Unused | TxState::BeginFailed(_)) {
             let begun = self.0.store.begin(&self.0.claim).await;
-            *state = State::Begun(begun.inspect_err(|error| *state = State::Refused(error.clone()))?);
+            *state = TxState::Begun(begun.inspect_err(|error| *state = TxState::BeginFailed(error.clone()))?);
         }
         let begun = MutexGuard::try_map(state, |state| match state {
-            State::Begun(tx) => Some(tx),
-            State::Unused | State::Refused(_) | State::Over => None,
+            TxState::Begun(tx) => Some(tx),
+            TxState::Unused | TxState::BeginFailed(_) | TxState::Closed => None,
         });
         begun.map_err(|_| misuse("the response is given; its transaction is over"))
     }
@@ -78,15 +78,15 @@ impl<S: TransactionalStore> Inbox<S> {
     /// When somebody has the transaction.
     pub fn roll_back(&self) -> Result<(), StoreError> {
         let mut state = self.lock()?;
-        if matches!(*state, State::Begun(_)) {
-            *state = State::Unused;
+        if matches!(*state, TxState::Begun(_)) {
+            *state = TxState::Unused;
         }
         self.0.sender.iter().for_each(Sender::discard);
         Ok(())
     }
 
     /// Waits for nobody: a handler that waited for itself would hold its key for ever.
-    fn lock(&self) -> Result<MutexGuard<'_, State<S::Tx>>, StoreError> {
+    fn lock(&self) -> Result<MutexGuard<'_, TxState<S::Tx>>, StoreError> {
         self.0.tx.try_lock().map_err(|_| misuse("the transaction is in use; let go of it first"))
     }
 }
@@ -108,13 +108,13 @@ impl<S: TransactionalStore> fmt::Debug for Inbox<S> {
 }
 
 /// A store that gives inboxes, whatever its type.
-pub(crate) trait Inboxes: Send + Sync {
+pub(crate) trait InboxFactory: Send + Sync {
     /// Puts the inbox of `claim` where the handler finds it.
-    fn open(&self, claim: Claim, sender: Option<Sender>, extensions: &mut Extensions) -> Box<dyn Written>;
+    fn open(&self, claim: Claim, sender: Option<Sender>, extensions: &mut Extensions) -> Box<dyn PendingWrites>;
 }
 
 /// What a handler wrote, until it is committed. Dropped without, it is rolled back.
-pub(crate) trait Written: Send + Sync {
+pub(crate) trait PendingWrites: Send + Sync {
     /// What there is to commit, together with `record`. `None` when it is still being written: that would be cut in two.
     fn end(&self, record: Bytes) -> Option<Effect>;
 
@@ -122,31 +122,31 @@ pub(crate) trait Written: Send + Sync {
     fn outage(&self) -> Option<StoreError>;
 }
 
-pub(crate) struct Of<S>(pub(crate) Arc<S>);
+pub(crate) struct StoreInboxes<S>(pub(crate) Arc<S>);
 
-impl<S: TransactionalStore> Inboxes for Of<S> {
-    fn open(&self, claim: Claim, sender: Option<Sender>, extensions: &mut Extensions) -> Box<dyn Written> {
-        let open = Open { store: Arc::clone(&self.0), claim, tx: Mutex::new(State::Unused), sender };
+impl<S: TransactionalStore> InboxFactory for StoreInboxes<S> {
+    fn open(&self, claim: Claim, sender: Option<Sender>, extensions: &mut Extensions) -> Box<dyn PendingWrites> {
+        let open = InboxInner { store: Arc::clone(&self.0), claim, tx: Mutex::new(TxState::Unused), sender };
         let inbox = Inbox(Arc::new(open));
         extensions.insert(inbox.clone());
         Box::new(inbox)
     }
 }
 
-impl<S: TransactionalStore> Written for Inbox<S> {
+impl<S: TransactionalStore> PendingWrites for Inbox<S> {
     fn end(&self, record: Bytes) -> Option<Effect> {
         let mut state = self.lock().ok()?;
-        Some(match std::mem::replace(&mut *state, State::Over) {
-            State::Begun(tx) => Effect::in_tx(record, Arc::clone(&self.0.store), tx),
-            State::Unused | State::Refused(_) | State::Over => record.into(),
+        Some(match std::mem::replace(&mut *state, TxState::Closed) {
+            TxState::Begun(tx) => Effect::in_tx(record, Arc::clone(&self.0.store), tx),
+            TxState::Unused | TxState::BeginFailed(_) | TxState::Closed => record.into(),
         })
     }
 
     fn outage(&self) -> Option<StoreError> {
         let error = match &*self.lock().ok()? {
-            State::Begun(tx) => self.0.store.failure_of(tx),
-            State::Refused(error) => Some(error.clone()),
-            State::Unused | State::Over => None,
+            TxState::Begun(tx) => self.0.store.failure_of(tx),
+            TxState::BeginFailed(error) => Some(error.clone()),
+            TxState::Unused | TxState::Closed => None,
         };
         error.filter(|error| error.is_retryable() || error.is_fatal())
     }

@@ -9,7 +9,7 @@ use http::header::GetAll;
 
 /// Why a header holds no key. It never repeats the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Flaw {
+pub(crate) enum InvalidKey {
     Missing,
     Repeated,
     Empty,
@@ -19,80 +19,80 @@ pub(crate) enum Flaw {
     },
     /// A byte that no key may have, counted from 0 in the header's value.
     Byte {
-        at: usize,
+        index: usize,
     },
     /// It begins like a string and does not end like one.
-    Unfinished,
+    UnterminatedString,
     /// It is no string, and only strings are taken.
-    Bare,
+    Unquoted,
 }
 
 /// The key in the one value of its header: 1 to `max` bytes of visible ASCII.
-pub(crate) fn read(values: GetAll<'_, HeaderValue>, max: usize, strict: bool) -> Result<MessageId, Flaw> {
+pub(crate) fn read(values: GetAll<'_, HeaderValue>, max: usize, strict: bool) -> Result<MessageId, InvalidKey> {
     let mut values = values.iter();
-    let value = values.next().ok_or(Flaw::Missing)?;
+    let value = values.next().ok_or(InvalidKey::Missing)?;
     if values.next().is_some() {
-        return Err(Flaw::Repeated);
+        return Err(InvalidKey::Repeated);
     }
     let value = value.as_bytes();
     // As nearly every client sends it.
     let is_plain = |byte: &u8| byte.is_ascii_graphic() && !matches!(byte, b',' | b'"');
     if !strict && (1..=max).contains(&value.len()) && value.iter().all(is_plain) {
-        return MessageId::from_bytes(value).map_err(|_| Flaw::TooLong { len: value.len(), max });
+        return MessageId::from_bytes(value).map_err(|_| InvalidKey::TooLong { len: value.len(), max });
     }
     let quoted = value.trim_ascii_start().starts_with(b"\"");
     let key = match quoted {
-        true => string(value)?,
-        false if strict => return Err(Flaw::Bare),
-        false => bare(value)?,
+        true => structured_string(value)?,
+        false if strict => return Err(InvalidKey::Unquoted),
+        false => unquoted(value)?,
     };
     match key.len() {
-        0 => Err(Flaw::Empty),
-        len if len > max => Err(Flaw::TooLong { len, max }),
+        0 => Err(InvalidKey::Empty),
+        len if len > max => Err(InvalidKey::TooLong { len, max }),
         // A space is allowed in a string, and not in a key.
         _ => match key.iter().find(|(_, byte)| !byte.is_ascii_graphic()) {
-            Some((at, _)) => Err(Flaw::Byte { at: *at }),
+            Some((index, _)) => Err(InvalidKey::Byte { index: *index }),
             None => {
                 let text: String = key.iter().map(|(_, byte)| char::from(*byte)).collect();
-                MessageId::new(text).map_err(|_| Flaw::TooLong { len: key.len(), max })
+                MessageId::new(text).map_err(|_| InvalidKey::TooLong { len: key.len(), max })
             }
         },
     }
 }
 
 /// The bytes of a key, each with its place in the header.
-type Located = Vec<(usize, u8)>;
+type IndexedBytes = Vec<(usize, u8)>;
 
 /// A comma is where a proxy joins a header that was sent twice: that is no key.
-fn bare(value: &[u8]) -> Result<Located, Flaw> {
+fn unquoted(value: &[u8]) -> Result<IndexedBytes, InvalidKey> {
     let start = value.len() - value.trim_ascii_start().len();
-    let bytes = value.trim_ascii().iter().copied().enumerate().map(|(at, byte)| (start + at, byte));
-    let key: Located = bytes.collect();
+    let bytes = value.trim_ascii().iter().copied().enumerate().map(|(index, byte)| (start + index, byte));
+    let key: IndexedBytes = bytes.collect();
     match key.iter().find(|(_, byte)| !byte.is_ascii_graphic() || matches!(byte, b',' | b'"')) {
-        Some((at, _)) => Err(Flaw::Byte { at: *at }),
+        Some((index, _)) => Err(InvalidKey::Byte { index: *index }),
         None => Ok(key),
     }
 }
 
 /// A string as RFC 9651 reads it. Parameters may follow; none means anything here.
-fn string(value: &[u8]) -> Result<Located, Flaw> {
+fn structured_string(value: &[u8]) -> Result<IndexedBytes, InvalidKey> {
     let mut bytes = value.iter().copied().enumerate().skip_while(|(_, byte)| byte.is_ascii_whitespace());
     let _quote = bytes.next();
     let mut text = Vec::with_capacity(value.len());
     loop {
-        let (at, byte) = bytes.next().ok_or(Flaw::Unfinished)?;
+        let (index, byte) = bytes.next().ok_or(InvalidKey::UnterminatedString)?;
         match byte {
             b'"' => break,
-            b'\\' => match bytes.next().ok_or(Flaw::Unfinished)? {
+            b'\\' => match bytes.next().ok_or(InvalidKey::UnterminatedString)? {
                 escaped @ (_, b'"' | b'\\') => text.push(escaped),
-                (at, _) => return Err(Flaw::Byte { at }),
+                (index, _) => return Err(InvalidKey::Byte { index }),
             },
-            0x20..=0x7e => text.push((at, byte)),
-            _ => return Err(Flaw::Byte { at }),
+            0x20..=0x7e => text.push((index, byte)),
+            _ => return Err(InvalidKey::Byte { index }),
         }
     }
     match bytes.find(|(_, byte)| !byte.is_ascii_whitespace()) {
-        Some((at, byte)) if byte != b';' => Err(Flaw::Byte { at }),
+        Some((index, byte)) if byte != b';' => Err(InvalidKey::Byte { index }),
         _ => Ok(text),
     }
 }
@@ -107,7 +107,7 @@ mod tests {
 
     const NAME: HeaderName = HeaderName::from_static("idempotency-key");
 
-    fn of(values: &[&[u8]], strict: bool) -> Result<String, Flaw> {
+    fn parse(values: &[&[u8]], strict: bool) -> Result<String, InvalidKey> {
         let mut headers = HeaderMap::new();
         for value in values {
             headers.append(NAME, HeaderValue::from_bytes(value).unwrap());
@@ -116,34 +116,34 @@ mod tests {
     }
 
     #[test]
-    fn a_string_and_a_bare_token_are_one_key() {
+    fn quoted_and_unquoted_forms_give_the_same_key() {
         for spelling in
             ["8e03978e-40d5", "\"8e03978e-40d5\"", "  \"8e03978e-40d5\"  ", "\"8e03978e-40d5\";v=1"]
         {
-            assert_eq!(of(&[spelling.as_bytes()], false).unwrap(), "8e03978e-40d5", "{spelling}");
+            assert_eq!(parse(&[spelling.as_bytes()], false).unwrap(), "8e03978e-40d5", "{spelling}");
         }
-        assert_eq!(of(&[br#""a\"b\\c""#], false).unwrap(), r#"a"b\c"#);
-        assert_eq!(of(&[b"8e03978e"], true), Err(Flaw::Bare));
-        assert_eq!(of(&[b"\"8e03978e\""], true).unwrap(), "8e03978e");
+        assert_eq!(parse(&[br#""a\"b\\c""#], false).unwrap(), r#"a"b\c"#);
+        assert_eq!(parse(&[b"8e03978e"], true), Err(InvalidKey::Unquoted));
+        assert_eq!(parse(&[b"\"8e03978e\""], true).unwrap(), "8e03978e");
     }
 
     #[test]
-    fn hostile_keys_are_refused_by_the_place_of_the_bad_byte() {
-        assert_eq!(of(&[], false), Err(Flaw::Missing));
-        assert_eq!(of(&[b"a", b"a"], false), Err(Flaw::Repeated));
-        assert_eq!(of(&[b"a, b"], false), Err(Flaw::Byte { at: 1 }), "two headers that a proxy joined");
+    fn invalid_keys_are_rejected_with_the_index_of_the_bad_byte() {
+        assert_eq!(parse(&[], false), Err(InvalidKey::Missing));
+        assert_eq!(parse(&[b"a", b"a"], false), Err(InvalidKey::Repeated));
+        assert_eq!(parse(&[b"a, b"], false), Err(InvalidKey::Byte { index: 1 }), "two headers that a proxy joined");
         for nothing in [&b""[..], b"  ", b"\"\""] {
-            assert_eq!(of(&[nothing], false), Err(Flaw::Empty));
+            assert_eq!(parse(&[nothing], false), Err(InvalidKey::Empty));
         }
         // Of all bytes that a header can have.
         for byte in (0..=255_u8).filter(|byte| HeaderValue::from_bytes(&[*byte]).is_ok()) {
-            let (bare, quoted) = ([b'a', byte, b'b'], [b'"', b'a', byte, b'b', b'"']);
+            let (unquoted, quoted) = ([b'a', byte, b'b'], [b'"', b'a', byte, b'b', b'"']);
             let good = byte.is_ascii_graphic();
-            assert_eq!(of(&[&bare], false).is_ok(), good && !b",\"".contains(&byte), "{byte:#x}");
-            assert_eq!(of(&[&quoted], false).is_ok(), good && !b"\\\"".contains(&byte), "{byte:#x}");
+            assert_eq!(parse(&[&unquoted], false).is_ok(), good && !b",\"".contains(&byte), "{byte:#x}");
+            assert_eq!(parse(&[&quoted], false).is_ok(), good && !b"\\\"".contains(&byte), "{byte:#x}");
             if !good {
-                assert_eq!(of(&[&bare], false), Err(Flaw::Byte { at: 1 }), "{byte:#x}");
-                assert_eq!(of(&[&quoted], false), Err(Flaw::Byte { at: 2 }), "{byte:#x}");
+                assert_eq!(parse(&[&unquoted], false), Err(InvalidKey::Byte { index: 1 }), "{byte:#x}");
+                assert_eq!(parse(&[&quoted], false), Err(InvalidKey::Byte { index: 2 }), "{byte:#x}");
             }
         }
     }
@@ -151,17 +151,17 @@ mod tests {
     #[test]
     fn keys_have_1_to_255_bytes() {
         for (len, good) in [(1, true), (255, true), (256, false), (64 * 1024, false)] {
-            let bare = "k".repeat(len);
-            for value in [bare.clone(), format!("\"{bare}\"")] {
-                let key = of(&[value.as_bytes()], false);
-                assert_eq!(key, if good { Ok(bare.clone()) } else { Err(Flaw::TooLong { len, max: 255 }) });
+            let unquoted = "k".repeat(len);
+            for value in [unquoted.clone(), format!("\"{unquoted}\"")] {
+                let key = parse(&[value.as_bytes()], false);
+                assert_eq!(key, if good { Ok(unquoted.clone()) } else { Err(InvalidKey::TooLong { len, max: 255 }) });
             }
         }
     }
 
     /// The published cases of strings; where they come from is said beside them.
     #[test]
-    fn structured_field_strings_are_read_as_published() {
+    fn structured_field_test_vectors_pass() {
         let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("../tests/data/structured-fields/string.json");
         let cases: Vec<Value> = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
@@ -171,7 +171,7 @@ mod tests {
             let [raw] = &case["raw"].as_array().unwrap()[..] else { continue };
             let raw = raw.as_str().unwrap().as_bytes();
             let text = match raw.first() {
-                Some(b'"') => string(raw).ok(),
+                Some(b'"') => structured_string(raw).ok(),
                 _ => None,
             };
             let text = text.map(|text| text.iter().map(|(_, byte)| char::from(*byte)).collect::<String>());

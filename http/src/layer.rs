@@ -28,7 +28,7 @@ impl IdempotencyLayer {
     /// The same, with handlers that can write in `store` themselves, in the transaction of their response: see [`Inbox`](crate::Inbox).
     pub fn builder_in_tx(store: impl TransactionalStore) -> IdempotencyLayerBuilder {
         let store = Arc::new(store);
-        IdempotencyLayerBuilder::new(Arc::clone(&store) as _, Some(Arc::new(inbox::Of(store))))
+        IdempotencyLayerBuilder::new(Arc::clone(&store) as _, Some(Arc::new(inbox::StoreInboxes(store))))
     }
 
     /// This layer's settings, to be changed for other routes. Both share the store, and a
@@ -40,18 +40,18 @@ impl IdempotencyLayer {
     /// What was counted in the mode [`Observe`](einmal::Mode::Observe).
     #[must_use]
     pub fn observed(&self) -> Observed {
-        self.0.once.observed()
+        self.0.idempotent.observed()
     }
 
-    /// For a shutdown: from now on requests get 503, and the handlers that run are waited for, `most` at the longest.
+    /// For a shutdown: from now on requests get 503, and the handlers that run are waited for, `timeout` at the longest.
     /// Says how many still run then; 0 is all well. Their claims stay until their leases end.
     ///
     /// A server's own graceful shutdown waits for connections, and knows nothing of a handler whose client has left.
     /// Call this after it, while the runtime still runs. A response that was kept is as durable by then as the store
     /// gets; close the store last, if it has a `close`.
     #[must_use = "what still runs is cut off when the process ends"]
-    pub async fn drain(&self, most: Duration) -> usize {
-        self.0.config.tasks.drain(&*self.0.config.clock, most).await
+    pub async fn drain(&self, timeout: Duration) -> usize {
+        self.0.config.tasks.drain(&*self.0.config.clock, timeout).await
     }
 }
 

@@ -167,15 +167,15 @@ mod options;
 mod problem;
 mod replay;
 mod request;
-mod response;
-mod responses;
+mod recording;
+mod response_policy;
 #[cfg(any(feature = "client", feature = "webhook-destination"))]
 mod retry_after;
 mod route;
-mod sending;
+mod outbox;
 mod service;
 mod tasks;
-mod time_limit;
+mod timeout;
 #[cfg(feature = "webhook")]
 pub mod webhook;
 
@@ -189,5 +189,5 @@ pub use layer::IdempotencyLayer;
 pub use operation::Operation;
 pub use options::{Execution, InFlight, MissingKey, NoScope, OnAbandon, OnStoreError};
 pub use replay::REPLAYED;
-pub use responses::{DoNotKeep, ResponsePolicy};
+pub use response_policy::{DoNotKeep, ResponsePolicy};
 pub use service::IdempotencyService;

@@ -14,7 +14,7 @@ pub struct Operation {
 }
 
 impl Operation {
-    pub(crate) fn of(claim: &Claim) -> Self {
+    pub(crate) fn from_claim(claim: &Claim) -> Self {
         Self { key: claim.key.clone(), fence: claim.fence, first: claim.fence == claim.generation }
     }
 

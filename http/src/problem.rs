@@ -12,7 +12,7 @@ use http::{HeaderValue, Response, StatusCode};
 use serde::Serialize;
 
 use crate::body::Body;
-use crate::key::Flaw;
+use crate::key::InvalidKey;
 
 /// An answer that the layer gives in a handler's place.
 #[derive(Clone, Debug)]
@@ -57,7 +57,7 @@ impl Problem {
     /// Its type is `base` and the code; without a base it has none, which means that the status says it all.
     pub(crate) fn json(&self, base: Option<&str>) -> impl Serialize {
         #[derive(Serialize)]
-        struct Members<'a> {
+        struct Fields<'a> {
             #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
             kind: Option<String>,
             title: &'a str,
@@ -67,7 +67,7 @@ impl Problem {
         }
         let kind = base.map(|base| format!("{base}{}", self.code));
         let (title, status, code, detail) = (self.title, self.status.as_u16(), self.code, &*self.detail);
-        Members { kind, title, status, code, detail }
+        Fields { kind, title, status, code, detail }
     }
 
     pub(crate) fn response<B>(&self, base: Option<&str>) -> Response<Body<B>> {
@@ -89,24 +89,24 @@ pub(crate) fn seconds(wait: Duration) -> HeaderValue {
 
 const MISSING: &str = "key-missing";
 
-pub(crate) fn key(flaw: Flaw, header: &str) -> Problem {
+pub(crate) fn key(invalid: InvalidKey, header: &str) -> Problem {
     let title = "The idempotency key can't be used";
-    let detail = match flaw {
-        Flaw::Missing => {
+    let detail = match invalid {
+        InvalidKey::Missing => {
             let detail = format!("the header `{header}` must hold a key that is the same on every attempt");
             return Problem::new(StatusCode::BAD_REQUEST, MISSING, "The idempotency key is missing", detail);
         }
-        Flaw::Repeated => format!("the header `{header}` must be there once"),
-        Flaw::Empty => format!("the key in `{header}` is empty; it must have at least 1 byte"),
-        Flaw::TooLong { len, max } => format!("the key has {len} bytes; at most {max} are allowed"),
-        Flaw::Byte { at } => {
+        InvalidKey::Repeated => format!("the header `{header}` must be there once"),
+        InvalidKey::Empty => format!("the key in `{header}` is empty; it must have at least 1 byte"),
+        InvalidKey::TooLong { len, max } => format!("the key has {len} bytes; at most {max} are allowed"),
+        InvalidKey::Byte { index } => {
             format!(
-                "the header `{header}` has a byte at index {at} that it may not have there; a key is visible ASCII, \
+                "the header `{header}` has a byte at index {index} that it may not have there; a key is visible ASCII, \
                  and between double quotes where it has a comma or a quote"
             )
         }
-        Flaw::Unfinished => format!("the header `{header}` begins with a quote that does not end"),
-        Flaw::Bare => format!("the header `{header}` must hold a string between double quotes"),
+        InvalidKey::UnterminatedString => format!("the header `{header}` begins with a quote that does not end"),
+        InvalidKey::Unquoted => format!("the header `{header}` must hold a string between double quotes"),
     };
     Problem::new(StatusCode::BAD_REQUEST, "key-invalid", title, detail)
 }
@@ -162,7 +162,7 @@ pub(crate) fn key_reused() -> Problem {
 }
 
 /// `status` is that of the response which was not kept, where it is known.
-pub(crate) fn not_kept(status: Option<StatusCode>) -> Problem {
+pub(crate) fn not_stored(status: Option<StatusCode>) -> Problem {
     let detail = match status {
         Some(status) => {
             format!("the request was completed with status {}; its response was not kept", status.as_u16())
@@ -182,16 +182,16 @@ pub(crate) fn unavailable(code: &'static str, detail: &'static str) -> Problem {
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, title, detail).after(Duration::from_secs(1))
 }
 
-pub(crate) fn of_store(error: &StoreError) -> Problem {
+pub(crate) fn from_store_error(error: &StoreError) -> Problem {
     match error.kind() {
         StoreErrorKind::Full => unavailable("full", "no new key can be taken now"),
         _ => unavailable("store-unavailable", "nothing can be remembered now"),
     }
 }
 
-pub(crate) fn of_job(error: &JobError) -> Problem {
+pub(crate) fn from_job_error(error: &JobError) -> Problem {
     match error {
-        JobError::Store(error) => of_store(error),
+        JobError::Store(error) => from_store_error(error),
         _ => Problem::new(
             StatusCode::PAYLOAD_TOO_LARGE,
             "body-too-long",

@@ -18,7 +18,7 @@ pub const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 
 /// The headers that are kept unless told otherwise: those that belong to the content. A handler that compresses
 /// needs its `content-encoding`, or the bytes make no sense.
-pub(crate) const KEPT: [HeaderName; 12] = [
+pub(crate) const DEFAULT_REPLAY_HEADERS: [HeaderName; 12] = [
     header::CACHE_CONTROL,
     header::CONTENT_DISPOSITION,
     header::CONTENT_ENCODING,
@@ -38,7 +38,7 @@ pub(crate) const CREDENTIALS: [HeaderName; 3] =
     [header::AUTHORIZATION, header::COOKIE, header::PROXY_AUTHORIZATION];
 
 /// What no replay may carry: credentials of one moment, and what belongs to one connection.
-pub(crate) const NEVER: [HeaderName; 14] = [
+pub(crate) const FORBIDDEN_REPLAY_HEADERS: [HeaderName; 14] = [
     header::SET_COOKIE,
     header::WWW_AUTHENTICATE,
     header::AUTHORIZATION,
@@ -69,8 +69,8 @@ struct Head<'a> {
 }
 
 /// The record of a response with this body, or of one whose body is not kept.
-pub(crate) fn write(parts: &response::Parts, kept: &[HeaderName], body: Option<&Bytes>) -> Bytes {
-    let headers = parts.headers.iter().filter(|(name, _)| kept.contains(name));
+pub(crate) fn write(parts: &response::Parts, allowed: &[HeaderName], body: Option<&Bytes>) -> Bytes {
+    let headers = parts.headers.iter().filter(|(name, _)| allowed.contains(name));
     let headers: Vec<_> = headers.map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
     let heads: usize = headers.iter().map(|(name, value)| name.len() + value.len() + 4).sum();
     let head = Head { status: parts.status.as_u16(), headers, whole: body.is_some() };
@@ -86,13 +86,13 @@ pub(crate) fn write(parts: &response::Parts, kept: &[HeaderName], body: Option<&
 /// The response of a record; an error, with its status if that is known, where it was not kept. So it is with a record
 /// that can't be read: its handler has run.
 pub(crate) fn read<B>(record: &Bytes) -> Result<Response<Body<B>>, Option<StatusCode>> {
-    let (mut response, is_whole) = read_any(record).ok_or(None)?;
+    let (mut response, is_complete) = decode(record).ok_or(None)?;
     response.headers_mut().insert(REPLAYED, HeaderValue::from_static("true"));
-    if is_whole { Ok(response) } else { Err(Some(response.status())) }
+    if is_complete { Ok(response) } else { Err(Some(response.status())) }
 }
 
 /// What is kept of the response, and whether that is all of it.
-pub(crate) fn read_any<B>(record: &Bytes) -> Option<(Response<Body<B>>, bool)> {
+pub(crate) fn decode<B>(record: &Bytes) -> Option<(Response<Body<B>>, bool)> {
     let (head, body) = split(record)?;
     let mut headers = HeaderMap::with_capacity(head.headers.len() + 1);
     for (name, value) in &head.headers {
@@ -128,18 +128,18 @@ mod tests {
 
     /// What is stored by one version is read by the next.
     #[test]
-    fn golden_record_of_a_response() {
+    fn record_format_is_stable() {
         let parts = parts(&[(header::LOCATION, b"/orders/7"), (header::SET_COOKIE, b"session=1")]);
-        let record = write(&parts, &KEPT, Some(&Bytes::from_static(b"made")));
+        let record = write(&parts, &DEFAULT_REPLAY_HEADERS, Some(&Bytes::from_static(b"made")));
         assert_eq!(&record[..], b"\x01\xc9\x01\x01\x08location\x09/orders/7\x01made");
         assert_eq!(&write(&parts, &[], None)[..], b"\x01\xc9\x01\x00\x00");
     }
 
     #[test]
-    fn values_of_a_header_keep_their_number_order_and_bytes() {
+    fn repeated_header_values_round_trip_in_order() {
         let headers =
             [(header::LINK, &b"<a>"[..]), (header::VARY, b"accept"), (header::LINK, b"<b>; x=\xff")];
-        let record = write(&parts(&headers), &KEPT, Some(&Bytes::new()));
+        let record = write(&parts(&headers), &DEFAULT_REPLAY_HEADERS, Some(&Bytes::new()));
         let response = read::<()>(&record).unwrap();
         let links: Vec<_> =
             response.headers().get_all(header::LINK).iter().map(HeaderValue::as_bytes).collect();
@@ -152,7 +152,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn garbage_is_a_response_that_was_not_kept_and_no_panic(record in proptest::collection::vec(0_u8.., 0..60)) {
+        fn arbitrary_record_does_not_panic(record in proptest::collection::vec(0_u8.., 0..60)) {
             let _ = read::<()>(&Bytes::from(record.clone()));
             let _ = read::<()>(&Bytes::from([&[FORMAT, 0xc9, 1], &record[..]].concat()));
         }

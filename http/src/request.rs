@@ -15,8 +15,8 @@ use http::{Request, Response, request};
 use tower_service::Service;
 
 use crate::accept::accept;
-use crate::attempt::{Call, Tried, attempt_apart};
-use crate::body::{self, Body, Read};
+use crate::attempt::{Call, AttemptResult, run_attempt};
+use crate::body::{self, Body, ReadResult};
 use crate::identify::identify;
 use crate::names;
 use crate::operation::Operation;
@@ -25,7 +25,7 @@ use crate::problem::{self, Problem};
 use crate::route::Route;
 
 /// Answers a request: by its handler, by the stored response, or with the reason why not.
-pub(crate) async fn answer<S, B, R>(
+pub(crate) async fn handle<S, B, R>(
     route: Arc<Route>,
     inner: S,
     request: Request<B>,
@@ -48,7 +48,7 @@ where
     let key = match identify(&route, &parts).await {
         Ok(key) => key,
         Err(no_key) => {
-            route.once.saw_no_key();
+            route.idempotent.saw_no_key();
             if observes || (no_key.is_missing() && route.config.missing == MissingKey::Pass) {
                 return Box::pin(pass(&route, inner, parts, Body::untouched(body))).await;
             }
@@ -64,12 +64,12 @@ where
     // 2. Read all of it, before anything is claimed: an upload that breaks off leaves nothing behind.
     let max = route.config.max_request;
     let (bytes, trailers) = match body::read(body, max, pending()).await {
-        Read::Whole { bytes, trailers } => (bytes, trailers),
-        Read::TooLong(body) if observes => return Box::pin(pass(&route, inner, parts, body)).await,
-        Read::TooLong(_) => return Ok(route.refuse(&problem::body_too_long(max))),
-        Read::Broken => return Ok(route.refuse(&problem::body_broken())),
+        ReadResult::Whole { bytes, trailers } => (bytes, trailers),
+        ReadResult::TooLong(body) if observes => return Box::pin(pass(&route, inner, parts, body)).await,
+        ReadResult::TooLong(_) => return Ok(route.refuse(&problem::body_too_long(max))),
+        ReadResult::Broken => return Ok(route.refuse(&problem::body_broken())),
     };
-    let fingerprint = route.config.fingerprint.of(&parts, &bytes);
+    let fingerprint = route.config.fingerprint.for_request(&parts, &bytes);
     match accepts {
         Some((acceptor, _)) if observes => acceptor.bypass(&mut parts),
         // 3. Store it, for a worker.
@@ -84,22 +84,22 @@ where
     }
     let mut call = Box::new(Call { inner, parts, body: Body::whole(bytes).with_trailers(trailers) });
     // 3. Or claim it, run the handler and store its response, or learn what became of it.
-    let (mut patience, mut conflicts) = (Patience::of(&route), 0);
+    let (mut waiter, mut conflicts) = (DuplicateWaiter::new(&route), 0);
     loop {
-        match attempt_apart(&route, &key, fingerprint, call).await {
-            Tried::Answered(answer) => return answer,
-            Tried::Refused(problem) => return Ok(route.refuse(&problem)),
-            Tried::InProgress(same, retry_after) => {
-                if !patience.wait(&route, &key, retry_after).await {
+        match run_attempt(&route, &key, fingerprint, call).await {
+            AttemptResult::Responded(result) => return result,
+            AttemptResult::Refused(problem) => return Ok(route.refuse(&problem)),
+            AttemptResult::InProgress(unused_call, retry_after) => {
+                if !waiter.wait(&route, &key, retry_after).await {
                     let wait = retry_after.clamp(Duration::from_secs(1), Duration::from_secs(2));
                     return Ok(route.refuse(&problem::in_progress(wait)));
                 }
-                call = same;
+                call = unused_call;
             }
-            Tried::Outrun(same) => {
+            AttemptResult::Outrun(unused_call) => {
                 conflicts += 1;
-                route.once.after_conflict(conflicts).await;
-                call = same;
+                route.idempotent.after_conflict(conflicts).await;
+                call = unused_call;
                 poll_fn(|context| call.inner.poll_ready(context)).await?;
             }
         }
@@ -132,23 +132,23 @@ where
     S: Service<Request<Body<B>>, Response = Response<R>>,
 {
     let sends = route.config.outbox.is_some();
-    if sends && let Err(error) = Box::pin(route.once.check_outbox()).await {
+    if sends && let Err(error) = Box::pin(route.idempotent.check_outbox()).await {
         tracing::error!(%error, "nothing can be sent; the request is refused");
-        return Ok(route.refuse(&problem::of_store(&error)));
+        return Ok(route.refuse(&problem::from_store_error(&error)));
     }
     route.count(if key.is_some() { "store_ignored" } else { "passed" });
-    let written = if sends || route.config.inboxes.is_some() {
-        let mut claim = route.once.unclaimed();
+    let writes = if sends || route.config.inboxes.is_some() {
+        let mut claim = route.idempotent.unclaimed();
         // So that each such run of one request sends the same ids.
         claim.key = key.cloned().unwrap_or(claim.key);
-        route.open(&claim, &mut request)
+        route.attach_writes(&claim, &mut request)
     } else {
         None
     };
     let (parts, body) = inner.call(request).await?.into_parts();
-    if let Some(written) = written.filter(|_| route.config.responses.keeps(&parts)) {
-        let committed = match written.end(Bytes::new()) {
-            Some(effect) => route.once.commit_alone(effect).await,
+    if let Some(writes) = writes.filter(|_| route.config.responses.keeps(&parts)) {
+        let committed = match writes.end(Bytes::new()) {
+            Some(effect) => route.idempotent.commit_alone(effect).await,
             None => Ok(false),
         };
         if !matches!(committed, Ok(true)) {
@@ -160,31 +160,31 @@ where
 }
 
 /// How long a request waits for its first copy.
-struct Patience<'a> {
+struct DuplicateWaiter<'a> {
     until: Option<Duration>,
-    place: Option<tokio::sync::SemaphorePermit<'a>>,
+    permit: Option<tokio::sync::SemaphorePermit<'a>>,
 }
 
-impl<'a> Patience<'a> {
-    fn of(route: &Route) -> Self {
+impl<'a> DuplicateWaiter<'a> {
+    fn new(route: &Route) -> Self {
         let until = match route.config.in_flight {
             InFlight::Refuse => None,
-            InFlight::Wait(most) => Some(route.config.clock.monotonic().saturating_add(most)),
+            InFlight::Wait(timeout) => Some(route.config.clock.monotonic().saturating_add(timeout)),
         };
-        Self { until, place: None }
+        Self { until, permit: None }
     }
 
     /// Waits until asking again makes sense; `false` when it is not to wait any longer.
     async fn wait(&mut self, route: &'a Route, key: &DedupKey, retry_after: Duration) -> bool {
         let Some(until) = self.until else { return false };
-        let left = until.saturating_sub(route.config.clock.monotonic());
-        if self.place.is_none() {
-            self.place = route.waiting.try_acquire().ok();
+        let remaining = until.saturating_sub(route.config.clock.monotonic());
+        if self.permit.is_none() {
+            self.permit = route.waiting.try_acquire().ok();
         }
-        if left.is_zero() || self.place.is_none() {
+        if remaining.is_zero() || self.permit.is_none() {
             return false;
         }
-        route.once.wait_for(key, left.min(retry_after.max(Duration::from_millis(50)))).await;
+        route.idempotent.wait_for(key, remaining.min(retry_after.max(Duration::from_millis(50)))).await;
         true
     }
 }
@@ -195,8 +195,8 @@ impl Route {
         problem.response(self.config.type_base.as_deref())
     }
 
-    pub(crate) fn count(&self, answer: &'static str) {
-        metrics::counter!(names::REQUESTS, "scope" => Arc::clone(&self.label), "answer" => answer)
+    pub(crate) fn count(&self, result: &'static str) {
+        metrics::counter!(names::REQUESTS, "scope" => Arc::clone(&self.label), "answer" => result)
             .increment(1);
     }
 }

@@ -12,6 +12,6 @@ pub(crate) fn read(headers: &HeaderMap, clock: &dyn Clock) -> Option<Duration> {
     if let Ok(seconds) = value.parse() {
         return Some(Duration::from_secs(seconds));
     }
-    let at = httpdate::parse_http_date(value).ok()?.duration_since(UNIX_EPOCH).ok()?;
-    Some(at.saturating_sub(Duration::from_micros(clock.wall().as_micros())))
+    let date = httpdate::parse_http_date(value).ok()?.duration_since(UNIX_EPOCH).ok()?;
+    Some(date.saturating_sub(Duration::from_micros(clock.wall().as_micros())))
 }

@@ -9,27 +9,27 @@ use tokio::sync::Semaphore;
 use crate::accept::Acceptor;
 use crate::config::{Config, ScopeRule};
 use crate::options::OnStoreError;
-use crate::replay::NEVER;
+use crate::replay::FORBIDDEN_REPLAY_HEADERS;
 
 /// The longest response that is kept, unless it is set or the store keeps less.
 const MAX_RESPONSE: usize = 256 * 1024;
 
 /// So many claims are on their way at once; further requests wait. A store that answers has a handful.
-const MOST_CLAIMS: usize = 1024;
+const MAX_CLAIMS_IN_FLIGHT: usize = 1024;
 
 /// A layer's settings, checked, and what its requests share.
 pub(crate) struct Route {
     pub(crate) config: Config,
     pub(crate) acceptor: Option<Arc<Acceptor>>,
-    pub(crate) once: Idempotent<Arc<dyn DedupStore>>,
+    pub(crate) idempotent: Idempotent<Arc<dyn DedupStore>>,
     /// The scope of all callers, where they have one. No scope behind the prefix is as short.
-    pub(crate) all: Scope,
+    pub(crate) shared_scope: Scope,
     /// The same, in the metrics.
     pub(crate) label: Arc<str>,
-    pub(crate) kept_headers: Arc<[HeaderName]>,
+    pub(crate) replay_headers: Arc<[HeaderName]>,
     pub(crate) max_response: usize,
     /// Places for claims that are on their way to the store.
-    pub(crate) asking: Semaphore,
+    pub(crate) claim_permits: Semaphore,
     pub(crate) running: Semaphore,
     pub(crate) waiting: Semaphore,
 }
@@ -39,8 +39,8 @@ impl Route {
         let prefix =
             Scope::new(&config.prefix).ok().filter(|_| Scope::with_prefix(&config.prefix, "x").is_ok());
         // Without such an end, `v1` with the scope `12` would be `v11` with the scope `2`.
-        let ends = config.prefix.find(':') == config.prefix.len().checked_sub(1);
-        let Some(prefix) = prefix.filter(|_| ends) else {
+        let ends_with_colon = config.prefix.find(':') == config.prefix.len().checked_sub(1);
+        let Some(prefix) = prefix.filter(|_| ends_with_colon) else {
             return Err(InvalidSetting::new(
                 "key_prefix",
                 "must have 1 to 32 bytes, no control character, and one colon, at its end",
@@ -63,10 +63,10 @@ impl Route {
         {
             return Err(InvalidSetting::new("methods", format!("can't have {safe}: it changes nothing")));
         }
-        if let Some(never) = config.kept_headers.iter().find(|name| NEVER.contains(name)) {
+        if let Some(forbidden) = config.replay_headers.iter().find(|name| FORBIDDEN_REPLAY_HEADERS.contains(name)) {
             return Err(InvalidSetting::new(
                 "replay_header",
-                format!("can't be `{never}`: it is for one response"),
+                format!("can't be `{forbidden}`: it is for one response"),
             ));
         }
         let store_max = config.store.capabilities().max_value;
@@ -90,14 +90,14 @@ impl Route {
         let settings = config.outbox.clone().into_iter().fold(settings, Settings::outbox);
         Ok(Self {
             acceptor: None,
-            once: Idempotent::without_handler(Arc::clone(&config.store), settings)?,
-            kept_headers: config.kept_headers.clone().into(),
+            idempotent: Idempotent::without_handler(Arc::clone(&config.store), settings)?,
+            replay_headers: config.replay_headers.clone().into(),
             max_response,
             label: prefix.to_string().into(),
-            asking: Semaphore::new(MOST_CLAIMS),
+            claim_permits: Semaphore::new(MAX_CLAIMS_IN_FLIGHT),
             running: Semaphore::new(config.max_running),
             waiting: Semaphore::new(config.max_waiting),
-            all: prefix,
+            shared_scope: prefix,
             config,
         })
     }

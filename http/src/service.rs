@@ -9,10 +9,10 @@ use einmal::Mode;
 use http::{Request, Response};
 use tower_service::Service;
 
-use crate::accept::Reached;
+use crate::accept::StoredRequestMarker;
 use crate::body::Body;
 use crate::future::ResponseFuture;
-use crate::request::answer;
+use crate::request::handle;
 use crate::route::Route;
 
 /// A service whose handlers run once for each key. Made by [`IdempotencyLayer`](crate::IdempotencyLayer).
@@ -55,12 +55,12 @@ where
         // A handler that writes in its inbox, sends or reports its progress does so in every mode.
         let is_plain = config.inboxes.is_none() && config.outbox.is_none() && self.route.acceptor.is_none();
         let is_off = config.mode.get() == Mode::Off && is_plain;
-        if Reached::by(&request) || is_off || !config.methods.contains(request.method()) {
-            return ResponseFuture::passed(self.inner.call(request.map(Body::untouched)));
+        if StoredRequestMarker::mark(&request) || is_off || !config.methods.contains(request.method()) {
+            return ResponseFuture::pass_through(self.inner.call(request.map(Body::untouched)));
         }
         // The one that is ready must be the one that is called.
         let next = self.inner.clone();
         let inner = std::mem::replace(&mut self.inner, next);
-        ResponseFuture::answered(Box::pin(answer(Arc::clone(&self.route), inner, request)))
+        ResponseFuture::handled(Box::pin(handle(Arc::clone(&self.route), inner, request)))
     }
 }

@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::time_limit::within;
+use crate::timeout::with_timeout;
 
 /// What runs now. Cloning gives another handle of the same.
 #[derive(Clone, Debug, Default)]
@@ -22,7 +22,7 @@ impl Tasks {
     }
 
     /// The same for what no drain refuses.
-    pub(crate) fn enter_anyway(&self) -> TaskTrackerToken {
+    pub(crate) fn enter_even_if_draining(&self) -> TaskTrackerToken {
         self.0.token()
     }
 
@@ -31,10 +31,10 @@ impl Tasks {
         self.1.cancelled().await;
     }
 
-    /// Lets nothing more in, waits for what runs, and says how much still does after `most`.
-    pub(crate) async fn drain(&self, clock: &dyn Clock, most: Duration) -> usize {
+    /// Lets nothing more in, waits for what runs, and says how much still does after `timeout`.
+    pub(crate) async fn drain(&self, clock: &dyn Clock, timeout: Duration) -> usize {
         self.0.close();
         self.1.cancel();
-        within(clock, most, self.0.wait()).await.map_or_else(|| self.0.len(), |()| 0)
+        with_timeout(clock, timeout, self.0.wait()).await.map_or_else(|| self.0.len(), |()| 0)
     }
 }

@@ -7,13 +7,13 @@ use einmal::operator::{Decided, Decision, Key};
 use einmal::store::State;
 use maud::{Markup, html};
 
-use super::{Question, done};
-use crate::pages::message::standing;
+use super::{Confirmation, done};
+use crate::pages::message::key_details;
 use crate::params::Params;
 use crate::problem::Problem;
-use crate::visit::{Answer, Visit};
+use crate::context::{PageResult, RequestContext};
 
-const FORCE_WITHIN: &str = "24h";
+const DEFAULT_FORCE_WINDOW: &str = "24h";
 /// The time of a force comes from the form.
 const ALL: [(Decision, &str); 4] = [
     (Decision::Release, "Release"),
@@ -26,16 +26,16 @@ const ALL: [(Decision, &str); 4] = [
 pub(crate) fn buttons(key: &Key) -> Markup {
     let has_ended = matches!(key.state, State::Completed | State::Failed);
     html! {
-        @for (decision, verb) in ALL {
+        @for (decision, label) in ALL {
             @if !(has_ended && matches!(decision, Decision::Release | Decision::Fail)) {
-                a.button id=(decision.name()) href=(link(key, decision)) { (verb) "…" }
+                a.button id=(decision.name()) href=(link(key, decision)) { (label) "…" }
             }
         }
     }
 }
 
 fn link(key: &Key, decision: Decision) -> String {
-    Params::of_key(&key.key).with("action", decision.name()).link("decide")
+    Params::for_key(&key.key).with("action", decision.name()).link("decide")
 }
 
 /// A key that was done while its question stood must not be forgotten by that question's answer.
@@ -47,53 +47,53 @@ fn absent() -> Problem {
     Problem::missing("Nothing is known of this message. Nothing was done.")
 }
 
-async fn read(visit: &Visit) -> Result<(Key, Decision, &'static str), Problem> {
-    let found = ALL.into_iter().find(|(decision, _)| Some(decision.name()) == visit.query.get("action"));
-    let (decision, verb) = found.ok_or_else(|| Problem::invalid("There is no such action."))?;
-    Ok((visit.operator().key(&visit.key()?).await?.ok_or_else(absent)?, decision, verb))
+async fn read(context: &RequestContext) -> Result<(Key, Decision, &'static str), Problem> {
+    let found = ALL.into_iter().find(|(decision, _)| Some(decision.name()) == context.query.get("action"));
+    let (decision, label) = found.ok_or_else(|| Problem::invalid("There is no such action."))?;
+    Ok((context.operator().key(&context.key()?).await?.ok_or_else(absent)?, decision, label))
 }
 
-fn question(visit: &Visit, key: &Key, decision: Decision, verb: &str) -> Answer {
-    let question = Question {
-        title: format!("{verb} this message"),
-        effect: html! { p.notice.warn { (decision.effect()) } (standing(key)) },
+fn confirmation(context: &RequestContext, key: &Key, decision: Decision, label: &str) -> PageResult {
+    let confirmation = Confirmation {
+        title: format!("{label} this message"),
+        effect: html! { p.notice.warn { (decision.effect()) } (key_details(key)) },
         fields: html! {
             @if let Decision::Force(_) = decision {
                 label {
                     span { "If it is delivered within " small { "such as 30m or 2days" } }
-                    input name="within" value=(visit.form.get("within").unwrap_or(FORCE_WITHIN)) required;
+                    input name="within" value=(context.form.get("within").unwrap_or(DEFAULT_FORCE_WINDOW)) required;
                 }
             }
         },
         target: link(key, decision),
         digest: digest(key),
-        cancel: Params::of_key(&key.key).link("message"),
-        is_harmful: decision != Decision::Release,
+        cancel: Params::for_key(&key.key).link("message"),
+        is_destructive: decision != Decision::Release,
     };
-    Ok(question.page(visit))
+    Ok(confirmation.page(context))
 }
 
-pub(crate) async fn ask(visit: Visit) -> Answer {
-    visit.actor()?;
-    let (key, decision, verb) = read(&visit).await?;
-    question(&visit, &key, decision, verb)
+pub(crate) async fn confirm(context: RequestContext) -> PageResult {
+    context.actor()?;
+    let (key, decision, label) = read(&context).await?;
+    confirmation(&context, &key, decision, label)
 }
 
-pub(crate) async fn act(visit: Visit) -> Answer {
-    let (actor, (key, mut decision, verb)) = (visit.actor()?, read(&visit).await?);
-    if visit.form.get("digest") != Some(&digest(&key)) {
-        return question(&visit, &key, decision, verb);
+pub(crate) async fn execute(context: RequestContext) -> PageResult {
+    let (actor, (key, mut decision, label)) = (context.actor()?, read(&context).await?);
+    if context.form.get("digest") != Some(&digest(&key)) {
+        return confirmation(&context, &key, decision, label);
     }
     if let Decision::Force(within) = &mut decision {
-        let given = humantime::parse_duration(visit.form.get("within").unwrap_or(FORCE_WITHIN)).ok();
+        let given = humantime::parse_duration(context.form.get("within").unwrap_or(DEFAULT_FORCE_WINDOW)).ok();
         let given = given.filter(|within| !within.is_zero());
         *within = given.ok_or_else(|| Problem::invalid("The time must be one such as 30m or 2days."))?;
     }
-    match visit.operator().decide(&key.key, decision, &actor).await? {
-        Decided::Done => Ok(done("message", Params::of_key(&key.key), decision.name())),
+    match context.operator().decide(&key.key, decision, &actor).await? {
+        Decided::Done => Ok(done("message", Params::for_key(&key.key), decision.name())),
         Decided::Absent => Err(absent()),
-        Decided::Refused(why) => {
-            Err(Problem::new(StatusCode::CONFLICT, "Refused", format!("Nothing was changed: {why}.")))
+        Decided::Refused(reason) => {
+            Err(Problem::new(StatusCode::CONFLICT, "Refused", format!("Nothing was changed: {reason}.")))
         }
     }
 }

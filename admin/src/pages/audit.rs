@@ -4,24 +4,24 @@ use einmal::Timestamp;
 use einmal::operator::AuditEntry;
 use maud::{Markup, html};
 
-use crate::parts::{message_link, table};
+use crate::components::{message_link, table};
 use crate::text::{date, long, short, when};
-use crate::visit::{Answer, Visit};
+use crate::context::{PageResult, RequestContext};
 
-const FIRST: usize = 200;
+const DEFAULT_LIMIT: usize = 200;
 /// All that the log keeps.
 const ALL: usize = 10_000;
 
-pub(crate) async fn show(visit: Visit) -> Answer {
-    let entries = visit.operator().audit(if visit.query.get("all").is_some() { ALL } else { FIRST }).await?;
+pub(crate) async fn show(context: RequestContext) -> PageResult {
+    let entries = context.operator().audit(if context.query.get("all").is_some() { ALL } else { DEFAULT_LIMIT }).await?;
     let body = html! {
         h1 { "Audit log" }
         section.card {
-            (list(&entries, visit.operator().now()))
-            @if entries.len() == FIRST { p.buttons { a.button href="audit?all=1" { "Show all" } } }
+            (list(&entries, context.operator().now()))
+            @if entries.len() == DEFAULT_LIMIT { p.buttons { a.button href="audit?all=1" { "Show all" } } }
         }
     };
-    Ok(visit.page("Audit log", "audit", &body))
+    Ok(context.page("Audit log", "audit", &body))
 }
 
 pub(crate) fn list(entries: &[AuditEntry], now: Timestamp) -> Markup {

@@ -8,14 +8,14 @@ use einmal::operator::Key;
 use einmal::store::{RecordQuery, State};
 use maud::{Markup, html};
 
-use crate::parts::{badge, cell, field, message_link, table};
+use crate::components::{badge, cell, field, message_link, table};
 use crate::problem::Problem;
 use crate::text::{number, short, when};
-use crate::visit::{Answer, Visit};
+use crate::context::{PageResult, RequestContext};
 
 const PAGE: usize = 100;
 /// For so long a large store is searched, before what was found is shown.
-const SEARCH_FOR: Duration = Duration::from_secs(2);
+const SEARCH_TIME: Duration = Duration::from_secs(2);
 
 /// With its name in a link, in words, and its tone.
 const STATES: [(State, &str, &str, &str); 6] = [
@@ -27,57 +27,57 @@ const STATES: [(State, &str, &str, &str); 6] = [
     (State::Completed, "completed", "completed", "good"),
 ];
 
-pub(crate) async fn show(visit: Visit) -> Answer {
-    let wanted = visit.query.get("state").unwrap_or("in_progress");
+pub(crate) async fn show(context: RequestContext) -> PageResult {
+    let wanted = context.query.get("state").unwrap_or("in_progress");
     let state = STATES.iter().find(|(_, name, ..)| *name == wanted);
     let (state, ..) = state.ok_or_else(|| Problem::invalid("There is no such state."))?;
-    let query = RecordQuery { scope: visit.scope()?, state: Some(*state), ..RecordQuery::default() };
-    let (keys, more) = gather(&visit, query, "keys").await?;
+    let query = RecordQuery { scope: context.scope()?, state: Some(*state), ..RecordQuery::default() };
+    let (keys, more) = search_keys(&context, query, "keys").await?;
     let body = html! {
         h1 { "Keys" }
         nav.pills aria-label="States" {
-            @for (_, name, words, _) in STATES {
-                a href=(visit.query.only(&["scope"]).with("state", name).link("keys"))
-                    aria-current=[(name == wanted).then_some("true")] { (words) }
+            @for (_, name, text, _) in STATES {
+                a href=(context.query.only(&["scope"]).with("state", name).link("keys"))
+                    aria-current=[(name == wanted).then_some("true")] { (text) }
             }
         }
         section.card {
             form.fields action="keys" {
                 input type="hidden" name="state" value=(wanted);
-                (field(&visit.query, "scope", "Scope", "all"))
+                (field(&context.query, "scope", "Scope", "all"))
                 p.buttons { button { "Apply" } }
             }
             (list(&keys, if more.is_some() { "None so far." } else { "No key is in this state." }))
             @if let Some(more) = more { (more) }
         }
     };
-    Ok(visit.page("Keys", "keys", &body))
+    Ok(context.page("Keys", "keys", &body))
 }
 
 /// A page of keys, and a link to what follows. A store may answer many empty pages before one that has any.
-pub(crate) async fn gather(
-    visit: &Visit,
+pub(crate) async fn search_keys(
+    context: &RequestContext,
     query: RecordQuery,
     page: &str,
 ) -> Result<(Vec<Key>, Option<Markup>), Problem> {
-    let after = visit.query.get("after").map(|after| BASE64.decode(after)).transpose();
+    let after = context.query.get("after").map(|after| BASE64.decode(after)).transpose();
     let mut after = after.map_err(|_| Problem::invalid("This link is damaged."))?.map(Into::into);
-    let (mut keys, end) = (Vec::new(), visit.operator().now().after(SEARCH_FOR));
+    let (mut keys, end) = (Vec::new(), context.operator().now().after(SEARCH_TIME));
     loop {
         let found =
-            visit.operator().keys(RecordQuery { after, limit: PAGE - keys.len(), ..query.clone() }).await?;
+            context.operator().keys(RecordQuery { after, limit: PAGE - keys.len(), ..query.clone() }).await?;
         keys.extend(found.keys);
         after = found.next;
-        if after.is_none() || keys.len() >= PAGE || visit.operator().now() >= end {
+        if after.is_none() || keys.len() >= PAGE || context.operator().now() >= end {
             break;
         }
     }
-    let link = after.map(|after| visit.query.clone().with("after", BASE64.encode(after)).link(page));
+    let link = after.map(|after| context.query.clone().with("after", BASE64.encode(after)).link(page));
     Ok((keys, link.map(|link| html! { p.buttons { a.button href=(link) { "Look further" } } })))
 }
 
 pub(crate) fn state(state: State) -> Markup {
-    html! { @for (_, _, words, tone) in STATES.iter().filter(|(known, ..)| *known == state) { (badge(tone, words)) } }
+    html! { @for (_, _, text, tone) in STATES.iter().filter(|(known, ..)| *known == state) { (badge(tone, text)) } }
 }
 
 pub(crate) fn list(keys: &[Key], if_empty: &str) -> Markup {

@@ -3,37 +3,37 @@
 use einmal::operator::Key;
 use maud::{Markup, html};
 
-use super::{audit, keys, letters};
+use super::{audit, keys, dead_letters};
 use crate::actions::decide;
-use crate::parts::{cell, facts};
+use crate::components::{cell, facts};
 use crate::text::{count, long, number, short, when_exactly};
-use crate::visit::{Answer, Visit};
+use crate::context::{PageResult, RequestContext};
 
-pub(crate) async fn show(visit: Visit) -> Answer {
-    let key = visit.key()?;
-    let (history, now) = (visit.operator().history(&key).await?, visit.operator().now());
+pub(crate) async fn show(context: RequestContext) -> PageResult {
+    let key = context.key()?;
+    let (history, now) = (context.operator().history(&key).await?, context.operator().now());
     let body = html! {
         h1 { "Message " span.id { (short(key.id().as_str())) } }
         section.card #key {
             .heading {
                 h2 { "How it stands" }
-                @if let (Some(key), true) = (&history.key, visit.may_act()) { p.buttons { (decide::buttons(key)) } }
+                @if let (Some(key), true) = (&history.key, context.can_operate()) { p.buttons { (decide::buttons(key)) } }
             }
             @match &history.key {
-                Some(key) => (standing(key)),
+                Some(key) => (key_details(key)),
                 None => p.empty {
                     "Nothing is known of it in the scope " (short(key.scope().as_str()))
                     ". It never came, was forgotten, or its retention has ended."
                 },
             }
         }
-        section.card { h2 { "Its dead letters" } (letters::list(&history.letters, now)) }
+        section.card { h2 { "Its dead letters" } (dead_letters::list(&history.letters, now)) }
         section.card { h2 { "What operators did with it alone" } (audit::list(&history.audit, now)) }
     };
-    Ok(visit.page("Message", "keys", &body))
+    Ok(context.page("Message", "keys", &body))
 }
 
-pub(crate) fn standing(key: &Key) -> Markup {
+pub(crate) fn key_details(key: &Key) -> Markup {
     let time = |at: Option<_>| at.map(|at| when_exactly(at, key.now));
     let if_any = |times: u32| (times > 0).then(|| cell(number(times)));
     facts([

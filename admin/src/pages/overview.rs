@@ -9,16 +9,16 @@ use maud::{Markup, html};
 
 use super::redrives;
 use crate::params::Params;
-use crate::parts::{badge, cell, table};
+use crate::components::{badge, cell, table};
 use crate::text::{count, date, long, number, seconds, short};
-use crate::visit::{Answer, Visit};
+use crate::context::{PageResult, RequestContext};
 
 /// Workers take two seconds to answer a first question. The page does not wait for that; its script does.
-const WORKERS_WITHIN: Duration = Duration::from_millis(250);
+const WORKER_REPORT_TIMEOUT: Duration = Duration::from_millis(250);
 
-pub(crate) async fn show(visit: Visit) -> Answer {
-    let operator = visit.operator();
-    let within = if visit.query.get("wait").is_some() { Duration::from_secs(10) } else { WORKERS_WITHIN };
+pub(crate) async fn show(context: RequestContext) -> PageResult {
+    let operator = context.operator();
+    let within = if context.query.get("wait").is_some() { Duration::from_secs(10) } else { WORKER_REPORT_TIMEOUT };
     let workers = tokio::time::timeout(within, operator.workers()).await.ok();
     // Redrives first: when one is shown as done, its letters are gone from the counts.
     let (redrives, overview) = (operator.redrives().await?, operator.overview().await?);
@@ -30,7 +30,7 @@ pub(crate) async fn show(visit: Visit) -> Answer {
         }
         #live {
             (figures(&overview, reports))
-            section.card #redrives hidden[redrives.is_empty()] { h2 { "Redrives" } (redrives::list(&visit, &redrives)) }
+            section.card #redrives hidden[redrives.is_empty()] { h2 { "Redrives" } (redrives::list(&context, &redrives)) }
             section.card #reasons { h2 { "Dead letters by reason" } (reasons(&overview)) }
             section.card #workers { h2 { "Workers" } (self::workers(workers.as_ref())) }
             section.card #queues { h2 { "Queues in the store" } (queues(&overview.queues)) }
@@ -42,7 +42,7 @@ pub(crate) async fn show(visit: Visit) -> Answer {
             }
         }
     };
-    Ok(visit.page("Overview", "overview", &body))
+    Ok(context.page("Overview", "overview", &body))
 }
 
 fn dead(queue: &Queue) -> u64 {
@@ -50,10 +50,10 @@ fn dead(queue: &Queue) -> u64 {
 }
 
 fn figures(overview: &Overview, reports: Option<&[Report]>) -> Markup {
-    let of_workers = |words: fn(&[Report]) -> String| reports.map_or_else(|| "…".to_owned(), words);
+    let from_reports = |text: fn(&[Report]) -> String| reports.map_or_else(|| "…".to_owned(), text);
     let queues = &overview.queues;
-    let throughput = of_workers(|all| rate(all.iter().map(|one| one.per_second).sum()));
-    let in_flight = of_workers(|all| number(all.iter().map(|one| one.in_flight).sum::<u64>()));
+    let throughput = from_reports(|all| rate(all.iter().map(|one| one.per_second).sum()));
+    let in_flight = from_reports(|all| number(all.iter().map(|one| one.in_flight).sum::<u64>()));
     let waiting = number(queues.iter().map(|queue| queue.waiting).sum::<u64>());
     let oldest = seconds(queues.iter().filter_map(|queue| queue.oldest_seconds).reduce(f64::max));
     let dead: u64 = queues.iter().map(dead).sum();
@@ -84,14 +84,14 @@ fn rate(per_second: f64) -> String {
 
 fn reasons(overview: &Overview) -> Markup {
     let mut sums = BTreeMap::<&str, u64>::new();
-    for (reason, letters) in overview.queues.iter().flat_map(|queue| &queue.dead_letters) {
-        *sums.entry(reason).or_default() += letters;
+    for (reason, dead_letters) in overview.queues.iter().flat_map(|queue| &queue.dead_letters) {
+        *sums.entry(reason).or_default() += dead_letters;
     }
-    let mut sums: Vec<_> = sums.into_iter().filter(|(_, letters)| *letters > 0).collect();
-    sums.sort_by_key(|(_, letters)| Reverse(*letters));
-    let rows = sums.into_iter().map(|(reason, letters)| {
-        let link = html! { a href=(Params::of("reason", reason).link("letters")) { (short(reason)) } };
-        [link, html! { span.quiet { (meaning(reason)) } }, cell(number(letters))]
+    let mut sums: Vec<_> = sums.into_iter().filter(|(_, dead_letters)| *dead_letters > 0).collect();
+    sums.sort_by_key(|(_, dead_letters)| Reverse(*dead_letters));
+    let rows = sums.into_iter().map(|(reason, dead_letters)| {
+        let link = html! { a href=(Params::new("reason", reason).link("letters")) { (short(reason)) } };
+        [link, html! { span.quiet { (meaning(reason)) } }, cell(number(dead_letters))]
     });
     table(
         ["Reason", "Meaning", "#Letters"],
@@ -134,7 +134,7 @@ fn workers(workers: Option<&Result<Vec<Report>, OperatorError>>) -> Markup {
                 @else if report.degraded { (badge("warn", "degraded")) }
                 @else { (badge("bad", "not ready")) }
                 small { "mode " (short(&report.mode)) }
-                @for trouble in &report.troubles { small { (short(trouble)) } }
+                @for issue in &report.troubles { small { (short(issue)) } }
             },
             cell(rate(report.per_second)),
             cell(number(report.in_flight)),

@@ -4,23 +4,23 @@ use einmal::operator::{Redrive, RedriveState};
 use maud::{Markup, html};
 
 use crate::params::Params;
-use crate::parts::badge;
+use crate::components::badge;
 use crate::text::{count, number, short, when};
-use crate::visit::Visit;
+use crate::context::RequestContext;
 
 /// So many that have ended are shown.
-const ENDED_MOST: usize = 3;
+const MAX_ENDED: usize = 3;
 
-pub(crate) fn list(visit: &Visit, redrives: &[Redrive]) -> Markup {
+pub(crate) fn list(context: &RequestContext, redrives: &[Redrive]) -> Markup {
     let (ended, open): (Vec<_>, Vec<_>) = redrives.iter().partition(|redrive| redrive.state.has_ended());
     html! {
-        @for redrive in open.into_iter().chain(ended.into_iter().take(ENDED_MOST)) {
-            (one(visit, redrive, visit.may_act()))
+        @for redrive in open.into_iter().chain(ended.into_iter().take(MAX_ENDED)) {
+            (summary(context, redrive, context.can_operate()))
         }
     }
 }
 
-pub(crate) fn one(visit: &Visit, redrive: &Redrive, offers_stop: bool) -> Markup {
+pub(crate) fn summary(context: &RequestContext, redrive: &Redrive, offers_stop: bool) -> Markup {
     let (tone, state, note) = match redrive.state {
         RedriveState::Waiting => {
             ("warn", "waiting", "It waits for a worker of its scope, or for an earlier redrive.")
@@ -48,20 +48,20 @@ pub(crate) fn one(visit: &Visit, redrive: &Redrive, offers_stop: bool) -> Markup
             .heading {
                 h3 { (count(total, "letter")) " of " (short(&redrive.queue)) " " (badge(tone, state)) }
                 @if offers_stop && can_stop {
-                    a.button href=(Params::of("redrive", &redrive.id).link("stop")) { "Stop…" }
+                    a.button href=(Params::new("redrive", &redrive.id).link("stop")) { "Stop…" }
                 }
             }
             progress max=(total) value=(ended) aria-label="Letters that have come to an end" {}
             dl.counts {
-                @for (name, words, letters) in all {
-                    div.quiet[letters == 0].bad[name == "failed" && letters > 0] {
-                        dt { (words) } dd data-count=(name) { (number(letters)) }
+                @for (name, text, dead_letters) in all {
+                    div.quiet[dead_letters == 0].bad[name == "failed" && dead_letters > 0] {
+                        dt { (text) } dd data-count=(name) { (number(dead_letters)) }
                     }
                 }
             }
             @if !note.is_empty() { p { (note) } }
             p.quiet {
-                span.id { (redrive.id) } " · " (when(redrive.at, visit.operator().now()))
+                span.id { (redrive.id) } " · " (when(redrive.at, context.operator().now()))
                 " by " (short(&redrive.actor.who))
                 @if !redrive.actor.why.is_empty() { ": " (short(&redrive.actor.why)) }
             }

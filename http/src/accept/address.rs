@@ -28,40 +28,40 @@ pub(super) const RESULT: &str = "/result";
 pub(super) struct Addresses {
     /// Without a slash at its end.
     base: String,
-    once: Idempotent<Arc<dyn DedupStore>>,
-    of_secret: DedupKey,
+    idempotent: Idempotent<Arc<dyn DedupStore>>,
+    secret_key: DedupKey,
     secret: OnceCell<Hmac<Sha256>>,
 }
 
 impl Addresses {
     pub(super) fn new(base: &str, config: &Config, queue: &str) -> Result<Self, InvalidSetting> {
         let base = base.trim();
-        let is_place = |uri: Uri| match uri.scheme_str() {
+        let is_valid_base = |uri: Uri| match uri.scheme_str() {
             Some(scheme) => ["http", "https"].contains(&scheme),
             None => base.starts_with('/') && !base.starts_with("//"),
         };
-        if !base.is_ascii() || base.contains(['?', '#', '{', '*', '@']) || !base.parse().is_ok_and(is_place) {
+        if !base.is_ascii() || base.contains(['?', '#', '{', '*', '@']) || !base.parse().is_ok_and(is_valid_base) {
             let problem = "must be a path as `/operations` or a URL as `https://api.example.com/operations`, without query or wildcard";
             return Err(InvalidSetting::new("operations", problem));
         }
-        let named = |problem: einmal::InvalidId| InvalidSetting::new("name", problem.to_string());
-        let of_secret = DedupKey::new(
-            Scope::new("einmal/addresses").map_err(named)?,
-            MessageId::new(queue).map_err(named)?,
+        let invalid_name = |problem: einmal::InvalidId| InvalidSetting::new("name", problem.to_string());
+        let secret_key = DedupKey::new(
+            Scope::new("einmal/addresses").map_err(invalid_name)?,
+            MessageId::new(queue).map_err(invalid_name)?,
         );
         let policy = Policy::builder()
             .lease(Duration::from_secs(3))
             .retention(Duration::from_secs(10 * 365 * 24 * 3600));
-        let settings = Settings::new(of_secret.scope().clone()).policy(policy.max_result(128).build()?);
-        let once = Idempotent::without_handler(
+        let settings = Settings::new(secret_key.scope().clone()).policy(policy.max_result(128).build()?);
+        let idempotent = Idempotent::without_handler(
             Arc::clone(&config.store),
             settings.clock(Arc::clone(&config.clock)),
         )?;
-        Ok(Self { base: base.trim_end_matches('/').to_owned(), once, of_secret, secret: OnceCell::new() })
+        Ok(Self { base: base.trim_end_matches('/').to_owned(), idempotent, secret_key, secret: OnceCell::new() })
     }
 
     /// The address of the status of `key`.
-    pub(super) async fn of(&self, key: &DedupKey) -> Result<String, Problem> {
+    pub(super) async fn status_address(&self, key: &DedupKey) -> Result<String, Problem> {
         let mac = self.mac(key).await?.finalize().into_bytes();
         let name: Vec<_> = mac.iter().take(MAC_LEN).chain(key.id().as_str().as_bytes()).copied().collect();
         Ok(format!("{}/{}", self.base, URL_SAFE_NO_PAD.encode(name)))
@@ -84,19 +84,19 @@ impl Addresses {
         let unavailable = || problem::unavailable("store-unavailable", "nothing can be remembered now");
         let make = || async { Ok::<_, Infallible>(*Token::random().as_bytes()) };
         loop {
-            match self.once.run(&self.of_secret, None, make).await {
+            match self.idempotent.run(&self.secret_key, None, make).await {
                 Ok(Answer::Ran(secret) | Answer::Replayed(secret)) => {
                     return Hmac::new_from_slice(&secret).map_err(|_| unavailable());
                 }
                 Ok(Answer::InProgress { .. }) => {
-                    self.once.wait_for(&self.of_secret, Duration::from_millis(50)).await
+                    self.idempotent.wait_for(&self.secret_key, Duration::from_millis(50)).await
                 }
                 Err(RunError::Store(error)) => {
-                    tracing::error!(key = %self.of_secret, %error, "the store failed; the request is refused");
-                    return Err(problem::of_store(&error));
+                    tracing::error!(key = %self.secret_key, %error, "the store failed; the request is refused");
+                    return Err(problem::from_store_error(&error));
                 }
                 other => {
-                    tracing::error!(key = %self.of_secret, answer = ?other, "the secret of the operations' addresses can't be had");
+                    tracing::error!(key = %self.secret_key, answer = ?other, "the secret of the operations' addresses can't be had");
                     return Err(unavailable());
                 }
             }

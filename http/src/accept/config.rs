@@ -17,8 +17,8 @@ use serde::de::DeserializeOwned;
 use tower_service::Service;
 
 use super::address::Addresses;
-use super::run::{Runner, recover};
-use super::stored::{self, Caller};
+use super::runner::{Runner, recover};
+use super::stored_request::{self, Caller};
 use super::{Accepting, Acceptor, Operations};
 use crate::replay::CREDENTIALS;
 use crate::route::Route;
@@ -81,7 +81,7 @@ impl Accept {
             base: operations.into(),
             respond: Respond::default(),
             retry_after: Duration::from_secs(1),
-            headers: stored::HEADERS.to_vec(),
+            headers: stored_request::HEADERS.to_vec(),
             caller: None,
             recover: None,
             on_unknown: OnUnknown::default(),
@@ -113,15 +113,15 @@ impl Accept {
         self
     }
 
-    /// Stores what `of` makes of the caller, as JSON, and puts it into the extensions of the request that the handler gets.
+    /// Stores what `extract` makes of the caller, as JSON, and puts it into the extensions of the request that the handler gets.
     /// No other extension reaches it. Keep secrets out of it, and keep its type able to read what was stored before.
     ///
     /// For what a middleware has put there: `.caller(|request| request.extensions.get::<User>().cloned())`.
-    pub fn caller<T>(mut self, of: impl Fn(&request::Parts) -> Option<T> + Send + Sync + 'static) -> Self
+    pub fn caller<T>(mut self, extract: impl Fn(&request::Parts) -> Option<T> + Send + Sync + 'static) -> Self
     where
         T: Serialize + DeserializeOwned + Clone + Send + Sync + 'static,
     {
-        self.caller = Some(Caller::new(of));
+        self.caller = Some(Caller::new(extract));
         self
     }
 

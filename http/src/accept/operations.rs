@@ -13,14 +13,14 @@ use tower_service::Service;
 
 use super::Acceptor;
 use super::address::RESULT;
-use super::door::refused;
+use super::admission::refused;
 use super::prefer::Prefer;
 use crate::body::Body;
 use crate::identify::scope;
 use crate::problem::Problem;
 use crate::route::Route;
 
-type Answer = Response<Body<Empty<Bytes>>>;
+type OperationResponse = Response<Body<Empty<Bytes>>>;
 
 /// Answers for the operations of an [`Accepting`](crate::Accepting). With axum: `router.nest_service("/operations", operations)`.
 ///
@@ -40,26 +40,26 @@ impl Operations {
         Self(route, acceptor)
     }
 
-    async fn answer(&self, request: request::Parts) -> Result<Answer, Problem> {
+    async fn respond(&self, request: request::Parts) -> Result<OperationResponse, Problem> {
         let (route, acceptor, arrived) = (&*self.0, &*self.1, self.0.config.clock.monotonic());
         let path = request.uri.path().trim_end_matches('/');
-        let (path, of_result) = path.strip_suffix(RESULT).map_or((path, false), |path| (path, true));
-        let cancels = request.method == Method::DELETE && !of_result;
+        let (path, is_result) = path.strip_suffix(RESULT).map_or((path, false), |path| (path, true));
+        let cancels = request.method == Method::DELETE && !is_result;
         if !cancels && ![Method::GET, Method::HEAD].contains(&request.method) {
-            return Ok(not_allowed(route, if of_result { "GET, HEAD" } else { "GET, HEAD, DELETE" }));
+            return Ok(not_allowed(route, if is_result { "GET, HEAD" } else { "GET, HEAD, DELETE" }));
         }
         let (scope, segment) = (scope(route, &request).await?, path.rsplit('/').next().unwrap_or_default());
         let key = acceptor.addresses.key(scope, segment).await?.ok_or_else(not_found)?;
         let (jobs, id, prefer) =
-            (acceptor.jobs.in_scope(key.scope().clone()), key.id().as_str(), Prefer::of(&request.headers));
-        if let Some(patience) = prefer.patience().filter(|_| !cancels) {
-            acceptor.wait(route, &key, arrived.saturating_add(patience)).await;
+            (acceptor.jobs.in_scope(key.scope().clone()), key.id().as_str(), Prefer::from_headers(&request.headers));
+        if let Some(max_wait) = prefer.max_wait().filter(|_| !cancels) {
+            acceptor.wait(route, &key, arrived.saturating_add(max_wait)).await;
         }
         let status = if cancels { jobs.cancel(id).await } else { jobs.status(id).await };
         let status = status.map_err(|error| refused(&key, &error))?.ok_or_else(not_found)?;
 
-        let address = acceptor.addresses.of(&key).await?;
-        let mut response = match of_result {
+        let address = acceptor.addresses.status_address(&key).await?;
+        let mut response = match is_result {
             true => acceptor.result(route, &address, &status),
             false => acceptor.status(
                 route,
@@ -82,7 +82,7 @@ fn not_found() -> Problem {
     Problem::new(StatusCode::NOT_FOUND, "operation-unknown", "The operation is not known", detail)
 }
 
-fn not_allowed(route: &Route, allowed: &'static str) -> Answer {
+fn not_allowed(route: &Route, allowed: &'static str) -> OperationResponse {
     let problem = Problem::new(
         StatusCode::METHOD_NOT_ALLOWED,
         "method-not-allowed",
@@ -101,9 +101,9 @@ impl fmt::Debug for Operations {
 }
 
 impl<B> Service<Request<B>> for Operations {
-    type Response = Answer;
+    type Response = OperationResponse;
     type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Answer, Infallible>>;
+    type Future = BoxFuture<'static, Result<OperationResponse, Infallible>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
@@ -112,8 +112,8 @@ impl<B> Service<Request<B>> for Operations {
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let (this, (request, _)) = (self.clone(), request.into_parts());
         Box::pin(async move {
-            let answer = this.answer(request).await;
-            Ok(answer.unwrap_or_else(|problem| problem.response(this.0.config.type_base.as_deref())))
+            let result = this.respond(request).await;
+            Ok(result.unwrap_or_else(|problem| problem.response(this.0.config.type_base.as_deref())))
         })
     }
 }

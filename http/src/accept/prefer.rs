@@ -16,7 +16,7 @@ pub(super) struct Prefer {
 }
 
 impl Prefer {
-    pub(super) fn of(headers: &HeaderMap) -> Self {
+    pub(super) fn from_headers(headers: &HeaderMap) -> Self {
         let lines: Vec<_> =
             headers.get_all("prefer").iter().map(|line| String::from_utf8_lossy(line.as_bytes())).collect();
         // The first of a name counts.
@@ -36,7 +36,7 @@ impl Prefer {
     }
 
     /// How long the client waits for the end, if it has said so.
-    pub(super) fn patience(self) -> Option<Duration> {
+    pub(super) fn max_wait(self) -> Option<Duration> {
         self.wait.or(self.is_async.then_some(0)).map(Duration::from_secs)
     }
 
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_spelling_is_read_and_what_makes_no_sense_is_passed_over() {
+    fn prefer_header_is_parsed_and_invalid_values_are_ignored() {
         let cases: [(&[&str], bool, Option<u64>); 14] = [
             (&[], false, None),
             (&["respond-async"], true, None),
@@ -92,7 +92,7 @@ mod tests {
         for (lines, is_async, wait) in cases {
             let headers =
                 lines.iter().map(|line| (HeaderName::from_static("prefer"), line.parse().unwrap())).collect();
-            assert_eq!(Prefer::of(&headers), Prefer { is_async, wait }, "{lines:?}");
+            assert_eq!(Prefer::from_headers(&headers), Prefer { is_async, wait }, "{lines:?}");
         }
     }
 }

@@ -24,12 +24,12 @@ impl Acceptor {
         struct Running {
             status: &'static str,
         }
-        self.open(StatusCode::ACCEPTED, address, Running { status: "running" })
+        self.running_response(StatusCode::ACCEPTED, address, Running { status: "running" })
     }
 
     /// Its final response; 202 while it has none.
     pub(super) fn result<R>(&self, route: &Route, address: &str, status: &Status) -> Response<Body<R>> {
-        let mut response = match end(status) {
+        let mut response = match final_response(status) {
             None => return self.accepted(address),
             Some(Ok((response, true))) => response,
             Some(Ok((mut response, false))) => {
@@ -45,17 +45,17 @@ impl Acceptor {
         response
     }
 
-    /// Always JSON. `while_open` is its code until the operation has ended; then that is 200.
+    /// Always JSON. `code_while_running` is its code until the operation has ended; then that is 200.
     pub(super) fn status<R>(
         &self,
         route: &Route,
         address: &str,
         status: &Status,
-        while_open: StatusCode,
+        code_while_running: StatusCode,
     ) -> Response<Body<R>> {
-        let members = match end::<()>(status) {
-            None => return self.open(while_open, address, running(status)),
-            Some(Ok((response, is_whole))) => answered(&response, is_whole),
+        let fields = match final_response::<()>(status) {
+            None => return self.running_response(code_while_running, address, running(status)),
+            Some(Ok((response, is_complete))) => finished_status(&response, is_complete),
             Some(Err(problem)) => {
                 let error = problem.json(route.config.type_base.as_deref());
                 match status {
@@ -67,11 +67,11 @@ impl Acceptor {
                 }
             }
         };
-        document(StatusCode::OK, address, members)
+        document(StatusCode::OK, address, fields)
     }
 
-    fn open<R>(&self, code: StatusCode, address: &str, members: impl Serialize) -> Response<Body<R>> {
-        let mut response = document(code, address, members);
+    fn running_response<R>(&self, code: StatusCode, address: &str, fields: impl Serialize) -> Response<Body<R>> {
+        let mut response = document(code, address, fields);
         let headers = response.headers_mut();
         headers.insert(RETRY_AFTER, problem::seconds(self.settings.retry_after));
         headers.insert(VARY, HeaderValue::from_static("prefer"));
@@ -86,14 +86,14 @@ impl Acceptor {
 }
 
 /// The stored response and whether it is whole, or why there is none.
-type End<R> = Result<(Response<Body<R>>, bool), Problem>;
+type FinalResponse<R> = Result<(Response<Body<R>>, bool), Problem>;
 
 /// `None` while it runs.
-fn end<R>(status: &Status) -> Option<End<R>> {
+fn final_response<R>(status: &Status) -> Option<FinalResponse<R>> {
     Some(Err(match status {
         Status::Done(outcome) => {
             return Some(
-                outcome.result.bytes().and_then(replay::read_any).ok_or_else(|| problem::not_kept(None)),
+                outcome.result.bytes().and_then(replay::decode).ok_or_else(|| problem::not_stored(None)),
             );
         }
         Status::Failed(_) => {
@@ -108,16 +108,16 @@ fn end<R>(status: &Status) -> Option<End<R>> {
 }
 
 fn running(status: &Status) -> Value {
-    let mut members = Map::from_iter([("status".to_owned(), "running".into())]);
+    let mut fields = Map::from_iter([("status".to_owned(), "running".into())]);
     if let Status::Open { progress, cancel_requested, .. } = status {
-        members
+        fields
             .extend(serde_json::from_slice(progress).ok().map(|progress| ("progress".to_owned(), progress)));
-        members.extend(cancel_requested.then(|| ("cancel_requested".to_owned(), true.into())));
+        fields.extend(cancel_requested.then(|| ("cancel_requested".to_owned(), true.into())));
     }
-    members.into()
+    fields.into()
 }
 
-fn answered(response: &Response<Body<()>>, is_whole: bool) -> Value {
+fn finished_status(response: &Response<Body<()>>, is_complete: bool) -> Value {
     let (code, mut headers) = (response.status(), Map::new());
     for name in response.headers().keys() {
         let values =
@@ -128,29 +128,29 @@ fn answered(response: &Response<Body<()>>, is_whole: bool) -> Value {
         .get(CONTENT_TYPE.as_str())
         .and_then(Value::as_str)
         .and_then(|kind| kind.parse::<mime::Mime>().ok());
-    let head = json!({ "status": code.as_u16(), "headers": headers, "body_kept": is_whole });
+    let head = json!({ "status": code.as_u16(), "headers": headers, "body_kept": is_complete });
     if code.as_u16() < 400 {
         return json!({ "status": "succeeded", "response": head });
     }
-    let own = response
+    let handler_problem = response
         .body()
         .ready()
         .filter(|_| kind.is_some_and(|kind| kind.essence_str() == "application/problem+json"));
-    let error = own.and_then(|body| einmal::json::read(body).ok()).filter(Value::is_object).unwrap_or_else(|| {
+    let error = handler_problem.and_then(|body| einmal::json::read(body).ok()).filter(Value::is_object).unwrap_or_else(|| {
         json!({ "title": code.canonical_reason().unwrap_or("The request failed"), "status": code.as_u16(), "detail": "the result has the response" })
     });
     json!({ "status": "failed", "response": head, "error": error })
 }
 
-fn document<R>(code: StatusCode, address: &str, members: impl Serialize) -> Response<Body<R>> {
+fn document<R>(code: StatusCode, address: &str, fields: impl Serialize) -> Response<Body<R>> {
     #[derive(Serialize)]
     struct Document<'a, M> {
         operation: &'a str,
         result: String,
         #[serde(flatten)]
-        members: M,
+        fields: M,
     }
-    let document = Document { operation: address, result: [address, RESULT].concat(), members };
+    let document = Document { operation: address, result: [address, RESULT].concat(), fields };
     // It is written into memory, and its keys are text.
     let mut json = serde_json::to_vec(&document).unwrap_or_default();
     json.push(b'\n');

@@ -19,7 +19,7 @@ pub(super) struct Addresses {
 
 impl Addresses {
     /// `None` unless it is a 202 with both, and both have the origin of `request`: they will be sent its credentials.
-    pub(super) fn of(response: &Response, request: &Url) -> Option<Self> {
+    pub(super) fn from_response(response: &Response, request: &Url) -> Option<Self> {
         if response.status() != StatusCode::ACCEPTED {
             return None;
         }
@@ -51,26 +51,26 @@ impl Accepted {
 
     /// A body that can't be read stays empty: the addresses are what counts.
     pub(super) async fn read(&mut self, body: Body) {
-        let body = small(body).await.unwrap_or_default();
+        let body = read_limited(body).await.unwrap_or_default();
         self.0.headers_mut().insert(CONTENT_LENGTH, body.len().into());
         *self.0.body_mut() = body;
     }
 
     pub(super) fn into_response(self, url: Url) -> Response {
-        coming_from(url, self.0)
+        with_url(url, self.0)
     }
 }
 
 /// `None` when it breaks off or is too long.
-pub(super) async fn small(body: Body) -> Option<Bytes> {
+pub(super) async fn read_limited(body: Body) -> Option<Bytes> {
     Some(Limited::new(body, MAX_BODY).collect().await.ok()?.to_bytes())
 }
 
 /// The response as if `url` had given it. reqwest shows a response's address in its `Debug` and in its errors.
-pub(super) fn coming_from(url: Url, mut response: http::Response<impl Into<Body>>) -> Response {
+pub(super) fn with_url(url: Url, mut response: http::Response<impl Into<Body>>) -> Response {
     // Only a builder can be told the address.
-    if let Ok(told) = http::Response::builder().url(url).body(()) {
-        response.extensions_mut().extend(told.into_parts().0.extensions);
+    if let Ok(carrier) = http::Response::builder().url(url).body(()) {
+        response.extensions_mut().extend(carrier.into_parts().0.extensions);
     }
     response.into()
 }

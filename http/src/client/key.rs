@@ -30,9 +30,9 @@ impl OperationKey {
             return Err(InvalidSetting::new("operation key", problem));
         }
         let is_bad = |byte: u8| !byte.is_ascii_graphic() || matches!(byte, b'"' | b'\\' | b',');
-        if let Some(at) = key.bytes().position(is_bad) {
+        if let Some(index) = key.bytes().position(is_bad) {
             let problem =
-                format!("must be visible ASCII without quotes, backslashes and commas; byte {at} is not");
+                format!("must be visible ASCII without quotes, backslashes and commas; byte {index} is not");
             return Err(InvalidSetting::new("operation key", problem));
         }
         Ok(Self(key))
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_random_key_is_a_uuid_that_no_other_is() {
+    fn random_keys_are_distinct_v4_uuids() {
         let keys: HashSet<_> = (0..1_000).map(|_| OperationKey::random()).collect();
         assert_eq!(keys.len(), 1_000);
         for key in keys {
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_what_every_server_reads_alike() {
+    fn only_keys_that_need_no_quoting_are_valid() {
         for good in ["a", "order-1041-invoice", &"k".repeat(255)] {
             let key = OperationKey::new(good).unwrap();
             assert_eq!(key.header().unwrap(), good);

@@ -12,9 +12,9 @@ use reqwest::{Request, Response};
 use reqwest_middleware::{Error, Middleware, Next, Result};
 
 use super::OperationKey;
-use super::answer::{is_lasting, is_passing, is_replayed};
-use super::follow::Follow;
-use super::poll::Poll;
+use super::retryable::{is_permanent, is_transient, is_replayed};
+use super::follow::Follower;
+use super::poll::PollTemplate;
 
 /// Gives each operation its key, and sends it again under that key until there is an answer.
 ///
@@ -82,12 +82,12 @@ impl Default for SameKey {
     /// 5 attempts, with up to 500 ms before the second, twice as much before each further one, and up to 30 s. A 202 is
     /// followed for an hour.
     fn default() -> Self {
-        const MOST: Duration = Duration::from_secs(30);
+        const MAX_WAIT: Duration = Duration::from_secs(30);
         Self {
             header: HeaderName::from_static("idempotency-key"),
             attempts: 5,
-            backoff: Backoff { initial: Duration::from_millis(500), factor: 2.0, max: MOST },
-            max_wait: MOST,
+            backoff: Backoff { initial: Duration::from_millis(500), factor: 2.0, max: MAX_WAIT },
+            max_wait: MAX_WAIT,
             follow_for: Duration::from_secs(3_600),
             clock: Arc::new(SystemClock),
         }
@@ -149,9 +149,9 @@ impl SameKey {
     async fn send(&self, request: Request, extensions: &mut Extensions, next: Next<'_>) -> Result<Response> {
         for attempt in 1.. {
             let Some(copy) = request.try_clone() else { break };
-            let answer = next.clone().run(copy, extensions).await;
-            let Some(wait) = self.wait(&answer, attempt) else { return answer };
-            match answer {
+            let result = next.clone().run(copy, extensions).await;
+            let Some(wait) = self.wait(&result, attempt) else { return result };
+            match result {
                 Ok(response) => {
                     tracing::debug!(status = %response.status(), attempt, ?wait, "sending it again")
                 }
@@ -164,18 +164,18 @@ impl SameKey {
     }
 
     /// How long to wait before the next attempt; `None` when this answer is the last.
-    fn wait(&self, answer: &Result<Response>, attempt: u32) -> Option<Duration> {
-        let asked = match answer {
+    fn wait(&self, result: &Result<Response>, attempt: u32) -> Option<Duration> {
+        let retry_after = match result {
             Ok(response) if is_replayed(response) => return None,
-            Ok(response) if is_passing(response.status()) => {
+            Ok(response) if is_transient(response.status()) => {
                 crate::retry_after::read(response.headers(), &*self.clock).unwrap_or_default()
             }
             // It may have been sent, or its answer be lost. What could not be built will not be built next time either.
-            Err(Error::Reqwest(error)) if !is_lasting(error) => Duration::ZERO,
+            Err(Error::Reqwest(error)) if !is_permanent(error) => Duration::ZERO,
             _ => return None,
         };
-        let wait = asked.max(self.backoff.delay(attempt));
-        (attempt < self.attempts && asked <= self.max_wait).then_some(wait)
+        let wait = retry_after.max(self.backoff.delay(attempt));
+        (attempt < self.attempts && retry_after <= self.max_wait).then_some(wait)
     }
 }
 
@@ -199,10 +199,10 @@ impl Middleware for SameKey {
         if self.follow_for.is_zero() {
             return self.send(request, extensions, next).await;
         }
-        let poll = Poll::after(&request, &self.header);
+        let poll = PollTemplate::from_request(&request, &self.header);
         let response = self.send(request, extensions, next.clone()).await?;
         let follow =
-            Follow { poll, limit: self.follow_for, backoff: self.backoff, clock: &*self.clock, next };
+            Follower { poll, limit: self.follow_for, backoff: self.backoff, clock: &*self.clock, next };
         Ok(follow.run(response, extensions).await)
     }
 }

@@ -3,7 +3,7 @@
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use subtle::ConstantTimeEq;
 
-use super::answer::Answer;
+use super::response::Answer;
 use super::providers::{DAY, Provider};
 use super::verify::{Refused, Verified, Webhook};
 
@@ -19,26 +19,26 @@ impl Provider {
     pub fn cloud_events<T: AsRef<str>>(
         tokens: impl IntoIterator<Item = T>,
     ) -> Result<Self, einmal::InvalidSetting> {
-        let provider = Self::of("cloudevents", tokens, |provider, webhook| {
-            let shown = webhook.header("authorization")?;
-            let (scheme, token) = shown.split_once(' ').ok_or(Refused::Header("authorization"))?;
+        let provider = Self::with_secrets("cloudevents", tokens, |provider, webhook| {
+            let presented = webhook.header("authorization")?;
+            let (scheme, token) = presented.split_once(' ').ok_or(Refused::Header("authorization"))?;
             let is_it = |secret: &Vec<u8>| bool::from(secret.ct_eq(token.trim().as_bytes()));
             match scheme.eq_ignore_ascii_case("bearer") && provider.keys.secrets.iter().any(is_it) {
                 true => verified(webhook),
                 false => Err(Refused::Signature),
             }
         })?;
-        Ok(provider.of_cloud_events())
+        Ok(provider.with_cloud_events_defaults())
     }
 
     /// The same from anybody who reaches the endpoint: for a network that lets nobody else in.
     #[must_use]
     pub fn cloud_events_from_anyone() -> Self {
-        Self::custom("cloudevents", verified).of_cloud_events()
+        Self::custom("cloudevents", verified).with_cloud_events_defaults()
     }
 
     /// With the limits of Pub/Sub, which is behind many senders.
-    fn of_cloud_events(mut self) -> Self {
+    fn with_cloud_events_defaults(mut self) -> Self {
         (self.cloud_events, self.repeats_for, self.max_body) = (true, 7 * DAY, 10 << 20);
         self
     }
@@ -54,7 +54,7 @@ fn verified(webhook: &Webhook<'_>) -> Result<Verified, Refused> {
     if !webhook.headers.get_all(header::CONTENT_TYPE).iter().any(begins) {
         return Ok(Verified::Event(None));
     }
-    let mut events = webhook.each("")?;
+    let mut events = webhook.split_events("")?;
     events.iter_mut().for_each(|event| event.content_type = Some("application/cloudevents+json"));
     Ok(Verified::Events(events))
 }

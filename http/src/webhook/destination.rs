@@ -5,7 +5,7 @@ mod endpoint;
 #[cfg(feature = "webhook-fetch")]
 mod fetcher;
 mod guard;
-mod lanes;
+mod limiter;
 mod request;
 mod transport;
 
@@ -25,8 +25,8 @@ pub use self::endpoint::{Endpoint, Endpoints, EndpointsError};
 #[cfg(feature = "webhook-fetch")]
 pub use self::fetcher::HttpsFetcher;
 pub use self::guard::{AddressGuard, RefusedUrl};
-use self::lanes::{Gone, Lanes, Place};
-use self::transport::{NoAnswer, Transport};
+use self::limiter::{Gone, Limiters, EndpointPermit};
+use self::transport::{SendError, Transport};
 use super::providers::DAY;
 
 /// The longest name of an endpoint, in bytes: names are remembered.
@@ -54,28 +54,28 @@ const MAX_NAME: usize = 255;
 ///
 /// `Retry-After` is obeyed for up to a day. No proxy is used, and a response's body is never looked at.
 pub struct WebhookDestination {
-    to: To,
+    to: Target,
     transport: Transport,
     policy: DeliveryPolicy,
     clock: Arc<dyn Clock>,
 }
 
-enum To {
+enum Target {
     One { endpoint: Endpoint, is_gone: AtomicBool },
-    Many { endpoints: Arc<dyn Endpoints>, lanes: Lanes },
+    Many { endpoints: Arc<dyn Endpoints>, limiters: Limiters },
 }
 
 /// Why an endpoint has not confirmed a message.
-struct Failure {
-    kind: Kind,
-    why: String,
+struct DeliveryFailure {
+    kind: FailureKind,
+    reason: String,
     retry_after: Option<Duration>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum FailureKind {
     /// The endpoint takes nothing now.
-    Away,
+    Unavailable,
     /// It does not take this message, or may not be called.
     Refused,
     /// It answers as for a wrong URL or a wrong secret.
@@ -83,16 +83,16 @@ enum Kind {
     /// It takes nothing any more.
     Gone,
     /// The message is no HTTP request.
-    Unfit,
+    InvalidMessage,
 }
 
-impl Failure {
-    /// `away` says what it means that the endpoint is.
-    fn undelivered(self, away: fn(String) -> Undelivered) -> Undelivered {
+impl DeliveryFailure {
+    /// `unavailable` says what it means that the endpoint is.
+    fn undelivered(self, unavailable: fn(String) -> Undelivered) -> Undelivered {
         let undelivered = match self.kind {
-            Kind::Away => away(self.why),
-            Kind::Refused | Kind::Misdirected => Undelivered::failed(self.why),
-            Kind::Gone | Kind::Unfit => Undelivered::rejected(self.why),
+            FailureKind::Unavailable => unavailable(self.reason),
+            FailureKind::Refused | FailureKind::Misdirected => Undelivered::failed(self.reason),
+            FailureKind::Gone | FailureKind::InvalidMessage => Undelivered::rejected(self.reason),
         };
         self.retry_after.into_iter().fold(undelivered, Undelivered::retry_after)
     }
@@ -110,7 +110,7 @@ impl WebhookDestination {
         stalled_after: None,
     };
 
-    async fn to_one(
+    async fn deliver_to_single(
         &self,
         (endpoint, is_gone): (&Endpoint, &AtomicBool),
         message: &Outgoing,
@@ -125,19 +125,19 @@ impl WebhookDestination {
         }
         let Err(mut failure) = self.post(endpoint, message, deadline).await else { return Ok(()) };
         // That is the operator's to mend, and so belongs into the health.
-        if failure.kind == Kind::Misdirected {
-            failure.kind = Kind::Away;
+        if failure.kind == FailureKind::Misdirected {
+            failure.kind = FailureKind::Unavailable;
         }
-        if failure.kind == Kind::Gone && !is_gone.swap(true, Ordering::Relaxed) {
+        if failure.kind == FailureKind::Gone && !is_gone.swap(true, Ordering::Relaxed) {
             tracing::error!(endpoint = %endpoint.url, "the endpoint has answered 410; it is not called again until a restart");
         }
         Err(failure.undelivered(Undelivered::down))
     }
 
     /// Nothing here is `down`: that would pause every customer's webhooks.
-    async fn to_named(
+    async fn deliver_to_named(
         &self,
-        (endpoints, lanes): (&dyn Endpoints, &Lanes),
+        (endpoints, limiters): (&dyn Endpoints, &Limiters),
         message: &Outgoing,
         deadline: Duration,
     ) -> Result<(), Undelivered> {
@@ -147,7 +147,7 @@ impl WebhookDestination {
                     "it names no endpoint: send it with `Message::address`, of 1 to 255 bytes",
                 )
             })?;
-        let place = lanes.enter(name).await?;
+        let permit = limiters.acquire(name).await?;
         let found = self.until(deadline, endpoints.find(name)).await;
         let endpoint = found
             .unwrap_or_else(|| Err("no answer in time".into()))
@@ -156,37 +156,37 @@ impl WebhookDestination {
                 Undelivered::postponed(chain.shortened())
             })?
             .ok_or_else(|| Undelivered::rejected("its endpoint does not exist, or not any more"))?;
-        if let Some(gone) = place.gone(&endpoint.url) {
-            if gone == Gone::Untold {
-                self.tell_gone(endpoints, name, &place, deadline).await;
+        if let Some(gone) = permit.gone(&endpoint.url) {
+            if gone == Gone::NotNotified {
+                self.notify_gone(endpoints, name, &permit, deadline).await;
             }
             return Err(Undelivered::rejected(format!("{} has answered 410 before", endpoint.url)));
         }
         let Err(failure) = self.post(&endpoint, message, deadline).await else {
-            place.answered();
+            permit.record_response();
             return Ok(());
         };
         match failure.kind {
-            Kind::Away => place.away(),
-            Kind::Refused | Kind::Misdirected => place.answered(),
-            Kind::Unfit => {}
-            Kind::Gone => {
-                if place.ends(&endpoint.url) {
-                    self.tell_gone(endpoints, name, &place, deadline).await;
+            FailureKind::Unavailable => permit.unavailable(),
+            FailureKind::Refused | FailureKind::Misdirected => permit.record_response(),
+            FailureKind::InvalidMessage => {}
+            FailureKind::Gone => {
+                if permit.mark_gone(&endpoint.url) {
+                    self.notify_gone(endpoints, name, &permit, deadline).await;
                 }
             }
         }
-        failure.retry_after.into_iter().for_each(|wait| place.pause(wait));
+        failure.retry_after.into_iter().for_each(|wait| permit.pause(wait));
         Err(failure.undelivered(Undelivered::postponed))
     }
 
-    async fn tell_gone(&self, endpoints: &dyn Endpoints, name: &str, place: &Place<'_>, deadline: Duration) {
+    async fn notify_gone(&self, endpoints: &dyn Endpoints, name: &str, permit: &EndpointPermit<'_>, deadline: Duration) {
         match self
             .until(deadline, endpoints.gone(name))
             .await
             .unwrap_or_else(|| Err("no answer in time".into()))
         {
-            Ok(()) => place.told(),
+            Ok(()) => permit.mark_notified(),
             Err(error) => {
                 let error = ErrorChain::new(&*error);
                 tracing::warn!(%error, "`Endpoints::gone` has failed; it is told again with the endpoint's next message");
@@ -194,41 +194,41 @@ impl WebhookDestination {
         }
     }
 
-    async fn post(&self, endpoint: &Endpoint, message: &Outgoing, deadline: Duration) -> Result<(), Failure> {
-        let (url, failure) = (&endpoint.url, |kind, why| Failure { kind, why, retry_after: None });
+    async fn post(&self, endpoint: &Endpoint, message: &Outgoing, deadline: Duration) -> Result<(), DeliveryFailure> {
+        let (url, failure) = (&endpoint.url, |kind, reason| DeliveryFailure { kind, reason, retry_after: None });
         let request =
-            request::signed(endpoint, message, self.clock.wall()).map_err(|why| failure(Kind::Unfit, why))?;
+            request::signed(endpoint, message, self.clock.wall()).map_err(|reason| failure(FailureKind::InvalidMessage, reason))?;
         let response = match self.until(deadline, self.transport.send(url, request)).await {
             Some(Ok(response)) => response,
-            Some(Err(NoAnswer::Refused(why))) => {
-                return Err(failure(Kind::Refused, format!("{url} is not called: {why}")));
+            Some(Err(SendError::Refused(reason))) => {
+                return Err(failure(FailureKind::Refused, format!("{url} is not called: {reason}")));
             }
-            Some(Err(NoAnswer::Unreachable(why))) => {
-                return Err(failure(Kind::Away, format!("{url} can't be reached: {why}")));
+            Some(Err(SendError::Unreachable(reason))) => {
+                return Err(failure(FailureKind::Unavailable, format!("{url} can't be reached: {reason}")));
             }
-            None => return Err(failure(Kind::Away, format!("{url} has not answered in time"))),
+            None => return Err(failure(FailureKind::Unavailable, format!("{url} has not answered in time"))),
         };
         let status = response.status;
         let (kind, advice) = match status {
             _ if status.is_success() => return Ok(()),
-            StatusCode::GONE => (Kind::Gone, ", which ends it"),
+            StatusCode::GONE => (FailureKind::Gone, ", which ends it"),
             StatusCode::TOO_MANY_REQUESTS
             | StatusCode::BAD_GATEWAY
             | StatusCode::SERVICE_UNAVAILABLE
-            | StatusCode::GATEWAY_TIMEOUT => (Kind::Away, ""),
+            | StatusCode::GATEWAY_TIMEOUT => (FailureKind::Unavailable, ""),
             _ if status.is_redirection() => {
-                (Kind::Misdirected, "; no redirect is followed: set the URL that it leads to")
+                (FailureKind::Misdirected, "; no redirect is followed: set the URL that it leads to")
             }
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => (Kind::Misdirected, "; is the secret right?"),
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => (FailureKind::Misdirected, "; is the secret right?"),
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
-                (Kind::Misdirected, "; is the URL right?")
+                (FailureKind::Misdirected, "; is the URL right?")
             }
-            _ => (Kind::Refused, ""),
+            _ => (FailureKind::Refused, ""),
         };
-        let asked = crate::retry_after::read(&response.headers, &*self.clock);
+        let requested = crate::retry_after::read(&response.headers, &*self.clock);
         let retry_after =
-            asked.filter(|wait| kind != Kind::Gone && !wait.is_zero()).map(|wait| wait.min(DAY));
-        Err(Failure { kind, why: format!("{url} has answered {}{advice}", status.as_u16()), retry_after })
+            requested.filter(|wait| kind != FailureKind::Gone && !wait.is_zero()).map(|wait| wait.min(DAY));
+        Err(DeliveryFailure { kind, reason: format!("{url} has answered {}{advice}", status.as_u16()), retry_after })
     }
 
     async fn until<T>(&self, deadline: Duration, future: impl Future<Output = T>) -> Option<T> {
@@ -256,8 +256,8 @@ impl Destination for WebhookDestination {
         let limit = self.policy.time_limit;
         let deadline = self.clock.monotonic() + limit - (limit / 5).min(Duration::from_secs(1));
         match &self.to {
-            To::One { endpoint, is_gone } => self.to_one((endpoint, is_gone), message, deadline).await,
-            To::Many { endpoints, lanes } => self.to_named((&**endpoints, lanes), message, deadline).await,
+            Target::One { endpoint, is_gone } => self.deliver_to_single((endpoint, is_gone), message, deadline).await,
+            Target::Many { endpoints, limiters } => self.deliver_to_named((&**endpoints, limiters), message, deadline).await,
         }
     }
 }
@@ -265,7 +265,7 @@ impl Destination for WebhookDestination {
 impl fmt::Debug for WebhookDestination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut debug = f.debug_struct("WebhookDestination");
-        if let To::One { endpoint, .. } = &self.to {
+        if let Target::One { endpoint, .. } = &self.to {
             debug.field("endpoint", endpoint);
         }
         debug.field("policy", &self.policy).finish_non_exhaustive()

@@ -39,7 +39,7 @@ impl fmt::Debug for Event {
 }
 
 impl Webhook<'_> {
-    /// The events of a JSON array: the body itself, or the member that the pointer `at` names (RFC 6901), as `/value`.
+    /// The events of a JSON array: the body itself, or the member that the pointer `pointer` names (RFC 6901), as `/value`.
     /// `id` finds the id of each, in a webhook whose body is this event alone.
     ///
     /// ```
@@ -57,25 +57,25 @@ impl Webhook<'_> {
     ///
     /// # Errors
     /// When there is no array, or one of more than 10,000 events.
-    pub fn events(&self, at: &str, id: impl Fn(&Webhook<'_>) -> Option<String>) -> Result<Verified, Refused> {
-        let mut events = self.each(at)?;
+    pub fn events(&self, pointer: &str, id: impl Fn(&Webhook<'_>) -> Option<String>) -> Result<Verified, Refused> {
+        let mut events = self.split_events(pointer)?;
         events.iter_mut().for_each(|event| event.id = id(&Webhook { body: &event.payload, ..*self }));
         Ok(Verified::Events(events))
     }
 
     /// The same without their ids.
-    pub(super) fn each(&self, at: &str) -> Result<Vec<Event>, Refused> {
+    pub(super) fn split_events(&self, pointer: &str) -> Result<Vec<Event>, Refused> {
         // As they are written: numbers keep their digits.
         let events =
-            array(self.body, at).filter(|events| events.len() <= MOST_EVENTS).ok_or(Refused::Events)?;
+            array(self.body, pointer).filter(|events| events.len() <= MAX_EVENTS).ok_or(Refused::Events)?;
         let event = |event: &RawValue| Event::new(None, self.body.slice_ref(event.get().as_bytes()));
         Ok(events.into_iter().map(event).collect())
     }
 }
 
 /// Says so where a provider of one's own has named one id for several events.
-pub(super) fn warn_of_one_id(provider: &str, verified: &Verified, body: &[u8]) {
-    if matches!(verified, Verified::Event(Some(id)) if is_of_one_among_several(id, body)) {
+pub(super) fn warn_if_batch_has_one_id(provider: &str, verified: &Verified, body: &[u8]) {
+    if matches!(verified, Verified::Event(Some(id)) if identifies_one_of_several_events(id, body)) {
         tracing::warn!(
             provider,
             "a webhook holds several events under the id of one: when that one comes again beside new ones, they are \
@@ -86,7 +86,7 @@ pub(super) fn warn_of_one_id(provider: &str, verified: &Verified, body: &[u8]) {
 
 /// Whether `id` is that of one among several events in `body`: it stands in some elements of a list and not in others,
 /// and nowhere beside the list.
-fn is_of_one_among_several(id: &str, body: &[u8]) -> bool {
+fn identifies_one_of_several_events(id: &str, body: &[u8]) -> bool {
     fn has(value: &Value, id: &str) -> bool {
         match value {
             Value::Array(elements) => elements.iter().any(|element| has(element, id)),
@@ -108,11 +108,11 @@ fn is_of_one_among_several(id: &str, body: &[u8]) -> bool {
 }
 
 /// Of one webhook.
-pub(super) const MOST_EVENTS: usize = 10_000;
+pub(super) const MAX_EVENTS: usize = 10_000;
 
-fn array<'a>(body: &'a [u8], at: &str) -> Option<Vec<&'a RawValue>> {
+fn array<'a>(body: &'a [u8], pointer: &str) -> Option<Vec<&'a RawValue>> {
     let mut value: &RawValue = einmal::json::read(body).ok()?;
-    for name in at.strip_prefix('/').unwrap_or(at).split('/').filter(|_| !at.is_empty()) {
+    for name in pointer.strip_prefix('/').unwrap_or(pointer).split('/').filter(|_| !pointer.is_empty()) {
         let mut members: HashMap<String, &RawValue> = serde_json::from_str(value.get()).ok()?;
         value = members.remove(&name.replace("~1", "/").replace("~0", "~"))?;
     }
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_id_for_several_events_is_noticed() {
+    fn batch_under_the_id_of_one_event_is_detected() {
         for (body, wanted) in [
             (r#"[{"id":"7"},{"id":"8"}]"#, true),
             (r#"{"of":"acme","events":[{"data":{"nr":7}},{"data":{"nr":8}}]}"#, true),
@@ -134,7 +134,7 @@ mod tests {
             (r#"{"lines":[{"order":7},{"order":7}]}"#, false),
             ("id=7", false),
         ] {
-            assert_eq!(is_of_one_among_several("7", body.as_bytes()), wanted, "{body}");
+            assert_eq!(identifies_one_of_several_events("7", body.as_bytes()), wanted, "{body}");
         }
     }
 }

@@ -13,20 +13,20 @@ use einmal::Clock;
 
 use super::providers::{DAY, HOUR};
 use super::verify::Refused;
-use crate::time_limit::within;
+use crate::timeout::with_timeout;
 
 const MAX_LEN: usize = 64 * 1024;
-const TIME_LIMIT: Duration = Duration::from_secs(4);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(4);
 /// Of documents, and of failures.
-const MOST: usize = 32;
+const MAX_ENTRIES: usize = 32;
 /// After this a document is fetched again: a key can be withdrawn.
-const FRESH: Duration = HOUR;
+const REFRESH_AFTER: Duration = HOUR;
 /// For so long it still serves while its host does not answer.
-const STALE: Duration = DAY;
+const MAX_STALE_AGE: Duration = DAY;
 /// After this it is fetched again for a key that it lacks.
-const LACKING: Duration = Duration::from_secs(60);
+const REFRESH_AFTER_MISSING_KEY: Duration = Duration::from_secs(60);
 /// After a failure, in which its address is not tried.
-const PAUSE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Why [`Fetch`] has no answer. Its words can go into a log.
 pub type FetchError = Box<dyn std::error::Error + Send + Sync>;
@@ -51,24 +51,24 @@ impl<F: Fetch + ?Sized> Fetch for Arc<F> {
 }
 
 /// Documents of one kind, by their addresses. Who names an address has checked it.
-pub(super) struct Published<T> {
+pub(super) struct KeyCache<T> {
     fetch: Box<dyn Fetch>,
     read: fn(&[u8]) -> Option<T>,
     /// The oldest first.
-    kept: Mutex<VecDeque<Kept<T>>>,
-    /// Held while one is fetched. Apart from `kept`, so that failures push no key out.
+    cached: Mutex<VecDeque<CacheEntry<T>>>,
+    /// Held while one is fetched. Apart from `cached`, so that failures push no key out.
     failed: tokio::sync::Mutex<VecDeque<(String, Duration)>>,
 }
 
-struct Kept<T> {
+struct CacheEntry<T> {
     url: String,
     since: Duration,
     document: Arc<T>,
 }
 
-impl<T: Send + Sync> Published<T> {
+impl<T: Send + Sync> KeyCache<T> {
     pub(super) fn new(fetch: impl Fetch, read: fn(&[u8]) -> Option<T>) -> Self {
-        Self { fetch: Box::new(fetch), read, kept: Mutex::default(), failed: tokio::sync::Mutex::default() }
+        Self { fetch: Box::new(fetch), read, cached: Mutex::default(), failed: tokio::sync::Mutex::default() }
     }
 
     /// The document at `url`. One that `has_key` denies is fetched again sooner, and returned all the same.
@@ -80,12 +80,12 @@ impl<T: Send + Sync> Published<T> {
     ) -> Result<Arc<T>, Refused> {
         let fresh = || {
             let (document, age) = self.find(url, clock)?;
-            (age < if has_key(&document) { FRESH } else { LACKING }).then_some(document)
+            (age < if has_key(&document) { REFRESH_AFTER } else { REFRESH_AFTER_MISSING_KEY }).then_some(document)
         };
         if let Some(document) = fresh() {
             return Ok(document);
         }
-        let stale = self.find(url, clock).filter(|(document, age)| *age < STALE && has_key(document));
+        let stale = self.find(url, clock).filter(|(document, age)| *age < MAX_STALE_AGE && has_key(document));
         let or_stale = stale.map(|(document, _)| document).ok_or(Refused::Unavailable);
         let mut failed = match self.failed.try_lock() {
             Ok(failed) => failed,
@@ -96,17 +96,17 @@ impl<T: Send + Sync> Published<T> {
         if let Some(document) = fresh() {
             return Ok(document);
         }
-        failed.retain(|(_, at)| clock.monotonic() < *at + PAUSE);
+        failed.retain(|(_, at)| clock.monotonic() < *at + RETRY_DELAY);
         if failed.iter().any(|(other, _)| other == url) {
             return or_stale;
         }
         let fetched = self.download(url, clock).await;
         match fetched.and_then(|bytes| (self.read)(&bytes).ok_or_else(|| "it holds no key".into())) {
             Ok(document) => {
-                let (document, mut kept) = (Arc::new(document), self.kept());
-                kept.retain(|kept| kept.url != url);
+                let (document, mut cached) = (Arc::new(document), self.cached());
+                cached.retain(|cached| cached.url != url);
                 let since = clock.monotonic();
-                push(&mut kept, Kept { url: url.to_owned(), since, document: Arc::clone(&document) });
+                push(&mut cached, CacheEntry { url: url.to_owned(), since, document: Arc::clone(&document) });
                 Ok(document)
             }
             Err(problem) => {
@@ -120,25 +120,25 @@ impl<T: Send + Sync> Published<T> {
 
     /// Without the cache, and without a word in the log.
     pub(super) async fn download(&self, url: &str, clock: &dyn Clock) -> Result<Bytes, FetchError> {
-        let bytes = within(clock, TIME_LIMIT, self.fetch.get(url, MAX_LEN)).await;
+        let bytes = with_timeout(clock, FETCH_TIMEOUT, self.fetch.get(url, MAX_LEN)).await;
         let bytes = bytes.ok_or("its host has not answered in time")??;
         if bytes.len() > MAX_LEN { Err("it is too long".into()) } else { Ok(bytes) }
     }
 
     /// With its age.
     fn find(&self, url: &str, clock: &dyn Clock) -> Option<(Arc<T>, Duration)> {
-        let kept = self.kept();
-        let kept = kept.iter().find(|kept| kept.url == url)?;
-        Some((Arc::clone(&kept.document), clock.monotonic().saturating_sub(kept.since)))
+        let cached = self.cached();
+        let cached = cached.iter().find(|cached| cached.url == url)?;
+        Some((Arc::clone(&cached.document), clock.monotonic().saturating_sub(cached.since)))
     }
 
-    fn kept(&self) -> MutexGuard<'_, VecDeque<Kept<T>>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cached(&self) -> MutexGuard<'_, VecDeque<CacheEntry<T>>> {
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 fn push<T>(bounded: &mut VecDeque<T>, new: T) {
-    if bounded.len() >= MOST {
+    if bounded.len() >= MAX_ENTRIES {
         bounded.pop_front();
     }
     bounded.push_back(new);

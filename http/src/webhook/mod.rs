@@ -1,6 +1,6 @@
 //! Webhooks: signature first, then claim, then handler. And, for a relay, the destination that sends them.
 
-mod answer;
+mod response;
 mod cloud_events;
 #[cfg(feature = "webhook-destination")]
 mod destination;
@@ -11,7 +11,7 @@ mod providers;
 mod receiver;
 mod verify;
 
-pub use answer::Answer;
+pub use response::Answer;
 #[cfg(feature = "webhook-fetch")]
 pub use destination::HttpsFetcher;
 #[cfg(feature = "webhook-destination")]

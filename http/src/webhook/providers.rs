@@ -10,9 +10,9 @@ mod discord;
 mod event_grid;
 mod hubspot;
 mod ids;
-mod json;
+mod legacy_json;
 mod meta;
-mod own;
+mod custom;
 #[cfg(feature = "webhook-keys")]
 mod paypal;
 mod pubsub;
@@ -28,7 +28,7 @@ mod zoom;
 #[cfg(feature = "webhook-destination")]
 pub(super) use standard::signing_keys;
 
-pub(super) use json::hides_member;
+pub(super) use legacy_json::hides_member;
 
 use std::fmt;
 use std::sync::Arc;
@@ -41,9 +41,9 @@ use einmal::{Clock, InvalidSetting};
 use http::{Method, StatusCode};
 
 use self::ids::hash;
-use super::answer::Answer;
+use super::response::Answer;
 use super::verify::{Keys, Refused, Verified, Webhook, base64, hex};
-use crate::time_limit::within;
+use crate::timeout::with_timeout;
 
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -53,14 +53,14 @@ const CHECK_LIMIT: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 enum Check {
-    AtOnce(Arc<AtOnce>),
-    Awaited(Arc<dyn Awaited>),
+    Immediate(Arc<Immediate>),
+    AsyncCheck(Arc<dyn AsyncCheck>),
 }
 
-type AtOnce = dyn Fn(&Provider, &Webhook<'_>) -> Result<Verified, Refused> + Send + Sync;
+type Immediate = dyn Fn(&Provider, &Webhook<'_>) -> Result<Verified, Refused> + Send + Sync;
 
 #[async_trait]
-trait Awaited: Send + Sync {
+trait AsyncCheck: Send + Sync {
     async fn check(
         &self,
         provider: &Provider,
@@ -118,11 +118,11 @@ impl Provider {
     /// # Errors
     /// When there is no secret, or an empty one.
     pub fn stripe<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
-        Self::of("stripe", secrets, |provider, webhook| {
-            let signature = Pairs::of(webhook, "stripe-signature", ',')?;
+        Self::with_secrets("stripe", secrets, |provider, webhook| {
+            let signature = Pairs::from_header(webhook, "stripe-signature", ',')?;
             let time = signature.one("t")?;
             webhook.signed_at(time, signature.header, provider.tolerance)?;
-            provider.fits(signature.all("v1").filter_map(hex), &[time.as_bytes(), b".", webhook.body])?;
+            provider.check_hmac(signature.all("v1").filter_map(hex), &[time.as_bytes(), b".", webhook.body])?;
             Ok(Verified::Event(webhook.id_at("/id")))
         })
     }
@@ -135,9 +135,9 @@ impl Provider {
     /// # Errors
     /// When there is no secret, or an empty one.
     pub fn github<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
-        let github = Self::of("github", secrets, |provider, webhook| {
+        let github = Self::with_secrets("github", secrets, |provider, webhook| {
             let signature = webhook.header("x-hub-signature-256")?;
-            provider.fits(signature.strip_prefix("sha256=").and_then(hex), &[webhook.body])?;
+            provider.check_hmac(signature.strip_prefix("sha256=").and_then(hex), &[webhook.body])?;
             // Two apps get one event under one id, with other contents.
             let hook = webhook.header("x-github-hook-id").unwrap_or_default();
             Ok(Verified::Event(webhook.header("x-github-delivery").ok().map(|id| format!("{hook}/{id}"))))
@@ -150,8 +150,8 @@ impl Provider {
     /// # Errors
     /// When there is no secret, or an empty one.
     pub fn shopify<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
-        let shopify = Self::of("shopify", secrets, |provider, webhook| {
-            provider.fits(base64(webhook.header("x-shopify-hmac-sha256")?), &[webhook.body])?;
+        let shopify = Self::with_secrets("shopify", secrets, |provider, webhook| {
+            provider.check_hmac(base64(webhook.header("x-shopify-hmac-sha256")?), &[webhook.body])?;
             Ok(Verified::Event(webhook.header("x-shopify-webhook-id").ok().map(str::to_owned)))
         })?;
         Ok(shopify.repeats_for(4 * HOUR))
@@ -164,11 +164,11 @@ impl Provider {
     /// # Errors
     /// When there is no secret, or an empty one.
     pub fn slack<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
-        let slack = Self::of("slack", secrets, |provider, webhook| {
+        let slack = Self::with_secrets("slack", secrets, |provider, webhook| {
             let time = webhook.header("x-slack-request-timestamp")?;
             webhook.signed_at(time, "x-slack-request-timestamp", provider.tolerance)?;
             let signature = webhook.header("x-slack-signature")?.strip_prefix("v0=").and_then(hex);
-            provider.fits(signature, &[b"v0:", time.as_bytes(), b":", webhook.body])?;
+            provider.check_hmac(signature, &[b"v0:", time.as_bytes(), b":", webhook.body])?;
             match (webhook.member("type").as_deref(), webhook.member("challenge")) {
                 (Some("url_verification"), Some(challenge)) => Ok(Verified::Challenge(challenge)),
                 _ => Ok(Verified::Event(webhook.id_at("/event_id"))),
@@ -187,9 +187,9 @@ impl Provider {
         url: impl Into<String>,
     ) -> Result<Self, InvalidSetting> {
         let url = trimmed(&url.into()).to_owned();
-        let square = Self::of("square", keys, move |provider, webhook| {
+        let square = Self::with_secrets("square", keys, move |provider, webhook| {
             let signature = base64(webhook.header("x-square-hmacsha256-signature")?);
-            provider.fits(signature, &[url.as_bytes(), webhook.body])?;
+            provider.check_hmac(signature, &[url.as_bytes(), webhook.body])?;
             Ok(Verified::Event(webhook.id_at("/event_id")))
         })?;
         Ok(square.repeats_for(DAY))
@@ -201,21 +201,21 @@ impl Provider {
     /// # Errors
     /// When there is no secret, or an empty one.
     pub fn paddle<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
-        let paddle = Self::of("paddle", secrets, |provider, webhook| {
-            let signature = Pairs::of(webhook, "paddle-signature", ';')?;
+        let paddle = Self::with_secrets("paddle", secrets, |provider, webhook| {
+            let signature = Pairs::from_header(webhook, "paddle-signature", ';')?;
             let time = signature.one("ts")?;
             webhook.signed_at(time, signature.header, provider.tolerance)?;
-            provider.fits(signature.all("h1").filter_map(hex), &[time.as_bytes(), b":", webhook.body])?;
+            provider.check_hmac(signature.all("h1").filter_map(hex), &[time.as_bytes(), b":", webhook.body])?;
             Ok(Verified::Event(webhook.id_at("/event_id")))
         })?;
         Ok(paddle.tolerance(Duration::from_secs(5)))
     }
 
-    fn checked_by(
+    fn with_check(
         name: impl Into<Arc<str>>,
         check: impl Fn(&Self, &Webhook<'_>) -> Result<Verified, Refused> + Send + Sync + 'static,
     ) -> Self {
-        Self::new(name, Check::AtOnce(Arc::new(check)))
+        Self::new(name, Check::Immediate(Arc::new(check)))
     }
 
     fn new(name: impl Into<Arc<str>>, check: Check) -> Self {
@@ -239,16 +239,16 @@ impl Provider {
         }
     }
 
-    pub(super) fn of<T: AsRef<str>>(
+    pub(super) fn with_secrets<T: AsRef<str>>(
         name: &str,
         secrets: impl IntoIterator<Item = T>,
         check: impl Fn(&Self, &Webhook<'_>) -> Result<Verified, Refused> + Send + Sync + 'static,
     ) -> Result<Self, InvalidSetting> {
-        let mut provider = Self::checked_by(name, check);
+        let mut provider = Self::with_check(name, check);
         for secret in secrets {
             // As it is, too: somebody may have chosen one with a space at its end.
-            let spellings = [unquoted(secret.as_ref()), trimmed(secret.as_ref()), secret.as_ref()];
-            provider.keys.secrets.extend(spellings.map(Vec::from));
+            let variants = [unquoted(secret.as_ref()), trimmed(secret.as_ref()), secret.as_ref()];
+            provider.keys.secrets.extend(variants.map(Vec::from));
         }
         provider.keys.secrets.dedup();
         provider.with_keys()
@@ -280,16 +280,16 @@ impl Provider {
     }
 
     /// Whether `signature` is the HMAC-SHA256 of `parts`, one after the other, under one of the secrets.
-    fn fits(&self, signatures: impl IntoIterator<Item = Vec<u8>>, parts: &[&[u8]]) -> Result<(), Refused> {
-        let mut signatures = signatures.into_iter().take(MOST_SIGNATURES);
-        let fits = signatures.any(|signature| self.keys.signed_sha256(parts, &signature));
-        if fits { Ok(()) } else { Err(Refused::Signature) }
+    fn check_hmac(&self, signatures: impl IntoIterator<Item = Vec<u8>>, parts: &[&[u8]]) -> Result<(), Refused> {
+        let mut signatures = signatures.into_iter().take(MAX_SIGNATURES);
+        let is_valid = signatures.any(|signature| self.keys.signed_sha256(parts, &signature));
+        if is_valid { Ok(()) } else { Err(Refused::Signature) }
     }
 
     async fn check_once(&self, webhook: &Webhook<'_>, clock: &dyn Clock) -> Result<Verified, Refused> {
         let mut verified = match &self.check {
-            Check::AtOnce(check) => check(self, webhook)?,
-            Check::Awaited(check) => within(clock, CHECK_LIMIT, check.check(self, webhook, clock))
+            Check::Immediate(check) => check(self, webhook)?,
+            Check::AsyncCheck(check) => with_timeout(clock, CHECK_LIMIT, check.check(self, webhook, clock))
                 .await
                 .ok_or(Refused::Unavailable)??,
         };
@@ -325,7 +325,7 @@ fn decoded<T: AsRef<str>, K>(
 
 /// So many signatures of one webhook are looked at: each costs a hash of the whole body, and anybody can send them. A
 /// sender that is changing its secrets has two.
-pub(super) const MOST_SIGNATURES: usize = 8;
+pub(super) const MAX_SIGNATURES: usize = 8;
 
 /// A header of the form `t=1,v1=ab,v1=cd`.
 struct Pairs<'a> {
@@ -335,7 +335,7 @@ struct Pairs<'a> {
 }
 
 impl<'a> Pairs<'a> {
-    fn of(webhook: &'a Webhook<'_>, header: &'static str, between: char) -> Result<Self, Refused> {
+    fn from_header(webhook: &'a Webhook<'_>, header: &'static str, between: char) -> Result<Self, Refused> {
         Ok(Self { header, text: webhook.header(header)?, between })
     }
 

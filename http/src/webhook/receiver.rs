@@ -26,14 +26,14 @@ use tokio::sync::Semaphore;
 use tower_service::Service;
 use tracing::Instrument;
 
-use self::accept::Door;
+use self::accept::Admission;
 pub use self::builder::WebhookReceiverBuilder;
-use super::answer::Answer;
+use super::response::Answer;
 use super::cloud_events;
 use super::events::Event;
 use super::providers::Provider;
 use super::verify::{Refused, Verified, Webhook};
-use crate::body::{self, Body, Read};
+use crate::body::{self, Body, ReadResult};
 use crate::problem::{self, Problem};
 use crate::tasks::Tasks;
 
@@ -71,18 +71,18 @@ struct Endpoint {
     max_body: usize,
     tasks: Tasks,
     running: Arc<Semaphore>,
-    way: Way,
-    letters: Option<Arc<dyn DeadLetters>>,
+    receiver_mode: ReceiverMode,
+    dead_letters: Option<Arc<dyn DeadLetters>>,
     mode: ModeSwitch,
 }
 
-enum Way {
-    Wait(Box<Once>),
-    Accept(Door),
+enum ReceiverMode {
+    Wait(Box<ProcessEvent>),
+    Accept(Admission),
 }
 
 /// An event, to the point where its sender can be told.
-type Once = dyn Fn(Delivery) -> BoxFuture<'static, Disposition> + Send + Sync;
+type ProcessEvent = dyn Fn(Delivery) -> BoxFuture<'static, Disposition> + Send + Sync;
 
 /// The id that the provider found, on its way to the settings that look for one.
 struct EventId(String);
@@ -96,8 +96,8 @@ impl fmt::Debug for WebhookReceiver {
 impl WebhookReceiver {
     /// For a shutdown: see [`IdempotencyLayer::drain`](crate::IdempotencyLayer::drain).
     #[must_use = "what still runs is cut off when the process ends"]
-    pub async fn drain(&self, most: Duration) -> usize {
-        self.0.tasks.drain(&*self.0.clock, most).await
+    pub async fn drain(&self, timeout: Duration) -> usize {
+        self.0.tasks.drain(&*self.0.clock, timeout).await
     }
 }
 
@@ -129,13 +129,13 @@ where
     let provider = &endpoint.provider;
     let (parts, body) = request.into_parts();
     if parts.method != Method::POST {
-        return without_post(&endpoint, &parts);
+        return handle_other_method(&endpoint, &parts);
     }
     // 1. Its bytes, as they were signed.
     let body = match body::read(body, endpoint.max_body, pending()).await {
-        Read::Whole { bytes, .. } => bytes,
-        Read::TooLong(_) => return Err(problem::body_too_long(endpoint.max_body)),
-        Read::Broken => return Err(problem::body_broken()),
+        ReadResult::Whole { bytes, .. } => bytes,
+        ReadResult::TooLong(_) => return Err(problem::body_too_long(endpoint.max_body)),
+        ReadResult::Broken => return Err(problem::body_broken()),
     };
     // 2. Does it come from who it says?
     let webhook =
@@ -146,23 +146,23 @@ where
         Ok(Verified::Challenge(text)) => return Ok(Answer::text(text).response()),
         Ok(Verified::Handshake(answer)) => return Ok(answer.response()),
         Err(Refused::Events) => {
-            let whole = delivery(Event::new(None, body), &endpoint.position, &kept(provider, &parts.headers));
-            return put_aside(&endpoint, whole).await.map(|()| provider.received.response());
+            let whole = delivery(Event::new(None, body), &endpoint.position, &forwarded_headers(provider, &parts.headers));
+            return dead_letter_whole_body(&endpoint, whole).await.map(|()| provider.received.response());
         }
         Err(refused) => return Err(refuse(&endpoint, refused)),
     };
     // 3. Have its events stored or handled, and 4. tell its sender.
-    let is_last_chance = !provider.comes_back && matches!(endpoint.way, Way::Accept(_));
-    let (headers, origin) = (kept(provider, &parts.headers), origin::from_path(parts.uri.path()));
-    let taken = take(Arc::clone(&endpoint), events, headers, origin, is_last_chance).await;
+    let is_last_chance = !provider.comes_back && matches!(endpoint.receiver_mode, ReceiverMode::Accept(_));
+    let (headers, origin) = (forwarded_headers(provider, &parts.headers), origin::from_path(parts.uri.path()));
+    let taken = process_events(Arc::clone(&endpoint), events, headers, origin, is_last_chance).await;
     if let (Err(problem), true) = (&taken, is_last_chance) {
         accept::lost(&endpoint, problem);
     }
-    Ok(done(provider, taken?))
+    Ok(success_response(provider, taken?))
 }
 
 /// On a task of its own, which a sender that leaves does not end.
-async fn take(
+async fn process_events(
     endpoint: Arc<Endpoint>,
     events: Vec<Event>,
     headers: Vec<Header>,
@@ -170,50 +170,50 @@ async fn take(
     is_last_chance: bool,
 ) -> Result<Option<Bytes>, Problem> {
     let entered = if is_last_chance {
-        endpoint.tasks.enter_anyway()
+        endpoint.tasks.enter_even_if_draining()
     } else {
         endpoint.tasks.enter().ok_or_else(problem::draining)?
     };
-    let Ok(room) = Arc::clone(&endpoint.running).try_acquire_owned() else {
+    let Ok(permit) = Arc::clone(&endpoint.running).try_acquire_owned() else {
         return Err(problem::unavailable("busy", "as many events are being worked on as this server takes"));
     };
     let work = async move {
-        let _until_the_end = (room, entered);
+        let _until_the_end = (permit, entered);
         let events = events
             .into_iter()
             .map(|event| delivery(event, &endpoint.position, &headers).with_origin(origin.clone()));
-        match &endpoint.way {
-            Way::Wait(once) => handle(once, events).await,
-            Way::Accept(door) => door.accept(&endpoint, events).await.map(|()| None),
+        match &endpoint.receiver_mode {
+            ReceiverMode::Wait(process) => handle(process, events).await,
+            ReceiverMode::Accept(admission) => admission.accept(&endpoint, events).await.map(|()| None),
         }
     };
     tokio::spawn(work.instrument(tracing::Span::current())).await.map_err(|_| problem::draining())?
 }
 
 /// Claims each event, runs the handler and stores the outcome. The result is that of the last.
-async fn handle(once: &Once, events: impl Iterator<Item = Delivery>) -> Result<Option<Bytes>, Problem> {
-    let (mut result, mut not_done) = (None, None);
+async fn handle(process: &ProcessEvent, events: impl Iterator<Item = Delivery>) -> Result<Option<Bytes>, Problem> {
+    let (mut result, mut first_problem) = (None, None);
     for event in events {
-        match told(once(event).await) {
+        match result_for_sender(process(event).await) {
             Ok(bytes) => result = bytes,
             // What can be done later must come again, whatever else can not.
-            Err(problem) if not_done.as_ref().is_none_or(Problem::is_final) => not_done = Some(problem),
+            Err(problem) if first_problem.as_ref().is_none_or(Problem::is_final) => first_problem = Some(problem),
             Err(_) => {}
         }
     }
-    not_done.map_or(Ok(result), Err)
+    first_problem.map_or(Ok(result), Err)
 }
 
 /// A handshake, or a mistake.
-fn without_post<B>(endpoint: &Endpoint, parts: &Parts) -> Result<Response<Body<B>>, Problem> {
+fn handle_other_method<B>(endpoint: &Endpoint, parts: &Parts) -> Result<Response<Body<B>>, Problem> {
     let provider = &endpoint.provider;
     if let Some((_, answer)) = provider.handshakes.iter().find(|(method, _)| *method == parts.method) {
         let (body, at) = (&Bytes::new(), endpoint.clock.wall());
         let answer = answer(&Webhook { uri: &parts.uri, headers: &parts.headers, body, at });
         return answer.map(|answer| answer.response()).map_err(|refused| refuse(endpoint, refused));
     }
-    let asks = provider.cloud_events && parts.method == Method::OPTIONS;
-    let agreed = cloud_events::handshake(&parts.headers, StatusCode::NO_CONTENT).filter(|_| asks);
+    let is_handshake = provider.cloud_events && parts.method == Method::OPTIONS;
+    let agreed = cloud_events::handshake(&parts.headers, StatusCode::NO_CONTENT).filter(|_| is_handshake);
     Ok(agreed.map(|answer| answer.response()).unwrap_or_else(|| {
         let detail = "webhooks are taken by POST";
         let problem =
@@ -247,22 +247,22 @@ fn with_json_of_form(delivery: Delivery) -> Delivery {
     }
 }
 
-fn kept(provider: &Provider, headers: &HeaderMap) -> Vec<Header> {
-    let kept = headers.iter().filter(|(name, value)| provider.keeps(name, value));
-    kept.map(|(name, value)| (name.as_str().into(), Some(Bytes::copy_from_slice(value.as_bytes())))).collect()
+fn forwarded_headers(provider: &Provider, headers: &HeaderMap) -> Vec<Header> {
+    let forwarded_headers = headers.iter().filter(|(name, value)| provider.may_forward(name, value));
+    forwarded_headers.map(|(name, value)| (name.as_str().into(), Some(Bytes::copy_from_slice(value.as_bytes())))).collect()
 }
 
 /// Makes one dead letter of a webhook whose events can't be told apart.
-async fn put_aside(endpoint: &Endpoint, whole: Delivery) -> Result<(), Problem> {
-    let letters = endpoint.letters.as_ref().filter(|_| endpoint.mode.get() == Mode::Enforce);
-    let letters = letters.ok_or_else(|| refuse(endpoint, Refused::Events))?;
+async fn dead_letter_whole_body(endpoint: &Endpoint, whole: Delivery) -> Result<(), Problem> {
+    let dead_letters = endpoint.dead_letters.as_ref().filter(|_| endpoint.mode.get() == Mode::Enforce);
+    let dead_letters = dead_letters.ok_or_else(|| refuse(endpoint, Refused::Events))?;
     let reason = DeadLetterReason::BadId(Refused::Events.to_string());
-    publish(endpoint, &**letters, DeadLetter::of_message(whole, reason, endpoint.clock.wall())).await
+    publish(endpoint, &**dead_letters, DeadLetter::of_message(whole, reason, endpoint.clock.wall())).await
 }
 
-async fn publish(endpoint: &Endpoint, letters: &dyn DeadLetters, letter: DeadLetter) -> Result<(), Problem> {
-    let (scope, reason) = (Arc::clone(endpoint.position.source()), letter.reason.clone());
-    letters.publish(letter).await.map_err(|error| stays(&Unsettled::DeadLetter(error)))?;
+async fn publish(endpoint: &Endpoint, dead_letters: &dyn DeadLetters, dead_letter: DeadLetter) -> Result<(), Problem> {
+    let (scope, reason) = (Arc::clone(endpoint.position.source()), dead_letter.reason.clone());
+    dead_letters.publish(dead_letter).await.map_err(|error| unsettled_problem(&Unsettled::DeadLetter(error)))?;
     tracing::warn!(endpoint = %endpoint.position, reason = reason.code(), problem = reason.detail(), "dead letter published");
     metrics::counter!(einmal::names::DEAD_LETTERED, "scope" => scope, "reason" => reason.code()).increment(1);
     Ok(())
@@ -283,7 +283,7 @@ fn refuse(endpoint: &Endpoint, refused: Refused) -> Problem {
 }
 
 /// What its sender is told of an event: the result when it need not come again.
-fn told(disposition: Disposition) -> Result<Option<Bytes>, Problem> {
+fn result_for_sender(disposition: Disposition) -> Result<Option<Bytes>, Problem> {
     match disposition {
         Disposition::Settle(Settled::Ran { result } | Settled::Passed { result }) => Ok(result),
         Disposition::Settle(Settled::Duplicate(outcome)) => Ok(outcome.result.bytes().cloned()),
@@ -293,7 +293,7 @@ fn told(disposition: Disposition) -> Result<Option<Bytes>, Problem> {
                 .after(retry_after))
         }
         Disposition::Later { retry_after, .. } => Err(in_progress(retry_after)),
-        Disposition::Unsettled(unsettled) => Err(stays(&unsettled)),
+        Disposition::Unsettled(unsettled) => Err(unsettled_problem(&unsettled)),
     }
 }
 
@@ -303,13 +303,13 @@ fn in_progress(retry_after: Duration) -> Problem {
 }
 
 /// Why an event stays with its sender.
-fn stays(unsettled: &Unsettled) -> Problem {
-    let never = match unsettled {
+fn unsettled_problem(unsettled: &Unsettled) -> Problem {
+    let unpublished_reason = match unsettled {
         Unsettled::DeadLetter(error) => error.without_destination(),
         _ => None,
     };
-    let (status, code, detail) = match never {
-        Some(DeadLetterReason::BadId(why)) => (StatusCode::BAD_REQUEST, "event-invalid", why.as_str()),
+    let (status, code, detail) = match unpublished_reason {
+        Some(DeadLetterReason::BadId(reason)) => (StatusCode::BAD_REQUEST, "event-invalid", reason.as_str()),
         Some(DeadLetterReason::Conflict) => {
             (StatusCode::UNPROCESSABLE_ENTITY, "event-conflict", "its id came before, with another content")
         }
@@ -324,9 +324,9 @@ fn stays(unsettled: &Unsettled) -> Problem {
     Problem::new(status, code, "The event can't be taken", detail)
 }
 
-fn done<B>(provider: &Provider, result: Option<Bytes>) -> Response<Body<B>> {
+fn success_response<B>(provider: &Provider, result: Option<Bytes>) -> Response<Body<B>> {
     match provider.reads.zip(result) {
-        Some((content_type, result)) => Answer::of(content_type, result).response(),
+        Some((content_type, result)) => Answer::with_body(content_type, result).response(),
         None => provider.received.response(),
     }
 }

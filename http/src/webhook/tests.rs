@@ -195,7 +195,7 @@ fn cases() -> Vec<Case> {
 }
 
 #[test]
-fn what_a_sender_has_signed_is_taken_by_its_id() {
+fn valid_signature_yields_the_event_id() {
     let all = cases();
     assert_eq!(all.len(), 10);
     for case in all {
@@ -204,7 +204,7 @@ fn what_a_sender_has_signed_is_taken_by_its_id() {
 }
 
 #[test]
-fn what_was_changed_on_its_way_is_refused() {
+fn tampered_body_or_signature_is_refused() {
     for body in ["", "{}", "Hello, World?"] {
         for mut case in cases() {
             case.body = body;
@@ -212,14 +212,14 @@ fn what_was_changed_on_its_way_is_refused() {
         }
     }
     for mut case in cases() {
-        let kept = case.signature().clone();
+        let original = case.signature().clone();
         // One character another: still base64 or hex, most often.
-        for at in (0..kept.len()).rev().take(40) {
-            let mut changed = kept.clone().into_bytes();
+        for at in (0..original.len()).rev().take(40) {
+            let mut changed = original.clone().into_bytes();
             changed[at] = if changed[at] == b'1' { b'2' } else { b'1' };
             *case.signature() = String::from_utf8(changed).unwrap();
             // The last digit of base64 can hold bits that mean nothing, and a `v0` of Stripe's is nobody's business.
-            let harmless = case.name == "stripe" && at > kept.len() - 12;
+            let harmless = case.name == "stripe" && at > original.len() - 12;
             assert_eq!(case.verify().is_ok(), harmless, "{} at {at}", case.name);
         }
         *case.signature() = String::new();
@@ -230,14 +230,14 @@ fn what_was_changed_on_its_way_is_refused() {
 }
 
 #[test]
-fn a_signature_is_good_for_its_tolerance_both_ways() {
+fn timestamp_tolerance_applies_to_past_and_future() {
     for mut case in cases().into_iter().filter(|case| case.at != 0) {
-        let (signed, most) = (case.at, if case.name == "paddle" { 5 } else { 300 });
+        let (signed, tolerance) = (case.at, if case.name == "paddle" { 5 } else { 300 });
         for (at, good) in [
-            (signed - most, true),
-            (signed + most, true),
-            (signed - most - 1, false),
-            (signed + most + 1, false),
+            (signed - tolerance, true),
+            (signed + tolerance, true),
+            (signed - tolerance - 1, false),
+            (signed + tolerance + 1, false),
         ] {
             case.at = at;
             assert_eq!(case.verify().is_ok(), good, "{} at {at}", case.name);
@@ -248,7 +248,7 @@ fn a_signature_is_good_for_its_tolerance_both_ways() {
 }
 
 #[test]
-fn while_secrets_change_one_of_them_has_to_fit() {
+fn any_configured_secret_is_accepted_during_rotation() {
     let mut case = cases().remove(0);
     let (old, new) = ("whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD", "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");
     case.provider = Provider::standard_webhooks([new, old]).unwrap();
@@ -264,14 +264,14 @@ fn while_secrets_change_one_of_them_has_to_fit() {
 
 /// What is signed is `id.time.body`: with a dot of its own an id would move what follows.
 #[test]
-fn an_id_with_a_dot_is_refused() {
+fn id_with_a_dot_is_refused() {
     let mut case = cases().remove(0);
     case.headers[0].1 = "msg.1649367553".to_owned();
     assert_eq!(case.verify(), Err(Refused::Header("webhook-id")));
 }
 
 #[test]
-fn secrets_that_fit_everything_or_nothing_are_refused() {
+fn empty_or_malformed_secrets_are_refused() {
     assert!(Provider::github([""]).is_err() && Provider::github::<&str>([]).is_err());
     for secret in ["whsec_", "whsec_no base64", "whpk_c2hvcnQ=", ""] {
         assert!(Provider::standard_webhooks([secret]).is_err(), "{secret:?}");
@@ -279,7 +279,7 @@ fn secrets_that_fit_everything_or_nothing_are_refused() {
 }
 
 #[test]
-fn a_body_is_an_id_by_explicit_choice_only() {
+fn or_body_as_id_uses_the_body_hash() {
     let mut case = cases().into_iter().find(|case| case.name == "slack").unwrap();
     case.provider = case.provider.clone().or_body_as_id();
     let Ok(Verified::Event(Some(id))) = case.verify() else { unreachable!() };
@@ -288,7 +288,7 @@ fn a_body_is_an_id_by_explicit_choice_only() {
 
 /// Signed here with the secret of a published case: the way in which Slack asks whether the endpoint is its user's.
 #[test]
-fn slacks_challenge_is_answered_when_it_is_signed() {
+fn slack_challenge_requires_a_valid_signature() {
     let mut case = cases().into_iter().find(|case| case.name == "slack").unwrap();
     case.body = r#"{"type":"url_verification","challenge":"3eZbrw1a"}"#;
     assert_eq!(case.verify(), Err(Refused::Signature));
@@ -301,7 +301,7 @@ fn slacks_challenge_is_answered_when_it_is_signed() {
 
 /// Of a body that is no form Twilio signs the hash, in the query.
 #[test]
-fn twilios_json_is_signed_by_its_hash() {
+fn twilio_json_body_is_verified_by_its_hash() {
     let mut case = cases().into_iter().find(|case| case.name == "twilio").unwrap();
     case.body = r#"{"a":1}"#;
     let query = format!("bodySHA256={}", digits(&Sha256::digest(case.body)));
@@ -319,7 +319,7 @@ fn digits(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn each_preset_says_whether_its_sender_comes_back_and_needs_the_handlers_answer() {
+fn presets_have_the_expected_retry_behaviour_and_limits() {
     let (url, key) = ("https://a.example/hook", "58".to_owned() + &"66".repeat(31));
     for (provider, comes_back, reads, hours, mib) in [
         (Provider::stripe(["a"]), true, false, 72, 1),
@@ -340,8 +340,8 @@ fn each_preset_says_whether_its_sender_comes_back_and_needs_the_handlers_answer(
         (Provider::event_grid(["a"]), true, false, 24, 2),
         (Provider::pubsub_with_token(["a"]), true, false, 7 * 24, 16),
     ] {
-        let it = provider.unwrap();
-        let said = (it.comes_back, it.reads.is_some(), it.repeats_for.as_secs() / 3600, it.max_body >> 20);
-        assert_eq!(said, (comes_back, reads, hours, mib), "{it:?}");
+        let provider = provider.unwrap();
+        let actual = (provider.comes_back, provider.reads.is_some(), provider.repeats_for.as_secs() / 3600, provider.max_body >> 20);
+        assert_eq!(actual, (comes_back, reads, hours, mib), "{provider:?}");
     }
 }

@@ -14,7 +14,7 @@ use sha1::Sha1;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
-use super::answer::Answer;
+use super::response::Answer;
 use super::events::Event;
 use super::providers::hides_member;
 
@@ -113,12 +113,12 @@ impl Webhook<'_> {
         mac::<Hmac<Sha256>>(secret, parts).map(|mac| mac.finalize().into_bytes().to_vec()).unwrap_or_default()
     }
 
-    /// Whether `shown` is `secret`. It takes as long for one that is nearly right as for any other. An empty secret fits
+    /// Whether `presented` is `secret`. It takes as long for one that is nearly right as for any other. An empty secret fits
     /// nothing.
     #[must_use]
-    pub fn is_equal(secret: &[u8], shown: &[u8]) -> bool {
+    pub fn is_equal(secret: &[u8], presented: &[u8]) -> bool {
         // Hashed, so that another length does not end it early.
-        !secret.is_empty() && Sha256::digest(secret)[..].ct_eq(&Sha256::digest(shown)[..]).into()
+        !secret.is_empty() && Sha256::digest(secret)[..].ct_eq(&Sha256::digest(presented)[..]).into()
     }
 
     /// The one value of a parameter of the query, decoded. `None` when it is missing, or there twice.

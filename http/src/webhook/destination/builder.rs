@@ -7,24 +7,24 @@ use std::sync::atomic::AtomicBool;
 use einmal::relay::DeliveryPolicy;
 use einmal::{Clock, InvalidSetting, SystemClock, Tls};
 
-use super::lanes::Lanes;
+use super::limiter::Limiters;
 use super::transport::{self, Transport};
-use super::{AddressGuard, Endpoint, Endpoints, To, WebhookDestination};
+use super::{AddressGuard, Endpoint, Endpoints, Target, WebhookDestination};
 
 impl WebhookDestination {
     /// Every message goes to one endpoint of your own choice. Its address may be private.
     pub fn to(endpoint: Endpoint) -> WebhookDestinationBuilder {
-        WebhookDestinationBuilder::new(Whom::One(Box::new(endpoint)))
+        WebhookDestinationBuilder::new(TargetConfig::One(Box::new(endpoint)))
     }
 
     /// Each message goes to the endpoint that its [address](einmal::outbox::Message::address) names. For URLs that others
     /// type: only what the [`AddressGuard`] allows is connected to, and one endpoint that is dead or slow holds up no other.
     pub fn to_endpoints(endpoints: impl Endpoints) -> WebhookDestinationBuilder {
-        WebhookDestinationBuilder::new(Whom::Many(Arc::new(endpoints)))
+        WebhookDestinationBuilder::new(TargetConfig::Many(Arc::new(endpoints)))
     }
 }
 
-enum Whom {
+enum TargetConfig {
     One(Box<Endpoint>),
     Many(Arc<dyn Endpoints>),
 }
@@ -32,7 +32,7 @@ enum Whom {
 /// Settings of a [`WebhookDestination`].
 #[must_use]
 pub struct WebhookDestinationBuilder {
-    whom: Whom,
+    target: TargetConfig,
     policy: DeliveryPolicy,
     guard: Option<AddressGuard>,
     per_endpoint: Option<usize>,
@@ -41,9 +41,9 @@ pub struct WebhookDestinationBuilder {
 }
 
 impl WebhookDestinationBuilder {
-    fn new(whom: Whom) -> Self {
+    fn new(target: TargetConfig) -> Self {
         let (policy, clock) = (WebhookDestination::POLICY, Arc::new(SystemClock));
-        Self { whom, policy, guard: None, per_endpoint: None, tls: Tls::default(), clock }
+        Self { target, policy, guard: None, per_endpoint: None, tls: Tls::default(), clock }
     }
 
     /// Times and limits, by default [`WebhookDestination::POLICY`]. An endpoint has a little less than the time limit: by
@@ -82,24 +82,24 @@ impl WebhookDestinationBuilder {
     /// # Errors
     /// Names the first setting that is out of its bounds, or of no use.
     pub fn build(self) -> Result<WebhookDestination, InvalidSetting> {
-        let Self { whom, policy, guard, per_endpoint, tls, clock } = self;
+        let Self { target, policy, guard, per_endpoint, tls, clock } = self;
         policy.check()?;
-        let (to, guard, is_plain) = match whom {
-            Whom::One(_) if per_endpoint.is_some() => {
+        let (to, guard, is_plain) = match target {
+            TargetConfig::One(_) if per_endpoint.is_some() => {
                 let problem = "is of no use with one URL: set the policy's `at_once`";
                 return Err(InvalidSetting::new("per_endpoint", problem));
             }
-            Whom::One(endpoint) => {
+            TargetConfig::One(endpoint) => {
                 let (guard, is_plain) = (guard.unwrap_or_else(AddressGuard::open), !endpoint.url.is_https);
-                guard.check_written(&endpoint.url)?;
-                (To::One { endpoint: *endpoint, is_gone: AtomicBool::new(false) }, guard, is_plain)
+                guard.check_without_dns(&endpoint.url)?;
+                (Target::One { endpoint: *endpoint, is_gone: AtomicBool::new(false) }, guard, is_plain)
             }
-            Whom::Many(endpoints) => {
-                let places = per_endpoint.unwrap_or(policy.at_once.div_ceil(8));
+            TargetConfig::Many(endpoints) => {
+                let permits = per_endpoint.unwrap_or(policy.at_once.div_ceil(8));
                 InvalidSetting::unless_within("at_once", &policy.at_once, 2..=10_000)?;
-                InvalidSetting::unless_within("per_endpoint", &places, 1..=policy.at_once - 1)?;
-                let lanes = Lanes::new(places, &policy, Arc::clone(&clock));
-                (To::Many { endpoints, lanes }, guard.unwrap_or_default(), false)
+                InvalidSetting::unless_within("per_endpoint", &permits, 1..=policy.at_once - 1)?;
+                let limiters = Limiters::new(permits, &policy, Arc::clone(&clock));
+                (Target::Many { endpoints, limiters }, guard.unwrap_or_default(), false)
             }
         };
         tls.check(is_plain.then_some("the URL begins with `http://`"))?;

@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 use url::Host;
 
 use super::RefusedUrl;
-use crate::webhook::providers::{MOST_SIGNATURES, signing_keys};
+use crate::webhook::providers::{MAX_SIGNATURES, signing_keys};
 
 const MAX_URL: usize = 8 * 1024;
 
@@ -39,11 +39,11 @@ impl Endpoint {
     ) -> Result<Self, InvalidSetting> {
         let (url, mut keys) = (Url::parse(url.as_ref())?, Vec::new());
         for secret in secrets {
-            let read = signing_keys(pasted(secret.as_ref()));
+            let read = signing_keys(clean_pasted(secret.as_ref()));
             keys.extend(read.map_err(|problem| InvalidSetting::new("secrets", problem))?);
         }
-        if !(1..=MOST_SIGNATURES).contains(&keys.len()) {
-            let problem = format!("must be 1 to {MOST_SIGNATURES}, not {}", keys.len());
+        if !(1..=MAX_SIGNATURES).contains(&keys.len()) {
+            let problem = format!("must be 1 to {MAX_SIGNATURES}, not {}", keys.len());
             return Err(InvalidSetting::new("secrets", problem));
         }
         Ok(Self { url, keys })
@@ -88,7 +88,7 @@ impl<E: Endpoints + ?Sized> Endpoints for Arc<E> {
     }
 }
 
-fn pasted(text: &str) -> &str {
+fn clean_pasted(text: &str) -> &str {
     trimmed(unquoted(text))
 }
 
@@ -113,7 +113,7 @@ impl Url {
         const SCHEME: RefusedUrl = Malformed("it must begin with `https://` or `http://`");
         const HOST: RefusedUrl = Malformed("its host is no name and no address");
 
-        let text = pasted(text);
+        let text = clean_pasted(text);
         if text.len() > MAX_URL {
             return Err(Malformed("it is longer than 8 KiB"));
         }

@@ -9,7 +9,7 @@ use einmal::{InvalidSetting, SystemClock, Tls};
 
 use super::AddressGuard;
 use super::endpoint::Url;
-use super::transport::{self, NoAnswer, Transport};
+use super::transport::{self, SendError, Transport};
 use crate::webhook::{Fetch, FetchError};
 
 /// A [`Fetch`] over HTTPS, by rustls with ring. It follows no redirect and uses no proxy. Cloning gives another handle of
@@ -40,9 +40,9 @@ impl HttpsFetcher {
 #[async_trait]
 impl Fetch for HttpsFetcher {
     async fn get(&self, url: &str, max_len: usize) -> Result<Bytes, FetchError> {
-        self.0.get(&Url::parse(url)?, max_len).await.map_err(|why| match why {
-            NoAnswer::Refused(refused) => refused.into(),
-            NoAnswer::Unreachable(why) => why.into(),
+        self.0.get(&Url::parse(url)?, max_len).await.map_err(|reason| match reason {
+            SendError::Refused(refused) => refused.into(),
+            SendError::Unreachable(reason) => reason.into(),
         })
     }
 }

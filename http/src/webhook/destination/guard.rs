@@ -15,7 +15,7 @@ use super::endpoint::Url;
 use super::until;
 
 /// How long a customer waits for the check of a name.
-const CHECK_MOST: Duration = Duration::from_secs(10);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Resolver = dyn Fn(String) -> BoxFuture<'static, io::Result<Vec<IpAddr>>> + Send + Sync;
 
@@ -100,7 +100,7 @@ impl AddressGuard {
     /// # Errors
     /// Says why not.
     pub async fn check(&self, url: &str) -> Result<(), RefusedUrl> {
-        let (url, deadline) = (Url::parse(url)?, SystemClock.monotonic() + CHECK_MOST);
+        let (url, deadline) = (Url::parse(url)?, SystemClock.monotonic() + CHECK_TIMEOUT);
         until(&SystemClock, deadline, self.addresses(&url))
             .await
             .unwrap_or(Err(RefusedUrl::Unresolved))
@@ -108,7 +108,7 @@ impl AddressGuard {
     }
 
     /// What can be told without a resolver.
-    pub(super) fn check_written(&self, url: &Url) -> Result<(), RefusedUrl> {
+    pub(super) fn check_without_dns(&self, url: &Url) -> Result<(), RefusedUrl> {
         match url.host {
             _ if self.https_only && !url.is_https => Err(RefusedUrl::NotHttps),
             Host::Ipv4(address) => self.check_address(address.into()),
@@ -119,7 +119,7 @@ impl AddressGuard {
 
     /// At least one, and each of them checked.
     pub(super) async fn addresses(&self, url: &Url) -> Result<Vec<IpAddr>, RefusedUrl> {
-        self.check_written(url)?;
+        self.check_without_dns(url)?;
         let found = match (&url.host, &self.resolver) {
             (Host::Ipv4(address), _) => return Ok(vec![(*address).into()]),
             (Host::Ipv6(address), _) => return Ok(vec![IpAddr::from(*address).to_canonical()]),

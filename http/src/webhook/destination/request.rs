@@ -15,7 +15,7 @@ use sha2::Sha256;
 use super::Endpoint;
 
 /// They say where a request goes, where it ends, or who has signed it.
-const OURS: [&str; 13] = [
+const RESERVED_HEADERS: [&str; 13] = [
     "connection",
     "content-length",
     "expect",
@@ -48,7 +48,7 @@ pub(super) fn signed(
     headers.insert(HOST, url.host_header.clone());
     for (name, value) in message.headers() {
         let (name, value) = header(name, value)?;
-        if OURS.contains(&name.as_str()) {
+        if RESERVED_HEADERS.contains(&name.as_str()) {
             return Err(format!(
                 "the header `{name}` is set by the destination: send the message without it"
             ));
@@ -59,26 +59,26 @@ pub(super) fn signed(
     let (id, time) = (message.id().to_string(), (now.as_micros() / 1_000_000).to_string());
     let parts: [&[u8]; 5] = [id.as_bytes(), b".", time.as_bytes(), b".", &payload];
     let signatures: Vec<_> = endpoint.keys.iter().filter_map(|key| signature(key, &parts)).collect();
-    let mut ours = vec![
+    let mut generated = vec![
         header("webhook-id", id.as_bytes())?,
         header("webhook-timestamp", time.as_bytes())?,
         header("webhook-signature", signatures.join(" ").as_bytes())?,
         (CONTENT_LENGTH, payload.len().into()),
     ];
-    ours.extend(url.authorization.clone().map(|value| (AUTHORIZATION, value)));
+    generated.extend(url.authorization.clone().map(|value| (AUTHORIZATION, value)));
     if let Some(content_type) = message.content_type() {
-        ours.push(header(CONTENT_TYPE.as_str(), content_type.as_bytes())?);
+        generated.push(header(CONTENT_TYPE.as_str(), content_type.as_bytes())?);
     }
     if !headers.contains_key(USER_AGENT) {
-        ours.push((USER_AGENT, HeaderValue::from_static(concat!("einmal/", env!("CARGO_PKG_VERSION")))));
+        generated.push((USER_AGENT, HeaderValue::from_static(concat!("einmal/", env!("CARGO_PKG_VERSION")))));
     }
     for (name, value) in message.cloud_event() {
-        ours.push(header(
+        generated.push(header(
             &format!("ce-{name}"),
             utf8_percent_encode(&value, ESCAPED).to_string().as_bytes(),
         )?);
     }
-    for (name, value) in ours {
+    for (name, value) in generated {
         headers.try_insert(name, value).map_err(too_many)?;
     }
     Ok(request)

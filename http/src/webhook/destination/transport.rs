@@ -32,21 +32,21 @@ use super::endpoint::Url;
 use super::{AddressGuard, RefusedUrl, until};
 
 /// A body is read only so that its connection can be used again: so much of it, and for so long.
-const BODY_MOST: usize = 16 * 1024;
-const BODY_TIME: Duration = Duration::from_millis(100);
-const HEAD_MOST: usize = 64 * 1024;
+const MAX_BODY: usize = 16 * 1024;
+const BODY_TIMEOUT: Duration = Duration::from_millis(100);
+const MAX_HEAD: usize = 64 * 1024;
 /// A connection that has not been used for so long may have been forgotten on the way, without a word.
-const IDLE_MOST: Duration = Duration::from_secs(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// After this the next address is tried beside one that is silent (RFC 8305).
-const NEXT_ADDRESS: Duration = Duration::from_millis(250);
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-pub(super) enum NoAnswer {
+pub(super) enum SendError {
     Refused(RefusedUrl),
     Unreachable(String),
 }
 
-impl NoAnswer {
-    fn of(error: impl Error) -> Self {
+impl SendError {
+    fn from_error(error: impl Error) -> Self {
         Self::Unreachable(einmal::ErrorChain::new(&error).to_string())
     }
 }
@@ -57,7 +57,7 @@ pub(super) struct Transport {
     clock: Arc<dyn Clock>,
     /// The oldest first.
     idle: Mutex<VecDeque<Idle>>,
-    most_idle: usize,
+    max_idle: usize,
 }
 
 struct Idle {
@@ -70,17 +70,17 @@ impl Transport {
     pub(super) fn new(
         guard: AddressGuard,
         tls: Option<TlsConnector>,
-        most_idle: usize,
+        max_idle: usize,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { guard, tls, clock, idle: Mutex::default(), most_idle }
+        Self { guard, tls, clock, idle: Mutex::default(), max_idle }
     }
 
     pub(super) async fn send(
         &self,
         url: &Url,
         request: Request<Full<Bytes>>,
-    ) -> Result<response::Parts, NoAnswer> {
+    ) -> Result<response::Parts, SendError> {
         // The other side may have closed it meanwhile, which says nothing about the endpoint.
         if let Some(mut connection) = self.take_idle(url)
             && let Ok(response) = connection.send(request.clone()).await
@@ -88,23 +88,23 @@ impl Transport {
             return Ok(self.finish(url, connection, response).await);
         }
         let mut connection = self.connect(url).await?;
-        let response = connection.send(request).await.map_err(NoAnswer::of)?;
+        let response = connection.send(request).await.map_err(SendError::from_error)?;
         Ok(self.finish(url, connection, response).await)
     }
 
     /// The body of a 200, over a connection that is used for nothing else.
     #[cfg(feature = "webhook-fetch")]
-    pub(super) async fn get(&self, url: &Url, max_len: usize) -> Result<Bytes, NoAnswer> {
+    pub(super) async fn get(&self, url: &Url, max_len: usize) -> Result<Bytes, SendError> {
         let request = Request::get(&url.path).header(http::header::HOST, &url.host_header);
         let request = request.header(http::header::USER_AGENT, "einmal").body(Full::default());
         let mut connection = self.connect(url).await?;
-        let response = connection.send(request.map_err(NoAnswer::of)?).await.map_err(NoAnswer::of)?;
+        let response = connection.send(request.map_err(SendError::from_error)?).await.map_err(SendError::from_error)?;
         if response.status() != http::StatusCode::OK {
-            return Err(NoAnswer::Unreachable(format!("its host has answered {}", response.status())));
+            return Err(SendError::Unreachable(format!("its host has answered {}", response.status())));
         }
-        let body = beside(&mut connection.io, Limited::new(response.into_body(), max_len).collect()).await;
+        let body = drive_while(&mut connection.io, Limited::new(response.into_body(), max_len).collect()).await;
         Ok(body
-            .map_err(|error| NoAnswer::Unreachable(einmal::ErrorChain::new(&*error).to_string()))?
+            .map_err(|error| SendError::Unreachable(einmal::ErrorChain::new(&*error).to_string()))?
             .to_bytes())
     }
 
@@ -115,11 +115,11 @@ impl Transport {
         response: Response<Incoming>,
     ) -> response::Parts {
         let (parts, body) = response.into_parts();
-        let read = beside(&mut connection.io, Limited::new(body, BODY_MOST).collect());
-        let read = until(&*self.clock, self.clock.monotonic() + BODY_TIME, read).await;
+        let read = drive_while(&mut connection.io, Limited::new(body, MAX_BODY).collect());
+        let read = until(&*self.clock, self.clock.monotonic() + BODY_TIMEOUT, read).await;
         if matches!(read, Some(Ok(_))) && connection.io.is_some() {
             let mut idle = self.idle();
-            if idle.len() >= self.most_idle {
+            if idle.len() >= self.max_idle {
                 idle.pop_front();
             }
             idle.push_back(Idle {
@@ -133,44 +133,44 @@ impl Transport {
 
     fn take_idle(&self, url: &Url) -> Option<Connection> {
         let (mut idle, now) = (self.idle(), self.clock.monotonic());
-        idle.retain(|idle| now < idle.since + IDLE_MOST);
-        let at = idle.iter().rposition(|idle| idle.origin == url.origin)?;
-        idle.remove(at).map(|idle| idle.connection)
+        idle.retain(|idle| now < idle.since + IDLE_TIMEOUT);
+        let index = idle.iter().rposition(|idle| idle.origin == url.origin)?;
+        idle.remove(index).map(|idle| idle.connection)
     }
 
     fn idle(&self) -> MutexGuard<'_, VecDeque<Idle>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn connect(&self, url: &Url) -> Result<Connection, NoAnswer> {
+    async fn connect(&self, url: &Url) -> Result<Connection, SendError> {
         let addresses = self.guard.addresses(url).await.map_err(|refused| match refused {
-            RefusedUrl::Unresolved => NoAnswer::of(refused),
-            refused => NoAnswer::Refused(refused),
+            RefusedUrl::Unresolved => SendError::with_body(refused),
+            refused => SendError::Refused(refused),
         })?;
-        let stream = self.first_of(addresses, url.port).await.map_err(NoAnswer::of)?;
-        stream.set_nodelay(true).map_err(NoAnswer::of)?;
+        let stream = self.connect_to_any(addresses, url.port).await.map_err(SendError::from_error)?;
+        stream.set_nodelay(true).map_err(SendError::from_error)?;
         if !url.is_https {
             return Connection::over(stream).await;
         }
         let name = match &url.host {
-            Host::Domain(name) => ServerName::try_from(name.clone()).map_err(NoAnswer::of)?,
+            Host::Domain(name) => ServerName::try_from(name.clone()).map_err(SendError::from_error)?,
             Host::Ipv4(address) => IpAddr::from(*address).into(),
             Host::Ipv6(address) => IpAddr::from(*address).into(),
         };
-        let tls = self.tls.as_ref().ok_or_else(|| NoAnswer::Unreachable("TLS is not set up".to_owned()))?;
+        let tls = self.tls.as_ref().ok_or_else(|| SendError::Unreachable("TLS is not set up".to_owned()))?;
         let stream = tls.connect(name, stream).await;
-        Connection::over(stream.map_err(|error| NoAnswer::Unreachable(format!("TLS has failed: {error}")))?)
+        Connection::over(stream.map_err(|error| SendError::Unreachable(format!("TLS has failed: {error}")))?)
             .await
     }
 
-    async fn first_of(&self, addresses: Vec<IpAddr>, port: u16) -> std::io::Result<TcpStream> {
+    async fn connect_to_any(&self, addresses: Vec<IpAddr>, port: u16) -> std::io::Result<TcpStream> {
         let (mut left, mut trying) = (addresses.into_iter(), FuturesUnordered::new());
         let mut last = std::io::ErrorKind::AddrNotAvailable.into();
         loop {
             trying.extend(left.next().map(|address| TcpStream::connect(SocketAddr::new(address, port))));
             let ended = match left.len() {
                 0 => Some(trying.next().await),
-                _ => until(&*self.clock, self.clock.monotonic() + NEXT_ADDRESS, trying.next()).await,
+                _ => until(&*self.clock, self.clock.monotonic() + CONNECTION_ATTEMPT_DELAY, trying.next()).await,
             };
             match ended {
                 Some(Some(Ok(stream))) => return Ok(stream),
@@ -189,9 +189,9 @@ struct Connection {
 }
 
 impl Connection {
-    async fn over(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Result<Self, NoAnswer> {
-        let begun = http1::Builder::new().max_buf_size(HEAD_MOST).handshake(TokioIo::new(stream));
-        let (sender, io) = begun.await.map_err(NoAnswer::of)?;
+    async fn over(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Result<Self, SendError> {
+        let begun = http1::Builder::new().max_buf_size(MAX_HEAD).handshake(TokioIo::new(stream));
+        let (sender, io) = begun.await.map_err(SendError::from_error)?;
         Ok(Self { sender, io: Some(Box::pin(io)) })
     }
 
@@ -201,12 +201,12 @@ impl Connection {
             sender.ready().await?;
             sender.send_request(request).await
         };
-        beside(io, exchange).await
+        drive_while(io, exchange).await
     }
 }
 
 /// Keeps a connection going while `future` waits for it.
-async fn beside<T>(
+async fn drive_while<T>(
     io: &mut Option<BoxFuture<'static, hyper::Result<()>>>,
     future: impl Future<Output = T>,
 ) -> T {
@@ -223,34 +223,34 @@ async fn beside<T>(
 }
 
 pub(super) fn connector(tls: &Tls) -> Result<TlsConnector, InvalidSetting> {
-    let wrong = |problem: &str| InvalidSetting::new("tls", problem);
+    let invalid = |problem: &str| InvalidSetting::new("tls", problem);
     let certificates = |pem: &str| {
         let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-        read.ok().filter(|read| !read.is_empty()).ok_or_else(|| wrong("has a damaged certificate"))
+        read.ok().filter(|read| !read.is_empty()).ok_or_else(|| invalid("has a damaged certificate"))
     };
     let (trusted, mut roots) = (tls.roots(false), RootCertStore::empty());
     for own in trusted.own.map(certificates).transpose()?.unwrap_or_default() {
-        roots.add(own).map_err(|_| wrong("has a damaged certificate"))?;
+        roots.add(own).map_err(|_| invalid("has a damaged certificate"))?;
     }
     if trusted.system {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     }
     if roots.is_empty() {
-        return Err(wrong(
+        return Err(invalid(
             "trusts nobody: install the system's roots (`ca-certificates`), or name one by `trust_only`",
         ));
     }
     // Named, since a process can have two of them, and then none by default.
     let client = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
-        .map_err(|_| wrong("finds no version of TLS"))?
+        .map_err(|_| invalid("finds no version of TLS"))?
         .with_root_certificates(roots);
     let mut client = match tls.certificate_and_key() {
         Some((certificate, key)) => {
             let key =
-                PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| wrong("has a damaged key"))?;
+                PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| invalid("has a damaged key"))?;
             let client = client.with_client_auth_cert(certificates(certificate)?, key);
-            client.map_err(|_| wrong("has a key and a certificate that don't belong together"))?
+            client.map_err(|_| invalid("has a key and a certificate that don't belong together"))?
         }
         None => client.with_no_client_auth(),
     };

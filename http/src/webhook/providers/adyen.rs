@@ -29,7 +29,7 @@ impl Provider {
     /// # Errors
     /// When there is no key, or one is not hex.
     pub fn adyen<T: AsRef<str>>(keys: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
-        let mut adyen = Self::checked_by("adyen", check);
+        let mut adyen = Self::with_check("adyen", check);
         let problem = "must be Adyen's HMAC keys, in hex: is one cut off, or an API key?";
         adyen.keys.secrets = decoded("keys", keys, problem, hex)?;
         // An endpoint that was set up before any 2xx was enough still needs this body.
@@ -39,26 +39,26 @@ impl Provider {
 
 fn check(provider: &Provider, webhook: &Webhook<'_>) -> Result<Verified, Refused> {
     if let Ok(signature) = webhook.header("hmacsignature") {
-        provider.fits(base64(signature), &[webhook.body])?;
-        return Ok(Verified::Event(ids::of_object(webhook, &[])));
+        provider.check_hmac(base64(signature), &[webhook.body])?;
+        return Ok(Verified::Event(ids::from_object(webhook, &[])));
     }
     // Without an item nothing is signed: a stranger must get no dead letter out of it.
-    let mut events = webhook.each("/notificationItems").unwrap_or_default();
+    let mut events = webhook.split_events("/notificationItems").unwrap_or_default();
     if events.is_empty() {
         return Err(Refused::Signature);
     }
     for event in &mut events {
         let element: Value = einmal::json::read(&event.payload).map_err(|_| Refused::Signature)?;
-        let field = |at: &str| match element.pointer(&format!("/NotificationRequestItem{at}")) {
+        let field = |pointer: &str| match element.pointer(&format!("/NotificationRequestItem{pointer}")) {
             Some(Value::String(text)) => text.clone(),
             None | Some(Value::Null) => String::new(),
             Some(other) => other.to_string(),
         };
         let signed = SIGNED.map(field).join(":");
-        provider.fits(base64(&field("/additionalData/hmacSignature")), &[signed.as_bytes()])?;
+        provider.check_hmac(base64(&field("/additionalData/hmacSignature")), &[signed.as_bytes()])?;
         // Of the signed text alone: a colon that is moved from one field to the next makes no new event.
         let reference = signed.split(':').next().unwrap_or_default();
-        event.id = ids::within(reference, &ids::hash(signed.as_bytes()));
+        event.id = ids::qualified(reference, &ids::hash(signed.as_bytes()));
     }
     Ok(Verified::Events(events))
 }

@@ -41,18 +41,18 @@ impl Certificate {
         if !self.valid.contains(&webhook.seconds()) {
             return Err(Refused::Certificate);
         }
-        let fits = UnparsedPublicKey::new(algorithm, &self.key).verify(signed.as_bytes(), signature);
-        fits.map_err(|_| Refused::Signature)
+        let verified = UnparsedPublicKey::new(algorithm, &self.key).verify(signed.as_bytes(), signature);
+        verified.map_err(|_| Refused::Signature)
     }
 }
 
 /// Whether `name` can only name a file: it holds nothing that a URL gives a meaning.
-pub(super) fn is_plain(name: &str) -> bool {
+pub(super) fn is_plain_name(name: &str) -> bool {
     (1..=128).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
 /// Checks a time of RFC 3339, in UTC.
-pub(super) fn signed_on(webhook: &Webhook<'_>, time: &str, tolerance: Duration) -> Result<(), Refused> {
+pub(super) fn check_timestamp(webhook: &Webhook<'_>, time: &str, tolerance: Duration) -> Result<(), Refused> {
     let since = humantime::parse_rfc3339(time).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     webhook.signed_near(since.ok_or(Refused::Unexpected("time"))?.as_secs(), tolerance)
 }

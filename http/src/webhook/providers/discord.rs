@@ -27,7 +27,7 @@ impl Provider {
         let discord =
             signed("discord", public_keys, move |webhook| match webhook.id_at("/type").as_deref() {
                 Some("0") => Verified::Handshake(pong.clone()),
-                _ => Verified::Event(ids::of_object(webhook, &[])),
+                _ => Verified::Event(ids::from_object(webhook, &[])),
             })?;
         Ok(discord.received(received).repeats_for(REPEATS_FOR).tolerance(Duration::from_secs(900)))
     }
@@ -40,11 +40,11 @@ impl Provider {
     pub fn discord_interactions<T: AsRef<str>>(
         public_keys: impl IntoIterator<Item = T>,
     ) -> Result<Self, InvalidSetting> {
-        let what = |webhook: &Webhook<'_>| match webhook.id_at("/type").as_deref() {
+        let classify = |webhook: &Webhook<'_>| match webhook.id_at("/type").as_deref() {
             Some("1") => Verified::Handshake(Answer::json(r#"{"type":1}"#)),
             _ => Verified::Event(webhook.id_at("/id")),
         };
-        let discord = signed("discord-interactions", public_keys, what)?;
+        let discord = signed("discord-interactions", public_keys, classify)?;
         Ok(discord.reading("application/json").repeats_for(Duration::ZERO).comes_back(false))
     }
 }
@@ -52,14 +52,14 @@ impl Provider {
 fn signed<T: AsRef<str>>(
     name: &str,
     public_keys: impl IntoIterator<Item = T>,
-    what: impl Fn(&Webhook<'_>) -> Verified + Send + Sync + 'static,
+    classify: impl Fn(&Webhook<'_>) -> Verified + Send + Sync + 'static,
 ) -> Result<Provider, InvalidSetting> {
-    let mut discord = Provider::checked_by(name, move |provider, webhook| {
+    let mut discord = Provider::with_check(name, move |provider, webhook| {
         let time = webhook.header("x-signature-timestamp")?;
         webhook.signed_at(time, "x-signature-timestamp", provider.tolerance)?;
         let signature = hex(webhook.header("x-signature-ed25519")?).unwrap_or_default();
-        let fits = provider.keys.signed_ed25519(&[time.as_bytes(), webhook.body], &signature);
-        if fits { Ok(what(webhook)) } else { Err(Refused::Signature) }
+        let is_valid = provider.keys.signed_ed25519(&[time.as_bytes(), webhook.body], &signature);
+        if is_valid { Ok(classify(webhook)) } else { Err(Refused::Signature) }
     });
     let problem = "must be the application's public keys, 64 hex digits each, not its token or its secret";
     let read = |text: &str| VerifyingKey::from_bytes(&hex(text)?.try_into().ok()?).ok();

@@ -21,12 +21,12 @@ impl Provider {
     pub fn event_grid<T: AsRef<str>>(tokens: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let tokens = Tokens::new("tokens", tokens)?;
         let same = tokens.clone();
-        let grid = Self::checked_by("eventgrid", move |_, webhook| {
-            tokens.shown_by(webhook)?;
+        let grid = Self::with_check("eventgrid", move |_, webhook| {
+            tokens.verify(webhook)?;
             events(webhook)
         });
         let grid = grid.handshake(Method::OPTIONS, move |webhook| {
-            same.shown_by(webhook)?;
+            same.verify(webhook)?;
             handshake(webhook.headers, StatusCode::OK).ok_or(Refused::Header(ORIGIN))
         });
         // An event has up to 1 MB, and is not sent again after a 413.
@@ -55,5 +55,5 @@ fn events(webhook: &Webhook<'_>) -> Result<Verified, Refused> {
 fn id(event: &Webhook<'_>) -> Option<String> {
     let event = event.json()?;
     let text = |name: &str| event.get(name)?.as_str();
-    ids::within(text("source").or_else(|| text("topic")).unwrap_or_default(), text("id")?)
+    ids::qualified(text("source").or_else(|| text("topic")).unwrap_or_default(), text("id")?)
 }

@@ -27,15 +27,15 @@ impl Provider {
             let problem = "must be the whole address that HubSpot was given, as https://example.com/hook";
             return Err(InvalidSetting::new("url", problem));
         }
-        let hubspot = Self::of("hubspot", secrets, move |provider, webhook| {
+        let hubspot = Self::with_secrets("hubspot", secrets, move |provider, webhook| {
             let time = webhook.header(TIME)?;
             let millis: u64 = time.parse().map_err(|_| Refused::Header(TIME))?;
             webhook.signed_near(millis / 1000, provider.tolerance)?;
             let query = webhook.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
             let url = as_signed(format!("{url}{query}"));
             let signature = base64(webhook.header("x-hubspot-signature-v3")?);
-            provider.fits(signature, &[b"POST", url.as_bytes(), webhook.body, time.as_bytes()])?;
-            webhook.events("", |event| ids::of_object(event, &["attemptNumber"]))
+            provider.check_hmac(signature, &[b"POST", url.as_bytes(), webhook.body, time.as_bytes()])?;
+            webhook.events("", |event| ids::from_object(event, &["attemptNumber"]))
         })?;
         // A hundred events, each with a property's value of up to 64 KiB.
         Ok(Self { max_body: 8 << 20, ..hubspot }.repeats_for(DAY))

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::token::Tokens;
 use super::{DAY, Provider, ids};
-use crate::webhook::events::MOST_EVENTS;
+use crate::webhook::events::MAX_EVENTS;
 use crate::webhook::verify::hex;
 use crate::webhook::{Answer, Event, Refused, Verified, Webhook};
 
@@ -31,13 +31,13 @@ impl Provider {
         verify_token: impl AsRef<str>,
     ) -> Result<Self, InvalidSetting> {
         let token = Tokens::new("verify_token", [verify_token])?;
-        let meta = Self::of("meta", app_secrets, |provider, webhook| {
+        let meta = Self::with_secrets("meta", app_secrets, |provider, webhook| {
             let signature = webhook.header("x-hub-signature-256")?;
-            provider.fits(signature.strip_prefix("sha256=").and_then(hex), &[webhook.body])?;
+            provider.check_hmac(signature.strip_prefix("sha256=").and_then(hex), &[webhook.body])?;
             events(webhook).map(Verified::Events).ok_or(Refused::Events)
         })?;
         let meta = meta.handshake(Method::GET, move |webhook| {
-            if !webhook.query("hub.verify_token").is_some_and(|shown| token.has(&shown)) {
+            if !webhook.query("hub.verify_token").is_some_and(|presented| token.has(&presented)) {
                 return Err(Refused::Unexpected("hub.verify_token"));
             }
             let subscribes = webhook.query("hub.mode").is_some_and(|mode| mode == "subscribe");
@@ -54,37 +54,37 @@ fn events(webhook: &Webhook<'_>) -> Option<Vec<Event>> {
     let mut events = Vec::new();
     for entry in entries {
         let Value::Object(entry) = entry else { return None };
-        for (id, entry) in of_entry(entry) {
+        for (id, entry) in split_entry(entry) {
             events.push(Event::new(id, Value::from(with(&body, "entry", json!([entry]))).to_string()));
         }
     }
-    (events.len() <= MOST_EVENTS).then_some(events)
+    (events.len() <= MAX_EVENTS).then_some(events)
 }
 
-fn of_entry(mut entry: Object) -> Vec<Part> {
+fn split_entry(mut entry: Object) -> Vec<Part> {
     let account = entry.get("id").map(|id| id.as_str().map_or_else(|| id.to_string(), str::to_owned));
     let mut parts = Vec::new();
     for (list, item) in take(&mut entry, &["changes", "messaging", "standby"]) {
         let mut add = |id: Option<String>, item: Value| {
             // What is of Messenger has a time of its own. Two changes can differ in nothing but their entry's.
             let time = entry.get("time").filter(|_| list == "changes");
-            let id = id.unwrap_or_else(|| ids::of_content(json!([list, time, item])));
+            let id = id.unwrap_or_else(|| ids::from_content(json!([list, time, item])));
             parts.push((id, with(&entry, list, json!([item]))));
         };
-        match of_whatsapp(&item) {
+        match split_whatsapp_change(&item) {
             Some(changes) => changes.into_iter().for_each(|(id, change)| add(id, change.into())),
             None => add(None, item),
         }
     }
     if parts.is_empty() {
-        parts.push((ids::of_content(entry.clone().into()), entry));
+        parts.push((ids::from_content(entry.clone().into()), entry));
     }
     let account = account.unwrap_or_default();
-    parts.into_iter().map(|(id, entry)| (ids::within(&account, &id), entry)).collect()
+    parts.into_iter().map(|(id, entry)| (ids::qualified(&account, &id), entry)).collect()
 }
 
 /// `None` for a change that has no list of events.
-fn of_whatsapp(change: &Value) -> Option<Vec<Part>> {
+fn split_whatsapp_change(change: &Value) -> Option<Vec<Part>> {
     let mut change = change.as_object()?.clone();
     let Value::Object(mut value) = change.remove("value")? else { return None };
     let items = take(&mut value, &["messages", "statuses", "message_echoes", "calls"]);
@@ -94,7 +94,7 @@ fn of_whatsapp(change: &Value) -> Option<Vec<Part>> {
         let id = match (list, text("id")) {
             // A message that can't be shown yet may come again under its id, with its real type.
             ("messages", Some(id)) => format!("{}:{id}", text("type").unwrap_or_default()),
-            _ => format!("{list}:{}", ids::of_content(item.clone())),
+            _ => format!("{list}:{}", ids::from_content(item.clone())),
         };
         let mut value = with(&value, list, json!([item]));
         if !contacts.is_empty() {

@@ -6,9 +6,9 @@ use async_trait::async_trait;
 use einmal::{Clock, InvalidSetting};
 use ring::signature::RSA_PKCS1_2048_8192_SHA256;
 
-use super::certificate::{Certificate, is_plain, signed_on};
-use super::{Awaited, Check, DAY, Provider, decoded};
-use crate::webhook::fetch::{Fetch, Published};
+use super::certificate::{Certificate, is_plain_name, check_timestamp};
+use super::{AsyncCheck, Check, DAY, Provider, decoded};
+use crate::webhook::fetch::{Fetch, KeyCache};
 use crate::webhook::verify::base64;
 use crate::webhook::{Refused, Verified, Webhook};
 
@@ -30,20 +30,20 @@ impl Provider {
         fetch: impl Fetch,
     ) -> Result<Self, InvalidSetting> {
         let problem = "must be the ids that PayPal shows beside your URL, as 0NH55953DH663215D";
-        let id = |text: &str| is_plain(&text.replace('_', "-")).then(|| text.to_owned());
+        let id = |text: &str| is_plain_name(&text.replace('_', "-")).then(|| text.to_owned());
         let webhook_ids = decoded("webhook_ids", webhook_ids, problem, id)?;
-        let paypal = PayPal { webhook_ids, certificates: Published::new(fetch, Certificate::read) };
-        Ok(Self::new("paypal", Check::Awaited(Arc::new(paypal))).repeats_for(3 * DAY).tolerance(4 * DAY))
+        let paypal = PayPal { webhook_ids, certificates: KeyCache::new(fetch, Certificate::read) };
+        Ok(Self::new("paypal", Check::AsyncCheck(Arc::new(paypal))).repeats_for(3 * DAY).tolerance(4 * DAY))
     }
 }
 
 struct PayPal {
     webhook_ids: Vec<String>,
-    certificates: Published<Certificate>,
+    certificates: KeyCache<Certificate>,
 }
 
 #[async_trait]
-impl Awaited for PayPal {
+impl AsyncCheck for PayPal {
     async fn check(
         &self,
         provider: &Provider,
@@ -52,22 +52,22 @@ impl Awaited for PayPal {
     ) -> Result<Verified, Refused> {
         let transmission = webhook.header("paypal-transmission-id")?;
         let time = webhook.header("paypal-transmission-time")?;
-        signed_on(webhook, time, provider.tolerance)?;
+        check_timestamp(webhook, time, provider.tolerance)?;
         let signature = base64(webhook.header("paypal-transmission-sig")?).ok_or(Refused::Signature)?;
         let url = webhook.header("paypal-cert-url")?;
-        let place = url.strip_prefix("https://").and_then(|url| url.split_once("/v1/notifications/certs/"));
-        if !place.is_some_and(|(host, name)| HOSTS.contains(&host) && is_plain(name)) {
+        let location = url.strip_prefix("https://").and_then(|url| url.split_once("/v1/notifications/certs/"));
+        if !location.is_some_and(|(host, name)| HOSTS.contains(&host) && is_plain_name(name)) {
             return Err(Refused::Certificate);
         }
         let certificate = self.certificates.get(url, |_| true, clock).await?;
         let sum = crc32fast::hash(webhook.body);
-        let mut fits = Err(Refused::Signature);
+        let mut verified = Err(Refused::Signature);
         for id in &self.webhook_ids {
             let signed = format!("{transmission}|{time}|{id}|{sum}");
-            fits = fits.or_else(|_| {
+            verified = verified.or_else(|_| {
                 certificate.has_signed(webhook, &RSA_PKCS1_2048_8192_SHA256, &signed, &signature)
             });
         }
-        fits.map(|()| Verified::Event(webhook.id_at("/id")))
+        verified.map(|()| Verified::Event(webhook.id_at("/id")))
     }
 }

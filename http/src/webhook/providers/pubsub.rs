@@ -24,11 +24,11 @@ impl Provider {
     ) -> Result<Self, InvalidSetting> {
         let tokens = Tokens::new("tokens", tokens)?;
         let check =
-            move |_: &Self, webhook: &Webhook<'_>| tokens.shown_by(webhook).map(|()| message(webhook));
-        Ok(Self::checked_by("pubsub", check).of_pubsub())
+            move |_: &Self, webhook: &Webhook<'_>| tokens.verify(webhook).map(|()| message(webhook));
+        Ok(Self::with_check("pubsub", check).with_pubsub_defaults())
     }
 
-    fn of_pubsub(self) -> Self {
+    fn with_pubsub_defaults(self) -> Self {
         // 10 MB in base64, and attributes.
         Self { max_body: 16 << 20, ..self }.repeats_for(7 * DAY).secret_query(TOKEN)
     }
@@ -52,10 +52,10 @@ struct Message {
 fn message(webhook: &Webhook<'_>) -> Verified {
     if let Ok(id) = webhook.header("x-goog-pubsub-message-id") {
         let subscription = webhook.header("x-goog-pubsub-subscription-name").unwrap_or_default();
-        return Verified::Event(ids::within(subscription, id));
+        return Verified::Event(ids::qualified(subscription, id));
     }
     let wrapped = einmal::json::read::<Wrapped>(webhook.body).ok();
     Verified::Event(
-        wrapped.and_then(|it| ids::within(&it.subscription, &it.message.id.or(it.message.message_id)?)),
+        wrapped.and_then(|it| ids::qualified(&it.subscription, &it.message.id.or(it.message.message_id)?)),
     )
 }

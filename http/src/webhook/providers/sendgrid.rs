@@ -22,7 +22,7 @@ impl Provider {
     pub fn sendgrid<T: AsRef<str>>(public_keys: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let problem = "must be SendGrid's verification keys, `MFkw…` or PEM: is one cut off, or an API key?";
         let keys = decoded("public_keys", public_keys, problem, read)?;
-        let sendgrid = Self::checked_by("sendgrid", move |provider, webhook| {
+        let sendgrid = Self::with_check("sendgrid", move |provider, webhook| {
             let time = webhook.header(TIME)?;
             webhook.signed_at(time, TIME, provider.tolerance)?;
             let signature = base64(webhook.header("x-twilio-email-event-webhook-signature")?);

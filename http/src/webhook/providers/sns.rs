@@ -9,15 +9,15 @@ use http::StatusCode;
 use ring::signature::{RSA_PKCS1_2048_8192_SHA1_FOR_LEGACY_USE_ONLY, RSA_PKCS1_2048_8192_SHA256};
 use serde_json::Value;
 
-use super::certificate::{Certificate, is_plain, signed_on};
-use super::{Awaited, Check, DAY, HOUR, Provider, decoded};
-use crate::webhook::fetch::{Fetch, Published};
+use super::certificate::{Certificate, is_plain_name, check_timestamp};
+use super::{AsyncCheck, Check, DAY, HOUR, Provider, decoded};
+use crate::webhook::fetch::{Fetch, KeyCache};
 use crate::webhook::verify::base64;
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
 /// What is signed, in this order, as far as it is there.
-const OF_NOTIFICATION: &[&str] = &["Message", "MessageId", "Subject", "Timestamp", "TopicArn", "Type"];
-const OF_CONFIRMATION: &[&str] =
+const NOTIFICATION_FIELDS: &[&str] = &["Message", "MessageId", "Subject", "Timestamp", "TopicArn", "Type"];
+const CONFIRMATION_FIELDS: &[&str] =
     &["Message", "MessageId", "SubscribeURL", "Timestamp", "Token", "TopicArn", "Type"];
 
 impl Provider {
@@ -36,9 +36,9 @@ impl Provider {
     ) -> Result<Self, InvalidSetting> {
         let problem = "must be ARNs of topics, as arn:aws:sns:eu-west-1:123456789012:orders";
         let origins = decoded("topics", topics, problem, |arn| Some((arn.to_owned(), origin(arn)?)))?;
-        let certificates = Published::new(fetch, Certificate::read);
+        let certificates = KeyCache::new(fetch, Certificate::read);
         let sns = Sns { origins: origins.into_iter().collect(), certificates };
-        let sns = Self::new("sns", Check::Awaited(Arc::new(sns)));
+        let sns = Self::new("sns", Check::AsyncCheck(Arc::new(sns)));
         // JSON can make six bytes of each of a message's 256 KiB.
         Ok(Self { max_body: 2 << 20, ..sns }.repeats_for(HOUR).tolerance(DAY))
     }
@@ -55,18 +55,18 @@ fn origin(arn: &str) -> Option<String> {
         "aws-eusc" => "amazonaws.eu",
         _ => return None,
     };
-    let is_one = is_plain(region) && is_plain(account) && !topic.is_empty() && !topic.contains('*');
+    let is_one = is_plain_name(region) && is_plain_name(account) && !topic.is_empty() && !topic.contains('*');
     is_one.then(|| format!("https://sns.{region}.{domain}/"))
 }
 
 struct Sns {
     /// By topic.
     origins: HashMap<String, String>,
-    certificates: Published<Certificate>,
+    certificates: KeyCache<Certificate>,
 }
 
 #[async_trait]
-impl Awaited for Sns {
+impl AsyncCheck for Sns {
     async fn check(
         &self,
         provider: &Provider,
@@ -80,7 +80,7 @@ impl Awaited for Sns {
         let text = |name: &str| body.get(name).and_then(Value::as_str).ok_or(Refused::Signature);
         let (kind, topic) = (text("Type")?, text("TopicArn")?);
         let origin = self.origins.get(topic).ok_or(Refused::Unexpected("topic"))?;
-        signed_on(webhook, text("Timestamp")?, provider.tolerance)?;
+        check_timestamp(webhook, text("Timestamp")?, provider.tolerance)?;
         let algorithm = match text("SignatureVersion")? {
             "1" => &RSA_PKCS1_2048_8192_SHA1_FOR_LEGACY_USE_ONLY,
             "2" => &RSA_PKCS1_2048_8192_SHA256,
@@ -88,10 +88,10 @@ impl Awaited for Sns {
         };
         let signature = base64(text("Signature")?).ok_or(Refused::Signature)?;
         let url = text("SigningCertURL")?;
-        if !url.strip_prefix(origin).and_then(|file| file.strip_suffix(".pem")).is_some_and(is_plain) {
+        if !url.strip_prefix(origin).and_then(|file| file.strip_suffix(".pem")).is_some_and(is_plain_name) {
             return Err(Refused::Certificate);
         }
-        let names = if kind == "Notification" { OF_NOTIFICATION } else { OF_CONFIRMATION };
+        let names = if kind == "Notification" { NOTIFICATION_FIELDS } else { CONFIRMATION_FIELDS };
         let signed: String =
             names.iter().filter_map(|name| Some(format!("{name}\n{}\n", text(name).ok()?))).collect();
         let certificate = self.certificates.get(url, |_| true, clock).await?;

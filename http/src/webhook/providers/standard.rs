@@ -3,7 +3,7 @@
 use einmal::InvalidSetting;
 use einmal::connect::unquoted;
 
-use super::{HOUR, MOST_SIGNATURES, Provider};
+use super::{HOUR, MAX_SIGNATURES, Provider};
 use crate::webhook::verify::{Keys, Refused, Verified, Webhook, base64};
 
 impl Provider {
@@ -46,7 +46,7 @@ impl Provider {
             webhook.signed_at(time, time_header, provider.tolerance)?;
             let signed: [&[u8]; 5] = [id.as_bytes(), b".", time.as_bytes(), b".", webhook.body];
             // What is of a version to come is passed over.
-            let fits = |entry: &str| match entry.split_once(',') {
+            let is_valid = |entry: &str| match entry.split_once(',') {
                 Some(("v1", text)) => {
                     base64(text).is_some_and(|it| provider.keys.signed_sha256(&signed, &it))
                 }
@@ -56,14 +56,14 @@ impl Provider {
                 _ => false,
             };
             let signature = webhook.header(signature_header)?;
-            let known = signature.split(' ').filter(|entry| entry.starts_with("v1")).take(MOST_SIGNATURES);
-            if known.into_iter().any(fits) {
+            let known = signature.split(' ').filter(|entry| entry.starts_with("v1")).take(MAX_SIGNATURES);
+            if known.into_iter().any(is_valid) {
                 Ok(Verified::Event(Some(id.to_owned())))
             } else {
                 Err(Refused::Signature)
             }
         };
-        let mut provider = Self::checked_by(name, check);
+        let mut provider = Self::with_check(name, check);
         for secret in secrets {
             let problem =
                 "must be `whsec_` or `whpk_` and base64 behind it, or a text without these prefixes";

@@ -24,19 +24,19 @@ impl Tokens {
         Ok(Self(tokens))
     }
 
-    pub(super) fn has(&self, shown: &str) -> bool {
+    pub(super) fn has(&self, presented: &str) -> bool {
         // A `+` of base64 that is pasted into a URL is read as a space.
-        let spellings = [shown.to_owned(), shown.replace(' ', "+")];
-        let is_shown =
-            |token: &String| spellings.iter().any(|it| Webhook::is_equal(token.as_bytes(), it.as_bytes()));
-        self.0.iter().any(is_shown)
+        let variants = [presented.to_owned(), presented.replace(' ', "+")];
+        let is_presented =
+            |token: &String| variants.iter().any(|it| Webhook::is_equal(token.as_bytes(), it.as_bytes()));
+        self.0.iter().any(is_presented)
     }
 
     /// In the query, or as a bearer's.
-    pub(super) fn shown_by(&self, webhook: &Webhook<'_>) -> Result<(), Refused> {
-        let fits = webhook.query(TOKEN).is_some_and(|shown| self.has(&shown))
-            || bearer(webhook).is_ok_and(|shown| self.has(shown));
-        if fits { Ok(()) } else { Err(Refused::Unexpected("token")) }
+    pub(super) fn verify(&self, webhook: &Webhook<'_>) -> Result<(), Refused> {
+        let is_valid = webhook.query(TOKEN).is_some_and(|presented| self.has(&presented))
+            || bearer(webhook).is_ok_and(|presented| self.has(presented));
+        if is_valid { Ok(()) } else { Err(Refused::Unexpected("token")) }
     }
 }
 

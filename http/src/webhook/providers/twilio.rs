@@ -22,8 +22,8 @@ impl Provider {
         url: impl Into<String>,
     ) -> Result<Self, InvalidSetting> {
         let problem = "must be the whole address that Twilio was given, as https://example.com/hook";
-        let urls = spellings(&url.into()).ok_or_else(|| InvalidSetting::new("url", problem))?;
-        let twilio = Self::of("twilio", tokens, move |provider, webhook| {
+        let urls = variants(&url.into()).ok_or_else(|| InvalidSetting::new("url", problem))?;
+        let twilio = Self::with_secrets("twilio", tokens, move |provider, webhook| {
             let signature = base64(webhook.header("x-twilio-signature")?);
             let query = webhook.uri.query();
             let find = |pairs: &[(String, String)], name: &str| {
@@ -40,19 +40,19 @@ impl Provider {
                 }
                 None => pairs(webhook.body),
             };
-            let fits = |url: &String| {
+            let is_valid = |url: &String| {
                 let mut signed = vec![url.as_bytes()];
                 signed.extend(query.into_iter().flat_map(|query| ["?", query]).map(str::as_bytes));
                 signed.extend(form.iter().flat_map(|(key, value)| [key.as_bytes(), value.as_bytes()]));
                 signature.as_ref().is_some_and(|signature| provider.keys.signed_sha1(&signed, signature))
             };
-            if !urls.iter().any(fits) {
+            if !urls.iter().any(is_valid) {
                 return Err(Refused::Signature);
             }
-            let of_message =
+            let message_status_id =
                 || Some(format!("{}/{}", find(&form, "MessageSid")?, find(&form, "MessageStatus")?));
             let token = webhook.header("i-twilio-idempotency-token").ok().map(str::to_owned);
-            match token.or_else(of_message) {
+            match token.or_else(message_status_id) {
                 // Event Streams can send several at once.
                 None if einmal::json::without_mark(webhook.body).starts_with(b"[") => {
                     webhook.events("", |event| event.member("id"))
@@ -66,7 +66,7 @@ impl Provider {
 }
 
 /// What Twilio may have signed of `url`: it drops a login, and keeps, adds or drops the port by the product.
-fn spellings(url: &str) -> Option<Vec<String>> {
+fn variants(url: &str) -> Option<Vec<String>> {
     let given = unquoted(url).split(['?', '#']).next()?;
     let uri: Uri = given.parse().ok()?;
     let (scheme, host, path) = (uri.scheme_str()?, uri.host()?, uri.path());

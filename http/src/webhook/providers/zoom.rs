@@ -17,7 +17,7 @@ impl Provider {
     /// # Errors
     /// When there is no secret, or an empty one.
     pub fn zoom<T: AsRef<str>>(secret_tokens: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
-        let zoom = Self::of("zoom", secret_tokens, check)?;
+        let zoom = Self::with_secrets("zoom", secret_tokens, check)?;
         Ok(zoom.repeats_for(Duration::from_secs(85 * 60)).tolerance(2 * HOUR))
     }
 }
@@ -36,5 +36,5 @@ fn check(provider: &Provider, webhook: &Webhook<'_>) -> Result<Verified, Refused
         let answer = json!({ "plainToken": plain, "encryptedToken": encrypted });
         return Ok(Verified::Handshake(Answer::json(answer.to_string())));
     }
-    Ok(Verified::Event(ids::of_object(webhook, &["download_token"])))
+    Ok(Verified::Event(ids::from_object(webhook, &["download_token"])))
 }

@@ -15,50 +15,50 @@ use super::{Endpoint, in_progress, publish};
 use crate::names;
 use crate::problem::{self, Problem};
 
-pub(super) struct Door {
+pub(super) struct Admission {
     pub(super) jobs: Jobs,
     pub(super) scope: Scope,
     pub(super) identify: Identify,
     pub(super) fingerprint: FingerprintPolicy,
-    pub(super) letters: Arc<dyn DeadLetters>,
+    pub(super) dead_letters: Arc<dyn DeadLetters>,
 }
 
-impl Door {
+impl Admission {
     /// When this returns, each of `events` is stored, known or a dead letter.
     pub(super) async fn accept(
         &self,
         endpoint: &Endpoint,
         events: impl Iterator<Item = Delivery>,
     ) -> Result<(), Problem> {
-        let (mut named, mut letters) = (Vec::new(), Vec::new());
-        let letter = |event, reason| DeadLetter::of_message(event, reason, endpoint.clock.wall());
+        let (mut identified, mut dead_letters) = (Vec::new(), Vec::new());
+        let dead_letter = |event, reason| DeadLetter::of_message(event, reason, endpoint.clock.wall());
         for event in events {
             match self.identify.identify(&event) {
-                Ok(id) => named.push((id, event)),
-                Err(no_id) => letters.push(letter(event, DeadLetterReason::BadId(no_id.to_string()))),
+                Ok(id) => identified.push((id, event)),
+                Err(no_id) => dead_letters.push(dead_letter(event, DeadLetterReason::BadId(no_id.to_string()))),
             }
         }
         let job = |(id, event): &(MessageId, _)| {
             Job::of_delivery(id.as_str(), event).compared_by(self.fingerprint.of(event))
         };
-        let answers = self.jobs.enqueue_all(named.iter().map(job)).await.map_err(|error| {
-            let first = named.first().map(|(id, _)| tracing::field::display(id));
-            tracing::error!(endpoint = %endpoint.position, first, events = named.len(), %error, "a webhook can't be stored");
-            problem::of_job(&error)
+        let results = self.jobs.enqueue_all(identified.iter().map(job)).await.map_err(|error| {
+            let first = identified.first().map(|(id, _)| tracing::field::display(id));
+            tracing::error!(endpoint = %endpoint.position, first, events = identified.len(), %error, "a webhook can't be stored");
+            problem::from_job_error(&error)
         })?;
-        let is_elsewhere = answers.contains(&Enqueued::InProgress);
+        let is_in_progress = results.contains(&Enqueued::InProgress);
         for ((id, event), _) in
-            named.into_iter().zip(answers).filter(|(_, answer)| *answer == Enqueued::Conflict)
+            identified.into_iter().zip(results).filter(|(_, result)| *result == Enqueued::Conflict)
         {
-            letters.push(
-                letter(event, DeadLetterReason::Conflict).naming(Some(DedupKey::new(self.scope.clone(), id))),
+            dead_letters.push(
+                dead_letter(event, DeadLetterReason::Conflict).naming(Some(DedupKey::new(self.scope.clone(), id))),
             );
         }
-        join_all(letters.into_iter().map(|letter| publish(endpoint, &*self.letters, letter)))
+        join_all(dead_letters.into_iter().map(|dead_letter| publish(endpoint, &*self.dead_letters, dead_letter)))
             .await
             .into_iter()
             .collect::<Result<(), _>>()?;
-        if is_elsewhere { Err(in_progress(std::time::Duration::ZERO)) } else { Ok(()) }
+        if is_in_progress { Err(in_progress(std::time::Duration::ZERO)) } else { Ok(()) }
     }
 }
 

@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::{Door, Endpoint, EventId, Once, Way, WebhookReceiver, with_json_of_form};
+use super::{Admission, Endpoint, EventId, ProcessEvent, ReceiverMode, WebhookReceiver, with_json_of_form};
 use crate::tasks::Tasks;
 use crate::webhook::providers::{DAY, HOUR, Provider};
 
@@ -33,7 +33,7 @@ impl WebhookReceiver {
             outbox: None,
             recover: None,
             policy: None,
-            letters: None,
+            dead_letters: None,
             mode: None,
             bound: Bound::default(),
             worker: WorkerConfig::default(),
@@ -44,11 +44,11 @@ impl WebhookReceiver {
     }
 }
 
-fn default_policy(has_letters: bool, max_result: usize) -> Policy {
+fn default_policy(has_dead_letters: bool, max_result: usize) -> Policy {
     let backoff = Backoff { initial: Duration::ZERO, factor: 1.0, max: Duration::ZERO };
     let policy = Policy::builder().max_result(max_result).backoff(backoff);
     // Given up without a letter, an event would never reach its handler again.
-    let policy = if has_letters { policy } else { policy.max_failures(1000).max_crashes(1000) };
+    let policy = if has_dead_letters { policy } else { policy.max_failures(1000).max_crashes(1000) };
     policy.build().unwrap_or_default()
 }
 
@@ -58,9 +58,9 @@ fn default_accepting_policy(max_result: usize) -> Policy {
     Policy::builder().max_result(max_result).backoff(backoff).max_failures(30).build().unwrap_or_default()
 }
 
-type Ask = dyn Fn(Context) -> BoxFuture<'static, Result<Recovered, Failure>> + Send + Sync;
+type RecoverFn = dyn Fn(Context) -> BoxFuture<'static, Result<Recovered, Failure>> + Send + Sync;
 
-struct Recover(Box<Ask>);
+struct Recover(Box<RecoverFn>);
 
 impl fmt::Debug for Recover {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -79,7 +79,7 @@ pub struct WebhookReceiverBuilder {
     recover: Option<Recover>,
     /// Unless it is set.
     policy: Option<Policy>,
-    letters: Option<Arc<dyn DeadLetters>>,
+    dead_letters: Option<Arc<dyn DeadLetters>>,
     mode: Option<ModeSwitch>,
     bound: Bound,
     worker: WorkerConfig,
@@ -93,7 +93,7 @@ impl WebhookReceiverBuilder {
     /// Where events go that are given up, have no id, can't be read, or conflict. Without it they are answered by a 4xx
     /// that says why; an event that the handler fails at or rejects reaches it again as often as it is sent.
     pub fn dead_letters(mut self, dead_letters: impl DeadLetters) -> Self {
-        self.letters = Some(Arc::new(dead_letters));
+        self.dead_letters = Some(Arc::new(dead_letters));
         self
     }
 
@@ -187,7 +187,7 @@ impl WebhookReceiverBuilder {
         store: S,
         handler: H,
     ) -> Result<WebhookReceiver, InvalidSetting> {
-        self.join(store.capabilities().max_value, |settings| Idempotent::new(store, handler, settings))
+        self.build_waiting(store.capabilities().max_value, |settings| Idempotent::new(store, handler, settings))
     }
 
     /// A receiver that runs `handler` in the transaction of its outcome.
@@ -199,7 +199,7 @@ impl WebhookReceiverBuilder {
         store: S,
         handler: H,
     ) -> Result<WebhookReceiver, InvalidSetting> {
-        self.join(store.capabilities().max_value, |settings| Idempotent::in_tx(store, handler, settings))
+        self.build_waiting(store.capabilities().max_value, |settings| Idempotent::in_tx(store, handler, settings))
     }
 
     /// A receiver in the mode `accept`, which answers as soon as the events of a webhook are stored: all in one write, or none.
@@ -231,13 +231,13 @@ impl WebhookReceiverBuilder {
         self.accepting(Arc::new(store.clone()), |worker| worker.build_in_tx(store, handler))
     }
 
-    fn join<S: DedupStore, H: einmal::Run>(
+    fn build_waiting<S: DedupStore, H: einmal::Run>(
         mut self,
         max_result: usize,
         idempotent: impl FnOnce(Settings) -> Result<Idempotent<S, H>, InvalidSetting>,
     ) -> Result<WebhookReceiver, InvalidSetting> {
         let (scope, policy) =
-            (self.scope()?, self.policy_or(default_policy(self.letters.is_some(), max_result)));
+            (self.scope()?, self.policy_or(default_policy(self.dead_letters.is_some(), max_result)));
         let settings = Settings::new(scope.clone())
             .policy(policy)
             .identify(self.identify())
@@ -246,16 +246,16 @@ impl WebhookReceiverBuilder {
             settings.clock(Arc::clone(&self.clock)).mode(self.mode.get_or_insert_default().clone());
         let settings = self.outbox.take().into_iter().fold(settings, Settings::outbox);
         let settings =
-            self.recover.take().into_iter().fold(settings, |settings, Recover(ask)| settings.recover(ask));
-        let idempotent = idempotent(match self.letters.clone() {
-            Some(letters) => settings.dead_letters(letters),
+            self.recover.take().into_iter().fold(settings, |settings, Recover(recover)| settings.recover(recover));
+        let idempotent = idempotent(match self.dead_letters.clone() {
+            Some(dead_letters) => settings.dead_letters(dead_letters),
             None => settings.retry_rejected(),
         })?;
-        let once: Box<Once> = Box::new(move |delivery| {
+        let process: Box<ProcessEvent> = Box::new(move |delivery| {
             let idempotent = idempotent.clone();
             Box::pin(async move { idempotent.process(&delivery, &CancellationToken::new()).await })
         });
-        Ok(self.receiver(&scope, Way::Wait(once)))
+        Ok(self.receiver(&scope, ReceiverMode::Wait(process)))
     }
 
     fn accepting(
@@ -279,19 +279,19 @@ impl WebhookReceiverBuilder {
         let jobs = Jobs::builder(store, &self.endpoint).prefix(self.prefix()).clock(Arc::clone(&self.clock));
         let jobs = if self.is_shared_across_origins { jobs.shared_across_origins() } else { jobs };
         let jobs = jobs.bound(self.bound).reserve(!self.provider.comes_back).build()?;
-        let letters = Arc::clone(self.letters.get_or_insert_with(|| Arc::new(jobs.clone())));
+        let dead_letters = Arc::clone(self.dead_letters.get_or_insert_with(|| Arc::new(jobs.clone())));
         let worker = jobs.worker().policy(policy).worker(self.worker).fingerprint(self.fingerprint.clone());
-        let worker = worker.dead_letters(Some(JobLetters::To(Arc::clone(&letters))));
+        let worker = worker.dead_letters(Some(JobLetters::To(Arc::clone(&dead_letters))));
         let worker = self.outbox.take().into_iter().fold(worker, JobWorkerBuilder::outbox);
-        let worker = self.recover.take().into_iter().fold(worker, |worker, Recover(ask)| worker.recover(ask));
-        let door = Door {
+        let worker = self.recover.take().into_iter().fold(worker, |worker, Recover(recover)| worker.recover(recover));
+        let admission = Admission {
             jobs,
             scope: scope.clone(),
             identify: self.identify(),
             fingerprint: self.fingerprint.clone(),
-            letters,
+            dead_letters,
         };
-        Ok((self.receiver(&scope, Way::Accept(door)), build(worker)?.preparing(with_json_of_form)))
+        Ok((self.receiver(&scope, ReceiverMode::Accept(admission)), build(worker)?.preparing(with_json_of_form)))
     }
 
     fn prefix(&self) -> String {
@@ -322,8 +322,8 @@ impl WebhookReceiverBuilder {
             .or_retention(self.provider.repeats_for.saturating_add(DAY).max(7 * DAY))
     }
 
-    fn receiver(self, scope: &Scope, way: Way) -> WebhookReceiver {
-        let Self { provider, clock, max_body, letters, mode, max_running, .. } = self;
+    fn receiver(self, scope: &Scope, receiver_mode: ReceiverMode) -> WebhookReceiver {
+        let Self { provider, clock, max_body, dead_letters, mode, max_running, .. } = self;
         let (position, running) = (Position::in_queue(scope.as_str()), Arc::new(Semaphore::new(max_running)));
         let (tasks, mode) = (Tasks::default(), mode.unwrap_or_default());
         WebhookReceiver(Arc::new(Endpoint {
@@ -333,8 +333,8 @@ impl WebhookReceiverBuilder {
             max_body,
             tasks,
             running,
-            way,
-            letters,
+            receiver_mode,
+            dead_letters,
             mode,
         }))
     }

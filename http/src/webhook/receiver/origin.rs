@@ -5,14 +5,14 @@ use einmal::Origin;
 use sha2::{Digest, Sha256};
 
 /// A longer path segment can be a token.
-const MAX_SHOWN: usize = 15;
+const MAX_SEGMENT_LEN: usize = 15;
 
 pub(super) fn from_path(path: &str) -> Origin {
-    let shown = |segment: &str| match Sha256::digest(segment).as_slice() {
-        [a, b, c, ..] if segment.len() > MAX_SHOWN => format!("…{a:02x}{b:02x}{c:02x}"),
+    let redact = |segment: &str| match Sha256::digest(segment).as_slice() {
+        [a, b, c, ..] if segment.len() > MAX_SEGMENT_LEN => format!("…{a:02x}{b:02x}{c:02x}"),
         _ => segment.to_owned(),
     };
-    let segments: Vec<_> = path.split('/').filter(|segment| !segment.is_empty()).map(shown).collect();
+    let segments: Vec<_> = path.split('/').filter(|segment| !segment.is_empty()).map(redact).collect();
     Origin::new("webhook endpoint", [format!("path /{}", segments.join("/"))])
         .separated_by("give each sender a receiver with its own endpoint name")
 }

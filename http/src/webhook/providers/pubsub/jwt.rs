@@ -13,9 +13,9 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::webhook::fetch::{Fetch, Published};
+use crate::webhook::fetch::{Fetch, KeyCache};
 use crate::webhook::providers::token::bearer;
-use crate::webhook::providers::{Awaited, Check, Provider, decoded};
+use crate::webhook::providers::{AsyncCheck, Check, Provider, decoded};
 use crate::webhook::{Refused, Verified, Webhook};
 
 const KEYS: &str = "https://www.googleapis.com/oauth2/v3/certs";
@@ -46,15 +46,15 @@ impl Provider {
             (text.matches('@').count() == 1 && !text.contains('{')).then(|| text.to_owned())
         };
         let accounts = decoded("service_accounts", service_accounts, problem, address)?;
-        let google = Google { audience, accounts, keys: Published::new(fetch, read_keys) };
-        Ok(Self::new("pubsub", Check::Awaited(Arc::new(google))).of_pubsub())
+        let google = Google { audience, accounts, keys: KeyCache::new(fetch, read_keys) };
+        Ok(Self::new("pubsub", Check::AsyncCheck(Arc::new(google))).with_pubsub_defaults())
     }
 }
 
 struct Google {
     audience: String,
     accounts: Vec<String>,
-    keys: Published<Vec<Key>>,
+    keys: KeyCache<Vec<Key>>,
 }
 
 struct Key {
@@ -81,7 +81,7 @@ struct Claims {
 }
 
 #[async_trait]
-impl Awaited for Google {
+impl AsyncCheck for Google {
     async fn check(
         &self,
         provider: &Provider,
@@ -100,8 +100,8 @@ impl Awaited for Google {
         self.allows(&claims, webhook, provider.tolerance)?;
         let keys = self.keys.get(KEYS, |keys| keys.iter().any(|key| key.id == head.kid), clock).await?;
         let key = keys.iter().find(|key| key.id == head.kid).ok_or(Refused::Signature)?;
-        let fits = key.public.verify(&RSA_PKCS1_2048_8192_SHA256, signed.as_bytes(), &signature);
-        fits.map(|()| super::message(webhook)).map_err(|_| Refused::Signature)
+        let verified = key.public.verify(&RSA_PKCS1_2048_8192_SHA256, signed.as_bytes(), &signature);
+        verified.map(|()| super::message(webhook)).map_err(|_| Refused::Signature)
     }
 }
 

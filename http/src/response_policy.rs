@@ -91,9 +91,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_preset_keeps_what_its_words_say() {
-        let kept = |policy: &ResponsePolicy| -> Vec<u16> {
-            let of = |status: u16| {
+    fn each_policy_stores_the_documented_statuses() {
+        let stored = |policy: &ResponsePolicy| -> Vec<u16> {
+            let with_status = |status: u16| {
                 let mut response = Response::new(());
                 *response.status_mut() = StatusCode::from_u16(status).unwrap();
                 response.into_parts().0
@@ -102,15 +102,15 @@ mod tests {
                 101, 200, 201, 204, 302, 304, 400, 401, 402, 403, 404, 408, 409, 410, 421, 422, 423, 425,
                 429, 500, 503,
             ];
-            all.into_iter().filter(|status| policy.keeps(&of(*status))).collect()
+            all.into_iter().filter(|status| policy.keeps(&with_status(*status))).collect()
         };
-        assert_eq!(kept(&ResponsePolicy::Deterministic), [200, 201, 204, 302, 304, 400, 402, 404, 410, 422]);
-        assert_eq!(kept(&ResponsePolicy::Everything).len(), 20);
+        assert_eq!(stored(&ResponsePolicy::Deterministic), [200, 201, 204, 302, 304, 400, 402, 404, 410, 422]);
+        assert_eq!(stored(&ResponsePolicy::Everything).len(), 20);
         assert_eq!(
-            kept(&ResponsePolicy::Stripe),
+            stored(&ResponsePolicy::Stripe),
             [200, 201, 204, 302, 304, 402, 404, 408, 410, 421, 422, 423, 425, 500, 503]
         );
-        assert_eq!(kept(&ResponsePolicy::SuccessOnly), [200, 201, 204]);
-        assert_eq!(kept(&ResponsePolicy::custom(|response| response.status == 409)), [409]);
+        assert_eq!(stored(&ResponsePolicy::SuccessOnly), [200, 201, 204]);
+        assert_eq!(stored(&ResponsePolicy::custom(|response| response.status == 409)), [409]);
     }
 }

@@ -11,7 +11,7 @@ use einmal::{Delivery, Effect, Position, StoreError};
 use http::{HeaderMap, Request};
 
 use crate::config::IdempotencyLayerBuilder;
-use crate::inbox::Written;
+use crate::inbox::PendingWrites;
 use crate::route::Route;
 
 impl IdempotencyLayerBuilder {
@@ -33,37 +33,37 @@ impl IdempotencyLayerBuilder {
 
 impl Route {
     /// Puts what the handler writes in and sends with where it finds them. `None` on a route that has neither.
-    pub(crate) fn open<B>(&self, claim: &Claim, request: &mut Request<B>) -> Option<Box<dyn Written>> {
+    pub(crate) fn attach_writes<B>(&self, claim: &Claim, request: &mut Request<B>) -> Option<Box<dyn PendingWrites>> {
         let inboxes = self.config.inboxes.as_ref();
         if self.config.outbox.is_none() {
             return inboxes.map(|inboxes| inboxes.open(claim.clone(), None, request.extensions_mut()));
         }
-        let sender = self.trace(request.headers()).iter().fold(self.once.sender(claim), Sender::continuing);
+        let sender = self.trace(request.headers()).iter().fold(self.idempotent.sender(claim), Sender::continuing);
         let extensions = request.extensions_mut();
         extensions.insert(sender.clone());
         let inbox = inboxes.map(|inboxes| inboxes.open(claim.clone(), Some(sender.clone()), extensions));
-        Some(Box::new(Sending { sender, inbox, has_ended: AtomicBool::new(false) }))
+        Some(Box::new(OutboxWrites { sender, inbox, has_ended: AtomicBool::new(false) }))
     }
 
     /// As a delivery, so that core decides what a valid trace is.
     fn trace(&self, headers: &HeaderMap) -> Option<Delivery> {
         headers.get("traceparent")?;
-        let of_trace = ["traceparent", "tracestate"].into_iter().flat_map(|name| {
+        let trace_headers = ["traceparent", "tracestate"].into_iter().flat_map(|name| {
             let values = headers.get_all(name).iter();
             values.map(move |value| (name.into(), Some(Bytes::copy_from_slice(value.as_bytes()))))
         });
-        let delivery = Delivery::new(Position::in_queue(self.all.as_str()), None);
-        Some(delivery.with_headers(of_trace.collect::<Vec<einmal::Header>>()))
+        let delivery = Delivery::new(Position::in_queue(self.shared_scope.as_str()), None);
+        Some(delivery.with_headers(trace_headers.collect::<Vec<einmal::Header>>()))
     }
 }
 
-struct Sending {
+struct OutboxWrites {
     sender: Sender,
-    inbox: Option<Box<dyn Written>>,
+    inbox: Option<Box<dyn PendingWrites>>,
     has_ended: AtomicBool,
 }
 
-impl Written for Sending {
+impl PendingWrites for OutboxWrites {
     fn end(&self, record: Bytes) -> Option<Effect> {
         let effect = match &self.inbox {
             Some(inbox) => inbox.end(record)?,
@@ -79,7 +79,7 @@ impl Written for Sending {
 }
 
 /// A task that still has the sender must learn that nothing of it will be stored.
-impl Drop for Sending {
+impl Drop for OutboxWrites {
     fn drop(&mut self) {
         if !*self.has_ended.get_mut() {
             drop(self.sender.close());

@@ -3,22 +3,22 @@
 use einmal::operator::{Filter, Preview, RedriveOptions, Selection};
 use maud::{Markup, html};
 
-use super::{Question, done};
+use super::{Confirmation, done};
 use crate::filter;
 use crate::params::Params;
 use crate::problem::Problem;
 use crate::text::{count, number, short};
-use crate::visit::{Answer, Visit};
+use crate::context::{PageResult, RequestContext};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Move {
+pub(crate) enum DeadLetterAction {
     Redrive,
     Archive,
     Unarchive,
     Delete,
 }
 
-impl Move {
+impl DeadLetterAction {
     /// In a link, and on a button.
     const fn names(self) -> (&'static str, &'static str) {
         match self {
@@ -38,100 +38,100 @@ impl Move {
         }
     }
 
-    pub(crate) fn button(self, params: &Params, which: &str) -> Markup {
-        let (name, verb) = self.names();
+    pub(crate) fn button(self, params: &Params, suffix: &str) -> Markup {
+        let (name, label) = self.names();
         let link = params.clone().with("action", name).link("move");
-        html! { a.button.primary[self == Self::Redrive] id=(name) href=(link) { (verb) (which) "…" } }
+        html! { a.button.primary[self == Self::Redrive] id=(name) href=(link) { (label) (suffix) "…" } }
     }
 }
 
-pub(crate) fn buttons(params: &Params, which: &str) -> Markup {
-    html! { @for action in Move::offered(params) { (action.button(params, which)) } }
+pub(crate) fn buttons(params: &Params, suffix: &str) -> Markup {
+    html! { @for action in DeadLetterAction::offered(params) { (action.button(params, suffix)) } }
 }
 
-struct Asked {
-    action: Move,
+struct ActionRequest {
+    action: DeadLetterAction,
     filter: Filter,
     params: Params,
     options: RedriveOptions,
     selection: Selection,
 }
 
-impl Asked {
-    async fn read(visit: &Visit) -> Result<Self, Problem> {
-        let (filter, params) = filter::fixed(visit)?;
-        let is_meant = |action: &Move| Some(action.names().0) == visit.query.get("action");
-        let action = Move::offered(&params).into_iter().find(is_meant);
+impl ActionRequest {
+    async fn read(context: &RequestContext) -> Result<Self, Problem> {
+        let (filter, params) = filter::pinned(context)?;
+        let is_requested = |action: &DeadLetterAction| Some(action.names().0) == context.query.get("action");
+        let action = DeadLetterAction::offered(&params).into_iter().find(is_requested);
         let action = action.ok_or_else(|| Problem::invalid("There is no such action for these letters."))?;
-        let usual = RedriveOptions::default();
+        let defaults = RedriveOptions::default();
         let options = RedriveOptions {
-            rate: visit.form.number("rate")?.unwrap_or(usual.rate),
-            max_failed: visit.form.number("max_failed")?.unwrap_or(usual.max_failed),
-            as_id: visit.id("as_id")?,
+            rate: context.form.number("rate")?.unwrap_or(defaults.rate),
+            max_failed: context.form.number("max_failed")?.unwrap_or(defaults.max_failed),
+            as_id: context.id("as_id")?,
         };
-        let selection = visit.operator().select(&filter).await?;
+        let selection = context.operator().select(&filter).await?;
         if selection.is_empty() {
             return Err(Problem::missing("No letter matches any more. Nothing was done."));
         }
         Ok(Self { action, filter, params, options, selection })
     }
 
-    async fn question(self, visit: &Visit) -> Answer {
+    async fn confirmation(self, context: &RequestContext) -> PageResult {
         let Self { action, filter, params, options, selection } = self;
         let effect = match action {
-            Move::Redrive => redrive_effect(&visit.operator().preview(&selection, &options).await?, &options),
-            Move::Archive => {
+            DeadLetterAction::Redrive => redrive_effect(&context.operator().preview(&selection, &options).await?, &options),
+            DeadLetterAction::Archive => {
                 html! { p { "They are put out of sight, and their keys stay failed. This can be undone." } }
             }
-            Move::Unarchive => html! { p { "They go back among the dead letters. Nothing runs." } },
-            Move::Delete => {
+            DeadLetterAction::Unarchive => html! { p { "They go back among the dead letters. Nothing runs." } },
+            DeadLetterAction::Delete => {
                 html! { p.notice.bad { "They are removed for good, with their payloads. This can't be undone." } }
             }
         };
-        let ((name, verb), as_id) = (action.names(), visit.query.get("as_id").unwrap_or_default());
-        let question = Question {
-            title: format!("{verb} {}", count(selection.len() as u64, "letter")),
-            effect: html! { (filter::words(&filter)) (effect) },
-            fields: html! { @if action == Move::Redrive { (redrive_fields(&options)) } },
+        let ((name, label), as_id) = (action.names(), context.query.get("as_id").unwrap_or_default());
+        let confirmation = Confirmation {
+            title: format!("{label} {}", count(selection.len() as u64, "letter")),
+            effect: html! { (filter::chips(&filter)) (effect) },
+            fields: html! { @if action == DeadLetterAction::Redrive { (redrive_fields(&options)) } },
             target: params.with("action", name).with("as_id", as_id).link("move"),
             digest: selection.digest(),
-            cancel: filter::params(&visit.query).link("letters"),
-            is_harmful: action == Move::Delete,
+            cancel: filter::params(&context.query).link("letters"),
+            is_destructive: action == DeadLetterAction::Delete,
         };
-        Ok(question.page(visit))
+        Ok(confirmation.page(context))
     }
 }
 
-pub(crate) async fn ask(visit: Visit) -> Answer {
-    visit.actor()?;
-    Asked::read(&visit).await?.question(&visit).await
+pub(crate) async fn confirm(context: RequestContext) -> PageResult {
+    context.actor()?;
+    ActionRequest::read(&context).await?.confirmation(&context).await
 }
 
-pub(crate) async fn act(visit: Visit) -> Answer {
-    let (actor, asked) = (visit.actor()?, Asked::read(&visit).await?);
-    if visit.form.get("digest") != Some(&asked.selection.digest()) {
-        return asked.question(&visit).await;
+pub(crate) async fn execute(context: RequestContext) -> PageResult {
+    let (actor, request) = (context.actor()?, ActionRequest::read(&context).await?);
+    if context.form.get("digest") != Some(&request.selection.digest()) {
+        return request.confirmation(&context).await;
     }
     // In a task of its own: a browser that gives up must not end it half way.
-    let operator = visit.operator().clone();
+    let operator = context.operator().clone();
     let work = tokio::spawn(async move {
-        let Asked { action, params, options, selection, .. } = asked;
+        let ActionRequest { action, params, options, selection, .. } = request;
         let moved = match action {
-            Move::Archive => operator.archive(&selection, &actor).await?,
-            Move::Unarchive => operator.unarchive(&selection, &actor).await?,
-            Move::Delete => operator.delete(&selection, &actor).await?,
-            Move::Redrive => {
+            DeadLetterAction::Archive => operator.archive(&selection, &actor).await?,
+            DeadLetterAction::Unarchive => operator.unarchive(&selection, &actor).await?,
+            DeadLetterAction::Delete => operator.delete(&selection, &actor).await?,
+            DeadLetterAction::Redrive => {
                 let started = operator.redrive(&selection, &options, &actor).await?;
                 let planned = (selection.len() as u64).saturating_sub(started.resent + started.left);
-                let counts = Params::of("n", planned.to_string()).with("resent", started.resent.to_string());
+                let counts = Params::new("n", planned.to_string()).with("resent", started.resent.to_string());
                 return Ok(done("overview", counts.with("left", started.left.to_string()), "redrive"));
             }
         };
         Ok(done("letters", params.only(&["archived"]).with("n", moved.to_string()), action.names().0))
     });
-    let cut_short =
+    let interrupted =
         |_| Problem::new(axum::http::StatusCode::INTERNAL_SERVER_ERROR, "Cut short", "The work did not end.");
-    work.await.map_err(cut_short)?
+    work.await.map_err(interrupted)?
 }
 
 fn redrive_effect(preview: &Preview, options: &RedriveOptions) -> Markup {
@@ -157,8 +157,8 @@ fn redrive_effect(preview: &Preview, options: &RedriveOptions) -> Markup {
     html! {
         @if let Some(id) = &options.as_id { p { "Under the id " strong.id { (short(id.as_str())) } } }
         dl.preview {
-            @for (name, letters, words) in all {
-                @if letters > 0 || name == "run" { dt data-count=(name) { (number(letters)) } dd { (words) } }
+            @for (name, dead_letters, text) in all {
+                @if dead_letters > 0 || name == "run" { dt data-count=(name) { (number(dead_letters)) } dd { (text) } }
             }
         }
         p.notice.warn { "Order is not kept: a letter runs after the messages that followed it, and beside new ones." }

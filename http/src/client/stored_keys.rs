@@ -16,7 +16,7 @@ use super::OperationKey;
 /// make that longer than you go on trying.
 #[derive(Debug)]
 pub struct KeptKeys<S> {
-    once: Idempotent<S>,
+    idempotent: Idempotent<S>,
     scope: Scope,
 }
 
@@ -26,7 +26,7 @@ impl<S: DedupStore> KeptKeys<S> {
     /// # Errors
     /// When the settings don't suit the store.
     pub fn new(store: S, scope: Scope, settings: Settings) -> Result<Self, InvalidSetting> {
-        Ok(Self { once: Idempotent::without_handler(store, settings.scope(scope.clone()))?, scope })
+        Ok(Self { idempotent: Idempotent::without_handler(store, settings.scope(scope.clone()))?, scope })
     }
 
     /// The key of an operation. Every call gives the same, until it is confirmed.
@@ -38,14 +38,14 @@ impl<S: DedupStore> KeptKeys<S> {
     /// Call it again.
     pub async fn key_of(&self, operation: MessageId) -> Result<OperationKey, StoreError> {
         let key = DedupKey::new(self.scope.clone(), operation);
-        let failed = |kind, what: &str| StoreError::new(kind, what).with_key(&key);
+        let failed = |kind, message: &str| StoreError::new(kind, message).with_key(&key);
         loop {
-            let made = || std::future::ready(Ok::<_, Infallible>(OperationKey::random()));
-            return match self.once.run(&key, None, made).await {
-                Ok(Answer::Ran(made) | Answer::Replayed(made)) => Ok(made),
+            let generated = || std::future::ready(Ok::<_, Infallible>(OperationKey::random()));
+            return match self.idempotent.run(&key, None, generated).await {
+                Ok(Answer::Ran(generated) | Answer::Replayed(generated)) => Ok(generated),
                 // Another call makes it just now.
                 Ok(Answer::InProgress { retry_after } | Answer::NotYet { retry_after }) => {
-                    self.once.wait_for(&key, retry_after).await;
+                    self.idempotent.wait_for(&key, retry_after).await;
                     continue;
                 }
                 Ok(Answer::ReplayedWithoutResult | Answer::Conflict | Answer::GivenUp(_))
@@ -54,8 +54,8 @@ impl<S: DedupStore> KeptKeys<S> {
                 }
                 Err(RunError::Store(error)) => Err(error),
                 Err(error) => {
-                    let what = "it is not known whether the operation's key was kept; ask for it again";
-                    Err(failed(StoreErrorKind::Unavailable, what).with_source(error))
+                    let message = "it is not known whether the operation's key was kept; ask for it again";
+                    Err(failed(StoreErrorKind::Unavailable, message).with_source(error))
                 }
             };
         }
@@ -67,6 +67,6 @@ impl<S: DedupStore> KeptKeys<S> {
     /// When the store failed. The key may be forgotten.
     pub async fn confirmed(&self, operation: MessageId) -> Result<(), StoreError> {
         let key = DedupKey::new(self.scope.clone(), operation);
-        self.once.store().forget(&key).await.map(drop)
+        self.idempotent.store().forget(&key).await.map(drop)
     }
 }

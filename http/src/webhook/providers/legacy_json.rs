@@ -42,17 +42,17 @@ impl Provider {
             return self.check_once(webhook, clock).await;
         }
         let has_hidden = Arc::new(AtomicBool::new(false));
-        let released = HAS_HIDDEN.scope(Arc::clone(&has_hidden), self.check_once(webhook, clock)).await;
+        let legacy = HAS_HIDDEN.scope(Arc::clone(&has_hidden), self.check_once(webhook, clock)).await;
         if !has_hidden.load(Ordering::Relaxed) {
-            return released;
+            return legacy;
         }
-        match (released, self.check_once(webhook, clock).await?) {
+        match (legacy, self.check_once(webhook, clock).await?) {
             (
-                Ok(released @ (Verified::Event(Some(_)) | Verified::Events(_))),
+                Ok(legacy @ (Verified::Event(Some(_)) | Verified::Events(_))),
                 current @ (Verified::Event(_) | Verified::Events(_)),
-            ) if released != current => {
-                self.warn_of_fallback(webhook, "its JSON is behind a byte order mark");
-                Ok(released)
+            ) if legacy != current => {
+                self.warn_about_fallback(webhook, "its JSON is behind a byte order mark");
+                Ok(legacy)
             }
             (_, current) => Ok(current),
         }
@@ -62,13 +62,13 @@ impl Provider {
     pub(super) fn may_hash_body(&self, webhook: &Webhook<'_>) -> bool {
         let Some(problem) = json::hidden_json(Some(webhook.body)) else { return true };
         if !self.strict_json {
-            self.warn_of_fallback(webhook, &problem);
+            self.warn_about_fallback(webhook, &problem);
         }
         !self.strict_json
     }
 
     /// At most once a minute.
-    fn warn_of_fallback(&self, webhook: &Webhook<'_>, problem: &str) {
+    fn warn_about_fallback(&self, webhook: &Webhook<'_>, problem: &str) {
         let minute = webhook.seconds() / 60 + 1;
         if self.warned_in_minute.swap(minute, Ordering::Relaxed) != minute {
             tracing::warn!(

@@ -9,9 +9,9 @@ use futures_util::future::BoxFuture;
 use http::{HeaderName, HeaderValue, Method};
 use memchr::memmem;
 
-use super::{Awaited, Check, DAY, Provider};
+use super::{AsyncCheck, Check, DAY, Provider};
 use crate::replay::CREDENTIALS;
-use crate::webhook::events::warn_of_one_id;
+use crate::webhook::events::warn_if_batch_has_one_id;
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
 impl Provider {
@@ -24,10 +24,10 @@ impl Provider {
         name: impl Into<Arc<str>>,
         check: impl Fn(&Webhook<'_>) -> Result<Verified, Refused> + Send + Sync + 'static,
     ) -> Self {
-        let custom = Self::checked_by(name, move |own, webhook| {
-            check(webhook).inspect(|verified| warn_of_one_id(&own.name, verified, webhook.body))
+        let custom = Self::with_check(name, move |provider, webhook| {
+            check(webhook).inspect(|verified| warn_if_batch_has_one_id(&provider.name, verified, webhook.body))
         });
-        custom.of_unknown_limits()
+        custom.with_generous_limits()
     }
 
     /// As [`custom`](Self::custom), with a check that can wait: for a key, or for a tenant's secret. Where it gets none it
@@ -56,31 +56,31 @@ impl Provider {
         + Sync
         + 'static,
     ) -> Self {
-        Self::new(name, Check::Awaited(Arc::new(Own(check)))).of_unknown_limits()
+        Self::new(name, Check::AsyncCheck(Arc::new(CustomCheck(check)))).with_generous_limits()
     }
 
     /// The most that known senders do: Adyen, and Pub/Sub.
-    fn of_unknown_limits(self) -> Self {
+    fn with_generous_limits(self) -> Self {
         Self { max_body: 10 << 20, ..self }.repeats_for(30 * DAY)
     }
 
-    /// Answers the handshake that its sender makes by another method than POST, mostly GET. `answer` gets the request
+    /// Answers the handshake that its sender makes by another method than POST, mostly GET. `response` gets the request
     /// without its body, and must check who asks. Nothing is claimed. For one by POST see [`Verified::Handshake`].
     #[must_use]
     pub fn handshake(
         mut self,
         method: Method,
-        answer: impl Fn(&Webhook<'_>) -> Result<Answer, Refused> + Send + Sync + 'static,
+        response: impl Fn(&Webhook<'_>) -> Result<Answer, Refused> + Send + Sync + 'static,
     ) -> Self {
         self.handshakes.retain(|(other, _)| *other != method);
-        self.handshakes.push((method, Arc::new(answer)));
+        self.handshakes.push((method, Arc::new(response)));
         self
     }
 
     /// What tells its sender that it need not send a webhook again: a 2xx. By default 200 without a body.
     #[must_use]
-    pub fn received(mut self, answer: Answer) -> Self {
-        self.received = answer;
+    pub fn received(mut self, response: Answer) -> Self {
+        self.received = response;
         self
     }
 
@@ -130,7 +130,7 @@ impl Provider {
     }
 
     /// Whether a header may go on to handlers and into dead letters.
-    pub(in crate::webhook) fn keeps(&self, name: &HeaderName, value: &HeaderValue) -> bool {
+    pub(in crate::webhook) fn may_forward(&self, name: &HeaderName, value: &HeaderValue) -> bool {
         let is_copied = |query: &String| memmem::find(value.as_bytes(), query.as_bytes()).is_some();
         !(CREDENTIALS.contains(name)
             || self.secret_headers.iter().any(|secret| secret.eq_ignore_ascii_case(name.as_str()))
@@ -153,14 +153,14 @@ impl Provider {
     }
 }
 
-struct Own<F>(F);
+struct CustomCheck<F>(F);
 
 #[async_trait]
-impl<F> Awaited for Own<F>
+impl<F> AsyncCheck for CustomCheck<F>
 where
     F: for<'a> Fn(&'a Webhook<'a>) -> BoxFuture<'a, Result<Verified, Refused>> + Send + Sync,
 {
-    async fn check(&self, own: &Provider, webhook: &Webhook<'_>, _: &dyn Clock) -> Result<Verified, Refused> {
-        (self.0)(webhook).await.inspect(|verified| warn_of_one_id(&own.name, verified, webhook.body))
+    async fn check(&self, provider: &Provider, webhook: &Webhook<'_>, _: &dyn Clock) -> Result<Verified, Refused> {
+        (self.0)(webhook).await.inspect(|verified| warn_if_batch_has_one_id(&provider.name, verified, webhook.body))
     }
 }

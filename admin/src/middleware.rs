@@ -12,15 +12,15 @@ use axum::response::{IntoResponse, Response};
 
 use crate::access::Access;
 use crate::admin::Site;
-use crate::layout::Frame;
+use crate::layout::Layout;
 use crate::params::Params;
 use crate::problem::Problem;
-use crate::visit::Visit;
+use crate::context::RequestContext;
 use crate::{login, origin};
 
 /// A form holds a reason, and a few short fields.
-const BODY_MOST: usize = 16 * 1024;
-const BODY_WITHIN: Duration = Duration::from_secs(10);
+const MAX_BODY: usize = 16 * 1024;
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const HEADERS: [(&str, &str); 7] = [
     (
@@ -38,16 +38,16 @@ const HEADERS: [(&str, &str); 7] = [
 ];
 
 /// Around all routes: the right host, and no change from another site.
-pub(crate) async fn outer(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
+pub(crate) async fn check_origin(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
     let (head, body) = request.into_parts();
     // These refusals go to strangers, and so do not name the store.
-    let mut response = if !site.hosts.answer(&head) {
-        let words =
+    let mut response = if !site.hosts.allows(&head) {
+        let text =
             "This page is not served to that host or peer. Name the host: `--host`, or `Admin::host`.\n";
-        (StatusCode::FORBIDDEN, words).into_response()
+        (StatusCode::FORBIDDEN, text).into_response()
     } else if !head.method.is_safe() && !origin::is_same_origin(&head) {
-        let words = "This request does not come from the page itself. Nothing was changed.\n";
-        (StatusCode::FORBIDDEN, words).into_response()
+        let text = "This request does not come from the page itself. Nothing was changed.\n";
+        (StatusCode::FORBIDDEN, text).into_response()
     } else {
         next.run(Request::from_parts(head, body)).await
     };
@@ -57,24 +57,24 @@ pub(crate) async fn outer(State(site): State<Arc<Site>>, request: Request, next:
     response
 }
 
-/// Around all that tells of the store. Only here a [`Visit`] is made, and no page can be had without one.
-pub(crate) async fn inner(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
+/// Around all that tells of the store. Only here a [`RequestContext`] is made, and no page can be had without one.
+pub(crate) async fn authenticate(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
     let (mut head, body) = request.into_parts();
     let Some(access) = access(&site, &head) else {
         return match site.tokens {
-            Some(_) => login::ask(&site, &head),
-            None => Problem::forbidden("You have no access to this page.").page(&Frame::outside(&site)),
+            Some(_) => login::prompt(&site, &head),
+            None => Problem::forbidden("You have no access to this page.").page(&Layout::anonymous(&site)),
         };
     };
     let form = match form(body).await {
         Ok(form) => form,
-        Err(problem) => return problem.page(&Frame::inside(&site, &access)),
+        Err(problem) => return problem.page(&Layout::authenticated(&site, &access)),
     };
     let query = Params::parse(head.uri.query().unwrap_or_default().as_bytes());
-    head.extensions.insert(Visit { site: site.clone(), access: access.clone(), query, form });
+    head.extensions.insert(RequestContext { site: site.clone(), access: access.clone(), query, form });
     let mut response = next.run(Request::from_parts(head, Body::empty())).await;
     match response.extensions_mut().remove::<Problem>() {
-        Some(problem) => problem.page(&Frame::inside(&site, &access)),
+        Some(problem) => problem.page(&Layout::authenticated(&site, &access)),
         None => response,
     }
 }
@@ -87,7 +87,7 @@ fn access(site: &Site, request: &Parts) -> Option<Access> {
 }
 
 pub(crate) async fn form(body: Body) -> Result<Params, Problem> {
-    match tokio::time::timeout(BODY_WITHIN, to_bytes(body, BODY_MOST)).await {
+    match tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, MAX_BODY)).await {
         Ok(Ok(bytes)) => Ok(Params::parse(&bytes)),
         Ok(Err(_)) => Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "Too long", "The form is too long.")),
         Err(_) => Err(Problem::new(StatusCode::REQUEST_TIMEOUT, "Too slow", "The form did not arrive.")),

@@ -25,14 +25,14 @@ impl Answer {
 
     /// 200 and this body, as `text/plain`.
     pub fn text(text: impl Into<Bytes>) -> Self {
-        let plain = Self::of("text/plain", text.into());
+        let plain = Self::with_body("text/plain", text.into());
         // It is often an echo, which no browser may take for a page.
         plain.header(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"))
     }
 
     /// 200 and this body, as `application/json`.
     pub fn json(json: impl Into<Bytes>) -> Self {
-        Self::of("application/json", json.into())
+        Self::with_body("application/json", json.into())
     }
 
     /// With this header, in the place of one of its name.
@@ -42,7 +42,7 @@ impl Answer {
         self
     }
 
-    pub(super) fn of(content_type: &'static str, body: Bytes) -> Self {
+    pub(super) fn with_body(content_type: &'static str, body: Bytes) -> Self {
         let headers = vec![(header::CONTENT_TYPE, HeaderValue::from_static(content_type))];
         Self { status: StatusCode::OK, headers, body }
     }

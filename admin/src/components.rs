@@ -43,12 +43,12 @@ pub(crate) fn cell(text: impl maud::Render) -> Markup {
 }
 
 /// `tone` is `good`, `warn`, `bad`, `busy` or empty.
-pub(crate) fn badge(tone: &str, words: &str) -> Markup {
-    html! { span class={ "badge " (tone) } { (words) } }
+pub(crate) fn badge(tone: &str, text: &str) -> Markup {
+    html! { span class={ "badge " (tone) } { (text) } }
 }
 
 pub(crate) fn message_link(key: &DedupKey) -> Markup {
-    html! { a.id href=(Params::of_key(key).link("message")) { (short(key.id().as_str())) } }
+    html! { a.id href=(Params::for_key(key).link("message")) { (short(key.id().as_str())) } }
 }
 
 /// A text field that shows what the query has.

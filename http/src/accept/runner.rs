@@ -16,22 +16,22 @@ use http::{Request, Response, StatusCode, response};
 use http_body_util::Full;
 use tower_service::Service;
 
-use super::{Acceptor, Cancelled, Progress, stored};
+use super::{Acceptor, Cancelled, Progress, stored_request};
 use crate::operation::Operation;
 use crate::replay;
 use crate::route::Route;
 
 /// For so long after it was accepted, and so often, a request is tried that has no route here.
-const NO_ROUTE_FOR: Duration = Duration::from_secs(15 * 60);
-const NO_ROUTE_EVERY: Duration = Duration::from_secs(10);
+const MISSING_ROUTE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const MISSING_ROUTE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// In the extensions of a stored request. The layer lets it through, and notes that. So a router's 404 is told from a handler's.
 #[derive(Clone, Default)]
-pub(crate) struct Reached(Arc<AtomicBool>);
+pub(crate) struct StoredRequestMarker(Arc<AtomicBool>);
 
-impl Reached {
+impl StoredRequestMarker {
     /// Whether `request` is a stored one.
-    pub(crate) fn by<B>(request: &Request<B>) -> bool {
+    pub(crate) fn mark<B>(request: &Request<B>) -> bool {
         request
             .extensions()
             .get::<Self>()
@@ -63,8 +63,8 @@ where
 {
     async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
         let (route, mut request) = (&*self.route, request(&self.acceptor, context)?.map(Full::new));
-        let (written, uri, reached) =
-            (route.open(claim, &mut request), request.uri().clone(), Reached::default());
+        let (writes, uri, reached) =
+            (route.attach_writes(claim, &mut request), request.uri().clone(), StoredRequestMarker::default());
         request.extensions_mut().insert(reached.clone());
         let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let is_last = claim.counters.failures.saturating_add(1) >= self.acceptor.settings.attempts;
@@ -78,36 +78,36 @@ where
             Ok(response) => response.map_err(|error| failed(error.into()))?,
             Err(_) if is_last && !self.acceptor.settings.recovers() => {
                 tracing::error!(key = %claim.key, "the handler panicked");
-                return Ok(route.record_of_panic().into());
+                return Ok(route.panic_record().into());
             }
             // For the worker it is a run that was cut off.
             Err(panic) => std::panic::resume_unwind(panic),
         };
         let (parts, body) = response.into_parts();
         if !reached.0.load(Ordering::Relaxed) {
-            return Err(no_route(route, claim, uri.path(), parts.status));
+            return Err(missing_route(route, claim, uri.path(), parts.status));
         }
         if parts.extensions.get::<Cancelled>().is_some() {
             return Err(Failure::cancelled());
         }
-        let counts = route.config.responses.keeps(&parts);
+        let is_kept_by_policy = route.config.responses.keeps(&parts);
         // A client that waited would have sent it again. Not where a second run has to be asked about.
-        if let Some(outage) = written
+        if let Some(outage) = writes
             .as_ref()
-            .filter(|_| !counts && !self.acceptor.settings.recovers())
-            .and_then(|written| written.outage())
+            .filter(|_| !is_kept_by_policy && !self.acceptor.settings.recovers())
+            .and_then(|writes| writes.outage())
         {
             return Err(outage.into());
         }
-        if !counts && !is_last {
+        if !is_kept_by_policy && !is_last {
             return Err(Failure::retry(format!("it has answered {}", parts.status)));
         }
         if parts.status.is_server_error() {
             tracing::warn!(key = %claim.key, status = %parts.status, "the handler's response is final; its result has the cause");
         }
         let record = record(route, parts, body).await;
-        match written.filter(|_| counts) {
-            Some(written) => written
+        match writes.filter(|_| is_kept_by_policy) {
+            Some(writes) => writes
                 .end(record)
                 .ok_or_else(|| failed("it has answered and still holds its transaction".into())),
             None => Ok(record.into()),
@@ -116,11 +116,11 @@ where
 }
 
 /// No handler has run. Another process may have the route, as during a deployment.
-fn no_route(route: &Route, claim: &Claim, path: &str, status: StatusCode) -> Failure {
+fn missing_route(route: &Route, claim: &Claim, path: &str, status: StatusCode) -> Failure {
     let problem = format!("the worker's routes answered {status} before they came to the layer");
     tracing::warn!(key = %claim.key, ?path, "{problem}: this process has no such route, or a layer outside has refused it");
-    match route.config.clock.wall().since(claim.first_at) < NO_ROUTE_FOR {
-        true => Failure::postponed(NO_ROUTE_EVERY),
+    match route.config.clock.wall().since(claim.first_at) < MISSING_ROUTE_TIMEOUT {
+        true => Failure::postponed(MISSING_ROUTE_RETRY_INTERVAL),
         false => Failure::park(problem),
     }
 }
@@ -141,7 +141,7 @@ pub(super) async fn recover(
 }
 
 fn request(acceptor: &Acceptor, context: Context) -> Result<Request<Bytes>, Failure> {
-    let mut request = stored::request(&acceptor.settings, context.delivery())?;
+    let mut request = stored_request::request(&acceptor.settings, context.delivery())?;
     request.extensions_mut().insert(Operation::accepted(&context));
     request.extensions_mut().insert(Progress(Some(context)));
     Ok(request)

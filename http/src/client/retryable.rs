@@ -12,7 +12,7 @@ pub(super) fn is_replayed(response: &Response) -> bool {
 }
 
 /// Whether the same request can get another answer later.
-pub(super) const fn is_passing(status: StatusCode) -> bool {
+pub(super) const fn is_transient(status: StatusCode) -> bool {
     matches!(
         status,
         StatusCode::CONFLICT
@@ -24,6 +24,6 @@ pub(super) const fn is_passing(status: StatusCode) -> bool {
 }
 
 /// Whether it would fail the same way next time.
-pub(super) fn is_lasting(error: &reqwest::Error) -> bool {
+pub(super) fn is_permanent(error: &reqwest::Error) -> bool {
     error.is_builder() || error.is_redirect()
 }

@@ -12,21 +12,21 @@ use maud::{Markup, html};
 
 use crate::access::{Access, Role};
 use crate::admin::Site;
-use crate::layout::Frame;
+use crate::layout::Layout;
 use crate::params::Params;
 use crate::problem::Problem;
 
-pub(crate) type Answer = Result<Response, Problem>;
+pub(crate) type PageResult = Result<Response, Problem>;
 
 #[derive(Clone)]
-pub(crate) struct Visit {
+pub(crate) struct RequestContext {
     pub(crate) site: Arc<Site>,
     pub(crate) access: Access,
     pub(crate) query: Params,
     pub(crate) form: Params,
 }
 
-impl<S: Sync> FromRequestParts<S> for Visit {
+impl<S: Sync> FromRequestParts<S> for RequestContext {
     type Rejection = StatusCode;
 
     async fn from_request_parts(request: &mut Parts, _: &S) -> Result<Self, StatusCode> {
@@ -34,24 +34,24 @@ impl<S: Sync> FromRequestParts<S> for Visit {
     }
 }
 
-impl Visit {
+impl RequestContext {
     pub(crate) fn operator(&self) -> &Operator {
         &self.site.operator
     }
 
-    pub(crate) fn may_act(&self) -> bool {
+    pub(crate) fn can_operate(&self) -> bool {
         self.access.role == Role::Operate
     }
 
     /// Every change needs one, so the role is checked here.
     pub(crate) fn actor(&self) -> Result<Actor, Problem> {
-        if !self.may_act() {
+        if !self.can_operate() {
             return Err(Problem::forbidden("You may look, but not change anything."));
         }
         Ok(Actor::new(&self.access.who, self.form.get("why").unwrap_or_default().trim()))
     }
 
-    pub(crate) fn needs_payloads(&self) -> Result<(), Problem> {
+    pub(crate) fn require_payload_access(&self) -> Result<(), Problem> {
         let refusal = || Problem::forbidden("You may not see payloads or the values of headers.");
         self.access.payloads.then_some(()).ok_or_else(refusal)
     }
@@ -74,6 +74,6 @@ impl Visit {
     /// `tab` is the path of the tab that it belongs to.
     pub(crate) fn page(&self, title: &str, tab: &str, body: &Markup) -> Response {
         let body = html! { (crate::actions::notice(&self.query)) (body) };
-        Frame::inside(&self.site, &self.access).page(title, tab, &body)
+        Layout::authenticated(&self.site, &self.access).page(title, tab, &body)
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use einmal::Clock;
 
 /// `None` when `future` takes longer than `limit`.
-pub(crate) async fn within<T>(
+pub(crate) async fn with_timeout<T>(
     clock: &dyn Clock,
     limit: Duration,
     future: impl Future<Output = T>,

@@ -8,7 +8,7 @@ use einmal::{DedupKey, Fingerprint};
 use http::{Response, request};
 
 use super::prefer::Prefer;
-use super::{Acceptor, Respond, stored};
+use super::{Acceptor, Respond, stored_request};
 use crate::body::Body;
 use crate::problem::{self, Problem};
 use crate::replay::REPLAYED;
@@ -22,7 +22,7 @@ pub(crate) async fn accept<R>(
     (request, body): (request::Parts, Bytes),
     arrived: Duration,
 ) -> Result<Response<Body<R>>, Problem> {
-    let address = acceptor.addresses.of(&key).await?;
+    let address = acceptor.addresses.status_address(&key).await?;
     let known = store(route, acceptor, &key, fingerprint, &request, body).await?;
     route.count(if known.is_none() {
         "accepted"
@@ -32,8 +32,8 @@ pub(crate) async fn accept<R>(
         "replayed"
     });
 
-    let (prefer, is_first) = (Prefer::of(&request.headers), known.is_none());
-    let patience = prefer.patience().or(match acceptor.settings.respond {
+    let (prefer, is_first) = (Prefer::from_headers(&request.headers), known.is_none());
+    let max_wait = prefer.max_wait().or(match acceptor.settings.respond {
         Respond::WhenDone => None,
         Respond::AtOnce => Some(Duration::ZERO),
         Respond::Within(time) => Some(time),
@@ -41,7 +41,7 @@ pub(crate) async fn accept<R>(
     let ended = match known.filter(|status| !status.is_open()) {
         None => {
             acceptor
-                .wait(route, &key, patience.map_or(Duration::MAX, |time| arrived.saturating_add(time)))
+                .wait(route, &key, max_wait.map_or(Duration::MAX, |time| arrived.saturating_add(time)))
                 .await
         }
         ended => ended,
@@ -49,7 +49,7 @@ pub(crate) async fn accept<R>(
     let mut response = match &ended {
         Some(status) => acceptor.result(route, &address, status),
         // It would take a 202 for the end.
-        None if patience.is_none() => {
+        None if max_wait.is_none() => {
             problem::in_progress(acceptor.settings.retry_after).response(route.config.type_base.as_deref())
         }
         None => acceptor.accepted(&address),
@@ -70,11 +70,11 @@ async fn store(
     request: &request::Parts,
     body: Bytes,
 ) -> Result<Option<Status>, Problem> {
-    let job = stored::job(&acceptor.settings, key, request, body).map_err(|category| {
+    let job = stored_request::job(&acceptor.settings, key, request, body).map_err(|category| {
         tracing::error!(%key, ?category, "the caller can't be written as JSON; the request is refused");
         problem::failed("caller-invalid", "the request can't be stored; nothing was done")
     })?;
-    let _place = route.asking.acquire().await;
+    let _permit = route.claim_permits.acquire().await;
     let _entered = route.config.tasks.enter().ok_or_else(problem::draining)?;
     match acceptor.jobs.in_scope(key.scope().clone()).enqueue(job.compared_by(Some(fingerprint))).await {
         Ok(Enqueued::New) => Ok(None),
@@ -90,7 +90,7 @@ async fn store(
 
 pub(super) fn refused(key: &DedupKey, error: &JobError) -> Problem {
     tracing::error!(%key, %error, "the request is refused");
-    problem::of_job(error)
+    problem::from_job_error(error)
 }
 
 impl Acceptor {
@@ -99,7 +99,7 @@ impl Acceptor {
         let (jobs, id) = (self.jobs.in_scope(key.scope().clone()), key.id().as_str());
         let left =
             Some(until.saturating_sub(route.config.clock.monotonic())).filter(|left| !left.is_zero())?;
-        let _place = route.waiting.try_acquire().ok()?;
+        let _permit = route.waiting.try_acquire().ok()?;
         let status = tokio::select! {
             biased;
             status = jobs.wait(id, left) => status,

@@ -33,23 +33,23 @@ const METHOD: &str = ":method";
 const PATH: &str = ":path";
 const CALLER: &str = ":caller";
 
-type Write = dyn Fn(&request::Parts) -> Option<serde_json::Result<Vec<u8>>> + Send + Sync;
+type SerializeCaller = dyn Fn(&request::Parts) -> Option<serde_json::Result<Vec<u8>>> + Send + Sync;
 
 /// What a route keeps of its caller, whatever its type.
 #[derive(Clone)]
 pub(super) struct Caller {
-    write: Arc<Write>,
+    write: Arc<SerializeCaller>,
     type_name: &'static str,
     read: fn(&[u8], &mut Extensions) -> serde_json::Result<()>,
 }
 
 impl Caller {
-    pub(super) fn new<T>(of: impl Fn(&request::Parts) -> Option<T> + Send + Sync + 'static) -> Self
+    pub(super) fn new<T>(extract: impl Fn(&request::Parts) -> Option<T> + Send + Sync + 'static) -> Self
     where
         T: Serialize + DeserializeOwned + Clone + Send + Sync + 'static,
     {
         Self {
-            write: Arc::new(move |request| of(request).map(|caller| serde_json::to_vec(&caller))),
+            write: Arc::new(move |request| extract(request).map(|caller| serde_json::to_vec(&caller))),
             type_name: std::any::type_name::<T>(),
             read: |json, extensions| {
                 serde_json::from_slice::<T>(json).map(|caller| drop(extensions.insert(caller)))
@@ -89,10 +89,10 @@ pub(super) fn job(
 }
 
 pub(super) fn request(settings: &Accept, delivery: &Delivery) -> Result<Request<Bytes>, Failure> {
-    let (own, body) =
+    let (pseudo_header, body) =
         (|name| delivery.header(name).flatten().next(), delivery.payload().cloned().unwrap_or_default());
-    let no_request = || Failure::reject("it is no stored request");
-    let (method, path) = own(METHOD).zip(own(PATH)).ok_or_else(no_request)?;
+    let not_a_request = || Failure::reject("it is no stored request");
+    let (method, path) = pseudo_header(METHOD).zip(pseudo_header(PATH)).ok_or_else(not_a_request)?;
     let mut request =
         Request::builder().method(&**method).uri(&**path).header(header::CONTENT_LENGTH, body.len());
     for (name, value) in
@@ -100,8 +100,8 @@ pub(super) fn request(settings: &Accept, delivery: &Delivery) -> Result<Request<
     {
         request = request.header(&**name, value.as_deref().unwrap_or_default());
     }
-    let mut request = request.body(body).map_err(|_| no_request())?;
-    if let Some((caller, json)) = settings.caller.as_ref().zip(own(CALLER)) {
+    let mut request = request.body(body).map_err(|_| not_a_request())?;
+    if let Some((caller, json)) = settings.caller.as_ref().zip(pseudo_header(CALLER)) {
         let unreadable = |error: serde_json::Error| {
             Failure::park(format!(
                 "its caller can't be read as a {} ({:?})",

@@ -1,0 +1,41 @@
+//! Stops a redrive.
+
+use einmal::operator::Redrive;
+use maud::html;
+
+use super::{Confirmation, done};
+use crate::pages::redrives;
+use crate::params::Params;
+use crate::problem::Problem;
+use crate::context::{PageResult, RequestContext};
+
+async fn find(context: &RequestContext) -> Result<Redrive, Problem> {
+    let all = context.operator().redrives().await?;
+    let found = all.into_iter().find(|redrive| Some(&*redrive.id) == context.query.get("redrive"));
+    found.ok_or_else(|| Problem::missing("There is no such redrive."))
+}
+
+pub(crate) async fn confirm(context: RequestContext) -> PageResult {
+    context.actor()?;
+    let redrive = find(&context).await?;
+    let confirmation = Confirmation {
+        title: "Stop this redrive".to_owned(),
+        effect: html! {
+            p { "Nothing more is given back. What is under way still runs, and the rest stay dead letters." }
+            (redrives::summary(&context, &redrive, false))
+        },
+        fields: html! {},
+        target: Params::new("redrive", &redrive.id).link("stop"),
+        // Its id says all: a stop is right however far it has come.
+        digest: String::new(),
+        cancel: "overview".to_owned(),
+        is_destructive: false,
+    };
+    Ok(confirmation.page(&context))
+}
+
+pub(crate) async fn execute(context: RequestContext) -> PageResult {
+    let (actor, redrive) = (context.actor()?, find(&context).await?);
+    let was_open = context.operator().stop_redrive(&redrive, &actor).await?;
+    Ok(done("overview", Params::default(), if was_open { "stop" } else { "ended" }))
+}

@@ -1,0 +1,109 @@
+//! Dead letters and the archive: their groups, and the first of those that a filter matches.
+
+use einmal::Timestamp;
+use einmal::operator::{Filter, Group, Letter};
+use maud::{Markup, html};
+
+use crate::actions::dead_letters::buttons;
+use crate::filter;
+use crate::params::Params;
+use crate::components::{badge, cell, table};
+use crate::text::{count, number, short, when};
+use crate::context::{PageResult, RequestContext};
+
+const MAX_DEAD_LETTERS: usize = 50;
+const MAX_GROUPS: usize = 200;
+
+pub(crate) async fn show(context: RequestContext) -> PageResult {
+    let (filter, params, now) = (filter::read(&context)?, filter::params(&context.query), context.operator().now());
+    let groups = context.operator().groups(&filter).await?;
+    let total: u64 = groups.iter().map(|group| group.count).sum();
+    let is_narrowed = filter != Filter { archived: filter.archived, ..Filter::default() };
+    let dead_letters =
+        if is_narrowed { context.operator().letters(&filter, MAX_DEAD_LETTERS).await? } else { Vec::new() };
+    let suffix = if total == 1 { String::new() } else { format!(" all {}", number(total)) };
+    let title = if filter.archived { "Archive" } else { "Dead letters" };
+    let body = html! {
+        .heading {
+            h1 { (title) " " span.quiet #total { (number(total)) } }
+            @if filter.archived { a href="letters" { "To the dead letters" } }
+            @else { a href="letters?archived=1" { "To the archive" } }
+        }
+        @if is_narrowed {
+            .row { (filter::chips(&filter)) a href=(params.only(&["archived"]).link("letters")) { "Clear the filter" } }
+        }
+        (filter::form(&context))
+        section.card #groups {
+            .heading {
+                h2 { "By reason" }
+                @if total > 0 && context.can_operate() {
+                    p.buttons { (buttons(&params, &suffix)) }
+                }
+            }
+            (self::groups(&groups, &params, now))
+            @if groups.len() > MAX_GROUPS {
+                p.quiet { "These are the largest of " (count(groups.len() as u64, "group")) "." }
+            }
+        }
+        @if !dead_letters.is_empty() {
+            section.card #letters {
+                h2 { "Letters" }
+                (list(&dead_letters, now))
+                @if total > dead_letters.len() as u64 {
+                    p.quiet { "These are the first " (dead_letters.len()) " of " (number(total)) ". Filter to see others." }
+                }
+            }
+        }
+    };
+    Ok(context.page(title, "letters", &body))
+}
+
+fn groups(groups: &[Group], params: &Params, now: Timestamp) -> Markup {
+    let rows = groups.iter().take(MAX_GROUPS).map(|group| {
+        let group_params = params.clone().with("scope", &group.scope).with("reason", &group.reason);
+        let link = group_params.with("group", group.id.clone().unwrap_or_default()).link("letters");
+        [
+            html! {
+                a href=(link) { strong { (short(&group.reason)) } @match group.error.as_deref() {
+                    Some("") => {}
+                    Some(error) => { ": " (short(error)) }
+                    None => ": other errors (opens all of this reason)",
+                } }
+            },
+            short(&group.scope),
+            cell(number(group.count)),
+            when(group.first_at, now),
+            when(group.last_at, now),
+            link_to(&group.example),
+        ]
+    });
+    table(
+        ["Reason", "Scope", "#Letters", "First", "Last", "Example"],
+        rows,
+        "The store has no such letters. The command einmal collect brings in those that only a broker has.",
+    )
+}
+
+pub(crate) fn list(dead_letters: &[Letter], now: Timestamp) -> Markup {
+    let rows = dead_letters.iter().map(|dead_letter| {
+        [
+            html! { (link_to(dead_letter)) @if dead_letter.is_archived { " " (badge("", "archived")) } },
+            html! { (short(&dead_letter.reason)) @if let Some(error) = &dead_letter.error { ": " (short(error)) } },
+            cell(number(dead_letter.attempts)),
+            cell(number(dead_letter.redrives)),
+            when(dead_letter.at, now),
+        ]
+    });
+    table(["Letter", "Reason", "#Attempts", "#Redrives", "Given up"], rows, "It has none in the store.")
+}
+
+fn link_to(dead_letter: &Letter) -> Markup {
+    html! {
+        a.id href=(filter::for_dead_letter(dead_letter).link("letter")) {
+            @match &dead_letter.key {
+                Some(key) => (short(key.id().as_str())),
+                None => { "letter " (short(dead_letter.id.chars().take(8).collect::<String>())) }
+            }
+        }
+    }
+}
