@@ -1,4 +1,4 @@
-// Keeps the overview fresh. No other page changes by itself, so no question is ever taken away.
+// Refreshes the overview page. Other pages never update themselves, so a confirmation cannot change while it is read.
 "use strict";
 
 const live = document.getElementById("live");
@@ -6,11 +6,11 @@ const pause = document.getElementById("pause");
 const stale = document.getElementById("stale");
 let isPaused = false;
 
-// A link that leads elsewhere is another link: the focus must not slide to it.
+// Links with different targets count as different nodes, so that the focus never moves to another target.
 const isSame = (a, b) =>
   a.nodeName === b.nodeName && a.id === b.id && a.getAttribute?.("href") === b.getAttribute?.("href");
 
-// Changes only what differs, so that focus, selection and scrolling stay.
+// Updates only the nodes that differ, which preserves focus, selection and scroll position.
 function patch(shown, fresh) {
   if (!isSame(shown, fresh)) return shown.replaceWith(fresh);
   if (shown.nodeType !== Node.ELEMENT_NODE) {
@@ -21,20 +21,20 @@ function patch(shown, fresh) {
   for (const { name, value } of fresh.attributes) if (shown.getAttribute(name) !== value) shown.setAttribute(name, value);
   const [before, after] = [[...shown.childNodes], [...fresh.childNodes]];
   before.slice(after.length).forEach((node) => node.remove());
-  after.forEach((node, at) => (at < before.length ? patch(before[at], node) : shown.append(node)));
+  after.forEach((at < before.length ? patch(before[at], node)  => x => (at < before.length ? patch(before[at], node) : shown.append(node)));
 }
 
-// Answers why the numbers are old, or nothing.
+// Fetches the overview and patches the page. Returns the reason for a failure, or an empty string.
 async function refresh() {
   const response = await fetch("overview?wait=1", { signal: AbortSignal.timeout(45000) });
-  if (response.status === 401) return "your log-in has ended";
-  if (response.status === 503) return "the store does not answer";
+  if (response.status === 401) return "your session has expired";
+  if (response.status === 503) return "the store is unavailable";
   const fresh = new DOMParser().parseFromString(await response.text(), "text/html").getElementById("live");
-  if (!fresh) return "the page is refused";
+  if (!fresh) return "the request was refused";
   if (isPaused) return "";
   const focused = document.activeElement;
   patch(live, fresh);
-  // Its row has moved.
+  // If the focused link was replaced because its row moved, focus it again.
   if (focused && !focused.isConnected) {
     [...live.querySelectorAll("a")].find((link) => link.href === focused.href)?.focus({ preventScroll: true });
   }
@@ -43,10 +43,10 @@ async function refresh() {
 
 async function loop() {
   if (!isPaused && !document.hidden) {
-    const trouble = await refresh().catch(() => "the server does not answer");
-    const words = trouble && `These numbers are old: ${trouble}.`;
-    if (stale.textContent !== words) stale.textContent = words;
-    live.classList.toggle("old", trouble !== "");
+    const failure = await refresh().catch(() => "the server is unreachable");
+    const message = failure && `These numbers are out of date: ${failure}.`;
+    if (stale.textContent !== message) stale.textContent = message;
+    live.classList.toggle("old", failure !== "");
   }
   setTimeout(loop, 1000);
 }

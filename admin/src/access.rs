@@ -1,22 +1,24 @@
-//! Who is there, and what they may do.
+//! The identity and permissions of an authenticated user.
 
-/// What somebody may do.
+/// What a user is allowed to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Role {
-    /// Look, and change nothing.
+    /// May view pages, but not change anything.
     ReadOnly,
-    /// Look, and press every button.
+    /// May view pages and perform every action.
     Operate,
 }
 
-/// Who sends a request. [Your middleware](crate::Admin::behind_middleware) puts it into the request's extensions.
+/// The authenticated user of a request. [Your middleware](crate::Admin::behind_middleware) inserts this into the
+/// request's extensions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Access {
-    /// Their name in the audit log.
+    /// The user's name in the audit log.
+    #[doc(alias = "user")]
     pub who: String,
-    /// What they may do.
+    /// The user's role.
     pub role: Role,
-    /// Whether they may see payloads and the values of headers, and filter by those values.
+    /// Whether the user may view payloads and header values, and filter by header values.
     pub payloads: bool,
 }

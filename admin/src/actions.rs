@@ -1,4 +1,5 @@
-//! Changes. Each is first a question that names the store, and then a POST to the same path.
+//! Actions that change the store. Each has two steps: a GET shows a confirmation page that names the store, and a
+//! POST to the same path performs the action.
 
 pub(crate) mod decide;
 pub(crate) mod dead_letters;
@@ -14,15 +15,16 @@ use crate::context::RequestContext;
 
 /// A confirmation page.
 struct Confirmation {
-    /// Also the words of its button.
+    /// The page title, which is also the label of the confirm button.
     title: String,
-    /// What will happen.
+    /// A description of what the action will do.
     effect: Markup,
-    /// Fields beside the reason.
+    /// Form fields in addition to the reason.
     fields: Markup,
-    /// Where the answer goes. What it is about is in this link, since a form would change line ends.
+    /// The URL that the form posts to. The action's parameters are in this URL, because form fields would normalize
+    /// line endings.
     target: String,
-    /// Of what was shown.
+    /// A digest of the state that the page shows. The action runs only if the state still matches.
     digest: String,
     cancel: String,
     is_destructive: bool,
@@ -35,7 +37,7 @@ impl Confirmation {
             form.card.narrow method="post" action=(self.target) {
                 @if is_outdated {
                     p.notice.warn role="alert" {
-                        "Nothing was done: things have changed since you were asked. This is how they stand now."
+                        "Nothing was done, because the state changed after this page was loaded. Review it and confirm again."
                     }
                 }
                 h1 { (self.title) "?" }
@@ -58,29 +60,30 @@ impl Confirmation {
     }
 }
 
-/// On to a page that says what was done, so that a reload does not do it again.
+/// Redirects to a page that reports the result, so that a reload does not repeat the action.
 fn done(page: &str, params: Params, action: &str) -> Response {
     Redirect::to(&params.with("did", action).link(page)).into_response()
 }
 
-/// What [`done`] has to say. Anybody can write a link, so only known words and numbers are taken from it.
+/// Renders the notice for a redirect from [`done`]. Anyone can craft such a link, so only known actions and numbers
+/// are read from it.
 pub(crate) fn notice(query: &Params) -> Markup {
     let number = |name| query.number(name).ok().flatten().filter(|dead_letters| *dead_letters > 0);
-    let dead_letters = count(number("n").unwrap_or_default(), "letter");
+    let dead_letters = count(number("n").unwrap_or_default(), "dead letter");
     let text = match query.get("did").unwrap_or_default() {
         "redrive" => {
             let all = [
-                number("n").map(|_| format!("The redrive of {dead_letters} is stored. You may close this page.")),
-                number("resent").map(|resent| format!("Sent again: {}.", count(resent, "letter"))),
-                number("left").map(|left| format!("Left where they were: {}.", count(left, "letter"))),
+                number("n").map(|_| format!("The redrive of {dead_letters} is scheduled. You may close this page.")),
+                number("resent").map(|resent| format!("Sent again: {}.", count(resent, "dead letter"))),
+                number("left").map(|left| format!("Not redriven: {}.", count(left, "dead letter"))),
             ];
             all.into_iter().flatten().collect::<Vec<_>>().join(" ")
         }
-        "archive" => format!("Moved into the archive: {dead_letters}."),
-        "unarchive" => format!("Taken out of the archive: {dead_letters}."),
+        "archive" => format!("Archived: {dead_letters}."),
+        "unarchive" => format!("Restored from the archive: {dead_letters}."),
         "delete" => format!("Deleted: {dead_letters}."),
-        "stop" => "The redrive is asked to stop.".to_owned(),
-        "ended" => "The redrive had ended already.".to_owned(),
+        "stop" => "The redrive is stopping.".to_owned(),
+        "ended" => "The redrive had already ended.".to_owned(),
         action @ ("forget" | "force" | "fail" | "release") => format!("Done: {action}."),
         _ => String::new(),
     };

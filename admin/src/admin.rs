@@ -1,4 +1,4 @@
-//! The page's settings, and their check.
+//! `Admin`, the builder of the admin router, and the validation of its settings.
 
 use axum::Router;
 use einmal::InvalidSetting;
@@ -8,10 +8,10 @@ use crate::access::Role;
 use crate::origin::Hosts;
 use crate::tokens::{Token, Tokens};
 
-/// The fewest characters of a token. Guesses are not slowed down, so take a random one: `openssl rand -hex 16`.
+/// The minimum length of a token. Login attempts are not rate-limited, so use a random token: `openssl rand -hex 16`.
 pub const MIN_TOKEN_LEN: usize = 20;
 
-/// Builds the page's router. It needs one way of access: tokens, or your own middleware.
+/// Builds the admin router. It needs exactly one kind of authentication: tokens, or your own middleware.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Admin {
@@ -23,43 +23,46 @@ pub struct Admin {
     hosts: Vec<String>,
 }
 
-/// Settings that were found good.
+/// The validated settings, shared by all requests.
 pub(crate) struct Site {
     pub(crate) operator: Operator,
     pub(crate) name: String,
-    /// `None` behind the user's middleware.
+    /// `None` if the user's own middleware authenticates requests.
     pub(crate) tokens: Option<Tokens>,
     pub(crate) hosts: Hosts,
 }
 
 impl Admin {
-    /// `name` tells this store from your others. It is on every page, the log-in too, and in every question.
+    /// Creates a builder. `name` distinguishes this store from your other stores. It appears on every page, including
+    /// the login page and all confirmations.
     pub fn new(operator: Operator, name: impl Into<String>) -> Self {
         let (tokens, payloads, hosts) = Default::default();
         Self { operator, name: name.into(), tokens, payloads, is_behind_middleware: false, hosts }
     }
 
-    /// Who has this token may do everything. They give it to the log-in form, or as `Authorization: Bearer`.
+    /// Adds a token that allows every action. Users enter it in the login form, or send it as `Authorization:
+    /// Bearer`.
     ///
-    /// A log-in lasts twelve hours, or until the token is changed.
+    /// A session lasts twelve hours, or until the token is changed.
     pub fn token(mut self, token: impl AsRef<str>) -> Self {
         self.tokens.push(Token::new(token.as_ref(), Role::Operate));
         self
     }
 
-    /// Who has this token may only look.
+    /// Adds a token that allows viewing only.
     pub fn read_only_token(mut self, token: impl AsRef<str>) -> Self {
         self.tokens.push(Token::new(token.as_ref(), Role::ReadOnly));
         self
     }
 
-    /// Lets the tokens of `role` see payloads and the values of headers. Each look goes into the audit log.
+    /// Lets tokens with `role` view payloads and header values. Each view is recorded in the audit log.
     pub fn show_payloads_to(mut self, role: Role) -> Self {
         self.payloads.push(role);
         self
     }
 
-    /// In place of tokens: your middleware puts an [`Access`](crate::Access) into each request. One without is refused.
+    /// Uses your own middleware instead of tokens. It must insert an [`Access`](crate::Access) into each request.
+    /// Requests without one are refused.
     ///
     /// ```
     /// use axum::extract::Request;
@@ -67,7 +70,7 @@ impl Admin {
     /// use einmal_admin::{Access, Admin, Role};
     ///
     /// # fn user_of(_: &Request) -> Option<String> { None }
-    /// async fn let_in(mut request: Request) -> Request {
+    /// async fn authenticate(mut request: Request) -> Request {
     ///     if let Some(who) = user_of(&request) {
     ///         request.extensions_mut().insert(Access { who, role: Role::Operate, payloads: false });
     ///     }
@@ -76,7 +79,7 @@ impl Admin {
     ///
     /// # let operator = einmal::operator::Operator::new(einmal::MemoryStore::default());
     /// let admin = Admin::new(operator, "orders").behind_middleware().host("ops.example.com").router()?;
-    /// let admin = admin.layer(map_request(let_in));
+    /// let admin = admin.layer(map_request(authenticate));
     /// # Ok::<(), einmal::InvalidSetting>(())
     /// ```
     pub const fn behind_middleware(mut self) -> Self {
@@ -84,29 +87,30 @@ impl Admin {
         self
     }
 
-    /// Answers for this name or address too, at any port and to any peer. Call it once for each.
+    /// Allows requests for this host name or address, on any port and from any peer. Call it once per host.
     ///
-    /// Without it a request's `Host` must be loopback, and so must its peer where the server tells it by
+    /// For other hosts, the request's `Host` must be loopback. The peer must be loopback too, if the server provides
     /// [`ConnectInfo<SocketAddr>`](axum::extract::ConnectInfo).
     pub fn host(mut self, host: impl Into<String>) -> Self {
         self.hosts.push(host.into());
         self
     }
 
-    /// The router: serve it, or give it to `nest_service`.
+    /// Builds the router. Serve it directly, or pass it to `nest_service`.
     ///
     /// # Errors
-    /// Without a name; with no way of access, or both; when a token is too short or given twice, or a host is none.
+    /// Fails if the name is empty, neither or both kinds of authentication are set, a token is too short or used
+    /// twice, or a host is invalid.
     pub fn router(self) -> Result<Router, InvalidSetting> {
         let invalid = |field, problem| Err(InvalidSetting::new(field, problem));
         if self.name.trim().is_empty() {
-            return invalid("name", "must say which store this is");
+            return invalid("name", "must not be empty; it identifies the store on every page");
         }
         let tokens = match (self.is_behind_middleware, self.tokens.is_empty()) {
-            (false, true) => return invalid("token", "is needed, or else `behind_middleware`"),
-            (true, false) => return invalid("token", "does not go with `behind_middleware`"),
+            (false, true) => return invalid("token", "is required, unless `behind_middleware` is set"),
+            (true, false) => return invalid("token", "cannot be combined with `behind_middleware`"),
             (true, true) if !self.payloads.is_empty() => {
-                return invalid("show_payloads_to", "is for tokens; a middleware sets `Access::payloads`");
+                return invalid("show_payloads_to", "applies only to tokens; set `Access::payloads` in your middleware");
             }
             (true, true) => None,
             (false, false) => Some(Tokens::new(self.tokens, self.payloads)?),

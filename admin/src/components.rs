@@ -1,4 +1,4 @@
-//! Pieces that several pages are made of.
+//! HTML components shared by several pages.
 
 use einmal::DedupKey;
 use maud::{Markup, html};
@@ -6,7 +6,8 @@ use maud::{Markup, html};
 use crate::params::Params;
 use crate::text::short;
 
-/// A heading that begins with `#` is over numbers. On a phone each row becomes a block, and each cell says its heading.
+/// Renders a table. A heading that starts with `#` marks a numeric column. On a phone, each row becomes a block and
+/// each cell shows its heading.
 pub(crate) fn table<const N: usize>(
     headings: [&str; N],
     rows: impl IntoIterator<Item = [Markup; N]>,
@@ -33,7 +34,7 @@ pub(crate) fn table<const N: usize>(
     }
 }
 
-/// Names and values. What has no value is left out.
+/// Renders a list of names and values, omitting names without a value.
 pub(crate) fn facts<'a>(facts: impl IntoIterator<Item = (&'a str, Option<Markup>)>) -> Markup {
     html! { dl.facts { @for (name, value) in facts { @if let Some(value) = value { dt { (name) } dd { (value) } } } } }
 }
@@ -42,7 +43,7 @@ pub(crate) fn cell(text: impl maud::Render) -> Markup {
     text.render()
 }
 
-/// `tone` is `good`, `warn`, `bad`, `busy` or empty.
+/// Renders a status badge. `tone` is `good`, `warn`, `bad`, `busy` or empty.
 pub(crate) fn badge(tone: &str, text: &str) -> Markup {
     html! { span class={ "badge " (tone) } { (text) } }
 }
@@ -51,7 +52,7 @@ pub(crate) fn message_link(key: &DedupKey) -> Markup {
     html! { a.id href=(Params::for_key(key).link("message")) { (short(key.id().as_str())) } }
 }
 
-/// A text field that shows what the query has.
+/// Renders a text input that is prefilled from the query.
 pub(crate) fn field(query: &Params, name: &str, label: &str, example: &str) -> Markup {
     html! { label { (label) input name=(name) value=[query.get(name)] placeholder=(example) autocapitalize="off"; } }
 }

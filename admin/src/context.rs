@@ -1,4 +1,4 @@
-//! A request of somebody who was let in.
+//! `RequestContext`, the extractor that gives a handler the authenticated user and the request's parameters.
 
 use std::sync::Arc;
 
@@ -43,21 +43,21 @@ impl RequestContext {
         self.access.role == Role::Operate
     }
 
-    /// Every change needs one, so the role is checked here.
+    /// Returns the actor for the audit log. Every change needs an actor, so the role is checked here.
     pub(crate) fn actor(&self) -> Result<Actor, Problem> {
         if !self.can_operate() {
-            return Err(Problem::forbidden("You may look, but not change anything."));
+            return Err(Problem::forbidden("You have read-only access."));
         }
         Ok(Actor::new(&self.access.who, self.form.get("why").unwrap_or_default().trim()))
     }
 
     pub(crate) fn require_payload_access(&self) -> Result<(), Problem> {
-        let refusal = || Problem::forbidden("You may not see payloads or the values of headers.");
+        let refusal = || Problem::forbidden("You do not have permission to view payloads or header values.");
         self.access.payloads.then_some(()).ok_or_else(refusal)
     }
 
     pub(crate) fn scope(&self) -> Result<Option<Scope>, Problem> {
-        let read = |scope| Scope::stored(scope).ok_or_else(|| Problem::invalid("That can't be a scope."));
+        let read = |scope| Scope::stored(scope).ok_or_else(|| Problem::invalid("The scope is invalid."));
         self.query.get("scope").map(read).transpose()
     }
 
@@ -68,10 +68,10 @@ impl RequestContext {
     pub(crate) fn key(&self) -> Result<DedupKey, Problem> {
         let both = self.scope()?.zip(self.id("id")?);
         both.map(|(scope, id)| DedupKey::new(scope, id))
-            .ok_or_else(|| Problem::invalid("A scope and an id are needed."))
+            .ok_or_else(|| Problem::invalid("A scope and a message ID are required."))
     }
 
-    /// `tab` is the path of the tab that it belongs to.
+    /// Renders `body` as a full page. `tab` is the path of the navigation tab to highlight.
     pub(crate) fn page(&self, title: &str, tab: &str, body: &Markup) -> Response {
         let body = html! { (crate::actions::notice(&self.query)) (body) };
         Layout::authenticated(&self.site, &self.access).page(title, tab, &body)

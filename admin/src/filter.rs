@@ -1,4 +1,4 @@
-//! A filter of letters: read from a query, shown in words, and as a form.
+//! The dead-letter filter: parses it from a query string, and renders it as chips and as a form.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -17,11 +17,12 @@ const FIELDS: [&str; 12] = [
     "limit",
 ];
 
-/// The part of `query` that is a filter.
+/// Returns the filter parameters of `query`.
 pub(crate) fn params(query: &Params) -> Params {
     query.only(&FIELDS)
 }
 
+/// Returns the filter parameters that select exactly this dead letter.
 pub(crate) fn for_dead_letter(dead_letter: &Letter) -> Params {
     let params = Params::new("archived", if dead_letter.is_archived { "1" } else { "" });
     params.with("scope", &dead_letter.scope).with("letter", &dead_letter.id).with("limit", "1")
@@ -32,9 +33,9 @@ pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
     let text = |name| query.get(name).map(str::to_owned);
     let time = |name| query.get(name).map(|text| time(name, text.trim(), now)).transpose();
     if query.get("value").is_some() {
-        // Who can filter by a value can guess it.
+        // Filtering by a header value would let a user discover that value by guessing.
         context.require_payload_access()?;
-        query.get("header").ok_or_else(|| Problem::invalid("A value needs the name of its header."))?;
+        query.get("header").ok_or_else(|| Problem::invalid("To filter by a value, also enter the header name."))?;
     }
     Ok(Filter {
         scope: text("scope"),
@@ -54,10 +55,12 @@ pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
     })
 }
 
-/// The filter with times that stand still, and that end now at the latest: letters that come later are not meant.
+/// Returns the filter with absolute times, ending no later than now, so that an action does not affect dead letters
+/// that arrive after its confirmation page.
 pub(crate) fn pinned(context: &RequestContext) -> Result<(Filter, Params), Problem> {
     let (filter, now) = (read(context)?, context.operator().now());
-    // An answer keeps the time of its question, though another process with another clock may have asked that.
+    // A confirmed action keeps the time of its confirmation page, which a process with a different clock may have
+    // rendered.
     let is_confirmed = context.form.get("digest").is_some();
     let until = filter.until.map_or(now, |until| if is_confirmed { until } else { until.min(now) });
     let since = filter.since.map(exact).unwrap_or_default();
@@ -65,6 +68,7 @@ pub(crate) fn pinned(context: &RequestContext) -> Result<(Filter, Params), Probl
     Ok((Filter { until: Some(until), ..filter }, params))
 }
 
+/// Parses an age such as `2h`, or a date and time in UTC.
 fn time(name: &str, text: &str, now: Timestamp) -> Result<Timestamp, Problem> {
     let micros = |span: Duration| u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
     let age = humantime::parse_duration(text).ok().map(|age| now.as_micros().saturating_sub(micros(age)));
@@ -84,10 +88,10 @@ pub(crate) fn chips(filter: &Filter) -> Markup {
     let all = [
         ("scope", filter.scope.as_ref().map(short)),
         ("reason", filter.reason.as_ref().map(short)),
-        ("error holds", filter.error.as_ref().map(short)),
+        ("error contains", filter.error.as_ref().map(short)),
         ("group", filter.group.as_ref().map(short)),
-        ("id", filter.ids.first().map(short)),
-        ("letter", filter.letter.as_ref().map(short)),
+        ("ID", filter.ids.first().map(short)),
+        ("dead letter", filter.letter.as_ref().map(short)),
         ("header", header.map(|(name, _)| short(name))),
         ("with the value", header.and_then(|(_, value)| value.as_ref()).map(short)),
         ("since", filter.since.map(date).map(short)),
@@ -112,8 +116,8 @@ pub(crate) fn form(context: &RequestContext) -> Markup {
                 }
                 (field(query, "scope", "Scope", ""))
                 (field(query, "reason", "Reason", "such as attempts"))
-                (field(query, "error", "Error holds", ""))
-                (field(query, "id", "Message id", ""))
+                (field(query, "error", "Error contains", ""))
+                (field(query, "id", "Message ID", ""))
                 (field(query, "header", "Has the header", ""))
                 @if context.access.payloads { (field(query, "value", "With the value", "")) }
                 (field(query, "since", "Since", "2h, or a time in UTC"))

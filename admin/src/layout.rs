@@ -1,4 +1,4 @@
-//! What is around every page.
+//! The HTML around every page: head, header bar and navigation.
 
 use axum::response::{Html, IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};
@@ -16,7 +16,7 @@ pub(crate) struct Layout<'a> {
 }
 
 impl<'a> Layout<'a> {
-    /// For somebody who was not let in.
+    /// Returns the layout for an unauthenticated user, which has no navigation.
     pub(crate) const fn anonymous(site: &'a Site) -> Self {
         Self { site, access: None }
     }
@@ -76,7 +76,7 @@ fn navigation(tab: &str) -> Markup {
                 }
             }
             form role="search" action="search" {
-                input type="search" name="id" placeholder="Message id" aria-label="Message id" required;
+                input type="search" name="id" placeholder="Message ID" aria-label="Message ID" required;
                 button { "Find" }
             }
         }

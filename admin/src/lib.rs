@@ -1,6 +1,6 @@
-//! Einmal's page for operators: what stands in a store, and buttons that put dead letters back safely.
+//! Einmal's admin web UI: inspect a store, and redrive dead letters safely.
 //!
-//! It is an axum router, at the root of a server or under any path. All that it needs is inside this crate.
+//! It is an axum router that works at the root of a server or under any path. All assets are embedded in this crate.
 //!
 //! ```no_run
 //! use std::net::SocketAddr;
@@ -22,18 +22,18 @@
 //! # }
 //! ```
 //!
-//! `nest` works too, but axum then leaves `/admin/` with its last slash to the outer router.
+//! `nest` also works, but axum then routes `/admin/`, with the trailing slash, to the outer router.
 //!
-//! # Who gets in
+//! # Access control
 //!
-//! Nobody, unless there is a [token](Admin::token) or [your own middleware](Admin::behind_middleware). Only loopback is
-//! answered until [hosts are named](Admin::host). Payloads and the values of headers are hidden until they are
-//! [allowed](Admin::show_payloads_to). No `GET` changes a message, and a `POST` must come from the page itself.
+//! Access requires a [token](Admin::token) or [your own middleware](Admin::behind_middleware). Only loopback is
+//! served until you [allow other hosts](Admin::host). Payloads and header values are hidden until you [enable
+//! them](Admin::show_payloads_to). A `GET` never changes a message, and a `POST` must come from the same origin.
 //!
-//! The page speaks no TLS. Beyond loopback, put it behind something that does.
+//! The router does not provide TLS. To serve it beyond loopback, put it behind a proxy that does.
 
-// A request passes `middleware`, which asks `origin` and `tokens`, and becomes a `context`. `pages` look and `actions` change. Both
-// are written with `layout`, `components` and `text`.
+// `middleware` checks each request with `origin` and `tokens`, and creates its `context`. `pages` read the store, and
+// `actions` change it. Both render HTML with `layout`, `components` and `text`.
 mod access;
 mod actions;
 mod admin;

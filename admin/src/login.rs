@@ -1,4 +1,4 @@
-//! The log-in form, and the cookie that it sets.
+//! Login and logout: the login form, the session cookie, and authentication by cookie or bearer token.
 
 use std::sync::Arc;
 
@@ -18,6 +18,7 @@ use crate::{middleware, origin};
 
 const MAX_NAME_LEN: usize = 64;
 
+/// Authenticates a request by its bearer token or session cookie.
 pub(crate) fn access(site: &Site, tokens: &Tokens, request: &Parts) -> Option<Access> {
     let values =
         |name| request.headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
@@ -30,7 +31,7 @@ pub(crate) fn access(site: &Site, tokens: &Tokens, request: &Parts) -> Option<Ac
     bearer.or_else(|| values(COOKIE).find_map(|cookies| cookies.split(';').find_map(cookie_access)))
 }
 
-/// The form, in place of the page that was asked for. It leads back there.
+/// Returns the login form instead of the requested page. A successful login redirects to that page.
 pub(crate) fn prompt(site: &Site, request: &Parts) -> Response {
     let wanted = request.uri.path_and_query().filter(|_| request.method.is_safe());
     form(site, wanted.map_or("", |wanted| wanted.as_str().trim_start_matches('/')), false)
@@ -40,7 +41,7 @@ fn form(site: &Site, next: &str, was_wrong: bool) -> Response {
     let body = html! {
         form.card.narrow method="post" action="login" {
             h1 { "Log in" }
-            @if was_wrong { p.notice.bad role="alert" { "That is not a token of this page." } }
+            @if was_wrong { p.notice.bad role="alert" { "The token is not valid." } }
             input type="hidden" name="next" value=(next);
             label { "Token" input type="password" name="token" required autofocus autocomplete="current-password"; }
             label {
@@ -67,7 +68,7 @@ pub(crate) async fn log_in(State(site): State<Arc<Site>>, request: Request) -> R
     match tokens.find(field("token")).and_then(|token| token.session(&site.name, &who, site.operator.now())) {
         Some(session) => with_cookie(&site, &head, &session, SESSION_LIFETIME.as_secs(), next),
         None => {
-            tracing::warn!("a log-in to the operators' page was refused");
+            tracing::warn!("admin login refused: invalid token");
             form(&site, next, true)
         }
     }
@@ -77,6 +78,7 @@ pub(crate) async fn log_out(State(site): State<Arc<Site>>, request: Request) -> 
     with_cookie(&site, &request.into_parts().0, "", 0, "overview")
 }
 
+/// Returns whether `link` is a relative link to an admin page. This prevents an open redirect.
 fn is_own_page(link: &str) -> bool {
     let page = link.split('?').next().unwrap_or_default();
     !page.is_empty()
@@ -84,7 +86,8 @@ fn is_own_page(link: &str) -> bool {
         && link.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-/// Without a `Path`, a browser keeps the cookie to where the page is mounted.
+/// Sets the session cookie and redirects. The cookie has no `Path`, so the browser limits it to the router's mount
+/// path.
 fn with_cookie(site: &Site, request: &Parts, value: &str, seconds: u64, next: &str) -> Response {
     let is_https = request.headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"));
     let (name, secure) = (cookie_name(site, request), if is_https { "; Secure" } else { "" });
@@ -92,7 +95,8 @@ fn with_cookie(site: &Site, request: &Parts, value: &str, seconds: u64, next: &s
     ([(SET_COOKIE, cookie)], Redirect::to(next)).into_response()
 }
 
-/// Pages of two stores on one machine must not log each other out.
+/// Returns a cookie name that depends on store and host, so that two admin UIs on one machine do not overwrite each
+/// other's sessions.
 fn cookie_name(site: &Site, request: &Parts) -> String {
     let hash = Sha256::digest([&site.name, origin::host(request).unwrap_or_default()].join("\0"));
     hash.iter().take(4).fold("einmal-admin-".to_owned(), |name, byte| format!("{name}{byte:02x}"))

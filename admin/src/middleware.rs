@@ -1,4 +1,4 @@
-//! What every request passes, and what every answer carries.
+//! The middleware of the admin router: host and CSRF checks, security headers, and authentication.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::problem::Problem;
 use crate::context::RequestContext;
 use crate::{login, origin};
 
-/// A form holds a reason, and a few short fields.
+/// The maximum size of a form, which holds only a reason and a few short fields.
 const MAX_BODY: usize = 16 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -37,16 +37,16 @@ const HEADERS: [(&str, &str); 7] = [
     ("cross-origin-resource-policy", "same-origin"),
 ];
 
-/// Around all routes: the right host, and no change from another site.
+/// Wraps all routes. Refuses unknown hosts and cross-site changes, and adds the security headers to every response.
 pub(crate) async fn check_origin(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
     let (head, body) = request.into_parts();
-    // These refusals go to strangers, and so do not name the store.
+    // These responses go to unauthenticated clients, so they do not name the store.
     let mut response = if !site.hosts.allows(&head) {
         let text =
-            "This page is not served to that host or peer. Name the host: `--host`, or `Admin::host`.\n";
+            "This host or peer is not allowed. Allow the host with `--host` or `Admin::host`.\n";
         (StatusCode::FORBIDDEN, text).into_response()
     } else if !head.method.is_safe() && !origin::is_same_origin(&head) {
-        let text = "This request does not come from the page itself. Nothing was changed.\n";
+        let text = "Cross-site requests are not allowed. Nothing was changed.\n";
         (StatusCode::FORBIDDEN, text).into_response()
     } else {
         next.run(Request::from_parts(head, body)).await
@@ -57,7 +57,8 @@ pub(crate) async fn check_origin(State(site): State<Arc<Site>>, request: Request
     response
 }
 
-/// Around all that tells of the store. Only here a [`RequestContext`] is made, and no page can be had without one.
+/// Wraps all routes that reveal store data. Only this function creates a [`RequestContext`], and every such handler
+/// requires one, so no page can skip authentication.
 pub(crate) async fn authenticate(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
     let (mut head, body) = request.into_parts();
     let Some(access) = access(&site, &head) else {
@@ -89,7 +90,7 @@ fn access(site: &Site, request: &Parts) -> Option<Access> {
 pub(crate) async fn form(body: Body) -> Result<Params, Problem> {
     match tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, MAX_BODY)).await {
         Ok(Ok(bytes)) => Ok(Params::parse(&bytes)),
-        Ok(Err(_)) => Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "Too long", "The form is too long.")),
-        Err(_) => Err(Problem::new(StatusCode::REQUEST_TIMEOUT, "Too slow", "The form did not arrive.")),
+        Ok(Err(_)) => Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "Too large", "The form is too large.")),
+        Err(_) => Err(Problem::new(StatusCode::REQUEST_TIMEOUT, "Timed out", "The form did not arrive in time.")),
     }
 }

@@ -1,4 +1,4 @@
-//! Where a request is addressed to, and where it comes from.
+//! Checks a request's `Host` against DNS rebinding, and its `Origin` against cross-site request forgery.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,8 +8,10 @@ use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use einmal::InvalidSetting;
 
-/// The names that are answered beside loopback. A stranger can point a name of theirs at 127.0.0.1, and a browser then takes
-/// this page for one of their site.
+/// The hosts that are allowed in addition to loopback.
+///
+/// Other hosts are refused because an attacker can point their own domain at 127.0.0.1, and a browser would then
+/// treat these pages as part of the attacker's site.
 pub(crate) struct Hosts(Vec<String>);
 
 impl Hosts {
@@ -31,14 +33,15 @@ impl Hosts {
         let Some(name) = host(request).and_then(name_of) else { return false };
         let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
         let peer = request.extensions.get::<ConnectInfo<SocketAddr>>();
-        // In a container, who comes to `localhost` has another address. Naming that host lets them in.
+        // In a container, requests to `localhost` come from a non-loopback peer. Allowing that host explicitly admits
+        // them.
         self.0.contains(&name)
             || ((name == "localhost" || name.parse().is_ok_and(is_loopback))
                 && peer.is_none_or(|peer| is_loopback(peer.ip())))
     }
 }
 
-/// With its port. HTTP/2 has it in the URI.
+/// Returns the request's host, including the port. HTTP/2 carries it in the URI.
 pub(crate) fn host(request: &Parts) -> Option<&str> {
     match request.headers.get(HOST) {
         Some(host) => host.to_str().ok(),
@@ -51,7 +54,8 @@ fn name_of(host: &str) -> Option<String> {
     Some(authority.host().trim_matches(['[', ']']).to_ascii_lowercase())
 }
 
-/// Browsers send `Sec-Fetch-Site` only to HTTPS and loopback. Where it is there, it decides.
+/// Returns whether the request comes from the same origin. `Sec-Fetch-Site` decides if it is present. Browsers send
+/// it only over HTTPS and to loopback, so `Origin` is the fallback.
 pub(crate) fn is_same_origin(request: &Parts) -> bool {
     if let Some(site) = request.headers.get("sec-fetch-site") {
         return site == "same-origin";

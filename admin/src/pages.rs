@@ -1,4 +1,4 @@
-//! Pages that look.
+//! The pages that display the store's state. Changes are in `actions`.
 
 pub(crate) mod audit;
 pub(crate) mod keys;

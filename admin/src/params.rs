@@ -1,4 +1,4 @@
-//! The fields of a query or a form, and links made of them.
+//! Parses query strings and form bodies, and builds links from parameters.
 
 use std::str::FromStr;
 
@@ -6,7 +6,8 @@ use einmal::DedupKey;
 
 use crate::problem::Problem;
 
-/// An empty field is one that was not given. No `Debug`: a log-in's has the token.
+/// Query or form parameters. An empty value counts as absent. This type has no `Debug`, because the login form
+/// contains the token.
 #[derive(Clone, Default)]
 pub(crate) struct Params(Vec<(String, String)>);
 
@@ -31,12 +32,12 @@ impl Params {
         let parse = |text: &str| {
             text.trim()
                 .parse()
-                .map_err(|_| Problem::invalid(format!("{name} must be a whole number within its bounds")))
+                .map_err(|_| Problem::invalid(format!("{name} must be a whole number in the allowed range")))
         };
         self.get(name).map(parse).transpose()
     }
 
-    /// An empty value takes the field away.
+    /// Sets a parameter. An empty value removes it.
     pub(crate) fn with(mut self, name: &str, value: impl Into<String>) -> Self {
         self.0.retain(|(known, _)| known != name);
         self.0.extend(Some((name.to_owned(), value.into())).filter(|(_, value)| !value.is_empty()));

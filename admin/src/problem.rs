@@ -1,4 +1,4 @@
-//! Why a page can't be shown, or an action was not done.
+//! The error page for a request that cannot be displayed or an action that failed.
 
 use axum::Extension;
 use axum::http::StatusCode;
@@ -22,7 +22,7 @@ impl Problem {
     }
 
     pub(crate) fn invalid(message: impl ToString) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, "That can't be done", message.to_string())
+        Self::new(StatusCode::BAD_REQUEST, "Invalid request", message.to_string())
     }
 
     pub(crate) fn forbidden(message: &str) -> Self {
@@ -39,9 +39,9 @@ impl Problem {
                 h1 { (self.title) }
                 p { (long(&self.message)) }
                 @if self.status.is_server_error() {
-                    p.quiet { "If you asked for a change, a part of it may be done. It is safe to ask again." }
+                    p.quiet { "If you requested a change, it may be partially applied. It is safe to retry." }
                 }
-                p.buttons { a.button href="overview" { "To the overview" } }
+                p.buttons { a.button href="overview" { "Back to the overview" } }
             }
         };
         (self.status, layout.page(self.title, "", &body)).into_response()
@@ -53,15 +53,16 @@ impl From<OperatorError> for Problem {
         let title = match &error {
             OperatorError::Invalid(_) => return Self::invalid(error),
             OperatorError::Store(error) if error.kind() == einmal::StoreErrorKind::Misuse => {
-                "The store can't do that"
+                "The store does not support this operation"
             }
-            _ => "The store does not answer",
+            _ => "The store is unavailable",
         };
         Self::new(StatusCode::SERVICE_UNAVAILABLE, title, error.to_string())
     }
 }
 
-/// The guard makes the page of it: that knows the store's name, and who is there.
+/// Passes the problem to the authentication middleware, which knows the store's name and the user, and renders the
+/// page.
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         (self.status, Extension(self)).into_response()

@@ -1,5 +1,5 @@
-//! The paths. They lie side by side and all links are relative, so the page works under any path, and behind a proxy that
-//! changes it.
+//! The routing table. All paths are at the same level and all links are relative, so the UI works under any mount
+//! path, and behind a proxy that rewrites the path.
 
 use std::sync::Arc;
 
@@ -25,12 +25,12 @@ pub(crate) fn router(site: Site) -> Router {
         .route("/message", get(pages::message::show))
         .route("/audit", get(pages::audit::show))
         .route("/look", post(pages::dead_letter::reveal))
-        // A GET asks, and only a POST acts.
+        // A GET shows the confirmation page, and only a POST performs the action.
         .route("/move", get(dead_letters::confirm).post(dead_letters::execute))
         .route("/decide", get(decide::confirm).post(decide::execute))
         .route("/stop", get(stop_redrive::confirm).post(stop_redrive::execute))
         .route_layer(from_fn_with_state(site.clone(), middleware::authenticate))
-        // These need no log-in.
+        // The routes below need no login.
         .route("/", get(to_overview))
         .route("/login", get(async || Redirect::to("overview")).post(login::log_in))
         .route("/logout", post(login::log_out))
@@ -45,7 +45,7 @@ fn asset(kind: &'static str, content: &'static str) -> MethodRouter<Arc<Site>> {
     get(async move || ([(CONTENT_TYPE, kind)], content))
 }
 
-/// From `/admin` a relative link must repeat `admin`, and from `/admin/` it must not.
+/// Redirects to the overview. A relative link from `/admin` must include `admin`, but one from `/admin/` must not.
 async fn to_overview(OriginalUri(uri): OriginalUri) -> Redirect {
     match uri.path().rsplit('/').next().unwrap_or_default() {
         "" => Redirect::to("overview"),

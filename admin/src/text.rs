@@ -1,6 +1,7 @@
-//! Users' text, numbers and times, as people read them.
+//! Formats untrusted text, numbers and times for display.
 //!
-//! maud escapes markup. Here, what would be invisible or turn the text around is spelled out, and long text is cut.
+//! maud escapes markup. This module also escapes invisible and bidirectional control characters, and truncates long
+//! text.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -8,7 +9,7 @@ use einmal::Timestamp;
 use einmal::operator::is_unseen;
 use maud::{Markup, html};
 
-/// For tables and headings. A whole id fits.
+/// Renders text for a table or heading. The limit is high enough for a whole message ID.
 pub(crate) fn short(text: impl AsRef<[u8]>) -> Markup {
     render(text.as_ref(), 300, false)
 }
@@ -17,12 +18,12 @@ pub(crate) fn long(text: impl AsRef<[u8]>) -> Markup {
     render(text.as_ref(), 2_000, false)
 }
 
-/// A payload, with its lines.
+/// Renders a payload, preserving its line breaks.
 pub(crate) fn block(text: impl AsRef<[u8]>) -> Markup {
     html! { pre tabindex="0" { (render(text.as_ref(), 64 * 1024, true)) } }
 }
 
-/// Where there can be no markup.
+/// Escapes text for places that allow no markup, such as the page title.
 pub(crate) fn plain(text: &str) -> String {
     text.chars().take(300).map(|c| escaped(c).unwrap_or_else(|| c.into())).collect()
 }
@@ -31,7 +32,7 @@ fn render(bytes: &[u8], max_chars: usize, has_lines: bool) -> Markup {
     let units = bytes
         .utf8_chunks()
         .flat_map(|chunk| chunk.valid().chars().map(Ok).chain(chunk.invalid().iter().map(Err)));
-    // Runs of text, and of what is spelled out.
+    // Group the text into runs of plain and escaped characters.
     let (mut runs, mut left) = (Vec::<(bool, String)>::new(), bytes.len());
     for unit in units.take(max_chars) {
         left -= unit.map_or(1, char::len_utf8);
@@ -55,7 +56,7 @@ fn escaped(c: char) -> Option<String> {
     is_unseen(c).then(|| c.escape_default().to_string())
 }
 
-/// `12,345`.
+/// Formats a number with thousands separators: `12,345`.
 pub(crate) fn number(number: impl Into<u64>) -> String {
     match number.into() {
         small @ ..1000 => small.to_string(),
@@ -63,7 +64,7 @@ pub(crate) fn number(number: impl Into<u64>) -> String {
     }
 }
 
-/// `1 dead_letter`, `2 dead_letters`.
+/// Formats a count with its noun: `1 byte`, `2 bytes`.
 pub(crate) fn count(count: u64, noun: &str) -> String {
     format!("{} {noun}{}", number(count), if count == 1 { "" } else { "s" })
 }
@@ -81,25 +82,26 @@ pub(crate) fn seconds(seconds: Option<f64>) -> String {
     seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).map_or_else(|| "–".to_owned(), span)
 }
 
-/// RFC 3339, to the microsecond. A letter's header can name any time, and that form ends with the year 9999.
+/// Formats a time as RFC 3339 with microseconds. It is capped at the year 9999, where that format ends, because a
+/// dead letter's header can hold any time.
 pub(crate) fn exact(at: Timestamp) -> String {
     let micros = at.as_micros().min(253_402_300_799_999_999);
     humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(micros)).to_string()
 }
 
-/// `2026-01-31 03:00:00 UTC`.
+/// Formats a time as `2026-01-31 03:00:00 UTC`.
 pub(crate) fn date(at: Timestamp) -> String {
     format!("{} UTC", exact(at).split('.').next().unwrap_or_default().replace('T', " "))
 }
 
-/// As an age.
+/// Renders a relative time, with the date as a tooltip.
 pub(crate) fn when(at: Timestamp, now: Timestamp) -> Markup {
     let text =
         if at > now { format!("in {}", span(at.since(now))) } else { format!("{} ago", span(now.since(at))) };
     html! { time datetime=(exact(at)) title=(date(at)) { (text) } }
 }
 
-/// As an age and a date: a phone and a keyboard show no tooltip.
+/// Renders a relative time followed by the date, for phone and keyboard users who cannot see tooltips.
 pub(crate) fn when_exactly(at: Timestamp, now: Timestamp) -> Markup {
     html! { (when(at, now)) " " span.quiet { (date(at)) } }
 }

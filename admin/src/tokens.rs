@@ -1,7 +1,7 @@
-//! Tokens, and the sessions that a log-in makes of them.
+//! Access tokens, and the sessions that a login creates from them.
 //!
-//! A browser sends a host's cookies to all its ports. So the cookie is not the token, but a signed note that ends. Nothing is
-//! remembered of it, and any process with the same token and name takes it.
+//! A browser sends a host's cookies to all of its ports, so the cookie holds a signed, expiring session instead of
+//! the token. Sessions are stateless, and any process with the same token and store name accepts them.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,7 +18,8 @@ use crate::admin::MIN_TOKEN_LEN;
 
 pub(crate) const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 
-/// Only its hash is kept. Hashes have one length, so comparing them tells nothing of the token's.
+/// An access token, stored only as its hash. Hashes have a fixed length, so comparing them does not reveal the
+/// token's length.
 #[derive(Clone)]
 pub(crate) struct Token {
     hash: [u8; 32],
@@ -43,7 +44,7 @@ impl Token {
         Some(mac.chain_update(Sha256::digest(store)).chain_update(payload))
     }
 
-    /// The value of a cookie for `who`.
+    /// Returns a signed session cookie value for the user `who`.
     pub(crate) fn session(&self, store: &str, who: &str, now: Timestamp) -> Option<String> {
         let payload = format!("{}.{}", now.after(SESSION_LIFETIME).as_micros(), BASE64.encode(who));
         Some(format!("{payload}.{}", BASE64.encode(self.mac(store, &payload)?.finalize().into_bytes())))
@@ -58,11 +59,11 @@ pub(crate) struct Tokens {
 impl Tokens {
     pub(crate) fn new(tokens: Vec<Token>, payloads: Vec<Role>) -> Result<Self, InvalidSetting> {
         if !tokens.iter().all(|token| token.is_valid) {
-            let problem = format!("must be at least {MIN_TOKEN_LEN} characters of ASCII, without spaces");
+            let problem = format!("must be at least {MIN_TOKEN_LEN} characters of visible ASCII");
             return Err(InvalidSetting::new("token", problem));
         }
         if tokens.iter().any(|one| tokens.iter().filter(|other| other.hash == one.hash).count() > 1) {
-            return Err(InvalidSetting::new("token", "is given twice: each role needs its own"));
+            return Err(InvalidSetting::new("token", "is used twice; each role needs its own token"));
         }
         Ok(Self { tokens, payloads })
     }
@@ -87,7 +88,8 @@ impl Tokens {
         (now.as_micros() < until.parse().ok()?).then(|| self.access(token, &who))
     }
 
-    /// Nobody has checked a name that was typed, so the audit log also says how they came in.
+    /// Returns the access that `token` grants. The name that a user enters is unverified, so the audit log also
+    /// records the kind of token.
     fn access(&self, token: &Token, name: &str) -> Access {
         let method = if token.role == Role::Operate { "token" } else { "read-only token" };
         let who = if name.is_empty() { method.to_owned() } else { format!("{name} ({method})") };

@@ -1,4 +1,5 @@
-//! Redrive, archive, unarchive and delete. They act on the letters that the question was about, or not at all.
+//! The actions on dead letters: redrive, archive, unarchive and delete. An action applies to exactly the dead letters
+//! that were confirmed, or to none.
 
 use einmal::operator::{Filter, Preview, RedriveOptions, Selection};
 use maud::{Markup, html};
@@ -19,7 +20,7 @@ pub(crate) enum DeadLetterAction {
 }
 
 impl DeadLetterAction {
-    /// In a link, and on a button.
+    /// Returns the action's name in URLs, and its button label.
     const fn names(self) -> (&'static str, &'static str) {
         match self {
             Self::Redrive => ("redrive", "Redrive"),
@@ -29,7 +30,7 @@ impl DeadLetterAction {
         }
     }
 
-    /// What can be done with the letters of a filter.
+    /// Returns the actions available for the dead letters that a filter selects.
     fn offered(params: &Params) -> [Self; 2] {
         if params.get("archived").is_some() {
             [Self::Unarchive, Self::Delete]
@@ -49,6 +50,7 @@ pub(crate) fn buttons(params: &Params, suffix: &str) -> Markup {
     html! { @for action in DeadLetterAction::offered(params) { (action.button(params, suffix)) } }
 }
 
+/// A parsed action request, with the dead letters that it currently selects.
 struct ActionRequest {
     action: DeadLetterAction,
     filter: Filter,
@@ -62,7 +64,7 @@ impl ActionRequest {
         let (filter, params) = filter::pinned(context)?;
         let is_requested = |action: &DeadLetterAction| Some(action.names().0) == context.query.get("action");
         let action = DeadLetterAction::offered(&params).into_iter().find(is_requested);
-        let action = action.ok_or_else(|| Problem::invalid("There is no such action for these letters."))?;
+        let action = action.ok_or_else(|| Problem::invalid("There is no such action for these dead letters."))?;
         let defaults = RedriveOptions::default();
         let options = RedriveOptions {
             rate: context.form.number("rate")?.unwrap_or(defaults.rate),
@@ -71,7 +73,7 @@ impl ActionRequest {
         };
         let selection = context.operator().select(&filter).await?;
         if selection.is_empty() {
-            return Err(Problem::missing("No letter matches any more. Nothing was done."));
+            return Err(Problem::missing("No dead letter matches the filter any more. Nothing was done."));
         }
         Ok(Self { action, filter, params, options, selection })
     }
@@ -81,16 +83,16 @@ impl ActionRequest {
         let effect = match action {
             DeadLetterAction::Redrive => redrive_effect(&context.operator().preview(&selection, &options).await?, &options),
             DeadLetterAction::Archive => {
-                html! { p { "They are put out of sight, and their keys stay failed. This can be undone." } }
+                html! { p { "The dead letters move to the archive, and their keys stay failed. This can be undone." } }
             }
-            DeadLetterAction::Unarchive => html! { p { "They go back among the dead letters. Nothing runs." } },
+            DeadLetterAction::Unarchive => html! { p { "The dead letters are restored from the archive. No handler runs." } },
             DeadLetterAction::Delete => {
-                html! { p.notice.bad { "They are removed for good, with their payloads. This can't be undone." } }
+                html! { p.notice.bad { "The dead letters and their payloads are deleted permanently. This cannot be undone." } }
             }
         };
         let ((name, label), as_id) = (action.names(), context.query.get("as_id").unwrap_or_default());
         let confirmation = Confirmation {
-            title: format!("{label} {}", count(selection.len() as u64, "letter")),
+            title: format!("{label} {}", count(selection.len() as u64, "dead letter")),
             effect: html! { (filter::chips(&filter)) (effect) },
             fields: html! { @if action == DeadLetterAction::Redrive { (redrive_fields(&options)) } },
             target: params.with("action", name).with("as_id", as_id).link("move"),
@@ -112,7 +114,7 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
     if context.form.get("digest") != Some(&request.selection.digest()) {
         return request.confirmation(&context).await;
     }
-    // In a task of its own: a browser that gives up must not end it half way.
+    // Run on a separate task, so that a browser disconnect cannot cancel the action halfway.
     let operator = context.operator().clone();
     let work = tokio::spawn(async move {
         let ActionRequest { action, params, options, selection, .. } = request;
@@ -130,7 +132,7 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
         Ok(done("letters", params.only(&["archived"]).with("n", moved.to_string()), action.names().0))
     });
     let interrupted =
-        |_| Problem::new(axum::http::StatusCode::INTERNAL_SERVER_ERROR, "Cut short", "The work did not end.");
+        |_| Problem::new(axum::http::StatusCode::INTERNAL_SERVER_ERROR, "Interrupted", "The action did not finish.");
     work.await.map_err(interrupted)?
 }
 
@@ -140,29 +142,29 @@ fn redrive_effect(preview: &Preview, options: &RedriveOptions) -> Markup {
         (
             "new",
             preview.run_as_new,
-            "will run as new: no key is known, so nobody can tell whether they were done meanwhile.",
+            "will run as new messages: the store has no record of their keys, so they may already have been processed.",
         ),
-        ("answered", preview.answered, "were done meanwhile. They will be removed, and not run."),
+        ("answered", preview.answered, "have already been processed. They will be removed without running."),
         (
             "foreign",
             preview.foreign,
-            "were given up by the broker. Their worker looks for their ids, and runs those that are not done.",
+            "were dead-lettered by the broker. A worker will extract their IDs and run those that are not yet processed.",
         ),
-        ("resent", preview.resent, "will be sent to their destination again, all at once."),
-        ("refused", preview.refused, "will stay: they were given back or forced before."),
-        ("needs-id", preview.needs_id, "will stay: they have no id. Open one to give it an id."),
-        ("unreadable", preview.unreadable, "will stay: they can't be read."),
-        ("gone", preview.gone, "have just been taken away."),
+        ("resent", preview.resent, "will be sent to their destination again, without a rate limit."),
+        ("refused", preview.refused, "will be skipped: they were already redriven or forced."),
+        ("needs-id", preview.needs_id, "will be skipped: they have no ID. Open one to assign an ID."),
+        ("unreadable", preview.unreadable, "will be skipped: they cannot be read."),
+        ("gone", preview.gone, "no longer exist."),
     ];
     html! {
-        @if let Some(id) = &options.as_id { p { "Under the id " strong.id { (short(id.as_str())) } } }
+        @if let Some(id) = &options.as_id { p { "With the ID " strong.id { (short(id.as_str())) } } }
         dl.preview {
             @for (name, dead_letters, text) in all {
                 @if dead_letters > 0 || name == "run" { dt data-count=(name) { (number(dead_letters)) } dd { (text) } }
             }
         }
-        p.notice.warn { "Order is not kept: a letter runs after the messages that followed it, and beside new ones." }
-        p.quiet { "Workers carry it out. It begins with 1 a second, then 10, and speeds up only while letters succeed." }
+        p.notice.warn { "Order is not preserved: a dead letter runs after the messages that followed it, and concurrently with new ones." }
+        p.quiet { "Workers perform the redrive. It starts at 1 message per second, then 10, and speeds up only while messages succeed." }
     }
 }
 
@@ -170,11 +172,11 @@ fn redrive_fields(options: &RedriveOptions) -> Markup {
     html! {
         .fields {
             label {
-                "Runs a second, at most"
+                "Maximum messages per second"
                 input type="number" name="rate" min="1" max="10000" value=(options.rate) required;
             }
             label {
-                "Halt above this % failed"
+                "Halt above this failure rate (%)"
                 input type="number" name="max_failed" min="0" max="100" value=(options.max_failed) required;
             }
         }

@@ -1,4 +1,4 @@
-//! Forget, force, fail and release, of one key.
+//! The actions on a single key: forget, force, fail and release.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::problem::Problem;
 use crate::context::{PageResult, RequestContext};
 
 const DEFAULT_FORCE_WINDOW: &str = "24h";
-/// The time of a force comes from the form.
+/// The actions and their button labels. The duration of `Force` is a placeholder that the form replaces.
 const ALL: [(Decision, &str); 4] = [
     (Decision::Release, "Release"),
     (Decision::Fail, "Fail"),
@@ -22,7 +22,7 @@ const ALL: [(Decision, &str); 4] = [
     (Decision::Forget, "Forget"),
 ];
 
-/// Those that can't work on a key which has ended are left out.
+/// Renders the action buttons for a key. Release and Fail are omitted if the key is completed or failed.
 pub(crate) fn buttons(key: &Key) -> Markup {
     let has_ended = matches!(key.state, State::Completed | State::Failed);
     html! {
@@ -38,13 +38,14 @@ fn link(key: &Key, decision: Decision) -> String {
     Params::for_key(&key.key).with("action", decision.name()).link("decide")
 }
 
-/// A key that was done while its question stood must not be forgotten by that question's answer.
+/// Returns the state that a confirmation applies to. This prevents forgetting a key that completed while the
+/// confirmation page was open.
 fn digest(key: &Key) -> String {
     format!("{:?}-{}", key.state, key.generation)
 }
 
 fn absent() -> Problem {
-    Problem::missing("Nothing is known of this message. Nothing was done.")
+    Problem::missing("The store has no record of this message. Nothing was done.")
 }
 
 async fn read(context: &RequestContext) -> Result<(Key, Decision, &'static str), Problem> {
@@ -87,7 +88,7 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
     if let Decision::Force(within) = &mut decision {
         let given = humantime::parse_duration(context.form.get("within").unwrap_or(DEFAULT_FORCE_WINDOW)).ok();
         let given = given.filter(|within| !within.is_zero());
-        *within = given.ok_or_else(|| Problem::invalid("The time must be one such as 30m or 2days."))?;
+        *within = given.ok_or_else(|| Problem::invalid("Enter a duration such as 30m or 2days."))?;
     }
     match context.operator().decide(&key.key, decision, &actor).await? {
         Decided::Done => Ok(done("message", Params::for_key(&key.key), decision.name())),

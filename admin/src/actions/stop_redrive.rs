@@ -1,4 +1,4 @@
-//! Stops a redrive.
+//! The action that stops a redrive.
 
 use einmal::operator::Redrive;
 use maud::html;
@@ -21,12 +21,12 @@ pub(crate) async fn confirm(context: RequestContext) -> PageResult {
     let confirmation = Confirmation {
         title: "Stop this redrive".to_owned(),
         effect: html! {
-            p { "Nothing more is given back. What is under way still runs, and the rest stay dead letters." }
+            p { "No further dead letters are redriven. Messages in flight still run, and the rest remain dead letters." }
             (redrives::summary(&context, &redrive, false))
         },
         fields: html! {},
         target: Params::new("redrive", &redrive.id).link("stop"),
-        // Its id says all: a stop is right however far it has come.
+        // No digest is needed, because stopping is valid regardless of the redrive's progress.
         digest: String::new(),
         cancel: "overview".to_owned(),
         is_destructive: false,

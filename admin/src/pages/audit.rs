@@ -1,4 +1,4 @@
-//! Who did what, when and why.
+//! The audit log page: who performed which action, when and why.
 
 use einmal::Timestamp;
 use einmal::operator::AuditEntry;
@@ -9,7 +9,7 @@ use crate::text::{date, long, short, when};
 use crate::context::{PageResult, RequestContext};
 
 const DEFAULT_LIMIT: usize = 200;
-/// All that the log keeps.
+/// The number of entries that the audit log retains.
 const ALL: usize = 10_000;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
@@ -34,5 +34,5 @@ pub(crate) fn list(entries: &[AuditEntry], now: Timestamp) -> Markup {
             html! { @if !entry.actor.why.is_empty() { (long(&entry.actor.why)) } },
         ]
     });
-    table(["Action", "When", "Who", "What", "Why"], rows, "Nothing is written down.")
+    table(["Action", "When", "Who", "What", "Why"], rows, "There are no audit entries.")
 }

@@ -1,4 +1,4 @@
-//! One dead letter, and a look at its message.
+//! The page for a single dead letter, which can also reveal its payload and header values.
 
 use einmal::Delivery;
 use einmal::operator::{Actor, Letter, LetterKind};
@@ -17,12 +17,13 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     Ok(page(&context, &find(&context).await?, false))
 }
 
-/// A POST, since it writes to the audit log. What can't be written down is not shown.
+/// Shows the payload and header values. This is a POST because it writes to the audit log. If that write fails,
+/// nothing is shown.
 pub(crate) async fn reveal(context: RequestContext) -> PageResult {
     context.require_payload_access()?;
     let dead_letter = find(&context).await?;
     let (actor, what) =
-        (Actor::new(&context.access.who, ""), format!("payload and headers of letter {}", dead_letter.id));
+        (Actor::new(&context.access.who, ""), format!("payload and headers of dead letter {}", dead_letter.id));
     context.operator().record(&actor, "look", what, dead_letter.key.as_ref()).await?;
     Ok(page(&context, &dead_letter, true))
 }
@@ -30,12 +31,12 @@ pub(crate) async fn reveal(context: RequestContext) -> PageResult {
 async fn find(context: &RequestContext) -> Result<Letter, Problem> {
     let dead_letter = context.operator().letters(&filter::read(context)?, 1).await?.pop();
     dead_letter
-        .ok_or_else(|| Problem::missing("This letter is not here any more. It may be redriven or archived."))
+        .ok_or_else(|| Problem::missing("This dead letter was not found. It may have been redriven or archived."))
 }
 
 fn page(context: &RequestContext, dead_letter: &Letter, is_revealed: bool) -> axum::response::Response {
     let (params, now) = (filter::for_dead_letter(dead_letter), context.operator().now());
-    let title = if dead_letter.is_archived { "Archived letter" } else { "Dead letter" };
+    let title = if dead_letter.is_archived { "Archived dead letter" } else { "Dead letter" };
     let needs_id = matches!(dead_letter.kind, LetterKind::NeedsId | LetterKind::Foreign) && !dead_letter.is_archived;
     let body = html! {
         .heading {
@@ -52,22 +53,22 @@ fn page(context: &RequestContext, dead_letter: &Letter, is_revealed: bool) -> ax
                 ("Error", dead_letter.error.as_ref().map(long)),
                 ("Attempts", Some(cell(number(dead_letter.attempts)))),
                 ("Redrives", Some(cell(number(dead_letter.redrives)))),
-                ("Failed before", dead_letter.failed_before.as_ref().map(long)),
-                ("Came from", dead_letter.position.as_ref().map(short)),
+                ("Previous failure", dead_letter.failed_before.as_ref().map(long)),
+                ("Source position", dead_letter.position.as_ref().map(short)),
                 ("First claimed", dead_letter.first_at.map(|at| when_exactly(at, now))),
-                ("Given up", Some(when_exactly(dead_letter.at, now))),
-                ("Letter", Some(html! { span.id { (short(&dead_letter.id)) } })),
+                ("Dead-lettered", Some(when_exactly(dead_letter.at, now))),
+                ("Dead letter ID", Some(html! { span.id { (short(&dead_letter.id)) } })),
             ]))
         }
         @if needs_id && context.can_operate() {
             form.card action="move" {
-                h2 { "Redrive under an id" }
-                p { "It has no id of its own. Give it one that no other message has, or will have." }
+                h2 { "Redrive with an ID" }
+                p { "This message has no ID. Assign one that no other message has or will have." }
                 @for (name, value) in [("action", "redrive"), ("scope", &dead_letter.scope), ("letter", &dead_letter.id), ("limit", "1")] {
                     input type="hidden" name=(name) value=(value);
                 }
                 .fields {
-                    label { "As id" input name="as_id" required maxlength="255" autocapitalize="off"; }
+                    label { "Message ID" input name="as_id" required maxlength="255" autocapitalize="off"; }
                     p.buttons { button.primary { "Redrive…" } }
                 }
             }
@@ -75,16 +76,16 @@ fn page(context: &RequestContext, dead_letter: &Letter, is_revealed: bool) -> ax
         section.card #content {
             h2 { "Headers and payload" }
             @match &dead_letter.delivery {
-                None => p.empty { "The letter can't be read." },
+                None => p.empty { "The dead letter cannot be read." },
                 Some(delivery) if is_revealed => (full_content(delivery)),
                 Some(delivery) => {
                     (redacted_content(delivery))
                     @if context.access.payloads {
                         form.row method="post" action={ (params.link("look")) "#content" } {
                             button #look { "Show values and payload" }
-                            span.quiet { "Your look goes into the audit log." }
+                            span.quiet { "Viewing them is recorded in the audit log." }
                         }
-                    } @else { p.quiet { "You may not see the payload, or the values of headers." } }
+                    } @else { p.quiet { "You do not have permission to view the payload or header values." } }
                 }
             }
         }
@@ -106,10 +107,10 @@ fn full_content(delivery: &Delivery) -> Markup {
         [short(&**name), value.as_ref().map_or_else(|| html! { span.quiet { "no value" } }, long)]
     });
     html! {
-        (table(["Header", "Value"], rows, "It has no headers."))
-        @if headers.len() > MAX_HEADERS { p.quiet { "These are the first of " (count(headers.len() as u64, "header")) "." } }
+        (table(["Header", "Value"], rows, "The message has no headers."))
+        @if headers.len() > MAX_HEADERS { p.quiet { "Showing only the first of " (count(headers.len() as u64, "header")) "." } }
         @if let Some(key) = delivery.key() { h3 { "Record key" } p.id { (long(key)) } }
         h3 { "Payload" }
-        @match delivery.payload() { Some(payload) => (block(payload)), None => p.empty { "It has none." } }
+        @match delivery.payload() { Some(payload) => (block(payload)), None => p.empty { "The message has no payload." } }
     }
 }

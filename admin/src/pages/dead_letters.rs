@@ -1,4 +1,5 @@
-//! Dead letters and the archive: their groups, and the first of those that a filter matches.
+//! The page that lists dead letters or the archive: groups by reason, and the first dead letters that match the
+//! filter.
 
 use einmal::Timestamp;
 use einmal::operator::{Filter, Group, Letter};
@@ -26,8 +27,8 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     let body = html! {
         .heading {
             h1 { (title) " " span.quiet #total { (number(total)) } }
-            @if filter.archived { a href="letters" { "To the dead letters" } }
-            @else { a href="letters?archived=1" { "To the archive" } }
+            @if filter.archived { a href="letters" { "View dead letters" } }
+            @else { a href="letters?archived=1" { "View the archive" } }
         }
         @if is_narrowed {
             .row { (filter::chips(&filter)) a href=(params.only(&["archived"]).link("letters")) { "Clear the filter" } }
@@ -42,15 +43,15 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
             }
             (self::groups(&groups, &params, now))
             @if groups.len() > MAX_GROUPS {
-                p.quiet { "These are the largest of " (count(groups.len() as u64, "group")) "." }
+                p.quiet { "Showing only the largest of " (count(groups.len() as u64, "group")) "." }
             }
         }
         @if !dead_letters.is_empty() {
             section.card #letters {
-                h2 { "Letters" }
+                h2 { "Matching dead letters" }
                 (list(&dead_letters, now))
                 @if total > dead_letters.len() as u64 {
-                    p.quiet { "These are the first " (dead_letters.len()) " of " (number(total)) ". Filter to see others." }
+                    p.quiet { "Showing the first " (dead_letters.len()) " of " (number(total)) ". Filter to see others." }
                 }
             }
         }
@@ -67,7 +68,7 @@ fn groups(groups: &[Group], params: &Params, now: Timestamp) -> Markup {
                 a href=(link) { strong { (short(&group.reason)) } @match group.error.as_deref() {
                     Some("") => {}
                     Some(error) => { ": " (short(error)) }
-                    None => ": other errors (opens all of this reason)",
+                    None => ": other errors (opens all with this reason)",
                 } }
             },
             short(&group.scope),
@@ -78,9 +79,9 @@ fn groups(groups: &[Group], params: &Params, now: Timestamp) -> Markup {
         ]
     });
     table(
-        ["Reason", "Scope", "#Letters", "First", "Last", "Example"],
+        ["Reason", "Scope", "#Dead letters", "First", "Last", "Example"],
         rows,
-        "The store has no such letters. The command einmal collect brings in those that only a broker has.",
+        "No dead letters match. Run einmal collect to import dead letters that exist only in a broker.",
     )
 }
 
@@ -94,7 +95,7 @@ pub(crate) fn list(dead_letters: &[Letter], now: Timestamp) -> Markup {
             when(dead_letter.at, now),
         ]
     });
-    table(["Letter", "Reason", "#Attempts", "#Redrives", "Given up"], rows, "It has none in the store.")
+    table(["Dead letter", "Reason", "#Attempts", "#Redrives", "Dead-lettered"], rows, "The store has no dead letters for this message.")
 }
 
 fn link_to(dead_letter: &Letter) -> Markup {
@@ -102,7 +103,7 @@ fn link_to(dead_letter: &Letter) -> Markup {
         a.id href=(filter::for_dead_letter(dead_letter).link("letter")) {
             @match &dead_letter.key {
                 Some(key) => (short(key.id().as_str())),
-                None => { "letter " (short(dead_letter.id.chars().take(8).collect::<String>())) }
+                None => { "dead letter " (short(dead_letter.id.chars().take(8).collect::<String>())) }
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Keys, by their state.
+//! The page that lists keys by state.
 
 use std::time::Duration;
 
@@ -14,15 +14,15 @@ use crate::text::{number, short, when};
 use crate::context::{PageResult, RequestContext};
 
 const PAGE: usize = 100;
-/// For so long a large store is searched, before what was found is shown.
+/// How long to scan a large store before showing the results so far.
 const SEARCH_TIME: Duration = Duration::from_secs(2);
 
-/// With its name in a link, in words, and its tone.
+/// Each state with its name in URLs, its label, and the CSS class of its badge.
 const STATES: [(State, &str, &str, &str); 6] = [
     (State::InProgress, "in_progress", "in progress", "busy"),
     (State::Interrupted, "interrupted", "interrupted", "warn"),
     (State::Released, "released", "released", "warn"),
-    (State::Owed, "owed", "letter owed", "bad"),
+    (State::Owed, "owed", "dead letter pending", "bad"),
     (State::Failed, "failed", "failed", "bad"),
     (State::Completed, "completed", "completed", "good"),
 ];
@@ -47,21 +47,22 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
                 (field(&context.query, "scope", "Scope", "all"))
                 p.buttons { button { "Apply" } }
             }
-            (list(&keys, if more.is_some() { "None so far." } else { "No key is in this state." }))
+            (list(&keys, if more.is_some() { "No matches yet." } else { "No key is in this state." }))
             @if let Some(more) = more { (more) }
         }
     };
     Ok(context.page("Keys", "keys", &body))
 }
 
-/// A page of keys, and a link to what follows. A store may answer many empty pages before one that has any.
+/// Returns a page of keys, and a link to the next page. It loops because a store may return many empty pages before a
+/// match.
 pub(crate) async fn search_keys(
     context: &RequestContext,
     query: RecordQuery,
     page: &str,
 ) -> Result<(Vec<Key>, Option<Markup>), Problem> {
     let after = context.query.get("after").map(|after| BASE64.decode(after)).transpose();
-    let mut after = after.map_err(|_| Problem::invalid("This link is damaged."))?.map(Into::into);
+    let mut after = after.map_err(|_| Problem::invalid("This link is invalid."))?.map(Into::into);
     let (mut keys, end) = (Vec::new(), context.operator().now().after(SEARCH_TIME));
     loop {
         let found =
@@ -73,7 +74,7 @@ pub(crate) async fn search_keys(
         }
     }
     let link = after.map(|after| context.query.clone().with("after", BASE64.encode(after)).link(page));
-    Ok((keys, link.map(|link| html! { p.buttons { a.button href=(link) { "Look further" } } })))
+    Ok((keys, link.map(|link| html! { p.buttons { a.button href=(link) { "Next page" } } })))
 }
 
 pub(crate) fn state(state: State) -> Markup {
@@ -97,5 +98,5 @@ pub(crate) fn list(keys: &[Key], if_empty: &str) -> Markup {
         let (scope, attempts) = (short(key.key.scope().as_str()), cell(number(key.counters.attempts())));
         [message_link(&key.key), scope, state(key.state), details, attempts, when(key.first_at, key.now)]
     });
-    table(["Id", "Scope", "State", "Details", "#Failed attempts", "Begun"], rows, if_empty)
+    table(["ID", "Scope", "State", "Details", "#Failed attempts", "Started"], rows, if_empty)
 }

@@ -1,4 +1,4 @@
-//! All that is known of one message.
+//! The page for a single message: the state of its key, its dead letters and its audit entries.
 
 use einmal::operator::Key;
 use maud::{Markup, html};
@@ -16,19 +16,19 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
         h1 { "Message " span.id { (short(key.id().as_str())) } }
         section.card #key {
             .heading {
-                h2 { "How it stands" }
+                h2 { "Current state" }
                 @if let (Some(key), true) = (&history.key, context.can_operate()) { p.buttons { (decide::buttons(key)) } }
             }
             @match &history.key {
                 Some(key) => (key_details(key)),
                 None => p.empty {
-                    "Nothing is known of it in the scope " (short(key.scope().as_str()))
-                    ". It never came, was forgotten, or its retention has ended."
+                    "There is no record of this message in the scope " (short(key.scope().as_str()))
+                    ". It never arrived, was forgotten, or its retention has expired."
                 },
             }
         }
-        section.card { h2 { "Its dead letters" } (dead_letters::list(&history.letters, now)) }
-        section.card { h2 { "What operators did with it alone" } (audit::list(&history.audit, now)) }
+        section.card { h2 { "Dead letters" } (dead_letters::list(&history.letters, now)) }
+        section.card { h2 { "Operator actions on this message only" } (audit::list(&history.audit, now)) }
     };
     Ok(context.page("Message", "keys", &body))
 }
@@ -37,21 +37,21 @@ pub(crate) fn key_details(key: &Key) -> Markup {
     let time = |at: Option<_>| at.map(|at| when_exactly(at, key.now));
     let if_any = |times: u32| (times > 0).then(|| cell(number(times)));
     facts([
-        ("Id", Some(html! { span.id { (short(key.key.id().as_str())) } })),
+        ("ID", Some(html! { span.id { (short(key.key.id().as_str())) } })),
         ("Scope", Some(short(key.key.scope().as_str()))),
         ("State", Some(keys::state(key.state))),
         ("Reason", key.reason.map(cell)),
         ("Error", key.detail.as_ref().map(long)),
         ("Owner", key.owner.as_ref().map(short)),
-        ("Lease ends", time(key.lease_until)),
+        ("Lease expires", time(key.lease_until)),
         ("May run again", time(key.not_before)),
         ("Failures", if_any(key.counters.failures)),
         ("Interruptions", if_any(key.counters.interruptions)),
         ("Crashes", if_any(key.counters.crashes)),
         ("Result", key.result_bytes.map(|bytes| cell(count(bytes, "byte")))),
-        ("Begun", time(Some(key.first_at))),
+        ("Started", time(Some(key.first_at))),
         ("Ended", time(key.ended_at)),
-        ("Forgotten", time(key.expires_at)),
+        ("Expires", time(key.expires_at)),
         ("Generation", Some(cell(&key.generation))),
     ])
 }

@@ -1,4 +1,5 @@
-//! The first page: how it stands now. It asks only what is cheap, since the script fetches it again and again.
+//! The overview page: throughput, workers, queues, redrives and dead letters. It uses only cheap queries, because
+//! `live.js` polls it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,14 +14,15 @@ use crate::components::{badge, cell, table};
 use crate::text::{count, date, long, number, seconds, short};
 use crate::context::{PageResult, RequestContext};
 
-/// Workers take two seconds to answer a first question. The page does not wait for that; its script does.
+/// How long the initial page load waits for worker reports. The first reports take two seconds, so only `live.js`
+/// waits for them.
 const WORKER_REPORT_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
     let operator = context.operator();
     let within = if context.query.get("wait").is_some() { Duration::from_secs(10) } else { WORKER_REPORT_TIMEOUT };
     let workers = tokio::time::timeout(within, operator.workers()).await.ok();
-    // Redrives first: when one is shown as done, its letters are gone from the counts.
+    // Read redrives first, so that the counts no longer include the dead letters of a redrive that is shown as done.
     let (redrives, overview) = (operator.redrives().await?, operator.overview().await?);
     let reports = workers.as_ref().and_then(|workers| workers.as_deref().ok());
     let body = html! {
@@ -36,9 +38,9 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
             section.card #queues { h2 { "Queues in the store" } (queues(&overview.queues)) }
             p.quiet {
                 "Store: " (overview.store)
-                @if let Some(records) = overview.records { " · " (count(records, "remembered id")) }
+                @if let Some(records) = overview.records { " · " (count(records, "stored ID")) }
                 @if let Some(bytes) = overview.bytes_on_disk { " · " (number(bytes.div_ceil(1 << 20))) " MiB on disk" }
-                " · " (count(overview.archived, "archived letter")) " · as of " (date(operator.now()))
+                " · " (count(overview.archived, "archived dead letter")) " · as of " (date(operator.now()))
             }
         }
     };
@@ -58,7 +60,7 @@ fn figures(overview: &Overview, reports: Option<&[Report]>) -> Markup {
     let oldest = seconds(queues.iter().filter_map(|queue| queue.oldest_seconds).reduce(f64::max));
     let dead: u64 = queues.iter().map(dead).sum();
     let all = [
-        ("throughput", "Throughput", throughput, "messages a second"),
+        ("throughput", "Throughput", throughput, "messages per second"),
         ("in-flight", "In flight", in_flight, "in the workers"),
         ("waiting", "Waiting", waiting, "in the store's queues"),
         ("oldest", "Oldest waiting", oldest, "in the store's queues"),
@@ -76,7 +78,7 @@ fn figures(overview: &Overview, reports: Option<&[Report]>) -> Markup {
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "it is only shown, and saturates"
+    reason = "the value is only displayed, and the cast saturates"
 )]
 fn rate(per_second: f64) -> String {
     number(per_second.round() as u64)
@@ -94,24 +96,24 @@ fn reasons(overview: &Overview) -> Markup {
         [link, html! { span.quiet { (meaning(reason)) } }, cell(number(dead_letters))]
     });
     table(
-        ["Reason", "Meaning", "#Letters"],
+        ["Reason", "Meaning", "#Dead letters"],
         rows,
-        "There are no dead letters in the store. The command einmal collect brings in those that only a broker has.",
+        "There are no dead letters in the store. Run einmal collect to import those that exist only in a broker.",
     )
 }
 
 fn meaning(reason: &str) -> &'static str {
     match reason {
-        "attempts" => "It failed at each of its attempts.",
-        "crash_loop" => "Its process died again and again while it ran.",
-        "rejected" => "The handler refused it for good.",
-        "parked" => "It was put aside for a person to decide.",
-        "conflict" => "Its id came back with another content.",
-        "bad_id" => "It has no usable id.",
-        "undecodable" => "The store's record of its key can't be read.",
-        "unreadable" => "The broker's client can't read it.",
-        "tombstone" => "It has no payload.",
-        "foreign" => "The broker or another program gave it up.",
+        "attempts" => "Every attempt failed.",
+        "crash_loop" => "The process crashed repeatedly while handling the message.",
+        "rejected" => "The handler rejected the message permanently.",
+        "parked" => "The message was parked for manual review.",
+        "conflict" => "The message ID was reused with different content.",
+        "bad_id" => "The message has no valid ID.",
+        "undecodable" => "The store's record of the key cannot be decoded.",
+        "unreadable" => "The broker client cannot read the message.",
+        "tombstone" => "The message has no payload.",
+        "foreign" => "The broker or another program dead-lettered the message.",
         _ => "",
     }
 }
@@ -120,10 +122,10 @@ fn workers(workers: Option<&Result<Vec<Report>, OperatorError>>) -> Markup {
     let reports = match workers {
         Some(Ok(reports)) => reports,
         Some(Err(error)) => {
-            return html! { p.notice.bad { "They can't be asked: " (long(error.to_string())) } };
+            return html! { p.notice.bad { "Cannot get worker reports: " (long(error.to_string())) } };
         }
         None => {
-            return html! { p.empty { "They are being asked. " a href="overview?wait=1" { "Wait for them" } } };
+            return html! { p.empty { "Worker reports are loading. " a href="overview?wait=1" { "Wait for them" } } };
         }
     };
     let rows = reports.iter().map(|report| {
@@ -149,25 +151,25 @@ fn workers(workers: Option<&Result<Vec<Report>, OperatorError>>) -> Markup {
         [
             "Scope",
             "State",
-            "#A second",
+            "#Per second",
             "#In flight",
             "#Waiting",
             "#Oldest",
             "#Done",
-            "#Repeats",
-            "#Given up",
+            "#Duplicates",
+            "#Dead-lettered",
         ],
         rows,
-        "No worker answers. A redrive waits until one of its scope runs.",
+        "No worker is reporting. A redrive waits until a worker for its scope is running.",
     )
 }
 
 fn queues(queues: &[Queue]) -> Markup {
     let rows = queues.iter().map(|queue| {
         let taken = match (queue.is_held, queue.waiting) {
-            (true, _) => badge("good", "being taken"),
+            (true, _) => badge("good", "being consumed"),
             (false, 0) => badge("", "idle"),
-            (false, _) => badge("warn", "nobody takes it"),
+            (false, _) => badge("warn", "no consumer"),
         };
         let (waiting, oldest) = (number(queue.waiting), seconds(queue.oldest_seconds));
         [short(&queue.name), taken, cell(waiting), cell(oldest), cell(number(dead(queue)))]

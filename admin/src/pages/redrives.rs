@@ -1,4 +1,4 @@
-//! Redrives, with what has come of their letters.
+//! Renders redrives and their progress, for the overview and for the stop confirmation.
 
 use einmal::operator::{Redrive, RedriveState};
 use maud::{Markup, html};
@@ -8,7 +8,7 @@ use crate::components::badge;
 use crate::text::{count, number, short, when};
 use crate::context::RequestContext;
 
-/// So many that have ended are shown.
+/// The maximum number of ended redrives that are shown.
 const MAX_ENDED: usize = 3;
 
 pub(crate) fn list(context: &RequestContext, redrives: &[Redrive]) -> Markup {
@@ -23,35 +23,35 @@ pub(crate) fn list(context: &RequestContext, redrives: &[Redrive]) -> Markup {
 pub(crate) fn summary(context: &RequestContext, redrive: &Redrive, offers_stop: bool) -> Markup {
     let (tone, state, note) = match redrive.state {
         RedriveState::Waiting => {
-            ("warn", "waiting", "It waits for a worker of its scope, or for an earlier redrive.")
+            ("warn", "waiting", "Waiting for a worker for this scope, or for an earlier redrive.")
         }
         RedriveState::Running => ("busy", "running", ""),
-        RedriveState::Stopping => ("warn", "stopping", "No worker has seen the stop yet."),
+        RedriveState::Stopping => ("warn", "stopping", "No worker has seen the stop request yet."),
         RedriveState::Done => ("good", "done", ""),
-        RedriveState::Halted => ("bad", "halted", "It stopped by itself: too many failed again."),
+        RedriveState::Halted => ("bad", "halted", "Stopped automatically, because too many messages failed again."),
         _ => ("", "stopped", ""),
     };
     let (counts, total) = (redrive.counts, redrive.total as u64);
     let ended = total.saturating_sub(u64::from(counts.left) + u64::from(counts.under_way));
     let all = [
         ("done", "Ran", counts.done),
-        ("answered", "Done meanwhile", counts.answered),
+        ("answered", "Already processed", counts.answered),
         ("failed", "Failed again", counts.failed),
         ("refused", "Refused", counts.refused),
         ("gone", "Gone", counts.gone),
-        ("under-way", "Under way", counts.under_way),
-        ("left", "Left", counts.left),
+        ("under-way", "In flight", counts.under_way),
+        ("left", "Remaining", counts.left),
     ];
     let can_stop = matches!(redrive.state, RedriveState::Waiting | RedriveState::Running);
     html! {
         article.redrive id={ "redrive-" (redrive.id) } {
             .heading {
-                h3 { (count(total, "letter")) " of " (short(&redrive.queue)) " " (badge(tone, state)) }
+                h3 { (count(total, "dead letter")) " from " (short(&redrive.queue)) " " (badge(tone, state)) }
                 @if offers_stop && can_stop {
                     a.button href=(Params::new("redrive", &redrive.id).link("stop")) { "Stop…" }
                 }
             }
-            progress max=(total) value=(ended) aria-label="Letters that have come to an end" {}
+            progress max=(total) value=(ended) aria-label="Dead letters processed" {}
             dl.counts {
                 @for (name, text, dead_letters) in all {
                     div.quiet[dead_letters == 0].bad[name == "failed" && dead_letters > 0] {

@@ -1,4 +1,4 @@
-//! Finds a message by its id, in one scope or in all.
+//! The search page, which finds a message by ID in one scope or in all scopes.
 
 use std::collections::BTreeSet;
 
@@ -18,11 +18,11 @@ const MAX_DEAD_LETTERS: usize = 50;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
     let to = |key: &DedupKey| Ok(Redirect::to(&Params::for_key(key).link("message")).into_response());
-    let id = context.id("id")?.ok_or_else(|| Problem::invalid("An id is needed."))?;
+    let id = context.id("id")?.ok_or_else(|| Problem::invalid("Enter a message ID."))?;
     if let Some(scope) = context.scope()? {
         return to(&DedupKey::new(scope, id));
     }
-    // A letter outlives its key.
+    // Search dead letters too, because they outlive their keys.
     let filter = Filter { ids: vec![id.as_str().to_owned()], ..Filter::default() };
     let mut found = context.operator().letters(&filter, MAX_DEAD_LETTERS).await?;
     found.extend(context.operator().letters(&Filter { archived: true, ..filter }, MAX_DEAD_LETTERS).await?);
@@ -35,17 +35,17 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
         return to(key);
     }
     let if_empty = match more {
-        Some(_) => "None so far. With a scope it is found at once.",
+        Some(_) => "No matches yet. Enter a scope for a direct lookup.",
         None if context.query.get("id").is_some_and(|id| id.trim() != id) => {
-            "No key has this id, which begins or ends with a space."
+            "No key has this ID. Note that it begins or ends with a space."
         }
-        None => "No key has this id. It never came, or its retention has ended.",
+        None => "No key has this ID. The message never arrived, or its retention has expired.",
     };
     let body = html! {
         h1 { "Search" }
         section.card {
             form.fields action="search" {
-                (field(&context.query, "id", "Message id", ""))
+                (field(&context.query, "id", "Message ID", ""))
                 (field(&context.query, "scope", "Scope", "all"))
                 p.buttons { button { "Find" } }
             }

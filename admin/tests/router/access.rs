@@ -1,4 +1,4 @@
-//! Who is refused, and that nothing changes by them.
+//! Tests of access control: which requests are refused, and that they change nothing.
 
 use std::net::SocketAddr;
 
@@ -19,7 +19,7 @@ const PAGES: [&str; 7] = [
     "/audit",
 ];
 
-/// Each action gets an answer that would do, but for `tamper`.
+/// Sends a valid confirmation of every action after modifying it with `tamper`, and expects `status` and no change.
 async fn assert_every_action_is_refused(status: u16, tamper: impl Fn(Builder) -> Builder) {
     let fixture = Fixture::new().await;
     let (router, before) = (fixture.router(), fixture.state().await);

@@ -1,4 +1,4 @@
-//! Each button does what its question said, or nothing.
+//! Tests that each action does exactly what its confirmation page described, or nothing.
 
 use einmal::operator::RedriveState;
 use einmal::store::State;
@@ -79,7 +79,7 @@ async fn changed_selection_requires_a_new_confirmation() {
     let again = send(&router, post(&path), &body).await;
     assert_eq!((again.status, fixture.state().await), (409, before));
     assert!(
-        ["Nothing was done", "Archive 3 letters", "it is fixed"]
+        ["Nothing was done", "Archive 3 dead letters", "it is fixed"]
             .iter()
             .all(|text| again.text.contains(text))
     );

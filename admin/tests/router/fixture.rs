@@ -1,4 +1,4 @@
-//! A store with letters, and requests to its page.
+//! The test fixture: a store with dead letters, and helpers that send requests to its admin router.
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -27,7 +27,8 @@ pub(crate) fn key(id: &str) -> DedupKey {
 }
 
 impl Fixture {
-    /// With the letters `a` and `b`, the archived letter `old`, the done key `done`, and a redrive that waits.
+    /// Creates a store with the dead letters `a` and `b`, the archived dead letter `old`, the completed key `done`,
+    /// and a waiting redrive.
     pub(crate) async fn new() -> Self {
         let store = MemoryStore::default();
         let faulty = FaultyStore::new(store.clone());
@@ -64,7 +65,7 @@ impl Fixture {
     }
 
     pub(crate) async fn complete(&self, id: &str) {
-        let ClaimAnswer::Acquired(claim) = self.claim(id).await else { panic!("{id} is taken") };
+        let ClaimAnswer::Acquired(claim) = self.claim(id).await else { panic!("{id} is already claimed") };
         let _ = self.store.complete(&claim, None).await.unwrap();
     }
 
@@ -81,7 +82,7 @@ impl Fixture {
         dead_letters.into_iter().map(|dead_letter| dead_letter.id).collect()
     }
 
-    /// All that a button can change.
+    /// Returns a snapshot of everything that an action can change.
     pub(crate) async fn state(&self) -> String {
         let done = self.operator.key(&key("done")).await.unwrap().map(|key| (key.state, key.generation));
         let (audit, redrives) =
@@ -89,7 +90,7 @@ impl Fixture {
         format!("{:?}", (self.ids(false).await, self.ids(true).await, done, audit, redrives))
     }
 
-    /// The question of each action.
+    /// Returns the path of every action's confirmation page.
     pub(crate) async fn confirmation_paths(&self) -> Vec<String> {
         let moves = ["redrive", "archive", "unarchive&archived=1", "delete&archived=1"];
         let decisions = ["forget", "force", "fail", "release"];
@@ -105,7 +106,7 @@ impl Fixture {
     }
 }
 
-/// With nothing but its host.
+/// Builds a request with only a `host` header.
 pub(crate) fn bare(method: &str, path: &str) -> Builder {
     Request::builder().method(method).uri(path).header("host", "localhost:7411")
 }
@@ -122,7 +123,7 @@ pub(crate) fn as_reader(request: Builder) -> Builder {
     with(request, "authorization", &format!("Bearer {READER}"))
 }
 
-/// In place of what it had. An empty value takes the header away.
+/// Replaces a header. An empty value removes it.
 pub(crate) fn with(mut request: Builder, name: &'static str, value: &str) -> Builder {
     request.headers_mut().unwrap().remove(name);
     if value.is_empty() { request } else { request.header(name, value) }
@@ -146,11 +147,11 @@ impl Reply {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
     }
 
-    /// Path and body of the answer yes to this question.
+    /// Returns the path and body of the POST that confirms this confirmation page.
     pub(crate) fn confirm_request(&self) -> (String, String) {
         let after = |start: &str| {
             let (_, rest) =
-                self.text.split_once(start).unwrap_or_else(|| panic!("no question: {}", self.text));
+                self.text.split_once(start).unwrap_or_else(|| panic!("not a confirmation page: {}", self.text));
             rest.split('"').next().unwrap().replace("&amp;", "&")
         };
         let (path, digest) = (after(r#"narrow" method="post" action=""#), after(r#"name="digest" value=""#));
@@ -158,7 +159,7 @@ impl Reply {
     }
 }
 
-/// Has the question at `path` asked, and says yes.
+/// Loads the confirmation page at `path` and confirms it.
 pub(crate) async fn confirm(router: &Router, path: &str, more: &str) -> Reply {
     let (path, body) = send(router, get(path), "").await.confirm_request();
     send(router, post(&path), &format!("{body}{more}")).await

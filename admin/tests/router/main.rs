@@ -1,6 +1,6 @@
-//! The router without a browser. The tests with one are those of `einmal serve`.
+//! Tests of the admin router without a browser. The browser tests are in the CLI crate, with `einmal serve`.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test says what is wrong by failing")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "tests report failures by panicking")]
 
 mod actions;
 mod access;

@@ -1,4 +1,4 @@
-//! What pages find, and where they can be mounted.
+//! Tests of the read-only pages: mount paths, search, pagination, filters and error pages.
 
 use axum::Router;
 
@@ -18,7 +18,7 @@ async fn router_works_at_the_root_and_under_any_path() {
         assert_eq!(send(&router, get(path), "").await.header("location"), location, "{path}");
         assert_eq!(send(&router, get(&format!("{base}/style.css")), "").await.status, 200);
         let page = send(&router, get(&format!("{base}/letters")), "").await;
-        assert!(page.status == 200 && !page.text.contains("=\"/"), "links are relative: {}", page.text);
+        assert!(page.status == 200 && !page.text.contains("=\"/"), "links must be relative: {}", page.text);
         let log_in = send(&router, crate::fixture::bare("GET", &format!("{base}/keys?state=failed")), "").await;
         assert!(log_in.text.contains(r#"name="next" value="keys?state=failed""#));
     }
@@ -31,7 +31,7 @@ async fn search_finds_a_message_by_key_or_dead_letter() {
         let found = send(&router, get(&format!("/search?id={id}&scope=")), "").await;
         assert_eq!(found.header("location"), format!("message?scope=orders&id={id}"));
     }
-    assert!(send(&router, get("/search?id=none"), "").await.text.contains("No key has this id"));
+    assert!(send(&router, get("/search?id=none"), "").await.text.contains("No key has this ID"));
 }
 
 #[tokio::test]
@@ -80,6 +80,6 @@ async fn unavailable_store_gives_a_503_page() {
     for path in ["/overview", "/letters", "/message?scope=orders&id=a", "/move?action=redrive"] {
         let page = send(&fixture.router(), get(path), "").await;
         assert_eq!(page.status, 503, "{path}");
-        assert!(page.text.contains("The store does not answer") && page.text.contains(NAME));
+        assert!(page.text.contains("The store is unavailable") && page.text.contains(NAME));
     }
 }
