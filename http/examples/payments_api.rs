@@ -1,10 +1,12 @@
-//! An API that takes payments once: `cargo run -p einmal-http --example payments_api`, then the lines that it prints.
+//! An idempotent payments API. Run `cargo run -p einmal-http --example payments_api`, then try the commands that it
+//! prints.
 //!
-//! `/payments` answers when it is done. `/payouts` takes longer, and answers 202 at once.
+//! `/payments` responds when the payment is done. `/payouts` takes longer, so it responds immediately with 202.
 //!
-//! What was paid is in `payments-api.sled`, once, also after Ctrl-C, `kill -9` and a restart.
+//! Each payment is recorded once in `payments-api.sled`, even across Ctrl-C, `kill -9` and restarts.
 //!
-//! With `-- redis://localhost 8081` the keys are in Redis, and any number of servers share them, each on its port.
+//! With `-- redis://localhost 8081`, the keys are stored in Redis, and several servers on different ports can share
+//! them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,25 +28,26 @@ use einmal_redis::{Placement, RedisConfig, RedisStore};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-/// In place of authentication: the caller is who they say.
+/// The header that names the caller. It stands in for real authentication.
 const CALLER: &str = "x-caller";
 
-/// A tree of the store.
+/// The sled tree in which payments are recorded.
 const BOOKS: &str = "payments";
 
-/// What must not happen twice.
+/// Makes a payment, which must not happen twice.
 async fn pay(
     State(paid): State<Arc<AtomicU64>>,
     Extension(operation): Extension<Operation>,
     inbox: Option<Extension<Inbox<SledStore>>>,
     order: String,
 ) -> Result<(StatusCode, [(header::HeaderName, String); 1], String), (Extension<DoNotKeep>, StatusCode)> {
-    // Not an answer for ever: the next request with the key tries again.
+    // This failure is not stored, so the next request with the same key tries again.
     let failed = || (Extension(DoNotKeep), StatusCode::SERVICE_UNAVAILABLE);
-    // The bank, which takes its time. Cut off here, a payment is sent to it again, and under the same key.
+    // Simulate a slow call to the bank. After an interruption here, the call is repeated with the same downstream
+    // key.
     let key = operation.downstream_key("bank", 32).map_err(|_| failed())?;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    // Our own books: this line and the response are kept together, or neither is.
+    // This record and the response are committed in one transaction.
     let number = paid.fetch_add(1, Ordering::Relaxed) + 1;
     let line = format!("{number} {key} {order}");
     book(inbox, BOOKS, &line).await.map_err(|_| failed())?;
@@ -52,14 +55,14 @@ async fn pay(
     Ok((StatusCode::CREATED, [(header::LOCATION, format!("/payments/{key}"))], format!("payment {number}\n")))
 }
 
-/// What takes longer than a client waits. It runs after the 202, and again after a restart if that cut it off.
+/// Makes a slow payout. It runs after the 202, and runs again if a restart interrupts it.
 async fn pay_out(
     Extension(progress): Extension<Progress>,
     inbox: Option<Extension<Inbox<SledStore>>>,
     order: String,
 ) -> Response {
     for checked in 0..5 {
-        // Only for the client's eyes: the work goes on if this fails.
+        // Progress is only informational, so a failure to report it is ignored.
         let _ = progress.report(json!({ "checked": checked, "of": 5 })).await;
         tokio::select! {
             () = tokio::time::sleep(Duration::from_secs(1)) => {}
@@ -73,7 +76,7 @@ async fn pay_out(
     (StatusCode::CREATED, format!("paid out {order}\n")).into_response()
 }
 
-/// Redis has no transactions for a handler: there the printed line is all the books.
+/// Records a line in the inbox transaction. Redis has no inbox, so nothing is recorded there.
 async fn book(inbox: Option<Extension<Inbox<SledStore>>>, tree: &str, line: &str) -> Result<()> {
     if let Some(inbox) = inbox {
         inbox.tx().await?.append(tree, line.as_bytes())?;
@@ -91,16 +94,16 @@ async fn main() -> Result<()> {
         "usage: payments_api [redis://host [port]]"
     );
     let port =
-        args.next().map_or(Ok(8080), |port| port.parse()).context("a port follows the address of Redis")?;
+        args.next().map_or(Ok(8080), |port| port.parse()).context("the argument after the Redis address must be a port")?;
     if let Some(address) = redis {
-        // In a Cluster, the queue of payouts needs that.
+        // In Redis Cluster, the payout queue needs all keys on one node.
         let config = RedisConfig::builder(address).placement(Placement::OneNode).build()?;
         let store = RedisStore::connect(config).await?;
         return serve(IdempotencyLayer::builder(store), port, 0).await;
     }
     let store = SledStore::open(SledConfig::new("payments-api.sled")?).await?;
     let paid = store.view(BOOKS)?.len()? as u64;
-    println!("# {paid} payments are in the books.");
+    println!("# {paid} payments are recorded.");
     serve(IdempotencyLayer::builder_in_tx(store.clone()), port, paid).await?;
     Ok(store.close().await?)
 }
@@ -114,7 +117,7 @@ async fn serve(on_store: IdempotencyLayerBuilder, port: u16, paid: u64) -> Resul
                 request.headers.get(CALLER).and_then(|caller| caller.to_str().ok()).map(str::to_owned);
             async move { caller.ok_or(NoScope::Unauthorized) }
         })
-        // Whatever was answered after money has moved stays the answer.
+        // Store every response, including 5xx, because money may already have moved.
         .responses(ResponsePolicy::Everything)
         .build()?;
     let payouts = Router::new().route("/payouts", post(pay_out));
@@ -134,15 +137,15 @@ async fn serve(on_store: IdempotencyLayerBuilder, port: u16, paid: u64) -> Resul
     let stop = CancellationToken::new();
     let ctrl_c = stop.clone();
     let server = axum::serve(listener, app).with_graceful_shutdown(async move {
-        // Without a handler for it, Ctrl-C ends the process by itself.
+        // If the signal handler cannot be installed, Ctrl-C terminates the process by default.
         let _ = tokio::signal::ctrl_c().await;
         ctrl_c.cancel();
     });
-    // What the worker leaves stays in the store for the next start.
+    // Jobs that the worker does not finish stay in the store for the next start.
     tokio::try_join!(async { anyhow::Ok(server.await?) }, async { Ok(worker.run(stop).await?) })?;
-    // The server has waited for its connections. Handlers whose clients have left are still there.
+    // The server has waited for its connections, but handlers whose clients disconnected may still be running.
     let left = idempotency.drain(Duration::from_secs(30)).await;
-    println!("{left} handlers were cut off");
+    println!("{left} handlers were interrupted");
     Ok(())
 }
 
@@ -153,10 +156,10 @@ fn print_commands(server: SocketAddr) {
     };
     let curl = |key, order| format!("curl -i {}", post("payments", key, order));
     let (first, two, interrupted) = (curl("a", "100 EUR"), curl("b", "100 EUR"), curl("c", "5 EUR"));
-    println!("# The first time (3 s), and again:\n{first}");
-    println!("# Another payment under that key, 422:\n{}", curl("a", "900 EUR"));
-    println!("# Two at once, 409 for one:\n{two} & {two}");
-    println!("# Cut off after a second, and again:\n{interrupted} -m 1; sleep 3; {interrupted}");
+    println!("# The first request takes 3 s. Run it again to get the stored response:\n{first}");
+    println!("# A different payment with the same key gets 422:\n{}", curl("a", "900 EUR"));
+    println!("# Of two concurrent requests, one gets 409:\n{two} & {two}");
+    println!("# Disconnect after a second, then retry:\n{interrupted} -m 1; sleep 3; {interrupted}");
 
     let address = |key| {
         format!(
@@ -164,16 +167,16 @@ fn print_commands(server: SocketAddr) {
             post("payouts", key, "700 EUR")
         )
     };
-    println!("# A payout takes 5 s. It is answered 202 at once, and so is its repeat:");
+    println!("# A payout takes 5 s. The request and its duplicates get 202 immediately:");
     println!("curl -i {}", post("payouts", "d", "700 EUR"));
-    println!("# Another one, its status, and its result when there is one:\n{}", address("e"));
+    println!("# Start another payout, read its status, and wait for its result:\n{}", address("e"));
     println!("curl {caller} $OP\ncurl -i {caller} -H 'prefer: wait=10' $OP/result");
     println!(
         "# A client that waits gets no 202:\ncurl -i {} -H 'prefer: wait=10'",
         post("payouts", "f", "700 EUR")
     );
     println!(
-        "# Cancel one:\n{}\ncurl -X DELETE {caller} $OP\ncurl {caller} -H 'prefer: wait=10' $OP",
+        "# Cancel a payout:\n{}\ncurl -X DELETE {caller} $OP\ncurl {caller} -H 'prefer: wait=10' $OP",
         address("g")
     );
 }

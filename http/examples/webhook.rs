@@ -1,12 +1,13 @@
-//! Webhooks that are handled once: `cargo run -p einmal-http --example webhook`, and beside it
-//! `cargo run -p einmal-http --example webhook send`, which signs ten events and sends each three times.
+//! A webhook receiver that handles each event once. Run `cargo run -p einmal-http --example webhook`. In a second
+//! terminal, `cargo run -p einmal-http --example webhook send` signs ten events and sends each one three times.
 //!
-//! `/hooks/standard` is answered when its handler is done (the mode `wait`). `/hooks/github` is answered when its event is
-//! stored, and handled afterwards (the mode `accept`). The receiver prints `curl` lines for both.
+//! `/hooks/standard` responds when the handler has finished (`wait` mode). `/hooks/github` responds when the event is
+//! stored, and handles it afterwards (`accept` mode). The receiver prints `curl` commands for both.
 //!
-//! Behind a proxy: it must pass the body on as it is (no decompression, no new JSON), and the headers `webhook-*` and
-//! `x-hub-*`. Its own timeout should be longer than the handler takes; where it is not, the sender comes again and finds
-//! the event done. For those who sign the address (Twilio, Square), the provider is told the public one.
+//! A proxy in front of the receiver must forward the body unchanged (no decompression or JSON re-encoding), along
+//! with the `webhook-*` and `x-hub-*` headers. Its timeout should be longer than the handler takes. Otherwise the
+//! sender retries and finds the event already handled. For senders that sign the URL (Twilio, Square), give the
+//! provider the public URL.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -28,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 const ADDRESS: &str = "127.0.0.1:8081";
 
-/// Yours comes from the environment or a file, and is nowhere in the code.
+/// In production, read the secret from the environment or a file, and keep it out of the code.
 const SECRET: &[u8] = b"a secret of 24 bytes or more";
 
 #[tokio::main]
@@ -71,10 +72,10 @@ async fn receive() -> Result<()> {
         let _ = tokio::signal::ctrl_c().await;
         ctrl_c.cancel();
     });
-    // What the worker leaves stays in the store for the next start.
+    // Events that the worker does not finish stay in the store for the next start.
     tokio::try_join!(async { anyhow::Ok(server.await?) }, async { Ok(worker.run(stop).await?) })?;
     let timeout = Duration::from_secs(30);
-    println!("{} events were cut off", standard.drain(timeout).await + github.drain(timeout).await);
+    println!("{} events were interrupted", standard.drain(timeout).await + github.drain(timeout).await);
     store.close().await?;
     Ok(())
 }
@@ -84,18 +85,18 @@ fn print_commands() -> Result<()> {
     let (id, signature) = (format!("msg_{now}"), STANDARD.encode(sign(&format!("msg_{now}.{now}.slow"))?));
     println!("# Ten events, three times each:\ncargo run -p einmal-http --example webhook send");
     println!(
-        "# wait: answered after the handler's 3 s, and its repeat at once. The signature holds for 5 minutes."
+        "# wait: responds after the 3 s handler, and immediately to a duplicate. The signature is valid for 5 minutes."
     );
     println!(
         "{curl}/standard -H 'webhook-id: {id}' -H 'webhook-timestamp: {now}' -H 'webhook-signature: v1,{signature}'"
     );
     let signature: String = sign("slow")?.iter().map(|byte| format!("{byte:02x}")).collect();
-    println!("# accept: answered at once, and handled 3 s later, also if this is killed and started again.");
+    println!("# accept: responds immediately, and handles the event in 3 s, even across a kill and restart.");
     println!("{curl}/github -H 'x-github-delivery: {now}' -H 'x-hub-signature-256: sha256={signature}'");
     Ok(())
 }
 
-#[allow(clippy::disallowed_methods, reason = "a sender has no store whose clock it could take")]
+#[allow(clippy::disallowed_methods, reason = "the sender has no store, and so no `Clock`")]
 fn now() -> Result<u64> {
     Ok(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs())
 }
@@ -104,7 +105,7 @@ fn sign(text: &str) -> Result<Vec<u8>> {
     Ok(Hmac::<sha2::Sha256>::new_from_slice(SECRET)?.chain_update(text).finalize().into_bytes().to_vec())
 }
 
-/// A sender that does not believe what it is told.
+/// Sends every event three times, like a sender that never receives the acknowledgement.
 async fn send() -> Result<()> {
     let now = now()?;
     let stream = TcpStream::connect(ADDRESS).await.context("start the receiver first, without `send`")?;

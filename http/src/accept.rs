@@ -1,10 +1,10 @@
-//! Long operations: the request is stored and answered by 202, and a worker runs its handler afterwards.
+//! Long-running operations: the layer stores the request and responds with 202, and a worker runs the handler later.
 //!
-//! Every request of such a route is stored first, also one whose client waits. So its handler sees the same, and has the same
-//! guarantees, whatever a client prefers.
+//! Every request to such a route is stored first, even if the client waits for the result. The handler therefore sees
+//! the same request and has the same guarantees, whatever the client's `Prefer` header says.
 
-// A request comes in by the `admission`, as its `prefer` says, and is `stored_request`. A worker has it `run`. Its client asks for its
-// `status` at an `address` of `operations`.
+// `admission` stores a request in the format of `stored_request`, and waits as long as `prefer` asks. A worker
+// executes it through `runner`. The client polls the `operations` service at an `address` to get the `status`.
 mod address;
 mod config;
 mod admission;
@@ -27,28 +27,30 @@ pub(crate) use self::runner::StoredRequestMarker;
 pub use self::status::BODY_NOT_KEPT;
 use crate::IdempotencyLayer;
 
-/// The longest body that is stored. It leaves room for the rest of the request.
+/// The maximum size of a stored request body. The remaining 1 MiB of a job is for the path and headers.
 pub(crate) const MAX_BODY: usize = MAX_JOB - (1 << 20);
 
-/// Routes that accept first, and what they need.
+/// The routes, status service and worker returned by
+/// [`build_accepting`](crate::IdempotencyLayerBuilder::build_accepting).
 #[derive(Debug)]
 #[must_use]
 pub struct Accepting<S> {
-    /// With their layer, to be served. Authentication goes around them.
+    /// The routes with the layer applied. Add authentication around them, and serve them.
     pub routes: S,
-    /// That layer, to be [drained](IdempotencyLayer::drain).
+    /// The applied layer. [Drain](IdempotencyLayer::drain) it on shutdown.
     pub layer: IdempotencyLayer,
-    /// Answers at the operations' addresses. Mount it there, behind the same authentication, and not behind the layer.
+    /// Serves the status and result of operations. Mount it at the path given to [`Accept::new`], behind the same
+    /// authentication but not behind the layer.
     pub operations: Operations,
-    /// Runs the handlers. On a shared store a process can leave that to others.
+    /// Runs the handlers. With a shared store, a process may leave this to other processes.
     pub worker: JobWorker,
 }
 
-/// What a route has that accepts.
+/// The additional state of a route that stores requests for a worker.
 pub(crate) struct Acceptor {
     settings: Accept,
     jobs: Jobs,
     addresses: Addresses,
-    /// Nobody waits for a worker that has stopped: that would hold up the server's shutdown.
+    /// Cancelled when the worker stops. Requests then stop waiting, so that they do not delay the server's shutdown.
     worker_ended: std::sync::OnceLock<CancellationToken>,
 }

@@ -1,12 +1,14 @@
-//! One attempt at a request: claim, handler, response stored.
+//! One attempt at a request: claim the key, run the handler, store the response.
 //!
-//! This is core's `run_claimed` around a handler. A response that is not kept is an error of the work there, so the
-//! layer has no attempts, back-off or dead letters.
+//! This wraps the handler in `Idempotent::run_claimed`. A response that is not stored counts as an error of the work
+//! there, which releases the claim. The layer therefore has no attempt limit, backoff or dead letters.
 //!
-//! The handler runs on a task of its own, for a server drops it in the middle of an effect when its client leaves. It
-//! has that task from the start: else task-locals would vanish half-way, and never in a test.
+//! The handler runs on its own task, because a server drops the request future when the client disconnects, possibly
+//! in the middle of an effect. The task is spawned at the start. Moving the handler only on disconnect would make
+//! task-locals vanish halfway through, in a way that tests would not show.
 //!
-//! Room for a handler is asked for after the claim, so that what is stored is answered however much runs.
+//! The handler permit is acquired after the claim, so that stored responses are replayed even when all permits are in
+//! use.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -32,25 +34,25 @@ use crate::request::unclaimed;
 use crate::recording::RecordedResponse;
 use crate::route::Route;
 
-/// The handler, and what it is called with. Boxed, for it is moved from future to future.
+/// The inner service and the request for it. Callers box this, because it moves between several futures.
 pub(crate) struct Call<S, B> {
     pub(crate) inner: S,
     pub(crate) parts: request::Parts,
-    /// Whole.
+    /// The fully read request body.
     pub(crate) body: Body<B>,
 }
 
-/// What an attempt came to.
+/// The result of one attempt.
 pub(crate) enum AttemptResult<S, B, R, E> {
     Responded(Result<Response<Body<R>>, E>),
     Refused(Problem),
-    /// Another is working on it. The call has not been made.
+    /// Another request holds the claim. The handler was not called. The duration says when to try again.
     InProgress(Box<Call<S, B>>, Duration),
-    /// What its handler had read was changed before it could commit; nothing of it stays.
+    /// The transaction conflicted with another one and was rolled back. The call can be made again.
     Outrun(Box<Call<S, B>>),
 }
 
-/// An attempt that its client can't cut off, unless it is to run inline.
+/// Runs one attempt. A client disconnect cannot cancel it, unless the execution mode is inline.
 pub(crate) async fn run_attempt<S, B, R>(
     route: &Arc<Route>,
     key: &DedupKey,
@@ -64,7 +66,7 @@ where
     B: http_body::Body<Data = Bytes> + Send + 'static,
     R: http_body::Body<Data = Bytes> + Send + 'static,
 {
-    // Here the client still waits with it: one that leaves now takes its request along.
+    // This wait is still part of the connection's future, so a disconnect here frees the request.
     let claim_permits = ClaimPermit::begin(route).await;
     let tasks = &route.config.tasks;
     let entered = match route.config.mode.get() {
@@ -81,7 +83,8 @@ where
     match ended {
         Ok(result) => result,
         Err(true) => {
-            // One that ran without a claim: any other's answer may have to be kept.
+            // Only a handler without a claim panics up to here. With a claim, `attempt` catches the panic so that the
+            // 500 can be stored.
             tracing::error!(%key, "the handler panicked");
             AttemptResult::Refused(problem::panicked())
         }
@@ -89,8 +92,10 @@ where
     }
 }
 
-/// One of the places for claims that are on their way. There are so many because each keeps its request, also when the
-/// client has left, and a store can be silent for long.
+/// A permit for one claim in flight to the store.
+///
+/// Claims are limited because each one holds its request in memory, even after the client has disconnected, and a
+/// store can hang for a long time.
 struct ClaimPermit(Arc<Route>);
 
 impl ClaimPermit {
@@ -113,7 +118,7 @@ enum Started<T> {
     Inline(BoxFuture<'static, T>),
 }
 
-/// Not asynchronous itself: it would hold the call a second time.
+/// Starts the attempt. This function is not `async`, because its future would hold a second copy of the call.
 fn start<S, B, R>(
     route: Arc<Route>,
     key: DedupKey,
@@ -130,26 +135,27 @@ where
 {
     let is_detached = route.config.execution == Execution::Detached;
     let attempt = async move {
-        // Made where it stays: it is large, and would be copied with each move of this one.
+        // Boxed because the future is large, and would otherwise be copied whenever the enclosing future moves.
         let result = Box::pin(attempt(&route, &key, fingerprint, call, claim_permits)).await;
         drop(entered);
         result
     };
     if is_detached {
-        // The claim too is made on the task: cut off between its sending and its answer, it would be nobody's.
+        // The claim is also made on the task. If it were cancelled while waiting for the store, it would have no
+        // owner.
         Started::Detached(tokio::spawn(attempt.instrument(tracing::Span::current())))
     } else {
         Started::Inline(Box::pin(attempt))
     }
 }
 
-/// Why an operation's key is free again.
+/// The reason why a claim is released without a stored response.
 enum ReleaseReason {
-    /// Its response is not to be kept, or the handler failed.
+    /// The policy does not store the response, or the inner service failed.
     NotStored,
-    /// There was no room for its handler.
+    /// `max_running` handlers are already running.
     Busy,
-    /// The handler has answered, and still writes in its transaction.
+    /// The handler has returned, but its transaction is still in use.
     StillWriting,
 }
 
@@ -165,7 +171,7 @@ where
     B: http_body::Body<Data = Bytes> + Send,
     R: http_body::Body<Data = Bytes> + Send,
 {
-    // Where there is no room, a claim would be given back at once, and leave a record of a request that did nothing.
+    // With no free permit, a new claim would be released immediately and leave a record for a request that never ran.
     let is_full = route.running.available_permits() == 0 && route.config.mode.get() == Mode::Enforce;
     if is_full && matches!(route.idempotent.has_answer(key).await, Ok(false)) {
         return AttemptResult::Refused(busy());
@@ -174,7 +180,7 @@ where
     let (call_slot, response_slot, permit) = (&mut call, &mut recorded, &mut permit);
     let work = move |claim: Claim| async move {
         drop(claim_permits);
-        // Kept until the response is stored, which can take as long as the store is away.
+        // The permit is held until the response is stored, which can last as long as a store outage.
         *permit = route.running.try_acquire().ok();
         if permit.is_none() && route.config.mode.get() == Mode::Enforce {
             return Err(ReleaseReason::Busy);
@@ -191,7 +197,7 @@ where
             Ok(Ok(response)) => route.record_by_policy(response).await,
             Ok(Err(error)) => RecordedResponse { response: Err(error), record: None, code: None },
             Err(_) => {
-                // Rolled back: it was not done with it.
+                // Roll back, because the handler did not finish its writes.
                 writes = None;
                 let recorded = route.panicked();
                 tracing::error!(key = %claim.key, kept = recorded.record.is_some(), "the handler panicked");
@@ -216,12 +222,12 @@ where
                 return call.map_or_else(|| AttemptResult::Refused(problem::not_committed()), AttemptResult::Outrun);
             }
             Err(RunError::NotCommitted(problem)) => {
-                tracing::error!(%key, %problem, "the handler's transaction or its messages were not committed");
+                tracing::error!(%key, %problem, "failed to commit the handler's transaction or outbox messages");
                 return AttemptResult::Refused(problem::not_committed());
             }
             Err(RunError::Unsettled(problem)) => {
-                // The effect is there, and its client must know.
-                tracing::error!(%key, %problem, "the response is given, and is not stored for repeats");
+                // The effect has happened, so the client must get the response.
+                tracing::error!(%key, %problem, "sending the response, but it could not be stored for duplicates");
                 route.count("not_kept");
             }
             Err(_) => route.count(code.unwrap_or("not_kept")),
@@ -242,44 +248,44 @@ where
             None => problem::in_progress(retry_after),
         },
         Ok(Answer::Conflict) => {
-            tracing::warn!(%key, "the idempotency key came back with another request");
+            tracing::warn!(%key, "idempotency key reused with a different request");
             problem::key_reused()
         }
         Ok(Answer::GivenUp(_)) => problem::given_up(),
         Err(RunError::Work(ReleaseReason::Busy)) => busy(),
         Err(RunError::Work(ReleaseReason::StillWriting)) => {
-            tracing::error!(%key, "the handler has answered and still holds its transaction, which is rolled back");
+            tracing::error!(%key, "the handler returned while its transaction was still in use; rolling back");
             problem::not_committed()
         }
         Err(RunError::Store(error)) => match (route.config.on_store_error, call) {
-            // An outbox is full so that nothing more is sent.
+            // A full outbox applies backpressure. Running without a claim would bypass that.
             (OnStoreError::Run, Some(call))
                 if route.config.outbox.is_none() || error.kind() != StoreErrorKind::Full =>
             {
                 let Ok(_permit) = route.running.try_acquire() else { return AttemptResult::Refused(busy()) };
-                tracing::error!(%key, %error, "the store failed; the handler runs without a claim");
+                tracing::error!(%key, %error, "store error; running the handler without a claim");
                 let Call { inner, parts, body } = *call;
                 let mut request = Request::from_parts(parts, body);
                 request.extensions_mut().insert(Operation::unclaimed(key.clone()));
                 return AttemptResult::Responded(Box::pin(unclaimed(route, inner, request, Some(key))).await);
             }
             _ => {
-                tracing::error!(%key, %error, "the store failed; the request is refused");
+                tracing::error!(%key, %error, "store error; refusing the request");
                 problem::from_store_error(&error)
             }
         },
         Err(_) => {
-            tracing::error!(%key, "the claim was lost while the handler ran; it was cancelled");
-            problem::unavailable("claim-lost", "the request was cut off; it may be sent again")
+            tracing::error!(%key, "the claim was lost while the handler was running; the handler was cancelled");
+            problem::unavailable("claim-lost", "the request was interrupted; retry with the same key")
         }
     })
 }
 
 fn busy() -> Problem {
-    problem::unavailable("busy", "as many requests are being worked on as this server takes")
+    problem::unavailable("busy", "the server has reached its limit of concurrent requests; retry later")
 }
 
-/// Frees the key of a handler that is dropped, where it was asked for.
+/// Releases the claim if an inline handler is dropped and [`OnAbandon::Release`] is set.
 struct ReleaseOnDrop<'a>(Option<(&'a Route, &'a Claim)>);
 
 impl<'a> ReleaseOnDrop<'a> {
@@ -292,12 +298,12 @@ impl<'a> ReleaseOnDrop<'a> {
 impl Drop for ReleaseOnDrop<'_> {
     fn drop(&mut self) {
         let Some((route, claim)) = self.0.take() else { return };
-        // Without a runtime nobody can wait for the store; then the lease ends by itself.
+        // Without a runtime the store cannot be called. The claim then ends when its lease expires.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let (store, claim) = (Arc::clone(&route.config.store), claim.clone());
         runtime.spawn(async move {
             if let Err(error) = einmal::DedupStoreExt::release(&*store, &claim, Duration::ZERO).await {
-                tracing::warn!(key = %claim.key, %error, "the key of an abandoned request stays claimed until its lease ends");
+                tracing::warn!(key = %claim.key, %error, "failed to release the claim of an abandoned request; the key stays claimed until its lease expires");
             }
         });
     }
@@ -313,7 +319,8 @@ mod tests {
     use super::*;
     use crate::IdempotencyLayer;
 
-    /// They are moved a few times for each request, and that can cost more than all that they do.
+    /// These futures are moved several times per request, and copying a large one can cost more than the work it
+    /// does.
     #[test]
     fn request_futures_stay_small() {
         let route = IdempotencyLayer::builder(MemoryStore::default()).unscoped().build().unwrap().0;

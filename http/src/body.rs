@@ -1,4 +1,4 @@
-//! Bodies that were read, wholly or in part, before they are handed on.
+//! An HTTP body that can be partly or fully buffered, and a function that buffers a body up to a limit.
 
 use std::fmt;
 use std::pin::{Pin, pin};
@@ -8,17 +8,18 @@ use bytes::{Bytes, BytesMut};
 use http::HeaderMap;
 use http_body::{Frame, SizeHint};
 
-/// The body of the requests that a handler gets from the layer, and of the responses that the layer gives: bytes
-/// that are there already, then what is left of the body that they came from.
+/// The body type of the requests that the layer passes to a handler, and of the responses that it returns.
+///
+/// It yields any buffered bytes first, followed by the unread remainder of the original body.
 pub struct Body<B> {
     read: Option<Bytes>,
     rest: Option<Pin<Box<B>>>,
-    /// Rare, and large.
+    /// Boxed because trailers are rare and a `HeaderMap` is large.
     trailers: Option<Box<HeaderMap>>,
 }
 
 impl<B> Body<B> {
-    /// One that nothing was read of.
+    /// Wraps a body without reading any of it.
     pub(crate) fn untouched(body: B) -> Self {
         Self { read: None, rest: Some(Box::pin(body)), trailers: None }
     }
@@ -27,12 +28,12 @@ impl<B> Body<B> {
         Self { read: Some(bytes).filter(|bytes| !bytes.is_empty()), rest: None, trailers: None }
     }
 
-    /// The same once more, of a body that was read whole.
+    /// Copies a fully buffered body.
     pub(crate) fn again(&self) -> Self {
         Self { read: self.read.clone(), rest: None, trailers: self.trailers.clone() }
     }
 
-    /// The bytes that are there already.
+    /// Returns the buffered bytes.
     pub(crate) const fn ready(&self) -> Option<&Bytes> {
         self.read.as_ref()
     }
@@ -43,7 +44,7 @@ impl<B> Body<B> {
     }
 }
 
-/// Only lengths: a body is nobody's business.
+/// Shows only the length, because a body can hold sensitive data.
 impl<B> fmt::Debug for Body<B> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let read = self.read.as_ref().map_or(0, Bytes::len);
@@ -79,7 +80,7 @@ impl<B: http_body::Body<Data = Bytes>> http_body::Body for Body<B> {
     fn size_hint(&self) -> SizeHint {
         let read = self.read.as_ref().map_or(0, |read| read.len() as u64);
         let mut hint = self.rest.as_ref().map_or_else(|| SizeHint::with_exact(0), |rest| rest.size_hint());
-        // The upper bound first: the lower may not pass it.
+        // Set the upper bound first, because `set_lower` panics if it exceeds the upper bound.
         if let Some(upper) = hint.upper() {
             hint.set_upper(upper.saturating_add(read));
         }
@@ -88,19 +89,19 @@ impl<B: http_body::Body<Data = Bytes>> http_body::Body for Body<B> {
     }
 }
 
-/// What reading a body came to.
+/// The result of buffering a body.
 pub(crate) enum ReadResult<B> {
     Whole {
         bytes: Bytes,
         trailers: Option<Box<HeaderMap>>,
     },
-    /// It is longer than allowed, or takes too long; nothing of it is lost.
+    /// The body exceeded the size limit or the deadline. The returned body still yields all of its data.
     TooLong(Body<B>),
-    /// It ended before its end.
+    /// The body returned an error before its end.
     Broken,
 }
 
-/// Reads `body` to its end, or until it has more than `max` bytes, or until `deadline` ends.
+/// Reads `body` until it ends, exceeds `max` bytes, or `deadline` completes.
 pub(crate) async fn read<B: http_body::Body<Data = Bytes>>(
     body: B,
     max: usize,
@@ -140,8 +141,10 @@ fn partial<B>(chunks: Chunks, rest: Pin<Box<B>>, trailers: Option<Box<HeaderMap>
     ReadResult::TooLong(Body { read, rest: Some(rest), trailers })
 }
 
-/// What was read so far. One piece, which is the rule, is not copied. More are put together as they come: kept as they
-/// are, pieces of one byte would take fifty times as much memory as their sender is allowed.
+/// The data read so far.
+///
+/// A single chunk, which is the common case, is not copied. Further chunks are concatenated as they arrive. If they
+/// were kept separately, one-byte chunks would use about fifty times the memory that the limit allows.
 #[derive(Default)]
 struct Chunks {
     single: Bytes,
@@ -177,7 +180,7 @@ mod tests {
 
     use super::*;
 
-    /// What a piece keeps in memory for as long as it is there.
+    /// A chunk's backing buffer. The `Arc` counts how many buffers are still alive.
     struct Buffer(&'static [u8], #[allow(dead_code, reason = "counted")] Arc<()>);
 
     impl AsRef<[u8]> for Buffer {
@@ -191,12 +194,12 @@ mod tests {
         let alive = Arc::new(());
         let held = Arc::clone(&alive);
         let chunks = stream::iter((0..1000).map(move |_| {
-            assert!(Arc::strong_count(&held) < 5, "the pieces that were read are still there");
+            assert!(Arc::strong_count(&held) < 5, "chunks that were already read have not been freed");
             let chunk = Bytes::from_owner(Buffer(b"x", Arc::clone(&held)));
             Ok::<_, Infallible>(Frame::data(chunk))
         }));
         let read = read(StreamBody::new(chunks), 1000, std::future::pending()).now_or_never();
-        let Some(ReadResult::Whole { bytes, .. }) = read else { panic!("it is whole") };
+        let Some(ReadResult::Whole { bytes, .. }) = read else { panic!("expected a complete body") };
         assert_eq!((bytes.len(), Arc::strong_count(&alive)), (1000, 1));
     }
 
@@ -206,7 +209,7 @@ mod tests {
         let (pointer, frames) = (chunk.as_ptr(), [Bytes::new(), chunk, Bytes::new()]);
         let frames = stream::iter(frames.map(|data| Ok::<_, Infallible>(Frame::data(data))));
         let read = read(StreamBody::new(frames), 100, std::future::pending()).now_or_never();
-        let Some(ReadResult::Whole { bytes, .. }) = read else { panic!("it is whole") };
+        let Some(ReadResult::Whole { bytes, .. }) = read else { panic!("expected a complete body") };
         assert_eq!((bytes.as_ptr(), bytes.len()), (pointer, 100));
     }
 }

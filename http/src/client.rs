@@ -1,4 +1,4 @@
-//! The other side: a client that sends one operation as often as it must, under one key.
+//! The client side: a reqwest middleware that retries a request with the same idempotency key.
 //!
 //! ```
 //! use einmal_http::client::{OperationKey, SameKey};
@@ -6,7 +6,7 @@
 //!
 //! # async fn pay(order: String) -> Result<(), Box<dyn std::error::Error>> {
 //! let client = ClientBuilder::new(reqwest::Client::new()).with(SameKey::default()).build();
-//! // What the operation is in your own books. Left out, it is a random key for each call of `send`.
+//! // Your own identifier for the operation. Without it, each call of `send` gets a random key.
 //! let key = OperationKey::new("order-1041-invoice")?;
 //! let receipt = client.post("https://bank.example/payments").with_extension(key).body(order).send().await?;
 //! # drop(receipt);
@@ -15,17 +15,17 @@
 //! # drop::<ClientWithMiddleware>(ClientBuilder::new(reqwest::Client::new()).build());
 //! ```
 //!
-//! A process that dies between sending and reading the answer does not know whether there was an effect. It has to send
-//! the same key again: one out of its books, or a random one that [`KeptKeys`] has kept.
+//! If a process dies between sending a request and reading the response, it cannot know whether the effect happened.
+//! After a restart it must send the same key again: either a key derived from its own records, or a random key stored
+//! by [`KeptKeys`].
 //!
-//! A server that answers 202 and works on is [asked until it has the final response](SameKey#long-operations).
+//! If the server responds with 202, the middleware [polls for the final response](SameKey#long-operations).
 
 mod accepted;
 mod retryable;
 mod follow;
 mod stored_keys;
 mod key;
-mod poll;
 mod same_key;
 
 pub use stored_keys::KeptKeys;

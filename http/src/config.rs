@@ -1,4 +1,4 @@
-//! What the layer is told.
+//! The settings of the idempotency layer, and their builder. `route` validates them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::tasks::Tasks;
 
 type ScopeResolver = dyn Fn(&request::Parts) -> BoxFuture<'static, Result<String, NoScope>> + Send + Sync;
 
-/// Who a request's key belongs to.
+/// How the scope of a request is determined.
 #[derive(Clone)]
 pub(crate) enum ScopeRule {
     Unset,
@@ -61,7 +61,7 @@ pub(crate) struct Config {
     pub(crate) type_base: Option<String>,
 }
 
-/// Settings of an [`IdempotencyLayer`]. Every bound is checked by [`build`](IdempotencyLayerBuilder::build).
+/// Builds an [`IdempotencyLayer`]. The settings are validated by [`build`](IdempotencyLayerBuilder::build).
 #[derive(Clone)]
 #[must_use]
 pub struct IdempotencyLayerBuilder(pub(crate) Config);
@@ -114,12 +114,14 @@ impl IdempotencyLayerBuilder {
         })
     }
 
-    /// Who a request's key belongs to: a tenant, an account, a user. The same key of two scopes is two operations, and
-    /// no scope ever gets the response of another. Required, unless [`unscoped`](IdempotencyLayerBuilder::unscoped).
+    /// Sets the function that returns the owner of a request's key, such as a tenant, account or user. Required,
+    /// unless you call [`unscoped`](IdempotencyLayerBuilder::unscoped).
     ///
-    /// The function gets the request without its body, takes what it needs, and may then wait for an answer of others.
-    /// The scope shows in logs: no secret belongs there, nor a token that changes between two attempts. 1 to 255 bytes of
-    /// UTF-8 without control characters; anything else is a 400.
+    /// The same key in two scopes identifies two operations, and a scope never gets the response of another scope.
+    ///
+    /// The function gets the request without its body. It copies what it needs and returns a future, which may call
+    /// other services. The scope appears in logs and must be the same on every attempt, so do not use a secret or a
+    /// rotating token. It must be 1 to 255 bytes of UTF-8 without control characters; otherwise the request gets 400.
     pub fn scope<F, Fut>(mut self, scope: F) -> Self
     where
         F: Fn(&request::Parts) -> Fut + Send + Sync + 'static,
@@ -129,174 +131,183 @@ impl IdempotencyLayerBuilder {
         self
     }
 
-    /// All callers share one scope. For an API with one caller only: with more, **whoever guesses a key and its request
-    /// gets another's response**.
+    /// Puts all callers into one scope. Use this only for an API with a single caller. Otherwise **anyone who guesses
+    /// a key and its request gets another caller's response**.
     pub fn unscoped(mut self) -> Self {
         self.0.scope = ScopeRule::Unscoped;
         self
     }
 
-    /// How long a response answers repeats. From the lease to 10 years, default 24 h. After it a repeat runs again.
+    /// Sets how long a response is replayed to duplicates. After that, a duplicate runs the handler again. At least
+    /// the lease and at most 10 years, default 24 h.
     pub const fn retention(mut self, retention: Duration) -> Self {
         self.0.retention = retention;
         self
     }
 
-    /// How long a key stays claimed when its process dies; renewed while the handler runs. 1 s to 12 h, default 30 s.
+    /// Sets how long a key stays claimed after its process dies. The lease is renewed while the handler runs. 1 s to
+    /// 12 h, default 30 s.
     pub const fn lease(mut self, lease: Duration) -> Self {
         self.0.lease = lease;
         self
     }
 
-    /// Says that no other process uses the store, though many could: a handler whose lease ends while the store is away is
-    /// then not cancelled. Default `false`. With a store that only one process can open it is always so.
+    /// Declares that no other process uses this shared store. A handler is then not cancelled if its lease expires
+    /// during a store outage. The default is `false`. Stores that only one process can open always behave this way.
     pub const fn only_process(mut self, only_process: bool) -> Self {
         self.0.only_process = only_process;
         self
     }
 
-    /// The header that holds the key. Default `idempotency-key`.
+    /// Sets the name of the key header. The default is `idempotency-key`.
     pub fn header_name(mut self, name: HeaderName) -> Self {
         self.0.header = name;
         self
     }
 
-    /// Takes only Structured Field strings, `"8e03978e"`. By default the bare `8e03978e` is the same key.
+    /// Accepts only keys that are Structured Field strings, such as `"8e03978e"`. By default the unquoted `8e03978e`
+    /// is accepted as the same key.
     pub const fn strict_header(mut self, strict: bool) -> Self {
         self.0.strict = strict;
         self
     }
 
-    /// What every scope in the store begins with, so that several layers can share a store. 1 to 32 bytes with
-    /// a colon at the end, default `http:`.
+    /// Sets the prefix of every scope in the store, so that several layers can share a store. 1 to 32 bytes ending in
+    /// a colon, default `http:`.
     pub fn key_prefix(mut self, prefix: impl Into<String>) -> Self {
         self.0.prefix = prefix.into();
         self
     }
 
-    /// The longest key, in bytes. 1 to 255, default 255. A longer one is a 400.
+    /// Sets the maximum key length in bytes. A longer key gets 400. 1 to 255, default 255.
     pub const fn max_key_length(mut self, bytes: usize) -> Self {
         self.0.max_key = bytes;
         self
     }
 
-    /// The longest scope, in bytes. 1 to 255, default 255. A longer one is a 400.
+    /// Sets the maximum scope length in bytes. A longer scope gets 400. 1 to 255, default 255.
     pub const fn max_scope_length(mut self, bytes: usize) -> Self {
         self.0.max_scope = bytes;
         self
     }
 
-    /// What becomes of a request without a key.
+    /// Sets how to handle a request without a key.
     pub const fn missing_header(mut self, missing: MissingKey) -> Self {
         self.0.missing = missing;
         self
     }
 
-    /// How far the layer obeys its store: a [`Mode`](einmal::Mode), or a [`ModeSwitch`] that can be set while requests
-    /// come in. In `Observe` every request reaches its handler, and counted is what `Enforce` would have done.
+    /// Sets the enforcement mode: a fixed [`Mode`](einmal::Mode), or a [`ModeSwitch`] that can be changed at run
+    /// time. In `Observe`, every request reaches its handler, and the layer counts what `Enforce` would have done.
     pub fn mode(mut self, mode: impl Into<ModeSwitch>) -> Self {
         self.0.mode = mode.into();
         self
     }
 
-    /// The methods that need a key. Default POST and PATCH; PUT and DELETE can be added. Others pass untouched.
+    /// Sets the methods that require a key. The default is POST and PATCH; PUT and DELETE can be added. Requests with
+    /// other methods pass through unchanged.
     pub fn methods(mut self, methods: impl IntoIterator<Item = Method>) -> Self {
         self.0.methods = methods.into_iter().collect();
         self
     }
 
-    /// What must be equal in a true repeat; else it is a 422.
+    /// Sets which parts of a request must match for it to be a duplicate. A known key with a mismatch gets 422.
     pub const fn fingerprint(mut self, fingerprint: Fingerprints) -> Self {
         self.0.fingerprint = fingerprint;
         self
     }
 
-    /// What becomes of a request whose first copy is still being worked on.
+    /// Sets how to handle a duplicate that arrives while the first request is still running.
     pub const fn in_flight(mut self, in_flight: InFlight) -> Self {
         self.0.in_flight = in_flight;
         self
     }
 
-    /// The most requests that wait for their first copy, default 1,024. Beyond it they get 409 at once.
+    /// Sets how many duplicates may wait for their first request, default 1,024. Further duplicates get 409
+    /// immediately.
     pub const fn max_waiting(mut self, requests: usize) -> Self {
         self.0.max_waiting = requests;
         self
     }
 
-    /// Which responses are kept.
+    /// Sets which responses are stored.
     pub fn responses(mut self, policy: ResponsePolicy) -> Self {
         self.0.responses = policy;
         self
     }
 
-    /// Keeps this header of a response too. By default those that belong to the content: `cache-control`,
-    /// `content-disposition`, `content-encoding`, `content-language`, `content-location`, `content-type`, `etag`,
-    /// `expires`, `last-modified`, `link`, `location` and `vary`. Credentials, `date` and the headers of a connection
-    /// are refused at build.
+    /// Adds a response header to those that are stored and replayed.
+    ///
+    /// By default these are the headers that describe the content: `cache-control`, `content-disposition`,
+    /// `content-encoding`, `content-language`, `content-location`, `content-type`, `etag`, `expires`,
+    /// `last-modified`, `link`, `location` and `vary`. `build` rejects credentials, `date` and hop-by-hop headers.
     pub fn replay_header(mut self, name: HeaderName) -> Self {
         self.0.replay_headers.push(name);
         self
     }
 
-    /// The longest request body, in bytes, default 1 MiB. A longer one is a 413, before anything runs. Each request is
-    /// held in memory whole.
+    /// Sets the maximum size of a request body in bytes, default 1 MiB. A larger request gets 413 before anything
+    /// runs. Each request body is fully buffered in memory.
     pub const fn max_request_body(mut self, bytes: usize) -> Self {
         self.0.max_request = bytes;
         self
     }
 
-    /// The longest response that is kept, in bytes: its body, and the headers that are kept with it. Default 256 KiB, or
-    /// what the store takes if that is less; above that it is refused at build.
+    /// Sets the maximum size of a stored response in bytes, including its stored headers. The default is 256 KiB or
+    /// the store's value limit, whichever is smaller. `build` rejects a size above the store's limit.
     ///
-    /// A longer response reaches its client whole; a repeat is not run again, and gets 410 with the code
-    /// `response-not-kept`. So it is for a stream of events, which has no end, and for one with trailers.
+    /// A larger response still reaches the client in full. A duplicate does not run again, and gets 410 with the code
+    /// `response-not-kept`. The same applies to event streams, which have no end, and to responses with trailers.
     pub const fn max_response_body(mut self, bytes: usize) -> Self {
         self.0.max_response = Some(bytes);
         self
     }
 
-    /// How long a response may take from its headers to its end, default 30 s. One that takes longer reaches its client
-    /// as it comes, and is not kept, as if it were too long: a body that never ends would hold its request's key.
+    /// Sets how long the layer waits for the end of a response body after its headers, default 30 s.
+    ///
+    /// A slower body is streamed to the client and not stored, like one that is too large. Without this limit, an
+    /// endless body would keep its key claimed forever.
     pub const fn max_response_time(mut self, time: Duration) -> Self {
         self.0.response_time = time;
         self
     }
 
-    /// Where handlers run, which decides what happens to them when their client leaves.
+    /// Sets where handlers run, which determines what happens to them when the client disconnects.
     pub const fn execution(mut self, execution: Execution) -> Self {
         self.0.execution = execution;
         self
     }
 
-    /// The most handlers that run at once, default 1,024. Beyond it new requests get 503; what is stored is answered.
+    /// Sets the maximum number of concurrent handlers, default 1,024. At the limit, new requests get 503, but stored
+    /// responses are still replayed.
     pub const fn max_running(mut self, handlers: usize) -> Self {
         self.0.max_running = handlers;
         self
     }
 
-    /// What becomes of a request while the store fails.
+    /// Sets how to handle a request when the store fails.
     pub const fn on_store_error(mut self, on_store_error: OnStoreError) -> Self {
         self.0.on_store_error = on_store_error;
         self
     }
 
-    /// What the `type` of the layer's own answers begins with, such as `https://example.com/problems/`; their code
-    /// follows. By default they have no `type`.
+    /// Sets the base URI for the `type` of the layer's problem responses, such as `https://example.com/problems/`.
+    /// The problem's code is appended. By default problems have no `type`.
     pub fn problem_type_base(mut self, base: impl Into<String>) -> Self {
         self.0.type_base = Some(base.into());
         self
     }
 
-    /// Where time comes from.
+    /// Sets the clock, for tests.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.0.clock = clock;
         self
     }
 
-    /// The layer.
+    /// Builds the layer.
     ///
     /// # Errors
-    /// Names the first setting that is out of its bounds, that is missing, or that does not fit the store.
+    /// Returns the first setting that is missing, out of range, or not supported by the store.
     pub fn build(self) -> Result<IdempotencyLayer, InvalidSetting> {
         Ok(IdempotencyLayer(Arc::new(Route::new(self.0)?)))
     }

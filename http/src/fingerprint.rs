@@ -1,16 +1,16 @@
-//! What must be equal in a true repeat of a request.
+//! Computes the fingerprint of a request, which distinguishes a duplicate from a different request with the same key.
 
 use einmal::Fingerprint;
 use einmal::json::Canonicalizer;
 use http::request;
 use sha2::{Digest, Sha256};
 
-/// What must be equal in a true repeat of a request; what differs makes its key one that was used before (422).
+/// Selects the parts of a request that must match for it to be a duplicate. A known key with a mismatch gets 422.
 ///
-/// By default: method, path, query and the bytes of the body. Headers never count.
+/// By default these are the method, path, query and body bytes. Headers are never compared.
 ///
-/// A body of `multipart/form-data` has a boundary that most clients choose anew on every attempt: leave it out with
-/// [`without_boundary`](Fingerprints::without_boundary).
+/// Most clients choose a new boundary for a `multipart/form-data` body on every attempt. Use
+/// [`without_boundary`](Fingerprints::without_boundary) to ignore it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Fingerprints {
@@ -35,38 +35,39 @@ impl Default for Fingerprints {
 }
 
 impl Fingerprints {
-    /// The method may differ.
+    /// Ignores the method.
     pub const fn without_method(mut self) -> Self {
         self.method = false;
         self
     }
 
-    /// The path may differ: one key then names one operation on every route.
+    /// Ignores the path. A key then identifies the same operation on every route.
     pub const fn without_path(mut self) -> Self {
         self.path = false;
         self
     }
 
-    /// The query may differ. Else its keys may come in another order, and the values of a repeated key may not.
+    /// Ignores the query. By default the order of its parameters is ignored, but not the order of a repeated
+    /// parameter's values.
     pub const fn without_query(mut self) -> Self {
         self.query = false;
         self
     }
 
-    /// The body may differ.
+    /// Ignores the body.
     pub const fn without_body(mut self) -> Self {
         self.body = BodyPart::Ignored;
         self
     }
 
-    /// A body that is JSON is compared in its canonical form (RFC 8785): white space, the order of members and the
-    /// spelling of numbers don't matter. Large numbers keep all their digits, as in [`Fingerprint::canonical_json`].
+    /// Compares a JSON body in canonical form (RFC 8785), ignoring whitespace, member order and number formatting.
+    /// Large numbers keep all their digits, as in [`Fingerprint::canonical_json`].
     pub const fn canonical_json(mut self) -> Self {
         self.body = BodyPart::Json;
         self
     }
 
-    /// The boundary of a `multipart` body may differ. Its parts may not.
+    /// Ignores the boundary of a `multipart` body. Its parts are still compared.
     pub const fn without_boundary(mut self) -> Self {
         self.boundary = false;
         self
@@ -79,7 +80,7 @@ impl Fingerprints {
     fn compute(self, request: &request::Parts, body: &[u8], json: &Canonicalizer) -> Fingerprint {
         let mut hash = Sha256::new();
         let mut part = |bytes: &[u8]| {
-            // Each behind its length, so that no two requests are one.
+            // Each part is length-prefixed, so that different requests never hash the same bytes.
             hash.update(u64::try_from(bytes.len()).unwrap_or(u64::MAX).to_be_bytes());
             hash.update(bytes);
         };
@@ -114,21 +115,21 @@ impl Fingerprints {
         Fingerprint::custom(Fingerprint::FIRST_CUSTOM_VERSION, &hash.finalize())
     }
 
-    /// Which parts count. Requests to two routes that compare other parts are two requests, whatever they hold: else the
-    /// second would get the first one's response.
+    /// Encodes which parts are compared. This is hashed too, so that requests to routes with different settings never
+    /// match. Otherwise the second request could get the first one's response.
     const fn parts(self) -> u8 {
         self.method as u8 | (self.path as u8) << 1 | (self.query as u8) << 2 | (self.body as u8) << 3
     }
 }
 
-/// The pairs of a query, by key; those of one key in their order.
+/// Returns the query's pairs sorted by name. Pairs with the same name keep their order.
 fn sorted(query: &str) -> Vec<&str> {
     let mut pairs: Vec<&str> = query.split('&').filter(|pair| !pair.is_empty()).collect();
     pairs.sort_by_key(|pair| pair.split('=').next());
     pairs
 }
 
-/// What stands between the parts of a `multipart` body.
+/// Returns the delimiter between the parts of a `multipart` body.
 fn delimiter(request: &request::Parts) -> Option<String> {
     let kind: mime::Mime = request.headers.get(http::header::CONTENT_TYPE)?.to_str().ok()?.parse().ok()?;
     Some(format!("--{}", kind.get_param(mime::BOUNDARY).filter(|_| kind.type_() == mime::MULTIPART)?))
@@ -157,7 +158,7 @@ mod tests {
         ] {
             assert!(first.conflicts_with(&fingerprint(rule, method, uri, body)), "{method} {uri} {body}");
             assert_eq!(fingerprint(without, "POST", "/pay?a=1", "x"), fingerprint(without, method, uri, body));
-            assert!(first.conflicts_with(&fingerprint(without, "POST", "/pay?a=1", "x")), "another route's rule");
+            assert!(first.conflicts_with(&fingerprint(without, "POST", "/pay?a=1", "x")), "different settings must give a different fingerprint");
         }
     }
 
@@ -186,7 +187,7 @@ mod tests {
         assert_eq!(
             fingerprint(rule, "POST", "/", "{}"),
             fingerprint(strict, "POST", "/", "{}"),
-            "what is stored of others stays"
+            "fingerprints of other content types must not change"
         );
     }
 

@@ -1,4 +1,4 @@
-//! The future of a response.
+//! The response future of `IdempotencyService`.
 
 use std::fmt;
 use std::pin::Pin;
@@ -11,9 +11,9 @@ use pin_project_lite::pin_project;
 use crate::body::Body;
 
 pin_project! {
-    /// The response of an [`IdempotencyService`](crate::IdempotencyService).
+    /// The response future of an [`IdempotencyService`](crate::IdempotencyService).
     ///
-    /// Dropping it leaves a handler that runs [detached](crate::Execution::Detached) to its end.
+    /// Dropping it does not cancel a handler that runs [detached](crate::Execution::Detached).
     pub struct ResponseFuture<F, R, E> {
         #[pin]
         kind: Kind<F, R, E>,

@@ -1,6 +1,7 @@
-//! Which operation a request is: the key in its header, and whose it is.
+//! Identifies the operation of a request by its idempotency key header and its scope.
 //!
-//! A scope is required, or `unscoped()`. With a key alone, whoever guesses it gets another's response.
+//! Users must set a scope or opt out with `unscoped()`. Without a scope, anyone who guesses a key could get another
+//! caller's response.
 
 use einmal::{DedupKey, Scope};
 use http::request::Parts;
@@ -11,6 +12,7 @@ use crate::options::NoScope;
 use crate::problem::{self, Problem};
 use crate::route::Route;
 
+/// Returns the store key of a request, or the problem with its header or scope.
 pub(crate) async fn identify(route: &Route, request: &Parts) -> Result<DedupKey, Problem> {
     let config = &route.config;
     let id = key::read(request.headers.get_all(&config.header), config.max_key, config.strict)
@@ -18,6 +20,7 @@ pub(crate) async fn identify(route: &Route, request: &Parts) -> Result<DedupKey,
     Ok(DedupKey::new(scope(route, request).await?, id))
 }
 
+/// Returns the prefixed scope of a request.
 pub(crate) async fn scope(route: &Route, request: &Parts) -> Result<Scope, Problem> {
     let config = &route.config;
     Ok(match &config.scope {

@@ -1,7 +1,7 @@
-//! The transaction of a response, for its handler's own writes.
+//! The inbox: a transaction that commits a handler's writes together with its stored response.
 //!
-//! A transaction begins when its handler asks for it, for connections are few; and a response that is not kept rolls it
-//! back, so that one policy says both.
+//! The transaction begins only when the handler first uses it, because database connections are scarce. It is rolled
+//! back if the response is not stored, so the response policy decides about both.
 
 use std::fmt;
 use std::ops::DerefMut;
@@ -14,45 +14,49 @@ use einmal::{Effect, StoreError, StoreErrorKind, TransactionalStore};
 use http::Extensions;
 use tokio::sync::{Mutex, MutexGuard};
 
-/// The transaction in which a request's response is stored, in the request's extensions: with axum,
-/// `Extension<Inbox<SledStore>>` is an argument of the handler. There behind a layer that was made by
-/// [`builder_in_tx`](crate::IdempotencyLayer::builder_in_tx), for the methods that need a key.
+/// Gives a handler access to the transaction in which its response is stored.
 ///
-/// What is written in it is committed together with the response, and before the client gets that; where the response is
-/// not [kept](crate::ResponsePolicy), the handler panics or its claim is lost, it is rolled back. So is it when somebody
-/// else has changed meanwhile what was read: the handler then runs again, at once, and its client notices nothing. A
-/// response that is too long to be kept is committed too, and under
-/// [`Everything`](crate::ResponsePolicy::Everything) so is a 500.
+/// A layer built with [`builder_in_tx`](crate::IdempotencyLayer::builder_in_tx) adds this extension to requests whose
+/// method requires a key. With axum, add an argument such as `Extension<Inbox<SledStore>>` to the handler.
 ///
-/// In the modes [`Observe` and `Off`](einmal::Mode), and for a request that [passes](crate::MissingKey::Pass) without a
-/// key, the writes are committed without a response that is remembered.
+/// The handler's writes are committed together with the response, before the client receives it. They are rolled back
+/// if the response is not [stored](crate::ResponsePolicy), the handler panics, or the claim is lost. They are also
+/// rolled back if another transaction has changed the data that the handler read. The handler then runs again
+/// immediately, which the client does not notice.
+///
+/// The writes are committed even if the response is too large to store. Under
+/// [`Everything`](crate::ResponsePolicy::Everything), they are also committed with a 500.
+///
+/// In the modes [`Observe` and `Off`](einmal::Mode), and for a request that [passes](crate::MissingKey::Pass) without
+/// a key, the writes are committed without a stored response.
 pub struct Inbox<S: TransactionalStore>(Arc<InboxInner<S>>);
 
 struct InboxInner<S: TransactionalStore> {
     store: Arc<S>,
     claim: Claim,
     tx: Mutex<TxState<S::Tx>>,
-    /// Where the route has an outbox.
+    /// The outbox sender, if the route has an outbox.
     sender: Option<Sender>,
 }
 
 enum TxState<T> {
-    /// Begun when it is first asked for: most servers have few connections to give.
+    /// The handler has not asked for the transaction yet, so no connection is in use.
     Unused,
     Begun(T),
-    /// It could not be begun.
+    /// The store failed to begin the transaction.
     BeginFailed(StoreError),
     Closed,
 }
 
 impl<S: TransactionalStore> Inbox<S> {
-    /// The transaction, begun if it is not. One has it at a time; let go of it before the handler returns.
+    /// Returns the transaction, and begins it on first use. Access is exclusive. Drop the guard before the handler
+    /// returns.
     ///
     /// # Errors
-    /// When the store can't begin it, when somebody has it, or when the response has been given already.
+    /// Fails if the store cannot begin the transaction, another guard exists, or the handler has already responded.
     ///
     /// # Cancel safety
-    /// Nothing is lost.
+    /// This method is cancel safe.
     pub async fn tx(&self) -> Result<impl DerefMut<Target = S::Tx> + Send, StoreError> {
         let mut state = self.lock()?;
         if matches!(*state, TxState::Unused | TxState::BeginFailed(_)) {
@@ -63,19 +67,20 @@ impl<S: TransactionalStore> Inbox<S> {
             TxState::Begun(tx) => Some(tx),
             TxState::Unused | TxState::BeginFailed(_) | TxState::Closed => None,
         });
-        begun.map_err(|_| misuse("the response is given; its transaction is over"))
+        begun.map_err(|_| misuse("the transaction has ended, because the handler has already responded"))
     }
 
-    /// Undoes what was written, for a response that is kept all the same, such as "this name is taken". The next
-    /// [`tx`](Inbox::tx) begins anew.
+    /// Rolls back the writes so far, for a response that should be stored without them, such as "this name is taken".
+    /// The next call of [`tx`](Inbox::tx) begins a new transaction.
     ///
-    /// What was [sent](crate::IdempotencyLayerBuilder::outbox) until now is discarded too: no message tells of
-    /// writes that were undone. What is sent after it goes out.
+    /// Messages [sent](crate::IdempotencyLayerBuilder::outbox) so far are discarded too, so that no message announces
+    /// writes that were undone. Messages sent afterwards are delivered.
     ///
-    /// In PostgreSQL a transaction is of no use after a statement that failed, and no response can be stored in it.
+    /// In PostgreSQL, call this after a failed statement: the transaction is aborted, and no response can be stored
+    /// in it.
     ///
     /// # Errors
-    /// When somebody has the transaction.
+    /// Fails if a guard returned by [`tx`](Inbox::tx) still exists.
     pub fn roll_back(&self) -> Result<(), StoreError> {
         let mut state = self.lock()?;
         if matches!(*state, TxState::Begun(_)) {
@@ -85,9 +90,10 @@ impl<S: TransactionalStore> Inbox<S> {
         Ok(())
     }
 
-    /// Waits for nobody: a handler that waited for itself would hold its key for ever.
+    /// Locks the state without waiting. A handler that deadlocked on its own guard would keep its key claimed
+    /// forever.
     fn lock(&self) -> Result<MutexGuard<'_, TxState<S::Tx>>, StoreError> {
-        self.0.tx.try_lock().map_err(|_| misuse("the transaction is in use; let go of it first"))
+        self.0.tx.try_lock().map_err(|_| misuse("the transaction is in use; drop the guard returned by `Inbox::tx` first"))
     }
 }
 
@@ -107,21 +113,23 @@ impl<S: TransactionalStore> fmt::Debug for Inbox<S> {
     }
 }
 
-/// A store that gives inboxes, whatever its type.
+/// Creates inboxes while hiding the store's type.
 pub(crate) trait InboxFactory: Send + Sync {
-    /// Puts the inbox of `claim` where the handler finds it.
+    /// Creates the inbox for `claim` and adds it to the request's extensions.
     fn open(&self, claim: Claim, sender: Option<Sender>, extensions: &mut Extensions) -> Box<dyn PendingWrites>;
 }
 
-/// What a handler wrote, until it is committed. Dropped without, it is rolled back.
+/// A handler's uncommitted writes. Dropping them without a commit rolls them back.
 pub(crate) trait PendingWrites: Send + Sync {
-    /// What there is to commit, together with `record`. `None` when it is still being written: that would be cut in two.
+    /// Returns the effect that commits the writes together with `record`. Returns `None` if the transaction is still
+    /// in use, because a commit would then include only part of the writes.
     fn end(&self, record: Bytes) -> Option<Effect>;
 
-    /// What the handler has met that was the store's fault.
+    /// Returns the error that the handler ran into, if the store rather than the handler caused it.
     fn outage(&self) -> Option<StoreError>;
 }
 
+/// The [`InboxFactory`] for a store of type `S`.
 pub(crate) struct StoreInboxes<S>(pub(crate) Arc<S>);
 
 impl<S: TransactionalStore> InboxFactory for StoreInboxes<S> {

@@ -1,13 +1,13 @@
-//! The key in its header.
+//! Parses the `Idempotency-Key` header.
 //!
-//! The draft of the IETF says that it is a Structured Field string, `"8e03978e"`; nearly every client sends it bare,
-//! `8e03978e`. Both are one key.
+//! The IETF draft specifies a Structured Field string, `"8e03978e"`, but nearly every client sends the key unquoted,
+//! `8e03978e`. Both forms give the same key.
 
 use einmal::MessageId;
 use http::HeaderValue;
 use http::header::GetAll;
 
-/// Why a header holds no key. It never repeats the key.
+/// The reason why a header has no valid key. It never contains the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum InvalidKey {
     Missing,
@@ -17,17 +17,17 @@ pub(crate) enum InvalidKey {
         len: usize,
         max: usize,
     },
-    /// A byte that no key may have, counted from 0 in the header's value.
+    /// A byte that is not allowed in a key, with its zero-based index in the header value.
     Byte {
         index: usize,
     },
-    /// It begins like a string and does not end like one.
+    /// The value has an opening quote but no closing quote.
     UnterminatedString,
-    /// It is no string, and only strings are taken.
+    /// The value is not quoted, and `strict_header` is set.
     Unquoted,
 }
 
-/// The key in the one value of its header: 1 to `max` bytes of visible ASCII.
+/// Parses the key from a header that must have exactly one value. A key is 1 to `max` bytes of visible ASCII.
 pub(crate) fn read(values: GetAll<'_, HeaderValue>, max: usize, strict: bool) -> Result<MessageId, InvalidKey> {
     let mut values = values.iter();
     let value = values.next().ok_or(InvalidKey::Missing)?;
@@ -35,7 +35,7 @@ pub(crate) fn read(values: GetAll<'_, HeaderValue>, max: usize, strict: bool) ->
         return Err(InvalidKey::Repeated);
     }
     let value = value.as_bytes();
-    // As nearly every client sends it.
+    // Fast path for the unquoted form, which nearly every client sends.
     let is_plain = |byte: &u8| byte.is_ascii_graphic() && !matches!(byte, b',' | b'"');
     if !strict && (1..=max).contains(&value.len()) && value.iter().all(is_plain) {
         return MessageId::from_bytes(value).map_err(|_| InvalidKey::TooLong { len: value.len(), max });
@@ -49,7 +49,7 @@ pub(crate) fn read(values: GetAll<'_, HeaderValue>, max: usize, strict: bool) ->
     match key.len() {
         0 => Err(InvalidKey::Empty),
         len if len > max => Err(InvalidKey::TooLong { len, max }),
-        // A space is allowed in a string, and not in a key.
+        // A Structured Field string may contain spaces, but a key may not.
         _ => match key.iter().find(|(_, byte)| !byte.is_ascii_graphic()) {
             Some((index, _)) => Err(InvalidKey::Byte { index: *index }),
             None => {
@@ -60,10 +60,10 @@ pub(crate) fn read(values: GetAll<'_, HeaderValue>, max: usize, strict: bool) ->
     }
 }
 
-/// The bytes of a key, each with its place in the header.
+/// The bytes of a key, each with its index in the header value.
 type IndexedBytes = Vec<(usize, u8)>;
 
-/// A comma is where a proxy joins a header that was sent twice: that is no key.
+/// Parses an unquoted key. Commas are rejected, because a proxy uses them to join a repeated header.
 fn unquoted(value: &[u8]) -> Result<IndexedBytes, InvalidKey> {
     let start = value.len() - value.trim_ascii_start().len();
     let bytes = value.trim_ascii().iter().copied().enumerate().map(|(index, byte)| (start + index, byte));
@@ -74,7 +74,7 @@ fn unquoted(value: &[u8]) -> Result<IndexedBytes, InvalidKey> {
     }
 }
 
-/// A string as RFC 9651 reads it. Parameters may follow; none means anything here.
+/// Parses a string as specified by RFC 9651. Any parameters after it are ignored.
 fn structured_string(value: &[u8]) -> Result<IndexedBytes, InvalidKey> {
     let mut bytes = value.iter().copied().enumerate().skip_while(|(_, byte)| byte.is_ascii_whitespace());
     let _quote = bytes.next();
@@ -135,7 +135,7 @@ mod tests {
         for nothing in [&b""[..], b"  ", b"\"\""] {
             assert_eq!(parse(&[nothing], false), Err(InvalidKey::Empty));
         }
-        // Of all bytes that a header can have.
+        // Try every byte that a header value can contain.
         for byte in (0..=255_u8).filter(|byte| HeaderValue::from_bytes(&[*byte]).is_ok()) {
             let (unquoted, quoted) = ([b'a', byte, b'b'], [b'"', b'a', byte, b'b', b'"']);
             let good = byte.is_ascii_graphic();
@@ -159,7 +159,7 @@ mod tests {
         }
     }
 
-    /// The published cases of strings; where they come from is said beside them.
+    /// Runs the published test vectors. The README next to them names their source.
     #[test]
     fn structured_field_test_vectors_pass() {
         let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -167,7 +167,7 @@ mod tests {
         let cases: Vec<Value> = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
         let (mut read, mut refused) = (0, 0);
         for case in &cases {
-            // What is in two lines is refused before it is read.
+            // A header with several lines is rejected before it is parsed.
             let [raw] = &case["raw"].as_array().unwrap()[..] else { continue };
             let raw = raw.as_str().unwrap().as_bytes();
             let text = match raw.first() {

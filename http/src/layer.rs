@@ -1,4 +1,4 @@
-//! The layer.
+//! `IdempotencyLayer`, the tower layer that is this crate's main entry point.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,44 +12,48 @@ use crate::inbox;
 use crate::route::Route;
 use crate::service::IdempotencyService;
 
-/// Gives the endpoints behind it the semantics of `Idempotency-Key`: the first request with a key runs its handler, and
-/// every repeat gets the first one's response.
+/// A tower layer that implements `Idempotency-Key`: the first request with a key runs the handler, and every
+/// duplicate gets the stored response.
 ///
-/// Cloning gives another handle of the same layer.
+/// Clones share the same state.
 #[derive(Clone)]
 pub struct IdempotencyLayer(pub(crate) Arc<Route>);
 
 impl IdempotencyLayer {
-    /// Remembers in `store`. Required besides: [`scope`](IdempotencyLayerBuilder::scope).
+    /// Returns a builder for a layer that stores responses in `store`. You must also set a
+    /// [`scope`](IdempotencyLayerBuilder::scope).
     pub fn builder(store: impl DedupStore) -> IdempotencyLayerBuilder {
         IdempotencyLayerBuilder::new(Arc::new(store), None)
     }
 
-    /// The same, with handlers that can write in `store` themselves, in the transaction of their response: see [`Inbox`](crate::Inbox).
+    /// Like [`builder`](Self::builder), but handlers can also write to `store` in the transaction that stores their
+    /// response. See [`Inbox`](crate::Inbox).
     pub fn builder_in_tx(store: impl TransactionalStore) -> IdempotencyLayerBuilder {
         let store = Arc::new(store);
         IdempotencyLayerBuilder::new(Arc::clone(&store) as _, Some(Arc::new(inbox::StoreInboxes(store))))
     }
 
-    /// This layer's settings, to be changed for other routes. Both share the store, and a
-    /// [`drain`](IdempotencyLayer::drain) of one is one of both.
+    /// Returns a builder with this layer's settings, to adjust them for other routes. Both layers share the store,
+    /// and [draining](IdempotencyLayer::drain) either one drains both.
     pub fn to_builder(&self) -> IdempotencyLayerBuilder {
         self.0.config.clone().into()
     }
 
-    /// What was counted in the mode [`Observe`](einmal::Mode::Observe).
+    /// Returns the counts collected in [`Observe`](einmal::Mode::Observe) mode.
     #[must_use]
     pub fn observed(&self) -> Observed {
         self.0.idempotent.observed()
     }
 
-    /// For a shutdown: from now on requests get 503, and the handlers that run are waited for, `timeout` at the longest.
-    /// Says how many still run then; 0 is all well. Their claims stay until their leases end.
+    /// Shuts the layer down gracefully: new requests get 503, and running handlers get up to `timeout` to finish.
     ///
-    /// A server's own graceful shutdown waits for connections, and knows nothing of a handler whose client has left.
-    /// Call this after it, while the runtime still runs. A response that was kept is as durable by then as the store
-    /// gets; close the store last, if it has a `close`.
-    #[must_use = "what still runs is cut off when the process ends"]
+    /// Returns the number of handlers that are still running, which is 0 after a clean shutdown. Their keys stay
+    /// claimed until their leases expire.
+    ///
+    /// A server's own graceful shutdown waits only for connections, so it misses handlers whose clients have
+    /// disconnected. Call this method after it, while the runtime is still running. When it returns, stored responses
+    /// are as durable as the store can make them. If the store has a `close` method, call that last.
+    #[must_use = "handlers that are still running are interrupted when the process exits"]
     pub async fn drain(&self, timeout: Duration) -> usize {
         self.0.config.tasks.drain(&*self.0.config.clock, timeout).await
     }

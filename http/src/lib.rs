@@ -1,7 +1,7 @@
-//! Einmal for HTTP: a request that comes again gets the response of the first, and its effect happens once.
+//! Einmal for HTTP: a duplicate request gets the stored response of the first request, and the effect happens once.
 //!
-//! [`IdempotencyLayer`] is a tower layer for the header `Idempotency-Key`. It works with axum, and with everything else
-//! that is a tower service of `http` types.
+//! [`IdempotencyLayer`] is a tower layer for the `Idempotency-Key` header. It works with axum, and with any other
+//! tower service that uses the `http` types.
 //!
 //! ```
 //! use axum::{Extension, Router, routing::post};
@@ -9,7 +9,7 @@
 //! use einmal_http::{IdempotencyLayer, NoScope, Operation};
 //!
 //! async fn pay(Extension(operation): Extension<Operation>, order: String) -> String {
-//!     // The same on every attempt: for the bank's own idempotency key.
+//!     // This key is the same on every attempt. Pass it to the bank as its idempotency key.
 //!     let key = operation.downstream_key("bank", 64).unwrap_or_default();
 //!     format!("paid {order} under {key}")
 //! }
@@ -17,7 +17,7 @@
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let layer = IdempotencyLayer::builder(MemoryStore::default())
 //!     .scope(|request| {
-//!         // Whoever authenticates the caller, outside this layer, has put it there.
+//!         // An authentication layer outside this one has inserted the tenant.
 //!         let tenant = request.extensions.get::<Tenant>().cloned();
 //!         async move { tenant.map(|Tenant(name)| name).ok_or(NoScope::Unauthorized) }
 //!     })
@@ -32,33 +32,34 @@
 //!
 //! # What a client sees
 //!
-//! | request | answer |
+//! | request | response |
 //! |---|---|
 //! | the first with its key | the handler's response |
-//! | the same again | the same status, content headers and bytes, with `idempotent-replayed: true` |
-//! | the same while the first is worked on | 409 `in-progress` and `retry-after`, or the response when the first is done ([`InFlight`]) |
-//! | another request with that key | 422 `key-reused` |
-//! | without a key, with one that can't be used, or from nobody | 400 `key-missing`, `key-invalid`, `scope-missing`, `scope-invalid`; 401 `unauthorized` |
-//! | longer than allowed, or broken off | 413 `body-too-long`, 400 `body-broken`; nothing is claimed |
-//! | the same after a response that was too long, or took too long, to be kept | 410 `response-not-kept`; it is not run again |
-//! | while the store fails, it or the outbox is full, too much runs, or the server stops | 503 `store-unavailable`, `full`, `busy`, `draining`, and `retry-after` |
-//! | whose transaction ([`Inbox`]) or [messages](IdempotencyLayerBuilder::outbox) could not be stored | 503 `not-committed`, and `retry-after` |
-//! | whose handler panicked | 500 `handler-panicked`, kept for its repeats [where any other 500 is](ResponsePolicy) |
-//! | whose response broke off | 500 `response-broken`; it is not run again, as after a response that was too long |
+//! | a duplicate | the same status, content headers and body, with `idempotent-replayed: true` |
+//! | a duplicate while the first request is running | 409 `in-progress` with `retry-after`, or the response once it is ready ([`InFlight`]) |
+//! | a different request with the same key | 422 `key-reused` |
+//! | missing or invalid key or scope, or an unknown caller | 400 `key-missing`, `key-invalid`, `scope-missing`, `scope-invalid`; 401 `unauthorized` |
+//! | the body is too large or truncated | 413 `body-too-long`, 400 `body-broken`; nothing is claimed |
+//! | a duplicate of a request whose response was too large or too slow to store | 410 `response-not-kept`; the handler does not run again |
+//! | the store fails, the store or outbox is full, too many handlers are running, or the server is shutting down | 503 `store-unavailable`, `full`, `busy`, `draining`, with `retry-after` |
+//! | the transaction ([`Inbox`]) or [messages](IdempotencyLayerBuilder::outbox) could not be committed | 503 `not-committed` with `retry-after` |
+//! | the handler panicked | 500 `handler-panicked`, replayed to duplicates if the [policy](ResponsePolicy) stores a 500 |
+//! | the response body failed | 500 `response-broken`; duplicates are treated as after a response that was too large |
 //!
-//! The layer's own answers are `application/problem+json` with the member `code`, and never repeat a key.
+//! The layer's own responses are `application/problem+json` with a `code` member. They never contain the key.
 //!
-//! # What runs again
+//! # When a handler runs again
 //!
-//! A response that is [not kept](ResponsePolicy) frees its key, and by default 5xx is not: a handler that had its effect
-//! and then failed runs again. For money take [`ResponsePolicy::Everything`]. A handler that is cut off with its process
-//! runs again too; its effect is single only if the callee dedups by [`Operation::downstream_key`], or if it is in the
-//! layer's own store.
+//! A response that is [not stored](ResponsePolicy) releases its key. By default 5xx responses are not stored, so a
+//! handler that fails after its effect runs again. For payments, use [`ResponsePolicy::Everything`]. A handler also
+//! runs again if its process dies. The effect then happens once only if the callee deduplicates by
+//! [`Operation::downstream_key`], or if the effect is a write to the layer's own store.
 //!
 //! # Effects that happen exactly once
 //!
-//! An effect in a database that is also the layer's store (sled, fjall or PostgreSQL) is one transaction with its
-//! response: both are kept, or neither, whenever the process dies. The handler writes in its [`Inbox`]:
+//! If the handler writes to the database that is also the layer's store (sled, fjall or PostgreSQL), its writes and
+//! its response are one transaction. Both are committed or neither is, no matter when the process dies. The handler
+//! writes through its [`Inbox`]:
 //!
 //! ```
 //! use axum::{Extension, Router, http::StatusCode, routing::post};
@@ -66,7 +67,7 @@
 //! use einmal_http::{IdempotencyLayer, Inbox};
 //!
 //! async fn pay(Extension(inbox): Extension<Inbox<SledStore>>, order: String) -> Result<String, StatusCode> {
-//!     // A response that is not kept, as this one, rolls back.
+//!     // A 503 is not stored, so returning it rolls the transaction back.
 //!     let failed = |_: StoreError| StatusCode::SERVICE_UNAVAILABLE;
 //!     inbox.tx().await.map_err(failed)?.append("ledger", order.as_bytes()).map_err(failed)?;
 //!     Ok(format!("paid {order}"))
@@ -86,41 +87,45 @@
 //!
 //! # Long operations
 //!
-//! A layer made by [`build_accepting`](IdempotencyLayerBuilder::build_accepting) stores each request first, and can answer
-//! 202. A worker runs the handler, and [`Operations`] tells the client what became of it.
+//! A layer built with [`build_accepting`](IdempotencyLayerBuilder::build_accepting) stores each request first and can
+//! respond with 202. A worker runs the handler, and [`Operations`] serves the status and result to the client.
 //!
-//! # What is bounded
+//! # Limits
 //!
-//! Bodies, handlers that run, copies that wait and claims on their way, each by a setting or by the layer. What is left to
-//! others: a time limit for uploads, which is the server's or a timeout's outside, and the keys of one caller. **By default
-//! one caller can fill the store**, and nobody's new requests are taken until its keys end: set the store's
-//! `max_keys_per_scope` well below its `max_keys` where callers are not trusted.
+//! The layer limits body sizes, running handlers, waiting duplicates and claims in flight. It does not limit the
+//! duration of an upload, so use the server's timeout or an outer timeout layer for that. It also does not limit the
+//! keys per caller. **By default one caller can fill the store**, and all new requests are then refused until that
+//! caller's keys expire. If callers are not trusted, set the store's `max_keys_per_scope` well below its `max_keys`.
 //!
 //! # The order of layers
 //!
-//! Outside in: trace, CORS, timeout, compression, authentication, rate limit, body limit, **idempotency**, handler.
+//! From outermost to innermost: trace, CORS, timeout, compression, authentication, rate limit, body limit,
+//! **idempotency**, handler.
 //!
-//! - A timeout outside gives the client its 408 or 504 and the handler goes on: the retry gets its response. Inside it
-//!   would cut off the handler.
-//! - Nothing here ends a handler that hangs, and its key is in progress for as long. Where that can happen give the handler
-//!   a limit of its own, longer than the one outside.
-//! - CORS outside: its headers are not stored, and a browser needs them on replays and on the layer's own answers too.
-//! - Compression outside: what is stored is plain, and each client gets the encoding that it asked for.
-//! - Authentication outside: the scope is known, and a stored response goes to its owner only.
-//! - A rate limit outside: its 429 is never stored.
+//! - With the timeout outside, the client gets its 408 or 504 while the handler keeps running, and a retry gets the
+//!   response. A timeout inside would cancel the handler.
+//! - This layer never cancels a handler that hangs, and the key stays in progress for that long. If a handler can
+//!   hang, give it its own timeout, longer than the outer one.
+//! - CORS goes outside because its headers are not stored, and a browser also needs them on replays and on the
+//!   layer's own responses.
+//! - With compression outside, responses are stored uncompressed, and each client gets the encoding that it asked
+//!   for.
+//! - With authentication outside, the scope is known, and a stored response goes only to its owner.
+//! - With the rate limit outside, its 429 is never stored.
 //!
-//! In axum the layer that is added last is the outermost, and a path that `nest` has cut is cut here too: put the layer
-//! around the whole router, or give each nested one its own [`key_prefix`](IdempotencyLayerBuilder::key_prefix).
+//! In axum, the layer that is added last is the outermost. `nest` strips its prefix from the path that this layer
+//! sees, so either apply the layer to the whole router, or give each nested router its own
+//! [`key_prefix`](IdempotencyLayerBuilder::key_prefix).
 //!
 //! ```text
 //! .layer(idempotency).layer(auth).layer(timeout)   // right: timeout, auth, idempotency, handler
-//! .layer(auth).layer(timeout).layer(idempotency)   // wrong: strangers get stored responses, and a slow handler is cut off
+//! .layer(auth).layer(timeout).layer(idempotency)   // wrong: replays skip authentication, and a slow handler is cancelled
 //! ```
 //!
 //! # Webhooks
 //!
-//! [`WebhookReceiver`](webhook::WebhookReceiver) (feature `webhook`, on by default) checks the signature, and then runs
-//! the same [`Handler`](einmal::Handler) as a worker of a queue, once for each event:
+//! [`WebhookReceiver`](webhook::WebhookReceiver) (feature `webhook`, on by default) verifies the signature and then
+//! runs a [`Handler`](einmal::Handler) once per event, just as a queue worker does:
 //!
 //! ```
 //! # #[cfg(feature = "webhook")]
@@ -144,10 +149,11 @@
 //! # fn main() {}
 //! ```
 //!
-//! Senders that sign with a key pair need the feature `webhook-keys`; `webhook-fetch` also brings what fetches their keys.
+//! Providers that sign with a key pair need the feature `webhook-keys`. The feature `webhook-fetch` adds an HTTPS
+//! fetcher for their public keys.
 //!
-//! `webhook::WebhookDestination` (feature `webhook-destination`) is the other side: a [relay](einmal::relay) sends messages
-//! through it as signed webhooks.
+//! `webhook::WebhookDestination` (feature `webhook-destination`) is the sending side: a [relay](einmal::relay) uses
+//! it to deliver messages as signed webhooks.
 
 mod accept;
 mod attempt;

@@ -1,11 +1,17 @@
-//! The metrics that are this crate's own. The others are core's, `einmal::names`.
+//! The names of this crate's metrics. The metrics of the core crate are in `einmal::names`.
 
-/// Counter: requests that came with a method that the layer covers, by label `answer`: `ran` (its response is kept),
-/// `not_kept`, `replayed`, `accepted` (stored for a worker), `running` (a repeat of that),
-/// `passed` (without a key, or in a mode that obeys no answer), `store_ignored` (the store
-/// failed, and the handler ran all the same), or the code of the layer's own answer.
+/// Counter: requests whose method requires a key, by label `answer`. Its values are:
+///
+/// - `ran`: the handler ran, and its response was stored.
+/// - `not_kept`: the handler ran, and its response was not stored.
+/// - `replayed`: a duplicate got the stored response.
+/// - `accepted`: the request was stored for a worker.
+/// - `running`: a duplicate of an accepted request that has not ended.
+/// - `passed`: the request ran without a claim, because it had no key or the mode is not `Enforce`.
+/// - `store_ignored`: the store failed, and the handler ran without a claim.
+/// - The code of the layer's problem response, in all other cases.
 pub const REQUESTS: &str = "einmal_http_requests_total";
 
-/// Counter: webhooks with a good signature that a receiver in the mode `accept` could not take, and whose sender does not come
-/// again by itself; by label `answer`.
+/// Counter: correctly signed webhooks that a receiver in `accept` mode had to refuse, and that the sender does not
+/// redeliver automatically, by label `answer`.
 pub const WEBHOOKS_LOST: &str = "einmal_http_webhooks_lost_total";

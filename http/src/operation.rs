@@ -1,11 +1,13 @@
-//! What a handler is told of the operation that it works on.
+//! `Operation`, the request extension that gives a handler its key, fencing token and downstream keys.
 
 use einmal::claim::{Claim, Fence};
 use einmal::{Context, DedupKey, InvalidSetting};
 
-/// The operation that a request stands for, in the request's extensions: with axum, `Extension<Operation>` is an
-/// argument of the handler. Not there where the layer does not ask its store: for other methods, without a key, and in
-/// the mode `Off`.
+/// A request extension that describes the current operation. With axum, add an `Extension<Operation>` argument to the
+/// handler.
+///
+/// It is absent when the layer does not consult the store: for methods that need no key, for requests without a key,
+/// and in `Off` mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
     key: DedupKey,
@@ -26,31 +28,34 @@ impl Operation {
         Self { key, fence: Fence::default(), first: true }
     }
 
-    /// Scope and key: the same on every attempt.
+    /// Returns the scope and idempotency key, which are the same on every attempt.
     #[must_use]
     pub const fn key(&self) -> &DedupKey {
         &self.key
     }
 
-    /// An idempotency key for a call that this handler makes: the same on every attempt, and another for every `label`.
+    /// Returns an idempotency key for a call that the handler makes. It is the same on every attempt, and differs for
+    /// each `label`.
     ///
     /// # Errors
-    /// When `max_len` is below 32.
+    /// Fails if `max_len` is below 32.
     pub fn downstream_key(&self, label: &str, max_len: usize) -> Result<String, InvalidSetting> {
         self.key.downstream_key(label, max_len)
     }
 
-    /// This attempt's fence: a callee that remembers the highest it has seen can refuse an older owner. 0 for a run
-    /// that holds no claim.
+    /// Returns this attempt's fencing token, or 0 for a run without a claim. A callee that remembers the highest
+    /// token can reject a stale owner.
     #[must_use]
     pub const fn fence(&self) -> Fence {
         self.fence
     }
 
-    /// Whether no request with this key has reached a handler before, as far as the store knows. After one that was cut
-    /// off, or whose response was not kept, its effect may have happened. An embedded store forgets one that was cut off
-    /// with its process. For an accepted request a run does not count that a shutdown cut off, unless its route
-    /// [recovers](crate::Accept::recover).
+    /// Returns whether this is the first time that a request with this key reaches a handler, as far as the store
+    /// knows.
+    ///
+    /// If an earlier attempt was interrupted or its response was not stored, its effect may have happened. An
+    /// embedded store has no record of an attempt that died with its process. For an accepted request, a run that was
+    /// interrupted by a shutdown counts only if the route [recovers](crate::Accept::recover).
     #[must_use]
     pub const fn is_first_attempt(&self) -> bool {
         self.first

@@ -1,67 +1,71 @@
-//! The choices that the layer leaves to its user.
+//! The enums used by the settings of `IdempotencyLayerBuilder`.
 
 use std::time::Duration;
 
-/// What becomes of a request that has no key.
+/// How to handle a request that has no idempotency key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MissingKey {
-    /// 400. The default.
+    /// Respond with 400. This is the default.
     #[default]
     Reject,
-    /// Its handler runs, and nothing is promised.
+    /// Run the handler without deduplication.
     Pass,
 }
 
-/// What becomes of a request whose first copy is still being worked on.
+/// How to handle a duplicate that arrives while the first request is still running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum InFlight {
-    /// 409, with a time to come back after. The default.
+    /// Respond with 409 and `Retry-After`. This is the default.
     #[default]
     Refuse,
-    /// It waits for the first one's response, and gets 409 after this time. How many wait is
-    /// [bounded](crate::IdempotencyLayerBuilder::max_waiting).
+    /// Wait up to this long for the first request's response, then respond with 409. The number of waiting requests
+    /// is [limited](crate::IdempotencyLayerBuilder::max_waiting).
     Wait(Duration),
 }
 
 /// Where handlers run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Execution {
-    /// On a task of its own, which a client that leaves does not end: its retry gets the response. The default.
+    /// On a separate task, which keeps running if the client disconnects, so that a retry gets the response. This is
+    /// the default.
     ///
-    /// Task-locals of what is outside the layer are not there in the handler; its span and the request's extensions are.
+    /// The handler keeps the tracing span and the request's extensions, but cannot see task-locals of outer layers.
     #[default]
     Detached,
-    /// With the connection: a server drops the handler when its client leaves or a timeout outside the layer ends.
+    /// On the connection's task. The server drops the handler when the client disconnects or an outer timeout
+    /// expires.
     Inline(OnAbandon),
 }
 
-/// What becomes of the key of a handler that was dropped before it answered. Its effect may have happened.
+/// What happens to the claim of a handler that is dropped before it responds. Its effect may have happened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnAbandon {
-    /// It stays claimed until its lease ends; repeats get 409 until then. The default.
+    /// Keep the claim until its lease expires. Duplicates get 409 until then. This is the default.
     #[default]
     KeepUntilLease,
-    /// It is free at once, and a repeat runs the handler again.
+    /// Release the claim immediately, so that a duplicate runs the handler again.
     Release,
 }
 
-/// What becomes of a request while the store fails.
+/// How to handle a request when the store fails.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnStoreError {
-    /// 503, with a time to come back after; nothing runs. The default.
+    /// Respond with 503 and `Retry-After`, and do not run the handler. This is the default.
     #[default]
     Refuse,
-    /// Its handler runs without a claim: **its effect can happen twice**. Each is counted, and logged as an error.
+    /// Run the handler without a claim, so **its effect can happen twice**. Each such run is counted and logged as an
+    /// error.
     ///
-    /// On a route with an [outbox](crate::IdempotencyLayerBuilder::outbox), not while that or the store is full.
+    /// A route with an [outbox](crate::IdempotencyLayerBuilder::outbox) still refuses requests while the outbox or
+    /// the store is full.
     Run,
 }
 
-/// Why a request has no scope.
+/// The reason why the scope function could not determine a scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoScope {
-    /// It does not say on whose behalf it is made: 400.
+    /// The request does not identify its caller. It gets 400.
     Missing,
-    /// Whoever made it is not known, or not allowed to: 401.
+    /// The caller is unknown or not authorized. The request gets 401.
     Unauthorized,
 }

@@ -1,6 +1,7 @@
-//! What a handler sends with its response.
+//! The outbox for HTTP handlers: messages that are stored together with the response.
 //!
-//! It ends as the writes of an inbox do, and behind the same trait: a route without an outbox carries nothing for it.
+//! Outbox messages are committed like inbox writes, through the same `PendingWrites` trait. A route without an outbox
+//! therefore has no overhead for it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,16 +16,18 @@ use crate::inbox::PendingWrites;
 use crate::route::Route;
 
 impl IdempotencyLayerBuilder {
-    /// Lets handlers send: a [`Sender`] is in the extensions of each request whose method needs a key. With axum,
-    /// `Extension<Sender>` is an argument of the handler. The request's `traceparent` goes on.
+    /// Lets handlers send messages through an outbox.
     ///
-    /// What is sent is stored in one write with the response, and with what is in the [`Inbox`](crate::Inbox). It is
-    /// discarded where the response is not [kept](crate::ResponsePolicy), the handler panics, or it runs again. Where a
-    /// request runs without a claim it is stored by itself, before the response is given. If it can't be stored, the
-    /// client gets 503.
+    /// Each request whose method requires a key gets a [`Sender`] extension. With axum, add an `Extension<Sender>`
+    /// argument to the handler. The request's `traceparent` is propagated to the messages.
     ///
-    /// While the outbox is full no handler starts: new requests get 503, whatever
-    /// [`on_store_error`](Self::on_store_error) says, and repeats are still answered.
+    /// Messages are stored in one write with the response and any [`Inbox`](crate::Inbox) writes. They are discarded
+    /// if the response is not [stored](crate::ResponsePolicy), the handler panics, or the handler has to run again.
+    /// If a request runs without a claim, its messages are stored separately, before the response is sent. If they
+    /// cannot be stored, the client gets 503.
+    ///
+    /// While the outbox is full, no handler starts. New requests get 503 regardless of
+    /// [`on_store_error`](Self::on_store_error), but stored responses are still replayed.
     pub fn outbox(mut self, outbox: Outbox) -> Self {
         self.0.outbox = Some(outbox);
         self
@@ -32,7 +35,7 @@ impl IdempotencyLayerBuilder {
 }
 
 impl Route {
-    /// Puts what the handler writes in and sends with where it finds them. `None` on a route that has neither.
+    /// Adds the inbox and the outbox sender to the request's extensions. Returns `None` if the route has neither.
     pub(crate) fn attach_writes<B>(&self, claim: &Claim, request: &mut Request<B>) -> Option<Box<dyn PendingWrites>> {
         let inboxes = self.config.inboxes.as_ref();
         if self.config.outbox.is_none() {
@@ -45,7 +48,7 @@ impl Route {
         Some(Box::new(OutboxWrites { sender, inbox, has_ended: AtomicBool::new(false) }))
     }
 
-    /// As a delivery, so that core decides what a valid trace is.
+    /// Wraps the request's trace headers in a `Delivery`, so that the core crate validates them.
     fn trace(&self, headers: &HeaderMap) -> Option<Delivery> {
         headers.get("traceparent")?;
         let trace_headers = ["traceparent", "tracestate"].into_iter().flat_map(|name| {
@@ -57,6 +60,7 @@ impl Route {
     }
 }
 
+/// A handler's uncommitted outbox messages, and its inbox writes if the route has an inbox.
 struct OutboxWrites {
     sender: Sender,
     inbox: Option<Box<dyn PendingWrites>>,
@@ -78,7 +82,7 @@ impl PendingWrites for OutboxWrites {
     }
 }
 
-/// A task that still has the sender must learn that nothing of it will be stored.
+/// Closes the sender, so that a task that still holds a clone gets an error instead of losing its messages silently.
 impl Drop for OutboxWrites {
     fn drop(&mut self) {
         if !*self.has_ended.get_mut() {

@@ -1,6 +1,6 @@
-//! The layer's own answers: `application/problem+json` (RFC 9457), with codes that stay.
+//! The error responses that this crate generates: `application/problem+json` (RFC 9457) with a stable `code`.
 //!
-//! None of them repeats a key, a scope or a part of a body.
+//! They never contain a key, a scope or any part of a body.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::body::Body;
 use crate::key::InvalidKey;
 
-/// An answer that the layer gives in a handler's place.
+/// An error response that is sent instead of a handler's response.
 #[derive(Clone, Debug)]
 pub(crate) struct Problem {
     status: StatusCode,
@@ -34,6 +34,7 @@ impl Problem {
         Self { status, code, title, detail: detail.into(), retry_after: None }
     }
 
+    /// Sets the `Retry-After` of the response.
     pub(crate) const fn after(mut self, wait: Duration) -> Self {
         self.retry_after = Some(wait);
         self
@@ -43,18 +44,19 @@ impl Problem {
         self.code
     }
 
-    /// Whether the same again would get the same.
+    /// Returns whether a retry of the same request would fail in the same way.
     #[cfg(feature = "webhook")]
     pub(crate) fn is_final(&self) -> bool {
         self.status.is_client_error()
     }
 
-    /// Whether it is that there is no key at all.
+    /// Returns whether the request had no key header at all.
     pub(crate) fn is_missing(&self) -> bool {
         self.code == MISSING
     }
 
-    /// Its type is `base` and the code; without a base it has none, which means that the status says it all.
+    /// Returns the JSON body. Its `type` is `base` followed by the code. Without a base, `type` is omitted, which in
+    /// RFC 9457 means that the status code describes the problem.
     pub(crate) fn json(&self, base: Option<&str>) -> impl Serialize {
         #[derive(Serialize)]
         struct Fields<'a> {
@@ -82,7 +84,7 @@ impl Problem {
     }
 }
 
-/// For `Retry-After`: rounded up, and never "at once".
+/// Formats a `Retry-After` value in seconds, rounded up and at least 1.
 pub(crate) fn seconds(wait: Duration) -> HeaderValue {
     HeaderValue::from((wait.as_secs() + u64::from(wait.subsec_nanos() > 0)).max(1))
 }
@@ -90,23 +92,23 @@ pub(crate) fn seconds(wait: Duration) -> HeaderValue {
 const MISSING: &str = "key-missing";
 
 pub(crate) fn key(invalid: InvalidKey, header: &str) -> Problem {
-    let title = "The idempotency key can't be used";
+    let title = "The idempotency key is invalid";
     let detail = match invalid {
         InvalidKey::Missing => {
-            let detail = format!("the header `{header}` must hold a key that is the same on every attempt");
+            let detail = format!("the header `{header}` must contain a key that is the same on every attempt");
             return Problem::new(StatusCode::BAD_REQUEST, MISSING, "The idempotency key is missing", detail);
         }
-        InvalidKey::Repeated => format!("the header `{header}` must be there once"),
+        InvalidKey::Repeated => format!("the header `{header}` must occur only once"),
         InvalidKey::Empty => format!("the key in `{header}` is empty; it must have at least 1 byte"),
         InvalidKey::TooLong { len, max } => format!("the key has {len} bytes; at most {max} are allowed"),
         InvalidKey::Byte { index } => {
             format!(
-                "the header `{header}` has a byte at index {index} that it may not have there; a key is visible ASCII, \
-                 and between double quotes where it has a comma or a quote"
+                "the header `{header}` has an invalid byte at index {index}; a key must be visible ASCII, \
+                 and must be in double quotes if it contains a comma or a quote"
             )
         }
-        InvalidKey::UnterminatedString => format!("the header `{header}` begins with a quote that does not end"),
-        InvalidKey::Unquoted => format!("the header `{header}` must hold a string between double quotes"),
+        InvalidKey::UnterminatedString => format!("the header `{header}` has an opening quote but no closing quote"),
+        InvalidKey::Unquoted => format!("the header `{header}` must contain a string in double quotes"),
     };
     Problem::new(StatusCode::BAD_REQUEST, "key-invalid", title, detail)
 }
@@ -115,44 +117,44 @@ pub(crate) fn scope_invalid(problem: InvalidId) -> Problem {
     Problem::new(
         StatusCode::BAD_REQUEST,
         "scope-invalid",
-        "The caller's scope can't be used",
+        "The caller's scope is invalid",
         problem.to_string(),
     )
 }
 
 pub(crate) fn scope_too_long(len: usize, max: usize) -> Problem {
     let detail = format!("the scope has {len} bytes; at most {max} are allowed");
-    Problem::new(StatusCode::BAD_REQUEST, "scope-invalid", "The caller's scope can't be used", detail)
+    Problem::new(StatusCode::BAD_REQUEST, "scope-invalid", "The caller's scope is invalid", detail)
 }
 
 pub(crate) fn scope_missing() -> Problem {
-    let detail = "the request does not say on whose behalf it is made";
+    let detail = "the request does not identify its caller";
     Problem::new(StatusCode::BAD_REQUEST, "scope-missing", "The caller's scope is missing", detail)
 }
 
 pub(crate) fn unauthorized() -> Problem {
-    let detail = "a key belongs to a caller, and this one is not known";
-    Problem::new(StatusCode::UNAUTHORIZED, "unauthorized", "The caller is not known", detail)
+    let detail = "idempotency keys require an authenticated caller";
+    Problem::new(StatusCode::UNAUTHORIZED, "unauthorized", "The caller is not authenticated", detail)
 }
 
 pub(crate) fn body_too_long(max: usize) -> Problem {
-    let detail = format!("the request's body has more than {max} bytes; nothing was done");
-    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "body-too-long", "The request is too long", detail)
+    let detail = format!("the request body exceeds {max} bytes; the request was not processed");
+    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "body-too-long", "The request is too large", detail)
 }
 
 pub(crate) fn body_broken() -> Problem {
-    let detail = "the request's body ended before its end; nothing was done";
-    Problem::new(StatusCode::BAD_REQUEST, "body-broken", "The request is not complete", detail)
+    let detail = "the request body was truncated; the request was not processed";
+    Problem::new(StatusCode::BAD_REQUEST, "body-broken", "The request is incomplete", detail)
 }
 
 pub(crate) fn in_progress(wait: Duration) -> Problem {
-    let detail = "a request with this key is being worked on; send it again for its response";
+    let detail = "a request with this key is in progress; retry to get its response";
     Problem::new(StatusCode::CONFLICT, "in-progress", "The first request is still running", detail)
         .after(wait)
 }
 
 pub(crate) fn key_reused() -> Problem {
-    let detail = "the key came before with another request; a new operation needs a new key";
+    let detail = "the key was already used with a different request; a new operation needs a new key";
     Problem::new(
         StatusCode::UNPROCESSABLE_ENTITY,
         "key-reused",
@@ -161,31 +163,31 @@ pub(crate) fn key_reused() -> Problem {
     )
 }
 
-/// `status` is that of the response which was not kept, where it is known.
+/// The problem for a duplicate whose original response was not stored. `status` is that response's status, if known.
 pub(crate) fn not_stored(status: Option<StatusCode>) -> Problem {
     let detail = match status {
         Some(status) => {
-            format!("the request was completed with status {}; its response was not kept", status.as_u16())
+            format!("the request was completed with status {}; its response was not stored", status.as_u16())
         }
-        None => "the request was completed; its response was not kept".to_owned(),
+        None => "the request was completed; its response was not stored".to_owned(),
     };
-    Problem::new(StatusCode::GONE, "response-not-kept", "Completed, and not to be sent again", detail)
+    Problem::new(StatusCode::GONE, "response-not-kept", "The request was already completed; do not retry", detail)
 }
 
 pub(crate) fn given_up() -> Problem {
-    let detail = "the operation was given up for good; a person has to look at it";
-    Problem::new(StatusCode::GONE, "given-up", "The operation was given up", detail)
+    let detail = "the operation failed permanently and needs manual intervention";
+    Problem::new(StatusCode::GONE, "given-up", "The operation failed permanently", detail)
 }
 
 pub(crate) fn unavailable(code: &'static str, detail: &'static str) -> Problem {
-    let title = "The request can't be taken now";
+    let title = "The service is temporarily unavailable";
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, title, detail).after(Duration::from_secs(1))
 }
 
 pub(crate) fn from_store_error(error: &StoreError) -> Problem {
     match error.kind() {
-        StoreErrorKind::Full => unavailable("full", "no new key can be taken now"),
-        _ => unavailable("store-unavailable", "nothing can be remembered now"),
+        StoreErrorKind::Full => unavailable("full", "the store or queue is full and accepts no new keys; retry later"),
+        _ => unavailable("store-unavailable", "the idempotency store is unavailable; retry later"),
     }
 }
 
@@ -195,22 +197,22 @@ pub(crate) fn from_job_error(error: &JobError) -> Problem {
         _ => Problem::new(
             StatusCode::PAYLOAD_TOO_LARGE,
             "body-too-long",
-            "The request is too long",
+            "The request is too large",
             error.to_string(),
         ),
     }
 }
 
 pub(crate) fn draining() -> Problem {
-    unavailable("draining", "this server is being stopped")
+    unavailable("draining", "the server is shutting down")
 }
 
 pub(crate) fn not_committed() -> Problem {
-    unavailable("not-committed", "the request had no effect, as far as is known; it may be sent again")
+    unavailable("not-committed", "the request had no known effect; retry with the same key")
 }
 
 pub(crate) fn panicked() -> Problem {
-    failed("handler-panicked", "the request failed while it was carried out; part of it may have been done")
+    failed("handler-panicked", "the handler failed unexpectedly; the request may be partially applied")
 }
 
 pub(crate) fn failed(code: &'static str, detail: &'static str) -> Problem {

@@ -1,4 +1,4 @@
-//! What is kept of a handler's response.
+//! Buffers a handler's response and produces the record that is stored for duplicates.
 
 use std::panic::AssertUnwindSafe;
 
@@ -11,17 +11,17 @@ use crate::problem;
 use crate::replay;
 use crate::route::Route;
 
-/// A response, and what answers its repeats; `None` frees the key.
+/// A response for the client, and the record to store for duplicates. Without a record, the claim is released.
 pub(crate) struct RecordedResponse<R, E> {
     pub(crate) response: Result<Response<Body<R>>, E>,
     pub(crate) record: Option<Bytes>,
-    /// The code of the layer's own answer, where it gives one in the handler's place.
+    /// The problem code, if the layer replaced the handler's response with a problem.
     pub(crate) code: Option<&'static str>,
 }
 
 impl Route {
-    /// Reads a response that is to be kept whole, before its client gets any of it: to store it must not depend on a
-    /// client that reads.
+    /// Records a response if the policy stores it. The body is buffered before the client gets any of it, so that
+    /// storing does not depend on the client reading.
     pub(crate) async fn record_by_policy<R, E>(&self, response: Response<R>) -> RecordedResponse<R, E>
     where
         R: http_body::Body<Data = Bytes>,
@@ -37,7 +37,7 @@ impl Route {
         self.record(parts, body).await
     }
 
-    /// The same whatever the policy says.
+    /// Records a response regardless of the policy.
     pub(crate) async fn record<R, E>(&self, parts: response::Parts, body: R) -> RecordedResponse<R, E>
     where
         R: http_body::Body<Data = Bytes>,
@@ -52,12 +52,12 @@ impl Route {
                 ReadResult::Whole { bytes, trailers } => (Body::whole(bytes).with_trailers(trailers), None),
                 ReadResult::TooLong(body) => (body, None),
                 ReadResult::Broken => {
-                    // The handler has answered, so that its effect is there: this is no reason to have it again.
+                    // The handler has responded, so its effect has happened and must not be repeated.
                     tracing::error!(
-                        "the response's body failed before its end; its request is done all the same"
+                        "the response body failed before its end; the request is still recorded as completed"
                     );
                     let detail =
-                        "the request was carried out, and its response is lost; it is not carried out again";
+                        "the request was completed, but its response was lost; it will not run again";
                     let problem = problem::failed("response-broken", detail);
                     return RecordedResponse {
                         response: Ok(problem.response(self.config.type_base.as_deref())),
@@ -71,7 +71,8 @@ impl Route {
         RecordedResponse { response: Ok(Response::from_parts(parts, body)), record: Some(record), code: None }
     }
 
-    /// The record of a response whose body is not kept. Its headers are of use only to a client that never got it.
+    /// Returns the record for a response whose body is not stored. Headers are included only for long-running
+    /// operations, whose clients never saw the original response.
     fn record_without_body(&self, parts: &response::Parts) -> Bytes {
         let with_headers = self.acceptor.as_ref().map(|_| replay::write(parts, &self.replay_headers, None));
         with_headers
@@ -79,21 +80,22 @@ impl Route {
             .unwrap_or_else(|| replay::write(parts, &[], None))
     }
 
+    /// Returns the record of the 500 that is sent when a handler panics.
     pub(crate) fn panic_record(&self) -> Bytes {
         let (parts, body) = problem::panicked().response::<()>(self.config.type_base.as_deref()).into_parts();
         replay::write(&parts, &self.replay_headers, body.ready())
     }
 
-    /// A body that panics has broken off.
+    /// Buffers a response body within the size and time limits. A body that panics counts as broken.
     async fn read<R: http_body::Body<Data = Bytes>>(&self, body: R) -> ReadResult<R> {
-        // Made only when it is needed: most bodies are there at once.
+        // The timer is created lazily, because most bodies are ready immediately.
         let deadline = async { self.config.clock.sleep(self.config.response_time).await };
         let read = AssertUnwindSafe(body::read(body, self.max_response, deadline)).catch_unwind().await;
         read.unwrap_or(ReadResult::Broken)
     }
 
-    /// The answer of a handler that panicked. It may have had its effect, as one that answered 500 may: what becomes of
-    /// that one's response becomes of this.
+    /// Returns the response for a handler that panicked. The effect may have happened, as with a handler that returns
+    /// 500, so the policy treats both alike.
     pub(crate) fn panicked<R, E>(&self) -> RecordedResponse<R, E> {
         let problem = problem::panicked();
         let (parts, body) = problem.response(self.config.type_base.as_deref()).into_parts();
@@ -103,7 +105,7 @@ impl Route {
     }
 }
 
-/// A stream of events has no end that could be waited for.
+/// Returns whether the response is a server-sent event stream, which has no end to wait for.
 fn is_stream(response: &response::Parts) -> bool {
     const EVENTS: &[u8] = b"text/event-stream";
     let content_type = response.headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);

@@ -1,10 +1,10 @@
-//! A response as the store keeps it, and back.
+//! The stored format of a response: encodes a response as a record, and decodes it for replay.
 //!
-//! Headers are kept by an allow-list. A session's cookie or a request's id in a replay is a fault that nobody sees in a
-//! test.
+//! Headers are stored by allow-list, because replaying a session cookie or request ID is a bug that tests rarely
+//! catch.
 //!
-//! A response that was too long is a 410 to its repeats, with the first one's status in words. Not 2xx, for its body is
-//! not there; not 5xx or 409, which ask for another try.
+//! If a response was too large to store, duplicates get 410 with the original status in the detail text. A 2xx would
+//! be wrong because the body is missing, and a 5xx or 409 would make the client retry.
 
 use bytes::Bytes;
 use http::header::{self, HeaderName, HeaderValue};
@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::body::Body;
 
-/// Says that a response comes from the store.
+/// The header that marks a response as replayed from the store.
 pub const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 
-/// The headers that are kept unless told otherwise: those that belong to the content. A handler that compresses
-/// needs its `content-encoding`, or the bytes make no sense.
+/// The headers that are stored by default: those that describe the content. `content-encoding` is needed to decode
+/// the body of a handler that compresses.
 pub(crate) const DEFAULT_REPLAY_HEADERS: [HeaderName; 12] = [
     header::CACHE_CONTROL,
     header::CONTENT_DISPOSITION,
@@ -33,11 +33,11 @@ pub(crate) const DEFAULT_REPLAY_HEADERS: [HeaderName; 12] = [
     header::VARY,
 ];
 
-/// Headers of a request that let its sender in. They are never stored.
+/// Request headers that carry credentials. They are never stored.
 pub(crate) const CREDENTIALS: [HeaderName; 3] =
     [header::AUTHORIZATION, header::COOKIE, header::PROXY_AUTHORIZATION];
 
-/// What no replay may carry: credentials of one moment, and what belongs to one connection.
+/// Headers that must never be replayed: short-lived credentials, and headers that belong to a single connection.
 pub(crate) const FORBIDDEN_REPLAY_HEADERS: [HeaderName; 14] = [
     header::SET_COOKIE,
     header::WWW_AUTHENTICATE,
@@ -55,20 +55,21 @@ pub(crate) const FORBIDDEN_REPLAY_HEADERS: [HeaderName; 14] = [
     HeaderName::from_static("proxy-connection"),
 ];
 
-/// The first byte of every record. A change of what follows needs another, and the old one must still be read.
+/// The format version, which is the first byte of every record. Any change to the format needs a new version, and old
+/// versions must remain readable.
 const FORMAT: u8 = 1;
 
-/// What stands before the body.
+/// The part of a record that precedes the body.
 #[derive(Serialize, Deserialize)]
 struct Head<'a> {
     status: u16,
     #[serde(borrow)]
     headers: Vec<(&'a str, &'a [u8])>,
-    /// Whether the body follows. Else it was too long, or had no end.
+    /// Whether the body follows. It is omitted if it was too large or did not end.
     whole: bool,
 }
 
-/// The record of a response with this body, or of one whose body is not kept.
+/// Encodes a response with its `allowed` headers. `body` is `None` if the body is not stored.
 pub(crate) fn write(parts: &response::Parts, allowed: &[HeaderName], body: Option<&Bytes>) -> Bytes {
     let headers = parts.headers.iter().filter(|(name, _)| allowed.contains(name));
     let headers: Vec<_> = headers.map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
@@ -77,21 +78,23 @@ pub(crate) fn write(parts: &response::Parts, allowed: &[HeaderName], body: Optio
     let body = body.map(AsRef::as_ref).unwrap_or_default();
     let mut record = Vec::with_capacity(8 + heads + body.len());
     record.push(FORMAT);
-    // It is written into memory, which does not fail; an empty record would be read as "not kept".
+    // Writing to memory cannot fail. If it did, the empty record would be read as "not stored".
     let mut record = postcard::to_extend(&head, record).unwrap_or_default();
     record.extend_from_slice(body);
     Bytes::from(record)
 }
 
-/// The response of a record; an error, with its status if that is known, where it was not kept. So it is with a record
-/// that can't be read: its handler has run.
+/// Decodes a record for replay.
+///
+/// Fails, with the original status if known, when the body was not stored. An unreadable record fails in the same
+/// way, because its handler has already run.
 pub(crate) fn read<B>(record: &Bytes) -> Result<Response<Body<B>>, Option<StatusCode>> {
     let (mut response, is_complete) = decode(record).ok_or(None)?;
     response.headers_mut().insert(REPLAYED, HeaderValue::from_static("true"));
     if is_complete { Ok(response) } else { Err(Some(response.status())) }
 }
 
-/// What is kept of the response, and whether that is all of it.
+/// Decodes a record into a response, and whether its body was stored.
 pub(crate) fn decode<B>(record: &Bytes) -> Option<(Response<Body<B>>, bool)> {
     let (head, body) = split(record)?;
     let mut headers = HeaderMap::with_capacity(head.headers.len() + 1);
@@ -104,7 +107,7 @@ pub(crate) fn decode<B>(record: &Bytes) -> Option<(Response<Body<B>>, bool)> {
     Some((response, head.whole))
 }
 
-/// Whether it is the record of a response whose body is not kept.
+/// Returns whether the record was stored without its body.
 pub(crate) fn lacks_body(record: &[u8]) -> bool {
     split(record).is_some_and(|(head, _)| !head.whole)
 }
@@ -126,7 +129,7 @@ mod tests {
         response.into_parts().0
     }
 
-    /// What is stored by one version is read by the next.
+    /// Records written by one version must be readable by the next.
     #[test]
     fn record_format_is_stable() {
         let parts = parts(&[(header::LOCATION, b"/orders/7"), (header::SET_COOKIE, b"session=1")]);

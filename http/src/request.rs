@@ -1,9 +1,11 @@
-//! The path of one request, in reading order.
+//! The life cycle of a request in the layer: identify it, buffer its body, then claim and run it or store it for a
+//! worker.
 //!
-//! A request that waits for its first copy waits with its connection, and holds no slot; a client that leaves ends it.
+//! A duplicate that waits for the first request does so on its connection's task and holds no handler permit. A
+//! disconnect ends the wait.
 //!
-//! A layer inside another leaves the request to it. With one store and prefix the inner one would wait for the outer
-//! one's claim, for ever.
+//! A layer that is nested inside another defers to the outer layer. With the same store and prefix, it would
+//! otherwise wait forever for the outer layer's claim.
 
 use std::future::{pending, poll_fn};
 use std::sync::Arc;
@@ -24,7 +26,7 @@ use crate::options::{InFlight, MissingKey};
 use crate::problem::{self, Problem};
 use crate::route::Route;
 
-/// Answers a request: by its handler, by the stored response, or with the reason why not.
+/// Returns the handler's response, the stored response, or a problem that explains why the request is refused.
 pub(crate) async fn handle<S, B, R>(
     route: Arc<Route>,
     inner: S,
@@ -44,7 +46,7 @@ where
         Mode::Observe => true,
         Mode::Off => return Box::pin(pass(&route, inner, parts, Body::untouched(body))).await,
     };
-    // 1. Which operation is it?
+    // 1. Identify the operation.
     let key = match identify(&route, &parts).await {
         Ok(key) => key,
         Err(no_key) => {
@@ -56,12 +58,12 @@ where
         }
     };
     if parts.extensions.get::<Operation>().is_some_and(|outer| *outer.key() == key) {
-        // A layer around this one has claimed it, and would be waited for in vain.
+        // An outer layer already holds this claim, so waiting for it would deadlock.
         let mut inner = inner;
         let response = inner.call(Request::from_parts(parts, Body::untouched(body))).await?;
         return Ok(response.map(Body::untouched));
     }
-    // 2. Read all of it, before anything is claimed: an upload that breaks off leaves nothing behind.
+    // 2. Buffer the whole body before claiming, so that a truncated upload leaves no record.
     let max = route.config.max_request;
     let (bytes, trailers) = match body::read(body, max, pending()).await {
         ReadResult::Whole { bytes, trailers } => (bytes, trailers),
@@ -72,9 +74,9 @@ where
     let fingerprint = route.config.fingerprint.for_request(&parts, &bytes);
     match accepts {
         Some((acceptor, _)) if observes => acceptor.bypass(&mut parts),
-        // 3. Store it, for a worker.
+        // 3a. Store the request for a worker.
         Some((acceptor, arrived)) => {
-            // It may hold a place in a limit of the handlers.
+            // The ready service may hold a permit of a concurrency limit, which the worker needs.
             drop(inner);
             let accepted =
                 Box::pin(accept(&route, acceptor, (key, fingerprint), (parts, bytes), arrived)).await;
@@ -83,7 +85,7 @@ where
         None => {}
     }
     let mut call = Box::new(Call { inner, parts, body: Body::whole(bytes).with_trailers(trailers) });
-    // 3. Or claim it, run the handler and store its response, or learn what became of it.
+    // 3b. Claim the key, run the handler and store its response, or get the result of an earlier request.
     let (mut waiter, mut conflicts) = (DuplicateWaiter::new(&route), 0);
     loop {
         match run_attempt(&route, &key, fingerprint, call).await {
@@ -106,7 +108,7 @@ where
     }
 }
 
-/// The handler runs, and nothing is asked or promised.
+/// Runs the handler without deduplication.
 fn pass<S, B, R>(
     route: &Route,
     inner: S,
@@ -120,8 +122,9 @@ where
     unclaimed(route, inner, Request::from_parts(parts, body), None)
 }
 
-/// Runs the handler without a claim; what it wrote and sent is stored before its response is given. `key` is the one that the
-/// store has failed to claim, if any.
+/// Runs the handler without a claim, and commits its writes and messages before returning the response.
+///
+/// `key` is set if the request has a key that could not be claimed because of a store error.
 pub(crate) async fn unclaimed<S, B, R>(
     route: &Route,
     mut inner: S,
@@ -133,13 +136,13 @@ where
 {
     let sends = route.config.outbox.is_some();
     if sends && let Err(error) = Box::pin(route.idempotent.check_outbox()).await {
-        tracing::error!(%error, "nothing can be sent; the request is refused");
+        tracing::error!(%error, "the outbox cannot accept messages; refusing the request");
         return Ok(route.refuse(&problem::from_store_error(&error)));
     }
     route.count(if key.is_some() { "store_ignored" } else { "passed" });
     let writes = if sends || route.config.inboxes.is_some() {
         let mut claim = route.idempotent.unclaimed();
-        // So that each such run of one request sends the same ids.
+        // With the request's own key, every unclaimed run of that request sends messages with the same IDs.
         claim.key = key.cloned().unwrap_or(claim.key);
         route.attach_writes(&claim, &mut request)
     } else {
@@ -152,14 +155,14 @@ where
             None => Ok(false),
         };
         if !matches!(committed, Ok(true)) {
-            tracing::error!(?committed, "a handler's transaction or its messages were not committed");
+            tracing::error!(?committed, "failed to commit the handler's transaction or outbox messages");
             return Ok(route.refuse(&problem::not_committed()));
         }
     }
     Ok(Response::from_parts(parts, Body::untouched(body)))
 }
 
-/// How long a request waits for its first copy.
+/// Tracks how long a duplicate may still wait for the first request, and holds its `max_waiting` permit.
 struct DuplicateWaiter<'a> {
     until: Option<Duration>,
     permit: Option<tokio::sync::SemaphorePermit<'a>>,
@@ -174,7 +177,7 @@ impl<'a> DuplicateWaiter<'a> {
         Self { until, permit: None }
     }
 
-    /// Waits until asking again makes sense; `false` when it is not to wait any longer.
+    /// Waits until another attempt is worthwhile. Returns `false` if the request may not wait any longer.
     async fn wait(&mut self, route: &'a Route, key: &DedupKey, retry_after: Duration) -> bool {
         let Some(until) = self.until else { return false };
         let remaining = until.saturating_sub(route.config.clock.monotonic());
@@ -190,11 +193,13 @@ impl<'a> DuplicateWaiter<'a> {
 }
 
 impl Route {
+    /// Counts a refused request and returns its problem response.
     pub(crate) fn refuse<R>(&self, problem: &Problem) -> Response<Body<R>> {
         self.count(problem.code());
         problem.response(self.config.type_base.as_deref())
     }
 
+    /// Increments the request counter with `result` as its `answer` label.
     pub(crate) fn count(&self, result: &'static str) {
         metrics::counter!(names::REQUESTS, "scope" => Arc::clone(&self.label), "answer" => result)
             .increment(1);

@@ -1,42 +1,45 @@
-//! Which responses answer the repeats of their request.
+//! The policy that decides which responses are stored and replayed to duplicates.
 //!
-//! 5xx are not kept by default: most are passing troubles, and a client that retries wants to get past them. A panic
-//! counts as a 500 of the handler's.
+//! 5xx responses are not stored by default, because most are transient and a client retries to get past them. A panic
+//! counts as a 500 from the handler.
 
 use std::fmt;
 use std::sync::Arc;
 
 use http::{StatusCode, response};
 
-/// Which responses are kept, to answer the repeats of their request. One that is not kept frees its key: the next
-/// request with it reaches the handler again. So it does after an error of the service, under every policy.
+/// Selects which responses are stored and replayed to duplicates.
 ///
-/// A handler that panics is answered by a 500, which is kept as any other: it may have had its effect.
+/// A response that is not stored releases its key, so the next request with that key runs the handler again. An error
+/// from the inner service also releases the key, under every policy.
 ///
-/// A response of the status 1xx is never kept.
+/// A panic in the handler gives a 500, which is treated like any other 500, because the effect may have happened.
+///
+/// 1xx responses are never stored.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub enum ResponsePolicy {
-    /// 2xx, 3xx, and those 4xx that the same request would get again: not 401, 403, 408, 409, 421, 423, 425 and 429,
-    /// and no 5xx. The default.
+    /// Stores 2xx, 3xx, and the 4xx responses that a retry would get again. Does not store 401, 403, 408, 409, 421,
+    /// 423, 425, 429 or any 5xx. This is the default.
     ///
-    /// A handler that had its effect and then answered 5xx **runs again**. Where that costs money, take
+    /// A handler that returns 5xx after its effect **runs again**. If that would cost money, use
     /// [`Everything`](ResponsePolicy::Everything).
     #[default]
     Deterministic,
-    /// Whatever the handler returned, 5xx too. Mark "nothing was done, try again" by [`DoNotKeep`].
+    /// Stores every response, including 5xx. Add [`DoNotKeep`] to a response that means "nothing was done, try
+    /// again".
     Everything,
-    /// What Stripe's first API keeps: everything that came of work, also 500; and not what was refused before it, by
-    /// 400, 401, 403, 409 and 429.
+    /// Follows Stripe's v1 API. Stores every result of executing the request, including 500, but not 400, 401, 403,
+    /// 409 or 429, which refuse it before execution.
     Stripe,
-    /// 2xx.
+    /// Stores only 2xx responses.
     SuccessOnly,
-    /// Those that the function says `true` to.
+    /// Stores the responses for which the function returns `true`.
     Custom(Arc<dyn Fn(&response::Parts) -> bool + Send + Sync>),
 }
 
 impl ResponsePolicy {
-    /// Those that `keeps` says `true` to.
+    /// Creates a policy that stores the responses for which `keeps` returns `true`.
     #[must_use]
     pub fn custom(keeps: impl Fn(&response::Parts) -> bool + Send + Sync + 'static) -> Self {
         Self::Custom(Arc::new(keeps))
@@ -79,8 +82,10 @@ impl fmt::Debug for ResponsePolicy {
     }
 }
 
-/// In the extensions of a response: this one is not kept, whatever the policy says, and its key is free. With axum a
-/// handler returns `(Extension(DoNotKeep), …)`.
+/// A response extension that prevents the response from being stored, regardless of the policy, and releases its key.
+///
+/// With axum, return `(Extension(DoNotKeep), …)` from the handler.
+#[doc(alias = "DoNotStore")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DoNotKeep;
 

@@ -1,4 +1,4 @@
-//! The header `Retry-After` of a response.
+//! Parses the `Retry-After` header of a response, for the client middleware and the webhook destination.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -6,7 +6,7 @@ use einmal::Clock;
 use http::HeaderMap;
 use http::header::RETRY_AFTER;
 
-/// In seconds, or as a date.
+/// Returns the requested wait. The header can hold a number of seconds or a date.
 pub(crate) fn read(headers: &HeaderMap, clock: &dyn Clock) -> Option<Duration> {
     let value = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     if let Ok(seconds) = value.parse() {

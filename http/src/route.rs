@@ -1,4 +1,4 @@
-//! Checks a layer's settings, and makes of them what its requests share.
+//! `Route`, the state that all requests of one layer share, and the validation of the layer's settings.
 
 use std::sync::Arc;
 
@@ -11,26 +11,30 @@ use crate::config::{Config, ScopeRule};
 use crate::options::OnStoreError;
 use crate::replay::FORBIDDEN_REPLAY_HEADERS;
 
-/// The longest response that is kept, unless it is set or the store keeps less.
+/// The default maximum size of a stored response, unless the store's value limit is lower.
 const MAX_RESPONSE: usize = 256 * 1024;
 
-/// So many claims are on their way at once; further requests wait. A store that answers has a handful.
+/// The maximum number of claims in flight to the store. Further requests wait. A healthy store has only a few in
+/// flight.
 const MAX_CLAIMS_IN_FLIGHT: usize = 1024;
 
-/// A layer's settings, checked, and what its requests share.
+/// A layer's validated settings, and the state shared by its requests.
 pub(crate) struct Route {
     pub(crate) config: Config,
     pub(crate) acceptor: Option<Arc<Acceptor>>,
     pub(crate) idempotent: Idempotent<Arc<dyn DedupStore>>,
-    /// The scope of all callers, where they have one. No scope behind the prefix is as short.
+    /// The scope of all callers of an unscoped layer. It is the bare prefix, so it cannot collide with a caller's
+    /// scope.
     pub(crate) shared_scope: Scope,
-    /// The same, in the metrics.
+    /// The prefix, as the `scope` label of metrics.
     pub(crate) label: Arc<str>,
     pub(crate) replay_headers: Arc<[HeaderName]>,
     pub(crate) max_response: usize,
-    /// Places for claims that are on their way to the store.
+    /// Permits for claims in flight to the store.
     pub(crate) claim_permits: Semaphore,
+    /// Permits for running handlers (`max_running`).
     pub(crate) running: Semaphore,
+    /// Permits for requests that wait for a result (`max_waiting`).
     pub(crate) waiting: Semaphore,
 }
 
@@ -38,12 +42,12 @@ impl Route {
     pub(crate) fn new(config: Config) -> Result<Self, InvalidSetting> {
         let prefix =
             Scope::new(&config.prefix).ok().filter(|_| Scope::with_prefix(&config.prefix, "x").is_ok());
-        // Without such an end, `v1` with the scope `12` would be `v11` with the scope `2`.
+        // Without a terminator, prefix `v1` with scope `12` would collide with prefix `v11` with scope `2`.
         let ends_with_colon = config.prefix.find(':') == config.prefix.len().checked_sub(1);
         let Some(prefix) = prefix.filter(|_| ends_with_colon) else {
             return Err(InvalidSetting::new(
                 "key_prefix",
-                "must have 1 to 32 bytes, no control character, and one colon, at its end",
+                "must have 1 to 32 bytes without control characters, and end in its only colon",
             ));
         };
         InvalidSetting::unless_within("max_key_length", &config.max_key, 1..=MAX_LEN)?;
@@ -51,36 +55,36 @@ impl Route {
         InvalidSetting::unless_within("max_running", &config.max_running, 1..=Semaphore::MAX_PERMITS)?;
         InvalidSetting::unless_within("max_waiting", &config.max_waiting, 0..=Semaphore::MAX_PERMITS)?;
         if matches!(config.scope, ScopeRule::Unset) {
-            let problem = "must be set: it says whose key it is; `unscoped()` is for an API with one caller";
+            let problem = "must be set, so that callers cannot read each other's responses; use `unscoped()` for an API with one caller";
             return Err(InvalidSetting::new("scope", problem));
         }
         if config.inboxes.is_some() && config.on_store_error == OnStoreError::Run {
-            let problem = "can't be `Run` where handlers write in the store that fails";
+            let problem = "cannot be `Run` with `builder_in_tx`, because handlers write to the same store";
             return Err(InvalidSetting::new("on_store_error", problem));
         }
         if let Some(safe) =
             config.methods.iter().find(|method| method.is_safe() || *method == Method::CONNECT)
         {
-            return Err(InvalidSetting::new("methods", format!("can't have {safe}: it changes nothing")));
+            return Err(InvalidSetting::new("methods", format!("cannot include {safe}, which has no side effects")));
         }
         if let Some(forbidden) = config.replay_headers.iter().find(|name| FORBIDDEN_REPLAY_HEADERS.contains(name)) {
             return Err(InvalidSetting::new(
                 "replay_header",
-                format!("can't be `{forbidden}`: it is for one response"),
+                format!("cannot be `{forbidden}`, which is valid for one response only"),
             ));
         }
         let store_max = config.store.capabilities().max_value;
         let max_response = config.max_response.unwrap_or_else(|| {
             if store_max < MAX_RESPONSE {
                 tracing::warn!(
-                    "responses longer than {store_max} bytes are not kept: their repeats get 410. Raise the store's \
+                    "responses longer than {store_max} bytes are not stored, so their duplicates get 410. Raise the store's \
                      max_value to {MAX_RESPONSE}, or set max_response_body if that is enough"
                 );
             }
             store_max.min(MAX_RESPONSE)
         });
         if max_response > store_max {
-            let problem = format!("is {max_response} bytes, but the store keeps at most {store_max}");
+            let problem = format!("is {max_response} bytes, but the store accepts at most {store_max}");
             return Err(InvalidSetting::new("max_response_body", problem));
         }
         let settings = Settings::new(prefix.clone())

@@ -1,4 +1,4 @@
-//! The service around a handler.
+//! `IdempotencyService`, the tower service that `IdempotencyLayer` wraps around a handler.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use crate::future::ResponseFuture;
 use crate::request::handle;
 use crate::route::Route;
 
-/// A service whose handlers run once for each key. Made by [`IdempotencyLayer`](crate::IdempotencyLayer).
+/// A service that runs the inner service once per idempotency key. Created by
+/// [`IdempotencyLayer`](crate::IdempotencyLayer).
 #[derive(Clone)]
 pub struct IdempotencyService<S> {
     inner: S,
@@ -52,13 +53,13 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let config = &self.route.config;
-        // A handler that writes in its inbox, sends or reports its progress does so in every mode.
+        // A handler that uses an inbox, an outbox or progress reports needs those extensions in every mode.
         let is_plain = config.inboxes.is_none() && config.outbox.is_none() && self.route.acceptor.is_none();
         let is_off = config.mode.get() == Mode::Off && is_plain;
         if StoredRequestMarker::mark(&request) || is_off || !config.methods.contains(request.method()) {
             return ResponseFuture::pass_through(self.inner.call(request.map(Body::untouched)));
         }
-        // The one that is ready must be the one that is called.
+        // Call the instance that `poll_ready` was called on, and leave a clone in its place.
         let next = self.inner.clone();
         let inner = std::mem::replace(&mut self.inner, next);
         ResponseFuture::handled(Box::pin(handle(Arc::clone(&self.route), inner, request)))

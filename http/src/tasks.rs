@@ -1,4 +1,5 @@
-//! Handlers that outlive the connection of their client, and how a shutdown waits for them.
+//! Tracks running handlers, which can outlive their client's connection, so that a graceful shutdown can wait for
+//! them.
 
 use std::time::Duration;
 
@@ -9,29 +10,29 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::timeout::with_timeout;
 
-/// What runs now. Cloning gives another handle of the same.
+/// The set of running handlers. Clones share the same set.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tasks(TaskTracker, CancellationToken);
 
 impl Tasks {
-    /// The right to run something that a drain waits for; `None` once it has begun.
+    /// Registers a handler that a drain must wait for. Returns `None` if a drain has started.
     pub(crate) fn enter(&self) -> Option<TaskTrackerToken> {
-        // Counted first: a drain that begins now either sees this or is seen here.
+        // Register before checking, so that a concurrent drain either sees this token or is seen here.
         let token = self.0.token();
         (!self.0.is_closed()).then_some(token)
     }
 
-    /// The same for what no drain refuses.
+    /// Registers a handler even if a drain has started.
     pub(crate) fn enter_even_if_draining(&self) -> TaskTrackerToken {
         self.0.token()
     }
 
-    /// Ends when a drain has begun.
+    /// Completes when a drain has started.
     pub(crate) async fn closed(&self) {
         self.1.cancelled().await;
     }
 
-    /// Lets nothing more in, waits for what runs, and says how much still does after `timeout`.
+    /// Refuses new handlers and waits for the running ones. Returns how many are still running after `timeout`.
     pub(crate) async fn drain(&self, clock: &dyn Clock, timeout: Duration) -> usize {
         self.0.close();
         self.1.cancel();

@@ -1,7 +1,8 @@
-//! The address of an operation: its key's id, behind a MAC of scope and id.
+//! The URLs at which clients poll an operation. The last segment encodes a MAC of scope and ID, followed by the ID.
 //!
-//! So it needs no record of its own, is there on every process as soon as the key is, and fits no other caller. The secret is
-//! made once and kept in the store: whoever can read it there can read the responses too.
+//! An address therefore needs no record of its own, works on every process as soon as the key is stored, and is
+//! invalid for any other caller. The MAC secret is generated once and saved in the store. Anyone who can read it
+//! there can read the stored responses anyway.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,11 +23,12 @@ use crate::config::Config;
 use crate::problem::{self, Problem};
 
 const MAC_LEN: usize = 16;
-/// Behind the address of the status, this is that of the result.
+/// Appended to the status address to form the result address.
 pub(super) const RESULT: &str = "/result";
 
+/// Creates and verifies the addresses of one route's operations.
 pub(super) struct Addresses {
-    /// Without a slash at its end.
+    /// The base path or URL, without a trailing slash.
     base: String,
     idempotent: Idempotent<Arc<dyn DedupStore>>,
     secret_key: DedupKey,
@@ -41,7 +43,7 @@ impl Addresses {
             None => base.starts_with('/') && !base.starts_with("//"),
         };
         if !base.is_ascii() || base.contains(['?', '#', '{', '*', '@']) || !base.parse().is_ok_and(is_valid_base) {
-            let problem = "must be a path as `/operations` or a URL as `https://api.example.com/operations`, without query or wildcard";
+            let problem = "must be a path such as `/operations` or a URL such as `https://api.example.com/operations`, without a query or wildcard";
             return Err(InvalidSetting::new("operations", problem));
         }
         let invalid_name = |problem: einmal::InvalidId| InvalidSetting::new("name", problem.to_string());
@@ -60,14 +62,15 @@ impl Addresses {
         Ok(Self { base: base.trim_end_matches('/').to_owned(), idempotent, secret_key, secret: OnceCell::new() })
     }
 
-    /// The address of the status of `key`.
+    /// Returns the status address of the operation with this key.
     pub(super) async fn status_address(&self, key: &DedupKey) -> Result<String, Problem> {
         let mac = self.mac(key).await?.finalize().into_bytes();
         let name: Vec<_> = mac.iter().take(MAC_LEN).chain(key.id().as_str().as_bytes()).copied().collect();
         Ok(format!("{}/{}", self.base, URL_SAFE_NO_PAD.encode(name)))
     }
 
-    /// The key that the last segment of an address names, if it was made for `scope`.
+    /// Returns the key encoded in the last segment of an address, or `None` if the address was not issued for
+    /// `scope`.
     pub(super) async fn key(&self, scope: Scope, segment: &str) -> Result<Option<DedupKey>, Problem> {
         let name = URL_SAFE_NO_PAD.decode(segment).unwrap_or_default();
         let Some((mac, id)) = name.split_at_checked(MAC_LEN) else { return Ok(None) };
@@ -80,8 +83,9 @@ impl Addresses {
         Ok(secret.clone().chain_update(key.encode()))
     }
 
+    /// Reads the MAC secret from the store, and generates it on first use.
     async fn read_secret(&self) -> Result<Hmac<Sha256>, Problem> {
-        let unavailable = || problem::unavailable("store-unavailable", "nothing can be remembered now");
+        let unavailable = || problem::unavailable("store-unavailable", "the idempotency store is unavailable; retry later");
         let make = || async { Ok::<_, Infallible>(*Token::random().as_bytes()) };
         loop {
             match self.idempotent.run(&self.secret_key, None, make).await {
@@ -92,11 +96,11 @@ impl Addresses {
                     self.idempotent.wait_for(&self.secret_key, Duration::from_millis(50)).await
                 }
                 Err(RunError::Store(error)) => {
-                    tracing::error!(key = %self.secret_key, %error, "the store failed; the request is refused");
+                    tracing::error!(key = %self.secret_key, %error, "store error; refusing the request");
                     return Err(problem::from_store_error(&error));
                 }
                 other => {
-                    tracing::error!(key = %self.secret_key, answer = ?other, "the secret of the operations' addresses can't be had");
+                    tracing::error!(key = %self.secret_key, answer = ?other, "cannot read the secret that signs operation addresses");
                     return Err(unavailable());
                 }
             }

@@ -1,4 +1,4 @@
-//! The path of a request on a route that accepts, from when it has been read.
+//! Admission of a long-running operation: stores a fully read request as a job, then responds with 202 or the result.
 
 use std::time::Duration;
 
@@ -14,7 +14,9 @@ use crate::problem::{self, Problem};
 use crate::replay::REPLAYED;
 use crate::route::Route;
 
-/// Stores the request unless its key is known, and answers with how its operation stands. `arrived` is when it came.
+/// Stores the request unless its key is known, and responds with the state of its operation.
+///
+/// `arrived` is the monotonic time at which the request arrived.
 pub(crate) async fn accept<R>(
     route: &Route,
     acceptor: &Acceptor,
@@ -48,7 +50,7 @@ pub(crate) async fn accept<R>(
     };
     let mut response = match &ended {
         Some(status) => acceptor.result(route, &address, status),
-        // It would take a 202 for the end.
+        // This client does not expect a 202 and would treat it as the final response.
         None if max_wait.is_none() => {
             problem::in_progress(acceptor.settings.retry_after).response(route.config.type_base.as_deref())
         }
@@ -61,7 +63,7 @@ pub(crate) async fn accept<R>(
     Ok(response)
 }
 
-/// How the operation stands if it came before.
+/// Enqueues the request. Returns the operation's status if the key was already known.
 async fn store(
     route: &Route,
     acceptor: &Acceptor,
@@ -71,8 +73,8 @@ async fn store(
     body: Bytes,
 ) -> Result<Option<Status>, Problem> {
     let job = stored_request::job(&acceptor.settings, key, request, body).map_err(|category| {
-        tracing::error!(%key, ?category, "the caller can't be written as JSON; the request is refused");
-        problem::failed("caller-invalid", "the request can't be stored; nothing was done")
+        tracing::error!(%key, ?category, "cannot serialize the caller as JSON; refusing the request");
+        problem::failed("caller-invalid", "the request cannot be stored and was not processed")
     })?;
     let _permit = route.claim_permits.acquire().await;
     let _entered = route.config.tasks.enter().ok_or_else(problem::draining)?;
@@ -81,20 +83,23 @@ async fn store(
         Ok(Enqueued::Known(status)) => Ok(Some(status)),
         Ok(Enqueued::InProgress) => Err(problem::in_progress(acceptor.settings.retry_after)),
         Ok(Enqueued::Conflict) => {
-            tracing::warn!(%key, "the idempotency key came back with another request");
+            tracing::warn!(%key, "idempotency key reused with a different request");
             Err(problem::key_reused())
         }
         Err(error) => Err(refused(key, &error)),
     }
 }
 
+/// Logs a queue error and converts it into the problem for the client.
 pub(super) fn refused(key: &DedupKey, error: &JobError) -> Problem {
-    tracing::error!(%key, %error, "the request is refused");
+    tracing::error!(%key, %error, "queue operation failed; refusing the request");
     problem::from_job_error(error)
 }
 
 impl Acceptor {
-    /// How the operation has ended, if it does before `until` and there is a place to wait.
+    /// Waits for the operation to end, and returns its final status.
+    ///
+    /// Returns `None` if `until` passes first, too many requests are already waiting, or the server is shutting down.
     pub(super) async fn wait(&self, route: &Route, key: &DedupKey, until: Duration) -> Option<Status> {
         let (jobs, id) = (self.jobs.in_scope(key.scope().clone()), key.id().as_str());
         let left =

@@ -1,4 +1,5 @@
-//! What routes that accept are told, checked when they are built.
+//! Settings for routes with long-running operations, and `build_accepting`, which validates them and builds the
+//! routes.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -25,25 +26,28 @@ use crate::route::Route;
 use crate::{IdempotencyLayer, IdempotencyLayerBuilder};
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// Beyond those of the handler: what `recover` asks can be away, and what it finds not done must run.
+/// Attempts added to the handler's own when `recover` is set. The system that `recover` queries can be unavailable,
+/// and an operation that it reports as not done must still run.
 const RECOVER_ATTEMPTS: u32 = 9;
 
-/// When a request is answered that has no `Prefer`.
+/// When to respond to a request that has no `Prefer` header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Respond {
-    /// When its handler is done: it never gets a 202. The default.
+    /// Respond when the handler has finished. The client never gets a 202. This is the default.
     #[default]
     WhenDone,
-    /// At once, by 202.
+    /// Respond immediately with 202.
+    #[doc(alias = "Immediately")]
     AtOnce,
-    /// When its handler is done, or by 202 after this time.
+    /// Respond when the handler has finished, or with 202 after this time.
     Within(Duration),
 }
 
 type Recover =
     dyn Fn(Request<Bytes>) -> BoxFuture<'static, Result<Recovered<Response<Bytes>>, Failure>> + Send + Sync;
 
-/// Settings of routes that accept first: see [`build_accepting`](IdempotencyLayerBuilder::build_accepting).
+/// Settings for routes that store requests and run them later. See
+/// [`build_accepting`](IdempotencyLayerBuilder::build_accepting).
 #[derive(Clone)]
 #[must_use]
 pub struct Accept {
@@ -72,9 +76,13 @@ impl fmt::Debug for Accept {
 }
 
 impl Accept {
-    /// `name` is that of their queue: the same in all processes that have these routes, and another for other routes.
+    /// Creates the default settings.
     ///
-    /// `operations` is where clients reach [`Operations`]: a path as `/operations`, or a whole URL, which some clients need.
+    /// `name` is the name of the queue. It must be the same in all processes that serve these routes, and different
+    /// for other routes.
+    ///
+    /// `operations` is where clients reach [`Operations`]: a path such as `/operations`, or an absolute URL, which
+    /// some clients require.
     pub fn new(name: impl Into<String>, operations: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -93,30 +101,35 @@ impl Accept {
         }
     }
 
-    /// When a request is answered that has no `Prefer`.
+    /// Sets when to respond to a request that has no `Prefer` header.
     pub const fn respond(mut self, respond: Respond) -> Self {
         self.respond = respond;
         self
     }
 
-    /// After what time a client is to ask again. 1 s to 1 h, default 1 s.
+    /// Sets the `Retry-After` that tells clients when to poll again. 1 s to 1 h, default 1 s.
     pub const fn retry_after(mut self, time: Duration) -> Self {
         self.retry_after = time;
         self
     }
 
-    /// Stores this header too. By default a handler gets `accept`, `accept-language`, `content-disposition`,
-    /// `content-encoding`, `content-language`, `content-type`, `host`, `if-match`, `if-none-match`, `if-unmodified-since`,
-    /// `traceparent`, `tracestate` and the key. `authorization` and `cookie` are refused at build.
+    /// Adds a request header to those that are stored and passed to the handler.
+    ///
+    /// By default the handler gets `accept`, `accept-language`, `content-disposition`, `content-encoding`,
+    /// `content-language`, `content-type`, `host`, `if-match`, `if-none-match`, `if-unmodified-since`, `traceparent`,
+    /// `tracestate` and the idempotency key. `authorization` and `cookie` are rejected when the routes are built.
     pub fn header(mut self, name: HeaderName) -> Self {
         self.headers.push(name);
         self
     }
 
-    /// Stores what `extract` makes of the caller, as JSON, and puts it into the extensions of the request that the handler gets.
-    /// No other extension reaches it. Keep secrets out of it, and keep its type able to read what was stored before.
+    /// Stores the caller's identity, as returned by `extract`, in JSON, and adds it to the extensions of the
+    /// handler's request.
     ///
-    /// For what a middleware has put there: `.caller(|request| request.extensions.get::<User>().cloned())`.
+    /// No other extension of the original request reaches the handler. Keep secrets out of `T`, and make sure that
+    /// new versions of `T` can deserialize values that are already stored.
+    ///
+    /// To use a value inserted by a middleware: `.caller(|request| request.extensions.get::<User>().cloned())`.
     pub fn caller<T>(mut self, extract: impl Fn(&request::Parts) -> Option<T> + Send + Sync + 'static) -> Self
     where
         T: Serialize + DeserializeOwned + Clone + Send + Sync + 'static,
@@ -125,9 +138,11 @@ impl Accept {
         self
     }
 
-    /// Says what became of a run that was cut off, as [`Settings::recover`](einmal::Settings::recover) does. It gets the
-    /// request as the handler did, with its [`Operation`](crate::Operation) and its caller. If it fails it is asked again,
-    /// up to ten times; then the operation ends as `interrupted`.
+    /// Sets a function that determines the result of an interrupted run, like
+    /// [`Settings::recover`](einmal::Settings::recover).
+    ///
+    /// The function gets the same request as the handler, including its [`Operation`](crate::Operation) and caller.
+    /// If the function fails, it is called up to ten times in total. After that the operation ends as `interrupted`.
     pub fn recover<F, Fut>(mut self, recover: F) -> Self
     where
         F: Fn(Request<Bytes>) -> Fut + Send + Sync + 'static,
@@ -137,45 +152,50 @@ impl Accept {
         self
     }
 
-    /// [`Park`](OnUnknown::Park) forbids a second run after one that was cut off: the operation ends as `interrupted`, unless
-    /// [`recover`](Self::recover) can tell.
+    /// Sets what happens when the result of an interrupted run is unknown.
+    ///
+    /// [`Park`](OnUnknown::Park) forbids a second run: the operation ends as `interrupted`, unless
+    /// [`recover`](Self::recover) determines the result.
     pub const fn on_unknown(mut self, on_unknown: OnUnknown) -> Self {
         self.on_unknown = on_unknown;
         self
     }
 
-    /// Runs a handler up to `attempts` times (1 to 1,000) while the [policy](crate::ResponsePolicy) would not keep its
-    /// response. The last response is final. By default the first is.
+    /// Runs the handler up to `attempts` times (1 to 1,000), until it returns a response that the
+    /// [policy](crate::ResponsePolicy) would store. The last attempt's response is final in any case. The default is
+    /// one attempt.
     pub const fn retries(mut self, attempts: u32, backoff: Backoff) -> Self {
         (self.attempts, self.backoff) = (attempts, backoff);
         self
     }
 
-    /// The longest that a handler may run before it is cut off. Up to 12 h, default 1 h.
+    /// Sets how long a handler may run before it is cancelled. Up to 12 h, default 1 h.
     pub const fn max_run(mut self, max_run: Duration) -> Self {
         self.max_run = max_run;
         self
     }
 
-    /// How much may wait; by default a million requests and 1 GiB. Beyond it new requests get 503.
+    /// Sets the capacity of the queue, by default a million requests and 1 GiB. When it is full, new requests get
+    /// 503.
+    #[doc(alias = "capacity")]
     pub const fn bound(mut self, bound: Bound) -> Self {
         self.bound = bound;
         self
     }
 
-    /// How much the worker does at once; by default 64 handlers.
+    /// Sets the worker's concurrency limits. By default it runs 64 handlers concurrently.
     pub const fn limits(mut self, limits: Limits) -> Self {
         self.worker.limits = limits;
         self
     }
 
-    /// How long handlers may go on when the worker is told to stop. Up to 1 h, default 20 s.
+    /// Sets how long handlers may keep running during a graceful shutdown of the worker. Up to 1 h, default 20 s.
     pub const fn drain(mut self, drain: Duration) -> Self {
         self.worker.drain = drain;
         self
     }
 
-    /// Whether anything depends on what became of a run that was cut off.
+    /// Returns whether an interrupted run needs special handling, rather than simply running again.
     pub(super) fn recovers(&self) -> bool {
         self.recover.is_some() || self.on_unknown == OnUnknown::Park
     }
@@ -186,7 +206,7 @@ impl Accept {
         match self.headers.iter().find(|name| CREDENTIALS.contains(name)) {
             Some(name) => Err(InvalidSetting::new(
                 "header",
-                format!("can't be `{name}`: credentials are not stored; use `caller`"),
+                format!("cannot be `{name}`: credentials are never stored; use `caller` instead"),
             )),
             None => Ok(()),
         }
@@ -194,17 +214,19 @@ impl Accept {
 }
 
 impl IdempotencyLayerBuilder {
-    /// Routes that store each request before anything else, and can then answer by 202. A worker runs their handlers, in this
-    /// process or another, also after a restart.
+    /// Builds routes that store each request first and can then respond with 202. A worker in this or another process
+    /// runs the handlers, even after a restart.
     ///
-    /// `routes` puts the layer that it is given around the handlers. With axum: `|layer| router.route_layer(layer)`. The worker
-    /// calls what that returns with the stored request, which has no credentials: so add authentication afterwards.
+    /// `routes` must apply the given layer to the handlers. With axum: `|layer| router.route_layer(layer)`. The
+    /// worker calls the returned service with the stored request, which has no credentials, so add authentication
+    /// afterwards.
     ///
-    /// Every response is final and kept. What the handler wrote and sent is stored with it only if the
-    /// [policy](Self::responses) would keep it.
+    /// Every response is final and is stored. The handler's inbox writes and outbox messages are committed with it
+    /// only if the [policy](Self::responses) would store that response.
     ///
     /// # Errors
-    /// As for [`build`](Self::build). Also when the store has no queue, or the retention is below 24 h.
+    /// Fails in the same cases as [`build`](Self::build), and if the store has no queue or the retention is below 24
+    /// h.
     pub fn build_accepting<S, R>(
         self,
         mut accept: Accept,
@@ -222,13 +244,13 @@ impl IdempotencyLayerBuilder {
         if config.retention < 24 * HOUR {
             return Err(InvalidSetting::new(
                 "retention",
-                "must be at least 24 h where clients come back for a result",
+                "must be at least 24 h, because clients fetch the result later",
             ));
         }
         if config.on_store_error == crate::OnStoreError::Run {
             return Err(InvalidSetting::new(
                 "on_store_error",
-                "can't be `Run` where requests are stored first",
+                "cannot be `Run` with `build_accepting`, which must store each request",
             ));
         }
         InvalidSetting::unless_within("max_request_body", &config.max_request, 0..=super::MAX_BODY)?;
@@ -241,7 +263,7 @@ impl IdempotencyLayerBuilder {
             (accept.attempts + if accept.recover.is_some() { RECOVER_ATTEMPTS } else { 0 }).min(1000);
         let policy = config.policy(route.max_response).max_failures(attempts).backoff(accept.backoff);
         let policy = policy.max_run(accept.max_run).on_unknown(accept.on_unknown).build()?;
-        // What waits for its turn behind long handlers does not stand still.
+        // A request that is queued behind long-running handlers is not a stall.
         let worker = jobs
             .worker()
             .policy(policy)

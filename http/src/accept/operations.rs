@@ -1,4 +1,4 @@
-//! The service at the addresses of operations.
+//! The tower service that clients call to poll or cancel a long-running operation.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -22,16 +22,18 @@ use crate::route::Route;
 
 type OperationResponse = Response<Body<Empty<Bytes>>>;
 
-/// Answers for the operations of an [`Accepting`](crate::Accepting). With axum: `router.nest_service("/operations", operations)`.
+/// Serves the status and result of the operations of an [`Accepting`](crate::Accepting).
 ///
-/// | | answer |
+/// With axum: `router.nest_service("/operations", operations)`.
+///
+/// | request | response |
 /// |---|---|
-/// | `GET` of `Operation-Location` | 200 and JSON, whose `status` is `running`, `succeeded`, `failed`, `interrupted` or `canceled` |
-/// | `DELETE` of it | asks to cancel: the same, with 202 while it runs |
-/// | `GET` of `Location` | 202 while it runs, and then the stored response |
-/// | another caller's, or one that has expired | 404 |
+/// | `GET` on `Operation-Location` | 200 with JSON, whose `status` is `running`, `succeeded`, `failed`, `interrupted` or `canceled` |
+/// | `DELETE` on `Operation-Location` | requests cancellation; the same JSON, with 202 while the operation runs |
+/// | `GET` on `Location` | 202 while the operation runs, then the stored response |
+/// | another caller's operation, or an expired one | 404 |
 ///
-/// A `GET` obeys `Prefer: wait`.
+/// `GET` requests support `Prefer: wait`.
 #[derive(Clone)]
 pub struct Operations(Arc<Route>, Arc<Acceptor>);
 
@@ -68,7 +70,8 @@ impl Operations {
                 if cancels { StatusCode::ACCEPTED } else { StatusCode::OK },
             ),
         };
-        // A response to a POST was not meant for a shared cache, whatever it says.
+        // The stored response was made for a POST. Whatever its headers say, a shared cache must not store it for
+        // this GET.
         response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         if !cancels {
             prefer.applied(status.is_open(), response.headers_mut());
@@ -78,15 +81,15 @@ impl Operations {
 }
 
 fn not_found() -> Problem {
-    let detail = "this caller has no operation at this address, or it has ended too long ago";
-    Problem::new(StatusCode::NOT_FOUND, "operation-unknown", "The operation is not known", detail)
+    let detail = "this caller has no operation at this address, or the operation has expired";
+    Problem::new(StatusCode::NOT_FOUND, "operation-unknown", "Operation not found", detail)
 }
 
 fn not_allowed(route: &Route, allowed: &'static str) -> OperationResponse {
     let problem = Problem::new(
         StatusCode::METHOD_NOT_ALLOWED,
         "method-not-allowed",
-        "Another method is needed",
+        "Method not allowed",
         allowed,
     );
     let mut response = problem.response(route.config.type_base.as_deref());

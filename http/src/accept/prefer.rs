@@ -1,17 +1,17 @@
-//! The header `Prefer` (RFC 7240). What can't be read in it is passed over, as that says.
+//! Parses the `Prefer` header (RFC 7240). Invalid preferences are ignored, as the RFC requires.
 
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 const APPLIED: HeaderName = HeaderName::from_static("preference-applied");
-/// The longest `wait`, in seconds.
+/// The maximum value of `wait`, in seconds.
 const MAX_WAIT: u64 = 600;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Prefer {
     is_async: bool,
-    /// Seconds.
+    /// The `wait` preference, in seconds.
     wait: Option<u64>,
 }
 
@@ -19,7 +19,7 @@ impl Prefer {
     pub(super) fn from_headers(headers: &HeaderMap) -> Self {
         let lines: Vec<_> =
             headers.get_all("prefer").iter().map(|line| String::from_utf8_lossy(line.as_bytes())).collect();
-        // The first of a name counts.
+        // If a preference occurs more than once, the first occurrence applies.
         let value_of = |wanted: &str| {
             lines.iter().flat_map(|line| split(line, ',')).find_map(|preference| {
                 let preference = split(preference, ';').next()?;
@@ -35,12 +35,12 @@ impl Prefer {
         }
     }
 
-    /// How long the client waits for the end, if it has said so.
+    /// Returns how long the client is willing to wait for the result, if it stated a preference.
     pub(super) fn max_wait(self) -> Option<Duration> {
         self.wait.or(self.is_async.then_some(0)).map(Duration::from_secs)
     }
 
-    /// Names what was obeyed in an answer, which `is_open` or final.
+    /// Sets `Preference-Applied` on a response. `is_open` is true if the operation has not ended yet.
     pub(super) fn applied(self, is_open: bool, headers: &mut HeaderMap) {
         let is_async = (self.is_async && is_open).then(|| "respond-async".to_owned());
         let applied: Vec<_> =
@@ -52,7 +52,7 @@ impl Prefer {
     }
 }
 
-/// At each `separator` outside of quotes.
+/// Splits `text` at each `separator` that is not inside a quoted string.
 fn split(text: &str, separator: char) -> impl Iterator<Item = &str> {
     let (mut in_quotes, mut is_escaped) = (false, false);
     text.split(move |next| {

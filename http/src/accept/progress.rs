@@ -1,4 +1,4 @@
-//! What the handler of a long operation and its client tell each other while it runs.
+//! Progress reports and cancellation for the handler of a long-running operation.
 
 use einmal::{Context, StoreError, StoreErrorKind};
 use http::request;
@@ -6,24 +6,27 @@ use serde::Serialize;
 
 use super::Acceptor;
 
-/// In the extensions of each request on a route that [accepts](crate::IdempotencyLayerBuilder::build_accepting): with axum,
-/// `Extension<Progress>` is an argument of the handler. It does nothing where a request is not stored: without a key, and in
-/// the modes `Observe` and `Off`.
+/// Lets the handler of a long-running operation report progress and observe cancellation.
+///
+/// Every request to a route built with [`build_accepting`](crate::IdempotencyLayerBuilder::build_accepting) has this
+/// extension. With axum, add an `Extension<Progress>` argument to the handler. It has no effect for requests that are
+/// not stored: those without a key, and all requests in the modes `Observe` and `Off`.
 #[derive(Clone, Debug)]
 pub struct Progress(pub(super) Option<Context>);
 
 impl Progress {
-    /// Shows `progress` in the operation's status: up to 1 KiB of JSON. Each call is a write to the store.
+    /// Publishes `progress`, up to 1 KiB of JSON, in the operation's status. Each call writes to the store.
     ///
     /// # Errors
-    /// When it is too long or no JSON, or the store failed.
+    /// Fails if `progress` is too large or cannot be serialized, or if the store fails.
     pub async fn report(&self, progress: impl Serialize) -> Result<(), StoreError> {
         let Some(context) = &self.0 else { return Ok(()) };
-        let no_json = |_| StoreError::new(StoreErrorKind::Misuse, "the progress can't be written as JSON");
+        let no_json = |_| StoreError::new(StoreErrorKind::Misuse, "cannot serialize the progress as JSON");
         context.progress(serde_json::to_vec(&progress).map_err(no_json)?).await
     }
 
-    /// Ends when the client has asked to cancel. The handler may go on all the same, or answer with [`Cancelled`].
+    /// Completes when the client has requested cancellation. The handler may continue anyway, or respond with
+    /// [`Cancelled`].
     pub async fn cancel_requested(&self) {
         match &self.0 {
             Some(context) => context.cancel_requested().await,
@@ -32,13 +35,14 @@ impl Progress {
     }
 }
 
-/// In the extensions of a response: the operation ends as `canceled`, and what its handler wrote and sent is discarded. With
-/// axum a handler returns `Extension(Cancelled)`.
+/// A response extension that ends the operation as `canceled` and discards the handler's writes and messages.
+///
+/// With axum, return `Extension(Cancelled)` from the handler.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cancelled;
 
 impl Acceptor {
-    /// Gives a request that runs without being stored what its handler expects.
+    /// Adds the extensions that the handler expects to a request that runs without being stored.
     pub(crate) fn bypass(&self, request: &mut request::Parts) {
         request.extensions.insert(Progress(None));
         self.settings.caller.iter().for_each(|caller| caller.insert(request));

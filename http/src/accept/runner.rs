@@ -1,4 +1,5 @@
-//! The handler of the worker: it gives a stored request to the routes, and leaves their response to be stored.
+//! The worker's job handler: rebuilds a stored request, calls the routes with it, and returns the response for
+//! storage.
 
 use std::error::Error;
 use std::future::poll_fn;
@@ -21,16 +22,17 @@ use crate::operation::Operation;
 use crate::replay;
 use crate::route::Route;
 
-/// For so long after it was accepted, and so often, a request is tried that has no route here.
+/// How long after its acceptance, and how often, a request is retried if this process has no route for it.
 const MISSING_ROUTE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const MISSING_ROUTE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// In the extensions of a stored request. The layer lets it through, and notes that. So a router's 404 is told from a handler's.
+/// A request extension that marks a stored request. The layer passes such a request through and sets the flag, which
+/// distinguishes a 404 from the router from a 404 from the handler.
 #[derive(Clone, Default)]
 pub(crate) struct StoredRequestMarker(Arc<AtomicBool>);
 
 impl StoredRequestMarker {
-    /// Whether `request` is a stored one.
+    /// Returns whether `request` is a stored request, and records that it has reached the layer.
     pub(crate) fn mark<B>(request: &Request<B>) -> bool {
         request
             .extensions()
@@ -40,10 +42,11 @@ impl StoredRequestMarker {
     }
 }
 
+/// Runs stored requests through the user's routes.
 pub(super) struct Runner<S> {
     route: Arc<Route>,
     acceptor: Arc<Acceptor>,
-    /// Only cloned. Many services are not `Sync`.
+    /// Locked only to clone the service. The mutex is needed because many services are not `Sync`.
     routes: Mutex<S>,
 }
 
@@ -80,7 +83,7 @@ where
                 tracing::error!(key = %claim.key, "the handler panicked");
                 return Ok(route.panic_record().into());
             }
-            // For the worker it is a run that was cut off.
+            // Let the worker see the panic, so that it treats the run as interrupted.
             Err(panic) => std::panic::resume_unwind(panic),
         };
         let (parts, body) = response.into_parts();
@@ -91,7 +94,8 @@ where
             return Err(Failure::cancelled());
         }
         let is_kept_by_policy = route.config.responses.keeps(&parts);
-        // A client that waited would have sent it again. Not where a second run has to be asked about.
+        // A synchronous client would retry after a store outage, so retry here too, unless a second run needs
+        // recovery first.
         if let Some(outage) = writes
             .as_ref()
             .filter(|_| !is_kept_by_policy && !self.acceptor.settings.recovers())
@@ -100,31 +104,33 @@ where
             return Err(outage.into());
         }
         if !is_kept_by_policy && !is_last {
-            return Err(Failure::retry(format!("it has answered {}", parts.status)));
+            return Err(Failure::retry(format!("the handler responded with {}", parts.status)));
         }
         if parts.status.is_server_error() {
-            tracing::warn!(key = %claim.key, status = %parts.status, "the handler's response is final; its result has the cause");
+            tracing::warn!(key = %claim.key, status = %parts.status, "storing a server error as the final response; see the operation's result for the cause");
         }
         let record = record(route, parts, body).await;
         match writes.filter(|_| is_kept_by_policy) {
             Some(writes) => writes
                 .end(record)
-                .ok_or_else(|| failed("it has answered and still holds its transaction".into())),
+                .ok_or_else(|| failed("the handler returned while its transaction was still in use".into())),
             None => Ok(record.into()),
         }
     }
 }
 
-/// No handler has run. Another process may have the route, as during a deployment.
+/// Returns the failure for a request that reached no handler. It is postponed at first, because another process may
+/// have the route, for example during a deployment.
 fn missing_route(route: &Route, claim: &Claim, path: &str, status: StatusCode) -> Failure {
-    let problem = format!("the worker's routes answered {status} before they came to the layer");
-    tracing::warn!(key = %claim.key, ?path, "{problem}: this process has no such route, or a layer outside has refused it");
+    let problem = format!("the worker's routes responded with {status} before the request reached the idempotency layer");
+    tracing::warn!(key = %claim.key, ?path, "{problem}: this process has no such route, or an outer layer refused the request");
     match route.config.clock.wall().since(claim.first_at) < MISSING_ROUTE_TIMEOUT {
         true => Failure::postponed(MISSING_ROUTE_RETRY_INTERVAL),
         false => Failure::park(problem),
     }
 }
 
+/// Calls the user's `recover` function for an interrupted run.
 pub(super) async fn recover(
     route: Arc<Route>,
     acceptor: Arc<Acceptor>,
@@ -140,6 +146,7 @@ pub(super) async fn recover(
     })
 }
 
+/// Rebuilds the HTTP request of a job, with the extensions that handlers expect.
 fn request(acceptor: &Acceptor, context: Context) -> Result<Request<Bytes>, Failure> {
     let mut request = stored_request::request(&acceptor.settings, context.delivery())?;
     request.extensions_mut().insert(Operation::accepted(&context));
@@ -147,12 +154,13 @@ fn request(acceptor: &Acceptor, context: Context) -> Result<Request<Bytes>, Fail
     Ok(request)
 }
 
+/// Encodes a response for storage, and warns if its body cannot be stored.
 async fn record<R: http_body::Body<Data = Bytes>>(route: &Route, parts: response::Parts, body: R) -> Bytes {
     let record = route.record::<R, ()>(parts, body).await.record.unwrap_or_default();
     if replay::lacks_body(&record) {
         tracing::warn!(
             max = route.max_response,
-            "the response is too long or a stream: its client gets it without a body"
+            "the response is too large or is a stream; the client will get it without a body"
         );
     }
     record

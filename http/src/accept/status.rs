@@ -1,4 +1,4 @@
-//! What a client is told of an operation: its status, and its result.
+//! Builds the responses that describe a long-running operation: the 202, the status document and the result.
 
 use einmal::jobs::Status;
 use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, LOCATION, RETRY_AFTER, VARY};
@@ -13,12 +13,13 @@ use crate::problem::{self, Problem};
 use crate::replay::{self, REPLAYED};
 use crate::route::Route;
 
-/// Says that the response of a long operation was too long to be kept: it has its status and headers, and no body.
+/// The header that marks the result of a long-running operation whose body was too large to store. The result has its
+/// status and headers, but no body.
 pub const BODY_NOT_KEPT: HeaderName = HeaderName::from_static("idempotent-body-not-kept");
 const OPERATION_LOCATION: HeaderName = HeaderName::from_static("operation-location");
 
 impl Acceptor {
-    /// The 202 of an operation whose status is at `address`.
+    /// Returns the 202 for an operation whose status is at `address`.
     pub(super) fn accepted<R>(&self, address: &str) -> Response<Body<R>> {
         #[derive(Serialize)]
         struct Running {
@@ -27,7 +28,7 @@ impl Acceptor {
         self.running_response(StatusCode::ACCEPTED, address, Running { status: "running" })
     }
 
-    /// Its final response; 202 while it has none.
+    /// Returns the operation's final response, or 202 if it has none yet.
     pub(super) fn result<R>(&self, route: &Route, address: &str, status: &Status) -> Response<Body<R>> {
         let mut response = match final_response(status) {
             None => return self.accepted(address),
@@ -45,7 +46,8 @@ impl Acceptor {
         response
     }
 
-    /// Always JSON. `code_while_running` is its code until the operation has ended; then that is 200.
+    /// Returns the JSON status document, with `code_while_running` until the operation has ended, and with 200
+    /// afterwards.
     pub(super) fn status<R>(
         &self,
         route: &Route,
@@ -60,7 +62,7 @@ impl Acceptor {
                 let error = problem.json(route.config.type_base.as_deref());
                 match status {
                     Status::Done(_) => json!({ "status": "succeeded" }),
-                    // As the pollers spell it that know such a state.
+                    // Polling clients that know this state spell it with one "l".
                     Status::Cancelled => json!({ "status": "canceled" }),
                     Status::Interrupted => json!({ "status": "interrupted", "error": error }),
                     _ => json!({ "status": "failed", "error": error }),
@@ -85,10 +87,10 @@ impl Acceptor {
     }
 }
 
-/// The stored response and whether it is whole, or why there is none.
+/// The stored response and whether its body was stored, or the problem that explains why there is no response.
 type FinalResponse<R> = Result<(Response<Body<R>>, bool), Problem>;
 
-/// `None` while it runs.
+/// Returns the final response, or `None` while the operation is running.
 fn final_response<R>(status: &Status) -> Option<FinalResponse<R>> {
     Some(Err(match status {
         Status::Done(outcome) => {
@@ -97,16 +99,17 @@ fn final_response<R>(status: &Status) -> Option<FinalResponse<R>> {
             );
         }
         Status::Failed(_) => {
-            problem::failed("operation-failed", "its handler gave no response; part of it may have been done")
+            problem::failed("operation-failed", "the handler returned no response; the operation may be partially applied")
         }
         Status::Interrupted => problem::failed("interrupted", "interrupted: outcome unknown"),
         Status::Cancelled => {
-            Problem::new(StatusCode::GONE, "canceled", "The operation was canceled", "it was not carried out")
+            Problem::new(StatusCode::GONE, "canceled", "The operation was canceled", "the operation was not carried out")
         }
         _ => return None,
     }))
 }
 
+/// Returns the status fields of an operation that has not ended.
 fn running(status: &Status) -> Value {
     let mut fields = Map::from_iter([("status".to_owned(), "running".into())]);
     if let Status::Open { progress, cancel_requested, .. } = status {
@@ -117,6 +120,7 @@ fn running(status: &Status) -> Value {
     fields.into()
 }
 
+/// Returns the status fields of an operation whose handler has responded.
 fn finished_status(response: &Response<Body<()>>, is_complete: bool) -> Value {
     let (code, mut headers) = (response.status(), Map::new());
     for name in response.headers().keys() {
@@ -137,7 +141,7 @@ fn finished_status(response: &Response<Body<()>>, is_complete: bool) -> Value {
         .ready()
         .filter(|_| kind.is_some_and(|kind| kind.essence_str() == "application/problem+json"));
     let error = handler_problem.and_then(|body| einmal::json::read(body).ok()).filter(Value::is_object).unwrap_or_else(|| {
-        json!({ "title": code.canonical_reason().unwrap_or("The request failed"), "status": code.as_u16(), "detail": "the result has the response" })
+        json!({ "title": code.canonical_reason().unwrap_or("The request failed"), "status": code.as_u16(), "detail": "see the operation's result for the response" })
     });
     json!({ "status": "failed", "response": head, "error": error })
 }
@@ -151,7 +155,7 @@ fn document<R>(code: StatusCode, address: &str, fields: impl Serialize) -> Respo
         fields: M,
     }
     let document = Document { operation: address, result: [address, RESULT].concat(), fields };
-    // It is written into memory, and its keys are text.
+    // Serialization cannot fail: the target is in memory, and all keys are strings.
     let mut json = serde_json::to_vec(&document).unwrap_or_default();
     json.push(b'\n');
     let mut response = Response::new(Body::whole(json.into()));

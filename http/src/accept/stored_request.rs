@@ -1,4 +1,5 @@
-//! A request as a job, and back. Headers are kept by an allow-list, so that no credential is stored by oversight.
+//! Converts an HTTP request to a job and back. Headers are stored by allow-list, so that no credential is stored by
+//! accident.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use serde_json::error::Category;
 
 use super::Accept;
 
-/// The headers that say what a request means.
+/// The request headers that are stored by default, because they affect the meaning of the request.
 pub(super) const HEADERS: [HeaderName; 12] = [
     header::ACCEPT,
     header::ACCEPT_LANGUAGE,
@@ -28,14 +29,14 @@ pub(super) const HEADERS: [HeaderName; 12] = [
     HeaderName::from_static("tracestate"),
 ];
 
-/// Headers of the job that no request can have. A stored format.
+/// Pseudo-headers of the job, which cannot collide with real headers. These names are part of the stored format.
 const METHOD: &str = ":method";
 const PATH: &str = ":path";
 const CALLER: &str = ":caller";
 
 type SerializeCaller = dyn Fn(&request::Parts) -> Option<serde_json::Result<Vec<u8>>> + Send + Sync;
 
-/// What a route keeps of its caller, whatever its type.
+/// Type-erased serialization of the caller's identity. See [`Accept::caller`].
 #[derive(Clone)]
 pub(super) struct Caller {
     write: Arc<SerializeCaller>,
@@ -57,7 +58,7 @@ impl Caller {
         }
     }
 
-    /// For a request that is not stored: its handler finds the same.
+    /// Adds the caller to the extensions of a request that is not stored, so that its handler sees the same value.
     pub(super) fn insert(&self, request: &mut request::Parts) {
         if let Some(Ok(json)) = (self.write)(request) {
             let _ = (self.read)(&json, &mut request.extensions);
@@ -65,7 +66,7 @@ impl Caller {
     }
 }
 
-/// An error where the caller can't be written.
+/// Converts a request to a job. Fails if the caller cannot be serialized.
 pub(super) fn job(
     settings: &Accept,
     key: &DedupKey,
@@ -78,7 +79,7 @@ pub(super) fn job(
     for (name, value) in request.headers.iter().filter(|(name, _)| settings.headers.contains(name)) {
         job = job.header(name.as_str(), value);
     }
-    // HTTP/2 has it there.
+    // HTTP/2 carries the host in the URI instead of a header.
     if let Some(host) = request.uri.authority().filter(|_| !request.headers.contains_key(header::HOST)) {
         job = job.header(header::HOST.as_str(), host.as_str().rsplit('@').next().unwrap_or_default());
     }
@@ -88,10 +89,11 @@ pub(super) fn job(
     }
 }
 
+/// Rebuilds the request from the delivery of a job.
 pub(super) fn request(settings: &Accept, delivery: &Delivery) -> Result<Request<Bytes>, Failure> {
     let (pseudo_header, body) =
         (|name| delivery.header(name).flatten().next(), delivery.payload().cloned().unwrap_or_default());
-    let not_a_request = || Failure::reject("it is no stored request");
+    let not_a_request = || Failure::reject("the job is not a stored HTTP request");
     let (method, path) = pseudo_header(METHOD).zip(pseudo_header(PATH)).ok_or_else(not_a_request)?;
     let mut request =
         Request::builder().method(&**method).uri(&**path).header(header::CONTENT_LENGTH, body.len());
@@ -104,7 +106,7 @@ pub(super) fn request(settings: &Accept, delivery: &Delivery) -> Result<Request<
     if let Some((caller, json)) = settings.caller.as_ref().zip(pseudo_header(CALLER)) {
         let unreadable = |error: serde_json::Error| {
             Failure::park(format!(
-                "its caller can't be read as a {} ({:?})",
+                "cannot deserialize the stored caller as {} ({:?})",
                 caller.type_name,
                 error.classify()
             ))

@@ -1,4 +1,5 @@
-//! A 202 that says where its operation's response will be.
+//! Reads a 202 response: extracts the operation's addresses, and buffers the response so that it can be returned
+//! later.
 
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, LOCATION};
@@ -8,23 +9,24 @@ use reqwest::{Body, Response, ResponseBuilderExt, Url};
 
 const OPERATION_LOCATION: HeaderName = HeaderName::from_static("operation-location");
 
-/// The most that is read of a 202 or a status, in bytes. Both are small.
+/// The maximum number of bytes read from a 202 or a status document. Both are normally small.
 const MAX_BODY: usize = 1 << 20;
 
-/// The two addresses of an operation. No `Debug`: they are not to be shown.
+/// The status and result addresses of an operation. They are sensitive, so this type has no `Debug`.
 pub(super) struct Addresses {
     pub(super) status: Url,
     pub(super) result: Url,
 }
 
 impl Addresses {
-    /// `None` unless it is a 202 with both, and both have the origin of `request`: they will be sent its credentials.
+    /// Returns the addresses if `response` is a 202 that has both. They must have the same origin as `request`,
+    /// because polls carry the request's credentials.
     pub(super) fn from_response(response: &Response, request: &Url) -> Option<Self> {
         if response.status() != StatusCode::ACCEPTED {
             return None;
         }
         let address = |name| {
-            // Relative to who answered. After a redirect that is not who was asked.
+            // Resolve against the URL that responded, which differs from the requested URL after a redirect.
             let mut url = response.url().join(response.headers().get(name)?.to_str().ok()?).ok()?;
             url.set_fragment(None);
             (url.origin() == request.origin()).then_some(url)
@@ -33,11 +35,11 @@ impl Addresses {
     }
 }
 
-/// A 202 in memory. On its connection, the request's timeout would end its body before the caller gets it.
+/// A buffered 202. If its body stayed on the connection, the request timeout could expire before the caller reads it.
 pub(super) struct Accepted(http::Response<Bytes>);
 
 impl Accepted {
-    /// Its head, and the body that is still to be [read](Self::read).
+    /// Splits a response into its head and the body that still has to be [read](Self::read).
     pub(super) fn split(response: Response) -> (Self, Body) {
         let (mut head, body) = http::Response::from(response).into_parts();
         head.headers.remove(CONTENT_LENGTH);
@@ -49,7 +51,7 @@ impl Accepted {
         (Self(http::Response::from_parts(head, Bytes::new())), body)
     }
 
-    /// A body that can't be read stays empty: the addresses are what counts.
+    /// Buffers the body. An unreadable body is left empty, because only the addresses matter.
     pub(super) async fn read(&mut self, body: Body) {
         let body = read_limited(body).await.unwrap_or_default();
         self.0.headers_mut().insert(CONTENT_LENGTH, body.len().into());
@@ -61,14 +63,15 @@ impl Accepted {
     }
 }
 
-/// `None` when it breaks off or is too long.
+/// Reads a body of up to [`MAX_BODY`] bytes. Returns `None` if it fails or is too long.
 pub(super) async fn read_limited(body: Body) -> Option<Bytes> {
     Some(Limited::new(body, MAX_BODY).collect().await.ok()?.to_bytes())
 }
 
-/// The response as if `url` had given it. reqwest shows a response's address in its `Debug` and in its errors.
+/// Converts `response` so that it appears to come from `url`. This hides the polled address, which reqwest would show
+/// in `Debug` output and errors.
 pub(super) fn with_url(url: Url, mut response: http::Response<impl Into<Body>>) -> Response {
-    // Only a builder can be told the address.
+    // reqwest can set the URL extension only through a builder.
     if let Ok(carrier) = http::Response::builder().url(url).body(()) {
         response.extensions_mut().extend(carrier.into_parts().0.extensions);
     }

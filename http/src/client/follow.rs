@@ -1,38 +1,37 @@
-//! Follows a 202 until its operation has a response.
+//! Polls the result address of a 202 response until the operation has a final response.
 
 use std::time::Duration;
 
 use einmal::{Backoff, Clock};
-use http::{Extensions, StatusCode};
-use reqwest::{Body, Response, Url};
+use http::{Extensions, HeaderMap, HeaderName, Method, StatusCode, Version};
+use reqwest::{Body, Request, Response, Url};
 use reqwest_middleware::{Error, Next};
 use serde::Deserialize;
 
 use super::accepted::{Accepted, Addresses, with_url, read_limited};
 use super::retryable::{is_permanent, is_transient, is_replayed};
-use super::poll::PollTemplate;
 use crate::timeout::with_timeout;
 
-/// The shortest wait before a poll, whatever the server and the back-off say.
+/// The minimum wait before a poll, regardless of `Retry-After` and the backoff.
 const MIN_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a poll may go without an answer. reqwest has no timeout unless it is given one.
+/// How long to wait for the response to a poll. reqwest has no timeout by default.
 const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a poll found out.
+/// The result of one poll.
 enum PollResult {
     Running(Response, Addresses),
-    /// The operation's response.
+    /// The operation's final response.
     Final(Response),
-    /// What a redirect led to, which was the operation's response.
+    /// The operation's response was a redirect, and this is the response from its target.
     Redirected(Response),
-    /// Nothing now. With the wait that was asked for.
+    /// The poll failed temporarily. Holds the wait that the server requested.
     Unavailable(Duration),
-    /// Nothing, and asking again won't change that.
+    /// The poll failed permanently.
     Refused,
 }
 
-/// The following of one request.
+/// The polling loop for one request.
 pub(super) struct Follower<'a> {
     pub(super) poll: PollTemplate,
     pub(super) limit: Duration,
@@ -42,7 +41,8 @@ pub(super) struct Follower<'a> {
 }
 
 impl Follower<'_> {
-    /// The final response, or the last 202. Never a poll's failure: the caller would take it for the operation's.
+    /// Returns the final response, or else the last 202. It never returns the failure of a poll, which the caller
+    /// would mistake for a failure of the operation.
     pub(super) async fn run(&self, response: Response, extensions: &mut Extensions) -> Response {
         let Some(addresses) = Addresses::from_response(&response, &self.poll.original_url) else { return response };
         let (url, wait) = (response.url().clone(), self.retry_after(&response));
@@ -52,7 +52,7 @@ impl Follower<'_> {
             self.until_final(addresses, wait, &mut last, &url, extensions).await
         };
         with_timeout(self.clock, self.limit, polls).await.flatten().unwrap_or_else(|| {
-            tracing::warn!("the operation has no final response; returning the last 202");
+            tracing::warn!("stopped polling without a final response; returning the last 202");
             last.into_response(url)
         })
     }
@@ -85,7 +85,7 @@ impl Follower<'_> {
                 PollResult::Unavailable(retry_after) => {
                     failures = failures.saturating_add(1);
                     wait = retry_after.max(self.backoff.delay(failures));
-                    tracing::debug!(failures, ?wait, "no word of the operation; asking again");
+                    tracing::debug!(failures, ?wait, "poll failed; retrying");
                 }
                 PollResult::Refused => return None,
             }
@@ -96,7 +96,8 @@ impl Follower<'_> {
         let response = match self.next.clone().run(self.poll.request(&addresses.result), extensions).await {
             Ok(response) => response,
             Err(Error::Reqwest(error)) if is_permanent(&error) => return PollResult::Refused,
-            // Other middleware wraps reqwest's errors in its own. None is logged: its text can hold the address.
+            // Other middleware can wrap reqwest's errors in its own. The error is not logged, because it can contain
+            // the address.
             Err(_) => return PollResult::Unavailable(Duration::ZERO),
         };
         if let Some(new_addresses) = Addresses::from_response(&response, &self.poll.original_url) {
@@ -107,18 +108,19 @@ impl Follower<'_> {
         }
         let status = response.status();
         if *response.url() != addresses.result {
-            // reqwest has followed a redirect, and its headers are gone. It may have been the stored one, or a proxy's.
+            // reqwest followed a redirect, whose headers are lost. It was either the stored response or a proxy's
+            // redirect.
             if self.has_ended(&addresses.status, extensions).await {
                 return PollResult::Redirected(response);
             }
         } else if !is_transient(status) && !status.is_server_error() && status != StatusCode::REQUEST_TIMEOUT {
-            tracing::warn!(%status, "the address of the operation's result is refused");
+            tracing::warn!(%status, "the server refused the poll for the operation's result");
             return PollResult::Refused;
         }
         PollResult::Unavailable(self.retry_after(&response))
     }
 
-    /// Whether the status address says that the operation has a response.
+    /// Returns whether the status document says that the operation has a response.
     async fn has_ended(&self, address: &Url, extensions: &mut Extensions) -> bool {
         #[derive(Deserialize)]
         struct Status {
@@ -138,4 +140,47 @@ impl Follower<'_> {
     fn retry_after(&self, response: &Response) -> Duration {
         crate::retry_after::read(response.headers(), self.clock).unwrap_or_default()
     }
+}
+
+/// The parts of the original request that each poll reuses. They include credentials, so this type has no `Debug`.
+pub(super) struct PollTemplate {
+    /// The URL of the original request.
+    original_url: Url,
+    headers: HeaderMap,
+    timeout: Option<Duration>,
+    version: Version,
+}
+
+impl PollTemplate {
+    /// Copies every header that might identify the caller. That includes all custom headers, whose purpose is
+    /// unknown.
+    pub(super) fn from_request(request: &Request, key: &HeaderName) -> Self {
+        let headers = request.headers().iter().filter(|(name, _)| *name != key && !is_operation_header(name));
+        Self {
+            original_url: request.url().clone(),
+            headers: headers.map(|(name, value)| (name.clone(), value.clone())).collect(),
+            timeout: request.timeout().copied(),
+            version: request.version(),
+        }
+    }
+
+    /// Builds a GET request for `address`.
+    fn request(&self, address: &Url) -> Request {
+        let mut request = Request::new(Method::GET, address.clone());
+        request.headers_mut().clone_from(&self.headers);
+        *request.timeout_mut() = self.timeout;
+        *request.version_mut() = self.version;
+        request
+    }
+}
+
+/// Returns whether a header describes the original request's body, preferences or preconditions.
+fn is_operation_header(name: &HeaderName) -> bool {
+    let name = name.as_str();
+    name.starts_with("content-")
+        || name.starts_with("if-")
+        || matches!(
+            name,
+            "digest" | "expect" | "prefer" | "range" | "repr-digest" | "trailer" | "transfer-encoding"
+        )
 }

@@ -1,4 +1,4 @@
-//! What names an operation on the wire.
+//! The idempotency key that a client sends with a request.
 
 use std::fmt;
 
@@ -7,22 +7,23 @@ use http::HeaderValue;
 use rand::RngExt;
 use serde::{Deserialize, Serialize};
 
-/// The longest key that most servers take, in bytes.
+/// The maximum key length that most servers accept, in bytes.
 const MAX_LEN: usize = 255;
 
-/// The key of one operation: the same on every attempt, and of no other operation.
+/// The idempotency key of one operation. It is the same on every attempt, and is never used for another operation.
 ///
-/// Give it to a request as an extension. Whoever knows it may be able to read the response, so it is not shown.
+/// Attach it to a request as an extension. `Debug` hides the value, because anyone who knows the key may be able to
+/// read the response.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct OperationKey(String);
 
 impl OperationKey {
-    /// A key that you choose: what the operation is called in your own books, as `order-1041-invoice`.
+    /// Creates a key from your own identifier for the operation, such as `order-1041-invoice`.
     ///
     /// # Errors
-    /// Unless it has 1 to 255 bytes, all of them visible ASCII without `"`, `\` and `,`: some servers read it as a
-    /// string, others as it is, and to both it must be the same.
+    /// Fails unless the key is 1 to 255 bytes of visible ASCII without `"`, `\` or `,`. Some servers parse the header
+    /// as a quoted string and others take it literally, and both must see the same key.
     pub fn new(key: impl Into<String>) -> Result<Self, InvalidSetting> {
         let key = key.into();
         if !(1..=MAX_LEN).contains(&key.len()) {
@@ -32,13 +33,13 @@ impl OperationKey {
         let is_bad = |byte: u8| !byte.is_ascii_graphic() || matches!(byte, b'"' | b'\\' | b',');
         if let Some(index) = key.bytes().position(is_bad) {
             let problem =
-                format!("must be visible ASCII without quotes, backslashes and commas; byte {index} is not");
+                format!("must be visible ASCII without quotes, backslashes or commas, but the byte at index {index} is not allowed");
             return Err(InvalidSetting::new("operation key", problem));
         }
         Ok(Self(key))
     }
 
-    /// A key that nobody else has: a random UUID.
+    /// Generates a unique key: a random UUID.
     #[must_use]
     pub fn random() -> Self {
         // Version 4, variant 1: RFC 9562, 5.4.
@@ -48,13 +49,13 @@ impl OperationKey {
         Self(format!("{}-{}-{}-{}-{}", part(0..8), part(8..12), part(12..16), part(16..20), part(20..32)))
     }
 
-    /// As it is sent.
+    /// Returns the key as it is sent in the header.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// `None` for no key that [`new`](Self::new) lets through.
+    /// Returns the header value. This is `Some` for every key that [`new`](Self::new) accepts.
     pub(super) fn header(&self) -> Option<HeaderValue> {
         let mut value = HeaderValue::from_str(&self.0).ok()?;
         value.set_sensitive(true);

@@ -1,9 +1,9 @@
-//! What an answer says about asking again.
+//! Decides whether a response or an error is worth a retry.
 
 use http::StatusCode;
 use reqwest::Response;
 
-/// Whether it is a stored response, which would come again.
+/// Returns whether this is a stored response, which a retry would only return again.
 pub(super) fn is_replayed(response: &Response) -> bool {
     response
         .headers()
@@ -11,7 +11,7 @@ pub(super) fn is_replayed(response: &Response) -> bool {
         .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"))
 }
 
-/// Whether the same request can get another answer later.
+/// Returns whether a retry of the same request may get a different status.
 pub(super) const fn is_transient(status: StatusCode) -> bool {
     matches!(
         status,
@@ -23,7 +23,7 @@ pub(super) const fn is_transient(status: StatusCode) -> bool {
     )
 }
 
-/// Whether it would fail the same way next time.
+/// Returns whether a retry would fail in the same way.
 pub(super) fn is_permanent(error: &reqwest::Error) -> bool {
     error.is_builder() || error.is_redirect()
 }

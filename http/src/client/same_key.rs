@@ -1,4 +1,4 @@
-//! The middleware of reqwest that sends a request again.
+//! The reqwest middleware that adds an idempotency key to a request and retries it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,61 +13,62 @@ use reqwest_middleware::{Error, Middleware, Next, Result};
 
 use super::OperationKey;
 use super::retryable::{is_permanent, is_transient, is_replayed};
-use super::follow::Follower;
-use super::poll::PollTemplate;
+use super::follow::{Follower, PollTemplate};
 
-/// Gives each operation its key, and sends it again under that key until there is an answer.
+/// A reqwest middleware that adds an idempotency key to each request, and retries with that key until it gets a final
+/// response.
 ///
-/// | answer | what follows |
+/// | result of an attempt | action |
 /// |---|---|
-/// | none: no connection, a timeout, a response that breaks off in its head | sent again after a back-off |
-/// | 409, 429, 503, and the 502 and 504 of proxies | the same, and not before its `retry-after` |
-/// | 202 with `operation-location` and `location` | followed: see [long operations](#long-operations) |
-/// | any that says `idempotent-replayed: true` | returned: it is stored, and would come again |
-/// | every other, 422 (the key was used for something else) among them | returned |
+/// | no response: connection error, timeout or truncated response head | retried after a backoff |
+/// | 409, 429, 503, or a proxy's 502 or 504 | retried after a backoff, and not before its `retry-after` |
+/// | 202 with `operation-location` and `location` | polled: see [long operations](#long-operations) |
+/// | any response with `idempotent-replayed: true` | returned, because a retry would get the same stored response |
+/// | any other response, including 422 (key reused for a different request) | returned |
 ///
-/// It covers POST and PATCH, and any request that has an [`OperationKey`] or the header already. The last answer, or
-/// the last error, is returned when no attempt is left, and at once when the body is a stream, which can't be sent
-/// twice, or when `retry-after` is longer than [`max_wait`](Self::max_wait).
+/// The middleware applies to POST and PATCH, and to any request that already has an [`OperationKey`] or the key
+/// header. It returns the last response or error when the attempts are exhausted. It does not retry if the body is a
+/// stream, which cannot be sent twice, or if `retry-after` exceeds [`max_wait`](Self::max_wait).
 ///
-/// **Only for servers that know the header**, as all behind Einmal's own layer do: any other has a second effect when the
-/// answer to the first request is lost. Some have another [`header_name`](Self::header_name); some want their key in the
-/// body, and are not for this.
+/// **Use it only with servers that support the header**, such as those behind Einmal's layer. Any other server
+/// repeats the effect when the first response is lost. Some servers use a different
+/// [`header_name`](Self::header_name). Servers that expect the key in the body are not supported.
 ///
-/// When all attempts have failed it is not known whether there was an effect. Only an [`OperationKey`] of yours can be sent
-/// again later; a random one is gone with the call.
+/// If all attempts fail, it is unknown whether the effect happened. You can retry later only if you supplied an
+/// [`OperationKey`], because a random key is lost when the call returns.
 ///
-/// Put it outside of whatever else sends requests again: each layer would multiply the attempts of the other.
+/// Do not wrap it in other retry middleware: each layer would multiply the attempts of the other. Put it outermost.
 ///
 /// # Long operations
-/// A 202 with both `operation-location` and `location` says that the work goes on. `location` is then asked with GET until
-/// it has the final response, and `send` returns that. Any other 202 is returned as it is.
+/// A 202 with both `operation-location` and `location` means that the operation is still running. The middleware
+/// polls `location` with GET, and `send` returns the final response. Any other 202 is returned unchanged.
 ///
-/// | answer to a poll | what follows |
+/// | result of a poll | action |
 /// |---|---|
-/// | such a 202 | asked again after its `retry-after`, and a second at least |
-/// | any other that says `idempotent-replayed: true` | returned, whatever its status, with the `url()` of the first 202 |
-/// | none within a minute, an error, 408, 409, 429, 5xx | asked again, after a back-off too; no attempt is used up |
-/// | every other, as 401 or 404 | not the operation's: the last 202 is returned |
+/// | another such 202 | polled again after its `retry-after`, and after at least one second |
+/// | any other response with `idempotent-replayed: true` | returned regardless of status, with the `url()` of the first 202 |
+/// | no response within a minute, an error, 408, 409, 429 or 5xx | polled again with a backoff; does not count as an attempt |
+/// | any other response, such as 401 or 404 | not the operation's response, so the last 202 is returned |
 ///
-/// The last 202 is also returned when [`follow_for`](Self::follow_for) has passed. **It means accepted, outcome not
-/// known**, though `error_for_status` lets it pass. Ask its addresses later, or send the request again under the same key.
+/// The last 202 is also returned when [`follow_for`](Self::follow_for) expires. **A returned 202 means that the
+/// request was accepted and its outcome is unknown**, although `error_for_status` treats it as success. Poll its
+/// addresses later, or send the request again with the same key.
 ///
-/// - **Credentials.** A poll has the request's headers, without the key, `content-*`, `if-*`, `prefer` and the like. It
-///   has neither its body nor its query. A 202 that names another origin (scheme, host, port) than the request's is not
-///   followed.
-/// - **Timeouts.** That of the request or the client counts for each poll anew, not for all together.
-/// - **Redirects.** reqwest follows a stored redirect before any middleware sees it. What it leads to is returned if
-///   `operation-location` says that the operation has ended, so a proxy's login page is not taken for the result. reqwest
-///   follows it from the result's address and always with GET. On the way to another origin it drops `authorization` and
-///   `cookie`, but no custom header, and names that address as `referer`. With `redirect::Policy::none()` none of this
-///   happens, and you get the stored redirect itself.
-/// - **Order.** Middleware added after this one sees each poll: put there what signs requests or renews tokens. What is
-///   added before it sees one request and its final response.
+/// - **Credentials.** A poll has the headers of the original request, except the key, `content-*`, `if-*`, `prefer`
+///   and similar headers. It has neither the body nor the query. A 202 that points to a different origin (scheme,
+///   host, port) is not followed.
+/// - **Timeouts.** The timeout of the request or client applies to each poll separately.
+/// - **Redirects.** reqwest follows a stored redirect before any middleware sees it. The target's response is
+///   returned only if `operation-location` reports that the operation has ended, so a proxy's login page is not
+///   mistaken for the result. reqwest follows the redirect from the result address, always with GET. For a different
+///   origin it drops `authorization` and `cookie`, but keeps custom headers and sends the result address as
+///   `referer`. With `redirect::Policy::none()`, none of this happens and you get the stored redirect itself.
+/// - **Order.** Middleware added after this one sees each poll, so add request signing and token renewal there.
+///   Middleware added before it sees one request and its final response.
 ///
 /// # Cancel safety
-/// Dropped while it waits for an answer, a request may have had its effect, and an accepted operation goes on. Send it
-/// again under the same key.
+/// If the future is dropped while it waits for a response, the effect may have happened, and an accepted operation
+/// keeps running. Send the request again with the same key.
 #[derive(Clone)]
 pub struct SameKey {
     header: HeaderName,
@@ -79,8 +80,8 @@ pub struct SameKey {
 }
 
 impl Default for SameKey {
-    /// 5 attempts, with up to 500 ms before the second, twice as much before each further one, and up to 30 s. A 202 is
-    /// followed for an hour.
+    /// Makes up to 5 attempts. The backoff starts at up to 500 ms and doubles to at most 30 s. A 202 is polled for an
+    /// hour.
     fn default() -> Self {
         const MAX_WAIT: Duration = Duration::from_secs(30);
         Self {
@@ -95,17 +96,17 @@ impl Default for SameKey {
 }
 
 impl SameKey {
-    /// The name of the header, `idempotency-key` unless set.
+    /// Sets the name of the key header. The default is `idempotency-key`.
     #[must_use]
     pub fn header_name(mut self, name: HeaderName) -> Self {
         self.header = name;
         self
     }
 
-    /// How often a request is sent at most.
+    /// Sets the maximum number of times that a request is sent.
     ///
     /// # Errors
-    /// When it is 0.
+    /// Fails if `attempts` is 0.
     pub fn attempts(mut self, attempts: u32) -> std::result::Result<Self, InvalidSetting> {
         if attempts == 0 {
             return Err(InvalidSetting::new("attempts", "must be at least 1, not 0"));
@@ -114,38 +115,38 @@ impl SameKey {
         Ok(self)
     }
 
-    /// The waits between attempts, and between polls that fail.
+    /// Sets the backoff between attempts, and between failed polls.
     #[must_use]
     pub const fn backoff(mut self, backoff: Backoff) -> Self {
         self.backoff = backoff;
         self
     }
 
-    /// The longest `retry-after` that is waited for between attempts, 30 s unless set.
+    /// Sets the longest `retry-after` to wait for between attempts. The default is 30 s.
     #[must_use]
     pub const fn max_wait(mut self, wait: Duration) -> Self {
         self.max_wait = wait;
         self
     }
 
-    /// How long a 202 is [followed](#long-operations), from its arrival: an hour unless set. Then the last 202 is
-    /// returned; sooner, when the next poll would be too late.
+    /// Sets how long to [poll](#long-operations) after a 202 arrives. The default is an hour.
     ///
-    /// [`Duration::ZERO`] switches following off: every 202 is returned as it is.
+    /// The last 202 is returned when this time has passed, or earlier if the next poll would be too late.
+    /// [`Duration::ZERO`] disables polling, so that every 202 is returned unchanged.
     #[must_use]
     pub const fn follow_for(mut self, limit: Duration) -> Self {
         self.follow_for = limit;
         self
     }
 
-    /// Where time comes from, for tests.
+    /// Sets the clock, for tests.
     #[must_use]
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
         self
     }
 
-    /// Sends it until there is an answer, or no attempt is left.
+    /// Sends the request until it gets a final response or the attempts are exhausted.
     async fn send(&self, request: Request, extensions: &mut Extensions, next: Next<'_>) -> Result<Response> {
         for attempt in 1.. {
             let Some(copy) = request.try_clone() else { break };
@@ -153,24 +154,24 @@ impl SameKey {
             let Some(wait) = self.wait(&result, attempt) else { return result };
             match result {
                 Ok(response) => {
-                    tracing::debug!(status = %response.status(), attempt, ?wait, "sending it again")
+                    tracing::debug!(status = %response.status(), attempt, ?wait, "retrying the request")
                 }
-                // Its text can hold the address, and that a secret.
-                Err(_) => tracing::debug!(attempt, ?wait, "no answer; sending it again"),
+                // The error is not logged: it can contain the URL, which can contain a secret.
+                Err(_) => tracing::debug!(attempt, ?wait, "no response; retrying the request"),
             }
             self.clock.sleep(wait).await;
         }
         next.run(request, extensions).await
     }
 
-    /// How long to wait before the next attempt; `None` when this answer is the last.
+    /// Returns how long to wait before the next attempt, or `None` if `result` is final.
     fn wait(&self, result: &Result<Response>, attempt: u32) -> Option<Duration> {
         let retry_after = match result {
             Ok(response) if is_replayed(response) => return None,
             Ok(response) if is_transient(response.status()) => {
                 crate::retry_after::read(response.headers(), &*self.clock).unwrap_or_default()
             }
-            // It may have been sent, or its answer be lost. What could not be built will not be built next time either.
+            // The request or its response may have been lost. A request that could not be built is not retried.
             Err(Error::Reqwest(error)) if !is_permanent(error) => Duration::ZERO,
             _ => return None,
         };
@@ -193,7 +194,7 @@ impl Middleware for SameKey {
             return next.run(request, extensions).await;
         }
         if !has_key && let Some(key) = chosen.cloned().unwrap_or_else(OperationKey::random).header() {
-            // Fixed here, before the first attempt.
+            // Set the key once, so that all attempts use the same one.
             request.headers_mut().insert(self.header.clone(), key);
         }
         if self.follow_for.is_zero() {

@@ -1,4 +1,4 @@
-//! Random keys that survive a restart.
+//! Random idempotency keys that are saved in a store, so that they survive a restart of the client.
 
 use std::convert::Infallible;
 
@@ -9,11 +9,12 @@ use einmal::{
 
 use super::OperationKey;
 
-/// Makes a random key for each operation, once, and keeps it in a store: after a restart the same operation is sent
-/// under the same key. On a durable store, that is.
+/// Generates one random key per operation and saves it in a store. With a durable store, the operation is sent with
+/// the same key after a restart.
 ///
-/// A key is forgotten when its operation is [confirmed](Self::confirmed), and at the end of the policy's retention:
-/// make that longer than you go on trying.
+/// A key is deleted when its operation is [confirmed](Self::confirmed), or when the policy's retention expires. Set
+/// the retention to be longer than you keep retrying.
+#[doc(alias = "StoredKeys")]
 #[derive(Debug)]
 pub struct KeptKeys<S> {
     idempotent: Idempotent<S>,
@@ -21,21 +22,22 @@ pub struct KeptKeys<S> {
 }
 
 impl<S: DedupStore> KeptKeys<S> {
-    /// Keeps its keys in `store`, apart from those of other scopes.
+    /// Creates a key generator that saves its keys in `store` under `scope`.
     ///
     /// # Errors
-    /// When the settings don't suit the store.
+    /// Fails if the settings are not valid for the store.
     pub fn new(store: S, scope: Scope, settings: Settings) -> Result<Self, InvalidSetting> {
         Ok(Self { idempotent: Idempotent::without_handler(store, settings.scope(scope.clone()))?, scope })
     }
 
-    /// The key of an operation. Every call gives the same, until it is confirmed.
+    /// Returns the key of an operation. Every call returns the same key until the operation is confirmed.
     ///
     /// # Errors
-    /// When the store failed: nothing may be sent then, for the key might not be there after a restart.
+    /// Fails if the store fails. Do not send the request in that case, because the key might not survive a restart.
     ///
     /// # Cancel safety
-    /// Call it again.
+    /// This method is cancel safe. Call it again to get the key.
+    #[doc(alias = "key_for")]
     pub async fn key_of(&self, operation: MessageId) -> Result<OperationKey, StoreError> {
         let key = DedupKey::new(self.scope.clone(), operation);
         let failed = |kind, message: &str| StoreError::new(kind, message).with_key(&key);
@@ -43,28 +45,28 @@ impl<S: DedupStore> KeptKeys<S> {
             let generated = || std::future::ready(Ok::<_, Infallible>(OperationKey::random()));
             return match self.idempotent.run(&key, None, generated).await {
                 Ok(Answer::Ran(generated) | Answer::Replayed(generated)) => Ok(generated),
-                // Another call makes it just now.
+                // A concurrent call is generating the key.
                 Ok(Answer::InProgress { retry_after } | Answer::NotYet { retry_after }) => {
                     self.idempotent.wait_for(&key, retry_after).await;
                     continue;
                 }
                 Ok(Answer::ReplayedWithoutResult | Answer::Conflict | Answer::GivenUp(_))
                 | Err(RunError::Result(_)) => {
-                    Err(failed(StoreErrorKind::Misuse, "what is kept under this name is no operation's key"))
+                    Err(failed(StoreErrorKind::Misuse, "the record stored under this name is not an operation key"))
                 }
                 Err(RunError::Store(error)) => Err(error),
                 Err(error) => {
-                    let message = "it is not known whether the operation's key was kept; ask for it again";
+                    let message = "the operation key may not have been stored; call `key_of` again";
                     Err(failed(StoreErrorKind::Unavailable, message).with_source(error))
                 }
             };
         }
     }
 
-    /// Forgets the key of an operation whose answer is known: the next one of that name gets another.
+    /// Deletes the key of an operation whose result is known. The next operation with that name gets a new key.
     ///
     /// # Errors
-    /// When the store failed. The key may be forgotten.
+    /// Fails if the store fails. The key may or may not have been deleted.
     pub async fn confirmed(&self, operation: MessageId) -> Result<(), StoreError> {
         let key = DedupKey::new(self.scope.clone(), operation);
         self.idempotent.store().forget(&key).await.map(drop)

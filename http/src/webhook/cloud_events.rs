@@ -1,4 +1,4 @@
-//! CloudEvents over HTTP: who may send them, the handshake before it, and batches.
+//! The CloudEvents HTTP binding: bearer token authentication, the validation handshake, and batches.
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use subtle::ConstantTimeEq;
@@ -8,14 +8,14 @@ use super::providers::{DAY, Provider};
 use super::verify::{Refused, Verified, Webhook};
 
 impl Provider {
-    /// [CloudEvents](https://cloudevents.io) in binary or structured mode, or in batches: source and id are the id. The
-    /// sender shows one of `tokens`, as `authorization: Bearer …`.
+    /// Creates a provider for [CloudEvents](https://cloudevents.io) in binary, structured or batched mode. The event
+    /// ID consists of `source` and `id`. The sender must present one of `tokens` as `authorization: Bearer …`.
     ///
-    /// Of a batch each event is claimed by itself. It is answered as done when all of it is; sent again, what was done
-    /// before is not run again.
+    /// Each event of a batch is claimed separately. The batch is acknowledged when all of its events are done. If it
+    /// is redelivered, the events that are already done do not run again.
     ///
     /// # Errors
-    /// When there is no token, or an empty one.
+    /// Fails if `tokens` is empty or contains an empty token.
     pub fn cloud_events<T: AsRef<str>>(
         tokens: impl IntoIterator<Item = T>,
     ) -> Result<Self, einmal::InvalidSetting> {
@@ -31,13 +31,14 @@ impl Provider {
         Ok(provider.with_cloud_events_defaults())
     }
 
-    /// The same from anybody who reaches the endpoint: for a network that lets nobody else in.
+    /// Like [`cloud_events`](Self::cloud_events), but without authentication. Use it only on a network that only
+    /// trusted senders can reach.
     #[must_use]
     pub fn cloud_events_from_anyone() -> Self {
         Self::custom("cloudevents", verified).with_cloud_events_defaults()
     }
 
-    /// With the limits of Pub/Sub, which is behind many senders.
+    /// Enables CloudEvents handling with the limits of Pub/Sub, on which many senders are built.
     fn with_cloud_events_defaults(mut self) -> Self {
         (self.cloud_events, self.repeats_for, self.max_body) = (true, 7 * DAY, 10 << 20);
         self
@@ -46,7 +47,8 @@ impl Provider {
 
 const BATCH: &[u8] = b"application/cloudevents-batch";
 
-/// The event itself, or each of a batch as if it had come alone. Their ids are found where those of any CloudEvent are.
+/// Returns the event, or splits a batch into events that look as if they had arrived separately. Their IDs are
+/// extracted later, as for any CloudEvent.
 fn verified(webhook: &Webhook<'_>) -> Result<Verified, Refused> {
     let begins = |value: &HeaderValue| {
         value.as_bytes().get(..BATCH.len()).is_some_and(|head| head.eq_ignore_ascii_case(BATCH))
@@ -61,7 +63,7 @@ fn verified(webhook: &Webhook<'_>) -> Result<Verified, Refused> {
 
 pub(super) const ORIGIN: &str = "webhook-request-origin";
 
-/// Agrees to get events from who asks whether it may send them. A token is needed all the same.
+/// Returns the response that grants a validation request, if the request names its origin. Events still need a token.
 pub(super) fn handshake(headers: &HeaderMap, status: StatusCode) -> Option<Answer> {
     let agreed = Answer::empty(status)
         .header(header::ALLOW, HeaderValue::from_static("POST"))

@@ -1,4 +1,4 @@
-//! Sends webhooks: what is asked before a request, and what each answer means to the relay.
+//! The relay destination that sends webhooks: selects the endpoint, posts the message, and classifies the response.
 
 mod builder;
 mod endpoint;
@@ -29,11 +29,11 @@ use self::limiter::{Gone, Limiters, EndpointPermit};
 use self::transport::{SendError, Transport};
 use super::providers::DAY;
 
-/// The longest name of an endpoint, in bytes: names are remembered.
+/// The maximum length of an endpoint name in bytes. Names are limited because they are kept in memory.
 const MAX_NAME: usize = 255;
 
-/// A [relay](einmal::relay)'s destination that sends each message as a POST, signed as
-/// [Standard Webhooks](https://www.standardwebhooks.com) say. `webhook-id` is the message's id.
+/// A [relay](einmal::relay) destination that sends each message as a POST, signed according to [Standard
+/// Webhooks](https://www.standardwebhooks.com). The `webhook-id` header is the message ID.
 ///
 /// ```
 /// use einmal::{MemoryStore, relay::Relay};
@@ -45,14 +45,15 @@ const MAX_NAME: usize = 255;
 /// # Ok::<(), einmal::InvalidSetting>(())
 /// ```
 ///
-/// | answer | [one URL](Self::to) | [customers' endpoints](Self::to_endpoints) |
+/// | response | [single URL](Self::to) | [customer endpoints](Self::to_endpoints) |
 /// |---|---|---|
 /// | 2xx | delivered | delivered |
-/// | none, 429, 502, 503, 504 | the destination is paused | the message waits; the endpoint gets one at a time |
-/// | 410 | a dead letter; the others wait until a restart | a dead letter; [`Endpoints::gone`] is told |
-/// | any other, also a redirect | the message has failed, and waits | the same |
+/// | none, 429, 502, 503, 504 | the destination is paused | the message is postponed; the endpoint gets one request at a time |
+/// | a redirect, 401, 403, 404, 405 | the destination is paused | the attempt fails, and the message is retried |
+/// | 410 | dead letter; other messages wait until a restart | dead letter; [`Endpoints::gone`] is called |
+/// | any other | the attempt fails, and the message is retried | the attempt fails, and the message is retried |
 ///
-/// `Retry-After` is obeyed for up to a day. No proxy is used, and a response's body is never looked at.
+/// `Retry-After` is honored for up to a day. Proxies are not used, and response bodies are ignored.
 pub struct WebhookDestination {
     to: Target,
     transport: Transport,
@@ -60,12 +61,13 @@ pub struct WebhookDestination {
     clock: Arc<dyn Clock>,
 }
 
+/// Where messages go: to one fixed endpoint, or to endpoints that are looked up by name.
 enum Target {
     One { endpoint: Endpoint, is_gone: AtomicBool },
     Many { endpoints: Arc<dyn Endpoints>, limiters: Limiters },
 }
 
-/// Why an endpoint has not confirmed a message.
+/// The reason why an endpoint did not confirm a message.
 struct DeliveryFailure {
     kind: FailureKind,
     reason: String,
@@ -74,20 +76,20 @@ struct DeliveryFailure {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FailureKind {
-    /// The endpoint takes nothing now.
+    /// The endpoint is temporarily unavailable.
     Unavailable,
-    /// It does not take this message, or may not be called.
+    /// The endpoint refused this message, or the address guard refused the endpoint.
     Refused,
-    /// It answers as for a wrong URL or a wrong secret.
+    /// The response suggests a wrong URL or secret.
     Misdirected,
-    /// It takes nothing any more.
+    /// The endpoint responded with 410 and accepts no more messages.
     Gone,
-    /// The message is no HTTP request.
+    /// The message cannot be converted to an HTTP request.
     InvalidMessage,
 }
 
 impl DeliveryFailure {
-    /// `unavailable` says what it means that the endpoint is.
+    /// Converts the failure for the relay. `unavailable` builds the error for an unavailable endpoint.
     fn undelivered(self, unavailable: fn(String) -> Undelivered) -> Undelivered {
         let undelivered = match self.kind {
             FailureKind::Unavailable => unavailable(self.reason),
@@ -99,8 +101,8 @@ impl DeliveryFailure {
 }
 
 impl WebhookDestination {
-    /// The policy unless another is set: 15 s for a delivery, 64 at once, and attempts for 3 days, from 5 s to 6 h apart. A
-    /// message that waits that long is no reason for the relay not to be ready.
+    /// The default delivery policy: a 15 s timeout, 64 concurrent deliveries, and retries for 3 days with a backoff
+    /// from 5 s to 6 h. A message that waits this long does not fail the relay's readiness.
     pub const POLICY: DeliveryPolicy = DeliveryPolicy {
         time_limit: Duration::from_secs(15),
         at_once: 64,
@@ -117,24 +119,26 @@ impl WebhookDestination {
         deadline: Duration,
     ) -> Result<(), Undelivered> {
         if is_gone.load(Ordering::Relaxed) {
-            // Not dead letters: they are for the URL that its operator sets next, and the relay's health tells of it.
+            // These messages are not dead-lettered. They wait for the operator to set a new URL, and the relay
+            // reports a health issue.
             return Err(Undelivered::down(format!(
-                "{} has answered 410 and is not called any more: set another URL, and restart",
+                "{} responded with 410 and is no longer called; set another URL and restart",
                 endpoint.url
             )));
         }
         let Err(mut failure) = self.post(endpoint, message, deadline).await else { return Ok(()) };
-        // That is the operator's to mend, and so belongs into the health.
+        // The operator has to fix this, so pause the destination, which raises a health issue.
         if failure.kind == FailureKind::Misdirected {
             failure.kind = FailureKind::Unavailable;
         }
         if failure.kind == FailureKind::Gone && !is_gone.swap(true, Ordering::Relaxed) {
-            tracing::error!(endpoint = %endpoint.url, "the endpoint has answered 410; it is not called again until a restart");
+            tracing::error!(endpoint = %endpoint.url, "the endpoint responded with 410; it will not be called again until a restart");
         }
         Err(failure.undelivered(Undelivered::down))
     }
 
-    /// Nothing here is `down`: that would pause every customer's webhooks.
+    /// Delivers to the endpoint that the message names. It never returns `down`, which would pause all customers'
+    /// webhooks.
     async fn deliver_to_named(
         &self,
         (endpoints, limiters): (&dyn Endpoints, &Limiters),
@@ -144,30 +148,30 @@ impl WebhookDestination {
         let name =
             message.address().filter(|name| (1..=MAX_NAME).contains(&name.len())).ok_or_else(|| {
                 Undelivered::rejected(
-                    "it names no endpoint: send it with `Message::address`, of 1 to 255 bytes",
+                    "the message names no endpoint; set `Message::address` to a name of 1 to 255 bytes",
                 )
             })?;
         let permit = limiters.acquire(name).await?;
         let found = self.until(deadline, endpoints.find(name)).await;
         let endpoint = found
-            .unwrap_or_else(|| Err("no answer in time".into()))
+            .unwrap_or_else(|| Err("timed out".into()))
             .map_err(|error| {
-                let chain = ErrorChain::from_display("its endpoint can't be looked up").caused_by(&*error);
+                let chain = ErrorChain::from_display("the endpoint lookup failed").caused_by(&*error);
                 Undelivered::postponed(chain.shortened())
             })?
-            .ok_or_else(|| Undelivered::rejected("its endpoint does not exist, or not any more"))?;
+            .ok_or_else(|| Undelivered::rejected("the endpoint does not exist or is disabled"))?;
         if let Some(gone) = permit.gone(&endpoint.url) {
             if gone == Gone::NotNotified {
                 self.notify_gone(endpoints, name, &permit, deadline).await;
             }
-            return Err(Undelivered::rejected(format!("{} has answered 410 before", endpoint.url)));
+            return Err(Undelivered::rejected(format!("{} responded with 410 to an earlier message", endpoint.url)));
         }
         let Err(failure) = self.post(&endpoint, message, deadline).await else {
             permit.record_response();
             return Ok(());
         };
         match failure.kind {
-            FailureKind::Unavailable => permit.unavailable(),
+            FailureKind::Unavailable => permit.mark_unavailable(),
             FailureKind::Refused | FailureKind::Misdirected => permit.record_response(),
             FailureKind::InvalidMessage => {}
             FailureKind::Gone => {
@@ -184,12 +188,12 @@ impl WebhookDestination {
         match self
             .until(deadline, endpoints.gone(name))
             .await
-            .unwrap_or_else(|| Err("no answer in time".into()))
+            .unwrap_or_else(|| Err("timed out".into()))
         {
             Ok(()) => permit.mark_notified(),
             Err(error) => {
                 let error = ErrorChain::new(&*error);
-                tracing::warn!(%error, "`Endpoints::gone` has failed; it is told again with the endpoint's next message");
+                tracing::warn!(%error, "`Endpoints::gone` failed; it will be called again for the endpoint's next message");
             }
         }
     }
@@ -201,34 +205,34 @@ impl WebhookDestination {
         let response = match self.until(deadline, self.transport.send(url, request)).await {
             Some(Ok(response)) => response,
             Some(Err(SendError::Refused(reason))) => {
-                return Err(failure(FailureKind::Refused, format!("{url} is not called: {reason}")));
+                return Err(failure(FailureKind::Refused, format!("refusing to call {url}: {reason}")));
             }
             Some(Err(SendError::Unreachable(reason))) => {
-                return Err(failure(FailureKind::Unavailable, format!("{url} can't be reached: {reason}")));
+                return Err(failure(FailureKind::Unavailable, format!("cannot reach {url}: {reason}")));
             }
-            None => return Err(failure(FailureKind::Unavailable, format!("{url} has not answered in time"))),
+            None => return Err(failure(FailureKind::Unavailable, format!("{url} did not respond in time"))),
         };
         let status = response.status;
         let (kind, advice) = match status {
             _ if status.is_success() => return Ok(()),
-            StatusCode::GONE => (FailureKind::Gone, ", which ends it"),
+            StatusCode::GONE => (FailureKind::Gone, ", so it is no longer called"),
             StatusCode::TOO_MANY_REQUESTS
             | StatusCode::BAD_GATEWAY
             | StatusCode::SERVICE_UNAVAILABLE
             | StatusCode::GATEWAY_TIMEOUT => (FailureKind::Unavailable, ""),
             _ if status.is_redirection() => {
-                (FailureKind::Misdirected, "; no redirect is followed: set the URL that it leads to")
+                (FailureKind::Misdirected, "; redirects are not followed, so set the URL of the redirect target")
             }
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => (FailureKind::Misdirected, "; is the secret right?"),
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => (FailureKind::Misdirected, "; check the secret"),
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
-                (FailureKind::Misdirected, "; is the URL right?")
+                (FailureKind::Misdirected, "; check the URL")
             }
             _ => (FailureKind::Refused, ""),
         };
         let requested = crate::retry_after::read(&response.headers, &*self.clock);
         let retry_after =
             requested.filter(|wait| kind != FailureKind::Gone && !wait.is_zero()).map(|wait| wait.min(DAY));
-        Err(DeliveryFailure { kind, reason: format!("{url} has answered {}{advice}", status.as_u16()), retry_after })
+        Err(DeliveryFailure { kind, reason: format!("{url} responded with {}{advice}", status.as_u16()), retry_after })
     }
 
     async fn until<T>(&self, deadline: Duration, future: impl Future<Output = T>) -> Option<T> {
@@ -236,7 +240,7 @@ impl WebhookDestination {
     }
 }
 
-/// `None` when `future` has not ended at `deadline`.
+/// Returns the output of `future`, or `None` if it has not completed by the monotonic time `deadline`.
 async fn until<T>(clock: &dyn Clock, deadline: Duration, future: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
@@ -252,7 +256,7 @@ impl Destination for WebhookDestination {
     }
 
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
-        // Before the relay's limit, at which the whole destination would count as down.
+        // Time out slightly before the relay does, because the relay would mark the whole destination as down.
         let limit = self.policy.time_limit;
         let deadline = self.clock.monotonic() + limit - (limit / 5).min(Duration::from_secs(1));
         match &self.to {

@@ -1,8 +1,8 @@
-//! Webhooks that hold several events. Each has its own id, claim and outcome: a sender that comes again can have put
-//! them together in another way.
+//! Webhooks that contain several events. Each event has its own ID, claim and outcome, because a sender may batch
+//! them differently when it redelivers.
 //!
-//! A webhook's body is split into events only where its provider says so. A guess would change what released handlers
-//! get, and under which ids.
+//! A body is split only if its provider asks for it. Splitting by heuristic would change the payloads and IDs that
+//! existing handlers get.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -13,25 +13,25 @@ use serde_json::{Number, Value};
 
 use super::verify::{Refused, Verified, Webhook};
 
-/// One of the events of a webhook.
+/// One event of a webhook that contains several.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Event {
     pub(super) id: Option<String>,
     pub(super) payload: Bytes,
-    /// Where it is another than the webhook's.
+    /// The event's content type, if it differs from the webhook's.
     pub(super) content_type: Option<&'static str>,
 }
 
 impl Event {
-    /// An event with this id, the same on each delivery, and what its handler gets as the payload. Without an id it
-    /// becomes a dead letter.
+    /// Creates an event from its ID, which must be the same on every delivery, and the payload for its handler. An
+    /// event without an ID is dead-lettered.
     #[must_use]
     pub fn new(id: Option<String>, payload: impl Into<Bytes>) -> Self {
         Self { id, payload: payload.into(), content_type: None }
     }
 }
 
-/// Without its payload.
+/// Omits the payload.
 impl fmt::Debug for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Event").field("id", &self.id).field("len", &self.payload.len()).finish()
@@ -39,8 +39,10 @@ impl fmt::Debug for Event {
 }
 
 impl Webhook<'_> {
-    /// The events of a JSON array: the body itself, or the member that the pointer `pointer` names (RFC 6901), as `/value`.
-    /// `id` finds the id of each, in a webhook whose body is this event alone.
+    /// Splits a JSON array into events.
+    ///
+    /// `pointer` is a JSON pointer (RFC 6901) to the array, such as `/value`, or `""` for the whole body. `id`
+    /// extracts each event's ID from a webhook whose body is only that event.
     ///
     /// ```
     /// use einmal_http::webhook::{Provider, Refused, Webhook};
@@ -56,16 +58,16 @@ impl Webhook<'_> {
     /// ```
     ///
     /// # Errors
-    /// When there is no array, or one of more than 10,000 events.
+    /// Fails if there is no array at `pointer`, or it has more than 10,000 events.
     pub fn events(&self, pointer: &str, id: impl Fn(&Webhook<'_>) -> Option<String>) -> Result<Verified, Refused> {
         let mut events = self.split_events(pointer)?;
         events.iter_mut().for_each(|event| event.id = id(&Webhook { body: &event.payload, ..*self }));
         Ok(Verified::Events(events))
     }
 
-    /// The same without their ids.
+    /// Like [`events`](Self::events), but does not extract IDs.
     pub(super) fn split_events(&self, pointer: &str) -> Result<Vec<Event>, Refused> {
-        // As they are written: numbers keep their digits.
+        // Events are slices of the original body, so numbers keep all their digits.
         let events =
             array(self.body, pointer).filter(|events| events.len() <= MAX_EVENTS).ok_or(Refused::Events)?;
         let event = |event: &RawValue| Event::new(None, self.body.slice_ref(event.get().as_bytes()));
@@ -73,19 +75,19 @@ impl Webhook<'_> {
     }
 }
 
-/// Says so where a provider of one's own has named one id for several events.
+/// Logs a warning if a custom provider returned a single ID for a body that contains several events.
 pub(super) fn warn_if_batch_has_one_id(provider: &str, verified: &Verified, body: &[u8]) {
     if matches!(verified, Verified::Event(Some(id)) if identifies_one_of_several_events(id, body)) {
         tracing::warn!(
             provider,
-            "a webhook holds several events under the id of one: when that one comes again beside new ones, they are \
-             never handled. Let the provider answer with `Webhook::events`"
+            "a webhook contains several events but has the ID of only one. If that event is redelivered with new ones, they are \
+             never handled. Make the provider return `Webhook::events`"
         );
     }
 }
 
-/// Whether `id` is that of one among several events in `body`: it stands in some elements of a list and not in others,
-/// and nowhere beside the list.
+/// Returns whether `id` identifies just one of several events in `body`: it occurs in some but not all elements of an
+/// array, and nowhere outside that array.
 fn identifies_one_of_several_events(id: &str, body: &[u8]) -> bool {
     fn has(value: &Value, id: &str) -> bool {
         match value {
@@ -107,7 +109,7 @@ fn identifies_one_of_several_events(id: &str, body: &[u8]) -> bool {
     }
 }
 
-/// Of one webhook.
+/// The maximum number of events in one webhook.
 pub(super) const MAX_EVENTS: usize = 10_000;
 
 fn array<'a>(body: &'a [u8], pointer: &str) -> Option<Vec<&'a RawValue>> {

@@ -1,7 +1,7 @@
-//! Keys that a sender publishes on its own host.
+//! Fetches and caches the certificates and public keys that webhook senders publish on their own hosts.
 //!
-//! A stranger's webhook can name a key that is not known, so all here is bounded: one fetch at a time, of a limited size
-//! and duration. A webhook whose key is known never waits for another's.
+//! An unauthenticated webhook can name an unknown key, so fetching is limited: one fetch at a time, with a size limit
+//! and a timeout. A webhook whose key is cached never waits for another fetch.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,29 +17,31 @@ use crate::timeout::with_timeout;
 
 const MAX_LEN: usize = 64 * 1024;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(4);
-/// Of documents, and of failures.
+/// The maximum number of cached documents, and of remembered failures.
 const MAX_ENTRIES: usize = 32;
-/// After this a document is fetched again: a key can be withdrawn.
+/// The age at which a document is fetched again, because a key can be revoked.
 const REFRESH_AFTER: Duration = HOUR;
-/// For so long it still serves while its host does not answer.
+/// The age up to which a cached document is still used while its host is unavailable.
 const MAX_STALE_AGE: Duration = DAY;
-/// After this it is fetched again for a key that it lacks.
+/// The age at which a document is fetched again if it lacks the requested key.
 const REFRESH_AFTER_MISSING_KEY: Duration = Duration::from_secs(60);
-/// After a failure, in which its address is not tried.
+/// How long a URL is not retried after a failed fetch.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Why [`Fetch`] has no answer. Its words can go into a log.
+/// An error from [`Fetch`]. Its message may be logged.
 pub type FetchError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Gets the certificates and keys that PayPal, SNS and Pub/Sub sign with. `HttpsFetcher` (feature `webhook-fetch`) is
-/// one; write your own for a proxy, or for tests.
+/// Downloads the certificates and public keys that verify PayPal, SNS and Pub/Sub webhooks. Use `HttpsFetcher`
+/// (feature `webhook-fetch`), or implement this trait to use a proxy or in tests.
 #[async_trait]
 pub trait Fetch: Send + Sync + 'static {
-    /// The body of a GET. `url` begins with `https://` and names a host of the provider. What this returns is trusted:
-    /// check the host's certificate, and follow no redirect. The caller caches, and drops the future after 4 s.
+    /// Sends a GET and returns the response body. `url` begins with `https://` and names one of the provider's hosts.
+    ///
+    /// The result is trusted, so verify the host's TLS certificate and do not follow redirects. The caller caches the
+    /// result, and drops the future after 4 s.
     ///
     /// # Errors
-    /// Unless the answer is a 200 of at most `max_len` bytes. The sender then gets a 503.
+    /// Return an error unless the response is a 200 of at most `max_len` bytes. The webhook sender then gets 503.
     async fn get(&self, url: &str, max_len: usize) -> Result<Bytes, FetchError>;
 }
 
@@ -50,13 +52,14 @@ impl<F: Fetch + ?Sized> Fetch for Arc<F> {
     }
 }
 
-/// Documents of one kind, by their addresses. Who names an address has checked it.
+/// A cache of parsed key documents by URL. Callers must validate a URL before they pass it in.
 pub(super) struct KeyCache<T> {
     fetch: Box<dyn Fetch>,
     read: fn(&[u8]) -> Option<T>,
-    /// The oldest first.
+    /// Cached documents, oldest first.
     cached: Mutex<VecDeque<CacheEntry<T>>>,
-    /// Held while one is fetched. Apart from `cached`, so that failures push no key out.
+    /// Recent failures. This lock is held during a fetch. Failures are stored separately, so that they cannot evict
+    /// keys.
     failed: tokio::sync::Mutex<VecDeque<(String, Duration)>>,
 }
 
@@ -71,7 +74,7 @@ impl<T: Send + Sync> KeyCache<T> {
         Self { fetch: Box::new(fetch), read, cached: Mutex::default(), failed: tokio::sync::Mutex::default() }
     }
 
-    /// The document at `url`. One that `has_key` denies is fetched again sooner, and returned all the same.
+    /// Returns the document at `url`. If `has_key` is false for it, it is refreshed sooner, but still returned.
     pub(super) async fn get(
         &self,
         url: &str,
@@ -92,7 +95,7 @@ impl<T: Send + Sync> KeyCache<T> {
             Err(_) if or_stale.is_ok() => return or_stale,
             Err(_) => self.failed.lock().await,
         };
-        // Who had the turn before may have fetched it.
+        // The previous holder of the lock may have fetched this document.
         if let Some(document) = fresh() {
             return Ok(document);
         }
@@ -101,7 +104,7 @@ impl<T: Send + Sync> KeyCache<T> {
             return or_stale;
         }
         let fetched = self.download(url, clock).await;
-        match fetched.and_then(|bytes| (self.read)(&bytes).ok_or_else(|| "it holds no key".into())) {
+        match fetched.and_then(|bytes| (self.read)(&bytes).ok_or_else(|| "the document contains no key".into())) {
             Ok(document) => {
                 let (document, mut cached) = (Arc::new(document), self.cached());
                 cached.retain(|cached| cached.url != url);
@@ -111,21 +114,21 @@ impl<T: Send + Sync> KeyCache<T> {
             }
             Err(problem) => {
                 let problem = einmal::ErrorChain::new(&*problem);
-                tracing::warn!(url, %problem, "a webhook's key can't be fetched");
+                tracing::warn!(url, %problem, "cannot fetch the key that verifies a webhook");
                 push(&mut failed, (url.to_owned(), clock.monotonic()));
                 or_stale
             }
         }
     }
 
-    /// Without the cache, and without a word in the log.
+    /// Downloads `url` without caching or logging.
     pub(super) async fn download(&self, url: &str, clock: &dyn Clock) -> Result<Bytes, FetchError> {
         let bytes = with_timeout(clock, FETCH_TIMEOUT, self.fetch.get(url, MAX_LEN)).await;
-        let bytes = bytes.ok_or("its host has not answered in time")??;
-        if bytes.len() > MAX_LEN { Err("it is too long".into()) } else { Ok(bytes) }
+        let bytes = bytes.ok_or("the host did not respond in time")??;
+        if bytes.len() > MAX_LEN { Err("the document is too large".into()) } else { Ok(bytes) }
     }
 
-    /// With its age.
+    /// Returns a cached document and its age.
     fn find(&self, url: &str, clock: &dyn Clock) -> Option<(Arc<T>, Duration)> {
         let cached = self.cached();
         let cached = cached.iter().find(|cached| cached.url == url)?;

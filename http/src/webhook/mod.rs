@@ -1,4 +1,7 @@
-//! Webhooks: signature first, then claim, then handler. And, for a relay, the destination that sends them.
+//! Receiving and sending webhooks.
+//!
+//! [`WebhookReceiver`] verifies a webhook's signature, claims its event ID, and runs the handler.
+//! `WebhookDestination` sends signed webhooks for a relay.
 
 mod response;
 mod cloud_events;

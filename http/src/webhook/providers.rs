@@ -1,7 +1,8 @@
-//! Who sends webhooks, how each signs them, and where each puts the id of an event.
+//! `Provider`, which describes how a webhook sender signs its requests and where it puts the event ID. The simple
+//! presets are here, and the others have a module each.
 //!
-//! Unsigned ids (GitHub, Shopify, Twilio) can't be made better here: the body's hash would make one event of two that
-//! are equal.
+//! GitHub, Shopify and Twilio do not sign their IDs. A hash of the body is no substitute, because it would merge two
+//! distinct events with equal bodies.
 
 mod adyen;
 #[cfg(feature = "webhook-keys")]
@@ -48,9 +49,10 @@ use crate::timeout::with_timeout;
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// Of a check that waits. Few senders wait longer, and anybody can start one.
+/// The timeout for an async check. Few senders wait longer, and any unauthenticated request can start a check.
 const CHECK_LIMIT: Duration = Duration::from_secs(10);
 
+/// The function that verifies a webhook and extracts its events.
 #[derive(Clone)]
 enum Check {
     Immediate(Arc<Immediate>),
@@ -71,32 +73,32 @@ trait AsyncCheck: Send + Sync {
 
 type Handshake = dyn Fn(&Webhook<'_>) -> Result<Answer, Refused> + Send + Sync;
 
-/// Who sends the webhooks of an endpoint.
+/// Describes a webhook sender: how to verify its requests, and how to identify its events.
 ///
-/// Each takes several secrets, for the time in which one takes the place of another: a webhook is taken if one of them
-/// fits. White space and quotes around a secret do no harm. `Debug` shows none.
+/// Every preset accepts several secrets to allow rotation, and a webhook is valid if any of them matches. Whitespace
+/// and quotes around a secret are ignored. `Debug` does not show secrets.
 #[derive(Clone)]
 pub struct Provider {
     pub(super) name: Arc<str>,
     pub(super) keys: Keys,
     tolerance: Duration,
-    /// What tells it that it need not send a webhook again.
+    /// The acknowledgement that stops the sender from redelivering.
     pub(crate) received: Answer,
-    /// For how long it sends an event again.
+    /// How long the sender keeps redelivering an event.
     pub(crate) repeats_for: Duration,
-    /// Whether it sends again after a 503.
+    /// Whether the sender redelivers after a 503.
     pub(crate) comes_back: bool,
     pub(crate) max_body: usize,
     body_as_id: bool,
     strict_json: bool,
     warned_in_minute: Arc<AtomicU64>,
-    /// The type of the body that it reads in an answer; `None` when it needs nothing of the handler's.
+    /// The content type of the response body that the sender reads, or `None` if it ignores the handler's result.
     pub(crate) reads: Option<&'static str>,
     pub(super) cloud_events: bool,
-    /// Those that come by another method than POST.
+    /// Handshakes that use a method other than POST.
     pub(super) handshakes: Vec<(Method, Arc<Handshake>)>,
     secret_headers: Vec<&'static str>,
-    /// Each as `name=`.
+    /// Query parameters that hold secrets, each in the form `name=`.
     secret_queries: Vec<String>,
     check: Check,
 }
@@ -111,12 +113,12 @@ impl fmt::Debug for Provider {
 }
 
 impl Provider {
-    /// Stripe: the id is the member `id` of the body. The secret is the endpoint's, `whsec_…`.
+    /// Creates a provider for Stripe, from the endpoint's `whsec_…` secrets. The event ID is the body's `id`.
     ///
-    /// Stripe can make two events of one change: where that matters, compare the object that they are about.
+    /// Stripe can create two events for one change. If that matters, compare the objects that the events refer to.
     ///
     /// # Errors
-    /// When there is no secret, or an empty one.
+    /// Fails if there is no secret, or a secret is empty.
     pub fn stripe<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         Self::with_secrets("stripe", secrets, |provider, webhook| {
             let signature = Pairs::from_header(webhook, "stripe-signature", ',')?;
@@ -127,28 +129,32 @@ impl Provider {
         })
     }
 
-    /// GitHub: the id is made of `x-github-hook-id` and `x-github-delivery`. It stays when a delivery is sent again by
-    /// hand, which is the only way in which GitHub does. [`Context::json`](einmal::Context::json) reads its forms too.
+    /// Creates a provider for GitHub. The event ID consists of `x-github-hook-id` and `x-github-delivery`.
     ///
-    /// Neither these headers nor a time are signed: whoever got hold of a webhook can send it again as another event.
+    /// GitHub redelivers only on manual request, and keeps the ID when it does.
+    /// [`Context::json`](einmal::Context::json) also reads its form-encoded payloads.
+    ///
+    /// GitHub signs neither these headers nor a timestamp, so anyone who captures a webhook can replay it as a new
+    /// event.
     ///
     /// # Errors
-    /// When there is no secret, or an empty one.
+    /// Fails if there is no secret, or a secret is empty.
     pub fn github<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let github = Self::with_secrets("github", secrets, |provider, webhook| {
             let signature = webhook.header("x-hub-signature-256")?;
             provider.check_hmac(signature.strip_prefix("sha256=").and_then(hex), &[webhook.body])?;
-            // Two apps get one event under one id, with other contents.
+            // Two apps can get the same delivery ID with different content, so include the hook ID.
             let hook = webhook.header("x-github-hook-id").unwrap_or_default();
             Ok(Verified::Event(webhook.header("x-github-delivery").ok().map(|id| format!("{hook}/{id}"))))
         })?;
         Ok(Self { max_body: 25 << 20, ..github }.comes_back(false))
     }
 
-    /// Shopify: the id is `x-shopify-webhook-id`, which is not signed, and neither is a time.
+    /// Creates a provider for Shopify. The event ID is `x-shopify-webhook-id`. Shopify signs neither the ID nor a
+    /// timestamp.
     ///
     /// # Errors
-    /// When there is no secret, or an empty one.
+    /// Fails if there is no secret, or a secret is empty.
     pub fn shopify<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let shopify = Self::with_secrets("shopify", secrets, |provider, webhook| {
             provider.check_hmac(base64(webhook.header("x-shopify-hmac-sha256")?), &[webhook.body])?;
@@ -157,12 +163,14 @@ impl Provider {
         Ok(shopify.repeats_for(4 * HOUR))
     }
 
-    /// Slack's events: the id is the member `event_id` of the body. Its `url_verification` is answered without a handler.
-    /// Commands and interactions have no id: see [`or_body_as_id`](Provider::or_body_as_id). They read the handler's
-    /// answer, and events don't: see [`not_reading`](Provider::not_reading).
+    /// Creates a provider for Slack. The event ID is the body's `event_id`. `url_verification` is handled without
+    /// calling the handler.
+    ///
+    /// Commands and interactions have no ID: see [`or_body_as_id`](Provider::or_body_as_id). They use the handler's
+    /// result, whereas events do not: see [`not_reading`](Provider::not_reading).
     ///
     /// # Errors
-    /// When there is no secret, or an empty one.
+    /// Fails if there is no secret, or a secret is empty.
     pub fn slack<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let slack = Self::with_secrets("slack", secrets, |provider, webhook| {
             let time = webhook.header("x-slack-request-timestamp")?;
@@ -177,11 +185,11 @@ impl Provider {
         Ok(slack.reading("application/json").repeats_for(Duration::from_secs(360)))
     }
 
-    /// Square: the id is the member `event_id` of the body. `url` is the one that Square was given, byte for byte: it is
-    /// signed.
+    /// Creates a provider for Square. The event ID is the body's `event_id`. `url` is signed, so it must match the
+    /// URL configured in Square byte for byte.
     ///
     /// # Errors
-    /// When there is no secret, or an empty one.
+    /// Fails if there is no secret, or a secret is empty.
     pub fn square<T: AsRef<str>>(
         keys: impl IntoIterator<Item = T>,
         url: impl Into<String>,
@@ -195,11 +203,11 @@ impl Provider {
         Ok(square.repeats_for(DAY))
     }
 
-    /// Paddle Billing: the id is the member `event_id` of the body, which a replay by hand keeps. Its own libraries allow
-    /// a signature to be 5 s old, and so does this: see [`tolerance`](Provider::tolerance).
+    /// Creates a provider for Paddle Billing. The event ID is the body's `event_id`, which a manual replay keeps. As
+    /// in Paddle's own libraries, a signature may be at most 5 s old: see [`tolerance`](Provider::tolerance).
     ///
     /// # Errors
-    /// When there is no secret, or an empty one.
+    /// Fails if there is no secret, or a secret is empty.
     pub fn paddle<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let paddle = Self::with_secrets("paddle", secrets, |provider, webhook| {
             let signature = Pairs::from_header(webhook, "paddle-signature", ';')?;
@@ -246,7 +254,7 @@ impl Provider {
     ) -> Result<Self, InvalidSetting> {
         let mut provider = Self::with_check(name, check);
         for secret in secrets {
-            // As it is, too: somebody may have chosen one with a space at its end.
+            // Also keep the untrimmed secret, which might really end in a space.
             let variants = [unquoted(secret.as_ref()), trimmed(secret.as_ref()), secret.as_ref()];
             provider.keys.secrets.extend(variants.map(Vec::from));
         }
@@ -254,38 +262,43 @@ impl Provider {
         provider.with_keys()
     }
 
-    /// An empty secret fits what anybody signs.
+    /// Checks that there is a key and that no secret is empty. Anyone could sign with an empty secret.
     fn with_keys(self) -> Result<Self, InvalidSetting> {
         let none = self.keys.secrets.is_empty() && self.keys.public.is_empty();
         if none || self.keys.secrets.iter().any(Vec::is_empty) {
-            return Err(InvalidSetting::new("secrets", "must be there, and not empty"));
+            return Err(InvalidSetting::new("secrets", "must be set and not empty"));
         }
         Ok(self)
     }
 
-    /// How far the time of a signature may be from this server's, before or after. Default 5 min, unless its preset says
-    /// otherwise. GitHub, Shopify, Square, Twilio, Meta, Adyen and Event Grid sign none.
+    /// Sets how far a signature's timestamp may differ from this server's clock, in either direction. The default is
+    /// 5 min, unless the preset documents another value. GitHub, Shopify, Square, Twilio, Meta, Adyen and Event Grid
+    /// sign no timestamp.
     #[must_use]
     pub const fn tolerance(mut self, tolerance: Duration) -> Self {
         self.tolerance = tolerance;
         self
     }
 
-    /// The SHA-256 of the body, or of each event where it has [several](Webhook::events), is the id of what has none. Two
-    /// events with equal bytes are then one, and **the second is lost**: only for senders whose every body is another.
+    /// Uses the SHA-256 of the body as the ID of an event that has none. If the body has [several
+    /// events](Webhook::events), each event's payload is hashed.
+    ///
+    /// Two events with identical bytes then count as duplicates, and **the second is lost**. Use this only if every
+    /// body from the sender is unique.
     #[must_use]
     pub const fn or_body_as_id(mut self) -> Self {
         self.body_as_id = true;
         self
     }
 
-    /// Whether `signature` is the HMAC-SHA256 of `parts`, one after the other, under one of the secrets.
+    /// Checks that one of `signatures` is the HMAC-SHA256 of the concatenated `parts` under one of the secrets.
     fn check_hmac(&self, signatures: impl IntoIterator<Item = Vec<u8>>, parts: &[&[u8]]) -> Result<(), Refused> {
         let mut signatures = signatures.into_iter().take(MAX_SIGNATURES);
         let is_valid = signatures.any(|signature| self.keys.signed_sha256(parts, &signature));
         if is_valid { Ok(()) } else { Err(Refused::Signature) }
     }
 
+    /// Runs the provider's check, and fills in missing IDs if `or_body_as_id` is set.
     async fn check_once(&self, webhook: &Webhook<'_>, clock: &dyn Clock) -> Result<Verified, Refused> {
         let mut verified = match &self.check {
             Check::Immediate(check) => check(self, webhook)?,
@@ -307,14 +320,15 @@ impl Provider {
     }
 }
 
-/// What `read` makes of each of `texts`, which it gets without quotes and without any white space. One at least.
+/// Decodes each of `texts` with `read`, after removing quotes and all whitespace. Fails if there is none, or one is
+/// invalid.
 fn decoded<T: AsRef<str>, K>(
     field: &'static str,
     texts: impl IntoIterator<Item = T>,
     problem: &'static str,
     read: impl Fn(&str) -> Option<K>,
 ) -> Result<Vec<K>, InvalidSetting> {
-    let missing = || InvalidSetting::new(field, "must be there, and not empty");
+    let missing = || InvalidSetting::new(field, "must be set and not empty");
     let one = |text: T| match unquoted(text.as_ref()).split_whitespace().collect::<String>() {
         text if text.is_empty() => Err(missing()),
         text => read(&text).ok_or_else(|| InvalidSetting::new(field, problem)),
@@ -323,8 +337,8 @@ fn decoded<T: AsRef<str>, K>(
     if all.is_empty() { Err(missing()) } else { Ok(all) }
 }
 
-/// So many signatures of one webhook are looked at: each costs a hash of the whole body, and anybody can send them. A
-/// sender that is changing its secrets has two.
+/// The maximum number of signatures checked per webhook. Each check hashes the whole body, and anyone can send
+/// signatures. A sender that is rotating its secret sends two.
 pub(super) const MAX_SIGNATURES: usize = 8;
 
 /// A header of the form `t=1,v1=ab,v1=cd`.

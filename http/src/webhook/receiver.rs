@@ -1,7 +1,7 @@
-//! The endpoint of webhooks.
+//! `WebhookReceiver`, the tower service that verifies incoming webhooks and handles each event once.
 //!
-//! An event in progress is a 503, never a 200: if the first delivery then fails, a sender that was told "done" does not
-//! come again.
+//! A duplicate of an event in progress gets 503, never 200. The first delivery can still fail, and a sender that got
+//! 200 would not redeliver.
 
 mod accept;
 mod builder;
@@ -37,33 +37,33 @@ use crate::body::{self, Body, ReadResult};
 use crate::problem::{self, Problem};
 use crate::tasks::Tasks;
 
-/// An endpoint for the webhooks of one [`Provider`]: it checks the signature, and then runs the [handler](einmal::Handler) once for each
-/// event, as a worker does for the messages of a queue.
+/// An endpoint for the webhooks of one [`Provider`]. It verifies the signature and then runs the
+/// [handler](einmal::Handler) once per event, just as a worker does for queue messages.
 ///
-/// It is a tower service that never fails; with axum, `Router::route_service` takes it. Cloning gives another handle of
-/// the same.
+/// It is an infallible tower service. With axum, pass it to `Router::route_service`. Clones share the same state.
 ///
-/// | | answer |
+/// | situation | response |
 /// |---|---|
-/// | done, now or before | 200, or what else counts as [received](Provider::received); with the stored result where the sender [reads](Provider::reading) it |
-/// | given up or never to be taken, its dead letter published | received |
-/// | the same without dead letters | 400 or 422, with the cause |
-/// | another delivery of it is being worked on | 503 and `retry-after`, never 200: the other can still fail |
-/// | its handler failed | 500; the next delivery reaches the handler |
-/// | the store failed, the server stops | 503 and `retry-after` |
-/// | signature or time don't fit | 401; nothing is claimed |
-/// | a key can't be fetched | 503 and `retry-after`; nothing is claimed |
-/// | a handshake | what it asks for; nothing is claimed |
-/// | too long, broken off | 413, 400; nothing is claimed |
+/// | the event is done, now or earlier | 200 or the provider's [acknowledgement](Provider::received); the stored result if the sender [reads](Provider::reading) it |
+/// | the event failed permanently or is invalid, and its dead letter is published | the acknowledgement |
+/// | the same, without a dead-letter queue | 400 or 422, with the cause |
+/// | another delivery of the event is in progress | 503 with `retry-after`; never 200, because that delivery can still fail |
+/// | the handler failed | 500; the next delivery runs the handler again |
+/// | the store failed, or the server is shutting down | 503 with `retry-after` |
+/// | the signature or timestamp is invalid | 401; nothing is claimed |
+/// | a key cannot be fetched | 503 with `retry-after`; nothing is claimed |
+/// | a handshake | the response that it expects; nothing is claimed |
+/// | the body is too large or truncated | 413 or 400; nothing is claimed |
 ///
-/// That is the mode `wait`. In the mode [`accept`](WebhookReceiverBuilder::build_accepting) an event counts as received once it
-/// is stored, and a full queue is a 503.
+/// The table describes `wait` mode. In [`accept`](WebhookReceiverBuilder::build_accepting) mode, an event is
+/// acknowledged as soon as it is stored, and a full queue gives 503.
 ///
-/// The handler runs on a task of its own: a sender that does not wait for it cuts nothing off, and finds it done when it
-/// comes again.
+/// The handler runs on its own task. It is not cancelled if the sender disconnects, so a redelivery finds the event
+/// done.
 #[derive(Clone)]
 pub struct WebhookReceiver(Arc<Endpoint>);
 
+/// The state shared by all clones of a receiver.
 struct Endpoint {
     provider: Provider,
     position: Position,
@@ -76,15 +76,16 @@ struct Endpoint {
     mode: ModeSwitch,
 }
 
+/// Whether the handler runs while the sender waits, or later in a worker.
 enum ReceiverMode {
     Wait(Box<ProcessEvent>),
     Accept(Admission),
 }
 
-/// An event, to the point where its sender can be told.
+/// Claims an event, runs the handler and stores the outcome.
 type ProcessEvent = dyn Fn(Delivery) -> BoxFuture<'static, Disposition> + Send + Sync;
 
-/// The id that the provider found, on its way to the settings that look for one.
+/// Carries the ID that the provider extracted to the `IdSource` that identifies the delivery.
 struct EventId(String);
 
 impl fmt::Debug for WebhookReceiver {
@@ -94,8 +95,8 @@ impl fmt::Debug for WebhookReceiver {
 }
 
 impl WebhookReceiver {
-    /// For a shutdown: see [`IdempotencyLayer::drain`](crate::IdempotencyLayer::drain).
-    #[must_use = "what still runs is cut off when the process ends"]
+    /// Shuts the receiver down gracefully, like [`IdempotencyLayer::drain`](crate::IdempotencyLayer::drain).
+    #[must_use = "handlers that are still running are interrupted when the process exits"]
     pub async fn drain(&self, timeout: Duration) -> usize {
         self.0.tasks.drain(&*self.0.clock, timeout).await
     }
@@ -121,7 +122,7 @@ where
     }
 }
 
-/// The path of one webhook, in reading order.
+/// Handles one webhook request from start to finish.
 async fn receive<B>(endpoint: Arc<Endpoint>, request: Request<B>) -> Result<Response<Body<B>>, Problem>
 where
     B: http_body::Body<Data = Bytes> + Send,
@@ -131,13 +132,13 @@ where
     if parts.method != Method::POST {
         return handle_other_method(&endpoint, &parts);
     }
-    // 1. Its bytes, as they were signed.
+    // 1. Buffer the body exactly as it was signed.
     let body = match body::read(body, endpoint.max_body, pending()).await {
         ReadResult::Whole { bytes, .. } => bytes,
         ReadResult::TooLong(_) => return Err(problem::body_too_long(endpoint.max_body)),
         ReadResult::Broken => return Err(problem::body_broken()),
     };
-    // 2. Does it come from who it says?
+    // 2. Verify the sender.
     let webhook =
         Webhook { uri: &parts.uri, headers: &parts.headers, body: &body, at: endpoint.clock.wall() };
     let events = match provider.verify(&webhook, &*endpoint.clock).await {
@@ -151,7 +152,7 @@ where
         }
         Err(refused) => return Err(refuse(&endpoint, refused)),
     };
-    // 3. Have its events stored or handled, and 4. tell its sender.
+    // 3. Store or handle the events, and respond to the sender.
     let is_last_chance = !provider.comes_back && matches!(endpoint.receiver_mode, ReceiverMode::Accept(_));
     let (headers, origin) = (forwarded_headers(provider, &parts.headers), origin::from_path(parts.uri.path()));
     let taken = process_events(Arc::clone(&endpoint), events, headers, origin, is_last_chance).await;
@@ -161,7 +162,7 @@ where
     Ok(success_response(provider, taken?))
 }
 
-/// On a task of its own, which a sender that leaves does not end.
+/// Stores or handles the events on a separate task, which a disconnect does not cancel.
 async fn process_events(
     endpoint: Arc<Endpoint>,
     events: Vec<Event>,
@@ -175,7 +176,7 @@ async fn process_events(
         endpoint.tasks.enter().ok_or_else(problem::draining)?
     };
     let Ok(permit) = Arc::clone(&endpoint.running).try_acquire_owned() else {
-        return Err(problem::unavailable("busy", "as many events are being worked on as this server takes"));
+        return Err(problem::unavailable("busy", "the server has reached its limit of concurrent webhooks; retry later"));
     };
     let work = async move {
         let _until_the_end = (permit, entered);
@@ -190,13 +191,13 @@ async fn process_events(
     tokio::spawn(work.instrument(tracing::Span::current())).await.map_err(|_| problem::draining())?
 }
 
-/// Claims each event, runs the handler and stores the outcome. The result is that of the last.
+/// Claims each event, runs the handler and stores the outcome. Returns the last event's result.
 async fn handle(process: &ProcessEvent, events: impl Iterator<Item = Delivery>) -> Result<Option<Bytes>, Problem> {
     let (mut result, mut first_problem) = (None, None);
     for event in events {
         match result_for_sender(process(event).await) {
             Ok(bytes) => result = bytes,
-            // What can be done later must come again, whatever else can not.
+            // A retryable problem takes precedence over a permanent one, so that the sender redelivers.
             Err(problem) if first_problem.as_ref().is_none_or(Problem::is_final) => first_problem = Some(problem),
             Err(_) => {}
         }
@@ -204,7 +205,7 @@ async fn handle(process: &ProcessEvent, events: impl Iterator<Item = Delivery>) 
     first_problem.map_or(Ok(result), Err)
 }
 
-/// A handshake, or a mistake.
+/// Responds to a request that is not a POST: either a handshake, or 405.
 fn handle_other_method<B>(endpoint: &Endpoint, parts: &Parts) -> Result<Response<Body<B>>, Problem> {
     let provider = &endpoint.provider;
     if let Some((_, answer)) = provider.handshakes.iter().find(|(method, _)| *method == parts.method) {
@@ -215,9 +216,9 @@ fn handle_other_method<B>(endpoint: &Endpoint, parts: &Parts) -> Result<Response
     let is_handshake = provider.cloud_events && parts.method == Method::OPTIONS;
     let agreed = cloud_events::handshake(&parts.headers, StatusCode::NO_CONTENT).filter(|_| is_handshake);
     Ok(agreed.map(|answer| answer.response()).unwrap_or_else(|| {
-        let detail = "webhooks are taken by POST";
+        let detail = "webhooks must use POST";
         let problem =
-            Problem::new(StatusCode::METHOD_NOT_ALLOWED, "not-post", "Another method is needed", detail);
+            Problem::new(StatusCode::METHOD_NOT_ALLOWED, "not-post", "Method not allowed", detail);
         let mut response = problem.response(None);
         response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("POST"));
         response
@@ -238,7 +239,7 @@ fn delivery(event: Event, position: &Position, headers: &[Header]) -> Delivery {
     }
 }
 
-/// GitHub and Slack can send their JSON as the one field of a form.
+/// Extracts the JSON from a form with a single `payload` field, which GitHub and Slack can send.
 fn with_json_of_form(delivery: Delivery) -> Delivery {
     let form = delivery.payload().filter(|body| body.starts_with(b"payload="));
     match form.and_then(|form| form_urlencoded::parse(form).next()).map(|(_, json)| json.into_owned()) {
@@ -252,7 +253,7 @@ fn forwarded_headers(provider: &Provider, headers: &HeaderMap) -> Vec<Header> {
     forwarded_headers.map(|(name, value)| (name.as_str().into(), Some(Bytes::copy_from_slice(value.as_bytes())))).collect()
 }
 
-/// Makes one dead letter of a webhook whose events can't be told apart.
+/// Dead-letters a whole webhook whose body cannot be split into events.
 async fn dead_letter_whole_body(endpoint: &Endpoint, whole: Delivery) -> Result<(), Problem> {
     let dead_letters = endpoint.dead_letters.as_ref().filter(|_| endpoint.mode.get() == Mode::Enforce);
     let dead_letters = dead_letters.ok_or_else(|| refuse(endpoint, Refused::Events))?;
@@ -269,20 +270,20 @@ async fn publish(endpoint: &Endpoint, dead_letters: &dyn DeadLetters, dead_lette
 }
 
 fn refuse(endpoint: &Endpoint, refused: Refused) -> Problem {
-    tracing::warn!(endpoint = %endpoint.position, problem = %refused, "a webhook is refused");
+    tracing::warn!(endpoint = %endpoint.position, problem = %refused, "webhook refused");
     if refused == Refused::Unavailable {
-        return problem::unavailable("not-checked", "the webhook can't be checked now; send it again")
+        return problem::unavailable("not-checked", "the webhook cannot be verified now; send it again")
             .after(Duration::from_secs(5));
     }
     if refused == Refused::Events {
-        let title = "The events can't be read";
+        let title = "The events cannot be read";
         return Problem::new(StatusCode::BAD_REQUEST, "batch-invalid", title, refused.to_string());
     }
-    let title = "The webhook is not accepted";
+    let title = "The webhook failed verification";
     Problem::new(StatusCode::UNAUTHORIZED, "signature-invalid", title, refused.to_string())
 }
 
-/// What its sender is told of an event: the result when it need not come again.
+/// Converts a disposition to the handler's result if the event is settled, or else to the problem for the sender.
 fn result_for_sender(disposition: Disposition) -> Result<Option<Bytes>, Problem> {
     match disposition {
         Disposition::Settle(Settled::Ran { result } | Settled::Passed { result }) => Ok(result),
@@ -299,10 +300,10 @@ fn result_for_sender(disposition: Disposition) -> Result<Option<Bytes>, Problem>
 
 fn in_progress(retry_after: Duration) -> Problem {
     let wait = retry_after.clamp(Duration::from_secs(1), Duration::from_secs(30));
-    problem::unavailable("in-progress", "another delivery of the event is being worked on").after(wait)
+    problem::unavailable("in-progress", "another delivery of the event is in progress").after(wait)
 }
 
-/// Why an event stays with its sender.
+/// Returns the problem for an event that could not be settled.
 fn unsettled_problem(unsettled: &Unsettled) -> Problem {
     let unpublished_reason = match unsettled {
         Unsettled::DeadLetter(error) => error.without_destination(),
@@ -311,17 +312,17 @@ fn unsettled_problem(unsettled: &Unsettled) -> Problem {
     let (status, code, detail) = match unpublished_reason {
         Some(DeadLetterReason::BadId(reason)) => (StatusCode::BAD_REQUEST, "event-invalid", reason.as_str()),
         Some(DeadLetterReason::Conflict) => {
-            (StatusCode::UNPROCESSABLE_ENTITY, "event-conflict", "its id came before, with another content")
+            (StatusCode::UNPROCESSABLE_ENTITY, "event-conflict", "this event ID was already used with different content")
         }
         Some(DeadLetterReason::Failed(_)) => {
-            (StatusCode::UNPROCESSABLE_ENTITY, "given-up", "it has failed as often as it may")
+            (StatusCode::UNPROCESSABLE_ENTITY, "given-up", "the event has reached its limit of failed attempts")
         }
         _ => {
-            tracing::error!(problem = %unsettled, "an event stays with its sender");
-            return problem::unavailable("unsettled", "the event can't be taken now");
+            tracing::error!(problem = %unsettled, "cannot settle a webhook event; the sender must redeliver it");
+            return problem::unavailable("unsettled", "the event cannot be processed now; send it again");
         }
     };
-    Problem::new(status, code, "The event can't be taken", detail)
+    Problem::new(status, code, "The event cannot be processed", detail)
 }
 
 fn success_response<B>(provider: &Provider, result: Option<Bytes>) -> Response<Body<B>> {

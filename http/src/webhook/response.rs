@@ -1,4 +1,4 @@
-//! What a sender is told without a handler: that its webhook is received, or what its handshake asks for.
+//! `Answer`, a response that a receiver sends without running a handler: an acknowledgement or a handshake response.
 
 use std::fmt;
 
@@ -7,8 +7,9 @@ use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 
 use crate::body::Body;
 
-/// What a sender is told: to its [handshake](super::Verified::Handshake), or when its webhook is
-/// [received](super::Provider::received).
+/// A fixed HTTP response to a webhook sender: the response to a [handshake](super::Verified::Handshake), or the
+/// acknowledgement that a webhook was [received](super::Provider::received).
+#[doc(alias = "Response")]
 #[derive(Clone, PartialEq, Eq)]
 #[must_use]
 pub struct Answer {
@@ -18,24 +19,24 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// This status and no body.
+    /// Creates a response with this status and no body.
     pub const fn empty(status: StatusCode) -> Self {
         Self { status, headers: Vec::new(), body: Bytes::new() }
     }
 
-    /// 200 and this body, as `text/plain`.
+    /// Creates a 200 response with a `text/plain` body.
     pub fn text(text: impl Into<Bytes>) -> Self {
         let plain = Self::with_body("text/plain", text.into());
-        // It is often an echo, which no browser may take for a page.
+        // The body often echoes the request, so a browser must not interpret it as HTML.
         plain.header(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"))
     }
 
-    /// 200 and this body, as `application/json`.
+    /// Creates a 200 response with an `application/json` body.
     pub fn json(json: impl Into<Bytes>) -> Self {
         Self::with_body("application/json", json.into())
     }
 
-    /// With this header, in the place of one of its name.
+    /// Sets a header, replacing any header with the same name.
     pub fn header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.headers.retain(|(other, _)| *other != name);
         self.headers.push((name, value));
@@ -55,7 +56,7 @@ impl Answer {
     }
 }
 
-/// Without what could be made of a secret.
+/// Omits the headers and body, which may be derived from a secret.
 impl fmt::Debug for Answer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Answer").field("status", &self.status).field("len", &self.body.len()).finish()

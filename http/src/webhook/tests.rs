@@ -1,5 +1,5 @@
-//! Signatures as their senders make them. The vectors that a sender has published are marked so; the others were
-//! computed by another program.
+//! Tests of signature verification. Vectors published by a sender are marked as such. The others were computed with
+//! an independent program.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 
 use super::{Provider, Refused, Verified, Webhook};
 
-/// A webhook that its sender has signed, and what it must be.
+/// A signed webhook and its expected event ID.
 struct Case {
     name: &'static str,
     provider: Provider,
@@ -213,12 +213,12 @@ fn tampered_body_or_signature_is_refused() {
     }
     for mut case in cases() {
         let original = case.signature().clone();
-        // One character another: still base64 or hex, most often.
+        // Change one character at a time. The result is usually still valid base64 or hex.
         for at in (0..original.len()).rev().take(40) {
             let mut changed = original.clone().into_bytes();
             changed[at] = if changed[at] == b'1' { b'2' } else { b'1' };
             *case.signature() = String::from_utf8(changed).unwrap();
-            // The last digit of base64 can hold bits that mean nothing, and a `v0` of Stripe's is nobody's business.
+            // Stripe's `v0` signature is not verified, so changing it has no effect.
             let harmless = case.name == "stripe" && at > original.len() - 12;
             assert_eq!(case.verify().is_ok(), harmless, "{} at {at}", case.name);
         }
@@ -253,7 +253,7 @@ fn any_configured_secret_is_accepted_during_rotation() {
     let (old, new) = ("whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD", "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");
     case.provider = Provider::standard_webhooks([new, old]).unwrap();
     assert!(case.verify().is_ok());
-    // Signed by both, and by what nobody knows yet.
+    // Surround the valid signature with an unknown version, a wrong signature and a malformed entry.
     let signature = case.signature().clone();
     *case.signature() = format!("v9,abc v1,bm8= v1 {signature}");
     assert!(case.verify().is_ok());
@@ -262,7 +262,7 @@ fn any_configured_secret_is_accepted_during_rotation() {
     assert!(!format!("{:?}", case.provider).contains("MfKQ"));
 }
 
-/// What is signed is `id.time.body`: with a dot of its own an id would move what follows.
+/// The signed text is `id.time.body`, so a dot in the ID would shift the fields that follow.
 #[test]
 fn id_with_a_dot_is_refused() {
     let mut case = cases().remove(0);
@@ -286,7 +286,8 @@ fn or_body_as_id_uses_the_body_hash() {
     assert_eq!(id.len(), 64);
 }
 
-/// Signed here with the secret of a published case: the way in which Slack asks whether the endpoint is its user's.
+/// Slack sends this challenge to verify ownership of the endpoint. The test signs it with the secret of a published
+/// vector.
 #[test]
 fn slack_challenge_requires_a_valid_signature() {
     let mut case = cases().into_iter().find(|case| case.name == "slack").unwrap();
@@ -299,7 +300,7 @@ fn slack_challenge_requires_a_valid_signature() {
     assert_eq!(case.verify(), Ok(Verified::Challenge("3eZbrw1a".to_owned())));
 }
 
-/// Of a body that is no form Twilio signs the hash, in the query.
+/// If the body is not a form, Twilio puts its hash in the query and signs that.
 #[test]
 fn twilio_json_body_is_verified_by_its_hash() {
     let mut case = cases().into_iter().find(|case| case.name == "twilio").unwrap();

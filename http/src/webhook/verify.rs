@@ -1,4 +1,5 @@
-//! Whether a webhook comes from who it says: before anything is claimed, or a stranger could use up a real event's id.
+//! The types and helpers for webhook verification. Verification comes before the claim, because otherwise an attacker
+//! could use up the ID of a real event.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,19 +19,19 @@ use super::response::Answer;
 use super::events::Event;
 use super::providers::hides_member;
 
-/// A webhook as it came: what a [`Provider`](crate::webhook::Provider) looks at.
+/// An incoming webhook request, as a [`Provider`](crate::webhook::Provider) sees it.
 pub struct Webhook<'a> {
-    /// Path and query as this server got them. A proxy may have changed them.
+    /// The path and query as this server received them. A proxy may have changed them.
     pub uri: &'a Uri,
-    /// Its headers.
+    /// The request headers.
     pub headers: &'a HeaderMap,
-    /// Its bytes, untouched: what was signed.
+    /// The unmodified body, which is what the sender signed.
     pub body: &'a Bytes,
-    /// When it came.
+    /// The time of arrival.
     pub at: Timestamp,
 }
 
-/// Without what could be a secret.
+/// Shows only sizes, because the URI, headers and body can contain secrets.
 impl fmt::Debug for Webhook<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (headers, body) = (self.headers.len(), self.body.len());
@@ -38,59 +39,61 @@ impl fmt::Debug for Webhook<'_> {
     }
 }
 
-/// What a webhook is that comes from who it says.
+/// The content of a webhook that passed verification.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verified {
-    /// An event with this id, the same on each delivery. Without one it becomes a dead letter.
+    /// A single event with this ID, which must be the same on every delivery. An event without an ID is
+    /// dead-lettered.
     Event(Option<String>),
-    /// Several events, in their order. Each is claimed and handled by itself, and its handler gets its own payload. The
-    /// sender is told that they are done when all of them are; sent again, those that were done before are not run again.
-    /// See [`Webhook::events`].
+    /// Several events, in order. Each is claimed and handled separately, with its own payload. The webhook is
+    /// acknowledged when all of them are done. If it is redelivered, the events that are already done do not run
+    /// again. See [`Webhook::events`].
     Events(Vec<Event>),
-    /// No event: it asks for this text, and no handler hears of it.
+    /// A challenge. The receiver responds with this text, and does not call the handler.
     Challenge(String),
-    /// No event: it asks for this answer, and no handler hears of it.
+    /// A handshake. The receiver sends this response, and does not call the handler.
     Handshake(Answer),
 }
 
-/// Why a webhook is refused. It never repeats a part of it.
+/// The reason why a webhook is refused. It never contains any part of the webhook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refused {
-    /// A header that its signature needs is not there, is there twice, or can't be read.
-    #[error("the header `{0}` is missing or can't be read")]
+    /// A header needed for verification is missing, repeated or malformed.
+    #[error("the header `{0}` is missing, repeated or malformed")]
     Header(&'static str),
-    /// It was signed too long ago, or in the future: it can be one that somebody recorded.
-    #[error("it was signed {off:?} away from this server's time; at most {tolerance:?} are allowed")]
+    /// The timestamp is too old or in the future. The webhook may be a replay of a captured request.
+    #[error("the webhook's timestamp is {off:?} away from this server's time; the tolerance is {tolerance:?}")]
     Time {
-        /// By this much, to whole seconds.
+        /// The difference from this server's clock, in whole seconds.
         off: Duration,
-        /// What is allowed.
+        /// The maximum allowed difference.
         tolerance: Duration,
     },
-    /// It holds no list of events where it should have one, or more than 10,000 of them.
-    #[error("its events can't be read: they must be a JSON array of at most 10,000")]
+    /// The body lacks the expected list of events, or has more than 10,000 events.
+    #[error("the webhook's events must be a JSON array of at most 10,000 elements")]
     Events,
-    /// No secret fits its signature.
-    #[error("its signature does not fit")]
+    /// The signature matches none of the secrets.
+    #[error("the webhook's signature is invalid")]
     Signature,
-    /// This part of it, such as its topic or its token, is not what the endpoint was set up for.
-    #[error("its {0} is not what this endpoint takes")]
+    /// This part of the webhook, such as its topic or token, does not match the endpoint's configuration.
+    #[error("the webhook's {0} is not accepted by this endpoint")]
     Unexpected(&'static str),
-    /// The certificate that it names is not on its sender's own host, or not valid at this server's time.
-    #[error("its certificate is not on its sender's host, or is not valid now")]
+    /// The certificate is not on the sender's own host, or is not valid at this server's time.
+    #[error("the webhook's certificate is not on the sender's host, or is not currently valid")]
     Certificate,
-    /// It can't be checked now, as when a key can't be fetched. Its sender gets a 503, and comes again.
-    #[error("it can't be checked now")]
+    /// The webhook cannot be verified now, for example because a key cannot be fetched. The sender gets 503 and
+    /// retries.
+    #[error("the webhook cannot be verified now")]
     Unavailable,
 }
 
 impl Webhook<'_> {
-    /// The one value of a header that is text.
+    /// Returns the single value of a header as text.
     ///
     /// # Errors
-    /// When it is missing, there twice, or no ASCII.
+    /// Fails if the header is missing, repeated or not ASCII.
     pub fn header(&self, name: &'static str) -> Result<&str, Refused> {
         let mut values = self.headers.get_all(name).iter();
         match (values.next().map(|value| value.to_str()), values.next()) {
@@ -99,29 +102,30 @@ impl Webhook<'_> {
         }
     }
 
-    /// Whether `signature` is the HMAC-SHA256 of `parts`, one after the other, under `secret`. It takes as long for one
-    /// that is nearly right as for any other.
+    /// Returns whether `signature` is the HMAC-SHA256 of the concatenated `parts` under `secret`. The comparison
+    /// takes constant time.
     #[must_use]
     pub fn is_signed(secret: &[u8], parts: &[&[u8]], signature: &[u8]) -> bool {
         signed::<Hmac<Sha256>>(secret, parts, signature)
     }
 
-    /// The HMAC-SHA256 of `parts` under `secret`, for a handshake that asks for one. Check first who asks: a stranger
-    /// could have a forged event signed. To check a signature take [`is_signed`](Self::is_signed).
+    /// Returns the HMAC-SHA256 of `parts` under `secret`, for a handshake that requires one.
+    ///
+    /// Authenticate the request first, or an attacker could get a forged event signed. To verify a signature, use
+    /// [`is_signed`](Self::is_signed).
     #[must_use]
     pub fn sign(secret: &[u8], parts: &[&[u8]]) -> Vec<u8> {
         mac::<Hmac<Sha256>>(secret, parts).map(|mac| mac.finalize().into_bytes().to_vec()).unwrap_or_default()
     }
 
-    /// Whether `presented` is `secret`. It takes as long for one that is nearly right as for any other. An empty secret fits
-    /// nothing.
+    /// Returns whether `presented` equals `secret`, in constant time. An empty secret matches nothing.
     #[must_use]
     pub fn is_equal(secret: &[u8], presented: &[u8]) -> bool {
-        // Hashed, so that another length does not end it early.
+        // Compare hashes, so that a difference in length does not end the comparison early.
         !secret.is_empty() && Sha256::digest(secret)[..].ct_eq(&Sha256::digest(presented)[..]).into()
     }
 
-    /// The one value of a parameter of the query, decoded. `None` when it is missing, or there twice.
+    /// Returns the decoded value of a query parameter, or `None` if it is missing or repeated.
     #[must_use]
     pub fn query(&self, name: &str) -> Option<String> {
         let mut values = form_urlencoded::parse(self.uri.query()?.as_bytes()).filter(|(key, _)| key == name);
@@ -129,14 +133,14 @@ impl Webhook<'_> {
         values.next().is_none().then(|| value.into_owned())
     }
 
-    /// A member of a body that is a JSON object, if that is text. [`id_at`](Self::id_at) finds more.
+    /// Returns a top-level string member of a JSON body. For nested values and integers, use [`id_at`](Self::id_at).
     #[must_use]
     pub fn member(&self, name: &str) -> Option<String> {
         let text = self.json()?.get(name)?.as_str()?.to_owned();
         (!json::has_mark(self.body) || !hides_member()).then_some(text)
     }
 
-    /// The text or whole number that `pointer` names in a JSON body (RFC 6901), as `/data/id`.
+    /// Returns the string or integer at a JSON pointer (RFC 6901) in the body, such as `/data/id`.
     #[must_use]
     pub fn id_at(&self, pointer: &str) -> Option<String> {
         let value = self.json()?;
@@ -148,15 +152,15 @@ impl Webhook<'_> {
         json::read(self.body).ok()
     }
 
-    /// Checks the time at which it was signed, in seconds since 1970. A retry is signed anew.
+    /// Checks the signature's timestamp, given in Unix seconds. This assumes that the sender signs each retry again.
     ///
     /// # Errors
-    /// When it is more than `tolerance` away, before or after, or is no number.
+    /// Fails if `seconds` is not a number, or differs from the time of arrival by more than `tolerance`.
     pub fn signed_at(&self, seconds: &str, header: &'static str, tolerance: Duration) -> Result<(), Refused> {
         self.signed_near(seconds.parse().map_err(|_| Refused::Header(header))?, tolerance)
     }
 
-    /// When it came, in seconds since 1970.
+    /// Returns the time of arrival in Unix seconds.
     pub(super) const fn seconds(&self) -> u64 {
         self.at.as_micros() / 1_000_000
     }
@@ -167,7 +171,7 @@ impl Webhook<'_> {
     }
 }
 
-/// What signatures are checked with. Several, while one takes the place of another.
+/// The keys that verify signatures. There can be several during a rotation.
 #[derive(Clone, Default)]
 pub(crate) struct Keys {
     pub(crate) secrets: Vec<Vec<u8>>,
@@ -200,7 +204,7 @@ fn mac<M: Mac + KeyInit>(secret: &[u8], parts: &[&[u8]]) -> Option<M> {
     Some(mac)
 }
 
-/// What is no base64 is no signature either.
+/// Decodes base64. Callers treat `None` as an invalid signature.
 pub(crate) fn base64(text: &str) -> Option<Vec<u8>> {
     STANDARD.decode(text).ok()
 }

@@ -1,4 +1,4 @@
-//! What a destination is told, checked when it is built.
+//! The builder of `WebhookDestination`, and the validation of its settings.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,13 +12,17 @@ use super::transport::{self, Transport};
 use super::{AddressGuard, Endpoint, Endpoints, Target, WebhookDestination};
 
 impl WebhookDestination {
-    /// Every message goes to one endpoint of your own choice. Its address may be private.
+    /// Returns a builder for a destination that sends every message to one endpoint that you configure. The endpoint
+    /// may have a private address.
     pub fn to(endpoint: Endpoint) -> WebhookDestinationBuilder {
         WebhookDestinationBuilder::new(TargetConfig::One(Box::new(endpoint)))
     }
 
-    /// Each message goes to the endpoint that its [address](einmal::outbox::Message::address) names. For URLs that others
-    /// type: only what the [`AddressGuard`] allows is connected to, and one endpoint that is dead or slow holds up no other.
+    /// Returns a builder for a destination that sends each message to the endpoint named by its
+    /// [address](einmal::outbox::Message::address).
+    ///
+    /// Use this for URLs that customers enter. It connects only to addresses that the [`AddressGuard`] allows, and a
+    /// dead or slow endpoint does not delay the others.
     pub fn to_endpoints(endpoints: impl Endpoints) -> WebhookDestinationBuilder {
         WebhookDestinationBuilder::new(TargetConfig::Many(Arc::new(endpoints)))
     }
@@ -29,7 +33,7 @@ enum TargetConfig {
     Many(Arc<dyn Endpoints>),
 }
 
-/// Settings of a [`WebhookDestination`].
+/// Builds a [`WebhookDestination`].
 #[must_use]
 pub struct WebhookDestinationBuilder {
     target: TargetConfig,
@@ -46,47 +50,50 @@ impl WebhookDestinationBuilder {
         Self { target, policy, guard: None, per_endpoint: None, tls: Tls::default(), clock }
     }
 
-    /// Times and limits, by default [`WebhookDestination::POLICY`]. An endpoint has a little less than the time limit: by
-    /// a fifth, and by 1 s at most.
+    /// Sets the delivery policy. The default is [`WebhookDestination::POLICY`]. A request times out slightly before
+    /// the policy's time limit: earlier by a fifth, but by at most 1 s.
     pub const fn policy(mut self, policy: DeliveryPolicy) -> Self {
         self.policy = policy;
         self
     }
 
-    /// What may be connected to. By default public addresses for customers' endpoints, and any for a URL of your own.
+    /// Sets which addresses may be connected to. The default is public addresses for customer endpoints, and any
+    /// address for a single URL.
     pub fn guard(mut self, guard: AddressGuard) -> Self {
         self.guard = Some(guard);
         self
     }
 
-    /// The most requests that one customer's endpoint gets at once, below the policy's `at_once`. By default an eighth of that.
+    /// Sets the maximum number of concurrent requests to one customer endpoint. It must be less than the policy's
+    /// `at_once`, and defaults to an eighth of it.
     pub const fn per_endpoint(mut self, requests: usize) -> Self {
         self.per_endpoint = Some(requests);
         self
     }
 
-    /// Who vouches for an endpoint under `https`, by default the system's roots; and the certificate that it is shown.
+    /// Sets the trusted roots and the client certificate for `https` endpoints. By default the system's roots are
+    /// trusted.
     pub fn tls(mut self, tls: Tls) -> Self {
         self.tls = tls;
         self
     }
 
-    /// Where time comes from.
+    /// Sets the clock, for tests.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
         self
     }
 
-    /// The destination. Nothing is connected to yet.
+    /// Builds the destination without connecting.
     ///
     /// # Errors
-    /// Names the first setting that is out of its bounds, or of no use.
+    /// Returns the first setting that is out of range or has no effect.
     pub fn build(self) -> Result<WebhookDestination, InvalidSetting> {
         let Self { target, policy, guard, per_endpoint, tls, clock } = self;
         policy.check()?;
         let (to, guard, is_plain) = match target {
             TargetConfig::One(_) if per_endpoint.is_some() => {
-                let problem = "is of no use with one URL: set the policy's `at_once`";
+                let problem = "has no effect with a single URL; set the policy's `at_once`";
                 return Err(InvalidSetting::new("per_endpoint", problem));
             }
             TargetConfig::One(endpoint) => {

@@ -1,4 +1,4 @@
-//! Where a webhook goes, and what it is signed with.
+//! Webhook endpoints: a parsed URL with its signing secrets, and the trait that looks up customer endpoints.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::webhook::providers::{MAX_SIGNATURES, signing_keys};
 
 const MAX_URL: usize = 8 * 1024;
 
-/// A URL, and the secrets that sign what is sent there. `Debug` shows its scheme, host and port.
+/// A webhook URL and the secrets that sign requests to it. `Debug` shows only the scheme, host and port.
 #[derive(Clone)]
 pub struct Endpoint {
     pub(super) url: Url,
@@ -26,13 +26,14 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Each of 1 to 8 `secrets` signs, so that one can take the place of another. A secret is base64, with `whsec_` before it or
-    /// not; other text signs as it stands. White space and quotes around a URL or a secret do no harm.
+    /// Creates an endpoint with 1 to 8 `secrets`. Each secret adds a signature, which allows rotation.
     ///
-    /// A user and a password in the URL are sent as `authorization: Basic`.
+    /// A secret is base64, optionally prefixed with `whsec_`. Any other text is used as it is. Whitespace and quotes
+    /// around the URL or a secret are ignored. A user name and password in the URL are sent as `authorization:
+    /// Basic`.
     ///
     /// # Errors
-    /// When the URL or a secret can't be used. It repeats neither.
+    /// Fails if the URL or a secret is invalid. The error contains neither of them.
     pub fn new<T: AsRef<str>>(
         url: impl AsRef<str>,
         secrets: impl IntoIterator<Item = T>,
@@ -43,7 +44,7 @@ impl Endpoint {
             keys.extend(read.map_err(|problem| InvalidSetting::new("secrets", problem))?);
         }
         if !(1..=MAX_SIGNATURES).contains(&keys.len()) {
-            let problem = format!("must be 1 to {MAX_SIGNATURES}, not {}", keys.len());
+            let problem = format!("must contain 1 to {MAX_SIGNATURES} secrets, not {}", keys.len());
             return Err(InvalidSetting::new("secrets", problem));
         }
         Ok(Self { url, keys })
@@ -56,24 +57,31 @@ impl fmt::Debug for Endpoint {
     }
 }
 
-/// Why [`Endpoints`] has no answer. Its words go into logs and dead letters: keep URLs and secrets out.
+/// An error from [`Endpoints`]. Its message appears in logs and dead letters, so keep URLs and secrets out of it.
 pub type EndpointsError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Your customers' endpoints, by the names that messages have as their [address](einmal::outbox::Message::address).
+/// Looks up your customers' endpoints by the name that a message has as its
+/// [address](einmal::outbox::Message::address).
 #[async_trait]
 pub trait Endpoints: Send + Sync + 'static {
-    /// Asked for each delivery, so that no URL and no secret is in the queue, and a change holds for what waits there.
-    /// `None` says that there is no such endpoint, or that it is turned off: the message becomes a dead letter.
+    /// Returns the endpoint with this name, or `None` if it does not exist or is disabled, which dead-letters the
+    /// message.
+    ///
+    /// This is called for every delivery. URLs and secrets therefore stay out of the queue, and changes apply to
+    /// messages that are already queued.
     ///
     /// # Errors
-    /// When that is not known now. The message waits, uncharged.
+    /// Return an error if the lookup fails. The message is postponed, which does not count as an attempt.
     async fn find(&self, name: &str) -> Result<Option<Endpoint>, EndpointsError>;
 
-    /// The endpoint has answered 410. Turn it off, so that [`find`](Self::find) says `None`: the destination itself remembers
-    /// it for a minute more, and in this process only. It can be told more than once.
+    /// Called when the endpoint has responded with 410, possibly more than once.
+    ///
+    /// Disable the endpoint, so that [`find`](Self::find) returns `None`. The destination itself remembers the 410
+    /// only for another minute, and only in this process.
     ///
     /// # Errors
-    /// When that could not be noted. The endpoint is not called, and this is told again with its next message.
+    /// Return an error if the change could not be saved. The endpoint is still not called, and this method is called
+    /// again for its next message.
     async fn gone(&self, name: &str) -> Result<(), EndpointsError>;
 }
 
@@ -88,22 +96,24 @@ impl<E: Endpoints + ?Sized> Endpoints for Arc<E> {
     }
 }
 
+/// Removes the quotes and whitespace that often surround a pasted value.
 fn clean_pasted(text: &str) -> &str {
     trimmed(unquoted(text))
 }
 
-/// Read once: what is checked is what is connected to. `Display` leaves out all that can be a secret.
+/// An endpoint URL. It is parsed only once, so the host that is checked is the host that is connected to. `Display`
+/// omits every part that can be secret.
 #[derive(Clone)]
 pub(super) struct Url {
     pub(super) is_https: bool,
     pub(super) host: Host,
     pub(super) port: u16,
-    /// Scheme, host and port.
+    /// The scheme, host and port.
     pub(super) origin: Arc<str>,
     pub(super) host_header: HeaderValue,
     pub(super) path: Uri,
     pub(super) authorization: Option<HeaderValue>,
-    /// Of all of it.
+    /// The SHA-256 of the whole URL.
     pub(super) digest: [u8; 32],
 }
 
@@ -111,20 +121,20 @@ impl Url {
     pub(super) fn parse(text: &str) -> Result<Self, RefusedUrl> {
         use RefusedUrl::Malformed;
         const SCHEME: RefusedUrl = Malformed("it must begin with `https://` or `http://`");
-        const HOST: RefusedUrl = Malformed("its host is no name and no address");
+        const HOST: RefusedUrl = Malformed("its host is not a valid name or IP address");
 
         let text = clean_pasted(text);
         if text.len() > MAX_URL {
             return Err(Malformed("it is longer than 8 KiB"));
         }
-        // The parser would join two lines, and escape the words behind a URL.
+        // The URL parser would silently join lines, and percent-encode any text that follows the URL.
         if text.contains(|it: char| it.is_whitespace() || it.is_control()) {
-            return Err(Malformed("it has a space or a line break in it; write a space as `%20`"));
+            return Err(Malformed("it contains a space or a line break; write a space as `%20`"));
         }
         let url = url::Url::parse(text).map_err(|error| match error {
             url::ParseError::RelativeUrlWithoutBase => SCHEME,
             url::ParseError::InvalidPort => {
-                Malformed("its port is no number up to 65535, or its password has a `/`, `?` or `#` that is not escaped")
+                Malformed("its port is not a number up to 65535, or its password has an unescaped `/`, `?` or `#`")
             }
             _ => HOST,
         })?;
@@ -152,6 +162,7 @@ impl Url {
     }
 }
 
+/// Returns the `Basic` authorization header for the credentials in `url`, if it has any.
 fn basic(url: &url::Url) -> Option<HeaderValue> {
     if url.username().is_empty() && url.password().is_none() {
         return None;

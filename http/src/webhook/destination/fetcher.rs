@@ -1,4 +1,4 @@
-//! Fetches the keys of senders, over the transport that webhooks are sent by.
+//! `HttpsFetcher`, which downloads the public keys of webhook senders over the destination's transport.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,24 +12,25 @@ use super::endpoint::Url;
 use super::transport::{self, SendError, Transport};
 use crate::webhook::{Fetch, FetchError};
 
-/// A [`Fetch`] over HTTPS, by rustls with ring. It follows no redirect and uses no proxy. Cloning gives another handle of
-/// the same.
+/// A [`Fetch`] implementation for HTTPS that uses rustls with ring. It does not follow redirects or use a proxy.
+/// Clones share the same state.
 #[derive(Clone)]
 pub struct HttpsFetcher(Arc<Transport>);
 
 impl HttpsFetcher {
-    /// One that trusts the system's roots. A host's address may be private, as that of SNS is behind a VPC endpoint.
+    /// Creates a fetcher that trusts the system's roots. It allows private addresses, because SNS has one behind a
+    /// VPC endpoint.
     ///
     /// # Errors
-    /// When the system has no roots.
+    /// Fails if the system has no root certificates.
     pub fn new() -> Result<Self, InvalidSetting> {
         Self::with(&Tls::default(), AddressGuard::open())
     }
 
-    /// One that trusts what `tls` does, and connects to what `guard` allows.
+    /// Creates a fetcher with these TLS settings, which connects only to addresses that `guard` allows.
     ///
     /// # Errors
-    /// When `tls` can't be used.
+    /// Fails if `tls` is invalid.
     pub fn with(tls: &Tls, guard: AddressGuard) -> Result<Self, InvalidSetting> {
         tls.check(None)?;
         let tls = Some(transport::connector(tls)?);

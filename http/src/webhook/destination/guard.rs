@@ -1,4 +1,4 @@
-//! Which addresses may be connected to. Whoever types a URL must not reach what only this machine can.
+//! Protection against server-side request forgery (SSRF): a customer's webhook URL must not reach internal addresses.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -14,77 +14,80 @@ use url::Host;
 use super::endpoint::Url;
 use super::until;
 
-/// How long a customer waits for the check of a name.
+/// The timeout for DNS resolution in [`AddressGuard::check`].
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Resolver = dyn Fn(String) -> BoxFuture<'static, io::Result<Vec<IpAddr>>> + Send + Sync;
 
-/// Why no webhook is sent to a URL. It can be shown to who has typed that: it repeats no part of it, and no address.
+/// The reason why webhooks are not sent to a URL. It is safe to show to the customer who entered the URL, because it
+/// contains no part of the URL and no IP address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RefusedUrl {
-    /// It is no URL of HTTP.
+    /// The text is not a valid HTTP URL.
     #[error("{0}")]
     Malformed(&'static str),
-    /// It is not encrypted, and [must be](AddressGuard::https_only).
+    /// The URL does not use HTTPS, which is [required](AddressGuard::https_only).
     #[error("it must begin with `https://`")]
     NotHttps,
-    /// Its host has no address, or the name server has not answered. That can pass.
-    #[error("no address is found for its host; check its spelling")]
+    /// The host has no address, or the DNS lookup failed. This can be temporary.
+    #[error("its host could not be resolved; check its spelling")]
     Unresolved,
-    /// An address of its host is of this kind, such as `private`.
-    #[error("its host has an address that is not public ({0}); it must be reached over the internet")]
+    /// The host has a non-public address of this kind, such as `private`.
+    #[error("its host has an address that is not public ({0}); it must be reachable over the internet")]
     NotPublic(&'static str),
 }
 
 impl From<RefusedUrl> for InvalidSetting {
     fn from(refused: RefusedUrl) -> Self {
-        Self::new("url", format!("can't be used: {refused}"))
+        Self::new("url", format!("is invalid: {refused}"))
     }
 }
 
-/// Lets webhooks go to public addresses only.
+/// Restricts webhooks to public IP addresses.
 ///
-/// For each connection the host is resolved once. If any of its addresses is loopback, private, link-local, carrier-grade NAT,
-/// unique-local, multicast, unspecified or reserved, also as IPv4 inside IPv6, none is connected to. Otherwise only these are.
+/// The host is resolved once per connection, and only the resolved addresses are connected to. The connection is
+/// refused if any of them is loopback, private, link-local, carrier-grade NAT, unique-local, multicast, unspecified
+/// or reserved. This includes IPv4 addresses embedded in IPv6.
 #[derive(Clone, Default)]
 #[must_use]
 pub struct AddressGuard {
     allowed: Vec<IpNet>,
     https_only: bool,
-    /// The system's, unless it is set.
+    /// `None` uses the system's resolver.
     resolver: Option<Arc<Resolver>>,
 }
 
 impl AddressGuard {
+    /// Returns a guard that allows every address.
     pub(super) fn open() -> Self {
         let all = vec![IpNet::V4(ipnet::Ipv4Net::default()), IpNet::V6(ipnet::Ipv6Net::default())];
         Self { allowed: all, ..Self::default() }
     }
 
-    /// Allows a network too, such as `10.1.0.0/16`, or one address.
+    /// Also allows a network, such as `10.1.0.0/16`, or a single address.
     ///
     /// # Errors
-    /// When it is neither.
+    /// Fails if `network` is neither a network nor an address.
     pub fn allow(mut self, network: impl AsRef<str>) -> Result<Self, InvalidSetting> {
         let text = unquoted(network.as_ref());
         let network = text.parse().or_else(|_| text.parse().map(|one: IpAddr| one.to_canonical().into()));
         self.allowed.push(network.map_err(|_| {
             InvalidSetting::new(
                 "allow",
-                format!("must be one network, as `10.1.0.0/16`, or one address, not {text:?}"),
+                format!("must be a network such as `10.1.0.0/16`, or a single address, not {text:?}"),
             )
         })?);
         Ok(self)
     }
 
-    /// Refuses URLs that begin with `http://`. By default they are taken.
+    /// Refuses URLs that begin with `http://`. They are allowed by default.
     pub const fn https_only(mut self, https_only: bool) -> Self {
         self.https_only = https_only;
         self
     }
 
-    /// Asks `resolve` for the addresses of a name, and not the system.
+    /// Uses `resolve` instead of the system's resolver.
     pub fn resolver<F, Fut>(mut self, resolve: F) -> Self
     where
         F: Fn(String) -> Fut + Send + Sync + 'static,
@@ -94,11 +97,13 @@ impl AddressGuard {
         self
     }
 
-    /// Whether webhooks would be sent to `url` now: for the form into which your customer types it. It resolves the host, for
-    /// 10 s at most, and connects to nothing. Deliveries check again, since a name can change its addresses.
+    /// Checks whether webhooks would currently be sent to `url`. Use it to validate a URL when a customer enters it.
+    ///
+    /// It resolves the host, with a timeout of 10 s, but does not connect. Deliveries check again, because DNS
+    /// records can change.
     ///
     /// # Errors
-    /// Says why not.
+    /// Returns the reason why the URL is refused.
     pub async fn check(&self, url: &str) -> Result<(), RefusedUrl> {
         let (url, deadline) = (Url::parse(url)?, SystemClock.monotonic() + CHECK_TIMEOUT);
         until(&SystemClock, deadline, self.addresses(&url))
@@ -107,7 +112,7 @@ impl AddressGuard {
             .map(drop)
     }
 
-    /// What can be told without a resolver.
+    /// Checks the scheme, and the host if it is an IP address.
     pub(super) fn check_without_dns(&self, url: &Url) -> Result<(), RefusedUrl> {
         match url.host {
             _ if self.https_only && !url.is_https => Err(RefusedUrl::NotHttps),
@@ -117,7 +122,7 @@ impl AddressGuard {
         }
     }
 
-    /// At least one, and each of them checked.
+    /// Resolves the host and checks every address. On success there is at least one address.
     pub(super) async fn addresses(&self, url: &Url) -> Result<Vec<IpAddr>, RefusedUrl> {
         self.check_without_dns(url)?;
         let found = match (&url.host, &self.resolver) {
@@ -149,7 +154,8 @@ impl AddressGuard {
     }
 }
 
-/// `None` when it is public. After IANA's registry of special addresses.
+/// Returns the kind of a non-public address, or `None` for a public one. Based on IANA's special-purpose address
+/// registry.
 const fn kind_of_v4(address: Ipv4Addr) -> Option<&'static str> {
     Some(match address.octets() {
         [0, ..] => "unspecified",
@@ -161,19 +167,19 @@ const fn kind_of_v4(address: Ipv4Addr) -> Option<&'static str> {
         [192, 0, 0 | 2, _] | [192, 88, 99, _] | [198, 18..=19, ..] | [198, 51, 100, _] | [203, 0, 113, _] => {
             "reserved"
         }
-        // The second looks public, and is the host of each machine in Azure.
+        // The second address looks public, but reaches the host of every Azure virtual machine.
         [240..=255, ..] | [168, 63, 129, 16] => "reserved",
         _ => return None,
     })
 }
 
-/// Only `2000::/3` is given out, so that what is not known here is refused.
+/// Like [`kind_of_v4`]. Only `2000::/3` is allocated for public use, so everything outside it is refused.
 fn kind_of_v6(address: Ipv6Addr) -> Option<&'static str> {
     let inside = |high: u16, low: u16| kind_of_v4((u32::from(high) << 16 | u32::from(low)).into());
     Some(match address.segments() {
         [0, 0, 0, 0, 0, 0, 0, 0] => "unspecified",
         [0, 0, 0, 0, 0, 0, 0, 1] => "loopback",
-        // NAT64: on a network without IPv4 every such host has one of these.
+        // NAT64: on an IPv6-only network, every IPv4 host has such an address, so check the embedded one.
         [0x64, 0xff9b, 0, 0, 0, 0, high, low] => return inside(high, low),
         [0xfc00..=0xfdff, ..] => "unique-local",
         [0xfe80..=0xfebf, ..] => "link-local",

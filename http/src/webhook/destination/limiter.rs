@@ -1,8 +1,11 @@
-//! What keeps one customer's endpoint from holding up the others: each has a lane with a few places.
+//! Per-endpoint concurrency limits, which stop one customer's endpoint from delaying the others.
 //!
-//! A message that waits for a place holds one of the relay's. One that is postponed holds none, and waits for at least the
-//! first back-off. So a burst waits, for a moment. What is left then is postponed, each message to a time of its own, at a rate that
-//! the endpoint can take: coming back all at once, most would be postponed again and again, until they are too old.
+//! Each endpoint has a few permits. A message that waits for a permit occupies one of the relay's delivery slots. A
+//! postponed message occupies none, but is delayed by at least the initial backoff. So a burst first waits briefly
+//! for permits, and the remainder is postponed.
+//!
+//! Postponed messages get staggered retry times, at a rate that the endpoint can handle. If they all returned
+//! together, most would be postponed repeatedly until they exceeded their maximum age.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,15 +18,18 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::endpoint::Url;
 use super::until;
 
-/// So many lanes that are not in use are remembered. Who is forgotten is called a little early, no more.
+/// Idle limiters are evicted when the map holds twice this many entries. An evicted endpoint is at worst called a
+/// little early.
 const MAX_IDLE_LIMITERS: usize = 10_000;
-/// The longest that an endpoint has a line. The relay looks for what is due as often.
+/// The maximum time for which messages wait for an endpoint's permits. It equals the interval at which the relay
+/// polls for due messages.
 const MAX_PERMIT_WAIT: Duration = Duration::from_secs(1);
-/// What a delivery is thought to take until one has been answered.
+/// The assumed latency of an endpoint until it has responded once.
 const INITIAL_LATENCY: Duration = Duration::from_millis(200);
-/// How long a 410 is remembered after the user was told, whose look-up may have a cache.
+/// How long a 410 is remembered after `Endpoints::gone` succeeded. This allows for a cache in the user's lookup.
 const GONE_RETENTION: Duration = Duration::from_secs(60);
 
+/// The limiters of all endpoints, by name.
 pub(super) struct Limiters {
     limiters: Mutex<HashMap<Box<str>, Arc<EndpointLimiter>>>,
     permits: usize,
@@ -39,23 +45,25 @@ struct EndpointLimiter {
 
 #[derive(Default)]
 struct LimiterState {
-    /// When a place was last given.
+    /// When a permit was last acquired.
     last_acquired_at: Duration,
-    /// How many wait for one, and until when they do.
+    /// The number of messages that wait for a permit, and their shared deadline.
     waiters: (usize, Duration),
-    /// After a line has waited in vain, so that the rest of the backlog gets out of the way.
+    /// Set when waiters time out. Until then, the rest of the backlog is postponed without waiting.
     no_waiting_before: Duration,
-    /// What a delivery takes.
+    /// The moving average of the delivery time.
     latency: Option<Duration>,
-    /// The time that the last postponed message was given.
+    /// The retry time assigned to the most recently postponed message.
     last_retry_at: Duration,
-    /// By `Retry-After`.
+    /// The end of the pause requested by `Retry-After`.
     paused_until: Duration,
     is_unavailable: bool,
-    /// The URL that has answered 410, and until when that holds; without an end while the user is not told.
+    /// The digest of the URL that responded with 410, and when that expires. It does not expire until the user has
+    /// been notified.
     gone: Option<([u8; 32], Option<Duration>)>,
 }
 
+/// Whether `Endpoints::gone` has succeeded for an endpoint that responded with 410.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Gone {
     Notified,
@@ -72,7 +80,7 @@ impl Limiters {
         Self { limiters: Mutex::default(), permits, max_wait, backoff: policy.backoff, clock }
     }
 
-    /// A place at the endpoint `name`, or when to come back.
+    /// Acquires a permit for the endpoint `name`, or returns an error that postpones the message.
     pub(super) async fn acquire(&self, name: &str) -> Result<EndpointPermit<'_>, Undelivered> {
         let limiter = self.limiter(name);
         let permit = match Arc::clone(&limiter.permits).try_acquire_owned() {
@@ -81,11 +89,11 @@ impl Limiters {
         };
         let (now, mut state) = (self.clock.monotonic(), lock(&limiter.state));
         let reason = match permit {
-            _ if now < state.paused_until => "its endpoint has asked for a pause",
+            _ if now < state.paused_until => "the endpoint requested a pause with `Retry-After`",
             Some(_) if state.is_unavailable && limiter.permits.available_permits() + 1 < self.permits => {
-                "its endpoint is away, and is being tried with another message"
+                "the endpoint is unavailable, and is being probed with another message"
             }
-            None => "its endpoint is busy with other messages",
+            None => "the endpoint is at its concurrency limit",
             Some(permit) => {
                 state.last_acquired_at = now;
                 drop(state);
@@ -95,6 +103,7 @@ impl Limiters {
         Err(Undelivered::postponed(reason).retry_after(self.schedule_retry(&mut state, now)))
     }
 
+    /// Waits briefly for a permit, unless the endpoint is slow, unavailable or paused.
     async fn wait(&self, limiter: &EndpointLimiter) -> Option<OwnedSemaphorePermit> {
         let deadline = {
             let (now, mut state) = (self.clock.monotonic(), lock(&limiter.state));
@@ -115,10 +124,11 @@ impl Limiters {
         permit?.ok()
     }
 
-    /// How long the next postponed message waits. At half of the endpoint's rate, which leaves room for new ones.
+    /// Returns the delay for the next postponed message. Retries are spaced at half the endpoint's rate, which leaves
+    /// capacity for new messages.
     fn schedule_retry(&self, state: &mut LimiterState, now: Duration) -> Duration {
         let interval = 2 * state.latency.unwrap_or(INITIAL_LATENCY) / u32::try_from(self.permits).unwrap_or(u32::MAX);
-        // The relay lets none come back before its first back-off.
+        // The relay never retries a message sooner than its initial backoff.
         let first = (now + self.backoff.initial).max(state.paused_until);
         state.last_retry_at = (state.last_retry_at + interval).clamp(first, first + self.backoff.max);
         state.last_retry_at - now
@@ -138,7 +148,7 @@ impl Limiters {
     }
 }
 
-/// Keeps those that are in use, and of the others those that matter longest.
+/// Evicts idle limiters, except those whose state stays relevant longest. Limiters in use are never evicted.
 fn evict_idle(limiters: &mut HashMap<Box<str>, Arc<EndpointLimiter>>) {
     let relevant_until = |limiter: &EndpointLimiter| {
         let state = lock(&limiter.state);
@@ -150,6 +160,7 @@ fn evict_idle(limiters: &mut HashMap<Box<str>, Arc<EndpointLimiter>>) {
     limiters.extend(unused.into_iter().take(MAX_IDLE_LIMITERS / 2));
 }
 
+/// Decrements the number of waiters when dropped.
 struct WaiterGuard<'a>(&'a EndpointLimiter);
 
 impl Drop for WaiterGuard<'_> {
@@ -158,7 +169,7 @@ impl Drop for WaiterGuard<'_> {
     }
 }
 
-/// The right to call an endpoint, and where its answer is noted.
+/// A permit for one request to an endpoint. The result of the request is recorded through it.
 pub(super) struct EndpointPermit<'a> {
     limiters: &'a Limiters,
     limiter: Arc<EndpointLimiter>,
@@ -178,7 +189,7 @@ impl EndpointPermit<'_> {
         state.is_unavailable = false;
     }
 
-    pub(super) fn unavailable(&self) {
+    pub(super) fn mark_unavailable(&self) {
         self.state().1.is_unavailable = true;
     }
 
@@ -187,7 +198,7 @@ impl EndpointPermit<'_> {
         state.paused_until = state.paused_until.max(now + wait);
     }
 
-    /// `url` has answered 410. `false` when that was known.
+    /// Records that `url` responded with 410. Returns `false` if that was already known.
     pub(super) fn mark_gone(&self, url: &Url) -> bool {
         let is_new = self.gone(url).is_none();
         if is_new {
@@ -201,7 +212,7 @@ impl EndpointPermit<'_> {
         state.gone = state.gone.map(|(url, _)| (url, Some(now + GONE_RETENTION)));
     }
 
-    /// Another URL under the same name is another endpoint.
+    /// Returns whether `url` has responded with 410. A different URL under the same name counts as a new endpoint.
     pub(super) fn gone(&self, url: &Url) -> Option<Gone> {
         let (now, state) = self.state();
         match state.gone.filter(|(gone, _)| *gone == url.digest)?.1 {

@@ -1,4 +1,4 @@
-//! A message as a signed request.
+//! Converts an outbox message to an HTTP request with a Standard Webhooks signature.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,7 +14,7 @@ use sha2::Sha256;
 
 use super::Endpoint;
 
-/// They say where a request goes, where it ends, or who has signed it.
+/// Headers that a message may not set, because they control routing, framing or the signature.
 const RESERVED_HEADERS: [&str; 13] = [
     "connection",
     "content-length",
@@ -31,10 +31,10 @@ const RESERVED_HEADERS: [&str; 13] = [
     "webhook-timestamp",
 ];
 
-/// What the HTTP binding of CloudEvents escapes, beside all that is no ASCII.
+/// The ASCII characters that the CloudEvents HTTP binding percent-encodes. Non-ASCII is always encoded.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 
-/// Or why it can never be one.
+/// Builds the signed request, or returns the reason why the message can never be sent over HTTP.
 pub(super) fn signed(
     endpoint: &Endpoint,
     message: &Outgoing,
@@ -44,7 +44,7 @@ pub(super) fn signed(
     let mut request = Request::new(Full::new(payload.clone()));
     (*request.method_mut(), *request.uri_mut()) = (Method::POST, url.path.clone());
     let headers = request.headers_mut();
-    let too_many = |_| "it has more headers than HTTP takes".to_owned();
+    let too_many = |_| "the message has too many headers for an HTTP request".to_owned();
     headers.insert(HOST, url.host_header.clone());
     for (name, value) in message.headers() {
         let (name, value) = header(name, value)?;
@@ -85,13 +85,13 @@ pub(super) fn signed(
 }
 
 fn header(name: &str, value: &[u8]) -> Result<(HeaderName, HeaderValue), String> {
-    let name = HeaderName::try_from(name).map_err(|_| format!("{name:?} is no name of a header in HTTP"))?;
+    let name = HeaderName::try_from(name).map_err(|_| format!("{name:?} is not a valid HTTP header name"))?;
     let value = HeaderValue::from_bytes(value)
-        .map_err(|_| format!("the header `{name}` has a control character, which HTTP can't carry"))?;
+        .map_err(|_| format!("the header `{name}` contains a control character, which HTTP does not allow"))?;
     Ok((name, value))
 }
 
-/// HMAC takes a key of any length.
+/// Returns one `v1` signature. It is never `None`, because HMAC accepts a key of any length.
 fn signature(key: &[u8], parts: &[&[u8]]) -> Option<String> {
     let mut mac = Hmac::<Sha256>::new_from_slice(key).ok()?;
     parts.iter().for_each(|part| mac.update(part));

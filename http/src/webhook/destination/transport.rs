@@ -1,7 +1,8 @@
-//! Connections, to addresses that the guard has checked and to no other. Nothing here knows of proxies or redirects.
+//! A small pooled HTTP/1 client that connects only to addresses approved by the guard. It has no proxy or redirect
+//! support.
 //!
-//! A connection has no task: it goes on only while a delivery waits for it. So nothing is sent after that is dropped, which
-//! the relay's lease relies on.
+//! A connection has no background task, and makes progress only while a delivery polls it. Nothing is sent after a
+//! delivery is dropped, which the relay's lease relies on.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -31,15 +32,16 @@ use url::Host;
 use super::endpoint::Url;
 use super::{AddressGuard, RefusedUrl, until};
 
-/// A body is read only so that its connection can be used again: so much of it, and for so long.
+/// The size and time limits for draining a response body. The body is read only so that the connection can be reused.
 const MAX_BODY: usize = 16 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_HEAD: usize = 64 * 1024;
-/// A connection that has not been used for so long may have been forgotten on the way, without a word.
+/// Connections are not reused after being idle this long, because a NAT or firewall may have dropped them silently.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// After this the next address is tried beside one that is silent (RFC 8305).
+/// How long to wait for a connection attempt before also trying the next address (RFC 8305).
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
+/// The reason why a request got no response.
 pub(super) enum SendError {
     Refused(RefusedUrl),
     Unreachable(String),
@@ -55,7 +57,7 @@ pub(super) struct Transport {
     guard: AddressGuard,
     tls: Option<TlsConnector>,
     clock: Arc<dyn Clock>,
-    /// The oldest first.
+    /// Idle connections, oldest first.
     idle: Mutex<VecDeque<Idle>>,
     max_idle: usize,
 }
@@ -81,7 +83,7 @@ impl Transport {
         url: &Url,
         request: Request<Full<Bytes>>,
     ) -> Result<response::Parts, SendError> {
-        // The other side may have closed it meanwhile, which says nothing about the endpoint.
+        // The peer may have closed an idle connection. That is not a failure of the endpoint, so retry on a new one.
         if let Some(mut connection) = self.take_idle(url)
             && let Ok(response) = connection.send(request.clone()).await
         {
@@ -92,7 +94,7 @@ impl Transport {
         Ok(self.finish(url, connection, response).await)
     }
 
-    /// The body of a 200, over a connection that is used for nothing else.
+    /// Sends a GET on a dedicated connection, and returns the body of a 200 response.
     #[cfg(feature = "webhook-fetch")]
     pub(super) async fn get(&self, url: &Url, max_len: usize) -> Result<Bytes, SendError> {
         let request = Request::get(&url.path).header(http::header::HOST, &url.host_header);
@@ -100,7 +102,7 @@ impl Transport {
         let mut connection = self.connect(url).await?;
         let response = connection.send(request.map_err(SendError::from_error)?).await.map_err(SendError::from_error)?;
         if response.status() != http::StatusCode::OK {
-            return Err(SendError::Unreachable(format!("its host has answered {}", response.status())));
+            return Err(SendError::Unreachable(format!("the host responded with {}", response.status())));
         }
         let body = drive_while(&mut connection.io, Limited::new(response.into_body(), max_len).collect()).await;
         Ok(body
@@ -108,6 +110,7 @@ impl Transport {
             .to_bytes())
     }
 
+    /// Drains the response body, and returns the connection to the pool if it can be reused.
     async fn finish(
         &self,
         url: &Url,
@@ -157,12 +160,13 @@ impl Transport {
             Host::Ipv4(address) => IpAddr::from(*address).into(),
             Host::Ipv6(address) => IpAddr::from(*address).into(),
         };
-        let tls = self.tls.as_ref().ok_or_else(|| SendError::Unreachable("TLS is not set up".to_owned()))?;
+        let tls = self.tls.as_ref().ok_or_else(|| SendError::Unreachable("TLS is not configured".to_owned()))?;
         let stream = tls.connect(name, stream).await;
-        Connection::over(stream.map_err(|error| SendError::Unreachable(format!("TLS has failed: {error}")))?)
+        Connection::over(stream.map_err(|error| SendError::Unreachable(format!("the TLS handshake failed: {error}")))?)
             .await
     }
 
+    /// Tries the addresses in order, with overlapping attempts, and returns the first connection that succeeds.
     async fn connect_to_any(&self, addresses: Vec<IpAddr>, port: u16) -> std::io::Result<TcpStream> {
         let (mut left, mut trying) = (addresses.into_iter(), FuturesUnordered::new());
         let mut last = std::io::ErrorKind::AddrNotAvailable.into();
@@ -184,7 +188,7 @@ impl Transport {
 
 struct Connection {
     sender: http1::SendRequest<Full<Bytes>>,
-    /// Reads and writes, until it is closed. Its errors reach the request.
+    /// Drives the connection's I/O, and is `None` once it is closed. Its errors are reported through the request.
     io: Option<BoxFuture<'static, hyper::Result<()>>>,
 }
 
@@ -205,7 +209,7 @@ impl Connection {
     }
 }
 
-/// Keeps a connection going while `future` waits for it.
+/// Drives the connection until `future` completes.
 async fn drive_while<T>(
     io: &mut Option<BoxFuture<'static, hyper::Result<()>>>,
     future: impl Future<Output = T>,
@@ -226,31 +230,31 @@ pub(super) fn connector(tls: &Tls) -> Result<TlsConnector, InvalidSetting> {
     let invalid = |problem: &str| InvalidSetting::new("tls", problem);
     let certificates = |pem: &str| {
         let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-        read.ok().filter(|read| !read.is_empty()).ok_or_else(|| invalid("has a damaged certificate"))
+        read.ok().filter(|read| !read.is_empty()).ok_or_else(|| invalid("has a malformed certificate"))
     };
     let (trusted, mut roots) = (tls.roots(false), RootCertStore::empty());
     for own in trusted.own.map(certificates).transpose()?.unwrap_or_default() {
-        roots.add(own).map_err(|_| invalid("has a damaged certificate"))?;
+        roots.add(own).map_err(|_| invalid("has a malformed certificate"))?;
     }
     if trusted.system {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     }
     if roots.is_empty() {
         return Err(invalid(
-            "trusts nobody: install the system's roots (`ca-certificates`), or name one by `trust_only`",
+            "has no trusted roots; install the system's roots (`ca-certificates`), or set one with `trust_only`",
         ));
     }
-    // Named, since a process can have two of them, and then none by default.
+    // Choose the crypto provider explicitly. If a process links two providers, rustls has no default.
     let client = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
-        .map_err(|_| invalid("finds no version of TLS"))?
+        .map_err(|_| invalid("has no supported TLS version"))?
         .with_root_certificates(roots);
     let mut client = match tls.certificate_and_key() {
         Some((certificate, key)) => {
             let key =
-                PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| invalid("has a damaged key"))?;
+                PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| invalid("has a malformed private key"))?;
             let client = client.with_client_auth_cert(certificates(certificate)?, key);
-            client.map_err(|_| invalid("has a key and a certificate that don't belong together"))?
+            client.map_err(|_| invalid("has a key and a certificate that do not match"))?
         }
         None => client.with_no_client_auth(),
     };

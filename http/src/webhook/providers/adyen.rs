@@ -1,4 +1,5 @@
-//! Adyen, which signs some fields of each item of a payment's webhook, and the whole body of its others.
+//! The Adyen preset. Adyen signs selected fields of each item in a payment webhook, and the whole body of other
+//! webhooks.
 
 use einmal::InvalidSetting;
 use serde_json::Value;
@@ -7,7 +8,7 @@ use super::{DAY, Provider, decoded, ids};
 use crate::webhook::verify::{base64, hex};
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
-/// In the order in which they are signed.
+/// The signed fields of an item, in signing order.
 const SIGNED: [&str; 8] = [
     "/pspReference",
     "/originalReference",
@@ -20,19 +21,21 @@ const SIGNED: [&str; 8] = [
 ];
 
 impl Provider {
-    /// Adyen, in JSON. `keys` are HMAC keys, in hex. The handler gets one element of `notificationItems` at a time.
+    /// Creates a provider for Adyen's JSON webhooks, from HMAC keys in hex. The handler gets one element of
+    /// `notificationItems` at a time.
     ///
-    /// Of an item only these are signed, and they are its id: `pspReference`, `originalReference`, `merchantAccountCode`,
-    /// `merchantReference`, `amount`, `eventCode` and `success`. Webhooks with the header `hmacsignature` (platforms,
-    /// management, tokens) are signed as a whole, and their content is their id.
+    /// Only these fields of an item are signed, and together they form its ID: `pspReference`, `originalReference`,
+    /// `merchantAccountCode`, `merchantReference`, `amount`, `eventCode` and `success`. Webhooks with an
+    /// `hmacsignature` header (platforms, management, tokens) are signed as a whole, and are identified by their
+    /// content.
     ///
     /// # Errors
-    /// When there is no key, or one is not hex.
+    /// Fails if there is no key, or a key is not hex.
     pub fn adyen<T: AsRef<str>>(keys: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let mut adyen = Self::with_check("adyen", check);
-        let problem = "must be Adyen's HMAC keys, in hex: is one cut off, or an API key?";
+        let problem = "must be Adyen's HMAC keys in hex; check that none is truncated or is an API key";
         adyen.keys.secrets = decoded("keys", keys, problem, hex)?;
-        // An endpoint that was set up before any 2xx was enough still needs this body.
+        // Endpoints that were configured before Adyen accepted any 2xx still require this body.
         Ok(adyen.repeats_for(30 * DAY).received(Answer::text("[accepted]")))
     }
 }
@@ -42,7 +45,8 @@ fn check(provider: &Provider, webhook: &Webhook<'_>) -> Result<Verified, Refused
         provider.check_hmac(base64(signature), &[webhook.body])?;
         return Ok(Verified::Event(ids::from_object(webhook, &[])));
     }
-    // Without an item nothing is signed: a stranger must get no dead letter out of it.
+    // A body without items has no signature. Refuse it, so that an unauthenticated request cannot create a dead
+    // letter.
     let mut events = webhook.split_events("/notificationItems").unwrap_or_default();
     if events.is_empty() {
         return Err(Refused::Signature);
@@ -56,7 +60,7 @@ fn check(provider: &Provider, webhook: &Webhook<'_>) -> Result<Verified, Refused
         };
         let signed = SIGNED.map(field).join(":");
         provider.check_hmac(base64(&field("/additionalData/hmacSignature")), &[signed.as_bytes()])?;
-        // Of the signed text alone: a colon that is moved from one field to the next makes no new event.
+        // Derive the ID from the signed text only, so that moving a colon between fields cannot create a new event.
         let reference = signed.split(':').next().unwrap_or_default();
         event.id = ids::qualified(reference, &ids::hash(signed.as_bytes()));
     }

@@ -1,6 +1,7 @@
-//! The certificates that PayPal and SNS name in their webhooks.
+//! The signing certificates that PayPal and SNS webhooks refer to.
 //!
-//! One is trusted for where it was fetched from, over TLS. Its chain is not followed: SNS serves none.
+//! A certificate is trusted because it was fetched over TLS from the provider's host. Its chain is not validated,
+//! because SNS does not serve one.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, UNIX_EPOCH};
@@ -13,12 +14,13 @@ use crate::webhook::{Refused, Webhook};
 
 pub(super) struct Certificate {
     key: Vec<u8>,
-    /// In seconds since 1970.
+    /// The validity period, in Unix seconds.
     valid: RangeInclusive<u64>,
 }
 
 impl Certificate {
-    /// The first of a chain in PEM. Nothing may stand before it: a page of errors can echo what a stranger wrote.
+    /// Parses the first certificate of a PEM chain. It must be at the very start, because an error page could echo a
+    /// certificate supplied by an attacker.
     pub(super) fn read(pem: &[u8]) -> Option<Self> {
         let pem = str::from_utf8(pem).ok()?.trim_start().strip_prefix("-----BEGIN CERTIFICATE-----")?;
         let (first, _) = pem.split_once("-----END CERTIFICATE-----")?;
@@ -31,6 +33,7 @@ impl Certificate {
         })
     }
 
+    /// Checks that the certificate is currently valid, and that its key made `signature`.
     pub(super) fn has_signed(
         &self,
         webhook: &Webhook<'_>,
@@ -46,12 +49,12 @@ impl Certificate {
     }
 }
 
-/// Whether `name` can only name a file: it holds nothing that a URL gives a meaning.
+/// Returns whether `name` is a plain name, without any character that has a special meaning in a URL.
 pub(super) fn is_plain_name(name: &str) -> bool {
     (1..=128).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
-/// Checks a time of RFC 3339, in UTC.
+/// Checks that an RFC 3339 timestamp in UTC is within `tolerance` of the webhook's arrival.
 pub(super) fn check_timestamp(webhook: &Webhook<'_>, time: &str, tolerance: Duration) -> Result<(), Refused> {
     let since = humantime::parse_rfc3339(time).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     webhook.signed_near(since.ok_or(Refused::Unexpected("time"))?.as_secs(), tolerance)

@@ -1,4 +1,4 @@
-//! What a provider of one's own is made of. The presets are made of the same.
+//! Custom providers, and the builder methods that customize any provider. The presets use the same methods.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +15,13 @@ use crate::webhook::events::warn_if_batch_has_one_id;
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
 impl Provider {
-    /// Any other sender. `check` says what a webhook is, or why it is refused; nothing is claimed before.
-    /// [`Webhook::is_signed`] and [`Webhook::is_equal`] compare as it must be done. `name`, 1 to 23 bytes without `/`, is
-    /// a part of every key.
+    /// Creates a provider for a sender that has no preset.
     ///
-    /// Where one webhook can hold several events, `check` must say so: see [`Webhook::events`].
+    /// `check` verifies a webhook and returns its event ID, or the reason for refusing it. Nothing is claimed before
+    /// it succeeds. Use [`Webhook::is_signed`] and [`Webhook::is_equal`] for constant-time comparisons. `name`
+    /// becomes part of every key, and must be 1 to 23 bytes without `/`.
+    ///
+    /// If a webhook can contain several events, `check` must split it: see [`Webhook::events`].
     pub fn custom(
         name: impl Into<Arc<str>>,
         check: impl Fn(&Webhook<'_>) -> Result<Verified, Refused> + Send + Sync + 'static,
@@ -30,8 +32,10 @@ impl Provider {
         custom.with_generous_limits()
     }
 
-    /// As [`custom`](Self::custom), with a check that can wait: for a key, or for a tenant's secret. Where it gets none it
-    /// returns [`Refused::Unavailable`], and the sender gets a 503. So it does when the check takes more than 10 s.
+    /// Like [`custom`](Self::custom), but with an async check, which can fetch a key or a tenant's secret.
+    ///
+    /// If that fails, return [`Refused::Unavailable`], and the sender gets 503. The sender also gets 503 if the check
+    /// takes more than 10 s.
     ///
     /// ```
     /// use einmal_http::webhook::{Provider, Refused, Verified, Webhook};
@@ -59,13 +63,15 @@ impl Provider {
         Self::new(name, Check::AsyncCheck(Arc::new(CustomCheck(check)))).with_generous_limits()
     }
 
-    /// The most that known senders do: Adyen, and Pub/Sub.
+    /// Sets generous limits for an unknown sender: the message size of Pub/Sub and the redelivery period of Adyen.
     fn with_generous_limits(self) -> Self {
         Self { max_body: 10 << 20, ..self }.repeats_for(30 * DAY)
     }
 
-    /// Answers the handshake that its sender makes by another method than POST, mostly GET. `response` gets the request
-    /// without its body, and must check who asks. Nothing is claimed. For one by POST see [`Verified::Handshake`].
+    /// Handles a handshake that the sender makes with a method other than POST, usually GET.
+    ///
+    /// `response` gets the request without its body, and must authenticate it. Nothing is claimed. For a handshake by
+    /// POST, see [`Verified::Handshake`].
     #[must_use]
     pub fn handshake(
         mut self,
@@ -77,59 +83,66 @@ impl Provider {
         self
     }
 
-    /// What tells its sender that it need not send a webhook again: a 2xx. By default 200 without a body.
+    /// Sets the acknowledgement that stops the sender from redelivering. It must be a 2xx. The default is 200 without
+    /// a body.
+    #[doc(alias = "acknowledgement")]
     #[must_use]
     pub fn received(mut self, response: Answer) -> Self {
         self.received = response;
         self
     }
 
-    /// Whether its sender sends a webhook again after a 503. By default it does.
+    /// Sets whether the sender retries a webhook after a 503. The default is `true`.
+    #[doc(alias = "retries")]
     #[must_use]
     pub const fn comes_back(mut self, comes_back: bool) -> Self {
         self.comes_back = comes_back;
         self
     }
 
-    /// For how long its sender sends an event again; 30 days for a custom provider. Unless the policy sets the retention,
-    /// that is a day longer, and at least 7 days.
+    /// Sets how long the sender keeps redelivering an event. The default for a custom provider is 30 days. Unless the
+    /// policy sets a retention, the retention is one day longer than this, and at least 7 days.
+    #[doc(alias = "retry_window")]
     #[must_use]
     pub const fn repeats_for(mut self, time: Duration) -> Self {
         self.repeats_for = time;
         self
     }
 
-    /// The sender reads the answer: it gets what the handler returns, as this content type, and a repeat the same.
+    /// Sends the handler's result as the response body, with this content type. Duplicates get the same body.
+    #[doc(alias = "respond_with_result")]
     #[must_use]
     pub const fn reading(mut self, content_type: &'static str) -> Self {
         self.reads = Some(content_type);
         self
     }
 
-    /// The sender needs nothing of what the handler returns: for an endpoint that gets only Slack's events, or only
-    /// Twilio's status callbacks.
+    /// Declares that the sender ignores the handler's result. Use this for an endpoint that receives only Slack
+    /// events or only Twilio status callbacks.
+    #[doc(alias = "ignore_result")]
     #[must_use]
     pub const fn not_reading(mut self) -> Self {
         self.reads = None;
         self
     }
 
-    /// This header holds a secret: no handler and no dead letter gets it. So it is with `authorization` and `cookie`.
+    /// Marks a header as secret, so that it is not passed to handlers or dead letters. `authorization` and `cookie`
+    /// are always secret.
     #[must_use]
     pub fn secret_header(mut self, name: &'static str) -> Self {
         self.secret_headers.push(name);
         self
     }
 
-    /// This parameter of the query holds a secret. No handler and no dead letter gets the query, but a proxy can copy it
-    /// into a header, such as `x-original-url`: they get no header that has `name=` in it.
+    /// Marks a query parameter as secret. Handlers and dead letters never get the query, but a proxy can copy it into
+    /// a header such as `x-original-url`. Any header whose value contains `name=` is therefore removed.
     #[must_use]
     pub fn secret_query(mut self, name: &'static str) -> Self {
         self.secret_queries.push(format!("{name}="));
         self
     }
 
-    /// Whether a header may go on to handlers and into dead letters.
+    /// Returns whether a header may be passed to handlers and dead letters.
     pub(in crate::webhook) fn may_forward(&self, name: &HeaderName, value: &HeaderValue) -> bool {
         let is_copied = |query: &String| memmem::find(value.as_bytes(), query.as_bytes()).is_some();
         !(CREDENTIALS.contains(name)
@@ -146,7 +159,7 @@ impl Provider {
             return Err(InvalidSetting::new("received", problem));
         }
         if self.handshakes.iter().any(|(method, _)| method == Method::POST) {
-            let problem = "can't be by POST: let the check return `Verified::Handshake`";
+            let problem = "cannot use POST; make the check return `Verified::Handshake`";
             return Err(InvalidSetting::new("handshake", problem));
         }
         Ok(())

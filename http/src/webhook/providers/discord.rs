@@ -1,4 +1,4 @@
-//! Discord, which signs by ed25519, and sends wrong signatures on purpose to see a 401.
+//! The Discord presets. Discord signs with Ed25519, and deliberately sends invalid signatures to check for a 401.
 
 use std::time::Duration;
 
@@ -13,14 +13,16 @@ use crate::webhook::{Answer, Refused, Verified, Webhook};
 const REPEATS_FOR: Duration = Duration::from_secs(600);
 
 impl Provider {
-    /// Discord's webhook events. `public_keys` are the application's, in hex. An event has no id: its content, which holds
-    /// its time, is taken for one. `PING` is answered without a handler. A signature may be 15 min old, since a repeat may
-    /// keep the first.
+    /// Creates a provider for Discord's webhook events, from the application's public keys in hex.
+    ///
+    /// Events have no ID, so they are identified by their content, which includes a timestamp. `PING` is handled
+    /// without calling the handler. A signature may be 15 min old, because a redelivery may reuse the original
+    /// signature.
     ///
     /// # Errors
-    /// When there is no key, or one is none of ed25519.
+    /// Fails if there is no key, or a key is not an Ed25519 public key.
     pub fn discord<T: AsRef<str>>(public_keys: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
-        // It asks for a content type, though there is no content.
+        // Discord requires a content type even though there is no body.
         let received = Answer::empty(StatusCode::NO_CONTENT)
             .header(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         let pong = received.clone();
@@ -32,11 +34,11 @@ impl Provider {
         Ok(discord.received(received).repeats_for(REPEATS_FOR).tolerance(Duration::from_secs(900)))
     }
 
-    /// Discord's interactions, such as commands: the id is the member `id` of the body. It reads the answer, and does not
-    /// send again. `PING` is answered without a handler.
+    /// Creates a provider for Discord's interactions, such as commands. The event ID is the body's `id`. Discord uses
+    /// the handler's result, and does not redeliver. `PING` is handled without calling the handler.
     ///
     /// # Errors
-    /// As for [`discord`](Provider::discord).
+    /// Fails in the same cases as [`discord`](Provider::discord).
     pub fn discord_interactions<T: AsRef<str>>(
         public_keys: impl IntoIterator<Item = T>,
     ) -> Result<Self, InvalidSetting> {

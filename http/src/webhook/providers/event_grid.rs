@@ -1,4 +1,5 @@
-//! Azure Event Grid, in its own schema and as CloudEvents. It signs nothing.
+//! The Azure Event Grid preset, for its own schema and for CloudEvents. Event Grid does not sign, so it presents a
+//! token.
 
 use einmal::InvalidSetting;
 use http::{Method, StatusCode};
@@ -10,14 +11,16 @@ use crate::webhook::cloud_events::{ORIGIN, handshake};
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
 impl Provider {
-    /// Azure Event Grid, in its own schema or as CloudEvents. It shows one of `tokens`, which you choose: end the
-    /// subscription's URL with `?token=…`, or let it send `authorization: Bearer …`. Its validation needs the token too,
-    /// and is answered without a handler.
+    /// Creates a provider for Azure Event Grid, in its own schema or as CloudEvents.
     ///
-    /// The handler gets one event at a time. The id is its `id`, within its `topic` or `source`.
+    /// Event Grid must present one of `tokens`, which you choose. Append `?token=…` to the subscription's URL, or
+    /// configure an `authorization: Bearer …` header. The validation handshake also needs the token, and is handled
+    /// without calling the handler.
+    ///
+    /// The handler gets one event at a time. The event ID is its `id`, qualified by its `topic` or `source`.
     ///
     /// # Errors
-    /// When there is no token, or an empty one.
+    /// Fails if there is no token, or a token is empty.
     pub fn event_grid<T: AsRef<str>>(tokens: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let tokens = Tokens::new("tokens", tokens)?;
         let same = tokens.clone();
@@ -29,7 +32,7 @@ impl Provider {
             same.verify(webhook)?;
             handshake(webhook.headers, StatusCode::OK).ok_or(Refused::Header(ORIGIN))
         });
-        // An event has up to 1 MB, and is not sent again after a 413.
+        // An event can be 1 MB, and Event Grid does not redeliver after a 413.
         Ok(Self { max_body: 2 << 20, ..grid }.repeats_for(DAY).secret_query(TOKEN))
     }
 }

@@ -1,4 +1,4 @@
-//! HubSpot, by version 3 of its signature.
+//! The HubSpot preset, which verifies version 3 signatures.
 
 use einmal::InvalidSetting;
 use einmal::connect::unquoted;
@@ -11,20 +11,23 @@ use crate::webhook::verify::base64;
 const TIME: &str = "x-hubspot-request-timestamp";
 
 impl Provider {
-    /// HubSpot. `secrets` are the app's client secrets. `url` is the one that HubSpot was given: it is signed, and behind a
-    /// proxy this server knows another. Its query is taken from each request.
+    /// Creates a provider for HubSpot, from the app's client secrets.
     ///
-    /// The handler gets one event at a time. `eventId` is not unique, so the id is all of the event but `attemptNumber`.
+    /// `url` must be the URL configured in HubSpot. It is signed, and behind a proxy this server sees a different
+    /// one. The query is taken from each request.
+    ///
+    /// The handler gets one event at a time. `eventId` is not unique, so an event is identified by all its fields
+    /// except `attemptNumber`.
     ///
     /// # Errors
-    /// When there is no secret, or an empty one, or `url` is none.
+    /// Fails if there is no secret, a secret is empty, or `url` is not an absolute URL.
     pub fn hubspot<T: AsRef<str>>(
         secrets: impl IntoIterator<Item = T>,
         url: impl Into<String>,
     ) -> Result<Self, InvalidSetting> {
         let url = unquoted(&url.into()).split(['?', '#']).next().unwrap_or_default().to_owned();
         if !url.parse::<Uri>().is_ok_and(|uri| uri.scheme().is_some()) {
-            let problem = "must be the whole address that HubSpot was given, as https://example.com/hook";
+            let problem = "must be the full URL configured in HubSpot, such as https://example.com/hook";
             return Err(InvalidSetting::new("url", problem));
         }
         let hubspot = Self::with_secrets("hubspot", secrets, move |provider, webhook| {
@@ -37,12 +40,12 @@ impl Provider {
             provider.check_hmac(signature, &[b"POST", url.as_bytes(), webhook.body, time.as_bytes()])?;
             webhook.events("", |event| ids::from_object(event, &["attemptNumber"]))
         })?;
-        // A hundred events, each with a property's value of up to 64 KiB.
+        // A webhook has up to 100 events, each with a property value of up to 64 KiB.
         Ok(Self { max_body: 8 << 20, ..hubspot }.repeats_for(DAY))
     }
 }
 
-/// HubSpot signs these characters unescaped, and no others.
+/// Percent-decodes exactly those characters that HubSpot decodes before signing.
 fn as_signed(url: String) -> String {
     let unescape = |url: String, it: u8| url.replace(&format!("%{it:02X}"), &char::from(it).to_string());
     ":/?@!$'()*,;".bytes().fold(url, unescape)

@@ -1,6 +1,6 @@
-//! Ids for events whose senders give them none, or none that is enough.
+//! Derives IDs for events whose sender provides no ID, or one that is not unique.
 //!
-//! What is made here is in users' stores: a change makes new events of the known ones.
+//! These IDs are in users' stores. Any change to them would make known events look new.
 
 use einmal::MAX_LEN;
 use serde_json::Value;
@@ -16,20 +16,22 @@ pub(super) fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The same for every order of members. Not by RFC 8785, which rounds large ids to one number.
+/// Hashes a JSON value independently of member order. RFC 8785 is not used, because it rounds large numeric IDs to
+/// the same value.
 pub(super) fn from_content(mut content: Value) -> String {
     content.sort_all_objects();
     hash(content.to_string().as_bytes())
 }
 
-/// Of a JSON object, without the members that change from one delivery to the next.
+/// Hashes a JSON object without the members that change between deliveries.
 pub(super) fn from_object(event: &Webhook<'_>, changing: &[&str]) -> Option<String> {
     let Value::Object(mut members) = event.json()? else { return None };
     members.retain(|name, _| !changing.contains(&name.as_str()));
     Some(from_content(members.into()))
 }
 
-/// An `id` that is unique within `source` only. Other pairs give other ids, and none is too long.
+/// Qualifies an `id` that is unique only within `source`. Different pairs give different IDs, and an ID that would be
+/// too long is hashed.
 pub(super) fn qualified(source: &str, id: &str) -> Option<String> {
     let both = format!("{source}/{}", id.replace('%', "%25").replace('/', "%2F"));
     (!id.is_empty()).then(|| if both.len() > MAX_LEN { hash(both.as_bytes()) } else { both })

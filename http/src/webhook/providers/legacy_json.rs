@@ -1,7 +1,8 @@
-//! Bodies that the releases could not read, and the IDs that they gave to such webhooks.
+//! Keeps event IDs stable for JSON bodies that versions 0.1.0 and 0.1.1 could not read.
 //!
-//! [`Webhook::member`] did not read behind a byte order mark. A check that then fell back to another ID has left that ID in
-//! users' stores, so it stays unless [`Provider::strict_json`] is set.
+//! In those versions, [`Webhook::member`] found nothing in a body that starts with a byte order mark. If a check then
+//! fell back to another ID, that ID is in users' stores. It therefore stays in use unless [`Provider::strict_json`]
+//! is set.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,27 +13,31 @@ use super::Provider;
 use crate::webhook::{Refused, Verified, Webhook};
 
 tokio::task_local! {
-    /// Present while a check runs as the releases ran it, and set once that hides a member. `Webhook` can't get a field.
+    /// Present while a check runs with the old behaviour, and set to true if that hides a member. This is a
+    /// task-local because adding a field to `Webhook` would be a breaking change.
     static HAS_HIDDEN: Arc<AtomicBool>;
 }
 
-/// Whether `Webhook::member` must pretend that it has found nothing behind a byte order mark.
+/// Returns whether `Webhook::member` must ignore a member after a byte order mark, and records that it did.
 pub(in crate::webhook) fn hides_member() -> bool {
     HAS_HIDDEN.try_with(|has_hidden| has_hidden.store(true, Ordering::Relaxed)).is_ok()
 }
 
 impl Provider {
-    /// Takes an event's ID from its JSON even where earlier releases could not: [`Webhook::member`] always reads behind a
-    /// byte order mark, and [`or_body_as_id`](Self::or_body_as_id) does not apply to JSON that is unreadable, such as UTF-16.
+    /// Takes an event's ID from its JSON even where versions 0.1.0 and 0.1.1 could not. [`Webhook::member`] then
+    /// always skips a byte order mark, and [`or_body_as_id`](Self::or_body_as_id) does not apply to unreadable JSON,
+    /// such as UTF-16.
     ///
-    /// Without it, such an event keeps the ID that it fell back to, and a warning is logged. With it, an event that was
-    /// handled under that ID runs again if it is sent again.
+    /// Without this setting, such an event keeps its fallback ID, and a warning is logged. With it, an event that was
+    /// already handled under the fallback ID runs again if it is redelivered.
     #[must_use]
     pub const fn strict_json(mut self) -> Self {
         self.strict_json = true;
         self
     }
 
+    /// Verifies a webhook. If the body has a byte order mark and the old behaviour gives different IDs, the old IDs
+    /// win.
     pub(in crate::webhook) async fn verify(
         &self,
         webhook: &Webhook<'_>,
@@ -51,14 +56,14 @@ impl Provider {
                 Ok(legacy @ (Verified::Event(Some(_)) | Verified::Events(_))),
                 current @ (Verified::Event(_) | Verified::Events(_)),
             ) if legacy != current => {
-                self.warn_about_fallback(webhook, "its JSON is behind a byte order mark");
+                self.warn_about_fallback(webhook, "its JSON starts with a byte order mark");
                 Ok(legacy)
             }
             (_, current) => Ok(current),
         }
     }
 
-    /// Whether the hash of the body may stand in for the ID that was not found in it.
+    /// Returns whether the body's hash may replace an ID that was not found in the body.
     pub(super) fn may_hash_body(&self, webhook: &Webhook<'_>) -> bool {
         let Some(problem) = json::hidden_json(Some(webhook.body)) else { return true };
         if !self.strict_json {
@@ -67,7 +72,7 @@ impl Provider {
         !self.strict_json
     }
 
-    /// At most once a minute.
+    /// Logs that a fallback ID was used, at most once a minute.
     fn warn_about_fallback(&self, webhook: &Webhook<'_>, problem: &str) {
         let minute = webhook.seconds() / 60 + 1;
         if self.warned_in_minute.swap(minute, Ordering::Relaxed) != minute {

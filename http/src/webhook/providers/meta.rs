@@ -1,5 +1,7 @@
-//! Meta: WhatsApp, Messenger, Instagram and Pages. One body holds entries, an entry changes, and a change of WhatsApp
-//! messages and statuses.
+//! The Meta preset, for WhatsApp, Messenger, Instagram and Pages.
+//!
+//! A body contains entries, an entry contains changes, and a WhatsApp change contains messages and statuses. This
+//! module flattens them into separate events.
 
 use einmal::InvalidSetting;
 use http::Method;
@@ -13,19 +15,21 @@ use crate::webhook::{Answer, Event, Refused, Verified, Webhook};
 
 type Object = Map<String, Value>;
 
-/// An event's id, and the part of the body that holds only this event.
+/// An event's ID, and the part of the body that contains only this event.
 type Part = (Option<String>, Object);
 
 impl Provider {
-    /// Meta: WhatsApp, Messenger, Instagram, Pages. `app_secrets` sign. `verify_token` is the text that you typed beside
-    /// the URL: its GET is answered without a handler.
+    /// Creates a provider for Meta: WhatsApp, Messenger, Instagram and Pages.
     ///
-    /// The handler gets a body of Meta's own form that holds one event: one entry, with one change, message or status. A
-    /// message of WhatsApp is known by its id and type. All else is known by its content: the statuses of a message share
-    /// its id.
+    /// `app_secrets` verify the signature. `verify_token` is the token that you entered next to the callback URL. The
+    /// GET verification request is handled without calling the handler.
+    ///
+    /// The handler gets a body in Meta's own format that contains one event: one entry with one change, message or
+    /// status. A WhatsApp message is identified by its ID and type. Everything else is identified by its content,
+    /// because all statuses of a message share the message's ID.
     ///
     /// # Errors
-    /// When there is no secret or token, or an empty one.
+    /// Fails if there is no secret, or a secret or the token is empty.
     pub fn meta<T: AsRef<str>>(
         app_secrets: impl IntoIterator<Item = T>,
         verify_token: impl AsRef<str>,
@@ -66,7 +70,8 @@ fn split_entry(mut entry: Object) -> Vec<Part> {
     let mut parts = Vec::new();
     for (list, item) in take(&mut entry, &["changes", "messaging", "standby"]) {
         let mut add = |id: Option<String>, item: Value| {
-            // What is of Messenger has a time of its own. Two changes can differ in nothing but their entry's.
+            // Messenger items have their own timestamp. Two changes may differ only in their entry's timestamp, so
+            // include it.
             let time = entry.get("time").filter(|_| list == "changes");
             let id = id.unwrap_or_else(|| ids::from_content(json!([list, time, item])));
             parts.push((id, with(&entry, list, json!([item]))));
@@ -83,7 +88,7 @@ fn split_entry(mut entry: Object) -> Vec<Part> {
     parts.into_iter().map(|(id, entry)| (ids::qualified(&account, &id), entry)).collect()
 }
 
-/// `None` for a change that has no list of events.
+/// Splits a WhatsApp change into one change per event. Returns `None` if the change has no list of events.
 fn split_whatsapp_change(change: &Value) -> Option<Vec<Part>> {
     let mut change = change.as_object()?.clone();
     let Value::Object(mut value) = change.remove("value")? else { return None };
@@ -92,13 +97,14 @@ fn split_whatsapp_change(change: &Value) -> Option<Vec<Part>> {
     let part = |(list, item): (&str, Value)| {
         let text = |name: &str| item.get(name).and_then(Value::as_str);
         let id = match (list, text("id")) {
-            // A message that can't be shown yet may come again under its id, with its real type.
+            // A message that cannot be displayed yet may be sent again with the same ID and its real type.
             ("messages", Some(id)) => format!("{}:{id}", text("type").unwrap_or_default()),
             _ => format!("{list}:{}", ids::from_content(item.clone())),
         };
         let mut value = with(&value, list, json!([item]));
         if !contacts.is_empty() {
-            // Handlers read the first contact. Its number can be written otherwise than the message's.
+            // Handlers read the first contact, so keep only the matching one. If its number is formatted differently,
+            // keep all.
             let all = contacts.iter().map(|(_, contact)| contact);
             let number = text("from").or_else(|| text("recipient_id"));
             let own =
@@ -113,7 +119,7 @@ fn split_whatsapp_change(change: &Value) -> Option<Vec<Part>> {
     (!items.is_empty()).then(|| items.into_iter().map(part).collect())
 }
 
-/// Takes those of `lists` out of `object` that are arrays: each element, with the name of its list.
+/// Removes the arrays named in `lists` from `object`, and returns each element with the name of its array.
 fn take(object: &mut Object, lists: &[&'static str]) -> Vec<(&'static str, Value)> {
     let mut taken = Vec::new();
     for list in lists {

@@ -1,4 +1,4 @@
-//! PayPal, which signs by RSA and names its certificate in a header.
+//! The PayPal preset. PayPal signs with RSA, and sends the URL of its certificate in a header.
 
 use std::sync::Arc;
 
@@ -16,20 +16,22 @@ const HOSTS: [&str; 4] =
     ["api.paypal.com", "api-m.paypal.com", "api.sandbox.paypal.com", "api-m.sandbox.paypal.com"];
 
 impl Provider {
-    /// PayPal, live or sandbox: the id is the member `id` of the body. `webhook_ids` are the ids that PayPal shows beside
-    /// your URL, and are signed; its simulator signs `WEBHOOK_ID`. `fetch` gets its certificates. A signature may be 4 days
-    /// old, since a repeat may keep the first.
+    /// Creates a provider for PayPal, live or sandbox. The event ID is the body's `id`.
     ///
-    /// Of the body only a CRC-32 is signed: whoever got hold of a webhook can make another body that fits. Before money
-    /// moves, read the resource from PayPal's API.
+    /// `webhook_ids` are the IDs that PayPal shows next to your URL, and are part of the signed text. PayPal's
+    /// simulator uses the literal `WEBHOOK_ID`. `fetch` downloads PayPal's certificates. A signature may be 4 days
+    /// old, because a redelivery may reuse the original signature.
+    ///
+    /// PayPal signs only a CRC-32 of the body, so anyone who captures a webhook can forge a different body that
+    /// matches. Read the resource from PayPal's API before you move money.
     ///
     /// # Errors
-    /// When there is no id, or one has other characters than PayPal's.
+    /// Fails if there is no webhook ID, or an ID contains characters that PayPal does not use.
     pub fn paypal<T: AsRef<str>>(
         webhook_ids: impl IntoIterator<Item = T>,
         fetch: impl Fetch,
     ) -> Result<Self, InvalidSetting> {
-        let problem = "must be the ids that PayPal shows beside your URL, as 0NH55953DH663215D";
+        let problem = "must be the IDs that PayPal shows next to your URL, such as 0NH55953DH663215D";
         let id = |text: &str| is_plain_name(&text.replace('_', "-")).then(|| text.to_owned());
         let webhook_ids = decoded("webhook_ids", webhook_ids, problem, id)?;
         let paypal = PayPal { webhook_ids, certificates: KeyCache::new(fetch, Certificate::read) };

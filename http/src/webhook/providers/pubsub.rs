@@ -1,4 +1,4 @@
-//! Push subscriptions of Google Pub/Sub. What shows the sender is a token beside the body, which is not signed.
+//! The presets for Google Pub/Sub push subscriptions. A token authenticates the sender; the body is not signed.
 
 #[cfg(feature = "webhook-keys")]
 mod jwt;
@@ -11,14 +11,16 @@ use super::{DAY, Provider, ids};
 use crate::webhook::{Verified, Webhook};
 
 impl Provider {
-    /// A push subscription of Google Pub/Sub without authentication, whose URL ends with `?token=…`: one of `tokens`, which
-    /// you choose. For one with authentication take `pubsub` (feature `webhook-keys`).
+    /// Creates a provider for a Google Pub/Sub push subscription without authentication. Its URL must end in
+    /// `?token=…` with one of `tokens`, which you choose. For an authenticated subscription, use `pubsub` (feature
+    /// `webhook-keys`).
     ///
-    /// The id is `messageId`, within its subscription. The handler gets the body as it came: `message.data` is base64. A
-    /// subscription that unwraps its payloads must write their metadata, or they have no id.
+    /// The event ID is `messageId`, qualified by the subscription. The handler gets the body unchanged, so
+    /// `message.data` is base64. A subscription with payload unwrapping must enable "write metadata", or its messages
+    /// have no ID.
     ///
     /// # Errors
-    /// When there is no token, or an empty one.
+    /// Fails if there is no token, or a token is empty.
     pub fn pubsub_with_token<T: AsRef<str>>(
         tokens: impl IntoIterator<Item = T>,
     ) -> Result<Self, InvalidSetting> {
@@ -29,7 +31,7 @@ impl Provider {
     }
 
     fn with_pubsub_defaults(self) -> Self {
-        // 10 MB in base64, and attributes.
+        // Allows for 10 MB of data in base64, plus attributes.
         Self { max_body: 16 << 20, ..self }.repeats_for(7 * DAY).secret_query(TOKEN)
     }
 }
@@ -43,12 +45,13 @@ struct Wrapped {
 
 #[derive(Deserialize)]
 struct Message {
-    // It sends both spellings, which an alias would take for one member twice.
+    // Pub/Sub sends both spellings, which a serde alias would reject as a duplicate field.
     #[serde(rename = "messageId")]
     id: Option<String>,
     message_id: Option<String>,
 }
 
+/// Extracts the event ID from the headers of an unwrapped message, or else from the JSON envelope.
 fn message(webhook: &Webhook<'_>) -> Verified {
     if let Ok(id) = webhook.header("x-goog-pubsub-message-id") {
         let subscription = webhook.header("x-goog-pubsub-subscription-name").unwrap_or_default();

@@ -1,4 +1,4 @@
-//! SendGrid's Event Webhook, which is signed by ECDSA.
+//! The preset for SendGrid's Event Webhook, which is signed with ECDSA.
 
 use einmal::InvalidSetting;
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
@@ -13,14 +13,16 @@ const TIME: &str = "x-twilio-email-event-webhook-timestamp";
 const P256: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.3.1.7");
 
 impl Provider {
-    /// SendGrid's signed Event Webhook. `public_keys` are its verification keys, in base64 as it shows them, or in PEM. The
-    /// handler gets one event at a time, whose id is `sg_event_id`. A signature may be 2 days old, since a repeat keeps the
-    /// first.
+    /// Creates a provider for SendGrid's signed Event Webhook. `public_keys` are its verification keys, in base64 as
+    /// SendGrid shows them, or in PEM.
+    ///
+    /// The handler gets one event at a time, and the event ID is `sg_event_id`. A signature may be 2 days old,
+    /// because a redelivery reuses the original signature.
     ///
     /// # Errors
-    /// When there is no key, or one is no public key of P-256.
+    /// Fails if there is no key, or a key is not a P-256 public key.
     pub fn sendgrid<T: AsRef<str>>(public_keys: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
-        let problem = "must be SendGrid's verification keys, `MFkw…` or PEM: is one cut off, or an API key?";
+        let problem = "must be SendGrid's verification keys, as `MFkw…` or PEM; check that none is truncated or is an API key";
         let keys = decoded("public_keys", public_keys, problem, read)?;
         let sendgrid = Self::with_check("sendgrid", move |provider, webhook| {
             let time = webhook.header(TIME)?;
@@ -38,7 +40,7 @@ impl Provider {
 }
 
 fn read(text: &str) -> Option<UnparsedPublicKey<Vec<u8>>> {
-    // An env file has the line breaks of PEM as `\n`.
+    // In an env file, the line breaks of a PEM key are written as `\n`.
     let around = ["-----BEGINPUBLICKEY-----", "-----ENDPUBLICKEY-----", "\\r", "\\n"];
     let der = base64(&around.iter().fold(text.to_owned(), |text, it| text.replace(it, "")))?;
     let key = SubjectPublicKeyInfoRef::from_der(&der).ok()?;

@@ -1,4 +1,4 @@
-//! AWS SNS, which signs some members of the body by RSA and names its certificate in another.
+//! The AWS SNS preset. SNS signs selected fields of the body with RSA, and puts its certificate URL in another field.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,36 +15,39 @@ use crate::webhook::fetch::{Fetch, KeyCache};
 use crate::webhook::verify::base64;
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
-/// What is signed, in this order, as far as it is there.
+/// The signed fields, in signing order. Absent fields are skipped.
 const NOTIFICATION_FIELDS: &[&str] = &["Message", "MessageId", "Subject", "Timestamp", "TopicArn", "Type"];
 const CONFIRMATION_FIELDS: &[&str] =
     &["Message", "MessageId", "SubscribeURL", "Timestamp", "Token", "TopicArn", "Type"];
 
 impl Provider {
-    /// AWS SNS: the id is the member `MessageId` of the body. `topics` are the ARNs that may send: AWS signs for anybody's
-    /// topic. `fetch` gets its certificates, and confirms a subscription to one of these topics without a handler. A
-    /// message may be a day old, since a repeat keeps its time.
+    /// Creates a provider for AWS SNS. The event ID is the body's `MessageId`.
     ///
-    /// The handler gets the body as it came, with the text in `Message`. `MessageAttributes` are not signed. With raw
-    /// message delivery nothing is, and such messages are refused.
+    /// `topics` are the ARNs that may send. They are required because AWS signs messages for anyone's topic. `fetch`
+    /// downloads the certificates, and confirms subscriptions to these topics without calling the handler. A message
+    /// may be a day old, because a redelivery keeps its timestamp.
+    ///
+    /// The handler gets the body unchanged, with the text in `Message`. `MessageAttributes` are not signed. Raw
+    /// message delivery has no signature at all, so such messages are refused.
     ///
     /// # Errors
-    /// When there is no topic, or one is no ARN of a topic.
+    /// Fails if there is no topic, or a topic is not a topic ARN.
     pub fn sns<T: AsRef<str>>(
         topics: impl IntoIterator<Item = T>,
         fetch: impl Fetch,
     ) -> Result<Self, InvalidSetting> {
-        let problem = "must be ARNs of topics, as arn:aws:sns:eu-west-1:123456789012:orders";
+        let problem = "must be topic ARNs, such as arn:aws:sns:eu-west-1:123456789012:orders";
         let origins = decoded("topics", topics, problem, |arn| Some((arn.to_owned(), origin(arn)?)))?;
         let certificates = KeyCache::new(fetch, Certificate::read);
         let sns = Sns { origins: origins.into_iter().collect(), certificates };
         let sns = Self::new("sns", Check::AsyncCheck(Arc::new(sns)));
-        // JSON can make six bytes of each of a message's 256 KiB.
+        // A message has up to 256 KiB, and JSON escaping can turn each byte into six.
         Ok(Self { max_body: 2 << 20, ..sns }.repeats_for(HOUR).tolerance(DAY))
     }
 }
 
-/// The one host of a topic. A pattern for all regions would let in `sns.s3-….amazonaws.com`, which is somebody's bucket.
+/// Returns the only origin that is trusted for a topic. A pattern for all regions would also match
+/// `sns.s3-….amazonaws.com`, which is an S3 bucket that anyone can own.
 fn origin(arn: &str) -> Option<String> {
     let ["arn", partition, "sns", region, account, topic] = arn.split(':').collect::<Vec<_>>()[..] else {
         return None;
@@ -60,7 +63,7 @@ fn origin(arn: &str) -> Option<String> {
 }
 
 struct Sns {
-    /// By topic.
+    /// The trusted origin of each topic ARN.
     origins: HashMap<String, String>,
     certificates: KeyCache<Certificate>,
 }
@@ -99,8 +102,8 @@ impl AsyncCheck for Sns {
         match kind {
             "Notification" => return Ok(Verified::Event(text("MessageId").ok().map(str::to_owned))),
             "SubscriptionConfirmation" => self.confirm(topic, origin, text("SubscribeURL")?, clock).await?,
-            // It has a `SubscribeURL` too, which would undo what somebody meant.
-            "UnsubscribeConfirmation" => tracing::warn!(topic, "a subscription of SNS has ended"),
+            // This message also has a `SubscribeURL`, but visiting it would undo a deliberate unsubscribe.
+            "UnsubscribeConfirmation" => tracing::warn!(topic, "an SNS subscription has ended"),
             _ => return Err(Refused::Unexpected("type")),
         }
         Ok(Verified::Handshake(Answer::empty(StatusCode::OK)))
@@ -112,12 +115,12 @@ impl Sns {
         if !url.starts_with(origin) {
             return Err(Refused::Unexpected("SubscribeURL"));
         }
-        // Not with the error's words: they can hold the URL, and that a token.
+        // The error is not logged: it can contain the URL, which contains a token.
         if self.certificates.download(url, clock).await.is_err() {
-            tracing::warn!(topic, "a subscription of SNS can't be confirmed: its `SubscribeURL` has failed");
+            tracing::warn!(topic, "cannot confirm an SNS subscription: the request to its `SubscribeURL` failed");
             return Err(Refused::Unavailable);
         }
-        tracing::info!(topic, "a subscription of SNS is confirmed");
+        tracing::info!(topic, "confirmed an SNS subscription");
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Standard Webhooks, which many senders follow.
+//! The presets for Standard Webhooks and Svix, and the parsing of their secrets.
 
 use einmal::InvalidSetting;
 use einmal::connect::unquoted;
@@ -7,12 +7,13 @@ use super::{HOUR, MAX_SIGNATURES, Provider};
 use crate::webhook::verify::{Keys, Refused, Verified, Webhook, base64};
 
 impl Provider {
-    /// [Standard Webhooks](https://www.standardwebhooks.com): the id is `webhook-id`. Secrets as `whsec_…`, or `whpk_…`
-    /// for those that are signed by ed25519. Some senders (Polar) sign with a secret's text, and not with what its base64
-    /// stands for: both fit.
+    /// Creates a provider for [Standard Webhooks](https://www.standardwebhooks.com). The event ID is `webhook-id`.
+    ///
+    /// Secrets are `whsec_…`, or `whpk_…` for Ed25519 signatures. Some senders, such as Polar, sign with the literal
+    /// text of a secret instead of its decoded bytes. Both forms are accepted.
     ///
     /// # Errors
-    /// When there is no secret, or one has no base64 behind its prefix.
+    /// Fails if there is no secret, or a secret's prefix is not followed by base64.
     pub fn standard_webhooks<T: AsRef<str>>(
         secrets: impl IntoIterator<Item = T>,
     ) -> Result<Self, InvalidSetting> {
@@ -20,10 +21,11 @@ impl Provider {
         Self::standard("standard", secrets, move |_| headers)
     }
 
-    /// Svix: as Standard Webhooks, with the headers `svix-…`, or `webhook-…` where its customer hides the name.
+    /// Creates a provider for Svix. It is like Standard Webhooks, but uses `svix-…` headers, or `webhook-…` headers
+    /// for white-labelled senders.
     ///
     /// # Errors
-    /// As for [`standard_webhooks`](Provider::standard_webhooks).
+    /// Fails in the same cases as [`standard_webhooks`](Provider::standard_webhooks).
     pub fn svix<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         Self::standard("svix", secrets, |webhook| match webhook.headers.contains_key("svix-id") {
             true => ["svix-id", "svix-timestamp", "svix-signature"],
@@ -39,13 +41,13 @@ impl Provider {
         let check = move |provider: &Self, webhook: &Webhook<'_>| {
             let [id_header, time_header, signature_header] = headers(webhook);
             let (id, time) = (webhook.header(id_header)?, webhook.header(time_header)?);
-            // Only a dot parts what is signed: with one of its own, an id could be read as another.
+            // The signed parts are separated only by dots, so an ID with a dot would be ambiguous.
             if id.is_empty() || id.contains('.') {
                 return Err(Refused::Header(id_header));
             }
             webhook.signed_at(time, time_header, provider.tolerance)?;
             let signed: [&[u8]; 5] = [id.as_bytes(), b".", time.as_bytes(), b".", webhook.body];
-            // What is of a version to come is passed over.
+            // Signatures of unknown versions are ignored.
             let is_valid = |entry: &str| match entry.split_once(',') {
                 Some(("v1", text)) => {
                     base64(text).is_some_and(|it| provider.keys.signed_sha256(&signed, &it))
@@ -66,28 +68,29 @@ impl Provider {
         let mut provider = Self::with_check(name, check);
         for secret in secrets {
             let problem =
-                "must be `whsec_` or `whpk_` and base64 behind it, or a text without these prefixes";
+                "must be `whsec_` or `whpk_` followed by base64, or text without these prefixes";
             add(&mut provider.keys, unquoted(secret.as_ref()))
                 .ok_or_else(|| InvalidSetting::new("secrets", problem))?;
         }
-        // The schedule that the standard gives as its example.
+        // This is the duration of the example retry schedule in the standard.
         provider.repeats_for(76 * HOUR).with_keys()
     }
 }
 
-/// What a sender signs with: of the readings that a receiver takes, the one that the standard means.
+/// Returns the keys that a sender signs with. A receiver accepts several interpretations of a secret, but this
+/// returns only the one that the standard specifies.
 #[cfg(feature = "webhook-destination")]
 pub(in crate::webhook) fn signing_keys(secret: &str) -> Result<Vec<Vec<u8>>, &'static str> {
     let one = |secret: &str| {
         if secret.contains(char::is_whitespace) {
-            return Err("has one with a space or a line break in it: give each by itself, in one piece");
+            return Err("must not contain a space or a line break; pass each secret separately");
         }
         if secret.starts_with("whpk_") || secret.starts_with("whsk_") {
-            return Err("has a key of ed25519: webhooks are signed with a `whsec_…`");
+            return Err("must not contain an ed25519 key; outgoing webhooks are signed with a `whsec_…` secret");
         }
         let mut keys = Keys::default();
-        add(&mut keys, secret).ok_or("has one that is not `whsec_` and base64 behind it: is it cut off?")?;
-        keys.secrets.into_iter().next().filter(|key| !key.is_empty()).ok_or("has one that is empty")
+        add(&mut keys, secret).ok_or("must be `whsec_` followed by base64; check that none is truncated")?;
+        keys.secrets.into_iter().next().filter(|key| !key.is_empty()).ok_or("must not contain an empty secret")
     };
     match secret.strip_prefix("v1,") {
         Some(several) => several.split('|').map(one).collect(),
@@ -95,9 +98,9 @@ pub(in crate::webhook) fn signing_keys(secret: &str) -> Result<Vec<Vec<u8>>, &'s
     }
 }
 
-/// `None` when it is not what its prefix says.
+/// Adds the keys in `secret` to `keys`. Returns `None` if the secret does not match its prefix.
 fn add(keys: &mut Keys, secret: &str) -> Option<()> {
-    // Supabase writes `v1,whsec_…`, and several between bars.
+    // Supabase uses the form `v1,whsec_…`, and separates several secrets with `|`.
     if let Some(versioned) = secret.strip_prefix("v1,").or_else(|| secret.strip_prefix("v1a,")) {
         return versioned.split('|').try_for_each(|one| add(keys, one));
     }
@@ -112,7 +115,7 @@ fn add(keys: &mut Keys, secret: &str) -> Option<()> {
         }
         Some(("whsk", _)) => return None,
         Some(("whsec", text)) => keys.secrets.extend([decoded(text)?, secret.into()]),
-        // Text around a key: taken for a secret, a public key would let anybody sign.
+        // Reject a key with text around it. If a public key were used as an HMAC secret, anyone could sign.
         _ if secret.contains("whpk_") || secret.contains("whsec_") => return None,
         _ => keys.secrets.extend(decoded(secret).into_iter().chain([secret.into()])),
     }

@@ -1,11 +1,11 @@
-//! Secrets that a sender shows as they are.
+//! Authentication by a shared token, for senders that present a secret directly instead of signing with it.
 
 use einmal::InvalidSetting;
 use einmal::connect::{trimmed, unquoted};
 
 use crate::webhook::{Refused, Webhook};
 
-/// The parameter of the query that holds one.
+/// The name of the query parameter that holds the token.
 pub(super) const TOKEN: &str = "token";
 
 #[derive(Clone)]
@@ -19,20 +19,21 @@ impl Tokens {
         let tokens: Vec<String> =
             tokens.into_iter().map(|token| trimmed(unquoted(token.as_ref())).to_owned()).collect();
         if tokens.is_empty() || tokens.iter().any(String::is_empty) {
-            return Err(InvalidSetting::new(field, "must be there, and not empty"));
+            return Err(InvalidSetting::new(field, "must be set and not empty"));
         }
         Ok(Self(tokens))
     }
 
+    /// Returns whether `presented` is one of the tokens, compared in constant time.
     pub(super) fn has(&self, presented: &str) -> bool {
-        // A `+` of base64 that is pasted into a URL is read as a space.
+        // If a base64 token is pasted into a URL unescaped, its `+` is decoded as a space.
         let variants = [presented.to_owned(), presented.replace(' ', "+")];
         let is_presented =
             |token: &String| variants.iter().any(|it| Webhook::is_equal(token.as_bytes(), it.as_bytes()));
         self.0.iter().any(is_presented)
     }
 
-    /// In the query, or as a bearer's.
+    /// Checks that the webhook presents a valid token, in the query or as a bearer token.
     pub(super) fn verify(&self, webhook: &Webhook<'_>) -> Result<(), Refused> {
         let is_valid = webhook.query(TOKEN).is_some_and(|presented| self.has(&presented))
             || bearer(webhook).is_ok_and(|presented| self.has(presented));

@@ -1,4 +1,4 @@
-//! Twilio, which signs the address and the fields of a form.
+//! The Twilio preset. Twilio signs the URL and the form fields.
 
 use einmal::InvalidSetting;
 use einmal::connect::unquoted;
@@ -9,19 +9,21 @@ use super::{HOUR, Provider};
 use crate::webhook::verify::{Refused, Verified, base64, hex};
 
 impl Provider {
-    /// Twilio: the id is `i-twilio-idempotency-token`, or the message's `MessageSid` with its `MessageStatus`. It reads
-    /// the answer: what the handler returns is TwiML, and a repeat gets the same. Only POST is taken.
+    /// Creates a provider for Twilio. The event ID is `i-twilio-idempotency-token`, or else `MessageSid` with
+    /// `MessageStatus`.
     ///
-    /// `url` is the one that Twilio was given, with its port or without: it is signed, and behind a proxy this server knows
-    /// another.
+    /// The handler's result is sent to Twilio as TwiML, and duplicates get the same result. Only POST is supported.
+    ///
+    /// `url` must be the URL configured in Twilio, with or without its port. It is signed, and behind a proxy this
+    /// server sees a different one.
     ///
     /// # Errors
-    /// When there is no secret, or an empty one, or `url` is none.
+    /// Fails if there is no token, a token is empty, or `url` is not an absolute URL.
     pub fn twilio<T: AsRef<str>>(
         tokens: impl IntoIterator<Item = T>,
         url: impl Into<String>,
     ) -> Result<Self, InvalidSetting> {
-        let problem = "must be the whole address that Twilio was given, as https://example.com/hook";
+        let problem = "must be the full URL configured in Twilio, such as https://example.com/hook";
         let urls = variants(&url.into()).ok_or_else(|| InvalidSetting::new("url", problem))?;
         let twilio = Self::with_secrets("twilio", tokens, move |provider, webhook| {
             let signature = base64(webhook.header("x-twilio-signature")?);
@@ -31,7 +33,7 @@ impl Provider {
             };
             let in_query = pairs(query.unwrap_or_default().as_bytes());
             let form = match find(&in_query, "bodySHA256") {
-                // Of a body that is no form only the hash is signed.
+                // If the body is not a form, only its hash is signed.
                 Some(hash) => {
                     if hex(&hash).is_none_or(|hash| hash[..] != Sha256::digest(webhook.body)[..]) {
                         return Err(Refused::Signature);
@@ -53,19 +55,20 @@ impl Provider {
                 || Some(format!("{}/{}", find(&form, "MessageSid")?, find(&form, "MessageStatus")?));
             let token = webhook.header("i-twilio-idempotency-token").ok().map(str::to_owned);
             match token.or_else(message_status_id) {
-                // Event Streams can send several at once.
+                // Event Streams can send several events in one array.
                 None if einmal::json::without_mark(webhook.body).starts_with(b"[") => {
                     webhook.events("", |event| event.member("id"))
                 }
                 id => Ok(Verified::Event(id)),
             }
         })?;
-        // Event Streams repeat for so long. Other webhooks come back only where their URL asks for it.
+        // Event Streams redeliver for 4 h. Other webhooks are retried only if their URL has a retry override.
         Ok(twilio.reading("text/xml").repeats_for(4 * HOUR).comes_back(false))
     }
 }
 
-/// What Twilio may have signed of `url`: it drops a login, and keeps, adds or drops the port by the product.
+/// Returns the forms of `url` that Twilio may have signed. It drops credentials, and depending on the product it
+/// keeps, adds or drops the port.
 fn variants(url: &str) -> Option<Vec<String>> {
     let given = unquoted(url).split(['?', '#']).next()?;
     let uri: Uri = given.parse().ok()?;
@@ -77,7 +80,7 @@ fn variants(url: &str) -> Option<Vec<String>> {
     Some(all)
 }
 
-/// The pairs of a form as Twilio signs them: sorted, each once.
+/// Returns the pairs of a form as Twilio signs them: sorted and without duplicates.
 fn pairs(form: &[u8]) -> Vec<(String, String)> {
     let mut pairs: Vec<(String, String)> = form_urlencoded::parse(form).into_owned().collect();
     pairs.sort();

@@ -1,4 +1,4 @@
-//! Zoom, whose handshake asks for a signature of ours.
+//! The Zoom preset. Zoom's handshake requires the receiver to sign a token.
 
 use std::time::Duration;
 
@@ -10,12 +10,14 @@ use crate::webhook::verify::hex;
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
 impl Provider {
-    /// Zoom. `secret_tokens` are the app's. An event has no id: its content, which holds its time, is taken for one.
-    /// `endpoint.url_validation` is answered without a handler. A signature may be 2 h old, since a repeat may keep the
-    /// first.
+    /// Creates a provider for Zoom, from the app's secret tokens.
+    ///
+    /// Events have no ID, so they are identified by their content, which includes a timestamp.
+    /// `endpoint.url_validation` is handled without calling the handler. A signature may be 2 h old, because a
+    /// redelivery may reuse the original signature.
     ///
     /// # Errors
-    /// When there is no secret, or an empty one.
+    /// Fails if there is no secret, or a secret is empty.
     pub fn zoom<T: AsRef<str>>(secret_tokens: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let zoom = Self::with_secrets("zoom", secret_tokens, check)?;
         Ok(zoom.repeats_for(Duration::from_secs(85 * 60)).tolerance(2 * HOUR))
@@ -27,7 +29,8 @@ fn check(provider: &Provider, webhook: &Webhook<'_>) -> Result<Verified, Refused
     webhook.signed_at(time, "x-zm-request-timestamp", provider.tolerance)?;
     let signature = webhook.header("x-zm-signature")?.strip_prefix("v0=").and_then(hex).unwrap_or_default();
     let signed: [&[u8]; 4] = [b"v0:", time.as_bytes(), b":", webhook.body];
-    // Before the handshake too: it would sign any text for a stranger, a forged event among them.
+    // Verify handshakes too. Otherwise an attacker could use the handshake to get any text signed, including a forged
+    // event.
     let secret = provider.keys.secrets.iter().find(|secret| Webhook::is_signed(secret, &signed, &signature));
     let secret = secret.ok_or(Refused::Signature)?;
     if webhook.member("event").is_some_and(|event| event == "endpoint.url_validation") {

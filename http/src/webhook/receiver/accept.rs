@@ -1,6 +1,7 @@
-//! The mode `accept`: the events of a webhook are stored, its sender is answered, and a worker runs the handler afterwards.
+//! The receiver's `accept` mode: stores a webhook's events and acknowledges them, and a worker runs the handler
+//! later.
 //!
-//! The signature is checked once, at the door. When the handler runs, its time can be too old.
+//! The signature is verified only on arrival. By the time the handler runs, its timestamp may be too old.
 
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ use super::{Endpoint, in_progress, publish};
 use crate::names;
 use crate::problem::{self, Problem};
 
+/// Identifies verified events and enqueues them as jobs.
 pub(super) struct Admission {
     pub(super) jobs: Jobs,
     pub(super) scope: Scope,
@@ -24,7 +26,7 @@ pub(super) struct Admission {
 }
 
 impl Admission {
-    /// When this returns, each of `events` is stored, known or a dead letter.
+    /// Enqueues `events`. On success, each one is newly stored, already known, or dead-lettered.
     pub(super) async fn accept(
         &self,
         endpoint: &Endpoint,
@@ -43,7 +45,7 @@ impl Admission {
         };
         let results = self.jobs.enqueue_all(identified.iter().map(job)).await.map_err(|error| {
             let first = identified.first().map(|(id, _)| tracing::field::display(id));
-            tracing::error!(endpoint = %endpoint.position, first, events = identified.len(), %error, "a webhook can't be stored");
+            tracing::error!(endpoint = %endpoint.position, first, events = identified.len(), %error, "cannot store a webhook");
             problem::from_job_error(&error)
         })?;
         let is_in_progress = results.contains(&Enqueued::InProgress);
@@ -62,9 +64,9 @@ impl Admission {
     }
 }
 
-/// A webhook whose signature fits was not taken, and its sender does not come again by itself.
+/// Logs and counts a correctly signed webhook that was refused, and that its sender will not redeliver.
 pub(super) fn lost(endpoint: &Endpoint, problem: &Problem) {
     let code = problem.code();
-    tracing::error!(endpoint = %endpoint.position, code, "a webhook was refused, and its sender does not send it again: redeliver it by hand");
+    tracing::error!(endpoint = %endpoint.position, code, "refused a webhook whose sender does not retry; redeliver it manually");
     metrics::counter!(names::WEBHOOKS_LOST, "scope" => Arc::clone(endpoint.position.source()), "answer" => code).increment(1);
 }

@@ -1,4 +1,4 @@
-//! What a receiver is told, checked when it is built.
+//! The builder of `WebhookReceiver`: its settings, their validation, and the default policies of both modes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,8 +21,10 @@ use crate::tasks::Tasks;
 use crate::webhook::providers::{DAY, HOUR, Provider};
 
 impl WebhookReceiver {
-    /// For the webhooks that `provider` sends to `endpoint`: a name of yours, 1 to 255 bytes, the same after a restart.
-    /// Ids are compared within one endpoint only.
+    /// Returns a builder for a receiver of the webhooks from `provider`.
+    ///
+    /// `endpoint` is a name of your choice, 1 to 255 bytes, which must stay the same across restarts. Events are
+    /// deduplicated only within one endpoint.
     pub fn builder(provider: Provider, endpoint: impl Into<String>) -> WebhookReceiverBuilder {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         WebhookReceiverBuilder {
@@ -44,15 +46,16 @@ impl WebhookReceiver {
     }
 }
 
+/// Returns the default policy for `wait` mode. It has no backoff, because the sender has its own.
 fn default_policy(has_dead_letters: bool, max_result: usize) -> Policy {
     let backoff = Backoff { initial: Duration::ZERO, factor: 1.0, max: Duration::ZERO };
     let policy = Policy::builder().max_result(max_result).backoff(backoff);
-    // Given up without a letter, an event would never reach its handler again.
+    // Without a dead-letter queue, an event that failed permanently could never be run again.
     let policy = if has_dead_letters { policy } else { policy.max_failures(1000).max_crashes(1000) };
     policy.build().unwrap_or_default()
 }
 
-/// It stands in for a sender that would have come again for hours.
+/// Returns the default policy for `accept` mode. It retries for hours, as the sender would have done.
 fn default_accepting_policy(max_result: usize) -> Policy {
     let backoff = Backoff { max: HOUR, ..Backoff::default() };
     Policy::builder().max_result(max_result).backoff(backoff).max_failures(30).build().unwrap_or_default()
@@ -68,7 +71,7 @@ impl fmt::Debug for Recover {
     }
 }
 
-/// Settings of a [`WebhookReceiver`].
+/// Builds a [`WebhookReceiver`].
 #[derive(Debug)]
 #[must_use]
 pub struct WebhookReceiverBuilder {
@@ -77,7 +80,7 @@ pub struct WebhookReceiverBuilder {
     fingerprint: FingerprintPolicy,
     outbox: Option<Outbox>,
     recover: Option<Recover>,
-    /// Unless it is set.
+    /// `None` selects the default policy of the mode.
     policy: Option<Policy>,
     dead_letters: Option<Arc<dyn DeadLetters>>,
     mode: Option<ModeSwitch>,
@@ -90,37 +93,42 @@ pub struct WebhookReceiverBuilder {
 }
 
 impl WebhookReceiverBuilder {
-    /// Where events go that are given up, have no id, can't be read, or conflict. Without it they are answered by a 4xx
-    /// that says why; an event that the handler fails at or rejects reaches it again as often as it is sent.
+    /// Sets the dead-letter queue for events that fail permanently, have no ID, cannot be read, or conflict.
+    ///
+    /// Without one, such events get a 4xx with the reason, and an event that the handler fails or rejects runs again
+    /// on every redelivery.
     pub fn dead_letters(mut self, dead_letters: impl DeadLetters) -> Self {
         self.dead_letters = Some(Arc::new(dead_letters));
         self
     }
 
-    /// Times and limits of the handler. By default those of [`Policy`] with no back-off: the sender has its own. Without
-    /// [`dead_letters`](Self::dead_letters) the limits of failures and crashes are as high as they can be. This takes the
-    /// place of all of that.
+    /// Sets the handler's timeouts and limits, replacing the default policy.
     ///
-    /// Unless the policy sets it, the retention outlasts the sender's repeats: 7 days; 8 for CloudEvents, Meta and
-    /// Pub/Sub, and 31 for Adyen and a custom provider.
+    /// The default is that of [`Policy`] without a backoff, because the sender has its own. Without
+    /// [`dead_letters`](Self::dead_letters), the default failure and crash limits are at their maximum.
+    ///
+    /// Unless the policy sets a retention, the retention outlasts the sender's redeliveries: 7 days in general, 8 for
+    /// CloudEvents, Meta and Pub/Sub, and 31 for Adyen and custom providers.
     pub fn policy(mut self, policy: Policy) -> Self {
         self.policy = Some(policy);
         self
     }
 
-    /// What must be equal in a true repeat. By default nothing: some senders render an event anew for each delivery.
+    /// Sets what must match for a delivery with a known ID to be a duplicate. By default nothing is compared, because
+    /// some senders render an event again for each delivery.
     pub fn fingerprint(mut self, fingerprint: FingerprintPolicy) -> Self {
         self.fingerprint = fingerprint;
         self
     }
 
-    /// Lets the handler [send](einmal::Context::send) with its outcome. While the outbox is full, new events get 503.
+    /// Lets the handler [send](einmal::Context::send) messages with its outcome. While the outbox is full, new events
+    /// get 503.
     pub fn outbox(mut self, outbox: Outbox) -> Self {
         self.outbox = Some(outbox);
         self
     }
 
-    /// Says what became of a run that was cut off: see [`Settings::recover`].
+    /// Sets a function that determines the result of an interrupted run. See [`Settings::recover`].
     pub fn recover<F, Fut>(mut self, recover: F) -> Self
     where
         F: Fn(Context) -> Fut + Send + Sync + 'static,
@@ -130,34 +138,36 @@ impl WebhookReceiverBuilder {
         self
     }
 
-    /// In the mode [`accept`](Self::build_accepting): how much may wait, by default a million events and 1 GiB. At half of it a
-    /// warning is logged; beyond it senders get 503. For one that does not [come back](Provider::comes_back), as much again
-    /// is in reserve.
+    /// Sets the queue capacity in [`accept`](Self::build_accepting) mode, by default a million events and 1 GiB.
+    ///
+    /// A warning is logged when the queue is half full, and senders get 503 when it is full. For a sender that does
+    /// not [retry](Provider::comes_back), the same capacity again is held in reserve.
+    #[doc(alias = "capacity")]
     pub const fn bound(mut self, bound: Bound) -> Self {
         self.bound = bound;
         self
     }
 
-    /// In the mode [`accept`](Self::build_accepting): how much the worker does at once, and for how long it drains.
+    /// Sets the worker's concurrency limits and drain time in [`accept`](Self::build_accepting) mode.
     pub const fn worker(mut self, worker: WorkerConfig) -> Self {
         self.worker = worker;
         self
     }
 
-    /// How far the answers of the store are obeyed. Signatures are checked in every mode.
+    /// Sets the enforcement mode for deduplication. Signatures are verified in every mode.
     pub fn mode(mut self, mode: impl Into<ModeSwitch>) -> Self {
         self.mode = Some(mode.into());
         self
     }
 
-    /// The longest body, in bytes, default 1 MiB, or more where its provider sends more: 25 MiB for GitHub, 10 MiB for
-    /// CloudEvents and a custom provider.
+    /// Sets the maximum body size in bytes. The default is 1 MiB, or more for providers that send more, such as 25
+    /// MiB for GitHub and 10 MiB for CloudEvents and custom providers.
     pub const fn max_body(mut self, bytes: usize) -> Self {
         self.max_body = bytes;
         self
     }
 
-    /// The most webhooks that are worked on at once, default 1,024. Beyond it they are answered by 503.
+    /// Sets the maximum number of webhooks processed concurrently, default 1,024. Further webhooks get 503.
     pub const fn max_running(mut self, webhooks: usize) -> Self {
         self.max_running = webhooks;
         self
@@ -172,16 +182,16 @@ impl WebhookReceiverBuilder {
         self
     }
 
-    /// Where time comes from.
+    /// Sets the clock, for tests.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
         self
     }
 
-    /// A receiver in the mode `wait`, which runs `handler` while the sender waits, and remembers in `store`.
+    /// Builds a receiver in `wait` mode, which runs `handler` while the sender waits and stores outcomes in `store`.
     ///
     /// # Errors
-    /// When a setting is out of its bounds or does not fit the store.
+    /// Fails if a setting is out of range or not supported by the store.
     pub fn build<S: DedupStore, H: Handler>(
         self,
         store: S,
@@ -190,10 +200,10 @@ impl WebhookReceiverBuilder {
         self.build_waiting(store.capabilities().max_value, |settings| Idempotent::new(store, handler, settings))
     }
 
-    /// A receiver that runs `handler` in the transaction of its outcome.
+    /// Like [`build`](Self::build), but runs `handler` in the transaction that stores its outcome.
     ///
     /// # Errors
-    /// As for [`build`](WebhookReceiverBuilder::build).
+    /// Fails in the same cases as [`build`](WebhookReceiverBuilder::build).
     pub fn build_in_tx<S: TransactionalStore, H: TxHandler<S>>(
         self,
         store: S,
@@ -202,14 +212,16 @@ impl WebhookReceiverBuilder {
         self.build_waiting(store.capabilities().max_value, |settings| Idempotent::in_tx(store, handler, settings))
     }
 
-    /// A receiver in the mode `accept`, which answers as soon as the events of a webhook are stored: all in one write, or none.
-    /// The worker runs `handler` afterwards, in no order.
+    /// Builds a receiver in `accept` mode, which responds as soon as a webhook's events are stored. They are stored
+    /// in one atomic write. The returned worker runs `handler` afterwards, in no particular order.
     ///
-    /// Unless a [`policy`](Self::policy) is set, an event is tried 30 times, up to an hour apart. Unless
-    /// [`dead_letters`](Self::dead_letters) are set, they [stay in the store](einmal::jobs::Jobs::dead_letters).
+    /// Unless a [`policy`](Self::policy) is set, an event gets 30 attempts, up to an hour apart. Unless
+    /// [`dead_letters`](Self::dead_letters) is set, dead letters [stay in the
+    /// store](einmal::jobs::Jobs::dead_letters).
     ///
     /// # Errors
-    /// As for [`build`](Self::build). Also when the store has no queue, or the sender reads the handler's answer.
+    /// Fails in the same cases as [`build`](Self::build), and if the store has no queue or the sender reads the
+    /// handler's result.
     pub fn build_accepting<S: DedupStore, H: Handler>(
         self,
         store: S,
@@ -219,10 +231,11 @@ impl WebhookReceiverBuilder {
         self.accepting(Arc::<S>::clone(&store), |worker| worker.build(store, handler))
     }
 
-    /// The same, with a `handler` that runs in the transaction of its outcome.
+    /// Like [`build_accepting`](Self::build_accepting), but runs `handler` in the transaction that stores its
+    /// outcome.
     ///
     /// # Errors
-    /// As for [`build_accepting`](Self::build_accepting).
+    /// Fails in the same cases as [`build_accepting`](Self::build_accepting).
     pub fn build_accepting_in_tx<S: TransactionalStore + Clone, H: TxHandler<S>>(
         self,
         store: S,
@@ -265,13 +278,13 @@ impl WebhookReceiverBuilder {
     ) -> Result<(WebhookReceiver, JobWorker), InvalidSetting> {
         let scope = self.scope()?;
         if self.provider.reads.is_some() {
-            let problem = "reads the handler's answer, and so can't be answered first; if this endpoint's webhooks don't, say so by `not_reading`";
+            let problem = "needs the handler's result, so it cannot be used in accept mode; if this endpoint's webhooks ignore the result, call `not_reading`";
             return Err(InvalidSetting::new("provider", problem));
         }
         if self.mode.is_some() {
             return Err(InvalidSetting::new(
                 "mode",
-                "can't be set: what is accepted first always runs under `Enforce`",
+                "cannot be set in accept mode, which always uses `Enforce`",
             ));
         }
         InvalidSetting::unless_within("max_body", &self.max_body, 0..=crate::accept::MAX_BODY)?;
@@ -298,12 +311,12 @@ impl WebhookReceiverBuilder {
         format!("webhook:{}/", self.provider.name)
     }
 
-    /// Also checks what both modes have.
+    /// Returns the endpoint's scope, and validates the settings that both modes share.
     fn scope(&self) -> Result<Scope, InvalidSetting> {
         InvalidSetting::unless_within("max_running", &self.max_running, 1..=Semaphore::MAX_PERMITS)?;
         self.provider.check_settings()?;
         Scope::with_prefix(&self.prefix(), &self.endpoint)
-            .map_err(|problem| InvalidSetting::new("endpoint", format!("can't be used: {problem}")))
+            .map_err(|problem| InvalidSetting::new("endpoint", format!("is invalid: {problem}")))
     }
 
     fn identify(&self) -> Identify {

@@ -1,10 +1,10 @@
-//! Tells the senders of one endpoint apart by the paths on which their verified webhooks arrive. Secrets can't do that,
-//! because they are rotated, and must not be stored.
+//! Distinguishes the senders of one endpoint by the paths on which their verified webhooks arrive. Secrets cannot
+//! serve this purpose, because they are rotated and must not be stored.
 
 use einmal::Origin;
 use sha2::{Digest, Sha256};
 
-/// A longer path segment can be a token.
+/// Longer path segments are replaced by a short hash, because they may be tokens.
 const MAX_SEGMENT_LEN: usize = 15;
 
 pub(super) fn from_path(path: &str) -> Origin {

@@ -1,4 +1,4 @@
-//! The token by which Google vouches for a service account (OpenID Connect, RS256).
+//! Authenticated Pub/Sub push: verifies the JWT that Google issues for a service account (OpenID Connect, RS256).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,14 +22,16 @@ const KEYS: &str = "https://www.googleapis.com/oauth2/v3/certs";
 const ISSUERS: [&str; 2] = ["https://accounts.google.com", "accounts.google.com"];
 
 impl Provider {
-    /// A push subscription of Google Pub/Sub with authentication. `audience` is the subscription's; unless you set one
-    /// there, it is the URL that it pushes to. `service_accounts` are the e-mail addresses that it may push as: anybody can
-    /// get a token for your audience. `fetch` gets Google's keys.
+    /// Creates a provider for an authenticated Google Pub/Sub push subscription.
     ///
-    /// Ids and payloads are those of [`pubsub_with_token`](Provider::pubsub_with_token).
+    /// `audience` is the subscription's audience, which defaults to its push URL. `service_accounts` are the e-mail
+    /// addresses that may push. They are required because anyone can get a token for your audience. `fetch` downloads
+    /// Google's keys.
+    ///
+    /// IDs and payloads are the same as for [`pubsub_with_token`](Provider::pubsub_with_token).
     ///
     /// # Errors
-    /// When `audience` is empty, or there is no account, or one is no e-mail address.
+    /// Fails if `audience` is empty, there is no account, or an account is not an e-mail address.
     pub fn pubsub<T: AsRef<str>>(
         audience: impl AsRef<str>,
         service_accounts: impl IntoIterator<Item = T>,
@@ -40,7 +42,7 @@ impl Provider {
             let problem = "must be the subscription's audience, or else the URL that it pushes to";
             return Err(InvalidSetting::new("audience", problem));
         }
-        let problem = "must be e-mail addresses, as push@project.iam.gserviceaccount.com";
+        let problem = "must be e-mail addresses, such as push@project.iam.gserviceaccount.com";
         let address = |text: &str| {
             let text = text.strip_prefix("serviceAccount:").unwrap_or(text);
             (text.matches('@').count() == 1 && !text.contains('{')).then(|| text.to_owned())
@@ -96,7 +98,7 @@ impl AsyncCheck for Google {
         if head.alg != "RS256" {
             return Err(Refused::Signature);
         }
-        // First, so that nothing is fetched for a token that is not for us.
+        // Check the claims first, so that a token for another endpoint causes no fetch.
         self.allows(&claims, webhook, provider.tolerance)?;
         let keys = self.keys.get(KEYS, |keys| keys.iter().any(|key| key.id == head.kid), clock).await?;
         let key = keys.iter().find(|key| key.id == head.kid).ok_or(Refused::Signature)?;
@@ -116,7 +118,7 @@ impl Google {
         if !claims.email_verified || !self.accounts.iter().any(|it| it.eq_ignore_ascii_case(&claims.email)) {
             return Err(Refused::Unexpected("service account"));
         }
-        // One token serves for all of its hour.
+        // Google reuses a token for its whole one-hour lifetime, so accept any time between `iat` and `exp`.
         let nearest = webhook.seconds().max(claims.iat).min(claims.exp);
         webhook.signed_near(nearest, tolerance)
     }
@@ -126,7 +128,7 @@ fn part<T: DeserializeOwned>(text: &str) -> Option<T> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text).ok()?).ok()
 }
 
-/// The keys of RSA in a JWKS (RFC 7517).
+/// Parses the RSA keys of a JWKS (RFC 7517).
 fn read_keys(json: &[u8]) -> Option<Vec<Key>> {
     let key = |key: &Value| {
         let number = |name: &str| URL_SAFE_NO_PAD.decode(key.get(name)?.as_str()?.trim_end_matches('=')).ok();
