@@ -1,6 +1,6 @@
-//! Keys without number: when their time is over, nothing is left of them.
+//! Floods the layer with unique keys, and checks that no memory stays in use after they expire.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test says what is wrong by failing")]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests report failures by panicking")]
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,19 +13,19 @@ use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use tower::{Layer, ServiceExt, service_fn};
 
-/// 30,000 keys in all: a million takes minutes without optimisation, and is what `cargo xtask fixture http` begins with.
+/// The test uses 30,000 keys in total. A million would take minutes in a debug build.
 const ROUNDS: usize = 10;
 const CLIENTS: usize = 2;
 const KEYS: usize = 1500;
 
-/// What the process has in memory, in KiB; 0 where that can't be told.
+/// Returns the resident memory of this process in KiB, or 0 if it is unavailable.
 fn resident() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or_default()
 }
 
-/// Each key has a scope of its own: nobody may keep a list of these either.
+/// Each key has its own scope, so that the test also detects a leak of scopes.
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_keys_leave_no_memory_behind() {
     let clock = ManualClock::new();
@@ -61,7 +61,7 @@ async fn expired_keys_leave_no_memory_behind() {
         assert_eq!((left.keys, left.claims), (0, Some(0)));
         after.push(resident());
     }
-    // A key and its scope take 100 bytes at the least wherever they are remembered.
+    // A leaked key with its scope would take at least 100 bytes.
     let grown = (after[ROUNDS - 1].saturating_sub(after[0])) * 1024 / ((ROUNDS - 1) * CLIENTS * KEYS);
-    assert!(grown < 70, "{grown} bytes a key: {after:?} KiB");
+    assert!(grown < 70, "{grown} bytes leaked per key: {after:?} KiB");
 }

@@ -1,4 +1,4 @@
-//! Long operations: stored first, answered by 202, run by a worker.
+//! Shared fixtures for the tests of long-running operations, which are stored first and run by a worker.
 
 mod addresses;
 mod responses;
@@ -32,7 +32,7 @@ const SECOND: Duration = Duration::from_secs(1);
 #[derive(Clone, serde::Serialize, serde::Deserialize)]
 struct Tenant(String);
 
-/// Does what its body says.
+/// The handler under test. The request body selects its behaviour.
 async fn handle(work: GatedHandler, progress: Progress, order: Bytes) -> Response {
     progress.report(json!({ "done": 40 })).await.unwrap();
     let effect = tokio::select! {
@@ -40,7 +40,7 @@ async fn handle(work: GatedHandler, progress: Progress, order: Bytes) -> Respons
         () = progress.cancel_requested(), if order == "can be cancelled" => return Extension(Cancelled).into_response(),
     };
     match &*order {
-        b"panics" => panic!("the handler's fault"),
+        b"panics" => panic!("deliberate handler panic"),
         b"fails" => (StatusCode::BAD_GATEWAY, format!("failure {effect}")).into_response(),
         b"unknown" => StatusCode::NOT_FOUND.into_response(),
         b"problem" => {
@@ -57,7 +57,7 @@ async fn handle(work: GatedHandler, progress: Progress, order: Bytes) -> Respons
     }
 }
 
-/// Answers with all that it has got.
+/// Responds with the method, URI, header names and caller that it received.
 async fn echo(request: AxumRequest) -> String {
     let mut names: Vec<_> = request.headers().keys().map(HeaderName::as_str).collect();
     names.sort_unstable();
@@ -65,7 +65,7 @@ async fn echo(request: AxumRequest) -> String {
     format!("{} {} {names:?} {tenant:?}", request.method(), request.uri())
 }
 
-/// One process. Its worker has not begun.
+/// One simulated server process. Its worker runs only after `start_worker`.
 struct Server {
     address: SocketAddr,
     layer: IdempotencyLayer,
@@ -87,7 +87,7 @@ impl Server {
         self.fetch(empty_request("GET", address)).await
     }
 
-    /// The status document, once the operation has ended.
+    /// Polls until the operation has ended, and returns its status document.
     async fn final_status(&self, accepted: &Reply) -> Value {
         loop {
             let status = json(&self.get(accepted.header("operation-location").unwrap()).await);
@@ -98,7 +98,7 @@ impl Server {
     }
 }
 
-/// What the processes of one service share.
+/// The clock, store and handler that all processes of one service share.
 struct Fixture {
     clock: ManualClock,
     store: TestStore,
@@ -144,7 +144,7 @@ impl Fixture {
         server
     }
 
-    /// Lets time pass until `future` has ended.
+    /// Advances the clock until `future` completes.
     async fn drive<T>(&self, future: impl Future<Output = T>) -> T {
         let passing = async {
             loop {

@@ -1,4 +1,4 @@
-//! The client's side: one operation, one key, as many attempts as it takes.
+//! Tests of the client middleware: which requests get a key, and when they are retried with it.
 
 mod polling;
 
@@ -22,12 +22,12 @@ use tokio::net::{TcpListener, TcpStream};
 const SECOND: Duration = Duration::from_secs(1);
 
 fn client(clock: &ManualClock, same_key: SameKey) -> ClientWithMiddleware {
-    // Whatever this machine has set for others.
+    // Ignore any proxy that is configured on this machine.
     let plain = reqwest::Client::builder().no_proxy().build().unwrap();
     ClientBuilder::new(plain).with(same_key.clock(clock.shared())).build()
 }
 
-/// Lets time pass whenever the client waits, and says how long it waited each time.
+/// Advances the clock whenever the client sleeps, and records the duration of each sleep.
 fn waits(clock: &ManualClock) -> Arc<Mutex<Vec<Duration>>> {
     let (clock, waits) = (clock.clone(), Arc::new(Mutex::new(Vec::new())));
     let recorded = Arc::clone(&waits);
@@ -40,10 +40,10 @@ fn waits(clock: &ManualClock) -> Arc<Mutex<Vec<Duration>>> {
     waits
 }
 
-/// A status, and a `retry-after`.
+/// A status code and an optional `retry-after` value.
 type ScriptedResponse = (u16, Option<&'static str>);
 
-/// What a server answers, one after the other, and the last one for ever; and the keys that it was sent.
+/// A server that sends the given responses in order, repeats the last one, and records the keys that it receives.
 #[derive(Clone)]
 struct Script {
     responses: Arc<Mutex<Vec<ScriptedResponse>>>,
@@ -74,7 +74,7 @@ impl Script {
     }
 }
 
-/// Hands on to `server`, and lets the first `lost` answers vanish with their connection.
+/// Starts a proxy to `server` that closes its first `lost` connections instead of forwarding their responses.
 async fn response_dropping_proxy(server: SocketAddr, lost: usize) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -88,7 +88,7 @@ async fn response_dropping_proxy(server: SocketAddr, lost: usize) -> SocketAddr 
                 let mut respond = [0; 1];
                 tokio::select! {
                     _ = tokio::io::copy(&mut from_client, &mut to_server) => {}
-                    // It has an answer, so that the effect is there.
+                    // The server has started to respond, so the effect has happened.
                     _ = from_server.read(&mut respond) => {}
                 }
                 client.shutdown().await.unwrap();
@@ -102,7 +102,7 @@ async fn response_dropping_proxy(server: SocketAddr, lost: usize) -> SocketAddr 
 
 #[tokio::test]
 async fn lost_response_is_retried_and_the_effect_happens_once() {
-    // The server has a clock of its own: leases wait on it.
+    // The server has its own clock, so that the client's waits do not expire its leases.
     let (clock, server_clock, work) = (ManualClock::new(), ManualClock::new(), GatedHandler::default());
     work.release(10);
     let counted = work.clone();
@@ -140,7 +140,7 @@ async fn transient_statuses_are_retried_after_retry_after() {
     assert!(waits.len() == 5 && waits[0] >= 3 * SECOND && waits[1] >= 20 * SECOND && waits[3] >= 7 * SECOND);
 }
 
-/// Nobody lets time pass here: who waits would wait for ever.
+/// The clock never advances in this test, so any retry would hang.
 #[tokio::test]
 async fn permanent_status_or_long_retry_after_is_not_retried() {
     let clock = ManualClock::new();
@@ -150,7 +150,7 @@ async fn permanent_status_or_long_retry_after_is_not_retried() {
             client(&clock, SameKey::default()).post(format!("http://{server}/")).send().await.unwrap();
         assert_eq!((response.status().as_u16(), script.keys().len()), (status, 1));
     }
-    // Longer than it may wait, in seconds and as a date.
+    // `retry-after` exceeds `max_wait`, once in seconds and once as a date.
     for after in ["31", "Fri, 31 Dec 9999 23:59:59 GMT"] {
         let (server, script) = Script::serve(&[(503, Some(after))]).await;
         let response =
@@ -163,7 +163,7 @@ async fn permanent_status_or_long_retry_after_is_not_retried() {
 async fn last_result_is_returned_when_attempts_are_exhausted() {
     let clock = ManualClock::new();
     let waits = waits(&clock);
-    // A date that has passed, and what is none.
+    // A date in the past, and an invalid value.
     let (server, script) =
         Script::serve(&[(503, Some("Thu, 01 Jan 1970 00:00:00 GMT")), (429, Some("soon"))]).await;
     let client = client(&clock, SameKey::default().attempts(3).unwrap());
@@ -212,7 +212,7 @@ async fn stored_key_survives_a_restart_until_it_is_confirmed() {
         drop(keys);
         store.close().await.unwrap();
     }
-    assert!(seen.iter().all(|key| *key == seen[0]), "not one key");
+    assert!(seen.iter().all(|key| *key == seen[0]), "the key changed across calls or restarts");
 
     let keys = KeptKeys::new(MemoryStore::default(), scope.clone(), Settings::new(scope)).unwrap();
     let first = keys.key_of(invoice()).await.unwrap();

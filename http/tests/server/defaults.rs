@@ -1,4 +1,4 @@
-//! An API as the manual builds it, on a store as it comes.
+//! Tests of the setup that the documentation recommends, on stores with default settings.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! Webhooks that are sent: to servers of the test's own, on loopback.
+//! Tests of `WebhookDestination` with a single URL, and the loopback mock server that all destination tests use.
 
 mod customers;
 mod guard;
@@ -30,12 +30,13 @@ use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
-/// That of the standard's own example.
+/// The secret from the example in the Standard Webhooks specification.
 const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 const OTHER_SECRET: &str = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD";
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Answers as the payload says: a status, perhaps with a `retry-after` behind it, or one of a few words.
+/// A webhook endpoint whose response is selected by the payload: a status with an optional `retry-after`, or a
+/// keyword such as `silence`.
 #[derive(Clone)]
 struct Mock {
     address: SocketAddr,
@@ -133,11 +134,12 @@ async fn entries(messages: impl IntoIterator<Item = Message>) -> Vec<Entry> {
     sender.close()
 }
 
+/// Delivers one message. The mock's URL and body contain the word "private", which must not appear in any error.
 async fn deliver(destination: &WebhookDestination, message: Message) -> Result<(), Undelivered> {
     let entry = entries([message]).await.remove(0);
     let result = destination.deliver(&Outgoing::decode(entry.id, &entry.body).unwrap()).await;
     let shown = format!("{result:?} {destination:?}").replace("(private)", "");
-    assert!(!shown.contains("private"), "a part of a URL or of a response is shown: {shown}");
+    assert!(!shown.contains("private"), "part of the URL or response was leaked: {shown}");
     result
 }
 
@@ -145,7 +147,7 @@ async fn error_class(destination: &WebhookDestination, message: Message) -> Opti
     deliver(destination, message).await.err().map(|undelivered| undelivered.blame())
 }
 
-/// Runs a relay of `messages` until `done` ends.
+/// Runs a relay with `messages` until `done` completes.
 async fn run_relay(destination: WebhookDestination, messages: Vec<Message>, done: impl AsyncFnOnce(&Relay)) {
     let store = MemoryStore::default();
     store.queue().unwrap().push(entries(messages).await).await.unwrap();
@@ -184,7 +186,7 @@ async fn request_carries_the_message_and_one_signature_per_secret() {
     for (name, expected) in [
         ("webhook-id", id),
         ("webhook-timestamp", "1614265330"),
-        // Made by Python's `hmac`.
+        // These signatures were computed with Python's `hmac` module.
         (
             "webhook-signature",
             "v1,X0uT5ZMmuFnQk3HwWQYQf/VhKeKiUch4sLYV6ZBSKSo= \
@@ -225,7 +227,7 @@ async fn single_endpoint_statuses_map_to_the_documented_error_classes() {
     assert_eq!(
         (mock.requests(), mock.connections()),
         (19, 1),
-        "no redirect is followed, and no call after 410"
+        "redirects must not be followed, and no request may follow a 410"
     );
 }
 
@@ -266,7 +268,7 @@ async fn request_times_out_before_the_relay_does() {
 #[tokio::test]
 async fn endless_body_or_closed_idle_connection_does_not_fail_a_delivery() {
     let (mock, clock) = (Mock::new().await, ManualClock::new());
-    // Time stands still: only the bound of bytes ends the last.
+    // The clock does not advance, so only the size limit can end the endless body.
     let destination = mock.destination(&clock);
     for text in ["200", "hang-up-once", "endless"] {
         assert_eq!(error_class(&destination, message_with(text)).await, None, "{text}");
@@ -278,7 +280,7 @@ async fn endless_body_or_closed_idle_connection_does_not_fail_a_delivery() {
 
 #[tokio::test]
 async fn connection_refused_marks_the_destination_down() {
-    // Bound, so that the port is nobody else's.
+    // Bind without listening, so that no other process can take the port.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let endpoint =
@@ -334,7 +336,7 @@ fn invalid_settings_are_explained_without_leaking_their_values() {
     }
 }
 
-/// Signed by itself, for `hooks.test`, until 2119. Its key protects nothing.
+/// A self-signed certificate for `hooks.test`, valid until 2119. Its private key is for tests only.
 const CERTIFICATE: &str = include_str!("destination/hooks.test.pem");
 
 #[tokio::test]
@@ -363,7 +365,7 @@ async fn https_requires_a_trusted_certificate_for_the_host() {
     assert_eq!(mock.requests(), 1);
 }
 
-/// The receiver knows the second secret only, and sends on what it gets.
+/// The receiver knows only the second secret, and forwards each event to its own outbox.
 #[tokio::test]
 async fn einmal_receiver_deduplicates_deliveries_and_forwards_them() {
     let store = MemoryStore::default();
@@ -383,7 +385,7 @@ async fn einmal_receiver_deduplicates_deliveries_and_forwards_them() {
     };
     assert_eq!(error_class(&to(&[OTHER_SECRET]), message_with("paid")).await, Some(Blame::Down), "401");
     run_relay(to(&[OTHER_SECRET, SECRET]), vec![message_with("paid")], async |relay| wait_sent(relay, 1).await).await;
-    assert_eq!(error_class(&to(&[SECRET]), message_with("paid")).await, None, "a repeat, while the outbox is full");
+    assert_eq!(error_class(&to(&[SECRET]), message_with("paid")).await, None, "a duplicate succeeds while the outbox is full");
     assert_eq!(error_class(&to(&[SECRET]), message_with("paid").named("new")).await, Some(Blame::Down), "503");
     let forwarded = waiting(&store).await;
     assert_eq!((forwarded.len(), &forwarded[0].payload().unwrap()[..]), (1, &b"paid"[..]));

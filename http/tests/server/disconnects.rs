@@ -1,4 +1,4 @@
-//! Clients that leave, servers that stop, handlers that panic: what is done is done once, and its response is kept.
+//! Tests of client disconnects, shutdown, panics and overload: an effect happens once, and its response is stored.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -20,20 +20,21 @@ fn key(id: &str) -> DedupKey {
     DedupKey::new(Scope::new("http:").unwrap(), MessageId::new(id).unwrap())
 }
 
-/// Waits until the server has noticed that this connection is gone: a handler inline is dropped then.
+/// Yields until `is_so` returns true.
 async fn until(mut is_so: impl AsyncFnMut() -> bool) {
     while !is_so().await {
         tokio::task::yield_now().await;
     }
 }
 
-/// How a client can leave while its handler runs.
+/// How a client disconnects while its handler is running.
 #[derive(Clone, Copy, Debug)]
 enum Disconnect {
     Reset,
     HalfClose,
 }
 
+/// Sends a request, waits for its handler to start, and then disconnects.
 async fn disconnect(server: SocketAddr, how: Disconnect, work: &GatedHandler) -> TcpStream {
     let runs = *work.started.borrow() + 1;
     let mut stream = TcpStream::connect(server).await.unwrap();
@@ -48,7 +49,7 @@ async fn disconnect(server: SocketAddr, how: Disconnect, work: &GatedHandler) ->
         }
         Disconnect::HalfClose => {
             stream.shutdown().await.unwrap();
-            // The server gives up on such a client, and says nothing to it.
+            // The server closes a half-closed connection without responding.
             let mut nothing = Vec::new();
             let _ = stream.read_to_end(&mut nothing).await;
             assert!(nothing.is_empty(), "{nothing:?}");
@@ -120,7 +121,7 @@ async fn truncated_upload_claims_nothing() {
         let head = format!("POST /pay HTTP/1.1\r\nhost: test\r\nidempotency-key: k1\r\n{body}");
         stream.write_all(head.as_bytes()).await.unwrap();
         stream.shutdown().await.unwrap();
-        // Its end is read when the server is done with it.
+        // The read ends when the server has finished with the request.
         let _ = stream.read_to_end(&mut Vec::new()).await;
         assert_eq!(store.faults().calls(Method::ClaimMany), 0);
     }
@@ -170,7 +171,7 @@ async fn drain_waits_for_handlers_of_disconnected_clients() {
     assert_eq!((refused.status, refused.code().as_str()), (StatusCode::SERVICE_UNAVAILABLE, "draining"));
     assert_eq!(refused.header("retry-after"), Some("1"));
     assert!(store.inner().get(&key("k2")).await.unwrap().is_none());
-    // Renewed for as long as it takes.
+    // The lease is still renewed during the drain.
     let renewals = store.faults().calls(Method::SettleMany);
     clock.advance(Duration::from_secs(12));
     until(async || store.faults().calls(Method::SettleMany) > renewals).await;
@@ -205,7 +206,7 @@ async fn max_running_refuses_new_requests_but_still_replays() {
     work.wait_started(2).await;
     for _ in 0..2 {
         assert_eq!(fetch(server, post("/pay", "k2", "100")).await.code(), "busy");
-        assert!(store.inner().get(&key("k2")).await.unwrap().is_none(), "who is refused takes no place");
+        assert!(store.inner().get(&key("k2")).await.unwrap().is_none(), "a refused request must leave no record");
     }
     assert_eq!(fetch(server, post("/pay", "k1", "100")).await.code(), "in-progress");
     assert!(fetch(server, post("/pay", "old", "100")).await.is_replayed());
@@ -214,7 +215,7 @@ async fn max_running_refuses_new_requests_but_still_replays() {
     assert_eq!(&fetch(server, post("/pay", "k2", "100")).await.body[..], b"effect 3");
 }
 
-/// Each would hold its request for as long as the store is silent, and its client is free to send the next.
+/// Each claim holds its request in memory while the store hangs, and its client can disconnect and send another.
 #[tokio::test]
 async fn claims_in_flight_are_limited_while_the_store_hangs() {
     let clock = ManualClock::new();
@@ -232,5 +233,5 @@ async fn claims_in_flight_are_limited_while_the_store_hangs() {
     assert_eq!(store.faults().calls(Method::ClaimMany), 1024);
     store.faults().clear();
     let late = service.oneshot(post("/pay", "late", "100")).await.unwrap();
-    assert_eq!(late.status(), StatusCode::OK, "their places are free again");
+    assert_eq!(late.status(), StatusCode::OK, "the claim permits must be released");
 }

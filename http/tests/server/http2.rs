@@ -1,4 +1,4 @@
-//! Without axum: a plain tower service under hyper, over HTTP/2.
+//! Tests the layer without axum, as a plain tower service under hyper with HTTP/2.
 
 use std::convert::Infallible;
 

@@ -1,4 +1,4 @@
-//! A handler's own writes and its response: both are kept, or neither.
+//! Tests that a handler's inbox writes and its response are committed together or not at all.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -25,7 +25,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Whose handler writes a row, and then does what its request's body says.
+    /// Starts a server whose handler writes a row, and then behaves as the request body selects.
     async fn new(change: impl FnOnce(IdempotencyLayerBuilder) -> IdempotencyLayerBuilder) -> Self {
         let (clock, work, directory) = (ManualClock::new(), GatedHandler::default(), tempfile::tempdir().unwrap());
         let config = SledConfig::builder(directory.path().join("store")).clock(clock.shared());
@@ -54,7 +54,7 @@ async fn pay(work: GatedHandler, inbox: Inbox<SledStore>, first: bool, body: Str
     inbox.tx().await.unwrap().append("ledger", body.as_bytes()).unwrap();
     let effect = format!("effect {}", work.run().await);
     match body.as_str() {
-        "panics" if first => panic!("the handler's fault"),
+        "panics" if first => panic!("deliberate handler panic"),
         "fails" if first => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
         "conflicts" if first => StatusCode::CONFLICT.into_response(),
         "counts" => {
@@ -69,7 +69,7 @@ async fn pay(work: GatedHandler, inbox: Inbox<SledStore>, first: bool, body: Str
             let (begun, has_begun) = tokio::sync::oneshot::channel();
             tokio::spawn(async move {
                 let _tx = inbox.tx().await.unwrap();
-                assert!(inbox.tx().await.is_err() && inbox.roll_back().is_err(), "nobody waits for himself");
+                assert!(inbox.tx().await.is_err() && inbox.roll_back().is_err(), "a second access must fail instead of blocking");
                 begun.send(()).unwrap();
                 std::future::pending::<()>().await;
             });
@@ -94,7 +94,7 @@ async fn stored_response_commits_the_writes_and_any_other_rolls_back() {
     }
 }
 
-/// With a 500 that is kept, as for every other.
+/// Under `Everything`, the 500 of a panic is stored like any other response.
 #[tokio::test]
 async fn panic_rolls_back_even_if_its_500_is_stored() {
     let fixture = Fixture::new(|layer| layer.responses(ResponsePolicy::Everything)).await;
@@ -122,7 +122,7 @@ async fn lost_claim_rolls_back_the_writes() {
     let fixture = Fixture::new(|layer| layer).await;
     let first = send(fixture.server, post("/pay", "k1", "100"));
     fixture.work.wait_started(1).await;
-    // Another takes over before it can be renewed.
+    // Another owner takes over the key before the lease can be renewed.
     fixture.clock.advance(Duration::from_secs(31));
     let key = DedupKey::new(Scope::new("http:").unwrap(), MessageId::new("k1").unwrap());
     let (token, rules) = (Token::random(), Policy::default().rules());
@@ -146,7 +146,7 @@ async fn transaction_still_held_after_the_response_is_not_committed() {
     assert!(fixture.rows().is_empty());
 }
 
-/// Two have read a counter before either has written it.
+/// Both handlers read the counter before either of them writes it.
 #[tokio::test]
 async fn transaction_conflict_reruns_the_handler_transparently() {
     let fixture = Fixture::new(|layer| layer).await;
@@ -191,12 +191,12 @@ async fn writes_are_committed_without_a_claim() {
             assert_eq!(
                 fails.status.is_success(),
                 now == Mode::Off,
-                "it is told its operation in `Observe` only"
+                "the handler gets an `Operation` in `Observe` but not in `Off`"
             );
             rows += usize::from(now == Mode::Off);
         }
     }
-    assert!(fetch(fixture.server, post("/pay", "k1", "100")).await.is_replayed(), "what was observed first");
+    assert!(fetch(fixture.server, post("/pay", "k1", "100")).await.is_replayed(), "the response stored in `Observe` must be replayed");
     assert_eq!(fixture.rows().len(), rows);
 }
 

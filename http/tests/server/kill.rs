@@ -1,4 +1,4 @@
-//! Kills the server again and again: what a client was told is done is not done again.
+//! Kills the server repeatedly, and checks that a request whose response reached the client never runs again.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -14,10 +14,11 @@ use http::StatusCode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Whoever pays under this key takes the server down, once.
+/// The first request with this key aborts the server process.
 const DIES: &str = "dies";
 
-/// The server, in a process of its own: this test again, told where its files are. Each effect is a line of a file.
+/// The server that the other tests start in a child process. It appends one line to a file per effect. In a normal
+/// test run it does nothing.
 #[tokio::test]
 async fn server() {
     let Some(directory) = &process::directory() else { return };
@@ -43,7 +44,7 @@ async fn server() {
     process::serve(Router::new().route("/pay", pay).layer(layer)).await;
 }
 
-/// The body of the answer, if there is one before the server dies.
+/// Sends a payment and returns the response body, or `None` if the server dies first.
 async fn pay(server: SocketAddr, key: &str) -> Option<String> {
     let mut stream = TcpStream::connect(server).await.ok()?;
     let head = format!("POST /pay HTTP/1.1\r\nhost: test\r\nconnection: close\r\nidempotency-key: {key}\r\n");
@@ -69,12 +70,12 @@ async fn acknowledged_request_does_not_run_again_after_a_kill() {
     let (mut acknowledged, mut next) = (BTreeMap::<String, usize>::new(), 0);
     for round in 1..=5 {
         let (mut child, server) = process::start("kill::server", directory);
-        // What was told before the kill is still answered, and nothing of it runs.
+        // Requests acknowledged before the kill are replayed without running again.
         for (key, runs) in &acknowledged {
             assert_eq!(pay(server, key).await.as_ref(), Some(key));
             assert_eq!(effects(directory).get(key), Some(runs), "{key} in round {round}");
         }
-        // Eight clients at once, and a kill in the middle of their requests.
+        // Run eight concurrent clients, and kill the server in the middle of their requests.
         let clients = (0..8).map(|client| {
             tokio::spawn(async move {
                 let mut acknowledged = Vec::new();
@@ -95,12 +96,13 @@ async fn acknowledged_request_does_not_run_again_after_a_kill() {
         }
         let now = effects(directory);
         next = now.len();
-        assert!(acknowledged.iter().all(|(key, runs)| now.get(key) == Some(runs)), "something ran twice");
+        assert!(acknowledged.iter().all(|(key, runs)| now.get(key) == Some(runs)), "an acknowledged request ran twice");
     }
     assert!(acknowledged.len() >= 100, "{}", acknowledged.len());
 }
 
-/// The effect is there, and its outcome is not: it is done again, and a bank that is given the same key notices.
+/// The effect happened but its outcome was not stored, so the request runs again. The bank can deduplicate it by the
+/// downstream key.
 #[tokio::test]
 async fn kill_between_effect_and_outcome_reruns_with_the_same_downstream_key() {
     let directory = tempfile::tempdir().unwrap();

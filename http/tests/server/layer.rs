@@ -1,4 +1,4 @@
-//! The layer under a real server: what runs once, and what its repeats get.
+//! Tests of the layer's core behaviour on a real server: a request runs once, and duplicates get its response.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ async fn concurrent_duplicates_run_once() {
     assert_eq!(
         second.header("retry-after"),
         Some("2"),
-        "the lease has 30 s left, and nobody waits for that long"
+        "`retry-after` is capped, although the lease has 30 s left"
     );
     work.release(10);
     let first = first.await.unwrap();
@@ -47,7 +47,7 @@ async fn same_key_with_a_different_request_gets_422() {
         assert_eq!((other.status, other.code().as_str()), (StatusCode::UNPROCESSABLE_ENTITY, "key-reused"));
         assert!(!other.is_replayed());
     }
-    assert!(fetch(server, post("/pay?b=2&a=1", "\"k1\"", "100")).await.is_replayed(), "spelled in another way");
+    assert!(fetch(server, post("/pay?b=2&a=1", "\"k1\"", "100")).await.is_replayed(), "a reordered query and a quoted key are the same request");
     assert_eq!(work.effects(), 1);
 }
 
@@ -62,7 +62,7 @@ async fn waiting_duplicate_gets_the_first_response() {
     let second = send(server, post("/pay", "k1", "100"));
     clock.wait_for_sleepers(sleepers + 1).await;
     let third = fetch(server, post("/pay", "k1", "100")).await;
-    assert_eq!(third.code(), "in-progress", "only one may wait");
+    assert_eq!(third.code(), "in-progress", "only one duplicate may wait");
     work.release(10);
     let (first, second) = (first.await.unwrap(), second.await.unwrap());
     assert_eq!((&second.body, second.is_replayed()), (&first.body, true));
@@ -129,7 +129,7 @@ async fn responses_are_not_shared_between_scopes() {
     assert_eq!(fetch_as(&"s".repeat(256)).await.code(), "scope-invalid");
     assert_eq!(fetch_as("").await.code(), "scope-invalid");
     assert_eq!(store.faults().calls(Method::ClaimMany), claims, "nothing was claimed");
-    // Both of full length.
+    // Key and scope can both have the maximum length.
     let mut full = post("/pay", &"k".repeat(255), "100");
     full.headers_mut().insert("x-tenant", "s".repeat(255).parse().unwrap());
     assert_eq!(fetch(server, full).await.status, StatusCode::CREATED);
@@ -167,7 +167,7 @@ async fn invalid_key_is_explained_without_being_echoed() {
     assert_eq!(
         fetch(server, post("/pay", "", "100")).await.code(),
         "key-invalid",
-        "half a key is none that is missing"
+        "an empty key is invalid, not missing"
     );
 }
 
@@ -227,8 +227,8 @@ async fn each_route_can_have_its_own_options() {
     assert_eq!(fetch(server, post("/long", "k1", "1234")).await.status, StatusCode::OK);
     assert_eq!(fetch(server, post("/short", "k2", "1234")).await.code(), "body-too-long");
     assert_eq!(fetch(server, post("/short", "k2", "123")).await.status, StatusCode::OK);
-    assert_eq!(fetch(server, post("/short", "k1", "123")).await.code(), "key-reused", "they share the store");
-    // Also where another route compares otherwise.
+    assert_eq!(fetch(server, post("/short", "k1", "123")).await.code(), "key-reused", "the routes share the store");
+    // This also holds on a route with different fingerprint settings.
     assert_eq!(fetch(server, post("/json", "k1", "1234")).await.code(), "key-reused");
     assert_eq!(work.effects(), 2);
 }

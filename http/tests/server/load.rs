@@ -1,4 +1,4 @@
-//! Many clients that do not give up, and a server that is killed again and again: each effect happens exactly once.
+//! A load test with retrying clients and a server that is killed repeatedly. Each effect must happen exactly once.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,6 +24,7 @@ async fn open(directory: &Path) -> SledStore {
     SledStore::open(SledConfig::new(directory.join("store")).unwrap()).await.unwrap()
 }
 
+/// The server that the load test starts in a child process. In a normal test run it does nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn server() {
     let Some(directory) = &process::directory() else { return };
@@ -32,14 +33,15 @@ async fn server() {
     process::serve(Router::new().route("/pay", on_post(pay)).layer(layer)).await;
 }
 
-/// Says which run it was: another one would have another fence.
+/// Records and returns the key and fencing token, which identify this run.
 async fn pay(inbox: Extension<Inbox<SledStore>>, operation: Extension<Operation>) -> String {
     let run = format!("{} {}", operation.key().id(), operation.fence().get());
     inbox.tx().await.unwrap().append("ledger", run.as_bytes()).unwrap();
     run
 }
 
-/// Of ten requests seven are new. One comes at the same time as its first copy, and two come later.
+/// Returns the key of a request. Of every ten requests, seven are new, one is a concurrent duplicate, and two are
+/// later duplicates.
 fn key(request: usize) -> usize {
     match request % 10 {
         7 => request - 1,
@@ -48,7 +50,7 @@ fn key(request: usize) -> usize {
     }
 }
 
-/// The body of the answer; `None` when the server died.
+/// Sends a request and returns the response body, or `None` if the server died.
 async fn fetch(server: SocketAddr, key: usize) -> Option<String> {
     let mut stream = TcpStream::connect(server).await.ok()?;
     let request =
@@ -67,7 +69,7 @@ async fn ten_thousand_requests_with_kills_have_each_effect_exactly_once() {
     let (mut child, address) = process::start("load::server", directory.path());
     let (server, next, interrupted) =
         (watch::Sender::new(address), Arc::<AtomicUsize>::default(), watch::Sender::new(0));
-    // Clients stay within reach of the next kill, however late it comes: it always finds requests to cut off.
+    // Clients may not run far ahead of the next kill, so that even a late kill finds requests to interrupt.
     let reach = |kill: usize| (kill + 1) * REQUESTS / (KILLS + 1) - CLIENTS;
     let allowed = watch::Sender::new(reach(1));
     let clients = (0..CLIENTS).map(|_| {
@@ -90,7 +92,7 @@ async fn ten_thousand_requests_with_kills_have_each_effect_exactly_once() {
                             break run;
                         }
                         interrupted.send_modify(|requests| *requests += 1);
-                        // The next one can have the same port.
+                        // Wait for the restart, not for a new address: the next server may get the same port.
                         server.changed().await.unwrap();
                     },
                 ));
@@ -114,7 +116,7 @@ async fn ten_thousand_requests_with_kills_have_each_effect_exactly_once() {
     let (mut runs, mut responses) = (BTreeMap::new(), 0);
     for client in clients {
         for (key, run) in client.await.unwrap() {
-            assert_eq!(runs.entry(key).or_insert_with(|| run.clone()), &run, "two answers for one key");
+            assert_eq!(runs.entry(key).or_insert_with(|| run.clone()), &run, "one key got two different responses");
             responses += 1;
         }
     }

@@ -1,10 +1,10 @@
-//! The layer, webhooks in both directions, and the client, on real sockets.
+//! Integration tests of the layer, the webhook receiver and destination, and the client, over loopback sockets.
 
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a test says what is wrong by failing"
+    reason = "tests report failures by panicking"
 )]
 
 mod common;

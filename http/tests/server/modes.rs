@@ -1,4 +1,4 @@
-//! A roll-out in stages, and a store that fails.
+//! Tests of the `Off`, `Observe` and `Enforce` modes, and of the layer's behaviour when the store fails.
 
 use std::net::SocketAddr;
 
@@ -9,7 +9,7 @@ use einmal_testkit::{Fault, ManualClock, Method};
 use http::{Request, StatusCode};
 use http_body_util::Full;
 
-/// One whose work is never held up.
+/// Serves payments with a handler that never blocks.
 async fn counting(layer: IdempotencyLayer, work: &GatedHandler) -> SocketAddr {
     work.release(100);
     serve_payments(layer, work).await
@@ -32,8 +32,8 @@ async fn route_can_switch_from_off_to_observe_to_enforce() {
     {
         let reply = fetch(server, post("/pay", key, *body)).await;
         assert_eq!((reply.status, reply.is_replayed()), (StatusCode::CREATED, false));
-        assert_eq!(reply.body, format!("effect {}", effect + 3), "also of what would be refused");
-        assert_eq!(reply.header("x-length"), Some(&*body.len().to_string()), "whole");
+        assert_eq!(reply.body, format!("effect {}", effect + 3), "requests that `Enforce` would refuse must run too");
+        assert_eq!(reply.header("x-length"), Some(&*body.len().to_string()), "the handler must get the whole body");
     }
     let without = Request::post("/pay").header("host", "test").body(Full::default()).unwrap();
     assert_eq!(fetch(server, without).await.status, StatusCode::CREATED);
@@ -42,7 +42,7 @@ async fn route_can_switch_from_off_to_observe_to_enforce() {
 
     mode.set(Mode::Enforce);
     let reply = fetch(server, post("/pay", "k1", "100")).await;
-    assert_eq!((&reply.body[..], reply.is_replayed()), (&b"effect 3"[..], true), "what was observed first");
+    assert_eq!((&reply.body[..], reply.is_replayed()), (&b"effect 3"[..], true), "the response stored in `Observe` must be replayed");
     assert_eq!(fetch(server, post("/pay", "k1", "101")).await.code(), "key-reused");
 }
 
@@ -110,7 +110,7 @@ async fn failed_claim_or_outcome_call_does_not_duplicate_the_effect() {
             let server = counting(layer(&clock, &store).build().unwrap(), &work).await;
             store.faults().at(method, 1, fault);
             let first = send(server, post("/pay", "k1", "100"));
-            // The outcome is sent again after a pause.
+            // The write of the outcome is retried after a backoff.
             assert_eq!(&advance_clock_until_done(&clock, first).await.body[..], b"effect 1", "{method:?} {fault:?}");
             assert!(fetch(server, post("/pay", "k1", "100")).await.is_replayed());
             assert_eq!(work.effects(), 1);
@@ -149,7 +149,7 @@ async fn full_scope_refuses_new_keys_without_affecting_other_scopes() {
     assert_eq!(
         fetch(server, post("/pay?two", "k3", "100")).await.status,
         StatusCode::CREATED,
-        "another scope goes on"
+        "other scopes must be unaffected"
     );
     assert_eq!(work.effects(), 3);
 }

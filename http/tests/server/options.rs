@@ -1,4 +1,4 @@
-//! What can be set, where no other test does.
+//! Tests of the layer settings that no other test covers.
 
 use crate::common::*;
 use axum::Router;
@@ -29,19 +29,19 @@ async fn header_name_strictness_and_key_length_are_configurable() {
     let named = layer(&clock, &store).header_name(HeaderName::from_static("paypal-request-id"));
     let server = serve_payments(named.max_key_length(5).strict_header(true).build().unwrap(), &work).await;
     let with = async |key: &str| {
-        let mut request = post("/pay", "nobody's business", "100");
+        let mut request = post("/pay", "ignored", "100");
         request.headers_mut().insert("PayPal-Request-Id", key.parse().unwrap());
         fetch(server, request).await
     };
     assert_eq!(fetch(server, post("/pay", "k1", "100")).await.code(), "key-missing");
-    assert_eq!(with("12345").await.code(), "key-invalid", "no string");
+    assert_eq!(with("12345").await.code(), "key-invalid", "the key is not quoted");
     assert_eq!(with("\"123456\"").await.code(), "key-invalid", "too long");
     assert_eq!(with("\"12345\"").await.status, StatusCode::CREATED);
     assert!(with("\"12345\";a=1").await.is_replayed());
     assert_eq!(work.effects(), 1);
 }
 
-/// A header that says what came of a request is of no use in one that is sent.
+/// `idempotent-replayed` is a response header, and has no meaning in a request.
 #[tokio::test]
 async fn replayed_header_in_a_request_is_ignored() {
     let (clock, work) = (ManualClock::new(), GatedHandler::default());
@@ -76,7 +76,8 @@ async fn other_methods_and_headers_can_be_added() {
     }
 }
 
-/// As when both a router and one that is nested in it get it. The inner one would wait for the outer one's claim.
+/// This happens when both a router and a nested router have the layer. The inner layer must not wait for the outer
+/// layer's claim.
 #[tokio::test]
 async fn nested_layer_defers_to_the_outer_layer() {
     let (clock, work) = (ManualClock::new(), GatedHandler::default());

@@ -1,4 +1,4 @@
-//! What stands around the layer: a timeout, compression, and whoever knows the caller.
+//! Tests of the layer inside other layers: a timeout, compression and authentication.
 
 use std::future::{Ready, ready};
 use std::time::Duration;
@@ -22,7 +22,7 @@ async fn outer_timeout_does_not_cancel_the_handler() {
     let handled = work.clone();
     let pay = on_post(move || async move { format!("effect {}", handled.run().await) });
     let time = clock.clone();
-    // As any timeout does: it drops what is inside.
+    // Like any timeout layer, this drops the inner future when it expires.
     let timeout = from_fn(move |request: Request, next: Next| {
         let over = time.sleep(Duration::from_secs(5));
         async move {
@@ -67,12 +67,12 @@ async fn outer_compression_encodes_the_stored_response_per_client() {
         bodies.push(reply.body);
     }
     assert_eq!(again.headers[header::CONTENT_ENCODING], "gzip");
-    assert!(bodies[0].starts_with(b"\x1f\x8b") && bodies[0] != bodies[1], "two encodings");
+    assert!(bodies[0].starts_with(b"\x1f\x8b") && bodies[0] != bodies[1], "the two encodings must differ");
     assert_eq!(bodies[2], text);
     let key = DedupKey::new(Scope::new("http:").unwrap(), MessageId::new("k1").unwrap());
     let record = store.get(&key).await.unwrap().unwrap();
     let einmal::claim::Phase::Completed(outcome) = record.phase else { panic!("{record:?}") };
-    assert!(outcome.result.bytes().unwrap().ends_with(text.as_bytes()), "plain in the store");
+    assert!(outcome.result.bytes().unwrap().ends_with(text.as_bytes()), "the stored body must be uncompressed");
 }
 
 type ScopeResolver = fn(&Parts) -> Ready<Result<String, NoScope>>;
@@ -80,7 +80,7 @@ type ScopeResolver = fn(&Parts) -> Ready<Result<String, NoScope>>;
 #[derive(Clone)]
 struct User(&'static str);
 
-/// Stands outside: who is who, by a token that changes from one attempt to the next.
+/// An outer authentication layer. It identifies users by tokens that change between attempts.
 async fn authenticate(mut request: Request, next: Next) -> Response {
     let token = request.headers().get(header::AUTHORIZATION).and_then(|token| token.to_str().ok());
     let user = match token {
@@ -139,6 +139,6 @@ async fn same_key_from_two_users_is_two_operations() {
             let reply = fetch(server, request).await;
             assert_eq!((&reply.body[..], reply.is_replayed()), (scope.as_bytes(), replayed), "{caller}");
         }
-        assert!(fetch(server, post("/pay", "k1", "100")).await.status.is_client_error(), "{header}: nobody");
+        assert!(fetch(server, post("/pay", "k1", "100")).await.status.is_client_error(), "{header}: an anonymous request must be refused");
     }
 }

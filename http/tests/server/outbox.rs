@@ -1,4 +1,4 @@
-//! What a handler sends and its response: both are stored, or neither.
+//! Tests that a handler's outbox messages and its response are stored together or not at all.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -41,7 +41,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Whose handler sends its request's body, and then does what that says.
+    /// Starts a server whose handler sends the request body as a message, and then behaves as that body selects.
     async fn new(change: impl FnOnce(IdempotencyLayerBuilder) -> IdempotencyLayerBuilder) -> Self {
         let (clock, work, senders) = (ManualClock::new(), GatedHandler::default(), Arc::<Mutex<Vec<_>>>::default());
         let (store, handled, kept) = (store(&clock), work.clone(), Arc::clone(&senders));
@@ -49,7 +49,7 @@ impl Fixture {
             sender.send(message(&body)).unwrap();
             kept.lock().unwrap().push(sender);
             handled.run().await;
-            assert_ne!(body, "panics", "the handler's fault");
+            assert_ne!(body, "panics", "deliberate handler panic");
             if body == "fails" { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::OK }
         });
         let layer = change(layer(&clock, &store).outbox(Outbox::new(["out"]))).build().unwrap();
@@ -67,7 +67,7 @@ impl Fixture {
         }
     }
 
-    /// The next request finds the store away, and asks twice.
+    /// Makes the next request's claim fail. The layer tries a claim twice, so both calls fail.
     fn fail_claims(&self) {
         (1..=2).for_each(|nth| self.store.faults().at(Method::ClaimMany, nth, Fault::ErrorBefore));
     }
@@ -224,7 +224,7 @@ async fn messages_commit_and_roll_back_with_the_inbox() {
     let server =
         serve(Router::new().route("/pay", pay).layer(layer.mode(mode.clone()).build().unwrap())).await;
 
-    // Both have sent "1", and one runs again.
+    // Both handlers send "1". One of them then conflicts and runs again.
     let both = ["k1", "k2"].map(|key| send(server, post("/pay", key, "counts")));
     work.wait_started(2).await;
     work.release(100);

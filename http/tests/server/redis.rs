@@ -1,4 +1,4 @@
-//! Two servers that share one Redis.
+//! Tests of two servers that share one Redis store.
 
 use axum::Router;
 use einmal_http::{Accept, Accepting, IdempotencyLayer, Respond};
@@ -27,7 +27,7 @@ async fn key_sent_to_two_servers_concurrently_runs_once() {
         for number in 1..=10 {
             let pay = |order| post("/pay", &format!("k{number}"), order);
             let [one, other] = servers.map(|server| send(server, pay("5 EUR")));
-            // The handler is held, so the first answer is the copy's.
+            // The handler is blocked, so the first response to arrive is the duplicate's.
             let (duplicate, first) = select(one, other).await.factor_first();
             assert_eq!(duplicate.unwrap().status, StatusCode::CONFLICT);
             work.release(1);
@@ -65,7 +65,7 @@ async fn request_accepted_by_one_server_runs_on_another_and_both_serve_the_resul
         let accepted = fetch(one, post("/pay", "k", "5 EUR")).await;
         assert_eq!(accepted.status, StatusCode::ACCEPTED);
 
-        // The 202 has promised that it survives this.
+        // Restart Redis. The 202 guarantees that the request survives this.
         redis.start().unwrap();
         let (other, worker) = server().await;
         work.release(1);

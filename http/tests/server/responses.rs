@@ -1,4 +1,4 @@
-//! Responses of every shape: what is kept answers byte for byte, and what is not kept frees its key.
+//! Tests of many kinds of response: stored ones are replayed byte for byte, and others release their key.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 
 type Make = Arc<dyn Fn() -> Response<Body> + Send + Sync>;
 
-/// Serves what `make` makes, and counts how often.
+/// Serves the responses built by `make`, and counts the handler's runs.
 async fn serve_made(
     layer: IdempotencyLayerBuilder,
     make: impl Fn() -> Response<Body> + Send + Sync + 'static,
@@ -44,14 +44,14 @@ fn response(status: u16, headers: &[(HeaderName, &[u8])], body: impl Into<Body>)
     response
 }
 
-/// In pieces, so that its length is not known before its end.
+/// Returns a chunked body, whose length is unknown until it ends.
 fn streamed(pieces: &[&'static [u8]]) -> Body {
     let pieces: Vec<_> =
         pieces.iter().map(|piece| Ok::<_, std::io::Error>(Bytes::from_static(piece))).collect();
     Body::from_stream(stream::iter(pieces))
 }
 
-/// What of a response must be equal in its replay: the headers that are kept, and of those of the connection the length.
+/// Returns the headers that must be equal in a response and its replay.
 fn replayable(headers: &HeaderMap) -> Vec<(HeaderName, Vec<u8>)> {
     let never =
         ["date", "set-cookie", "transfer-encoding", "content-length", "x-request-id", "idempotent-replayed"];
@@ -100,7 +100,7 @@ async fn every_kind_of_response_is_replayed_byte_for_byte() {
         response(201, &[(header::SET_COOKIE, b"session=1"), (header::CONTENT_LANGUAGE, b"")], "cookie")
     }));
     shape(Box::new(|| {
-        response(299, &[(HeaderName::from_static("x-request-id"), b"7")], "a status of one's own")
+        response(299, &[(HeaderName::from_static("x-request-id"), b"7")], "custom status")
     }));
     assert!(shapes.len() >= 30, "{}", shapes.len());
 
@@ -142,7 +142,7 @@ async fn response_that_is_not_stored_releases_the_claim() {
     let _extractor = Extension(DoNotKeep);
 }
 
-/// It may have had its effect, as one that answers 500 may.
+/// A handler that panics may have had its effect, just like one that returns 500.
 #[tokio::test]
 async fn panic_is_stored_if_the_policy_stores_a_500() {
     let clock = ManualClock::new();
@@ -154,7 +154,7 @@ async fn panic_is_stored_if_the_policy_stores_a_500() {
     ];
     for (policy, expected) in policies {
         let layer = layer(&clock, &store(&clock)).responses(policy.clone());
-        let (server, runs) = serve_made(layer, || panic!("the handler's fault")).await;
+        let (server, runs) = serve_made(layer, || panic!("deliberate handler panic")).await;
         let [first, again] = [(); 2].map(|()| fetch(server, post("/", "k1", "100")));
         let (first, again) = (first.await, again.await);
         assert_eq!((first.status.as_u16(), first.code().as_str()), (500, "handler-panicked"), "{policy:?}");
@@ -201,7 +201,7 @@ async fn event_stream_is_not_buffered() {
     assert_eq!(runs.load(Ordering::SeqCst), 1);
 }
 
-/// It would hold its key, its place and its client.
+/// Without the time limit, an endless body would hold its claim, its permit and its client forever.
 #[tokio::test]
 async fn endless_response_is_streamed_after_max_response_time() {
     let clock = ManualClock::new();
@@ -219,7 +219,8 @@ async fn endless_response_is_streamed_after_max_response_time() {
     assert_eq!(runs.load(Ordering::SeqCst), 1);
 }
 
-/// Sends a request and reads its response until `part` has come; does `meanwhile` while there is nothing to read.
+/// Sends a request and reads the response until it contains `part`. Calls `meanwhile` whenever there is nothing to
+/// read.
 async fn read_until(server: SocketAddr, part: &[u8], meanwhile: impl Fn()) -> TcpStream {
     let mut connection = TcpStream::connect(server).await.unwrap();
     let request = b"POST / HTTP/1.1\r\nhost: test\r\nidempotency-key: k1\r\ncontent-length: 3\r\n\r\n100";

@@ -1,4 +1,5 @@
-//! Webhooks under a real server: each event is handled once, and its sender is told the truth.
+//! Tests of `WebhookReceiver` in `wait` mode: each event is handled once, and is acknowledged only when it is
+//! settled.
 
 mod accept;
 mod harness;
@@ -84,7 +85,7 @@ impl Fixture {
         Self { clock, store, dead_letters, work, server, receiver }
     }
 
-    /// An attempt at an event, signed now.
+    /// Builds a delivery of an event, signed with the current time.
     fn signed(&self, id: &str, body: &'static str) -> Request<Full<Bytes>> {
         let time = (einmal::Clock::wall(&self.clock).as_micros() / 1_000_000).to_string();
         let secret = STANDARD.decode(SECRET.trim_start_matches("whsec_")).unwrap();
@@ -110,9 +111,9 @@ async fn redelivered_event_is_handled_once() {
         assert_eq!(
             (reply.status, &reply.body[..]),
             (StatusCode::OK, &b""[..]),
-            "this sender reads the status only"
+            "this sender must get only a status, not the result"
         );
-        // The next attempt is signed anew, days later.
+        // The next delivery comes days later, with a new signature.
         fixture.clock.advance(Duration::from_secs(2 * 24 * 3600));
     }
     assert_eq!(fixture.work.effects(), 1);
@@ -120,7 +121,7 @@ async fn redelivered_event_is_handled_once() {
     assert_eq!(fixture.work.effects(), 2);
 }
 
-/// Writes its event into a table of the store that remembers it.
+/// A handler that writes each event in the outcome's transaction, and fails on its first attempt.
 struct Books;
 
 #[async_trait]
@@ -168,7 +169,7 @@ async fn duplicate_of_an_event_in_progress_gets_503() {
     let fixture = Fixture::new(standard()).await;
     let first = send(fixture.server, fixture.signed("msg_1", "paid"));
     fixture.work.wait_started(1).await;
-    // Slack, for one, sends again while the first attempt still runs. And this sender has gone away.
+    // The sender disconnects and redelivers while the first attempt is still running, as Slack does.
     first.abort();
     let second = fetch(fixture.server, fixture.signed("msg_1", "paid")).await;
     assert_eq!((second.status, second.code().as_str()), (StatusCode::SERVICE_UNAVAILABLE, "in-progress"));
@@ -190,7 +191,7 @@ async fn failed_event_is_handled_on_redelivery() {
     assert_eq!(fixture.work.effects(), 2);
 }
 
-/// There is nowhere to put it, and its sender goes on for days.
+/// The event cannot be dead-lettered, and its sender keeps redelivering for days.
 #[tokio::test]
 async fn without_a_dead_letter_queue_every_redelivery_of_a_failed_event_runs() {
     let fixture = Fixture::new(standard()).await;
@@ -199,9 +200,9 @@ async fn without_a_dead_letter_queue_every_redelivery_of_a_failed_event_runs() {
     let handler = move |_: Context| {
         let nth = counted.fetch_add(1, Ordering::SeqCst);
         std::future::ready(match nth {
-            // As before its code was mended.
-            0..5 => Err(Failure::reject("it can't be read")),
-            5..10 => Err(Failure::park("somebody has to look at it")),
+            // Simulate failures before a bug in the handler was fixed.
+            0..5 => Err(Failure::reject("unreadable event")),
+            5..10 => Err(Failure::park("needs manual review")),
             10..20 => Err(Failure::retry_after(Duration::ZERO)),
             _ => Ok(()),
         })
@@ -216,7 +217,7 @@ async fn without_a_dead_letter_queue_every_redelivery_of_a_failed_event_runs() {
     assert_eq!(runs.load(Ordering::SeqCst), 21);
 }
 
-/// Each is a hash of the whole body, and anybody can send them.
+/// Each signature costs a hash of the whole body, and anyone can send signatures.
 #[tokio::test]
 async fn only_the_first_eight_signatures_are_checked() {
     let fixture = Fixture::new(standard()).await;
@@ -226,7 +227,7 @@ async fn only_the_first_eight_signatures_are_checked() {
         let good = request.headers()["webhook-signature"].to_str().unwrap().to_owned();
         let all = format!("{}{good}", "v2,b3RoZXI= v1,b3RoZXI= ".repeat(others));
         request.headers_mut().insert("webhook-signature", all.parse().unwrap());
-        assert_eq!(fetch(fixture.server, request).await.status, status, "behind {others}");
+        assert_eq!(fetch(fixture.server, request).await.status, status, "valid signature after {others} invalid ones");
     }
 }
 
@@ -245,7 +246,7 @@ async fn rejected_event_is_dead_lettered_and_acknowledged() {
         (&Bytes::from_static(b"rejected"), "rejected")
     );
     assert_eq!(dead_letter.delivery.header("webhook-id").count(), 1);
-    assert_eq!(dead_letter.delivery.header("cookie").count(), 0, "what lets somebody in stays here");
+    assert_eq!(dead_letter.delivery.header("cookie").count(), 0, "credentials must not reach a dead letter");
 }
 
 #[tokio::test]
@@ -286,7 +287,7 @@ async fn sender_that_reads_the_response_gets_the_stored_result() {
         let reply = fetch(fixture.server, request()).await;
         assert_eq!((&reply.body[..], reply.header("content-type")), (&b"effect 1"[..], Some("text/xml")));
     }
-    // What has no id is put aside.
+    // An event without an ID is dead-lettered.
     let without = Request::post("/hook").header("host", "test").body(Full::default()).unwrap();
     assert_eq!(fetch(fixture.server, without).await.status, StatusCode::OK);
     assert_eq!((fixture.work.effects(), fixture.dead_letters.0.lock().unwrap().len()), (1, 1));
@@ -308,7 +309,8 @@ fn event(content_type: &str, token: &str) -> http::request::Builder {
     request.header("authorization", format!("Bearer {token}"))
 }
 
-/// The published cases of the HTTP binding, all of one event: where they come from is said beside them.
+/// Runs the published conformance cases of the HTTP binding, which all describe the same event. The README next to
+/// them names their source.
 #[tokio::test]
 async fn cloud_event_has_the_same_id_in_every_content_mode() {
     let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -356,7 +358,7 @@ async fn each_event_of_a_batch_is_claimed_separately() {
     assert_eq!(fixture.work.effects(), 3);
     assert_eq!(send("[]".to_owned(), "token").await.status, StatusCode::OK);
     assert_eq!(send(one(4), "token").await.status, StatusCode::OK);
-    assert_eq!((fixture.work.effects(), fixture.dead_letters.0.lock().unwrap().len()), (3, 1), "no batch");
+    assert_eq!((fixture.work.effects(), fixture.dead_letters.0.lock().unwrap().len()), (3, 1), "a body that is not an array must be dead-lettered");
 
     let asks = Request::options("/hook")
         .header("host", "test")

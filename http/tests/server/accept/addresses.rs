@@ -1,4 +1,4 @@
-//! The two addresses of an operation.
+//! Tests of the status and result addresses of an operation: who can use them, and for how long.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

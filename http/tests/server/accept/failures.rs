@@ -1,4 +1,4 @@
-//! How an operation ends when it does not simply succeed.
+//! Tests of long-running operations that fail, are retried, are cancelled or are interrupted.
 
 use einmal::outbox::{Message, Outbox, Sender};
 use einmal::{Backoff, Failure, OnUnknown, Recovered, SledConfig, SledStore};
@@ -8,7 +8,7 @@ use super::*;
 
 const NO_BACKOFF: Backoff = Backoff { initial: Duration::ZERO, factor: 1.0, max: Duration::ZERO };
 
-/// Its status, and its result.
+/// Submits `order` and returns its final status and result. Also checks that a duplicate gets the same result.
 async fn run_to_end(fixture: &Fixture, server: &Server, order: &'static str) -> (Value, Reply) {
     let accepted = server.fetch(post("/reports", &order.replace(' ', "-"), order)).await;
     let (status, result) =
@@ -101,7 +101,7 @@ async fn run_interrupted_by_shutdown_is_retried_recovered_or_parked() {
         let found = format!("found {}", request.extensions().get::<Operation>().unwrap().key().id());
         async move {
             if is_unavailable {
-                Err(Failure::retry("away"))
+                Err(Failure::retry("unavailable"))
             } else {
                 Ok(Recovered::Done(http::Response::new(found.into())))
             }
@@ -187,7 +187,7 @@ async fn worker_without_the_route_postpones_the_request_and_finally_parks_it() {
         fixture.drive(worker).await.unwrap();
         fixture.work.release(1);
         new.start_worker();
-        // This one is the handler's.
+        // This 404 comes from the handler, not from the router.
         assert_eq!(
             (&fixture.drive(new.final_status(&accepted)).await["response"]["status"], fixture.work.effects()),
             (&json!(404), 1)

@@ -1,4 +1,4 @@
-//! What a request is answered, and when.
+//! Tests of what a route with long-running operations responds with, and when.
 
 use super::*;
 
@@ -152,7 +152,7 @@ async fn synchronous_client_never_gets_202_and_does_not_block_shutdown() {
         }
         assert_eq!(pending.await.unwrap().code(), "in-progress");
     }
-    // All three were stored all the same.
+    // All three requests were stored, although their clients got 409.
     fixture.work.release(10);
     let next = fixture.with_worker(accept().respond(Respond::WhenDone)).await;
     assert_eq!(fixture.drive(next.fetch(post("/reports", "false", ""))).await.status, StatusCode::CREATED);

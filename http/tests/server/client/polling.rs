@@ -1,4 +1,4 @@
-//! A 202 is followed to the final response.
+//! Tests of how the client middleware polls a 202 until the final response.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -26,7 +26,8 @@ const RESULT: &str = "/operations/s3cret/result";
 const REPLAYED: (&str, &str) = ("idempotent-replayed", "true");
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Waits of less than a minute pass at once, and are noted. Longer ones are time limits, and come when they are due.
+/// A clock on which sleeps under a minute complete immediately and are recorded. Longer sleeps are timeouts, which
+/// fire only when the clock reaches them.
 #[derive(Clone, Debug)]
 struct FastForwardClock {
     clock: ManualClock,
@@ -52,11 +53,12 @@ impl Clock for FastForwardClock {
     }
 }
 
+/// What the mock server does with one request.
 enum Step {
     Respond(http::Response<Body>),
-    /// The connection is closed.
+    /// Close the connection without a response.
     Gone,
-    /// No answer comes.
+    /// Never respond.
     Silent,
 }
 
@@ -77,7 +79,8 @@ fn done() -> Step {
     respond(201, &[REPLAYED], "done")
 }
 
-/// A server that takes one step for each request, and 404 when none is left; and the time of its clients.
+/// A server that performs one step per request and responds with 404 when none is left. It also holds its clients'
+/// clock.
 struct Mock {
     url: String,
     steps: Arc<Mutex<VecDeque<Step>>>,
@@ -98,7 +101,7 @@ impl Mock {
                 axum::body::to_bytes(body, usize::MAX).await.unwrap();
                 match step {
                     Step::Respond(response) => response,
-                    // Ends the connection's task, without a panic's message.
+                    // Ends the connection's task without printing a panic message.
                     Step::Gone => std::panic::resume_unwind(Box::new(())),
                     Step::Silent => std::future::pending().await,
                 }
@@ -129,7 +132,7 @@ impl Mock {
         self.time.waits.lock().unwrap().clone()
     }
 
-    /// Lets time pass when that many requests have come.
+    /// Waits until the server has seen `requests` requests, then advances the clock.
     async fn advance_at(&self, requests: usize, by: Duration) {
         self.seen.clone().wait_for(|seen| seen.len() >= requests).await.unwrap();
         self.time.clock.advance(by);
@@ -171,7 +174,7 @@ async fn poll_keeps_credentials_and_drops_operation_headers() {
     let absolute = respond(202, &[("operation-location", &status), ("location", &result)], "");
     mock.steps.lock().unwrap().extend([absolute, done()]);
     let same_key = SameKey::default().header_name("x-key".parse().unwrap());
-    // A stream, which can't be sent twice, can be followed.
+    // A request with a streaming body cannot be retried, but its 202 can still be polled.
     let stream = reqwest::Body::wrap(String::from("100"));
     let mut request = mock.post(same_key).bearer_auth("token").header("x-tenant", "a").body(stream);
     for name in ["content-type", "content-digest", "if-match", "prefer"] {
@@ -214,7 +217,7 @@ async fn poll_that_times_out_is_retried() {
 
 #[tokio::test]
 async fn request_timeout_applies_per_poll_and_the_last_202_stays_readable() {
-    // The first 202 is older than the timeout when it is read.
+    // By the time the first 202 is returned, its request timeout has long expired.
     let mock = Mock::serve([running("1"), Step::Silent, respond(404, &[], "")]).await;
     let response = send(mock.post(SameKey::default()).timeout(SECOND)).await;
     assert_eq!((read(response).await.as_str(), mock.paths().len()), ("202 running 1", 3));
@@ -236,11 +239,11 @@ async fn last_202_is_returned_when_follow_for_expires() {
     let response = send(mock.post(limited())).await;
     assert!(response.headers()["operation-location"] == STATUS && response.headers()["location"] == RESULT);
     assert_eq!((read(response).await.as_str(), mock.waits()), ("202 running 15", vec![30, 20]));
-    // In the middle of a poll.
+    // The limit expires in the middle of a poll.
     let mock = Mock::serve([running("50"), Step::Silent]).await;
     let (response, ()) = tokio::join!(send(mock.post(limited())), mock.advance_at(2, 10 * SECOND));
     assert_eq!(read(response).await, "202 running 50");
-    // The limits of what can be said.
+    // The largest possible values do not overflow.
     let mock = Mock::serve([running("1"), running("18446744073709551615")]).await;
     assert_eq!(send(mock.post(SameKey::default().follow_for(Duration::MAX))).await.status(), 202);
 }
@@ -256,9 +259,9 @@ async fn only_a_202_with_both_addresses_is_followed() {
     let mock = Mock::serve([running("1"), running("2"), done()]).await;
     let switched_off = mock.post(SameKey::default().follow_for(Duration::ZERO));
     let response = send(switched_off).await;
-    assert!(!response.headers()["location"].is_sensitive(), "it is not as it came");
+    assert!(!response.headers()["location"].is_sensitive(), "the response must be unmodified");
     assert_eq!(read(response).await, "202 running 1");
-    // Who polls by hand gets what there is.
+    // A manual GET of the result address returns its 202 without further polling.
     let by_hand = mock.client(SameKey::default(), Policy::default()).get(format!("{}{RESULT}", mock.url));
     assert_eq!(read(send(by_hand).await).await, "202 running 2");
 }
@@ -274,7 +277,7 @@ async fn another_origin_is_never_polled() {
         assert_eq!(read(mock.pay().await).await, "202 running 1");
         assert!(other.paths().is_empty());
     }
-    // Nor when a redirect led the request there.
+    // An origin reached through a redirect is not polled either.
     let other = Mock::serve([running("1")]).await;
     let mock = Mock::serve([respond(307, &[("location", &other.url)], "")]).await;
     assert_eq!(read(mock.pay().await).await, "202 running 1");
@@ -315,7 +318,7 @@ async fn redirect_refused_by_reqwest_ends_polling() {
     assert_eq!(read(send(client.post(&mock.url)).await).await, "202 running 1");
 }
 
-/// Numbers the requests that it sees, as a token would be renewed, and fails at the second.
+/// Numbers each request in a header, like a middleware that renews a token. It fails on the second request.
 struct Numbering(AtomicU32);
 
 #[async_trait::async_trait]

@@ -1,6 +1,6 @@
-//! A server on loopback, clients that can leave, and a handler that counts its effects.
+//! Shared test helpers: a loopback server, an HTTP client that can disconnect, and a handler that counts its effects.
 
-#![allow(dead_code, unreachable_pub, reason = "each test takes what it needs")]
+#![allow(dead_code, unreachable_pub, reason = "not every test uses every helper")]
 
 pub mod process;
 
@@ -25,24 +25,24 @@ use tokio::task::JoinHandle;
 
 pub type TestStore = FaultyStore<MemoryStore>;
 
-/// A store that takes responses of 256 KiB, on a clock that stands still.
+/// Returns a store that accepts responses of up to 256 KiB and uses a manual clock.
 pub fn store(clock: &ManualClock) -> TestStore {
     let config = MemoryConfig { max_value: 256 * 1024, ..MemoryConfig::default() };
     FaultyStore::new(MemoryStore::new(config, clock.shared()))
 }
 
-/// The messages that wait for the destination `out`.
+/// Returns the messages queued for the destination `out`.
 pub async fn waiting(store: &impl DedupStore) -> Vec<Outgoing> {
     let page = store.queue().unwrap().list(&QueueName::new("out").unwrap(), Which::Waiting, None, 100).await;
     page.unwrap().entries.iter().map(|listed| Outgoing::of_listed(listed).unwrap()).collect()
 }
 
-/// A layer for one caller.
+/// Returns a builder for an unscoped layer.
 pub fn layer(clock: &ManualClock, store: &TestStore) -> IdempotencyLayerBuilder {
     IdempotencyLayer::builder(store.clone()).unscoped().clock(clock.shared())
 }
 
-/// What a handler does that is held up until it is let go, and whose effects are counted.
+/// A handler body that blocks until the test releases it, and counts its effects.
 #[derive(Clone)]
 pub struct GatedHandler {
     pub started: watch::Sender<usize>,
@@ -57,14 +57,14 @@ impl Default for GatedHandler {
 }
 
 impl GatedHandler {
-    /// One effect: its number, from 1.
+    /// Waits to be released, then performs one effect and returns its number, starting at 1.
     pub async fn run(&self) -> usize {
         self.started.send_modify(|started| *started += 1);
         self.go.acquire().await.unwrap().forget();
         self.ended.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    /// Lets `runs` more runs go to their end.
+    /// Allows `runs` more runs to finish.
     pub fn release(&self, runs: usize) {
         self.go.add_permits(runs);
     }
@@ -86,19 +86,19 @@ pub async fn serve(router: Router) -> SocketAddr {
     address
 }
 
-/// Serves payments behind `layer`. The answer has the number of its effect, and how long the order was; one can ask for a
-/// panic.
+/// Serves `/pay` and `/refund` behind `layer`. The response contains the effect's number and the request body's
+/// length. The body `panic` makes the handler panic.
 pub async fn serve_payments(layer: IdempotencyLayer, work: &GatedHandler) -> SocketAddr {
     let work = work.clone();
     let pay = on_post(move |order: Bytes| async move {
-        assert_ne!(order, "panic", "the handler's fault");
+        assert_ne!(order, "panic", "deliberate handler panic");
         let headers = [("location", "/payments/1".to_owned()), ("x-length", order.len().to_string())];
         (StatusCode::CREATED, headers, format!("effect {}", work.run().await))
     });
     serve(Router::new().route("/pay", pay.clone()).route("/refund", pay).layer(layer)).await
 }
 
-/// Asks until the first copy is done.
+/// Repeats a request until it no longer gets 409.
 pub async fn retry_while_in_progress(mut fetch: impl AsyncFnMut() -> Reply) -> Reply {
     loop {
         let reply = fetch().await;
@@ -108,7 +108,7 @@ pub async fn retry_while_in_progress(mut fetch: impl AsyncFnMut() -> Reply) -> R
     }
 }
 
-/// Lets time pass for as long as the answer waits for it.
+/// Advances the clock from timer to timer until the response arrives.
 pub async fn advance_clock_until_done(clock: &ManualClock, response: JoinHandle<Reply>) -> Reply {
     while !response.is_finished() {
         clock.advance_to_next();
@@ -117,7 +117,7 @@ pub async fn advance_clock_until_done(clock: &ManualClock, response: JoinHandle<
     response.await.unwrap()
 }
 
-/// A response that was read to its end.
+/// A fully buffered response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
     pub status: StatusCode,
@@ -142,7 +142,7 @@ impl Reply {
         self.header("idempotent-replayed") == Some("true")
     }
 
-    /// The code of the layer's own answer.
+    /// Returns the `code` of a problem response.
     pub fn code(&self) -> String {
         assert_eq!(self.header("content-type"), Some("application/problem+json"), "{self:?}");
         let problem: serde_json::Value = serde_json::from_slice(&self.body).unwrap();
@@ -151,13 +151,13 @@ impl Reply {
     }
 }
 
-/// A request with a key.
+/// Builds a POST with an idempotency key.
 pub fn post(path: &str, key: &str, body: impl Into<Bytes>) -> Request<Full<Bytes>> {
     let request = Request::post(path).header("host", "test").header("idempotency-key", key);
     request.body(Full::new(body.into())).unwrap()
 }
 
-/// Sends a request on a connection of its own. Aborting the task closes the connection.
+/// Sends a request on a new connection. Aborting the task closes the connection.
 pub fn send(to: SocketAddr, request: Request<Full<Bytes>>) -> JoinHandle<Reply> {
     tokio::spawn(async move {
         let stream = TokioIo::new(TcpStream::connect(to).await.unwrap());
@@ -172,6 +172,7 @@ pub fn send(to: SocketAddr, request: Request<Full<Bytes>>) -> JoinHandle<Reply> 
     })
 }
 
+/// Sends a request and waits for its response.
 pub async fn fetch(to: SocketAddr, request: Request<Full<Bytes>>) -> Reply {
     send(to, request).await.unwrap()
 }

@@ -1,4 +1,4 @@
-//! A server in a process of its own, to be killed: a test of this program, told where its files are.
+//! Runs a server in a child process that a test can kill. The child is this test binary, running one named test.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use axum::Router;
 
 const DIRECTORY: &str = "EINMAL_HTTP_KILL";
 
-/// Where the server's files are; `None` in a run of tests, which has no server to be.
+/// Returns the data directory if this is the child process, or `None` in a normal test run.
 pub fn directory() -> Option<PathBuf> {
     std::env::var_os(DIRECTORY).map(PathBuf::from)
 }
@@ -21,6 +21,7 @@ pub async fn serve(router: Router) {
     std::future::pending::<()>().await;
 }
 
+/// Starts the test named `test` in a child process, and waits for the address that it prints.
 pub fn start(test: &str, directory: &Path) -> (Child, SocketAddr) {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", test, "--nocapture"]).env(DIRECTORY, directory).stdout(Stdio::piped());

@@ -1,4 +1,4 @@
-//! Endpoints that are looked up by name: none holds up another.
+//! Tests of customer endpoints that are looked up by name, and of their isolation from each other.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -10,6 +10,7 @@ use einmal_http::webhook::{Endpoints, EndpointsError, WebhookDestinationBuilder}
 
 use super::*;
 
+/// An in-memory `Endpoints`. Looking up `unavailable` fails, and looking up `hangs` never returns.
 #[derive(Default)]
 pub(super) struct EndpointRegistry {
     urls: Mutex<HashMap<String, String>>,
@@ -28,7 +29,7 @@ impl EndpointRegistry {
 impl Endpoints for EndpointRegistry {
     async fn find(&self, name: &str) -> Result<Option<Endpoint>, EndpointsError> {
         match name {
-            "away" => Err("the database is away".into()),
+            "unavailable" => Err("the database is unavailable".into()),
             "hangs" => std::future::pending().await,
             _ => {
                 Ok(self.urls.lock().unwrap().get(name).map(|url| Endpoint::new(url, [SECRET])).transpose()?)
@@ -42,7 +43,8 @@ impl Endpoints for EndpointRegistry {
     }
 }
 
-/// Without the system's roots, which take long to read.
+/// Returns a builder with this guard. It trusts only the test certificate, because loading the system's roots is
+/// slow.
 pub(super) fn guarded(registry: &Arc<EndpointRegistry>, guard: AddressGuard) -> WebhookDestinationBuilder {
     WebhookDestination::to_endpoints(Arc::clone(registry))
         .guard(guard)
@@ -63,7 +65,7 @@ async fn failure_of_one_endpoint_never_pauses_the_destination() {
         ("ann", "429", Some(Blame::Postponed)),
         ("ann", "503", Some(Blame::Postponed)),
         ("ann", "200", None),
-        ("away", "200", Some(Blame::Postponed)),
+        ("unavailable", "200", Some(Blame::Postponed)),
         ("nobody", "200", Some(Blame::Rejected)),
     ] {
         assert_eq!(error_class(&destination, message_with(text).address(name)).await, expected, "{name} {text}");
@@ -79,7 +81,7 @@ async fn failure_of_one_endpoint_never_pauses_the_destination() {
     );
     assert_eq!((silent, hanging), (Some(Blame::Postponed), Some(Blame::Postponed)));
 
-    // Now that it is away, it gets one at a time.
+    // The endpoint is now marked unavailable, so it gets one request at a time.
     tokio::select! {
         result = error_class(&destination, message_with("silence").address("ann")) => panic!("{result:?}"),
         () = async {
@@ -99,7 +101,7 @@ async fn retry_after_pauses_only_its_own_endpoint() {
     let result = deliver(&destination, message_with("429 120").address("ann")).await.unwrap_err();
     assert_eq!(result, Undelivered::postponed(&result).retry_after(120 * SECOND));
     clock.advance(20 * SECOND);
-    // Each gets a time of its own.
+    // Each postponed message gets a different retry time.
     for wait in [100_000, 100_050, 100_100].map(Duration::from_millis) {
         let result = deliver(&destination, message_with("200").address("ann")).await.unwrap_err();
         assert_eq!(result, Undelivered::postponed(&result).retry_after(wait));
@@ -125,7 +127,7 @@ async fn endpoint_that_returned_410_is_reported_and_not_called_again() {
     rejected("200", 2, 1).await;
     rejected("200", 2, 1).await;
 
-    // Its customer turns it on again: later, or with another URL.
+    // The customer enables the endpoint again: first after a minute, then with a new URL.
     clock.advance(60 * SECOND);
     rejected("410", 3, 2).await;
     registry.urls.lock().unwrap().insert("ann".to_owned(), mock.url() + "2");
@@ -136,7 +138,7 @@ async fn endpoint_that_returned_410_is_reported_and_not_called_again() {
 async fn hanging_endpoint_with_a_backlog_leaves_capacity_for_others() {
     let (silent, healthy) = (Mock::new().await, Mock::new().await);
     let registry = EndpointRegistry::new([("silent", silent.url()), ("sound", healthy.url())]);
-    // No place is freed by the time limit while this test runs.
+    // The timeout is so long that it frees no delivery slot during this test.
     let policy = DeliveryPolicy { at_once: 8, time_limit: 600 * SECOND, ..WebhookDestination::POLICY };
     let mut messages = vec![message_with("silence").address("silent"); 500];
     messages.extend(vec![message_with("200").address("sound"); 2]);
@@ -148,7 +150,7 @@ async fn hanging_endpoint_with_a_backlog_leaves_capacity_for_others() {
     .await;
 }
 
-/// Time stands still for the destination, so that its patience does not end.
+/// The destination's clock does not advance, so waiting for a permit never times out.
 #[tokio::test]
 async fn burst_for_one_endpoint_waits_for_permits_instead_of_backing_off() {
     let mock = Mock::new().await;

@@ -1,7 +1,7 @@
-//! Which addresses are called.
+//! Tests of `AddressGuard`: which addresses a webhook may be sent to.
 //!
-//! An address that is not loopback is only ever given to `check`, which connects to nothing. What delivers gets the addresses of
-//! the test's own listeners, so that a guard that is broken reaches nobody else.
+//! Non-loopback addresses are passed only to `check`, which never connects. Deliveries use only the addresses of the
+//! test's own listeners, so even a broken guard cannot reach another host.
 
 use std::net::IpAddr;
 use std::sync::Mutex;
@@ -11,7 +11,7 @@ use einmal_http::webhook::RefusedUrl;
 use super::customers::{EndpointRegistry, guarded};
 use super::*;
 
-/// With a resolver that answers what is set, and counts.
+/// Adds a fake resolver to `guard`. Also returns a function that sets the resolved addresses, and a lookup counter.
 fn resolving(guard: AddressGuard) -> (AddressGuard, impl Fn(&[&str]), Arc<AtomicUsize>) {
     let (resolved, lookups) = (Arc::<Mutex<Vec<IpAddr>>>::default(), Arc::<AtomicUsize>::default());
     let (read, counted) = (Arc::clone(&resolved), Arc::clone(&lookups));
@@ -92,7 +92,7 @@ async fn customer_endpoint_on_loopback_is_refused_by_default() {
     assert_eq!(mock.connections(), 0);
 }
 
-/// 127.0.0.2 is allowed, and so stands for a public address. Only Linux has it without being told.
+/// 127.0.0.2 is explicitly allowed, and plays the role of a public address. Only Linux has it without configuration.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn dns_rebinding_to_loopback_is_refused() {

@@ -1,4 +1,4 @@
-//! The mode `accept`: a sender is answered when its events are stored, and the handler runs afterwards.
+//! Tests of the receiver's `accept` mode, which acknowledges events once they are stored and runs the handler later.
 
 use einmal::jobs::{JobWorker, Jobs};
 use einmal::outbox::Bound;
@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::compatibility::{hex, sha256};
 use super::*;
 
-/// Its body is a list of events, or a ping. It knows only 204.
+/// Returns a provider whose body is a list of events or a ping, and whose acknowledgement is 204.
 fn lists() -> Provider {
     let lists = Provider::custom("lists", |webhook| match &**webhook.body {
         b"ping" => Ok(Verified::Challenge("pong".to_owned())),
@@ -62,7 +62,7 @@ impl Accepting {
                 assert_eq!(context.delivery().header("cookie").count(), 0);
                 work.run().await;
                 let event: Value = context.json()?;
-                assert!(event["panics"].is_null(), "the handler's fault");
+                assert!(event["panics"].is_null(), "deliberate handler panic");
                 if event["fails"].as_u64() >= Some(context.attempt().into()) {
                     return Err(Failure::retry("not yet"));
                 }
@@ -98,7 +98,7 @@ impl Accepting {
         self.store.inner().queue().unwrap().look().await.unwrap().iter().map(|counts| counts.waiting).sum()
     }
 
-    /// How many events were handled when none waits any more.
+    /// Runs until the queue is empty, and returns the number of handled events.
     async fn drained(&self) -> usize {
         self.work.release(10_000);
         while self.waiting().await > 0 {
@@ -188,7 +188,7 @@ async fn github_gets_reserve_capacity_and_lost_webhooks_are_counted() {
         builder.bound(Bound { messages: 2, ..Bound::default() })
     })
     .await;
-    assert_eq!(fixture.receiver.drain(Duration::ZERO).await, 0, "it is taken also then");
+    assert_eq!(fixture.receiver.drain(Duration::ZERO).await, 0, "nothing is running; GitHub webhooks are accepted even after a drain");
     for (id, status) in [200, 200, 200, 200, 503, 503].into_iter().enumerate() {
         assert_eq!(
             fixture.status(github_request(&id.to_string(), format!("payload=%7B%22n%22%3A{id}%7D"))).await,
@@ -203,7 +203,7 @@ async fn github_gets_reserve_capacity_and_lost_webhooks_are_counted() {
     assert_eq!(
         (fixture.drained().await, fixture.handled.lock().unwrap().contains(&json!({ "n": 3 }))),
         (4, true),
-        "its form is read"
+        "the form-encoded payload must be decoded"
     );
 }
 
@@ -231,7 +231,7 @@ async fn wait_and_accept_modes_deduplicate_against_each_other() {
     for (id, ends) in [(1, 204), (2, 500)] {
         let first = send(waits, list([id]));
         gate.wait_started(id as usize).await;
-        assert_eq!(fetch(fixture.server, list([id])).await.code(), "in-progress", "it can still fail");
+        assert_eq!(fetch(fixture.server, list([id])).await.code(), "in-progress", "the first delivery can still fail");
         gate.release(1);
         assert_eq!((first.await.unwrap().status.as_u16(), fixture.status(list([id])).await), (ends, 204));
     }

@@ -1,4 +1,4 @@
-//! What senders really send, and the secrets that they really give out.
+//! Tests of real-world variations: secret formats, byte order marks, form bodies, batches and invalid events.
 
 use einmal::{Backoff, Policy};
 
@@ -29,7 +29,7 @@ fn request(headers: &[(&str, &str)], body: &str) -> Request<Full<Bytes>> {
     request.body(Full::new(Bytes::from(body.to_owned()))).unwrap()
 }
 
-/// Whether `provider` takes the body `{}`, signed at the time 1, with these headers.
+/// Returns whether `provider` accepts the body `{}` with these headers, regardless of the signature's age.
 async fn is_accepted(provider: Result<Provider, einmal::InvalidSetting>, headers: &[(&str, &str)]) -> bool {
     let fixture = Fixture::new(provider.unwrap().tolerance(Duration::MAX)).await;
     fixture.work.release(1);
@@ -177,7 +177,7 @@ async fn unprocessable_event_is_dead_lettered_or_refused_with_its_cause() {
     let (one, batch) = ("application/cloudevents+json", "application/cloudevents-batch+json");
     let table = [
         (one, r#"{"id":"1","source":"s","ok":1}"#, 200, ""),
-        (one, r#"{"id":"1","source":"s","ok":2}"#, 422, "another content"),
+        (one, r#"{"id":"1","source":"s","ok":2}"#, 422, "different content"),
         (one, r#"{"id":"2"}"#, 400, "no `source`"),
         (one, r#"{"id":2,"source":"s"}"#, 400, "both texts"),
         ("application/cloudevents+avro", "x", 400, "a format that is not read"),
@@ -193,7 +193,7 @@ async fn unprocessable_event_is_dead_lettered_or_refused_with_its_cause() {
     }
 }
 
-/// A webhook of a provider that signs nothing, with one event of each id.
+/// Builds an unsigned webhook with one event per ID.
 fn several(ids: &[&str]) -> Request<Full<Bytes>> {
     let events: Vec<String> = ids.iter().map(|id| format!(r#"{{"id":"{id}"}}"#)).collect();
     let request = Request::post("/hook").header("host", "test").header("content-type", "application/json");

@@ -1,4 +1,4 @@
-//! A provider of one's own can do what the presets do.
+//! Tests that a custom provider can use every feature that the presets use.
 
 use einmal_http::webhook::{Answer, Refused, Webhook};
 
@@ -15,7 +15,7 @@ async fn async_check_gives_503_when_unavailable_or_timed_out() {
         Box::pin(async move {
             tokio::task::yield_now().await;
             match webhook.header("token")? {
-                "away" => Err(Refused::Unavailable),
+                "unavailable" => Err(Refused::Unavailable),
                 "silent" => std::future::pending().await,
                 shown if Webhook::is_equal(b"hush", shown.as_bytes()) => {
                     Ok(Verified::Event(webhook.id_at("/id")))
@@ -27,7 +27,7 @@ async fn async_check_gives_503_when_unavailable_or_timed_out() {
     let receiver = RecordingReceiver::new(Ok(provider.secret_header("Token"))).await;
     let hook = |token| TestWebhook::new(r#"{"id":1}"#).header("token", token);
     receiver.assert_refused(&hook("hus"), "signature").await;
-    for reply in [receiver.fetch(&hook("away")).await, advance_clock_until_done(&receiver.clock, receiver.start(&hook("silent"))).await] {
+    for reply in [receiver.fetch(&hook("unavailable")).await, advance_clock_until_done(&receiver.clock, receiver.start(&hook("silent"))).await] {
         assert_eq!((reply.status.as_u16(), reply.header("retry-after")), (503, Some("5")));
         assert_eq!(reply.code(), "not-checked");
     }
@@ -68,12 +68,12 @@ fn invalid_provider_is_rejected_at_build() {
         (acme().handshake(http::Method::POST, |_| Ok(Answer::text("hello"))), "handshake"),
     ] {
         let handler = |_: Context| async { Ok::<(), Failure>(()) };
-        let built = WebhookReceiver::builder(provider, "door").build(einmal::MemoryStore::default(), handler);
+        let built = WebhookReceiver::builder(provider, "test").build(einmal::MemoryStore::default(), handler);
         assert_eq!(built.unwrap_err().field(), field);
     }
 }
 
-/// As docs/webhooks.md has it.
+/// The example provider from docs/webhooks.md.
 fn documented(token: &'static [u8]) -> Provider {
     let check = move |webhook: &Webhook<'_>| {
         let fits = Webhook::is_equal(token, webhook.header("acme-token")?.as_bytes());

@@ -1,4 +1,4 @@
-//! The fetcher that comes with the crate, against a host on loopback.
+//! Tests `HttpsFetcher` against a TLS server on loopback.
 
 use einmal::Tls;
 use einmal_http::webhook::{AddressGuard, Fetch, HttpsFetcher};
@@ -11,7 +11,7 @@ use super::*;
 
 const CERTIFICATE: &str = include_str!("../destination/hooks.test.pem");
 
-/// Serves `/key?a=1`, and redirects all else there.
+/// Starts a server that serves `/key?a=1` and redirects every other path to it. Returns the port.
 async fn host() -> u16 {
     let key = PrivateKeyDer::from_pem_slice(include_bytes!("../destination/hooks.test.key")).unwrap();
     let chain = vec![CertificateDer::from_pem_slice(CERTIFICATE.as_bytes()).unwrap()];

@@ -1,4 +1,5 @@
-//! A receiver that notes what its handler gets, and the webhooks of `vectors/`, whose README names their sources.
+//! The harness for provider tests: a receiver that records its handler's events, and a loader for the webhooks in
+//! `vectors/`.
 
 use einmal::Timestamp;
 use serde_json::Value;
@@ -7,13 +8,14 @@ use super::*;
 
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
 
+/// A webhook request that a test can modify before sending it.
 #[derive(Clone, Debug)]
 pub(super) struct TestWebhook {
     method: &'static str,
     query: String,
     headers: Vec<(String, String)>,
     pub(super) body: String,
-    /// When it arrives, in seconds since 1970.
+    /// The time of arrival, in Unix seconds.
     at: u64,
 }
 
@@ -22,12 +24,12 @@ impl TestWebhook {
         Self { method: "POST", query: String::new(), headers: Vec::new(), body: body.to_string(), at: 1 }
     }
 
-    /// One that its provider has published.
+    /// Loads a vector published by the provider.
     pub(super) fn published(name: &str) -> Self {
         Self::read(include_str!("vectors/published.json"), name)
     }
 
-    /// One that is not its provider's: the `openssl` command has signed it.
+    /// Loads a vector that was signed with the `openssl` command instead of by the provider.
     pub(super) fn self_made(name: &str) -> Self {
         Self::read(include_str!("vectors/self-made.json"), name)
     }
@@ -57,15 +59,16 @@ impl TestWebhook {
         Self { at: self.at + by.as_secs(), ..self }
     }
 
-    /// With other text in its body or its headers.
+    /// Returns a copy with `from` replaced by `to` in the body and headers.
     pub(super) fn changed(&self, from: &str, to: &str) -> Self {
         let mut other = Self { body: self.body.replace(from, to), ..self.clone() };
         other.headers.iter_mut().for_each(|(_, value)| *value = value.replace(from, to));
-        assert!(other.body != self.body || other.headers != self.headers, "there is no {from}");
+        assert!(other.body != self.body || other.headers != self.headers, "the webhook does not contain {from}");
         other
     }
 }
 
+/// A running receiver that records the ID and payload of each handled event.
 pub(super) struct RecordingReceiver {
     pub(super) clock: ManualClock,
     pub(super) store: TestStore,
@@ -83,7 +86,7 @@ impl RecordingReceiver {
             noted.lock().unwrap().push((id, serde_json::from_slice(context.payload()).unwrap_or_default()));
             std::future::ready(Ok::<_, Failure>(Answer::bytes("result")))
         };
-        let builder = WebhookReceiver::builder(provider.unwrap(), "door").clock(clock.shared());
+        let builder = WebhookReceiver::builder(provider.unwrap(), "test").clock(clock.shared());
         let receiver = builder.dead_letters(dead_letters.clone()).build(store.clone(), handler).unwrap();
         let server = serve(Router::new().route_service("/hook", receiver)).await;
         Self { clock, store, dead_letters, handled, server }
@@ -104,7 +107,7 @@ impl RecordingReceiver {
         self.fetch(hook).await.status.as_u16()
     }
 
-    /// Sends it twice. It must be received, and so many of its events be new.
+    /// Sends `hook` twice, and asserts that both are acknowledged and that exactly `new` events are handled.
     pub(super) async fn assert_accepted(&self, hook: &TestWebhook, new: usize) -> Reply {
         let before = self.ids().len();
         let (first, again) = (self.fetch(hook).await, self.fetch(hook).await);
@@ -116,7 +119,7 @@ impl RecordingReceiver {
         first
     }
 
-    /// It must get a 401 that names `cause`, and leave no trace.
+    /// Asserts that `hook` gets a 401 that mentions `cause`, and causes no claim or dead letter.
     pub(super) async fn assert_refused(&self, hook: &TestWebhook, cause: &str) {
         let traces = || (self.store.faults().calls(Method::ClaimMany), self.dead_letters.0.lock().unwrap().len());
         let before = traces();
@@ -128,7 +131,7 @@ impl RecordingReceiver {
         assert_eq!(traces(), before);
     }
 
-    /// The answer to a handshake, which needs no store.
+    /// Sends a handshake while the store is down, asserts that it succeeds, and returns the response.
     pub(super) async fn handshake(&self, hook: &TestWebhook) -> Reply {
         let before = self.store.faults().calls(Method::ClaimMany);
         self.store.faults().down(true);
@@ -147,10 +150,10 @@ impl RecordingReceiver {
         self.handled.lock().unwrap().iter().map(|(_, payload)| payload.clone()).collect()
     }
 
-    /// The names of the headers that the dead letter of `hook` has.
-    pub(super) async fn dead_letter_headers(&self, hook: &TestWebhook, new: &[&'static str]) -> Vec<&'static str> {
+    /// Sends a `hook` that is dead-lettered, and returns which of `names` are headers of the dead letter.
+    pub(super) async fn dead_letter_headers(&self, hook: &TestWebhook, names: &[&'static str]) -> Vec<&'static str> {
         assert_eq!(self.status(hook).await, 200);
         let dead_letter = self.dead_letters.0.lock().unwrap().pop().unwrap();
-        new.iter().copied().filter(|name| dead_letter.delivery.header(name).count() > 0).collect()
+        names.iter().copied().filter(|name| dead_letter.delivery.header(name).count() > 0).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Senders whose keys are known beforehand.
+//! Tests of the presets whose secrets or keys are configured in advance rather than fetched.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use super::harness::{RecordingReceiver, HOUR, TestWebhook};
 use super::compatibility::{hex, sha256};
 use super::*;
 
-/// Signed here, and not by Meta.
+/// Builds a Meta webhook. The test signs it; it is not a published vector.
 fn meta_webhook(entries: Value) -> TestWebhook {
     let body = json!({ "object": "whatsapp_business_account", "entry": entries }).to_string();
     TestWebhook::new(&body).header("x-hub-signature-256", &format!("sha256={}", hex(sha256("hush", &body))))
@@ -78,7 +78,7 @@ async fn adyen_verifies_the_signature_of_each_item() {
     assert_eq!(receiver.payloads(), std::slice::from_ref(&item));
     receiver.assert_accepted(&hook.changed("2019-05-06", "2019-05-07"), 0).await;
 
-    // Signed here, and not by Adyen.
+    // The test signs this item; it is not a published vector.
     let key: Vec<u8> = (0..32).map(|index| u8::from_str_radix(&ADYEN[2 * index..][..2], 16).unwrap()).collect();
     let signed = "7914073381342284::TestMerchant:TestPayment-1407325143704:1130:EUR:AUTHORISATION:false";
     let signature = Hmac::<sha2::Sha256>::new_from_slice(&key).unwrap().chain_update(signed).finalize();
@@ -102,7 +102,7 @@ async fn hubspot_verifies_the_url_and_separates_events_with_one_event_id() {
     receiver.assert_refused(&hook.clone().later(Duration::from_secs(301)), "away from").await;
     receiver.assert_accepted(&hook, 1).await;
 
-    // Signed here, and not by HubSpot.
+    // The test signs these webhooks; they are not published vectors.
     let signed = |body: &str| {
         let signature = STANDARD.encode(sha256(secret, &format!("POST{url}?to=a@b%20c{body}1000")));
         let hook = TestWebhook::new(body).query("to=a%40b%20c").header("x-hubspot-request-timestamp", "1000");
@@ -113,7 +113,7 @@ async fn hubspot_verifies_the_url_and_separates_events_with_one_event_id() {
     receiver.assert_accepted(&signed(first), 2).await;
     receiver.assert_accepted(&signed(r#"[{"eventId":2},{"attemptNumber":1,"objectId":9007199254740993,"eventId":1}]"#), 1)
         .await;
-    // Stores hold it: the SHA-256 of `{"eventId":2}`.
+    // This ID is the SHA-256 of `{"eventId":2}`. It must not change, because users' stores contain such IDs.
     assert_eq!(receiver.ids()[3], "3972e6ee2ff48222bcbf679c98d9196235efaf003df779368c715de2a5cee88c");
 }
 

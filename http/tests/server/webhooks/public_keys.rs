@@ -1,4 +1,4 @@
-//! Senders that sign by RSA or ECDSA, and the fetching of their keys. No host is called: `Host` stands for all.
+//! Tests of the providers that sign with RSA or ECDSA, and of key fetching. The mock `Host` replaces every real host.
 
 use einmal_http::webhook::{Fetch, FetchError};
 
@@ -7,7 +7,7 @@ use super::*;
 
 #[derive(Default)]
 struct Host {
-    /// `None` fails, and `SILENT` never answers.
+    /// The document to serve. `None` makes the fetch fail, and `SILENT` makes it hang.
     serves: Mutex<Option<String>>,
     requested_urls: Mutex<Vec<String>>,
     confirms_nothing: bool,
@@ -24,7 +24,7 @@ impl Host {
         *self.serves.lock().unwrap() = document.map(str::to_owned);
     }
 
-    /// Since the last call.
+    /// Returns the URLs requested since the last call.
     fn requested_urls(&self) -> Vec<String> {
         std::mem::take(&mut self.requested_urls.lock().unwrap())
     }
@@ -156,7 +156,7 @@ async fn pubsub_token_must_match_audience_and_service_account() {
     receiver.assert_refused(&hook.clone().later(2 * HOUR), "away from").await;
     receiver.assert_refused(&TestWebhook::new(&hook.body), "authorization").await;
     assert_eq!(host.requested_urls(), [""; 0]);
-    // In its head `"typ":"JWT"` becomes `"typ":"JWU"`.
+    // This changes `"typ":"JWT"` to `"typ":"JWU"` in the token's header.
     receiver.assert_refused(&hook.changed("IkpXVCJ9", "IkpXVSJ9"), "signature").await;
     receiver.assert_accepted(&hook.later(HOUR), 1).await;
     assert_eq!(receiver.ids(), ["projects/p/subscriptions/s/20"]);
@@ -193,7 +193,7 @@ async fn failed_key_fetch_gives_503() {
         let reply = reply.await.unwrap();
         assert_eq!((reply.status.as_u16(), reply.code().as_str()), (503, "not-checked"));
         host.serve(Some(PAYPAL));
-        assert_eq!((receiver.status(&hook).await, host.requested_urls().len()), (503, 1), "not tried again at once");
+        assert_eq!((receiver.status(&hook).await, host.requested_urls().len()), (503, 1), "a failed fetch must not be retried immediately");
         receiver.clock.advance(Duration::from_secs(5));
         receiver.assert_accepted(&hook, 1).await;
     }
@@ -225,7 +225,7 @@ async fn unknown_keys_do_not_block_cached_keys_and_the_cache_is_bounded() {
     host.serve(Some(SILENT));
     receiver.clock.advance(2 * HOUR);
     let waiting = [receiver.start(&other(40)), receiver.start(&other(41))];
-    // The limits of two checks, and of one fetch.
+    // Wait for three timers: the timeouts of two checks and of one fetch.
     receiver.clock.wait_for_sleepers(3).await;
     assert_eq!((receiver.status(&hook).await, host.requested_urls().len()), (200, 1));
     for reply in waiting {
@@ -247,7 +247,7 @@ fn invalid_setting_names_its_field() {
     for (provider, field) in [
         (Provider::sendgrid(["SG.api.key"]), "public_keys"),
         (Provider::sendgrid([&SENDGRID[..120]]), "public_keys"),
-        // Of the curve P-192.
+        // A key on the curve P-192.
         (Provider::sendgrid([SENDGRID.replace("AQcD", "AQED")]), "public_keys"),
         (Provider::paypal(["https://example.com/hook"], Host::default()), "webhook_ids"),
         (Provider::sns(["orders"], Host::default()), "topics"),
