@@ -21,7 +21,7 @@ function patch(shown, fresh) {
   for (const { name, value } of fresh.attributes) if (shown.getAttribute(name) !== value) shown.setAttribute(name, value);
   const [before, after] = [[...shown.childNodes], [...fresh.childNodes]];
   before.slice(after.length).forEach((node) => node.remove());
-  after.forEach((at < before.length ? patch(before[at], node)  => x => (at < before.length ? patch(before[at], node) : shown.append(node)));
+  after.forEach((node, index) => (index < before.length ? patch(before[index], node) : shown.append(node)));
 }
 
 // Fetches the overview and patches the page. Returns the reason for a failure, or an empty string.
