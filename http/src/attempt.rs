@@ -188,7 +188,7 @@ where
         let Some(call) = call_slot.take() else { return Err(ReleaseReason::Busy) };
         let Call { mut inner, parts, body } = *call;
         let mut release_on_drop = ReleaseOnDrop::new(route, &claim);
-        let retry_copy = route.config.inboxes.as_ref().map(|_| Box::new((parts.clone(), body.retry_copy())));
+        let retry_copy = route.config.inboxes.as_ref().map(|_| Box::new((parts.clone(), body.clone_buffered())));
         let mut request = Request::from_parts(parts, body);
         request.extensions_mut().insert(Operation::from_claim(&claim));
         let mut writes = route.attach_writes(&claim, &mut request);
@@ -328,10 +328,10 @@ mod tests {
             std::future::ready(Ok::<_, Infallible>(Response::new(Full::new(Bytes::new()))))
         });
         let request = || Request::new(Full::new(Bytes::new()));
-        let whole_request = crate::request::response_slot(Arc::clone(&route), handler, request());
+        let whole_request = crate::request::handle(Arc::clone(&route), handler, request());
         let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("k").unwrap());
         let (parts, _) = request().into_parts();
-        let call = Box::new(Call { inner: handler, parts, body: Body::<Full<Bytes>>::whole_request(Bytes::new()) });
+        let call = Box::new(Call { inner: handler, parts, body: Body::<Full<Bytes>>::whole(Bytes::new()) });
         let fingerprint = Fingerprint::custom(Fingerprint::FIRST_CUSTOM_VERSION, b"");
         let single_attempt = attempt(&route, &key, fingerprint, call, ClaimPermit(Arc::clone(&route)));
         let sizes = (size_of_val(&whole_request), size_of_val(&single_attempt));

@@ -29,7 +29,7 @@ impl<B> Body<B> {
     }
 
     /// Copies a fully buffered body.
-    pub(crate) fn again(&self) -> Self {
+    pub(crate) fn clone_buffered(&self) -> Self {
         Self { read: self.read.clone(), rest: None, trailers: self.trailers.clone() }
     }
 

@@ -322,7 +322,7 @@ fn invalid_settings_are_explained_without_leaking_their_values() {
         (url, &["whsk_private"], "ed25519"),
     ] {
         let message = Endpoint::new(url, secrets).unwrap_err().to_string();
-        assert!(message.contains(cause) && !message.contains("private"), "{url} {secrets:?}: {said}");
+        assert!(message.contains(cause) && !message.contains("private"), "{url} {secrets:?}: {message}");
     }
     let to = |url| WebhookDestination::to(Endpoint::new(url, [SECRET]).unwrap());
     for (builder, field) in [

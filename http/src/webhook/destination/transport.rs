@@ -147,7 +147,7 @@ impl Transport {
 
     async fn connect(&self, url: &Url) -> Result<Connection, SendError> {
         let addresses = self.guard.addresses(url).await.map_err(|refused| match refused {
-            RefusedUrl::Unresolved => SendError::with_body(refused),
+            RefusedUrl::Unresolved => SendError::from_error(refused),
             refused => SendError::Refused(refused),
         })?;
         let stream = self.connect_to_any(addresses, url.port).await.map_err(SendError::from_error)?;

@@ -49,7 +49,7 @@ async fn no_202_is_sent_before_the_request_is_stored() {
     let mut server = fixture.serve(fixture.layer(), accept()).await;
     addresses(&server.fetch(post("/reports", "k0", "")).await);
     for (key, fault) in [("k1", Fault::ErrorBefore), ("k2", Fault::ErrorAfter)] {
-        fixture.store.faults().empty_request(Method::SettleMany, 1, fault);
+        fixture.store.faults().at(Method::SettleMany, 1, fault);
         let refused = server.fetch(post("/reports", key, "")).await;
         assert_eq!(
             (refused.code(), refused.header("retry-after")),
