@@ -13,11 +13,11 @@ use axum::response::IntoResponse;
 use axum::routing::{any, post as on_post};
 use einmal::{MemoryStore, MessageId, Scope, Settings, SledConfig, SledStore};
 use einmal_http::client::{KeptKeys, OperationKey, SameKey};
+use einmal_services::proxy::{Action, Direction, Hook, Proxy};
 use einmal_testkit::ManualClock;
 use http::{HeaderMap, Method, StatusCode};
 use reqwest_middleware::{ClientBuilder, ClientWithMiddleware};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -74,30 +74,14 @@ impl Script {
     }
 }
 
-/// Starts a proxy to `server` that closes its first `lost` connections instead of forwarding their responses.
-async fn response_dropping_proxy(server: SocketAddr, lost: usize) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    tokio::spawn(async move {
-        for nth in 0.. {
-            let (mut client, _) = listener.accept().await.unwrap();
-            let mut server = TcpStream::connect(server).await.unwrap();
-            if nth < lost {
-                let (mut from_client, _) = client.split();
-                let (mut from_server, mut to_server) = server.split();
-                let mut respond = [0; 1];
-                tokio::select! {
-                    _ = tokio::io::copy(&mut from_client, &mut to_server) => {}
-                    // The server has started to respond, so the effect has happened.
-                    _ = from_server.read(&mut respond) => {}
-                }
-                client.shutdown().await.unwrap();
-            } else {
-                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
-            }
-        }
-    });
-    address
+/// A proxy hook that, if `true`, closes the connection instead of forwarding the response. The server has responded by
+/// then, so the effect has happened.
+struct DropResponse(bool);
+
+impl Hook for DropResponse {
+    async fn on_frame(&self, direction: Direction, _: &mut Vec<u8>) -> Action {
+        if self.0 && direction == Direction::ToClient { Action::Close } else { Action::Forward }
+    }
 }
 
 #[tokio::test]
@@ -113,7 +97,14 @@ async fn lost_response_is_retried_and_the_effect_happens_once() {
     let server =
         serve(Router::new().route("/", pay).layer(layer(&server_clock, &store(&server_clock)).build().unwrap()))
             .await;
-    let address = response_dropping_proxy(server, 2).await;
+    // The responses on the first two connections are lost.
+    let mut connections = 0;
+    let proxy = Proxy::start_with_hook(server.to_string(), move |_| {
+        connections += 1;
+        DropResponse(connections <= 2)
+    });
+    let proxy = proxy.await.unwrap();
+    let address = proxy.address();
     let waits = waits(&clock);
     let response =
         client(&clock, SameKey::default()).post(format!("http://{address}/")).body("100").send().await;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use einmal::claim::Phase;
 use einmal::{DedupKey, DedupStore, MessageId, Scope};
 use einmal_http::{Body, Execution, OnAbandon};
+use einmal_services::wait::until_yielding;
 use einmal_testkit::{Fault, ManualClock, Method};
 use http::{Request, Response, StatusCode};
 use http_body_util::Full;
@@ -20,12 +21,8 @@ fn key(id: &str) -> DedupKey {
     DedupKey::new(Scope::new("http:").unwrap(), MessageId::new(id).unwrap())
 }
 
-/// Yields until `is_so` returns true.
-async fn until(mut is_so: impl AsyncFnMut() -> bool) {
-    while !is_so().await {
-        tokio::task::yield_now().await;
-    }
-}
+/// How long a test waits for the server to reach a state.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How a client disconnects while its handler is running.
 #[derive(Clone, Copy, Debug)]
@@ -104,7 +101,7 @@ async fn inline_disconnect_releases_the_claim_if_configured() {
     let server = serve_payments(inline.build().unwrap(), &work).await;
     let _connection = disconnect(server, Disconnect::HalfClose, &work).await;
     let inner = store.inner().clone();
-    until(async || matches!(inner.get(&key("k1")).await.unwrap().unwrap().phase, Phase::Released { .. }))
+    until_yielding("the claim is released", TIMEOUT, async || matches!(inner.get(&key("k1")).await.unwrap().unwrap().phase, Phase::Released { .. }))
         .await;
     work.release(10);
     assert_eq!(&fetch(server, post("/pay", "k1", "100")).await.body[..], b"effect 1");
@@ -174,7 +171,7 @@ async fn drain_waits_for_handlers_of_disconnected_clients() {
     // The lease is still renewed during the drain.
     let renewals = store.faults().calls(Method::SettleMany);
     clock.advance(Duration::from_secs(12));
-    until(async || store.faults().calls(Method::SettleMany) > renewals).await;
+    until_yielding("the lease is renewed", TIMEOUT, async || store.faults().calls(Method::SettleMany) > renewals).await;
     work.release(1);
     assert_eq!(drain.await, 0);
     let record = store.inner().get(&key("k1")).await.unwrap().unwrap();

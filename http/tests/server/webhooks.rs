@@ -23,32 +23,21 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use einmal::{
-    Context, DeadLetter, DeadLetterError, DeadLetters, Failure, FingerprintPolicy, Reply as Answer,
+    Context, Failure, FingerprintPolicy, Reply as Answer,
     SledConfig, SledStore, SledTx, TxHandler,
 };
 use einmal_http::webhook::{Provider, Verified, WebhookReceiver, WebhookReceiverBuilder};
-use einmal_testkit::{ManualClock, Method};
+use einmal_testkit::{ManualClock, MemoryDeadLetters, Method};
 use hmac::{Hmac, KeyInit, Mac};
 use http::{Request, StatusCode};
 use http_body_util::Full;
 
 const SECRET: &str = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD";
 
-#[derive(Clone, Debug, Default)]
-struct Letters(Arc<Mutex<Vec<DeadLetter>>>);
-
-#[async_trait]
-impl DeadLetters for Letters {
-    async fn publish(&self, dead_letter: DeadLetter) -> Result<(), DeadLetterError> {
-        self.0.lock().unwrap().push(dead_letter);
-        Ok(())
-    }
-}
-
 struct Fixture {
     clock: ManualClock,
     store: TestStore,
-    dead_letters: Letters,
+    dead_letters: MemoryDeadLetters,
     work: GatedHandler,
     server: SocketAddr,
     receiver: WebhookReceiver,
@@ -63,7 +52,7 @@ impl Fixture {
         provider: Provider,
         change: impl FnOnce(WebhookReceiverBuilder) -> WebhookReceiverBuilder,
     ) -> Self {
-        let (clock, dead_letters, work) = (ManualClock::new(), Letters::default(), GatedHandler::default());
+        let (clock, dead_letters, work) = (ManualClock::new(), MemoryDeadLetters::default(), GatedHandler::default());
         let store = store(&clock);
         let handled = work.clone();
         let handler = move |context: Context| {
@@ -239,7 +228,7 @@ async fn rejected_event_is_dead_lettered_and_acknowledged() {
         assert_eq!(fetch(fixture.server, fixture.signed("msg_1", "rejected")).await.status, StatusCode::OK);
     }
     assert_eq!(fixture.work.effects(), 1);
-    let dead_letters = fixture.dead_letters.0.lock().unwrap();
+    let dead_letters = fixture.dead_letters.published();
     let [dead_letter] = &dead_letters[..] else { panic!("{dead_letters:?}") };
     assert_eq!(
         (dead_letter.delivery.payload().unwrap(), dead_letter.reason.code()),
@@ -270,7 +259,7 @@ async fn different_content_under_one_id_conflicts_only_with_a_fingerprint() {
         for body in ["{\"a\":1}", "{ \"a\": 1 }"] {
             assert_eq!(fetch(fixture.server, fixture.signed("msg_1", body)).await.status, StatusCode::OK);
         }
-        assert_eq!((fixture.work.effects(), fixture.dead_letters.0.lock().unwrap().len()), (1, dead_letters));
+        assert_eq!((fixture.work.effects(), fixture.dead_letters.published().len()), (1, dead_letters));
     }
 }
 
@@ -290,7 +279,7 @@ async fn sender_that_reads_the_response_gets_the_stored_result() {
     // An event without an ID is dead-lettered.
     let without = Request::post("/hook").header("host", "test").body(Full::default()).unwrap();
     assert_eq!(fetch(fixture.server, without).await.status, StatusCode::OK);
-    assert_eq!((fixture.work.effects(), fixture.dead_letters.0.lock().unwrap().len()), (1, 1));
+    assert_eq!((fixture.work.effects(), fixture.dead_letters.published().len()), (1, 1));
     let get = Request::get("/hook").header("host", "test").body(Full::default()).unwrap();
     assert_eq!(fetch(fixture.server, get).await.status, StatusCode::METHOD_NOT_ALLOWED);
 }
@@ -338,7 +327,7 @@ async fn cloud_event_has_the_same_id_in_every_content_mode() {
         }
     }
     assert_eq!((sent, fixture.work.effects()), (4, 1));
-    assert!(fixture.dead_letters.0.lock().unwrap().is_empty());
+    assert!(fixture.dead_letters.published().is_empty());
 }
 
 #[tokio::test]
@@ -358,7 +347,7 @@ async fn each_event_of_a_batch_is_claimed_separately() {
     assert_eq!(fixture.work.effects(), 3);
     assert_eq!(send("[]".to_owned(), "token").await.status, StatusCode::OK);
     assert_eq!(send(one(4), "token").await.status, StatusCode::OK);
-    assert_eq!((fixture.work.effects(), fixture.dead_letters.0.lock().unwrap().len()), (3, 1), "a body that is not an array must be dead-lettered");
+    assert_eq!((fixture.work.effects(), fixture.dead_letters.published().len()), (3, 1), "a body that is not an array must be dead-lettered");
 
     let asks = Request::options("/hook")
         .header("host", "test")

@@ -179,15 +179,15 @@ async fn unprocessable_event_is_dead_lettered_or_refused_with_its_cause() {
         (one, r#"{"id":"1","source":"s","ok":1}"#, 200, ""),
         (one, r#"{"id":"1","source":"s","ok":2}"#, 422, "different content"),
         (one, r#"{"id":"2"}"#, 400, "no `source`"),
-        (one, r#"{"id":2,"source":"s"}"#, 400, "both texts"),
-        ("application/cloudevents+avro", "x", 400, "a format that is not read"),
+        (one, r#"{"id":2,"source":"s"}"#, 400, "both strings"),
+        ("application/cloudevents+avro", "x", 400, "unsupported format"),
         ("text/plain", "hello", 400, "no message id"),
         (batch, "{}", 400, "JSON array"),
         (batch, r#"[{"id":"3"},{"id":"4","source":"s"}]"#, 500, "send it again"),
     ];
     for (dead_letters, (kind, body, status, cause)) in table.into_iter().enumerate() {
         assert_eq!(fetch(with.server, request(&[("content-type", kind)], body)).await.status, StatusCode::OK);
-        assert_eq!(with.dead_letters.0.lock().unwrap().len(), dead_letters, "{body}");
+        assert_eq!(with.dead_letters.published().len(), dead_letters, "{body}");
         let reply = fetch(without, request(&[("content-type", kind)], body)).await;
         assert!(reply.status == status && String::from_utf8_lossy(&reply.body).contains(cause), "{reply:?}");
     }

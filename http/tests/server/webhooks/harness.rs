@@ -72,14 +72,14 @@ impl TestWebhook {
 pub(super) struct RecordingReceiver {
     pub(super) clock: ManualClock,
     pub(super) store: TestStore,
-    pub(super) dead_letters: Letters,
+    pub(super) dead_letters: MemoryDeadLetters,
     handled: Arc<Mutex<Vec<(String, Value)>>>,
     server: SocketAddr,
 }
 
 impl RecordingReceiver {
     pub(super) async fn new(provider: Result<Provider, einmal::InvalidSetting>) -> Self {
-        let (clock, dead_letters, handled) = (ManualClock::new(), Letters::default(), Arc::new(Mutex::default()));
+        let (clock, dead_letters, handled) = (ManualClock::new(), MemoryDeadLetters::default(), Arc::new(Mutex::default()));
         let (store, noted): (_, Arc<Mutex<Vec<_>>>) = (store(&clock), Arc::clone(&handled));
         let handler = move |context: Context| {
             let id = context.key().id().as_str().to_owned();
@@ -115,13 +115,13 @@ impl RecordingReceiver {
             first.status.is_success() && (first.status, &first.body) == (again.status, &again.body),
             "{first:?}"
         );
-        assert_eq!((self.ids().len() - before, self.dead_letters.0.lock().unwrap().len()), (new, 0), "{hook:?}");
+        assert_eq!((self.ids().len() - before, self.dead_letters.published().len()), (new, 0), "{hook:?}");
         first
     }
 
     /// Asserts that `hook` gets a 401 that mentions `cause`, and causes no claim or dead letter.
     pub(super) async fn assert_refused(&self, hook: &TestWebhook, cause: &str) {
-        let traces = || (self.store.faults().calls(Method::ClaimMany), self.dead_letters.0.lock().unwrap().len());
+        let traces = || (self.store.faults().calls(Method::ClaimMany), self.dead_letters.published().len());
         let before = traces();
         let reply = self.fetch(hook).await;
         assert!(
@@ -153,7 +153,7 @@ impl RecordingReceiver {
     /// Sends a `hook` that is dead-lettered, and returns which of `names` are headers of the dead letter.
     pub(super) async fn dead_letter_headers(&self, hook: &TestWebhook, names: &[&'static str]) -> Vec<&'static str> {
         assert_eq!(self.status(hook).await, 200);
-        let dead_letter = self.dead_letters.0.lock().unwrap().pop().unwrap();
+        let dead_letter = self.dead_letters.published().pop().unwrap();
         names.iter().copied().filter(|name| dead_letter.delivery.header(name).count() > 0).collect()
     }
 }

@@ -58,7 +58,7 @@ async fn meta_event_is_deduplicated_across_batches() {
     for unreadable in [json!(7), json!(vec![json!({}); 10_001])] {
         assert_eq!(receiver.status(&meta_webhook(unreadable)).await, 200);
     }
-    assert_eq!(receiver.dead_letters.0.lock().unwrap().len(), 2);
+    assert_eq!(receiver.dead_letters.published().len(), 2);
 }
 
 const ADYEN: &str = "44782DEF547AAA06C910C43932B1EB0C71FC68D9D0C057550C48EC2ACF6BA056";
@@ -198,7 +198,7 @@ async fn event_grid_id_is_qualified_by_its_topic() {
 
     let batch = hook(json!([{}])).header("content-type", "application/cloudevents-batch+json");
     assert_eq!(receiver.status(&batch).await, 200);
-    let dead_letter = receiver.dead_letters.0.lock().unwrap().pop().unwrap();
+    let dead_letter = receiver.dead_letters.published().pop().unwrap();
     assert_eq!(
         dead_letter.delivery.header("content-type").flatten().next().unwrap(),
         "application/cloudevents+json"
