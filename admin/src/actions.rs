@@ -1,17 +1,17 @@
 //! Actions that change the store. Each has two steps: a GET shows a confirmation page that names the store, and a
 //! POST to the same path performs the action.
 
-pub(crate) mod decide;
 pub(crate) mod dead_letters;
+pub(crate) mod decide;
 pub(crate) mod stop_redrive;
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 
+use crate::context::RequestContext;
 use crate::params::Params;
 use crate::text::{count, short};
-use crate::context::RequestContext;
 
 /// A confirmation page.
 struct Confirmation {
@@ -73,7 +73,8 @@ pub(crate) fn notice(query: &Params) -> Markup {
     let text = match query.get("did").unwrap_or_default() {
         "redrive" => {
             let all = [
-                number("n").map(|_| format!("The redrive of {dead_letters} is scheduled. You may close this page.")),
+                number("n")
+                    .map(|_| format!("The redrive of {dead_letters} is scheduled. You may close this page.")),
                 number("resent").map(|resent| format!("Sent again: {}.", count(resent, "dead letter"))),
                 number("left").map(|left| format!("Not redriven: {}.", count(left, "dead letter"))),
             ];

@@ -110,7 +110,10 @@ impl Admin {
             (false, true) => return invalid("token", "is required, unless `behind_middleware` is set"),
             (true, false) => return invalid("token", "cannot be combined with `behind_middleware`"),
             (true, true) if !self.payloads.is_empty() => {
-                return invalid("show_payloads_to", "applies only to tokens; set `Access::payloads` in your middleware");
+                return invalid(
+                    "show_payloads_to",
+                    "applies only to tokens; set `Access::payloads` in your middleware",
+                );
             }
             (true, true) => None,
             (false, false) => Some(Tokens::new(self.tokens, self.payloads)?),

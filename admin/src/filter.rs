@@ -6,11 +6,11 @@ use einmal::Timestamp;
 use einmal::operator::{Filter, Letter};
 use maud::{Markup, html};
 
-use crate::params::Params;
 use crate::components::field;
+use crate::context::RequestContext;
+use crate::params::Params;
 use crate::problem::Problem;
 use crate::text::{date, exact, short};
-use crate::context::RequestContext;
 
 const FIELDS: [&str; 12] = [
     "archived", "scope", "reason", "error", "group", "id", "letter", "header", "value", "since", "until",
@@ -35,7 +35,9 @@ pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
     if query.get("value").is_some() {
         // Filtering by a header value would let a user discover that value by guessing.
         context.require_payload_access()?;
-        query.get("header").ok_or_else(|| Problem::invalid("To filter by a value, also enter the header name."))?;
+        query
+            .get("header")
+            .ok_or_else(|| Problem::invalid("To filter by a value, also enter the header name."))?;
     }
     Ok(Filter {
         scope: text("scope"),

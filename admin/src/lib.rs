@@ -37,19 +37,19 @@
 mod access;
 mod actions;
 mod admin;
+mod components;
+mod context;
 mod filter;
-mod middleware;
 mod layout;
 mod login;
+mod middleware;
 mod origin;
 mod pages;
 mod params;
-mod components;
 mod problem;
 mod routes;
 mod text;
 mod tokens;
-mod context;
 
 pub use access::{Access, Role};
 pub use admin::{Admin, MIN_TOKEN_LEN};

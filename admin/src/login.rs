@@ -27,7 +27,8 @@ pub(crate) fn access(site: &Site, tokens: &Tokens, request: &Parts) -> Option<Ac
         tokens.bearer_access(token.trim())
     });
     let (start, now) = (format!("{}=", cookie_name(site, request)), site.operator.now());
-    let cookie_access = |cookie: &str| tokens.session_access(&site.name, cookie.trim().strip_prefix(&start)?, now);
+    let cookie_access =
+        |cookie: &str| tokens.session_access(&site.name, cookie.trim().strip_prefix(&start)?, now);
     bearer.or_else(|| values(COOKIE).find_map(|cookies| cookies.split(';').find_map(cookie_access)))
 }
 

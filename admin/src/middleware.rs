@@ -12,10 +12,10 @@ use axum::response::{IntoResponse, Response};
 
 use crate::access::Access;
 use crate::admin::Site;
+use crate::context::RequestContext;
 use crate::layout::Layout;
 use crate::params::Params;
 use crate::problem::Problem;
-use crate::context::RequestContext;
 use crate::{login, origin};
 
 /// The maximum size of a form, which holds only a reason and a few short fields.
@@ -42,8 +42,7 @@ pub(crate) async fn check_origin(State(site): State<Arc<Site>>, request: Request
     let (head, body) = request.into_parts();
     // These responses go to unauthenticated clients, so they do not name the store.
     let mut response = if !site.hosts.allows(&head) {
-        let text =
-            "This host or peer is not allowed. Allow the host with `--host` or `Admin::host`.\n";
+        let text = "This host or peer is not allowed. Allow the host with `--host` or `Admin::host`.\n";
         (StatusCode::FORBIDDEN, text).into_response()
     } else if !head.method.is_safe() && !origin::is_same_origin(&head) {
         let text = "Cross-site requests are not allowed. Nothing was changed.\n";
@@ -91,6 +90,8 @@ pub(crate) async fn form(body: Body) -> Result<Params, Problem> {
     match tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, MAX_BODY)).await {
         Ok(Ok(bytes)) => Ok(Params::parse(&bytes)),
         Ok(Err(_)) => Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "Too large", "The form is too large.")),
-        Err(_) => Err(Problem::new(StatusCode::REQUEST_TIMEOUT, "Timed out", "The form did not arrive in time.")),
+        Err(_) => {
+            Err(Problem::new(StatusCode::REQUEST_TIMEOUT, "Timed out", "The form did not arrive in time."))
+        }
     }
 }

@@ -1,9 +1,9 @@
 //! The pages that display the store's state. Changes are in `actions`.
 
 pub(crate) mod audit;
-pub(crate) mod keys;
 pub(crate) mod dead_letter;
 pub(crate) mod dead_letters;
+pub(crate) mod keys;
 pub(crate) mod message;
 pub(crate) mod overview;
 pub(crate) mod redrives;

@@ -10,9 +10,9 @@ use axum::middleware::from_fn_with_state;
 use axum::response::Redirect;
 use axum::routing::{MethodRouter, get, post};
 
-use crate::actions::{decide, dead_letters, stop_redrive};
+use crate::actions::{dead_letters, decide, stop_redrive};
 use crate::admin::Site;
-use crate::{middleware, login, pages};
+use crate::{login, middleware, pages};
 
 pub(crate) fn router(site: Site) -> Router {
     let site = Arc::new(site);

@@ -80,8 +80,9 @@ impl Tokens {
     pub(crate) fn session_access(&self, store: &str, session: &str, now: Timestamp) -> Option<Access> {
         let (payload, signature) = session.rsplit_once('.')?;
         let signature = BASE64.decode(signature).ok()?;
-        let has_signed =
-            |token: &&Token| token.mac(store, payload).is_some_and(|mac| mac.verify_slice(&signature).is_ok());
+        let has_signed = |token: &&Token| {
+            token.mac(store, payload).is_some_and(|mac| mac.verify_slice(&signature).is_ok())
+        };
         let token = self.tokens.iter().find(has_signed)?;
         let (until, who) = payload.split_once('.')?;
         let who = String::from_utf8(BASE64.decode(who).ok()?).ok()?;

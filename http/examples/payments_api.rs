@@ -93,8 +93,10 @@ async fn main() -> Result<()> {
         !redis.as_ref().is_some_and(|first| first.starts_with('-')),
         "usage: payments_api [redis://host [port]]"
     );
-    let port =
-        args.next().map_or(Ok(8080), |port| port.parse()).context("the argument after the Redis address must be a port")?;
+    let port = args
+        .next()
+        .map_or(Ok(8080), |port| port.parse())
+        .context("the argument after the Redis address must be a port")?;
     if let Some(address) = redis {
         // In Redis Cluster, the payout queue needs all keys on one node.
         let config = RedisConfig::builder(address).placement(Placement::OneNode).build()?;

@@ -6,8 +6,8 @@
 // `admission` stores a request in the format of `stored_request`, and waits as long as `prefer` asks. A worker
 // executes it through `runner`. The client polls the `operations` service at an `address` to get the `status`.
 mod address;
-mod config;
 mod admission;
+mod config;
 mod operations;
 mod prefer;
 mod progress;
@@ -19,8 +19,8 @@ use einmal::jobs::{JobWorker, Jobs, MAX_JOB};
 use tokio_util::sync::CancellationToken;
 
 use self::address::Addresses;
-pub use self::config::{Accept, Respond};
 pub(crate) use self::admission::accept;
+pub use self::config::{Accept, Respond};
 pub use self::operations::Operations;
 pub use self::progress::{Cancelled, Progress};
 pub(crate) use self::runner::StoredRequestMarker;

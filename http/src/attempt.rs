@@ -29,9 +29,9 @@ use crate::body::Body;
 use crate::operation::Operation;
 use crate::options::{Execution, OnAbandon, OnStoreError};
 use crate::problem::{self, Problem};
+use crate::recording::RecordedResponse;
 use crate::replay;
 use crate::request::unclaimed;
-use crate::recording::RecordedResponse;
 use crate::route::Route;
 
 /// The inner service and the request for it. Callers box this, because it moves between several futures.
@@ -188,7 +188,8 @@ where
         let Some(call) = call_slot.take() else { return Err(ReleaseReason::Busy) };
         let Call { mut inner, parts, body } = *call;
         let mut release_on_drop = ReleaseOnDrop::new(route, &claim);
-        let retry_copy = route.config.inboxes.as_ref().map(|_| Box::new((parts.clone(), body.clone_buffered())));
+        let retry_copy =
+            route.config.inboxes.as_ref().map(|_| Box::new((parts.clone(), body.clone_buffered())));
         let mut request = Request::from_parts(parts, body);
         request.extensions_mut().insert(Operation::from_claim(&claim));
         let mut writes = route.attach_writes(&claim, &mut request);
@@ -211,7 +212,8 @@ where
             (None, _) => Err(ReleaseReason::NotStored),
         };
         *response_slot = Some((response, code));
-        *call_slot = retry_copy.map(|retry_copy| Box::new(Call { inner, parts: retry_copy.0, body: retry_copy.1 }));
+        *call_slot =
+            retry_copy.map(|retry_copy| Box::new(Call { inner, parts: retry_copy.0, body: retry_copy.1 }));
         effect
     };
     let ran = route.idempotent.run_claimed(key, Some(fingerprint), work).await;
@@ -219,7 +221,8 @@ where
         match ran {
             Ok(_) => route.count(code.unwrap_or("ran")),
             Err(RunError::Outrun) => {
-                return call.map_or_else(|| AttemptResult::Refused(problem::not_committed()), AttemptResult::Outrun);
+                return call
+                    .map_or_else(|| AttemptResult::Refused(problem::not_committed()), AttemptResult::Outrun);
             }
             Err(RunError::NotCommitted(problem)) => {
                 tracing::error!(%key, %problem, "failed to commit the handler's transaction or outbox messages");

@@ -22,12 +22,12 @@
 //! If the server responds with 202, the middleware [polls for the final response](SameKey#long-operations).
 
 mod accepted;
-mod retryable;
 mod follow;
-mod stored_keys;
 mod key;
+mod retryable;
 mod same_key;
+mod stored_keys;
 
-pub use stored_keys::KeptKeys;
 pub use key::OperationKey;
 pub use same_key::SameKey;
+pub use stored_keys::KeptKeys;

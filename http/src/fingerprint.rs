@@ -157,14 +157,21 @@ mod tests {
             ("POST", "/pay?a=1", "y", rule.without_body()),
         ] {
             assert!(first.conflicts_with(&fingerprint(rule, method, uri, body)), "{method} {uri} {body}");
-            assert_eq!(fingerprint(without, "POST", "/pay?a=1", "x"), fingerprint(without, method, uri, body));
-            assert!(first.conflicts_with(&fingerprint(without, "POST", "/pay?a=1", "x")), "different settings must give a different fingerprint");
+            assert_eq!(
+                fingerprint(without, "POST", "/pay?a=1", "x"),
+                fingerprint(without, method, uri, body)
+            );
+            assert!(
+                first.conflicts_with(&fingerprint(without, "POST", "/pay?a=1", "x")),
+                "different settings must give a different fingerprint"
+            );
         }
     }
 
     #[test]
     fn query_key_order_is_ignored_but_value_order_is_not() {
-        let fingerprint = |query: &str| fingerprint(Fingerprints::default(), "POST", &format!("/pay?{query}"), "");
+        let fingerprint =
+            |query: &str| fingerprint(Fingerprints::default(), "POST", &format!("/pay?{query}"), "");
         assert_eq!(fingerprint("b=2&a=1&b=1"), fingerprint("a=1&b=2&b=1"));
         assert_ne!(fingerprint("b=2&b=1"), fingerprint("b=1&b=2"));
         assert_ne!(fingerprint("a=1&b=2"), fingerprint("a=1b=2"));
@@ -196,7 +203,10 @@ mod tests {
         let (one, two) = (r#"{"a":1,"b":2}"#, r#"{ "b": 2.0, "a": 1 }"#);
         let rule = Fingerprints::default();
         assert_ne!(fingerprint(rule, "POST", "/", one), fingerprint(rule, "POST", "/", two));
-        assert_eq!(fingerprint(rule.canonical_json(), "POST", "/", one), fingerprint(rule.canonical_json(), "POST", "/", two));
+        assert_eq!(
+            fingerprint(rule.canonical_json(), "POST", "/", one),
+            fingerprint(rule.canonical_json(), "POST", "/", two)
+        );
         assert_ne!(
             fingerprint(rule.canonical_json(), "POST", "/", "no"),
             fingerprint(rule.canonical_json(), "POST", "/", "json")

@@ -93,7 +93,10 @@ impl<S: TransactionalStore> Inbox<S> {
     /// Locks the state without waiting. A handler that deadlocked on its own guard would keep its key claimed
     /// forever.
     fn lock(&self) -> Result<MutexGuard<'_, TxState<S::Tx>>, StoreError> {
-        self.0.tx.try_lock().map_err(|_| misuse("the transaction is in use; drop the guard returned by `Inbox::tx` first"))
+        self.0
+            .tx
+            .try_lock()
+            .map_err(|_| misuse("the transaction is in use; drop the guard returned by `Inbox::tx` first"))
     }
 }
 
@@ -116,7 +119,12 @@ impl<S: TransactionalStore> fmt::Debug for Inbox<S> {
 /// Creates inboxes while hiding the store's type.
 pub(crate) trait InboxFactory: Send + Sync {
     /// Creates the inbox for `claim` and adds it to the request's extensions.
-    fn open(&self, claim: Claim, sender: Option<Sender>, extensions: &mut Extensions) -> Box<dyn PendingWrites>;
+    fn open(
+        &self,
+        claim: Claim,
+        sender: Option<Sender>,
+        extensions: &mut Extensions,
+    ) -> Box<dyn PendingWrites>;
 }
 
 /// A handler's uncommitted writes. Dropping them without a commit rolls them back.
@@ -133,7 +141,12 @@ pub(crate) trait PendingWrites: Send + Sync {
 pub(crate) struct StoreInboxes<S>(pub(crate) Arc<S>);
 
 impl<S: TransactionalStore> InboxFactory for StoreInboxes<S> {
-    fn open(&self, claim: Claim, sender: Option<Sender>, extensions: &mut Extensions) -> Box<dyn PendingWrites> {
+    fn open(
+        &self,
+        claim: Claim,
+        sender: Option<Sender>,
+        extensions: &mut Extensions,
+    ) -> Box<dyn PendingWrites> {
         let open = InboxInner { store: Arc::clone(&self.0), claim, tx: Mutex::new(TxState::Unused), sender };
         let inbox = Inbox(Arc::new(open));
         extensions.insert(inbox.clone());

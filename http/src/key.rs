@@ -28,7 +28,11 @@ pub(crate) enum InvalidKey {
 }
 
 /// Parses the key from a header that must have exactly one value. A key is 1 to `max` bytes of visible ASCII.
-pub(crate) fn read(values: GetAll<'_, HeaderValue>, max: usize, strict: bool) -> Result<MessageId, InvalidKey> {
+pub(crate) fn read(
+    values: GetAll<'_, HeaderValue>,
+    max: usize,
+    strict: bool,
+) -> Result<MessageId, InvalidKey> {
     let mut values = values.iter();
     let value = values.next().ok_or(InvalidKey::Missing)?;
     if values.next().is_some() {
@@ -131,7 +135,11 @@ mod tests {
     fn invalid_keys_are_rejected_with_the_index_of_the_bad_byte() {
         assert_eq!(parse(&[], false), Err(InvalidKey::Missing));
         assert_eq!(parse(&[b"a", b"a"], false), Err(InvalidKey::Repeated));
-        assert_eq!(parse(&[b"a, b"], false), Err(InvalidKey::Byte { index: 1 }), "two headers that a proxy joined");
+        assert_eq!(
+            parse(&[b"a, b"], false),
+            Err(InvalidKey::Byte { index: 1 }),
+            "two headers that a proxy joined"
+        );
         for nothing in [&b""[..], b"  ", b"\"\""] {
             assert_eq!(parse(&[nothing], false), Err(InvalidKey::Empty));
         }
@@ -154,7 +162,10 @@ mod tests {
             let unquoted = "k".repeat(len);
             for value in [unquoted.clone(), format!("\"{unquoted}\"")] {
                 let key = parse(&[value.as_bytes()], false);
-                assert_eq!(key, if good { Ok(unquoted.clone()) } else { Err(InvalidKey::TooLong { len, max: 255 }) });
+                assert_eq!(
+                    key,
+                    if good { Ok(unquoted.clone()) } else { Err(InvalidKey::TooLong { len, max: 255 }) }
+                );
             }
         }
     }

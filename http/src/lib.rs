@@ -170,15 +170,15 @@ mod layer;
 pub mod names;
 mod operation;
 mod options;
+mod outbox;
 mod problem;
+mod recording;
 mod replay;
 mod request;
-mod recording;
 mod response_policy;
 #[cfg(any(feature = "client", feature = "webhook-destination"))]
 mod retry_after;
 mod route;
-mod outbox;
 mod service;
 mod tasks;
 mod timeout;

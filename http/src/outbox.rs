@@ -36,12 +36,17 @@ impl IdempotencyLayerBuilder {
 
 impl Route {
     /// Adds the inbox and the outbox sender to the request's extensions. Returns `None` if the route has neither.
-    pub(crate) fn attach_writes<B>(&self, claim: &Claim, request: &mut Request<B>) -> Option<Box<dyn PendingWrites>> {
+    pub(crate) fn attach_writes<B>(
+        &self,
+        claim: &Claim,
+        request: &mut Request<B>,
+    ) -> Option<Box<dyn PendingWrites>> {
         let inboxes = self.config.inboxes.as_ref();
         if self.config.outbox.is_none() {
             return inboxes.map(|inboxes| inboxes.open(claim.clone(), None, request.extensions_mut()));
         }
-        let sender = self.trace(request.headers()).iter().fold(self.idempotent.sender(claim), Sender::continuing);
+        let sender =
+            self.trace(request.headers()).iter().fold(self.idempotent.sender(claim), Sender::continuing);
         let extensions = request.extensions_mut();
         extensions.insert(sender.clone());
         let inbox = inboxes.map(|inboxes| inboxes.open(claim.clone(), Some(sender.clone()), extensions));

@@ -95,7 +95,8 @@ pub(crate) fn key(invalid: InvalidKey, header: &str) -> Problem {
     let title = "The idempotency key is invalid";
     let detail = match invalid {
         InvalidKey::Missing => {
-            let detail = format!("the header `{header}` must contain a key that is the same on every attempt");
+            let detail =
+                format!("the header `{header}` must contain a key that is the same on every attempt");
             return Problem::new(StatusCode::BAD_REQUEST, MISSING, "The idempotency key is missing", detail);
         }
         InvalidKey::Repeated => format!("the header `{header}` must occur only once"),
@@ -107,7 +108,9 @@ pub(crate) fn key(invalid: InvalidKey, header: &str) -> Problem {
                  and must be in double quotes if it contains a comma or a quote"
             )
         }
-        InvalidKey::UnterminatedString => format!("the header `{header}` has an opening quote but no closing quote"),
+        InvalidKey::UnterminatedString => {
+            format!("the header `{header}` has an opening quote but no closing quote")
+        }
         InvalidKey::Unquoted => format!("the header `{header}` must contain a string in double quotes"),
     };
     Problem::new(StatusCode::BAD_REQUEST, "key-invalid", title, detail)
@@ -171,7 +174,12 @@ pub(crate) fn not_stored(status: Option<StatusCode>) -> Problem {
         }
         None => "the request was completed; its response was not stored".to_owned(),
     };
-    Problem::new(StatusCode::GONE, "response-not-kept", "The request was already completed; do not retry", detail)
+    Problem::new(
+        StatusCode::GONE,
+        "response-not-kept",
+        "The request was already completed; do not retry",
+        detail,
+    )
 }
 
 pub(crate) fn given_up() -> Problem {
@@ -186,7 +194,9 @@ pub(crate) fn unavailable(code: &'static str, detail: &'static str) -> Problem {
 
 pub(crate) fn from_store_error(error: &StoreError) -> Problem {
     match error.kind() {
-        StoreErrorKind::Full => unavailable("full", "the store or queue is full and accepts no new keys; retry later"),
+        StoreErrorKind::Full => {
+            unavailable("full", "the store or queue is full and accepts no new keys; retry later")
+        }
         _ => unavailable("store-unavailable", "the idempotency store is unavailable; retry later"),
     }
 }

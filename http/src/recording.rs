@@ -101,7 +101,11 @@ impl Route {
         let (parts, body) = problem.response(self.config.type_base.as_deref()).into_parts();
         let keeps = self.config.responses.keeps(&parts);
         let record = keeps.then(|| self.panic_record());
-        RecordedResponse { response: Ok(Response::from_parts(parts, body)), record, code: Some(problem.code()) }
+        RecordedResponse {
+            response: Ok(Response::from_parts(parts, body)),
+            record,
+            code: Some(problem.code()),
+        }
     }
 }
 

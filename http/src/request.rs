@@ -17,7 +17,7 @@ use http::{Request, Response, request};
 use tower_service::Service;
 
 use crate::accept::accept;
-use crate::attempt::{Call, AttemptResult, run_attempt};
+use crate::attempt::{AttemptResult, Call, run_attempt};
 use crate::body::{self, Body, ReadResult};
 use crate::identify::identify;
 use crate::names;

@@ -109,7 +109,10 @@ mod tests {
             ];
             all.into_iter().filter(|status| policy.keeps(&with_status(*status))).collect()
         };
-        assert_eq!(stored(&ResponsePolicy::Deterministic), [200, 201, 204, 302, 304, 400, 402, 404, 410, 422]);
+        assert_eq!(
+            stored(&ResponsePolicy::Deterministic),
+            [200, 201, 204, 302, 304, 400, 402, 404, 410, 422]
+        );
         assert_eq!(stored(&ResponsePolicy::Everything).len(), 20);
         assert_eq!(
             stored(&ResponsePolicy::Stripe),

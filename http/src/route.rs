@@ -65,9 +65,14 @@ impl Route {
         if let Some(safe) =
             config.methods.iter().find(|method| method.is_safe() || *method == Method::CONNECT)
         {
-            return Err(InvalidSetting::new("methods", format!("cannot include {safe}, which has no side effects")));
+            return Err(InvalidSetting::new(
+                "methods",
+                format!("cannot include {safe}, which has no side effects"),
+            ));
         }
-        if let Some(forbidden) = config.replay_headers.iter().find(|name| FORBIDDEN_REPLAY_HEADERS.contains(name)) {
+        if let Some(forbidden) =
+            config.replay_headers.iter().find(|name| FORBIDDEN_REPLAY_HEADERS.contains(name))
+        {
             return Err(InvalidSetting::new(
                 "replay_header",
                 format!("cannot be `{forbidden}`, which is valid for one response only"),

@@ -5,11 +5,11 @@ use einmal::operator::{Filter, Preview, RedriveOptions, Selection};
 use maud::{Markup, html};
 
 use super::{Confirmation, done};
+use crate::context::{PageResult, RequestContext};
 use crate::filter;
 use crate::params::Params;
 use crate::problem::Problem;
 use crate::text::{count, number, short};
-use crate::context::{PageResult, RequestContext};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeadLetterAction {
@@ -64,7 +64,8 @@ impl ActionRequest {
         let (filter, params) = filter::pinned(context)?;
         let is_requested = |action: &DeadLetterAction| Some(action.names().0) == context.query.get("action");
         let action = DeadLetterAction::offered(&params).into_iter().find(is_requested);
-        let action = action.ok_or_else(|| Problem::invalid("There is no such action for these dead letters."))?;
+        let action =
+            action.ok_or_else(|| Problem::invalid("There is no such action for these dead letters."))?;
         let defaults = RedriveOptions::default();
         let options = RedriveOptions {
             rate: context.form.number("rate")?.unwrap_or(defaults.rate),
@@ -81,11 +82,15 @@ impl ActionRequest {
     async fn confirmation(self, context: &RequestContext) -> PageResult {
         let Self { action, filter, params, options, selection } = self;
         let effect = match action {
-            DeadLetterAction::Redrive => redrive_effect(&context.operator().preview(&selection, &options).await?, &options),
+            DeadLetterAction::Redrive => {
+                redrive_effect(&context.operator().preview(&selection, &options).await?, &options)
+            }
             DeadLetterAction::Archive => {
                 html! { p { "The dead letters move to the archive, and their keys stay failed. This can be undone." } }
             }
-            DeadLetterAction::Unarchive => html! { p { "The dead letters are restored from the archive. No handler runs." } },
+            DeadLetterAction::Unarchive => {
+                html! { p { "The dead letters are restored from the archive. No handler runs." } }
+            }
             DeadLetterAction::Delete => {
                 html! { p.notice.bad { "The dead letters and their payloads are deleted permanently. This cannot be undone." } }
             }
@@ -131,8 +136,13 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
         };
         Ok(done("letters", params.only(&["archived"]).with("n", moved.to_string()), action.names().0))
     });
-    let interrupted =
-        |_| Problem::new(axum::http::StatusCode::INTERNAL_SERVER_ERROR, "Interrupted", "The action did not finish.");
+    let interrupted = |_| {
+        Problem::new(
+            axum::http::StatusCode::INTERNAL_SERVER_ERROR,
+            "Interrupted",
+            "The action did not finish.",
+        )
+    };
     work.await.map_err(interrupted)?
 }
 

@@ -8,10 +8,10 @@ use einmal::store::State;
 use maud::{Markup, html};
 
 use super::{Confirmation, done};
+use crate::context::{PageResult, RequestContext};
 use crate::pages::message::key_details;
 use crate::params::Params;
 use crate::problem::Problem;
-use crate::context::{PageResult, RequestContext};
 
 const DEFAULT_FORCE_WINDOW: &str = "24h";
 /// The actions and their button labels. The duration of `Force` is a placeholder that the form replaces.
@@ -86,7 +86,8 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
         return confirmation(&context, &key, decision, label);
     }
     if let Decision::Force(within) = &mut decision {
-        let given = humantime::parse_duration(context.form.get("within").unwrap_or(DEFAULT_FORCE_WINDOW)).ok();
+        let given =
+            humantime::parse_duration(context.form.get("within").unwrap_or(DEFAULT_FORCE_WINDOW)).ok();
         let given = given.filter(|within| !within.is_zero());
         *within = given.ok_or_else(|| Problem::invalid("Enter a duration such as 30m or 2days."))?;
     }

@@ -4,10 +4,10 @@ use einmal::operator::Redrive;
 use maud::html;
 
 use super::{Confirmation, done};
+use crate::context::{PageResult, RequestContext};
 use crate::pages::redrives;
 use crate::params::Params;
 use crate::problem::Problem;
-use crate::context::{PageResult, RequestContext};
 
 async fn find(context: &RequestContext) -> Result<Redrive, Problem> {
     let all = context.operator().redrives().await?;

@@ -5,15 +5,18 @@ use einmal::operator::AuditEntry;
 use maud::{Markup, html};
 
 use crate::components::{message_link, table};
-use crate::text::{date, long, short, when};
 use crate::context::{PageResult, RequestContext};
+use crate::text::{date, long, short, when};
 
 const DEFAULT_LIMIT: usize = 200;
 /// The number of entries that the audit log retains.
 const ALL: usize = 10_000;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
-    let entries = context.operator().audit(if context.query.get("all").is_some() { ALL } else { DEFAULT_LIMIT }).await?;
+    let entries = context
+        .operator()
+        .audit(if context.query.get("all").is_some() { ALL } else { DEFAULT_LIMIT })
+        .await?;
     let body = html! {
         h1 { "Audit log" }
         section.card {

@@ -5,11 +5,11 @@ use einmal::operator::{Actor, Letter, LetterKind};
 use maud::{Markup, html};
 
 use crate::actions::dead_letters::{DeadLetterAction, buttons};
-use crate::filter;
 use crate::components::{cell, facts, message_link, table};
+use crate::context::{PageResult, RequestContext};
+use crate::filter;
 use crate::problem::Problem;
 use crate::text::{block, count, long, number, short, when_exactly};
-use crate::context::{PageResult, RequestContext};
 
 const MAX_HEADERS: usize = 200;
 
@@ -22,22 +22,26 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
 pub(crate) async fn reveal(context: RequestContext) -> PageResult {
     context.require_payload_access()?;
     let dead_letter = find(&context).await?;
-    let (actor, what) =
-        (Actor::new(&context.access.who, ""), format!("payload and headers of dead letter {}", dead_letter.id));
+    let (actor, what) = (
+        Actor::new(&context.access.who, ""),
+        format!("payload and headers of dead letter {}", dead_letter.id),
+    );
     context.operator().record(&actor, "look", what, dead_letter.key.as_ref()).await?;
     Ok(page(&context, &dead_letter, true))
 }
 
 async fn find(context: &RequestContext) -> Result<Letter, Problem> {
     let dead_letter = context.operator().letters(&filter::read(context)?, 1).await?.pop();
-    dead_letter
-        .ok_or_else(|| Problem::missing("This dead letter was not found. It may have been redriven or archived."))
+    dead_letter.ok_or_else(|| {
+        Problem::missing("This dead letter was not found. It may have been redriven or archived.")
+    })
 }
 
 fn page(context: &RequestContext, dead_letter: &Letter, is_revealed: bool) -> axum::response::Response {
     let (params, now) = (filter::for_dead_letter(dead_letter), context.operator().now());
     let title = if dead_letter.is_archived { "Archived dead letter" } else { "Dead letter" };
-    let needs_id = matches!(dead_letter.kind, LetterKind::NeedsId | LetterKind::Foreign) && !dead_letter.is_archived;
+    let needs_id =
+        matches!(dead_letter.kind, LetterKind::NeedsId | LetterKind::Foreign) && !dead_letter.is_archived;
     let body = html! {
         .heading {
             h1 { (title) }
@@ -95,7 +99,8 @@ fn page(context: &RequestContext, dead_letter: &Letter, is_revealed: bool) -> ax
 
 fn redacted_content(delivery: &Delivery) -> Markup {
     let headers = delivery.headers();
-    let names = html! { ul.chips { @for (name, _) in headers.iter().take(MAX_HEADERS) { li { (short(&**name)) } } } };
+    let names =
+        html! { ul.chips { @for (name, _) in headers.iter().take(MAX_HEADERS) { li { (short(&**name)) } } } };
     let size =
         delivery.payload().map_or_else(|| "none".to_owned(), |bytes| count(bytes.len() as u64, "byte"));
     facts([("Headers", (!headers.is_empty()).then_some(names)), ("Payload", Some(cell(size)))])

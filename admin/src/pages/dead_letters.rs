@@ -6,17 +6,18 @@ use einmal::operator::{Filter, Group, Letter};
 use maud::{Markup, html};
 
 use crate::actions::dead_letters::buttons;
+use crate::components::{badge, cell, table};
+use crate::context::{PageResult, RequestContext};
 use crate::filter;
 use crate::params::Params;
-use crate::components::{badge, cell, table};
 use crate::text::{count, number, short, when};
-use crate::context::{PageResult, RequestContext};
 
 const MAX_DEAD_LETTERS: usize = 50;
 const MAX_GROUPS: usize = 200;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
-    let (filter, params, now) = (filter::read(&context)?, filter::params(&context.query), context.operator().now());
+    let (filter, params, now) =
+        (filter::read(&context)?, filter::params(&context.query), context.operator().now());
     let groups = context.operator().groups(&filter).await?;
     let total: u64 = groups.iter().map(|group| group.count).sum();
     let is_narrowed = filter != Filter { archived: filter.archived, ..Filter::default() };
@@ -95,7 +96,11 @@ pub(crate) fn list(dead_letters: &[Letter], now: Timestamp) -> Markup {
             when(dead_letter.at, now),
         ]
     });
-    table(["Dead letter", "Reason", "#Attempts", "#Redrives", "Dead-lettered"], rows, "The store has no dead letters for this message.")
+    table(
+        ["Dead letter", "Reason", "#Attempts", "#Redrives", "Dead-lettered"],
+        rows,
+        "The store has no dead letters for this message.",
+    )
 }
 
 fn link_to(dead_letter: &Letter) -> Markup {

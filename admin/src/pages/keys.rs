@@ -9,9 +9,9 @@ use einmal::store::{RecordQuery, State};
 use maud::{Markup, html};
 
 use crate::components::{badge, cell, field, message_link, table};
+use crate::context::{PageResult, RequestContext};
 use crate::problem::Problem;
 use crate::text::{number, short, when};
-use crate::context::{PageResult, RequestContext};
 
 const PAGE: usize = 100;
 /// How long to scan a large store before showing the results so far.

@@ -3,11 +3,11 @@
 use einmal::operator::Key;
 use maud::{Markup, html};
 
-use super::{audit, keys, dead_letters};
+use super::{audit, dead_letters, keys};
 use crate::actions::decide;
 use crate::components::{cell, facts};
-use crate::text::{count, long, number, short, when_exactly};
 use crate::context::{PageResult, RequestContext};
+use crate::text::{count, long, number, short, when_exactly};
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
     let key = context.key()?;

@@ -9,10 +9,10 @@ use einmal::operator::{OperatorError, Overview, Queue, Report};
 use maud::{Markup, html};
 
 use super::redrives;
-use crate::params::Params;
 use crate::components::{badge, cell, table};
-use crate::text::{count, date, long, number, seconds, short};
 use crate::context::{PageResult, RequestContext};
+use crate::params::Params;
+use crate::text::{count, date, long, number, seconds, short};
 
 /// How long the initial page load waits for worker reports. The first reports take two seconds, so only `live.js`
 /// waits for them.
@@ -20,7 +20,8 @@ const WORKER_REPORT_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
     let operator = context.operator();
-    let within = if context.query.get("wait").is_some() { Duration::from_secs(10) } else { WORKER_REPORT_TIMEOUT };
+    let within =
+        if context.query.get("wait").is_some() { Duration::from_secs(10) } else { WORKER_REPORT_TIMEOUT };
     let workers = tokio::time::timeout(within, operator.workers()).await.ok();
     // Read redrives first, so that the counts no longer include the dead letters of a redrive that is shown as done.
     let (redrives, overview) = (operator.redrives().await?, operator.overview().await?);

@@ -3,10 +3,10 @@
 use einmal::operator::{Redrive, RedriveState};
 use maud::{Markup, html};
 
-use crate::params::Params;
 use crate::components::badge;
-use crate::text::{count, number, short, when};
 use crate::context::RequestContext;
+use crate::params::Params;
+use crate::text::{count, number, short, when};
 
 /// The maximum number of ended redrives that are shown.
 const MAX_ENDED: usize = 3;
@@ -28,7 +28,9 @@ pub(crate) fn summary(context: &RequestContext, redrive: &Redrive, offers_stop: 
         RedriveState::Running => ("busy", "running", ""),
         RedriveState::Stopping => ("warn", "stopping", "No worker has seen the stop request yet."),
         RedriveState::Done => ("good", "done", ""),
-        RedriveState::Halted => ("bad", "halted", "Stopped automatically, because too many messages failed again."),
+        RedriveState::Halted => {
+            ("bad", "halted", "Stopped automatically, because too many messages failed again.")
+        }
         _ => ("", "stopped", ""),
     };
     let (counts, total) = (redrive.counts, redrive.total as u64);

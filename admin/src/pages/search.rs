@@ -8,11 +8,11 @@ use einmal::operator::Filter;
 use einmal::store::RecordQuery;
 use maud::html;
 
-use super::{keys, dead_letters};
-use crate::params::Params;
+use super::{dead_letters, keys};
 use crate::components::field;
-use crate::problem::Problem;
 use crate::context::{PageResult, RequestContext};
+use crate::params::Params;
+use crate::problem::Problem;
 
 const MAX_DEAD_LETTERS: usize = 50;
 

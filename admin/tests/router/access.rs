@@ -7,7 +7,7 @@ use axum::extract::ConnectInfo;
 use axum::http::request::Builder;
 use einmal_admin::{Access, Admin, Role};
 
-use crate::fixture::{NAME, READER, SECRET, TOKEN, Fixture, as_reader, bare, get, post, send, with};
+use crate::fixture::{Fixture, NAME, READER, SECRET, TOKEN, as_reader, bare, get, post, send, with};
 
 const PAGES: [&str; 7] = [
     "/overview",
@@ -38,8 +38,10 @@ async fn cross_site_post_is_refused() {
     for (site, origin) in
         foreign.map(|origin| ("", origin)).into_iter().chain([("cross-site", own), ("same-site", own)])
     {
-        assert_every_action_is_refused(403, |request| with(with(request, "sec-fetch-site", site), "origin", origin))
-            .await;
+        assert_every_action_is_refused(403, |request| {
+            with(with(request, "sec-fetch-site", site), "origin", origin)
+        })
+        .await;
     }
     let (router, body) = (Fixture::new().await.router(), format!("token={TOKEN}"));
     assert_eq!(send(&router, bare("POST", "/login"), &body).await.status, 403);
@@ -148,7 +150,10 @@ async fn middleware_access_and_tokens_are_not_interchangeable() {
     assert_eq!(send(&router, get("/audit"), "").await.status, 403);
 
     let access = Access { who: "ada".to_owned(), role: Role::ReadOnly, payloads: true };
-    assert_eq!(send(&fixture.router(), bare("GET", "/audit").extension(access.clone()), "").await.status, 401);
+    assert_eq!(
+        send(&fixture.router(), bare("GET", "/audit").extension(access.clone()), "").await.status,
+        401
+    );
     let router = router.layer(Extension(access));
     assert!(send(&router, post("/look?letter=a"), "").await.text.contains(SECRET));
     assert_eq!(send(&router, post("/move?action=archive"), "").await.status, 403);

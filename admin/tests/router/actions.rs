@@ -3,7 +3,7 @@
 use einmal::operator::RedriveState;
 use einmal::store::State;
 
-use crate::fixture::{NAME, Fixture, confirm, get, key, post, send};
+use crate::fixture::{Fixture, NAME, confirm, get, key, post, send};
 
 #[tokio::test]
 async fn every_confirmation_names_the_store_and_has_a_reason_field() {
@@ -62,7 +62,11 @@ async fn dead_letters_newer_than_the_confirmation_are_not_affected() {
     let router = fixture.router();
     let (path, body) = send(&router, get("/move?action=archive"), "").await.confirm_request();
     fixture
-        .add_dead_letter("late", "attempts", &[("einmal-last-at", &(fixture.operator.now().as_micros() + 1).to_string())])
+        .add_dead_letter(
+            "late",
+            "attempts",
+            &[("einmal-last-at", &(fixture.operator.now().as_micros() + 1).to_string())],
+        )
         .await;
     assert_eq!(send(&router, post(&path), &body).await.status, 303);
     assert_eq!(fixture.ids(false).await, ["late"]);
@@ -118,7 +122,8 @@ async fn key_completed_after_the_confirmation_is_not_forgotten() {
     let fixture = Fixture::new().await;
     let router = fixture.router();
     confirm(&router, "/decide?scope=orders&id=done&action=force", "").await;
-    let (path, body) = send(&router, get("/decide?scope=orders&id=done&action=forget"), "").await.confirm_request();
+    let (path, body) =
+        send(&router, get("/decide?scope=orders&id=done&action=forget"), "").await.confirm_request();
     fixture.complete("done").await;
     let before = fixture.state().await;
     assert_eq!((send(&router, post(&path), &body).await.status, fixture.state().await), (409, before));

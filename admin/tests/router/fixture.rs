@@ -51,10 +51,15 @@ impl Fixture {
             ("einmal-letter-id", id),
             ("einmal-reason", reason),
         ];
-        let headers = einmal_headers.iter().chain(&[("card", SECRET), ("einmal-last-at", "1000000")]).chain(more);
+        let headers =
+            einmal_headers.iter().chain(&[("card", SECRET), ("einmal-last-at", "1000000")]).chain(more);
         let headers = headers.map(|(name, value)| ((*name).into(), Some(value.to_string().into())));
-        let dead_letter = Delivery::new(Position::in_log("dead", 0, 0), Some(format!("payload {SECRET}").into()));
-        self.operator.collect(&[dead_letter.with_headers(headers.collect())], None, Reading::Moves).await.unwrap();
+        let dead_letter =
+            Delivery::new(Position::in_log("dead", 0, 0), Some(format!("payload {SECRET}").into()));
+        self.operator
+            .collect(&[dead_letter.with_headers(headers.collect())], None, Reading::Moves)
+            .await
+            .unwrap();
     }
 
     pub(crate) async fn claim(&self, id: &str) -> ClaimAnswer {
@@ -78,7 +83,8 @@ impl Fixture {
     }
 
     pub(crate) async fn ids(&self, archived: bool) -> Vec<String> {
-        let dead_letters = self.operator.letters(&Filter { archived, ..Filter::default() }, 100).await.unwrap();
+        let dead_letters =
+            self.operator.letters(&Filter { archived, ..Filter::default() }, 100).await.unwrap();
         dead_letters.into_iter().map(|dead_letter| dead_letter.id).collect()
     }
 
@@ -150,8 +156,10 @@ impl Reply {
     /// Returns the path and body of the POST that confirms this confirmation page.
     pub(crate) fn confirm_request(&self) -> (String, String) {
         let after = |start: &str| {
-            let (_, rest) =
-                self.text.split_once(start).unwrap_or_else(|| panic!("not a confirmation page: {}", self.text));
+            let (_, rest) = self
+                .text
+                .split_once(start)
+                .unwrap_or_else(|| panic!("not a confirmation page: {}", self.text));
             rest.split('"').next().unwrap().replace("&amp;", "&")
         };
         let (path, digest) = (after(r#"narrow" method="post" action=""#), after(r#"name="digest" value=""#));

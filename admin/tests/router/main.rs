@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests report failures by panicking")]
 
-mod actions;
 mod access;
-mod pages;
+mod actions;
 mod fixture;
+mod pages;

@@ -2,7 +2,7 @@
 
 use axum::Router;
 
-use crate::fixture::{NAME, Fixture, get, send};
+use crate::fixture::{Fixture, NAME, get, send};
 
 #[tokio::test]
 async fn router_works_at_the_root_and_under_any_path() {
@@ -19,7 +19,8 @@ async fn router_works_at_the_root_and_under_any_path() {
         assert_eq!(send(&router, get(&format!("{base}/style.css")), "").await.status, 200);
         let page = send(&router, get(&format!("{base}/letters")), "").await;
         assert!(page.status == 200 && !page.text.contains("=\"/"), "links must be relative: {}", page.text);
-        let log_in = send(&router, crate::fixture::bare("GET", &format!("{base}/keys?state=failed")), "").await;
+        let log_in =
+            send(&router, crate::fixture::bare("GET", &format!("{base}/keys?state=failed")), "").await;
         assert!(log_in.text.contains(r#"name="next" value="keys?state=failed""#));
     }
 }

@@ -42,7 +42,10 @@ impl Addresses {
             Some(scheme) => ["http", "https"].contains(&scheme),
             None => base.starts_with('/') && !base.starts_with("//"),
         };
-        if !base.is_ascii() || base.contains(['?', '#', '{', '*', '@']) || !base.parse().is_ok_and(is_valid_base) {
+        if !base.is_ascii()
+            || base.contains(['?', '#', '{', '*', '@'])
+            || !base.parse().is_ok_and(is_valid_base)
+        {
             let problem = "must be a path such as `/operations` or a URL such as `https://api.example.com/operations`, without a query or wildcard";
             return Err(InvalidSetting::new("operations", problem));
         }
@@ -59,7 +62,12 @@ impl Addresses {
             Arc::clone(&config.store),
             settings.clock(Arc::clone(&config.clock)),
         )?;
-        Ok(Self { base: base.trim_end_matches('/').to_owned(), idempotent, secret_key, secret: OnceCell::new() })
+        Ok(Self {
+            base: base.trim_end_matches('/').to_owned(),
+            idempotent,
+            secret_key,
+            secret: OnceCell::new(),
+        })
     }
 
     /// Returns the status address of the operation with this key.
@@ -85,7 +93,8 @@ impl Addresses {
 
     /// Reads the MAC secret from the store, and generates it on first use.
     async fn read_secret(&self) -> Result<Hmac<Sha256>, Problem> {
-        let unavailable = || problem::unavailable("store-unavailable", "the idempotency store is unavailable; retry later");
+        let unavailable =
+            || problem::unavailable("store-unavailable", "the idempotency store is unavailable; retry later");
         let make = || async { Ok::<_, Infallible>(*Token::random().as_bytes()) };
         loop {
             match self.idempotent.run(&self.secret_key, None, make).await {

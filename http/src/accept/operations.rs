@@ -52,8 +52,11 @@ impl Operations {
         }
         let (scope, segment) = (scope(route, &request).await?, path.rsplit('/').next().unwrap_or_default());
         let key = acceptor.addresses.key(scope, segment).await?.ok_or_else(not_found)?;
-        let (jobs, id, prefer) =
-            (acceptor.jobs.in_scope(key.scope().clone()), key.id().as_str(), Prefer::from_headers(&request.headers));
+        let (jobs, id, prefer) = (
+            acceptor.jobs.in_scope(key.scope().clone()),
+            key.id().as_str(),
+            Prefer::from_headers(&request.headers),
+        );
         if let Some(max_wait) = prefer.max_wait().filter(|_| !cancels) {
             acceptor.wait(route, &key, arrived.saturating_add(max_wait)).await;
         }
@@ -86,12 +89,8 @@ fn not_found() -> Problem {
 }
 
 fn not_allowed(route: &Route, allowed: &'static str) -> OperationResponse {
-    let problem = Problem::new(
-        StatusCode::METHOD_NOT_ALLOWED,
-        "method-not-allowed",
-        "Method not allowed",
-        allowed,
-    );
+    let problem =
+        Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method-not-allowed", "Method not allowed", allowed);
     let mut response = problem.response(route.config.type_base.as_deref());
     response.headers_mut().insert(header::ALLOW, HeaderValue::from_static(allowed));
     response

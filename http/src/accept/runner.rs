@@ -122,7 +122,9 @@ where
 /// Returns the failure for a request that reached no handler. It is postponed at first, because another process may
 /// have the route, for example during a deployment.
 fn missing_route(route: &Route, claim: &Claim, path: &str, status: StatusCode) -> Failure {
-    let problem = format!("the worker's routes responded with {status} before the request reached the idempotency layer");
+    let problem = format!(
+        "the worker's routes responded with {status} before the request reached the idempotency layer"
+    );
     tracing::warn!(key = %claim.key, ?path, "{problem}: this process has no such route, or an outer layer refused the request");
     match route.config.clock.wall().since(claim.first_at) < MISSING_ROUTE_TIMEOUT {
         true => Failure::postponed(MISSING_ROUTE_RETRY_INTERVAL),

@@ -72,7 +72,12 @@ impl Acceptor {
         document(StatusCode::OK, address, fields)
     }
 
-    fn running_response<R>(&self, code: StatusCode, address: &str, fields: impl Serialize) -> Response<Body<R>> {
+    fn running_response<R>(
+        &self,
+        code: StatusCode,
+        address: &str,
+        fields: impl Serialize,
+    ) -> Response<Body<R>> {
         let mut response = document(code, address, fields);
         let headers = response.headers_mut();
         headers.insert(RETRY_AFTER, problem::seconds(self.settings.retry_after));
@@ -98,13 +103,17 @@ fn final_response<R>(status: &Status) -> Option<FinalResponse<R>> {
                 outcome.result.bytes().and_then(replay::decode).ok_or_else(|| problem::not_stored(None)),
             );
         }
-        Status::Failed(_) => {
-            problem::failed("operation-failed", "the handler returned no response; the operation may be partially applied")
-        }
+        Status::Failed(_) => problem::failed(
+            "operation-failed",
+            "the handler returned no response; the operation may be partially applied",
+        ),
         Status::Interrupted => problem::failed("interrupted", "interrupted: outcome unknown"),
-        Status::Cancelled => {
-            Problem::new(StatusCode::GONE, "canceled", "The operation was canceled", "the operation was not carried out")
-        }
+        Status::Cancelled => Problem::new(
+            StatusCode::GONE,
+            "canceled",
+            "The operation was canceled",
+            "the operation was not carried out",
+        ),
         _ => return None,
     }))
 }

@@ -8,8 +8,8 @@ use reqwest::{Body, Request, Response, Url};
 use reqwest_middleware::{Error, Next};
 use serde::Deserialize;
 
-use super::accepted::{Accepted, Addresses, with_url, read_limited};
-use super::retryable::{is_permanent, is_transient, is_replayed};
+use super::accepted::{Accepted, Addresses, read_limited, with_url};
+use super::retryable::{is_permanent, is_replayed, is_transient};
 use crate::timeout::with_timeout;
 
 /// The minimum wait before a poll, regardless of `Retry-After` and the backoff.
@@ -44,7 +44,9 @@ impl Follower<'_> {
     /// Returns the final response, or else the last 202. It never returns the failure of a poll, which the caller
     /// would mistake for a failure of the operation.
     pub(super) async fn run(&self, response: Response, extensions: &mut Extensions) -> Response {
-        let Some(addresses) = Addresses::from_response(&response, &self.poll.original_url) else { return response };
+        let Some(addresses) = Addresses::from_response(&response, &self.poll.original_url) else {
+            return response;
+        };
         let (url, wait) = (response.url().clone(), self.retry_after(&response));
         let (mut last, body) = Accepted::split(response);
         let polls = async {
@@ -113,7 +115,8 @@ impl Follower<'_> {
             if self.has_ended(&addresses.status, extensions).await {
                 return PollResult::Redirected(response);
             }
-        } else if !is_transient(status) && !status.is_server_error() && status != StatusCode::REQUEST_TIMEOUT {
+        } else if !is_transient(status) && !status.is_server_error() && status != StatusCode::REQUEST_TIMEOUT
+        {
             tracing::warn!(%status, "the server refused the poll for the operation's result");
             return PollResult::Refused;
         }

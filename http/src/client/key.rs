@@ -32,8 +32,9 @@ impl OperationKey {
         }
         let is_bad = |byte: u8| !byte.is_ascii_graphic() || matches!(byte, b'"' | b'\\' | b',');
         if let Some(index) = key.bytes().position(is_bad) {
-            let problem =
-                format!("must be visible ASCII without quotes, backslashes or commas, but the byte at index {index} is not allowed");
+            let problem = format!(
+                "must be visible ASCII without quotes, backslashes or commas, but the byte at index {index} is not allowed"
+            );
             return Err(InvalidSetting::new("operation key", problem));
         }
         Ok(Self(key))

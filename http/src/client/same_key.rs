@@ -12,8 +12,8 @@ use reqwest::{Request, Response};
 use reqwest_middleware::{Error, Middleware, Next, Result};
 
 use super::OperationKey;
-use super::retryable::{is_permanent, is_transient, is_replayed};
 use super::follow::{Follower, PollTemplate};
+use super::retryable::{is_permanent, is_replayed, is_transient};
 
 /// A reqwest middleware that adds an idempotency key to each request, and retries with that key until it gets a final
 /// response.

@@ -51,9 +51,10 @@ impl<S: DedupStore> KeptKeys<S> {
                     continue;
                 }
                 Ok(Answer::ReplayedWithoutResult | Answer::Conflict | Answer::GivenUp(_))
-                | Err(RunError::Result(_)) => {
-                    Err(failed(StoreErrorKind::Misuse, "the record stored under this name is not an operation key"))
-                }
+                | Err(RunError::Result(_)) => Err(failed(
+                    StoreErrorKind::Misuse,
+                    "the record stored under this name is not an operation key",
+                )),
                 Err(RunError::Store(error)) => Err(error),
                 Err(error) => {
                     let message = "the operation key may not have been stored; call `key_of` again";

@@ -3,8 +3,8 @@
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use subtle::ConstantTimeEq;
 
-use super::response::Answer;
 use super::providers::{DAY, Provider};
+use super::response::Answer;
 use super::verify::{Refused, Verified, Webhook};
 
 impl Provider {

@@ -25,7 +25,7 @@ pub use self::endpoint::{Endpoint, Endpoints, EndpointsError};
 #[cfg(feature = "webhook-fetch")]
 pub use self::fetcher::HttpsFetcher;
 pub use self::guard::{AddressGuard, RefusedUrl};
-use self::limiter::{Gone, Limiters, EndpointPermit};
+use self::limiter::{EndpointPermit, Gone, Limiters};
 use self::transport::{SendError, Transport};
 use super::providers::DAY;
 
@@ -164,7 +164,10 @@ impl WebhookDestination {
             if gone == Gone::NotNotified {
                 self.notify_gone(endpoints, name, &permit, deadline).await;
             }
-            return Err(Undelivered::rejected(format!("{} responded with 410 to an earlier message", endpoint.url)));
+            return Err(Undelivered::rejected(format!(
+                "{} responded with 410 to an earlier message",
+                endpoint.url
+            )));
         }
         let Err(failure) = self.post(&endpoint, message, deadline).await else {
             permit.record_response();
@@ -184,12 +187,14 @@ impl WebhookDestination {
         Err(failure.undelivered(Undelivered::postponed))
     }
 
-    async fn notify_gone(&self, endpoints: &dyn Endpoints, name: &str, permit: &EndpointPermit<'_>, deadline: Duration) {
-        match self
-            .until(deadline, endpoints.gone(name))
-            .await
-            .unwrap_or_else(|| Err("timed out".into()))
-        {
+    async fn notify_gone(
+        &self,
+        endpoints: &dyn Endpoints,
+        name: &str,
+        permit: &EndpointPermit<'_>,
+        deadline: Duration,
+    ) {
+        match self.until(deadline, endpoints.gone(name)).await.unwrap_or_else(|| Err("timed out".into())) {
             Ok(()) => permit.mark_notified(),
             Err(error) => {
                 let error = ErrorChain::new(&*error);
@@ -198,10 +203,16 @@ impl WebhookDestination {
         }
     }
 
-    async fn post(&self, endpoint: &Endpoint, message: &Outgoing, deadline: Duration) -> Result<(), DeliveryFailure> {
-        let (url, failure) = (&endpoint.url, |kind, reason| DeliveryFailure { kind, reason, retry_after: None });
-        let request =
-            request::signed(endpoint, message, self.clock.wall()).map_err(|reason| failure(FailureKind::InvalidMessage, reason))?;
+    async fn post(
+        &self,
+        endpoint: &Endpoint,
+        message: &Outgoing,
+        deadline: Duration,
+    ) -> Result<(), DeliveryFailure> {
+        let (url, failure) =
+            (&endpoint.url, |kind, reason| DeliveryFailure { kind, reason, retry_after: None });
+        let request = request::signed(endpoint, message, self.clock.wall())
+            .map_err(|reason| failure(FailureKind::InvalidMessage, reason))?;
         let response = match self.until(deadline, self.transport.send(url, request)).await {
             Some(Ok(response)) => response,
             Some(Err(SendError::Refused(reason))) => {
@@ -220,10 +231,13 @@ impl WebhookDestination {
             | StatusCode::BAD_GATEWAY
             | StatusCode::SERVICE_UNAVAILABLE
             | StatusCode::GATEWAY_TIMEOUT => (FailureKind::Unavailable, ""),
-            _ if status.is_redirection() => {
-                (FailureKind::Misdirected, "; redirects are not followed, so set the URL of the redirect target")
+            _ if status.is_redirection() => (
+                FailureKind::Misdirected,
+                "; redirects are not followed, so set the URL of the redirect target",
+            ),
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+                (FailureKind::Misdirected, "; check the secret")
             }
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => (FailureKind::Misdirected, "; check the secret"),
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
                 (FailureKind::Misdirected, "; check the URL")
             }
@@ -232,7 +246,11 @@ impl WebhookDestination {
         let requested = crate::retry_after::read(&response.headers, &*self.clock);
         let retry_after =
             requested.filter(|wait| kind != FailureKind::Gone && !wait.is_zero()).map(|wait| wait.min(DAY));
-        Err(DeliveryFailure { kind, reason: format!("{url} responded with {}{advice}", status.as_u16()), retry_after })
+        Err(DeliveryFailure {
+            kind,
+            reason: format!("{url} responded with {}{advice}", status.as_u16()),
+            retry_after,
+        })
     }
 
     async fn until<T>(&self, deadline: Duration, future: impl Future<Output = T>) -> Option<T> {
@@ -260,8 +278,12 @@ impl Destination for WebhookDestination {
         let limit = self.policy.time_limit;
         let deadline = self.clock.monotonic() + limit - (limit / 5).min(Duration::from_secs(1));
         match &self.to {
-            Target::One { endpoint, is_gone } => self.deliver_to_single((endpoint, is_gone), message, deadline).await,
-            Target::Many { endpoints, limiters } => self.deliver_to_named((&**endpoints, limiters), message, deadline).await,
+            Target::One { endpoint, is_gone } => {
+                self.deliver_to_single((endpoint, is_gone), message, deadline).await
+            }
+            Target::Many { endpoints, limiters } => {
+                self.deliver_to_named((&**endpoints, limiters), message, deadline).await
+            }
         }
     }
 }

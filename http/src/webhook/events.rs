@@ -59,7 +59,11 @@ impl Webhook<'_> {
     ///
     /// # Errors
     /// Fails if there is no array at `pointer`, or it has more than 10,000 events.
-    pub fn events(&self, pointer: &str, id: impl Fn(&Webhook<'_>) -> Option<String>) -> Result<Verified, Refused> {
+    pub fn events(
+        &self,
+        pointer: &str,
+        id: impl Fn(&Webhook<'_>) -> Option<String>,
+    ) -> Result<Verified, Refused> {
         let mut events = self.split_events(pointer)?;
         events.iter_mut().for_each(|event| event.id = id(&Webhook { body: &event.payload, ..*self }));
         Ok(Verified::Events(events))

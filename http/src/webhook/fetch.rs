@@ -83,7 +83,8 @@ impl<T: Send + Sync> KeyCache<T> {
     ) -> Result<Arc<T>, Refused> {
         let fresh = || {
             let (document, age) = self.find(url, clock)?;
-            (age < if has_key(&document) { REFRESH_AFTER } else { REFRESH_AFTER_MISSING_KEY }).then_some(document)
+            (age < if has_key(&document) { REFRESH_AFTER } else { REFRESH_AFTER_MISSING_KEY })
+                .then_some(document)
         };
         if let Some(document) = fresh() {
             return Ok(document);
@@ -104,7 +105,9 @@ impl<T: Send + Sync> KeyCache<T> {
             return or_stale;
         }
         let fetched = self.download(url, clock).await;
-        match fetched.and_then(|bytes| (self.read)(&bytes).ok_or_else(|| "the document contains no key".into())) {
+        match fetched
+            .and_then(|bytes| (self.read)(&bytes).ok_or_else(|| "the document contains no key".into()))
+        {
             Ok(document) => {
                 let (document, mut cached) = (Arc::new(document), self.cached());
                 cached.retain(|cached| cached.url != url);

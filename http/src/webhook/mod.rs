@@ -3,7 +3,6 @@
 //! [`WebhookReceiver`] verifies a webhook's signature, claims its event ID, and runs the handler.
 //! `WebhookDestination` sends signed webhooks for a relay.
 
-mod response;
 mod cloud_events;
 #[cfg(feature = "webhook-destination")]
 mod destination;
@@ -12,9 +11,9 @@ mod events;
 mod fetch;
 mod providers;
 mod receiver;
+mod response;
 mod verify;
 
-pub use response::Answer;
 #[cfg(feature = "webhook-fetch")]
 pub use destination::HttpsFetcher;
 #[cfg(feature = "webhook-destination")]
@@ -27,6 +26,7 @@ pub use events::Event;
 pub use fetch::{Fetch, FetchError};
 pub use providers::Provider;
 pub use receiver::{WebhookReceiver, WebhookReceiverBuilder};
+pub use response::Answer;
 pub use verify::{Refused, Verified, Webhook};
 
 #[cfg(test)]

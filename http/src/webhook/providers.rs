@@ -7,13 +7,13 @@
 mod adyen;
 #[cfg(feature = "webhook-keys")]
 mod certificate;
+mod custom;
 mod discord;
 mod event_grid;
 mod hubspot;
 mod ids;
 mod legacy_json;
 mod meta;
-mod custom;
 #[cfg(feature = "webhook-keys")]
 mod paypal;
 mod pubsub;
@@ -124,7 +124,8 @@ impl Provider {
             let signature = Pairs::from_header(webhook, "stripe-signature", ',')?;
             let time = signature.one("t")?;
             webhook.signed_at(time, signature.header, provider.tolerance)?;
-            provider.check_hmac(signature.all("v1").filter_map(hex), &[time.as_bytes(), b".", webhook.body])?;
+            provider
+                .check_hmac(signature.all("v1").filter_map(hex), &[time.as_bytes(), b".", webhook.body])?;
             Ok(Verified::Event(webhook.id_at("/id")))
         })
     }
@@ -213,7 +214,8 @@ impl Provider {
             let signature = Pairs::from_header(webhook, "paddle-signature", ';')?;
             let time = signature.one("ts")?;
             webhook.signed_at(time, signature.header, provider.tolerance)?;
-            provider.check_hmac(signature.all("h1").filter_map(hex), &[time.as_bytes(), b":", webhook.body])?;
+            provider
+                .check_hmac(signature.all("h1").filter_map(hex), &[time.as_bytes(), b":", webhook.body])?;
             Ok(Verified::Event(webhook.id_at("/event_id")))
         })?;
         Ok(paddle.tolerance(Duration::from_secs(5)))
@@ -292,7 +294,11 @@ impl Provider {
     }
 
     /// Checks that one of `signatures` is the HMAC-SHA256 of the concatenated `parts` under one of the secrets.
-    fn check_hmac(&self, signatures: impl IntoIterator<Item = Vec<u8>>, parts: &[&[u8]]) -> Result<(), Refused> {
+    fn check_hmac(
+        &self,
+        signatures: impl IntoIterator<Item = Vec<u8>>,
+        parts: &[&[u8]],
+    ) -> Result<(), Refused> {
         let mut signatures = signatures.into_iter().take(MAX_SIGNATURES);
         let is_valid = signatures.any(|signature| self.keys.signed_sha256(parts, &signature));
         if is_valid { Ok(()) } else { Err(Refused::Signature) }

@@ -28,10 +28,10 @@ use tracing::Instrument;
 
 use self::accept::Admission;
 pub use self::builder::WebhookReceiverBuilder;
-use super::response::Answer;
 use super::cloud_events;
 use super::events::Event;
 use super::providers::Provider;
+use super::response::Answer;
 use super::verify::{Refused, Verified, Webhook};
 use crate::body::{self, Body, ReadResult};
 use crate::problem::{self, Problem};
@@ -147,14 +147,19 @@ where
         Ok(Verified::Challenge(text)) => return Ok(Answer::text(text).response()),
         Ok(Verified::Handshake(answer)) => return Ok(answer.response()),
         Err(Refused::Events) => {
-            let whole = delivery(Event::new(None, body), &endpoint.position, &forwarded_headers(provider, &parts.headers));
+            let whole = delivery(
+                Event::new(None, body),
+                &endpoint.position,
+                &forwarded_headers(provider, &parts.headers),
+            );
             return dead_letter_whole_body(&endpoint, whole).await.map(|()| provider.received.response());
         }
         Err(refused) => return Err(refuse(&endpoint, refused)),
     };
     // 3. Store or handle the events, and respond to the sender.
     let is_last_chance = !provider.comes_back && matches!(endpoint.receiver_mode, ReceiverMode::Accept(_));
-    let (headers, origin) = (forwarded_headers(provider, &parts.headers), origin::from_path(parts.uri.path()));
+    let (headers, origin) =
+        (forwarded_headers(provider, &parts.headers), origin::from_path(parts.uri.path()));
     let taken = process_events(Arc::clone(&endpoint), events, headers, origin, is_last_chance).await;
     if let (Err(problem), true) = (&taken, is_last_chance) {
         accept::lost(&endpoint, problem);
@@ -176,7 +181,10 @@ async fn process_events(
         endpoint.tasks.enter().ok_or_else(problem::draining)?
     };
     let Ok(permit) = Arc::clone(&endpoint.running).try_acquire_owned() else {
-        return Err(problem::unavailable("busy", "the server has reached its limit of concurrent webhooks; retry later"));
+        return Err(problem::unavailable(
+            "busy",
+            "the server has reached its limit of concurrent webhooks; retry later",
+        ));
     };
     let work = async move {
         let _until_the_end = (permit, entered);
@@ -192,13 +200,18 @@ async fn process_events(
 }
 
 /// Claims each event, runs the handler and stores the outcome. Returns the last event's result.
-async fn handle(process: &ProcessEvent, events: impl Iterator<Item = Delivery>) -> Result<Option<Bytes>, Problem> {
+async fn handle(
+    process: &ProcessEvent,
+    events: impl Iterator<Item = Delivery>,
+) -> Result<Option<Bytes>, Problem> {
     let (mut result, mut first_problem) = (None, None);
     for event in events {
         match result_for_sender(process(event).await) {
             Ok(bytes) => result = bytes,
             // A retryable problem takes precedence over a permanent one, so that the sender redelivers.
-            Err(problem) if first_problem.as_ref().is_none_or(Problem::is_final) => first_problem = Some(problem),
+            Err(problem) if first_problem.as_ref().is_none_or(Problem::is_final) => {
+                first_problem = Some(problem)
+            }
             Err(_) => {}
         }
     }
@@ -217,8 +230,7 @@ fn handle_other_method<B>(endpoint: &Endpoint, parts: &Parts) -> Result<Response
     let agreed = cloud_events::handshake(&parts.headers, StatusCode::NO_CONTENT).filter(|_| is_handshake);
     Ok(agreed.map(|answer| answer.response()).unwrap_or_else(|| {
         let detail = "webhooks must use POST";
-        let problem =
-            Problem::new(StatusCode::METHOD_NOT_ALLOWED, "not-post", "Method not allowed", detail);
+        let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "not-post", "Method not allowed", detail);
         let mut response = problem.response(None);
         response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("POST"));
         response
@@ -250,7 +262,9 @@ fn with_json_of_form(delivery: Delivery) -> Delivery {
 
 fn forwarded_headers(provider: &Provider, headers: &HeaderMap) -> Vec<Header> {
     let forwarded_headers = headers.iter().filter(|(name, value)| provider.may_forward(name, value));
-    forwarded_headers.map(|(name, value)| (name.as_str().into(), Some(Bytes::copy_from_slice(value.as_bytes())))).collect()
+    forwarded_headers
+        .map(|(name, value)| (name.as_str().into(), Some(Bytes::copy_from_slice(value.as_bytes()))))
+        .collect()
 }
 
 /// Dead-letters a whole webhook whose body cannot be split into events.
@@ -261,9 +275,16 @@ async fn dead_letter_whole_body(endpoint: &Endpoint, whole: Delivery) -> Result<
     publish(endpoint, &**dead_letters, DeadLetter::of_message(whole, reason, endpoint.clock.wall())).await
 }
 
-async fn publish(endpoint: &Endpoint, dead_letters: &dyn DeadLetters, dead_letter: DeadLetter) -> Result<(), Problem> {
+async fn publish(
+    endpoint: &Endpoint,
+    dead_letters: &dyn DeadLetters,
+    dead_letter: DeadLetter,
+) -> Result<(), Problem> {
     let (scope, reason) = (Arc::clone(endpoint.position.source()), dead_letter.reason.clone());
-    dead_letters.publish(dead_letter).await.map_err(|error| unsettled_problem(&Unsettled::DeadLetter(error)))?;
+    dead_letters
+        .publish(dead_letter)
+        .await
+        .map_err(|error| unsettled_problem(&Unsettled::DeadLetter(error)))?;
     tracing::warn!(endpoint = %endpoint.position, reason = reason.code(), problem = reason.detail(), "dead letter published");
     metrics::counter!(einmal::names::DEAD_LETTERED, "scope" => scope, "reason" => reason.code()).increment(1);
     Ok(())
@@ -311,12 +332,16 @@ fn unsettled_problem(unsettled: &Unsettled) -> Problem {
     };
     let (status, code, detail) = match unpublished_reason {
         Some(DeadLetterReason::BadId(reason)) => (StatusCode::BAD_REQUEST, "event-invalid", reason.as_str()),
-        Some(DeadLetterReason::Conflict) => {
-            (StatusCode::UNPROCESSABLE_ENTITY, "event-conflict", "this event ID was already used with different content")
-        }
-        Some(DeadLetterReason::Failed(_)) => {
-            (StatusCode::UNPROCESSABLE_ENTITY, "given-up", "the event has reached its limit of failed attempts")
-        }
+        Some(DeadLetterReason::Conflict) => (
+            StatusCode::UNPROCESSABLE_ENTITY,
+            "event-conflict",
+            "this event ID was already used with different content",
+        ),
+        Some(DeadLetterReason::Failed(_)) => (
+            StatusCode::UNPROCESSABLE_ENTITY,
+            "given-up",
+            "the event has reached its limit of failed attempts",
+        ),
         _ => {
             tracing::error!(problem = %unsettled, "cannot settle a webhook event; the sender must redeliver it");
             return problem::unavailable("unsettled", "the event cannot be processed now; send it again");

@@ -342,7 +342,12 @@ fn presets_have_the_expected_retry_behaviour_and_limits() {
         (Provider::pubsub_with_token(["a"]), true, false, 7 * 24, 16),
     ] {
         let provider = provider.unwrap();
-        let actual = (provider.comes_back, provider.reads.is_some(), provider.repeats_for.as_secs() / 3600, provider.max_body >> 20);
+        let actual = (
+            provider.comes_back,
+            provider.reads.is_some(),
+            provider.repeats_for.as_secs() / 3600,
+            provider.max_body >> 20,
+        );
         assert_eq!(actual, (comes_back, reads, hours, mib), "{provider:?}");
     }
 }

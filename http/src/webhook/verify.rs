@@ -15,9 +15,9 @@ use sha1::Sha1;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
-use super::response::Answer;
 use super::events::Event;
 use super::providers::hides_member;
+use super::response::Answer;
 
 /// An incoming webhook request, as a [`Provider`](crate::webhook::Provider) sees it.
 pub struct Webhook<'a> {
@@ -64,7 +64,9 @@ pub enum Refused {
     #[error("the header `{0}` is missing, repeated or malformed")]
     Header(&'static str),
     /// The timestamp is too old or in the future. The webhook may be a replay of a captured request.
-    #[error("the webhook's timestamp is {off:?} away from this server's time; the tolerance is {tolerance:?}")]
+    #[error(
+        "the webhook's timestamp is {off:?} away from this server's time; the tolerance is {tolerance:?}"
+    )]
     Time {
         /// The difference from this server's clock, in whole seconds.
         off: Duration,

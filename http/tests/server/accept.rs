@@ -1,8 +1,8 @@
 //! Shared fixtures for the tests of long-running operations, which are stored first and run by a worker.
 
 mod addresses;
-mod responses;
 mod failures;
+mod responses;
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -59,7 +59,8 @@ impl Script {
             let key = headers.get("idempotency-key").map(|key| key.to_str().unwrap().to_owned());
             this.keys.lock().unwrap().push(key);
             let mut responses = this.responses.lock().unwrap();
-            let (status, retry_after) = if responses.len() > 1 { responses.pop().unwrap() } else { responses[0] };
+            let (status, retry_after) =
+                if responses.len() > 1 { responses.pop().unwrap() } else { responses[0] };
             let mut response = StatusCode::from_u16(status).unwrap().into_response();
             if let Some(after) = retry_after {
                 response.headers_mut().insert("retry-after", after.parse().unwrap());
@@ -94,9 +95,10 @@ async fn lost_response_is_retried_and_the_effect_happens_once() {
         let work = counted.clone();
         async move { format!("effect {}", work.run().await) }
     });
-    let server =
-        serve(Router::new().route("/", pay).layer(layer(&server_clock, &store(&server_clock)).build().unwrap()))
-            .await;
+    let server = serve(
+        Router::new().route("/", pay).layer(layer(&server_clock, &store(&server_clock)).build().unwrap()),
+    )
+    .await;
     // The responses on the first two connections are lost.
     let mut connections = 0;
     let proxy = Proxy::start_with_hook(server.to_string(), move |_| {

@@ -384,9 +384,20 @@ async fn einmal_receiver_deduplicates_deliveries_and_forwards_them() {
             .unwrap()
     };
     assert_eq!(error_class(&to(&[OTHER_SECRET]), message_with("paid")).await, Some(Blame::Down), "401");
-    run_relay(to(&[OTHER_SECRET, SECRET]), vec![message_with("paid")], async |relay| wait_sent(relay, 1).await).await;
-    assert_eq!(error_class(&to(&[SECRET]), message_with("paid")).await, None, "a duplicate succeeds while the outbox is full");
-    assert_eq!(error_class(&to(&[SECRET]), message_with("paid").named("new")).await, Some(Blame::Down), "503");
+    run_relay(to(&[OTHER_SECRET, SECRET]), vec![message_with("paid")], async |relay| {
+        wait_sent(relay, 1).await
+    })
+    .await;
+    assert_eq!(
+        error_class(&to(&[SECRET]), message_with("paid")).await,
+        None,
+        "a duplicate succeeds while the outbox is full"
+    );
+    assert_eq!(
+        error_class(&to(&[SECRET]), message_with("paid").named("new")).await,
+        Some(Blame::Down),
+        "503"
+    );
     let forwarded = waiting(&store).await;
     assert_eq!((forwarded.len(), &forwarded[0].payload().unwrap()[..]), (1, &b"paid"[..]));
 }

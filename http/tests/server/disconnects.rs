@@ -101,8 +101,10 @@ async fn inline_disconnect_releases_the_claim_if_configured() {
     let server = serve_payments(inline.build().unwrap(), &work).await;
     let _connection = disconnect(server, Disconnect::HalfClose, &work).await;
     let inner = store.inner().clone();
-    until_yielding("the claim is released", TIMEOUT, async || matches!(inner.get(&key("k1")).await.unwrap().unwrap().phase, Phase::Released { .. }))
-        .await;
+    until_yielding("the claim is released", TIMEOUT, async || {
+        matches!(inner.get(&key("k1")).await.unwrap().unwrap().phase, Phase::Released { .. })
+    })
+    .await;
     work.release(10);
     assert_eq!(&fetch(server, post("/pay", "k1", "100")).await.body[..], b"effect 1");
 }
@@ -171,7 +173,10 @@ async fn drain_waits_for_handlers_of_disconnected_clients() {
     // The lease is still renewed during the drain.
     let renewals = store.faults().calls(Method::SettleMany);
     clock.advance(Duration::from_secs(12));
-    until_yielding("the lease is renewed", TIMEOUT, async || store.faults().calls(Method::SettleMany) > renewals).await;
+    until_yielding("the lease is renewed", TIMEOUT, async || {
+        store.faults().calls(Method::SettleMany) > renewals
+    })
+    .await;
     work.release(1);
     assert_eq!(drain.await, 0);
     let record = store.inner().get(&key("k1")).await.unwrap().unwrap();
@@ -203,7 +208,10 @@ async fn max_running_refuses_new_requests_but_still_replays() {
     work.wait_started(2).await;
     for _ in 0..2 {
         assert_eq!(fetch(server, post("/pay", "k2", "100")).await.code(), "busy");
-        assert!(store.inner().get(&key("k2")).await.unwrap().is_none(), "a refused request must leave no record");
+        assert!(
+            store.inner().get(&key("k2")).await.unwrap().is_none(),
+            "a refused request must leave no record"
+        );
     }
     assert_eq!(fetch(server, post("/pay", "k1", "100")).await.code(), "in-progress");
     assert!(fetch(server, post("/pay", "old", "100")).await.is_replayed());

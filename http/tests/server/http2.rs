@@ -50,6 +50,8 @@ async fn http2_stream_reset_does_not_cancel_the_handler() {
     assert!(first.await.unwrap_err().is_cancelled());
     assert_eq!(Reply::collect(client.send_request(request()).await.unwrap()).await.code(), "in-progress");
     work.release(10);
-    let retry = retry_while_in_progress(async || Reply::collect(client.send_request(request()).await.unwrap()).await).await;
+    let retry =
+        retry_while_in_progress(async || Reply::collect(client.send_request(request()).await.unwrap()).await)
+            .await;
     assert_eq!((&retry.body[..], retry.is_replayed(), work.effects()), (&b"effect 1, 3"[..], true, 1));
 }

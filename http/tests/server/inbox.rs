@@ -27,7 +27,8 @@ struct Fixture {
 impl Fixture {
     /// Starts a server whose handler writes a row, and then behaves as the request body selects.
     async fn new(change: impl FnOnce(IdempotencyLayerBuilder) -> IdempotencyLayerBuilder) -> Self {
-        let (clock, work, directory) = (ManualClock::new(), GatedHandler::default(), tempfile::tempdir().unwrap());
+        let (clock, work, directory) =
+            (ManualClock::new(), GatedHandler::default(), tempfile::tempdir().unwrap());
         let config = SledConfig::builder(directory.path().join("store")).clock(clock.shared());
         let store = SledStore::open(config.build().unwrap()).await.unwrap();
         let layer = IdempotencyLayer::builder_in_tx(store.clone()).unscoped().clock(clock.shared());
@@ -69,7 +70,10 @@ async fn pay(work: GatedHandler, inbox: Inbox<SledStore>, first: bool, body: Str
             let (begun, has_begun) = tokio::sync::oneshot::channel();
             tokio::spawn(async move {
                 let _tx = inbox.tx().await.unwrap();
-                assert!(inbox.tx().await.is_err() && inbox.roll_back().is_err(), "a second access must fail instead of blocking");
+                assert!(
+                    inbox.tx().await.is_err() && inbox.roll_back().is_err(),
+                    "a second access must fail instead of blocking"
+                );
                 begun.send(()).unwrap();
                 std::future::pending::<()>().await;
             });
@@ -196,7 +200,10 @@ async fn writes_are_committed_without_a_claim() {
             rows += usize::from(now == Mode::Off);
         }
     }
-    assert!(fetch(fixture.server, post("/pay", "k1", "100")).await.is_replayed(), "the response stored in `Observe` must be replayed");
+    assert!(
+        fetch(fixture.server, post("/pay", "k1", "100")).await.is_replayed(),
+        "the response stored in `Observe` must be replayed"
+    );
     assert_eq!(fixture.rows().len(), rows);
 }
 

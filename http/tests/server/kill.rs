@@ -96,7 +96,10 @@ async fn acknowledged_request_does_not_run_again_after_a_kill() {
         }
         let now = effects(directory);
         next = now.len();
-        assert!(acknowledged.iter().all(|(key, runs)| now.get(key) == Some(runs)), "an acknowledged request ran twice");
+        assert!(
+            acknowledged.iter().all(|(key, runs)| now.get(key) == Some(runs)),
+            "an acknowledged request ran twice"
+        );
     }
     assert!(acknowledged.len() >= 100, "{}", acknowledged.len());
 }

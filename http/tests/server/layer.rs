@@ -47,7 +47,10 @@ async fn same_key_with_a_different_request_gets_422() {
         assert_eq!((other.status, other.code().as_str()), (StatusCode::UNPROCESSABLE_ENTITY, "key-reused"));
         assert!(!other.is_replayed());
     }
-    assert!(fetch(server, post("/pay?b=2&a=1", "\"k1\"", "100")).await.is_replayed(), "a reordered query and a quoted key are the same request");
+    assert!(
+        fetch(server, post("/pay?b=2&a=1", "\"k1\"", "100")).await.is_replayed(),
+        "a reordered query and a quoted key are the same request"
+    );
     assert_eq!(work.effects(), 1);
 }
 
@@ -227,7 +230,11 @@ async fn each_route_can_have_its_own_options() {
     assert_eq!(fetch(server, post("/long", "k1", "1234")).await.status, StatusCode::OK);
     assert_eq!(fetch(server, post("/short", "k2", "1234")).await.code(), "body-too-long");
     assert_eq!(fetch(server, post("/short", "k2", "123")).await.status, StatusCode::OK);
-    assert_eq!(fetch(server, post("/short", "k1", "123")).await.code(), "key-reused", "the routes share the store");
+    assert_eq!(
+        fetch(server, post("/short", "k1", "123")).await.code(),
+        "key-reused",
+        "the routes share the store"
+    );
     // This also holds on a route with different fingerprint settings.
     assert_eq!(fetch(server, post("/json", "k1", "1234")).await.code(), "key-reused");
     assert_eq!(work.effects(), 2);

@@ -116,7 +116,11 @@ async fn ten_thousand_requests_with_kills_have_each_effect_exactly_once() {
     let (mut runs, mut responses) = (BTreeMap::new(), 0);
     for client in clients {
         for (key, run) in client.await.unwrap() {
-            assert_eq!(runs.entry(key).or_insert_with(|| run.clone()), &run, "one key got two different responses");
+            assert_eq!(
+                runs.entry(key).or_insert_with(|| run.clone()),
+                &run,
+                "one key got two different responses"
+            );
             responses += 1;
         }
     }

@@ -10,21 +10,21 @@
 mod common;
 
 mod accept;
-mod other_layers;
 mod client;
 mod defaults;
 #[cfg(feature = "webhook-destination")]
 mod destination;
+mod disconnects;
+mod http2;
 mod inbox;
 mod kill;
 mod layer;
-mod disconnects;
 mod load;
 mod modes;
 mod options;
-mod http2;
+mod other_layers;
+mod outbox;
 mod redis;
 mod responses;
-mod outbox;
 #[cfg(feature = "webhook")]
 mod webhooks;

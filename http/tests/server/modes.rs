@@ -32,8 +32,16 @@ async fn route_can_switch_from_off_to_observe_to_enforce() {
     {
         let reply = fetch(server, post("/pay", key, *body)).await;
         assert_eq!((reply.status, reply.is_replayed()), (StatusCode::CREATED, false));
-        assert_eq!(reply.body, format!("effect {}", effect + 3), "requests that `Enforce` would refuse must run too");
-        assert_eq!(reply.header("x-length"), Some(&*body.len().to_string()), "the handler must get the whole body");
+        assert_eq!(
+            reply.body,
+            format!("effect {}", effect + 3),
+            "requests that `Enforce` would refuse must run too"
+        );
+        assert_eq!(
+            reply.header("x-length"),
+            Some(&*body.len().to_string()),
+            "the handler must get the whole body"
+        );
     }
     let without = Request::post("/pay").header("host", "test").body(Full::default()).unwrap();
     assert_eq!(fetch(server, without).await.status, StatusCode::CREATED);
@@ -42,7 +50,11 @@ async fn route_can_switch_from_off_to_observe_to_enforce() {
 
     mode.set(Mode::Enforce);
     let reply = fetch(server, post("/pay", "k1", "100")).await;
-    assert_eq!((&reply.body[..], reply.is_replayed()), (&b"effect 3"[..], true), "the response stored in `Observe` must be replayed");
+    assert_eq!(
+        (&reply.body[..], reply.is_replayed()),
+        (&b"effect 3"[..], true),
+        "the response stored in `Observe` must be replayed"
+    );
     assert_eq!(fetch(server, post("/pay", "k1", "101")).await.code(), "key-reused");
 }
 
@@ -111,7 +123,11 @@ async fn failed_claim_or_outcome_call_does_not_duplicate_the_effect() {
             store.faults().at(method, 1, fault);
             let first = send(server, post("/pay", "k1", "100"));
             // The write of the outcome is retried after a backoff.
-            assert_eq!(&advance_clock_until_done(&clock, first).await.body[..], b"effect 1", "{method:?} {fault:?}");
+            assert_eq!(
+                &advance_clock_until_done(&clock, first).await.body[..],
+                b"effect 1",
+                "{method:?} {fault:?}"
+            );
             assert!(fetch(server, post("/pay", "k1", "100")).await.is_replayed());
             assert_eq!(work.effects(), 1);
         }

@@ -72,7 +72,10 @@ async fn outer_compression_encodes_the_stored_response_per_client() {
     let key = DedupKey::new(Scope::new("http:").unwrap(), MessageId::new("k1").unwrap());
     let record = store.get(&key).await.unwrap().unwrap();
     let einmal::claim::Phase::Completed(outcome) = record.phase else { panic!("{record:?}") };
-    assert!(outcome.result.bytes().unwrap().ends_with(text.as_bytes()), "the stored body must be uncompressed");
+    assert!(
+        outcome.result.bytes().unwrap().ends_with(text.as_bytes()),
+        "the stored body must be uncompressed"
+    );
 }
 
 type ScopeResolver = fn(&Parts) -> Ready<Result<String, NoScope>>;
@@ -139,6 +142,9 @@ async fn same_key_from_two_users_is_two_operations() {
             let reply = fetch(server, request).await;
             assert_eq!((&reply.body[..], reply.is_replayed()), (scope.as_bytes(), replayed), "{caller}");
         }
-        assert!(fetch(server, post("/pay", "k1", "100")).await.status.is_client_error(), "{header}: an anonymous request must be refused");
+        assert!(
+            fetch(server, post("/pay", "k1", "100")).await.status.is_client_error(),
+            "{header}: an anonymous request must be refused"
+        );
     }
 }

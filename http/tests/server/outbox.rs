@@ -43,7 +43,8 @@ struct Fixture {
 impl Fixture {
     /// Starts a server whose handler sends the request body as a message, and then behaves as that body selects.
     async fn new(change: impl FnOnce(IdempotencyLayerBuilder) -> IdempotencyLayerBuilder) -> Self {
-        let (clock, work, senders) = (ManualClock::new(), GatedHandler::default(), Arc::<Mutex<Vec<_>>>::default());
+        let (clock, work, senders) =
+            (ManualClock::new(), GatedHandler::default(), Arc::<Mutex<Vec<_>>>::default());
         let (store, handled, kept) = (store(&clock), work.clone(), Arc::clone(&senders));
         let pay = on_post(move |Extension(sender): Extension<Sender>, body: String| async move {
             sender.send(message(&body)).unwrap();
@@ -131,7 +132,10 @@ async fn messages_are_stored_without_a_claim() {
             if now == Mode::Enforce {
                 fixture.fail_claims();
             }
-            assert_eq!(fetch(fixture.server, post("/pay", &format!("{key}-{body}"), body)).await.status, status);
+            assert_eq!(
+                fetch(fixture.server, post("/pay", &format!("{key}-{body}"), body)).await.status,
+                status
+            );
         }
         assert_eq!(texts(&fixture.sent().await), vec!["paid"; 2 * (round + 1)], "{now:?}");
     }
@@ -214,7 +218,8 @@ async fn count(work: GatedHandler, inbox: Inbox<SledStore>, sender: Sender, body
 
 #[tokio::test]
 async fn messages_commit_and_roll_back_with_the_inbox() {
-    let (work, directory, mode) = (GatedHandler::default(), tempfile::tempdir().unwrap(), ModeSwitch::default());
+    let (work, directory, mode) =
+        (GatedHandler::default(), tempfile::tempdir().unwrap(), ModeSwitch::default());
     let store = SledStore::open(SledConfig::new(directory.path().join("store")).unwrap()).await.unwrap();
     let layer = IdempotencyLayer::builder_in_tx(store.clone()).unscoped().outbox(Outbox::new(["out"]));
     let handled = work.clone();

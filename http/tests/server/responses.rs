@@ -99,9 +99,7 @@ async fn every_kind_of_response_is_replayed_byte_for_byte() {
     shape(Box::new(|| {
         response(201, &[(header::SET_COOKIE, b"session=1"), (header::CONTENT_LANGUAGE, b"")], "cookie")
     }));
-    shape(Box::new(|| {
-        response(299, &[(HeaderName::from_static("x-request-id"), b"7")], "custom status")
-    }));
+    shape(Box::new(|| response(299, &[(HeaderName::from_static("x-request-id"), b"7")], "custom status")));
     assert!(shapes.len() >= 30, "{}", shapes.len());
 
     let clock = ManualClock::new();

@@ -2,14 +2,14 @@
 //! settled.
 
 mod accept;
-mod harness;
+mod compatibility;
+mod custom;
 #[cfg(feature = "webhook-fetch")]
 mod fetcher;
+mod harness;
+mod presets;
 #[cfg(feature = "webhook-keys")]
 mod public_keys;
-mod custom;
-mod presets;
-mod compatibility;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,8 +23,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use einmal::{
-    Context, Failure, FingerprintPolicy, Reply as Answer,
-    SledConfig, SledStore, SledTx, TxHandler,
+    Context, Failure, FingerprintPolicy, Reply as Answer, SledConfig, SledStore, SledTx, TxHandler,
 };
 use einmal_http::webhook::{Provider, Verified, WebhookReceiver, WebhookReceiverBuilder};
 use einmal_testkit::{ManualClock, MemoryDeadLetters, Method};
@@ -52,7 +51,8 @@ impl Fixture {
         provider: Provider,
         change: impl FnOnce(WebhookReceiverBuilder) -> WebhookReceiverBuilder,
     ) -> Self {
-        let (clock, dead_letters, work) = (ManualClock::new(), MemoryDeadLetters::default(), GatedHandler::default());
+        let (clock, dead_letters, work) =
+            (ManualClock::new(), MemoryDeadLetters::default(), GatedHandler::default());
         let store = store(&clock);
         let handled = work.clone();
         let handler = move |context: Context| {
@@ -216,7 +216,11 @@ async fn only_the_first_eight_signatures_are_checked() {
         let good = request.headers()["webhook-signature"].to_str().unwrap().to_owned();
         let all = format!("{}{good}", "v2,b3RoZXI= v1,b3RoZXI= ".repeat(others));
         request.headers_mut().insert("webhook-signature", all.parse().unwrap());
-        assert_eq!(fetch(fixture.server, request).await.status, status, "valid signature after {others} invalid ones");
+        assert_eq!(
+            fetch(fixture.server, request).await.status,
+            status,
+            "valid signature after {others} invalid ones"
+        );
     }
 }
 
@@ -253,7 +257,8 @@ async fn store_outage_gives_503_and_the_redelivery_is_handled() {
 #[tokio::test]
 async fn different_content_under_one_id_conflicts_only_with_a_fingerprint() {
     let lenient = Fixture::new(standard()).await;
-    let strict = Fixture::with(standard(), |builder| builder.fingerprint(FingerprintPolicy::RawPayload)).await;
+    let strict =
+        Fixture::with(standard(), |builder| builder.fingerprint(FingerprintPolicy::RawPayload)).await;
     for (fixture, dead_letters) in [(lenient, 0), (strict, 1)] {
         fixture.work.release(10);
         for body in ["{\"a\":1}", "{ \"a\": 1 }"] {
@@ -347,7 +352,11 @@ async fn each_event_of_a_batch_is_claimed_separately() {
     assert_eq!(fixture.work.effects(), 3);
     assert_eq!(send("[]".to_owned(), "token").await.status, StatusCode::OK);
     assert_eq!(send(one(4), "token").await.status, StatusCode::OK);
-    assert_eq!((fixture.work.effects(), fixture.dead_letters.published().len()), (3, 1), "a body that is not an array must be dead-lettered");
+    assert_eq!(
+        (fixture.work.effects(), fixture.dead_letters.published().len()),
+        (3, 1),
+        "a body that is not an array must be dead-lettered"
+    );
 
     let asks = Request::options("/hook")
         .header("host", "test")

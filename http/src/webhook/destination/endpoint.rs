@@ -133,9 +133,9 @@ impl Url {
         }
         let url = url::Url::parse(text).map_err(|error| match error {
             url::ParseError::RelativeUrlWithoutBase => SCHEME,
-            url::ParseError::InvalidPort => {
-                Malformed("its port is not a number up to 65535, or its password has an unescaped `/`, `?` or `#`")
-            }
+            url::ParseError::InvalidPort => Malformed(
+                "its port is not a number up to 65535, or its password has an unescaped `/`, `?` or `#`",
+            ),
             _ => HOST,
         })?;
         let is_https = match url.scheme() {

@@ -107,8 +107,8 @@ impl Limiters {
     async fn wait(&self, limiter: &EndpointLimiter) -> Option<OwnedSemaphorePermit> {
         let deadline = {
             let (now, mut state) = (self.clock.monotonic(), lock(&limiter.state));
-            let is_slow =
-                now >= state.last_acquired_at + self.max_wait || state.latency.is_some_and(|it| it > self.max_wait);
+            let is_slow = now >= state.last_acquired_at + self.max_wait
+                || state.latency.is_some_and(|it| it > self.max_wait);
             if is_slow || state.is_unavailable || now < state.no_waiting_before.max(state.paused_until) {
                 return None;
             }
@@ -127,7 +127,8 @@ impl Limiters {
     /// Returns the delay for the next postponed message. Retries are spaced at half the endpoint's rate, which leaves
     /// capacity for new messages.
     fn schedule_retry(&self, state: &mut LimiterState, now: Duration) -> Duration {
-        let interval = 2 * state.latency.unwrap_or(INITIAL_LATENCY) / u32::try_from(self.permits).unwrap_or(u32::MAX);
+        let interval =
+            2 * state.latency.unwrap_or(INITIAL_LATENCY) / u32::try_from(self.permits).unwrap_or(u32::MAX);
         // The relay never retries a message sooner than its initial backoff.
         let first = (now + self.backoff.initial).max(state.paused_until);
         state.last_retry_at = (state.last_retry_at + interval).clamp(first, first + self.backoff.max);
@@ -142,7 +143,10 @@ impl Limiters {
         if limiters.len() >= 2 * MAX_IDLE_LIMITERS {
             evict_idle(&mut limiters);
         }
-        let limiter = Arc::new(EndpointLimiter { permits: Arc::new(Semaphore::new(self.permits)), state: Mutex::default() });
+        let limiter = Arc::new(EndpointLimiter {
+            permits: Arc::new(Semaphore::new(self.permits)),
+            state: Mutex::default(),
+        });
         limiters.insert(name.into(), Arc::clone(&limiter));
         limiter
     }

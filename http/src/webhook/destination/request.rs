@@ -86,8 +86,9 @@ pub(super) fn signed(
 
 fn header(name: &str, value: &[u8]) -> Result<(HeaderName, HeaderValue), String> {
     let name = HeaderName::try_from(name).map_err(|_| format!("{name:?} is not a valid HTTP header name"))?;
-    let value = HeaderValue::from_bytes(value)
-        .map_err(|_| format!("the header `{name}` contains a control character, which HTTP does not allow"))?;
+    let value = HeaderValue::from_bytes(value).map_err(|_| {
+        format!("the header `{name}` contains a control character, which HTTP does not allow")
+    })?;
     Ok((name, value))
 }
 

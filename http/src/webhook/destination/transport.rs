@@ -100,11 +100,13 @@ impl Transport {
         let request = Request::get(&url.path).header(http::header::HOST, &url.host_header);
         let request = request.header(http::header::USER_AGENT, "einmal").body(Full::default());
         let mut connection = self.connect(url).await?;
-        let response = connection.send(request.map_err(SendError::from_error)?).await.map_err(SendError::from_error)?;
+        let response =
+            connection.send(request.map_err(SendError::from_error)?).await.map_err(SendError::from_error)?;
         if response.status() != http::StatusCode::OK {
             return Err(SendError::Unreachable(format!("the host responded with {}", response.status())));
         }
-        let body = drive_while(&mut connection.io, Limited::new(response.into_body(), max_len).collect()).await;
+        let body =
+            drive_while(&mut connection.io, Limited::new(response.into_body(), max_len).collect()).await;
         Ok(body
             .map_err(|error| SendError::Unreachable(einmal::ErrorChain::new(&*error).to_string()))?
             .to_bytes())
@@ -160,10 +162,13 @@ impl Transport {
             Host::Ipv4(address) => IpAddr::from(*address).into(),
             Host::Ipv6(address) => IpAddr::from(*address).into(),
         };
-        let tls = self.tls.as_ref().ok_or_else(|| SendError::Unreachable("TLS is not configured".to_owned()))?;
+        let tls =
+            self.tls.as_ref().ok_or_else(|| SendError::Unreachable("TLS is not configured".to_owned()))?;
         let stream = tls.connect(name, stream).await;
-        Connection::over(stream.map_err(|error| SendError::Unreachable(format!("the TLS handshake failed: {error}")))?)
-            .await
+        Connection::over(
+            stream.map_err(|error| SendError::Unreachable(format!("the TLS handshake failed: {error}")))?,
+        )
+        .await
     }
 
     /// Tries the addresses in order, with overlapping attempts, and returns the first connection that succeeds.
@@ -174,7 +179,10 @@ impl Transport {
             trying.extend(left.next().map(|address| TcpStream::connect(SocketAddr::new(address, port))));
             let ended = match left.len() {
                 0 => Some(trying.next().await),
-                _ => until(&*self.clock, self.clock.monotonic() + CONNECTION_ATTEMPT_DELAY, trying.next()).await,
+                _ => {
+                    until(&*self.clock, self.clock.monotonic() + CONNECTION_ATTEMPT_DELAY, trying.next())
+                        .await
+                }
             };
             match ended {
                 Some(Some(Ok(stream))) => return Ok(stream),
@@ -251,8 +259,8 @@ pub(super) fn connector(tls: &Tls) -> Result<TlsConnector, InvalidSetting> {
         .with_root_certificates(roots);
     let mut client = match tls.certificate_and_key() {
         Some((certificate, key)) => {
-            let key =
-                PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| invalid("has a malformed private key"))?;
+            let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
+                .map_err(|_| invalid("has a malformed private key"))?;
             let client = client.with_client_auth_cert(certificates(certificate)?, key);
             client.map_err(|_| invalid("has a key and a certificate that do not match"))?
         }

@@ -27,7 +27,8 @@ impl Provider {
         check: impl Fn(&Webhook<'_>) -> Result<Verified, Refused> + Send + Sync + 'static,
     ) -> Self {
         let custom = Self::with_check(name, move |provider, webhook| {
-            check(webhook).inspect(|verified| warn_if_batch_has_one_id(&provider.name, verified, webhook.body))
+            check(webhook)
+                .inspect(|verified| warn_if_batch_has_one_id(&provider.name, verified, webhook.body))
         });
         custom.with_generous_limits()
     }
@@ -173,7 +174,14 @@ impl<F> AsyncCheck for CustomCheck<F>
 where
     F: for<'a> Fn(&'a Webhook<'a>) -> BoxFuture<'a, Result<Verified, Refused>> + Send + Sync,
 {
-    async fn check(&self, provider: &Provider, webhook: &Webhook<'_>, _: &dyn Clock) -> Result<Verified, Refused> {
-        (self.0)(webhook).await.inspect(|verified| warn_if_batch_has_one_id(&provider.name, verified, webhook.body))
+    async fn check(
+        &self,
+        provider: &Provider,
+        webhook: &Webhook<'_>,
+        _: &dyn Clock,
+    ) -> Result<Verified, Refused> {
+        (self.0)(webhook)
+            .await
+            .inspect(|verified| warn_if_batch_has_one_id(&provider.name, verified, webhook.body))
     }
 }

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use einmal::{Clock, InvalidSetting};
 use ring::signature::RSA_PKCS1_2048_8192_SHA256;
 
-use super::certificate::{Certificate, is_plain_name, check_timestamp};
+use super::certificate::{Certificate, check_timestamp, is_plain_name};
 use super::{AsyncCheck, Check, DAY, Provider, decoded};
 use crate::webhook::fetch::{Fetch, KeyCache};
 use crate::webhook::verify::base64;
@@ -57,7 +57,8 @@ impl AsyncCheck for PayPal {
         check_timestamp(webhook, time, provider.tolerance)?;
         let signature = base64(webhook.header("paypal-transmission-sig")?).ok_or(Refused::Signature)?;
         let url = webhook.header("paypal-cert-url")?;
-        let location = url.strip_prefix("https://").and_then(|url| url.split_once("/v1/notifications/certs/"));
+        let location =
+            url.strip_prefix("https://").and_then(|url| url.split_once("/v1/notifications/certs/"));
         if !location.is_some_and(|(host, name)| HOSTS.contains(&host) && is_plain_name(name)) {
             return Err(Refused::Certificate);
         }

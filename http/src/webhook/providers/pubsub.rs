@@ -25,8 +25,7 @@ impl Provider {
         tokens: impl IntoIterator<Item = T>,
     ) -> Result<Self, InvalidSetting> {
         let tokens = Tokens::new("tokens", tokens)?;
-        let check =
-            move |_: &Self, webhook: &Webhook<'_>| tokens.verify(webhook).map(|()| message(webhook));
+        let check = move |_: &Self, webhook: &Webhook<'_>| tokens.verify(webhook).map(|()| message(webhook));
         Ok(Self::with_check("pubsub", check).with_pubsub_defaults())
     }
 

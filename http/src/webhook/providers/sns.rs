@@ -9,7 +9,7 @@ use http::StatusCode;
 use ring::signature::{RSA_PKCS1_2048_8192_SHA1_FOR_LEGACY_USE_ONLY, RSA_PKCS1_2048_8192_SHA256};
 use serde_json::Value;
 
-use super::certificate::{Certificate, is_plain_name, check_timestamp};
+use super::certificate::{Certificate, check_timestamp, is_plain_name};
 use super::{AsyncCheck, Check, DAY, HOUR, Provider, decoded};
 use crate::webhook::fetch::{Fetch, KeyCache};
 use crate::webhook::verify::base64;
@@ -117,7 +117,10 @@ impl Sns {
         }
         // The error is not logged: it can contain the URL, which contains a token.
         if self.certificates.download(url, clock).await.is_err() {
-            tracing::warn!(topic, "cannot confirm an SNS subscription: the request to its `SubscribeURL` failed");
+            tracing::warn!(
+                topic,
+                "cannot confirm an SNS subscription: the request to its `SubscribeURL` failed"
+            );
             return Err(Refused::Unavailable);
         }
         tracing::info!(topic, "confirmed an SNS subscription");

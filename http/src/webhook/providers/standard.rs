@@ -67,8 +67,7 @@ impl Provider {
         };
         let mut provider = Self::with_check(name, check);
         for secret in secrets {
-            let problem =
-                "must be `whsec_` or `whpk_` followed by base64, or text without these prefixes";
+            let problem = "must be `whsec_` or `whpk_` followed by base64, or text without these prefixes";
             add(&mut provider.keys, unquoted(secret.as_ref()))
                 .ok_or_else(|| InvalidSetting::new("secrets", problem))?;
         }
@@ -86,11 +85,17 @@ pub(in crate::webhook) fn signing_keys(secret: &str) -> Result<Vec<Vec<u8>>, &'s
             return Err("must not contain a space or a line break; pass each secret separately");
         }
         if secret.starts_with("whpk_") || secret.starts_with("whsk_") {
-            return Err("must not contain an ed25519 key; outgoing webhooks are signed with a `whsec_…` secret");
+            return Err(
+                "must not contain an ed25519 key; outgoing webhooks are signed with a `whsec_…` secret",
+            );
         }
         let mut keys = Keys::default();
         add(&mut keys, secret).ok_or("must be `whsec_` followed by base64; check that none is truncated")?;
-        keys.secrets.into_iter().next().filter(|key| !key.is_empty()).ok_or("must not contain an empty secret")
+        keys.secrets
+            .into_iter()
+            .next()
+            .filter(|key| !key.is_empty())
+            .ok_or("must not contain an empty secret")
     };
     match secret.strip_prefix("v1,") {
         Some(several) => several.split('|').map(one).collect(),

@@ -37,7 +37,9 @@ impl Admission {
         for event in events {
             match self.identify.identify(&event) {
                 Ok(id) => identified.push((id, event)),
-                Err(no_id) => dead_letters.push(dead_letter(event, DeadLetterReason::BadId(no_id.to_string()))),
+                Err(no_id) => {
+                    dead_letters.push(dead_letter(event, DeadLetterReason::BadId(no_id.to_string())))
+                }
             }
         }
         let job = |(id, event): &(MessageId, _)| {
@@ -53,13 +55,16 @@ impl Admission {
             identified.into_iter().zip(results).filter(|(_, result)| *result == Enqueued::Conflict)
         {
             dead_letters.push(
-                dead_letter(event, DeadLetterReason::Conflict).naming(Some(DedupKey::new(self.scope.clone(), id))),
+                dead_letter(event, DeadLetterReason::Conflict)
+                    .naming(Some(DedupKey::new(self.scope.clone(), id))),
             );
         }
-        join_all(dead_letters.into_iter().map(|dead_letter| publish(endpoint, &*self.dead_letters, dead_letter)))
-            .await
-            .into_iter()
-            .collect::<Result<(), _>>()?;
+        join_all(
+            dead_letters.into_iter().map(|dead_letter| publish(endpoint, &*self.dead_letters, dead_letter)),
+        )
+        .await
+        .into_iter()
+        .collect::<Result<(), _>>()?;
         if is_in_progress { Err(in_progress(std::time::Duration::ZERO)) } else { Ok(()) }
     }
 }

@@ -197,7 +197,9 @@ impl WebhookReceiverBuilder {
         store: S,
         handler: H,
     ) -> Result<WebhookReceiver, InvalidSetting> {
-        self.build_waiting(store.capabilities().max_value, |settings| Idempotent::new(store, handler, settings))
+        self.build_waiting(store.capabilities().max_value, |settings| {
+            Idempotent::new(store, handler, settings)
+        })
     }
 
     /// Like [`build`](Self::build), but runs `handler` in the transaction that stores its outcome.
@@ -209,7 +211,9 @@ impl WebhookReceiverBuilder {
         store: S,
         handler: H,
     ) -> Result<WebhookReceiver, InvalidSetting> {
-        self.build_waiting(store.capabilities().max_value, |settings| Idempotent::in_tx(store, handler, settings))
+        self.build_waiting(store.capabilities().max_value, |settings| {
+            Idempotent::in_tx(store, handler, settings)
+        })
     }
 
     /// Builds a receiver in `accept` mode, which responds as soon as a webhook's events are stored. They are stored
@@ -258,8 +262,11 @@ impl WebhookReceiverBuilder {
         let settings =
             settings.clock(Arc::clone(&self.clock)).mode(self.mode.get_or_insert_default().clone());
         let settings = self.outbox.take().into_iter().fold(settings, Settings::outbox);
-        let settings =
-            self.recover.take().into_iter().fold(settings, |settings, Recover(recover)| settings.recover(recover));
+        let settings = self
+            .recover
+            .take()
+            .into_iter()
+            .fold(settings, |settings, Recover(recover)| settings.recover(recover));
         let idempotent = idempotent(match self.dead_letters.clone() {
             Some(dead_letters) => settings.dead_letters(dead_letters),
             None => settings.retry_rejected(),
@@ -296,7 +303,8 @@ impl WebhookReceiverBuilder {
         let worker = jobs.worker().policy(policy).worker(self.worker).fingerprint(self.fingerprint.clone());
         let worker = worker.dead_letters(Some(JobLetters::To(Arc::clone(&dead_letters))));
         let worker = self.outbox.take().into_iter().fold(worker, JobWorkerBuilder::outbox);
-        let worker = self.recover.take().into_iter().fold(worker, |worker, Recover(recover)| worker.recover(recover));
+        let worker =
+            self.recover.take().into_iter().fold(worker, |worker, Recover(recover)| worker.recover(recover));
         let admission = Admission {
             jobs,
             scope: scope.clone(),
@@ -304,7 +312,10 @@ impl WebhookReceiverBuilder {
             fingerprint: self.fingerprint.clone(),
             dead_letters,
         };
-        Ok((self.receiver(&scope, ReceiverMode::Accept(admission)), build(worker)?.preparing(with_json_of_form)))
+        Ok((
+            self.receiver(&scope, ReceiverMode::Accept(admission)),
+            build(worker)?.preparing(with_json_of_form),
+        ))
     }
 
     fn prefix(&self) -> String {

@@ -18,8 +18,14 @@ async fn addresses_work_on_every_process_but_only_for_their_caller() {
     let for_bob = other.fetch(with(post("/reports", "k1", ""), "x-tenant", "bob")).await;
     assert_ne!(addresses(&for_bob).0, status);
     for (method, address) in [("GET", status), ("GET", result), ("DELETE", status)] {
-        assert_eq!(other.fetch(with(empty_request(method, address), "x-tenant", "bob")).await.code(), "operation-unknown");
-        assert_eq!(other.fetch(with(empty_request(method, address), "x-tenant", "nobody")).await.code(), "unauthorized");
+        assert_eq!(
+            other.fetch(with(empty_request(method, address), "x-tenant", "bob")).await.code(),
+            "operation-unknown"
+        );
+        assert_eq!(
+            other.fetch(with(empty_request(method, address), "x-tenant", "nobody")).await.code(),
+            "unauthorized"
+        );
     }
     assert_eq!(json(&one.get(status).await).get("cancel_requested"), None);
     let refused = one.fetch(empty_request("DELETE", result)).await;

@@ -171,8 +171,9 @@ async fn worker_without_the_route_postpones_the_request_and_finally_parks_it() {
     for is_deployed in [true, false] {
         let fixture = Fixture::new();
         let mut new = fixture.serve(fixture.layer(), accept()).await;
-        let mut old =
-            fixture.serve_routes(fixture.layer(), accept(), Router::new().route("/other", on_post(echo))).await;
+        let mut old = fixture
+            .serve_routes(fixture.layer(), accept(), Router::new().route("/other", on_post(echo)))
+            .await;
         let (jobs, accepted) =
             (old.worker.as_ref().unwrap().jobs().clone(), new.fetch(post("/reports", "k1", "unknown")).await);
         let (worker, started) = (old.start_worker(), fixture.clock.monotonic());

@@ -60,7 +60,9 @@ async fn no_202_is_sent_before_the_request_is_stored() {
     assert_eq!(fixture.store.queue().unwrap().look().await.unwrap()[0].waiting, 3);
     fixture.work.release(10);
     server.start_worker();
-    server.final_status(&server.fetch(with(post("/echo/x", "k3", ""), "prefer", "respond-async")).await).await;
+    server
+        .final_status(&server.fetch(with(post("/echo/x", "k3", ""), "prefer", "respond-async")).await)
+        .await;
     assert_eq!(fixture.work.effects(), 3);
 }
 
@@ -105,7 +107,8 @@ async fn prefer_header_overrides_the_wait_time_of_the_route() {
     ];
     for (respond, prefer, seconds, applied) in cases {
         let fixture = Fixture::new();
-        let (server, started) = (fixture.with_worker(accept().respond(respond)).await, fixture.clock.monotonic());
+        let (server, started) =
+            (fixture.with_worker(accept().respond(respond)).await, fixture.clock.monotonic());
         let pending = send(
             server.address,
             prefer
@@ -165,8 +168,9 @@ async fn handler_gets_allowed_headers_and_caller_but_no_credentials() {
     let tenant = |request: &http::request::Parts| {
         Some(Tenant(request.headers.get("x-tenant")?.to_str().ok()?.to_owned()))
     };
-    let mut server =
-        fixture.serve(fixture.layer(), accept().header(HeaderName::from_static("x-chosen")).caller(tenant)).await;
+    let mut server = fixture
+        .serve(fixture.layer(), accept().header(HeaderName::from_static("x-chosen")).caller(tenant))
+        .await;
     let headers = [
         ("authorization", "secret"),
         ("cookie", "secret"),
@@ -206,7 +210,8 @@ async fn handler_gets_allowed_headers_and_caller_but_no_credentials() {
 #[tokio::test]
 async fn full_queue_refuses_new_requests_but_not_duplicates() {
     let fixture = Fixture::new();
-    let server = fixture.serve(fixture.layer(), accept().bound(Bound { messages: 2, ..Bound::default() })).await;
+    let server =
+        fixture.serve(fixture.layer(), accept().bound(Bound { messages: 2, ..Bound::default() })).await;
     for key in ["k1", "k2", "k1"] {
         addresses(&server.fetch(post("/reports", key, "")).await);
     }
@@ -224,7 +229,8 @@ async fn request_that_bypasses_the_queue_has_the_expected_extensions() {
         (Mode::Observe, post("/reports", "k2", "")),
         (Mode::Enforce, without_key()),
     ] {
-        let server = fixture.serve(fixture.layer().mode(mode).missing_header(MissingKey::Pass), accept()).await;
+        let server =
+            fixture.serve(fixture.layer().mode(mode).missing_header(MissingKey::Pass), accept()).await;
         assert_eq!(server.fetch(request).await.status, StatusCode::CREATED, "{mode}");
     }
 }

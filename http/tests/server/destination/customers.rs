@@ -58,7 +58,8 @@ fn customers(registry: &Arc<EndpointRegistry>) -> WebhookDestinationBuilder {
 #[tokio::test]
 async fn failure_of_one_endpoint_never_pauses_the_destination() {
     let (mock, clock) = (Mock::new().await, ManualClock::new());
-    let destination = customers(&EndpointRegistry::new([("ann", mock.url())])).clock(clock.shared()).build().unwrap();
+    let destination =
+        customers(&EndpointRegistry::new([("ann", mock.url())])).clock(clock.shared()).build().unwrap();
     for (name, text, expected) in [
         ("ann", "200", None),
         ("ann", "302", Some(Blame::Failed)),
@@ -68,9 +69,17 @@ async fn failure_of_one_endpoint_never_pauses_the_destination() {
         ("unavailable", "200", Some(Blame::Postponed)),
         ("nobody", "200", Some(Blame::Rejected)),
     ] {
-        assert_eq!(error_class(&destination, message_with(text).address(name)).await, expected, "{name} {text}");
+        assert_eq!(
+            error_class(&destination, message_with(text).address(name)).await,
+            expected,
+            "{name} {text}"
+        );
     }
-    assert_eq!(error_class(&destination, message_with("200")).await, Some(Blame::Rejected), "without an address");
+    assert_eq!(
+        error_class(&destination, message_with("200")).await,
+        Some(Blame::Rejected),
+        "without an address"
+    );
     let (silent, hanging, ()) = tokio::join!(
         error_class(&destination, message_with("silence").address("ann")),
         error_class(&destination, message_with("200").address("hangs")),
@@ -89,8 +98,14 @@ async fn failure_of_one_endpoint_never_pauses_the_destination() {
             assert_eq!(error_class(&destination, message_with("200").address("ann")).await, Some(Blame::Postponed));
         } => {}
     }
-    assert_eq!((error_class(&destination, message_with("200").address("ann")).await, mock.requests()), (None, 8));
-    assert_eq!(customers(&EndpointRegistry::new([])).per_endpoint(64).build().unwrap_err().field(), "per_endpoint");
+    assert_eq!(
+        (error_class(&destination, message_with("200").address("ann")).await, mock.requests()),
+        (None, 8)
+    );
+    assert_eq!(
+        customers(&EndpointRegistry::new([])).per_endpoint(64).build().unwrap_err().field(),
+        "per_endpoint"
+    );
 }
 
 #[tokio::test]
@@ -106,7 +121,10 @@ async fn retry_after_pauses_only_its_own_endpoint() {
         let result = deliver(&destination, message_with("200").address("ann")).await.unwrap_err();
         assert_eq!(result, Undelivered::postponed(&result).retry_after(wait));
     }
-    assert_eq!((error_class(&destination, message_with("200").address("bob")).await, mock.requests()), (None, 2));
+    assert_eq!(
+        (error_class(&destination, message_with("200").address("bob")).await, mock.requests()),
+        (None, 2)
+    );
     clock.advance(100 * SECOND);
     assert_eq!(error_class(&destination, message_with("200").address("ann")).await, None);
 }
@@ -142,11 +160,15 @@ async fn hanging_endpoint_with_a_backlog_leaves_capacity_for_others() {
     let policy = DeliveryPolicy { at_once: 8, time_limit: 600 * SECOND, ..WebhookDestination::POLICY };
     let mut messages = vec![message_with("silence").address("silent"); 500];
     messages.extend(vec![message_with("200").address("sound"); 2]);
-    run_relay(customers(&registry).policy(policy).per_endpoint(2).build().unwrap(), messages, async |relay| {
-        wait_sent(relay, 2).await;
-        silent.wait_for(2).await;
-        assert_eq!((silent.requests(), relay.summary()[0].buried), (2, 0));
-    })
+    run_relay(
+        customers(&registry).policy(policy).per_endpoint(2).build().unwrap(),
+        messages,
+        async |relay| {
+            wait_sent(relay, 2).await;
+            silent.wait_for(2).await;
+            assert_eq!((silent.requests(), relay.summary()[0].buried), (2, 0));
+        },
+    )
     .await;
 }
 
@@ -155,7 +177,8 @@ async fn hanging_endpoint_with_a_backlog_leaves_capacity_for_others() {
 async fn burst_for_one_endpoint_waits_for_permits_instead_of_backing_off() {
     let mock = Mock::new().await;
     let backoff = Backoff { initial: 3600 * SECOND, ..WebhookDestination::POLICY.backoff };
-    let destination = customers(&EndpointRegistry::new([("ann", mock.url())])).clock(ManualClock::new().shared());
+    let destination =
+        customers(&EndpointRegistry::new([("ann", mock.url())])).clock(ManualClock::new().shared());
     let destination = destination.policy(DeliveryPolicy { backoff, ..WebhookDestination::POLICY });
     let messages = vec![message_with("200").address("ann"); 200];
     run_relay(destination.build().unwrap(), messages, async |relay| wait_sent(relay, 200).await).await;

@@ -87,7 +87,8 @@ async fn every_resolved_address_must_be_public_or_allowed() {
 #[tokio::test]
 async fn customer_endpoint_on_loopback_is_refused_by_default() {
     let mock = Mock::new().await;
-    let destination = WebhookDestination::to_endpoints(EndpointRegistry::new([("ann", mock.url())])).build().unwrap();
+    let destination =
+        WebhookDestination::to_endpoints(EndpointRegistry::new([("ann", mock.url())])).build().unwrap();
     assert_eq!(error_class(&destination, message_with("200").address("ann")).await, Some(Blame::Failed));
     assert_eq!(mock.connections(), 0);
 }
@@ -126,5 +127,8 @@ async fn next_address_is_tried_when_a_connection_is_refused() {
     let (guard, resolved, _) = resolving(AddressGuard::default().allow("127.0.0.0/8").unwrap());
     resolved(&["127.0.0.2", "127.0.0.1"]);
     let registry = EndpointRegistry::new([("ann", format!("http://hooks.test:{}/", mock.address.port()))]);
-    assert_eq!(error_class(&guarded(&registry, guard).build().unwrap(), message_with("200").address("ann")).await, None);
+    assert_eq!(
+        error_class(&guarded(&registry, guard).build().unwrap(), message_with("200").address("ann")).await,
+        None
+    );
 }

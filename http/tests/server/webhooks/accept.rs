@@ -121,7 +121,10 @@ async fn webhook_and_duplicates_are_acknowledged_while_the_handler_runs() {
         (fixture.status(list([1])).await, fixture.status(post("/hook", "none", "forged")).await),
         (204, 401)
     );
-    assert_eq!((fixture.drained().await, fixture.status(list([1])).await, fixture.drained().await), (1, 204, 1));
+    assert_eq!(
+        (fixture.drained().await, fixture.status(list([1])).await, fixture.drained().await),
+        (1, 204, 1)
+    );
 }
 
 #[tokio::test]
@@ -148,7 +151,8 @@ async fn failing_event_is_retried_30_times_and_dead_letters_stay_in_the_store() 
     fixture.start_worker();
     assert_eq!(fixture.drained().await, 1);
     let dead_letters = fixture.jobs.dead_letters(10).await.unwrap();
-    let dead_letters: Vec<_> = dead_letters.iter().map(|dead_letter| (&*dead_letter.reason, dead_letter.history.failures)).collect();
+    let dead_letters: Vec<_> =
+        dead_letters.iter().map(|dead_letter| (&*dead_letter.reason, dead_letter.history.failures)).collect();
     assert_eq!(dead_letters, [("bad_id", 0), ("conflict", 0), ("bad_id", 0), ("attempts", 30)]);
 }
 
@@ -188,7 +192,11 @@ async fn github_gets_reserve_capacity_and_lost_webhooks_are_counted() {
         builder.bound(Bound { messages: 2, ..Bound::default() })
     })
     .await;
-    assert_eq!(fixture.receiver.drain(Duration::ZERO).await, 0, "nothing is running; GitHub webhooks are accepted even after a drain");
+    assert_eq!(
+        fixture.receiver.drain(Duration::ZERO).await,
+        0,
+        "nothing is running; GitHub webhooks are accepted even after a drain"
+    );
     for (id, status) in [200, 200, 200, 200, 503, 503].into_iter().enumerate() {
         assert_eq!(
             fixture.status(github_request(&id.to_string(), format!("payload=%7B%22n%22%3A{id}%7D"))).await,
@@ -231,12 +239,19 @@ async fn wait_and_accept_modes_deduplicate_against_each_other() {
     for (id, ends) in [(1, 204), (2, 500)] {
         let first = send(waits, list([id]));
         gate.wait_started(id as usize).await;
-        assert_eq!(fetch(fixture.server, list([id])).await.code(), "in-progress", "the first delivery can still fail");
+        assert_eq!(
+            fetch(fixture.server, list([id])).await.code(),
+            "in-progress",
+            "the first delivery can still fail"
+        );
         gate.release(1);
         assert_eq!((first.await.unwrap().status.as_u16(), fixture.status(list([id])).await), (ends, 204));
     }
     fixture.start_worker();
-    assert_eq!((fixture.drained().await, fixture.handled.lock().unwrap().clone()), (1, vec![json!({ "id": 2 })]));
+    assert_eq!(
+        (fixture.drained().await, fixture.handled.lock().unwrap().clone()),
+        (1, vec![json!({ "id": 2 })])
+    );
 }
 
 #[test]

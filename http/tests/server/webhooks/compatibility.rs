@@ -51,7 +51,8 @@ async fn secrets_match_despite_quotes_whitespace_or_byte_order_mark() {
         ("x-twilio-signature", &base64(mac::<Hmac<sha1::Sha1>>("hush", &format!("{url}?a=1{{}}")))),
         ("authorization", "Bearer hush"),
     ];
-    for (saved, is_valid) in [("hush\n", true), ("\u{feff} hush\r\n", true), ("\"hush\"", true), ("hu sh", false)]
+    for (saved, is_valid) in
+        [("hush\n", true), ("\u{feff} hush\r\n", true), ("\"hush\"", true), ("hu sh", false)]
     {
         let plain =
             [Provider::stripe, Provider::paddle, Provider::github, Provider::slack, Provider::shopify];

@@ -2,7 +2,7 @@
 
 use einmal_http::webhook::{Answer, Refused, Webhook};
 
-use super::harness::{RecordingReceiver, HOUR, TestWebhook};
+use super::harness::{HOUR, RecordingReceiver, TestWebhook};
 use super::*;
 
 fn acme() -> Provider {
@@ -27,7 +27,10 @@ async fn async_check_gives_503_when_unavailable_or_timed_out() {
     let receiver = RecordingReceiver::new(Ok(provider.secret_header("Token"))).await;
     let hook = |token| TestWebhook::new(r#"{"id":1}"#).header("token", token);
     receiver.assert_refused(&hook("hus"), "signature").await;
-    for reply in [receiver.fetch(&hook("unavailable")).await, advance_clock_until_done(&receiver.clock, receiver.start(&hook("silent"))).await] {
+    for reply in [
+        receiver.fetch(&hook("unavailable")).await,
+        advance_clock_until_done(&receiver.clock, receiver.start(&hook("silent"))).await,
+    ] {
         assert_eq!((reply.status.as_u16(), reply.header("retry-after")), (503, Some("5")));
         assert_eq!(reply.code(), "not-checked");
     }
@@ -98,11 +101,18 @@ fn documented(token: &'static [u8]) -> Provider {
 #[tokio::test]
 async fn handshake_works_by_get_and_by_json_post() {
     let receiver = RecordingReceiver::new(Ok(documented(b"hush"))).await;
-    let (get, ping) = (TestWebhook::new("").by("GET").query("challenge=a%20b"), TestWebhook::new(r#"{"type":"ping"}"#));
+    let (get, ping) =
+        (TestWebhook::new("").by("GET").query("challenge=a%20b"), TestWebhook::new(r#"{"type":"ping"}"#));
     for (hook, body, kind) in [(get, "a b", "text/plain"), (ping, r#"{"pong":true}"#, "application/json")] {
         receiver.assert_refused(&hook.clone().header("acme-token", "other"), "signature").await;
         let reply = receiver.handshake(&hook.header("acme-token", "hush")).await;
         assert_eq!((&reply.body[..], reply.header("content-type")), (body.as_bytes(), Some(kind)));
     }
-    assert_eq!(receiver.assert_accepted(&TestWebhook::new(r#"{"id":1}"#).header("acme-token", "hush"), 1).await.status, 204);
+    assert_eq!(
+        receiver
+            .assert_accepted(&TestWebhook::new(r#"{"id":1}"#).header("acme-token", "hush"), 1)
+            .await
+            .status,
+        204
+    );
 }

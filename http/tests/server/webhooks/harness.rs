@@ -63,7 +63,10 @@ impl TestWebhook {
     pub(super) fn changed(&self, from: &str, to: &str) -> Self {
         let mut other = Self { body: self.body.replace(from, to), ..self.clone() };
         other.headers.iter_mut().for_each(|(_, value)| *value = value.replace(from, to));
-        assert!(other.body != self.body || other.headers != self.headers, "the webhook does not contain {from}");
+        assert!(
+            other.body != self.body || other.headers != self.headers,
+            "the webhook does not contain {from}"
+        );
         other
     }
 }
@@ -79,7 +82,8 @@ pub(super) struct RecordingReceiver {
 
 impl RecordingReceiver {
     pub(super) async fn new(provider: Result<Provider, einmal::InvalidSetting>) -> Self {
-        let (clock, dead_letters, handled) = (ManualClock::new(), MemoryDeadLetters::default(), Arc::new(Mutex::default()));
+        let (clock, dead_letters, handled) =
+            (ManualClock::new(), MemoryDeadLetters::default(), Arc::new(Mutex::default()));
         let (store, noted): (_, Arc<Mutex<Vec<_>>>) = (store(&clock), Arc::clone(&handled));
         let handler = move |context: Context| {
             let id = context.key().id().as_str().to_owned();
@@ -151,7 +155,11 @@ impl RecordingReceiver {
     }
 
     /// Sends a `hook` that is dead-lettered, and returns which of `names` are headers of the dead letter.
-    pub(super) async fn dead_letter_headers(&self, hook: &TestWebhook, names: &[&'static str]) -> Vec<&'static str> {
+    pub(super) async fn dead_letter_headers(
+        &self,
+        hook: &TestWebhook,
+        names: &[&'static str],
+    ) -> Vec<&'static str> {
         assert_eq!(self.status(hook).await, 200);
         let dead_letter = self.dead_letters.published().pop().unwrap();
         names.iter().copied().filter(|name| dead_letter.delivery.header(name).count() > 0).collect()

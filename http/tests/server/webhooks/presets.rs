@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::harness::{RecordingReceiver, HOUR, TestWebhook};
 use super::compatibility::{hex, sha256};
+use super::harness::{HOUR, RecordingReceiver, TestWebhook};
 use super::*;
 
 /// Builds a Meta webhook. The test signs it; it is not a published vector.
@@ -21,10 +21,13 @@ async fn meta_verifies_signatures_and_the_get_handshake() {
     assert_eq!(receiver.ids(), ["10/text:wamid.A"]);
     assert_eq!(receiver.payloads(), [serde_json::from_str::<Value>(&hook.body).unwrap()]);
 
-    let handshake_request = |query: &str| TestWebhook::new("").by("GET").query(&format!("hub.challenge=115&{query}"));
+    let handshake_request =
+        |query: &str| TestWebhook::new("").by("GET").query(&format!("hub.challenge=115&{query}"));
     let reply = receiver.handshake(&handshake_request("hub.mode=subscribe&hub.verify_token=typed")).await;
     assert_eq!((reply.status.as_u16(), &reply.body[..]), (200, &b"115"[..]));
-    receiver.assert_refused(&handshake_request("hub.mode=subscribe&hub.verify_token=other"), "hub.verify_token").await;
+    receiver
+        .assert_refused(&handshake_request("hub.mode=subscribe&hub.verify_token=other"), "hub.verify_token")
+        .await;
     receiver.assert_refused(&handshake_request("hub.mode=subscribe"), "hub.verify_token").await;
     receiver.assert_refused(&handshake_request("hub.mode=other&hub.verify_token=typed"), "hub.mode").await;
     assert_eq!(receiver.status(&handshake_request("").by("PUT")).await, 405);
@@ -49,11 +52,20 @@ async fn meta_event_is_deduplicated_across_batches() {
     receiver.assert_accepted(&meta_webhook(json!([whatsapp(again)])), 1).await;
 
     let sent = |time: u32| json!({ "timestamp": time, "message": { "mid": "m" } });
-    receiver.assert_accepted(&meta_webhook(json!([{ "id": "7", "time": 1, "messaging": [sent(1), sent(2)] }])), 2).await;
-    receiver.assert_accepted(&meta_webhook(json!([{ "id": "7", "time": 9, "messaging": [sent(2), sent(3)] }])), 1).await;
+    receiver
+        .assert_accepted(&meta_webhook(json!([{ "id": "7", "time": 1, "messaging": [sent(1), sent(2)] }])), 2)
+        .await;
+    receiver
+        .assert_accepted(&meta_webhook(json!([{ "id": "7", "time": 9, "messaging": [sent(2), sent(3)] }])), 1)
+        .await;
     let renamed =
         |time: u32| json!({ "id": "7", "time": time, "changes": [{ "field": "name", "value": "A" }] });
-    receiver.assert_accepted(&meta_webhook(json!([renamed(1), renamed(2), { "id": "7", "changed_fields": ["name"] }])), 3).await;
+    receiver
+        .assert_accepted(
+            &meta_webhook(json!([renamed(1), renamed(2), { "id": "7", "changed_fields": ["name"] }])),
+            3,
+        )
+        .await;
 
     for unreadable in [json!(7), json!(vec![json!({}); 10_001])] {
         assert_eq!(receiver.status(&meta_webhook(unreadable)).await, 200);
@@ -65,13 +77,16 @@ const ADYEN: &str = "44782DEF547AAA06C910C43932B1EB0C71FC68D9D0C057550C48EC2ACF6
 
 #[tokio::test]
 async fn adyen_verifies_the_signature_of_each_item() {
-    let receiver = RecordingReceiver::new(Provider::adyen(["00ff", &format!("\"{}\"\r\n", ADYEN.to_lowercase())])).await;
+    let receiver =
+        RecordingReceiver::new(Provider::adyen(["00ff", &format!("\"{}\"\r\n", ADYEN.to_lowercase())])).await;
     let hook = TestWebhook::published("adyen");
     let item = serde_json::from_str::<Value>(&hook.body).unwrap()["notificationItems"][0].clone();
     let batch = |items: Value| TestWebhook::new(json!({ "notificationItems": items }));
     let mut failed = item.clone();
     failed["NotificationRequestItem"]["success"] = json!("false");
-    for forged in [hook.changed("1130", "1"), batch(json!([item, failed])), batch(json!([])), TestWebhook::new("{")] {
+    for forged in
+        [hook.changed("1130", "1"), batch(json!([item, failed])), batch(json!([])), TestWebhook::new("{")]
+    {
         receiver.assert_refused(&forged, "signature").await;
     }
     assert_eq!(receiver.assert_accepted(&hook, 1).await.body, "[accepted]");
@@ -79,7 +94,8 @@ async fn adyen_verifies_the_signature_of_each_item() {
     receiver.assert_accepted(&hook.changed("2019-05-06", "2019-05-07"), 0).await;
 
     // The test signs this item; it is not a published vector.
-    let key: Vec<u8> = (0..32).map(|index| u8::from_str_radix(&ADYEN[2 * index..][..2], 16).unwrap()).collect();
+    let key: Vec<u8> =
+        (0..32).map(|index| u8::from_str_radix(&ADYEN[2 * index..][..2], 16).unwrap()).collect();
     let signed = "7914073381342284::TestMerchant:TestPayment-1407325143704:1130:EUR:AUTHORISATION:false";
     let signature = Hmac::<sha2::Sha256>::new_from_slice(&key).unwrap().chain_update(signed).finalize();
     failed["NotificationRequestItem"]["additionalData"]["hmacSignature"] =
@@ -111,7 +127,11 @@ async fn hubspot_verifies_the_url_and_separates_events_with_one_event_id() {
     let first = r#"[{"eventId":1,"objectId":9007199254740992,"attemptNumber":0},
         {"eventId":1,"objectId":9007199254740993,"attemptNumber":0}]"#;
     receiver.assert_accepted(&signed(first), 2).await;
-    receiver.assert_accepted(&signed(r#"[{"eventId":2},{"attemptNumber":1,"objectId":9007199254740993,"eventId":1}]"#), 1)
+    receiver
+        .assert_accepted(
+            &signed(r#"[{"eventId":2},{"attemptNumber":1,"objectId":9007199254740993,"eventId":1}]"#),
+            1,
+        )
         .await;
     // This ID is the SHA-256 of `{"eventId":2}`. It must not change, because users' stores contain such IDs.
     assert_eq!(receiver.ids()[3], "3972e6ee2ff48222bcbf679c98d9196235efaf003df779368c715de2a5cee88c");
@@ -124,7 +144,9 @@ async fn zoom_handshake_is_signed_only_after_verification() {
     receiver.assert_refused(&hook.changed("completed", "deleted"), "signature").await;
     receiver.assert_refused(&hook.clone().later(3 * HOUR), "away from").await;
     receiver.assert_accepted(&hook, 1).await;
-    receiver.assert_accepted(&TestWebhook::self_made("zoom again").later(Duration::from_secs(85 * 60)), 0).await;
+    receiver
+        .assert_accepted(&TestWebhook::self_made("zoom again").later(Duration::from_secs(85 * 60)), 0)
+        .await;
     receiver.assert_accepted(&TestWebhook::self_made("zoom later"), 1).await;
 
     let handshake_request = TestWebhook::self_made("zoom validation");
@@ -154,11 +176,13 @@ async fn discord_gets_204_for_valid_and_401_for_invalid_signatures() {
 #[tokio::test]
 async fn discord_interaction_gets_the_handler_result() {
     let receiver = RecordingReceiver::new(Provider::discord_interactions([DISCORD])).await;
-    let (ping, command) = (TestWebhook::self_made("discord interaction ping"), TestWebhook::self_made("discord command"));
+    let (ping, command) =
+        (TestWebhook::self_made("discord interaction ping"), TestWebhook::self_made("discord command"));
     receiver.assert_refused(&ping.changed("\"5\"", "\"4\""), "signature").await;
     assert_eq!(receiver.handshake(&ping).await.body, r#"{"type":1}"#);
     assert_eq!(receiver.assert_accepted(&command, 1).await.body, "result");
-    let deaf = RecordingReceiver::new(Provider::discord_interactions([DISCORD]).map(Provider::not_reading)).await;
+    let deaf =
+        RecordingReceiver::new(Provider::discord_interactions([DISCORD]).map(Provider::not_reading)).await;
     assert_eq!(deaf.assert_accepted(&command, 1).await.body, "");
 }
 
@@ -174,7 +198,11 @@ async fn event_grid_validation_requires_the_token() {
         receiver.assert_refused(&hook.clone().header("authorization", "Bearer a"), "token").await;
     }
     let bearer = handshake_request.clone().header("authorization", "Bearer a+b/c=");
-    for hook in [handshake_request.clone().query("token=a+b/c="), handshake_request.query("x=1&token=a%2Bb%2Fc%3D"), bearer] {
+    for hook in [
+        handshake_request.clone().query("token=a+b/c="),
+        handshake_request.query("x=1&token=a%2Bb%2Fc%3D"),
+        bearer,
+    ] {
         let reply = receiver.handshake(&hook).await;
         assert_eq!(reply.status, 200);
         assert_eq!(reply.body, r#"{"validationResponse":"512d38b6-c7b8-40c8-89fe-f46f9e9622b6"}"#);
@@ -189,7 +217,9 @@ async fn event_grid_id_is_qualified_by_its_topic() {
     let hook = |body: Value| TestWebhook::new(body).query("token=hush");
     let event = |topic: &str, id: &str| json!({ "topic": topic, "id": id });
     receiver.assert_accepted(&hook(json!([event("/a", "1"), event("/b", "1")])), 2).await;
-    receiver.assert_accepted(&hook(json!([event("/a", "b/1"), event("/b", "1"), event("/a/b", "1")])), 2).await;
+    receiver
+        .assert_accepted(&hook(json!([event("/a", "b/1"), event("/b", "1"), event("/a/b", "1")])), 2)
+        .await;
     receiver.assert_accepted(&hook(json!([event(&"/long".repeat(300), "1")])), 1).await;
     let cloud = |id: &str| json!({ "specversion": "1.0", "source": "/c", "id": id });
     receiver.assert_accepted(&hook(cloud("1")), 1).await;
@@ -208,7 +238,9 @@ async fn event_grid_id_is_qualified_by_its_topic() {
 #[tokio::test]
 async fn pubsub_with_token_accepts_wrapped_and_unwrapped_messages() {
     let receiver = RecordingReceiver::new(Provider::pubsub_with_token(["hush"])).await;
-    let wrapped = |subscription: &str| TestWebhook::new(json!({ "message": { "messageId": "1" }, "subscription": subscription }));
+    let wrapped = |subscription: &str| {
+        TestWebhook::new(json!({ "message": { "messageId": "1" }, "subscription": subscription }))
+    };
     receiver.assert_refused(&wrapped("s").query("token=other"), "token").await;
     receiver.assert_accepted(&wrapped("s").query("token=hush"), 1).await;
     receiver.assert_accepted(&wrapped("t").query("token=hush"), 1).await;

@@ -2,7 +2,7 @@
 
 use einmal_http::webhook::{Fetch, FetchError};
 
-use super::harness::{RecordingReceiver, HOUR, TestWebhook};
+use super::harness::{HOUR, RecordingReceiver, TestWebhook};
 use super::*;
 
 #[derive(Default)]
@@ -60,7 +60,8 @@ async fn sendgrid_redelivery_with_the_original_signature_is_accepted() {
     let (head, tail) = SENDGRID.split_at(64);
     let pem = format!("-----BEGIN PUBLIC KEY-----\r\n{head}\r\n{tail}\r\n-----END PUBLIC KEY-----\r\n");
     for key in [format!("{SENDGRID}\n"), format!("\"{}\"", pem.replace("\r\n", "\\n")), pem] {
-        let (receiver, hook) = (RecordingReceiver::new(Provider::sendgrid([key])).await, TestWebhook::published("sendgrid"));
+        let (receiver, hook) =
+            (RecordingReceiver::new(Provider::sendgrid([key])).await, TestWebhook::published("sendgrid"));
         receiver.assert_refused(&hook.changed("dropped", "delivered"), "signature").await;
         receiver.assert_refused(&hook.changed("1600112502", "1600112503"), "signature").await;
         receiver.assert_refused(&hook.clone().later(49 * HOUR), "away from").await;
@@ -93,7 +94,10 @@ async fn paypal_certificate_must_come_from_a_paypal_host() {
         ["https://api.sandbox.paypal.com/v1/notifications/certs/CERT-360caa42-fca2a594-1d93a270"]
     );
 
-    RecordingReceiver::new(Provider::paypal(["ANOTHER"], Arc::clone(&host))).await.assert_refused(&hook, "signature").await;
+    RecordingReceiver::new(Provider::paypal(["ANOTHER"], Arc::clone(&host)))
+        .await
+        .assert_refused(&hook, "signature")
+        .await;
     let lenient = Provider::paypal(["0FV983392A0531201"], host).map(|it| it.tolerance(Duration::MAX));
     RecordingReceiver::new(lenient).await.assert_refused(&hook.later(1000 * 24 * HOUR), "certificate").await;
 }
@@ -109,14 +113,25 @@ async fn sns_accepts_only_configured_topics() {
         receiver.assert_refused(&hook.changed(from, to), "certificate").await;
     }
     receiver.assert_refused(&hook.clone().later(25 * HOUR), "away from").await;
-    receiver.assert_refused(&TestWebhook::new("text").header("x-amz-sns-rawdelivery", "true"), "raw message delivery").await;
-    RecordingReceiver::new(Provider::sns([format!("{TOPIC}-2")], Arc::clone(&host))).await.assert_refused(&hook, "topic").await;
+    receiver
+        .assert_refused(
+            &TestWebhook::new("text").header("x-amz-sns-rawdelivery", "true"),
+            "raw message delivery",
+        )
+        .await;
+    RecordingReceiver::new(Provider::sns([format!("{TOPIC}-2")], Arc::clone(&host)))
+        .await
+        .assert_refused(&hook, "topic")
+        .await;
     assert_eq!(host.requested_urls(), [""; 0]);
     for hook in [hook, TestWebhook::published("sns sha256")] {
         receiver.assert_refused(&hook.changed("This message", "That message"), "signature").await;
         receiver.assert_accepted(&hook.later(HOUR), 1).await;
     }
-    assert_eq!(receiver.ids(), ["26858270-545e-5848-82a2-e05566af3dcf", "9d2c5580-b61d-550c-8583-37a582870907"]);
+    assert_eq!(
+        receiver.ids(),
+        ["26858270-545e-5848-82a2-e05566af3dcf", "9d2c5580-b61d-550c-8583-37a582870907"]
+    );
     assert_eq!(host.requested_urls().len(), 1);
 }
 
@@ -145,8 +160,9 @@ async fn sns_subscription_is_confirmed_only_with_valid_signature_and_host() {
 #[tokio::test]
 async fn pubsub_token_must_match_audience_and_service_account() {
     let (host, hook) = (Host::new(JWKS), TestWebhook::self_made("pubsub"));
-    let receiver =
-        async |audience, account| RecordingReceiver::new(Provider::pubsub(audience, [account], Arc::clone(&host))).await;
+    let receiver = async |audience, account| {
+        RecordingReceiver::new(Provider::pubsub(audience, [account], Arc::clone(&host))).await
+    };
     receiver("https://other.example", ACCOUNT).await.assert_refused(&hook, "audience").await;
     receiver("https://example.com", "other@example.com").await.assert_refused(&hook, "service account").await;
     let receiver = receiver("https://example.com\n", ACCOUNT).await;
@@ -166,7 +182,8 @@ async fn pubsub_token_must_match_audience_and_service_account() {
 #[tokio::test]
 async fn unknown_google_key_is_fetched_at_most_once_a_minute() {
     let (host, hook) = (Host::new(&JWKS.replace("\"one\"", "\"old\"")), TestWebhook::self_made("pubsub"));
-    let receiver = RecordingReceiver::new(Provider::pubsub("https://example.com", [ACCOUNT], Arc::clone(&host))).await;
+    let receiver =
+        RecordingReceiver::new(Provider::pubsub("https://example.com", [ACCOUNT], Arc::clone(&host))).await;
     for _ in 0..3 {
         receiver.assert_refused(&hook, "signature").await;
     }
@@ -193,7 +210,11 @@ async fn failed_key_fetch_gives_503() {
         let reply = reply.await.unwrap();
         assert_eq!((reply.status.as_u16(), reply.code().as_str()), (503, "not-checked"));
         host.serve(Some(PAYPAL));
-        assert_eq!((receiver.status(&hook).await, host.requested_urls().len()), (503, 1), "a failed fetch must not be retried immediately");
+        assert_eq!(
+            (receiver.status(&hook).await, host.requested_urls().len()),
+            (503, 1),
+            "a failed fetch must not be retried immediately"
+        );
         receiver.clock.advance(Duration::from_secs(5));
         receiver.assert_accepted(&hook, 1).await;
     }
@@ -207,7 +228,11 @@ async fn cached_key_is_refreshed_after_an_hour_and_usable_for_a_day() {
     host.serve(None);
     for (after, status, fetches) in [(HOUR / 2, 200, 1), (HOUR, 200, 1), (23 * HOUR, 503, 1)] {
         receiver.clock.advance(after);
-        assert_eq!((receiver.status(&hook).await, host.requested_urls().len()), (status, fetches), "{after:?}");
+        assert_eq!(
+            (receiver.status(&hook).await, host.requested_urls().len()),
+            (status, fetches),
+            "{after:?}"
+        );
     }
 }
 
