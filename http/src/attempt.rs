@@ -67,7 +67,7 @@ where
     R: http_body::Body<Data = Bytes> + Send + 'static,
 {
     // This wait is still part of the connection's future, so a disconnect here frees the request.
-    let claim_permits = ClaimPermit::begin(route).await;
+    let claim_permit = ClaimPermit::begin(route).await;
     let tasks = &route.config.tasks;
     let entered = match route.config.mode.get() {
         Mode::Enforce => tasks.enter(),
@@ -76,7 +76,7 @@ where
     let Some(entered) = entered else {
         return AttemptResult::Refused(problem::draining());
     };
-    let ended = match start(Arc::clone(route), key.clone(), fingerprint, call, (claim_permits, entered)) {
+    let ended = match start(Arc::clone(route), key.clone(), fingerprint, call, (claim_permit, entered)) {
         Started::Detached(task) => task.await.map_err(|error| error.is_panic()),
         Started::Inline(attempt) => AssertUnwindSafe(attempt).catch_unwind().await.map_err(|_| true),
     };
@@ -124,7 +124,7 @@ fn start<S, B, R>(
     key: DedupKey,
     fingerprint: Fingerprint,
     call: Box<Call<S, B>>,
-    (claim_permits, entered): (ClaimPermit, TaskTrackerToken),
+    (claim_permit, entered): (ClaimPermit, TaskTrackerToken),
 ) -> Started<AttemptResult<S, B, R, S::Error>>
 where
     S: Service<Request<Body<B>>, Response = Response<R>> + Send + 'static,
@@ -136,7 +136,7 @@ where
     let is_detached = route.config.execution == Execution::Detached;
     let attempt = async move {
         // Boxed because the future is large, and would otherwise be copied whenever the enclosing future moves.
-        let result = Box::pin(attempt(&route, &key, fingerprint, call, claim_permits)).await;
+        let result = Box::pin(attempt(&route, &key, fingerprint, call, claim_permit)).await;
         drop(entered);
         result
     };
@@ -164,7 +164,7 @@ async fn attempt<S, B, R>(
     key: &DedupKey,
     fingerprint: Fingerprint,
     call: Box<Call<S, B>>,
-    claim_permits: ClaimPermit,
+    claim_permit: ClaimPermit,
 ) -> AttemptResult<S, B, R, S::Error>
 where
     S: Service<Request<Body<B>>, Response = Response<R>> + Send,
@@ -179,7 +179,7 @@ where
     let (mut call, mut recorded, mut permit) = (Some(call), None, None);
     let (call_slot, response_slot, permit) = (&mut call, &mut recorded, &mut permit);
     let work = move |claim: Claim| async move {
-        drop(claim_permits);
+        drop(claim_permit);
         // The permit is held until the response is stored, which can last as long as a store outage.
         *permit = route.running.try_acquire().ok();
         if permit.is_none() && route.config.mode.get() == Mode::Enforce {

@@ -114,7 +114,7 @@ async fn key_actions_apply_unless_the_key_is_claimed() {
 
     let _held = fixture.claim("held").await;
     let refused = confirm(&router, "/decide?scope=orders&id=held&action=forget", "").await;
-    assert!(refused.status == 409 && refused.text.contains("it is claimed"));
+    assert!(refused.status == 409 && refused.text.contains("is claimed"));
 }
 
 #[tokio::test]

@@ -145,7 +145,7 @@ where
         Ok(Verified::Event(id)) => vec![Event::new(id, body)],
         Ok(Verified::Events(events)) => events,
         Ok(Verified::Challenge(text)) => return Ok(Answer::text(text).response()),
-        Ok(Verified::Handshake(answer)) => return Ok(answer.response()),
+        Ok(Verified::Handshake(reply)) => return Ok(reply.response()),
         Err(Refused::Events) => {
             let whole = delivery(
                 Event::new(None, body),
@@ -221,14 +221,14 @@ async fn handle(
 /// Responds to a request that is not a POST: either a handshake, or 405.
 fn handle_other_method<B>(endpoint: &Endpoint, parts: &Parts) -> Result<Response<Body<B>>, Problem> {
     let provider = &endpoint.provider;
-    if let Some((_, answer)) = provider.handshakes.iter().find(|(method, _)| *method == parts.method) {
+    if let Some((_, handshake)) = provider.handshakes.iter().find(|(method, _)| *method == parts.method) {
         let (body, at) = (&Bytes::new(), endpoint.clock.wall());
-        let answer = answer(&Webhook { uri: &parts.uri, headers: &parts.headers, body, at });
-        return answer.map(|answer| answer.response()).map_err(|refused| refuse(endpoint, refused));
+        let result = handshake(&Webhook { uri: &parts.uri, headers: &parts.headers, body, at });
+        return result.map(|reply| reply.response()).map_err(|refused| refuse(endpoint, refused));
     }
     let is_handshake = provider.cloud_events && parts.method == Method::OPTIONS;
     let agreed = cloud_events::handshake(&parts.headers, StatusCode::NO_CONTENT).filter(|_| is_handshake);
-    Ok(agreed.map(|answer| answer.response()).unwrap_or_else(|| {
+    Ok(agreed.map(|reply| reply.response()).unwrap_or_else(|| {
         let detail = "webhooks must use POST";
         let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "not-post", "Method not allowed", detail);
         let mut response = problem.response(None);

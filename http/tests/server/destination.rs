@@ -238,8 +238,8 @@ async fn retry_after_is_obeyed_in_seconds_and_as_a_date_for_up_to_a_day() {
     let destination = mock.destination(&clock);
     let date =
         httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_micros(clock.wall().as_micros()) + 90 * SECOND);
-    for (asked, seconds) in [("120", 120), (&date, 90), ("18446744073709551615", 24 * 3600)] {
-        let result = deliver(&destination, message_with(&format!("429 {asked}"))).await.unwrap_err();
+    for (header, seconds) in [("120", 120), (&date, 90), ("18446744073709551615", 24 * 3600)] {
+        let result = deliver(&destination, message_with(&format!("429 {header}"))).await.unwrap_err();
         assert_eq!(result, Undelivered::down(&result).retry_after(seconds * SECOND));
     }
     let result = deliver(&destination, message_with("500 7")).await.unwrap_err();

@@ -45,10 +45,10 @@ impl Fixture {
     async fn new(change: impl FnOnce(IdempotencyLayerBuilder) -> IdempotencyLayerBuilder) -> Self {
         let (clock, work, senders) =
             (ManualClock::new(), GatedHandler::default(), Arc::<Mutex<Vec<_>>>::default());
-        let (store, handled, kept) = (store(&clock), work.clone(), Arc::clone(&senders));
+        let (store, handled, captured) = (store(&clock), work.clone(), Arc::clone(&senders));
         let pay = on_post(move |Extension(sender): Extension<Sender>, body: String| async move {
             sender.send(message(&body)).unwrap();
-            kept.lock().unwrap().push(sender);
+            captured.lock().unwrap().push(sender);
             handled.run().await;
             assert_ne!(body, "panics", "deliberate handler panic");
             if body == "fails" { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::OK }

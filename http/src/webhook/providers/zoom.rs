@@ -36,8 +36,8 @@ fn check(provider: &Provider, webhook: &Webhook<'_>) -> Result<Verified, Refused
     if webhook.member("event").is_some_and(|event| event == "endpoint.url_validation") {
         let plain = webhook.id_at("/payload/plainToken").ok_or(Refused::Events)?;
         let encrypted = ids::to_hex(&Webhook::sign(secret, &[plain.as_bytes()]));
-        let answer = json!({ "plainToken": plain, "encryptedToken": encrypted });
-        return Ok(Verified::Handshake(Answer::json(answer.to_string())));
+        let body = json!({ "plainToken": plain, "encryptedToken": encrypted });
+        return Ok(Verified::Handshake(Answer::json(body.to_string())));
     }
     Ok(Verified::Event(ids::from_object(webhook, &["download_token"])))
 }
