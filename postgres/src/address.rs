@@ -13,25 +13,25 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode
 use tokio_postgres::Config;
 use tokio_postgres::config::{Host, SslMode};
 
-use self::parameters::Own;
+use self::parameters::ExtraOptions;
 
 /// What an address says.
 pub(crate) struct Address {
     pub(crate) server: Config,
     pub(crate) tls: Tls,
     /// `sslmode=verify-ca`.
-    pub(crate) any_name: bool,
+    pub(crate) skip_hostname_check: bool,
     pub(crate) pooler: bool,
 }
 
 type Parameters = Vec<(String, String)>;
 
-fn wrong(problem: impl Into<String>) -> InvalidSetting {
+fn invalid_address(problem: impl Into<String>) -> InvalidSetting {
     InvalidSetting::new("address", problem)
 }
 
-fn no_address() -> InvalidSetting {
-    wrong("is none of PostgreSQL, as `postgres://user@host/database` or `host=… user=… dbname=…`")
+fn not_an_address() -> InvalidSetting {
+    invalid_address("is none of PostgreSQL, as `postgres://user@host/database` or `host=… user=… dbname=…`")
 }
 
 impl Address {
@@ -39,42 +39,42 @@ impl Address {
     pub(crate) fn read(text: &str, mut tls: Tls, pooler: bool) -> Result<Self, InvalidSetting> {
         let text = unquoted(text);
         check_start(text, "postgres")?;
-        let (url, parameters) = match behind_scheme(text) {
+        let (url, parameters) = match strip_scheme(text) {
             Some(rest) => split_url(rest).map(|(url, parameters)| (Some(url), parameters))?,
-            None => (None, split_words(text)?),
+            None => (None, split_key_values(text)?),
         };
-        let (own, parameters) = Own::take(parameters)?;
+        let (extra, parameters) = ExtraOptions::extract(parameters)?;
         let mut server = join(url, &parameters).parse::<Config>().map_err(|error| {
             // Its other words can repeat what it does not understand, and that can be a password.
-            let said =
-                error.source().map(ToString::to_string).filter(|said| said.starts_with("invalid value"));
-            said.map_or_else(no_address, |said| wrong(format!("has an {said}")))
+            let message =
+                error.source().map(ToString::to_string).filter(|message| message.starts_with("invalid value"));
+            message.map_or_else(not_an_address, |message| invalid_address(format!("has an {message}")))
         })?;
         if server.get_hosts().is_empty() {
-            return Err(wrong("names no host"));
+            return Err(invalid_address("names no host"));
         }
         check_name(&show(&server))?;
         check_name(server.get_user().unwrap_or_default())?;
         // "If the server has it, whoever it is" protects nobody.
-        let encrypted = own.encrypted.unwrap_or(own.root.is_some() || own.certificate.is_some());
+        let encrypted = extra.encrypted.unwrap_or(extra.root.is_some() || extra.certificate.is_some());
         server.ssl_mode(if encrypted { SslMode::Require } else { SslMode::Disable });
         if let Some(root) =
-            own.root.filter(|root| encrypted && root != "system" && tls.roots(false).own.is_none())
+            extra.root.filter(|root| encrypted && root != "system" && tls.roots(false).own.is_none())
         {
             tls = tls.trust_only(file("sslrootcert", &root)?);
         }
         if let Some(certificate) =
-            own.certificate.filter(|_| encrypted && tls.certificate_and_key().is_none())
+            extra.certificate.filter(|_| encrypted && tls.certificate_and_key().is_none())
         {
-            let key = own
+            let key = extra
                 .key
-                .ok_or_else(|| wrong("has `sslcert` without `sslkey`; the server's root is `sslrootcert`"))?;
+                .ok_or_else(|| invalid_address("has `sslcert` without `sslkey`; the server's root is `sslrootcert`"))?;
             tls = tls.identity(file("sslcert", &certificate)?, file("sslkey", &key)?);
         }
-        let pooler = pooler || own.pooler;
-        if let Some(path) = own.search_path {
+        let pooler = pooler || extra.pooler;
+        if let Some(path) = extra.search_path {
             if pooler {
-                return Err(wrong(
+                return Err(invalid_address(
                     "has a `schema`, which a pooler does not pass on: use ALTER ROLE … SET search_path",
                 ));
             }
@@ -82,8 +82,8 @@ impl Address {
             server.options(format!("{} -c search_path={path}", server.get_options().unwrap_or_default()));
         }
         // Under the system's roots anybody has a certificate for some name.
-        let any_name = own.any_name && !tls.roots(false).system;
-        Ok(Self { server, tls, any_name, pooler })
+        let skip_hostname_check = extra.skip_hostname_check && !tls.roots(false).system;
+        Ok(Self { server, tls, skip_hostname_check, pooler })
     }
 }
 
@@ -99,7 +99,7 @@ pub(crate) fn show(server: &Config) -> String {
 }
 
 /// Also of JDBC's `jdbc:postgresql://` and SQLAlchemy's `postgresql+asyncpg://`.
-fn behind_scheme(text: &str) -> Option<&str> {
+fn strip_scheme(text: &str) -> Option<&str> {
     let (scheme, rest) = text.strip_prefix("jdbc:").unwrap_or(text).split_once("://")?;
     let name = scheme.split('+').next()?.to_ascii_lowercase();
     ["postgres", "postgresql"].contains(&name.as_str()).then_some(rest)
@@ -110,11 +110,11 @@ fn split_url(url: &str) -> Result<(&str, Parameters), InvalidSetting> {
     // The client ends the login at the first `@`, whatever stands before it. JDBC has its login in the query.
     let is_query =
         |text: &str| ["?user=", "&user=", "?password=", "&password="].iter().any(|name| text.contains(name));
-    let login =
-        url.split_once('@').filter(|(login, _)| !is_query(login)).map_or(0, |(login, _)| login.len() + 1);
-    let (_, rest) = url.split_at(login);
-    let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (hosts, path) = place.split_once('/').unwrap_or((place, ""));
+    let credentials =
+        url.split_once('@').filter(|(credentials, _)| !is_query(credentials)).map_or(0, |(credentials, _)| credentials.len() + 1);
+    let (_, rest) = url.split_at(credentials);
+    let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let (hosts, path) = location.split_once('/').unwrap_or((location, ""));
     if hosts.contains('@') || has_host(path) {
         return Err(unescaped());
     }
@@ -122,32 +122,32 @@ fn split_url(url: &str) -> Result<(&str, Parameters), InvalidSetting> {
     let parameter = |pair| match str::split_once(pair, '=') {
         Some((name, value)) if !name.contains('@') => Ok((decode(name), decode(value))),
         _ if pair.contains('@') => Err(unescaped()),
-        _ => Err(wrong("has a parameter without `=`; in a value write `&` as %26")),
+        _ => Err(invalid_address("has a parameter without `=`; in a value write `&` as %26")),
     };
     let parameters: Parameters =
         query.split('&').filter(|pair| !pair.is_empty()).map(parameter).collect::<Result<_, _>>()?;
     // The query may be the rest of a password: then no parameter of it may be named.
-    if login > 0 && query.contains('@') && Own::take(parameters.clone()).is_err() {
+    if credentials > 0 && query.contains('@') && ExtraOptions::extract(parameters.clone()).is_err() {
         return Err(unescaped());
     }
-    Ok((url.split_at(login + place.len()).0, parameters))
+    Ok((url.split_at(credentials + location.len()).0, parameters))
 }
 
 /// Of libpq's `name=value name='a value'`.
-fn split_words(mut text: &str) -> Result<Parameters, InvalidSetting> {
+fn split_key_values(mut text: &str) -> Result<Parameters, InvalidSetting> {
     if text.contains(';') && text.starts_with(|first: char| first.is_ascii_uppercase()) {
-        return Err(wrong(
+        return Err(invalid_address(
             "is in the form of .NET: write it as `postgres://user:password@host:5432/database`",
         ));
     }
     let mut parameters = Vec::new();
     while !text.is_empty() {
-        let (name, rest) = text.split_once('=').ok_or_else(no_address)?;
+        let (name, rest) = text.split_once('=').ok_or_else(not_an_address)?;
         let quoted = rest.trim_start().strip_prefix('\'');
         let (mut rest, mut value) = (quoted.unwrap_or(rest.trim_start()).chars(), String::new());
         loop {
             match (rest.next(), quoted) {
-                (None, Some(_)) => return Err(wrong("has a quote that does not end")),
+                (None, Some(_)) => return Err(invalid_address("has a quote that does not end")),
                 (None, None) | (Some('\''), Some(_)) => break,
                 (Some(space), None) if space.is_whitespace() => break,
                 (Some('\\'), _) => value.extend(rest.next()),
@@ -155,7 +155,7 @@ fn split_words(mut text: &str) -> Result<Parameters, InvalidSetting> {
             }
         }
         if ["user", "dbname"].contains(&name.trim()) && quoted.is_none() && value.ends_with([',', ';']) {
-            return Err(wrong("must have only spaces between its parameters"));
+            return Err(invalid_address("must have only spaces between its parameters"));
         }
         parameters.push((name.trim().to_owned(), value));
         text = rest.as_str().trim_start();
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_as_people_have_them() {
+    fn common_address_formats_are_parsed() {
         for (text, password, encrypted, pooler) in [
             ("\"postgres://app:hush@db/shop\"\n", "hush", false, false),
             ("postgres://app:a/b?c#d%40@db/shop", "a/b?c#d@", false, false),
@@ -205,7 +205,7 @@ mod tests {
             assert_eq!(address.server.get_password(), Some(password.as_bytes()), "{text}");
             let is_encrypted = address.server.get_ssl_mode() == SslMode::Require;
             assert_eq!(
-                (is_encrypted, address.pooler, address.any_name),
+                (is_encrypted, address.pooler, address.skip_hostname_check),
                 (encrypted, pooler, false),
                 "{text}"
             );
@@ -215,8 +215,8 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_meant_is_refused_with_its_cure() {
-        for (text, words) in [
+    fn invalid_address_is_refused_with_a_fix_and_without_the_password() {
+        for (text, expected) in [
             ("postgres://app:nacht@hush@db/shop", "%40"),
             ("postgres://app@db:hush@db/shop", "%40"),
             ("postgres://app:a@hush/hush@db/shop", "%2F"),
@@ -240,8 +240,8 @@ mod tests {
             ("host=db, user=app, password=hush", "only spaces"),
             ("mysql://app:hush@db/shop", "is none of PostgreSQL"),
         ] {
-            let said = read(text).map(drop).unwrap_err().to_string();
-            assert!(said.contains(words) && !said.contains("hush"), "{text}: {said}");
+            let message = read(text).map(drop).unwrap_err().to_string();
+            assert!(message.contains(expected) && !message.contains("hush"), "{text}: {message}");
         }
     }
 }

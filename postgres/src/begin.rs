@@ -12,17 +12,17 @@ use einmal::claim::{Claim, SettleRequest, Token, Verb};
 use scopeguard::ScopeGuard;
 use tokio::time::Instant;
 
-use crate::error::Trouble;
+use crate::error::CallError;
 use crate::pool::Connections;
 use crate::server::ServerInfo;
-use crate::session::Object;
-use crate::store::Inner;
+use crate::session::PooledSession;
+use crate::store::StoreInner;
 
 /// PostgreSQL's longest time-out.
-const MOST_MILLIS: u128 = i32::MAX as u128;
+const MAX_TIMEOUT_MILLIS: u128 = i32::MAX as u128;
 
 /// The statement that stores the outcome has the handler's limit too.
-const LEAST_RUN: Duration = Duration::from_secs(1);
+const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// When the server ends what must not lock others out any longer, in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,10 +39,10 @@ pub(crate) struct TimeLimits {
 }
 
 impl TimeLimits {
-    pub(crate) fn of(claim: &Claim, max_run: Duration) -> Self {
-        let idle = claim.rules.lease.as_millis().clamp(1, MOST_MILLIS);
-        let run = max_run.max(LEAST_RUN).as_millis();
-        let paused_idle = (idle + run).min(MOST_MILLIS);
+    pub(crate) fn new(claim: &Claim, max_run: Duration) -> Self {
+        let idle = claim.rules.lease.as_millis().clamp(1, MAX_TIMEOUT_MILLIS);
+        let run = max_run.max(MIN_STATEMENT_TIMEOUT).as_millis();
+        let paused_idle = (idle + run).min(MAX_TIMEOUT_MILLIS);
         Self { idle, statement: idle.min(run), lock: (idle - idle / 10).min(run / 2), paused_idle }
     }
 
@@ -89,7 +89,7 @@ pub(crate) const COMMIT_AND_BEGIN: &str = "COMMIT; BEGIN ISOLATION LEVEL READ CO
 pub(crate) async fn warn_of_lower_isolation(connections: &Connections) {
     // Handlers report it if they get no connection, and this store may have none that need one.
     let Ok(client) = connections.for_handler().await else { return };
-    let default = Object::take(client).server.default_isolation;
+    let default = PooledSession::take(client).server.default_isolation;
     if matches!(default.as_str(), "repeatable read" | "serializable") {
         tracing::warn!(
             "default_transaction_isolation is {default}, but a handler's `PostgresTx` runs at READ COMMITTED, because \
@@ -100,38 +100,38 @@ pub(crate) async fn warn_of_lower_isolation(connections: &Connections) {
 }
 
 /// A transaction that is begun ahead of its handler.
-pub(crate) struct Ahead {
+pub(crate) struct EarlyBegin {
     sent_at: Instant,
     next: Option<Token>,
 }
 
-impl Ahead {
+impl EarlyBegin {
     /// To go with the commit of `requests`, if it will be needed. Behind a pooler it would keep a connection from others.
-    pub(crate) fn after(store: &Inner, requests: &[SettleRequest]) -> Option<Self> {
+    pub(crate) fn after(store: &StoreInner, requests: &[SettleRequest]) -> Option<Self> {
         let last = requests.last().filter(|_| store.keeps_sessions())?;
         let next = (last.verb == Verb::Started).then_some(last.claim.token);
-        (next.is_some() || store.connections.handlers_wait()).then(|| Self { sent_at: Instant::now(), next })
+        (next.is_some() || store.connections.has_waiting_handlers()).then(|| Self { sent_at: Instant::now(), next })
     }
 
     /// Its `now()` must not lie before the message that `claim` follows.
-    fn fits(&self, claim: &Claim, asked_at: Instant) -> bool {
-        self.next == Some(claim.token) || asked_at <= self.sent_at
+    fn is_usable_for(&self, claim: &Claim, requested_at: Instant) -> bool {
+        self.next == Some(claim.token) || requested_at <= self.sent_at
     }
 }
 
 /// A connection in a transaction for `claim`; one that nobody has used if it must be `new`.
 pub(crate) async fn begin(
-    store: &Inner,
+    store: &StoreInner,
     claim: &Claim,
     limits: TimeLimits,
     new: bool,
-) -> Result<Object, Trouble> {
-    let (connections, asked_at) = (&store.connections, Instant::now());
+) -> Result<PooledSession, CallError> {
+    let (connections, requested_at) = (&store.connections, Instant::now());
     let mut client = if new { connections.new_for_handler().await } else { connections.for_handler().await }?;
     let limits = limits.within(&client.server);
     let has_limits = client.time_limits.replace(limits) == Some(limits);
-    let end = match client.ahead.take() {
-        Some(ahead) if has_limits && ahead.fits(claim, asked_at) => return Ok(client),
+    let end = match client.early_begin.take() {
+        Some(early_begin) if has_limits && early_begin.is_usable_for(claim, requested_at) => return Ok(client),
         Some(_) => "ROLLBACK; ",
         None => "",
     };
@@ -143,10 +143,10 @@ pub(crate) async fn begin(
     };
     // As to a server that takes no writes since a failover, or where nobody waits for its answer any more: the next
     // one must not get it.
-    let client = scopeguard::guard(client, |client| drop(Object::take(client)));
+    let client = scopeguard::guard(client, |client| drop(PooledSession::take(client)));
     if !connections.begin_on(&client, &sql).await? {
         connections.reconnect_all();
-        return Err(Trouble::unavailable(
+        return Err(CallError::unavailable(
             "PostgreSQL has become read-only, as the old primary does in a switchover, so the store reconnects",
         ));
     }

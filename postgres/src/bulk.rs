@@ -7,12 +7,12 @@ use einmal::StoreErrorKind;
 use einmal::claim::{ClaimAnswer, ClaimRequest};
 use tokio_postgres::types::Type;
 
-use crate::alone::{Much, acquired};
+use crate::single_key::{Headroom, acquired};
 use crate::config::Names;
-use crate::error::Trouble;
+use crate::error::CallError;
 use crate::pool::Param;
-use crate::record::{COLUMNS, Columns, micros, print_bytes};
-use crate::store::{Inner, NOT_WAITED_FOR};
+use crate::record::{COLUMNS, Columns, micros, encode_fingerprint};
+use crate::store::{StoreInner, ASYNC_COMMIT};
 
 /// The records that are there, and whether they can answer. `OFFSET` keeps it a look into the index for each key.
 const READ: &str = "SELECT i.place,
@@ -40,44 +40,44 @@ SELECT CASE
 FROM made m";
 
 #[derive(Debug)]
-pub(crate) struct Bulk {
+pub(crate) struct BulkClaims {
     read: String,
     insert: String,
 }
 
 /// What a read has found of a key.
 #[derive(Clone)]
-pub(crate) enum Found {
-    Nothing,
+pub(crate) enum Lookup {
+    Absent,
     Outcome(ClaimAnswer),
     /// Anything else, or it was not looked for.
     Other,
 }
 
-fn keys_and_prints(items: &[&ClaimRequest]) -> (Vec<Vec<u8>>, Vec<Option<Vec<u8>>>) {
-    items.iter().map(|item| (item.key.encode(), item.fingerprint.as_ref().and_then(print_bytes))).unzip()
+fn keys_and_fingerprints(items: &[&ClaimRequest]) -> (Vec<Vec<u8>>, Vec<Option<Vec<u8>>>) {
+    items.iter().map(|item| (item.key.encode(), item.fingerprint.as_ref().and_then(encode_fingerprint))).unzip()
 }
 
-impl Bulk {
+impl BulkClaims {
     pub(crate) fn new(names: &Names, durable_claims: bool) -> Self {
-        let insert = INSERT.replace("@COMMIT", if durable_claims { "" } else { NOT_WAITED_FOR });
-        Self { read: names.write_into(&READ.replace("@COLUMNS", COLUMNS)), insert: names.write_into(&insert) }
+        let insert = INSERT.replace("@COMMIT", if durable_claims { "" } else { ASYNC_COMMIT });
+        Self { read: names.render(&READ.replace("@COLUMNS", COLUMNS)), insert: names.render(&insert) }
     }
 
-    pub(crate) async fn read(&self, store: &Inner, items: &[&ClaimRequest]) -> Result<Vec<Found>, Trouble> {
+    pub(crate) async fn read(&self, store: &StoreInner, items: &[&ClaimRequest]) -> Result<Vec<Lookup>, CallError> {
         if items.len() == 1 {
-            return Ok(vec![Found::Other]);
+            return Ok(vec![Lookup::Other]);
         }
-        let (mut all, (keys, prints)) = (vec![Found::Nothing; items.len()], keys_and_prints(items));
+        let (mut all, (keys, fingerprints)) = (vec![Lookup::Absent; items.len()], keys_and_fingerprints(items));
         for row in store
             .connections
-            .query(&self.read, &[(&keys, Type::BYTEA_ARRAY), (&prints, Type::BYTEA_ARRAY)])
+            .query(&self.read, &[(&keys, Type::BYTEA_ARRAY), (&fingerprints, Type::BYTEA_ARRAY)])
             .await?
         {
-            let place = row.try_get::<_, i64>(0).ok().and_then(|place| usize::try_from(place - 1).ok());
-            if let Some(found) = place.and_then(|place| all.get_mut(place)) {
+            let index = row.try_get::<_, i64>(0).ok().and_then(|index| usize::try_from(index - 1).ok());
+            if let Some(found) = index.and_then(|index| all.get_mut(index)) {
                 let columns = Columns::read(&row, 2).filter(|_| row.try_get(1).unwrap_or(false));
-                *found = columns.and_then(|columns| columns.ended()).map_or(Found::Other, Found::Outcome);
+                *found = columns.and_then(|columns| columns.ended()).map_or(Lookup::Other, Lookup::Outcome);
             }
         }
         Ok(all)
@@ -86,22 +86,22 @@ impl Bulk {
     /// `None` when it is for `claim` to decide. That knows by their tokens those that were inserted here.
     pub(crate) async fn insert(
         &self,
-        store: &Inner,
+        store: &StoreInner,
         items: &[&ClaimRequest],
-    ) -> Result<Option<Vec<ClaimAnswer>>, Trouble> {
-        let (Some(alone), [ClaimRequest { rules, .. }, _, ..]) = (&store.alone, items) else {
+    ) -> Result<Option<Vec<ClaimAnswer>>, CallError> {
+        let (Some(single_key), [ClaimRequest { rules, .. }, _, ..]) = (&store.single_key, items) else {
             return Ok(None);
         };
-        let Some(Much { until, by_scope: false }) = alone.room(store).await? else { return Ok(None) };
+        let Some(Headroom { until, by_scope: false }) = single_key.headroom(store).await? else { return Ok(None) };
         if items.iter().any(|item| item.rules != *rules) {
             return Ok(None);
         }
-        let (keys, prints) = keys_and_prints(items);
+        let (keys, fingerprints) = keys_and_fingerprints(items);
         let (tokens, flags): (Vec<_>, Vec<_>) =
             items.iter().map(|item| (item.token.as_bytes().as_slice(), i16::from(item.started))).unzip();
         let params: [Param<'_>; 8] = [
             (&keys, Type::BYTEA_ARRAY),
-            (&prints, Type::BYTEA_ARRAY),
+            (&fingerprints, Type::BYTEA_ARRAY),
             (&tokens, Type::BYTEA_ARRAY),
             (&flags, Type::INT2_ARRAY),
             (&micros(rules.retention.max(rules.lease)), Type::INT8),
@@ -114,8 +114,8 @@ impl Bulk {
                 let all = rows.first().filter(|row| row.try_get(1).ok() == i64::try_from(items.len()).ok());
                 Ok(all.and_then(|row| items.iter().map(|item| acquired(item, row)).collect()))
             }
-            Err(trouble) if trouble.error.kind() == StoreErrorKind::Misuse => Ok(None),
-            Err(trouble) => Err(trouble),
+            Err(failure) if failure.error.kind() == StoreErrorKind::Misuse => Ok(None),
+            Err(failure) => Err(failure),
         }
     }
 }

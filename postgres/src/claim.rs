@@ -8,19 +8,19 @@ use einmal::{DedupKey, Fingerprint, StoreError};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::batch::Item;
-use crate::bulk::Found;
-use crate::error::Trouble;
+use crate::batch::BatchItem;
+use crate::bulk::Lookup;
+use crate::error::CallError;
 use crate::pool::Param;
-use crate::record::{Columns, limit, micros, print_bytes, time};
-use crate::room::full;
-use crate::store::{Inner, undecodable};
+use crate::record::{Columns, count_to_sql, micros, encode_fingerprint, time};
+use crate::capacity::full_error;
+use crate::store::{StoreInner, undecodable};
 
 /// After so long whoever met a locked key may ask again.
-const LOCKED: Duration = Duration::from_millis(50);
+const LOCKED_RETRY_AFTER: Duration = Duration::from_millis(50);
 
-impl Item for ClaimRequest {
-    type Answer = ClaimAnswer;
+impl BatchItem for ClaimRequest {
+    type Response = ClaimAnswer;
 
     fn key(&self) -> &DedupKey {
         &self.key
@@ -38,78 +38,78 @@ impl Item for ClaimRequest {
         ClaimAnswer::Behind
     }
 
-    fn saw(&self, groups: &mut Groups, answer: &Result<ClaimAnswer, StoreError>) {
-        groups.saw_claim(self.group, answer);
+    fn observe(&self, groups: &mut Groups, response: &Result<ClaimAnswer, StoreError>) {
+        groups.saw_claim(self.group, response);
     }
 
-    async fn send(store: &Inner, items: &[&Self]) -> Result<Vec<Result<ClaimAnswer, StoreError>>, Trouble> {
+    async fn send(store: &StoreInner, items: &[&Self]) -> Result<Vec<Result<ClaimAnswer, StoreError>>, CallError> {
         let found = store.bulk.read(store, items).await?;
-        let open = items.iter().zip(&found).filter(|(_, found)| !matches!(found, Found::Outcome(_)));
-        let open: Vec<_> = open.map(|(item, _)| *item).collect();
-        let mut claimed = if open.is_empty() {
+        let undecided = items.iter().zip(&found).filter(|(_, found)| !matches!(found, Lookup::Outcome(_)));
+        let undecided: Vec<_> = undecided.map(|(item, _)| *item).collect();
+        let mut claimed = if undecided.is_empty() {
             Vec::new()
-        } else if !found.iter().any(|found| matches!(found, Found::Other))
-            && let Some(new) = store.bulk.insert(store, &open).await?
+        } else if !found.iter().any(|found| matches!(found, Lookup::Other))
+            && let Some(new) = store.bulk.insert(store, &undecided).await?
         {
             new.into_iter().map(Ok).collect()
         } else {
-            claim(store, &open).await?
+            claim(store, &undecided).await?
         }
         .into_iter();
         let mut groups = Groups::default();
-        let answer = |(item, found): (&&Self, Found)| {
-            let answer = match found {
-                Found::Outcome(_) if groups.is_behind(item.group) => Ok(ClaimAnswer::Behind),
-                Found::Outcome(outcome) => Ok(outcome),
-                Found::Nothing | Found::Other => claimed.next()?,
+        let response = |(item, found): (&&Self, Lookup)| {
+            let response = match found {
+                Lookup::Outcome(_) if groups.is_behind(item.group) => Ok(ClaimAnswer::Behind),
+                Lookup::Outcome(outcome) => Ok(outcome),
+                Lookup::Absent | Lookup::Other => claimed.next()?,
             };
-            item.saw(&mut groups, &answer);
-            Some(answer)
+            item.observe(&mut groups, &response);
+            Some(response)
         };
-        Ok(items.iter().zip(found).map_while(answer).collect())
+        Ok(items.iter().zip(found).map_while(response).collect())
     }
 
     /// Whoever has the key locked is at work on it.
-    fn contended(&self, _: StoreError) -> Result<ClaimAnswer, StoreError> {
-        Ok(ClaimAnswer::InProgress { retry_after: LOCKED.min(self.rules.lease) })
+    fn on_contention(&self, _: StoreError) -> Result<ClaimAnswer, StoreError> {
+        Ok(ClaimAnswer::InProgress { retry_after: LOCKED_RETRY_AFTER.min(self.rules.lease) })
     }
 }
 
 async fn claim(
-    store: &Inner,
+    store: &StoreInner,
     items: &[&ClaimRequest],
-) -> Result<Vec<Result<ClaimAnswer, StoreError>>, Trouble> {
-    let alone = store.alone.as_ref().filter(|_| items.len() == 1);
-    if let (Some(alone), [item]) = (alone, items)
-        && let Some(answer) = alone.claim(store, item).await?
+) -> Result<Vec<Result<ClaimAnswer, StoreError>>, CallError> {
+    let single_key = store.single_key.as_ref().filter(|_| items.len() == 1);
+    if let (Some(single_key), [item]) = (single_key, items)
+        && let Some(response) = single_key.claim(store, item).await?
     {
-        return Ok(vec![Ok(answer)]);
+        return Ok(vec![Ok(response)]);
     }
     let mut scopes: Vec<&str> = items.iter().map(|item| item.key.scope().as_str()).collect();
     scopes.sort_unstable();
     scopes.dedup();
     let scope_of = |item: &&ClaimRequest| match scopes.binary_search(&item.key.scope().as_str()) {
-        Ok(place) | Err(place) => i32::try_from(place + 1).unwrap_or(i32::MAX),
+        Ok(index) | Err(index) => i32::try_from(index + 1).unwrap_or(i32::MAX),
     };
     let scope_of: Vec<i32> = items.iter().map(scope_of).collect();
     let scopes: Vec<&[u8]> = scopes.iter().map(|scope| scope.as_bytes()).collect();
     let keys: Vec<Vec<u8>> = items.iter().map(|item| item.key.encode()).collect();
     let tokens: Vec<&[u8]> = items.iter().map(|item| item.token.as_bytes().as_slice()).collect();
-    let prints: Vec<Option<Vec<u8>>> =
-        items.iter().map(|item| item.fingerprint.as_ref().and_then(print_bytes)).collect();
+    let fingerprints: Vec<Option<Vec<u8>>> =
+        items.iter().map(|item| item.fingerprint.as_ref().and_then(encode_fingerprint)).collect();
     let starting: Vec<bool> = items.iter().map(|item| item.started).collect();
     let lanes: Vec<Option<i64>> = items.iter().map(|item| item.group.map(i64::from)).collect();
     let leases: Vec<i64> = items.iter().map(|item| micros(item.rules.lease)).collect();
     let retentions: Vec<i64> = items.iter().map(|item| micros(item.rules.retention)).collect();
-    let failures: Vec<i32> = items.iter().map(|item| limit(item.rules.max_failures)).collect();
-    let crashes: Vec<i32> = items.iter().map(|item| limit(item.rules.max_crashes)).collect();
+    let failures: Vec<i32> = items.iter().map(|item| count_to_sql(item.rules.max_failures)).collect();
+    let crashes: Vec<i32> = items.iter().map(|item| count_to_sql(item.rules.max_crashes)).collect();
     let delays: Vec<i64> = items.iter().map(|item| micros(item.rules.max_delay)).collect();
-    let most = |keys: u64| i64::try_from(keys).unwrap_or(i64::MAX);
-    let (most_keys, most_in_scope) = (most(store.bounds.keys), most(store.bounds.keys_per_scope));
+    let max = |keys: u64| i64::try_from(keys).unwrap_or(i64::MAX);
+    let (max_keys, max_in_scope) = (max(store.limits.keys), max(store.limits.keys_per_scope));
     let params: [Param<'_>; 14] = [
         (&keys, Type::BYTEA_ARRAY),
         (&tokens, Type::BYTEA_ARRAY),
-        (&prints, Type::BYTEA_ARRAY),
+        (&fingerprints, Type::BYTEA_ARRAY),
         (&starting, Type::BOOL_ARRAY),
         (&lanes, Type::INT8_ARRAY),
         (&leases, Type::INT8_ARRAY),
@@ -119,29 +119,29 @@ async fn claim(
         (&delays, Type::INT8_ARRAY),
         (&scopes, Type::BYTEA_ARRAY),
         (&scope_of, Type::INT4_ARRAY),
-        (&most_keys, Type::INT8),
-        (&most_in_scope, Type::INT8),
+        (&max_keys, Type::INT8),
+        (&max_in_scope, Type::INT8),
     ];
     let mut rows = store.connections.query(&store.sql.claim, &params).await?;
-    let answers = items.iter().zip(&rows);
-    let answers: Vec<_> = answers
+    let responses = items.iter().zip(&rows);
+    let responses: Vec<_> = responses
         .filter_map(|(item, row)| Some((&item.key, row.try_get(0).ok()?, row.try_get(1).ok()?)))
         .collect();
-    if store.room.make(store, answers, items.len()).await? {
+    if store.reclaimer.reclaim(store, responses, items.len()).await? {
         // By the same tokens: who has a claim already keeps it.
         rows = store.connections.query(&store.sql.claim, &params).await?;
     }
-    let answers: Vec<_> = items.iter().zip(&rows).map(|(item, row)| answer(store, item, row)).collect();
-    if let (Some(alone), [Ok(answer)]) = (alone, answers.as_slice()) {
-        alone.saw(answer);
+    let responses: Vec<_> = items.iter().zip(&rows).map(|(item, row)| response(store, item, row)).collect();
+    if let (Some(single_key), [Ok(response)]) = (single_key, responses.as_slice()) {
+        single_key.observe(response);
     }
-    Ok(answers)
+    Ok(responses)
 }
 
-fn answer(store: &Inner, item: &ClaimRequest, row: &Row) -> Result<ClaimAnswer, StoreError> {
+fn response(store: &StoreInner, item: &ClaimRequest, row: &Row) -> Result<ClaimAnswer, StoreError> {
     let key = &item.key;
     let code: i16 = row.try_get(0).map_err(|_| undecodable(key))?;
-    if let Some(error) = full(store, key, code) {
+    if let Some(error) = full_error(store, key, code) {
         return Err(error);
     }
     match code {
@@ -150,19 +150,19 @@ fn answer(store: &Inner, item: &ClaimRequest, row: &Row) -> Result<ClaimAnswer, 
         6 => return Ok(ClaimAnswer::Behind),
         _ => {}
     }
-    decided(item, code, row).ok_or_else(|| undecodable(key))
+    decode_response(item, code, row).ok_or_else(|| undecodable(key))
 }
 
 /// The schema's functions compare only fingerprints of one version: see [`Fingerprint::conflicts_with`].
-pub(crate) fn conflicts(brought: Option<Fingerprint>, row: &Row) -> bool {
+pub(crate) fn conflicts(requested: Option<Fingerprint>, row: &Row) -> bool {
     let stored = row
         .try_get::<_, &[u8]>("print")
         .ok()
         .and_then(|bytes| postcard::from_bytes::<Fingerprint>(bytes).ok());
-    stored.zip(brought).is_some_and(|(stored, brought)| stored.conflicts_with(&brought))
+    stored.zip(requested).is_some_and(|(stored, requested)| stored.conflicts_with(&requested))
 }
 
-fn decided(item: &ClaimRequest, code: i16, row: &Row) -> Option<ClaimAnswer> {
+fn decode_response(item: &ClaimRequest, code: i16, row: &Row) -> Option<ClaimAnswer> {
     let now = time(row.try_get(1).ok()?);
     let columns = Columns::read(row, 2)?;
     let retry_after = columns.until.since(now);
@@ -175,7 +175,7 @@ fn decided(item: &ClaimRequest, code: i16, row: &Row) -> Option<ClaimAnswer> {
             stage: columns.stage()?,
             counters: columns.counters,
             interrupted: columns.counters.interruptions > 0,
-            alone: columns.alone(),
+            alone: columns.is_isolated(),
             first_at: columns.first_at,
             rules: item.rules,
         }),

@@ -14,15 +14,15 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
 use crate::config::Names;
-use crate::durability::{LEVEL, keep_level};
+use crate::durability::{COMMIT_LEVEL, preserve_commit_level};
 use crate::pool::Param;
-use crate::record::{STARTED, TOO_LONG, limit, micros, number};
-use crate::settle::{Arguments, kept};
-use crate::store::{Inner, PostgresStore};
+use crate::record::{STARTED, TOO_LONG, count_to_sql, micros, fence_to_sql};
+use crate::settle::{SettleArguments, encode_result};
+use crate::store::{StoreInner, PostgresStore};
 
 /// What the cast fails with.
 pub(crate) const NOT_HELD: SqlState = SqlState::INVALID_TEXT_REPRESENTATION;
-const WORDS: &str = "'einmal: the claim is not held any more, and its transaction is rolled back: '";
+const NOT_HELD_MESSAGE: &str = "'einmal: the claim is not held any more, and its transaction is rolled back: '";
 
 const IS_PRIMARY: &str = "(current_setting('default_transaction_read_only') = 'off')";
 
@@ -34,7 +34,7 @@ const MANY: &str = "SELECT CASE WHEN s.answer >= 9 OR NOT s.changed OR NOT @IS_P
 ///
 /// It inserts nothing that stays. An `UPDATE` could keep a plan from when the table was small, and read all of it: a handler's
 /// connection does not have the store's settings. This always takes the index.
-const FEW: &str = "INSERT INTO @@records AS t VALUES @ROWS ON CONFLICT (key) DO UPDATE SET
+const UPSERT: &str = "INSERT INTO @@records AS t VALUES @ROWS ON CONFLICT (key) DO UPDATE SET
     expires_at = excluded.expires_at, until = excluded.until, attempts = excluded.attempts, state = excluded.state,
     look_at = least(t.look_at, excluded.expires_at), flags = excluded.flags, token = excluded.token, data = excluded.data,
     ended_fence = coalesce(excluded.ended_fence, t.ended_fence), ended_by = coalesce(excluded.ended_by, t.ended_by),
@@ -48,52 +48,52 @@ const COMPLETED: &str =
 const NEXT: &str = "($9, $10, -1, @@now() + $5, 0, @@now() + $13, NULL, 0, 0, 0, 0, 0, $14, NULL, $11, $12, NULL, NULL, NULL)";
 
 #[derive(Debug)]
-pub(crate) struct Commits {
+pub(crate) struct CommitStatements {
     many: String,
     one: String,
     one_and_next: String,
 }
 
-impl Commits {
+impl CommitStatements {
     pub(crate) fn new(names: &Names) -> Self {
         let sql = |sql: &str, rows: &[&str]| {
             let sql =
-                sql.replace("@WORDS", WORDS).replace("@IS_PRIMARY", IS_PRIMARY).replace("@LEVEL", LEVEL);
-            names.write_into(&sql.replace("@ROWS", &rows.join(", ")))
+                sql.replace("@WORDS", NOT_HELD_MESSAGE).replace("@IS_PRIMARY", IS_PRIMARY).replace("@LEVEL", COMMIT_LEVEL);
+            names.render(&sql.replace("@ROWS", &rows.join(", ")))
         };
         Self {
-            many: keep_level(&sql(MANY, &[])),
-            one: sql(FEW, &[COMPLETED]),
-            one_and_next: sql(FEW, &[COMPLETED, NEXT]),
+            many: preserve_commit_level(&sql(MANY, &[])),
+            one: sql(UPSERT, &[COMPLETED]),
+            one_and_next: sql(UPSERT, &[COMPLETED, NEXT]),
         }
     }
 }
 
 /// The statement for some requests.
 pub(crate) enum Statement {
-    Many(Arguments),
-    Few {
-        own: Owner,
+    Many(SettleArguments),
+    Single {
+        completed: ClaimProof,
         retention: i64,
         attempts: i32,
         flags: i16,
         data: Option<Vec<u8>>,
-        next: Option<Owner>,
+        next: Option<ClaimProof>,
         lease: i64,
     },
 }
 
 /// What shows that a claim is held.
-pub(crate) struct Owner {
+pub(crate) struct ClaimProof {
     generation: i64,
     fence: i64,
     key: Vec<u8>,
     token: Vec<u8>,
 }
 
-impl Owner {
-    fn of(claim: &Claim) -> Self {
-        let (generation, fence) = (number(claim.generation), number(claim.fence));
+impl ClaimProof {
+    fn new(claim: &Claim) -> Self {
+        let (generation, fence) = (fence_to_sql(claim.generation), fence_to_sql(claim.fence));
         Self { generation, fence, key: claim.key.encode(), token: claim.token.as_bytes().to_vec() }
     }
 
@@ -108,11 +108,11 @@ impl Owner {
 }
 
 impl Statement {
-    pub(crate) fn of(store: &Inner, requests: &[SettleRequest]) -> Self {
-        Self::of_few(store, requests).unwrap_or_else(|| Self::Many(arguments(store, requests)))
+    pub(crate) fn new(store: &StoreInner, requests: &[SettleRequest]) -> Self {
+        Self::try_single(store, requests).unwrap_or_else(|| Self::Many(arguments(store, requests)))
     }
 
-    fn of_few(store: &Inner, requests: &[SettleRequest]) -> Option<Self> {
+    fn try_single(store: &StoreInner, requests: &[SettleRequest]) -> Option<Self> {
         let [SettleRequest { claim, verb: Verb::Complete { result }, .. }, rest @ ..] = requests else {
             return None;
         };
@@ -121,7 +121,7 @@ impl Statement {
             [SettleRequest { claim: next, verb: Verb::Started, .. }]
                 if next.rules == claim.rules && !next.alone =>
             {
-                Some(Owner::of(next))
+                Some(ClaimProof::new(next))
             }
             _ => return None,
         };
@@ -129,17 +129,17 @@ impl Statement {
         if store.connections.pooler || claim.rules.retention < claim.rules.lease {
             return None;
         }
-        let (data, too_long) = kept(result, store.bounds.value.min(claim.rules.max_result));
+        let (data, too_long) = encode_result(result, store.limits.value.min(claim.rules.max_result));
         let (retention, lease) = (micros(claim.rules.retention), micros(claim.rules.lease));
-        let (attempts, flags) = (limit(claim.attempt()), if too_long { TOO_LONG } else { 0 });
-        Some(Self::Few { own: Owner::of(claim), retention, attempts, flags, data, next, lease })
+        let (attempts, flags) = (count_to_sql(claim.attempt()), if too_long { TOO_LONG } else { 0 });
+        Some(Self::Single { completed: ClaimProof::new(claim), retention, attempts, flags, data, next, lease })
     }
 
-    pub(crate) fn parts<'a>(&'a self, sql: &'a Commits) -> (&'a str, Vec<Param<'a>>) {
+    pub(crate) fn parts<'a>(&'a self, sql: &'a CommitStatements) -> (&'a str, Vec<Param<'a>>) {
         match self {
             Self::Many(arguments) => (&sql.many, arguments.params().into()),
-            Self::Few { own, retention, attempts, flags, data, next, lease } => {
-                let mut params = Vec::from(own.params());
+            Self::Single { completed, retention, attempts, flags, data, next, lease } => {
+                let mut params = Vec::from(completed.params());
                 params.extend_from_slice(&[
                     (retention, Type::INT8),
                     (attempts, Type::INT4),
@@ -156,10 +156,10 @@ impl Statement {
 }
 
 /// By their keys, as renewals lock them.
-pub(crate) fn arguments(store: &Inner, requests: &[SettleRequest]) -> Arguments {
+pub(crate) fn arguments(store: &StoreInner, requests: &[SettleRequest]) -> SettleArguments {
     let mut sorted: Vec<_> = requests.iter().collect();
     sorted.sort_by_cached_key(|request| request.claim.key.encode());
-    Arguments::of(store, sorted)
+    SettleArguments::new(store, sorted)
 }
 
 /// Call this when a transaction has refused `requests`. It fails if the store would accept all of them, because then the
@@ -170,7 +170,7 @@ pub(crate) async fn confirm_refusal(
 ) -> Result<(), StoreError> {
     for SettleRequest { claim, verb, .. } in requests {
         let Some((record, now)) = store.read(&claim.key).await? else { return Ok(()) };
-        if let (Change::Keep, _) = state::settle(Some(&record), claim, verb, now, store.inner.bounds.value) {
+        if let (Change::Keep, _) = state::settle(Some(&record), claim, verb, now, store.inner.limits.value) {
             return Ok(());
         }
     }
@@ -199,9 +199,9 @@ pub(crate) async fn one<I: TransactionalStore>(
     let Some((record, now)) = store.read(&claim.key).await? else {
         return Ok(TxAnswer::Settled(SettleAnswer::Refused(Refusal::Superseded)));
     };
-    Ok(match state::settle(Some(&record), claim, &verb, now, store.inner.bounds.value) {
+    Ok(match state::settle(Some(&record), claim, &verb, now, store.inner.limits.value) {
         // Refused; or applied before, with what was written then.
-        (Change::Keep, answer) => TxAnswer::Settled(answer),
+        (Change::Keep, response) => TxAnswer::Settled(response),
         _ => TxAnswer::Conflict,
     })
 }

@@ -21,7 +21,7 @@ const SECOND: Duration = Duration::from_secs(1);
 pub struct PostgresConfig {
     pub(crate) server: tokio_postgres::Config,
     pub(crate) names: Names,
-    pub(crate) bounds: Bounds,
+    pub(crate) limits: StoreLimits,
     pub(crate) store_connections: usize,
     pub(crate) tx_connections: usize,
     pub(crate) timeout: Duration,
@@ -30,21 +30,21 @@ pub struct PostgresConfig {
     pub(crate) allow_read_only: bool,
     pub(crate) tls: Tls,
     /// The certificate may be for another name than the host's.
-    pub(crate) any_name: bool,
+    pub(crate) skip_hostname_check: bool,
     pub(crate) password: Option<Password>,
 }
 
 /// What a store holds at most.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds {
+pub(crate) struct StoreLimits {
     pub(crate) keys: u64,
     pub(crate) keys_per_scope: u64,
     pub(crate) value: usize,
 }
 
-impl Bounds {
+impl StoreLimits {
     /// Whether a scope can be full before the store is. Only then are the keys of each scope counted.
-    pub(crate) const fn of_scopes(&self) -> bool {
+    pub(crate) const fn counts_scopes(&self) -> bool {
         self.keys_per_scope < self.keys
     }
 }
@@ -59,7 +59,7 @@ pub(crate) struct Names {
 impl Names {
     /// Puts the names into a text of SQL: `@@` stands before what lies in the schema, `@+` before what gets its schema
     /// from its table.
-    pub(crate) fn write_into(&self, sql: &str) -> String {
+    pub(crate) fn render(&self, sql: &str) -> String {
         sql.replace("@@", &format!("\"{}\".{}", self.schema, self.prefix)).replace("@+", &self.prefix)
     }
 }
@@ -111,7 +111,7 @@ impl fmt::Debug for PostgresConfig {
         f.debug_struct("PostgresConfig")
             .field("server", &format_args!("{}", address::show(&self.server)))
             .field("names", &self.names)
-            .field("bounds", &self.bounds)
+            .field("bounds", &self.limits)
             .field("store_connections", &self.store_connections)
             .field("tx_connections", &self.tx_connections)
             .finish_non_exhaustive()
@@ -254,7 +254,7 @@ impl PostgresConfigBuilder {
     /// # Errors
     /// When one is outside its bounds, in words that name it.
     pub fn build(self) -> Result<PostgresConfig, InvalidSetting> {
-        let Address { mut server, tls, any_name, pooler } =
+        let Address { mut server, tls, skip_hostname_check, pooler } =
             Address::read(&self.address, self.tls, self.pooler)?;
         if let Some(user) = self.user {
             server.user(user);
@@ -265,15 +265,15 @@ impl PostgresConfigBuilder {
         if !self.names.prefix.is_empty() {
             check_name("prefix", &self.names.prefix)?;
         }
-        const MOST: u64 = 1_000_000_000_000;
-        let bounds = Bounds {
+        const MAX_KEYS: u64 = 1_000_000_000_000;
+        let limits = StoreLimits {
             keys: self.max_keys,
             keys_per_scope: self.max_keys_per_scope.unwrap_or(self.max_keys),
             value: self.max_value,
         };
-        InvalidSetting::unless_within("max_keys", &bounds.keys, 1..=MOST)?;
-        InvalidSetting::unless_within("max_keys_per_scope", &bounds.keys_per_scope, 1..=MOST)?;
-        InvalidSetting::unless_within("max_value", &bounds.value, 0..=1 << 20)?;
+        InvalidSetting::unless_within("max_keys", &limits.keys, 1..=MAX_KEYS)?;
+        InvalidSetting::unless_within("max_keys_per_scope", &limits.keys_per_scope, 1..=MAX_KEYS)?;
+        InvalidSetting::unless_within("max_value", &limits.value, 0..=1 << 20)?;
         InvalidSetting::unless_within("store_connections", &self.store_connections, 1..=100)?;
         InvalidSetting::unless_within("tx_connections", &self.tx_connections, 1..=1000)?;
         InvalidSetting::unless_within("timeout", &self.timeout, SECOND / 10..=SECOND * 300)?;
@@ -294,7 +294,7 @@ impl PostgresConfigBuilder {
         Ok(PostgresConfig {
             server,
             names: self.names,
-            bounds,
+            limits,
             store_connections: self.store_connections,
             tx_connections: self.tx_connections,
             timeout: self.timeout,
@@ -302,7 +302,7 @@ impl PostgresConfigBuilder {
             pooler,
             allow_read_only: self.allow_read_only,
             tls,
-            any_name,
+            skip_hostname_check,
             password: self.password,
         })
     }
@@ -324,7 +324,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_password_is_shown() {
+    fn debug_output_and_errors_hide_the_password() {
         let builder = PostgresConfig::builder("postgres://app:hunter2@db:5433/shop");
         assert!(!format!("{builder:?}").contains("hunter2"));
         let config = builder.build().unwrap();
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_settings_are_refused_by_name() {
+    fn invalid_setting_is_refused_by_name() {
         let builder = || PostgresConfig::builder("host=db user=app");
         let field = |builder: PostgresConfigBuilder| builder.build().unwrap_err().field();
         assert_eq!(field(PostgresConfig::builder("user=app")), "address");
@@ -348,16 +348,16 @@ mod tests {
     }
 
     #[test]
-    fn scopes_are_counted_only_where_one_has_a_bound() {
-        let counted = |config: PostgresConfigBuilder| config.build().unwrap().bounds.of_scopes();
+    fn scopes_are_counted_only_with_a_per_scope_limit() {
+        let counted = |config: PostgresConfigBuilder| config.build().unwrap().limits.counts_scopes();
         assert!(!counted(PostgresConfig::builder("host=db").max_keys(500_000_000)));
         assert!(counted(PostgresConfig::builder("host=db").max_keys_per_scope(1000)));
     }
 
     #[test]
-    fn names_are_put_into_sql() {
+    fn schema_and_prefix_are_substituted_into_sql() {
         let names = Names { schema: "app".to_owned(), prefix: "once_".to_owned() };
-        let sql = names.write_into("CREATE INDEX @+i ON @@records (x)");
+        let sql = names.render("CREATE INDEX @+i ON @@records (x)");
         assert_eq!(sql, "CREATE INDEX once_i ON \"app\".once_records (x)");
     }
 }

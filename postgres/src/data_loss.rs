@@ -14,9 +14,9 @@ use tokio::time::Instant;
 use tokio_postgres::types::Type;
 
 use crate::config::Names;
-use crate::error::Trouble;
+use crate::error::CallError;
 use crate::pool::{Connections, Param};
-use crate::record::{micros, number};
+use crate::record::{micros, fence_to_sql};
 
 const HEALTH_ISSUE: &str = "postgres_data_loss";
 
@@ -53,8 +53,8 @@ impl Outcome {
     fn new(claim: &Claim, server: Arc<str>) -> Self {
         Self {
             key: claim.key.clone(),
-            generation: number(claim.generation),
-            fence: number(claim.fence),
+            generation: fence_to_sql(claim.generation),
+            fence: fence_to_sql(claim.fence),
             first_at: micros(Duration::from_micros(claim.first_at.as_micros())),
             retention: micros(claim.rules.retention),
             server,
@@ -63,7 +63,7 @@ impl Outcome {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct DetectorState {
     /// The oldest outcome, which shows a `TRUNCATE`, and then the last outcome of each server since the previous check.
     outcomes: Vec<Outcome>,
     lost_at: Option<Instant>,
@@ -73,15 +73,15 @@ struct State {
 pub(crate) struct LossDetector {
     is_lost: String,
     health: HealthCell,
-    state: Mutex<State>,
+    state: Mutex<DetectorState>,
 }
 
 impl LossDetector {
     pub(crate) fn new(names: &Names, health: HealthCell) -> Self {
-        Self { is_lost: names.write_into(IS_LOST), health, state: Mutex::default() }
+        Self { is_lost: names.render(IS_LOST), health, state: Mutex::default() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, DetectorState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -103,7 +103,7 @@ impl LossDetector {
     }
 
     /// Reads the remembered outcomes again. If this fails or is cancelled, they stay for the next check.
-    pub(crate) async fn check(&self, connections: &Connections) -> Result<(), Trouble> {
+    pub(crate) async fn check(&self, connections: &Connections) -> Result<(), CallError> {
         if self.state().lost_at.take_if(|at| at.elapsed() >= SHOWN_FOR).is_some() {
             self.health.clear(HEALTH_ISSUE);
         }
@@ -132,7 +132,7 @@ impl LossDetector {
         Ok(())
     }
 
-    async fn is_lost(&self, connections: &Connections, outcome: &Outcome) -> Result<bool, Trouble> {
+    async fn is_lost(&self, connections: &Connections, outcome: &Outcome) -> Result<bool, CallError> {
         let params: [Param<'_>; 5] = [
             (&outcome.key.encode(), Type::BYTEA),
             (&outcome.generation, Type::INT8),

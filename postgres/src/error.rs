@@ -7,11 +7,11 @@ use einmal::{ErrorChain, StoreError, StoreErrorKind};
 
 /// A call that failed.
 #[derive(Debug)]
-pub(crate) struct Trouble {
+pub(crate) struct CallError {
     pub(crate) error: StoreError,
     pub(crate) cause: Cause,
     /// What the client said, if it was asked.
-    pub(crate) said: Option<tokio_postgres::Error>,
+    pub(crate) source: Option<tokio_postgres::Error>,
 }
 
 /// As much as matters of what went wrong.
@@ -25,9 +25,9 @@ pub(crate) enum Cause {
     Connection,
 }
 
-impl Trouble {
+impl CallError {
     pub(crate) fn new(kind: StoreErrorKind, cause: Cause, message: impl Into<String>) -> Self {
-        Self { error: StoreError::new(kind, message), cause, said: None }
+        Self { error: StoreError::new(kind, message), cause, source: None }
     }
 
     pub(crate) fn unavailable(message: impl Into<String>) -> Self {
@@ -37,117 +37,117 @@ impl Trouble {
 
 /// What an SQLSTATE says of the statement that got it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Meaning {
+enum SqlStateClass {
     /// Another transaction was in the way.
     Contended,
     /// It took, or stood idle for, longer than it may.
-    TooLong,
+    Timeout,
     /// It, or its values, or what it found are wrong: the same again ends the same. So does what the user's own functions
     /// and triggers raise.
-    Wrong,
+    Invalid,
     /// The server or the session is in trouble as a rule. But a statement can bring this upon itself, each time.
-    Unclear,
+    Ambiguous,
     /// What is stored is damaged.
-    Damaged,
+    Corrupt,
     /// The server is in trouble, or goes away.
     Server,
 }
 
 /// Judged by the SQLSTATE, as the words depend on the server's language.
-fn meaning(state: &str) -> Meaning {
+fn sqlstate_class(state: &str) -> SqlStateClass {
     match state {
         // Serialization, a deadlock, a lock that is not free.
-        "40001" | "40P01" | "55P03" => Meaning::Contended,
+        "40001" | "40P01" | "55P03" => SqlStateClass::Contended,
         // The time-outs of a statement, of an idle transaction, and of any transaction.
-        "57014" | "25P03" | "25P04" => Meaning::TooLong,
-        "XX001" | "XX002" => Meaning::Damaged,
+        "57014" | "25P03" | "25P04" => SqlStateClass::Timeout,
+        "XX001" | "XX002" => SqlStateClass::Corrupt,
         // A full disk, no connection left.
-        "53100" | "53300" => Meaning::Server,
+        "53100" | "53300" => SqlStateClass::Server,
         // A transaction that takes no writes; a statement that a pooler has prepared for another; a function whose plan is
         // older than a table.
-        "25006" | "42P05" | "42804" => Meaning::Unclear,
+        "25006" | "42P05" | "42804" => SqlStateClass::Ambiguous,
         _ => match state.get(..2) {
             // Shutting down.
-            Some("57") => Meaning::Server,
+            Some("57") => SqlStateClass::Server,
             // A connection, also one of the server's to another; not supported, or a plan that is older than a table; a
             // statement that the session does not know; out of something; not in this state; files; the server's own faults.
-            Some("08" | "0A" | "26" | "40" | "53" | "55" | "58" | "XX") => Meaning::Unclear,
-            _ => Meaning::Wrong,
+            Some("08" | "0A" | "26" | "40" | "53" | "55" | "58" | "XX") => SqlStateClass::Ambiguous,
+            _ => SqlStateClass::Invalid,
         },
     }
 }
 
 /// What an error of the store's own calls means.
-pub(crate) fn trouble(error: tokio_postgres::Error) -> Trouble {
+pub(crate) fn classify(error: tokio_postgres::Error) -> CallError {
     if error.as_db_error().and_then(|db| db.routine()) == Some("CheckCmdReplicaIdentity") {
         let message = format!(
             "{}; call `einmal_postgres::migrate` as the owner of the tables, or run the SQL of `additive_migrations`",
-            words(&error)
+            describe(&error)
         );
-        return Trouble {
-            said: Some(error),
-            ..Trouble::new(StoreErrorKind::Unavailable, Cause::Refused, message)
+        return CallError {
+            source: Some(error),
+            ..CallError::new(StoreErrorKind::Unavailable, Cause::Refused, message)
         };
     }
-    let (kind, cause) = match error.as_db_error().map(|db| meaning(db.code().code())) {
-        Some(Meaning::Contended) => (StoreErrorKind::Unavailable, Cause::Contended),
-        Some(Meaning::TooLong) => (StoreErrorKind::Unavailable, Cause::Refused),
-        Some(Meaning::Wrong) => (StoreErrorKind::Misuse, Cause::Refused),
-        Some(Meaning::Damaged) => (StoreErrorKind::Corrupt, Cause::Connection),
-        Some(Meaning::Unclear | Meaning::Server) | None => (StoreErrorKind::Unavailable, Cause::Connection),
+    let (kind, cause) = match error.as_db_error().map(|db| sqlstate_class(db.code().code())) {
+        Some(SqlStateClass::Contended) => (StoreErrorKind::Unavailable, Cause::Contended),
+        Some(SqlStateClass::Timeout) => (StoreErrorKind::Unavailable, Cause::Refused),
+        Some(SqlStateClass::Invalid) => (StoreErrorKind::Misuse, Cause::Refused),
+        Some(SqlStateClass::Corrupt) => (StoreErrorKind::Corrupt, Cause::Connection),
+        Some(SqlStateClass::Ambiguous | SqlStateClass::Server) | None => (StoreErrorKind::Unavailable, Cause::Connection),
     };
-    Trouble { error: StoreError::new(kind, words(&error)), cause, said: Some(error) }
+    CallError { error: StoreError::new(kind, describe(&error)), cause, source: Some(error) }
 }
 
-/// What it means that no connection is made. Settings that `have_worked` are not wrong: a password is being changed,
+/// What it means that no connection is made. Settings that `has_connected` are not wrong: a password is being changed,
 /// say, and no message is to blame for that.
-pub(crate) fn of_connecting(error: tokio_postgres::Error, have_worked: bool) -> Trouble {
-    if have_worked { Trouble::unavailable(words(&error)) } else { trouble(error) }
+pub(crate) fn connect_error(error: tokio_postgres::Error, has_connected: bool) -> CallError {
+    if has_connected { CallError::unavailable(describe(&error)) } else { classify(error) }
 }
 
 /// Whose fault it is when a handler's statement fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Blame {
+pub(crate) enum ErrorClass {
     /// The message's: it would be so at each attempt.
     Message,
     /// That of the server, or of another transaction.
     Server,
     /// The message's if it comes again on a new connection.
-    Unclear,
+    Ambiguous,
 }
 
-pub(crate) fn blame_of_state(state: &str) -> Blame {
-    match meaning(state) {
-        Meaning::TooLong | Meaning::Wrong => Blame::Message,
-        Meaning::Unclear | Meaning::Damaged => Blame::Unclear,
-        Meaning::Contended | Meaning::Server => Blame::Server,
+pub(crate) fn error_class_of_sqlstate(state: &str) -> ErrorClass {
+    match sqlstate_class(state) {
+        SqlStateClass::Timeout | SqlStateClass::Invalid => ErrorClass::Message,
+        SqlStateClass::Ambiguous | SqlStateClass::Corrupt => ErrorClass::Ambiguous,
+        SqlStateClass::Contended | SqlStateClass::Server => ErrorClass::Server,
     }
 }
 
 pub(crate) fn is_contended(state: &str) -> bool {
-    meaning(state) == Meaning::Contended
+    sqlstate_class(state) == SqlStateClass::Contended
 }
 
-pub(crate) fn blame(error: &tokio_postgres::Error) -> Blame {
+pub(crate) fn error_class(error: &tokio_postgres::Error) -> ErrorClass {
     match error.code() {
-        Some(state) => blame_of_state(state.code()),
-        None if is_unreachable(error) => Blame::Server,
+        Some(state) => error_class_of_sqlstate(state.code()),
+        None if is_unreachable(error) => ErrorClass::Server,
         // The client refuses it: values of other types, or more of them than the statement has.
-        None => Blame::Message,
+        None => ErrorClass::Message,
     }
 }
 
 /// A handler's error, charged to its message or not.
-pub(crate) fn of_handler(error: &tokio_postgres::Error, charged: bool) -> StoreError {
-    let kind = if charged { StoreErrorKind::Misuse } else { StoreErrorKind::Unavailable };
-    StoreError::new(kind, words(error))
+pub(crate) fn handler_store_error(error: &tokio_postgres::Error, counts_as_attempt: bool) -> StoreError {
+    let kind = if counts_as_attempt { StoreErrorKind::Misuse } else { StoreErrorKind::Unavailable };
+    StoreError::new(kind, describe(error))
 }
 
 /// What an error in a handler's transaction means, where [`PostgresTx::store_error`](crate::PostgresTx::store_error) can't
 /// be asked: passed on, it charges the message unless the server is clearly to blame, or another transaction.
 #[must_use]
 pub fn store_error(error: &tokio_postgres::Error) -> StoreError {
-    of_handler(error, blame(error) != Blame::Server)
+    handler_store_error(error, error_class(error) != ErrorClass::Server)
 }
 
 fn is_unreachable(error: &tokio_postgres::Error) -> bool {
@@ -157,28 +157,28 @@ fn is_unreachable(error: &tokio_postgres::Error) -> bool {
 }
 
 /// The server's own, without its details: those repeat values.
-fn words(error: &tokio_postgres::Error) -> String {
+fn describe(error: &tokio_postgres::Error) -> String {
     let Some(db) = error.as_db_error() else {
-        let who =
+        let prefix =
             if is_unreachable(error) { "PostgreSQL can't be reached" } else { "PostgreSQL's client says" };
-        let said = error_chain(error);
+        let text = error_chain(error);
         let remedy = match () {
-            () if said.contains("UnknownIssuer") => "; name the server's root certificate by `sslrootcert`",
-            () if said.contains("not valid for name") => {
+            () if text.contains("UnknownIssuer") => "; name the server's root certificate by `sslrootcert`",
+            () if text.contains("not valid for name") => {
                 "; use that name, or `sslmode=verify-ca` with `sslrootcert`"
             }
-            () if said.contains("CaUsedAsEndEntity") => "; the server's own certificate must have `CA:FALSE`",
+            () if text.contains("CaUsedAsEndEntity") => "; the server's own certificate must have `CA:FALSE`",
             () => "",
         };
-        return format!("{who}: {said}{remedy}");
+        return format!("{prefix}: {text}{remedy}");
     };
-    words_of_server(db.code().code(), db.message())
+    describe_server_error(db.code().code(), db.message())
 }
 
 pub(crate) const IDLE_REMEDY: &str = "set a longer lease, or make slow calls before the first statement (with sqlx or \
     a custom `TxPool`, the time before the first statement counts too)";
 
-pub(crate) fn words_of_server(state: &str, message: &str) -> String {
+pub(crate) fn describe_server_error(state: &str, message: &str) -> String {
     let remedy = match state {
         "25P03" => &format!(
             "; unless a stricter idle_in_transaction_session_timeout of your own ended it, {IDLE_REMEDY}"
@@ -216,36 +216,36 @@ pub(crate) fn error_chain(error: &dyn Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::Meaning::{Contended, Damaged, Server, TooLong, Unclear, Wrong};
+    use super::SqlStateClass::{Contended, Corrupt, Server, Timeout, Ambiguous, Invalid};
     use super::*;
 
     #[test]
-    fn every_class_of_errors_has_its_meaning() {
+    fn sqlstates_map_to_their_classes() {
         let table = [
             (Contended, "40001 40P01 55P03"),
-            (TooLong, "57014 25P03 25P04"),
+            (Timeout, "57014 25P03 25P04"),
             // Of values, constraints, transactions, rights, syntax and limits; and what functions raise.
             (
-                Wrong,
+                Invalid,
                 "21000 22012 22P02 23505 23514 25001 25P02 2D000 38000 42501 42601 42P01 54001 HV000 P0001 P0002",
             ),
             (
-                Unclear,
+                Ambiguous,
                 "08001 08P01 0A000 25006 26000 40002 42804 42P05 53000 53200 53400 55000 55006 58030 58P01 XX000",
             ),
-            (Damaged, "XX001 XX002"),
+            (Corrupt, "XX001 XX002"),
             (Server, "53100 53300 57000 57P01 57P02 57P03 57P04 57P05"),
         ];
         for (expected, states) in table {
             for state in states.split(' ') {
-                assert_eq!(meaning(state), expected, "{state}");
+                assert_eq!(sqlstate_class(state), expected, "{state}");
             }
         }
     }
 
     #[test]
-    fn values_are_not_repeated_in_any_language() {
-        for (said, shown) in [
+    fn quoted_values_are_redacted_in_any_language() {
+        for (text, shown) in [
             (
                 "invalid input syntax for type integer: \"4\"2\"",
                 "invalid input syntax for type integer: \"…\"",
@@ -260,7 +260,7 @@ mod tests {
             ),
             ("division by zero", "division by zero"),
         ] {
-            assert_eq!(without_quotes(said), shown);
+            assert_eq!(without_quotes(text), shown);
         }
     }
 }

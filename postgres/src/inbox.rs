@@ -30,9 +30,9 @@ use self::begin::{IS_WRITABLE, READ_ONLY, StaleStatements};
 use self::errors::explain;
 use crate::begin::TimeLimits;
 use crate::commit;
-use crate::durability::keep_level;
+use crate::durability::preserve_commit_level;
 use crate::error::is_contended;
-use crate::queue::attach::Attach;
+use crate::queue::attach::AttachArguments;
 use crate::queue::{PoolCheck, remedy};
 use crate::schema::QUEUE_VERSION;
 use crate::store::PostgresStore;
@@ -91,42 +91,42 @@ impl<P: TxPool> Inbox<P> {
     /// When the pool leads to another database, its role lacks a right, it is read-only or not `READ COMMITTED`, or
     /// the store has only one connection of its own.
     pub async fn new(store: PostgresStore, pool: P) -> Result<Self, StoreError> {
-        let wrong = |problem: &str| Err(StoreError::new(StoreErrorKind::Misuse, problem));
-        if store.inner.connections.of_store() < 2 {
-            return wrong("store_connections must be at least 2 beside a pool of your own");
+        let misuse = |problem: &str| Err(StoreError::new(StoreErrorKind::Misuse, problem));
+        if store.inner.connections.store_pool_size() < 2 {
+            return misuse("store_connections must be at least 2 beside a pool of your own");
         }
-        let server = store.inner.connections.identify_server().await.map_err(|trouble| trouble.error)?;
+        let server = store.inner.connections.identify_server().await.map_err(|failure| failure.error)?;
         let mut inbox = Self {
-            settle: keep_level(&store.inner.names.write_into(&format!("{SETTLE} AND {IS_OPEN}"))).into(),
+            settle: preserve_commit_level(&store.inner.names.render(&format!("{SETTLE} AND {IS_OPEN}"))).into(),
             store,
             pool: Arc::new(pool),
             stale: Arc::default(),
         };
         let (mut tx, same) = inbox.begin_with(begin::is_server(), vec![server]).await?;
         if same != 1 {
-            return wrong(
+            return misuse(
                 "the pool leads to another database than the store: effects and outcomes must be in one",
             );
         }
         let isolation = "SELECT 1 WHERE current_setting('transaction_isolation') = 'read committed'";
         if let Ok(0) = P::execute(&mut tx, isolation, &[]).await {
-            return wrong(
+            return misuse(
                 "the pool's isolation must be READ COMMITTED: else no handler that outlives a renewal of its lease could commit",
             );
         }
         if let Ok(0) = P::execute(&mut tx, IS_WRITABLE, &[]).await {
-            return wrong(READ_ONLY);
+            return misuse(READ_ONLY);
         }
-        let write = inbox.store.inner.names.write_into("UPDATE @@records SET state = state WHERE false");
+        let write = inbox.store.inner.names.render("UPDATE @@records SET state = state WHERE false");
         if let Err(error) = P::execute(&mut tx, &write, &[]).await {
             let (error, schema) = (explain::<P>(&error), &inbox.store.inner.names.schema);
-            return wrong(&format!(
+            return misuse(&format!(
                 "the pool's role needs USAGE of the schema {schema:?}, and SELECT and UPDATE of its records: {error}"
             ));
         }
         let plain = inbox.clone();
         inbox.store.pool_check = Some(Arc::new(PoolCheck {
-            ask: Box::new(move || Box::pin(plain.clone().check_queue())),
+            run: Box::new(move || Box::pin(plain.clone().check_queue())),
             has_passed: AtomicBool::new(false),
         }));
         Ok(inbox)
@@ -136,12 +136,12 @@ impl<P: TxPool> Inbox<P> {
     async fn check_queue(self) -> Result<(), StoreError> {
         let (mut tx, _) = self.begin_with("SELECT".to_owned(), Vec::new()).await?;
         let check =
-            self.store.inner.names.write_into(&format!("SELECT 1 FROM @@queue_check({QUEUE_VERSION})"));
-        self.of_queue(&mut tx, &check, &[]).await.map(drop)
+            self.store.inner.names.render(&format!("SELECT 1 FROM @@queue_check({QUEUE_VERSION})"));
+        self.execute_queue_statement(&mut tx, &check, &[]).await.map(drop)
     }
 
     /// A statement of the queue.
-    async fn of_queue(&self, tx: &mut P::Tx, sql: &str, params: &[String]) -> Result<u64, StoreError> {
+    async fn execute_queue_statement(&self, tx: &mut P::Tx, sql: &str, params: &[String]) -> Result<u64, StoreError> {
         P::execute(tx, sql, params).await.map_err(|error| {
             let error = explain::<P>(&error);
             match if let ClientError::Server { state, .. } = &error { remedy(state) } else { None } {
@@ -169,7 +169,7 @@ impl<P: TxPool> Inbox<P> {
             Err(error) => Err(error),
         };
         if let (Ok(true), Some(key)) = (&committed, key) {
-            self.store.inner.doubts.remove(key);
+            self.store.inner.suspects.remove(key);
             self.store.inner.committed(requests);
         }
         committed.or_else(|error| match explain::<P>(&error) {
@@ -188,7 +188,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     async fn begin_for(&self, claim: &Claim, max_run: Duration) -> Result<P::Tx, StoreError> {
-        self.begin_for_handler(TimeLimits::of(claim, max_run), claim.counters.failures > 0).await
+        self.begin_for_handler(TimeLimits::new(claim, max_run), claim.counters.failures > 0).await
     }
 
     async fn commit(&self, tx: P::Tx, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {
@@ -205,12 +205,12 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         if attached.is_empty() {
             return Ok(());
         }
-        let (store, params) = (&self.store.inner, Attach::of([(1, &attached)]).texts());
-        if self.of_queue(tx, &store.queue.attach.of_texts_if_open, &params).await? == 0 {
+        let (store, params) = (&self.store.inner, AttachArguments::new([(1, &attached)]).text_params());
+        if self.execute_queue_statement(tx, &store.queue.attach.text_params_if_open, &params).await? == 0 {
             // It is the user's own, or has ended behind its handler's back: then this fails, where entries would be committed.
-            self.of_queue(tx, &store.names.write_into("LOCK @@queue_counts IN ACCESS SHARE MODE"), &[])
+            self.execute_queue_statement(tx, &store.names.render("LOCK @@queue_counts IN ACCESS SHARE MODE"), &[])
                 .await?;
-            self.of_queue(tx, &store.queue.attach.of_texts, &params).await?;
+            self.execute_queue_statement(tx, &store.queue.attach.text_params, &params).await?;
         }
         Ok(())
     }
@@ -223,7 +223,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         if requests.is_empty() {
             return self.commit_alone(tx).await;
         }
-        let params = commit::arguments(&self.store.inner, &requests).texts();
+        let params = commit::arguments(&self.store.inner, &requests).text_params();
         self.commit_after(tx, &requests, &self.settle, &params).await
     }
 

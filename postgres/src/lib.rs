@@ -73,9 +73,9 @@
 //! | `sqlx-0_8`, `sqlx-0_9` | an [`Inbox`] on a `sqlx::PgPool` of that version |
 //! | `diesel-async` | an [`Inbox`] on a pool of diesel-async 0.10 |
 
-mod abandon;
+mod cancel;
 mod address;
-mod alone;
+mod single_key;
 mod batch;
 mod begin;
 mod bulk;
@@ -83,17 +83,17 @@ mod claim;
 mod commit;
 mod config;
 mod data_loss;
-mod doubt;
+mod suspects;
 mod durability;
 mod error;
-mod gather;
+mod group_commit;
 mod inbox;
 mod list;
 mod monitor;
 mod pool;
 mod queue;
 mod record;
-mod room;
+mod capacity;
 mod schema;
 mod sequences;
 mod server;

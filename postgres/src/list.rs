@@ -9,14 +9,14 @@ use tokio_postgres::types::Type;
 use crate::config::Names;
 use crate::pool::Param;
 use crate::record::{COLUMNS, RECORD, TOO_LONG, record, time};
-use crate::store::{PostgresStore, odd};
+use crate::store::{PostgresStore, unexpected_response};
 
 /// How many rows a call looks at. Each can be a read of the disk.
-const STRETCH: i64 = 5000;
+const SCAN_ROWS: i64 = 5000;
 /// In how many scopes a call looks for an id.
-const SCOPES: usize = 500;
+const MAX_SCOPES: usize = 500;
 /// Of a longer result only the length is fetched.
-const LONG: usize = 1024;
+const MAX_LISTED_RESULT: usize = 1024;
 
 /// The columns behind those of a record.
 const KEY: usize = 17;
@@ -25,15 +25,15 @@ const IS_LAST: usize = 19;
 
 #[derive(Debug)]
 pub(crate) struct Statements {
-    stretch: String,
+    scan: String,
     scopes: String,
-    of_keys: String,
+    by_keys: String,
     pub(crate) now: String,
 }
 
 impl Statements {
     pub(crate) fn new(names: &Names) -> Self {
-        let if_long = format!("CASE WHEN t.state = 4 AND octet_length(t.data) > {LONG} THEN");
+        let if_long = format!("CASE WHEN t.state = 4 AND octet_length(t.data) > {MAX_LISTED_RESULT} THEN");
         // In this order: the condition names `t.data` too.
         let columns = COLUMNS
             .replace("t.data", &format!("{if_long} int8send(octet_length(t.data)) ELSE t.data END"))
@@ -51,41 +51,41 @@ impl Statements {
         Self {
             // The stretch has one bound and a fixed length: with a second bound, or a parameter, the planner expects few
             // rows and may sort them all. Its last row is always sent, to say where the next begins.
-            stretch: names.write_into(&format!(
-                "{select}, t.number = {STRETCH} FROM (\
+            scan: names.render(&format!(
+                "{select}, t.number = {SCAN_ROWS} FROM (\
                      SELECT r.*, row_number() OVER (ORDER BY r.key ROWS UNBOUNDED PRECEDING) AS number \
-                     FROM @@records r WHERE r.key > $1 ORDER BY r.key LIMIT {STRETCH}\
-                 ) t WHERE t.number = {STRETCH} OR (\
+                     FROM @@records r WHERE r.key > $1 ORDER BY r.key LIMIT {SCAN_ROWS}\
+                 ) t WHERE t.number = {SCAN_ROWS} OR (\
                      substr(t.key, 1, octet_length($2)) = $2 AND t.state = ANY($3) \
                      AND (t.state <> 0 OR $4 IS NULL OR (t.until > {now}) = $4) \
                      AND (t.expires_at > {now} OR t.state <= 1 AND t.until > {now})\
                  ) ORDER BY t.key LIMIT $5"
             )),
             // One step in the index for each scope. No id's length begins with 255.
-            scopes: names.write_into(&format!(
+            scopes: names.render(&format!(
                 "WITH RECURSIVE s (start) AS (SELECT {} UNION ALL SELECT {} FROM s WHERE s.start IS NOT NULL) \
                  SELECT start FROM s WHERE start IS NOT NULL LIMIT $2",
                 scope_after("$1"),
                 scope_after("s.start || decode('ff', 'hex')"),
             )),
-            of_keys: names.write_into(&format!("{select} FROM @@records t WHERE t.key = ANY($1)")),
-            now: names.write_into("SELECT @@now()"),
+            by_keys: names.render(&format!("{select} FROM @@records t WHERE t.key = ANY($1)")),
+            now: names.render("SELECT @@now()"),
         }
     }
 }
 
 /// What all keys of a scope begin with; of all scopes, nothing.
-fn start_of(scope: Option<&Scope>) -> Vec<u8> {
-    scope.map(|scope| [&[1], counted(scope.as_str()).as_slice()].concat()).unwrap_or_default()
+fn key_prefix(scope: Option<&Scope>) -> Vec<u8> {
+    scope.map(|scope| [&[1], length_prefixed(scope.as_str()).as_slice()].concat()).unwrap_or_default()
 }
 
 /// A part of an [encoded key](DedupKey::encode).
-fn counted(part: &str) -> Vec<u8> {
+fn length_prefixed(part: &str) -> Vec<u8> {
     [&u16::try_from(part.len()).unwrap_or(u16::MAX).to_be_bytes(), part.as_bytes()].concat()
 }
 
 /// The table's states, and whether a claim to run must be live.
-const fn in_table(state: Option<State>) -> (&'static [i16], Option<bool>) {
+const fn state_filter(state: Option<State>) -> (&'static [i16], Option<bool>) {
     match state {
         None => (&[0, 1, 2, 3, 4, 5], None),
         Some(State::InProgress) => (&[0], Some(true)),
@@ -97,7 +97,7 @@ const fn in_table(state: Option<State>) -> (&'static [i16], Option<bool>) {
     }
 }
 
-fn asked_for(query: &RecordQuery, rows: &[Row]) -> Vec<(DedupKey, Record)> {
+fn matching_records(query: &RecordQuery, rows: &[Row]) -> Vec<(DedupKey, Record)> {
     let listed = |row: &Row| {
         let (key, record) = (DedupKey::decode(row.try_get(KEY).ok()?)?, record(row)?);
         query.matches(&key, &record, time(row.try_get(NOW).ok()?)).then_some((key, record))
@@ -108,16 +108,16 @@ fn asked_for(query: &RecordQuery, rows: &[Row]) -> Vec<(DedupKey, Record)> {
 impl PostgresStore {
     pub(crate) async fn page(&self, query: &RecordQuery) -> Result<RecordPage, StoreError> {
         match &query.id {
-            Some(id) => self.page_of_id(query, id).await,
-            None => self.page_of_stretch(query).await,
+            Some(id) => self.page_by_id(query, id).await,
+            None => self.page_by_scan(query).await,
         }
     }
 
-    async fn page_of_stretch(&self, query: &RecordQuery) -> Result<RecordPage, StoreError> {
-        let start = start_of(query.scope.as_ref());
+    async fn page_by_scan(&self, query: &RecordQuery) -> Result<RecordPage, StoreError> {
+        let start = key_prefix(query.scope.as_ref());
         let after = query.after.as_deref().unwrap_or(&start);
-        let (states, is_live) = in_table(query.state);
-        let limit = i64::try_from(query.limit).unwrap_or(STRETCH).clamp(1, STRETCH);
+        let (states, is_live) = state_filter(query.state);
+        let limit = i64::try_from(query.limit).unwrap_or(SCAN_ROWS).clamp(1, SCAN_ROWS);
         let params: [Param<'_>; 5] = [
             (&after, Type::BYTEA),
             (&start, Type::BYTEA),
@@ -125,31 +125,31 @@ impl PostgresStore {
             (&is_live, Type::BOOL),
             (&limit, Type::INT8),
         ];
-        let rows = self.rows(&self.inner.lists.stretch, &params).await?;
+        let rows = self.rows(&self.inner.lists.scan, &params).await?;
         let mut next = None;
         if let Some(last) = rows.last() {
-            let key: &[u8] = last.try_get(KEY).map_err(|_| odd())?;
-            let is_cut = last.try_get(IS_LAST).map_err(|_| odd())? || i64::try_from(rows.len()) == Ok(limit);
-            next = (is_cut && key.starts_with(&start)).then(|| key.to_vec().into());
+            let key: &[u8] = last.try_get(KEY).map_err(|_| unexpected_response())?;
+            let is_truncated = last.try_get(IS_LAST).map_err(|_| unexpected_response())? || i64::try_from(rows.len()) == Ok(limit);
+            next = (is_truncated && key.starts_with(&start)).then(|| key.to_vec().into());
         }
-        Ok(RecordPage { records: asked_for(query, &rows), next })
+        Ok(RecordPage { records: matching_records(query, &rows), next })
     }
 
     /// An id is looked up in each scope, however many records that has.
-    async fn page_of_id(&self, query: &RecordQuery, id: &MessageId) -> Result<RecordPage, StoreError> {
-        let (mut starts, mut next) = (vec![start_of(query.scope.as_ref())], None);
+    async fn page_by_id(&self, query: &RecordQuery, id: &MessageId) -> Result<RecordPage, StoreError> {
+        let (mut starts, mut next) = (vec![key_prefix(query.scope.as_ref())], None);
         if query.scope.is_none() {
-            let (after, most) = (query.after.as_deref().unwrap_or_default(), query.limit.clamp(1, SCOPES));
-            let limit = i64::try_from(most).unwrap_or(1);
+            let (after, max) = (query.after.as_deref().unwrap_or_default(), query.limit.clamp(1, MAX_SCOPES));
+            let limit = i64::try_from(max).unwrap_or(1);
             let rows =
                 self.rows(&self.inner.lists.scopes, &[(&after, Type::BYTEA), (&limit, Type::INT8)]).await?;
-            starts = rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>().map_err(|_| odd())?;
-            let last = starts.last().filter(|_| starts.len() == most);
+            starts = rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>().map_err(|_| unexpected_response())?;
+            let last = starts.last().filter(|_| starts.len() == max);
             next = last.map(|start| [start.as_slice(), &[u8::MAX]].concat().into());
         }
-        let id = counted(id.as_str());
+        let id = length_prefixed(id.as_str());
         let keys: Vec<_> = starts.iter().map(|start| [start.as_slice(), &id].concat()).collect();
-        let rows = self.rows(&self.inner.lists.of_keys, &[(&keys, Type::BYTEA_ARRAY)]).await?;
-        Ok(RecordPage { records: asked_for(query, &rows), next })
+        let rows = self.rows(&self.inner.lists.by_keys, &[(&keys, Type::BYTEA_ARRAY)]).await?;
+        Ok(RecordPage { records: matching_records(query, &rows), next })
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::config::Names;
 use crate::data_loss::LossDetector;
-use crate::error::{Cause, Trouble};
+use crate::error::{Cause, CallError};
 use crate::pool::Connections;
 
 const DURABILITY: &str = "postgres_durability";
@@ -32,11 +32,11 @@ const SERVER_STATE: &str =
 pub(crate) struct Monitor {
     pub(crate) losses: LossDetector,
     health: HealthCell,
-    state: Mutex<State>,
+    state: Mutex<MonitorState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct MonitorState {
     skip_until: Option<Instant>,
     /// Identifies the commit that waited for a standby at the previous check.
     waiting_commit: Option<String>,
@@ -48,7 +48,7 @@ impl Monitor {
         Self { losses, health: health.clone(), state: Mutex::default() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, MonitorState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -68,7 +68,7 @@ impl Monitor {
         state.skip_until = has_more.then(|| current.unwrap_or(now + INTERVAL_DURING_PURGE));
     }
 
-    async fn check_server(&self, connections: &Connections) -> Result<(), Trouble> {
+    async fn check_server(&self, connections: &Connections) -> Result<(), CallError> {
         let rows = connections.query(SERVER_STATE, &[]).await?;
         let Some(row) = rows.first() else { return Ok(()) };
         let fsync_problem = row.try_get(0).unwrap_or(false).then(|| {
@@ -95,10 +95,10 @@ impl Monitor {
 }
 
 /// A check that the server refuses, because of a lock or a revoked privilege, must not prevent the purge.
-fn ignore_refusal(trouble: Trouble) -> Result<(), StoreError> {
-    if trouble.cause == Cause::Connection {
-        return Err(trouble.error);
+fn ignore_refusal(failure: CallError) -> Result<(), StoreError> {
+    if failure.cause == Cause::Connection {
+        return Err(failure.error);
     }
-    tracing::debug!(error = %trouble.error, "PostgreSQL refused a health check");
+    tracing::debug!(error = %failure.error, "PostgreSQL refused a health check");
     Ok(())
 }

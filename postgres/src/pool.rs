@@ -18,10 +18,10 @@ use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Row, SimpleQueryMessage, Statement};
 
 use crate::config::PostgresConfig;
-use crate::error::{Cause, Trouble, error_chain, trouble};
+use crate::error::{Cause, CallError, error_chain, classify};
 use crate::sequences::{self, Sequences};
 use crate::server::{CurrentServer, IDENTITY};
-use crate::session::{Login, Manager, Object};
+use crate::session::{ConnectContext, Manager, PooledSession};
 
 type Pool = managed::Pool<Manager>;
 
@@ -33,7 +33,7 @@ const GRACE: Duration = Duration::from_secs(1);
 
 /// The settings that the statements of `alone` rely on; the functions set theirs themselves. They override the options of
 /// the address. `einmal.store` makes a new session pin its `synchronous_commit`.
-const OF_STORE: &str = "-c einmal.store=on -c default_transaction_isolation=read\\ committed -c lock_timeout=100 \
+const STORE_OPTIONS: &str = "-c einmal.store=on -c default_transaction_isolation=read\\ committed -c lock_timeout=100 \
      -c plan_cache_mode=force_generic_plan -c enable_seqscan=off -c jit=off";
 
 #[derive(Clone)]
@@ -57,23 +57,23 @@ impl std::fmt::Debug for Connections {
 
 impl Connections {
     /// Connects to nothing yet.
-    pub(crate) fn new(config: &PostgresConfig) -> Result<Self, Trouble> {
+    pub(crate) fn new(config: &PostgresConfig) -> Result<Self, CallError> {
         let current_server = CurrentServer::default();
-        let login = Login {
+        let context = ConnectContext {
             password: config.password.clone(),
-            has_worked: Arc::default(),
+            has_connected: Arc::default(),
             current_server: current_server.clone(),
         };
         // Handlers' connections get no options of ours, which would hide the user's own settings.
-        let mut of_store = config.server.clone();
+        let mut store_server = config.server.clone();
         if !config.pooler {
             // Later options override earlier ones.
             let own = config.server.get_options().unwrap_or_default();
-            of_store.options(format!("-c statement_timeout={} {own} {OF_STORE}", config.timeout.as_millis()));
+            store_server.options(format!("-c statement_timeout={} {own} {STORE_OPTIONS}", config.timeout.as_millis()));
         }
         let pool = |size, server| {
-            let manager = crate::tls::manager(server, config, login.clone())
-                .map_err(|error| Trouble::unavailable(error_chain(&error)))?;
+            let manager = crate::tls::manager(server, config, context.clone())
+                .map_err(|error| CallError::unavailable(error_chain(&error)))?;
             Pool::builder(manager)
                 .max_size(size)
                 .runtime(Runtime::Tokio1)
@@ -82,10 +82,10 @@ impl Connections {
                 .wait_timeout(Some(config.timeout))
                 .create_timeout(Some(config.timeout))
                 .build()
-                .map_err(|error| Trouble::unavailable(format!("no pool of connections: {error}")))
+                .map_err(|error| CallError::unavailable(format!("no pool of connections: {error}")))
         };
         Ok(Self {
-            store: pool(config.store_connections, of_store)?,
+            store: pool(config.store_connections, store_server)?,
             handlers: pool(config.tx_connections, config.server.clone())?,
             timeout: config.timeout,
             pooler: config.pooler,
@@ -99,88 +99,88 @@ impl Connections {
         &mut self,
         config: &PostgresConfig,
         health: HealthCell,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), CallError> {
         let sequences = Arc::new(Sequences::new(config, self.current_server.clone(), health));
         drop(Arc::clone(&sequences).check(self.for_store().await?, sequences::MAX_DURATION).await?);
         self.sequences = Some(sequences);
         Ok(())
     }
 
-    pub(crate) async fn for_store(&self) -> Result<Object, Trouble> {
-        let client = self.store.get().await.map_err(|error| lacking(error, "store_connections"))?;
+    pub(crate) async fn for_store(&self) -> Result<PooledSession, CallError> {
+        let client = self.store.get().await.map_err(|error| pool_error(error, "store_connections"))?;
         match self.sequences.as_ref().filter(|sequences| sequences.is_check_due(&client)) {
             Some(sequences) => Box::pin(Arc::clone(sequences).check(client, self.timeout + GRACE)).await,
             None => Ok(client),
         }
     }
 
-    pub(crate) async fn for_handler(&self) -> Result<Object, Trouble> {
-        self.handlers.get().await.map_err(|error| lacking(error, "tx_connections"))
+    pub(crate) async fn for_handler(&self) -> Result<PooledSession, CallError> {
+        self.handlers.get().await.map_err(|error| pool_error(error, "tx_connections"))
     }
 
     /// One that nobody has used, in the place of one of the pool.
-    pub(crate) async fn new_for_handler(&self) -> Result<Object, Trouble> {
+    pub(crate) async fn new_for_handler(&self) -> Result<PooledSession, CallError> {
         let mut client = self.for_handler().await?;
         let new = tokio::time::timeout(self.timeout, managed::Manager::create(self.handlers.manager())).await;
-        *client = new.map_err(|_| Trouble::unavailable(NOT_IN_TIME))??;
+        *client = new.map_err(|_| CallError::unavailable(CONNECT_TIMED_OUT))??;
         Ok(client)
     }
 
     /// Replaces the connections that are likely to meet the same error.
-    pub(crate) fn saw(&self, error: &tokio_postgres::Error) {
+    pub(crate) fn observe_error(&self, error: &tokio_postgres::Error) {
         if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) {
             self.reconnect_all();
         }
         // After a table has changed, the server refuses statements that were prepared before.
         if error.as_db_error().and_then(|db| db.routine()) == Some("RevalidateCachedQuery") {
-            self.handlers.manager().outdate();
+            self.handlers.manager().invalidate();
         }
     }
 
     /// For a server that is no longer the primary. Its connections still work, but would return outdated records.
     pub(crate) fn reconnect_all(&self) {
-        self.store.manager().outdate();
-        self.handlers.manager().outdate();
+        self.store.manager().invalidate();
+        self.handlers.manager().invalidate();
     }
 
     /// Asks which server the store's connections lead to now.
-    pub(crate) async fn identify_server(&self) -> Result<String, Trouble> {
+    pub(crate) async fn identify_server(&self) -> Result<String, CallError> {
         let rows = self.query(&format!("SELECT {IDENTITY}"), &[]).await?;
         let identity: String = rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or_default();
         self.current_server.set(&identity.as_str().into());
         Ok(identity)
     }
 
-    /// Whether the store's connections have the settings of [`OF_STORE`]: a pooler may have been told to pass over them.
-    pub(crate) async fn are_as_set(&self) -> Result<bool, Trouble> {
+    /// Whether the store's connections have the settings of [`STORE_OPTIONS`]: a pooler may have been told to pass over them.
+    pub(crate) async fn has_store_settings(&self) -> Result<bool, CallError> {
         let sql = "SELECT current_setting('einmal.store', true) = 'on' AND current_setting('lock_timeout') = '100ms'";
         let rows = self.query(sql, &[]).await?;
         Ok(rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or(false))
     }
 
     /// One statement on a connection of the store's own.
-    pub(crate) async fn query(&self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, Trouble> {
+    pub(crate) async fn query(&self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, CallError> {
         let client = self.for_store().await?;
-        let answer = self.query_on(&client, sql, params).await;
-        give_back(client, &answer);
-        answer
+        let response = self.query_on(&client, sql, params).await;
+        return_to_pool(client, &response);
+        response
     }
 
     /// As [`query`](Self::query), for a statement that returns no rows: how many it wrote. Not behind a pooler.
-    pub(crate) async fn execute(&self, sql: &str, params: &[Param<'_>]) -> Result<u64, Trouble> {
+    pub(crate) async fn execute(&self, sql: &str, params: &[Param<'_>]) -> Result<u64, CallError> {
         let client = self.for_store().await?;
-        let answer = self
-            .within(pin!(async {
+        let response = self
+            .with_timeout(pin!(async {
                 let (statement, values) = prepared(&client, sql, params).await?;
                 client.execute(&statement, &values).await
             }))
             .await;
-        give_back(client, &answer);
-        answer
+        return_to_pool(client, &response);
+        response
     }
 
     /// One statement, in one round trip once it has been prepared.
-    async fn query_on(&self, client: &Object, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, Trouble> {
+    async fn query_on(&self, client: &PooledSession, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, CallError> {
         let call = pin!(async {
             if self.pooler {
                 return client.query_typed(sql, params).await;
@@ -188,48 +188,48 @@ impl Connections {
             let (statement, values) = prepared(client, sql, params).await?;
             client.query(&statement, &values).await
         });
-        self.within(call).await
+        self.with_timeout(call).await
     }
 
     /// As [`query`](Self::query), behind a statement that is a transaction of its own. Both are one round trip.
     pub(crate) async fn query_after(
         &self,
-        (first, its): (&str, &[Param<'_>]),
+        (first, first_params): (&str, &[Param<'_>]),
         sql: &str,
         params: &[Param<'_>],
-    ) -> Result<Vec<Row>, Trouble> {
+    ) -> Result<Vec<Row>, CallError> {
         // A pooler can give its server to another between the two, with the second half sent.
         if self.pooler {
-            self.query(first, its).await?;
+            self.query(first, first_params).await?;
             return self.query(sql, params).await;
         }
         let client = self.for_store().await?;
-        let answer = self.after(&client, first, its, self.query_on(&client, sql, params)).await.flatten();
-        give_back(client, &answer);
-        answer
+        let response = self.after(&client, first, first_params, self.query_on(&client, sql, params)).await.flatten();
+        return_to_pool(client, &response);
+        response
     }
 
     /// Sends a statement, and `then` without waiting for its answer. The outer error is the statement's. Where the client
     /// refuses that, nothing of `then` is sent.
     pub(crate) async fn after<T>(
         &self,
-        client: &Object,
+        client: &PooledSession,
         sql: &str,
         params: &[Param<'_>],
         then: impl Future<Output = T>,
-    ) -> Result<T, Trouble> {
+    ) -> Result<T, CallError> {
         let prepared =
-            if self.pooler { None } else { Some(self.within(pin!(prepared(client, sql, params))).await?) };
+            if self.pooler { None } else { Some(self.with_timeout(pin!(prepared(client, sql, params))).await?) };
         let statement = pin!(async {
             match &prepared {
                 Some((statement, values)) => client.execute(statement, values).await.map(drop),
                 None => client.query_typed(sql, params).await.map(drop),
             }
         });
-        let mut first = pin!(self.within(statement));
+        let mut first = pin!(self.with_timeout(statement));
         // It is sent when it is first polled.
-        if let Some(answer) = first.as_mut().now_or_never() {
-            answer?;
+        if let Some(response) = first.as_mut().now_or_never() {
+            response?;
             return Ok(then.await);
         }
         let (first, then) = join(first, then).await;
@@ -239,12 +239,12 @@ impl Connections {
     /// One statement and what is to be run `then`, in one round trip. The outer error is the statement's.
     pub(crate) async fn execute_then(
         &self,
-        client: &Object,
+        client: &PooledSession,
         sql: &str,
         params: &[Param<'_>],
         then: &str,
-    ) -> Result<Result<(), Trouble>, Trouble> {
-        self.within(pin!(async {
+    ) -> Result<Result<(), CallError>, CallError> {
+        self.with_timeout(pin!(async {
             let prepared = if self.pooler { None } else { Some(prepared(client, sql, params).await?) };
             let statement = async {
                 match &prepared {
@@ -253,40 +253,40 @@ impl Connections {
                 }
             };
             // Each is sent when it is first polled, and the second is not if the client refuses the first.
-            Ok(try_join(statement, client.batch_execute(then).map(Ok)).await?.1.map_err(trouble))
+            Ok(try_join(statement, client.batch_execute(then).map(Ok)).await?.1.map_err(classify))
         }))
         .await
     }
 
-    pub(crate) fn handlers_wait(&self) -> bool {
+    pub(crate) fn has_waiting_handlers(&self) -> bool {
         self.handlers.status().waiting > 0
     }
 
-    pub(crate) fn of_store(&self) -> usize {
+    pub(crate) fn store_pool_size(&self) -> usize {
         self.store.status().max_size
     }
 
-    pub(crate) async fn execute_on(&self, client: &Object, sql: &str) -> Result<(), Trouble> {
-        self.within(pin!(client.batch_execute(sql))).await
+    pub(crate) async fn execute_on(&self, client: &PooledSession, sql: &str) -> Result<(), CallError> {
+        self.with_timeout(pin!(client.batch_execute(sql))).await
     }
 
     /// Runs statements that begin a transaction, and returns whether that transaction can write.
-    pub(crate) async fn begin_on(&self, client: &Object, sql: &str) -> Result<bool, Trouble> {
+    pub(crate) async fn begin_on(&self, client: &PooledSession, sql: &str) -> Result<bool, CallError> {
         // Unlike a `SELECT`, this leaves the handler free to send `SET TRANSACTION`.
         let sql = format!("{sql}; SHOW transaction_read_only");
         let is_off = |message: &SimpleQueryMessage| matches!(message, SimpleQueryMessage::Row(row) if matches!(row.try_get(0), Ok(Some("off"))));
-        Ok(self.within(pin!(client.simple_query(&sql))).await?.iter().any(is_off))
+        Ok(self.with_timeout(pin!(client.simple_query(&sql))).await?.iter().any(is_off))
     }
 
     /// The call is pinned by who makes it: as it is, it would be here twice, and it is large.
-    async fn within<T>(
+    async fn with_timeout<T>(
         &self,
         call: Pin<&mut impl Future<Output = Result<T, tokio_postgres::Error>>>,
-    ) -> Result<T, Trouble> {
+    ) -> Result<T, CallError> {
         match tokio::time::timeout(self.timeout + GRACE, call).await {
-            Ok(answer) => answer.inspect_err(|error| self.saw(error)).map_err(trouble),
+            Ok(response) => response.inspect_err(|error| self.observe_error(error)).map_err(classify),
             Err(_) => {
-                Err(Trouble::unavailable(format!("PostgreSQL did not answer within {:?}", self.timeout)))
+                Err(CallError::unavailable(format!("PostgreSQL did not answer within {:?}", self.timeout)))
             }
         }
     }
@@ -295,7 +295,7 @@ impl Connections {
 type Values<'a> = Vec<&'a (dyn ToSql + Sync)>;
 
 async fn prepared<'a>(
-    client: &Object,
+    client: &PooledSession,
     sql: &str,
     params: &[Param<'a>],
 ) -> Result<(Statement, Values<'a>), tokio_postgres::Error> {
@@ -304,22 +304,22 @@ async fn prepared<'a>(
 }
 
 /// Only a connection that still works is used again.
-fn give_back<T>(client: Object, answer: &Result<T, Trouble>) {
-    if answer.as_ref().is_err_and(|trouble| trouble.cause == Cause::Connection) {
-        drop(Object::take(client));
+fn return_to_pool<T>(client: PooledSession, response: &Result<T, CallError>) {
+    if response.as_ref().is_err_and(|failure| failure.cause == Cause::Connection) {
+        drop(PooledSession::take(client));
     }
 }
 
-const NOT_IN_TIME: &str = "PostgreSQL did not take a connection in time";
+const CONNECT_TIMED_OUT: &str = "PostgreSQL did not take a connection in time";
 
-fn lacking(error: PoolError<Trouble>, setting: &str) -> Trouble {
+fn pool_error(error: PoolError<CallError>, setting: &str) -> CallError {
     match error {
-        PoolError::Backend(trouble) => trouble,
-        PoolError::Timeout(TimeoutType::Wait) => Trouble::unavailable(format!(
+        PoolError::Backend(failure) => failure,
+        PoolError::Timeout(TimeoutType::Wait) => CallError::unavailable(format!(
             "none of the connections became free in time: either their statements are slow or wait for a lock, as \
                  during a migration (see pg_stat_activity), or {setting} is too low"
         )),
-        PoolError::Timeout(_) => Trouble::unavailable(NOT_IN_TIME),
-        other => Trouble::unavailable(format!("no connection: {other:?}")),
+        PoolError::Timeout(_) => CallError::unavailable(CONNECT_TIMED_OUT),
+        other => CallError::unavailable(format!("no connection: {other:?}")),
     }
 }

@@ -4,7 +4,7 @@ mod accept;
 pub(crate) mod attach;
 mod rows;
 pub(crate) mod settle;
-mod verdicts;
+mod finish;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,22 +22,22 @@ use futures_util::future::BoxFuture;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Row, Transaction};
 
-use self::attach::Attach;
-use self::settle::Sending;
-use self::verdicts::Verdicts;
+use self::attach::AttachArguments;
+use self::settle::AttachedWrite;
+use self::finish::FinishArguments;
 use crate::config::Names;
-use crate::durability::keep_level;
-use crate::error::{Trouble, trouble};
-use crate::gather::Gather;
+use crate::durability::preserve_commit_level;
+use crate::error::{CallError, classify};
+use crate::group_commit::GroupCommit;
 use crate::pool::Param;
-use crate::record::{micros, number};
+use crate::record::{micros, fence_to_sql};
 use crate::schema::QUEUE_VERSION;
-use crate::store::{PostgresStore, odd};
+use crate::store::{PostgresStore, unexpected_response};
 
 type Result<T> = std::result::Result<T, StoreError>;
 
 /// `queue_look` without its check of rights.
-const LOOK_READ_ONLY: &str =
+const STATS_READ_ONLY: &str =
     "SELECT s.waiting, s.bytes, s.oldest, s.reasons, s.letters, s.dead_bytes, n.queue,
         EXISTS (SELECT FROM @@queue_holders h WHERE h.queue = n.queue AND h.until > @@now())
     FROM (SELECT DISTINCT c.queue FROM @@queue_counts c) n, @@queue_state(n.queue, '{}') s
@@ -55,20 +55,20 @@ pub(crate) struct Statements {
     take: String,
     finish: String,
     note: String,
-    bury: String,
-    look: String,
+    dead_letter: String,
+    stats: String,
     /// Only where a role that can't write may look.
-    look_read_only: Option<String>,
+    stats_read_only: Option<String>,
     list: String,
-    unbury: String,
+    remove_dead_letters: String,
 }
 
 impl Statements {
     pub(crate) fn new(names: &Names, allow_read_only: bool) -> Self {
         let call = |function: &str, params: usize| {
-            names.write_into(&format!("SELECT * FROM @@queue_{function}({})", places(1, params)))
+            names.render(&format!("SELECT * FROM @@queue_{function}({})", placeholders(1, params)))
         };
-        let write = |function: &str, params: usize| keep_level(&call(function, params));
+        let write = |function: &str, params: usize| preserve_commit_level(&call(function, params));
         Self {
             attach: attach::Statements::new(names),
             settle: settle::Statements::new(names),
@@ -79,17 +79,17 @@ impl Statements {
             take: call("take", 6),
             finish: write("finish", 10),
             note: write("note", 3),
-            bury: write("bury", 8),
-            look: call("look", 1),
-            look_read_only: allow_read_only.then(|| names.write_into(LOOK_READ_ONLY)),
+            dead_letter: write("bury", 8),
+            stats: call("look", 1),
+            stats_read_only: allow_read_only.then(|| names.render(STATS_READ_ONLY)),
             list: call("list", 4),
-            unbury: write("unbury", 3),
+            remove_dead_letters: write("unbury", 3),
         }
     }
 }
 
 /// The parameters from `first` to `last`, as a list.
-fn places(first: usize, last: usize) -> String {
+fn placeholders(first: usize, last: usize) -> String {
     (first..=last).map(|n| format!("${n}")).collect::<Vec<_>>().join(", ")
 }
 
@@ -108,19 +108,19 @@ pub(crate) fn remedy(state: &str) -> Option<&'static str> {
 }
 
 /// With its [`remedy`], if it has one.
-pub(crate) fn explained(trouble: Trouble) -> Trouble {
-    match trouble.said.as_ref().and_then(|said| remedy(said.code()?.code())) {
+pub(crate) fn with_remedy(failure: CallError) -> CallError {
+    match failure.source.as_ref().and_then(|source| remedy(source.code()?.code())) {
         Some(remedy) => {
-            Trouble::new(StoreErrorKind::Misuse, trouble.cause, format!("{}; {remedy}", trouble.error))
+            CallError::new(StoreErrorKind::Misuse, failure.cause, format!("{}; {remedy}", failure.error))
         }
-        None => trouble,
+        None => failure,
     }
 }
 
 /// Asks whether the pool of an [`Inbox`](crate::Inbox) can write to the queue, until it once could. Else its handlers would
 /// find out, and their messages be charged for it.
 pub(crate) struct PoolCheck {
-    pub(crate) ask: Box<dyn Fn() -> BoxFuture<'static, Result<()>> + Send + Sync>,
+    pub(crate) run: Box<dyn Fn() -> BoxFuture<'static, Result<()>> + Send + Sync>,
     pub(crate) has_passed: AtomicBool,
 }
 
@@ -131,8 +131,8 @@ impl fmt::Debug for PoolCheck {
 }
 
 /// A bound that is far from overflowing in the server's sums.
-fn bound(most: usize) -> i64 {
-    i64::from(i32::try_from(most).unwrap_or(i32::MAX))
+fn clamp_limit(max: usize) -> i64 {
+    i64::from(i32::try_from(max).unwrap_or(i32::MAX))
 }
 
 /// What is too high becomes a number that no shard or entry has.
@@ -159,31 +159,31 @@ impl PostgresStore {
             return Ok(());
         }
         let attached = Attached::from(entries);
-        let attach = Attach::of([(1, &attached)]);
+        let attach = AttachArguments::new([(1, &attached)]);
         let pushed = transaction.query_typed(&self.inner.queue.attach.any, &attach.params()).await;
-        pushed.map(drop).map_err(|error| explained(trouble(error)).error)
+        pushed.map(drop).map_err(|error| with_remedy(classify(error)).error)
     }
 
-    async fn ask(&self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>> {
-        self.inner.connections.query(sql, params).await.map_err(|trouble| explained(trouble).error)
+    async fn query_queue(&self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>> {
+        self.inner.connections.query(sql, params).await.map_err(|failure| with_remedy(failure).error)
     }
 
-    async fn unbury(&self, queue: &QueueName, numbers: &[u64], resend: bool) -> Result<u64> {
+    async fn remove_dead_letters(&self, queue: &QueueName, numbers: &[u64], resend: bool) -> Result<u64> {
         let params: [Param<'_>; 3] = [
             (&queue.as_str(), Type::TEXT),
             (&entry_numbers(numbers), Type::INT8_ARRAY),
             (&resend, Type::BOOL),
         ];
-        let rows = self.ask(&self.inner.queue.unbury, &params).await?;
-        rows.first().and_then(|row| rows::count(row, 0)).ok_or_else(odd)
+        let rows = self.query_queue(&self.inner.queue.remove_dead_letters, &params).await?;
+        rows.first().and_then(|row| rows::count(row, 0)).ok_or_else(unexpected_response)
     }
 }
 
 #[async_trait]
 impl QueueStore for PostgresStore {
     async fn settle_with(&self, requests: Vec<(SettleRequest, Attached)>) -> Vec<Result<SettleAnswer>> {
-        let sending = |(place, (request, attached))| Sending { request, attached, place };
-        Gather::ask(
+        let sending = |(position, (request, attached))| AttachedWrite { request, attached, position };
+        GroupCommit::submit(
             &self.inner,
             |store| &store.sends,
             requests.into_iter().enumerate().map(sending).collect(),
@@ -196,9 +196,9 @@ impl QueueStore for PostgresStore {
             return Ok(());
         }
         let attached = Attached::from(entries);
-        let attach = Attach::of([(1, &attached)]);
+        let attach = AttachArguments::new([(1, &attached)]);
         let (sql, params) = attach.statement(&self.inner);
-        self.ask(sql, &params).await.map(drop)
+        self.query_queue(sql, &params).await.map(drop)
     }
 
     async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>> {
@@ -214,9 +214,9 @@ impl QueueStore for PostgresStore {
             (&names, Type::TEXT_ARRAY),
             (&leases, Type::INT8_ARRAY),
         ];
-        let rows = self.ask(&self.inner.queue.hold, &params).await?;
+        let rows = self.query_queue(&self.inner.queue.hold, &params).await?;
         let holdings = queues.iter().zip(&rows).map(|((queue, _), row)| rows::holding(queue.clone(), row));
-        holdings.collect::<Option<Vec<_>>>().filter(|all| all.len() == queues.len()).ok_or_else(odd)
+        holdings.collect::<Option<Vec<_>>>().filter(|all| all.len() == queues.len()).ok_or_else(unexpected_response)
     }
 
     async fn release(&self, holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> Result<()> {
@@ -226,40 +226,40 @@ impl QueueStore for PostgresStore {
             (&queue.as_str(), Type::TEXT),
             (&shards, Type::INT4_ARRAY),
         ];
-        self.ask(&self.inner.queue.release, &params).await.map(drop)
+        self.query_queue(&self.inner.queue.release, &params).await.map(drop)
     }
 
     async fn take(&self, take: Take) -> Result<Takings> {
         let (shards, fences): (Vec<_>, Vec<_>) =
-            take.shards.iter().map(|shard| (shard_number(shard.number), number(shard.fence))).unzip();
+            take.shards.iter().map(|shard| (shard_number(shard.number), fence_to_sql(shard.fence))).unzip();
         let bytes = i64::try_from(take.bytes).unwrap_or(i64::MAX);
         let params: [Param<'_>; 6] = [
             (&take.queue.as_str(), Type::TEXT),
             (&shards, Type::INT4_ARRAY),
             (&fences, Type::INT8_ARRAY),
             (&entry_numbers(&take.skip), Type::INT8_ARRAY),
-            (&bound(take.limit), Type::INT8),
+            (&clamp_limit(take.limit), Type::INT8),
             (&bytes, Type::INT8),
         ];
         let (sql, [moves @ .., _]) = (&self.inner.queue, &params);
         let taken = self.inner.connections.query_after((&sql.moves, moves), &sql.take, &params).await;
-        rows::takings(&taken.map_err(|trouble| explained(trouble).error)?).ok_or_else(odd)
+        rows::takings(&taken.map_err(|failure| with_remedy(failure).error)?).ok_or_else(unexpected_response)
     }
 
     async fn finish(&self, queue: &QueueName, verdicts: Vec<(Place, Verdict)>) -> Result<Vec<bool>> {
         if verdicts.is_empty() {
             return Ok(Vec::new());
         }
-        let rows = self.ask(&self.inner.queue.finish, &Verdicts::of(queue, &verdicts).params()).await?;
-        let valid: Vec<Option<i64>> = rows.first().and_then(|row| row.try_get(0).ok()).ok_or_else(odd)?;
+        let rows = self.query_queue(&self.inner.queue.finish, &FinishArguments::new(queue, &verdicts).params()).await?;
+        let valid: Vec<Option<i64>> = rows.first().and_then(|row| row.try_get(0).ok()).ok_or_else(unexpected_response)?;
         let is_held = |(Place { shard, .. }, _): &(Place, Verdict)| {
-            valid.get(shard.number as usize) == Some(&Some(number(shard.fence)))
+            valid.get(shard.number as usize) == Some(&Some(fence_to_sql(shard.fence)))
         };
         Ok(verdicts.iter().map(is_held).collect())
     }
 
     async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
-        let words = match &noting {
+        let text = match &noting {
             Noting::Write(note) if note.len() > MAX_NOTE => {
                 let problem = format!("a note has at most {MAX_NOTE} bytes, not {}", note.len());
                 return Err(StoreError::new(StoreErrorKind::Misuse, problem));
@@ -269,11 +269,11 @@ impl QueueStore for PostgresStore {
         };
         let params: [Param<'_>; 3] = [
             (&id.as_bytes().as_slice(), Type::BYTEA),
-            (&words, Type::BYTEA),
+            (&text, Type::BYTEA),
             (&(noting == Noting::Cancel), Type::BOOL),
         ];
-        let rows = self.ask(&self.inner.queue.note, &params).await?;
-        rows.first().map(|row| rows::progress(row).ok_or_else(odd)).transpose()
+        let rows = self.query_queue(&self.inner.queue.note, &params).await?;
+        rows.first().map(|row| rows::progress(row).ok_or_else(unexpected_response)).transpose()
     }
 
     async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<()> {
@@ -287,35 +287,35 @@ impl QueueStore for PostgresStore {
             (&i64::from(history.postponed), Type::INT8),
             (&history.last_error.as_deref().map(str::as_bytes), Type::BYTEA),
         ];
-        self.ask(&self.inner.queue.bury, &params).await.map(drop)
+        self.query_queue(&self.inner.queue.dead_letter, &params).await.map(drop)
     }
 
     async fn look(&self) -> Result<Vec<Counts>> {
-        let Statements { look, look_read_only, .. } = &self.inner.queue;
-        let is_denied = |trouble: &Trouble| {
-            trouble.said.as_ref().and_then(|said| said.code()).is_some_and(|state| state.code() == "42501")
+        let Statements { stats, stats_read_only, .. } = &self.inner.queue;
+        let is_denied = |failure: &CallError| {
+            failure.source.as_ref().and_then(|source| source.code()).is_some_and(|state| state.code() == "42501")
         };
         let rows =
-            match (self.inner.connections.query(look, &[(&QUEUE_VERSION, Type::INT4)]).await, look_read_only)
+            match (self.inner.connections.query(stats, &[(&QUEUE_VERSION, Type::INT4)]).await, stats_read_only)
             {
                 // The version is checked before the rights are.
-                (Err(trouble), Some(look)) if is_denied(&trouble) => self.ask(look, &[]).await?,
-                (rows, _) => rows.map_err(|trouble| explained(trouble).error)?,
+                (Err(failure), Some(stats)) if is_denied(&failure) => self.query_queue(stats, &[]).await?,
+                (rows, _) => rows.map_err(|failure| with_remedy(failure).error)?,
             };
-        let sequences = self.inner.connections.sequences.as_ref().filter(|_| look_read_only.is_none());
+        let sequences = self.inner.connections.sequences.as_ref().filter(|_| stats_read_only.is_none());
         if let Some(problem) = sequences.and_then(|sequences| sequences.queue_problem()) {
             return Err(StoreError::new(StoreErrorKind::Misuse, problem));
         }
         if let Some(check) =
             self.pool_check.as_ref().filter(|check| !check.has_passed.load(Ordering::Relaxed))
         {
-            (check.ask)().await?;
+            (check.run)().await?;
             check.has_passed.store(true, Ordering::Relaxed);
         }
         let counts = |row: &Row| {
             rows::counts(QueueName::new(row.try_get::<_, &str>(6).ok()?).ok()?, row.try_get(7).ok()?, row)
         };
-        let mut all = rows.iter().map(counts).collect::<Option<Vec<_>>>().ok_or_else(odd)?;
+        let mut all = rows.iter().map(counts).collect::<Option<Vec<_>>>().ok_or_else(unexpected_response)?;
         all.sort_unstable_by(|one, other| one.queue.cmp(&other.queue));
         Ok(Counts::without_origins(all))
     }
@@ -330,17 +330,17 @@ impl QueueStore for PostgresStore {
         let params: [Param<'_>; 4] = [
             (&queue.as_str(), Type::TEXT),
             (&rows::start(which, after.as_deref())?, Type::INT8_ARRAY),
-            (&bound(limit.max(1)), Type::INT8),
-            (&bound(MAX_BYTES), Type::INT8),
+            (&clamp_limit(limit.max(1)), Type::INT8),
+            (&clamp_limit(MAX_BYTES), Type::INT8),
         ];
-        rows::page(&self.ask(&self.inner.queue.list, &params).await?).ok_or_else(odd)
+        rows::page(&self.query_queue(&self.inner.queue.list, &params).await?).ok_or_else(unexpected_response)
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
-        self.unbury(queue, &numbers, true).await
+        self.remove_dead_letters(queue, &numbers, true).await
     }
 
     async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
-        self.unbury(queue, &numbers, false).await
+        self.remove_dead_letters(queue, &numbers, false).await
     }
 }

@@ -7,18 +7,18 @@ use einmal::{FailReason, Failed, Fingerprint, Outcome, StoredResult, Timestamp};
 use tokio_postgres::Row;
 
 pub(crate) const STARTED: i16 = 1;
-const ALONE: i16 = 2;
+const ISOLATED: i16 = 2;
 pub(crate) const TOO_LONG: i16 = 4;
 
 /// The longest time that is told apart from for ever: 18,000 years.
-const LONGEST: i64 = 1 << 59;
+const MAX_MICROS: i64 = 1 << 59;
 
 pub(crate) fn micros(duration: Duration) -> i64 {
-    i64::try_from(duration.as_micros()).map_or(LONGEST, |micros| micros.min(LONGEST))
+    i64::try_from(duration.as_micros()).map_or(MAX_MICROS, |micros| micros.min(MAX_MICROS))
 }
 
 /// PostgreSQL has no unsigned numbers.
-pub(crate) fn limit(number: u32) -> i32 {
+pub(crate) fn count_to_sql(number: u32) -> i32 {
     i32::try_from(number).unwrap_or(i32::MAX)
 }
 
@@ -30,16 +30,16 @@ pub(crate) fn fence(number: i64) -> Fence {
     Fence::new(u64::try_from(number).unwrap_or_default())
 }
 
-pub(crate) fn number(fence: Fence) -> i64 {
+pub(crate) fn fence_to_sql(fence: Fence) -> i64 {
     i64::try_from(fence.get()).unwrap_or(i64::MAX)
 }
 
 /// As it stands in the table: its version, then its digest.
-pub(crate) fn print_bytes(print: &Fingerprint) -> Option<Vec<u8>> {
-    postcard::to_stdvec(print).ok()
+pub(crate) fn encode_fingerprint(fingerprint: &Fingerprint) -> Option<Vec<u8>> {
+    postcard::to_stdvec(fingerprint).ok()
 }
 
-pub(crate) fn reason_bytes(reason: &FailReason) -> Option<Vec<u8>> {
+pub(crate) fn encode_reason(reason: &FailReason) -> Option<Vec<u8>> {
     postcard::to_stdvec(reason).ok()
 }
 
@@ -92,8 +92,8 @@ impl<'a> Columns<'a> {
         }
     }
 
-    pub(crate) const fn alone(&self) -> bool {
-        self.flags & ALONE != 0
+    pub(crate) const fn is_isolated(&self) -> bool {
+        self.flags & ISOLATED != 0
     }
 
     pub(crate) fn outcome(&self) -> Option<Outcome> {
@@ -127,7 +127,7 @@ impl<'a> Columns<'a> {
                 lease_until: self.until,
                 stage: self.stage()?,
                 started: self.flags & STARTED != 0,
-                alone: self.alone(),
+                alone: self.is_isolated(),
             },
             2 => Phase::Released { not_before: self.until },
             3 => Phase::Owed(reason(self.data)?),
@@ -145,8 +145,8 @@ pub(crate) const RECORD: &str = "t.expires_at, t.token, t.print, t.ended_token, 
 pub(crate) fn record(row: &Row) -> Option<Record> {
     let columns = Columns::read(row, 0)?;
     let bytes = |at: usize| row.try_get::<_, Option<&[u8]>>(at).ok();
-    let print = match bytes(13)? {
-        Some(print) => Some(postcard::from_bytes(print).ok()?),
+    let fingerprint = match bytes(13)? {
+        Some(fingerprint) => Some(postcard::from_bytes(fingerprint).ok()?),
         None => None,
     };
     let ended = match bytes(14)? {
@@ -166,7 +166,7 @@ pub(crate) fn record(row: &Row) -> Option<Record> {
     };
     Some(Record {
         phase: columns.phase(bytes(12)?)?,
-        fingerprint: print,
+        fingerprint,
         counters: columns.counters,
         generation: columns.generation,
         fence: columns.fence,

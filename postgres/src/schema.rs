@@ -8,7 +8,7 @@ use tokio_postgres::IsolationLevel;
 use tokio_postgres::types::Type;
 
 use crate::config::PostgresConfig;
-use crate::error::{Cause, Trouble, trouble};
+use crate::error::{Cause, CallError, classify};
 use crate::pool::Connections;
 
 /// The oldest server whose words are all understood, as in `server_version_num`.
@@ -58,7 +58,7 @@ const VACUUM: &str = "vacuum_truncate = false, vacuum_index_cleanup = true, auto
 /// `SELECT`, `USAGE` and `UPDATE` of its sequences.
 #[must_use]
 pub fn migrations(config: &PostgresConfig) -> Vec<Migration> {
-    let sql = |parts: &&[&str]| config.names.write_into(&parts.join("\n"));
+    let sql = |parts: &&[&str]| config.names.render(&parts.join("\n"));
     (1..).zip(MIGRATIONS.iter().map(sql)).map(|(version, sql)| Migration { version, sql }).collect()
 }
 
@@ -68,7 +68,7 @@ pub fn migrations(config: &PostgresConfig) -> Vec<Migration> {
 pub fn queue_migrations(config: &PostgresConfig) -> Vec<Migration> {
     let sql = |parts: &[&str]| {
         let sql = parts.join("\n").replace("@PLANS", PLANS).replace("@VACUUM", VACUUM);
-        config.names.write_into(&sql.replace("@RUN", &MAX_RUN.to_string()))
+        config.names.render(&sql.replace("@RUN", &MAX_RUN.to_string()))
     };
     (1..).zip(QUEUE_MIGRATIONS.map(sql)).map(|(version, sql)| Migration { version, sql }).collect()
 }
@@ -86,40 +86,40 @@ pub fn queue_migrations(config: &PostgresConfig) -> Vec<Migration> {
 /// When the server can't be reached or does not allow it, or when records are to be counted and a `VACUUM` is at their
 /// table for more than three seconds. No step is ever applied in part.
 pub async fn migrate(config: &PostgresConfig) -> Result<(), StoreError> {
-    steps(config).await.map_err(|trouble| trouble.error)
+    steps(config).await.map_err(|failure| failure.error)
 }
 
-async fn steps(config: &PostgresConfig) -> Result<(), Trouble> {
+async fn steps(config: &PostgresConfig) -> Result<(), CallError> {
     let connections = Connections::new(config)?;
     let mut client = connections.for_handler().await?;
     // Each statement must see what others committed before it.
     let transaction = client.build_transaction().isolation_level(IsolationLevel::ReadCommitted);
-    let transaction = transaction.start().await.map_err(trouble)?;
-    let run = async |sql: &str| transaction.batch_execute(sql).await.map_err(trouble);
+    let transaction = transaction.start().await.map_err(classify)?;
+    let run = async |sql: &str| transaction.batch_execute(sql).await.map_err(classify);
     run(MIGRATION_LOCK).await?;
     let schema = &config.names.schema;
     // Asked first: whoever may not make schemas may still fill one.
-    let there = transaction
+    let exists = transaction
         .query_typed("SELECT FROM pg_namespace WHERE nspname = $1", &[(schema, Type::TEXT)])
         .await
-        .map_err(trouble)?;
-    if there.is_empty() {
+        .map_err(classify)?;
+    if exists.is_empty() {
         run(&format!("CREATE SCHEMA \"{schema}\"")).await?;
     }
     let may_create = "SELECT WHERE has_schema_privilege($1, 'CREATE')";
     let may_create =
-        !transaction.query_typed(may_create, &[(schema, Type::TEXT)]).await.map_err(trouble)?.is_empty();
+        !transaction.query_typed(may_create, &[(schema, Type::TEXT)]).await.map_err(classify)?.is_empty();
     for (table, steps) in [("meta", migrations(config)), ("queue_meta", queue_migrations(config))] {
-        let meta = config.names.write_into(&format!("@@{table}"));
-        let there =
+        let meta = config.names.render(&format!("@@{table}"));
+        let exists =
             transaction.query_typed("SELECT WHERE to_regclass($1) IS NOT NULL", &[(&meta, Type::TEXT)]).await;
-        let done = if there.map_err(trouble)?.is_empty() {
+        let done = if exists.map_err(classify)?.is_empty() {
             0
         } else {
             let row = transaction
                 .query_typed(&format!("SELECT version FROM {meta}"), &[])
                 .await
-                .map_err(trouble)?;
+                .map_err(classify)?;
             row.first().and_then(|row| row.try_get(0).ok()).unwrap_or(0)
         };
         for step in steps.iter().filter(|step| step.version > done) {
@@ -134,24 +134,24 @@ async fn steps(config: &PostgresConfig) -> Result<(), Trouble> {
             tracing::info!(schema, table, version = step.version, "the schema was migrated");
         }
     }
-    transaction.commit().await.map_err(trouble)?;
+    transaction.commit().await.map_err(classify)?;
     additive::apply(&mut client, &config.names).await?;
     // This updates `meta`, which under a publication needs an additive step.
-    if config.bounds.of_scopes() {
-        let recount = config.names.write_into("SELECT @@recount(true) FROM @@meta m WHERE NOT m.by_scope");
+    if config.limits.counts_scopes() {
+        let recount = config.names.render("SELECT @@recount(true) FROM @@meta m WHERE NOT m.by_scope");
         let sql = format!("BEGIN ISOLATION LEVEL READ COMMITTED; {MIGRATION_LOCK}; {recount}; COMMIT");
-        client.batch_execute(&sql).await.map_err(trouble)?;
+        client.batch_execute(&sql).await.map_err(classify)?;
     }
     Ok(())
 }
 
 /// Says in one sentence what is missing.
-pub(crate) async fn probe(connections: &Connections, config: &PostgresConfig) -> Result<(), Trouble> {
-    let wrong = |problem: String| Err(Trouble::new(StoreErrorKind::Misuse, Cause::Refused, problem));
+pub(crate) async fn probe(connections: &Connections, config: &PostgresConfig) -> Result<(), CallError> {
+    let misuse = |problem: String| Err(CallError::new(StoreErrorKind::Misuse, Cause::Refused, problem));
     let names = &config.names;
-    let place = format!("the schema {:?}", names.schema);
+    let subject = format!("the schema {:?}", names.schema);
     let remedy = "call `einmal_postgres::migrate`, or have the SQL of `migrations` run";
-    let meta = names.write_into("@@meta");
+    let meta = names.render("@@meta");
     let rows = connections
         .query(
             "SELECT current_setting('server_version_num')::integer, to_regclass($1) IS NOT NULL",
@@ -159,30 +159,30 @@ pub(crate) async fn probe(connections: &Connections, config: &PostgresConfig) ->
         )
         .await?;
     let found = rows.first().and_then(|row| Some((row.try_get::<_, i32>(0).ok()?, row.try_get(1).ok()?)));
-    let (server, there) = found.unwrap_or((0, false));
+    let (server, exists) = found.unwrap_or((0, false));
     if server < OLDEST_SERVER {
-        return wrong(format!("PostgreSQL is of version {}, and must be 14 or later", server / 10_000));
+        return misuse(format!("PostgreSQL is of version {}, and must be 14 or later", server / 10_000));
     }
-    if !there {
-        return wrong(format!("{place} has no tables of Einmal: {remedy}"));
+    if !exists {
+        return misuse(format!("{subject} has no tables of Einmal: {remedy}"));
     }
-    let rows = connections.query(&names.write_into("SELECT version FROM @@meta"), &[]).await?;
+    let rows = connections.query(&names.render("SELECT version FROM @@meta"), &[]).await?;
     let version: i32 = rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or(0);
-    let ours = i32::try_from(MIGRATIONS.len()).unwrap_or(i32::MAX);
-    if version < ours {
-        return wrong(format!("{place} is of version {version}, and this release needs {ours}: {remedy}"));
+    let supported = i32::try_from(MIGRATIONS.len()).unwrap_or(i32::MAX);
+    if version < supported {
+        return misuse(format!("{subject} is of version {version}, and this release needs {supported}: {remedy}"));
     }
-    if version > ours {
-        return wrong(format!(
-            "{place} is of version {version}, and this release knows {ours}: upgrade this program"
+    if version > supported {
+        return misuse(format!(
+            "{subject} is of version {version}, and this release knows {supported}: upgrade this program"
         ));
     }
-    if config.bounds.of_scopes() {
-        let recount = names.write_into("SELECT @@recount(true)");
-        let rows = connections.query(&names.write_into("SELECT by_scope FROM @@meta"), &[]).await?;
+    if config.limits.counts_scopes() {
+        let recount = names.render("SELECT @@recount(true)");
+        let rows = connections.query(&names.render("SELECT by_scope FROM @@meta"), &[]).await?;
         if !rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or(false) {
-            return wrong(format!(
-                "max_keys_per_scope is below max_keys, and {place} does not count by scope yet: \
+            return misuse(format!(
+                "max_keys_per_scope is below max_keys, and {subject} does not count by scope yet: \
                  call `einmal_postgres::migrate` with this configuration, or have `{recount}` run"
             ));
         }

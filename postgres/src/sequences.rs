@@ -13,9 +13,9 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
 use crate::config::PostgresConfig;
-use crate::error::{Trouble, trouble};
+use crate::error::{CallError, classify};
 use crate::server::{CurrentServer, ServerInfo};
-use crate::session::Object;
+use crate::session::PooledSession;
 
 const HEALTH_ISSUE: &str = "postgres_sequences";
 
@@ -82,11 +82,11 @@ pub(crate) struct Sequences {
     health: HealthCell,
     /// Held while a check runs.
     running: Arc<tokio::sync::Mutex<()>>,
-    state: Mutex<State>,
+    state: Mutex<CheckState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct CheckState {
     checked_server: Option<Arc<str>>,
     recheck_at: Option<Instant>,
     /// The sequences that this role may not repair, each with an explanation.
@@ -104,7 +104,7 @@ impl Sequences {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, CheckState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -117,7 +117,7 @@ impl Sequences {
             .map(|(_, problem)| problem.clone())
     }
 
-    pub(crate) fn is_check_due(&self, client: &Object) -> bool {
+    pub(crate) fn is_check_due(&self, client: &PooledSession) -> bool {
         let state = self.state();
         state.checked_server.as_ref() != Some(&client.server.identity)
             || state.recheck_at.is_some_and(|at| at <= Instant::now())
@@ -127,10 +127,10 @@ impl Sequences {
     /// only delays the store.
     pub(crate) async fn check(
         self: Arc<Self>,
-        mut client: Object,
+        mut client: PooledSession,
         max_wait: Duration,
-    ) -> Result<Object, Trouble> {
-        let timed_out = || Trouble::unavailable("PostgreSQL has not finished checking Einmal's sequences");
+    ) -> Result<PooledSession, CallError> {
+        let timed_out = || CallError::unavailable("PostgreSQL has not finished checking Einmal's sequences");
         let checked = async {
             let running = Arc::clone(&self.running).lock_owned().await;
             if !self.is_check_due(&client) {
@@ -141,9 +141,9 @@ impl Sequences {
                 match timeout(MAX_DURATION, self.run(&mut client)).await.unwrap_or_else(|_| Err(timed_out()))
                 {
                     Ok(()) => Ok(client),
-                    Err(trouble) => {
-                        drop(Object::take(client));
-                        Err(trouble)
+                    Err(failure) => {
+                        drop(PooledSession::take(client));
+                        Err(failure)
                     }
                 }
             });
@@ -152,13 +152,13 @@ impl Sequences {
         timeout(max_wait, checked).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
-    async fn run(&self, client: &mut Object) -> Result<(), Trouble> {
+    async fn run(&self, client: &mut PooledSession) -> Result<(), CallError> {
         let PostgresConfig { pooler, timeout: limit, .. } = self.config;
         if pooler {
             let read = timeout(limit, ServerInfo::read(client)).await;
             let no_response =
-                |_| Trouble::unavailable(format!("PostgreSQL did not respond within {limit:?}"));
-            client.server = read.map_err(no_response)?.map_err(trouble)?;
+                |_| CallError::unavailable(format!("PostgreSQL did not respond within {limit:?}"));
+            client.server = read.map_err(no_response)?.map_err(classify)?;
             self.current_server.set(&client.server.identity);
         }
         let checked_server = Some(Arc::clone(&client.server.identity));
@@ -167,7 +167,7 @@ impl Sequences {
             state.checked_server == checked_server && state.unrepaired.is_empty()
         };
         let unrepaired =
-            if is_known_good { Vec::new() } else { self.repair_all(client).await.map_err(trouble)? };
+            if is_known_good { Vec::new() } else { self.repair_all(client).await.map_err(classify)? };
         let recheck_after = if unrepaired.is_empty() {
             self.health.clear(HEALTH_ISSUE);
             pooler.then_some(RECHECK_BEHIND_POOLER)
@@ -177,7 +177,7 @@ impl Sequences {
             Some(RECHECK_UNREPAIRED)
         };
         let recheck_at = recheck_after.map(|delay| Instant::now() + delay);
-        *self.state() = State { checked_server, recheck_at, unrepaired };
+        *self.state() = CheckState { checked_server, recheck_at, unrepaired };
         Ok(())
     }
 
@@ -211,7 +211,7 @@ impl Sequences {
                 "{SETTINGS}; SELECT pg_advisory_xact_lock(hashtext('@@sequences')); {lock}
                 SELECT setval('@@{name}', target.value) FROM ({target}) target (value)"
             );
-            let sequence = self.config.names.write_into(&format!("@@{name}"));
+            let sequence = self.config.names.render(&format!("@@{name}"));
             match self.last_value(client, &repair).await {
                 Ok(None) => {}
                 Ok(Some(value)) => tracing::warn!(
@@ -235,7 +235,7 @@ impl Sequences {
 
     /// Runs statements, and returns the first column of the last one's row.
     async fn last_value(&self, client: &Client, sql: &str) -> Result<Option<String>, tokio_postgres::Error> {
-        let messages = client.simple_query(&self.config.names.write_into(sql)).await?;
+        let messages = client.simple_query(&self.config.names.render(sql)).await?;
         Ok(match messages.as_slice() {
             [.., SimpleQueryMessage::Row(row), SimpleQueryMessage::CommandComplete(_)] => {
                 row.try_get(0)?.map(str::to_owned)

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio_postgres::{Client, Error};
 
-use crate::durability::LEVEL;
+use crate::durability::COMMIT_LEVEL;
 
 /// An SQL expression that tells a database from all others, and from its standbys. A restart changes it too.
 pub(crate) const IDENTITY: &str = "concat(
@@ -39,7 +39,7 @@ impl ServerInfo {
         ];
         let sql = format!(
             "SELECT {IDENTITY}, current_setting('default_transaction_isolation'), {},
-            CASE current_setting('einmal.store', true) WHEN 'on' THEN set_config('synchronous_commit', {LEVEL}, false) END",
+            CASE current_setting('einmal.store', true) WHEN 'on' THEN set_config('synchronous_commit', {COMMIT_LEVEL}, false) END",
             timeouts.map(timeout_millis).join(", ")
         );
         let row = client.query_typed_one(&sql, &[]).await?;

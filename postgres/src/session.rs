@@ -16,28 +16,28 @@ use futures_util::future::BoxFuture;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Config, Error, Socket};
 
-use crate::begin::{Ahead, TimeLimits};
-use crate::error::{Trouble, error_chain, of_connecting};
+use crate::begin::{EarlyBegin, TimeLimits};
+use crate::error::{CallError, error_chain, connect_error};
 use crate::server::{CurrentServer, ServerInfo};
 
 /// A connection of a pool.
-pub(crate) type Object = managed::Object<Manager>;
+pub(crate) type PooledSession = managed::Object<Manager>;
 
-type Connecting = Pin<Box<dyn Future<Output = Result<Session, Trouble>> + Send>>;
+type Connecting = Pin<Box<dyn Future<Output = Result<Session, CallError>> + Send>>;
 
 /// Makes connections, and says which are used again.
 pub(crate) struct Manager {
     connect: Box<dyn Fn() -> Connecting + Send + Sync>,
     /// What was made before is not used again.
-    outdated: Mutex<Option<Instant>>,
+    invalidated_at: Mutex<Option<Instant>>,
     current_server: CurrentServer,
 }
 
 /// What the pools of one store share.
 #[derive(Clone)]
-pub(crate) struct Login {
+pub(crate) struct ConnectContext {
     pub(crate) password: Option<Password>,
-    pub(crate) has_worked: Arc<AtomicBool>,
+    pub(crate) has_connected: Arc<AtomicBool>,
     pub(crate) current_server: CurrentServer,
 }
 
@@ -45,41 +45,41 @@ pub(crate) struct Session {
     client: ClientWrapper,
     ended: Arc<OnceLock<Error>>,
     pub(crate) server: ServerInfo,
-    pub(crate) ahead: Option<Ahead>,
+    pub(crate) early_begin: Option<EarlyBegin>,
     /// Of its last handler's transaction.
     pub(crate) time_limits: Option<TimeLimits>,
     /// How many statements of its handler can be under way.
-    pub(crate) unanswered: AtomicUsize,
+    pub(crate) in_flight: AtomicUsize,
     /// Asks the server to stop the one that runs.
     pub(crate) cancel: Box<dyn Fn() -> BoxFuture<'static, Result<(), Error>> + Send + Sync>,
 }
 
 impl Manager {
-    pub(crate) fn new<T>(server: Config, tls: T, login: Login) -> Self
+    pub(crate) fn new<T>(server: Config, tls: T, context: ConnectContext) -> Self
     where
         T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
         T::Stream: Send,
         T::TlsConnect: Send,
         <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
     {
-        let current_server = login.current_server.clone();
+        let current_server = context.current_server.clone();
         let connect = move || -> Connecting {
-            let (mut server, tls, login) = (server.clone(), tls.clone(), login.clone());
+            let (mut server, tls, context) = (server.clone(), tls.clone(), context.clone());
             Box::pin(async move {
-                if let Some(password) = &login.password {
+                if let Some(password) = &context.password {
                     server.password(
-                        password.get().await.map_err(|error| Trouble::unavailable(error_chain(&error)))?,
+                        password.get().await.map_err(|error| CallError::unavailable(error_chain(&error)))?,
                     );
                 }
-                let refused = |error| of_connecting(error, login.has_worked.load(Ordering::Relaxed));
+                let refused = |error| connect_error(error, context.has_connected.load(Ordering::Relaxed));
                 let (client, mut connection) = server.connect(tls.clone()).await.map_err(refused)?;
-                login.has_worked.store(true, Ordering::Relaxed);
+                context.has_connected.store(true, Ordering::Relaxed);
                 let ended = Arc::new(OnceLock::new());
-                let noted = Arc::clone(&ended);
+                let close_error = Arc::clone(&ended);
                 let task = tokio::spawn(async move {
                     // By reference: its client must not find it closed before this is noted.
                     if let Err(error) = (&mut connection).await {
-                        let _ = noted.set(error);
+                        let _ = close_error.set(error);
                     }
                 });
                 let token = client.cancel_token();
@@ -87,34 +87,34 @@ impl Manager {
                     let (token, tls) = (token.clone(), tls.clone());
                     async move { token.cancel_query(tls).await }.boxed()
                 });
-                let (client, unanswered) = (ClientWrapper::new(client, task), AtomicUsize::new(0));
-                let server = ServerInfo::read(&client).await.map_err(|error| of_connecting(error, true))?;
-                login.current_server.set(&server.identity);
-                Ok(Session { client, ended, server, ahead: None, time_limits: None, unanswered, cancel })
+                let (client, in_flight) = (ClientWrapper::new(client, task), AtomicUsize::new(0));
+                let server = ServerInfo::read(&client).await.map_err(|error| connect_error(error, true))?;
+                context.current_server.set(&server.identity);
+                Ok(Session { client, ended, server, early_begin: None, time_limits: None, in_flight, cancel })
             })
         };
-        Self { connect: Box::new(connect), outdated: Mutex::new(None), current_server }
+        Self { connect: Box::new(connect), invalidated_at: Mutex::new(None), current_server }
     }
 
     /// Discards every existing connection when it is next requested.
     #[expect(clippy::disallowed_methods, reason = "it is compared with the pool's own times")]
-    pub(crate) fn outdate(&self) {
-        *self.outdated.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    pub(crate) fn invalidate(&self) {
+        *self.invalidated_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 }
 
 impl managed::Manager for Manager {
     type Type = Session;
-    type Error = Trouble;
+    type Error = CallError;
 
-    async fn create(&self) -> Result<Session, Trouble> {
+    async fn create(&self) -> Result<Session, CallError> {
         (self.connect)().await
     }
 
-    async fn recycle(&self, session: &mut Session, metrics: &Metrics) -> RecycleResult<Trouble> {
-        let outdated = *self.outdated.lock().unwrap_or_else(PoisonError::into_inner);
+    async fn recycle(&self, session: &mut Session, metrics: &Metrics) -> RecycleResult<CallError> {
+        let invalidated_at = *self.invalidated_at.lock().unwrap_or_else(PoisonError::into_inner);
         let is_elsewhere = session.server.identity != self.current_server.get();
-        if session.is_closed() || is_elsewhere || outdated.is_some_and(|outdated| metrics.created <= outdated)
+        if session.is_closed() || is_elsewhere || invalidated_at.is_some_and(|invalidated_at| metrics.created <= invalidated_at)
         {
             return Err(RecycleError::message("it is closed or outdated"));
         }

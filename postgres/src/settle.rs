@@ -9,14 +9,14 @@ use einmal::{DedupKey, StoreError, StoredResult};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::batch::Item;
-use crate::error::Trouble;
+use crate::batch::BatchItem;
+use crate::error::CallError;
 use crate::pool::Param;
-use crate::record::{limit, micros, number, reason, reason_bytes, time};
-use crate::store::{Inner, undecodable};
+use crate::record::{count_to_sql, micros, fence_to_sql, reason, encode_reason, time};
+use crate::store::{StoreInner, undecodable};
 
-impl Item for SettleRequest {
-    type Answer = SettleAnswer;
+impl BatchItem for SettleRequest {
+    type Response = SettleAnswer;
 
     fn key(&self) -> &DedupKey {
         &self.claim.key
@@ -34,26 +34,26 @@ impl Item for SettleRequest {
         SettleAnswer::Refused(Refusal::Behind)
     }
 
-    fn saw(&self, groups: &mut Groups, answer: &Result<SettleAnswer, StoreError>) {
-        groups.saw_settle(self.group, answer);
+    fn observe(&self, groups: &mut Groups, response: &Result<SettleAnswer, StoreError>) {
+        groups.saw_settle(self.group, response);
     }
 
-    async fn send(store: &Inner, items: &[&Self]) -> Result<Vec<Result<SettleAnswer, StoreError>>, Trouble> {
-        if let (Some(alone), [item]) = (&store.alone, items)
-            && let Some(answer) = alone.complete(store, item).await?
+    async fn send(store: &StoreInner, items: &[&Self]) -> Result<Vec<Result<SettleAnswer, StoreError>>, CallError> {
+        if let (Some(single_key), [item]) = (&store.single_key, items)
+            && let Some(response) = single_key.complete(store, item).await?
         {
-            return Ok(vec![Ok(answer)]);
+            return Ok(vec![Ok(response)]);
         }
-        let arguments = Arguments::of(store, items.iter().copied());
+        let arguments = SettleArguments::new(store, items.iter().copied());
         let rows = store.connections.query(&store.sql.settle, &arguments.params()).await?;
-        Ok(answers(items, &rows))
+        Ok(responses(items, &rows))
     }
 
-    fn sent(store: &Inner, items: &[&Self], results: &[Result<SettleAnswer, StoreError>]) {
+    fn after_send(store: &StoreInner, items: &[&Self], results: &[Result<SettleAnswer, StoreError>]) {
         store.committed(applied(items.iter().copied(), results));
     }
 
-    fn contended(&self, error: StoreError) -> Result<SettleAnswer, StoreError> {
+    fn on_contention(&self, error: StoreError) -> Result<SettleAnswer, StoreError> {
         Err(error)
     }
 }
@@ -69,11 +69,11 @@ pub(crate) fn applied<'a>(
 }
 
 /// Of the rows of the function `settle`.
-pub(crate) fn answers(items: &[&SettleRequest], rows: &[Row]) -> Vec<Result<SettleAnswer, StoreError>> {
+pub(crate) fn responses(items: &[&SettleRequest], rows: &[Row]) -> Vec<Result<SettleAnswer, StoreError>> {
     items
         .iter()
         .zip(rows)
-        .map(|(item, row)| decided(row).ok_or_else(|| undecodable(&item.claim.key)))
+        .map(|(item, row)| decode_response(row).ok_or_else(|| undecodable(&item.claim.key)))
         .collect()
 }
 
@@ -84,19 +84,19 @@ fn columns(request: &SettleRequest, max_value: usize) -> (i16, Duration, Option<
         Verb::Started => (0, zero, None, false),
         Verb::Renew => (1, zero, None, false),
         Verb::Complete { result } => {
-            let (bytes, length_only) = kept(result, max_value.min(request.claim.rules.max_result));
+            let (bytes, length_only) = encode_result(result, max_value.min(request.claim.rules.max_result));
             (2, zero, bytes, length_only)
         }
         Verb::Fail(Failing::Retry { delay }) => (3, *delay, None, false),
-        Verb::Fail(Failing::ForGood(reason)) => (4, zero, reason_bytes(&reason.clone().cut()), false),
+        Verb::Fail(Failing::ForGood(reason)) => (4, zero, encode_reason(&reason.clone().cut()), false),
         Verb::DeadLettered => (5, zero, None, false),
         Verb::Release { delay } => (6, *delay, None, false),
     }
 }
 
 /// A result as it stands in the table, and whether that is only its length.
-pub(crate) fn kept(result: &Option<Bytes>, most: usize) -> (Option<Vec<u8>>, bool) {
-    match StoredResult::within(result.clone(), most) {
+pub(crate) fn encode_result(result: &Option<Bytes>, max: usize) -> (Option<Vec<u8>>, bool) {
+    match StoredResult::within(result.clone(), max) {
         StoredResult::None => (None, false),
         StoredResult::Kept(bytes) => (Some(bytes.into()), false),
         StoredResult::NotKept { len } => (Some(len.to_be_bytes().to_vec()), true),
@@ -105,14 +105,14 @@ pub(crate) fn kept(result: &Option<Bytes>, most: usize) -> (Option<Vec<u8>>, boo
 
 /// Those of the function `settle`.
 #[derive(Default)]
-pub(crate) struct Arguments {
+pub(crate) struct SettleArguments {
     keys: Vec<Option<Vec<u8>>>,
     tokens: Vec<Option<Vec<u8>>>,
     fences: Vec<i64>,
     generations: Vec<i64>,
     verbs: Vec<i16>,
     delays: Vec<i64>,
-    given: Vec<Option<Vec<u8>>>,
+    payloads: Vec<Option<Vec<u8>>>,
     too_long: Vec<bool>,
     lanes: Vec<Option<i64>>,
     leases: Vec<i64>,
@@ -120,23 +120,23 @@ pub(crate) struct Arguments {
     failures: Vec<i32>,
 }
 
-impl Arguments {
-    pub(crate) fn of<'a>(store: &Inner, requests: impl IntoIterator<Item = &'a SettleRequest>) -> Self {
+impl SettleArguments {
+    pub(crate) fn new<'a>(store: &StoreInner, requests: impl IntoIterator<Item = &'a SettleRequest>) -> Self {
         let mut all = Self::default();
         for request @ SettleRequest { claim, group, .. } in requests {
-            let (verb, delay, bytes, length_only) = columns(request, store.bounds.value);
+            let (verb, delay, bytes, length_only) = columns(request, store.limits.value);
             all.keys.push(Some(claim.key.encode()));
             all.tokens.push(Some(claim.token.as_bytes().to_vec()));
-            all.fences.push(number(claim.fence));
-            all.generations.push(number(claim.generation));
+            all.fences.push(fence_to_sql(claim.fence));
+            all.generations.push(fence_to_sql(claim.generation));
             all.verbs.push(verb);
             all.delays.push(micros(delay.min(claim.rules.max_delay)));
-            all.given.push(bytes);
+            all.payloads.push(bytes);
             all.too_long.push(length_only);
             all.lanes.push(group.map(i64::from));
             all.leases.push(micros(claim.rules.lease));
             all.retentions.push(micros(claim.rules.retention));
-            all.failures.push(limit(claim.rules.max_failures));
+            all.failures.push(count_to_sql(claim.rules.max_failures));
         }
         all
     }
@@ -149,7 +149,7 @@ impl Arguments {
             (&self.generations, Type::INT8_ARRAY),
             (&self.verbs, Type::INT2_ARRAY),
             (&self.delays, Type::INT8_ARRAY),
-            (&self.given, Type::BYTEA_ARRAY),
+            (&self.payloads, Type::BYTEA_ARRAY),
             (&self.too_long, Type::BOOL_ARRAY),
             (&self.lanes, Type::INT8_ARRAY),
             (&self.leases, Type::INT8_ARRAY),
@@ -159,10 +159,10 @@ impl Arguments {
     }
 
     /// The same as texts, which every client can send.
-    pub(crate) fn texts(&self) -> [String; 12] {
+    pub(crate) fn text_params(&self) -> [String; 12] {
         use text_array as array;
         let bytes =
-            |all: &[Option<Vec<u8>>]| array(all.iter().map(|bytes| bytes.as_deref().map(text_of_bytes)));
+            |all: &[Option<Vec<u8>>]| array(all.iter().map(|bytes| bytes.as_deref().map(bytea_literal)));
         [
             bytes(&self.keys),
             bytes(&self.tokens),
@@ -170,7 +170,7 @@ impl Arguments {
             array(self.generations.iter().map(Some)),
             array(self.verbs.iter().map(Some)),
             array(self.delays.iter().map(Some)),
-            bytes(&self.given),
+            bytes(&self.payloads),
             array(self.too_long.iter().map(Some)),
             array(self.lanes.iter().copied()),
             array(self.leases.iter().map(Some)),
@@ -187,12 +187,12 @@ pub(crate) fn text_array(items: impl Iterator<Item = Option<impl ToString>>) -> 
 }
 
 /// As an item of a [`text_array`].
-pub(crate) fn text_of_bytes(bytes: &[u8]) -> String {
+pub(crate) fn bytea_literal(bytes: &[u8]) -> String {
     let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
     r"\\x".chars().chain(digits.filter_map(|digit| char::from_digit(digit.into(), 16))).collect()
 }
 
-fn decided(row: &Row) -> Option<SettleAnswer> {
+fn decode_response(row: &Row) -> Option<SettleAnswer> {
     let code: i16 = row.try_get(0).ok()?;
     let now = time(row.try_get(2).ok()?);
     let until = time(row.try_get::<_, Option<i64>>(3).ok()?.unwrap_or_default());

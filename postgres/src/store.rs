@@ -13,19 +13,19 @@ use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, Stor
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::alone::Alone;
-use crate::bulk::Bulk;
-use crate::commit::Commits;
-use crate::config::{Bounds, Names, PostgresConfig};
-use crate::doubt::Doubts;
-use crate::durability::keep_level;
-use crate::gather::Gather;
+use crate::single_key::SingleKey;
+use crate::bulk::BulkClaims;
+use crate::commit::CommitStatements;
+use crate::config::{StoreLimits, Names, PostgresConfig};
+use crate::suspects::SuspectKeys;
+use crate::durability::preserve_commit_level;
+use crate::group_commit::GroupCommit;
 use crate::monitor::Monitor;
 use crate::pool::{Connections, Param};
-use crate::queue::settle::Sending;
+use crate::queue::settle::AttachedWrite;
 use crate::queue::{self, PoolCheck};
 use crate::record::{COLUMNS, RECORD, fence, micros, record, time};
-use crate::room::Room;
+use crate::capacity::Reclaimer;
 use crate::{begin, list, schema};
 
 /// A store on PostgreSQL, which any number of processes share.
@@ -33,35 +33,35 @@ use crate::{begin, list, schema};
 /// Cloning gives another handle of the same connections.
 #[derive(Clone, Debug)]
 pub struct PostgresStore {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) inner: Arc<StoreInner>,
     /// Only the handle of an inbox has one.
     pub(crate) pool_check: Option<Arc<PoolCheck>>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Inner {
+pub(crate) struct StoreInner {
     pub(crate) connections: Connections,
-    pub(crate) bounds: Bounds,
+    pub(crate) limits: StoreLimits,
     pub(crate) names: Names,
     pub(crate) sql: Statements,
     /// `None` behind a pooler that keeps no plans or no settings.
-    pub(crate) alone: Option<Alone>,
-    pub(crate) bulk: Bulk,
-    claims: Gather<ClaimRequest>,
-    settles: Gather<SettleRequest>,
-    pub(crate) sends: Gather<Sending>,
+    pub(crate) single_key: Option<SingleKey>,
+    pub(crate) bulk: BulkClaims,
+    claims: GroupCommit<ClaimRequest>,
+    settles: GroupCommit<SettleRequest>,
+    pub(crate) sends: GroupCommit<AttachedWrite>,
     pub(crate) queue: queue::Statements,
     pub(crate) lists: list::Statements,
-    pub(crate) room: Room,
-    pub(crate) doubts: Doubts,
+    pub(crate) reclaimer: Reclaimer,
+    pub(crate) suspects: SuspectKeys,
     pub(crate) monitor: Monitor,
     local: LocalState,
 }
 
-impl Inner {
+impl StoreInner {
     /// Whether what is set in a session stays there.
     pub(crate) const fn keeps_sessions(&self) -> bool {
-        self.alone.is_some()
+        self.single_key.is_some()
     }
 
     /// Call this with requests whose commit the server has confirmed, so that their loss can be detected.
@@ -71,14 +71,14 @@ impl Inner {
 }
 
 /// One more column of a claim: its commit is answered before it is on the disk.
-pub(crate) const NOT_WAITED_FOR: &str = ", set_config('synchronous_commit', 'off', true)";
+pub(crate) const ASYNC_COMMIT: &str = ", set_config('synchronous_commit', 'off', true)";
 
 /// The few statements that there are, with their names put in.
 #[derive(Debug)]
 pub(crate) struct Statements {
     pub(crate) claim: String,
     pub(crate) settle: String,
-    pub(crate) commits: Commits,
+    pub(crate) commits: CommitStatements,
     get: String,
     forget: String,
     force: String,
@@ -91,30 +91,30 @@ impl Statements {
     fn new(names: &Names, durable_claims: bool) -> Self {
         let call = |function: &str, params: usize| {
             let params: Vec<String> = (1..=params).map(|n| format!("${n}")).collect();
-            names.write_into(&format!("SELECT * FROM @@{function}({})", params.join(", ")))
+            names.render(&format!("SELECT * FROM @@{function}({})", params.join(", ")))
         };
         // With the stored fingerprint of an outcome, for the versions that the function does not compare.
-        let print = ", (SELECT t.print FROM @@records t WHERE c.answer IN (2, 3) AND t.key = $1[c.ordinality]) AS print FROM";
+        let fingerprint = ", (SELECT t.print FROM @@records t WHERE c.answer IN (2, 3) AND t.key = $1[c.ordinality]) AS print FROM";
         let claim =
-            format!("{} WITH ORDINALITY c", call("claim", 14).replacen(" FROM", &names.write_into(print), 1));
+            format!("{} WITH ORDINALITY c", call("claim", 14).replacen(" FROM", &names.render(fingerprint), 1));
         Self {
             claim: if durable_claims {
-                keep_level(&claim)
+                preserve_commit_level(&claim)
             } else {
                 // Behind the function, which has it on.
-                claim.replace("SELECT *", &format!("SELECT *{NOT_WAITED_FOR}"))
+                claim.replace("SELECT *", &format!("SELECT *{ASYNC_COMMIT}"))
             },
-            settle: keep_level(&call("settle", 12)),
-            commits: Commits::new(names),
-            get: names.write_into(&format!("SELECT {COLUMNS}, {RECORD}, @@now() FROM @@records t WHERE t.key = $1")),
-            forget: keep_level(&call("forget", 1)),
-            force: keep_level(&call("force", 2)),
-            lapsed: names.write_into(&format!(
+            settle: preserve_commit_level(&call("settle", 12)),
+            commits: CommitStatements::new(names),
+            get: names.render(&format!("SELECT {COLUMNS}, {RECORD}, @@now() FROM @@records t WHERE t.key = $1")),
+            forget: preserve_commit_level(&call("forget", 1)),
+            force: preserve_commit_level(&call("force", 2)),
+            lapsed: names.render(&format!(
                 "SELECT {COLUMNS}, {RECORD}, t.key FROM @@records t, (SELECT @@now() AS now OFFSET 0) AS clock \
                  WHERE t.state <= 1 AND t.until <= clock.now AND t.expires_at > clock.now LIMIT $1"
             )),
             purge: call("purge", 1),
-            stats: names.write_into(
+            stats: names.render(
                 "SELECT m.last_value + (SELECT coalesce(sum(c.keys), 0)::bigint FROM @@counts c WHERE c.scope = ''), \
                  pg_total_relation_size('@@records'), \
                  (SELECT coalesce(max(s.keys), 0)::bigint FROM \
@@ -130,7 +130,7 @@ pub(crate) fn undecodable(key: &DedupKey) -> StoreError {
 }
 
 /// What no server of ours answers.
-pub(crate) fn odd() -> StoreError {
+pub(crate) fn unexpected_response() -> StoreError {
     StoreError::new(StoreErrorKind::Misuse, "PostgreSQL answered in another form than expected")
 }
 
@@ -142,36 +142,36 @@ impl PostgresStore {
     /// # Errors
     /// When the server can't be reached, or the schema is missing, too old or too new.
     pub async fn connect(config: PostgresConfig) -> Result<Self, StoreError> {
-        let mut connections = Connections::new(&config).map_err(|trouble| trouble.error)?;
-        schema::probe(&connections, &config).await.map_err(|trouble| trouble.error)?;
+        let mut connections = Connections::new(&config).map_err(|failure| failure.error)?;
+        schema::probe(&connections, &config).await.map_err(|failure| failure.error)?;
         let local = LocalState::default();
         connections
             .watch_sequences(&config, local.health().clone())
             .await
-            .map_err(|trouble| trouble.error)?;
+            .map_err(|failure| failure.error)?;
         let monitor = Monitor::new(&config.names, local.health());
         // Operators' tools run no handlers.
         if !config.allow_read_only {
             begin::warn_of_lower_isolation(&connections).await;
             monitor.check(&connections).await?;
         }
-        let alone = !config.pooler && connections.are_as_set().await.map_err(|trouble| trouble.error)?;
+        let single_key = !config.pooler && connections.has_store_settings().await.map_err(|failure| failure.error)?;
         // Neither claims nor settles can take all connections from each other, if there are two.
         let calls = config.store_connections.div_ceil(2);
-        let inner = Inner {
+        let inner = StoreInner {
             connections,
-            bounds: config.bounds,
+            limits: config.limits,
             names: config.names.clone(),
             sql: Statements::new(&config.names, config.durable_claims),
-            alone: alone.then(|| Alone::new(&config.names, &config.bounds, config.durable_claims)),
-            bulk: Bulk::new(&config.names, config.durable_claims),
-            claims: Gather::new(calls),
-            settles: Gather::new(calls),
-            sends: Gather::new(calls),
+            single_key: single_key.then(|| SingleKey::new(&config.names, &config.limits, config.durable_claims)),
+            bulk: BulkClaims::new(&config.names, config.durable_claims),
+            claims: GroupCommit::new(calls),
+            settles: GroupCommit::new(calls),
+            sends: GroupCommit::new(calls),
             queue: queue::Statements::new(&config.names, config.allow_read_only),
             lists: list::Statements::new(&config.names),
-            room: Room::new(&config.names),
-            doubts: Doubts::default(),
+            reclaimer: Reclaimer::new(&config.names),
+            suspects: SuspectKeys::default(),
             monitor,
             local,
         };
@@ -181,24 +181,24 @@ impl PostgresStore {
     /// Ends when no claim and no settle is under way, also none whose future was dropped: the server may still be at
     /// it. For the last moment before an orderly end, and for tests.
     pub async fn rest(&self) {
-        self.inner.claims.rest().await;
-        self.inner.settles.rest().await;
-        self.inner.sends.rest().await;
+        self.inner.claims.wait_idle().await;
+        self.inner.settles.wait_idle().await;
+        self.inner.sends.wait_idle().await;
     }
 
     /// The record, expired or not, and the server's time.
     pub(crate) async fn read(&self, key: &DedupKey) -> Result<Option<(Record, Timestamp)>, StoreError> {
         let rows = self.rows(&self.inner.sql.get, &[(&key.encode(), Type::BYTEA)]).await?;
         let Some(row) = rows.first() else { return Ok(None) };
-        Ok(Some((record(row).ok_or_else(|| undecodable(key))?, time(row.try_get(17).map_err(|_| odd())?))))
+        Ok(Some((record(row).ok_or_else(|| undecodable(key))?, time(row.try_get(17).map_err(|_| unexpected_response())?))))
     }
 
     pub(crate) async fn rows(&self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, StoreError> {
-        self.inner.connections.query(sql, params).await.map_err(|trouble| trouble.error)
+        self.inner.connections.query(sql, params).await.map_err(|failure| failure.error)
     }
 
     pub(crate) async fn row(&self, sql: &str, params: &[Param<'_>]) -> Result<Row, StoreError> {
-        self.rows(sql, params).await?.into_iter().next().ok_or_else(odd)
+        self.rows(sql, params).await?.into_iter().next().ok_or_else(unexpected_response)
     }
 }
 
@@ -206,7 +206,7 @@ impl PostgresStore {
 #[deny(clippy::missing_trait_methods)]
 impl DedupStore for PostgresStore {
     fn capabilities(&self) -> Capabilities {
-        let capabilities = Capabilities::new("postgres", self.inner.bounds.value);
+        let capabilities = Capabilities::new("postgres", self.inner.limits.value);
         capabilities.durable(true).shared(true).transactional(true).steady_clock(false)
     }
 
@@ -219,11 +219,11 @@ impl DedupStore for PostgresStore {
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
-        Gather::ask(&self.inner, |store| &store.claims, requests).await
+        GroupCommit::submit(&self.inner, |store| &store.claims, requests).await
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {
-        Gather::ask(&self.inner, |store| &store.settles, requests).await
+        GroupCommit::submit(&self.inner, |store| &store.settles, requests).await
     }
 
     /// `Started` is committed as an outcome is.
@@ -240,7 +240,7 @@ impl DedupStore for PostgresStore {
     }
 
     async fn store_time(&self) -> Result<Timestamp, StoreError> {
-        Ok(time(self.row(&self.inner.lists.now, &[]).await?.try_get(0).map_err(|_| odd())?))
+        Ok(time(self.row(&self.inner.lists.now, &[]).await?.try_get(0).map_err(|_| unexpected_response())?))
     }
 
     async fn forget(&self, key: &DedupKey) -> Result<ForgetAnswer, StoreError> {
@@ -250,7 +250,7 @@ impl DedupStore for PostgresStore {
             Ok(1) => Ok(ForgetAnswer::Absent),
             Ok(2) => Ok(ForgetAnswer::RefusedLive),
             Ok(3) => Ok(ForgetAnswer::RefusedOwed),
-            _ => Err(odd()),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -264,7 +264,7 @@ impl DedupStore for PostgresStore {
                 tracing::warn!(%key, %generation, "forced to run again");
                 Ok(ForceAnswer::Forced(generation))
             }
-            Err(_) => Err(odd()),
+            Err(_) => Err(unexpected_response()),
         }
     }
 
@@ -282,22 +282,22 @@ impl DedupStore for PostgresStore {
         self.inner.monitor.check(&self.inner.connections).await?;
         let limit = i32::try_from(limit).unwrap_or(i32::MAX);
         let row = self.row(&self.inner.sql.purge, &[(&limit, Type::INT4)]).await?;
-        let removed: i64 = row.try_get(0).map_err(|_| odd())?;
-        let more = row.try_get(1).map_err(|_| odd())?;
+        let removed: i64 = row.try_get(0).map_err(|_| unexpected_response())?;
+        let more = row.try_get(1).map_err(|_| unexpected_response())?;
         self.inner.monitor.purged(more);
         Ok(Purged { removed: u64::try_from(removed).unwrap_or(0), more })
     }
 
     async fn stats(&self) -> Result<Stats, StoreError> {
         let row = self.row(&self.inner.sql.stats, &[]).await?;
-        let number = |at: usize| row.try_get::<_, i64>(at).map_err(|_| odd());
+        let number = |at: usize| row.try_get::<_, i64>(at).map_err(|_| unexpected_response());
         let mut stats = Stats::default();
-        stats.keys = u64::try_from(number(0)?).unwrap_or(0);
-        stats.bytes_on_disk = u64::try_from(number(1)?).ok();
-        let (bounds, fullest_scope) = (&self.inner.bounds, u64::try_from(number(2)?).unwrap_or(0));
+        stats.keys = u64::try_from(fence_to_sql(0)?).unwrap_or(0);
+        stats.bytes_on_disk = u64::try_from(fence_to_sql(1)?).ok();
+        let (limits, fullest_scope) = (&self.inner.limits, u64::try_from(fence_to_sql(2)?).unwrap_or(0));
         let in_scope =
-            if bounds.of_scopes() { bounds.keys_per_scope.saturating_sub(fullest_scope) } else { u64::MAX };
-        stats.keys_left = Some(bounds.keys.saturating_sub(stats.keys).min(in_scope));
+            if limits.counts_scopes() { limits.keys_per_scope.saturating_sub(fullest_scope) } else { u64::MAX };
+        stats.keys_left = Some(limits.keys.saturating_sub(stats.keys).min(in_scope));
         Ok(stats)
     }
 }

@@ -3,16 +3,16 @@
 //! `sslmode=prefer` is taken for no TLS. It encrypts for whoever answers. `require` checks certificate and name.
 
 #[cfg(feature = "tls")]
-mod encrypted;
+mod client_config;
 
 use einmal::{InvalidSetting, Tls};
 use tokio_postgres::config::SslMode;
 use tokio_postgres::{Config, NoTls};
 
 #[cfg(feature = "tls")]
-use self::encrypted::connector;
+use self::client_config::connector;
 use crate::config::PostgresConfig;
-use crate::session::{Login, Manager};
+use crate::session::{ConnectContext, Manager};
 
 /// Finds what can't be used before anything connects.
 pub(crate) fn check(server: &Config, tls: &Tls) -> Result<(), InvalidSetting> {
@@ -26,11 +26,11 @@ pub(crate) fn check(server: &Config, tls: &Tls) -> Result<(), InvalidSetting> {
 pub(crate) fn manager(
     server: Config,
     config: &PostgresConfig,
-    login: Login,
+    context: ConnectContext,
 ) -> Result<Manager, InvalidSetting> {
     Ok(match server.get_ssl_mode() {
-        SslMode::Require => Manager::new(server, connector(&config.tls, config.any_name)?, login),
-        _ => Manager::new(server, NoTls, login),
+        SslMode::Require => Manager::new(server, connector(&config.tls, config.skip_hostname_check)?, context),
+        _ => Manager::new(server, NoTls, context),
     })
 }
 

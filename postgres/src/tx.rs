@@ -24,13 +24,13 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Row};
 
-use crate::abandon::{Lent, lend};
-use crate::begin::{Ahead, COMMIT_AND_BEGIN, TimeLimits, begin};
+use crate::cancel::{HandlerConnection, cancel_on_drop};
+use crate::begin::{EarlyBegin, COMMIT_AND_BEGIN, TimeLimits, begin};
 use crate::commit::{self, NOT_HELD, Statement};
-use crate::error::{Blame, Cause, Trouble, blame, of_handler};
-use crate::queue::attach::Attach;
-use crate::queue::explained;
-use crate::store::{Inner, PostgresStore};
+use crate::error::{ErrorClass, Cause, CallError, error_class, handler_store_error};
+use crate::queue::attach::AttachArguments;
+use crate::queue::with_remedy;
+use crate::store::{StoreInner, PostgresStore};
 
 /// The handler's side of a transaction.
 ///
@@ -49,12 +49,12 @@ use crate::store::{Inner, PostgresStore};
 /// as after an internal error of the server, the handler runs once more on a new connection, and is charged from then on.
 /// An error leaves the transaction of no use, unless it is rolled back to a savepoint.
 pub struct PostgresTx {
-    client: Lent,
-    store: Arc<Inner>,
+    client: HandlerConnection,
+    store: Arc<StoreInner>,
     key: DedupKey,
     token: Token,
     /// An error that can be either's was met before, and this is a new connection: it is the message's.
-    again: bool,
+    is_suspect: bool,
     /// What went wrong first. The server says of all that follows only that something did.
     failed: Mutex<Option<StoreError>>,
     /// Since the last savepoint. It is sent with the commit, which saves a round trip.
@@ -85,7 +85,7 @@ impl PostgresTx {
     /// # Errors
     /// See [`PostgresTx`], here and below.
     pub async fn query(&self, sql: &str, params: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>, StoreError> {
-        self.told(async {
+        self.run_for_handler(async {
             // A statement that stays prepared belongs to one session, which a pooler does not keep.
             if self.store.connections.pooler {
                 return self.client.query(sql, params).await;
@@ -100,7 +100,7 @@ impl PostgresTx {
     /// # Errors
     /// See [`PostgresTx`].
     pub async fn execute(&self, sql: &str, params: &[&(dyn ToSql + Sync)]) -> Result<u64, StoreError> {
-        self.told(async {
+        self.run_for_handler(async {
             if self.store.connections.pooler {
                 return self.client.execute(sql, params).await;
             }
@@ -115,7 +115,7 @@ impl PostgresTx {
     pub fn client(&self) -> &Client {
         self.resume_timeouts();
         // Nobody knows when what it is used for has ended.
-        self.client.unanswered.fetch_add(1, Ordering::Relaxed);
+        self.client.in_flight.fetch_add(1, Ordering::Relaxed);
         &self.client
     }
 
@@ -131,29 +131,29 @@ impl PostgresTx {
         {
             return first.clone();
         }
-        self.store.connections.saw(error);
-        let blame = blame(error);
-        if blame == Blame::Unclear && !self.again {
-            self.store.doubts.add(&self.key);
+        self.store.connections.observe_error(error);
+        let class = error_class(error);
+        if class == ErrorClass::Ambiguous && !self.is_suspect {
+            self.store.suspects.add(&self.key);
         }
-        let charged = blame == Blame::Message || blame == Blame::Unclear && self.again;
-        failed.insert(of_handler(error, charged)).clone()
+        let counts_as_attempt = class == ErrorClass::Message || class == ErrorClass::Ambiguous && self.is_suspect;
+        failed.insert(handler_store_error(error, counts_as_attempt)).clone()
     }
 
     /// The same for a call of this crate's own.
-    fn error(&self, trouble: Trouble) -> StoreError {
-        trouble.said.map_or(trouble.error, |said| self.store_error(&said))
+    fn error(&self, failure: CallError) -> StoreError {
+        failure.source.map_or(failure.error, |source| self.store_error(&source))
     }
 
-    async fn told<T>(
+    async fn run_for_handler<T>(
         &self,
         call: impl Future<Output = Result<T, tokio_postgres::Error>>,
     ) -> Result<T, StoreError> {
         self.resume_timeouts();
-        self.client.unanswered.fetch_add(1, Ordering::Relaxed);
-        let answer = call.await;
-        self.client.unanswered.fetch_sub(1, Ordering::Relaxed);
-        answer.map_err(|error| self.store_error(&error))
+        self.client.in_flight.fetch_add(1, Ordering::Relaxed);
+        let response = call.await;
+        self.client.in_flight.fetch_sub(1, Ordering::Relaxed);
+        response.map_err(|error| self.store_error(&error))
     }
 
     /// Call this before any statement that can take a lock. It costs no round trip, and if it fails, so does that statement.
@@ -166,37 +166,37 @@ impl PostgresTx {
     }
 
     /// A commit is never cancelled: one that waits for a standby would be seen before the standby has it.
-    fn commits(&self) {
+    fn prepare_commit(&self) {
         self.resume_timeouts();
-        self.client.unanswered.store(0, Ordering::Relaxed);
+        self.client.in_flight.store(0, Ordering::Relaxed);
     }
 
-    async fn run(&self, sql: &str) -> Result<(), Trouble> {
+    async fn run(&self, sql: &str) -> Result<(), CallError> {
         self.store.connections.execute_on(&self.client, sql).await
     }
 
     /// Sends what is attached, and `then` in the same round trip. If the first fails, the server refuses the second, or takes
     /// it for a roll-back.
-    async fn after_attached<T>(&self, then: impl Future<Output = Result<T, Trouble>>) -> Result<T, Trouble> {
+    async fn after_attached<T>(&self, then: impl Future<Output = Result<T, CallError>>) -> Result<T, CallError> {
         if self.attached.is_empty() {
             return then.await;
         }
-        let attach = Attach::of(self.attached.iter().map(|attached| (1, attached)));
+        let attach = AttachArguments::new(self.attached.iter().map(|attached| (1, attached)));
         let (sql, params) = attach.statement(&self.store);
-        Box::pin(self.store.connections.after(&self.client, sql, &params, then)).await.map_err(explained)?
+        Box::pin(self.store.connections.after(&self.client, sql, &params, then)).await.map_err(with_remedy)?
     }
 
     /// `false` when another transaction was in the way and this one is rolled back.
-    fn end(mut self, committed: Result<(), Trouble>, ahead: Option<Ahead>) -> Result<bool, StoreError> {
+    fn end(mut self, committed: Result<(), CallError>, early_begin: Option<EarlyBegin>) -> Result<bool, StoreError> {
         self.ended = committed.is_ok();
-        self.client.ahead = ahead.filter(|_| self.ended);
-        if self.ended && self.again {
-            self.store.doubts.remove(&self.key);
+        self.client.early_begin = early_begin.filter(|_| self.ended);
+        if self.ended && self.is_suspect {
+            self.store.suspects.remove(&self.key);
         }
         match committed {
             Ok(()) => Ok(true),
-            Err(trouble) if trouble.cause == Cause::Contended => Ok(false),
-            Err(trouble) => Err(self.error(trouble)),
+            Err(failure) if failure.cause == Cause::Contended => Ok(false),
+            Err(failure) => Err(self.error(failure)),
         }
     }
 }
@@ -211,18 +211,18 @@ impl TransactionalStore for PostgresStore {
 
     async fn begin_for(&self, claim: &Claim, max_run: Duration) -> Result<PostgresTx, StoreError> {
         let store = Arc::clone(&self.inner);
-        let again = store.doubts.has(&claim.key);
-        let client = begin(&store, claim, TimeLimits::of(claim, max_run), again)
+        let is_suspect = store.suspects.has(&claim.key);
+        let client = begin(&store, claim, TimeLimits::new(claim, max_run), is_suspect)
             .await
-            .map_err(|trouble| trouble.error)?;
-        let client = lend(client, store.keeps_sessions());
+            .map_err(|failure| failure.error)?;
+        let client = cancel_on_drop(client, store.keeps_sessions());
         let (key, token, failed) = (claim.key.clone(), claim.token, Mutex::default());
         Ok(PostgresTx {
             client,
             store,
             key,
             token,
-            again,
+            is_suspect,
             failed,
             attached: Vec::new(),
             timeouts_paused: AtomicBool::new(true),
@@ -246,10 +246,10 @@ impl TransactionalStore for PostgresStore {
     }
 
     async fn commit_alone(&self, tx: PostgresTx) -> Result<bool, StoreError> {
-        tx.commits();
+        tx.prepare_commit();
         // The server takes a COMMIT after a statement that failed, and rolls back: this asks for an error.
         let committed = if tx.attached.is_empty() {
-            tx.run("SELECT").await.map_err(|trouble| tx.error(trouble))?;
+            tx.run("SELECT").await.map_err(|failure| tx.error(failure))?;
             tx.run("COMMIT").await
         } else {
             // So does what is attached.
@@ -277,16 +277,16 @@ impl TransactionalStore for PostgresStore {
                 "the transaction was begun in another store",
             ));
         }
-        tx.commits();
-        let ahead = Ahead::after(store, &requests);
-        let commit = if ahead.is_some() { COMMIT_AND_BEGIN } else { "COMMIT" };
-        let statement = Statement::of(store, &requests);
+        tx.prepare_commit();
+        let early_begin = EarlyBegin::after(store, &requests);
+        let commit = if early_begin.is_some() { COMMIT_AND_BEGIN } else { "COMMIT" };
+        let statement = Statement::new(store, &requests);
         let (sql, params) = statement.parts(&store.sql.commits);
         match tx.after_attached(store.connections.execute_then(&tx.client, sql, &params, commit)).await {
-            Err(Trouble { said: Some(said), .. }) if said.code() == Some(&NOT_HELD) => {
+            Err(CallError { source: Some(source), .. }) if source.code() == Some(&NOT_HELD) => {
                 commit::confirm_refusal(self, &requests).await.map(|()| false)
             }
-            committed => tx.end(committed.flatten().inspect(|()| store.committed(&requests)), ahead),
+            committed => tx.end(committed.flatten().inspect(|()| store.committed(&requests)), early_begin),
         }
     }
 
@@ -300,7 +300,7 @@ impl TransactionalStore for PostgresStore {
         if number > 0 {
             tx.resume_timeouts();
         }
-        tx.after_attached(async { Ok(()) }).await.map_err(|trouble| tx.error(trouble))?;
+        tx.after_attached(async { Ok(()) }).await.map_err(|failure| tx.error(failure))?;
         tx.attached.clear();
         let _ = tx.client.batch_execute(&format!("SAVEPOINT einmal_{number}")).now_or_never();
         Ok(())

@@ -182,7 +182,7 @@ impl<P: TxPool> Inbox<P> {
             .connections
             .identify_server()
             .await
-            .map_err(|trouble| error_chain(&trouble.error))?;
+            .map_err(|failure| error_chain(&failure.error))?;
         Ok((!selects::<P>(tx, &is_server(), &[server]).await?).then_some(OTHER_SERVER))
     }
 }

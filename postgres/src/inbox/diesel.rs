@@ -103,7 +103,7 @@ impl TxPool for DieselPool {
     type Error = Error;
 
     async fn begin(&self) -> Result<DieselTx, Error> {
-        let none = |why| Error::DatabaseError(DatabaseErrorKind::UnableToSendCommand, Box::new(why));
+        let none = |reason| Error::DatabaseError(DatabaseErrorKind::UnableToSendCommand, Box::new(reason));
         let connection = self.0().await.map_err(none)?;
         let mut tx = DieselTx {
             connection: scopeguard::guard(connection, roll_back),
@@ -141,7 +141,7 @@ impl TxPool for DieselPool {
 
     fn explain(error: &Error) -> ClientError {
         match error {
-            Error::DatabaseError(_, said) => match (said.sqlstate(), said.message().to_owned()) {
+            Error::DatabaseError(_, server_error) => match (server_error.sqlstate(), server_error.message().to_owned()) {
                 (Some(state), message) => ClientError::Server { state: state.as_str().to_owned(), message },
                 (None, message) => ClientError::Connection(message),
             },

@@ -5,7 +5,7 @@ use std::error::Error;
 use einmal::{DedupKey, ErrorChain, StoreError, StoreErrorKind};
 
 use super::{ClientError, Inbox, TxPool};
-use crate::error::{Blame, IDLE_REMEDY, blame_of_state, error_chain};
+use crate::error::{ErrorClass, IDLE_REMEDY, error_class_of_sqlstate, error_chain};
 
 /// The SQLSTATEs of a prepared statement that is older than a table or type, or that the session has lost.
 const MAY_BE_STALE: [&str; 5] = ["0A000", "26000", "42804", "42P05", "XX000"];
@@ -44,15 +44,15 @@ impl<P: TxPool> Inbox<P> {
         key: &DedupKey,
         error: &(dyn Error + 'static),
     ) -> Option<StoreError> {
-        let Some(of_client) = causes(error).find_map(<dyn Error>::downcast_ref::<P::Error>) else {
+        let Some(client_error) = causes(error).find_map(<dyn Error>::downcast_ref::<P::Error>) else {
             // A transparent wrapper, or a conversion to text, hides the client's error type.
             let text = error_chain(error);
             let stale = ClientError::Server { state: "0A000".to_owned(), message: STALE_PLAN.to_owned() };
             return text.contains(STALE_PLAN).then(|| self.classify(Some(key), &stale, text));
         };
-        let explained = explain::<P>(of_client);
+        let explained = explain::<P>(client_error);
         // A context may quote the client's message, which can contain values.
-        let (raw, redacted) = (of_client.to_string(), explained.to_string());
+        let (raw, redacted) = (client_error.to_string(), explained.to_string());
         let redact = |text: String| if raw.is_empty() { text } else { text.replace(&raw, &redacted) };
         let contexts = causes(error).take_while(|cause| !cause.is::<P::Error>());
         let text =
@@ -62,24 +62,24 @@ impl<P: TxPool> Inbox<P> {
 
     /// An error that either the server or the message can cause counts as an attempt from its second time on.
     fn classify(&self, key: Option<&DedupKey>, error: &ClientError, mut text: String) -> StoreError {
-        let blame = match error {
+        let class = match error {
             ClientError::Server { state, .. } => {
                 if MAY_BE_STALE.contains(&state.as_str()) {
                     self.stale.report();
                 }
-                blame_of_state(state)
+                error_class_of_sqlstate(state)
             }
             ClientError::Connection(_) => {
                 // The server's reason for closing the connection is often lost.
                 text =
                     format!("{text}; if the transaction was idle for longer than the lease, {IDLE_REMEDY}");
-                Blame::Unclear
+                ErrorClass::Ambiguous
             }
-            ClientError::Other(_) => Blame::Message,
+            ClientError::Other(_) => ErrorClass::Message,
         };
-        let counts_as_attempt = match (blame, key) {
-            (Blame::Unclear, Some(key)) => !self.store.inner.doubts.add(key),
-            _ => blame == Blame::Message,
+        let counts_as_attempt = match (class, key) {
+            (ErrorClass::Ambiguous, Some(key)) => !self.store.inner.suspects.add(key),
+            _ => class == ErrorClass::Message,
         };
         StoreError::new(
             if counts_as_attempt { StoreErrorKind::Misuse } else { StoreErrorKind::Unavailable },

@@ -5,7 +5,7 @@ use std::fmt;
 
 use async_trait::async_trait;
 
-use crate::error::words_of_server;
+use crate::error::describe_server_error;
 
 /// A pool of any client of PostgreSQL, for an [`Inbox`](crate::Inbox). This crate's features implement it for sqlx and
 /// diesel-async.
@@ -61,8 +61,8 @@ pub enum ClientError {
 impl fmt::Display for ClientError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Server { state, message } => f.write_str(&words_of_server(state, message)),
-            Self::Connection(words) | Self::Other(words) => write!(f, "PostgreSQL's client says: {words}"),
+            Self::Server { state, message } => f.write_str(&describe_server_error(state, message)),
+            Self::Connection(message) | Self::Other(message) => write!(f, "PostgreSQL's client says: {message}"),
         }
     }
 }

@@ -31,9 +31,9 @@ macro_rules! pool {
             fn explain(error: &Self::Error) -> ClientError {
                 use $sqlx::Error::{Database, Io, PoolClosed, PoolTimedOut, Tls};
                 match error {
-                    Database(said) => ClientError::Server {
-                        state: said.code().unwrap_or_default().into_owned(),
-                        message: said.message().to_owned(),
+                    Database(server_error) => ClientError::Server {
+                        state: server_error.code().unwrap_or_default().into_owned(),
+                        message: server_error.message().to_owned(),
                     },
                     Io(_) | Tls(_) | PoolTimedOut | PoolClosed => ClientError::Connection(error.to_string()),
                     _ => ClientError::Other(error.to_string()),

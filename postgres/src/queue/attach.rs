@@ -3,13 +3,13 @@
 use einmal::store::queue::{Attached, Entry};
 use tokio_postgres::types::Type;
 
-use super::places;
+use super::placeholders;
 use crate::config::Names;
-use crate::durability::{LEVEL, keep_level};
+use crate::durability::{COMMIT_LEVEL, preserve_commit_level};
 use crate::pool::Param;
 use crate::record::micros;
-use crate::settle::{text_array, text_of_bytes};
-use crate::store::Inner;
+use crate::settle::{text_array, bytea_literal};
+use crate::store::StoreInner;
 
 /// One entry without a delay, which is what most handlers send, for each row `@FROM`. The function readies three statements
 /// anew in every transaction.
@@ -30,24 +30,24 @@ const OF_TEXTS: &str = "SELECT 1 WHERE @IF @@queue_attach(
 pub(crate) struct Statements {
     pub(super) any: String,
     one: String,
-    pub(crate) of_texts: String,
+    pub(crate) text_params: String,
     /// Writes nothing, and gives no row, unless the transaction was begun by an inbox and is still open.
-    pub(crate) of_texts_if_open: String,
+    pub(crate) text_params_if_open: String,
 }
 
 impl Statements {
     pub(super) fn new(names: &Names) -> Self {
-        let of_texts = |before, behind| {
-            keep_level(&names.write_into(&OF_TEXTS.replace("@IF", before).replace("@END", behind)))
+        let text_params = |before, behind| {
+            preserve_commit_level(&names.render(&OF_TEXTS.replace("@IF", before).replace("@END", behind)))
         };
         Self {
-            any: keep_level(&names.write_into(&format!("SELECT @@queue_attach({}, '{{t}}')", places(1, 10)))),
-            one: names.write_into(&format!(
-                "WITH {} RETURNING set_config('synchronous_commit', {LEVEL}, true)",
+            any: preserve_commit_level(&names.render(&format!("SELECT @@queue_attach({}, '{{t}}')", placeholders(1, 10)))),
+            one: names.render(&format!(
+                "WITH {} RETURNING set_config('synchronous_commit', {COMMIT_LEVEL}, true)",
                 one(1, "")
             )),
-            of_texts: of_texts("", ""),
-            of_texts_if_open: of_texts("CASE WHEN current_setting('einmal.tx', true) = 'open' THEN", "END"),
+            text_params: text_params("", ""),
+            text_params_if_open: text_params("CASE WHEN current_setting('einmal.tx', true) = 'open' THEN", "END"),
         }
     }
 }
@@ -55,11 +55,11 @@ impl Statements {
 /// [`ONE`], whose parameters begin at `first`.
 pub(super) fn one(first: usize, from: &str) -> String {
     let named = (first..).zip(["@QUEUE", "@ID", "@ORDER", "@BODY"]);
-    named.fold(ONE.replace("@FROM", from), |sql, (place, name)| sql.replace(name, &format!("${place}")))
+    named.fold(ONE.replace("@FROM", from), |sql, (index, name)| sql.replace(name, &format!("${index}")))
 }
 
 #[derive(Default)]
-pub(crate) struct Attach<'a> {
+pub(crate) struct AttachArguments<'a> {
     queues: Vec<&'a str>,
     ids: Vec<&'a [u8]>,
     orders: Vec<i64>,
@@ -72,9 +72,9 @@ pub(crate) struct Attach<'a> {
     done_owners: Vec<i32>,
 }
 
-impl<'a> Attach<'a> {
+impl<'a> AttachArguments<'a> {
     /// Each with the place of its request, from 1.
-    pub(crate) fn of(attached: impl IntoIterator<Item = (i32, &'a Attached)>) -> Self {
+    pub(crate) fn new(attached: impl IntoIterator<Item = (i32, &'a Attached)>) -> Self {
         let mut all = Self::default();
         for (owner, Attached { entries, done }) in attached {
             entries.iter().for_each(|entry| all.add(owner, entry));
@@ -114,7 +114,7 @@ impl<'a> Attach<'a> {
     }
 
     /// Those of [`ONE`], if that is all there is.
-    pub(super) fn params_of_one(&self) -> Option<[Param<'_>; 4]> {
+    pub(super) fn single_entry_params(&self) -> Option<[Param<'_>; 4]> {
         let ([0], []) = (self.delays.as_slice(), self.done_owners.as_slice()) else { return None };
         Some([
             (self.queues.first()?, Type::TEXT),
@@ -125,16 +125,16 @@ impl<'a> Attach<'a> {
     }
 
     /// What writes all of it, whose owner is 1. Behind a pooler only a function keeps its plans.
-    pub(crate) fn statement<'s>(&'s self, store: &'s Inner) -> (&'s str, Vec<Param<'s>>) {
-        match self.params_of_one().filter(|_| !store.connections.pooler) {
+    pub(crate) fn statement<'s>(&'s self, store: &'s StoreInner) -> (&'s str, Vec<Param<'s>>) {
+        match self.single_entry_params().filter(|_| !store.connections.pooler) {
             Some(params) => (&store.queue.attach.one, params.into()),
             None => (&store.queue.attach.any, self.params().into()),
         }
     }
 
-    pub(crate) fn texts(&self) -> [String; 10] {
+    pub(crate) fn text_params(&self) -> [String; 10] {
         let quoted = |name: &&str| Some(format!("\"{}\"", name.replace('\\', r"\\").replace('"', "\\\"")));
-        let bytes = |all: &[&[u8]]| text_array(all.iter().map(|bytes| Some(text_of_bytes(bytes))));
+        let bytes = |all: &[&[u8]]| text_array(all.iter().map(|bytes| Some(bytea_literal(bytes))));
         [
             text_array(self.queues.iter().map(quoted)),
             bytes(&self.ids),

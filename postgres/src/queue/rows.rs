@@ -19,12 +19,12 @@ const SHARD: u64 = 15;
 const DEAD: i64 = 3;
 
 /// Below zero is what is not due yet, or a clock that went back.
-fn span(micros: i64) -> Duration {
+fn duration(micros: i64) -> Duration {
     Duration::from_micros(u64::try_from(micros).unwrap_or(0))
 }
 
-pub(super) fn count(row: &Row, at: usize) -> Option<u64> {
-    Some(u64::try_from(row.try_get::<_, i64>(at).ok()?).unwrap_or(0))
+pub(super) fn count(row: &Row, index: usize) -> Option<u64> {
+    Some(u64::try_from(row.try_get::<_, i64>(index).ok()?).unwrap_or(0))
 }
 
 pub(super) fn counts(queue: QueueName, is_held: bool, row: &Row) -> Option<Counts> {
@@ -33,7 +33,7 @@ pub(super) fn counts(queue: QueueName, is_held: bool, row: &Row) -> Option<Count
         queue,
         waiting: count(row, 0)?,
         bytes: count(row, 1)?,
-        oldest: row.try_get::<_, Option<i64>>(2).ok()?.map(span),
+        oldest: row.try_get::<_, Option<i64>>(2).ok()?.map(duration),
         dead: reasons.into_iter().zip(letters.into_iter().map(i64::cast_unsigned)).collect(),
         dead_bytes: count(row, 5)?,
         is_held,
@@ -43,13 +43,13 @@ pub(super) fn counts(queue: QueueName, is_held: bool, row: &Row) -> Option<Count
 /// The highest shards are the surplus, so that each call names the same.
 pub(super) fn holding(queue: QueueName, row: &Row) -> Option<Holding> {
     let shards: Vec<i32> = row.try_get(7).ok()?;
-    let (fences, lefts): (Vec<i64>, Vec<i64>) = (row.try_get(8).ok()?, row.try_get(9).ok()?);
+    let (fences, remaining): (Vec<i64>, Vec<i64>) = (row.try_get(8).ok()?, row.try_get(9).ok()?);
     let share = count(row, 10)?;
     let leases =
-        (0..).zip(shards).zip(fences).zip(lefts).map(|(((place, shard), number), left)| ShardLease {
+        (0..).zip(shards).zip(fences).zip(remaining).map(|(((index, shard), number), left)| ShardLease {
             shard: Shard { number: shard.cast_unsigned(), fence: fence(number) },
-            left: span(left),
-            surplus: place >= share,
+            left: duration(left),
+            surplus: index >= share,
         });
     Some(Holding { leases: leases.collect(), due: row.try_get(6).ok()?, counts: counts(queue, true, row)? })
 }
@@ -59,23 +59,23 @@ pub(super) fn progress(row: &Row) -> Option<Progress> {
 }
 
 /// Whether it only says that there is more.
-fn is_mark(row: &Row) -> bool {
+fn is_more_marker(row: &Row) -> bool {
     matches!(row.try_get::<_, Option<&[u8]>>(2), Ok(None))
 }
 
 /// The columns that a take and a list begin with.
 fn entry(row: &Row) -> Option<Listed> {
-    let small = |at| u32::try_from(count(row, at)?).ok();
+    let small = |index| u32::try_from(count(row, index)?).ok();
     let last_error = row.try_get::<_, Option<&[u8]>>(6).ok()?;
     Some(Listed {
         number: count(row, 0)?,
         id: EntryId::from_bytes(row.try_get::<_, &[u8]>(1).ok()?.try_into().ok()?),
         body: Bytes::copy_from_slice(row.try_get(2).ok()?),
-        age: span(row.try_get(3).ok()?),
+        age: duration(row.try_get(3).ok()?),
         history: History {
             failures: small(4)?,
             postponed: small(5)?,
-            last_error: last_error.map(|words| String::from_utf8_lossy(words).into_owned()),
+            last_error: last_error.map(|text| String::from_utf8_lossy(text).into_owned()),
         },
         reason: None,
     })
@@ -84,7 +84,7 @@ fn entry(row: &Row) -> Option<Listed> {
 pub(super) fn takings(rows: &[Row]) -> Option<Takings> {
     let mut takings = Takings { entries: Vec::with_capacity(rows.len()), more: false };
     for row in rows {
-        if is_mark(row) {
+        if is_more_marker(row) {
             takings.more = true;
             continue;
         }
@@ -101,8 +101,8 @@ pub(super) fn start(which: Which, after: Option<&[u8]>) -> Result<Vec<i64>, Stor
     let tables = if which == Which::Dead { DEAD..=DEAD } else { 0..=DEAD - 1 };
     let Some(after) = after else { return Ok(vec![*tables.start(), i64::MIN, 0, 0]) };
     match after.as_chunks() {
-        (spot @ [table, _, _, _], []) if tables.contains(&i64::from_be_bytes(*table)) => {
-            Ok(spot.iter().copied().map(i64::from_be_bytes).collect())
+        (cursor @ [table, _, _, _], []) if tables.contains(&i64::from_be_bytes(*table)) => {
+            Ok(cursor.iter().copied().map(i64::from_be_bytes).collect())
         }
         _ => Err(StoreError::new(
             StoreErrorKind::Misuse,
@@ -114,7 +114,7 @@ pub(super) fn start(which: Which, after: Option<&[u8]>) -> Result<Vec<i64>, Stor
 pub(super) fn page(rows: &[Row]) -> Option<Page> {
     let (mut next, mut rows) = (None, rows);
     if let [.., last, mark] = rows
-        && is_mark(mark)
+        && is_more_marker(mark)
     {
         next = Some(last.try_get::<_, Vec<i64>>(8).ok()?.into_iter().flat_map(i64::to_be_bytes).collect());
         rows = rows.split_last()?.1;

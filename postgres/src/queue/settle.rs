@@ -7,15 +7,15 @@ use einmal::store::Groups;
 use einmal::store::queue::Attached;
 use einmal::{DedupKey, StoreError};
 
-use super::attach::{self, Attach};
-use super::{explained, places};
-use crate::alone::{self, COMPLETE};
-use crate::batch::Item;
+use super::attach::{self, AttachArguments};
+use super::{with_remedy, placeholders};
+use crate::single_key::{self, COMPLETE};
+use crate::batch::BatchItem;
 use crate::config::Names;
-use crate::durability::keep_level;
-use crate::error::Trouble;
-use crate::settle::{Arguments, answers, applied};
-use crate::store::Inner;
+use crate::durability::preserve_commit_level;
+use crate::error::CallError;
+use crate::settle::{SettleArguments, responses, applied};
+use crate::store::StoreInner;
 
 /// The subquery is run once, when all requests are decided.
 const MANY: &str = "WITH s AS MATERIALIZED (SELECT * FROM @@settle(@SETTLE) WITH ORDINALITY)
@@ -30,11 +30,11 @@ pub(super) struct Statements {
 impl Statements {
     pub(super) fn new(names: &Names) -> Self {
         Self {
-            many: keep_level(
+            many: preserve_commit_level(
                 &names
-                    .write_into(&MANY.replace("@SETTLE", &places(1, 12)).replace("@ATTACH", &places(13, 22))),
+                    .render(&MANY.replace("@SETTLE", &placeholders(1, 12)).replace("@ATTACH", &placeholders(13, 22))),
             ),
-            one: names.write_into(&format!(
+            one: names.render(&format!(
                 "WITH done AS ({COMPLETE} RETURNING 1), {}",
                 attach::one(8, "FROM done")
             )),
@@ -42,15 +42,15 @@ impl Statements {
     }
 }
 
-pub(crate) struct Sending {
+pub(crate) struct AttachedWrite {
     pub(super) request: SettleRequest,
     pub(super) attached: Attached,
     /// Among those of its caller. A call has its requests in the order of their keys.
-    pub(super) place: usize,
+    pub(super) position: usize,
 }
 
-impl Item for Sending {
-    type Answer = SettleAnswer;
+impl BatchItem for AttachedWrite {
+    type Response = SettleAnswer;
 
     fn key(&self) -> &DedupKey {
         self.request.key()
@@ -68,8 +68,8 @@ impl Item for Sending {
         SettleRequest::behind()
     }
 
-    fn saw(&self, groups: &mut Groups, answer: &Result<SettleAnswer, StoreError>) {
-        self.request.saw(groups, answer);
+    fn observe(&self, groups: &mut Groups, response: &Result<SettleAnswer, StoreError>) {
+        self.request.observe(groups, response);
     }
 
     fn sent_bytes(&self) -> Option<usize> {
@@ -77,33 +77,33 @@ impl Item for Sending {
         (!entries.is_empty()).then(|| entries.iter().map(|entry| entry.body.len() + size_of_val(entry)).sum())
     }
 
-    async fn send(store: &Inner, items: &[&Self]) -> Result<Vec<Result<SettleAnswer, StoreError>>, Trouble> {
+    async fn send(store: &StoreInner, items: &[&Self]) -> Result<Vec<Result<SettleAnswer, StoreError>>, CallError> {
         let requests: Vec<_> = items.iter().map(|item| &item.request).collect();
         if items.iter().all(|item| item.attached.is_empty()) {
             return SettleRequest::send(store, &requests).await;
         }
         let mut in_order: Vec<(i32, &&Self)> = (1..).zip(items).collect();
-        in_order.sort_by_key(|(_, item)| item.place);
-        let attach = Attach::of(in_order.into_iter().map(|(owner, item)| (owner, &item.attached)));
+        in_order.sort_by_key(|(_, item)| item.position);
+        let attach = AttachArguments::new(in_order.into_iter().map(|(owner, item)| (owner, &item.attached)));
         let sql = &store.queue.settle;
         if let (true, [request], Some(entry)) =
-            (store.keeps_sessions(), requests.as_slice(), attach.params_of_one())
-            && let Some(answer) =
-                alone::complete(store, request, &sql.one, &entry).await.map_err(explained)?
+            (store.keeps_sessions(), requests.as_slice(), attach.single_entry_params())
+            && let Some(response) =
+                single_key::complete(store, request, &sql.one, &entry).await.map_err(with_remedy)?
         {
-            return Ok(vec![Ok(answer)]);
+            return Ok(vec![Ok(response)]);
         }
-        let arguments = Arguments::of(store, requests.iter().copied());
+        let arguments = SettleArguments::new(store, requests.iter().copied());
         let params: Vec<_> = arguments.params().into_iter().chain(attach.params()).collect();
-        let rows = store.connections.query(&sql.many, &params).await.map_err(explained)?;
-        Ok(answers(&requests, &rows))
+        let rows = store.connections.query(&sql.many, &params).await.map_err(with_remedy)?;
+        Ok(responses(&requests, &rows))
     }
 
-    fn sent(store: &Inner, items: &[&Self], results: &[Result<SettleAnswer, StoreError>]) {
+    fn after_send(store: &StoreInner, items: &[&Self], results: &[Result<SettleAnswer, StoreError>]) {
         store.committed(applied(items.iter().map(|item| &item.request), results));
     }
 
-    fn contended(&self, error: StoreError) -> Result<SettleAnswer, StoreError> {
-        self.request.contended(error)
+    fn on_contention(&self, error: StoreError) -> Result<SettleAnswer, StoreError> {
+        self.request.on_contention(error)
     }
 }

@@ -13,7 +13,7 @@ use tokio_postgres::{Client, IsolationLevel, Row};
 
 use super::MIGRATION_LOCK;
 use crate::config::{Names, PostgresConfig};
-use crate::error::{Trouble, is_contended, trouble};
+use crate::error::{CallError, is_contended, classify};
 use crate::pool::Connections;
 
 /// An optional schema change that workers of earlier releases tolerate. See [`additive_migrations`].
@@ -62,7 +62,7 @@ impl Step {
 
     fn statement(&self, names: &Names) -> String {
         let (Self { name, sql, .. }, is_pending) = (self, self.is_pending());
-        names.write_into(&format!(
+        names.render(&format!(
             "DO $step$ BEGIN IF {is_pending} THEN\n{sql}\n\
              CREATE FUNCTION @@step_{name}() RETURNS boolean LANGUAGE sql IMMUTABLE AS 'SELECT true';\n\
              END IF; END $step$;"
@@ -84,16 +84,16 @@ pub fn additive_migrations(config: &PostgresConfig) -> Vec<AdditiveMigration> {
 }
 
 /// The steps that apply to this schema and have not been applied.
-async fn pending(connections: &Connections, names: &Names) -> Result<Vec<&'static Step>, Trouble> {
+async fn pending(connections: &Connections, names: &Names) -> Result<Vec<&'static Step>, CallError> {
     let conditions: Vec<_> = STEPS.iter().map(Step::is_pending).collect();
     let rows =
-        connections.query(&names.write_into(&format!("SELECT {}", conditions.join(", "))), &[]).await?;
+        connections.query(&names.render(&format!("SELECT {}", conditions.join(", "))), &[]).await?;
     let is_pending = |index: usize| rows.first().is_some_and(|row: &Row| row.try_get(index).unwrap_or(false));
     Ok(STEPS.iter().enumerate().filter(|(index, _)| is_pending(*index)).map(|(_, step)| step).collect())
 }
 
 /// Logs the steps that an administrator has yet to apply.
-pub(super) async fn log_pending(connections: &Connections, names: &Names) -> Result<(), Trouble> {
+pub(super) async fn log_pending(connections: &Connections, names: &Names) -> Result<(), CallError> {
     let steps: Vec<_> = pending(connections, names).await?.iter().map(|step| step.name).collect();
     if !steps.is_empty() {
         tracing::info!(
@@ -108,7 +108,7 @@ pub(super) async fn log_pending(connections: &Connections, names: &Names) -> Res
 
 /// Applies each pending step in its own transaction. It stops with a warning at a step that this role may not apply, or
 /// whose table stays locked, because later steps may build on that step.
-pub(super) async fn apply(client: &mut Client, names: &Names) -> Result<(), Trouble> {
+pub(super) async fn apply(client: &mut Client, names: &Names) -> Result<(), CallError> {
     for step in STEPS {
         let mut lock_timeouts = LOCK_TIMEOUTS.into_iter().peekable();
         while let Some(lock_timeout) = lock_timeouts.next() {
@@ -119,12 +119,12 @@ pub(super) async fn apply(client: &mut Client, names: &Names) -> Result<(), Trou
                 }
                 Some(state) if is_contended(state.code()) && lock_timeouts.peek().is_some() => continue,
                 Some(state) if is_contended(state.code()) => "the next call of `migrate` tries again",
-                _ => return Err(trouble(error)),
+                _ => return Err(classify(error)),
             };
             tracing::warn!(
                 schema = names.schema,
                 step = step.name,
-                error = %trouble(error).error,
+                error = %classify(error).error,
                 "an optional schema step was not applied, and the store works without it: {remedy}"
             );
             return Ok(());
@@ -139,7 +139,7 @@ async fn apply_one(
     step: &Step,
     lock_timeout: &str,
 ) -> Result<(), tokio_postgres::Error> {
-    let is_pending = names.write_into(&format!("SELECT WHERE {}", step.is_pending()));
+    let is_pending = names.render(&format!("SELECT WHERE {}", step.is_pending()));
     if client.query_typed(&is_pending, &[]).await?.is_empty() {
         return Ok(());
     }

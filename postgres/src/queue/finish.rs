@@ -7,11 +7,11 @@ use tokio_postgres::types::Type;
 
 use super::shard_number;
 use crate::pool::Param;
-use crate::record::{micros, number};
+use crate::record::{micros, fence_to_sql};
 
 /// The arguments of `queue_finish`.
 #[derive(Default)]
-pub(super) struct Verdicts<'a> {
+pub(super) struct FinishArguments<'a> {
     queue: &'a str,
     shards: Vec<i32>,
     fences: Vec<i64>,
@@ -24,28 +24,28 @@ pub(super) struct Verdicts<'a> {
     errors: Vec<Option<&'a [u8]>>,
 }
 
-impl<'a> Verdicts<'a> {
+impl<'a> FinishArguments<'a> {
     /// Of each entry: the first verdict that removes it, and the last `Wait` before that.
-    pub(super) fn of(queue: &'a QueueName, verdicts: &'a [(Place, Verdict)]) -> Self {
-        let mut counting: HashMap<&Place, [Option<usize>; 2]> = HashMap::with_capacity(verdicts.len());
-        for (at, (place, verdict)) in verdicts.iter().enumerate() {
-            match (counting.entry(place).or_default(), verdict) {
-                ([wait, None], Verdict::Wait { .. }) => *wait = Some(at),
-                ([_, end @ None], _) => *end = Some(at),
+    pub(super) fn new(queue: &'a QueueName, verdicts: &'a [(Place, Verdict)]) -> Self {
+        let mut effective: HashMap<&Place, [Option<usize>; 2]> = HashMap::with_capacity(verdicts.len());
+        for (index, (place, verdict)) in verdicts.iter().enumerate() {
+            match (effective.entry(place).or_default(), verdict) {
+                ([wait, None], Verdict::Wait { .. }) => *wait = Some(index),
+                ([_, end @ None], _) => *end = Some(index),
                 _ => {}
             }
         }
-        let mut counting: Vec<usize> = counting.into_values().flatten().flatten().collect();
-        counting.sort_unstable();
+        let mut effective: Vec<usize> = effective.into_values().flatten().flatten().collect();
+        effective.sort_unstable();
         let mut all = Self { queue: queue.as_str(), ..Self::default() };
-        for (place, verdict) in counting.into_iter().filter_map(|at| verdicts.get(at)) {
+        for (place, verdict) in effective.into_iter().filter_map(|index| verdicts.get(index)) {
             let (delay, reason, history): (_, _, Option<&History>) = match verdict {
                 Verdict::Done => (None, None, None),
                 Verdict::Wait { delay, history } => (Some(micros(*delay)), None, Some(history)),
                 Verdict::Bury { reason, history } => (None, Some(reason.as_str()), Some(history)),
             };
             all.shards.push(shard_number(place.shard.number));
-            all.fences.push(number(place.shard.fence));
+            all.fences.push(fence_to_sql(place.shard.fence));
             all.orders.push(place.order.cast_signed());
             all.numbers.push(place.number.cast_signed());
             all.delays.push(delay);

@@ -10,35 +10,35 @@ use scopeguard::ScopeGuard;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use crate::session::Object;
+use crate::session::PooledSession;
 
 /// So long a statement has to end by itself, which saves its connection.
-const PATIENCE: Duration = Duration::from_millis(100);
-const CANCEL_WITHIN: Duration = Duration::from_secs(10);
+const GRACE_PERIOD: Duration = Duration::from_millis(100);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection while a handler has it.
-pub(crate) type Lent = ScopeGuard<Object, fn(Object)>;
+pub(crate) type HandlerConnection = ScopeGuard<PooledSession, fn(PooledSession)>;
 
 /// Only a server that `is_direct` is asked to cancel. The client hangs up before such a request is passed on: PgBouncer 1.18
 /// then drops it, or the connections of others.
-pub(crate) fn lend(client: Object, is_direct: bool) -> Lent {
-    scopeguard::guard(client, if is_direct { give_back::<true> } else { give_back::<false> })
+pub(crate) fn cancel_on_drop(client: PooledSession, is_direct: bool) -> HandlerConnection {
+    scopeguard::guard(client, if is_direct { return_to_pool::<true> } else { return_to_pool::<false> })
 }
 
-fn give_back<const CANCELS: bool>(client: Object) {
-    if client.unanswered.swap(0, Ordering::Relaxed) > 0
+fn return_to_pool<const CANCELS: bool>(client: PooledSession) {
+    if client.in_flight.swap(0, Ordering::Relaxed) > 0
         && let Ok(runtime) = Handle::try_current()
     {
         runtime.spawn(close_if_busy(client, CANCELS));
     }
 }
 
-async fn close_if_busy(client: Object, cancels: bool) {
-    if timeout(PATIENCE, client.batch_execute("")).await.is_err() {
+async fn close_if_busy(client: PooledSession, cancels: bool) {
+    if timeout(GRACE_PERIOD, client.batch_execute("")).await.is_err() {
         // It is not used again: a request to cancel can come late, and hit the next statement.
-        let session = Object::take(client);
+        let session = PooledSession::take(client);
         if cancels {
-            let _ = timeout(CANCEL_WITHIN, (session.cancel)()).await;
+            let _ = timeout(CANCEL_TIMEOUT, (session.cancel)()).await;
         }
     }
 }

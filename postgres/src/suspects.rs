@@ -7,12 +7,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use einmal::DedupKey;
 
 /// So many are kept. Then all are forgotten, which costs each of them one more run.
-const MOST: usize = 10_000;
+const MAX_KEYS: usize = 10_000;
 
 #[derive(Debug, Default)]
-pub(crate) struct Doubts(Mutex<HashSet<DedupKey>>);
+pub(crate) struct SuspectKeys(Mutex<HashSet<DedupKey>>);
 
-impl Doubts {
+impl SuspectKeys {
     fn lock(&self) -> MutexGuard<'_, HashSet<DedupKey>> {
         // Nothing panics while it is held.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -25,7 +25,7 @@ impl Doubts {
     /// Whether it is new here.
     pub(crate) fn add(&self, key: &DedupKey) -> bool {
         let mut keys = self.lock();
-        if keys.len() >= MOST {
+        if keys.len() >= MAX_KEYS {
             keys.clear();
         }
         keys.insert(key.clone())

@@ -11,7 +11,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-fn wrong(problem: &str) -> InvalidSetting {
+fn invalid_tls(problem: &str) -> InvalidSetting {
     InvalidSetting::new("tls", problem)
 }
 
@@ -19,34 +19,34 @@ fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, InvalidSettin
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     read.ok()
         .filter(|read| !read.is_empty())
-        .ok_or_else(|| wrong("has no certificate in PEM where one is due"))
+        .ok_or_else(|| invalid_tls("has no certificate in PEM where one is due"))
 }
 
-pub(super) fn connector(tls: &Tls, any_name: bool) -> Result<MakeRustlsConnect, InvalidSetting> {
+pub(super) fn connector(tls: &Tls, skip_hostname_check: bool) -> Result<MakeRustlsConnect, InvalidSetting> {
     let (trusted, mut roots) = (tls.roots(false), RootCertStore::empty());
     roots.add_parsable_certificates(trusted.own.map(certificates).transpose()?.unwrap_or_default());
     if trusted.system {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     }
     if roots.is_empty() {
-        return Err(wrong("trusts nobody: name a root certificate that can be read"));
+        return Err(invalid_tls("trusts nobody: name a root certificate that can be read"));
     }
     // Named, since a process can have two of them, and then none by default.
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let algorithms = provider.signature_verification_algorithms;
     let client = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(|_| wrong("finds no version of TLS"))?;
-    let client = match any_name {
-        true => client.dangerous().with_custom_certificate_verifier(Arc::new(AnyName { roots, algorithms })),
+        .map_err(|_| invalid_tls("finds no version of TLS"))?;
+    let client = match skip_hostname_check {
+        true => client.dangerous().with_custom_certificate_verifier(Arc::new(CaOnlyVerifier { roots, algorithms })),
         false => client.with_root_certificates(roots),
     };
     let mut client = match tls.certificate_and_key() {
         Some((certificate, key)) => {
             let key =
-                PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| wrong("has a damaged key"))?;
+                PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| invalid_tls("has a damaged key"))?;
             let client = client.with_client_auth_cert(certificates(certificate)?, key);
-            client.map_err(|_| wrong("has a key and a certificate that don't belong together"))?
+            client.map_err(|_| invalid_tls("has a key and a certificate that don't belong together"))?
         }
         None => client.with_no_client_auth(),
     };
@@ -57,16 +57,16 @@ pub(super) fn connector(tls: &Tls, any_name: bool) -> Result<MakeRustlsConnect, 
 
 /// `sslmode=verify-ca`: for servers that are reached by an address that their certificate does not have.
 #[derive(Debug)]
-struct AnyName {
+struct CaOnlyVerifier {
     roots: RootCertStore,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for AnyName {
+impl ServerCertVerifier for CaOnlyVerifier {
     fn verify_server_cert(
         &self,
         server: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
@@ -74,7 +74,7 @@ impl ServerCertVerifier for AnyName {
         verify_server_cert_signed_by_trust_anchor(
             &server.try_into()?,
             &self.roots,
-            between,
+            intermediates,
             now,
             self.algorithms.all,
         )?;

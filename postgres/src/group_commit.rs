@@ -1,0 +1,230 @@
+//! Calls that come at once go to the server together.
+//!
+//! A commit costs a sync of the server's disk, and a call its round trip, however many keys are in it. So while as many
+//! calls are under way as may be, the next ones gather, and then go as one. Nobody is kept waiting for company.
+//!
+//! A caller who comes when no call is under way makes it in his own task. Dropped, it goes on in another.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::mem;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use einmal::{DedupKey, StoreError};
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, oneshot};
+
+use crate::batch::{self, BatchItem, MAX_ITEMS};
+use crate::error::CallError;
+use crate::store::StoreInner;
+
+type Responses<T> = Vec<Result<<T as BatchItem>::Response, StoreError>>;
+
+/// What goes to the server together, and how many of it are each caller's.
+type Call<T> = (Vec<T>, Vec<(usize, oneshot::Sender<Responses<T>>)>);
+
+/// Claims, or settles, of one store.
+pub(crate) struct GroupCommit<T: BatchItem> {
+    state: Mutex<CallQueue<T>>,
+    /// How many calls are under way at most.
+    max_in_flight: usize,
+    call_finished: Notify,
+}
+
+struct CallQueue<T: BatchItem> {
+    waiting: VecDeque<WaitingCaller<T>>,
+    in_flight: usize,
+}
+
+/// What one caller asks for.
+struct WaitingCaller<T: BatchItem> {
+    items: Vec<T>,
+    response: oneshot::Sender<Responses<T>>,
+}
+
+impl<T: BatchItem> std::fmt::Debug for GroupCommit<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Gather").field("under_way", &self.lock().in_flight).finish_non_exhaustive()
+    }
+}
+
+impl<T: BatchItem> GroupCommit<T> {
+    pub(crate) fn new(max_in_flight: usize) -> Self {
+        let state = CallQueue { waiting: VecDeque::new(), in_flight: 0 };
+        Self { state: Mutex::new(state), max_in_flight, call_finished: Notify::new() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, CallQueue<T>> {
+        // Nothing panics while it is held.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Which of the store's two this is, is told by `select`. What was sent goes on when the caller is gone: others may be
+    /// in the same call.
+    pub(crate) async fn submit(store: &Arc<StoreInner>, select: fn(&StoreInner) -> &Self, items: Vec<T>) -> Responses<T> {
+        if select(store).try_begin_inline() {
+            let inner = Arc::clone(store);
+            let call = Box::pin(async move { batch::run(&inner, items).await });
+            let slot = CallSlot { store: Arc::clone(store), select, released: false };
+            let mut inline = InlineCall { slot: Some(slot), call: Some(call) };
+            let responses = match &mut inline.call {
+                Some(call) => call.await,
+                None => Vec::new(),
+            };
+            inline.call = None;
+            return responses;
+        }
+        let count = items.len();
+        let (response, responses) = oneshot::channel();
+        let begins = {
+            let mut state = select(store).lock();
+            state.waiting.push_back(WaitingCaller { items, response });
+            let begins = state.in_flight < select(store).max_in_flight;
+            if begins {
+                state.in_flight += 1;
+            }
+            begins
+        };
+        if begins {
+            tokio::spawn(Self::drain(CallSlot { store: Arc::clone(store), select, released: false }));
+        }
+        let interrupted = || Err(CallError::unavailable("the call was cut off").error);
+        responses.await.unwrap_or_else(|_| std::iter::repeat_with(interrupted).take(count).collect())
+    }
+
+    /// Whether the caller makes its call itself, which spares two wakes. One at a time does, and only where others can
+    /// begin beside it: nobody else knows when it is polled.
+    fn try_begin_inline(&self) -> bool {
+        let mut state = self.lock();
+        let is_inline = state.in_flight == 0 && self.max_in_flight > 1;
+        if is_inline {
+            state.in_flight += 1;
+        }
+        is_inline
+    }
+
+    /// Sends what waits, until nothing does.
+    async fn drain(mut slot: CallSlot<T>) {
+        while let Some((items, callers)) = slot.next() {
+            let mut responses = batch::run(&slot.store, items).await.into_iter();
+            for (count, caller) in callers {
+                // Who does not wait any more needs no answer.
+                let _ = caller.send(responses.by_ref().take(count).collect());
+            }
+        }
+    }
+
+    /// Ends when no call is under way, also none whose caller is gone.
+    pub(crate) async fn wait_idle(&self) {
+        loop {
+            let call_finished = self.call_finished.notified();
+            if self.lock().in_flight == 0 {
+                return;
+            }
+            call_finished.await;
+        }
+    }
+}
+
+/// One of the calls that may be under way. It ends when nothing waits, or with the runtime that it is on.
+struct CallSlot<T: BatchItem> {
+    store: Arc<StoreInner>,
+    select: fn(&StoreInner) -> &GroupCommit<T>,
+    released: bool,
+}
+
+impl<T: BatchItem> CallSlot<T> {
+    fn next(&mut self) -> Option<Call<T>> {
+        let next = (self.select)(&self.store).lock().take();
+        self.released = next.is_none();
+        next
+    }
+
+    /// Whether it ends here, since nothing waits.
+    fn release_if_idle(&mut self) -> bool {
+        self.released = (self.select)(&self.store).lock().release_if_empty();
+        self.released
+    }
+}
+
+impl<T: BatchItem> Drop for CallSlot<T> {
+    fn drop(&mut self) {
+        let group_commit = (self.select)(&self.store);
+        if !self.released {
+            let mut state = group_commit.lock();
+            state.in_flight -= 1;
+            // Nobody would come for what waits: its callers are told.
+            let interrupted = if state.in_flight == 0 { mem::take(&mut state.waiting) } else { VecDeque::new() };
+            drop(state);
+            drop(interrupted);
+        }
+        group_commit.call_finished.notify_waiters();
+    }
+}
+
+/// A call that its caller makes itself. Dropped before its end it goes on in a task; and so does what has gathered.
+struct InlineCall<T: BatchItem> {
+    slot: Option<CallSlot<T>>,
+    call: Option<Pin<Box<dyn Future<Output = Responses<T>> + Send>>>,
+}
+
+impl<T: BatchItem> Drop for InlineCall<T> {
+    fn drop(&mut self) {
+        let (Some(mut slot), call) = (self.slot.take(), self.call.take()) else { return };
+        if call.is_none() && slot.release_if_idle() {
+            return;
+        }
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(async move {
+                if let Some(call) = call {
+                    call.await;
+                }
+                GroupCommit::drain(slot).await;
+            });
+        }
+    }
+}
+
+impl<T: BatchItem> CallQueue<T> {
+    /// Ends a turn if nothing waits. Under the same lock as the look: whoever comes next begins a call of its own.
+    fn release_if_empty(&mut self) -> bool {
+        let is_empty = self.waiting.is_empty();
+        // Not `-= usize::from(release_if_idle)`: rustc 1.95 to 1.97 can lose that when it optimizes (rust-lang/rust#158206).
+        if is_empty {
+            self.in_flight -= 1;
+        }
+        is_empty
+    }
+
+    /// The next call: all that waits, but no key of two callers. Each of them would have to wait for the other's answer.
+    fn take(&mut self) -> Option<Call<T>> {
+        if self.release_if_empty() {
+            return None;
+        }
+        let (mut items, mut callers): (Vec<T>, Vec<_>) = (Vec::new(), Vec::new());
+        let mut keys: HashSet<DedupKey> = HashSet::new();
+        let mut groups = 0;
+        for mut caller in mem::take(&mut self.waiting) {
+            let too_many = !items.is_empty() && items.len() + caller.items.len() > MAX_ITEMS;
+            if too_many || caller.items.iter().any(|item| keys.contains(item.key())) {
+                self.waiting.push_back(caller);
+                continue;
+            }
+            // Each caller has numbered its groups for itself.
+            let mut numbers: HashMap<u32, u32> = HashMap::new();
+            for item in &mut caller.items {
+                keys.insert(item.key().clone());
+                if let Some(group) = item.group() {
+                    let next = numbers.len();
+                    let number =
+                        *numbers.entry(group).or_insert_with(|| groups + u32::try_from(next).unwrap_or(0));
+                    item.set_group(number);
+                }
+            }
+            groups += u32::try_from(numbers.len()).unwrap_or(0);
+            callers.push((caller.items.len(), caller.response));
+            items.append(&mut caller.items);
+        }
+        Some((items, callers))
+    }
+}
