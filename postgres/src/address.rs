@@ -1,8 +1,7 @@
-//! A server's address as hosted databases and other languages' clients write it.
+//! Parsing of connection strings, in the formats used by hosted databases and by clients in other languages.
 //!
-//! The client reads it. It refuses any parameter that it does not know, so the parameters are looked at here first.
-
-mod parameters;
+//! tokio-postgres does the final parsing, but refuses any parameter that it does not know. So this module first
+//! extracts or drops the parameters that tokio-postgres does not support.
 
 use std::error::Error;
 
@@ -13,13 +12,11 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode
 use tokio_postgres::Config;
 use tokio_postgres::config::{Host, SslMode};
 
-use self::parameters::ExtraOptions;
-
-/// What an address says.
+/// A parsed connection string.
 pub(crate) struct Address {
     pub(crate) server: Config,
     pub(crate) tls: Tls,
-    /// `sslmode=verify-ca`.
+    /// Set by `sslmode=verify-ca`.
     pub(crate) skip_hostname_check: bool,
     pub(crate) pooler: bool,
 }
@@ -31,11 +28,11 @@ fn invalid_address(problem: impl Into<String>) -> InvalidSetting {
 }
 
 fn not_an_address() -> InvalidSetting {
-    invalid_address("is none of PostgreSQL, as `postgres://user@host/database` or `host=… user=… dbname=…`")
+    invalid_address("is not a PostgreSQL address: use `postgres://user@host/database` or `host=… user=… dbname=…`")
 }
 
 impl Address {
-    /// What `tls` has stays, and so does a `pooler`.
+    /// Parses `text`. The settings in `tls`, and `pooler` if it is set, take precedence over the address.
     pub(crate) fn read(text: &str, mut tls: Tls, pooler: bool) -> Result<Self, InvalidSetting> {
         let text = unquoted(text);
         check_start(text, "postgres")?;
@@ -45,7 +42,7 @@ impl Address {
         };
         let (extra, parameters) = ExtraOptions::extract(parameters)?;
         let mut server = join(url, &parameters).parse::<Config>().map_err(|error| {
-            // Its other words can repeat what it does not understand, and that can be a password.
+            // The client's other messages can quote the text that it could not parse, which may be a password.
             let message =
                 error.source().map(ToString::to_string).filter(|message| message.starts_with("invalid value"));
             message.map_or_else(not_an_address, |message| invalid_address(format!("has an {message}")))
@@ -55,7 +52,8 @@ impl Address {
         }
         check_name(&show(&server))?;
         check_name(server.get_user().unwrap_or_default())?;
-        // "If the server has it, whoever it is" protects nobody.
+        // `sslmode=prefer` accepts any server and so protects nothing. It means no TLS, unless certificates are
+        // given.
         let encrypted = extra.encrypted.unwrap_or(extra.root.is_some() || extra.certificate.is_some());
         server.ssl_mode(if encrypted { SslMode::Require } else { SslMode::Disable });
         if let Some(root) =
@@ -68,26 +66,27 @@ impl Address {
         {
             let key = extra
                 .key
-                .ok_or_else(|| invalid_address("has `sslcert` without `sslkey`; the server's root is `sslrootcert`"))?;
+                .ok_or_else(|| invalid_address("has `sslcert` without `sslkey`; to set the server's root certificate, use `sslrootcert`"))?;
             tls = tls.identity(file("sslcert", &certificate)?, file("sslkey", &key)?);
         }
         let pooler = pooler || extra.pooler;
         if let Some(path) = extra.search_path {
             if pooler {
                 return Err(invalid_address(
-                    "has a `schema`, which a pooler does not pass on: use ALTER ROLE … SET search_path",
+                    "has a `schema` parameter, which a pooler does not forward: use ALTER ROLE … SET search_path",
                 ));
             }
             let path = path.replace('\\', "\\\\").replace(' ', "\\ ");
             server.options(format!("{} -c search_path={path}", server.get_options().unwrap_or_default()));
         }
-        // Under the system's roots anybody has a certificate for some name.
+        // With the system's roots the host name is always checked, because anyone can get a certificate for some
+        // name.
         let skip_hostname_check = extra.skip_hostname_check && !tls.roots(false).system;
         Ok(Self { server, tls, skip_hostname_check, pooler })
     }
 }
 
-/// For people.
+/// Formats the hosts and the database for display, without credentials.
 pub(crate) fn show(server: &Config) -> String {
     let hosts = server.get_hosts().iter().map(|host| match host {
         Host::Tcp(name) => name.clone(),
@@ -98,16 +97,18 @@ pub(crate) fn show(server: &Config) -> String {
     shown("postgres", hosts.zip(ports), server.get_dbname().unwrap_or_default())
 }
 
-/// Also of JDBC's `jdbc:postgresql://` and SQLAlchemy's `postgresql+asyncpg://`.
+/// Returns the text after the URL scheme. JDBC's `jdbc:postgresql://` and SQLAlchemy's `postgresql+asyncpg://` are
+/// accepted too.
 fn strip_scheme(text: &str) -> Option<&str> {
     let (scheme, rest) = text.strip_prefix("jdbc:").unwrap_or(text).split_once("://")?;
     let name = scheme.split('+').next()?.to_ascii_lowercase();
     ["postgres", "postgresql"].contains(&name.as_str()).then_some(rest)
 }
 
-/// What comes before the query, and the query.
+/// Splits a URL into the part before the query string and the decoded query parameters.
 fn split_url(url: &str) -> Result<(&str, Parameters), InvalidSetting> {
-    // The client ends the login at the first `@`, whatever stands before it. JDBC has its login in the query.
+    // The client treats everything before the first `@` as credentials. JDBC puts its credentials in the query
+    // string.
     let is_query =
         |text: &str| ["?user=", "&user=", "?password=", "&password="].iter().any(|name| text.contains(name));
     let credentials =
@@ -126,18 +127,18 @@ fn split_url(url: &str) -> Result<(&str, Parameters), InvalidSetting> {
     };
     let parameters: Parameters =
         query.split('&').filter(|pair| !pair.is_empty()).map(parameter).collect::<Result<_, _>>()?;
-    // The query may be the rest of a password: then no parameter of it may be named.
+    // The query string may be the tail of an unescaped password, so the error must not name any of its parameters.
     if credentials > 0 && query.contains('@') && ExtraOptions::extract(parameters.clone()).is_err() {
         return Err(unescaped());
     }
     Ok((url.split_at(credentials + location.len()).0, parameters))
 }
 
-/// Of libpq's `name=value name='a value'`.
+/// Parses libpq's `name=value name='a value'` format.
 fn split_key_values(mut text: &str) -> Result<Parameters, InvalidSetting> {
     if text.contains(';') && text.starts_with(|first: char| first.is_ascii_uppercase()) {
         return Err(invalid_address(
-            "is in the form of .NET: write it as `postgres://user:password@host:5432/database`",
+            "is in the .NET format: write it as `postgres://user:password@host:5432/database`",
         ));
     }
     let mut parameters = Vec::new();
@@ -147,7 +148,7 @@ fn split_key_values(mut text: &str) -> Result<Parameters, InvalidSetting> {
         let (mut rest, mut value) = (quoted.unwrap_or(rest.trim_start()).chars(), String::new());
         loop {
             match (rest.next(), quoted) {
-                (None, Some(_)) => return Err(invalid_address("has a quote that does not end")),
+                (None, Some(_)) => return Err(invalid_address("has an unterminated quote")),
                 (None, None) | (Some('\''), Some(_)) => break,
                 (Some(space), None) if space.is_whitespace() => break,
                 (Some('\\'), _) => value.extend(rest.next()),
@@ -169,6 +170,81 @@ fn join(url: Option<&str>, parameters: &Parameters) -> String {
         None => format!("{name}='{}' ", value.replace('\\', "\\\\").replace('\'', "\\'")),
     });
     url.map(|url| format!("postgres://{url}?")).into_iter().chain(each).collect()
+}
+
+/// The parameters that are passed on to tokio-postgres.
+const CLIENT_PARAMETERS: &str = "application_name channel_binding connect_timeout dbname host hostaddr keepalives \
+    keepalives_idle keepalives_interval keepalives_retries load_balance_hosts options password port sslnegotiation \
+    tcp_user_timeout user";
+
+/// The parameters that are ignored, because they tune another client or its pool, or request what the store always
+/// does.
+const IGNORED: &str = "charset client_encoding connection_limit encoding fallback_application_name keepalives_count pool \
+    pool_max_conns pool_min_conns pool_timeout prepareThreshold reWriteBatchedInserts serverVersion socket_timeout \
+    sslcompression statement_cache_size target_session_attrs targetServerType uselibpqcompat workaround";
+
+/// The options of an address that this crate handles instead of tokio-postgres.
+#[derive(Default)]
+struct ExtraOptions {
+    encrypted: Option<bool>,
+    skip_hostname_check: bool,
+    root: Option<String>,
+    certificate: Option<String>,
+    key: Option<String>,
+    pooler: bool,
+    search_path: Option<String>,
+}
+
+impl ExtraOptions {
+    /// Extracts these options, and returns them with the parameters that remain for tokio-postgres.
+    fn extract(parameters: Parameters) -> Result<(Self, Parameters), InvalidSetting> {
+        let (mut extra, mut remaining, mut previous) = (Self::default(), Vec::new(), String::new());
+        for (name, value) in parameters {
+            let is_in = |list: &str| list.split(' ').any(|known| known == name);
+            match (name.as_str(), value.to_ascii_lowercase().as_str()) {
+                _ if is_in(CLIENT_PARAMETERS) => remaining.push((name.clone(), value)),
+                _ if is_in(IGNORED) => {}
+                ("ApplicationName", _) => remaining.push(("application_name".to_owned(), value)),
+                ("sslmode" | "ssl", "allow" | "prefer") => extra.encrypted = None,
+                ("sslmode" | "ssl", "disable" | "false" | "0") => extra.encrypted = Some(false),
+                ("sslmode" | "ssl", mode @ ("require" | "verify-ca" | "verify-full" | "true" | "1")) => {
+                    (extra.encrypted, extra.skip_hostname_check) = (Some(true), mode == "verify-ca");
+                }
+                ("sslmode" | "ssl", _) => {
+                    return Err(invalid_address(
+                        "must have disable, require, verify-ca or verify-full as its `sslmode`: a certificate is always \
+                         checked, so set a private root certificate with `sslrootcert`",
+                    ));
+                }
+                ("sslrootcert", _) => extra.root = Some(value),
+                ("sslcert", _) => extra.certificate = Some(value),
+                ("sslkey", _) => extra.key = Some(value),
+                ("sslaccept", "strict") | ("sslsni", "1") | ("gssencmode", "disable" | "prefer") => {}
+                ("pgbouncer", on) => extra.pooler |= !matches!(on, "false" | "0"),
+                ("supa", kind) => extra.pooler |= kind.contains("pooler"),
+                ("schema" | "currentSchema" | "search_path", "public") => {}
+                // Prisma's `schema` is a single case-sensitive name.
+                ("schema", _) => extra.search_path = Some(format!("\"{}\"", value.replace('"', "\"\""))),
+                ("currentSchema" | "search_path", _) => extra.search_path = Some(value),
+                _ if previous == "password" => {
+                    return Err(invalid_address(
+                        "has text after `password` that is not a supported parameter: remove it, or set the password \
+                         separately from the address",
+                    ));
+                }
+                _ if !name.chars().all(|c| c.is_ascii_alphanumeric() || "_-".contains(c)) => {
+                    return Err(not_an_address());
+                }
+                _ => {
+                    return Err(invalid_address(format!(
+                        "has the parameter `{name}`, which is not supported: remove it"
+                    )));
+                }
+            }
+            previous = name;
+        }
+        Ok((extra, remaining))
+    }
 }
 
 #[cfg(test)]
@@ -227,8 +303,8 @@ mod tests {
             ("postgres://app:hush@db/shop?sslrootcert=/hush", "`sslrootcert`"),
             ("postgres://app:hush@db/shop?connect_timeout=5s", "`connect_timeout`"),
             ("postgres://app:hush@db/shop?pgbouncer=true&schema=app", "ALTER ROLE"),
-            ("postgres://db/shop?password=a&hush=b", "behind `password`"),
-            ("host=db password=a hush user=app", "behind `password`"),
+            ("postgres://db/shop?password=a&hush=b", "after `password`"),
+            ("host=db password=a hush user=app", "after `password`"),
             ("Host=db;Username=app;Password=hush", ".NET"),
             ("psql 'postgres://app:hush@db/shop?sslmode=require'", "a command"),
             ("DATABASE_URL=postgresql://app:hush@db/shop", "a variable's name"),
@@ -238,7 +314,7 @@ mod tests {
             ("postgres://db/shop&password=hush", "within a name"),
             ("postgres://app:x@y?hush=1@db/shop", "%3F"),
             ("host=db, user=app, password=hush", "only spaces"),
-            ("mysql://app:hush@db/shop", "is none of PostgreSQL"),
+            ("mysql://app:hush@db/shop", "is not a PostgreSQL address"),
         ] {
             let message = read(text).map(drop).unwrap_err().to_string();
             assert!(message.contains(expected) && !message.contains("hush"), "{text}: {message}");

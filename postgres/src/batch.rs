@@ -1,9 +1,10 @@
-//! From a batch as it is given to one as the server takes it.
+//! Splits a batch of claims or writes into calls that the server can run without deadlocks.
 //!
-//! A call names each key once, and its keys are locked in their order, so that no two calls wait for each other. The
-//! same key again goes into a later call, and what is behind it in its group too.
+//! A call contains each key once, and locks its keys in sorted order, so that two calls never wait for each other. A
+//! second item with the same key moves to a later call, together with the items that follow it in its group.
 //!
-//! Groups keep their own order. When two of those cross, one is a victim, and its items are sent one by one.
+//! Items in a group keep the group's order instead. If two groups lock keys in opposite orders, the server aborts one
+//! call, and its items are then sent one at a time.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -13,13 +14,13 @@ use einmal::{DedupKey, StoreError};
 use crate::error::{Cause, CallError};
 use crate::store::StoreInner;
 
-/// The most items of one call.
+/// The maximum number of items in one call.
 pub(crate) const MAX_ITEMS: usize = 1000;
 
-/// The most bytes that the items of one call send, unless it is one item.
+/// The maximum size of the queue entries in one call. A single item may exceed it.
 const MAX_BYTES: usize = 32 << 20;
 
-/// What comes in batches: claims and settles.
+/// A request that is sent in batches: a claim or a write.
 pub(crate) trait BatchItem: Sized + Send + Sync + 'static {
     type Response: Send + 'static;
 
@@ -27,30 +28,32 @@ pub(crate) trait BatchItem: Sized + Send + Sync + 'static {
     fn group(&self) -> Option<u32>;
     fn set_group(&mut self, group: u32);
 
-    /// The answer to what is behind an item that stopped its group.
+    /// Returns the response for an item that is skipped because an earlier item stopped its group.
     fn behind() -> Self::Response;
 
-    /// Notes an answer in `groups`.
+    /// Records this item's response in `groups`.
     fn observe(&self, groups: &mut Groups, response: &Result<Self::Response, StoreError>);
 
-    /// The size of the entries that it sends, if any. Those that do are in no earlier call than others before them.
+    /// Returns the size of the queue entries that this item adds, if any. Such an item is never sent before an
+    /// earlier item that also adds entries.
     fn sent_bytes(&self) -> Option<usize> {
         None
     }
 
-    /// Sends these items in one call; one answer an item, in their order.
+    /// Sends `items` in one call, and returns one response per item, in the same order.
     fn send(
         store: &StoreInner,
         items: &[&Self],
     ) -> impl Future<Output = Result<Vec<Result<Self::Response, StoreError>>, CallError>> + Send;
 
-    /// Called with the results of a call that has succeeded.
+    /// Runs after a successful call, with its results.
     fn after_send(_store: &StoreInner, _items: &[&Self], _results: &[Result<Self::Response, StoreError>]) {}
 
-    /// The answer to an item that others were in the way of, also alone.
+    /// Returns the response for an item that hit lock contention even when it was sent on its own.
     fn on_contention(&self, error: StoreError) -> Result<Self::Response, StoreError>;
 }
 
+/// Sends `items` in as many calls as needed, and returns one response per item, in the same order.
 pub(crate) async fn run<T: BatchItem>(store: &StoreInner, items: Vec<T>) -> Vec<Result<T::Response, StoreError>> {
     let mut responses: Vec<Option<Result<T::Response, StoreError>>> = items.iter().map(|_| None).collect();
     let mut groups = Groups::default();
@@ -71,8 +74,8 @@ pub(crate) async fn run<T: BatchItem>(store: &StoreInner, items: Vec<T>) -> Vec<
                     record(index, item, results);
                 }
             }
-            // One key was locked for long, or a group's order crossed another's. Each for itself then: so nothing that
-            // one waits for is held by another.
+            // A key stayed locked for too long, or two groups deadlocked. Send the items one at a time, so that no
+            // call holds one lock while it waits for another.
             Err(failure) if failure.cause == Cause::Contended && pending.len() > 1 => {
                 indexes.sort_unstable();
                 indexes.into_iter().rev().for_each(|index| calls.push_front(vec![index]));
@@ -85,7 +88,7 @@ pub(crate) async fn run<T: BatchItem>(store: &StoreInner, items: Vec<T>) -> Vec<
                 }
             }
         }
-        // What is behind is answered here, so that no later call looks at it.
+        // Respond to the items of stopped groups now, so that no later call includes them.
         for call in &mut calls {
             call.retain(|index| {
                 let behind = items.get(*index).is_some_and(|item| groups.is_behind(item.group()));
@@ -97,11 +100,12 @@ pub(crate) async fn run<T: BatchItem>(store: &StoreInner, items: Vec<T>) -> Vec<
         }
         calls.retain(|call| !call.is_empty());
     }
-    let missing = || Err(CallError::unavailable("PostgreSQL answered less than it was asked").error);
+    let missing = || Err(CallError::unavailable("PostgreSQL returned fewer results than the call had requests").error);
     responses.into_iter().map(|response| response.unwrap_or_else(missing)).collect()
 }
 
-/// The places of the items of each call: first those without a group, by their keys, then the groups' in their order.
+/// Returns the item indexes of each call. Items without a group come first, sorted by key. Grouped items follow in
+/// their original order.
 fn calls<T: BatchItem>(items: &[T]) -> VecDeque<Vec<usize>> {
     if items.len() == 1 {
         return VecDeque::from([vec![0]]);
@@ -145,7 +149,7 @@ fn calls<T: BatchItem>(items: &[T]) -> VecDeque<Vec<usize>> {
     calls
 }
 
-/// Into parts that one call can carry, in their order.
+/// Splits `indexes` into parts that fit into one call each, preserving their order.
 fn split_by_size<T: BatchItem>(items: &[T], indexes: Vec<usize>) -> Vec<Vec<usize>> {
     let (mut parts, mut bytes) = (Vec::<Vec<usize>>::new(), 0);
     for index in indexes {

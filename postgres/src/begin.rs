@@ -1,10 +1,12 @@
-//! The beginning of a handler's transaction.
+//! Begins a handler's transaction on the store's own pool, and sets its timeouts.
 //!
-//! Where the next handler is about to start, or waits for a connection, its `BEGIN` goes with the `COMMIT` before it. That
-//! saves one round trip in three. Should nobody come, the open transaction holds no lock, and the server ends it eventually.
+//! If the next handler is about to start or is waiting for a connection, its `BEGIN` is sent with the previous
+//! `COMMIT`. That saves one round trip in three. If no handler uses the open transaction, it holds no lock, and the
+//! server eventually ends it.
 //!
-//! A `BEGIN` is always answered before its handler starts. Had it failed unseen, the handler's writes would commit by themselves.
-//! So the transaction is open before the handler's first statement, but the timeouts that end it are paused until then.
+//! A handler starts only after the server has confirmed its `BEGIN`. If the `BEGIN` failed unnoticed, the handler's
+//! writes would autocommit. The transaction is therefore open before the handler's first statement, but the timeouts
+//! that would end it are paused until that statement.
 
 use std::time::Duration;
 
@@ -18,21 +20,23 @@ use crate::server::ServerInfo;
 use crate::session::PooledSession;
 use crate::store::StoreInner;
 
-/// PostgreSQL's longest time-out.
+/// The longest timeout that PostgreSQL accepts.
 const MAX_TIMEOUT_MILLIS: u128 = i32::MAX as u128;
 
-/// The statement that stores the outcome has the handler's limit too.
+/// The lower bound exists because the handler's timeout also applies to the statement that stores the outcome.
 const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// When the server ends what must not lock others out any longer, in milliseconds.
+/// The server-side timeouts of a handler's transaction, in milliseconds. They keep it from holding locks
+/// indefinitely.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TimeLimits {
-    /// What stands still for longer than its lease may have lost its claim.
+    /// The idle timeout. A transaction that is idle for longer than its lease may have lost its claim.
     pub(crate) idle: u128,
-    /// Nobody waits for it after `max_run` either, and not each client can cancel it.
+    /// The statement timeout. It is also capped by `max_run`, because nobody waits for the result after that, and not
+    /// every client can cancel a statement.
     pub(crate) statement: u128,
-    /// Before either of them: those are charged, and a lock that another holds is not this message's fault. A
-    /// `lock_timeout` of the user's stays.
+    /// The lock timeout, unless the user has set `lock_timeout`. It fires before the other two, because those count
+    /// as an attempt, and a lock that another transaction holds is not this message's fault.
     pub(crate) lock: u128,
     /// Replaces `idle` until the first statement, while the transaction holds no lock. It outlasts the handler.
     pub(crate) paused_idle: u128,
@@ -46,7 +50,7 @@ impl TimeLimits {
         Self { idle, statement: idle.min(run), lock: (idle - idle / 10).min(run / 2), paused_idle }
     }
 
-    /// Keeps the stricter timeouts of the user.
+    /// Applies the user's own timeouts where they are stricter.
     pub(crate) fn within(self, user: &ServerInfo) -> Self {
         let stricter = |ours: u128, users: Option<u128>| users.map_or(ours, |users| users.min(ours));
         let before_statement_timeout = user.statement_timeout.map(|millis| millis - millis / 10);
@@ -58,7 +62,7 @@ impl TimeLimits {
         }
     }
 
-    /// The statements that set the limits for `scope`, with the timeouts that end a transaction paused.
+    /// Returns the statements that set the limits for `scope`, with the timeouts that end a transaction paused.
     fn set_paused(self, scope: &str, user: &ServerInfo) -> String {
         let Self { statement, lock, paused_idle, .. } = self;
         let transaction = user.transaction_timeout.map(|_| format!("; SET {scope} transaction_timeout = 0"));
@@ -69,7 +73,7 @@ impl TimeLimits {
         )
     }
 
-    /// The statements that start the paused timeouts.
+    /// Returns the statements that start the paused timeouts.
     pub(crate) fn resume(self, user: &ServerInfo) -> String {
         let transaction =
             user.transaction_timeout.map(|millis| format!("; SET LOCAL transaction_timeout = {millis}"));
@@ -87,7 +91,7 @@ pub(crate) const COMMIT_AND_BEGIN: &str = "COMMIT; BEGIN ISOLATION LEVEL READ CO
 
 /// Warns if handlers' transactions get a weaker isolation level than the user's other transactions.
 pub(crate) async fn warn_of_lower_isolation(connections: &Connections) {
-    // Handlers report it if they get no connection, and this store may have none that need one.
+    // A failure to connect is ignored here: handlers report it themselves, and the store may have no inbox handlers.
     let Ok(client) = connections.for_handler().await else { return };
     let default = PooledSession::take(client).server.default_isolation;
     if matches!(default.as_str(), "repeatable read" | "serializable") {
@@ -99,27 +103,29 @@ pub(crate) async fn warn_of_lower_isolation(connections: &Connections) {
     }
 }
 
-/// A transaction that is begun ahead of its handler.
+/// A transaction that was begun with the previous commit, before its handler asked for it.
 pub(crate) struct EarlyBegin {
     sent_at: Instant,
     next: Option<Token>,
 }
 
 impl EarlyBegin {
-    /// To go with the commit of `requests`, if it will be needed. Behind a pooler it would keep a connection from others.
+    /// Decides whether the commit of `requests` should also begin the next transaction. Behind a pooler it never
+    /// does, because the open transaction would keep a server connection from other clients.
     pub(crate) fn after(store: &StoreInner, requests: &[SettleRequest]) -> Option<Self> {
         let last = requests.last().filter(|_| store.keeps_sessions())?;
         let next = (last.verb == Verb::Started).then_some(last.claim.token);
         (next.is_some() || store.connections.has_waiting_handlers()).then(|| Self { sent_at: Instant::now(), next })
     }
 
-    /// Its `now()` must not lie before the message that `claim` follows.
+    /// Returns whether `claim` may use this transaction. The transaction's `now()` must not be earlier than the
+    /// message that precedes `claim`.
     fn is_usable_for(&self, claim: &Claim, requested_at: Instant) -> bool {
         self.next == Some(claim.token) || requested_at <= self.sent_at
     }
 }
 
-/// A connection in a transaction for `claim`; one that nobody has used if it must be `new`.
+/// Returns a connection with an open transaction for `claim`. If `new` is set, the connection is freshly opened.
 pub(crate) async fn begin(
     store: &StoreInner,
     claim: &Claim,
@@ -141,8 +147,8 @@ pub(crate) async fn begin(
         (true, false) => format!("{end}BEGIN; {}; {COMMIT_AND_BEGIN}", set("SESSION")),
         (false, _) => format!("{BEGIN}; {}", set("LOCAL")),
     };
-    // As to a server that takes no writes since a failover, or where nobody waits for its answer any more: the next
-    // one must not get it.
+    // Close the connection if this fails or is cancelled, so that the next handler does not get it. It may lead to a
+    // server that became read-only in a failover, or still have a response pending.
     let client = scopeguard::guard(client, |client| drop(PooledSession::take(client)));
     if !connections.begin_on(&client, &sql).await? {
         connections.reconnect_all();

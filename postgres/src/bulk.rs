@@ -1,7 +1,8 @@
-//! The keys of a batch are done or new as a rule. One read answers the first kind, and one insert claims the second.
+//! Fast path for claiming a batch of keys.
 //!
-//! The function `claim` decides the rest. With one repeat in a batch it would look at each key by itself, at several times
-//! the cost.
+//! Most keys in a batch either have an outcome or are new. One read resolves the first kind, and one insert claims
+//! the second. The SQL function `claim` handles all other cases. It is not used for everything, because a single
+//! duplicate makes it process each key separately, at several times the cost.
 
 use einmal::StoreErrorKind;
 use einmal::claim::{ClaimAnswer, ClaimRequest};
@@ -14,13 +15,16 @@ use crate::pool::Param;
 use crate::record::{COLUMNS, Columns, micros, encode_fingerprint};
 use crate::store::{StoreInner, ASYNC_COMMIT};
 
-/// The records that are there, and whether they can answer. `OFFSET` keeps it a look into the index for each key.
+/// Reads the existing records, and whether each is unexpired and free of conflict. `OFFSET` forces one index lookup
+/// per key.
 const READ: &str = "SELECT i.place,
     t.expires_at > @@now() AND (t.print <> i.print AND (get_byte(t.print, 0) # get_byte(i.print, 0)) IN (0, 32, 160)) IS NOT TRUE, @COLUMNS
 FROM unnest($1, $2) WITH ORDINALITY i (key, print, place), LATERAL (SELECT * FROM @@records r WHERE r.key = i.key OFFSET 0) t";
 
-/// As `NEW` of a key that comes alone. Returns their fence and how many were inserted. Where they are in order (`$8`) and another
-/// was quicker at one, it fails: no claim may be held behind that one.
+/// The batch form of the single-key insert. It returns the fencing token and the number of inserted keys.
+///
+/// If the keys are ordered (`$8`) and another worker claimed one of them first, the statement fails, because no claim
+/// may be held on the keys that follow that one.
 const INSERT: &str = "WITH new AS (
     INSERT INTO @@records AS t SELECT
         c.at, c.at, c.at, c.at + $5, c.at + $5, c.at + $6, NULL, 0, 0, 0, 0, 0, i.flags, NULL, i.key, i.token, NULL, i.print, NULL
@@ -35,7 +39,7 @@ const INSERT: &str = "WITH new AS (
 )
 SELECT CASE
     WHEN m.fence <= pg_sequence_last_value('@@barrier') THEN @@below_barrier()
-    WHEN $8 AND m.keys < cardinality($1) THEN ('einmal: another worker was quicker, claimed anew: ' || m.keys)::bigint
+    WHEN $8 AND m.keys < cardinality($1) THEN ('einmal: another worker claimed a key first, so the batch is claimed again: ' || m.keys)::bigint
     ELSE m.fence END, m.keys
 FROM made m";
 
@@ -45,12 +49,12 @@ pub(crate) struct BulkClaims {
     insert: String,
 }
 
-/// What a read has found of a key.
+/// The result of reading one key.
 #[derive(Clone)]
 pub(crate) enum Lookup {
     Absent,
     Outcome(ClaimAnswer),
-    /// Anything else, or it was not looked for.
+    /// The key is in any other state, or was not read.
     Other,
 }
 
@@ -64,6 +68,7 @@ impl BulkClaims {
         Self { read: names.render(&READ.replace("@COLUMNS", COLUMNS)), insert: names.render(&insert) }
     }
 
+    /// Looks up the records of `items`. A single item is left to the single-key path.
     pub(crate) async fn read(&self, store: &StoreInner, items: &[&ClaimRequest]) -> Result<Vec<Lookup>, CallError> {
         if items.len() == 1 {
             return Ok(vec![Lookup::Other]);
@@ -83,7 +88,8 @@ impl BulkClaims {
         Ok(all)
     }
 
-    /// `None` when it is for `claim` to decide. That knows by their tokens those that were inserted here.
+    /// Claims keys that were absent. Returns `None` if the function `claim` must decide. That function recognizes the
+    /// keys that were inserted here by their tokens.
     pub(crate) async fn insert(
         &self,
         store: &StoreInner,

@@ -1,7 +1,8 @@
-//! A handler that is cancelled in the middle of a statement.
+//! Cleanup after a handler that is cancelled in the middle of a statement.
 //!
-//! The server would go on with that until its time limit, with all the locks of its transaction. The messages that run again
-//! would wait for those, and so would whoever got the connection next, and be charged for it.
+//! The server would keep running the statement until its timeout, and keep all the locks of its transaction.
+//! Redelivered messages would wait for those locks, the next user of the connection would wait for the statement, and
+//! both would have the delay counted as a failed attempt. So the statement is cancelled and the connection is closed.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,15 +13,17 @@ use tokio::time::timeout;
 
 use crate::session::PooledSession;
 
-/// So long a statement has to end by itself, which saves its connection.
+/// How long a statement may take to finish on its own, in which case its connection is reused.
 const GRACE_PERIOD: Duration = Duration::from_millis(100);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A connection while a handler has it.
+/// A connection that a handler is using. Dropping it stops any statement that is still running.
 pub(crate) type HandlerConnection = ScopeGuard<PooledSession, fn(PooledSession)>;
 
-/// Only a server that `is_direct` is asked to cancel. The client hangs up before such a request is passed on: PgBouncer 1.18
-/// then drops it, or the connections of others.
+/// Wraps a connection for use by a handler.
+///
+/// A cancel request is sent only if `is_direct`, that is, without a pooler. The client disconnects before a pooler
+/// forwards the request, and PgBouncer 1.18 then drops the request or other clients' connections.
 pub(crate) fn cancel_on_drop(client: PooledSession, is_direct: bool) -> HandlerConnection {
     scopeguard::guard(client, if is_direct { return_to_pool::<true> } else { return_to_pool::<false> })
 }
@@ -35,7 +38,7 @@ fn return_to_pool<const CANCELS: bool>(client: PooledSession) {
 
 async fn close_if_busy(client: PooledSession, cancels: bool) {
     if timeout(GRACE_PERIOD, client.batch_execute("")).await.is_err() {
-        // It is not used again: a request to cancel can come late, and hit the next statement.
+        // The connection leaves the pool, because a cancel request can arrive late and hit the next statement.
         let session = PooledSession::take(client);
         if cancels {
             let _ = timeout(CANCEL_TIMEOUT, (session.cancel)()).await;

@@ -1,7 +1,8 @@
-//! Room where a bound is reached: what has expired makes way before a new key is refused.
+//! Reclaims capacity at a key limit: expired records are deleted before a new key is refused.
 //!
-//! The purge takes what expired first, whosever it is, and may be far behind. So a full scope is looked through by itself,
-//! in its part of the keys' index: a part at each refusal, and the next one at the next.
+//! The regular purge deletes the oldest expired records of any scope, and may be far behind. So a full scope is
+//! scanned separately, through its range of the primary key. Each refusal scans part of the range, and the next
+//! refusal continues from there.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,18 +14,19 @@ use crate::config::Names;
 use crate::error::{Cause, CallError};
 use crate::store::StoreInner;
 
-/// So many records are looked at in one call, and in so many calls for one refusal.
+/// The number of records that one call scans.
 const SCAN_ROWS: i32 = 1000;
+/// The maximum number of calls for one refusal.
 const MAX_SCANS: usize = 10;
 
-/// When a scope without room is looked through anew at the latest, in microseconds.
+/// The longest delay before a scope that stayed full is scanned again.
 const RESCAN_AFTER_MICROS: i64 = 10_000_000;
 
-/// Of so many scopes it is kept how far they were looked through.
+/// The maximum number of scopes whose scan progress is remembered.
 const MAX_SCOPES: usize = 1000;
 
-/// Takes away what has expired at `$3` of the next records behind `$1` and before `$2`, all of the scope `$4`. As in the
-/// purge, what another holds is passed over, and the fence is noted last.
+/// Scans the next records between the keys `$1` and `$2`, which all belong to scope `$4`, and deletes those that have
+/// expired at time `$3`. Like the purge, it skips locked rows and records the highest fencing token last.
 const SCAN_SCOPE: &str = "WITH looked AS MATERIALIZED (
     SELECT t.key, t.ctid AS place, CASE WHEN t.state <= 1 THEN greatest(t.expires_at, t.until) ELSE t.expires_at END AS ends
     FROM @@records t WHERE t.key > $1 AND t.key < $2 ORDER BY t.key LIMIT @LOOK
@@ -47,16 +49,16 @@ FROM gone g";
 #[derive(Debug)]
 pub(crate) struct Reclaimer {
     scan_scope: String,
-    /// By what the keys of a scope begin with; the empty one is for all records.
+    /// The scan progress by key prefix of the scope. The empty prefix represents the whole store.
     progress_by_scope: Mutex<HashMap<Vec<u8>, ScanProgress>>,
 }
 
-/// How far a scope was looked through.
+/// How far a scope has been scanned.
 #[derive(Clone, Debug, Default)]
 struct ScanProgress {
-    /// The last key that was looked at; none when all were.
+    /// The last key that was scanned, or `None` if the scan reached the end.
     last: Option<Vec<u8>>,
-    /// When the first of these records ends, by the server's clock. Before that no new pass begins.
+    /// When the first scanned record expires, on the server's clock. No new scan starts before then.
     next_expiry: i64,
 }
 
@@ -67,12 +69,12 @@ impl Reclaimer {
     }
 
     fn progress_by_scope(&self) -> MutexGuard<'_, HashMap<Vec<u8>, ScanProgress>> {
-        // Nothing panics while it is held.
+        // Nothing panics while the lock is held.
         self.progress_by_scope.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Looks for room where keys were refused for want of it: each comes with its answer and the server's time. Whether
-    /// there is some now.
+    /// Deletes expired records for the keys that were refused at a limit, and returns whether any were deleted. Each
+    /// key comes with its response code and the server's time.
     pub(crate) async fn reclaim<'a>(
         &self,
         store: &StoreInner,
@@ -104,7 +106,7 @@ impl Reclaimer {
             };
             match removed {
                 Ok(removed) => reclaimed |= removed > 0,
-                // Others are at it, and make room too.
+                // Other processes hold the locks because they are reclaiming capacity too.
                 Err(failure) if failure.cause == Cause::Contended => continue,
                 Err(failure) => return Err(failure),
             }
@@ -117,7 +119,7 @@ impl Reclaimer {
         Ok(reclaimed)
     }
 
-    /// Goes on through a scope until there is room for as many, but not for long.
+    /// Continues the scan of a scope until `wanted` records are deleted, for at most [`MAX_SCANS`] calls.
     async fn scan(
         &self,
         store: &StoreInner,
@@ -126,7 +128,7 @@ impl Reclaimer {
         now: i64,
         wanted: usize,
     ) -> Result<usize, CallError> {
-        // The length of an id is next, and never so high.
+        // The scope is followed by the length of the ID, whose first byte is never 255.
         let upper_bound = [scope, &[u8::MAX]].concat();
         let name = scope.get(KEY_HEADER_LEN..).unwrap_or_default();
         let mut removed = 0;
@@ -155,7 +157,7 @@ impl Reclaimer {
     }
 }
 
-/// The error for an answer that says that a bound is reached.
+/// Returns the error for a response code that means that a key limit is reached.
 pub(crate) fn full_error(store: &StoreInner, key: &DedupKey, response: i16) -> Option<StoreError> {
     let (setting, max) = match response {
         7 => ("max_keys", store.limits.keys),
@@ -168,10 +170,10 @@ pub(crate) fn full_error(store: &StoreInner, key: &DedupKey, response: i16) -> O
     )
 }
 
-/// Before the scope in an encoded key: the version, and the scope's length.
+/// The bytes before the scope in an encoded key: the version and the scope's length.
 const KEY_HEADER_LEN: usize = 3;
 
-/// Where the whole store is full. There is an index of what expires first.
+/// Reclaims capacity when the whole store is full. The regular purge does this, using the expiry index.
 async fn purge(store: &StoreInner, progress: &mut ScanProgress, now: i64) -> Result<usize, CallError> {
     let rows = store.connections.query(&store.sql.purge, &[(&SCAN_ROWS, Type::INT4)]).await?;
     let removed =

@@ -1,4 +1,4 @@
-//! Claims: one call of the function `claim`, for what `alone` and `bulk` leave to it.
+//! Claiming keys: tries the fast paths in `bulk` and `single_key`, and calls the SQL function `claim` for the rest.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::record::{Columns, count_to_sql, micros, encode_fingerprint, time};
 use crate::capacity::full_error;
 use crate::store::{StoreInner, undecodable};
 
-/// After so long whoever met a locked key may ask again.
+/// The retry delay for a claim that found its key's row locked.
 const LOCKED_RETRY_AFTER: Duration = Duration::from_millis(50);
 
 impl BatchItem for ClaimRequest {
@@ -69,7 +69,7 @@ impl BatchItem for ClaimRequest {
         Ok(items.iter().zip(found).map_while(response).collect())
     }
 
-    /// Whoever has the key locked is at work on it.
+    /// Reports the key as in progress, because the transaction that holds the lock is working on it.
     fn on_contention(&self, _: StoreError) -> Result<ClaimAnswer, StoreError> {
         Ok(ClaimAnswer::InProgress { retry_after: LOCKED_RETRY_AFTER.min(self.rules.lease) })
     }
@@ -128,7 +128,7 @@ async fn claim(
         .filter_map(|(item, row)| Some((&item.key, row.try_get(0).ok()?, row.try_get(1).ok()?)))
         .collect();
     if store.reclaimer.reclaim(store, responses, items.len()).await? {
-        // By the same tokens: who has a claim already keeps it.
+        // The tokens are the same, so the requests that already got a claim keep it.
         rows = store.connections.query(&store.sql.claim, &params).await?;
     }
     let responses: Vec<_> = items.iter().zip(&rows).map(|(item, row)| response(store, item, row)).collect();
@@ -153,7 +153,8 @@ fn response(store: &StoreInner, item: &ClaimRequest, row: &Row) -> Result<ClaimA
     decode_response(item, code, row).ok_or_else(|| undecodable(key))
 }
 
-/// The schema's functions compare only fingerprints of one version: see [`Fingerprint::conflicts_with`].
+/// Returns whether `requested` conflicts with the fingerprint in `row`. The SQL functions only compare fingerprints
+/// of the same version: see [`Fingerprint::conflicts_with`].
 pub(crate) fn conflicts(requested: Option<Fingerprint>, row: &Row) -> bool {
     let stored = row
         .try_get::<_, &[u8]>("print")

@@ -1,7 +1,7 @@
-//! The last statement of a handler's transaction: it stores the outcomes, or fails.
+//! The last statement of a handler's transaction, which either stores the outcomes or fails.
 //!
-//! It fails where a claim is not held any more, so the `COMMIT` can follow without waiting for its answer. It fails by a
-//! cast, for plain SQL can't raise an error, and a new function would need a migration.
+//! The statement fails if a claim is no longer held, so the `COMMIT` can be pipelined behind it. It raises the error
+//! with an invalid cast, because plain SQL has no other way to do so and a new function would need a migration.
 //!
 //! It also fails if the server was made read-only since the transaction began. PostgreSQL would let that transaction
 //! commit, but in a switchover the new primary may never receive it.
@@ -20,20 +20,22 @@ use crate::record::{STARTED, TOO_LONG, count_to_sql, micros, fence_to_sql};
 use crate::settle::{SettleArguments, encode_result};
 use crate::store::{StoreInner, PostgresStore};
 
-/// What the cast fails with.
+/// The SQLSTATE of the invalid cast.
 pub(crate) const NOT_HELD: SqlState = SqlState::INVALID_TEXT_REPRESENTATION;
 const NOT_HELD_MESSAGE: &str = "'einmal: the claim is not held any more, and its transaction is rolled back: '";
 
 const IS_PRIMARY: &str = "(current_setting('default_transaction_read_only') = 'off')";
 
-/// For any requests.
+/// The general statement, for any set of requests.
 const MANY: &str = "SELECT CASE WHEN s.answer >= 9 OR NOT s.changed OR NOT @IS_PRIMARY THEN (@WORDS || s.answer)::boolean END
     FROM @@settle($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12) s";
 
-/// For one completion, and the start of the next handler, at little more than half of the function's cost.
+/// The statement for one completion, optionally with the start of the next handler. It costs little more than half as
+/// much as the function `settle`.
 ///
-/// It inserts nothing that stays. An `UPDATE` could keep a plan from when the table was small, and read all of it: a handler's
-/// connection does not have the store's settings. This always takes the index.
+/// It never leaves an inserted row behind. An upsert is used because it always uses the index. An `UPDATE` could keep
+/// a sequential scan that was planned while the table was small, since a handler's connection lacks the store's
+/// planner settings.
 const UPSERT: &str = "INSERT INTO @@records AS t VALUES @ROWS ON CONFLICT (key) DO UPDATE SET
     expires_at = excluded.expires_at, until = excluded.until, attempts = excluded.attempts, state = excluded.state,
     look_at = least(t.look_at, excluded.expires_at), flags = excluded.flags, token = excluded.token, data = excluded.data,
@@ -69,7 +71,7 @@ impl CommitStatements {
     }
 }
 
-/// The statement for some requests.
+/// The commit statement chosen for a set of requests, with its arguments.
 pub(crate) enum Statement {
     Many(SettleArguments),
     Single {
@@ -83,7 +85,7 @@ pub(crate) enum Statement {
     },
 }
 
-/// What shows that a claim is held.
+/// The values that prove that a claim is held.
 pub(crate) struct ClaimProof {
     generation: i64,
     fence: i64,
@@ -125,7 +127,8 @@ impl Statement {
             }
             _ => return None,
         };
-        // Behind a pooler it would be planned each time. A record that ends sooner than it would have must be looked at sooner.
+        // Behind a pooler, the upsert would be planned on every call. A retention shorter than the lease makes the
+        // record expire earlier than planned, so its purge time must be moved.
         if store.connections.pooler || claim.rules.retention < claim.rules.lease {
             return None;
         }
@@ -155,15 +158,17 @@ impl Statement {
     }
 }
 
-/// By their keys, as renewals lock them.
+/// Returns the arguments of `settle`, sorted by key, which is the order in which renewals lock the rows.
 pub(crate) fn arguments(store: &StoreInner, requests: &[SettleRequest]) -> SettleArguments {
     let mut sorted: Vec<_> = requests.iter().collect();
     sorted.sort_by_cached_key(|request| request.claim.key.encode());
     SettleArguments::new(store, sorted)
 }
 
-/// Call this when a transaction has refused `requests`. It fails if the store would accept all of them, because then the
-/// transaction ran on another server than the claims, and running the handler again there would never succeed.
+/// Checks a transaction's refusal of `requests` against the store.
+///
+/// Fails if the store would accept all of them. In that case the transaction ran on a different server than the
+/// claims, and running the handler again there would never succeed.
 pub(crate) async fn confirm_refusal(
     store: &PostgresStore,
     requests: &[SettleRequest],
@@ -181,7 +186,7 @@ pub(crate) async fn confirm_refusal(
     Err(StoreError::new(StoreErrorKind::Unavailable, problem).with_key(&first.claim.key))
 }
 
-/// One commit is a batch of one. Where nothing was written, the record in `store` says why.
+/// Commits a single outcome as a batch of one. If nothing was written, the record in `store` determines the reason.
 pub(crate) async fn one<I: TransactionalStore>(
     inbox: &I,
     store: &PostgresStore,
@@ -200,7 +205,7 @@ pub(crate) async fn one<I: TransactionalStore>(
         return Ok(TxAnswer::Settled(SettleAnswer::Refused(Refusal::Superseded)));
     };
     Ok(match state::settle(Some(&record), claim, &verb, now, store.inner.limits.value) {
-        // Refused; or applied before, with what was written then.
+        // The write is refused, or an earlier transaction already applied it together with the handler's writes.
         (Change::Keep, response) => TxAnswer::Settled(response),
         _ => TxAnswer::Conflict,
     })

@@ -1,4 +1,4 @@
-//! The settings of a store, checked when they are built.
+//! The store's configuration, and the builder that validates it.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use tokio_postgres::config::TargetSessionAttrs;
 
 use crate::address::{self, Address};
 
-/// The longest name of a schema and of what stands before each table's, in bytes: PostgreSQL cuts names at 63.
+/// The maximum length of a schema name or table prefix, in bytes. PostgreSQL truncates identifiers at 63 bytes.
 const MAX_NAME: usize = 32;
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Settings of a [`PostgresStore`](crate::PostgresStore). Made by [`PostgresConfig::builder`].
+/// The configuration of a [`PostgresStore`](crate::PostgresStore). Create it with [`PostgresConfig::builder`].
 ///
-/// `Debug` shows no password.
+/// The `Debug` output does not include the password.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct PostgresConfig {
@@ -29,12 +29,12 @@ pub struct PostgresConfig {
     pub(crate) pooler: bool,
     pub(crate) allow_read_only: bool,
     pub(crate) tls: Tls,
-    /// The certificate may be for another name than the host's.
+    /// Whether the server's certificate may be issued for a different host name.
     pub(crate) skip_hostname_check: bool,
     pub(crate) password: Option<Password>,
 }
 
-/// What a store holds at most.
+/// The limits on the number of keys and on the size of a stored result.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StoreLimits {
     pub(crate) keys: u64,
@@ -43,13 +43,13 @@ pub(crate) struct StoreLimits {
 }
 
 impl StoreLimits {
-    /// Whether a scope can be full before the store is. Only then are the keys of each scope counted.
+    /// Returns whether a scope can fill up before the store does. Only then are keys counted per scope.
     pub(crate) const fn counts_scopes(&self) -> bool {
         self.keys_per_scope < self.keys
     }
 }
 
-/// Where its tables and functions are.
+/// The schema and name prefix of the store's tables and functions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Names {
     pub(crate) schema: String,
@@ -57,18 +57,19 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    /// Puts the names into a text of SQL: `@@` stands before what lies in the schema, `@+` before what gets its schema
-    /// from its table.
+    /// Substitutes the names into SQL text. `@@` becomes the schema and the prefix. `@+` becomes only the prefix, for
+    /// objects such as indexes that inherit their table's schema.
     pub(crate) fn render(&self, sql: &str) -> String {
         sql.replace("@@", &format!("\"{}\".{}", self.schema, self.prefix)).replace("@+", &self.prefix)
     }
 }
 
 impl PostgresConfig {
-    /// Begins with the server's address, as in `postgres://user:password@host:5432/database`, or in PostgreSQL's own
-    /// words, as in `host=/run/postgresql user=app dbname=app`.
+    /// Returns a builder for the server at `address`. The address is a URL, such as
+    /// `postgres://user:password@host:5432/database`, or uses libpq's key-value format, such as `host=/run/postgresql
+    /// user=app dbname=app`.
     ///
-    /// Of several hosts the one that takes writes is used, also after a failover.
+    /// If the address lists several hosts, the store uses the one that accepts writes, also after a failover.
     pub fn builder(address: impl Into<String>) -> PostgresConfigBuilder {
         PostgresConfigBuilder {
             address: address.into(),
@@ -88,16 +89,16 @@ impl PostgresConfig {
         }
     }
 
-    /// Settings for this address, all others at their defaults.
+    /// Creates a configuration for `address`, with defaults for all other settings.
     ///
     /// # Errors
-    /// When it is no address.
+    /// Fails if the address is invalid.
     pub fn new(address: impl Into<String>) -> Result<Self, InvalidSetting> {
         Self::builder(address).build()
     }
 }
 
-/// Which store it is, for people: without the login.
+/// Shows the server, database and schema, without credentials.
 impl fmt::Display for PostgresConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Names { schema, prefix } = &self.names;
@@ -111,14 +112,14 @@ impl fmt::Debug for PostgresConfig {
         f.debug_struct("PostgresConfig")
             .field("server", &format_args!("{}", address::show(&self.server)))
             .field("names", &self.names)
-            .field("bounds", &self.limits)
+            .field("limits", &self.limits)
             .field("store_connections", &self.store_connections)
             .field("tx_connections", &self.tx_connections)
             .finish_non_exhaustive()
     }
 }
 
-/// Makes a [`PostgresConfig`].
+/// A builder for [`PostgresConfig`].
 #[derive(Clone)]
 #[must_use]
 pub struct PostgresConfigBuilder {
@@ -138,7 +139,7 @@ pub struct PostgresConfigBuilder {
     tls: Tls,
 }
 
-/// The address holds a password.
+/// Omits the address, which may contain a password.
 impl fmt::Debug for PostgresConfigBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PostgresConfigBuilder").field("names", &self.names).finish_non_exhaustive()
@@ -146,113 +147,118 @@ impl fmt::Debug for PostgresConfigBuilder {
 }
 
 impl PostgresConfigBuilder {
-    /// The user, in place of the address's. Nothing in it needs escaping.
+    /// Sets the user name, overriding the one in the address. It needs no escaping.
     pub fn user(mut self, user: impl AsRef<str>) -> Self {
         self.user = Some(trimmed(user.as_ref()).to_owned());
         self
     }
 
-    /// The password, in place of the address's: a text, or a [`Password`] that is asked at each new connection.
+    /// Sets the password, overriding the one in the address. Pass a string, or a [`Password`] that is fetched for
+    /// each new connection.
     pub fn password(mut self, password: impl Into<Password>) -> Self {
         self.password = Some(password.into());
         self
     }
 
-    /// The schema in which its tables and functions are; `einmal` unless set. Small letters, digits and `_`.
+    /// Sets the schema of the store's tables and functions. The default is `einmal`. The name may contain lowercase
+    /// letters, digits and `_`.
     pub fn schema(mut self, schema: impl Into<String>) -> Self {
         self.names.schema = schema.into();
         self
     }
 
-    /// What the names of its tables and functions begin with; nothing unless set. For a schema that is not its own:
-    /// `once_` makes `app.once_records`.
+    /// Sets a prefix for the names of the store's tables and functions, for use in a shared schema. For example,
+    /// `once_` gives `app.once_records`. The default is no prefix.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.names.prefix = prefix.into();
         self
     }
 
-    /// The most records in the store: up to 10^12, 100 million unless set. A record takes about 430 bytes with its
-    /// indexes; its result comes on top.
+    /// Sets the maximum number of records in the store, up to 10^12. The default is 100 million. A record takes about
+    /// 430 bytes including indexes, plus its result.
     ///
-    /// The last 10,000 of a bound are given out by one transaction at a time, so that it is exact. Set it well above
-    /// what you expect.
+    /// To enforce the limit exactly, the last 10,000 keys are allocated by one transaction at a time. Set the limit
+    /// well above the number of keys that you expect.
     pub const fn max_keys(mut self, keys: u64) -> Self {
         self.max_keys = keys;
         self
     }
 
-    /// The most records in one scope: up to 10^12, and as many as `max_keys` unless set.
+    /// Sets the maximum number of records in one scope, up to 10^12. The default is the value of `max_keys`.
     ///
-    /// Below `max_keys` it takes a write more for each claim, and [`migrate`](crate::migrate) must have been called
-    /// with it once: records are counted by scope only from then on.
+    /// A value below `max_keys` costs one more write per claim. It also requires one call of
+    /// [`migrate`](crate::migrate) with this setting, which turns on counting per scope.
     pub const fn max_keys_per_scope(mut self, keys: u64) -> Self {
         self.max_keys_per_scope = Some(keys);
         self
     }
 
-    /// The longest result that is kept, in bytes: up to 1 MiB, 256 KiB unless set.
+    /// Sets the maximum size of a stored result, in bytes, up to 1 MiB. The default is 256 KiB.
     pub const fn max_value(mut self, bytes: usize) -> Self {
         self.max_value = bytes;
         self
     }
 
-    /// How many connections claims, renewals and outcomes have for themselves: 1 to 100, 4 unless set. No handler ever
-    /// holds one of them.
+    /// Sets the number of connections reserved for claims, renewals and outcomes, from 1 to 100. The default is 4.
+    /// Handlers never use these connections.
     pub const fn store_connections(mut self, connections: usize) -> Self {
         self.store_connections = connections;
         self
     }
 
-    /// How many connections handlers have for their transactions: 1 to 1000, 16 unless set. As many handlers write at
-    /// once; the others wait for one of them to end.
+    /// Sets the number of connections for handlers' transactions, from 1 to 1000. The default is 16. At most this
+    /// many handlers write concurrently, and the others wait for a connection.
     pub const fn tx_connections(mut self, connections: usize) -> Self {
         self.tx_connections = connections;
         self
     }
 
-    /// How long the server may take to answer one call, and a connection to be made or to become free: 100 ms to 5 min,
-    /// 10 s unless set.
+    /// Sets the timeout for a call to the server, for connecting, and for waiting for a free connection. It ranges
+    /// from 100 ms to 5 min, and the default is 10 s.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Whether a claim is answered only once it would survive a crash of the server; `true` unless set. Without it a
-    /// message waits for one sync of the server's disk in place of two.
+    /// Sets whether a claim is granted only once it would survive a server crash. The default is `true`. With
+    /// `false`, each message waits for one disk sync on the server instead of two.
     ///
-    /// Outcomes always survive. But a server that crashes then forgets the claims of its last moments (up to three times
-    /// its `wal_writer_delay`, 0.6 s as a rule). Their handlers may still run: the completion of one is refused, and its
-    /// message runs again, in another process perhaps before the first has ended. Effects in the inbox stay single.
+    /// Outcomes are always durable. With `false`, a server that crashes loses its most recent claims (up to three
+    /// times `wal_writer_delay`, usually 0.6 s). The handlers of those claims may still be running. Their completions
+    /// are refused and their messages run again, possibly in another process before the first run has finished.
+    /// Writes in the inbox still happen only once.
     pub const fn durable_claims(mut self, durable: bool) -> Self {
         self.durable_claims = durable;
         self
     }
 
-    /// Whether there is a pooler in between that gives a connection away after each transaction, as PgBouncer does in
-    /// its mode `transaction`. Then nothing is kept in a session: no statement is prepared under a name, which costs
-    /// some time in each call, and `statement_timeout` is the role's own.
+    /// Declares that the connections go through a transaction pooler, such as PgBouncer in `transaction` mode.
+    ///
+    /// The store then keeps no session state. It uses no named prepared statements, which makes each call somewhat
+    /// slower, and the role's own `statement_timeout` applies.
     pub const fn pooler(mut self, pooler: bool) -> Self {
         self.pooler = pooler;
         self
     }
 
-    /// For operators' tools: a role that may only read can look at the queue. Unless set it is refused there, so that a
-    /// worker learns of a missing right at its start.
+    /// Lets a read-only role read the queue statistics, for use in operator tools. By default such a role is refused,
+    /// so that a worker detects missing privileges at startup.
     pub const fn allow_read_only(mut self, allow: bool) -> Self {
         self.allow_read_only = allow;
         self
     }
 
-    /// What an encrypted connection is trusted by. One is made where the address asks for it, as by `sslmode=require`.
+    /// Sets the certificates for TLS connections. TLS is used if the address asks for it, for example with
+    /// `sslmode=require`.
     pub fn tls(mut self, tls: Tls) -> Self {
         self.tls = tls;
         self
     }
 
-    /// Checks all of them.
+    /// Validates the settings and builds the configuration.
     ///
     /// # Errors
-    /// When one is outside its bounds, in words that name it.
+    /// Fails if a setting is invalid or out of range. The error names the setting.
     pub fn build(self) -> Result<PostgresConfig, InvalidSetting> {
         let Address { mut server, tls, skip_hostname_check, pooler } =
             Address::read(&self.address, self.tls, self.pooler)?;
@@ -282,14 +288,14 @@ impl PostgresConfigBuilder {
             server.application_name("einmal");
         }
         if server.get_connect_timeout().is_none() {
-            // For each host, in their order: a silent one must leave time for the next.
+            // Hosts are tried in order, so an unresponsive host must leave time for the next one.
             let hosts = u32::try_from(server.get_hosts().len()).unwrap_or(u32::MAX);
             server.connect_timeout(self.timeout / hosts.saturating_add(1));
         }
-        // A server that is gone without a word is noticed before a lease has ended.
+        // Detect a server that disappeared without closing the connection before a lease expires.
         server.keepalives_idle(SECOND * 10).keepalives_interval(SECOND * 5).keepalives_retries(3);
         server.tcp_user_timeout(SECOND * 25);
-        // After a failover the old server may still be there, and read.
+        // After a failover, the old primary may still accept read-only connections.
         server.target_session_attrs(TargetSessionAttrs::ReadWrite);
         Ok(PostgresConfig {
             server,
@@ -308,12 +314,12 @@ impl PostgresConfigBuilder {
     }
 }
 
-/// Names stand in texts of SQL as they are, so that only harmless ones are taken.
+/// Accepts only safe identifiers, because names are substituted into SQL without escaping.
 fn check_name(field: &'static str, name: &str) -> Result<(), InvalidSetting> {
     let first = name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_');
     let rest = name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_');
     if !first || !rest || name.len() > MAX_NAME {
-        let problem = format!("must have 1 to {MAX_NAME} small letters, digits and `_`, the first no digit");
+        let problem = format!("must have 1 to {MAX_NAME} lowercase letters, digits or `_`, and not start with a digit");
         return Err(InvalidSetting::new(field, problem));
     }
     Ok(())

@@ -20,17 +20,18 @@ use crate::record::{micros, fence_to_sql};
 
 const HEALTH_ISSUE: &str = "postgres_data_loss";
 
-/// A loss is an event and not a state. It stays in the health long enough for an alert to fire.
+/// How long the health issue is reported. Data loss is a one-time event, so it is shown long enough for an alert to
+/// fire.
 const SHOWN_FOR: Duration = Duration::from_secs(15 * 60);
 
 /// Limits the memory of a process that sees many servers and runs no upkeep.
 const MAX_OUTCOMES: usize = 8;
 
-/// Whether an outcome is missing without a regular cause. These causes are regular, whichever process was involved:
-/// - It may have expired.
-/// - It was forgotten, which raises the fencing token in `meta` in the same transaction.
-/// - It was forced, which starts a new generation in the same row. That row keeps its `look_at`, whereas the row of a lost
-///   ID that has run again is due a whole retention after its `first_at`.
+/// Selects whether an outcome is missing without a legitimate cause. These causes are legitimate, in any process:
+/// - The outcome may have expired.
+/// - The key was forgotten, which raises the fencing token in `meta` in the same transaction.
+/// - The key was forced to run again, which starts a new generation in the same row. That row keeps its `look_at`,
+///   whereas a lost ID that has run again has a `look_at` one full retention after its `first_at`.
 const IS_LOST: &str = "SELECT @@now() < $4 + $5
     AND NOT EXISTS (SELECT FROM @@meta m WHERE m.fence >= $3)
     AND NOT EXISTS (SELECT FROM @@records t WHERE t.key = $1 AND CASE
@@ -64,7 +65,8 @@ impl Outcome {
 
 #[derive(Debug, Default)]
 struct DetectorState {
-    /// The oldest outcome, which shows a `TRUNCATE`, and then the last outcome of each server since the previous check.
+    /// The oldest outcome, which reveals a `TRUNCATE`, followed by the last outcome of each server since the previous
+    /// check.
     outcomes: Vec<Outcome>,
     lost_at: Option<Instant>,
 }

@@ -1,27 +1,28 @@
-//! What an error of the server means: to the store, and to a handler's transaction.
+//! Classifies PostgreSQL errors, both for the store's own calls and for handlers' statements, and formats their
+//! messages.
 
 use std::error::Error;
 use std::io;
 
 use einmal::{ErrorChain, StoreError, StoreErrorKind};
 
-/// A call that failed.
+/// A failed call to the server.
 #[derive(Debug)]
 pub(crate) struct CallError {
     pub(crate) error: StoreError,
     pub(crate) cause: Cause,
-    /// What the client said, if it was asked.
+    /// The client's error, if the failure came from the client.
     pub(crate) source: Option<tokio_postgres::Error>,
 }
 
-/// As much as matters of what went wrong.
+/// The cause of a failure, which determines how the caller recovers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// Another transaction was in the way: nothing was written, and the same once more can succeed at once.
+    /// Another transaction held a conflicting lock. Nothing was written, and an immediate retry can succeed.
     Contended,
-    /// The server refused the statement, and the connection is as good as before.
+    /// The server refused the statement. The connection is still usable.
     Refused,
-    /// The connection is not to be used again.
+    /// The connection must not be reused.
     Connection,
 }
 
@@ -35,49 +36,50 @@ impl CallError {
     }
 }
 
-/// What an SQLSTATE says of the statement that got it.
+/// The category of an SQLSTATE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SqlStateClass {
-    /// Another transaction was in the way.
+    /// The statement conflicted with another transaction.
     Contended,
-    /// It took, or stood idle for, longer than it may.
+    /// The statement or transaction ran, or was idle, for too long.
     Timeout,
-    /// It, or its values, or what it found are wrong: the same again ends the same. So does what the user's own functions
-    /// and triggers raise.
+    /// The statement, its values or the data that it found are invalid, so a retry fails the same way. This includes
+    /// errors raised by the user's functions and triggers.
     Invalid,
-    /// The server or the session is in trouble as a rule. But a statement can bring this upon itself, each time.
+    /// The server or the session is usually at fault, but a statement can also cause this error every time.
     Ambiguous,
-    /// What is stored is damaged.
+    /// Stored data is corrupt.
     Corrupt,
-    /// The server is in trouble, or goes away.
+    /// The server is out of resources or is shutting down.
     Server,
 }
 
-/// Judged by the SQLSTATE, as the words depend on the server's language.
+/// Classifies an error by its SQLSTATE, because the message text depends on the server's language.
 fn sqlstate_class(state: &str) -> SqlStateClass {
     match state {
-        // Serialization, a deadlock, a lock that is not free.
+        // Serialization failure, deadlock, lock not available.
         "40001" | "40P01" | "55P03" => SqlStateClass::Contended,
-        // The time-outs of a statement, of an idle transaction, and of any transaction.
+        // Statement timeout, idle-in-transaction timeout, transaction timeout.
         "57014" | "25P03" | "25P04" => SqlStateClass::Timeout,
         "XX001" | "XX002" => SqlStateClass::Corrupt,
-        // A full disk, no connection left.
+        // Disk full, too many connections.
         "53100" | "53300" => SqlStateClass::Server,
-        // A transaction that takes no writes; a statement that a pooler has prepared for another; a function whose plan is
-        // older than a table.
+        // A read-only transaction, a statement that a pooler prepared for another client, or a function whose cached
+        // plan predates a table change.
         "25006" | "42P05" | "42804" => SqlStateClass::Ambiguous,
         _ => match state.get(..2) {
-            // Shutting down.
+            // Operator intervention, such as a shutdown.
             Some("57") => SqlStateClass::Server,
-            // A connection, also one of the server's to another; not supported, or a plan that is older than a table; a
-            // statement that the session does not know; out of something; not in this state; files; the server's own faults.
+            // In order: connection errors (including the server's own outgoing connections), unsupported features or
+            // stale plans, unknown prepared statements, rollbacks, insufficient resources, objects in the wrong
+            // state, I/O errors, and internal errors.
             Some("08" | "0A" | "26" | "40" | "53" | "55" | "58" | "XX") => SqlStateClass::Ambiguous,
             _ => SqlStateClass::Invalid,
         },
     }
 }
 
-/// What an error of the store's own calls means.
+/// Classifies an error from one of the store's own calls.
 pub(crate) fn classify(error: tokio_postgres::Error) -> CallError {
     if error.as_db_error().and_then(|db| db.routine()) == Some("CheckCmdReplicaIdentity") {
         let message = format!(
@@ -99,20 +101,20 @@ pub(crate) fn classify(error: tokio_postgres::Error) -> CallError {
     CallError { error: StoreError::new(kind, describe(&error)), cause, source: Some(error) }
 }
 
-/// What it means that no connection is made. Settings that `has_connected` are not wrong: a password is being changed,
-/// say, and no message is to blame for that.
+/// Classifies a failure to connect. If the settings have worked before, the server counts as unavailable instead of
+/// misconfigured: a password may be in the middle of a rotation, and no message should fail for that.
 pub(crate) fn connect_error(error: tokio_postgres::Error, has_connected: bool) -> CallError {
     if has_connected { CallError::unavailable(describe(&error)) } else { classify(error) }
 }
 
-/// Whose fault it is when a handler's statement fails.
+/// The party at fault when a handler's statement fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ErrorClass {
-    /// The message's: it would be so at each attempt.
+    /// The message, which would fail the same way on every attempt.
     Message,
-    /// That of the server, or of another transaction.
+    /// The server or another transaction.
     Server,
-    /// The message's if it comes again on a new connection.
+    /// Either of them. The message is at fault if the error recurs on a new connection.
     Ambiguous,
 }
 
@@ -132,19 +134,22 @@ pub(crate) fn error_class(error: &tokio_postgres::Error) -> ErrorClass {
     match error.code() {
         Some(state) => error_class_of_sqlstate(state.code()),
         None if is_unreachable(error) => ErrorClass::Server,
-        // The client refuses it: values of other types, or more of them than the statement has.
+        // The client refused the statement, because the parameters have the wrong types or number.
         None => ErrorClass::Message,
     }
 }
 
-/// A handler's error, charged to its message or not.
+/// Converts a handler's error into a store error whose kind determines whether it counts as an attempt.
 pub(crate) fn handler_store_error(error: &tokio_postgres::Error, counts_as_attempt: bool) -> StoreError {
     let kind = if counts_as_attempt { StoreErrorKind::Misuse } else { StoreErrorKind::Unavailable };
     StoreError::new(kind, describe(error))
 }
 
-/// What an error in a handler's transaction means, where [`PostgresTx::store_error`](crate::PostgresTx::store_error) can't
-/// be asked: passed on, it charges the message unless the server is clearly to blame, or another transaction.
+/// Converts an error from a handler's transaction, for code that cannot call
+/// [`PostgresTx::store_error`](crate::PostgresTx::store_error).
+///
+/// If the handler returns the result, it counts as a failed attempt, unless the server or another transaction is
+/// clearly at fault.
 #[must_use]
 pub fn store_error(error: &tokio_postgres::Error) -> StoreError {
     handler_store_error(error, error_class(error) != ErrorClass::Server)
@@ -152,18 +157,18 @@ pub fn store_error(error: &tokio_postgres::Error) -> StoreError {
 
 fn is_unreachable(error: &tokio_postgres::Error) -> bool {
     let io = error.source().and_then(|source| source.downcast_ref::<io::Error>());
-    // That kind is a value that can't be sent, as a text with a zero in it.
+    // `InvalidInput` means a value that cannot be sent, such as a string with a NUL byte.
     error.is_closed() || io.is_some_and(|io| io.kind() != io::ErrorKind::InvalidInput)
 }
 
-/// The server's own, without its details: those repeat values.
+/// Formats an error. The server's `DETAIL` field is left out, because it quotes row values.
 fn describe(error: &tokio_postgres::Error) -> String {
     let Some(db) = error.as_db_error() else {
         let prefix =
-            if is_unreachable(error) { "PostgreSQL can't be reached" } else { "PostgreSQL's client says" };
+            if is_unreachable(error) { "PostgreSQL can't be reached" } else { "PostgreSQL client error" };
         let text = error_chain(error);
         let remedy = match () {
-            () if text.contains("UnknownIssuer") => "; name the server's root certificate by `sslrootcert`",
+            () if text.contains("UnknownIssuer") => "; set the server's root certificate with `sslrootcert`",
             () if text.contains("not valid for name") => {
                 "; use that name, or `sslmode=verify-ca` with `sslrootcert`"
             }
@@ -178,6 +183,7 @@ fn describe(error: &tokio_postgres::Error) -> String {
 pub(crate) const IDLE_REMEDY: &str = "set a longer lease, or make slow calls before the first statement (with sqlx or \
     a custom `TxPool`, the time before the first statement counts too)";
 
+/// Formats a server error, with a suggested fix where one is known.
 pub(crate) fn describe_server_error(state: &str, message: &str) -> String {
     let remedy = match state {
         "25P03" => &format!(
@@ -190,15 +196,15 @@ pub(crate) fn describe_server_error(state: &str, message: &str) -> String {
         "08P01" if message.contains("startup parameter") => {
             "; behind a pooler add `pgbouncer=true` to the address"
         }
-        "28000" if message.contains("no encryption") => "; it may want `sslmode=require`",
+        "28000" if message.contains("no encryption") => "; the server may require `sslmode=require`",
         _ => "",
     };
-    // Only of values that don't fit does the message itself repeat them.
+    // Only data exceptions (class 22) quote values in the message itself.
     let message = if state.starts_with("22") { &without_quotes(message) } else { message };
-    format!("PostgreSQL says {state}: {message}{remedy}")
+    format!("PostgreSQL error {state}: {message}{remedy}")
 }
 
-/// Each language has its own quotation marks.
+/// Redacts the quoted part of a message. The quotation marks depend on the server's language.
 fn without_quotes(message: &str) -> String {
     const MARKS: [char; 12] = ['"', '\'', '«', '»', '‹', '›', '„', '“', '”', '‘', '’', '「'];
     match message.split_once(MARKS) {
@@ -224,7 +230,8 @@ mod tests {
         let table = [
             (Contended, "40001 40P01 55P03"),
             (Timeout, "57014 25P03 25P04"),
-            // Of values, constraints, transactions, rights, syntax and limits; and what functions raise.
+            // Errors about values, constraints, transactions, privileges, syntax and limits, and errors raised by
+            // functions.
             (
                 Invalid,
                 "21000 22012 22P02 23505 23514 25001 25P02 2D000 38000 42501 42601 42P01 54001 HV000 P0001 P0002",

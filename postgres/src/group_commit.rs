@@ -1,9 +1,10 @@
-//! Calls that come at once go to the server together.
+//! Group commit: concurrent calls share one statement, with no linger time.
 //!
-//! A commit costs a sync of the server's disk, and a call its round trip, however many keys are in it. So while as many
-//! calls are under way as may be, the next ones gather, and then go as one. Nobody is kept waiting for company.
+//! A call costs one round trip and one disk sync on the server, however many keys it has. So while the maximum number
+//! of calls is in flight, further requests queue up, and are then sent as one call.
 //!
-//! A caller who comes when no call is under way makes it in his own task. Dropped, it goes on in another.
+//! A caller that arrives when no call is in flight makes the call in its own task. If that caller is dropped, the
+//! call continues in a spawned task.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::mem;
@@ -20,13 +21,13 @@ use crate::store::StoreInner;
 
 type Responses<T> = Vec<Result<<T as BatchItem>::Response, StoreError>>;
 
-/// What goes to the server together, and how many of it are each caller's.
+/// The items of one call, and each caller's item count and response channel.
 type Call<T> = (Vec<T>, Vec<(usize, oneshot::Sender<Responses<T>>)>);
 
-/// Claims, or settles, of one store.
+/// Batches one kind of request, such as claims, for one store.
 pub(crate) struct GroupCommit<T: BatchItem> {
     state: Mutex<CallQueue<T>>,
-    /// How many calls are under way at most.
+    /// The maximum number of concurrent calls.
     max_in_flight: usize,
     call_finished: Notify,
 }
@@ -36,7 +37,7 @@ struct CallQueue<T: BatchItem> {
     in_flight: usize,
 }
 
-/// What one caller asks for.
+/// The items of one caller that have not been sent yet.
 struct WaitingCaller<T: BatchItem> {
     items: Vec<T>,
     response: oneshot::Sender<Responses<T>>,
@@ -44,7 +45,7 @@ struct WaitingCaller<T: BatchItem> {
 
 impl<T: BatchItem> std::fmt::Debug for GroupCommit<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Gather").field("under_way", &self.lock().in_flight).finish_non_exhaustive()
+        f.debug_struct("GroupCommit").field("in_flight", &self.lock().in_flight).finish_non_exhaustive()
     }
 }
 
@@ -55,12 +56,13 @@ impl<T: BatchItem> GroupCommit<T> {
     }
 
     fn lock(&self) -> MutexGuard<'_, CallQueue<T>> {
-        // Nothing panics while it is held.
+        // Nothing panics while the lock is held.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Which of the store's two this is, is told by `select`. What was sent goes on when the caller is gone: others may be
-    /// in the same call.
+    /// Sends `items` through the batcher that `select` picks from the store, and returns one response per item.
+    ///
+    /// A call continues if its caller is dropped, because it may include other callers' items.
     pub(crate) async fn submit(store: &Arc<StoreInner>, select: fn(&StoreInner) -> &Self, items: Vec<T>) -> Responses<T> {
         if select(store).try_begin_inline() {
             let inner = Arc::clone(store);
@@ -88,12 +90,14 @@ impl<T: BatchItem> GroupCommit<T> {
         if begins {
             tokio::spawn(Self::drain(CallSlot { store: Arc::clone(store), select, released: false }));
         }
-        let interrupted = || Err(CallError::unavailable("the call was cut off").error);
+        let interrupted = || Err(CallError::unavailable("the call to PostgreSQL was interrupted").error);
         responses.await.unwrap_or_else(|_| std::iter::repeat_with(interrupted).take(count).collect())
     }
 
-    /// Whether the caller makes its call itself, which spares two wakes. One at a time does, and only where others can
-    /// begin beside it: nobody else knows when it is polled.
+    /// Returns whether the caller should make the call in its own task, which saves two wake-ups.
+    ///
+    /// Only one caller at a time does so, and only if other calls can start beside it, because nothing guarantees
+    /// that the caller's future is polled promptly.
     fn try_begin_inline(&self) -> bool {
         let mut state = self.lock();
         let is_inline = state.in_flight == 0 && self.max_in_flight > 1;
@@ -103,18 +107,18 @@ impl<T: BatchItem> GroupCommit<T> {
         is_inline
     }
 
-    /// Sends what waits, until nothing does.
+    /// Sends the waiting items until none are left.
     async fn drain(mut slot: CallSlot<T>) {
         while let Some((items, callers)) = slot.next() {
             let mut responses = batch::run(&slot.store, items).await.into_iter();
             for (count, caller) in callers {
-                // Who does not wait any more needs no answer.
+                // A caller that was dropped needs no response.
                 let _ = caller.send(responses.by_ref().take(count).collect());
             }
         }
     }
 
-    /// Ends when no call is under way, also none whose caller is gone.
+    /// Waits until no call is in flight, including calls whose callers were dropped.
     pub(crate) async fn wait_idle(&self) {
         loop {
             let call_finished = self.call_finished.notified();
@@ -126,7 +130,7 @@ impl<T: BatchItem> GroupCommit<T> {
     }
 }
 
-/// One of the calls that may be under way. It ends when nothing waits, or with the runtime that it is on.
+/// A permit for one call in flight. It is released when no items are waiting, or when its runtime shuts down.
 struct CallSlot<T: BatchItem> {
     store: Arc<StoreInner>,
     select: fn(&StoreInner) -> &GroupCommit<T>,
@@ -140,7 +144,7 @@ impl<T: BatchItem> CallSlot<T> {
         next
     }
 
-    /// Whether it ends here, since nothing waits.
+    /// Releases the slot if no items are waiting, and returns whether it did.
     fn release_if_idle(&mut self) -> bool {
         self.released = (self.select)(&self.store).lock().release_if_empty();
         self.released
@@ -153,7 +157,8 @@ impl<T: BatchItem> Drop for CallSlot<T> {
         if !self.released {
             let mut state = group_commit.lock();
             state.in_flight -= 1;
-            // Nobody would come for what waits: its callers are told.
+            // Without a call in flight, nothing would send the waiting items. Dropping them gives their callers an
+            // error.
             let interrupted = if state.in_flight == 0 { mem::take(&mut state.waiting) } else { VecDeque::new() };
             drop(state);
             drop(interrupted);
@@ -162,7 +167,7 @@ impl<T: BatchItem> Drop for CallSlot<T> {
     }
 }
 
-/// A call that its caller makes itself. Dropped before its end it goes on in a task; and so does what has gathered.
+/// A call that runs in its caller's task. On drop, an unfinished call and any waiting items move to a spawned task.
 struct InlineCall<T: BatchItem> {
     slot: Option<CallSlot<T>>,
     call: Option<Pin<Box<dyn Future<Output = Responses<T>> + Send>>>,
@@ -186,7 +191,8 @@ impl<T: BatchItem> Drop for InlineCall<T> {
 }
 
 impl<T: BatchItem> CallQueue<T> {
-    /// Ends a turn if nothing waits. Under the same lock as the look: whoever comes next begins a call of its own.
+    /// Releases a slot if no items are waiting. The check and the release happen under one lock, so the next caller
+    /// starts its own call.
     fn release_if_empty(&mut self) -> bool {
         let is_empty = self.waiting.is_empty();
         // Not `-= usize::from(release_if_idle)`: rustc 1.95 to 1.97 can lose that when it optimizes (rust-lang/rust#158206).
@@ -196,7 +202,8 @@ impl<T: BatchItem> CallQueue<T> {
         is_empty
     }
 
-    /// The next call: all that waits, but no key of two callers. Each of them would have to wait for the other's answer.
+    /// Takes the waiting items for the next call. Two callers with the same key never share a call, because each
+    /// would have to wait for the other's response.
     fn take(&mut self) -> Option<Call<T>> {
         if self.release_if_empty() {
             return None;
@@ -210,7 +217,7 @@ impl<T: BatchItem> CallQueue<T> {
                 self.waiting.push_back(caller);
                 continue;
             }
-            // Each caller has numbered its groups for itself.
+            // Group numbers are only unique per caller, so they are renumbered.
             let mut numbers: HashMap<u32, u32> = HashMap::new();
             for item in &mut caller.items {
                 keys.insert(item.key().clone());

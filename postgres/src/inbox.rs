@@ -1,4 +1,4 @@
-//! The inbox for handlers that write with another client, on connections of the user's own pool.
+//! The inbox for handlers that use another client, such as sqlx or diesel-async, with the user's own connection pool.
 
 mod begin;
 #[cfg(feature = "diesel-async")]
@@ -39,23 +39,25 @@ use crate::store::PostgresStore;
 
 pub use pool::{ClientError, TxPool};
 
-/// Fails where the transaction has ended behind the handler's back: sqlx rolls all of it back when a nested `begin` fails or
-/// is cancelled. The outcome would be committed without its effect.
+/// An SQL condition that raises an error if the transaction ended without the handler noticing. sqlx rolls back the
+/// whole transaction when a nested `begin` fails or is cancelled, and the outcome would then be committed without its
+/// effect.
 const IS_OPEN: &str = "current_setting(CASE current_setting('einmal.tx', true) WHEN 'open' THEN 'einmal.tx'
     ELSE 'einmal.the_transaction_ended_in_its_handler' END) = 'open'";
 
-/// A row for each request that is applied, and none if the server was made read-only since the transaction began.
+/// Selects one row per applied request, and none if the server was made read-only since the transaction began.
 const SETTLE: &str = "SELECT 1 FROM @@settle(
     $1::text::bytea[], $2::text::bytea[], $3::text::int8[], $4::text::int8[], $5::text::int2[], $6::text::int8[],
     $7::text::bytea[], $8::text::bool[], $9::text::int8[], $10::text::int8[], $11::text::int8[], $12::text::int4[]
 ) s WHERE s.answer < 9 AND s.changed
     AND current_setting('default_transaction_read_only') IN ('off', current_setting('einmal.default_read_only', true))";
 
-/// A [`PostgresStore`] whose handlers get their transactions from a pool of yours. Claims and renewals keep the store's own
-/// connections.
+/// A [`PostgresStore`] whose handlers get their transactions from your own connection pool. Claims and renewals still
+/// use the store's connections.
 ///
-/// Handlers pass their client's errors on with `?`. They are judged, and time is limited, as in a
-/// [`PostgresTx`](crate::PostgresTx). With sqlx, the idle timeout already runs before the handler's first statement.
+/// Handlers return their client's errors with `?`. Errors are classified, and timeouts apply, in the same way as for
+/// a [`PostgresTx`](crate::PostgresTx). With sqlx, the idle timeout already runs before the handler's first
+/// statement.
 ///
 /// A connection that is read-only, leads to another server than the store, or keeps stale prepared statements is closed,
 /// so that the pool replaces it.
@@ -77,7 +79,7 @@ impl<P> Clone for Inbox<P> {
     }
 }
 
-/// A pool can hold a password.
+/// Omits the pool, which may contain a password.
 impl<P> fmt::Debug for Inbox<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Inbox").field("store", &self.store).finish_non_exhaustive()
@@ -85,15 +87,15 @@ impl<P> fmt::Debug for Inbox<P> {
 }
 
 impl<P: TxPool> Inbox<P> {
-    /// Looks whether `pool` can store outcomes in `store`.
+    /// Creates an inbox, after checking that `pool` can store outcomes in `store`.
     ///
     /// # Errors
-    /// When the pool leads to another database, its role lacks a right, it is read-only or not `READ COMMITTED`, or
-    /// the store has only one connection of its own.
+    /// Fails if the pool connects to a different database, its role lacks a privilege, or its transactions are
+    /// read-only or not `READ COMMITTED`. Also fails if the store has only one connection of its own.
     pub async fn new(store: PostgresStore, pool: P) -> Result<Self, StoreError> {
         let misuse = |problem: &str| Err(StoreError::new(StoreErrorKind::Misuse, problem));
         if store.inner.connections.store_pool_size() < 2 {
-            return misuse("store_connections must be at least 2 beside a pool of your own");
+            return misuse("store_connections must be at least 2 when the inbox uses your own pool");
         }
         let server = store.inner.connections.identify_server().await.map_err(|failure| failure.error)?;
         let mut inbox = Self {
@@ -105,13 +107,13 @@ impl<P: TxPool> Inbox<P> {
         let (mut tx, same) = inbox.begin_with(begin::is_server(), vec![server]).await?;
         if same != 1 {
             return misuse(
-                "the pool leads to another database than the store: effects and outcomes must be in one",
+                "the pool leads to another database than the store: effects and outcomes must be in the same database",
             );
         }
         let isolation = "SELECT 1 WHERE current_setting('transaction_isolation') = 'read committed'";
         if let Ok(0) = P::execute(&mut tx, isolation, &[]).await {
             return misuse(
-                "the pool's isolation must be READ COMMITTED: else no handler that outlives a renewal of its lease could commit",
+                "the pool's isolation must be READ COMMITTED, because otherwise a handler could not commit after its lease was renewed",
             );
         }
         if let Ok(0) = P::execute(&mut tx, IS_WRITABLE, &[]).await {
@@ -121,7 +123,7 @@ impl<P: TxPool> Inbox<P> {
         if let Err(error) = P::execute(&mut tx, &write, &[]).await {
             let (error, schema) = (explain::<P>(&error), &inbox.store.inner.names.schema);
             return misuse(&format!(
-                "the pool's role needs USAGE of the schema {schema:?}, and SELECT and UPDATE of its records: {error}"
+                "the pool's role needs USAGE on the schema {schema:?}, and SELECT and UPDATE on its records table: {error}"
             ));
         }
         let plain = inbox.clone();
@@ -132,7 +134,7 @@ impl<P: TxPool> Inbox<P> {
         Ok(inbox)
     }
 
-    /// Whether the pool's role can use the queue.
+    /// Checks that the pool's role can use the queue.
     async fn check_queue(self) -> Result<(), StoreError> {
         let (mut tx, _) = self.begin_with("SELECT".to_owned(), Vec::new()).await?;
         let check =
@@ -140,7 +142,7 @@ impl<P: TxPool> Inbox<P> {
         self.execute_queue_statement(&mut tx, &check, &[]).await.map(drop)
     }
 
-    /// A statement of the queue.
+    /// Runs a statement on the queue's tables, and adds the fix to errors about missing tables or privileges.
     async fn execute_queue_statement(&self, tx: &mut P::Tx, sql: &str, params: &[String]) -> Result<u64, StoreError> {
         P::execute(tx, sql, params).await.map_err(|error| {
             let error = explain::<P>(&error);
@@ -196,18 +198,20 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     async fn commit_alone(&self, tx: P::Tx) -> Result<bool, StoreError> {
-        // The server takes a COMMIT after a statement that failed, and rolls back: this asks for an error.
+        // After a failed statement, the server accepts a COMMIT and silently rolls back. This statement fails
+        // instead.
         self.commit_after(tx, &[], &format!("SELECT 1 WHERE {IS_OPEN}"), &[]).await
     }
 
-    /// `tx` can also be one that you have begun on the same pool, and commit yourself.
+    /// `tx` may also be a transaction that you began on the same pool and commit yourself.
     async fn attach(&self, tx: &mut P::Tx, attached: Attached) -> Result<(), StoreError> {
         if attached.is_empty() {
             return Ok(());
         }
         let (store, params) = (&self.store.inner, AttachArguments::new([(1, &attached)]).text_params());
         if self.execute_queue_statement(tx, &store.queue.attach.text_params_if_open, &params).await? == 0 {
-            // It is the user's own, or has ended behind its handler's back: then this fails, where entries would be committed.
+            // The transaction is either the user's own, or has ended without its handler noticing. In the second case
+            // the `LOCK` fails, which keeps the entries from being autocommitted.
             self.execute_queue_statement(tx, &store.names.render("LOCK @@queue_counts IN ACCESS SHARE MODE"), &[])
                 .await?;
             self.execute_queue_statement(tx, &store.queue.attach.text_params, &params).await?;

@@ -1,9 +1,9 @@
-//! Einmal on PostgreSQL: any number of workers share one store, and a handler's own writes are one transaction with its
-//! outcome.
+//! A PostgreSQL store for Einmal. Any number of workers can share it, and a handler's own writes can commit in the
+//! same transaction as its outcome.
 //!
 //! # One store for many workers
-//! A [`PostgresStore`] goes wherever a store does. Call [`migrate`] once before, or have an administrator run the SQL of
-//! [`migrations`].
+//! A [`PostgresStore`] can be used wherever Einmal takes a store. Call [`migrate`] once beforehand, or have an
+//! administrator run the SQL from [`migrations`].
 //!
 //! ```no_run
 //! use einmal::{Context, Failure, Idempotent, Scope, Settings};
@@ -24,8 +24,8 @@
 //! ```
 //!
 //! # The inbox: exactly once in this database
-//! A [`TxHandler`](einmal::TxHandler) writes through a [`PostgresTx`]. What it wrote is committed together with the
-//! outcome, or not at all: nothing of it can be lost or doubled, whatever dies when.
+//! A [`TxHandler`](einmal::TxHandler) writes through a [`PostgresTx`]. Its writes are committed together with the
+//! outcome or not at all, so no crash can lose or duplicate them.
 //!
 //! ```no_run
 //! use einmal::{Context, Failure, Idempotent, Reply, Scope, Settings, TxHandler};
@@ -49,29 +49,29 @@
 //! ```
 //!
 //! # The queue
-//! What handlers [send](einmal::outbox) waits in tables of the same schema, and [relays](einmal::relay) in any process share
-//! it. [`migrate`] makes them too; their SQL is that of [`queue_migrations`]. A program that only writes puts its messages into
-//! its own transaction with [`PostgresStore::push_in`].
+//! Messages that handlers [send](einmal::outbox) wait in tables in the same schema, where [relays](einmal::relay) in
+//! any process can take them. [`migrate`] also creates these tables, and [`queue_migrations`] returns their SQL. A
+//! program that only produces messages adds them to its own transaction with [`PostgresStore::push_in`].
 //!
-//! # What holds
-//! - Time is the server's: no clock of a worker matters.
-//! - Outcomes are committed with `synchronous_commit = on`, or `remote_apply` if you have set that. So are claims, unless
-//!   [`PostgresConfigBuilder::durable_claims`] is off. A claim waits at most 100 ms for another transaction, and then
-//!   says that the key is in progress.
-//! - No handler can take the connections that claims and renewals go over.
-//! - After a failover or switchover the pool finds the server that takes writes, if the address names all of them.
-//! - Through PgBouncer in its mode `transaction`: see [`PostgresConfigBuilder::pooler`].
+//! # Guarantees
+//! - All times come from the server's clock. The workers' clocks do not matter.
+//! - Outcomes are committed with `synchronous_commit = on`, or `remote_apply` if you have set that. So are claims,
+//!   unless [`PostgresConfigBuilder::durable_claims`] is off. A claim waits at most 100 ms for another transaction,
+//!   and then reports the key as in progress.
+//! - Handlers cannot exhaust the connections that claims and renewals use.
+//! - After a failover or switchover, the pool finds the new primary if the address lists all servers.
+//! - PgBouncer's `transaction` mode is supported: see [`PostgresConfigBuilder::pooler`].
 //!
-//! # What to keep in mind
-//! A lease that ended unreleased after its handler had started counts as an interruption, for a shared store can't tell a
-//! death from a lost lease. PostgreSQL 14 or later is needed.
+//! # Limitations
+//! A lease that expires after its handler has started counts as an interruption, because a shared store cannot
+//! distinguish a crashed process from a lost lease. PostgreSQL 14 or later is required.
 //!
 //! # Features
-//! | feature | what |
+//! | feature | enables |
 //! |---|---|
-//! | `tls` | addresses with `sslmode=require`, by rustls; off by default |
+//! | `tls` | addresses with `sslmode=require`, through rustls; off by default |
 //! | `sqlx-0_8`, `sqlx-0_9` | an [`Inbox`] on a `sqlx::PgPool` of that version |
-//! | `diesel-async` | an [`Inbox`] on a pool of diesel-async 0.10 |
+//! | `diesel-async` | an [`Inbox`] on a diesel-async 0.10 pool |
 
 mod cancel;
 mod address;
@@ -114,5 +114,5 @@ pub use schema::{Migration, migrate, migrations, queue_migrations};
 pub use store::PostgresStore;
 pub use tx::PostgresTx;
 
-/// The client, whose types stand in this crate's.
+/// The PostgreSQL client, re-exported because its types appear in this crate's API.
 pub use tokio_postgres;

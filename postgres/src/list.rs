@@ -1,4 +1,6 @@
-//! Lists of records, along the primary key. No index knows states, so a call looks at a stretch of keys and no further.
+//! Paginated listing of records in primary key order.
+//!
+//! No index covers the state, so each call scans a bounded range of keys and filters it.
 
 use einmal::claim::Record;
 use einmal::store::{RecordPage, RecordQuery, State};
@@ -11,14 +13,14 @@ use crate::pool::Param;
 use crate::record::{COLUMNS, RECORD, TOO_LONG, record, time};
 use crate::store::{PostgresStore, unexpected_response};
 
-/// How many rows a call looks at. Each can be a read of the disk.
+/// The number of rows that one call scans. Each row can cost a disk read.
 const SCAN_ROWS: i64 = 5000;
-/// In how many scopes a call looks for an id.
+/// The maximum number of scopes in which one call searches for an ID.
 const MAX_SCOPES: usize = 500;
-/// Of a longer result only the length is fetched.
+/// For a result longer than this, only the length is fetched.
 const MAX_LISTED_RESULT: usize = 1024;
 
-/// The columns behind those of a record.
+/// The indexes of the columns that follow the record's own.
 const KEY: usize = 17;
 const NOW: usize = 18;
 const IS_LAST: usize = 19;
@@ -34,7 +36,7 @@ pub(crate) struct Statements {
 impl Statements {
     pub(crate) fn new(names: &Names) -> Self {
         let if_long = format!("CASE WHEN t.state = 4 AND octet_length(t.data) > {MAX_LISTED_RESULT} THEN");
-        // In this order: the condition names `t.data` too.
+        // The order of the replacements matters, because the condition also contains `t.data`.
         let columns = COLUMNS
             .replace("t.data", &format!("{if_long} int8send(octet_length(t.data)) ELSE t.data END"))
             .replace("t.flags", &format!("{if_long} t.flags | {TOO_LONG}::smallint ELSE t.flags END"));
@@ -49,8 +51,9 @@ impl Statements {
             )
         };
         Self {
-            // The stretch has one bound and a fixed length: with a second bound, or a parameter, the planner expects few
-            // rows and may sort them all. Its last row is always sent, to say where the next begins.
+            // The scan has a lower bound and a constant limit. With an upper bound or a parameter, the planner
+            // expects few rows and may sort them all. The last row is always returned, as the cursor for the next
+            // page.
             scan: names.render(&format!(
                 "{select}, t.number = {SCAN_ROWS} FROM (\
                      SELECT r.*, row_number() OVER (ORDER BY r.key ROWS UNBOUNDED PRECEDING) AS number \
@@ -61,7 +64,7 @@ impl Statements {
                      AND (t.expires_at > {now} OR t.state <= 1 AND t.until > {now})\
                  ) ORDER BY t.key LIMIT $5"
             )),
-            // One step in the index for each scope. No id's length begins with 255.
+            // One index lookup per scope. The encoded length of an ID never starts with the byte 255.
             scopes: names.render(&format!(
                 "WITH RECURSIVE s (start) AS (SELECT {} UNION ALL SELECT {} FROM s WHERE s.start IS NOT NULL) \
                  SELECT start FROM s WHERE start IS NOT NULL LIMIT $2",
@@ -74,17 +77,18 @@ impl Statements {
     }
 }
 
-/// What all keys of a scope begin with; of all scopes, nothing.
+/// Returns the prefix of all encoded keys in `scope`, or an empty prefix for all scopes.
 fn key_prefix(scope: Option<&Scope>) -> Vec<u8> {
     scope.map(|scope| [&[1], length_prefixed(scope.as_str()).as_slice()].concat()).unwrap_or_default()
 }
 
-/// A part of an [encoded key](DedupKey::encode).
+/// Encodes one part of an [encoded key](DedupKey::encode).
 fn length_prefixed(part: &str) -> Vec<u8> {
     [&u16::try_from(part.len()).unwrap_or(u16::MAX).to_be_bytes(), part.as_bytes()].concat()
 }
 
-/// The table's states, and whether a claim to run must be live.
+/// Returns the values of the `state` column for `state`, and whether the lease of a running claim must be live or
+/// expired.
 const fn state_filter(state: Option<State>) -> (&'static [i16], Option<bool>) {
     match state {
         None => (&[0, 1, 2, 3, 4, 5], None),
@@ -135,7 +139,7 @@ impl PostgresStore {
         Ok(RecordPage { records: matching_records(query, &rows), next })
     }
 
-    /// An id is looked up in each scope, however many records that has.
+    /// Looks up an ID directly in each scope, so the cost does not depend on the number of records.
     async fn page_by_id(&self, query: &RecordQuery, id: &MessageId) -> Result<RecordPage, StoreError> {
         let (mut starts, mut next) = (vec![key_prefix(query.scope.as_ref())], None);
         if query.scope.is_none() {

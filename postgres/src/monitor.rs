@@ -1,4 +1,5 @@
-//! The periodic check of the server, which runs before a purge.
+//! The periodic health check of the server, which runs before a purge. It reports `fsync = off`, an unresponsive
+//! synchronous standby, and data loss.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -15,11 +16,11 @@ use crate::pool::Connections;
 const DURABILITY: &str = "postgres_durability";
 const STANDBY: &str = "postgres_standby";
 
-/// A large purge is many calls in quick succession, and only this often does one of them check the server.
+/// A large purge makes many calls in quick succession. During it, the server is checked at most this often.
 const INTERVAL_DURING_PURGE: Duration = Duration::from_secs(1);
 
-/// The two settings, and the start of the oldest slow statement whose commit waits for a standby. Every role can see the
-/// wait events of its own sessions.
+/// Selects `fsync`, `synchronous_standby_names`, and the start time of the oldest slow statement whose commit is
+/// waiting for a standby. Every role can see the wait events of its own sessions.
 const SERVER_STATE: &str =
     "SELECT current_setting('fsync') = 'off', current_setting('synchronous_standby_names'),
     CASE WHEN current_setting('synchronous_standby_names') <> '' THEN (
@@ -61,7 +62,7 @@ impl Monitor {
         self.losses.check(connections).await.or_else(ignore_refusal)
     }
 
-    /// Call this after each purge, with whether the next one follows immediately.
+    /// Records that a purge has finished. `has_more` is whether the next one follows immediately.
     pub(crate) fn purged(&self, has_more: bool) {
         let (mut state, now) = (self.state(), Instant::now());
         let current = state.skip_until.filter(|until| now < *until);
@@ -78,7 +79,8 @@ impl Monitor {
         });
         self.health.set_degraded(DURABILITY, fsync_problem);
 
-        // Any slow statement can be seen once in its short wait for a healthy standby.
+        // A slow statement can be caught once in its brief wait for a healthy standby, so only a second sighting
+        // counts.
         let waiting: Option<String> = row.try_get(2).unwrap_or_default();
         let previous = std::mem::replace(&mut self.state().waiting_commit, waiting.clone());
         let standby_problem = (waiting.is_some() && waiting == previous).then(|| {
@@ -94,7 +96,7 @@ impl Monitor {
     }
 }
 
-/// A check that the server refuses, because of a lock or a revoked privilege, must not prevent the purge.
+/// Ignores a check that the server refuses because of a lock or a revoked privilege. It must not prevent the purge.
 fn ignore_refusal(failure: CallError) -> Result<(), StoreError> {
     if failure.cause == Cause::Connection {
         return Err(failure.error);

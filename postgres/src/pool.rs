@@ -1,8 +1,8 @@
-//! Connections: some for the store alone, others for handlers.
+//! The two connection pools: one for the store's own calls, and one for handlers' transactions.
 //!
-//! tokio-postgres and deadpool, not sqlx. There are eight statements, and a handler gets a client that many know. What
-//! sqlx has beyond that (queries checked against a database at build, other databases) would be of no use and in every
-//! build.
+//! The crate uses tokio-postgres and deadpool instead of sqlx. It needs only a few statements, and handlers get a
+//! widely known client. The extra features of sqlx, such as compile-time query checks and other databases, would slow
+//! every build for no benefit.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -25,20 +25,20 @@ use crate::session::{ConnectContext, Manager, PooledSession};
 
 type Pool = managed::Pool<Manager>;
 
-/// A value with its type, so that no call has to ask the server for it.
+/// A parameter with its type, which saves the round trip that would ask the server for the type.
 pub(crate) type Param<'a> = (&'a (dyn ToSql + Sync), Type);
 
-/// How longer than the server a client waits for an answer: then the server is not there.
+/// How much longer than the server's own timeout the client waits, before it considers the server unavailable.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// The settings that the statements of `alone` rely on; the functions set theirs themselves. They override the options of
-/// the address. `einmal.store` makes a new session pin its `synchronous_commit`.
+/// The session settings that the statements in `single_key` rely on. The SQL functions set their own. These override
+/// the options in the address. `einmal.store` makes a new session pin its `synchronous_commit`.
 const STORE_OPTIONS: &str = "-c einmal.store=on -c default_transaction_isolation=read\\ committed -c lock_timeout=100 \
      -c plan_cache_mode=force_generic_plan -c enable_seqscan=off -c jit=off";
 
 #[derive(Clone)]
 pub(crate) struct Connections {
-    /// For claims, renewals and outcomes. Handlers that hold all of `handlers` can't keep a lease from being renewed.
+    /// The pool for claims, renewals and outcomes. It is separate so that busy handlers cannot block lease renewals.
     store: Pool,
     handlers: Pool,
     pub(crate) timeout: Duration,
@@ -56,7 +56,7 @@ impl std::fmt::Debug for Connections {
 }
 
 impl Connections {
-    /// Connects to nothing yet.
+    /// Creates the pools without connecting.
     pub(crate) fn new(config: &PostgresConfig) -> Result<Self, CallError> {
         let current_server = CurrentServer::default();
         let context = ConnectContext {
@@ -64,7 +64,7 @@ impl Connections {
             has_connected: Arc::default(),
             current_server: current_server.clone(),
         };
-        // Handlers' connections get no options of ours, which would hide the user's own settings.
+        // Handlers' connections get no extra options, because those would hide the user's own settings.
         let mut store_server = config.server.clone();
         if !config.pooler {
             // Later options override earlier ones.
@@ -77,12 +77,12 @@ impl Connections {
             Pool::builder(manager)
                 .max_size(size)
                 .runtime(Runtime::Tokio1)
-                // The one that rested last has all that the next call needs at hand, also in the server's caches.
+                // The most recently used connection has the warmest caches, both here and on the server.
                 .queue_mode(QueueMode::Lifo)
                 .wait_timeout(Some(config.timeout))
                 .create_timeout(Some(config.timeout))
                 .build()
-                .map_err(|error| CallError::unavailable(format!("no pool of connections: {error}")))
+                .map_err(|error| CallError::unavailable(format!("could not create the connection pool: {error}")))
         };
         Ok(Self {
             store: pool(config.store_connections, store_server)?,
@@ -118,7 +118,7 @@ impl Connections {
         self.handlers.get().await.map_err(|error| pool_error(error, "tx_connections"))
     }
 
-    /// One that nobody has used, in the place of one of the pool.
+    /// Opens a new connection for a handler, replacing one of the pool's connections.
     pub(crate) async fn new_for_handler(&self) -> Result<PooledSession, CallError> {
         let mut client = self.for_handler().await?;
         let new = tokio::time::timeout(self.timeout, managed::Manager::create(self.handlers.manager())).await;
@@ -126,7 +126,7 @@ impl Connections {
         Ok(client)
     }
 
-    /// Replaces the connections that are likely to meet the same error.
+    /// Replaces the connections that are likely to hit the same error.
     pub(crate) fn observe_error(&self, error: &tokio_postgres::Error) {
         if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) {
             self.reconnect_all();
@@ -137,13 +137,14 @@ impl Connections {
         }
     }
 
-    /// For a server that is no longer the primary. Its connections still work, but would return outdated records.
+    /// Replaces all connections, for a server that is no longer the primary. They would still work, but return
+    /// outdated records.
     pub(crate) fn reconnect_all(&self) {
         self.store.manager().invalidate();
         self.handlers.manager().invalidate();
     }
 
-    /// Asks which server the store's connections lead to now.
+    /// Queries the identity of the server that the store's connections currently lead to.
     pub(crate) async fn identify_server(&self) -> Result<String, CallError> {
         let rows = self.query(&format!("SELECT {IDENTITY}"), &[]).await?;
         let identity: String = rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or_default();
@@ -151,14 +152,15 @@ impl Connections {
         Ok(identity)
     }
 
-    /// Whether the store's connections have the settings of [`STORE_OPTIONS`]: a pooler may have been told to pass over them.
+    /// Returns whether the store's connections have the settings in [`STORE_OPTIONS`]. A pooler may be configured to
+    /// ignore them.
     pub(crate) async fn has_store_settings(&self) -> Result<bool, CallError> {
         let sql = "SELECT current_setting('einmal.store', true) = 'on' AND current_setting('lock_timeout') = '100ms'";
         let rows = self.query(sql, &[]).await?;
         Ok(rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or(false))
     }
 
-    /// One statement on a connection of the store's own.
+    /// Runs one statement on a connection from the store's pool.
     pub(crate) async fn query(&self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, CallError> {
         let client = self.for_store().await?;
         let response = self.query_on(&client, sql, params).await;
@@ -166,7 +168,7 @@ impl Connections {
         response
     }
 
-    /// As [`query`](Self::query), for a statement that returns no rows: how many it wrote. Not behind a pooler.
+    /// Like [`query`](Self::query), but returns the number of rows written. It must not be used behind a pooler.
     pub(crate) async fn execute(&self, sql: &str, params: &[Param<'_>]) -> Result<u64, CallError> {
         let client = self.for_store().await?;
         let response = self
@@ -179,7 +181,7 @@ impl Connections {
         response
     }
 
-    /// One statement, in one round trip once it has been prepared.
+    /// Runs one statement on `client`. Once the statement is prepared, this takes one round trip.
     async fn query_on(&self, client: &PooledSession, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, CallError> {
         let call = pin!(async {
             if self.pooler {
@@ -191,14 +193,14 @@ impl Connections {
         self.with_timeout(call).await
     }
 
-    /// As [`query`](Self::query), behind a statement that is a transaction of its own. Both are one round trip.
+    /// Runs `first` in its own transaction and then `sql`, in a single round trip. Returns the rows of `sql`.
     pub(crate) async fn query_after(
         &self,
         (first, first_params): (&str, &[Param<'_>]),
         sql: &str,
         params: &[Param<'_>],
     ) -> Result<Vec<Row>, CallError> {
-        // A pooler can give its server to another between the two, with the second half sent.
+        // A pooler could reassign the server connection between the two, while the second is partly sent.
         if self.pooler {
             self.query(first, first_params).await?;
             return self.query(sql, params).await;
@@ -209,8 +211,8 @@ impl Connections {
         response
     }
 
-    /// Sends a statement, and `then` without waiting for its answer. The outer error is the statement's. Where the client
-    /// refuses that, nothing of `then` is sent.
+    /// Sends `sql` and runs `then` without waiting for the response. The outer error belongs to `sql`. If the client
+    /// refuses `sql`, `then` sends nothing.
     pub(crate) async fn after<T>(
         &self,
         client: &PooledSession,
@@ -227,7 +229,7 @@ impl Connections {
             }
         });
         let mut first = pin!(self.with_timeout(statement));
-        // It is sent when it is first polled.
+        // The client sends a statement when its future is first polled.
         if let Some(response) = first.as_mut().now_or_never() {
             response?;
             return Ok(then.await);
@@ -236,7 +238,7 @@ impl Connections {
         first.map(|()| then)
     }
 
-    /// One statement and what is to be run `then`, in one round trip. The outer error is the statement's.
+    /// Runs `sql` and the statements in `then` in a single round trip. The outer error belongs to `sql`.
     pub(crate) async fn execute_then(
         &self,
         client: &PooledSession,
@@ -252,7 +254,7 @@ impl Connections {
                     None => client.query_typed(sql, params).await.map(drop),
                 }
             };
-            // Each is sent when it is first polled, and the second is not if the client refuses the first.
+            // Each is sent when it is first polled. If the client refuses the first, the second is never sent.
             Ok(try_join(statement, client.batch_execute(then).map(Ok)).await?.1.map_err(classify))
         }))
         .await
@@ -278,7 +280,8 @@ impl Connections {
         Ok(self.with_timeout(pin!(client.simple_query(&sql))).await?.iter().any(is_off))
     }
 
-    /// The call is pinned by who makes it: as it is, it would be here twice, and it is large.
+    /// Applies the call timeout. The caller pins the future, because passing it by value would store this large
+    /// future twice.
     async fn with_timeout<T>(
         &self,
         call: Pin<&mut impl Future<Output = Result<T, tokio_postgres::Error>>>,
@@ -286,7 +289,7 @@ impl Connections {
         match tokio::time::timeout(self.timeout + GRACE, call).await {
             Ok(response) => response.inspect_err(|error| self.observe_error(error)).map_err(classify),
             Err(_) => {
-                Err(CallError::unavailable(format!("PostgreSQL did not answer within {:?}", self.timeout)))
+                Err(CallError::unavailable(format!("PostgreSQL did not respond within {:?}", self.timeout)))
             }
         }
     }
@@ -303,14 +306,14 @@ async fn prepared<'a>(
     Ok((client.prepare_typed_cached(sql, &types).await?, values))
 }
 
-/// Only a connection that still works is used again.
+/// Returns a connection to the pool, or closes it if `response` shows that it is broken.
 fn return_to_pool<T>(client: PooledSession, response: &Result<T, CallError>) {
     if response.as_ref().is_err_and(|failure| failure.cause == Cause::Connection) {
         drop(PooledSession::take(client));
     }
 }
 
-const CONNECT_TIMED_OUT: &str = "PostgreSQL did not take a connection in time";
+const CONNECT_TIMED_OUT: &str = "PostgreSQL did not accept a connection in time";
 
 fn pool_error(error: PoolError<CallError>, setting: &str) -> CallError {
     match error {
@@ -320,6 +323,6 @@ fn pool_error(error: PoolError<CallError>, setting: &str) -> CallError {
                  during a migration (see pg_stat_activity), or {setting} is too low"
         )),
         PoolError::Timeout(_) => CallError::unavailable(CONNECT_TIMED_OUT),
-        other => CallError::unavailable(format!("no connection: {other:?}")),
+        other => CallError::unavailable(format!("could not get a connection: {other:?}")),
     }
 }

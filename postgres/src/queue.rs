@@ -1,4 +1,4 @@
-//! The queue: each method one call of a function of `sql/queue`.
+//! The [`QueueStore`] implementation. Each method calls one of the SQL functions in `sql/queue`.
 
 mod accept;
 pub(crate) mod attach;
@@ -36,14 +36,14 @@ use crate::store::{PostgresStore, unexpected_response};
 
 type Result<T> = std::result::Result<T, StoreError>;
 
-/// `queue_look` without its check of rights.
+/// The query of the function `queue_look`, without its privilege check.
 const STATS_READ_ONLY: &str =
     "SELECT s.waiting, s.bytes, s.oldest, s.reasons, s.letters, s.dead_bytes, n.queue,
         EXISTS (SELECT FROM @@queue_holders h WHERE h.queue = n.queue AND h.until > @@now())
     FROM (SELECT DISTINCT c.queue FROM @@queue_counts c) n, @@queue_state(n.queue, '{}') s
     WHERE s.waiting > 0 OR cardinality(s.reasons) > 0";
 
-/// The statements, with their names put in.
+/// The queue's statements, with the schema and prefix substituted.
 #[derive(Debug)]
 pub(crate) struct Statements {
     pub(crate) attach: attach::Statements,
@@ -57,7 +57,7 @@ pub(crate) struct Statements {
     note: String,
     dead_letter: String,
     stats: String,
-    /// Only where a role that can't write may look.
+    /// Present only if the configuration allows a read-only role.
     stats_read_only: Option<String>,
     list: String,
     remove_dead_letters: String,
@@ -88,26 +88,26 @@ impl Statements {
     }
 }
 
-/// The parameters from `first` to `last`, as a list.
+/// Returns the placeholders from `$first` to `$last`, separated by commas.
 fn placeholders(first: usize, last: usize) -> String {
     (first..=last).map(|n| format!("${n}")).collect::<Vec<_>>().join(", ")
 }
 
-/// What to do about an SQLSTATE that a statement of the queue has got.
+/// Returns the suggested fix for an SQLSTATE that a queue statement failed with.
 pub(crate) fn remedy(state: &str) -> Option<&'static str> {
     match state {
         "42P01" | "42883" | "3F000" => Some(
-            "the queue's tables are missing: call `einmal_postgres::migrate`, or have the SQL of `queue_migrations` run",
+            "the queue's tables are missing: call `einmal_postgres::migrate`, or run the SQL of `queue_migrations`",
         ),
         "42501" => Some(
-            "for the queue, GRANT the role SELECT, INSERT, UPDATE and DELETE on the tables `queue_…`, and USAGE of their \
+            "for the queue, GRANT the role SELECT, INSERT, UPDATE and DELETE on the tables `queue_…`, and USAGE on their \
              schema and sequence",
         ),
         _ => None,
     }
 }
 
-/// With its [`remedy`], if it has one.
+/// Appends the error's [`remedy`], if it has one.
 pub(crate) fn with_remedy(failure: CallError) -> CallError {
     match failure.source.as_ref().and_then(|source| remedy(source.code()?.code())) {
         Some(remedy) => {
@@ -117,8 +117,8 @@ pub(crate) fn with_remedy(failure: CallError) -> CallError {
     }
 }
 
-/// Asks whether the pool of an [`Inbox`](crate::Inbox) can write to the queue, until it once could. Else its handlers would
-/// find out, and their messages be charged for it.
+/// Checks that the pool of an [`Inbox`](crate::Inbox) can write to the queue, until the check passes once. Without
+/// it, handlers would hit the error, and it would count as an attempt of their messages.
 pub(crate) struct PoolCheck {
     pub(crate) run: Box<dyn Fn() -> BoxFuture<'static, Result<()>> + Send + Sync>,
     pub(crate) has_passed: AtomicBool,
@@ -130,12 +130,12 @@ impl fmt::Debug for PoolCheck {
     }
 }
 
-/// A bound that is far from overflowing in the server's sums.
+/// Clamps a limit so that the server's sums cannot overflow.
 fn clamp_limit(max: usize) -> i64 {
     i64::from(i32::try_from(max).unwrap_or(i32::MAX))
 }
 
-/// What is too high becomes a number that no shard or entry has.
+/// Converts a shard number. An out-of-range value becomes a number that matches no shard.
 fn shard_number(shard: u32) -> i32 {
     i32::try_from(shard).unwrap_or(-1).min(1 << 16)
 }
@@ -145,15 +145,16 @@ fn entry_numbers(numbers: &[u64]) -> Vec<i64> {
 }
 
 impl PostgresStore {
-    /// Adds entries to a transaction of your own, for a program that only writes: they are stored if, and when, you commit
-    /// it. They come from [`Sender::close`](einmal::outbox::Sender::close).
+    /// Adds queue entries to your own transaction, for a program that only produces messages. The entries are stored
+    /// when you commit. Create them with [`Sender::close`](einmal::outbox::Sender::close).
     ///
-    /// The transaction must be in this store's database, at any isolation. Its commit waits for the disk, even if
-    /// `synchronous_commit` was off, and `remote_apply` stays. With sqlx or diesel, use [`attach`](einmal::TransactionalStore::attach) of an
-    /// [`Inbox`](crate::Inbox).
+    /// The transaction must be in this store's database, and may use any isolation level. Its commit waits for the
+    /// disk even if `synchronous_commit` was off, and `remote_apply` is preserved. With sqlx or diesel, call
+    /// [`attach`](einmal::TransactionalStore::attach) on an [`Inbox`](crate::Inbox) instead.
     ///
     /// # Errors
-    /// When the queue's tables or the rights to them are missing, or the server failed. Roll the transaction back.
+    /// Fails if the queue's tables or the privileges on them are missing, or if the server fails. Roll the
+    /// transaction back in that case.
     pub async fn push_in(&self, transaction: &Transaction<'_>, entries: Vec<Entry>) -> Result<()> {
         if entries.is_empty() {
             return Ok(());
@@ -261,7 +262,7 @@ impl QueueStore for PostgresStore {
     async fn note(&self, id: EntryId, noting: Noting) -> Result<Option<Progress>> {
         let text = match &noting {
             Noting::Write(note) if note.len() > MAX_NOTE => {
-                let problem = format!("a note has at most {MAX_NOTE} bytes, not {}", note.len());
+                let problem = format!("a note may have at most {MAX_NOTE} bytes, but this one has {}", note.len());
                 return Err(StoreError::new(StoreErrorKind::Misuse, problem));
             }
             Noting::Write(note) => Some(note.as_ref()),
@@ -298,7 +299,7 @@ impl QueueStore for PostgresStore {
         let rows =
             match (self.inner.connections.query(stats, &[(&QUEUE_VERSION, Type::INT4)]).await, stats_read_only)
             {
-                // The version is checked before the rights are.
+                // The function has already checked the schema version, because it does that before the privileges.
                 (Err(failure), Some(stats)) if is_denied(&failure) => self.query_queue(stats, &[]).await?,
                 (rows, _) => rows.map_err(|failure| with_remedy(failure).error)?,
             };

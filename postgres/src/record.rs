@@ -1,4 +1,4 @@
-//! The columns of a record, and what they mean in core.
+//! Conversion between the columns of the `records` table and the record types of `einmal`.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ pub(crate) const STARTED: i16 = 1;
 const ISOLATED: i16 = 2;
 pub(crate) const TOO_LONG: i16 = 4;
 
-/// The longest time that is told apart from for ever: 18,000 years.
+/// The longest duration that is distinguished from forever: about 18,000 years.
 const MAX_MICROS: i64 = 1 << 59;
 
 pub(crate) fn micros(duration: Duration) -> i64 {
     i64::try_from(duration.as_micros()).map_or(MAX_MICROS, |micros| micros.min(MAX_MICROS))
 }
 
-/// PostgreSQL has no unsigned numbers.
+/// Converts a count, saturating, because PostgreSQL has no unsigned integers.
 pub(crate) fn count_to_sql(number: u32) -> i32 {
     i32::try_from(number).unwrap_or(i32::MAX)
 }
@@ -34,7 +34,7 @@ pub(crate) fn fence_to_sql(fence: Fence) -> i64 {
     i64::try_from(fence.get()).unwrap_or(i64::MAX)
 }
 
-/// As it stands in the table: its version, then its digest.
+/// Encodes a fingerprint as it is stored: its version, then its digest.
 pub(crate) fn encode_fingerprint(fingerprint: &Fingerprint) -> Option<Vec<u8>> {
     postcard::to_stdvec(fingerprint).ok()
 }
@@ -47,7 +47,7 @@ pub(crate) fn reason(bytes: Option<&[u8]>) -> Option<FailReason> {
     postcard::from_bytes(bytes?).ok()
 }
 
-/// The first columns of what a claim answers with, which are a record's too.
+/// The columns that a record and a claim response have in common.
 #[derive(Debug)]
 pub(crate) struct Columns<'a> {
     state: i16,
@@ -66,10 +66,11 @@ pub(crate) const COLUMNS: &str = "t.state, t.flags, t.until, t.generation, t.fen
      t.interruptions, t.crashes, t.attempts, t.data";
 
 impl<'a> Columns<'a> {
-    /// From column `first` on. `None` when a column is missing or of another type: then the schema is not ours.
+    /// Reads the columns starting at index `first`. Returns `None` if a column is missing or has the wrong type,
+    /// which means that the schema is not Einmal's.
     pub(crate) fn read(row: &'a Row, first: usize) -> Option<Self> {
         let count =
-            |at: usize| -> Option<u32> { u32::try_from(row.try_get::<_, i32>(first + at).ok()?).ok() };
+            |index: usize| -> Option<u32> { u32::try_from(row.try_get::<_, i32>(first + index).ok()?).ok() };
         Some(Self {
             state: row.try_get(first).ok()?,
             flags: row.try_get(first + 1).ok()?,
@@ -111,7 +112,7 @@ impl<'a> Columns<'a> {
         Some(Failed { reason: reason(self.data)?, at: self.until, attempts: self.attempts })
     }
 
-    /// What whoever meets an outcome is answered.
+    /// Returns the claim response for a completed or failed record.
     pub(crate) fn ended(&self) -> Option<ClaimAnswer> {
         match self.state {
             4 => self.outcome().map(ClaimAnswer::Completed),
@@ -141,10 +142,10 @@ impl<'a> Columns<'a> {
 /// The columns that [`record`] expects, in its order.
 pub(crate) const RECORD: &str = "t.expires_at, t.token, t.print, t.ended_token, t.ended_fence, t.ended_by";
 
-/// A whole record, out of a row of [`COLUMNS`] and [`RECORD`]; `None` when it can't be read.
+/// Decodes a whole record from a row of [`COLUMNS`] and [`RECORD`]. Returns `None` if the row is invalid.
 pub(crate) fn record(row: &Row) -> Option<Record> {
     let columns = Columns::read(row, 0)?;
-    let bytes = |at: usize| row.try_get::<_, Option<&[u8]>>(at).ok();
+    let bytes = |index: usize| row.try_get::<_, Option<&[u8]>>(index).ok();
     let fingerprint = match bytes(13)? {
         Some(fingerprint) => Some(postcard::from_bytes(fingerprint).ok()?),
         None => None,

@@ -1,4 +1,4 @@
-//! Tables and functions: how they get there, and what is said when they are not.
+//! Schema migrations, and the startup check that the schema exists and has the right version.
 
 pub(crate) mod additive;
 
@@ -11,20 +11,22 @@ use crate::config::PostgresConfig;
 use crate::error::{Cause, CallError, classify};
 use crate::pool::Connections;
 
-/// The oldest server whose words are all understood, as in `server_version_num`.
+/// The oldest supported server version, in the format of `server_version_num`.
 const OLDEST_SERVER: i32 = 140_000;
 
-/// A step may have a large table to go through, and each process waits for the one that is migrating already.
+/// Serializes migrations. The timeout is off, because a step may scan a large table while other processes wait for
+/// it.
 const MIGRATION_LOCK: &str =
     "SET LOCAL statement_timeout = 0; SELECT pg_advisory_xact_lock(hashtext('einmal migrations'))";
 
-/// One step of the schema.
+/// One versioned step of the schema.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Migration {
-    /// From 1, in order. The table `meta`, or `queue_meta`, knows the last one that was run.
+    /// The step's version, counting from 1. The table `meta` or `queue_meta` records the last version that was
+    /// applied.
     pub version: i32,
-    /// Run all of it in one transaction.
+    /// The step's statements, which must run in one transaction.
     pub sql: String,
 }
 
@@ -36,7 +38,7 @@ const MIGRATIONS: &[&[&str]] = &[&[
     include_str!("sql/4_upkeep.sql"),
 ]];
 
-/// The same for the queue, whose last step has this version.
+/// The queue's migrations, which never change either. The last one has the version [`QUEUE_VERSION`].
 const QUEUE_MIGRATIONS: [&[&str]; QUEUE_VERSION as usize] = [&[
     include_str!("sql/queue/1_tables.sql"),
     include_str!("sql/queue/2_write.sql"),
@@ -45,25 +47,25 @@ const QUEUE_MIGRATIONS: [&[&str]; QUEUE_VERSION as usize] = [&[
 ]];
 pub(crate) const QUEUE_VERSION: i32 = 1;
 
-/// What the queue's SQL says many times. `sql/README.md` says why.
+/// Settings that the queue's SQL repeats many times. `sql/README.md` explains them.
 const PLANS: &str = "SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off \
     SET plan_cache_mode = force_generic_plan";
 const VACUUM: &str = "vacuum_truncate = false, vacuum_index_cleanup = true, autovacuum_vacuum_scale_factor = 0, \
     autovacuum_vacuum_threshold";
 
-/// All steps of the schema, with the names of `config`: for a database whose tables are made by its administrators. The
-/// schema itself must be there before.
+/// Returns all schema migrations, with the schema and prefix from `config`, for a database whose tables are managed
+/// by its administrators. The schema itself must already exist.
 ///
-/// The store's user then needs `USAGE` of the schema, `SELECT`, `INSERT`, `UPDATE` and `DELETE` on its tables, and
-/// `SELECT`, `USAGE` and `UPDATE` of its sequences.
+/// The store's role then needs `USAGE` on the schema, `SELECT`, `INSERT`, `UPDATE` and `DELETE` on its tables, and
+/// `SELECT`, `USAGE` and `UPDATE` on its sequences.
 #[must_use]
 pub fn migrations(config: &PostgresConfig) -> Vec<Migration> {
     let sql = |parts: &&[&str]| config.names.render(&parts.join("\n"));
     (1..).zip(MIGRATIONS.iter().map(sql)).map(|(version, sql)| Migration { version, sql }).collect()
 }
 
-/// All steps of the queue's tables, which have a version of their own. They are run behind those of [`migrations`], and need
-/// the same rights. A store that sends nothing works without them.
+/// Returns the migrations of the queue's tables, which are versioned separately. Run them after [`migrations`], and
+/// grant the same privileges. A store that sends no messages works without them.
 #[must_use]
 pub fn queue_migrations(config: &PostgresConfig) -> Vec<Migration> {
     let sql = |parts: &[&str]| {
@@ -73,18 +75,19 @@ pub fn queue_migrations(config: &PostgresConfig) -> Vec<Migration> {
     (1..).zip(QUEUE_MIGRATIONS.map(sql)).map(|(version, sql)| Migration { version, sql }).collect()
 }
 
-/// Brings the schema and its queue up to date, and makes it if it is not there. Several processes may do so at once.
+/// Creates or updates the schema, including the queue. Several processes may call this concurrently.
 ///
-/// The first configuration whose [`max_keys_per_scope`](crate::PostgresConfigBuilder::max_keys_per_scope) is below its
-/// `max_keys` has the records counted by scope. All other calls of the store wait for that.
+/// The first call with a [`max_keys_per_scope`](crate::PostgresConfigBuilder::max_keys_per_scope) below `max_keys`
+/// counts the existing records per scope. All other calls to the store wait until that count is done.
 ///
-/// A role that may not create in a schema that is otherwise up to date leaves the queue as it is, with a warning: a program
-/// that sends nothing needs none. The [additive steps](crate::additive_migrations) come last. They are also skipped with a
-/// warning if the role doesn't own the tables, or if another session keeps a table locked.
+/// If the role lacks `CREATE` on a schema that is otherwise up to date, the queue's migrations are skipped with a
+/// warning, because a program that sends no messages needs no queue. The [additive steps](crate::additive_migrations)
+/// come last. They are also skipped with a warning if the role doesn't own the tables, or if another session keeps a
+/// table locked.
 ///
 /// # Errors
-/// When the server can't be reached or does not allow it, or when records are to be counted and a `VACUUM` is at their
-/// table for more than three seconds. No step is ever applied in part.
+/// Fails if the server is unreachable or refuses the changes, or if records must be counted while a `VACUUM` holds
+/// their table for more than three seconds. No step is ever partly applied.
 pub async fn migrate(config: &PostgresConfig) -> Result<(), StoreError> {
     steps(config).await.map_err(|failure| failure.error)
 }
@@ -98,7 +101,7 @@ async fn steps(config: &PostgresConfig) -> Result<(), CallError> {
     let run = async |sql: &str| transaction.batch_execute(sql).await.map_err(classify);
     run(MIGRATION_LOCK).await?;
     let schema = &config.names.schema;
-    // Asked first: whoever may not make schemas may still fill one.
+    // Check first, because a role that may not create schemas may still create tables in an existing one.
     let exists = transaction
         .query_typed("SELECT FROM pg_namespace WHERE nspname = $1", &[(schema, Type::TEXT)])
         .await
@@ -126,7 +129,7 @@ async fn steps(config: &PostgresConfig) -> Result<(), CallError> {
             if table == "queue_meta" && !may_create {
                 tracing::warn!(
                     schema,
-                    "this role can't make the queue's tables: to send, have the SQL of `queue_migrations` run"
+                    "this role may not create the queue's tables: to send messages, have an administrator run the SQL of `queue_migrations`"
                 );
                 break;
             }
@@ -145,12 +148,12 @@ async fn steps(config: &PostgresConfig) -> Result<(), CallError> {
     Ok(())
 }
 
-/// Says in one sentence what is missing.
+/// Checks the server version and the schema. The error says what is missing and how to fix it.
 pub(crate) async fn probe(connections: &Connections, config: &PostgresConfig) -> Result<(), CallError> {
     let misuse = |problem: String| Err(CallError::new(StoreErrorKind::Misuse, Cause::Refused, problem));
     let names = &config.names;
     let subject = format!("the schema {:?}", names.schema);
-    let remedy = "call `einmal_postgres::migrate`, or have the SQL of `migrations` run";
+    let remedy = "call `einmal_postgres::migrate`, or run the SQL of `migrations`";
     let meta = names.render("@@meta");
     let rows = connections
         .query(
@@ -161,20 +164,20 @@ pub(crate) async fn probe(connections: &Connections, config: &PostgresConfig) ->
     let found = rows.first().and_then(|row| Some((row.try_get::<_, i32>(0).ok()?, row.try_get(1).ok()?)));
     let (server, exists) = found.unwrap_or((0, false));
     if server < OLDEST_SERVER {
-        return misuse(format!("PostgreSQL is of version {}, and must be 14 or later", server / 10_000));
+        return misuse(format!("PostgreSQL has version {}, but version 14 or later is required", server / 10_000));
     }
     if !exists {
-        return misuse(format!("{subject} has no tables of Einmal: {remedy}"));
+        return misuse(format!("{subject} has no Einmal tables: {remedy}"));
     }
     let rows = connections.query(&names.render("SELECT version FROM @@meta"), &[]).await?;
     let version: i32 = rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or(0);
     let supported = i32::try_from(MIGRATIONS.len()).unwrap_or(i32::MAX);
     if version < supported {
-        return misuse(format!("{subject} is of version {version}, and this release needs {supported}: {remedy}"));
+        return misuse(format!("{subject} has version {version}, but this release needs {supported}: {remedy}"));
     }
     if version > supported {
         return misuse(format!(
-            "{subject} is of version {version}, and this release knows {supported}: upgrade this program"
+            "{subject} has version {version}, but this release only supports {supported}: upgrade this program"
         ));
     }
     if config.limits.counts_scopes() {
@@ -183,7 +186,7 @@ pub(crate) async fn probe(connections: &Connections, config: &PostgresConfig) ->
         if !rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or(false) {
             return misuse(format!(
                 "max_keys_per_scope is below max_keys, and {subject} does not count by scope yet: \
-                 call `einmal_postgres::migrate` with this configuration, or have `{recount}` run"
+                 call `einmal_postgres::migrate` with this configuration, or run `{recount}`"
             ));
         }
     }

@@ -35,14 +35,14 @@ struct Sequence {
     /// Selects the value that the sequence should have, and no row unless it is behind. `@LAST` is its current value,
     /// which is NULL if it was never used, and `@SUSPECT` is whether another sequence was behind.
     target: &'static str,
-    /// Keeps out whoever else sets the sequence.
+    /// A statement that blocks other writers of the sequence during the repair.
     lock: &'static str,
 }
 
 const QUEUE_NUMBERS: &str = "queue_numbers";
 
 const SEQUENCES: [Sequence; 3] = [
-    // The margin keeps `setval` from going back behind a number that another writer draws meanwhile.
+    // The margin keeps `setval` from moving the sequence below a number that another writer draws concurrently.
     Sequence {
         name: QUEUE_NUMBERS,
         tables: &["queue_ready", "queue_delayed", "queue_aside", "queue_dead"],
@@ -108,7 +108,7 @@ impl Sequences {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Why the queue must not be used, if its sequence could not be repaired.
+    /// Returns the reason why the queue must not be used, if its sequence could not be repaired.
     pub(crate) fn queue_problem(&self) -> Option<String> {
         self.state()
             .unrepaired
@@ -181,7 +181,7 @@ impl Sequences {
         Ok(())
     }
 
-    /// Returns the sequences that this role may not repair.
+    /// Repairs every sequence that is behind, and returns those that this role may not repair.
     async fn repair_all(
         &self,
         client: &Client,

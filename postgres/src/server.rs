@@ -1,4 +1,4 @@
-//! Which server a connection leads to, and the user's own settings there.
+//! Identifies the server that a connection leads to, and reads the user's own settings on it.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -6,17 +6,18 @@ use tokio_postgres::{Client, Error};
 
 use crate::durability::COMMIT_LEVEL;
 
-/// An SQL expression that tells a database from all others, and from its standbys. A restart changes it too.
+/// An SQL expression that distinguishes a database from all others, including its standbys. A restart changes it too.
 pub(crate) const IDENTITY: &str = "concat(
     (SELECT oid FROM pg_database WHERE datname = current_database()), ' ', extract(epoch FROM pg_postmaster_start_time())
 )";
 
-/// An SQL expression for a timeout setting in milliseconds. It is NULL if the timeout is off or the server lacks it.
+/// Returns an SQL expression for a timeout setting in milliseconds. It is NULL if the timeout is off or the server
+/// lacks it.
 pub(crate) fn timeout_millis(setting: &str) -> String {
     format!("nullif((extract(epoch FROM current_setting('{setting}', true)::interval) * 1000)::int8, 0)")
 }
 
-/// What a connection found when it was opened. The timeouts are in milliseconds.
+/// The server's identity and settings at the time a connection was opened. The timeouts are in milliseconds.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerInfo {
     pub(crate) identity: Arc<str>,
@@ -28,8 +29,8 @@ pub(crate) struct ServerInfo {
 }
 
 impl ServerInfo {
-    /// On a session of the store's own, this also pins `synchronous_commit`. A startup option could do that too, but it
-    /// would hide the level of the role or database.
+    /// Reads the settings. On a connection of the store's pool, this also pins `synchronous_commit`. A startup option
+    /// could do that too, but it would hide the level set for the role or database.
     pub(crate) async fn read(client: &Client) -> Result<Self, Error> {
         let timeouts = [
             "idle_in_transaction_session_timeout",

@@ -1,6 +1,7 @@
-//! One connection, which keeps the words with which the server has ended it.
+//! A pooled connection, and the deadpool manager that opens and recycles it.
 //!
-//! They come when nobody asks, as when a transaction stood idle for too long. Whoever asks next only finds it closed.
+//! A session retains the error with which the server closed it. That error can arrive while no statement is running,
+//! for example after an idle timeout, and the next statement would otherwise only report a closed connection.
 
 use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
@@ -20,20 +21,20 @@ use crate::begin::{EarlyBegin, TimeLimits};
 use crate::error::{CallError, error_chain, connect_error};
 use crate::server::{CurrentServer, ServerInfo};
 
-/// A connection of a pool.
+/// A connection that is checked out of a pool.
 pub(crate) type PooledSession = managed::Object<Manager>;
 
 type Connecting = Pin<Box<dyn Future<Output = Result<Session, CallError>> + Send>>;
 
-/// Makes connections, and says which are used again.
+/// Opens connections, and decides which ones are reused.
 pub(crate) struct Manager {
     connect: Box<dyn Fn() -> Connecting + Send + Sync>,
-    /// What was made before is not used again.
+    /// Connections that were opened before this time are not reused.
     invalidated_at: Mutex<Option<Instant>>,
     current_server: CurrentServer,
 }
 
-/// What the pools of one store share.
+/// The connection state that both pools of a store share.
 #[derive(Clone)]
 pub(crate) struct ConnectContext {
     pub(crate) password: Option<Password>,
@@ -46,11 +47,11 @@ pub(crate) struct Session {
     ended: Arc<OnceLock<Error>>,
     pub(crate) server: ServerInfo,
     pub(crate) early_begin: Option<EarlyBegin>,
-    /// Of its last handler's transaction.
+    /// The timeouts of the last handler transaction on this connection.
     pub(crate) time_limits: Option<TimeLimits>,
-    /// How many statements of its handler can be under way.
+    /// The number of the handler's statements that may still be running.
     pub(crate) in_flight: AtomicUsize,
-    /// Asks the server to stop the one that runs.
+    /// Asks the server to cancel the running statement.
     pub(crate) cancel: Box<dyn Fn() -> BoxFuture<'static, Result<(), Error>> + Send + Sync>,
 }
 
@@ -77,7 +78,8 @@ impl Manager {
                 let ended = Arc::new(OnceLock::new());
                 let close_error = Arc::clone(&ended);
                 let task = tokio::spawn(async move {
-                    // By reference: its client must not find it closed before this is noted.
+                    // Await by reference, so that the client cannot see a closed connection before the error is
+                    // stored.
                     if let Err(error) = (&mut connection).await {
                         let _ = close_error.set(error);
                     }
@@ -116,14 +118,14 @@ impl managed::Manager for Manager {
         let is_elsewhere = session.server.identity != self.current_server.get();
         if session.is_closed() || is_elsewhere || invalidated_at.is_some_and(|invalidated_at| metrics.created <= invalidated_at)
         {
-            return Err(RecycleError::message("it is closed or outdated"));
+            return Err(RecycleError::message("the connection is closed or outdated"));
         }
         Ok(())
     }
 }
 
 impl Session {
-    /// What the server said when it ended this, if it did.
+    /// Returns the error with which the server closed this connection, if it did.
     pub(crate) fn ended(&self) -> Option<&Error> {
         self.ended.get().filter(|error| error.as_db_error().is_some())
     }

@@ -1,4 +1,4 @@
-//! Settles: one call of the function `settle`.
+//! Writes to claimed keys, such as renewals, completions and failures, through the SQL function `settle`.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ impl BatchItem for SettleRequest {
     }
 }
 
-/// The requests that the server has applied.
+/// Returns the requests that the server has applied.
 pub(crate) fn applied<'a>(
     requests: impl Iterator<Item = &'a SettleRequest>,
     results: &[Result<SettleAnswer, StoreError>],
@@ -68,7 +68,7 @@ pub(crate) fn applied<'a>(
         .filter_map(|(request, result)| matches!(result, Ok(SettleAnswer::Applied(_))).then_some(request))
 }
 
-/// Of the rows of the function `settle`.
+/// Decodes the rows that the function `settle` returned.
 pub(crate) fn responses(items: &[&SettleRequest], rows: &[Row]) -> Vec<Result<SettleAnswer, StoreError>> {
     items
         .iter()
@@ -77,7 +77,7 @@ pub(crate) fn responses(items: &[&SettleRequest], rows: &[Row]) -> Vec<Result<Se
         .collect()
 }
 
-/// What a verb is in the table, with its delay, its bytes, and whether they are only a length.
+/// Encodes a transition as its numeric code, its delay, its payload, and whether the payload is only a length.
 fn columns(request: &SettleRequest, max_value: usize) -> (i16, Duration, Option<Vec<u8>>, bool) {
     let zero = Duration::ZERO;
     match &request.verb {
@@ -94,7 +94,8 @@ fn columns(request: &SettleRequest, max_value: usize) -> (i16, Duration, Option<
     }
 }
 
-/// A result as it stands in the table, and whether that is only its length.
+/// Encodes a result for the `data` column. A result above `max` bytes is replaced by its length, and the flag is then
+/// set.
 pub(crate) fn encode_result(result: &Option<Bytes>, max: usize) -> (Option<Vec<u8>>, bool) {
     match StoredResult::within(result.clone(), max) {
         StoredResult::None => (None, false),
@@ -103,7 +104,7 @@ pub(crate) fn encode_result(result: &Option<Bytes>, max: usize) -> (Option<Vec<u
     }
 }
 
-/// Those of the function `settle`.
+/// The arguments of the function `settle`.
 #[derive(Default)]
 pub(crate) struct SettleArguments {
     keys: Vec<Option<Vec<u8>>>,
@@ -158,7 +159,7 @@ impl SettleArguments {
         ]
     }
 
-    /// The same as texts, which every client can send.
+    /// Returns the parameters as text, which every client can send.
     pub(crate) fn text_params(&self) -> [String; 12] {
         use text_array as array;
         let bytes =
@@ -180,13 +181,14 @@ impl SettleArguments {
     }
 }
 
+/// Formats an array literal.
 pub(crate) fn text_array(items: impl Iterator<Item = Option<impl ToString>>) -> String {
     let items: Vec<_> =
         items.map(|item| item.map_or_else(|| "NULL".to_owned(), |item| item.to_string())).collect();
     format!("{{{}}}", items.join(","))
 }
 
-/// As an item of a [`text_array`].
+/// Formats bytes as an element of a [`text_array`].
 pub(crate) fn bytea_literal(bytes: &[u8]) -> String {
     let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
     r"\\x".chars().chain(digits.filter_map(|digit| char::from_digit(digit.into(), 16))).collect()

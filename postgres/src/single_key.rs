@@ -1,15 +1,17 @@
-//! A key that comes alone is done, new, or completed by its owner as a rule. Each of these is one plain statement here.
+//! Fast path for calls with a single key.
 //!
-//! Its plan stays in the session, where a function readies all that it needs anew in every transaction. What a statement
-//! does not answer, the functions `claim` and `settle` decide: it has written nothing then.
+//! Such a call usually finds an outcome, claims a new key, or completes a claim that is still held. Each of these
+//! cases is one plain statement here. Its plan is cached in the session, whereas a PL/pgSQL function sets up its
+//! statements again in every transaction. If the statement does not apply, it writes nothing, and the call falls back
+//! to the SQL function `claim` or `settle`.
 //!
-//! Behind a pooler only the functions are used.
+//! The statements rely on session settings (`synchronous_commit`, `lock_timeout` and the planner's), which override
+//! the options in the address. The store checks at startup that its sessions have them. Behind a pooler, only the
+//! functions are used.
 //!
-//! Those statements rely on the session's settings (`synchronous_commit`, `lock_timeout`, the planner's), which come
-//! behind what the address says. A store asks at its start whether it has them.
-//!
-//! Far from its bounds a store counts its keys once a second, and not at each claim. It inserts without that only while
-//! there is room for half a million more, and the server's clock is within that second.
+//! Far from its key limits, the store counts its keys once a second instead of at each claim. It inserts without
+//! counting only while there is capacity for half a million more keys and the server's clock is still within that
+//! second.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -30,21 +32,24 @@ use crate::record::{COLUMNS, Columns, fence, micros, fence_to_sql, encode_finger
 use crate::settle::encode_result;
 use crate::store::{StoreInner, ASYNC_COMMIT};
 
-/// How long it holds that there is much room, and how much that is: no server takes so many keys in this time.
+/// How long a capacity check stays valid. No server inserts [`MIN_HEADROOM`] keys in this time.
 const HEADROOM_VALIDITY: Duration = Duration::from_secs(1);
+/// How many more keys must fit before the store inserts without counting.
 const MIN_HEADROOM: u64 = 500_000;
 
-/// So many of the last keys of a bound are given out by `claim`, to one transaction at a time.
+/// The last keys below a limit are allocated by the function `claim`, one transaction at a time.
 const SERIALIZED_KEYS: u64 = 10_000;
 
-/// An outcome, as `claim` would answer it. Versions of fingerprints that differ by these bits may be comparable.
+/// Reads the outcome that `claim` would return. Fingerprints whose versions differ by the listed bits may be
+/// comparable.
 const READ_OUTCOME: &str = "FROM @@records t
     WHERE t.key = $1 AND t.state IN (4, 5) AND t.expires_at > @@now()
         AND (t.print <> $2 AND (get_byte(t.print, 0) # get_byte($2, 0)) IN (0, 32, 160)) IS NOT TRUE";
 
-/// Inserts what is not there, while it is known that there is room. Only a row that was inserted is returned.
+/// Inserts a claim for an absent key while the capacity check is valid. It returns a row only if it inserted one.
 ///
-/// The barrier is read last. If the key's record was taken away while this went on, its fence is in there by now.
+/// The `barrier` sequence is read last. If an earlier record of the key was deleted concurrently, the barrier
+/// includes that record's fencing token by then.
 const INSERT_CLAIM: &str = "INSERT INTO @@records AS t SELECT
         i.at, i.at, i.at, i.at + $5, i.at + $5, i.at + $6, NULL, 0, 0, 0, 0, 0, $4, NULL, $1, $3, NULL, $2, NULL
     FROM (SELECT @@now()@COMMIT OFFSET 0) i (at)
@@ -53,22 +58,25 @@ const INSERT_CLAIM: &str = "INSERT INTO @@records AS t SELECT
     RETURNING CASE WHEN t.fence@BY_SCOPE > pg_sequence_last_value('@@barrier') THEN t.fence
         ELSE @@below_barrier() END";
 
-/// The sequence is the last to count: it takes nothing back when something before it fails.
+/// Counts the new key. This must come last, because a sequence is not rolled back if a later step fails.
 const COUNT_KEY: &str = ", nextval('@@made')";
 
-/// The same where scopes are counted.
+/// [`INSERT_CLAIM`] for a schema that counts keys per scope.
 const INSERT_CLAIM_IN_SCOPE: &str = "WITH new (fence) AS (@NEW), counted AS (
     INSERT INTO @@counts AS c SELECT $8, @@shard(), 1 FROM new
     ON CONFLICT (scope, shard) DO UPDATE SET keys = c.keys + 1 RETURNING 1
 )
 SELECT n.fence@COUNTED FROM new n, counted";
 
-/// Where scopes have a bound of their own.
+/// The additional condition for a store with a per-scope limit.
 const SCOPE_HAS_CAPACITY: &str =
     "AND (SELECT coalesce(sum(c.keys), 0) FROM @@counts c WHERE c.scope = $8) < @MOST";
 
-/// The completion of a claim by its owner. Only of an accepted key does it change when the purge looks. The time is read
-/// several times, as to join it costs more; and it returns nothing, as the server keeps what is returned until the end.
+/// Completes a claim that is still held. `look_at`, the time at which the purge checks the row, changes only for an
+/// accepted key.
+///
+/// The clock is read several times, because that is cheaper than a join. Nothing is returned, because the server
+/// buffers returned rows until the statement ends.
 pub(crate) const COMPLETE: &str = "UPDATE @@records t SET
     expires_at = @@now() + $5, look_at = least(t.look_at, @@now() + $5), until = @@now(), ended_fence = t.fence,
     attempts = t.failures + t.interruptions + 1, state = 4, flags = $6, ended_by = 2, token = NULL,
@@ -76,7 +84,7 @@ pub(crate) const COMPLETE: &str = "UPDATE @@records t SET
 WHERE t.key = $1 AND t.token = $2 AND t.fence = $3 AND t.generation = $4 AND t.state = 0
     AND t.expires_at > @@now()";
 
-/// The statements, and what they are chosen by.
+/// The single-key statements, and the state that selects between them.
 #[derive(Debug)]
 pub(crate) struct SingleKey {
     read_outcome: String,
@@ -84,26 +92,27 @@ pub(crate) struct SingleKey {
     insert_in_scope: String,
     complete: String,
     count_keys: String,
-    /// None where a scope may have so few that `claim` must count them all.
+    /// The store's key limit. It is zero if the per-scope limit is so low that `claim` must count every key.
     max_keys: u64,
-    /// Whether the last key was done: then the next one is looked for first, and else it is inserted.
+    /// Whether the previous key had an outcome. If so, the next key is read first. Otherwise it is inserted first.
     expects_duplicate: AtomicBool,
     last_check: Mutex<CapacityCheck>,
 }
 
-/// A look at the room there is.
+/// The time and result of the last capacity check.
 #[derive(Clone, Copy, Debug, Default)]
 struct CapacityCheck {
     at: Option<Instant>,
     headroom: Option<Headroom>,
 }
 
-/// There is much room.
+/// Evidence that the store is far from its key limit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Headroom {
-    /// By the server's clock, in microseconds since 1970. So a process that stood still in between inserts nothing.
+    /// When this expires, in microseconds since 1970 on the server's clock, so that a process that was paused in the
+    /// meantime inserts nothing.
     pub(crate) until: i64,
-    /// Whether scopes are counted.
+    /// Whether the schema counts keys per scope.
     pub(crate) by_scope: bool,
 }
 
@@ -142,7 +151,7 @@ impl SingleKey {
         self.last_check.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `None` when there is not much room, and keys may not be inserted without another look at the bounds.
+    /// Returns the cached capacity check, or repeats it. `None` means that every insert must check the limits.
     pub(crate) async fn headroom(&self, store: &StoreInner) -> Result<Option<Headroom>, CallError> {
         if self.max_keys < MIN_HEADROOM {
             return Ok(None);
@@ -166,7 +175,7 @@ impl SingleKey {
         Ok(headroom)
     }
 
-    /// `None` when it is for `claim` to decide.
+    /// Claims a key. Returns `None` if the function `claim` must decide.
     pub(crate) async fn claim(
         &self,
         store: &StoreInner,
@@ -204,7 +213,7 @@ impl SingleKey {
         };
         match inserted {
             Ok(rows) => Ok(rows.first().and_then(|row| acquired(item, row))),
-            // It is below the barrier; or `claim` meets the same, and tells.
+            // Either the fencing token was below the barrier, or `claim` will hit the same error and report it.
             Err(failure) if failure.error.kind() == StoreErrorKind::Misuse => {
                 *self.last_check() = CapacityCheck::default();
                 Ok(None)
@@ -213,14 +222,14 @@ impl SingleKey {
         }
     }
 
-    /// Notes what `claim` has answered.
+    /// Records a response of the function `claim`, to predict whether the next key is a duplicate.
     pub(crate) fn observe(&self, response: &ClaimAnswer) {
         if matches!(response, ClaimAnswer::Completed(_) | ClaimAnswer::Failed(_)) {
             self.expects_duplicate.store(true, Ordering::Relaxed);
         }
     }
 
-    /// `None` when it is for `settle` to decide.
+    /// Completes a claim. Returns `None` if the function `settle` must decide.
     pub(crate) async fn complete(
         &self,
         store: &StoreInner,
@@ -230,7 +239,7 @@ impl SingleKey {
     }
 }
 
-/// By `sql`, which is [`COMPLETE`], or has it in it and `extra_params` parameters.
+/// Completes a claim with `sql`, which is [`COMPLETE`] or a statement that contains it and also takes `extra_params`.
 pub(crate) async fn complete(
     store: &StoreInner,
     item: &SettleRequest,
@@ -254,12 +263,13 @@ pub(crate) async fn complete(
     ];
     match store.connections.execute(sql, &[&params, extra_params].concat()).await {
         Ok(rows) => Ok((rows > 0).then_some(SettleAnswer::Applied(Standing::Completed))),
-        // `settle` waits for longer.
+        // The function `settle` waits longer for the lock.
         Err(failure) if failure.cause == Cause::Contended => Ok(None),
         Err(failure) => Err(failure),
     }
 }
 
+/// Builds the response for a newly inserted key, whose fencing token is the time of the insert.
 pub(crate) fn acquired(item: &ClaimRequest, row: &Row) -> Option<ClaimAnswer> {
     let at: i64 = row.try_get(0).ok()?;
     let fence = fence(at);

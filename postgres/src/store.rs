@@ -1,4 +1,7 @@
-//! The store: its contract, each method one call of the server.
+//! [`PostgresStore`] and its [`DedupStore`] implementation. Start reading the crate here.
+//!
+//! Claims and writes go through `group_commit` and `batch` to `claim` and `settle`. The other methods run their
+//! statements directly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,13 +31,13 @@ use crate::record::{COLUMNS, RECORD, fence, micros, record, time};
 use crate::capacity::Reclaimer;
 use crate::{begin, list, schema};
 
-/// A store on PostgreSQL, which any number of processes share.
+/// A PostgreSQL store that any number of processes can share.
 ///
-/// Cloning gives another handle of the same connections.
+/// Clones share the same connection pools.
 #[derive(Clone, Debug)]
 pub struct PostgresStore {
     pub(crate) inner: Arc<StoreInner>,
-    /// Only the handle of an inbox has one.
+    /// Set only on the handle that an inbox owns.
     pub(crate) pool_check: Option<Arc<PoolCheck>>,
 }
 
@@ -44,7 +47,7 @@ pub(crate) struct StoreInner {
     pub(crate) limits: StoreLimits,
     pub(crate) names: Names,
     pub(crate) sql: Statements,
-    /// `None` behind a pooler that keeps no plans or no settings.
+    /// `None` behind a pooler, which preserves neither plans nor settings.
     pub(crate) single_key: Option<SingleKey>,
     pub(crate) bulk: BulkClaims,
     claims: GroupCommit<ClaimRequest>,
@@ -59,21 +62,21 @@ pub(crate) struct StoreInner {
 }
 
 impl StoreInner {
-    /// Whether what is set in a session stays there.
+    /// Returns whether session state, such as settings and prepared statements, persists between transactions.
     pub(crate) const fn keeps_sessions(&self) -> bool {
         self.single_key.is_some()
     }
 
-    /// Call this with requests whose commit the server has confirmed, so that their loss can be detected.
+    /// Records requests whose commit the server has confirmed, so that their loss can be detected.
     pub(crate) fn committed<'a>(&self, requests: impl IntoIterator<Item = &'a SettleRequest>) {
         self.monitor.losses.remember(&self.connections, requests);
     }
 }
 
-/// One more column of a claim: its commit is answered before it is on the disk.
+/// An extra column for a claim statement that makes the server confirm the commit before it is on disk.
 pub(crate) const ASYNC_COMMIT: &str = ", set_config('synchronous_commit', 'off', true)";
 
-/// The few statements that there are, with their names put in.
+/// The store's statements, with the schema and prefix substituted.
 #[derive(Debug)]
 pub(crate) struct Statements {
     pub(crate) claim: String,
@@ -93,7 +96,7 @@ impl Statements {
             let params: Vec<String> = (1..=params).map(|n| format!("${n}")).collect();
             names.render(&format!("SELECT * FROM @@{function}({})", params.join(", ")))
         };
-        // With the stored fingerprint of an outcome, for the versions that the function does not compare.
+        // Also select an outcome's stored fingerprint, for the versions that the function does not compare.
         let fingerprint = ", (SELECT t.print FROM @@records t WHERE c.answer IN (2, 3) AND t.key = $1[c.ordinality]) AS print FROM";
         let claim =
             format!("{} WITH ORDINALITY c", call("claim", 14).replacen(" FROM", &names.render(fingerprint), 1));
@@ -101,7 +104,7 @@ impl Statements {
             claim: if durable_claims {
                 preserve_commit_level(&claim)
             } else {
-                // Behind the function, which has it on.
+                // This runs after the function, which turns `synchronous_commit` on.
                 claim.replace("SELECT *", &format!("SELECT *{ASYNC_COMMIT}"))
             },
             settle: preserve_commit_level(&call("settle", 12)),
@@ -129,18 +132,20 @@ pub(crate) fn undecodable(key: &DedupKey) -> StoreError {
     StoreError::new(StoreErrorKind::Undecodable, "the record can't be read").with_key(key)
 }
 
-/// What no server of ours answers.
+/// Returns the error for a response that Einmal's schema would never produce.
 pub(crate) fn unexpected_response() -> StoreError {
-    StoreError::new(StoreErrorKind::Misuse, "PostgreSQL answered in another form than expected")
+    StoreError::new(StoreErrorKind::Misuse, "PostgreSQL returned a response in an unexpected format")
 }
 
 impl PostgresStore {
-    /// Connects, and looks whether the schema is there and of this release. It doesn't change the schema: see
-    /// [`migrate`](crate::migrate). The queue's tables are required only when the queue is used. A sequence that is behind
-    /// its tables, as after a switch by logical replication, is advanced.
+    /// Connects, and checks that the schema exists and has the right version.
+    ///
+    /// This does not change the schema: see [`migrate`](crate::migrate). The queue's tables are required only when
+    /// the queue is used. A sequence that is behind its tables, as after a switch by logical replication, is
+    /// advanced.
     ///
     /// # Errors
-    /// When the server can't be reached, or the schema is missing, too old or too new.
+    /// Fails if the server is unreachable, or if the schema is missing, too old or too new.
     pub async fn connect(config: PostgresConfig) -> Result<Self, StoreError> {
         let mut connections = Connections::new(&config).map_err(|failure| failure.error)?;
         schema::probe(&connections, &config).await.map_err(|failure| failure.error)?;
@@ -150,13 +155,13 @@ impl PostgresStore {
             .await
             .map_err(|failure| failure.error)?;
         let monitor = Monitor::new(&config.names, local.health());
-        // Operators' tools run no handlers.
+        // Operator tools run no handlers.
         if !config.allow_read_only {
             begin::warn_of_lower_isolation(&connections).await;
             monitor.check(&connections).await?;
         }
         let single_key = !config.pooler && connections.has_store_settings().await.map_err(|failure| failure.error)?;
-        // Neither claims nor settles can take all connections from each other, if there are two.
+        // With at least two connections, neither claims nor writes can take them all.
         let calls = config.store_connections.div_ceil(2);
         let inner = StoreInner {
             connections,
@@ -178,15 +183,16 @@ impl PostgresStore {
         Ok(Self { inner: Arc::new(inner), pool_check: None })
     }
 
-    /// Ends when no claim and no settle is under way, also none whose future was dropped: the server may still be at
-    /// it. For the last moment before an orderly end, and for tests.
+    /// Waits until no claim or write is in flight. This includes calls whose futures were dropped, which the server
+    /// may still be running. Use it at the end of a graceful shutdown, and in tests.
+    #[doc(alias = "wait_idle", alias = "drain")]
     pub async fn rest(&self) {
         self.inner.claims.wait_idle().await;
         self.inner.settles.wait_idle().await;
         self.inner.sends.wait_idle().await;
     }
 
-    /// The record, expired or not, and the server's time.
+    /// Returns the record, even if it has expired, and the server's time.
     pub(crate) async fn read(&self, key: &DedupKey) -> Result<Option<(Record, Timestamp)>, StoreError> {
         let rows = self.rows(&self.inner.sql.get, &[(&key.encode(), Type::BYTEA)]).await?;
         let Some(row) = rows.first() else { return Ok(None) };
@@ -226,7 +232,7 @@ impl DedupStore for PostgresStore {
         GroupCommit::submit(&self.inner, |store| &store.settles, requests).await
     }
 
-    /// `Started` is committed as an outcome is.
+    /// Does nothing, because `Started` is already committed as durably as an outcome.
     async fn sync_starts(&self, _claims: &[einmal::claim::Claim]) -> Result<(), StoreError> {
         Ok(())
     }
@@ -268,11 +274,11 @@ impl DedupStore for PostgresStore {
         }
     }
 
-    /// Reads through the table until it has found as many.
+    /// Scans the table until it has found `limit` claims.
     async fn expired_claims(&self, limit: usize) -> Result<Vec<(DedupKey, Record)>, StoreError> {
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);
         let rows = self.rows(&self.inner.sql.lapsed, &[(&limit, Type::INT8)]).await?;
-        // What can't be read is told when it is claimed.
+        // An undecodable record is skipped here, and reported when its key is claimed.
         let lapsed = |row: &Row| Some((DedupKey::decode(row.try_get(17).ok()?)?, record(row)?));
         Ok(rows.iter().filter_map(lapsed).collect())
     }
@@ -290,11 +296,11 @@ impl DedupStore for PostgresStore {
 
     async fn stats(&self) -> Result<Stats, StoreError> {
         let row = self.row(&self.inner.sql.stats, &[]).await?;
-        let number = |at: usize| row.try_get::<_, i64>(at).map_err(|_| unexpected_response());
+        let column = |index: usize| row.try_get::<_, i64>(index).map_err(|_| unexpected_response());
         let mut stats = Stats::default();
-        stats.keys = u64::try_from(fence_to_sql(0)?).unwrap_or(0);
-        stats.bytes_on_disk = u64::try_from(fence_to_sql(1)?).ok();
-        let (limits, fullest_scope) = (&self.inner.limits, u64::try_from(fence_to_sql(2)?).unwrap_or(0));
+        stats.keys = u64::try_from(column(0)?).unwrap_or(0);
+        stats.bytes_on_disk = u64::try_from(column(1)?).ok();
+        let (limits, fullest_scope) = (&self.inner.limits, u64::try_from(column(2)?).unwrap_or(0));
         let in_scope =
             if limits.counts_scopes() { limits.keys_per_scope.saturating_sub(fullest_scope) } else { u64::MAX };
         stats.keys_left = Some(limits.keys.saturating_sub(stats.keys).min(in_scope));

@@ -1,12 +1,13 @@
-//! Keys whose handlers met an error that was the server's trouble, or their own fault. The next run tells: it gets a new
-//! connection, and then the same kind of error is the message's.
+//! Tracks keys whose handlers hit an ambiguous error, which either the server or the message may have caused.
+//!
+//! The next run of such a key gets a new connection. If it hits an ambiguous error again, that counts as an attempt.
 
 use std::collections::HashSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use einmal::DedupKey;
 
-/// So many are kept. Then all are forgotten, which costs each of them one more run.
+/// The set is cleared when it reaches this size, which costs each of its keys one extra run.
 const MAX_KEYS: usize = 10_000;
 
 #[derive(Debug, Default)]
@@ -14,7 +15,7 @@ pub(crate) struct SuspectKeys(Mutex<HashSet<DedupKey>>);
 
 impl SuspectKeys {
     fn lock(&self) -> MutexGuard<'_, HashSet<DedupKey>> {
-        // Nothing panics while it is held.
+        // Nothing panics while the lock is held.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -22,7 +23,7 @@ impl SuspectKeys {
         self.lock().contains(key)
     }
 
-    /// Whether it is new here.
+    /// Adds `key`, and returns whether it was absent.
     pub(crate) fn add(&self, key: &DedupKey) -> bool {
         let mut keys = self.lock();
         if keys.len() >= MAX_KEYS {

@@ -1,6 +1,7 @@
-//! Connections that are encrypted where the address asks for it.
+//! Chooses between plain and TLS connections, according to the address.
 //!
-//! `sslmode=prefer` is taken for no TLS. It encrypts for whoever answers. `require` checks certificate and name.
+//! `sslmode=prefer` is treated as no TLS, because it would encrypt without authenticating the server.
+//! `sslmode=require` verifies both the certificate and the host name.
 
 #[cfg(feature = "tls")]
 mod client_config;
@@ -14,7 +15,7 @@ use self::client_config::connector;
 use crate::config::PostgresConfig;
 use crate::session::{ConnectContext, Manager};
 
-/// Finds what can't be used before anything connects.
+/// Validates the TLS settings before any connection is made.
 pub(crate) fn check(server: &Config, tls: &Tls) -> Result<(), InvalidSetting> {
     if server.get_ssl_mode() != SslMode::Require {
         return tls.check(Some("the address has no `sslmode=require`"));

@@ -1,13 +1,13 @@
-//! The inbox: a handler's own writes, in one transaction with its outcome.
+//! The inbox on the store's own pool: [`PostgresTx`] commits a handler's writes together with its outcome.
 //!
-//! The completing update is the last statement before the commit. Refused, everything is rolled back. The
-//! isolation is `READ COMMITTED`, for the renewal of a lease changes the same row, and under a higher one each handler
-//! that outlives a renewal would be rolled back.
+//! The update that completes the claim is the last statement before the commit. If it is refused, everything is
+//! rolled back. The isolation level is `READ COMMITTED`, because lease renewals update the same row. At a higher
+//! level, every handler that outlives a renewal would be rolled back.
 //!
-//! Errors of a handler's statements are `StoreError`s, so that a deadlock or a lost connection is not charged to the
-//! message. A statement that takes longer than the lease is, and so is a transaction that stands idle for longer: it
-//! will each time, and uncharged the handler would have its effect outside again and again. An error that can be
-//! either's is charged when it comes again on a new connection.
+//! A handler's statements fail with a `StoreError`, so that a deadlock or a lost connection does not count as an
+//! attempt. A statement that runs longer than the lease does count, and so does a transaction that is idle for that
+//! long: it would time out on every run, and the handler's external effects would repeat without end. An ambiguous
+//! error counts when it recurs on a new connection.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,32 +32,35 @@ use crate::queue::attach::AttachArguments;
 use crate::queue::with_remedy;
 use crate::store::{StoreInner, PostgresStore};
 
-/// The handler's side of a transaction.
+/// The transaction that an inbox handler writes through.
 ///
-/// Nothing is written before [`commit`](TransactionalStore::commit); dropped without one, it is rolled back. `COMMIT` and
-/// `ROLLBACK` are not the handler's to send; savepoints are. The isolation is `READ COMMITTED`: lock what you read and
-/// then write, as by `SELECT … FOR UPDATE`.
+/// Nothing is stored before [`commit`](TransactionalStore::commit), and dropping the transaction rolls it back. The
+/// handler may use savepoints, but must not send `COMMIT` or `ROLLBACK`. The isolation level is `READ COMMITTED`, so
+/// lock the rows that you read and then write, for example with `SELECT … FOR UPDATE`.
 ///
-/// The server ends a transaction that stands idle for longer than the lease, and a statement that runs for longer. Either
-/// is a failure of the message, for it would be so each time: whatever else takes long, do it before the first statement,
-/// or have a longer lease. Until the first statement, or the first call of [`client`](PostgresTx::client), only `max_run`
-/// applies.
+/// The server ends a transaction that is idle for longer than the lease, and a statement that runs for longer than
+/// the lease. Both count as a failed attempt, because they would recur on every run. Do any other slow work before
+/// the first statement, or set a longer lease. Until the first statement, or the first call of
+/// [`client`](PostgresTx::client), only `max_run` applies.
 ///
 /// # Errors
-/// What these methods return can be passed on with `?`. Where other transactions or the server are to blame (a deadlock,
-/// a lost connection) the handler runs again uncharged; anything else is a failure of the message. Where either can be,
-/// as after an internal error of the server, the handler runs once more on a new connection, and is charged from then on.
-/// An error leaves the transaction of no use, unless it is rolled back to a savepoint.
+/// Return the errors of these methods with `?`. If the server or another transaction is at fault, as with a deadlock
+/// or a lost connection, the handler runs again and no attempt is counted. Any other error is a failed attempt. If
+/// the cause is ambiguous, as with an internal server error, the handler runs once more on a new connection, and
+/// further errors count as attempts.
+///
+/// After an error, the transaction is unusable unless it is rolled back to a savepoint.
 pub struct PostgresTx {
     client: HandlerConnection,
     store: Arc<StoreInner>,
     key: DedupKey,
     token: Token,
-    /// An error that can be either's was met before, and this is a new connection: it is the message's.
+    /// Whether the key hit an ambiguous error before. This is then a new connection, and another such error counts as
+    /// an attempt.
     is_suspect: bool,
-    /// What went wrong first. The server says of all that follows only that something did.
+    /// The first error. For all later statements, the server only reports that the transaction is aborted.
     failed: Mutex<Option<StoreError>>,
-    /// Since the last savepoint. It is sent with the commit, which saves a round trip.
+    /// The queue changes since the last savepoint. They are sent with the commit, which saves a round trip.
     attached: Vec<Attached>,
     /// Whether the timeouts that end the transaction have yet to be started.
     timeouts_paused: AtomicBool,
@@ -70,7 +73,7 @@ impl fmt::Debug for PostgresTx {
     }
 }
 
-/// The connection goes back into the pool with the roll-back on its way: whoever gets it next comes behind it.
+/// Sends the rollback without waiting for it. The next user of the connection queues behind it.
 impl Drop for PostgresTx {
     fn drop(&mut self) {
         if !self.ended {
@@ -80,13 +83,13 @@ impl Drop for PostgresTx {
 }
 
 impl PostgresTx {
-    /// Runs a statement, and gives the rows that it returns.
+    /// Runs a statement, and returns its rows.
     ///
     /// # Errors
-    /// See [`PostgresTx`], here and below.
+    /// See [`PostgresTx`].
     pub async fn query(&self, sql: &str, params: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>, StoreError> {
         self.run_for_handler(async {
-            // A statement that stays prepared belongs to one session, which a pooler does not keep.
+            // A prepared statement belongs to one session, which a pooler does not preserve.
             if self.store.connections.pooler {
                 return self.client.query(sql, params).await;
             }
@@ -95,7 +98,7 @@ impl PostgresTx {
         .await
     }
 
-    /// Runs a statement, and says how many rows it touched.
+    /// Runs a statement, and returns the number of rows that it affected.
     ///
     /// # Errors
     /// See [`PostgresTx`].
@@ -109,21 +112,22 @@ impl PostgresTx {
         .await
     }
 
-    /// The client of `tokio-postgres`, for all else that it can: copies, streams, typed queries. Pass its errors through
-    /// [`store_error`](PostgresTx::store_error), or a deadlock is a failure of the message.
+    /// Returns the underlying `tokio-postgres` client, for features such as `COPY`, streams and typed queries.
+    /// Convert its errors with [`store_error`](PostgresTx::store_error), or else a deadlock counts as a failed
+    /// attempt.
     #[must_use]
     pub fn client(&self) -> &Client {
         self.resume_timeouts();
-        // Nobody knows when what it is used for has ended.
+        // There is no way to know when the caller's statements finish, so one always counts as running.
         self.client.in_flight.fetch_add(1, Ordering::Relaxed);
         &self.client
     }
 
-    /// What an error of the [client](PostgresTx::client) means. Passed on, it charges the message only where the message
-    /// is to blame.
+    /// Converts an error from the [client](PostgresTx::client). If the handler returns the result, it counts as an
+    /// attempt only if the message is at fault.
     #[must_use]
     pub fn store_error(&self, error: &tokio_postgres::Error) -> StoreError {
-        // That the connection is closed says less than why.
+        // Prefer the server's reason for closing the connection to the bare "connection closed".
         let error = if error.is_closed() { self.client.ended().unwrap_or(error) } else { error };
         let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(first) =
@@ -140,7 +144,7 @@ impl PostgresTx {
         failed.insert(handler_store_error(error, counts_as_attempt)).clone()
     }
 
-    /// The same for a call of this crate's own.
+    /// Like [`store_error`](Self::store_error), for a call that this crate made.
     fn error(&self, failure: CallError) -> StoreError {
         failure.source.map_or(failure.error, |source| self.store_error(&source))
     }
@@ -156,7 +160,8 @@ impl PostgresTx {
         response.map_err(|error| self.store_error(&error))
     }
 
-    /// Call this before any statement that can take a lock. It costs no round trip, and if it fails, so does that statement.
+    /// Starts the paused timeouts. Call this before any statement that can take a lock. It costs no round trip, and
+    /// if it fails, so does that statement.
     fn resume_timeouts(&self) {
         if self.timeouts_paused.swap(false, Ordering::Relaxed)
             && let Some(limits) = self.client.time_limits
@@ -165,7 +170,8 @@ impl PostgresTx {
         }
     }
 
-    /// A commit is never cancelled: one that waits for a standby would be seen before the standby has it.
+    /// Starts the timeouts and disables cancellation. A commit that is cancelled while it waits for a standby would
+    /// become visible before the standby has it.
     fn prepare_commit(&self) {
         self.resume_timeouts();
         self.client.in_flight.store(0, Ordering::Relaxed);
@@ -175,8 +181,8 @@ impl PostgresTx {
         self.store.connections.execute_on(&self.client, sql).await
     }
 
-    /// Sends what is attached, and `then` in the same round trip. If the first fails, the server refuses the second, or takes
-    /// it for a roll-back.
+    /// Sends the queue changes and `then` in one round trip. If the changes fail, the server refuses `then`, or
+    /// treats a `COMMIT` as a rollback.
     async fn after_attached<T>(&self, then: impl Future<Output = Result<T, CallError>>) -> Result<T, CallError> {
         if self.attached.is_empty() {
             return then.await;
@@ -186,7 +192,8 @@ impl PostgresTx {
         Box::pin(self.store.connections.after(&self.client, sql, &params, then)).await.map_err(with_remedy)?
     }
 
-    /// `false` when another transaction was in the way and this one is rolled back.
+    /// Finishes the transaction. Returns `false` if it was rolled back because of a conflict with another
+    /// transaction.
     fn end(mut self, committed: Result<(), CallError>, early_begin: Option<EarlyBegin>) -> Result<bool, StoreError> {
         self.ended = committed.is_ok();
         self.client.early_begin = early_begin.filter(|_| self.ended);
@@ -247,12 +254,12 @@ impl TransactionalStore for PostgresStore {
 
     async fn commit_alone(&self, tx: PostgresTx) -> Result<bool, StoreError> {
         tx.prepare_commit();
-        // The server takes a COMMIT after a statement that failed, and rolls back: this asks for an error.
+        // After a failed statement, the server accepts a COMMIT and silently rolls back. The `SELECT` fails instead.
         let committed = if tx.attached.is_empty() {
             tx.run("SELECT").await.map_err(|failure| tx.error(failure))?;
             tx.run("COMMIT").await
         } else {
-            // So does what is attached.
+            // The statement for the queue changes serves the same purpose.
             tx.after_attached(tx.run("COMMIT")).await
         };
         tx.end(committed, None)
@@ -294,7 +301,8 @@ impl TransactionalStore for PostgresStore {
         tx.failed.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Sent, and not waited for. If it fails, so does all that follows, the way back to it included: each has its own name.
+    /// Sends the savepoint without waiting for it. If it fails, so does every later statement, including the rollback
+    /// to it, because each savepoint has a unique name.
     async fn savepoint(&self, tx: &mut PostgresTx, number: usize) -> Result<(), StoreError> {
         // Only the first handler of a shared transaction starts without locks.
         if number > 0 {
@@ -309,7 +317,7 @@ impl TransactionalStore for PostgresStore {
     async fn roll_back_to_savepoint(&self, tx: &mut PostgresTx, number: usize) -> bool {
         tx.failed = Mutex::default();
         tx.attached.clear();
-        // The rollback can undo the statement that started them.
+        // The rollback can undo the statement that started the timeouts.
         tx.timeouts_paused = AtomicBool::new(true);
         tx.run(&format!("ROLLBACK TO einmal_{number}")).await.is_ok()
     }

@@ -22,7 +22,7 @@ const OTHER_SERVER: &str = "the pool leads to another server than the store: aft
 pub(super) const IS_WRITABLE: &str = "SELECT 1 WHERE current_setting('transaction_read_only') = 'off'";
 
 /// Selects no row if the connection is read-only, leads to another server than `$5`, or has a statement that was
-/// prepared more than `$6` microseconds ago. Stricter timeouts of the user's stay, as in [`TimeLimits::within`].
+/// prepared more than `$6` microseconds ago. The user's stricter timeouts are kept, as in [`TimeLimits::within`].
 static SET_LIMITS: LazyLock<String> = LazyLock::new(|| {
     format!(
         "SELECT set_config('idle_in_transaction_session_timeout', least(own.idle, $1::text::int8)::text, true),
@@ -55,19 +55,20 @@ const RESUME_TIMEOUTS: &str =
 const IS_OLDER_SESSION: &str = "SELECT 1 FROM pg_stat_activity
     WHERE pid = pg_backend_pid() AND backend_start < clock_timestamp() - $1::text::int8 * interval '1 microsecond'";
 
-/// When a handler last met an error that a stale prepared statement can cause.
+/// The last time that a handler hit an error that a stale prepared statement can cause.
 #[derive(Debug, Default)]
 pub(super) struct StaleStatements(Mutex<Option<Instant>>);
 
 impl StaleStatements {
-    /// The check is not free. A connection that stays unused for longer only causes one more error.
+    /// How long connections are checked after such an error, because the check has a cost. A connection that stays
+    /// unused for longer only causes one more error.
     const CHECKED_FOR: Duration = Duration::from_secs(600);
 
     pub(super) fn report(&self) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
-    /// The age from which a prepared statement may be stale.
+    /// Returns the age from which a prepared statement may be stale.
     fn min_age(&self) -> Option<Duration> {
         let reported = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         reported.map(|at| at.elapsed()).filter(|age| *age < Self::CHECKED_FOR)
@@ -117,10 +118,10 @@ impl<P: TxPool> Inbox<P> {
             Ok(Ok(Err(reason))) => reason,
             Ok(Err(ended)) => error_chain(&ended),
             Err(_) => {
-                format!("no connection within {timeout:?}; the server is unavailable, or the pool too small")
+                format!("no connection within {timeout:?}; the server is unavailable, or the pool is too small")
             }
         };
-        Err(StoreError::new(StoreErrorKind::Unavailable, format!("the pool began no transaction: {reason}")))
+        Err(StoreError::new(StoreErrorKind::Unavailable, format!("the pool could not begin a transaction: {reason}")))
     }
 
     async fn find_usable_connection(&self, limits: TimeLimits, is_retry: bool) -> Result<P::Tx, String> {
@@ -145,9 +146,9 @@ impl<P: TxPool> Inbox<P> {
             let is_old =
                 selects::<P>(&mut tx, IS_OLDER_SESSION, &[started.elapsed().as_micros().to_string()]).await?;
             close::<P>(tx).await;
-            // Even a new connection is of no use, so another one would not help.
+            // Even a new connection is unusable, so opening another one would not help.
             if let Some(reason) = wrong_server.filter(|_| !is_old) {
-                // It may be the store that is on the old primary.
+                // The store, and not the pool, may be the one that is still connected to the old primary.
                 if reason == OTHER_SERVER {
                     connections.reconnect_all();
                 }
@@ -171,7 +172,7 @@ impl<P: TxPool> Inbox<P> {
         is_set
     }
 
-    /// Why the connection's server can't take the handler's writes, if it can't.
+    /// Returns the reason why the connection's server cannot accept the handler's writes, if there is one.
     async fn wrong_server(&self, tx: &mut P::Tx) -> Result<Option<&'static str>, String> {
         if !selects::<P>(tx, IS_WRITABLE, &[]).await? {
             return Ok(Some(READ_ONLY));
@@ -187,7 +188,7 @@ impl<P: TxPool> Inbox<P> {
     }
 }
 
-/// Selects a row if the connection leads to the server `$1`.
+/// Returns a query that selects a row if the connection leads to the server `$1`.
 pub(super) fn is_server() -> String {
     format!("SELECT 1 WHERE {IDENTITY} = $1")
 }

@@ -1,4 +1,4 @@
-//! diesel-async, with any of its pools.
+//! The [`TxPool`] implementation for diesel-async, which works with any of its pools.
 
 use std::cell::Cell;
 use std::fmt;
@@ -19,11 +19,12 @@ use super::{ClientError, TxPool};
 
 type Connection = Box<dyn DerefMut<Target = AsyncPgConnection> + Send>;
 
-/// Connections of diesel-async, for an [`Inbox`](crate::Inbox).
+/// A diesel-async connection pool for an [`Inbox`](crate::Inbox).
 pub struct DieselPool(Box<dyn Fn() -> BoxFuture<'static, Result<Connection, String>> + Send + Sync>);
 
 impl DieselPool {
-    /// `get` takes a connection out of `pool`: `async |pool| pool.get().await`, or `get_owned` with bb8.
+    /// Wraps `pool`. `get` checks out a connection, for example `async |pool| pool.get().await`, or `get_owned` with
+    /// bb8.
     pub fn new<P, F, C, E>(pool: P, get: impl Fn(P) -> F + Send + Sync + 'static) -> Self
     where
         P: Clone + Send + Sync + 'static,
@@ -47,14 +48,16 @@ impl fmt::Debug for DieselPool {
     }
 }
 
-/// A connection in the transaction of an outcome. Its own `transaction` makes a savepoint.
+/// A diesel-async connection inside the transaction that stores the outcome. Calling `transaction` on it creates a
+/// savepoint.
 pub struct DieselTx {
     connection: ScopeGuard<Connection, fn(Connection)>,
     before_next_use: Cell<Option<&'static str>>,
 }
 
 impl DieselTx {
-    /// The client sends a statement when its future is first polled. If that statement fails, so does the next one.
+    /// Sends `sql` without waiting for the result. The client sends a statement when its future is first polled. If
+    /// the statement fails, so does the next one.
     fn send(&self, sql: &str) {
         let mut connection: &AsyncPgConnection = &self.connection;
         let _ = SimpleAsyncConnection::batch_execute(&mut connection, sql).now_or_never();
@@ -89,10 +92,11 @@ impl DerefMut for DieselTx {
     }
 }
 
-/// A pool would keep the transaction open, and its locks, until the connection is next asked for.
+/// Rolls back a dropped transaction. The pool would otherwise keep it open, with its locks, until the connection's
+/// next checkout.
 fn roll_back(mut connection: Connection) {
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-        // One savepoint after the other, until there is no transaction left.
+        // Each call rolls back one savepoint, until no transaction is left.
         runtime.spawn(async move { while Manager::rollback_transaction(&mut **connection).await.is_ok() {} });
     }
 }
@@ -121,7 +125,7 @@ impl TxPool for DieselPool {
     }
 
     async fn commit(mut tx: DieselTx) -> Result<(), Error> {
-        // After a handler has dropped a transaction of its own half-way, this would only release a savepoint.
+        // If the handler dropped a nested transaction midway, the commit would only release a savepoint.
         if Manager::transaction_manager_status_mut(&mut *tx)
             .transaction_depth()?
             .is_some_and(|depth| depth.get() > 1)

@@ -1,4 +1,4 @@
-//! Classifying the errors of the user's client, and turning them into text.
+//! Classifies and formats the errors of the user's client.
 
 use std::error::Error;
 
@@ -11,7 +11,7 @@ use crate::error::{ErrorClass, IDLE_REMEDY, error_class_of_sqlstate, error_chain
 const MAY_BE_STALE: [&str; 5] = ["0A000", "26000", "42804", "42P05", "XX000"];
 const STALE_PLAN: &str = "cached plan must not change result type";
 
-/// An error and its sources. The limit guards against a cycle.
+/// Iterates over an error and its sources. The limit guards against a cycle.
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |&error| error.source()).take(256)
 }
@@ -22,7 +22,7 @@ fn join_messages(messages: impl Iterator<Item = String>) -> String {
         .to_string()
 }
 
-/// [`TxPool::explain`], with the causes of an error that is not the server's.
+/// Calls [`TxPool::explain`], and appends the error's sources unless it is a server error.
 pub(super) fn explain<P: TxPool>(error: &P::Error) -> ClientError {
     let with_causes =
         |text| join_messages([text].into_iter().chain(causes(error).skip(1).map(ToString::to_string)));
@@ -60,7 +60,8 @@ impl<P: TxPool> Inbox<P> {
         Some(self.classify(Some(key), &explained, text))
     }
 
-    /// An error that either the server or the message can cause counts as an attempt from its second time on.
+    /// Converts `error` into a store error. An ambiguous error counts as an attempt from its second occurrence for a
+    /// key.
     fn classify(&self, key: Option<&DedupKey>, error: &ClientError, mut text: String) -> StoreError {
         let class = match error {
             ClientError::Server { state, .. } => {

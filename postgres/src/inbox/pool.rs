@@ -1,4 +1,4 @@
-//! What an inbox needs of a client.
+//! The [`TxPool`] trait, which adapts a PostgreSQL client for use in an inbox.
 
 use std::error::Error;
 use std::fmt;
@@ -7,25 +7,26 @@ use async_trait::async_trait;
 
 use crate::error::describe_server_error;
 
-/// A pool of any client of PostgreSQL, for an [`Inbox`](crate::Inbox). This crate's features implement it for sqlx and
-/// diesel-async.
+/// A connection pool of any PostgreSQL client, for an [`Inbox`](crate::Inbox). This crate implements it for sqlx and
+/// diesel-async, behind features.
 #[async_trait]
 pub trait TxPool: Send + Sync + 'static {
-    /// What handlers write through. Dropped, it must be rolled back.
+    /// The transaction that handlers write through. Dropping it must roll it back.
     type Tx: Send + 'static;
-    /// The client's error, which handlers pass on too.
+    /// The client's error type, which handlers also return.
     type Error: Error + Send + Sync + 'static;
 
     /// Takes a connection, and begins a transaction.
     async fn begin(&self) -> Result<Self::Tx, Self::Error>;
 
-    /// Runs one statement, whose parameters are all of the type `text`. Returns how many rows it selected or changed.
+    /// Runs one statement whose parameters all have the type `text`. Returns the number of rows that it selected or
+    /// changed.
     async fn execute(tx: &mut Self::Tx, sql: &str, params: &[String]) -> Result<u64, Self::Error>;
 
-    /// Commits.
+    /// Commits the transaction.
     async fn commit(tx: Self::Tx) -> Result<(), Self::Error>;
 
-    /// What kind of error this is. That decides whether a message is charged with it.
+    /// Classifies an error, which determines whether it counts as a failed attempt of the message.
     fn explain(error: &Self::Error) -> ClientError;
 
     /// Drops the prepared statements that the connection has cached, which a schema change can make stale. By default it
@@ -41,20 +42,20 @@ pub trait TxPool: Send + Sync + 'static {
     fn pause_until_next_use(_tx: &mut Self::Tx, _pause: &'static str, _resume: &'static str) {}
 }
 
-/// What went wrong in a client's call.
+/// A client's error, as classified by [`TxPool::explain`].
 #[derive(Clone, PartialEq, Eq)]
 pub enum ClientError {
-    /// The server refused it.
+    /// The server refused the statement.
     Server {
-        /// The SQLSTATE, as `23505`.
+        /// The SQLSTATE, such as `23505`.
         state: String,
-        /// Its message, without the details: those repeat values.
+        /// The server's message, without the `DETAIL` field, which quotes row values.
         message: String,
     },
-    /// The connection is lost. A message is charged from its second time on: its handler may leave the transaction idle until
-    /// the server ends it.
+    /// The connection was lost. From its second occurrence this counts as an attempt, because the handler may be
+    /// leaving its transaction idle until the server ends it.
     Connection(String),
-    /// The client refused it, or can't read the answer.
+    /// The client refused the statement, or could not decode the response.
     Other(String),
 }
 
@@ -62,12 +63,12 @@ impl fmt::Display for ClientError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Server { state, message } => f.write_str(&describe_server_error(state, message)),
-            Self::Connection(message) | Self::Other(message) => write!(f, "PostgreSQL's client says: {message}"),
+            Self::Connection(message) | Self::Other(message) => write!(f, "PostgreSQL client error: {message}"),
         }
     }
 }
 
-/// Without the values that the server's message can repeat.
+/// Redacts the values that the server's message may quote.
 impl fmt::Debug for ClientError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)

@@ -1,4 +1,4 @@
-//! sqlx's pool. Each of its versions has types of its own.
+//! The [`TxPool`] implementation for sqlx. It is a macro, because each sqlx version has its own types.
 
 use async_trait::async_trait;
 

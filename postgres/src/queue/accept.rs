@@ -1,4 +1,4 @@
-//! Accepting keys: one call of the function `queue_accept`.
+//! Accepting work: stores keys together with their queue entries, through the SQL function `queue_accept`.
 
 use einmal::store::queue::{AcceptAnswer, AcceptRequest, UNTIL_OUTCOME};
 use einmal::{DedupKey, StoreError};
@@ -14,7 +14,7 @@ use crate::record::{COLUMNS, RECORD, fence, micros, fence_to_sql, encode_fingerp
 use crate::capacity::full_error;
 use crate::store::{StoreInner, unexpected_response, undecodable};
 
-/// The columns behind those of the record.
+/// The indexes of the columns that follow the record's own.
 const RESPONSE: usize = 17;
 const NOW: usize = 18;
 const POSITION: usize = 19;
@@ -51,7 +51,7 @@ pub(super) async fn accept(
         (&max_keys, Type::INT8),
         (&max_in_scope, Type::INT8),
     ]);
-    // Each round removes records that have expired, or is the last.
+    // The loop ends, because every iteration but the last removes expired records.
     loop {
         let rows = store.connections.query(&store.queue.accept, &params).await;
         let rows = rows.map_err(|failure| with_remedy(failure).error)?;
@@ -65,7 +65,7 @@ pub(super) async fn accept(
     }
 }
 
-/// The key for whose sake nothing was written, with its answer and the server's time.
+/// Returns the key that made the whole call write nothing, with its response code and the server's time.
 fn refusal<'a>(requests: &'a [AcceptRequest], row: &Row) -> Option<(&'a DedupKey, i16, i64)> {
     let code = row.try_get::<_, i16>(RESPONSE).ok().filter(|code| *code >= 7)?;
     let index = usize::try_from(row.try_get::<_, i64>(POSITION).ok()? - 1).ok()?;

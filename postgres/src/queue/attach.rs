@@ -1,4 +1,5 @@
-//! What is attached to outcomes, as the arguments of `queue_attach`.
+//! Builds the statements and arguments for the queue changes that are stored with an outcome: entries to add, and
+//! finished entries to remove. The general case calls the SQL function `queue_attach`.
 
 use einmal::store::queue::{Attached, Entry};
 use tokio_postgres::types::Type;
@@ -11,8 +12,8 @@ use crate::record::micros;
 use crate::settle::{text_array, bytea_literal};
 use crate::store::StoreInner;
 
-/// One entry without a delay, which is what most handlers send, for each row `@FROM`. The function readies three statements
-/// anew in every transaction.
+/// Inserts one entry without a delay, which is what most handlers send, for each row of `@FROM`. This is cheaper than
+/// the function, which sets up three statements again in every transaction.
 const ONE: &str = "put AS (
     INSERT INTO @@queue_ready SELECT nextval('@@queue_numbers'), @ORDER, @@now(), @ORDER & 15, false, @QUEUE, @ID, @BODY @FROM
     RETURNING at
@@ -20,8 +21,8 @@ const ONE: &str = "put AS (
 INSERT INTO @@queue_counts AS c SELECT 1, octet_length(@BODY), put.at, pg_backend_pid(), false, @QUEUE, '' FROM put
 ON CONFLICT (queue, writer, dead, reason) DO UPDATE SET entries = c.entries + 1, bytes = c.bytes + excluded.bytes, at = excluded.at";
 
-/// For a client that sends only texts.
-const OF_TEXTS: &str = "SELECT 1 WHERE @IF @@queue_attach(
+/// The call of `queue_attach` for a client that sends all parameters as text.
+const WITH_TEXT_PARAMS: &str = "SELECT 1 WHERE @IF @@queue_attach(
     $1::text::text[], $2::text::bytea[], $3::text::int8[], $4::text::int8[], $5::text::bytea[], $6::text::int4[],
     $7::text::text[], $8::text::int8[], $9::text::int8[], $10::text::int4[], '{t}'
 ) @END";
@@ -31,14 +32,14 @@ pub(crate) struct Statements {
     pub(super) any: String,
     one: String,
     pub(crate) text_params: String,
-    /// Writes nothing, and gives no row, unless the transaction was begun by an inbox and is still open.
+    /// Writes nothing and returns no row, unless an inbox began the transaction and it is still open.
     pub(crate) text_params_if_open: String,
 }
 
 impl Statements {
     pub(super) fn new(names: &Names) -> Self {
         let text_params = |before, behind| {
-            preserve_commit_level(&names.render(&OF_TEXTS.replace("@IF", before).replace("@END", behind)))
+            preserve_commit_level(&names.render(&WITH_TEXT_PARAMS.replace("@IF", before).replace("@END", behind)))
         };
         Self {
             any: preserve_commit_level(&names.render(&format!("SELECT @@queue_attach({}, '{{t}}')", placeholders(1, 10)))),
@@ -52,12 +53,13 @@ impl Statements {
     }
 }
 
-/// [`ONE`], whose parameters begin at `first`.
+/// Returns [`ONE`] with its placeholders numbered from `first`.
 pub(super) fn one(first: usize, from: &str) -> String {
     let named = (first..).zip(["@QUEUE", "@ID", "@ORDER", "@BODY"]);
     named.fold(ONE.replace("@FROM", from), |sql, (index, name)| sql.replace(name, &format!("${index}")))
 }
 
+/// The arguments of `queue_attach`. An entry's owner is the position of its request in the call, starting at 1.
 #[derive(Default)]
 pub(crate) struct AttachArguments<'a> {
     queues: Vec<&'a str>,
@@ -73,7 +75,7 @@ pub(crate) struct AttachArguments<'a> {
 }
 
 impl<'a> AttachArguments<'a> {
-    /// Each with the place of its request, from 1.
+    /// Collects the changes, each paired with its owner.
     pub(crate) fn new(attached: impl IntoIterator<Item = (i32, &'a Attached)>) -> Self {
         let mut all = Self::default();
         for (owner, Attached { entries, done }) in attached {
@@ -97,7 +99,7 @@ impl<'a> AttachArguments<'a> {
         self.owners.push(owner);
     }
 
-    /// The first five are of the entries alone.
+    /// Returns the parameters. The first five describe only the new entries.
     pub(super) fn params(&self) -> [Param<'_>; 10] {
         [
             (&self.queues, Type::TEXT_ARRAY),
@@ -113,7 +115,7 @@ impl<'a> AttachArguments<'a> {
         ]
     }
 
-    /// Those of [`ONE`], if that is all there is.
+    /// Returns the parameters of [`ONE`], if the only change is one new entry without a delay.
     pub(super) fn single_entry_params(&self) -> Option<[Param<'_>; 4]> {
         let ([0], []) = (self.delays.as_slice(), self.done_owners.as_slice()) else { return None };
         Some([
@@ -124,7 +126,8 @@ impl<'a> AttachArguments<'a> {
         ])
     }
 
-    /// What writes all of it, whose owner is 1. Behind a pooler only a function keeps its plans.
+    /// Returns the statement that writes all changes, whose owner must be 1. Behind a pooler it always uses the
+    /// function, because only functions keep their plans there.
     pub(crate) fn statement<'s>(&'s self, store: &'s StoreInner) -> (&'s str, Vec<Param<'s>>) {
         match self.single_entry_params().filter(|_| !store.connections.pooler) {
             Some(params) => (&store.queue.attach.one, params.into()),

@@ -1,4 +1,4 @@
-//! Verdicts in their order, as sets that come to the same.
+//! Reduces an ordered list of [`Verdict`]s to the equivalent sets that the SQL function `queue_finish` applies.
 
 use std::collections::HashMap;
 
@@ -25,7 +25,7 @@ pub(super) struct FinishArguments<'a> {
 }
 
 impl<'a> FinishArguments<'a> {
-    /// Of each entry: the first verdict that removes it, and the last `Wait` before that.
+    /// Keeps, for each entry, the first disposition that removes the entry and the last `Wait` before that.
     pub(super) fn new(queue: &'a QueueName, verdicts: &'a [(Place, Verdict)]) -> Self {
         let mut effective: HashMap<&Place, [Option<usize>; 2]> = HashMap::with_capacity(verdicts.len());
         for (index, (place, verdict)) in verdicts.iter().enumerate() {

@@ -1,4 +1,5 @@
-//! What the queue's functions answer with. `None` when a column is missing or of another type.
+//! Decodes the rows that the queue's SQL functions return. A decoder returns `None` if a column is missing or has the
+//! wrong type.
 
 use std::time::Duration;
 
@@ -12,13 +13,14 @@ use tokio_postgres::Row;
 
 use crate::record::fence;
 
-/// An entry's shard is these bits of its order.
+/// The bits of an entry's `order` that give its shard.
 const SHARD: u64 = 15;
 
-/// The table of dead letters, as `queue_list` counts them.
+/// The number by which `queue_list` identifies the dead-letter table.
 const DEAD: i64 = 3;
 
-/// Below zero is what is not due yet, or a clock that went back.
+/// Converts microseconds. A negative value, from an entry that is not due yet or a clock that went back, becomes
+/// zero.
 fn duration(micros: i64) -> Duration {
     Duration::from_micros(u64::try_from(micros).unwrap_or(0))
 }
@@ -28,19 +30,19 @@ pub(super) fn count(row: &Row, index: usize) -> Option<u64> {
 }
 
 pub(super) fn counts(queue: QueueName, is_held: bool, row: &Row) -> Option<Counts> {
-    let (reasons, letters): (Vec<String>, Vec<i64>) = (row.try_get(3).ok()?, row.try_get(4).ok()?);
+    let (reasons, dead_counts): (Vec<String>, Vec<i64>) = (row.try_get(3).ok()?, row.try_get(4).ok()?);
     Some(Counts {
         queue,
         waiting: count(row, 0)?,
         bytes: count(row, 1)?,
         oldest: row.try_get::<_, Option<i64>>(2).ok()?.map(duration),
-        dead: reasons.into_iter().zip(letters.into_iter().map(i64::cast_unsigned)).collect(),
+        dead: reasons.into_iter().zip(dead_counts.into_iter().map(i64::cast_unsigned)).collect(),
         dead_bytes: count(row, 5)?,
         is_held,
     })
 }
 
-/// The highest shards are the surplus, so that each call names the same.
+/// Decodes a row of `queue_hold`. The highest shards are marked as surplus, so that every call marks the same ones.
 pub(super) fn holding(queue: QueueName, row: &Row) -> Option<Holding> {
     let shards: Vec<i32> = row.try_get(7).ok()?;
     let (fences, remaining): (Vec<i64>, Vec<i64>) = (row.try_get(8).ok()?, row.try_get(9).ok()?);
@@ -58,12 +60,12 @@ pub(super) fn progress(row: &Row) -> Option<Progress> {
     Some(Progress { cancel: row.try_get(1).ok()?, note: Bytes::copy_from_slice(row.try_get(2).ok()?) })
 }
 
-/// Whether it only says that there is more.
+/// Returns whether the row is only a marker that more entries exist.
 fn is_more_marker(row: &Row) -> bool {
     matches!(row.try_get::<_, Option<&[u8]>>(2), Ok(None))
 }
 
-/// The columns that a take and a list begin with.
+/// Decodes the leading columns, which `queue_take` and `queue_list` share.
 fn entry(row: &Row) -> Option<Listed> {
     let small = |index| u32::try_from(count(row, index)?).ok();
     let last_error = row.try_get::<_, Option<&[u8]>>(6).ok()?;
@@ -96,7 +98,7 @@ pub(super) fn takings(rows: &[Row]) -> Option<Takings> {
     Some(takings)
 }
 
-/// Where a page begins: a table, and three columns of its index.
+/// Decodes the cursor at which a page starts: a table number, and three columns of that table's index.
 pub(super) fn start(which: Which, after: Option<&[u8]>) -> Result<Vec<i64>, StoreError> {
     let tables = if which == Which::Dead { DEAD..=DEAD } else { 0..=DEAD - 1 };
     let Some(after) = after else { return Ok(vec![*tables.start(), i64::MIN, 0, 0]) };
@@ -106,7 +108,7 @@ pub(super) fn start(which: Which, after: Option<&[u8]>) -> Result<Vec<i64>, Stor
         }
         _ => Err(StoreError::new(
             StoreErrorKind::Misuse,
-            "a page begins after the `next` of a page of the same list: give that, or none",
+            "invalid page cursor: pass the `next` value from a page of the same list, or none",
         )),
     }
 }

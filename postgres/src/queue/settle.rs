@@ -1,6 +1,7 @@
-//! Settles with what is attached to them: one statement, around the one that settles alone.
+//! Writes that also change the queue. One statement wraps the plain write and applies the attached changes.
 //!
-//! They gather apart from plain settles, which must not fail for the sake of a queue that they don't use.
+//! These writes are batched separately from plain writes, which must not fail because of a queue that they do not
+//! use.
 
 use einmal::claim::{SettleAnswer, SettleRequest};
 use einmal::store::Groups;
@@ -17,7 +18,7 @@ use crate::error::CallError;
 use crate::settle::{SettleArguments, responses, applied};
 use crate::store::StoreInner;
 
-/// The subquery is run once, when all requests are decided.
+/// The general statement. Its subquery runs once, after all requests have been decided.
 const MANY: &str = "WITH s AS MATERIALIZED (SELECT * FROM @@settle(@SETTLE) WITH ORDINALITY)
 SELECT s.*, (SELECT @@queue_attach(@ATTACH, ARRAY(SELECT (a.answer < 9 AND a.changed) IS TRUE FROM s a))) FROM s";
 
@@ -42,10 +43,12 @@ impl Statements {
     }
 }
 
+/// A write together with its queue changes.
 pub(crate) struct AttachedWrite {
     pub(super) request: SettleRequest,
     pub(super) attached: Attached,
-    /// Among those of its caller. A call has its requests in the order of their keys.
+    /// The index among its caller's requests. It restores the order of the entries, because a call sorts its requests
+    /// by key.
     pub(super) position: usize,
 }
 

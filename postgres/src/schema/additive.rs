@@ -50,8 +50,8 @@ const STEPS: &[Step] = &[
 const LOCK_TIMEOUTS: [&str; 3] = ["50ms", "250ms", "1s"];
 
 impl Step {
-    /// An SQL condition. It reads `pg_proc`, because the session's cache may miss a marker that another process created
-    /// while this one waited for the migration lock.
+    /// Returns an SQL condition for whether the step is pending. It reads `pg_proc`, because the session's cache may
+    /// miss a marker that another process created while this one waited for the migration lock.
     fn is_pending(&self) -> String {
         let Self { name, requires, .. } = self;
         format!(
@@ -70,8 +70,9 @@ impl Step {
     }
 }
 
-/// The additive steps, for a database whose tables are managed by its administrators. Run them in order, as the owner of
-/// the tables, after [`migrations`](crate::migrations) and [`queue_migrations`](crate::queue_migrations).
+/// Returns the additive steps, for a database whose tables are managed by its administrators. Run them in order, as
+/// the owner of the tables, after [`migrations`](crate::migrations) and
+/// [`queue_migrations`](crate::queue_migrations).
 ///
 /// They change neither schema version, so workers of earlier releases keep running. Running a step again is harmless,
 /// and the store works without them.
@@ -83,7 +84,7 @@ pub fn additive_migrations(config: &PostgresConfig) -> Vec<AdditiveMigration> {
         .collect()
 }
 
-/// The steps that apply to this schema and have not been applied.
+/// Returns the steps that apply to this schema and have not been applied.
 async fn pending(connections: &Connections, names: &Names) -> Result<Vec<&'static Step>, CallError> {
     let conditions: Vec<_> = STEPS.iter().map(Step::is_pending).collect();
     let rows =

@@ -1,4 +1,4 @@
-//! The settings of rustls.
+//! Builds the rustls client configuration from the store's TLS settings.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, InvalidSettin
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     read.ok()
         .filter(|read| !read.is_empty())
-        .ok_or_else(|| invalid_tls("has no certificate in PEM where one is due"))
+        .ok_or_else(|| invalid_tls("has no PEM certificate where one is expected"))
 }
 
 pub(super) fn connector(tls: &Tls, skip_hostname_check: bool) -> Result<MakeRustlsConnect, InvalidSetting> {
@@ -29,14 +29,14 @@ pub(super) fn connector(tls: &Tls, skip_hostname_check: bool) -> Result<MakeRust
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     }
     if roots.is_empty() {
-        return Err(invalid_tls("trusts nobody: name a root certificate that can be read"));
+        return Err(invalid_tls("has no trusted root certificate: set one that can be read"));
     }
-    // Named, since a process can have two of them, and then none by default.
+    // The provider is explicit, because a process that links two providers has no default.
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let algorithms = provider.signature_verification_algorithms;
     let client = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(|_| invalid_tls("finds no version of TLS"))?;
+        .map_err(|_| invalid_tls("has no supported TLS version"))?;
     let client = match skip_hostname_check {
         true => client.dangerous().with_custom_certificate_verifier(Arc::new(CaOnlyVerifier { roots, algorithms })),
         false => client.with_root_certificates(roots),
@@ -44,18 +44,18 @@ pub(super) fn connector(tls: &Tls, skip_hostname_check: bool) -> Result<MakeRust
     let mut client = match tls.certificate_and_key() {
         Some((certificate, key)) => {
             let key =
-                PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| invalid_tls("has a damaged key"))?;
+                PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| invalid_tls("has an invalid private key"))?;
             let client = client.with_client_auth_cert(certificates(certificate)?, key);
             client.map_err(|_| invalid_tls("has a key and a certificate that don't belong together"))?
         }
         None => client.with_no_client_auth(),
     };
-    // As libpq does: `sslnegotiation=direct` needs it.
+    // libpq sets this protocol too, and `sslnegotiation=direct` requires it.
     client.alpn_protocols = vec![b"postgresql".to_vec()];
     Ok(MakeRustlsConnect::new(client))
 }
 
-/// `sslmode=verify-ca`: for servers that are reached by an address that their certificate does not have.
+/// The verifier for `sslmode=verify-ca`, which checks the certificate chain but not the host name.
 #[derive(Debug)]
 struct CaOnlyVerifier {
     roots: RootCertStore,
